@@ -36,8 +36,7 @@ def run(
     from jaxdist.storage import metric_lines
 
     link = network_time.link(network, step_seconds)
-    example = "test/accuracy"
-    goal = metric_lines.read_target("--target", target, example=example) if target else None
+    goal = metric_lines.read_target("--target", target) if target else None
     folders = _folders(runs, workdir)
     if len(folders) < 2 and {*folders} <= {*runs}:
         printing.refuse(

@@ -47,9 +47,9 @@ def run(
     Returns:
       The exit code.
     """
-    from jaxdist.run import early_stopping
     from jaxdist.run.sweeps import halving as successive_halving
     from jaxdist.run.sweeps import results_table, sweep
+    from jaxdist.storage import metric_lines
 
     if until and halving:
         printing.refuse(
@@ -57,7 +57,7 @@ def run(
         )
     if metric and not halving:
         printing.refuse(f"--metric {metric} is for --halving: write --halving --metric {metric}")
-    target = early_stopping.read_target(until) if until else None
+    target = metric_lines.read_target("--until", until) if until else None
     runs = sweep.members(values, seeds)
     folder = workdir or paths.folder(f"runs/{Path(config).stem}_sweep")
 

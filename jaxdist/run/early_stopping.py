@@ -1,12 +1,10 @@
 """Early stopping, decided from the evaluations alone, so that a resumed run decides the same."""
 
-import math
 from collections.abc import Callable, Mapping, Sequence
-from typing import NamedTuple
 
 from jaxdist.arguments import check_count
 from jaxdist.errors import Refused
-from jaxdist.storage import metric_lines
+from jaxdist.storage.metric_lines import Target
 
 Line = Mapping[str, float]
 # `stop(lines, better)`, with `better(name)` -> "higher", "lower" or "".
@@ -53,43 +51,6 @@ def early_stopping(metric: str, *, patience: int, min_delta: float = 0.0) -> Sto
     return stop
 
 
-class Target(NamedTuple):
-    """A value that a metric has to reach.
-
-    Attributes:
-      metric: `NAME/METRIC` of an evaluation.
-      value: the value.
-    """
-
-    metric: str
-    value: float
-
-    def first_step(self, lines: Sequence[Line], end: str) -> float:
-        """The first step with this value or a better one; NaN if there is none.
-
-        >>> lines = [{"step": 10, "test/loss": 2.0}, {"step": 20, "test/loss": 0.5}]
-        >>> Target("test/loss", 1.0).first_step(lines, "lower")
-        20
-        """
-        sign = 1 if end == "higher" else -1
-        for line in lines:
-            if sign * line.get(self.metric, math.nan) >= sign * self.value:
-                return line["step"]
-        return math.nan
-
-
-def read_target(text: str) -> Target:
-    """Reads `--until METRIC=VALUE`.
-
-    Raises:
-      Refused: the text has another form.
-
-    >>> read_target("test/accuracy=0.95")
-    Target(metric='test/accuracy', value=0.95)
-    """
-    return Target(*metric_lines.read_target("--until", text, example="test/accuracy"))
-
-
 def stop_after(step: int, other: Stop | None = None) -> Stop:
     """Ends a run at its first evaluation from a step on, or by another rule.
 
@@ -128,6 +89,6 @@ def stop_at(target: Target, other: Stop | None = None) -> Stop:
                 'with better="higher" or "lower"; write --until test/accuracy=0.95'
             )
         ended = other is not None and other(lines, better)
-        return ended or not math.isnan(target.first_step(lines, end))
+        return ended or bool(target._replace(end=end).first_line(lines))
 
     return stop

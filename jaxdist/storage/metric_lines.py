@@ -156,14 +156,45 @@ def worst_of(name: str) -> str:
     return f"{evaluation}/{WORST}{metric}"
 
 
-def read_target(option: str, text: str, *, example: str) -> tuple[str, float]:
+class Target(NamedTuple):
+    """A value that a metric has to reach.
+
+    Attributes:
+      metric: `EVALUATION/METRIC`, or `loss`.
+      value: the value.
+      end: whether higher or lower values are better; empty: not known yet.
+    """
+
+    metric: str
+    value: float
+    end: str = ""
+
+    def __str__(self) -> str:
+        """A phrase: `test/accuracy of at least 0.95`."""
+        return f"{self.metric} of at {'least' if self.end == 'higher' else 'most'} {self.value:g}"
+
+    def first_line(self, lines: Iterable[Mapping[str, Any]]) -> Mapping[str, Any]:
+        """The first line with this value or a better one; empty if there is none.
+
+        >>> lines = [{"step": 10, "test/loss": 2.0}, {"step": 20, "test/loss": 0.5}]
+        >>> Target("test/loss", 1.0, "lower").first_line(lines)["step"]
+        20
+        """
+        sign = 1 if self.end == "higher" else -1
+        for line in lines:
+            if sign * line.get(self.metric, math.nan) >= sign * self.value:
+                return line
+        return {}
+
+
+def read_target(option: str, text: str, *, example: str = "test/accuracy") -> Target:
     """Reads the value of an option that has the form METRIC=VALUE.
 
     Raises:
       Refused: the text has another form; the message has the `example` of a metric.
 
-    >>> read_target("--until", "test/accuracy=0.95", example="test/loss")
-    ('test/accuracy', 0.95)
+    >>> read_target("--until", "test/accuracy=0.95")
+    Target(metric='test/accuracy', value=0.95, end='')
     """
     metric, _, number = text.rpartition("=")
     try:
@@ -174,7 +205,7 @@ def read_target(option: str, text: str, *, example: str) -> tuple[str, float]:
         raise Refused(
             f"{option} {text}: expected a metric and a number; write {option} {example}=0.95"
         )
-    return metric, value
+    return Target(metric, value)
 
 
 def better_of(record: Mapping[str, Any], name: str) -> Literal["higher", "lower", ""]:

@@ -185,7 +185,7 @@ def test_the_metrics_of_a_long_run_are_read_in_the_memory_of_a_short_one(tmp_pat
     assert peaks[1] < 10_000_000
 
 
-@pytest.mark.parametrize("target", [None, ("loss", 0.5)])
+@pytest.mark.parametrize("target", [None, metric_lines.Target("loss", 0.5)])
 def test_a_sample_of_a_file_is_that_of_all_its_lines(tmp_path, target):
     written(tmp_path, *range(1, 20_003))
     expected = sampled(metric_lines.read_metrics(tmp_path), target=target)

@@ -1,7 +1,7 @@
 """Compares runs: a table of final metrics with the best marked, and plots of losses and metrics."""
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple
 
@@ -85,8 +85,11 @@ def table(runs: Mapping[str, Run]) -> str:
         "seconds": ("wall s", "{:,.1f}".format),
     }
     shown = {key: c for key, c in columns.items() if any(key in last for last in lasts.values())}
-    best = {key: _best(key, runs, lasts) for key in shown}
-    ends = {key: _direction(key, runs) for key in shown}
+    ends = {key: "" if key == "loss" else direction(key, runs.values()) for key in shown}
+    best = {
+        key: best_of({name: last.get(key, math.nan) for name, last in lasts.items()}, ends[key])
+        for key in shown
+    }
     heads = [f"{word} ({ends[key]})" if ends[key] else word for key, (word, _) in shown.items()]
     rows = [["run", *heads]]
     for name, last in lasts.items():
@@ -125,7 +128,9 @@ def draw(runs: Mapping[str, Run], file: Path | BinaryIO) -> None:
                 seen = [m for m in run.lines if cost in m and metric in m]
                 xs, ys = [m[cost] for m in seen], [m[metric] for m in seen]
                 axes.plot(xs, ys, marker=".", label=literal(name))
-            axes.set(xlabel=word, ylabel=literal(label_of(metric, _direction(metric, runs))))
+            axes.set(
+                xlabel=word, ylabel=literal(label_of(metric, direction(metric, runs.values())))
+            )
             axes.grid(alpha=0.3)
     handles, labels = grid[0][0].get_legend_handles_labels()
     figure.legend(handles, labels, loc="outside upper left", fontsize="small")
@@ -135,19 +140,22 @@ def draw(runs: Mapping[str, Run], file: Path | BinaryIO) -> None:
     figure.savefig(file, dpi=120)
 
 
-def _direction(key: str, runs: Mapping[str, Run]) -> str:
-    """Whether higher or lower values are better in a column; empty if unknown, or if the runs disagree."""
-    ends = {better_of(run.record, key) for run in runs.values() if key in final_values(run)}
+def direction(metric: str, runs: Iterable[Run]) -> str:
+    """Whether higher or lower values of a metric are better; empty if unknown, or if the runs disagree."""
+    if metric == "loss":
+        return "lower"
+    ends = {better_of(run.record, metric) for run in runs if metric in final_values(run)}
     return ends.pop() if len(ends) == 1 else ""
 
 
-def _best(key: str, runs: Mapping[str, Run], lasts: Mapping[str, Mapping[str, float]]) -> set[str]:
-    """The runs with the best value in a column; empty if fewer than two can be compared."""
-    values = {
-        name: last[key] for name, last in lasts.items() if math.isfinite(last.get(key, math.nan))
-    }
-    end = _direction(key, runs)
-    if not end or len(values) < 2:
+def best_of(values: Mapping[str, float], end: str) -> set[str]:
+    """The names of the best values; empty if fewer than two can be compared.
+
+    >>> best_of({"a": 1.0, "b": 2.0, "c": math.nan}, "lower"), best_of({"a": 1.0}, "lower")
+    ({'a'}, set())
+    """
+    finite = {name: value for name, value in values.items() if math.isfinite(value)}
+    if not end or len(finite) < 2:
         return set()
-    most = max(values.values()) if end == "higher" else min(values.values())
-    return {name for name, value in values.items() if value == most}
+    most = max(finite.values()) if end == "higher" else min(finite.values())
+    return {name for name, value in finite.items() if value == most}

@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 
 from jaxdist.run.reports import network_time, ranking, svg_curves, time_table
-from jaxdist.run.reports.comparison import Run
+from jaxdist.run.reports.comparison import Run, direction
 from jaxdist.run.reports.plots import label_of
 from jaxdist.run.reports.seeds import Curve, Group, curve, grouped, labels
 from jaxdist.storage import paths
@@ -183,7 +183,7 @@ def _figure(
         xlabel=word,
         log_y=metric in ("loss", DISTANCE) and _is_wide(lines),
     )
-    end = "" if metric == "loss" else ranking.direction(groups, metric)
+    end = "" if metric == "loss" else direction(metric, ranking.runs_of(groups))
     return (
         f'<figure data-metric="{number}" data-cost="{cost}">'
         f"<figcaption>{html.escape(label_of(metric.replace('_', ' '), end))}</figcaption>{picture}</figure>"

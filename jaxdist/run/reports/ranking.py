@@ -9,9 +9,9 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from jaxdist.errors import Refused
-from jaxdist.run.reports.comparison import final_values, spread
+from jaxdist.run.reports.comparison import Run, direction, final_values, spread
 from jaxdist.run.reports.seeds import Group
-from jaxdist.storage.metric_lines import as_text, better_of, metric_names, read_target
+from jaxdist.storage.metric_lines import Target, as_text, metric_names, read_target
 from jaxdist.supervise.goodput import TRAINING
 from jaxdist.supervise.terminal import printable
 
@@ -33,24 +33,6 @@ COSTS: tuple[tuple[str, str, Form], ...] = (
 )
 
 
-class Target(NamedTuple):
-    """A value that a metric has to reach.
-
-    Attributes:
-      metric: `EVALUATION/METRIC`, or `loss`.
-      value: the value.
-      end: whether higher or lower values are better.
-    """
-
-    metric: str
-    value: float
-    end: str
-
-    def __str__(self) -> str:
-        """A phrase: `test/accuracy of at least 0.95`."""
-        return f"{self.metric} of at {'least' if self.end == 'higher' else 'most'} {self.value:g}"
-
-
 class Table(NamedTuple):
     """A table of groups, best first.
 
@@ -65,15 +47,6 @@ class Table(NamedTuple):
     rows: list[tuple[int, list[list[float]]]]
 
 
-def direction(groups: Sequence[Group], metric: str) -> str:
-    """Whether higher or lower values of a metric are better; empty if unknown, or if runs disagree."""
-    if metric == "loss":
-        return "lower"
-    runs = [run for group in groups for run in group.runs]
-    ends = {better_of(run.record, metric) for run in runs if metric in final_values(run)}
-    return ends.pop() if len(ends) == 1 else ""
-
-
 def target(text: str, groups: Sequence[Group]) -> Target:
     """Reads `--target METRIC=VALUE`.
 
@@ -82,17 +55,22 @@ def target(text: str, groups: Sequence[Group]) -> Target:
     """
     names = [
         "loss",
-        *metric_names(line for group in groups for run in group.runs for line in run.lines),
+        *metric_names(line for run in runs_of(groups) for line in run.lines),
     ]
-    metric, value = read_target("--target", text, example=names[-1])
-    if metric not in names:
-        raise Refused(f"--target {text}: no run has {metric}; write one of {', '.join(names)}")
-    if not (end := direction(groups, metric)):
+    goal = read_target("--target", text, example=names[-1])
+    if goal.metric not in names:
+        raise Refused(f"--target {text}: no run has {goal.metric}; write one of {', '.join(names)}")
+    if not (end := direction(goal.metric, runs_of(groups))):
         raise Refused(
-            f"--target {text}: the runs do not record whether higher or lower values of {metric} are better; "
-            'write better="higher" or better="lower" in the evaluation of the task'
+            f"--target {text}: the runs do not record whether higher or lower values of {goal.metric} are "
+            'better; write better="higher" or better="lower" in the evaluation of the task'
         )
-    return Target(metric, value, end)
+    return goal._replace(end=end)
+
+
+def runs_of(groups: Sequence[Group]) -> list[Run]:
+    """The runs of all groups."""
+    return [run for group in groups for run in group.runs]
 
 
 def ranked(groups: Sequence[Group], goal: Target | None = None) -> Table:
@@ -110,7 +88,7 @@ def ranked(groups: Sequence[Group], goal: Target | None = None) -> Table:
     counts: dict[str, list[list[float]]] = {"runs": [[len(values)] for values in lasts]}
     if goal:
         ends = [
-            [*filter(None, (_reached(run.lines, goal) for run in group.runs))] for group in groups
+            [*filter(None, (goal.first_line(run.lines) for run in group.runs))] for group in groups
         ]
         counts["reached by"] = [[len(lines)] for lines in ends]
         costs = {
@@ -127,7 +105,7 @@ def ranked(groups: Sequence[Group], goal: Target | None = None) -> Table:
     else:
         costs = {word: (form, _values(lasts, key)) for key, word, form in COSTS}
         finals = {name: (as_text, _values(lasts, name)) for name in metrics}
-        sign = {"higher": -1, "lower": 1, "": 0}[direction(groups, metrics[0])]
+        sign = {"higher": -1, "lower": 1, "": 0}[direction(metrics[0], runs_of(groups))]
         keys = [(0.0, sign * mean(values)) for values in _values(lasts, metrics[0])]
     columns = {head: ("{:.0f}".format, cells) for head, cells in counts.items()}
     columns |= {**costs, **finals} if goal else {**finals, **costs}
@@ -142,15 +120,6 @@ def ranked(groups: Sequence[Group], goal: Target | None = None) -> Table:
     order = sorted(range(len(groups)), key=lambda i: [math.inf if x != x else x for x in keys[i]])
     rows = [(i, [cells[i] for _, cells in columns.values()]) for i in order]
     return Table([*columns], [form for form, _ in columns.values()], rows)
-
-
-def _reached(lines: Sequence[Mapping[str, Any]], goal: Target) -> Mapping[str, Any] | None:
-    """The first line in which a metric has reached its target."""
-    sign = 1 if goal.end == "higher" else -1
-    for line in lines:
-        if sign * line.get(goal.metric, math.nan) >= sign * goal.value:
-            return line
-    return None
 
 
 def _values(lines: Sequence[Sequence[Mapping[str, Any]]], key: str) -> list[list[float]]:

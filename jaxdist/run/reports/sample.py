@@ -7,6 +7,7 @@ from typing import Any
 
 from jaxdist.storage.metric_lines import (
     BEGIN,
+    Target,
     is_evaluated,
     may_be_evaluated,
     parsed,
@@ -32,7 +33,7 @@ class Sample:
     """
 
     def __init__(
-        self, *, target: tuple[str, float] | None = None, add_fields: AddFields | None = None
+        self, *, target: Target | None = None, add_fields: AddFields | None = None
     ) -> None:
         self._target = target
         self._add_fields = [simulated_shares(), *([add_fields] if add_fields else [])]
@@ -69,8 +70,8 @@ class Sample:
             for name in line.keys() - self._newest.keys():
                 self._first[name] = line
         self._newest.update(dict.fromkeys(line, line))
-        if self._target and self._target[0] in line:
-            metric, value = self._target
+        if self._target and self._target.metric in line:
+            metric, value, _ = self._target
             for sign in (-1, 1):
                 if sign * line[metric] >= sign * value:
                     self._first.setdefault(sign, line)
@@ -100,13 +101,13 @@ class Sample:
 def sampled(
     lines: Iterable[Line],
     *,
-    target: tuple[str, float] | None = None,
+    target: Target | None = None,
     add_fields: AddFields | None = None,
 ) -> list[Line]:
     """The lines of a `Sample`.
 
     >>> lines = [{"step": step, "loss": 1 / step} for step in range(1, 100_001)]
-    >>> less = sampled(lines, target=("loss", 1 / 777))
+    >>> less = sampled(lines, target=Target("loss", 1 / 777))
     >>> len(less), [line["step"] for line in less if line["step"] in (1, 777, 778, 100_000)]
     (3127, [1, 777, 100000])
     """
@@ -119,7 +120,7 @@ def sampled(
 def read_sample(
     folder: Path,
     *,
-    target: tuple[str, float] | None = None,
+    target: Target | None = None,
     add_fields: AddFields | None = None,
     say: Callable[[str], None] = lambda line: None,
 ) -> list[Line]:

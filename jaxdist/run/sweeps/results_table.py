@@ -7,13 +7,12 @@ from typing import Any
 
 import numpy as np
 
-from jaxdist.run.early_stopping import Target
 from jaxdist.run.record.run_folder import read_record
 from jaxdist.run.reports import code_versions
-from jaxdist.run.reports.comparison import Run, final_values, spread
+from jaxdist.run.reports.comparison import Run, best_of, direction, final_values, spread
 from jaxdist.run.reports.sample import read_sample
 from jaxdist.run.sweeps.sweep import Member
-from jaxdist.storage.metric_lines import better_of, metric_names
+from jaxdist.storage.metric_lines import Target, metric_names
 from jaxdist.supervise.terminal import printable
 from jaxdist.tables import aligned
 
@@ -74,27 +73,27 @@ def table_of(
     if until:
         groups = {name: groups[name] for name in steps}
     lasts = {name: [final_values(run) for run in runs] for name, runs in groups.items()}
-    records = [run.record for runs in groups.values() for run in runs]
-    every = [last for values in lasts.values() for last in values]
-    rows = [["run", "runs", "loss"]]
-    ends = {}
-    for metric in metric_names(every):
-        directions = {better_of(record, metric) for record in records}
-        ends[metric] = directions.pop() if len(directions) == 1 else ""
-        rows[0].append(f"{metric} ({ends[metric]})" if ends[metric] else metric)
-    means = {
-        metric: {
-            name: float(np.mean([last.get(metric, math.nan) for last in values]))
-            for name, values in lasts.items()
-        }
-        for metric in ends
+    every = [run for runs in groups.values() for run in runs]
+    metrics = metric_names(last for values in lasts.values() for last in values)
+    ends = {metric: direction(metric, every) for metric in metrics}
+    heads = [f"{metric} ({end})" if end else metric for metric, end in ends.items()]
+    rows = [["run", "runs", "loss", *heads]]
+    best = {
+        metric: best_of(
+            {
+                name: float(np.mean([last.get(metric, math.nan) for last in values]))
+                for name, values in lasts.items()
+            },
+            end,
+        )
+        for metric, end in ends.items()
     }
     for name, values in lasts.items():
         cells = [spread([last.get(key, math.nan) for last in values]) for key in ("loss", *ends)]
-        stars = ["", *("*" if _is_best(name, means[key], end) else "" for key, end in ends.items())]
+        stars = ["", *("*" if name in best[key] else "" for key in ends)]
         rows.append([name, str(len(values)), *map(str.__add__, cells, stars)])
     if until:
-        heads = ["reached by", f"steps until {until.value:g}"]
+        costs = ["reached by", f"steps until {until.value:g}"]
         cells = [
             [
                 str(len(of)),
@@ -103,7 +102,7 @@ def table_of(
             for name, of in steps.items()
         ]
         rows = [
-            [*row[:2], *more, *row[2:]] for row, more in zip(rows, [heads, *cells], strict=True)
+            [*row[:2], *more, *row[2:]] for row, more in zip(rows, [costs, *cells], strict=True)
         ]
     numbers = range(1, len(rows[0]))
     for head, texts in more.items():
@@ -117,18 +116,12 @@ def _steps_until(groups: Mapping[str, Sequence[Run]], until: Target) -> dict[str
     """The steps of the runs that have reached a target, by group, best group first."""
     steps = {}
     for name, runs in groups.items():
-        each = [until.first_step(run.lines, better_of(run.record, until.metric)) for run in runs]
-        steps[name] = [step for step in each if not math.isnan(step)]
+        ends = [until._replace(end=direction(until.metric, [run])) for run in runs]
+        lines = [end.first_line(run.lines) for end, run in zip(ends, runs, strict=True)]
+        steps[name] = [line["step"] for line in lines if line]
 
     def rank(name: str) -> tuple[float, float]:
         reached = steps[name]
         return -len(reached) / len(groups[name]), float(np.mean(reached)) if reached else 0.0
 
     return {name: steps[name] for name in sorted(steps, key=rank)}
-
-
-def _is_best(name: str, means: Mapping[str, float], end: str) -> bool:
-    finite = [value for value in means.values() if math.isfinite(value)]
-    if not end or len(finite) < 2:
-        return False
-    return means[name] == (max(finite) if end == "higher" else min(finite))

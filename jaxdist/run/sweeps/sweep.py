@@ -14,7 +14,7 @@ from jaxdist.arguments import is_count
 from jaxdist.errors import NotFinite, Refused
 from jaxdist.run import config_file
 from jaxdist.run.config_file import Config, record_fields
-from jaxdist.run.early_stopping import Target, stop_at
+from jaxdist.run.early_stopping import stop_at
 from jaxdist.run.loop.train import train
 from jaxdist.run.record import run_folder
 from jaxdist.run.reports import code_versions
@@ -23,6 +23,7 @@ from jaxdist.run.sweeps.groups import group_by_program, why_not_grouped
 from jaxdist.run.sweeps.progress_lines import counted
 from jaxdist.run.sweeps.train_together import train_together
 from jaxdist.storage import file_lock, manifest
+from jaxdist.storage.metric_lines import Target
 from jaxdist.supervise import protocol
 
 SEED = "seed"

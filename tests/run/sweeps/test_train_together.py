@@ -11,10 +11,9 @@ import runs
 from jaxdist.checkpoint import step_folders
 from jaxdist.errors import Refused
 from jaxdist.run import config_file
-from jaxdist.run.early_stopping import Target
 from jaxdist.run.sweeps import results_table, sweep, train_together
 from jaxdist.run.sweeps.groups import group_by_program
-from jaxdist.storage.metric_lines import MEASURED
+from jaxdist.storage.metric_lines import MEASURED, Target
 
 CONFIG = '''"""Two workers fit a line."""
 
