@@ -244,6 +244,12 @@ def _cell(value: Any, where: str) -> tuple[Kind | None, Any]:
     )
 
 
+def cell_text(value: Any, where: str) -> str:
+    """A value of a spreadsheet as text; empty if it is missing."""
+    kind, value = _cell(value, where)
+    return "" if kind is None else _as_text(kind, value)
+
+
 def _as_text(kind: Kind, value: Any) -> str:
     """A value of a column that also holds others, in a form that is read in the same way everywhere."""
     if kind == "text":

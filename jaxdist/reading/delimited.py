@@ -5,14 +5,14 @@ import io
 import re
 from collections.abc import Collection, Iterator
 from itertools import islice
-from typing import Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import numpy as np
 
 from jaxdist.errors import Refused
 from jaxdist.reading.cells import Cells, as_written, from_arrow, plain
 from jaxdist.reading.encodings import as_utf8
-from jaxdist.reading.sheet import Sheet, column_names, header_row, made_of, no_column
+from jaxdist.reading.sheet import Fit, Rows, Sheet, column_names, header_row, made_of, no_column
 
 SEPARATORS = ",;\t|"
 FIRST = 100  # the lines in which a header is looked for
@@ -61,11 +61,8 @@ def read(
     >>> {name: cells.texts for name, cells in sheet.columns.items()}, sheet.place(0)
     ({'age': ['31'], 'defaulted': ['no']}, 'loans.csv, line 4')
     """
-    text = as_utf8(content, name, encoding)
-    if b'\\"' in text and ESCAPED.search(text):
-        text = re.sub(rb'\\(["\\])', lambda x: b'""' if x[1] == b'"' else x[1], text)
-    declared = DECLARED.match(text)
-    head, widest = _head(text, name, wanted, declared[1].decode() if declared else SEPARATORS)
+    text, declared = _text(content, name, encoding)
+    head, widest = _head(text, name, wanted, declared or SEPARATORS)
     if head is None and not declared:  # R separates columns by a space, and others by several
         text = SPACES.sub(b"", text)
         head, _ = _head(text, name, wanted, " ")
@@ -78,6 +75,50 @@ def read(
         return f"{name}, line {line}"
 
     return made_of(name, head.names, _columns(text, head, name), place, wanted)
+
+
+def rows(content: bytes, name: str, fit: Fit, *, encoding: str | None, words: int) -> Rows:
+    """The rows by the separator that fits best; see `table_files.rows`.
+
+    >>> rows(b'a;1,5\\n\\n"b;c";2', "a.csv", lambda x: len(x.cells[-1]), encoding=None, words=1)
+    Rows(cells=[['a', '1,5'], ['b;c', '2']], numbers=[1, 3], separator=';')
+    """
+    encoded, declared = _text(content, name, encoding)
+    text = encoded.decode()
+    separators = declared or f"{SEPARATORS} "
+    return max(
+        (_split(text, x, words) for x in separators if x in text or x == separators[0]), key=fit
+    )
+
+
+def _text(content: bytes, name: str, encoding: str | None) -> tuple[bytes, str]:
+    """The text with quotes as Excel writes them, and the separator that it declares, if any."""
+    text = as_utf8(content, name, encoding)
+    if b'\\"' in text and ESCAPED.search(text):
+        text = re.sub(rb'\\(["\\])', lambda x: b'""' if x[1] == b'"' else x[1], text)
+    declared = DECLARED.match(text)
+    return text, declared[1].decode() if declared else ""
+
+
+def _split(text: str, separator: str, words: int) -> Rows:
+    """The rows that are not empty; if a quote does not close, each line is one."""
+
+    def numbered(**options: Any) -> list[tuple[int, list[str]]]:
+        reader = csv.reader(io.StringIO(text, newline=""), delimiter=separator, **options)
+        return [*_numbered(reader, 0)]
+
+    if separator == " ":
+        lines = enumerate(text.split("\n"), 1)
+        made = [(number, row) for number, line in lines if (row := line.split(None, words - 1))]
+    else:
+        # Where a row begins with a quote, one after a space opens a cell too.
+        quoted = text.rstrip().rpartition("\n")[2].startswith('"')
+        try:
+            made = numbered(strict=True, skipinitialspace=quoted)
+        except csv.Error:
+            plainly = numbered(quoting=csv.QUOTE_NONE)
+            made = [(number, [cell.strip('"') for cell in row]) for number, row in plainly]
+    return Rows([row for _, row in made], [number for number, _ in made], separator)
 
 
 def _head(
@@ -180,9 +221,13 @@ def _uneven_columns(text: bytes, head: Head, name: str) -> list[Cells]:
 def _rows(text: bytes, head: Head) -> Iterator[tuple[int, list[str]]]:
     """The rows below the header, each with the number of its line."""
     lines = io.TextIOWrapper(io.BytesIO(memoryview(text)[head.start :]), "utf-8", newline="")
-    reader = csv.reader(lines, delimiter=head.separator, quoting=head.quoting)
-    before = head.lines
+    return _numbered(csv.reader(lines, delimiter=head.separator, quoting=head.quoting), head.lines)
+
+
+def _numbered(reader: Any, above: int) -> Iterator[tuple[int, list[str]]]:
+    """The rows of a `csv.reader` that are not empty, each with the number of its first line."""
+    before = above
     for row in reader:
         if row:
             yield before + 1, row
-        before = head.lines + reader.line_num
+        before = above + reader.line_num

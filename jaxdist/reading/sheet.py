@@ -44,6 +44,24 @@ class Sheet(NamedTuple):
         return max((len(cells.values) for cells in self.columns.values()), default=0)
 
 
+class Rows(NamedTuple):
+    """The cells of a table as they are written, with its header and its titles, if it has any.
+
+    Attributes:
+      cells: of each row.
+      numbers: of the line in which each row begins.
+      separator: of the columns; empty if the file is no text.
+    """
+
+    cells: list[list[str]]
+    numbers: Sequence[int]
+    separator: str = ""
+
+
+# How well a reading of a file has what is looked for; 0: not at all.
+Fit = Callable[[Rows], float]
+
+
 def without_empty_rows(sheet: Sheet) -> Sheet:
     """The table without empty rows, and without headers that stand between rows of joined files.
 

@@ -17,8 +17,16 @@ import numpy as np
 
 from jaxdist.errors import Refused
 from jaxdist.reading import delimited, workbook
-from jaxdist.reading.cells import from_arrow, from_objects
-from jaxdist.reading.sheet import Sheet, header_row, made_of, no_column, without_empty_rows
+from jaxdist.reading.cells import cell_text, from_arrow, from_objects
+from jaxdist.reading.sheet import (
+    Fit,
+    Rows,
+    Sheet,
+    header_row,
+    made_of,
+    no_column,
+    without_empty_rows,
+)
 from jaxdist.storage import home
 
 # How files begin, whatever their names end in.
@@ -64,6 +72,31 @@ def read(
     return [without_empty_rows(each) for each in made]
 
 
+def rows(
+    path: Path, fit: Fit, *, encoding: str | None = None, sheet: str | None = None, words: int = 0
+) -> Rows:
+    """Reads a table whose columns need no names, and whose rows may differ in length.
+
+    Args:
+      path: a text, a workbook or Parquet, packed or not.
+      fit: chooses the separator of a text, and the sheet of a workbook.
+      encoding: see `read`.
+      sheet: see `read`.
+      words: the most cells of a row that spaces separate; the last has the rest. 0: any number.
+
+    Raises:
+      Refused: the file can not be read, or several sheets fit.
+    """
+    content = _content(path)
+    if not isinstance(content, bytes):
+        columns = ([cell_text(x, path.name) for x in column.to_pylist()] for column in content)
+        cells = [content.column_names, *map(list, zip(*columns, strict=True))]
+        return Rows(cells, range(len(cells)))
+    if content.startswith((ZIP, OLD_EXCEL)):
+        return workbook.rows(content, path.name, fit, sheet=sheet)
+    return delimited.rows(content, str(path), fit, encoding=encoding, words=words)
+
+
 def _read(
     files: Any, wanted: Collection[str], *, encoding: str | None, sheet: str | None
 ) -> list[Sheet]:
@@ -72,12 +105,12 @@ def _read(
             _file(path, wanted, encoding=encoding, sheet=sheet) for path in _paths(os.fspath(files))
         ]
     if isinstance(files, Mapping):
-        return [_rows([files], wanted) if _is_row(files) else _values(files, wanted)]
+        return [_of_rows([files], wanted) if _is_row(files) else _values(files, wanted)]
     if hasattr(files, "__arrow_c_stream__"):
         return [_frame(files, wanted)]
     if isinstance(files, Sequence) and files:
         if all(map(_is_row, files)):
-            return [_rows(files, wanted)]
+            return [_of_rows(files, wanted)]
         return [
             made for each in files for made in _read(each, wanted, encoding=encoding, sheet=sheet)
         ]
@@ -114,13 +147,12 @@ def _is_table(name: str) -> bool:
     return not BESIDE.match(name)
 
 
-def _file(path: Path, wanted: Collection[str], *, encoding: str | None, sheet: str | None) -> Sheet:
-    """Reads a file by its content, for many a table of text is named .xls."""
+def _content(path: Path) -> Any:
+    """The unpacked bytes of a file, or its table if it is Parquet."""
     try:
         content = path.read_bytes()
     except OSError as error:
         raise Refused(f"{path}: {error.strerror}") from None
-    name, table = path.name, None
     try:
         for start, unpack in PACKED.items():
             if content.startswith(start):
@@ -131,13 +163,19 @@ def _file(path: Path, wanted: Collection[str], *, encoding: str | None, sheet: s
             import pyarrow as pa
             from pyarrow import parquet
 
-            table = parquet.read_table(pa.BufferReader(content))
+            return parquet.read_table(pa.BufferReader(content))
     except Refused:
         raise
     except DAMAGED as error:
         raise Refused(f"{path} is damaged ({error}); download it again") from None
-    if table is not None:
-        return _arrow(table, name, wanted)
+    return content
+
+
+def _file(path: Path, wanted: Collection[str], *, encoding: str | None, sheet: str | None) -> Sheet:
+    """Reads a file by its content, for many a table of text is named .xls."""
+    name, content = path.name, _content(path)
+    if not isinstance(content, bytes):
+        return _arrow(content, name, wanted)
     if not content.strip():
         raise Refused(f"{path} is empty")
     if content.startswith((ZIP, OLD_EXCEL)):
@@ -187,7 +225,7 @@ def _arrow(table: Any, name: str, wanted: Collection[str]) -> Sheet:
     return made_of(name, names, columns, lambda row: f"{name}, row {row + 1}", wanted)
 
 
-def _rows(rows: Sequence[Mapping[str, Any]], wanted: Collection[str]) -> Sheet:
+def _of_rows(rows: Sequence[Mapping[str, Any]], wanted: Collection[str]) -> Sheet:
     names = dict.fromkeys(name for row in rows for name in row)
     return _values({name: [row.get(name) for row in rows] for name in names}, wanted)
 

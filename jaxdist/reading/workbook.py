@@ -7,8 +7,8 @@ from collections.abc import Collection
 from typing import Any
 
 from jaxdist.errors import Refused
-from jaxdist.reading.cells import from_objects, plain
-from jaxdist.reading.sheet import Sheet, column_names, header_row, made_of, no_column
+from jaxdist.reading.cells import cell_text, from_objects, plain
+from jaxdist.reading.sheet import Fit, Rows, Sheet, column_names, header_row, made_of, no_column
 
 FIRST = 100  # the rows in which a header is looked for
 UNCOMPUTED, FORMULA = b'fullCalcOnLoad="1"', re.compile(rb'<c r="([A-Z]+\d+)"[^>]*><f\b')
@@ -27,6 +27,49 @@ def read(content: bytes, name: str, wanted: Collection[str], *, sheet: str | Non
       Refused: python-calamine is not installed, the file is damaged or has a password, no sheet or several
         have the columns, or no program has computed its formulas.
     """
+    grids, titles = _grids(content, name, sheet)
+    texts = {
+        title: [[plain(str(cell)) for cell in row] for row in grid[:FIRST]]
+        for title, grid in grids.items()
+    }
+    headers = {title: header_row(rows, wanted) for title, rows in texts.items()}
+    fitting = [title for title, header in headers.items() if header is not None]
+    if not fitting:
+        widest = max((row for rows in texts.values() for row in rows), key=len, default=[])
+        raise Refused(no_column(name, wanted, widest))
+    title, where = _only(fitting, titles, content, name)
+    header = headers[title] or 0
+    names, grid = column_names(texts[title], header, f"{where}, row {header + 1}"), grids[title]
+    rows = [
+        number
+        for number in range(header + 1, len(grid))
+        if any(cell != "" for cell in grid[number])
+    ]
+    columns = [
+        from_objects(
+            [grid[row][i] if i < len(grid[row]) else None for row in rows], f"{where}: {column}"
+        )
+        for i, column in enumerate(names)
+    ]
+    return made_of(where, names, columns, lambda row: f"{where}, row {rows[row] + 1}", wanted)
+
+
+def rows(content: bytes, name: str, fit: Fit, *, sheet: str | None = None) -> Rows:
+    """The rows of the only sheet that fits, or of the first if none does; see `read`."""
+    grids, titles = _grids(content, name, sheet)
+    tables = {
+        title: Rows([[cell_text(x, name) for x in row] for row in grid], range(1, len(grid) + 1))
+        for title, grid in grids.items()
+    }
+    fitting = [title for title, table in tables.items() if fit(table)]
+    title, _ = _only(fitting or [*tables][:1], titles, content, name)
+    return tables[title]
+
+
+def _grids(
+    content: bytes, name: str, sheet: str | None
+) -> tuple[dict[str, list[list[Any]]], list[str]]:
+    """The cells of one sheet or of all, and the titles of all."""
     try:
         from python_calamine import CalamineError, CalamineWorkbook
     except ModuleNotFoundError:
@@ -43,36 +86,19 @@ def read(content: bytes, name: str, wanted: Collection[str], *, sheet: str | Non
         raise Refused(
             f"{name} can not be read ({error}); save it again, without a password"
         ) from None
-    texts = {
-        title: [[plain(str(cell)) for cell in row] for row in grid[:FIRST]]
-        for title, grid in grids.items()
-    }
-    headers = {title: header_row(rows, wanted) for title, rows in texts.items()}
-    fitting = [title for title, header in headers.items() if header is not None]
-    if not fitting:
-        widest = max((row for rows in texts.values() for row in rows), key=len, default=[])
-        raise Refused(no_column(name, wanted, widest))
-    if len(fitting) > 1:
+    return grids, book.sheet_names
+
+
+def _only(fitting: list[str], titles: list[str], content: bytes, name: str) -> tuple[str, str]:
+    """The title of the sheet that is read, and what messages call it."""
+    title, *others = fitting
+    if others:
         raise Refused(
-            f"{name} has these columns in the sheets {', '.join(fitting)}; write sheet={fitting[0]!r}"
+            f"{name} has these columns in the sheets {', '.join(fitting)}; write sheet={title!r}"
         )
-    (title,) = fitting
-    header = headers[title] or 0
-    where = name if len(book.sheet_names) == 1 else f"{name}, sheet {title}"
-    _check_formulas(content, book.sheet_names.index(title) + 1, where)
-    names, grid = column_names(texts[title], header, f"{where}, row {header + 1}"), grids[title]
-    rows = [
-        number
-        for number in range(header + 1, len(grid))
-        if any(cell != "" for cell in grid[number])
-    ]
-    columns = [
-        from_objects(
-            [grid[row][i] if i < len(grid[row]) else None for row in rows], f"{where}: {column}"
-        )
-        for i, column in enumerate(names)
-    ]
-    return made_of(where, names, columns, lambda row: f"{where}, row {rows[row] + 1}", wanted)
+    where = name if len(titles) == 1 else f"{name}, sheet {title}"
+    _check_formulas(content, titles.index(title) + 1, where)
+    return title, where
 
 
 def _grid(sheet: Any) -> list[list[Any]]:

@@ -258,6 +258,8 @@ SAVED = {
     "spaces, decimal commas": "1,5 2,5\n0,25 1250,0\n",
     "title, header, empty lines": "Run 3, in s\n\nworker 0,worker 1\n\n1.5,2.5\n.25,1250\n\n",
     "quoted": '"1.5", "2.5"\n"0.25","1,250.0"\n',
+    "quoted after spaces": '"1.5", "2.5"\n"0.25", "1,250.0"\n',
+    "a declared separator": "sep=;\n1,5;2,5\n0,25;1250\n",
     "thousands with commas": "1.5;2.5\n0.25;1,250.0\n",
     "units": "1,5 s;2,5 s\n0,25 s;1250 s\n",
     "an emptied column": "1.5,2.5,\n0.25,1250,\n",
@@ -272,6 +274,28 @@ def test_a_table_is_read_as_people_save_it(tmp_path, kind, encoding):
     clock = jd.clock.recorded(file)
     rows = [clock.seconds(jnp.full(2, t, jnp.int32), jnp.zeros(2)).tolist() for t in (0, 1)]
     assert rows == [[1.5, 2.5], [0.25, 1250]]
+
+
+def test_a_workbook_is_read_like_a_text(tmp_path):
+    import pandas as pd
+
+    file, seconds = tmp_path / "SECONDS.XLSX", [[1.5, 2.5], [0.25, 1250]]
+    with pd.ExcelWriter(file, engine="openpyxl") as book:
+        pd.DataFrame([["Measured in May"]]).to_excel(
+            book, sheet_name="Notes", header=False, index=False
+        )
+        for name, factor in {"May": 1, "June": 2}.items():
+            frame = factor * pd.DataFrame(seconds, columns=["worker 0", "worker 1"])
+            frame.to_excel(book, sheet_name=name, index=False, startrow=1)
+    with pytest.raises(jd.Refused, match="sheets May, June; write sheet='May'"):
+        jd.clock.recorded(file)
+    frame.to_parquet(tmp_path / "june.parquet")
+    for clock in (
+        jd.clock.recorded(file, sheet="June"),
+        jd.clock.recorded(tmp_path / "june.parquet"),
+    ):
+        rows = [clock.seconds(jnp.full(2, t, jnp.int32), jnp.zeros(2)).tolist() for t in (0, 1)]
+        assert rows == [[3, 5], [0.5, 2500]]
 
 
 @pytest.mark.parametrize("name", BAD)

@@ -3,6 +3,7 @@
 import json
 import math
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -11,22 +12,25 @@ import jax.numpy as jnp
 import numpy as np
 
 from jaxdist.errors import Refused
-from jaxdist.reading.number_table import numbers
 from jaxdist.reading.text_files import as_text
 from jaxdist.simulation.clock.base import Clock, check_seconds
+from jaxdist.simulation.clock.seconds_table import read_seconds
 
 # Limited, because a trace becomes a constant of the compiled program.
 TRACE_BYTES = 16 * 2**20
+TABLES = (".csv", ".tsv", ".parquet", ".ods", ".xls", ".xlsb", ".xlsm", ".xlsx")
 
 Window = tuple[int, float, float]
 
 
-def recorded(file: str | Path) -> Clock:
+def recorded(file: str | Path, *, encoding: str | None = None, sheet: str | None = None) -> Clock:
     """Measured durations, read from a file. After the last row the first one follows again.
 
     Args:
       file: seconds [T, W]; row t holds the durations of gradient t of all workers. A `.json` list of T lists
-        of W numbers, a `.csv` of T lines as any spreadsheet saves it, or a `.npy`. At most 16 MiB.
+        of W numbers, a `.npy`, or a table of T rows as any spreadsheet saves it. At most 16 MiB.
+      encoding: of a table that does not tell it: `"cp1252"`, for example.
+      sheet: of a workbook; None: the only one that ends with numbers.
 
     Raises:
       Refused: the file does not exist, has another format, is too large or is not a table, or a duration is
@@ -42,9 +46,12 @@ def recorded(file: str | Path) -> Clock:
       recorded(seconds.csv, 2 rows of 2 workers)
     """
     path = Path(file)
-    read = {".json": _json, ".csv": _csv, ".npy": _npy}.get(path.suffix)
+    tables = dict.fromkeys(TABLES, partial(read_seconds, encoding=encoding, sheet=sheet))
+    read = {".json": _json, ".npy": _npy, **tables}.get(path.suffix.lower())
     if read is None:
-        raise Refused(f"{path}: expected a trace in .json, .csv or .npy; write it as one of them")
+        raise Refused(
+            f"{path}: expected a trace in .json, .npy, .csv or .xlsx; write it as one of them"
+        )
     if not path.is_file():
         raise Refused(f"{path}: no such file; write the path of a trace of seconds [T, W]")
     size = path.stat().st_size
@@ -54,7 +61,7 @@ def recorded(file: str | Path) -> Clock:
             "repeats anyway"
         )
     try:
-        table = read(path)
+        table = np.asarray(read(path))
     except Refused:
         raise
     except (ValueError, RecursionError, EOFError) as error:
@@ -161,10 +168,6 @@ def with_messages(clock: Clock, seconds: float) -> Clock:
 
 def _json(path: Path) -> np.ndarray:
     return np.asarray(json.loads(as_text(path.read_bytes(), str(path))))
-
-
-def _csv(path: Path) -> np.ndarray:
-    return np.asarray(numbers(path.read_bytes(), str(path)))
 
 
 def _npy(path: Path) -> np.ndarray:

@@ -171,6 +171,7 @@ TABLES = {
     "a header and no quotes": "file,text\n{0}.wav,Hello, you\n{1}.wav,Good, bye\n",
     "a space after each comma": "{0}.wav, Hello, you\n{1}.wav, good bye\n",
     "quotes": 'sep=,\nTexts,,\nfile,text,who\n"{0}.wav","Hello,\nyou",ann\n{1}.wav,Good bye,bob\n',
+    "quotes after a backslash": '{0}.wav,"\\"Hello\\", you"\n{1}.wav,"Good bye"\n',
     "a quote that does not close": '{0}.wav,"Hello, you\n{1}.wav,"Good bye"\n',
 }
 
@@ -192,6 +193,15 @@ def test_a_workbook_is_read_with_a_header_and_without(folder, tmp_path):
         with pytest.warns(UserWarning, match="22 of 24 sounds are left out"):
             recordings = jd.data.sounds.load(folder, tmp_path / "a.xlsx")
         assert recordings.texts == ["hello you", "good bye"]
+
+
+def test_a_table_of_texts_may_be_packed_or_parquet(folder, tmp_path):
+    frame = pd.DataFrame({"file": ["000.wav", "017.wav"], "text": ["Hello, you", "Good bye"]})
+    frame.to_csv(tmp_path / "a.csv.gz")
+    frame.to_parquet(tmp_path / "a.parquet")
+    for name in "a.csv.gz", "a.parquet":
+        with pytest.warns(UserWarning, match="22 of 24 sounds are left out"):
+            assert jd.data.sounds.load(folder, tmp_path / name).texts == ["hello you", "good bye"]
 
 
 def test_of_several_sheets_one_is_chosen(folder, tmp_path):

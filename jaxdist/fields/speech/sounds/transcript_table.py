@@ -1,23 +1,16 @@
 """Reads tables that tell what is said in each recording, as corpora of speech have them in many forms."""
 
-import contextlib
-import csv
-import io
 import statistics
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from pathlib import Path, PurePosixPath
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from jaxdist.errors import Refused
-from jaxdist.reading import table_files as files
+from jaxdist.reading import table_files
 from jaxdist.reading.encodings import as_utf8
-from jaxdist.reading.sheet import header_row, no_column, same_name
-from jaxdist.reading.texts import texts_of
+from jaxdist.reading.sheet import Rows, header_row, no_column, same_name
 
-SPACE = " "  # separates the name from a text without quotes, as in LibriSpeech
-SEPARATORS = f"\t|,;{SPACE}"
-WORKBOOKS = (".ods", ".xls", ".xlsb", ".xlsm", ".xlsx")
 # What the column of the texts is called, from the most precise name on.
 HEADERS = ("normalized_text", "sentence", "transcript", "transcription", "text", "utterance")
 
@@ -60,7 +53,7 @@ def read_table(
     is left of a row.
 
     Args:
-      file: a text or a workbook.
+      file: see `table_files.rows`.
       sounds: the index of each sound by its names, see `names_of`.
       by: the column of the voices, see `folder.load`.
       column: that of the texts.
@@ -78,16 +71,16 @@ def read_table(
     {7: Transcript(text='Hello, you', voice='')}
     """
     wanted = [name for name in (column, by) if name]
-    if file.suffix.lower() in WORKBOOKS:
-        tables = {"": _of_workbook(file, wanted, sheet)}
-    else:
-        text = text_of(file, encoding)
-        tables = {separator: _rows(text, separator) for separator in SEPARATORS}
-    counts = {separator: _names(rows, sounds) for separator, rows in tables.items()}
-    separator = max(tables, key=lambda x: max(counts[x].values(), default=0))
-    if not counts[separator]:
+
+    def fit(table: Rows) -> int:
+        return max(_names(table.cells, sounds).values(), default=0)
+
+    # Spaces separate only the name from its text, as in LibriSpeech.
+    table = table_files.rows(file, fit, encoding=encoding, sheet=sheet, words=2)
+    rows, separator = [row for row in table.cells if len(row) > 1], table.separator
+    if not (counts := _names(rows, sounds)):
         return {}
-    rows, key = tables[separator], counts[separator].most_common(1)[0][0]
+    key = counts.most_common(1)[0][0]
     known = [
         (i, row) for row in rows if len(row) > key and (i := _index(row[key], sounds)) is not None
     ]
@@ -119,33 +112,6 @@ def text_of(file: Path, encoding: str | None) -> str:
         raise Refused(f"{file} can not be read: {error.strerror}") from None
 
 
-def _of_workbook(file: Path, wanted: Sequence[str], sheet: str | None) -> list[list[str]]:
-    """The rows of the sheet that has the wanted columns, or else one with a usual name."""
-    for names in [wanted] if wanted else [[name] for name in HEADERS]:
-        with contextlib.suppress(Refused):
-            [table] = files.read(file, names, sheet=sheet)
-            break
-    else:
-        [table] = files.read(file, wanted, sheet=sheet)
-    columns = [texts_of(table, name) for name in table.columns]
-    return [[*table.columns], *map(list, zip(*columns, strict=True))]
-
-
-def _rows(text: str, separator: str) -> list[list[str]]:
-    """The rows with two cells or more; quotes belong to the cells if one opens and does not close."""
-
-    def read(**options: Any) -> list[list[str]]:
-        lines = io.StringIO(text, newline="")
-        return [row for row in csv.reader(lines, delimiter=separator, **options) if len(row) > 1]
-
-    if separator == SPACE:
-        return [row for line in text.split("\n") if len(row := line.split(None, 1)) == 2]
-    try:
-        return read(strict=True)
-    except csv.Error:
-        return [[cell.strip('"') for cell in row] for row in read(quoting=csv.QUOTE_NONE)]
-
-
 def _header(above: Sequence[Sequence[str]], wanted: Sequence[str], file: Path) -> list[str]:
     """The names of the columns, if a row above the sounds has those that are wanted, or a usual one."""
     for names in [wanted] if wanted else [[name] for name in HEADERS]:
@@ -170,7 +136,11 @@ def _width(rows: Sequence[Sequence[str]], separator: str) -> int:
 def _names(rows: Sequence[Sequence[str]], sounds: Mapping[str, int]) -> Counter[int]:
     """How many names of sounds each column has."""
     return Counter(
-        place for row in rows for place, cell in enumerate(row) if _index(cell, sounds) is not None
+        place
+        for row in rows
+        if len(row) > 1
+        for place, cell in enumerate(row)
+        if _index(cell, sounds) is not None
     )
 
 

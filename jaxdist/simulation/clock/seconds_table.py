@@ -1,32 +1,22 @@
-"""Reads a table of numbers without names of columns from text, as people and spreadsheets save it."""
+"""Reads a table of seconds, with or without names of columns, as people and spreadsheets save it."""
 
-import csv
-from collections.abc import Iterator, Sequence
+from pathlib import Path
 
 from jaxdist.errors import Refused
-from jaxdist.reading.encodings import as_utf8
+from jaxdist.reading import table_files
 from jaxdist.reading.numerals import Numeral, numeral
+from jaxdist.reading.sheet import Rows
 
-SEPARATORS = ";\t|"
 
-
-def numbers(content: bytes, name: str) -> list[list[float]]:
-    """The rows of a table of numbers.
-
-    Columns are separated by semicolons, tabs, bars, commas or spaces. Empty lines, and lines without a number
-    before the first row, are left out.
-
-    Args:
-      content: of the file.
-      name: of the file, for messages.
+def read_seconds(path: Path, *, encoding: str | None, sheet: str | None) -> list[list[float]]:
+    """The rows of a table of numbers, without empty ones, and without those above the first number.
 
     Raises:
       Refused: a cell is no number, may be two numbers (1,234), or the rows have different lengths.
-
-    >>> numbers(b"worker 0;worker 1\\n1,5;2,5\\n\\n3;4,25\\n", "seconds.csv")
-    [[1.5, 2.5], [3.0, 4.25]]
     """
-    rows = [*_cells(as_utf8(content, name).decode())]
+    read, name = table_files.rows(path, _fit, encoding=encoding, sheet=sheet), str(path)
+    stripped = ([cell.strip() for cell in row] for row in read.cells)
+    rows = [(line, row) for line, row in zip(read.numbers, stripped, strict=True) if any(row)]
     while rows and not any(map(numeral, rows[0][1])):
         rows.pop(0)
     # Spreadsheets end every line with a separator where a column was emptied.
@@ -48,28 +38,12 @@ def numbers(content: bytes, name: str) -> list[list[float]]:
     return table
 
 
-def _cells(text: str) -> Iterator[tuple[int, list[str]]]:
-    """The number of each line that is not empty, and its cells."""
-    lines = [(number, line.strip(" ")) for number, line in enumerate(text.splitlines(), 1)]
-    lines = [(number, line) for number, line in lines if line.strip(f'{SEPARATORS}," ')]
-    separator = _separator([line for _, line in lines])
-    if separator == " ":
-        yield from ((number, line.split()) for number, line in lines)
-        return
-    rows = csv.reader((line for _, line in lines), delimiter=separator, skipinitialspace=True)
-    for (number, _), row in zip(lines, rows, strict=True):
-        yield number, [cell.strip() for cell in row]
-
-
-def _separator(lines: Sequence[str]) -> str:
-    """What separates the columns; the last line decides, for titles stand above."""
-    last = lines[-1] if lines else ""
-    for separator in SEPARATORS:
-        if separator in last:
-            return separator
-    words = last.split()
-    whole = all(word.strip(",") == word and numeral(word) for word in words)
-    return " " if len(words) > 1 and whole else ","
+def _fit(rows: Rows) -> float:
+    """How many cells of the last row are numbers, below 1 unless all are; titles stand above."""
+    filled = ([cell for cell in row if cell.strip()] for row in reversed(rows.cells))
+    last = next(filter(None, filled), [""])
+    numbers = sum(numeral(cell.strip()) is not None for cell in last)
+    return numbers if numbers == len(last) else numbers / (numbers + 1)
 
 
 def _value(cell: str, decimal: bool, where: str) -> float:
