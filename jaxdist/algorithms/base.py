@@ -11,9 +11,9 @@ import optax
 from jaxdist import keys, reduction, worker
 from jaxdist.algorithms import extra_arguments
 from jaxdist.algorithms.rule_state import raw_keys
-from jaxdist.algorithms.shards import rows
 from jaxdist.deprecated import keep_arguments, keep_names
 from jaxdist.errors import Refused
+from jaxdist.reduction import shards
 from jaxdist.simulation.waiting import Synchronization
 from jaxdist.worker.isolated import isolated
 
@@ -189,7 +189,7 @@ class MeanUpdate(NamedTuple):
     def mean(self, grads: Params) -> PyTree:
         """The mean gradient that `step` takes, or this worker's shard of it."""
         if self.sharded:
-            return reduction.scattered_mean(rows(grads, worker.count()), self.dtype)
+            return shards.scattered_mean(grads, self.dtype)
         return reduction.mean(grads)
 
     def __call__(self, grads: Params, state: State, **given: Any) -> State:

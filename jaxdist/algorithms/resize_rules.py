@@ -9,11 +9,10 @@ import numpy as np
 from jax.core import Tracer
 
 from jaxdist import worker
-from jaxdist.algorithms import shards
 from jaxdist.algorithms.base import Resize, State
 from jaxdist.algorithms.rule_state import may_be_raw_key
 from jaxdist.errors import Refused
-from jaxdist.reduction import FeedbackResidual
+from jaxdist.reduction import FeedbackResidual, shards
 
 PyTree = Any
 

@@ -13,7 +13,7 @@ from jax.sharding import NamedSharding, PartitionSpec
 
 from jaxdist.algorithms.base import State
 from jaxdist.errors import Refused
-from jaxdist.execution.pruned_programs import pruned
+from jaxdist.execution.jaxprs import pruned
 from jaxdist.execution.trainer import Trainer
 
 # Rules are NumPy for arrays on the host. Only larger leaves of floating-point numbers stay on the devices,

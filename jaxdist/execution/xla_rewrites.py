@@ -14,6 +14,7 @@
   anything else is done with them. XLA turns `a * b + c` into one operation that rounds once, and `a / b`
   into `a * (1 / b)`, if it fuses both. What it fuses depends on the shapes, and so on how many workers
   share a device.
+- The gradients of a scan over layers are sent layer by layer; see `early_messages`.
 """
 
 import math
@@ -28,6 +29,8 @@ from jax.custom_batching import custom_vmap
 from jax.extend.core import ClosedJaxpr, Jaxpr, Primitive, jaxpr_as_fun, primitives
 
 from jaxdist import worker
+from jaxdist.execution.early_messages import sent_early
+from jaxdist.execution.jaxprs import with_equations
 
 PyTree = Any
 # From the options and operands of an operation to the function that replaces it; None: it stays.
@@ -93,13 +96,9 @@ def _inside(value: Any, call: Callable[..., Any], known: dict[int, Any]) -> Any:
     if not isinstance(value, ClosedJaxpr | Jaxpr):
         return value
     if id(value) not in known:
-        new: Any = value
-        inner = getattr(value, "jaxpr", value)
-        if inner is not value:  # before JAX 0.11, a closed one
-            new = new.replace(jaxpr=_inside(inner, call, known))
-        else:
-            new = new.replace(eqns=[_equation(equation, call, known) for equation in value.eqns])
-        known[id(value)] = new
+        known[id(value)] = with_equations(
+            value, lambda equations: sent_early([_equation(x, call, known) for x in equations])
+        )
     return known[id(value)]
 
 

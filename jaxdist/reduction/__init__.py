@@ -9,7 +9,5 @@ from jaxdist.reduction.reducers import reducer as reducer
 from jaxdist.reduction.routes import Average as Average
 from jaxdist.reduction.routes import average as average
 from jaxdist.reduction.routes import average_bytes as average_bytes
-from jaxdist.reduction.shares import gathered as gathered
-from jaxdist.reduction.shares import scattered_mean as scattered_mean
 from jaxdist.reduction.votes import majority as majority
 from jaxdist.reduction.votes import majority_bytes as majority_bytes

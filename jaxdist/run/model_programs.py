@@ -14,8 +14,8 @@ from jax.extend.core import jaxpr_as_fun
 from jaxdist.algorithms.base import State
 from jaxdist.checkpoint import orbax_arrays
 from jaxdist.execution import program
+from jaxdist.execution.jaxprs import pruned
 from jaxdist.execution.nnx_modules import of_model
-from jaxdist.execution.pruned_programs import pruned
 from jaxdist.execution.state_sharding import default_mesh
 from jaxdist.execution.trainer import Trainer
 from jaxdist.run import readout_steps

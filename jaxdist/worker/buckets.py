@@ -22,6 +22,11 @@ PyTree = Any
 FULL = 8 << 20
 
 
+def is_large(x: jax.Array) -> bool:
+    """Whether an array is sent separately."""
+    return x.size * x.dtype.itemsize >= worker.bucket_bytes()
+
+
 def pack(
     tree: PyTree, *, leading: int = 0, rounds: int = 1
 ) -> tuple[list[jax.Array], Callable[[list[jax.Array]], PyTree]]:

@@ -91,9 +91,30 @@ def permute(tree: PyTree, source: Sequence[int] | np.ndarray) -> PyTree:
     return communicate("permute", tree, plain=plain, lanes=lanes, shape=lambda x: x)
 
 
-def all_gather(tree: PyTree) -> PyTree:
-    """The values of all workers, stacked: leaves `[count(), ...]`, the same for every worker."""
-    return gather(tree)
+def all_gather(tree: PyTree, *, axis: int | None = None) -> PyTree:
+    """The values of all workers, stacked: leaves `[count(), ...]`, the same for every worker.
+
+    Args:
+      tree: this worker's arrays.
+      axis: concatenate them along this axis, in place of a new one.
+    """
+    if axis is None:
+        return gather(tree)
+    workers = current().workers
+    return communicate(
+        "all_gather",
+        tree,
+        plain=lambda x: devices.all_gather(x, axis % x.ndim),
+        lanes=lambda block: devices.all_gather(_joined(block, axis), axis % (block.ndim - 1)),
+        shape=lambda x: _joined(jnp.zeros((workers, *x.shape), x.dtype), axis),
+        common=True,
+    )
+
+
+def _joined(stacked: jax.Array, axis: int) -> jax.Array:
+    """Stacked arrays, concatenated along one of their own axes."""
+    axis %= stacked.ndim - 1
+    return lax.collapse(jnp.moveaxis(stacked, 0, axis), axis, axis + 2)
 
 
 def gather(tree: PyTree, name: str = "all_gather") -> PyTree:

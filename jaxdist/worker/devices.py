@@ -106,12 +106,12 @@ def permute(x: jax.Array, senders: Sequence[int]) -> jax.Array:
     return lax.ppermute(x, current().axis, pairs)
 
 
-def all_gather(block: jax.Array) -> jax.Array:
-    """The blocks of all devices, concatenated: the same on every device."""
+def all_gather(block: jax.Array, axis: int = 0) -> jax.Array:
+    """The blocks of all devices, concatenated along an axis: the same on every device."""
     if size() == 1:
         return block
     kind = "invarying" if is_typed() else "varying"
-    return lax.all_gather(block, current().axis, to=kind, tiled=True)
+    return lax.all_gather(block, current().axis, axis=axis, to=kind, tiled=True)
 
 
 def all_to_all(x: jax.Array) -> jax.Array:
@@ -140,8 +140,8 @@ def sum(x: jax.Array) -> jax.Array:
     return retyped([x])[0]
 
 
-def reduce_scatter(x: jax.Array) -> jax.Array:
-    """The sum over all devices, of which device `d` gets the `d`-th part of the leading axis."""
+def reduce_scatter(x: jax.Array, axis: int) -> jax.Array:
+    """The sum over all devices, of which device `d` gets the `d`-th part of an axis."""
     if size() == 1:
         return x
-    return lax.psum_scatter(x, current().axis, scatter_dimension=0, tiled=True)
+    return lax.psum_scatter(x, current().axis, scatter_dimension=axis, tiled=True)

@@ -148,44 +148,45 @@ def ordered_sum(x: jax.Array) -> jax.Array:
     return lax.squeeze(x, (0,))
 
 
-def reduce_scatter(tree: PyTree, dtype: Any = None) -> PyTree:
+def reduce_scatter(tree: PyTree, dtype: Any = None, *, axis: int = 0) -> PyTree:
     """The sum over workers (under `jd.faulty`: the present ones), of which each worker gets one shard.
 
     Args:
       tree: leaves `[count() * n, ...]`; worker `i` gets rows `i * n` to `(i + 1) * n`.
       dtype: see `mean`.
+      axis: the axis that is split, in place of the leading one.
 
     Returns:
       Leaves `[n, ...]`, this worker's own, in the dtypes of `sum`.
 
     Raises:
-      Refused: the size of the leading axis is not a multiple of the number of workers.
+      Refused: the size of that axis is not a multiple of the number of workers.
     """
-    return jax.tree.map(lambda x: _reduce_scatter(x, dtype), tree)
+    return jax.tree.map(lambda x: _reduce_scatter(x, dtype, axis), tree)
 
 
-def _reduce_scatter(x: jax.Array, dtype: Any) -> jax.Array:
+def _reduce_scatter(x: jax.Array, dtype: Any, axis: int) -> jax.Array:
     workers = count()
     x = _counting(jnp.asarray(x))
-    if x.ndim == 0 or x.shape[0] % workers:
+    if not -x.ndim <= axis < x.ndim or x.shape[axis] % workers:
         raise Refused(
-            f"reduce_scatter was given shape {x.shape}; the size of its leading axis must be a multiple of "
+            f"reduce_scatter was given shape {x.shape}; the size of its axis {axis} must be a multiple of "
             f"the {workers} workers: pad it"
         )
+    axis, size = axis % x.ndim, x.shape[axis] // workers
 
-    def lanes(block: jax.Array) -> jax.Array:
-        summed = devices.reduce_scatter(ordered_sum(block))
-        return summed.reshape(len(block), len(summed) // len(block), *summed.shape[1:])
+    def parts(x: jax.Array, count: int) -> jax.Array:
+        split = x.reshape(*x.shape[:axis], count, size, *x.shape[axis + 1 :])
+        return jnp.moveaxis(split, axis, 0)
 
     wide = _present_term(x.astype(dtype or accumulation_dtype(x.dtype)))
     if current().reproducible or not x.size:  # XLA scatters no empty array
-        rows = wide.reshape(workers, len(x) // workers, *x.shape[1:])
-        return ordered_sum(all_to_all(rows)).astype(x.dtype)
+        return ordered_sum(all_to_all(parts(wide, workers))).astype(x.dtype)
     kept = communicate(
         "reduce_scatter",
         wide,
-        plain=devices.reduce_scatter,
-        lanes=lanes,
-        shape=lambda x: x[: len(x) // workers],
+        plain=lambda x: devices.reduce_scatter(x, axis),
+        lanes=lambda block: parts(devices.reduce_scatter(ordered_sum(block), axis), len(block)),
+        shape=lambda x: lax.slice_in_dim(x, 0, size, axis=axis),
     )
     return kept.astype(x.dtype)

@@ -9,8 +9,8 @@ import optax
 import pytest
 
 import jaxdist as jd
-from jaxdist.algorithms import shards
 from jaxdist.algorithms.elementwise import check_elementwise
+from jaxdist.reduction import shards
 
 W = 4
 LR = 0.05
@@ -148,7 +148,9 @@ def cut(tree, placed):
 
 
 def glued(tree, like, placed):
-    return shards.join(tree, like) if placed == "server" else shards.unrows(tree, like)
+    if placed == "server":
+        return shards.join(tree, like)
+    return jax.tree.map(lambda x, of: shards.unrow(x, of.shape), tree, like)
 
 
 def moved(rule, x, gradients):

@@ -12,8 +12,9 @@ import pytest
 from trajectories import mesh_of
 
 import jaxdist as jd
-from jaxdist.algorithms import resize_rules, shards
+from jaxdist.algorithms import resize_rules
 from jaxdist.algorithms.base import bytes_sent
+from jaxdist.reduction import shards
 
 SHAPES = {"w": (33, 5), "deep": {"w": (3, 5), "b": (5,)}}
 
@@ -150,7 +151,7 @@ def test_a_compressor_whose_messages_can_not_be_added_is_refused():
         jd.compress.cast(jnp.float16, summed=True)
 
 
-LEAVES = [(), (1,), (5,), (12,), (4, 6), (3, 4), (6, 4, 2), (5, 7), (0, 3)]
+LEAVES = [(), (1,), (5,), (12,), (4, 6), (3, 4), (6, 4, 2), (12, 4, 6), (5, 7), (0, 3)]
 
 
 @pytest.mark.parametrize(("before", "after"), [(1, 4), (4, 6), (6, 2), (3, 4), (4, 1), (2, 8)])
@@ -161,7 +162,8 @@ def test_parts_of_any_array_are_those_of_the_new_workers(before, after):
     fresh = [np.zeros(x.shape) for x in wanted]
     made = resize_rules.recut([*map(np.asarray, parts)], fresh, arrays)
     assert [x.shape for x in made] == [x.shape for x in wanted]
-    jax.tree.map(np.testing.assert_array_equal, shards.unrows(made, arrays), arrays)
+    for x, array in zip(made, arrays, strict=True):
+        np.testing.assert_array_equal(shards.unrow(x, array.shape), array)
 
 
 def test_more_and_fewer_workers_continue_as_if_nothing_had_changed(standard_promotion):

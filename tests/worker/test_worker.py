@@ -76,6 +76,20 @@ def test_scatter_leaves_each_its_share_of_the_sum(devices):
 
 
 @LAYOUTS
+@pytest.mark.parametrize("axis", [1, -2])
+def test_any_axis_is_scattered_and_gathered_again(devices, axis):
+    values = table(3, 2 * W, 2)
+
+    def there_and_back(i):
+        part = worker.reduce_scatter(jnp.asarray(values)[i], axis=axis)
+        return part, worker.all_gather(part, axis=axis)
+
+    parts, whole = run(there_and_back, devices)
+    np.testing.assert_allclose(parts, np.split(values.sum(0), W, 1), atol=1e-5)
+    np.testing.assert_array_equal(whole, [np.concatenate(parts, 1)] * W)
+
+
+@LAYOUTS
 def test_an_empty_array_is_scattered_as_any_other(devices):
     got = run(lambda i: worker.reduce_scatter(jnp.zeros((0, 3), jnp.int8)), devices)
     assert (got.shape, got.dtype) == ((W, 0, 3), np.int32)

@@ -19,8 +19,8 @@ from jax import lax
 from jaxdist import worker
 from jaxdist.algorithms.base import Params, PyTree, apply, size_bytes
 from jaxdist.algorithms.elementwise import check_elementwise
-from jaxdist.algorithms.shards import join, split
 from jaxdist.errors import Refused
+from jaxdist.reduction.shards import join, split
 from jaxdist.result_shapes import shapes_of
 from jaxdist.simulation import faults
 from jaxdist.worker import buckets

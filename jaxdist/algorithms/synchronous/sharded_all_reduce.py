@@ -7,7 +7,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jaxdist import reduction, worker
+from jaxdist import worker
 from jaxdist.algorithms.base import (
     Algorithm,
     MeanUpdate,
@@ -22,9 +22,9 @@ from jaxdist.algorithms.base import (
 )
 from jaxdist.algorithms.elementwise import check_elementwise
 from jaxdist.algorithms.resize_rules import recut
-from jaxdist.algorithms.shards import rows, unrows
 from jaxdist.compress import Compressor
 from jaxdist.errors import Refused
+from jaxdist.reduction.shards import gathered, own, rows
 from jaxdist.result_shapes import shapes_of
 from jaxdist.simulation import waiting
 
@@ -67,13 +67,15 @@ def sharded_all_reduce(
     To shard them too, spread each worker over several devices with a mesh axis named "fsdp", and use
     `jd.all_reduce`, whose optimizer state is then sharded like the parameters.
 
-    Every leaf is split separately, so rules with labels or masks by path work. It is split along the first
-    axis that W divides; without one it is flattened and padded with zeros. The rule has to be *elementwise*:
-    the update of an element may depend only on the gradients of that element. Adam, Lion, Adagrad, momentum,
-    weight decay, schedules and `optax.clip` are elementwise. Norms (`optax.clip_by_global_norm`), trust
-    ratios, rules for matrices (Muon, Adafactor), masks by shape (if a leaf is flattened), noise, and
-    `optax.apply_if_finite` are not, and are refused: the check compares the jaxpr of `inner` for the
-    parameters with that for a shard of them.
+    Every leaf is split separately, so rules with labels or masks by path work. It is split along the longest
+    axis that W divides; without one it is flattened and padded with zeros. If the model scans over its
+    layers, as `jd.models.GPT` does, each layer's gradient is sent while that of the next is computed.
+
+    The rule has to be *elementwise*: the update of an element may depend only on the gradients of that
+    element. Adam, Lion, Adagrad, momentum, weight decay, schedules and `optax.clip` are elementwise. Norms
+    (`optax.clip_by_global_norm`), trust ratios, rules for matrices (Muon, Adafactor), masks by shape (if a
+    leaf is flattened), noise, and `optax.apply_if_finite` are not, and are refused: the check compares the
+    jaxpr of `inner` for the parameters with that for a shard of them.
 
     Args:
       inner: the optax rule for the mean gradient; elementwise. Its state is sharded.
@@ -121,24 +123,21 @@ def sharded_all_reduce(
     check()
     tried: set[Any] = set()  # `init` is traced several times; each structure is checked once
 
-    def share(params: Params) -> PyTree:
-        return jax.tree.map(lambda x: x[worker.index()], rows(params, worker.count()))
-
     def init(params: Params) -> State:
         leaves, structure = jax.tree.flatten(params)
         kind = structure, *(x.shape for x in leaves), worker.count()
         if kind not in tried:
-            check(params, jax.eval_shape(share, params), of=range(len(leaves)))
+            check(params, jax.eval_shape(own, params), of=range(len(leaves)))
             tried.add(kind)
-        local = ShardedAllReduceLocal(worker.vary(inner.init(share(params))))
+        local = ShardedAllReduceLocal(worker.vary(inner.init(own(params))))
         return State(jnp.int32(0), ShardedAllReduceShared(params), local)
 
     def step(mean, state: State, *, key, value, objective) -> State:
         x = state.shared.params
-        y, inner_state = apply(inner, mean, state.local.inner, share(x), value=worker.mean(value))
+        y, inner_state = apply(inner, mean, state.local.inner, own(x), value=worker.mean(value))
         return State(
             state.step + 1,
-            ShardedAllReduceShared(unrows(reduction.gathered(y), x)),
+            ShardedAllReduceShared(gathered(y, x)),
             ShardedAllReduceLocal(inner_state),
         )
 

@@ -14,6 +14,8 @@ from jax import lax
 from jax.extend.core import ClosedJaxpr, Jaxpr, Literal
 from jax.extend.core.primitives import cond_p, remat_p, scan_p, while_p
 
+from jaxdist.execution.jaxprs import scan_of
+
 
 class Constant(NamedTuple):
     """The place of a constant in the list of all constants."""
@@ -152,7 +154,7 @@ def _results(equation: Equation, constants: Sequence[Any], operands: list[Any]) 
     if primitive.name == "axis_index":
         return [jnp.int32(0)]
     if primitive is scan_p:
-        return _scanned(params, inner(0), operands)
+        return scan_of(params, inner(0), operands)
     if primitive is while_p:
         return _repeated(params, inner(0), inner(1), operands)
     if primitive is cond_p:
@@ -166,28 +168,6 @@ def _results(equation: Equation, constants: Sequence[Any], operands: list[Any]) 
     options = {name: None if name in SHARDINGS else value for name, value in params.items()}
     results = primitive.bind(*operands, **options)
     return [*results] if primitive.multiple_results else [results]
-
-
-def _scanned(params: Any, body: Callable[..., list[Any]], operands: list[Any]) -> list[Any]:
-    if "num_carry" in params:
-        fixed, each = params["num_consts"], params["num_carry"]
-    else:  # since JAX 0.11
-        fixed, each = (len(part) for part in params["ft_in"].unpack()[:2])
-    carried = fixed + each
-
-    def step(carry: list[Any], xs: list[Any]) -> tuple[list[Any], list[Any]]:
-        results = body(*operands[:fixed], *carry, *xs)
-        return results[:each], results[each:]
-
-    carry, outputs = lax.scan(
-        step,
-        operands[fixed:carried],
-        operands[carried:],
-        length=params["length"],
-        reverse=params["reverse"],
-        unroll=params["unroll"],
-    )
-    return [*carry, *outputs]
 
 
 def _repeated(

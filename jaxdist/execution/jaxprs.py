@@ -1,0 +1,58 @@
+"""Takes traced programs apart and builds them again, alike in JAX 0.10.2 and 0.12."""
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from jax import lax
+from jax.extend.core import ClosedJaxpr
+from jax.interpreters import partial_eval  # no page of JAX promises it; seen in 0.10.2 and 0.12.1
+
+
+def pruned(program: ClosedJaxpr, wanted: Sequence[bool]) -> tuple[ClosedJaxpr, list[bool]]:
+    """A program with these results, and which arguments it still takes.
+
+    >>> import jax
+    >>> program = jax.make_jaxpr(lambda x, y: (2 * x, x * y))(1.0, 2.0)
+    >>> smaller, needed = pruned(program, [True, False])
+    >>> len(program.eqns), len(smaller.eqns), needed
+    (2, 1, [True, False])
+    """
+    jaxpr, needed = partial_eval.dce_jaxpr(program.jaxpr, [*wanted])
+    return ClosedJaxpr(jaxpr, program.consts), needed
+
+
+def with_equations(program: Any, change: Callable[[Sequence[Any]], list[Any]]) -> Any:
+    """A program, closed or not, whose equations are `change(equations)`."""
+    inner = getattr(program, "jaxpr", program)
+    if inner is not program:  # before JAX 0.11, a closed one
+        return program.replace(jaxpr=with_equations(inner, change))
+    return program.replace(eqns=change(program.eqns))
+
+
+def scan_sizes(options: Mapping[str, Any]) -> tuple[int, int]:
+    """The numbers of constant and of carried operands, from the parameters of a scan."""
+    if "num_carry" in options:
+        return options["num_consts"], options["num_carry"]
+    fixed, carried, _ = options["ft_in"].unpack()  # since JAX 0.11
+    return len(fixed), len(carried)
+
+
+def scan_of(
+    options: Mapping[str, Any], body: Callable[..., list[Any]], operands: Sequence[Any]
+) -> list[Any]:
+    """The results of the scan with these parameters and operands, but another body."""
+    fixed, carried = scan_sizes(options)
+
+    def step(carry: list[Any], xs: list[Any]) -> tuple[list[Any], list[Any]]:
+        results = body(*operands[:fixed], *carry, *xs)
+        return results[:carried], results[carried:]
+
+    carry, stacked = lax.scan(
+        step,
+        [*operands[fixed : fixed + carried]],
+        [*operands[fixed + carried :]],
+        length=options["length"],
+        reverse=options["reverse"],
+        unroll=options["unroll"],
+    )
+    return [*carry, *stacked]
