@@ -1,12 +1,15 @@
 """SLURM: a batch script with one task per node, which requeues itself."""
 
+import re
 import shlex
 from collections.abc import Sequence
+from pathlib import Path
 
 from jaxdist.errors import Refused
 from jaxdist.supervise import protocol
 from jaxdist.supervise.sites.job import FINAL, JobSpec, folder, plain
 
+SCRIPT = Path(__file__).with_suffix(".sh")
 USES = ("name", "processes", "max_restarts", "min", "max")
 
 
@@ -34,49 +37,28 @@ def text(command: Sequence[str], job: JobSpec) -> str:
             f"--workdir {folder(command)}: with --min the nodes meet in the run folder; write one on a disk "
             "that they share"
         )
-    status = shlex.join(["jaxdist", "status", folder(command), "--json"])
     afar = "://" in folder(command)
     shared = f'"${protocol.JOB_FOLDER}"' if afar else shlex.quote(folder(command))
-    refused = f"{shared}/{protocol.STATUS}/{protocol.REFUSED_FILE}"
-    make = [
-        f'export {protocol.JOB_FOLDER}="$PWD/slurm-$SLURM_JOB_ID.run"',
-        f"mkdir -p {shared}/{protocol.STATUS}",
-    ]
-    newest = """sed -n 's/.*"last_checkpoint": {"step": \\([0-9]*\\).*/\\1/p'"""
-    lines = [
-        "#!/bin/bash",
-        f"#SBATCH --job-name={plain(job.name)}",
-        *_nodes(job),
-        "#SBATCH --requeue",
-        "#SBATCH --open-mode=append",
-        "#SBATCH --signal=TERM@120",
-        "# Two minutes before the time limit the run is stopped; it saves, exits with 75 and is requeued.",
-        f"export {protocol.RESTARTER}=slurm",
-        f"saved() {{ {status} 2>/dev/null | {newest}; }}",
-        "before=$(saved)",
-        *(make if afar else ()),
-        f"rm -f {refused}* {shared}/{protocol.ERROR}",
-        f"srun {_task(command, job)}",
-        "code=$?",
-        "# Count failures in a row without a new checkpoint.",
-        'failures="slurm-$SLURM_JOB_ID.failures"',
-        'count=$(($(cat "$failures" 2>/dev/null || echo 0) + 1))',
-        '[ "$(saved)" = "$before" ] || count=0',
-        "# Done, or refused: a restart would not help.",
-        f'case "$code" in {"|".join(map(str, (0, *FINAL)))}) count=end ;; esac',
-        f"for file in {refused}*; do",
-        '  [ -e "$file" ] && code="${file##*.}" count=end',
-        "done",
-        *([f"rm -r {shared}"] if afar else ()),
-        'if [ "$count" = end ]; then',
-        '  rm -f "$failures"',
-        f'elif [ "$count" -le {job.max_restarts} ]; then',
-        '  echo "$count" > "$failures"',
-        '  scontrol requeue "$SLURM_JOB_ID"',
-        "fi",
-        'exit "$code"',
-    ]
-    return "\n".join(lines)
+    make = f'export {protocol.JOB_FOLDER}="$PWD/slurm-$SLURM_JOB_ID.run"\nmkdir -p {shared}/'
+    parts = {
+        "name": plain(job.name),
+        "nodes": "\n".join(_nodes(job)),
+        "restarter": protocol.RESTARTER,
+        "status": shlex.join(["jaxdist", "status", folder(command), "--json"]),
+        "make_folder": make + protocol.STATUS if afar else "",
+        "refused": f"{shared}/{protocol.STATUS}/{protocol.REFUSED_FILE}",
+        "error": f"{shared}/{protocol.ERROR}",
+        "task": _task(command, job),
+        "final": "|".join(map(str, (0, *FINAL))),
+        "remove_folder": f"rm -r {shared}" if afar else "",
+        "max_restarts": str(job.max_restarts),
+    }
+    # Line by line and once, so that a text of the user is never taken for a place.
+    lines = (
+        re.sub(r"@(\w+)@", lambda x: parts[x[1]], line)
+        for line in SCRIPT.read_text("utf-8").splitlines()
+    )
+    return "\n".join(filter(None, lines))
 
 
 def _nodes(job: JobSpec) -> list[str]:
