@@ -3,8 +3,7 @@
 import contextlib
 import sys
 import time
-from collections.abc import Callable, Iterator, Sequence
-from typing import NamedTuple
+from collections.abc import Iterator, Sequence
 
 import jax
 
@@ -12,31 +11,70 @@ from jaxdist.errors import Refused
 from jaxdist.run.loop.throughput import NO_METER, Meter
 from jaxdist.run.writers.base import Line, Open, Run, Writer
 from jaxdist.run.writers.jsonl import jsonl
-from jaxdist.run.writers.progress_bar import shown
+from jaxdist.run.writers.progress_bar import ProgressLines, shown
 from jaxdist.storage import manifest
 from jaxdist.storage.metric_lines import NOTHING, SENT, Sums, is_evaluated
 from jaxdist.supervise import terminal, tracebacks
 
-NOBODY = Writer(lambda step, line: None)
 
+class Recorder:
+    """Records the lines of a run; made by `recording`."""
 
-class Recorder(NamedTuple):
-    """Records the lines of a run.
+    def __init__(
+        self,
+        run: Run,
+        sums: Sums,
+        meter: Meter,
+        writers: Sequence[Writer],
+        bar: ProgressLines | None,
+    ) -> None:
+        self._sums, self._meter, self._writers, self._bar = sums, meter, writers, bar
+        self._began, self._sent = time.monotonic() - sums.seconds, sums.bytes_sent
+        self._reached, self._evaluated, self._saved = run.begin, set[str](), False
+        # Whether an evaluation or a checkpoint was the first of its kind since a report.
+        self._compiled = False
 
-    Attributes:
-      write: `write(step, line, sent)` records a line; `sent` is the number of bytes each worker sent; None:
-        unknown, and so is the total from then on.
-      reach: `reach(step)` reports that a step has started; its line comes later.
-      sync: returns when all lines are on disk.
-      sums: `sums()` -> the totals of all lines so far.
-      restart_rates: `restart_rates()`: see `TrackedRun`.
-    """
+    def sums(self) -> Sums:
+        """The totals of all lines so far."""
+        return Sums(self._sums.began, self._sent, round(time.monotonic() - self._began, 3))
 
-    write: Callable[[int, Line, int | None], None]
-    reach: Callable[[int], None]
-    sync: Callable[[], None]
-    sums: Callable[[], Sums]
-    restart_rates: Callable[[], None]
+    def write(self, step: int, line: Line, sent: int | None) -> None:
+        """Records a line, and the bytes that each worker sent; None: unknown, and so is the total then."""
+        self._sent = None if self._sent is None or sent is None else self._sent + sent
+        if is_evaluated(line) and not self._evaluated.issuperset(line):
+            self._evaluated.update(line)
+            self._compiled = True
+        rates = {}
+        if step == self._reached:
+            rates, self._compiled = self._meter.measure(step, self._compiled), False
+        total = {} if self._sent is None else {SENT: self._sent}
+        line = {**line, **total, **rates, "seconds": self.sums().seconds}
+        for writer in self._writers:
+            writer.write(step, line)
+        if self._bar:
+            self._bar.write(step, line)
+
+    def reach(self, step: int) -> None:
+        """Reports that a step has started; its line comes later."""
+        self._reached = step
+        self._meter.reach(step)
+        if self._bar:
+            self._bar.reach(step)
+
+    def restart_rates(self) -> None:
+        """See `TrackedRun`."""
+        self._meter.restart()
+        if self._bar:
+            self._bar.restart_rate()
+
+    def sync(self) -> None:
+        """Returns when all lines are on disk."""
+        for writer in self._writers:
+            writer.sync()
+        if not self._saved:  # the first checkpoint takes much longer than others
+            self._saved = self._compiled = True
+            if self._bar:
+                self._bar.restart_rate()
 
 
 @contextlib.contextmanager
@@ -60,58 +98,14 @@ def recording(
       meter: measures throughput.
       progress: whether to show progress on stderr.
     """
-    began, sent, reached = time.monotonic() - sums.seconds, sums.bytes_sent, run.begin
-    evaluated, saved = set[str](), False
-    # Whether an evaluation or a checkpoint was the first of its kind since a report.
-    compiled = False
-
-    def now() -> Sums:
-        return Sums(sums.began, sent, round(time.monotonic() - began, 3))
-
+    if jax.process_index() > 0:
+        yield Recorder(run, sums, meter, (), None)
+        return
     with contextlib.ExitStack() as opened:
-        first = jax.process_index() == 0
-        lines = opened.enter_context(jsonl(run)) if first else NOBODY
-        bar = opened.enter_context(shown(run)) if first and progress else None
-        others = [opened.enter_context(disabled_on_error(open_, run)) for open_ in writers if first]
-
-        def write(step: int, line: Line, bytes_sent: int | None) -> None:
-            nonlocal sent, compiled
-            sent = None if sent is None or bytes_sent is None else sent + bytes_sent
-            if is_evaluated(line) and not evaluated.issuperset(line):
-                evaluated.update(line)
-                compiled = True
-            rates = {}
-            if step == reached:
-                rates, compiled = meter.measure(step, compiled), False
-            total = {} if sent is None else {SENT: sent}
-            line = {**line, **total, **rates, "seconds": now().seconds}
-            for writer in (lines, *others):
-                writer.write(step, line)
-            if bar:
-                bar.write(step, line)
-
-        def reach(step: int) -> None:
-            nonlocal reached
-            reached = step
-            meter.reach(step)
-            if bar:
-                bar.reach(step)
-
-        def restart_rates() -> None:
-            meter.restart()
-            if bar:
-                bar.restart_rate()
-
-        def sync() -> None:
-            nonlocal saved, compiled
-            for writer in (lines, *others):
-                writer.sync()
-            if not saved:  # the first checkpoint takes much longer than others
-                saved = compiled = True
-                if bar:
-                    bar.restart_rate()
-
-        yield Recorder(write, reach, sync, now, restart_rates)
+        lines = opened.enter_context(jsonl(run))
+        bar = opened.enter_context(shown(run)) if progress else None
+        others = [opened.enter_context(disabled_on_error(open_, run)) for open_ in writers]
+        yield Recorder(run, sums, meter, [lines, *others], bar)
 
 
 @contextlib.contextmanager

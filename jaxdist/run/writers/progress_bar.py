@@ -4,7 +4,7 @@ import contextlib
 import sys
 import time
 from collections.abc import Callable, Iterator
-from typing import NamedTuple
+from functools import partial
 
 from rich.console import Console
 from rich.filesize import decimal
@@ -19,24 +19,18 @@ SHOWN = 2  # metrics shown after the loss
 LINE_SECONDS = 9.5  # maximum time between two lines, unless a step takes longer
 
 
-class Shown(NamedTuple):
-    """Shows the progress of a run.
-
-    Attributes:
-      write: `write(step, line)` is called with the line of each step, some steps late.
-      reach: `reach(step)` is called when a step has started.
-      restart_rate: is called where something takes long only once; the steps a second do not include the time
-        until the next step.
-    """
-
-    write: Callable[[int, Line], None]
-    reach: Callable[[int], None]
-    restart_rate: Callable[[], None]
-
-
-def shown(run: Run) -> contextlib.AbstractContextManager[Shown]:
-    """Shows progress on stderr: a bar on a terminal, otherwise lines."""
-    return _bar(run) if sys.stderr.isatty() else as_lines(run)
+@contextlib.contextmanager
+def shown(run: Run) -> Iterator["ProgressLines"]:
+    """Shows progress on stderr: as lines, and on a terminal with a bar below them."""
+    if not sys.stderr.isatty():
+        yield ProgressLines(run)
+        return
+    columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn())
+    console = Console(file=terminal.survived(sys.stderr))
+    with Progress(*columns, TimeRemainingColumn(), console=console, transient=True) as bar:
+        task = bar.add_task("compiling", total=run.steps, completed=run.begin)
+        say = partial(bar.console.print, markup=False, highlight=False)
+        yield ProgressLines(run, say=say, update_bar=partial(bar.update, task))
 
 
 def words(newest: dict[str, float]) -> str:
@@ -49,40 +43,7 @@ def words(newest: dict[str, float]) -> str:
     return ", ".join(f"{name} {as_text(value)}" for name, value in seen)
 
 
-@contextlib.contextmanager
-def _bar(run: Run) -> Iterator[Shown]:
-    columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn())
-    console = Console(file=terminal.survived(sys.stderr))
-    with Progress(*columns, TimeRemainingColumn(), console=console, transient=True) as bar:
-        task = bar.add_task("compiling", total=run.steps, completed=run.begin)
-
-        def say(line: str) -> None:
-            bar.console.print(line, markup=False, highlight=False)
-
-        # The lines of `as_lines` are printed above the bar.
-        with as_lines(run, say=say) as shown_run:
-            newest: dict[str, float] = {}
-            of_loss: set[str] = set()
-
-            def write(step: int, line: Line) -> None:
-                _take(newest, line, of_loss)
-                bar.update(task, description=words(newest))
-                shown_run.write(step, line)
-
-            def reach(step: int) -> None:
-                bar.update(task, completed=step)
-                shown_run.reach(step)
-
-            yield Shown(write, reach, shown_run.restart_rate)
-
-
-@contextlib.contextmanager
-def as_lines(
-    run: Run,
-    *,
-    say: Callable[[str], None] = lambda line: terminal.say(line, sys.stderr),
-    clock: Callable[[], float] = time.monotonic,
-) -> Iterator[Shown]:
+class ProgressLines:
     """Shows progress as lines, for log files.
 
     The steps a second are those of the last seconds. They do not include the time to compile the first step
@@ -92,61 +53,77 @@ def as_lines(
       run: the run to show.
       say: called with each line.
       clock: `clock()` -> seconds.
+      update_bar: called with `completed` or `description`; None: there is no bar.
 
     Example:
       >>> run, clock = Run("runs/a", begin=0, steps=30), iter(range(0, 99, 4)).__next__
-      >>> with as_lines(run, say=print, clock=clock) as shown_run:
-      ...     shown_run.reach(1)  # compiled
-      ...     shown_run.write(1, {"loss": 0.25})
-      ...     shown_run.reach(17)
-      ...     shown_run.write(18, {"loss": 0.125, "test/auc": 1.0, "consensus_distance": 0.5})
+      >>> progress = ProgressLines(run, say=print, clock=clock)
+      >>> progress.reach(1)  # compiled
+      >>> progress.write(1, {"loss": 0.25})
+      >>> progress.reach(17)
       step 17 of 30: loss 0.2500, 4.00 steps a second
+      >>> progress.write(18, {"loss": 0.125, "test/auc": 1.0, "consensus_distance": 0.5})
       step 18 of 30: loss 0.1250, test/auc 1.0000, consensus distance 0.5000, 4.00 steps a second
     """
-    newest: dict[str, float] = {}
-    of_loss: set[str] = set()
-    compiled: set[str] = set()  # the metrics of evaluations so far
-    is_new = True
-    spoke = reached = clock()
-    rates: Rates | None = None
-    first, rated, per_second = 0, 0, 0.0
 
-    def tell(step: int, more: str = "") -> None:
-        rate = f"{per_second:.2f} steps a second" if per_second else ""
-        known = ", ".join(filter(None, (words(newest), more, rate)))
-        say(f"step {step} of {run.steps}: {known or 'compiled'}")
+    def __init__(
+        self,
+        run: Run,
+        *,
+        say: Callable[[str], None] = lambda line: terminal.say(line, sys.stderr),
+        clock: Callable[[], float] = time.monotonic,
+        update_bar: Callable[..., None] | None = None,
+    ) -> None:
+        self._steps, self._say, self._clock, self._update_bar = run.steps, say, clock, update_bar
+        self._newest: dict[str, float] = {}
+        self._of_loss: set[str] = set()  # names with a slash that the loss returns in every line
+        self._compiled: set[str] = set()  # the metrics of evaluations so far
+        self._is_new = True
+        self._spoke = self._reached = clock()
+        self._rates: Rates | None = None
+        self._first, self._rated, self._per_second = 0, 0, 0.0
 
-    def reach(step: int) -> None:
-        nonlocal spoke, reached, rates, first, rated, per_second, is_new
-        instant = clock()
-        before, reached = reached, instant
-        if rates is None:
-            rates, first = Rates(begun=instant), step
-        elif rates.update(instant, step - first, {}):
-            rated, per_second = step, rates.rate
+    def reach(self, step: int) -> None:
+        """Is called when a step has started."""
+        if self._update_bar:
+            self._update_bar(completed=step)
+        instant = self._clock()
+        before, self._reached = self._reached, instant
+        if self._rates is None:
+            self._rates, self._first = Rates(begun=instant), step
+        elif self._rates.update(instant, step - self._first, {}):
+            self._rated, self._per_second = step, self._rates.rate
         # Print now if the line would be late after the next step, assuming that it takes as long as this one.
         # But do not repeat a loss under a new step, if the loss of that step is about to arrive.
-        if instant - spoke + (instant - before if is_new else 0.0) >= LINE_SECONDS:
-            tell(step)
-            is_new = False
-            spoke = instant
+        if instant - self._spoke + (instant - before if self._is_new else 0.0) >= LINE_SECONDS:
+            self._tell(step)
+            self._is_new, self._spoke = False, instant
 
-    def write(step: int, line: Line) -> None:
-        nonlocal spoke, rates, per_second, is_new
-        metrics = _take(newest, line, of_loss)
-        is_new = not metrics
-        if not compiled.issuperset(metrics):
-            compiled.update(metrics)
-            rates, per_second = None, 0.0 if rated > step else per_second
+    def write(self, step: int, line: Line) -> None:
+        """Is called with the line of each step, some steps late."""
+        names, evaluated = metric_names([line]), is_evaluated(line)
+        if not evaluated:
+            self._of_loss.update(names)
+        metrics = [name for name in names if evaluated and name not in self._of_loss]
+        self._newest.update({name: line[name] for name in ("loss", *metrics)})
+        if self._update_bar:
+            self._update_bar(description=words(self._newest))
+        self._is_new = not metrics
+        if not self._compiled.issuperset(metrics):
+            self._compiled.update(metrics)
+            self._rates, self._per_second = None, 0.0 if self._rated > step else self._per_second
         if metrics:
-            tell(step, of_workers(line))
-            spoke = clock()
+            self._tell(step, of_workers(line))
+            self._spoke = self._clock()
 
-    def restart_rate() -> None:
-        nonlocal rates
-        rates = None
+    def restart_rate(self) -> None:
+        """Leaves the time until the next step out of the steps a second: something takes long only once."""
+        self._rates = None
 
-    yield Shown(write, reach, restart_rate)
+    def _tell(self, step: int, more: str = "") -> None:
+        rate = f"{self._per_second:.2f} steps a second" if self._per_second else ""
+        known = ", ".join(filter(None, (words(self._newest), more, rate)))
+        self._say(f"step {step} of {self._steps}: {known or 'compiled'}")
 
 
 def of_workers(line: Line) -> str:
@@ -158,16 +135,3 @@ def of_workers(line: Line) -> str:
     sent = f"{decimal(int(line['bytes_sent']))} sent" if "bytes_sent" in line else ""
     apart = f"consensus distance {as_text(line[DISTANCE])}" if DISTANCE in line else ""
     return ", ".join(filter(None, (sent, apart)))
-
-
-def _take(newest: dict[str, float], line: Line, of_loss: set[str]) -> list[str]:
-    """Takes the loss and the metrics of evaluations from a line; returns the names of these metrics.
-
-    `of_loss` collects the names with a slash that the loss returns, which are in every line.
-    """
-    names, evaluated = metric_names([line]), is_evaluated(line)
-    if not evaluated:
-        of_loss.update(names)
-    metrics = [name for name in names if evaluated and name not in of_loss]
-    newest.update({name: line[name] for name in ("loss", *metrics)})
-    return metrics

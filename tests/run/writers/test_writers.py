@@ -231,13 +231,13 @@ def test_without_a_terminal_there_is_a_line_every_ten_seconds_and_at_each_evalua
         spoke.append(now[0])
 
     run = Run(tmp_path, 0, 100)
-    with progress_bar.as_lines(run, say=say, clock=lambda: now[0]) as shown:
-        for step in range(1, 101):
-            shown.reach(step)
-            now[0] += 0.5
-            if step % 10 == 0:
-                more = AUC if step == 50 else {}
-                shown.write(step, {"loss": 1.0 / step, **more})
+    shown = progress_bar.ProgressLines(run, say=say, clock=lambda: now[0])
+    for step in range(1, 101):
+        shown.reach(step)
+        now[0] += 0.5
+        if step % 10 == 0:
+            more = AUC if step == 50 else {}
+            shown.write(step, {"loss": 1.0 / step, **more})
     assert max(b - a for a, b in itertools.pairwise([*spoke, now[0]])) <= 10
     metrics = "loss 0.0200, test/auc 0.7500, consensus distance 0.2500"
     assert f"step 50 of 100: {metrics}, 2.00 steps a second" in messages
@@ -247,15 +247,15 @@ def test_without_a_terminal_there_is_a_line_every_ten_seconds_and_at_each_evalua
 def test_a_step_that_has_only_begun_does_not_change_the_rate(tmp_path):
     """The last step begins right after a line; its metrics come when it has ended."""
     messages, now = [], [0.0]
-    with progress_bar.as_lines(
+    shown = progress_bar.ProgressLines(
         Run(tmp_path, 0, 20), say=messages.append, clock=lambda: now[0]
-    ) as shown:
-        for step in range(1, 20):
-            now[0] += 10.0
-            shown.reach(step)
-        now[0] += 0.003
-        shown.reach(20)
-        shown.write(20, {"loss": 1.0, **AUC})
+    )
+    for step in range(1, 20):
+        now[0] += 10.0
+        shown.reach(step)
+    now[0] += 0.003
+    shown.reach(20)
+    shown.write(20, {"loss": 1.0, **AUC})
     assert messages[-1].startswith("step 20 of 20: loss 1.0000, test/auc 0.7500, ")
     assert messages[-1].endswith(", 0.10 steps a second")
 
@@ -263,13 +263,13 @@ def test_a_step_that_has_only_begun_does_not_change_the_rate(tmp_path):
 def test_the_rate_is_that_of_the_last_seconds_without_compiling(tmp_path):
     """The first evaluation is compiled for 30 seconds; then 100 steps a second, and 1,000 from step 2,000."""
     messages, now = [], [0.0]
-    with progress_bar.as_lines(
+    shown = progress_bar.ProgressLines(
         Run(tmp_path, 0, 10_000), say=messages.append, clock=lambda: now[0]
-    ) as shown:
-        for step in range(10, 10_010, 10):
-            shown.reach(step)
-            now[0] += 30 if step == 10 else 0.1 if step <= 2000 else 0.01
-            shown.write(step, {"loss": 1.0, **AUC})
+    )
+    for step in range(10, 10_010, 10):
+        shown.reach(step)
+        now[0] += 30 if step == 10 else 0.1 if step <= 2000 else 0.01
+        shown.write(step, {"loss": 1.0, **AUC})
     rates = [re.search(r" ([\d.]+) steps a second", line) for line in messages]
     rates = [float(rate[1]) for rate in rates if rate]
     assert rates[:100] == pytest.approx([100] * 100, rel=0.01)
@@ -278,15 +278,15 @@ def test_the_rate_is_that_of_the_last_seconds_without_compiling(tmp_path):
 
 def test_the_rate_does_not_include_the_first_checkpoint(tmp_path):
     messages, now = [], [0.0]
-    with progress_bar.as_lines(
+    shown = progress_bar.ProgressLines(
         Run(tmp_path, 0, 2000), say=messages.append, clock=lambda: now[0]
-    ) as shown:
-        for step in range(10, 2010, 10):
-            shown.reach(step)
-            now[0] += 0.1
-            if step == 50:
-                now[0] += 30
-                shown.restart_rate()
+    )
+    for step in range(10, 2010, 10):
+        shown.reach(step)
+        now[0] += 0.1
+        if step == 50:
+            now[0] += 30
+            shown.restart_rate()
     rates = [line.partition(", ")[2] or line.partition(": ")[2] for line in messages]
     assert rates[-1] == "100.00 steps a second"
     assert {*rates} <= {"compiled", "100.00 steps a second"}
@@ -294,11 +294,11 @@ def test_the_rate_does_not_include_the_first_checkpoint(tmp_path):
 
 def test_a_metric_of_the_loss_with_a_slash_prints_no_line_at_every_step(tmp_path):
     messages = []
-    with progress_bar.as_lines(Run(tmp_path, 0, 99), say=messages.append) as shown:
-        for step in range(1, 100):
-            shown.reach(step)
-            evaluated = AUC if step % 50 == 0 else {}
-            shown.write(step, {"loss": 1.0, "head/a": 0.5, "head/b": 0.5, **evaluated})
+    shown = progress_bar.ProgressLines(Run(tmp_path, 0, 99), say=messages.append)
+    for step in range(1, 100):
+        shown.reach(step)
+        evaluated = AUC if step % 50 == 0 else {}
+        shown.write(step, {"loss": 1.0, "head/a": 0.5, "head/b": 0.5, **evaluated})
     assert [line.split(",")[:2] for line in messages] == [
         ["step 50 of 99: loss 1.0000", " test/auc 0.7500"]
     ]
@@ -308,11 +308,11 @@ def test_no_loss_is_shown_under_the_next_step(tmp_path):
     """Each call takes 100 steps in six seconds, evaluations follow."""
     messages, now = [], [0.0]
     run = Run(tmp_path, 0, 500)
-    with progress_bar.as_lines(run, say=messages.append, clock=lambda: now[0]) as shown:
-        for step in range(100, 600, 100):
-            shown.reach(step)
-            now[0] += 6.0
-            shown.write(step, {"loss": 1.0 / step, **AUC})
+    shown = progress_bar.ProgressLines(run, say=messages.append, clock=lambda: now[0])
+    for step in range(100, 600, 100):
+        shown.reach(step)
+        now[0] += 6.0
+        shown.write(step, {"loss": 1.0 / step, **AUC})
     assert [line.split(",")[0] for line in messages] == [
         f"step {step} of 500: loss {1 / step:.4f}" for step in range(100, 600, 100)
     ]
@@ -330,11 +330,11 @@ def test_no_two_lines_are_more_than_ten_seconds_apart_and_the_first_rate_after_a
         spoke.append(now[0])
 
     run = Run(tmp_path, 5000, 10_000)
-    with progress_bar.as_lines(run, say=say, clock=lambda: now[0]) as shown:
-        for step in range(5001, 5001 + int(60 / seconds)):
-            now[0] += seconds
-            shown.reach(step)
-            shown.write(step, {"loss": 1.0})
+    shown = progress_bar.ProgressLines(run, say=say, clock=lambda: now[0])
+    for step in range(5001, 5001 + int(60 / seconds)):
+        now[0] += seconds
+        shown.reach(step)
+        shown.write(step, {"loss": 1.0})
     assert max(b - a for a, b in itertools.pairwise([*spoke, now[0]])) <= 10
     rates = [line for line in first if "a second" in line]
     assert f"{1 / seconds:.2f} steps a second" in rates[0]
