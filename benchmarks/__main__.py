@@ -13,7 +13,8 @@ import subprocess
 import sys
 from collections.abc import Sequence
 
-from jaxdist import command_line, errors
+from jaxdist import errors
+from jaxdist.run import command_line
 
 # The sections of docs/benchmarks.md, in order. Each is a module of this package, whose function `measure`
 # returns the text; the parameters of `measure` are the options.

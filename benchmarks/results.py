@@ -22,9 +22,8 @@ import numpy as np
 
 import jaxdist as jd
 from benchmarks import curves
-from jaxdist import command_line
 from jaxdist.errors import Refused
-from jaxdist.run import config_module
+from jaxdist.run import command_line, config_module
 from jaxdist.run.config_file import Config
 from jaxdist.run.reports.comparison import Run, final_values
 from jaxdist.run.sweeps import sweep

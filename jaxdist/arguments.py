@@ -2,7 +2,7 @@
 
 import inspect
 import operator
-from typing import Any
+from typing import Any, get_args
 
 import numpy as np
 
@@ -72,6 +72,30 @@ def check_count(name: str, value: Any) -> int:
     if not is_count(value):
         raise Refused(f"{name}={value!r} is not a positive integer; write for example {name}=2")
     return int(value)
+
+
+def check_integer(
+    call: str, value: Any, *, what: str = "an integer", least: int = 1, most: int | None = None
+) -> int:
+    """Refuses an argument of a function on `jd` that is not an integer within bounds; returns it as an int.
+
+    >>> check_integer("topology.ring(8)", 0, what="a size")
+    Traceback (most recent call last):
+    jaxdist.Refused: jd.topology.ring needs a size that is at least 1, and was given 0; write for example ...
+    """
+    if is_count(value, least=least) and (most is None or value <= most):
+        return int(value)
+    bounds = f"at least {least}" if most is None else f"from {least} to {most}"
+    raise Refused(
+        f"jd.{call.split('(')[0]} needs {what} that is {bounds if is_whole(value) else 'whole'}, and was "
+        f"given {value!r}; write for example jd.{call}"
+    )
+
+
+def check_choice(name: str, value: Any, choices: Any) -> None:
+    """Refuses a value that is not one of a `Literal`."""
+    if value not in get_args(choices):
+        raise Refused(f"{name}={value!r} is unknown; write one of {', '.join(get_args(choices))}")
 
 
 def check_seed(value: Any, *, bits: int | None = None) -> int:

@@ -16,6 +16,7 @@ from jaxdist.errors import Refused
 from jaxdist.reduction import shards
 from jaxdist.simulation.waiting import Synchronization
 from jaxdist.worker.isolated import isolated
+from jaxdist.worker.shapes import size_bytes as size_bytes
 
 PyTree = Any
 Params = Any
@@ -206,15 +207,6 @@ def check_real(params: Params) -> None:
                 "a step against JAX's gradient moves the imaginary part uphill; keep two real leaves, and "
                 "in the loss write jax.lax.complex(params['real'], params['imag'])"
             )
-
-
-def size_bytes(params: Params) -> int:
-    """The total size in bytes of the arrays of a pytree.
-
-    >>> size_bytes({"w": jnp.zeros((3, 4)), "b": jnp.zeros(4)})
-    64
-    """
-    return sum(x.size * jnp.dtype(x.dtype).itemsize for x in jax.tree.leaves(params))
 
 
 def widest(tree: PyTree) -> Any:

@@ -58,7 +58,7 @@ class Numbers(NamedTuple):
     mixed: str = ""
 
 
-class Program(NamedTuple):
+class TracedRule(NamedTuple):
     """The program of an optax rule for parameters of certain shapes.
 
     Attributes:
@@ -142,7 +142,9 @@ def _refused(reason: str, where: str, instead: str) -> Refused:
     )
 
 
-def _program(inner: optax.GradientTransformation, like: PyTree, given: dict[str, Any]) -> Program:
+def _program(
+    inner: optax.GradientTransformation, like: PyTree, given: dict[str, Any]
+) -> TracedRule:
     like = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), like)
 
     def update(g, state, x, given):
@@ -151,7 +153,7 @@ def _program(inner: optax.GradientTransformation, like: PyTree, given: dict[str,
 
     state = jax.eval_shape(inner.init, like)
     leaves = jax.tree.leaves(like)
-    return Program(
+    return TracedRule(
         tuple(x.shape for x in leaves),
         tuple(x.dtype for x in leaves),
         jax.make_jaxpr(inner.init)(like),
@@ -159,7 +161,7 @@ def _program(inner: optax.GradientTransformation, like: PyTree, given: dict[str,
     )
 
 
-def _updates(programs: Sequence[Program]) -> list[list[Numbers]]:
+def _updates(programs: Sequence[TracedRule]) -> list[list[Numbers]]:
     """The updates that each program computes, with equal terms for equal expressions.
 
     States are compared by induction, as a fixed point: leaves of the state that start with equal expressions
@@ -171,7 +173,7 @@ def _updates(programs: Sequence[Program]) -> list[list[Numbers]]:
     def named(*what: Any) -> Term:
         return terms.setdefault(what, len(terms))
 
-    def numbers(program: Program, name: str) -> list[Numbers]:
+    def numbers(program: TracedRule, name: str) -> list[Numbers]:
         return [Numbers(named(name, x), leaf) for leaf, x in enumerate(program.dtypes)]
 
     memories = [_read(p.init, numbers(p, "x"), p.shapes, named) for p in programs]

@@ -9,6 +9,11 @@ from jax import lax
 PyTree = Any
 
 
+def every(period: int, steps: Any, step: Callable[[PyTree], PyTree], rooms: PyTree) -> PyTree:
+    """`step(rooms)` if the period divides the number of `steps` taken; see `when`."""
+    return step(rooms) if period == 1 else when(steps % period == 0, step, rooms)
+
+
 def when(due: Any, step: Callable[[PyTree], PyTree], rooms: PyTree) -> PyTree:
     """`step(rooms)` if `due`, else `rooms`, which stay where they are in memory.
 

@@ -13,10 +13,11 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jaxdist import keys, worker
+from jaxdist import keys
 from jaxdist.algorithms.base import Params, check_rule
 from jaxdist.arguments import check_period
 from jaxdist.errors import Refused
+from jaxdist.worker.precision import widened
 
 PyTree = Any
 
@@ -110,7 +111,9 @@ def clipped(inner: optax.GradientTransformation, *, norm: float) -> optax.Gradie
         updates: PyTree, state: Any, params: Params | None = None, **extra_args: Any
     ) -> tuple[PyTree, Any]:
         u, inner_state = rule.update(updates, state.inner, params, **extra_args)
-        moved = jax.tree.map(lambda x, u, z: _wide(x) + _wide(u) - _wide(z), params, u, state.start)
+        moved = jax.tree.map(
+            lambda x, u, z: widened(x) + widened(u) - widened(z), params, u, state.start
+        )
         moved = shortened(moved, norm)
         return _towards(params, state.start, moved, norm), state._replace(inner=inner_state)
 
@@ -125,15 +128,15 @@ def _towards(x: Params, z: Params, moved: PyTree, norm: float) -> PyTree:
 
     def updates(share: float) -> PyTree:
         return jax.tree.map(
-            lambda x, z, moved: (_wide(z) + share * moved).astype(x.dtype) - x, x, z, moved
+            lambda x, z, moved: (widened(z) + share * moved).astype(x.dtype) - x, x, z, moved
         )
 
-    if all(jnp.asarray(leaf).dtype == _wide(leaf).dtype for leaf in jax.tree.leaves(x)):
+    if all(jnp.asarray(leaf).dtype == widened(leaf).dtype for leaf in jax.tree.leaves(x)):
         return updates(1.0)
     best = updates(SHARES[0])
     for share in SHARES[1:]:
         u = updates(share)
-        reached = jax.tree.map(lambda x, u, z: _wide(x + u) - _wide(z), x, u, z)
+        reached = jax.tree.map(lambda x, u, z: widened(x + u) - widened(z), x, u, z)
         fits = optax.tree.norm(reached) <= norm
         best = jax.tree.map(lambda u, best, fits=fits: jnp.where(fits, u, best), u, best)
     return best
@@ -155,11 +158,6 @@ def shortened(moved: PyTree, norm: float) -> PyTree:
     length = optax.tree.norm(jax.tree.map(lambda x: x / unit.astype(x.dtype), moved))
     scale = jnp.minimum(1, norm / unit / jnp.where(length > 0, length, 1).astype(unit.dtype))
     return jax.tree.map(lambda x: jnp.where(finite, scale.astype(x.dtype) * x, 0), moved)
-
-
-def _wide(x: Any) -> jax.Array:
-    x = jnp.asarray(x)
-    return x.astype(worker.accumulation_dtype(x.dtype))
 
 
 def gaussian_noise(

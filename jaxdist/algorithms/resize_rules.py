@@ -13,6 +13,7 @@ from jaxdist.algorithms.base import Resize, State
 from jaxdist.algorithms.rule_state import may_be_raw_key
 from jaxdist.errors import Refused
 from jaxdist.reduction import FeedbackResidual, shards
+from jaxdist.worker.precision import widened
 
 PyTree = Any
 
@@ -36,7 +37,7 @@ def averaged(old: PyTree, fresh: PyTree) -> PyTree:
 
 def _mean(old: Any, fresh: Any) -> Any:
     if isinstance(old, Tracer):  # a large leaf, which stays on its devices
-        mean = worker.ordered_sum(old.astype(worker.accumulation_dtype(old.dtype))) / len(old)
+        mean = worker.ordered_sum(widened(old)) / len(old)
         return jnp.broadcast_to(mean.astype(fresh.dtype), (len(fresh), *mean.shape))
     if may_be_raw_key(fresh) and fresh.ndim > 1 and (fresh != fresh[:1]).any():
         # Only keys differ between workers in an initial state.

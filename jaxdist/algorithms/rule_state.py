@@ -12,7 +12,7 @@ from jax.extend.core import ClosedJaxpr, Literal
 from jaxdist.algorithms import extra_arguments
 from jaxdist.algorithms.elementwise import CALLED, CALLS, UNFIT
 from jaxdist.errors import Refused
-from jaxdist.result_shapes import shapes_of
+from jaxdist.worker.shapes import shapes_of
 
 PyTree = Any
 # How many uint32 a raw key has: 2 with threefry2x32, 4 with rbg.

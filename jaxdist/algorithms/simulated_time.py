@@ -7,7 +7,8 @@ import jax.numpy as jnp
 import numpy as np
 
 from jaxdist import worker
-from jaxdist.algorithms.base import Algorithm, MeanUpdate, Params, Resize, State, bytes_sent
+from jaxdist.algorithms.base import Algorithm, Params, State, bytes_sent
+from jaxdist.algorithms.wrapping import wrapped
 from jaxdist.errors import Refused
 from jaxdist.simulation.clock import Clock, duration, later
 from jaxdist.simulation.network import Network
@@ -94,10 +95,7 @@ def timed(algorithm: Algorithm, clock: Clock, network: Network | None = None) ->
         elapsed = Elapsed(zero, jnp.zeros(clock.size, zero.dtype), zero, zero, zero)
         return state._replace(shared=TimedShared(state.shared, elapsed))
 
-    by_mean = algorithm.update if isinstance(algorithm.update, MeanUpdate) else None
-
-    def update(grads: Any, state: State, **given: Any) -> State:
-        new = (by_mean.step if by_mean else algorithm.update)(grads, inside(state), **given)
+    def stepped(state: State, new: State) -> State:
         present = worker.alive() if algorithm.alive is None else algorithm.alive(inside(state))
         params = algorithm.gradient_at(inside(state))
         elapsed = advance(
@@ -115,31 +113,19 @@ def timed(algorithm: Algorithm, clock: Clock, network: Network | None = None) ->
             "exchange_seconds": exchanging,
         }
 
-    active, alive, resize = algorithm.active, algorithm.alive, algorithm.resize
-    evaluated_at = algorithm.evaluated_at
-
-    def resized(state: State, fresh: State) -> State:
-        assert resize is not None
-        new = resize.rule(inside(state), inside(fresh))
+    def resized(state: State, fresh: State, new: State) -> State:
         old = state.shared.elapsed
         # All new workers begin together, at the time when the last old worker finished.
         elapsed = old._replace(now=old.now + old.lag.max(), lag=fresh.shared.elapsed.lag)
         return new._replace(shared=TimedShared(new.shared, elapsed))
 
-    return algorithm._replace(
+    return wrapped(algorithm, inside, stepped=stepped, resized=resized)._replace(
         outer_step=None,  # jobs that train one model take real time
         init=init,
-        gradient_at=lambda state: algorithm.gradient_at(inside(state)),
-        update=by_mean._replace(step=update) if by_mean else update,
-        readout=lambda state: algorithm.readout(inside(state)),
-        evaluated_at=None if evaluated_at is None else lambda state: evaluated_at(inside(state)),
-        active=None if active is None else lambda state: active(inside(state)),
         report=report,
         # The method has a clock now, and can not be timed again.
         synchronization=None,
-        resize=None if resize is None else Resize(resized, resize.summary),
         rooms=None if algorithm.rooms is None else (TimedShared, algorithm.rooms[1]),
-        alive=None if alive is None else lambda state: alive(inside(state)),
     )
 
 

@@ -7,7 +7,7 @@ from jaxdist.audit import hlo
 from jaxdist.audit.flops import flops
 from jaxdist.audit.traffic import Transfer, transfers
 from jaxdist.errors import Refused
-from jaxdist.tables import aligned
+from jaxdist.text_tables import aligned
 
 
 class Inspection(NamedTuple):

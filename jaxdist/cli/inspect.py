@@ -9,6 +9,7 @@ from tyro.conf import Suppress
 
 from jaxdist.cli import accelerators, printing
 from jaxdist.cli.types import FILE
+from jaxdist.storage import paths
 
 
 def run(
@@ -34,7 +35,6 @@ def run(
     from jaxdist.execution import state_sharding
     from jaxdist.plan import targets
     from jaxdist.run import config_file, experiment
-    from jaxdist.run.record import run_folder
 
     # Simulated devices must be configured before JAX creates its first array.
     devices = targets.devices(target)
@@ -48,5 +48,5 @@ def run(
     print(f"{config}: {made.workers} workers on {mesh.size} x {kind}, one step\n")
     print(audit.table(inspection))
     if json:
-        run_folder.replace(json, dumps(inspection.as_json(), indent=1) + "\n")
+        paths.replace(json, dumps(inspection.as_json(), indent=1) + "\n")
         printing.row("written to", json)

@@ -4,9 +4,9 @@ import sys
 from collections.abc import Sequence
 from typing import Annotated, Any
 
-from jaxdist import command_line
 from jaxdist.cli import printing, train
 from jaxdist.cli.types import SITE
+from jaxdist.run import command_line
 from jaxdist.supervise import sites
 
 

@@ -5,7 +5,7 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from importlib import metadata
 
-from jaxdist import command_line, deprecated
+from jaxdist import deprecated
 from jaxdist.cli import (
     accelerators,
     advise,
@@ -26,7 +26,7 @@ from jaxdist.cli import (
     train,
     watch,
 )
-from jaxdist.run import config_module
+from jaxdist.run import command_line, config_module
 from jaxdist.storage import home
 from jaxdist.supervise import protocol, terminal, tracebacks
 

@@ -10,6 +10,7 @@ from tyro.conf import Suppress
 
 from jaxdist.cli import accelerators, printing
 from jaxdist.cli.types import COUNTS, FAILURES, FILE, FRACTION, RATE, SECONDS
+from jaxdist.storage import paths
 
 if TYPE_CHECKING:
     from jaxdist.plan.goodput import Failures, Goodput
@@ -156,7 +157,6 @@ def _show_goodput(shares: "Sequence[Goodput]", failures: "Failures") -> None:
 def _write(
     file: Path, scaling: "Scaling", jobs: "Sequence[Job]", shares: "Sequence[Goodput]"
 ) -> None:
-    from jaxdist.run.record import run_folder
 
     fields = [
         {
@@ -175,7 +175,7 @@ def _write(
         "jobs": [needed._asdict() for needed in jobs],
         "goodput": [share._asdict() for share in shares],
     }
-    run_folder.replace(file, dumps(lines, indent=1) + "\n")
+    paths.replace(file, dumps(lines, indent=1) + "\n")
     printing.row("written to", file)
 
 

@@ -7,10 +7,9 @@ import jax
 import jax.numpy as jnp
 
 from jaxdist import keys
-from jaxdist.arguments import is_count, is_share
+from jaxdist.arguments import is_share
 from jaxdist.errors import Refused
-from jaxdist.precision import accumulation_dtype
-from jaxdist.result_shapes import shapes_of
+from jaxdist.worker.shapes import shapes_of, size_bytes
 
 PyTree = Any
 # How to compute a mean over workers from their payloads. `sum`: sum payloads that were drawn with one
@@ -91,11 +90,6 @@ def floating(compressor: Compressor) -> Compressor:
     return compressor._replace(encode=encode)
 
 
-def size_bytes(tree: PyTree) -> int:
-    """The total size in bytes of the arrays of a pytree."""
-    return sum(x.size * jnp.dtype(x.dtype).itemsize for x in jax.tree.leaves(tree))
-
-
 def contractive(compressor: Compressor) -> Compressor:
     """Scales an unbiased compressor down to make it contractive, as error feedback requires.
 
@@ -127,17 +121,6 @@ def decode_leaves(compressor: Compressor, payloads: list[PyTree], like: PyTree) 
     return jax.tree.unflatten(structure, decoded)
 
 
-def check_count(example: str, value: Any, *, least: int = 1, most: int | None = None) -> int:
-    """Refuses an argument that is not an integer within its bounds; returns it as an int."""
-    if not is_count(value, least=least) or (most is not None and value > most):
-        bounds = f"at least {least}" if most is None else f"from {least} to {most}"
-        raise Refused(
-            f"jd.compress.{example.split('(')[0]} needs an integer {bounds} and was given {value!r}; "
-            f"write for example jd.compress.{example}"
-        )
-    return int(value)
-
-
 def check_ratio(example: str, value: Any) -> None:
     """Refuses a value that is not a fraction of the entries of an array."""
     if not is_share(value):
@@ -161,11 +144,6 @@ def check_compressor(method: str, compressor: Any) -> None:
         f"{method} was given compressor={compressor!r}, which is not a compressor; "
         "write for example jd.compress.top_k(0.01)"
     )
-
-
-def wide(x: jax.Array) -> jax.Array:
-    """The array in the dtype in which compressors compute: at least float32."""
-    return x.astype(accumulation_dtype(x.dtype))
 
 
 def normalized(x: jax.Array, scale: jax.Array) -> jax.Array:

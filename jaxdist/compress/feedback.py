@@ -10,7 +10,8 @@ Compression, NeurIPS 2019. arXiv:1905.13727
 from collections.abc import Callable
 from typing import Any, Literal, NamedTuple
 
-from jaxdist.compress.base import Compressor, PyTree, check_compressor, check_count, contractive
+from jaxdist.arguments import check_integer
+from jaxdist.compress.base import Compressor, PyTree, check_compressor, contractive
 from jaxdist.errors import Refused
 
 Schedule = Callable[[Any], Any]
@@ -133,8 +134,8 @@ def power_sgd(rank: int, *, start: int = 0, learning_rate: Schedule | None = Non
       >>> import jaxdist as jd, optax
       >>> algorithm = jd.all_reduce(optax.sgd(0.1), reducer=jd.compress.power_sgd(2))
     """
-    rank = check_count("power_sgd(4)", rank)
-    start = check_count("power_sgd(4, start=100)", start, least=0)
+    rank = check_integer("compress.power_sgd(4)", rank)
+    start = check_integer("compress.power_sgd(4, start=100)", start, least=0)
     _check_schedule("power_sgd", learning_rate)
     return PowerSGD(rank, start, learning_rate)
 

@@ -11,9 +11,11 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
+from jaxdist.arguments import check_integer
 from jaxdist.compress import bits
-from jaxdist.compress.base import Compressor, PyTree, check_count, floating, normalized, wide
+from jaxdist.compress.base import Compressor, PyTree, floating, normalized
 from jaxdist.errors import Refused
+from jaxdist.worker.precision import widened
 
 
 def cast(dtype: Any, summed: bool = False) -> Compressor:
@@ -54,7 +56,7 @@ def cast(dtype: Any, summed: bool = False) -> Compressor:
 
     def encode(key: jax.Array, x: jax.Array) -> PyTree:
         if scaled(x):
-            x = wide(x)
+            x = widened(x)
             scale = jnp.abs(x).max(initial=0)
             return {"values": (normalized(x, scale) * top).astype(dtype), "scale": scale}
         if jnp.finfo(x.dtype).bits <= to.bits:
@@ -101,7 +103,7 @@ def int8(block: int = 256) -> Compressor:
       >>> payload["values"].dtype, int8().bytes(x), float(int8().decode(payload, x)[0])
       (dtype('int8'), 7, 1.0)
     """
-    block = check_count("int8(256)", block)
+    block = check_integer("compress.int8(256)", block)
 
     def encode(key: jax.Array, x: jax.Array) -> PyTree:
         levels, scales = _round_blocks(key, x, block=block, top=127)
@@ -128,7 +130,7 @@ def int4(block: int = 64) -> Compressor:
       >>> int4(64).bytes(jax.ShapeDtypeStruct((1000,), jnp.float32))
       564
     """
-    block = check_count("int4(64)", block)
+    block = check_integer("compress.int4(64)", block)
 
     def encode(key: jax.Array, x: jax.Array) -> PyTree:
         levels, scales = _round_blocks(key, x, block=block, top=7)
@@ -156,11 +158,11 @@ def qsgd(levels: int) -> Compressor:
       >>> qsgd(16).bytes(jax.ShapeDtypeStruct((1000,), jnp.float32))
       1004
     """
-    levels = check_count("qsgd(16)", levels, most=32767)
+    levels = check_integer("compress.qsgd(16)", levels, most=32767)
     dtype = jnp.int8 if levels <= 127 else jnp.int16
 
     def encode(key: jax.Array, x: jax.Array) -> PyTree:
-        x = wide(x.ravel())
+        x = widened(x.ravel())
         largest = jnp.abs(x).max(initial=0)
         scale = largest * jnp.linalg.norm(normalized(x, largest))
         return {
@@ -191,7 +193,7 @@ def ternary() -> Compressor:
     """
 
     def encode(key: jax.Array, x: jax.Array) -> PyTree:
-        x = wide(x.ravel())
+        x = widened(x.ravel())
         scale = jnp.abs(x).max(initial=0)
         signs = _round(key, normalized(x, scale), 1)
         return {"values": bits.pack((signs + 1).astype(jnp.uint8), bits=2), "scale": scale}
@@ -221,7 +223,7 @@ def _blocks(flat: jax.Array, block: int) -> jax.Array:
 def _round_blocks(
     key: jax.Array, x: jax.Array, *, block: int, top: int
 ) -> tuple[jax.Array, jax.Array]:
-    rows = _blocks(wide(x.ravel()), block)
+    rows = _blocks(widened(x.ravel()), block)
     scales = jnp.abs(rows).max(axis=1, initial=0)
     levels = _round(key, normalized(rows, scales[:, None]) * top, top)
     return levels.ravel()[: x.size], scales

@@ -11,7 +11,8 @@ import jax
 import jax.numpy as jnp
 
 from jaxdist.compress import bits
-from jaxdist.compress.base import Compressor, PyTree, floating, wide
+from jaxdist.compress.base import Compressor, PyTree, floating
+from jaxdist.worker.precision import widened
 
 
 def sign() -> Compressor:
@@ -29,7 +30,7 @@ def sign() -> Compressor:
     """
 
     def encode(key: jax.Array, x: jax.Array) -> PyTree:
-        x = wide(x.ravel())
+        x = widened(x.ravel())
         # Scaled by a power of two, which is exact, because the sum of large magnitudes could overflow.
         share = 2.0 ** -max(x.size, 1).bit_length()
         scale = (jnp.abs(x) * share).sum() / (max(x.size, 1) * share)

@@ -10,8 +10,10 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
+from jaxdist.arguments import check_integer
 from jaxdist.compress import cosine
-from jaxdist.compress.base import Compressor, PyTree, check_count, check_ratio, floating, wide
+from jaxdist.compress.base import Compressor, PyTree, check_ratio, floating
+from jaxdist.worker.precision import widened
 
 
 def kept(ratio: float, size: int) -> int:
@@ -117,15 +119,17 @@ def dct_top_k(keep: int, *, chunk: int | tuple[int, int] = 64) -> Compressor:
       384
     """
     if isinstance(chunk, tuple):
-        height, width = (check_count("dct_top_k(32, chunk=(64, 64))", side) for side in chunk)
+        height, width = (
+            check_integer("compress.dct_top_k(32, chunk=(64, 64))", side) for side in chunk
+        )
         size, transform = height * width, cosine.of_blocks((height, width))
     else:
-        chunk = check_count("dct_top_k(8, chunk=64)", chunk)
+        chunk = check_integer("compress.dct_top_k(8, chunk=64)", chunk)
         size, transform = chunk, cosine.of_flat(chunk)
-    keep = check_count("dct_top_k(8, chunk=64)", keep, most=size)
+    keep = check_integer("compress.dct_top_k(8, chunk=64)", keep, most=size)
 
     def encode(key: jax.Array, x: jax.Array) -> PyTree:
-        components = transform.forward(wide(x))
+        components = transform.forward(widened(x))
         each = components.shape[1]
         _, indices = lax.top_k(jnp.abs(components), min(keep, each))
         values = jnp.take_along_axis(components, indices, axis=1)

@@ -7,8 +7,8 @@ from typing import Any
 import jax
 import numpy as np
 
-from jaxdist import aligned_arrays
 from jaxdist.arguments import is_count
+from jaxdist.data import aligned_arrays
 from jaxdist.data.randomness import generator
 from jaxdist.errors import Refused
 

@@ -14,6 +14,7 @@ from jaxdist import worker
 from jaxdist.execution import counters
 from jaxdist.execution.untrained import Inputs, Weights, loss_of
 from jaxdist.worker.isolated import isolated
+from jaxdist.worker.precision import widened
 
 PyTree = Any
 Params = Any
@@ -70,7 +71,7 @@ def local_loss(
             loss, aux = loss_of_inputs(jax.tree.map(cast, weights), inputs, key)
         if parts > 1:
             aux = counters.others_as_floats(inputs.by_name, jax.tree.map(jnp.asarray, aux))
-        return loss.astype(worker.accumulation_dtype(loss.dtype)), aux
+        return widened(loss), aux
 
     def of_workers(weights: Weights, inputs: Inputs, keys: jax.Array):
         """The mean loss of several workers, leaves `[workers, ...]`, and the loss and aux of each."""
@@ -228,9 +229,7 @@ def _mean_of_parts(
     over, part = _parts(batch, key, held, count=count, axis=axis)
 
     def term(x: jax.Array) -> jax.Array:
-        if counters.is_integer(x):
-            return worker.integer_terms(x, count)
-        return x.astype(worker.accumulation_dtype(x.dtype))
+        return worker.integer_terms(x, count) if counters.is_integer(x) else widened(x)
 
     def mean(total: jax.Array, x: jax.ShapeDtypeStruct) -> jax.Array:
         if counters.is_integer(x):

@@ -11,6 +11,7 @@ from jax.custom_batching import sequential_vmap
 
 from jaxdist import worker
 from jaxdist.algorithms.base import State
+from jaxdist.worker.precision import widened
 
 PyTree = Any
 RATE = "learning_rate"
@@ -148,5 +149,5 @@ def _square(grads: PyTree) -> jax.Array:
         for x in jax.tree.leaves(grads)
         for y in ((x.real, x.imag) if jnp.iscomplexobj(x) else (x,))
     ]
-    wide = (x.astype(worker.accumulation_dtype(x.dtype)) for x in parts)
-    return sum((jnp.sum(jnp.square(x)).astype(jnp.float32) for x in wide), start=jnp.float32(0))
+    squares = (jnp.sum(jnp.square(x)).astype(jnp.float32) for x in widened(parts))
+    return sum(squares, start=jnp.float32(0))

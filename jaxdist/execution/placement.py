@@ -10,7 +10,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from jaxdist import aligned_arrays
+from jaxdist.data import aligned_arrays
 from jaxdist.errors import Refused
 from jaxdist.worker import AXIS
 

@@ -117,7 +117,7 @@ def state_shardings(spec: StepSpec, mesh: Mesh, state: State, annotated: Annotat
     return State._make((NamedSharding(mesh, PartitionSpec()), *rooms))
 
 
-def check_algorithm(spec: StepSpec, mesh: Mesh, params: Params) -> None:
+def check_state_rooms(spec: StepSpec, mesh: Mesh, params: Params) -> None:
     """Traces the algorithm once for these parameters and runs `check_rooms`."""
     over_workers = mapping(spec, mesh)
     check_rooms(spec.algorithm, params, workers=spec.workers, mesh=mesh, over_workers=over_workers)

@@ -125,7 +125,7 @@ class Trainer:
         if isinstance(params, TracedParams):
             return self._init_in_place(params)
         params = checks.as_params(params, self.spec.untrained)
-        self._check_algorithm(params)
+        self._check_rooms(params)
         self._check_close("params", params)
         annotated = program.annotations(self.spec, params)
         where = self._param_shardings(params, annotated)
@@ -181,7 +181,7 @@ class Trainer:
         if isinstance(params, TracedParams):
             params = params.shapes
         shapes = jax.eval_shape(partial(checks.as_params, untrained=self.spec.untrained), params)
-        self._check_algorithm(shapes)
+        self._check_rooms(shapes)
         annotated = program.annotations(self.spec, params)
         return program.abstract_state(self.spec, self.mesh, shapes, annotated)
 
@@ -369,9 +369,9 @@ class Trainer:
         is_it = isinstance(state, State) and [*map(id, state)] == self._newest
         return is_it and not checks.is_deleted(state.step)
 
-    def _check_algorithm(self, params: Params) -> None:
+    def _check_rooms(self, params: Params) -> None:
         if (signature := signature_of(params)) not in self._started:
-            program.check_algorithm(self.spec, self.mesh, params)
+            program.check_state_rooms(self.spec, self.mesh, params)
             self._started.add(signature)
 
     def _check_batch(self, batch: PyTree, *, leading: int) -> None:

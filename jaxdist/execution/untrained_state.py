@@ -11,10 +11,12 @@ import jax
 import jax.numpy as jnp
 
 from jaxdist import reduction, worker
-from jaxdist.algorithms.base import Algorithm, MeanUpdate, OuterStep, Params, Resize, State
+from jaxdist.algorithms.base import Algorithm, OuterStep, Params, State
+from jaxdist.algorithms.wrapping import wrapped
 from jaxdist.errors import Refused
 from jaxdist.execution.untrained import Untrained, merged, split
 from jaxdist.keys import is_key
+from jaxdist.worker.precision import widened
 
 PyTree = Any
 
@@ -61,9 +63,6 @@ def with_untrained(algorithm: Algorithm, untrained: Untrained) -> Algorithm:
             LocalEntries(state.local, worker.vary(each)),
         )
 
-    by_mean = algorithm.update if isinstance(algorithm.update, MeanUpdate) else None
-    update = _changing(by_mean.step if by_mean else algorithm.update)
-
     def readout(state: State) -> Params:
         if not isinstance(state.shared, SharedEntries):
             return algorithm.readout(state)
@@ -83,28 +82,16 @@ def with_untrained(algorithm: Algorithm, untrained: Untrained) -> Algorithm:
         common, _ = _by_room(parts.mutable, untrained.average)
         return declared(parts.trained, step) + _bytes_of_means(common, idle=bool(algorithm.active))
 
-    def of_inside(function: Callable[[State], Any] | None) -> Any:
-        return None if function is None else lambda state: function(_inside(state))
-
-    declared, resize = algorithm.bytes_per_step, algorithm.resize
-    named = bool(untrained.mutable or untrained.frozen)
-
-    def resized(state: State, fresh: State) -> State:
-        assert resize is not None
+    def resized(state: State, fresh: State, new: State) -> State:
         # Every new worker begins with the mean of the mutable entries, as in the readout.
-        return _around(fresh, resize.rule(_inside(state), _inside(fresh)))
+        return _around(fresh, new)
 
-    return algorithm._replace(
+    declared, named = algorithm.bytes_per_step, bool(untrained.mutable or untrained.frozen)
+    return wrapped(algorithm, _inside, stepped=_around, resized=resized)._replace(
         init=init,
-        gradient_at=of_inside(algorithm.gradient_at),
-        update=by_mean._replace(step=update) if by_mean else update,
         readout=readout,
         evaluated_at=evaluated_at,
-        active=of_inside(algorithm.active),
-        alive=of_inside(algorithm.alive),
-        report=of_inside(algorithm.report),
         bytes_per_step=None if declared is None else bytes_per_step,
-        resize=None if resize is None else Resize(resized, resize.summary),
         rooms=(SharedEntries, LocalEntries) if algorithm.rooms and named else algorithm.rooms,
         outer_step=algorithm.outer_step and _outer_step(algorithm.outer_step),
     )
@@ -174,8 +161,7 @@ def _outer_step(outer: OuterStep) -> OuterStep:
             result, statistics = function(_inside(state)), _statistics(state)
             if not statistics:
                 return result
-            wide = [x.astype(worker.accumulation_dtype(x.dtype)) for x in statistics]
-            return WithStatistics(result, reduction.mean(statistics) if mean else wide)
+            return WithStatistics(result, (reduction.mean if mean else widened)(statistics))
 
         return both
 

@@ -15,7 +15,7 @@ import jax
 
 from jaxdist.algorithms.base import Params, State
 from jaxdist.plan.costs import Layout
-from jaxdist.tables import aligned
+from jaxdist.text_tables import aligned
 
 PROCESS_BYTES = (
     0.5e9  # JAX, its compiler and the programs: measured in tests/processes/test_large_models.py

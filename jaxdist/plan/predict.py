@@ -36,7 +36,7 @@ from jaxdist.plan.costs import Layout, all_gather_seconds, all_reduce_seconds, n
 from jaxdist.plan.job import bytes_of
 from jaxdist.plan.roofline import Operation
 from jaxdist.simulation.waiting import Exchange
-from jaxdist.tables import aligned
+from jaxdist.text_tables import aligned
 
 UTILISATION = (
     0.4  # assumed share of the peak rate, between reported values of small and large models

@@ -15,12 +15,13 @@ import numpy as np
 from jax import lax
 
 from jaxdist import keys, worker
-from jaxdist.compress.base import Compressor, decode_leaves, encode_leaves, size_bytes, wide
+from jaxdist.compress.base import Compressor, decode_leaves, encode_leaves, size_bytes
 from jaxdist.reduction.base import PyTree, mean, mean_bytes, wide_shape
 from jaxdist.reduction.parts import Parts, cut, decode_each, decode_part, encode_each, encode_part
-from jaxdist.result_shapes import shapes_of
 from jaxdist.simulation import faults
 from jaxdist.worker import buckets
+from jaxdist.worker.precision import widened
+from jaxdist.worker.shapes import shapes_of
 
 # Folded into the keys of the second compression. No leaf has this index, so its keys differ from the first
 # ones.
@@ -97,7 +98,7 @@ def _summed(tree: PyTree, compressor: Compressor, key: jax.Array) -> Average:
     leaves, structure = jax.tree.flatten(payloads)
     values = [x for x in leaves if _floating(x)]
     if compressor.sum_dtype is not None:
-        values = [*map(wide, values)]  # only the sum is rounded, not the mean
+        values = [*map(widened, values)]  # only the sum is rounded, not the mean
     means = iter(mean(values, compressor.sum_dtype))
     summed = jax.tree.unflatten(structure, [next(means) if _floating(x) else x for x in leaves])
     means, decoded = (decode_leaves(compressor, p, tree) for p in (summed, payloads))

@@ -17,6 +17,7 @@ from jax import lax
 from jaxdist import worker
 from jaxdist.simulation import faults
 from jaxdist.worker import buckets
+from jaxdist.worker.precision import widened
 
 PyTree = Any
 
@@ -94,7 +95,7 @@ def cut(x: Any, axis: int, workers: int) -> Any:
     return parts.transpose(axis, *range(axis), *range(axis + 1, parts.ndim))
 
 
-def own(tree: PyTree) -> PyTree:
+def share(tree: PyTree) -> PyTree:
     """This worker's row of `rows`."""
     workers, me = worker.count(), worker.index()
 
@@ -137,7 +138,7 @@ def scattered_mean(tree: PyTree, dtype: Any = None) -> PyTree:
     )
     workers = worker.count()
     leaves, structure = jax.tree.flatten(tree)
-    wide = [x.astype(worker.accumulation_dtype(x.dtype)) for x in leaves]
+    wide = widened(leaves)
     sums = {i: worker.reduce_scatter(wide[i], dtype, axis=axis) for i, axis in _large(wide).items()}
     others = {i: x for i, x in enumerate(wide) if i not in sums}
     buffers, restore = buckets.pack(rows(others, workers), leading=1)

@@ -7,7 +7,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jaxdist import aligned_arrays, data
+from jaxdist import data
+from jaxdist.data import aligned_arrays
 from jaxdist.execution.trainer import Trainer
 
 PyTree = Any

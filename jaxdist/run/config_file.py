@@ -6,8 +6,8 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from jaxdist import command_line
 from jaxdist.errors import Refused
+from jaxdist.run import command_line
 from jaxdist.run.config_module import load, source_of
 from jaxdist.run.experiment import Experiment
 from jaxdist.run.job_share import share_of_job

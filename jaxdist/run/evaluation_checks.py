@@ -9,7 +9,7 @@ import numpy as np
 from jaxdist.arguments import check_function, check_period
 from jaxdist.errors import Refused
 from jaxdist.execution.checks import check_numbers
-from jaxdist.execution.measure import shapes_of
+from jaxdist.run.measure import shapes_of
 from jaxdist.storage.metric_lines import WORST
 from jaxdist.tasks.base import Direction, Evaluation
 

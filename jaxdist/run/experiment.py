@@ -19,10 +19,10 @@ from jaxdist.execution.execute import run_with
 from jaxdist.execution.placement import check_integers
 from jaxdist.execution.step import Execution
 from jaxdist.execution.trainer import Trainer
+from jaxdist.joint.checks import check_joint
 from jaxdist.joint.settings import Joint
 from jaxdist.run.early_stopping import Stop
 from jaxdist.run.evaluation_checks import check_evaluations, directions
-from jaxdist.run.joint_checks import check_joint
 from jaxdist.run.schedules import Schedule, check_schedules
 from jaxdist.run.task_checks import check_task
 from jaxdist.run.writers.base import Open
@@ -120,10 +120,10 @@ class Experiment:
             check_joint(
                 self.joint,
                 self.algorithm,
-                self.task,
                 steps=self.steps,
                 workers=self.workers,
                 clock=self.execution.clock,
+                averages=bool(self.task.average_mutable and self.task.mutable),
             )
         if self.steps_per_call is not None:
             _check_steps_per_call(self.steps_per_call, intervals(self))

@@ -25,10 +25,10 @@ from jax.sharding import make_single_device_sharding
 from safetensors import deserialize
 from safetensors import numpy as safetensors
 
-from jaxdist import aligned_arrays
 from jaxdist.any_mesh import under_any_mesh
 from jaxdist.checkpoint import orbax_arrays
 from jaxdist.checkpoint.reading import read_arrays
+from jaxdist.data import aligned_arrays
 from jaxdist.errors import NoRoom, Refused
 from jaxdist.processes import coordinator
 from jaxdist.run import readout_steps

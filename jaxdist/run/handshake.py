@@ -18,7 +18,7 @@ from jaxdist.run.batch_loading import accepts_keyword
 from jaxdist.run.experiment import intervals
 from jaxdist.run.record import files_read, run_folder
 from jaxdist.supervise import protocol
-from jaxdist.tables import aligned
+from jaxdist.text_tables import aligned
 
 Facts = dict[str, Any]
 

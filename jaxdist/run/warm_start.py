@@ -10,11 +10,10 @@ import jax
 from jaxdist.algorithms.base import State
 from jaxdist.checkpoint import step_folders
 from jaxdist.errors import Refused
-from jaxdist.execution import spare_devices
 from jaxdist.execution.resize import resize
 from jaxdist.execution.traced_params import shapes_of, traced
 from jaxdist.execution.trainer import Trainer
-from jaxdist.run import saved_state
+from jaxdist.run import saved_state, spare_devices
 from jaxdist.run.config_file import Config, read_recorded
 from jaxdist.run.experiment import trainer_of
 from jaxdist.run.record import run_folder, same_program

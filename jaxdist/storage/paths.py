@@ -355,3 +355,13 @@ def remedy(folder: Path) -> str:
     if not os.access(folder, os.W_OK | os.X_OK):
         return "you may not write there: change its permissions, or choose another folder"
     return "free some disk space"
+
+
+def replace(file: Path, data: bytes | str) -> None:
+    """`write` whose errors are explained.
+
+    Raises:
+      NoRoom: the file could not be written; the message has the free disk space. The old one is unchanged.
+    """
+    with explain_os_errors(file.parent, file.name):
+        write(file, data)

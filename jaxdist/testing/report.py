@@ -2,7 +2,7 @@
 
 from typing import NamedTuple
 
-from jaxdist.tables import aligned
+from jaxdist.text_tables import aligned
 
 
 class LawBroken(AssertionError):

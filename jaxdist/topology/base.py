@@ -8,7 +8,7 @@ from typing import Any, Literal
 
 import numpy as np
 
-from jaxdist.arguments import is_whole
+from jaxdist.arguments import check_integer
 from jaxdist.errors import Refused
 from jaxdist.topology.connectivity import components, describe, strong_components
 from jaxdist.topology.drawing import svg
@@ -157,27 +157,8 @@ class Topology:
 def check_count(
     example: str, value: Any, *, what: str = "a number of workers", least: int = 1
 ) -> int:
-    """Checks an integer argument and returns it as a plain int.
-
-    Args:
-      example: a valid call of the function, for the message.
-      value: the argument.
-      what: describes the argument in the message.
-      least: the smallest valid value.
-
-    Raises:
-      Refused: `value` is not an integer, or too small.
-    """
-    if not is_whole(value):
-        wrong = f"a whole number, and was given {value!r}"
-    elif value < least:
-        wrong = f"at least {least}, and was given {value}"
-    else:
-        return int(value)
-    raise Refused(
-        f"jd.topology.{example.split('(')[0]} needs {what} that is {wrong}; "
-        f"write for example jd.topology.{example}"
-    )
+    """`check_integer` for a function of `jd.topology`, of which `example` is a valid call."""
+    return check_integer(f"topology.{example}", value, what=what, least=least)
 
 
 def check_graph(builder: str, graph: Topology) -> Topology:

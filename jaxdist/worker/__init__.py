@@ -1,7 +1,6 @@
 """Collectives between workers on any number of devices; the only package that knows the device layout."""
 
 from jaxdist.deprecated import keep_names
-from jaxdist.precision import accumulation_dtype as accumulation_dtype
 from jaxdist.worker.collectives import PyTree as PyTree
 from jaxdist.worker.collectives import all_gather as all_gather
 from jaxdist.worker.collectives import all_to_all as all_to_all
@@ -11,6 +10,7 @@ from jaxdist.worker.lanes import are_per_worker as are_per_worker
 from jaxdist.worker.lanes import is_per_worker as is_per_worker
 from jaxdist.worker.lanes import together as together
 from jaxdist.worker.lanes import vary as vary
+from jaxdist.worker.precision import accumulation_dtype as accumulation_dtype
 from jaxdist.worker.scope import AXIS as AXIS
 from jaxdist.worker.scope import Masks as Masks
 from jaxdist.worker.scope import Scope as Scope

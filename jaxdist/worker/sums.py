@@ -7,10 +7,10 @@ import jax.numpy as jnp
 from jax import lax
 
 from jaxdist.errors import Refused
-from jaxdist.precision import accumulation_dtype
 from jaxdist.worker import devices
 from jaxdist.worker.collectives import all_to_all, gather
 from jaxdist.worker.lanes import communicate
+from jaxdist.worker.precision import accumulation_dtype
 from jaxdist.worker.scope import alive, count, current, index, present_count
 
 PyTree = Any

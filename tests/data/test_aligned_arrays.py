@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from jaxdist import aligned_arrays
+from jaxdist.data import aligned_arrays
 
 SIZE = 123_455  # of no other test
 

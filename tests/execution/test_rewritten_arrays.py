@@ -7,7 +7,7 @@ import optax
 import pytest
 
 import jaxdist as jd
-from jaxdist import aligned_arrays
+from jaxdist.data import aligned_arrays
 
 W = 2
 NUMBERS = 1 << 23  # so many that JAX still copies them when a call returns

@@ -30,14 +30,14 @@ from jaxdist.algorithms.base import (
     refuse_others,
     size_bytes,
 )
-from jaxdist.algorithms.occasional import when
+from jaxdist.algorithms.occasional import every
 from jaxdist.algorithms.resize_rules import AVERAGED, averaged
 from jaxdist.arguments import check_period
 from jaxdist.errors import Refused
-from jaxdist.result_shapes import shapes_of
 from jaxdist.simulation import waiting
 from jaxdist.simulation.clock import Clock
 from jaxdist.worker import buckets
+from jaxdist.worker.shapes import shapes_of
 
 
 class ElasticAveragingShared(NamedTuple):
@@ -160,7 +160,7 @@ def elastic_averaging(
         moved, inner_state = apply(inner, grads, kept.inner, x, value=value, objective=objective)
         free = worker.vary(jax.tree.map(jnp.zeros_like, shapes_of(pulls, x)))
         rooms = z, free
-        z, pull = drawn(rooms) if period == 1 else when((t + 1) % period == 0, drawn, rooms)
+        z, pull = every(period, t + 1, drawn, rooms)
         return State(
             t + 1,
             ElasticAveragingShared(z),

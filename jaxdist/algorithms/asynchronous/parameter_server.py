@@ -9,7 +9,7 @@ Li et al., Scaling Distributed Machine Learning with the Parameter Server, OSDI 
 
 from collections.abc import Callable
 from functools import partial
-from typing import Literal, NamedTuple, get_args
+from typing import Literal, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -19,11 +19,11 @@ from jax import lax
 from jaxdist import worker
 from jaxdist.algorithms.base import Params, PyTree, apply, size_bytes
 from jaxdist.algorithms.elementwise import check_elementwise
-from jaxdist.errors import Refused
+from jaxdist.arguments import check_choice
 from jaxdist.reduction.shards import join, split
-from jaxdist.result_shapes import shapes_of
 from jaxdist.simulation import faults
 from jaxdist.worker import buckets
+from jaxdist.worker.shapes import shapes_of
 
 Placement = Literal["replicated", "sharded"]
 
@@ -92,10 +92,7 @@ def make_server(
     Raises:
       Refused: the placement is unknown, or the server is sharded and `inner` is not elementwise.
     """
-    if placement not in get_args(Placement):
-        raise Refused(
-            f"server={placement!r} is unknown; write one of {', '.join(get_args(Placement))}"
-        )
+    check_choice("server", placement, Placement)
     if placement == "replicated":
         return _replicated(inner, gradient)
     check = partial(

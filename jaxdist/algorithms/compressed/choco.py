@@ -6,26 +6,25 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jaxdist import mixing, reduction, worker
+from jaxdist import mixing, worker
 from jaxdist.algorithms.base import (
     Algorithm,
     Params,
     PyTree,
-    State,
     apply,
     check_rule,
     local_init,
 )
-from jaxdist.algorithms.resize_rules import AVERAGED
-from jaxdist.algorithms.topology_checks import check_doubly_stochastic, exchanges
+from jaxdist.algorithms.on_graph import on_graph
+from jaxdist.algorithms.topology_checks import check_doubly_stochastic
 from jaxdist.compress import Compressor, contractive
 from jaxdist.compress.base import check_compressor
 from jaxdist.errors import Refused
 from jaxdist.mixing import compensated
 from jaxdist.mixing.compensated import Sum, nothing, plus, scaled
-from jaxdist.result_shapes import shapes_of
-from jaxdist.simulation import waiting
 from jaxdist.topology import Topology
+from jaxdist.worker.precision import widened
+from jaxdist.worker.shapes import shapes_of
 
 
 class ChocoLocal(NamedTuple):
@@ -121,47 +120,22 @@ def choco(
         )
     contracting = contractive(compressor)
 
-    def init(params: Params) -> State:
-        zeros = jax.tree.map(
-            lambda x: jnp.zeros(x.shape, worker.accumulation_dtype(x.dtype)), params
-        )
-        local = ChocoLocal(
-            params=params,
-            inner=local_init(inner, params),
-            copy=worker.vary(zeros),
-            flow=worker.vary(nothing(params)),
-            compensation=worker.vary(zeros),
-        )
-        return State(jnp.int32(0), (), local)
+    def init(params: Params) -> ChocoLocal:
+        flow = worker.vary(nothing(params))
+        return ChocoLocal(params, local_init(inner, params), flow.high, flow, flow.low)
 
-    def update(grads, state: State, *, key, value, objective) -> State:
-        kept: ChocoLocal = state.local
-        params, inner_state = apply(
-            inner, grads, kept.inner, kept.params, value=value, objective=objective
-        )
+    def update(grads, kept: ChocoLocal, t, *, key, **loss) -> ChocoLocal:
+        params, inner_state = apply(inner, grads, kept.inner, kept.params, **loss)
         news = jax.tree.map(lambda x, h: x.astype(h.dtype) - h, params, kept.copy)
-        change, sent = mixing.change_compressed(
-            news, topology, state.step, compressor=contracting, key=key
-        )
+        change, sent = mixing.change_compressed(news, topology, t, compressor=contracting, key=key)
         copy = jax.tree.map(jnp.add, kept.copy, sent)
         # The flow is accumulated directly, not computed as the difference of two sums of copies. It has to
         # cancel over all workers, and the rounding error of a difference would move the mean at every step.
         flow = plus(kept.flow, change)
         params, dropped = compensated.moved(params, kept.compensation, scaled(flow, consensus_step))
-        return State(state.step + 1, (), ChocoLocal(params, inner_state, copy, flow, dropped))
+        return ChocoLocal(params, inner_state, copy, flow, dropped)
 
-    def bytes_per_step(params: Params, step: int) -> int:
-        wide = shapes_of(init, params).local.copy
-        return exchanges(topology, step) * contracting.bytes(wide)
+    def message(params: Params) -> int:
+        return contracting.bytes(shapes_of(widened, params))
 
-    return Algorithm(
-        name="choco",
-        init=init,
-        gradient_at=lambda state: state.local.params,
-        update=update,
-        readout=lambda state: reduction.mean(state.local.params),
-        bytes_per_step=bytes_per_step,
-        synchronization=waiting.neighbors(topology),
-        resize=AVERAGED,
-        rooms=(tuple, ChocoLocal),
-    )
+    return on_graph("choco", topology, ChocoLocal, init, update, message=message)

@@ -1,7 +1,7 @@
 """Deep gradient compression: sends the largest entries, with corrected momentum."""
 
 from collections.abc import Callable
-from typing import Any, Literal, NamedTuple, Never, get_args
+from typing import Any, Literal, NamedTuple, Never
 
 import jax
 import jax.numpy as jnp
@@ -9,9 +9,8 @@ import jax.numpy as jnp
 from jaxdist import reduction, worker
 from jaxdist.algorithms.base import Algorithm, Params, State, refuse_others
 from jaxdist.algorithms.resize_rules import AVERAGED
-from jaxdist.arguments import check_learning_rate
+from jaxdist.arguments import check_choice, check_learning_rate
 from jaxdist.compress import top_k
-from jaxdist.errors import Refused
 from jaxdist.simulation import waiting
 
 Velocity = Literal["masked", "kept"]
@@ -100,10 +99,7 @@ def dgc(
     refuse_others("dgc", others)
     check_learning_rate(learning_rate, example="jd.dgc(0.1, ratio=0.01)")
     compressor = top_k(ratio)
-    if velocity not in get_args(Velocity):
-        raise Refused(
-            f"velocity={velocity!r} is unknown; write one of {', '.join(get_args(Velocity))}"
-        )
+    check_choice("velocity", velocity, Velocity)
 
     def init(params: Params) -> State:
         zeros = worker.vary(jax.tree.map(jnp.zeros_like, params))

@@ -7,26 +7,24 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jaxdist import mixing, reduction, worker
+from jaxdist import mixing, worker
 from jaxdist.algorithms.base import (
     Algorithm,
     Params,
     PyTree,
     Resize,
-    State,
     local_init,
-    size_bytes,
     updates,
 )
-from jaxdist.algorithms.decentralized.push_sum_weights import quotient, unit_weight
+from jaxdist.algorithms.decentralized.push_sum_weights import quotient, unit_weight, weight_bytes
+from jaxdist.algorithms.on_graph import on_graph
 from jaxdist.algorithms.resize_rules import averaged, by_field, keep_shared
-from jaxdist.algorithms.topology_checks import exchanges
 from jaxdist.compress.base import Compressor, contractive
 from jaxdist.mixing import compensated
 from jaxdist.mixing.compensated import Sum, nothing, plus
-from jaxdist.result_shapes import shapes_of
-from jaxdist.simulation import waiting
 from jaxdist.topology import Topology
+from jaxdist.worker.precision import widened
+from jaxdist.worker.shapes import shapes_of
 
 
 class CompressedPushSumLocal(NamedTuple):
@@ -76,27 +74,16 @@ def compressed_push_sum(
     """
     contracting = contractive(compressor)
 
-    def init(params: Params) -> State:
-        zeros = worker.vary(jax.tree.map(jnp.zeros_like, _wide(params)))
-        local = CompressedPushSumLocal(
-            numerator=params,
-            weight=unit_weight(params),
-            inner=local_init(inner, params),
-            copy=zeros,
-            flow=worker.vary(nothing(params)),
-            compensation=zeros,
-        )
-        return State(jnp.int32(0), (), local)
+    def init(params: Params) -> CompressedPushSumLocal:
+        flow, weight = worker.vary(nothing(params)), unit_weight(params)
+        inner_state = local_init(inner, params)
+        return CompressedPushSumLocal(params, weight, inner_state, flow.high, flow, flow.low)
 
-    def update(grads, state: State, *, key, value, objective) -> State:
-        kept: CompressedPushSumLocal = state.local
+    def update(grads, kept: CompressedPushSumLocal, t, *, key, **loss) -> CompressedPushSumLocal:
         n, w = kept.numerator, kept.weight
-        t = state.step
-        u, inner_state = updates(
-            inner, grads, kept.inner, quotient(n, w), value=value, objective=objective
-        )
+        u, inner_state = updates(inner, grads, kept.inner, quotient(n, w), **loss)
         v = optax.apply_updates(n, u)
-        news = jax.tree.map(jnp.subtract, _wide(v), kept.copy)
+        news = jax.tree.map(jnp.subtract, widened(v), kept.copy)
         change, sent = mixing.change_compressed(news, topology, t, compressor=contracting, key=key)
         # The flow is accumulated, not computed as a difference of two sums of copies: it has to cancel over
         # all workers, and the rounding error of a difference would change the total at every step.
@@ -104,24 +91,17 @@ def compressed_push_sum(
         copy = jax.tree.map(jnp.add, kept.copy, sent)
         n, dropped = compensated.moved(v, kept.compensation, flow)
         w = mixing.mix(w, topology, t, keeps="sender")
-        return State(t + 1, (), CompressedPushSumLocal(n, w, inner_state, copy, flow, dropped))
+        return CompressedPushSumLocal(n, w, inner_state, copy, flow, dropped)
 
-    def bytes_per_step(params: Params, step: int) -> int:
-        wide, weight = shapes_of(_wide, params), shapes_of(unit_weight, params)
-        return exchanges(topology, step) * (contracting.bytes(wide) + size_bytes(weight))
-
-    return Algorithm(
-        name="push_sum",
-        init=init,
-        gradient_at=lambda state: quotient(state.local.numerator, state.local.weight),
-        update=update,
-        readout=lambda state: quotient(
-            *reduction.mean((state.local.numerator, state.local.weight))
-        ),
-        bytes_per_step=bytes_per_step,
-        synchronization=waiting.neighbors(topology),
+    return on_graph(
+        "push_sum",
+        topology,
+        CompressedPushSumLocal,
+        init,
+        update,
+        message=lambda params: contracting.bytes(shapes_of(widened, params)) + weight_bytes(params),
+        weighted=lambda kept: (kept.numerator, kept.weight),
         resize=_resize(topology),
-        rooms=(tuple, CompressedPushSumLocal),
     )
 
 
@@ -146,7 +126,3 @@ def _resize(topology: Topology) -> Resize:
         "every worker continues from the sum of numerators over the sum of weights, with weight 1, the "
         "workers' mean optimizer state and mean copy, and the flow of that copy on the new topology",
     )
-
-
-def _wide(tree: PyTree) -> PyTree:
-    return jax.tree.map(lambda x: x.astype(worker.accumulation_dtype(x.dtype)), tree)

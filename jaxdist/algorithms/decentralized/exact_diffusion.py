@@ -13,23 +13,20 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jaxdist import mixing, reduction
+from jaxdist import mixing
 from jaxdist.algorithms.base import (
     Algorithm,
     Params,
     PyTree,
-    State,
     check_rule,
     local_init,
-    size_bytes,
     updates,
 )
-from jaxdist.algorithms.resize_rules import AVERAGED
-from jaxdist.algorithms.topology_checks import check_symmetric, exchanges, least_eigenvalue
+from jaxdist.algorithms.on_graph import on_graph
+from jaxdist.algorithms.topology_checks import check_symmetric, least_eigenvalue
 from jaxdist.errors import Refused
 from jaxdist.mixing import compensated
 from jaxdist.mixing.compensated import Sum, nothing, plus, scaled
-from jaxdist.simulation import waiting
 from jaxdist.topology import Topology
 
 
@@ -240,16 +237,13 @@ def _corrected(
     """
     check_rule("inner", inner)
 
-    def init(params: Params) -> State:
+    def init(params: Params) -> ExactDiffusionLocal:
         d = nothing(params)
-        local = ExactDiffusionLocal(params, d.low, d, local_init(inner, params))
-        return State(jnp.int32(0), (), local)
+        return ExactDiffusionLocal(params, d.low, d, local_init(inner, params))
 
-    def update(grads, state: State, *, key, value, objective) -> State:
-        kept: ExactDiffusionLocal = state.local
+    def update(grads, kept: ExactDiffusionLocal, t, *, key, **loss) -> ExactDiffusionLocal:
         x, d = kept.params, kept.correction
-        t = state.step
-        u, inner_state = updates(inner, grads, kept.inner, x, value=value, objective=objective)
+        u, inner_state = updates(inner, grads, kept.inner, x, **loss)
         moved = jax.tree.map(_moved, x, u, *d)
         to_d, rest = combine(x, moved, lambda sent: mixing.change(sent, topology, t))
         d = plus(d, to_d)
@@ -258,19 +252,9 @@ def _corrected(
         else:
             low = jax.tree.map(jnp.add, d.low, rest.low)
             x, dropped = compensated.moved(x, kept.compensation, Sum(d.high, low), u, rest.high)
-        return State(t + 1, (), ExactDiffusionLocal(x, dropped, d, inner_state))
+        return ExactDiffusionLocal(x, dropped, d, inner_state)
 
-    return Algorithm(
-        name=name,
-        init=init,
-        gradient_at=lambda state: state.local.params,
-        update=update,
-        readout=lambda state: reduction.mean(state.local.params),
-        bytes_per_step=lambda params, step: exchanges(topology, step) * size_bytes(params),
-        resize=AVERAGED,
-        synchronization=waiting.neighbors(topology, overlaps=overlaps),
-        rooms=(tuple, ExactDiffusionLocal),
-    )
+    return on_graph(name, topology, ExactDiffusionLocal, init, update, overlaps=overlaps)
 
 
 def _moved(x: jax.Array, u: jax.Array, high: jax.Array, low: jax.Array) -> jax.Array:

@@ -1,28 +1,25 @@
 """Decentralized SGD: every worker averages with its neighbors, without a server or a global reduction."""
 
-from typing import Literal, NamedTuple, get_args
+from typing import Literal, NamedTuple
 
 import jax
-import jax.numpy as jnp
 import optax
 
-from jaxdist import mixing, reduction, worker
+from jaxdist import mixing, worker
 from jaxdist.algorithms.base import (
     Algorithm,
     Params,
     PyTree,
-    State,
     apply,
     check_rule,
     local_init,
     size_bytes,
 )
-from jaxdist.algorithms.resize_rules import AVERAGED
-from jaxdist.algorithms.topology_checks import check_doubly_stochastic, exchanges, rounds
+from jaxdist.algorithms.on_graph import on_graph
+from jaxdist.algorithms.topology_checks import check_doubly_stochastic, rounds
+from jaxdist.arguments import check_choice
 from jaxdist.compress.base import Compressor, check_compressor
-from jaxdist.errors import Refused
 from jaxdist.mixing import compensated
-from jaxdist.simulation import waiting
 from jaxdist.topology import Topology
 
 Order = Literal["adapt_then_combine", "combine_then_adapt", "combine_while_adapt"]
@@ -95,7 +92,7 @@ def gossip(
     Example:
       Four workers on a ring, each with its own target; some spread remains:
 
-      >>> import jaxdist as jd
+      >>> import jax.numpy as jnp, jaxdist as jd
       >>> loss = lambda x, target, key: (jnp.sum((x - target) ** 2), {})
       >>> algorithm = jd.gossip(optax.sgd(0.05), jd.topology.ring(4))
       >>> trainer = jd.execute(algorithm, loss, workers=4)
@@ -113,53 +110,37 @@ def gossip(
     """
     check_rule("inner", inner)
     check_doubly_stochastic("gossip", topology)
-    if order not in get_args(Order):
-        raise Refused(f"order={order!r} is unknown; write one of {', '.join(get_args(Order))}")
+    check_choice("order", order, Order)
     if compressor is not None:
         check_compressor("jd.gossip", compressor)
 
     ahead = 1 if order == "combine_then_adapt" else 0
     early = order == "combine_while_adapt"
 
-    def init(params: Params) -> State:
+    def init(params: Params) -> GossipLocal:
         dropped = () if compressor is None else worker.vary(compensated.nothing(params).low)
-        return State(jnp.int32(0), (), GossipLocal(params, local_init(inner, params), dropped))
+        return GossipLocal(params, local_init(inner, params), dropped)
 
-    def update(grads, state: State, *, key, value, objective, branch=None) -> State:
-        kept: GossipLocal = state.local
+    def update(grads, kept: GossipLocal, t, *, key, branch=None, **loss) -> GossipLocal:
         params = kept.params
-        moved, inner_state = apply(
-            inner, grads, kept.inner, params, value=value, objective=objective
-        )
+        moved, inner_state = apply(inner, grads, kept.inner, params, **loss)
         # combine_then_adapt stores the next y instead of x, because `gradient_at` must not communicate.
-        t = state.step + ahead
+        t = t + ahead
         if compressor is not None:
             # Compressed exchanges change the parameters at every step, even at the end of a run, so the
             # rounding errors would add up in the mean.
             sent = params if early else moved
             change, _ = mixing.change_compressed(sent, topology, t, compressor=compressor, key=key)
             new, dropped = compensated.moved(moved, kept.compensation, change)
-            return State(state.step + 1, (), GossipLocal(new, inner_state, dropped))
+            return GossipLocal(new, inner_state, dropped)
         if early:
             mixed = mixing.mix(params, topology, t, branch=branch)
             new = jax.tree.map(lambda m, new, old: m + (new - old), mixed, moved, params)
         else:
             new = mixing.mix(moved, topology, t)
-        return State(state.step + 1, (), GossipLocal(new, inner_state))
+        return GossipLocal(new, inner_state)
 
-    def bytes_per_step(params: Params, step: int) -> int:
-        payload = size_bytes(params) if compressor is None else compressor.bytes(params)
-        return exchanges(topology, step + ahead) * payload
-
-    return Algorithm(
-        name="gossip",
-        init=init,
-        gradient_at=lambda state: state.local.params,
-        update=update,
-        readout=lambda state: reduction.mean(state.local.params),
-        bytes_per_step=bytes_per_step,
-        synchronization=waiting.neighbors(topology, ahead=ahead, overlaps=early),
-        resize=AVERAGED,
-        variants=rounds(topology) if early and compressor is None else None,
-        rooms=(tuple, GossipLocal),
-    )
+    message = size_bytes if compressor is None else compressor.bytes
+    return on_graph(
+        "gossip", topology, GossipLocal, init, update, message=message, ahead=ahead, overlaps=early
+    )._replace(variants=rounds(topology) if early and compressor is None else None)

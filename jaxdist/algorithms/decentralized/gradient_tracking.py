@@ -1,29 +1,26 @@
 """Gradient tracking: each worker estimates the mean gradient of all workers, and steps along it."""
 
-from typing import Any, Literal, NamedTuple, get_args
+from typing import Any, Literal, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import optax
 
-from jaxdist import mixing, reduction
+from jaxdist import mixing
 from jaxdist.algorithms.base import (
     Algorithm,
     Params,
     PyTree,
-    State,
     check_rule,
     local_init,
     size_bytes,
     updates,
 )
-from jaxdist.algorithms.decentralized.push_sum_weights import quotient, unit_weight
-from jaxdist.algorithms.resize_rules import AVERAGED
+from jaxdist.algorithms.decentralized.push_sum_weights import quotient, unit_weight, weight_bytes
+from jaxdist.algorithms.on_graph import on_graph
 from jaxdist.algorithms.topology_checks import check_columns, exchanges
-from jaxdist.errors import Refused
+from jaxdist.arguments import check_choice
 from jaxdist.mixing.compensated import Sum, nothing, plus
-from jaxdist.result_shapes import shapes_of
-from jaxdist.simulation import waiting
 from jaxdist.topology import Topology
 
 Order = Literal["adapt_then_combine", "combine_while_adapt", "push_diging"]
@@ -112,22 +109,15 @@ def gradient_tracking(
     """
     check_rule("inner", inner)
     check_columns("gradient_tracking", topology)
-    if order not in get_args(Order):
-        raise Refused(f"order={order!r} is unknown; write one of {', '.join(get_args(Order))}")
+    check_choice("order", order, Order)
     weighted = topology.stochastic == "column"
 
-    def init(params: Params) -> State:
+    def init(params: Params) -> GradientTrackingLocal:
         weight = unit_weight(params) if weighted else ()
-        return State(
-            jnp.int32(0),
-            (),
-            GradientTrackingLocal(params, weight, nothing(params), local_init(inner, params)),
-        )
+        return GradientTrackingLocal(params, weight, nothing(params), local_init(inner, params))
 
-    def update(grads, state: State, *, key, value, objective) -> State:
-        kept: GradientTrackingLocal = state.local
+    def update(grads, kept: GradientTrackingLocal, t, *, key, **loss) -> GradientTrackingLocal:
         n, w = kept.params, kept.weight
-        t = state.step
         # The correction is 0 at step 0, so that y_0 = g_0.
         y = jax.tree.map(lambda high, low, g: _add(high, g) + low, *kept.correction, grads)
         change = nothing(n)
@@ -135,9 +125,7 @@ def gradient_tracking(
             change = mixing.change(_message(y, grads), topology, t - 1)
             change = jax.tree.map(lambda x: jnp.where(t == 0, jnp.zeros_like(x), x), change)
             y = jax.tree.map(jnp.add, y, change.high)
-        u, inner_state = updates(
-            inner, _message(y, grads), kept.inner, _point(n, w), value=value, objective=objective
-        )
+        u, inner_state = updates(inner, _message(y, grads), kept.inner, quotient(n, w), **loss)
         moved = optax.apply_updates(n, u)
         sent = n if order == "combine_while_adapt" else moved
         if order == "adapt_then_combine":
@@ -150,30 +138,22 @@ def gradient_tracking(
         correction = plus(kept.correction, change)
         n = jax.tree.map(lambda x, d: _add(d, x).astype(x.dtype), moved, dn)
         w = jax.tree.map(jnp.add, w, dw)
-        return State(t + 1, (), GradientTrackingLocal(n, w, correction, inner_state))
+        return GradientTrackingLocal(n, w, correction, inner_state)
 
     def bytes_per_step(params: Params, step: int) -> int:
         tracker = exchanges(topology, step - 1 if order == "adapt_then_combine" else step)
-        weight = size_bytes(shapes_of(unit_weight, params)) if weighted else 0
+        weight = weight_bytes(params) if weighted else 0
         mixed = exchanges(topology, step) * (size_bytes(params) + weight)
         return mixed + tracker * size_bytes(params)
 
-    return Algorithm(
-        name="gradient_tracking",
-        init=init,
-        gradient_at=lambda state: _point(state.local.params, state.local.weight),
-        update=update,
-        readout=lambda state: _point(*reduction.mean((state.local.params, state.local.weight))),
-        bytes_per_step=bytes_per_step,
-        resize=AVERAGED,
-        synchronization=waiting.neighbors(topology),
-        rooms=(tuple, GradientTrackingLocal),
-    )
-
-
-def _point(params: Params, weight: Any) -> Params:
-    """The parameters, divided by the push-sum weight if there is one."""
-    return params if isinstance(weight, tuple) else quotient(params, weight)
+    return on_graph(
+        "gradient_tracking",
+        topology,
+        GradientTrackingLocal,
+        init,
+        update,
+        weighted=lambda kept: (kept.params, kept.weight),
+    )._replace(bytes_per_step=bytes_per_step)
 
 
 def _add(wide: jax.Array, x: jax.Array) -> jax.Array:

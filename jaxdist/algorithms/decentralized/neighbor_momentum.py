@@ -9,15 +9,15 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jaxdist import mixing, reduction, worker
-from jaxdist.algorithms.base import Algorithm, Params, State, size_bytes
+from jaxdist import mixing
+from jaxdist.algorithms.base import Algorithm, Params
+from jaxdist.algorithms.on_graph import on_graph
 from jaxdist.algorithms.rate_rises import stays_small
-from jaxdist.algorithms.resize_rules import AVERAGED
-from jaxdist.algorithms.topology_checks import check_doubly_stochastic, exchanges
+from jaxdist.algorithms.topology_checks import check_doubly_stochastic
 from jaxdist.arguments import check_learning_rate
 from jaxdist.errors import Refused
-from jaxdist.simulation import waiting
 from jaxdist.topology import Topology
+from jaxdist.worker.precision import widened
 
 Schedule = Callable[[jax.Array], Any]
 PyTree = Any
@@ -90,9 +90,9 @@ def quasi_global_momentum(
     """
 
     def rule(x, m, g, t, lr, per_rate):
-        ahead = jax.tree.map(lambda x, m, g: _stepped(x, lr, momentum * m + _wide(g)), x, m, g)
+        ahead = jax.tree.map(lambda x, m, g: _stepped(x, lr, momentum * m + widened(g)), x, m, g)
         new = mixing.mix(ahead, topology, t)
-        moved = jax.tree.map(lambda x, new: per_rate(_wide(x) - _wide(new)), x, new)
+        moved = jax.tree.map(lambda x, new: per_rate(widened(x) - widened(new)), x, new)
         m = jax.tree.map(lambda m, moved: momentum * m + (1 - momentum) * moved, m, moved)
         return new, m
 
@@ -149,13 +149,13 @@ def decentlam(learning_rate: float | Schedule, topology: Topology, *, momentum: 
     """
 
     def rule(x, m, g, t, lr, per_rate):
-        ahead = jax.tree.map(lambda x, g: _stepped(x, lr, _wide(g)), x, g)
+        ahead = jax.tree.map(lambda x, g: _stepped(x, lr, widened(g)), x, g)
         mixed = mixing.mix(ahead, topology, t)
         # x - lr m', without dividing by lr and multiplying with it again.
         new = jax.tree.map(
             lambda x, mixed, m: jnp.where(lr > 0, _stepped(mixed, lr, momentum * m), x), x, mixed, m
         )
-        q = jax.tree.map(lambda x, mixed: per_rate(_wide(x) - _wide(mixed)), x, mixed)
+        q = jax.tree.map(lambda x, mixed: per_rate(widened(x) - widened(mixed)), x, mixed)
         return new, jax.tree.map(lambda m, q: momentum * m + q, m, q)
 
     return _method("decentlam", rule, learning_rate, topology, momentum)
@@ -182,13 +182,10 @@ def _method(
             f"momentum={momentum!r} of {name} is not in 0 <= momentum < 1; write momentum=0.9"
         )
 
-    def init(params: Params) -> State:
-        momentum = jax.tree.map(lambda x: jnp.zeros_like(_wide(x)), params)
-        return State(jnp.int32(0), (), NeighborMomentumLocal(params, momentum))
+    def init(params: Params) -> NeighborMomentumLocal:
+        return NeighborMomentumLocal(params, jax.tree.map(jnp.zeros_like, widened(params)))
 
-    def update(grads, state: State, *, key, value, objective) -> State:
-        x, m = state.local.params, state.local.momentum
-        t = state.step
+    def update(grads, kept: NeighborMomentumLocal, t, **_: Any) -> NeighborMomentumLocal:
         lr = jnp.asarray(learning_rate(t) if callable(learning_rate) else learning_rate)
 
         def per_rate(moved: jax.Array) -> jax.Array:
@@ -198,27 +195,11 @@ def _method(
             divisor = jnp.where(precise, lr, 1).astype(moved.dtype)
             return jnp.where(precise, moved / divisor, 0)
 
-        return State(t + 1, (), NeighborMomentumLocal(*rule(x, m, grads, t, lr, per_rate)))
+        return NeighborMomentumLocal(*rule(kept.params, kept.momentum, grads, t, lr, per_rate))
 
-    return Algorithm(
-        name=name,
-        init=init,
-        gradient_at=lambda state: state.local.params,
-        update=update,
-        readout=lambda state: reduction.mean(state.local.params),
-        bytes_per_step=lambda params, step: exchanges(topology, step) * size_bytes(params),
-        resize=AVERAGED,
-        synchronization=waiting.neighbors(topology),
-        rooms=(tuple, NeighborMomentumLocal),
-    )
-
-
-def _wide(x: jax.Array) -> jax.Array:
-    """x in at least float32: the difference of nearby bfloat16 numbers has few significant bits."""
-    x = jnp.asarray(x)
-    return x.astype(worker.accumulation_dtype(x.dtype))
+    return on_graph(name, topology, NeighborMomentumLocal, init, update)
 
 
 def _stepped(x: jax.Array, lr: Any, direction: jax.Array) -> jax.Array:
     """x - lr direction, in the dtype of x."""
-    return (_wide(x) - jnp.asarray(lr, direction.dtype) * direction).astype(x.dtype)
+    return (widened(x) - jnp.asarray(lr, direction.dtype) * direction).astype(x.dtype)

@@ -19,14 +19,18 @@ from jaxdist.algorithms.base import (
     updates,
 )
 from jaxdist.algorithms.decentralized.compressed_push_sum import compressed_push_sum
-from jaxdist.algorithms.decentralized.push_sum_weights import Weighted, quotient, unit_weight
+from jaxdist.algorithms.decentralized.push_sum_weights import (
+    Weighted,
+    quotient,
+    unit_weight,
+    weight_bytes,
+)
+from jaxdist.algorithms.on_graph import on_graph
 from jaxdist.algorithms.resize_rules import averaged, by_field, keep_shared
-from jaxdist.algorithms.topology_checks import check_columns, exchanges, rounds
+from jaxdist.algorithms.topology_checks import check_columns, rounds
 from jaxdist.arguments import check_period
 from jaxdist.compress.base import Compressor, check_compressor
 from jaxdist.errors import Refused
-from jaxdist.result_shapes import shapes_of
-from jaxdist.simulation import waiting
 from jaxdist.topology import Topology
 
 
@@ -156,31 +160,24 @@ def _exact(inner: optax.GradientTransformation, topology: Topology, delay: int) 
     self_weights = np.stack([graph.self_weights for graph in topology.rounds])
     away = np.stack([graph.column_sums for graph in topology.rounds]) - self_weights
 
-    def init(params: Params) -> State:
+    def init(params: Params) -> PushSumLocal:
         held = Weighted(params, unit_weight(params))
         empty = jax.tree.map(lambda x: jnp.zeros((delay, *x.shape), x.dtype), held)
-        local = _kept(held, local_init(inner, params), empty if delay else ())
-        return State(jnp.int32(0), (), local)
+        return PushSumLocal(*held, local_init(inner, params), empty if delay else ())
 
-    def update(grads, state: State, *, key, value, objective, branch=None) -> State:
-        kept: PushSumLocal = state.local
+    def update(grads, kept: PushSumLocal, t, *, key, branch=None, **loss) -> PushSumLocal:
         n, w, in_flight = kept.numerator, kept.weight, kept.in_flight
-        t = state.step
-        u, inner_state = updates(
-            inner, grads, kept.inner, quotient(n, w), value=value, objective=objective
-        )
+        u, inner_state = updates(inner, grads, kept.inner, quotient(n, w), **loss)
         held = Weighted(optax.apply_updates(n, u), w)
         if not delay:
-            return State(
-                t + 1, (), _kept(mixing.mix(held, topology, t, keeps="sender"), inner_state)
-            )
+            mixed: Weighted = mixing.mix(held, topology, t, keeps="sender")
+            return PushSumLocal(*mixed, inner_state)
         # The sender stores a message until it is due, so that the exchange does not depend on this gradient.
         due = mixing.arriving(
             jax.tree.map(lambda x: x[t % delay], in_flight), topology, t - delay, branch=branch
         )
         in_flight = jax.tree.map(lambda x, new: x.at[t % delay].set(new), in_flight, held)
-        held = _plus_late(held, due, _entry(self_weights, t))
-        return State(t + 1, (), _kept(held, inner_state, in_flight))
+        return PushSumLocal(*_plus_late(held, due, _entry(self_weights, t)), inner_state, in_flight)
 
     def readout(state: State) -> Params:
         held = Weighted(state.local.numerator, state.local.weight)
@@ -193,29 +190,22 @@ def _exact(inner: optax.GradientTransformation, topology: Topology, delay: int) 
             )
         return quotient(*reduction.mean(held))
 
-    return Algorithm(
-        name="push_sum",
-        init=init,
-        gradient_at=lambda state: quotient(state.local.numerator, state.local.weight),
-        update=update,
-        readout=readout,
-        bytes_per_step=lambda params, step: (
-            exchanges(topology, step - delay)
-            * (size_bytes(params) + size_bytes(shapes_of(unit_weight, params)))
-        ),
+    return on_graph(
+        "push_sum",
+        topology,
+        PushSumLocal,
+        init,
+        update,
+        message=lambda params: size_bytes(params) + weight_bytes(params),
+        weighted=lambda kept: (kept.numerator, kept.weight),
+        ahead=-delay,
+        overlaps=delay > 0,
         resize=keep_shared(
             by_field(inner=averaged),
             "every worker continues from the sum of numerators over the sum of weights, delayed messages "
             "included, with weight 1 and the workers' mean optimizer state",
         ),
-        synchronization=waiting.neighbors(topology, ahead=-delay, overlaps=delay > 0),
-        variants=rounds(topology, late=delay) if delay else None,
-        rooms=(tuple, PushSumLocal),
-    )
-
-
-def _kept(held: Weighted, inner: PyTree, in_flight: PyTree = ()) -> PushSumLocal:
-    return PushSumLocal(held.numerator, held.weight, inner, in_flight)
+    )._replace(readout=readout, variants=rounds(topology, late=delay) if delay else None)
 
 
 def _entry(table: np.ndarray, step: jax.Array) -> jax.Array:

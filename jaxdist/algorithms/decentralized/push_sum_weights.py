@@ -7,6 +7,7 @@ import jax.numpy as jnp
 
 from jaxdist import worker
 from jaxdist.algorithms.base import Params, PyTree
+from jaxdist.worker.shapes import shapes_of, size_bytes
 
 
 class Weighted(NamedTuple):
@@ -27,11 +28,18 @@ def unit_weight(params: Params) -> jax.Array:
     return jnp.ones((), max(types, key=lambda dtype: jnp.dtype(dtype).itemsize))
 
 
-def quotient(numerator: PyTree, weight: jax.Array) -> PyTree:
-    """The parameters, numerator / weight, in the dtypes of the numerators."""
+def quotient(numerator: PyTree, weight: jax.Array | tuple[()]) -> PyTree:
+    """The parameters, numerator / weight, in the dtypes of the numerators; an empty weight is 1."""
+    if isinstance(weight, tuple):
+        return numerator
 
     def of(n: jax.Array) -> jax.Array:
         wide = worker.accumulation_dtype(n.dtype)
         return (n.astype(wide) / weight.astype(wide)).astype(n.dtype)
 
     return jax.tree.map(of, numerator)
+
+
+def weight_bytes(params: Params) -> int:
+    """The bytes of the weight that goes with these parameters."""
+    return size_bytes(shapes_of(unit_weight, params))

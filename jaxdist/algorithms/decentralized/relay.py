@@ -8,23 +8,23 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jaxdist import mixing, reduction, worker
+from jaxdist import mixing, worker
 from jaxdist.algorithms.base import (
     Algorithm,
     Params,
     PyTree,
-    State,
     apply,
     check_rule,
     local_init,
     size_bytes,
 )
+from jaxdist.algorithms.on_graph import on_graph
 from jaxdist.algorithms.resize_rules import averaged, by_field, keep_shared
 from jaxdist.algorithms.topology_checks import check_topology
 from jaxdist.errors import Refused
-from jaxdist.result_shapes import shapes_of
-from jaxdist.simulation import waiting
 from jaxdist.topology import Topology
+from jaxdist.worker.precision import widened
+from jaxdist.worker.shapes import shapes_of
 
 
 class RelayLocal(NamedTuple):
@@ -115,45 +115,34 @@ def relay(inner: optax.GradientTransformation, tree: Topology) -> Algorithm:
         )
     slots = _slots(tree)
 
-    def init(params: Params) -> State:
+    def init(params: Params) -> RelayLocal:
         # As if all workers had always sent x0, so that every message is a sum over all workers behind it.
         messages = [
-            jax.tree.map(lambda x, row=row: _wide(x) * _mine(row, _wide(x).dtype), params)
+            jax.tree.map(lambda x, row=row: widened(x) * _mine(row, widened(x).dtype), params)
             for row in slots.behind
         ]
-        return State(jnp.int32(0), (), RelayLocal(params, local_init(inner, params), messages))
+        return RelayLocal(params, local_init(inner, params), messages)
 
-    def update(grads, state: State, *, key, value, objective) -> State:
-        kept: RelayLocal = state.local
-        x, inner_state = apply(
-            inner, grads, kept.inner, kept.params, value=value, objective=objective
-        )
+    def update(grads, kept: RelayLocal, t, *, key, **loss) -> RelayLocal:
+        x, inner_state = apply(inner, grads, kept.inner, kept.params, **loss)
         mixing.check_size(tree)
-        h = jax.tree.map(_wide, x)
+        h = widened(x)
         messages = _passed_on(tree, slots, h, kept.messages)
         x = jax.tree.map(
             lambda x, h, *m: (reduce(jnp.add, m, h) / tree.size).astype(x.dtype), x, h, *messages
         )
-        return State(state.step + 1, (), RelayLocal(x, inner_state, messages))
+        return RelayLocal(x, inner_state, messages)
 
     def bytes_per_step(params: Params, step: int) -> int:
-        return len(slots.partners) * size_bytes(shapes_of(_all_wide, params))
+        return len(slots.partners) * size_bytes(shapes_of(widened, params))
 
-    return Algorithm(
-        name="relay",
-        init=init,
-        gradient_at=lambda state: state.local.params,
-        update=update,
-        readout=lambda state: reduction.mean(state.local.params),
-        bytes_per_step=bytes_per_step,
-        resize=keep_shared(
-            by_field(params=averaged, inner=averaged),
-            "every worker continues from the workers' mean parameters and mean optimizer state, as if all "
-            "workers had always sent these",
-        ),
-        synchronization=waiting.neighbors(tree),
-        rooms=(tuple, RelayLocal),
+    resize = keep_shared(
+        by_field(params=averaged, inner=averaged),
+        "every worker continues from the workers' mean parameters and mean optimizer state, as if all "
+        "workers had always sent these",
     )
+    method = on_graph("relay", tree, RelayLocal, init, update, resize=resize)
+    return method._replace(bytes_per_step=bytes_per_step)
 
 
 def _passed_on(tree: Topology, slots: Slots, h: Params, messages: list[PyTree]) -> list[PyTree]:
@@ -196,12 +185,3 @@ def _slots(tree: Topology) -> Slots:
         partners[slot, [i, up]] = up, i
         behind[slot, [i, up]] = n - below[i], below[i]
     return Slots(partners, behind)
-
-
-def _all_wide(params: Params) -> Params:
-    return jax.tree.map(_wide, params)
-
-
-def _wide(x: jax.Array) -> jax.Array:
-    x = jnp.asarray(x)
-    return x.astype(worker.accumulation_dtype(x.dtype))

@@ -9,7 +9,7 @@ import optax
 from jaxdist.algorithms.base import Params, local_init
 from jaxdist.algorithms.rule_state import by_state, raw_keys
 from jaxdist.errors import Refused
-from jaxdist.result_shapes import shapes_of
+from jaxdist.worker.shapes import shapes_of
 
 PyTree = Any
 # A schedule inside the rule counts steps from the start of the run, or from the start of the round.

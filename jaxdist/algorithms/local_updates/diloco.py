@@ -1,16 +1,14 @@
 """DiLoCo: many local steps, then one step of an outer optimizer along their mean displacement."""
 
-from collections.abc import Callable
-from typing import Any, NamedTuple, Never
+from typing import NamedTuple, Never
 
 import jax
 import jax.numpy as jnp
 import optax
 
-from jaxdist import reduction, worker
+from jaxdist import reduction
 from jaxdist.algorithms.base import (
     Algorithm,
-    OuterStep,
     Params,
     PyTree,
     State,
@@ -19,15 +17,16 @@ from jaxdist.algorithms.base import (
     local_init,
     refuse_others,
 )
-from jaxdist.algorithms.local_updates.schedule_numbers import of_schedules
-from jaxdist.algorithms.occasional import when
+from jaxdist.algorithms.local_updates.outer_step import outer_step, with_local
+from jaxdist.algorithms.occasional import every
 from jaxdist.algorithms.privacy import refuse_private
 from jaxdist.algorithms.resize_rules import AVERAGED, averaged, by_field, keep_shared, residuals
 from jaxdist.algorithms.rule_state import remembers
 from jaxdist.arguments import check_period
 from jaxdist.compress import Compressor, Feedback
-from jaxdist.result_shapes import shapes_of
 from jaxdist.simulation import waiting
+from jaxdist.worker.precision import widened
+from jaxdist.worker.shapes import shapes_of
 
 
 class DilocoShared(NamedTuple):
@@ -119,7 +118,7 @@ def diloco(
     how = reduction.reducer(compressor)
 
     def init(params: Params) -> State:
-        residual = how.init(jax.tree.map(displacement, params, params))
+        residual = how.init(widened(params))
         inner_state, outer_state = local_init(inner, params), outer.init(params)
         refuse_private("diloco", inner_state, outer_state)
         return State(
@@ -134,33 +133,26 @@ def diloco(
         z, outer_state = apply(outer, d, shared.outer, z)
         return DilocoShared(z, outer_state, shared.residual)
 
-    def update(grads, state: State, *, key, value, objective) -> State:
-        t = state.step
-        x, inner_state, left_out = local_step(
-            inner, grads, state.local, value=value, objective=objective
-        )
+    parts = outer_step(inner, period, along)
 
-        def synchronized(rooms):
-            (z, outer_state, known), (x, left_out) = rooms
-            d = jax.tree.map(displacement, z, x)
-            residual = reduction.Residual(known, left_out)
+    def update(grads, state: State, *, key, **loss) -> State:
+        def meet(new: State) -> State:
             d, residual = how.mean(
-                d, residual, key=key, step=t // period, remembered=remembers(outer, z)
+                parts.displacement(new),
+                reduction.Residual(new.shared.residual, new.local.residual),
+                key=key,
+                step=state.step // period,
+                remembered=remembers(outer, new.shared.params),
             )
-            shared = along(d, DilocoShared(z, outer_state, residual.shared))
-            return shared, worker.vary((shared.params, residual.local))
+            shared = along(d, new.shared._replace(residual=residual.shared))
+            return parts.restart(shared, with_local(new, residual=residual.local))
 
-        rooms = state.shared, worker.vary((x, left_out))
-        if period == 1:
-            shared, (x, left_out) = synchronized(rooms)
-        else:
-            shared, (x, left_out) = when((t + 1) % period == 0, synchronized, rooms)
-        return State(t + 1, shared, DilocoLocal(x, inner_state, left_out))
+        return every(period, state.step + 1, meet, parts.update(grads, state, key=key, **loss))
 
     def bytes_per_step(params: Params, step: int) -> int:
         if (step + 1) % period:
             return 0
-        return how.bytes(shapes_of(displaced, params), step // period)
+        return how.bytes(shapes_of(widened, params), step // period)
 
     return Algorithm(
         name="diloco",
@@ -174,52 +166,5 @@ def diloco(
             by_field(params=averaged, inner=averaged, residual=residuals), AVERAGED.summary
         ),
         rooms=(DilocoShared, DilocoLocal),
-        outer_step=None if compressor else outer_step(inner, along, period=period),
+        outer_step=None if compressor else parts,
     )
-
-
-def local_step(
-    inner: optax.GradientTransformation, grads: Params, local: DilocoLocal, **given: Any
-) -> DilocoLocal:
-    """The local state after a step of `inner`, without communication."""
-    x, inner_state = apply(inner, grads, local.inner, local.params, **given)
-    return DilocoLocal(x, inner_state, local.residual)
-
-
-def outer_step(
-    inner: optax.GradientTransformation, along: Callable[[PyTree, Any], Any], *, period: int
-) -> OuterStep:
-    """The outer step of DiLoCo by itself; `along(mean displacement, shared)` -> the next `shared`."""
-
-    def update(grads: Params, state: State, *, key: Any, value: Any, objective: Any) -> State:
-        local = local_step(inner, grads, state.local, value=value, objective=objective)
-        return State(state.step + 1, state.shared, local)
-
-    def restart(shared: DilocoShared, state: State) -> State:
-        local = state.local._replace(params=worker.vary(shared.params))
-        return State(state.step, shared, local)
-
-    schedules, with_schedules = of_schedules(inner)
-    return OuterStep(
-        period,
-        update=update,
-        displacement=lambda state: jax.tree.map(
-            displacement, state.shared.params, state.local.params
-        ),
-        agreed=lambda state: state.shared,
-        step=along,
-        restart=restart,
-        schedules=schedules,
-        with_schedules=with_schedules,
-    )
-
-
-def displaced(params: Params) -> Params:
-    """A displacement of all parameters, for its shapes."""
-    return jax.tree.map(displacement, params, params)
-
-
-def displacement(z: jax.Array, x: jax.Array) -> jax.Array:
-    """z - x_i in at least float32: the difference of nearby bfloat16 numbers has few significant bits."""
-    wide = worker.accumulation_dtype(z.dtype)
-    return z.astype(wide) - x.astype(wide)

@@ -12,17 +12,16 @@ from numpy.typing import ArrayLike
 from jaxdist import reduction, worker
 from jaxdist.algorithms.base import (
     Algorithm,
+    OuterStep,
     Params,
     Resize,
     State,
-    apply,
     check_rule,
     local_init,
     size_bytes,
 )
 from jaxdist.algorithms.client_sampling import cohort
 from jaxdist.algorithms.local_updates.client_rule import CountFrom, check_schedule, idle, next_round
-from jaxdist.algorithms.local_updates.diloco import displaced, displacement
 from jaxdist.algorithms.local_updates.federated_clients import (
     Clients,
     check_weights,
@@ -30,19 +29,21 @@ from jaxdist.algorithms.local_updates.federated_clients import (
     written,
 )
 from jaxdist.algorithms.local_updates.federated_corrections import FedProx, Scaffold, corrected
-from jaxdist.algorithms.local_updates.federated_jobs import end_of_round
+from jaxdist.algorithms.local_updates.outer_step import displacement, outer_step, with_local
 from jaxdist.algorithms.local_updates.private_clients import (
     bounded,
     check_private,
     check_round,
     served,
 )
-from jaxdist.algorithms.occasional import when
+from jaxdist.algorithms.occasional import every
+from jaxdist.algorithms.privacy import bounds
 from jaxdist.algorithms.resize_rules import averaged, by_field
 from jaxdist.arguments import check_period, check_seed
 from jaxdist.errors import Refused
-from jaxdist.result_shapes import shapes_of
 from jaxdist.simulation import waiting
+from jaxdist.worker.precision import widened
+from jaxdist.worker.shapes import shapes_of
 
 PyTree = Any
 
@@ -203,43 +204,44 @@ def _federated(
 ) -> Algorithm:
     controlled = isinstance(correction, Scaffold)
     rules = dict(inner=inner, server=server, clients=clients, schedule=schedule)
-    agreed = partial(_agreed, controlled=controlled, **rules)
+    parts = _outer_step(inner, server, local_steps, schedule)
+    end_round = partial(_end_of_round, parts, inner, server, clients, controlled=controlled)
 
     def delivers(round: jax.Array) -> jax.Array:
         return clients.take_part(round)[worker.index()]
 
-    def update(grads, state: State, *, key, value, objective) -> State:
+    def local_step(grads, state: State, **given) -> tuple[State, PyTree]:
+        """The state after a step of this worker's client, and its dc_i."""
         kept: FederatedLocal = state.local
-        x, c_i, bank = kept.params, kept.control, kept.bank
-        t = state.step
-        round, last = t // local_steps, (t + 1) % local_steps == 0
+        round, last = state.step // local_steps, (state.step + 1) % local_steps == 0
         present = jnp.bool_(True) if clients.per_round is None else delivers(round)
         direction, grad_sum, dc = corrected(
             correction, grads, state, local_steps=local_steps, last=last, present=present
         )
-        moved, inner_state = apply(
-            inner, direction, kept.inner, x, value=value, objective=objective
-        )
-        if clients.per_round is not None:
-            inner_state = idle(inner, x, kept.inner, inner_state, present=present)
-        x = jax.tree.map(lambda new, old: jnp.where(present, new, old), moved, x)
+        new = with_local(parts.update(direction, state, **given), grad_sum=grad_sum)
+        if clients.per_round is None:
+            return new, dc
+        x = jax.tree.map(partial(jnp.where, present), new.local.params, kept.params)
+        inner_state = idle(inner, kept.params, kept.inner, new.local.inner, present=present)
+        return with_local(new, params=x, inner=inner_state), dc
 
-        end = partial(agreed, bank=bank, round=round)
-        rooms = state.shared, *worker.vary(((x, inner_state), (c_i, c_i), dc))
-        if local_steps == 1:
-            shared, (x, inner_state), (c_i, following), _ = end(rooms)
-        else:
-            shared, (x, inner_state), (c_i, following), _ = when(last, end, rooms)
+    def update(grads, state: State, **given) -> State:
+        round, bank = state.step // local_steps, state.local.bank
+        new, dc = local_step(grads, state, **given)
         # The bank is read inside the conditional, and one row is written after it, at every step. XLA would
         # copy the whole bank if it were a result of the conditional, or could be read after the write.
+        rooms = with_local(new, bank=()), *worker.vary((new.local.control, dc))
+        new, c_i, _ = every(
+            local_steps, new.step, partial(end_round, bank=bank, round=round), rooms
+        )
         bank = jax.tree.map(partial(written, at=clients.slot(round)), bank, c_i)
-        return State(t + 1, shared, FederatedLocal(x, inner_state, grad_sum, following, bank))
+        return with_local(new, bank=bank)
 
     def active(state: State) -> jax.Array:
         return delivers(state.step // local_steps)
 
     def bytes_per_step(params: Params, step: int) -> int:
-        wide = shapes_of(displaced, params)
+        wide = shapes_of(widened, params)
         return (1 + controlled) * size_bytes(wide) * ((step + 1) % local_steps == 0)
 
     return Algorithm(
@@ -259,8 +261,35 @@ def _federated(
         rooms=(FederatedShared, FederatedLocal),
         outer_step=None
         if controlled or not clients.are_workers()
-        else end_of_round(inner, server, local_steps, correction, schedule),
+        else parts._replace(update=lambda *args, **given: local_step(*args, **given)[0]),
     )
+
+
+def _outer_step(
+    inner: optax.GradientTransformation,
+    server: optax.GradientTransformation,
+    local_steps: int,
+    schedule: CountFrom,
+) -> OuterStep:
+    """The step of the server, from which all clients of the next round start."""
+
+    def step(mean: PyTree, shared: FederatedShared) -> FederatedShared:
+        z, server_state = served(server, mean, shared.outer, shared.params)
+        return shared._replace(params=z, outer=server_state)
+
+    def restart(shared: FederatedShared, state: State) -> State:
+        fresh = next_round(inner, shared.params, state.local.inner, schedule=schedule)
+        return with_local(state, params=shared.params, inner=fresh)._replace(shared=shared)
+
+    def of_job(state: State) -> PyTree:
+        if bounds(state.local.inner, state.shared.outer):
+            raise Refused(
+                "joint and jd.privacy: while a job is away, each remaining client has a larger part in the "
+                "mean than the noise is made for; leave out joint or jd.privacy"
+            )
+        return displacement(state.shared.params, state.local.params)
+
+    return outer_step(inner, local_steps, step)._replace(displacement=of_job, restart=restart)
 
 
 def _begun(
@@ -285,32 +314,32 @@ def _begun(
     return State(jnp.int32(0), shared, local)
 
 
-def _agreed(
-    rooms: Any,
-    *,
+def _end_of_round(
+    parts: OuterStep,
     inner: optax.GradientTransformation,
     server: optax.GradientTransformation,
     clients: Clients,
-    schedule: CountFrom,
+    rooms: tuple[State, PyTree, PyTree],
+    *,
     controlled: bool,
     bank: PyTree,
     round: jax.Array,
-) -> Any:
-    """The end of a round: the server takes its step, and all clients of the next round start from it."""
-    (z, server_state, c), (x, inner_state), (c_i, _), local_dc = rooms
-    d = bounded(jax.tree.map(displacement, z, x), inner, server, z)
+) -> tuple[State, PyTree, PyTree]:
+    """The state, c_i and dc_i after the step of the server along the weighted mean displacement."""
+    state, c_i, local_dc = rooms
+    z = state.shared.params
+    d = bounded(displacement(z, state.local.params), inner, server, z)
     d, dc = reduction.mean((clients.weighted(d, round), local_dc))
-    z, server_state = served(server, d, server_state, z)
+    shared = parts.step(d, state.shared)
     if controlled:
         part = worker.count() / clients.drawn().clients
-        c = jax.tree.map(lambda c, dc: c + part * dc, c, dc)
-    fresh = next_round(inner, z, inner_state, schedule=schedule)
+        c = jax.tree.map(lambda c, dc: c + part * dc, shared.control, dc)
+        shared = shared._replace(control=c)
     c_i = jax.tree.map(jnp.add, c_i, local_dc)
     following = jax.tree.map(
         partial(next_row, now=clients.slot(round), then=clients.slot(round + 1)), bank, c_i
     )
-    local = (z, fresh), (c_i, following), local_dc
-    return FederatedShared(z, server_state, c), *worker.vary(local)
+    return with_local(parts.restart(shared, state), control=following), c_i, local_dc
 
 
 def _resized(

@@ -11,10 +11,10 @@ import optax
 from jaxdist import reduction, worker
 from jaxdist.algorithms.base import Params, PyTree, apply
 from jaxdist.algorithms.elementwise import UNFIT
-from jaxdist.algorithms.local_updates.diloco import displacement
+from jaxdist.algorithms.local_updates.outer_step import displacement
 from jaxdist.algorithms.occasional import when
 from jaxdist.errors import Refused
-from jaxdist.result_shapes import shapes_of
+from jaxdist.worker.shapes import shapes_of
 
 
 class Turns(NamedTuple):

@@ -1,6 +1,6 @@
 """Local SGD: local steps on each worker, and an average over all workers every few steps."""
 
-from typing import Any, Literal, NamedTuple, Never, get_args
+from typing import Literal, NamedTuple, Never
 
 import jax
 import jax.numpy as jnp
@@ -13,18 +13,17 @@ from jaxdist.algorithms.base import (
     Params,
     PyTree,
     State,
-    apply,
     check_rule,
     local_init,
     refuse_others,
 )
-from jaxdist.algorithms.local_updates.schedule_numbers import of_schedules
-from jaxdist.algorithms.occasional import when
+from jaxdist.algorithms.local_updates.outer_step import outer_step, with_local
+from jaxdist.algorithms.occasional import every, when
 from jaxdist.algorithms.resize_rules import AVERAGED
-from jaxdist.arguments import check_period
-from jaxdist.errors import Refused
-from jaxdist.result_shapes import shapes_of
+from jaxdist.arguments import check_choice, check_period
 from jaxdist.simulation import waiting
+from jaxdist.worker.precision import widened
+from jaxdist.worker.shapes import shapes_of
 
 Memory = Literal["kept", "averaged"]
 
@@ -96,34 +95,19 @@ def local_sgd(
     check_rule("inner", inner)
     period = check_period("period", period)
     start = check_period("start", start, least=0)
-    if memory not in get_args(Memory):
-        raise Refused(f"memory={memory!r} is unknown; write one of {', '.join(get_args(Memory))}")
+    check_choice("memory", memory, Memory)
 
     def init(params: Params) -> State:
         return State(jnp.int32(0), (), LocalSgdLocal(params, local_init(inner, params)))
 
-    def averaged(local: LocalSgdLocal) -> LocalSgdLocal:
-        params, inner_state = local
-        params = worker.vary(reduction.mean(params))
-        if memory == "averaged":
-            floats, rest = _split(inner_state)
-            inner_state = _join(worker.vary(reduction.mean(floats)), rest)
-        return LocalSgdLocal(params, inner_state)
+    parts = _outer_step(inner, period=period, memory=memory)
 
-    def update(grads, state: State, *, key, value, objective) -> State:
-        kept: LocalSgdLocal = state.local
+    def update(grads, state: State, **given) -> State:
         t = state.step
         if start:
             grads = when(t < start, lambda g: worker.vary(reduction.mean(g)), worker.vary(grads))
-        params, inner_state = apply(
-            inner, grads, kept.inner, kept.params, value=value, objective=objective
-        )
-        local = worker.vary(LocalSgdLocal(params, inner_state))
-        if period == 1:
-            local = averaged(local)
-        else:
-            local = when((t + 1) % period == 0, averaged, local)
-        return State(t + 1, (), local)
+        new = parts.update(grads, state, **given)
+        return every(period, t + 1, lambda new: parts.restart(parts.agreed(new), new), new)
 
     def bytes_per_step(params: Params, step: int) -> int:
         synced = reduction.mean_bytes(params)
@@ -141,38 +125,27 @@ def local_sgd(
         synchronization=waiting.everyone(period=period, start=start),
         resize=AVERAGED,
         rooms=(tuple, LocalSgdLocal),
-        outer_step=None if start else _outer_step(inner, period=period, memory=memory),
+        outer_step=None if start else parts,
     )
 
 
 def _outer_step(inner: optax.GradientTransformation, *, period: int, memory: Memory) -> OuterStep:
     """The average over all workers by itself."""
 
-    def update(grads: Params, state: State, *, key: Any, value: Any, objective: Any) -> State:
-        kept: LocalSgdLocal = state.local
-        moved = apply(inner, grads, kept.inner, kept.params, value=value, objective=objective)
-        return State(state.step + 1, (), LocalSgdLocal(*moved))
-
     def averaged(state: State) -> PyTree:
         return state.local.params, _split(state.local.inner)[0] if memory == "averaged" else {}
 
     def restart(mean: PyTree, state: State) -> State:
-        params, floats = worker.vary(mean)
-        inner_state = _join(floats, _split(state.local.inner)[1])
-        return State(state.step, (), LocalSgdLocal(params, inner_state))
+        params, floats = mean
+        return with_local(state, params=params, inner=_join(floats, _split(state.local.inner)[1]))
 
-    schedules, with_schedules = of_schedules(inner)
-    return OuterStep(
-        period,
-        update=update,
-        displacement=lambda state: jax.tree.map(
-            lambda x: x.astype(worker.accumulation_dtype(x.dtype)), averaged(state)
-        ),
+    def step(mean: PyTree, before: PyTree) -> PyTree:
+        return jax.tree.map(lambda x, y: x.astype(y.dtype), mean, before)
+
+    return outer_step(inner, period, step)._replace(
+        displacement=lambda state: widened(averaged(state)),
         agreed=lambda state: reduction.mean(averaged(state)),
-        step=lambda mean, before: jax.tree.map(lambda x, y: x.astype(y.dtype), mean, before),
         restart=restart,
-        schedules=schedules,
-        with_schedules=with_schedules,
         compressible=False,
     )
 

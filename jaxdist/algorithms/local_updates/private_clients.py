@@ -14,8 +14,8 @@ from jaxdist.algorithms.local_updates.federated_clients import Clients
 from jaxdist.algorithms.local_updates.federated_corrections import FedProx, Scaffold
 from jaxdist.algorithms.privacy import Bound, bounds, shortened
 from jaxdist.errors import Refused
-from jaxdist.result_shapes import shapes_of
 from jaxdist.simulation import faults
+from jaxdist.worker.shapes import shapes_of
 
 PyTree = Any
 Rule = optax.GradientTransformation

@@ -1,33 +1,16 @@
 """The numbers of an optax rule that follow the steps: a worker that comes back takes those of the others."""
 
-from collections.abc import Callable
 from typing import Any
 
 import jax
 import jax.numpy as jnp
 import optax
 
-from jaxdist.algorithms.base import Params, State
+from jaxdist.algorithms.base import Params
 from jaxdist.algorithms.local_updates.client_rule import INJECTED, WAITING
 from jaxdist.algorithms.rule_state import by_state
 
 PyTree = Any
-
-
-def of_schedules(
-    inner: optax.GradientTransformation,
-) -> tuple[Callable[[State], list[jax.Array]], Callable[[list[jax.Array], State], State]]:
-    """`schedules` and `with_schedules` of an `OuterStep`, for a rule whose state is `state.local.inner`."""
-
-    def schedules(state: State) -> list[jax.Array]:
-        return schedule_numbers(inner, state.local.params, state.local.inner)
-
-    def with_schedules(numbers: list[jax.Array], state: State) -> State:
-        local = state.local
-        inner_state = with_schedule_numbers(inner, local.params, local.inner, numbers)
-        return state._replace(local=local._replace(inner=inner_state))
-
-    return schedules, with_schedules
 
 
 def schedule_numbers(

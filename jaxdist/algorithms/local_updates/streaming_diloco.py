@@ -19,7 +19,6 @@ from jaxdist.algorithms.base import (
     local_init,
     refuse_others,
 )
-from jaxdist.algorithms.local_updates.diloco import displaced
 from jaxdist.algorithms.local_updates.fragments import (
     Turns,
     displacements,
@@ -35,8 +34,9 @@ from jaxdist.algorithms.rule_state import remembers
 from jaxdist.arguments import check_fraction, check_period, is_whole
 from jaxdist.compress import Compressor, Feedback
 from jaxdist.errors import Refused
-from jaxdist.result_shapes import shapes_of
 from jaxdist.simulation import waiting
+from jaxdist.worker.precision import widened
+from jaxdist.worker.shapes import shapes_of
 
 PyTree = Any
 
@@ -211,7 +211,7 @@ def _streaming(
         if p is None:
             return 0
         leaves, members = jax.tree.leaves(params), groups(params, fragments)[p]
-        wide = shapes_of(displaced, [leaves[i] for i in members])
+        wide = shapes_of(widened, [leaves[i] for i in members])
         return how.bytes(wide, turns.means_before(p, step + turns.early))
 
     return Algorithm(

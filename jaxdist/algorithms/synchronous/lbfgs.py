@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Literal, NamedTuple, Never, get_args
+from typing import Any, Literal, NamedTuple, Never
 
 import jax
 import jax.numpy as jnp
@@ -13,11 +13,11 @@ from jaxdist import worker
 from jaxdist.algorithms.base import Algorithm, Params, State, refuse_others, widest
 from jaxdist.algorithms.resize_rules import keep_shared, reshard
 from jaxdist.algorithms.synchronous.line_search import search
-from jaxdist.arguments import check_period
+from jaxdist.arguments import check_choice, check_period
 from jaxdist.errors import Refused
-from jaxdist.result_shapes import shapes_of
 from jaxdist.simulation import faults, waiting
 from jaxdist.worker.isolated import isolated
+from jaxdist.worker.shapes import shapes_of
 
 LineSearch = Literal["wolfe", "armijo"]
 EXACT = lax.Precision.HIGHEST  # a TPU would otherwise multiply in bfloat16
@@ -130,10 +130,7 @@ def lbfgs(
     refuse_others("lbfgs", others)
     memory = check_period("memory", memory)
     trials = check_period("trials", trials)
-    if line_search not in get_args(LineSearch):
-        raise Refused(
-            f"line_search={line_search!r} is unknown; write one of {', '.join(get_args(LineSearch))}"
-        )
+    check_choice("line_search", line_search, LineSearch)
     if not 0 < decrease < curvature < 1:
         raise Refused(
             f"decrease={decrease!r} and curvature={curvature!r} are not in the order "

@@ -24,9 +24,9 @@ from jaxdist.algorithms.elementwise import check_elementwise
 from jaxdist.algorithms.resize_rules import recut
 from jaxdist.compress import Compressor
 from jaxdist.errors import Refused
-from jaxdist.reduction.shards import gathered, own, rows
-from jaxdist.result_shapes import shapes_of
+from jaxdist.reduction.shards import gathered, rows, share
 from jaxdist.simulation import waiting
+from jaxdist.worker.shapes import shapes_of
 
 
 class ShardedAllReduceShared(NamedTuple):
@@ -127,14 +127,14 @@ def sharded_all_reduce(
         leaves, structure = jax.tree.flatten(params)
         kind = structure, *(x.shape for x in leaves), worker.count()
         if kind not in tried:
-            check(params, jax.eval_shape(own, params), of=range(len(leaves)))
+            check(params, jax.eval_shape(share, params), of=range(len(leaves)))
             tried.add(kind)
-        local = ShardedAllReduceLocal(worker.vary(inner.init(own(params))))
+        local = ShardedAllReduceLocal(worker.vary(inner.init(share(params))))
         return State(jnp.int32(0), ShardedAllReduceShared(params), local)
 
     def step(mean, state: State, *, key, value, objective) -> State:
         x = state.shared.params
-        y, inner_state = apply(inner, mean, state.local.inner, own(x), value=worker.mean(value))
+        y, inner_state = apply(inner, mean, state.local.inner, share(x), value=worker.mean(value))
         return State(
             state.step + 1,
             ShardedAllReduceShared(gathered(y, x)),

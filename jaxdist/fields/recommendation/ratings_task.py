@@ -1,13 +1,13 @@
 """Recommendation: learns the taste of users from ratings, and ranks items for each of them."""
 
-from typing import Any, Literal, get_args
+from typing import Any, Literal
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 
 from jaxdist import data
-from jaxdist.errors import Refused
+from jaxdist.arguments import check_choice
 from jaxdist.models import TwoTower
 from jaxdist.tasks import evaluation
 from jaxdist.tasks.base import Evaluation, Task
@@ -57,8 +57,7 @@ def ratings(
       >>> users.shape, bool(set(users[0].tolist()) & set(users[1].tolist()))
       ((4, 64), False)
     """
-    if split not in get_args(Split):
-        raise Refused(f"split={split!r} is unknown; write one of {', '.join(get_args(Split))}")
+    check_choice("split", split, Split)
     loaded = data.ratings.synthetic()
     users, items = len(loaded.test_items), int(loaded.train_items.max()) + 1
     network: Any = TwoTower(users, items, width=width, hidden=hidden)

@@ -41,7 +41,7 @@ MOST_STEPS, MOST_STEPS_OF_ANY_STREAM = 100, 10
 Step = Callable[[State, Any], tuple[State, Any]]
 
 
-class Program(NamedTuple):
+class DeviceWork(NamedTuple):
     """What the devices execute, and on what.
 
     Attributes:

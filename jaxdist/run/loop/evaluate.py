@@ -10,7 +10,6 @@ import jax.numpy as jnp
 import numpy as np
 
 from jaxdist.errors import Refused
-from jaxdist.execution.measure import Measure, measure_on
 from jaxdist.execution.state_sharding import model_axes
 from jaxdist.execution.trainer import Trainer
 from jaxdist.execution.untrained import split
@@ -26,6 +25,7 @@ from jaxdist.run.loop.merged_results import (
     merge_batches,
     sum_workers,
 )
+from jaxdist.run.measure import Measure, measure_on
 from jaxdist.storage.metric_lines import DISTANCE, worst_of
 from jaxdist.tasks.base import Evaluation
 

@@ -8,33 +8,12 @@ from jaxdist.errors import Refused
 from jaxdist.execution import state_sharding
 from jaxdist.execution.trainer import Trainer
 from jaxdist.run import saved_state
+from jaxdist.run.jobs.position import ALONE, Position, position_in
 from jaxdist.storage import metric_lines
 from jaxdist.storage.metric_lines import Sums
 
 Resume = Literal["auto", "must", "never"]
 Say = Callable[[str], None]
-# In the `extra` of a checkpoint: the fields of `Position`.
-OUTER_DUE, OUTER_VERSION = "outer_due", "outer_version"
-
-
-class Position(NamedTuple):
-    """Where a run is between the outer steps that it takes with other jobs.
-
-    Attributes:
-      is_due: whether the outer step at its step is still to be taken.
-      version: of its outer parameters, see `jaxdist.joint.rounds.Round`; empty: unknown.
-    """
-
-    is_due: bool = False
-    version: str = ""
-
-    def as_extra(self) -> dict[str, Any]:
-        """What a checkpoint stores of it."""
-        due = {OUTER_DUE: True} if self.is_due else {}
-        return due | ({OUTER_VERSION: self.version} if self.version else {})
-
-
-ALONE = Position()
 
 
 class FirstState(NamedTuple):
@@ -100,7 +79,5 @@ def restored_state(
     for line in restored.refused:
         say(line)
     sums = metric_lines.sums(restored.extra, folder, restored.step)
-    position = Position(
-        restored.extra.get(OUTER_DUE, False) is True, restored.extra.get(OUTER_VERSION, "")
-    )
+    position = position_in(restored.extra)
     return FirstState(restored.state, restored.step, sums, position, "checkpoint")

@@ -11,7 +11,8 @@ import jax
 import numpy as np
 from jax.sharding import NamedSharding, PartitionSpec, Sharding
 
-from jaxdist import aligned_arrays, data
+from jaxdist import data
+from jaxdist.data import aligned_arrays
 from jaxdist.execution.placement import Rows, local_examples, put_batch
 from jaxdist.execution.trainer import Trainer
 from jaxdist.run import batch_loading

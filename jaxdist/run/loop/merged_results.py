@@ -9,9 +9,9 @@ import numpy as np
 from jax.sharding import Mesh
 
 from jaxdist.errors import Refused
-from jaxdist.execution.measure import Measure
 from jaxdist.execution.state_sharding import model_axes
 from jaxdist.processes.global_arrays import gather_processes
+from jaxdist.run.measure import Measure
 from jaxdist.tasks.base import Evaluation
 
 PyTree = Any

@@ -1,6 +1,7 @@
 """Prepares a run before its loop: checks shapes, creates shardings, restores the state."""
 
 from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -17,13 +18,12 @@ from jaxdist.run.batch_loading import local_only, redundant_reads
 from jaxdist.run.config_file import Config, record_fields
 from jaxdist.run.evaluation_checks import directions
 from jaxdist.run.experiment import trainer_of
-from jaxdist.run.loop import joint_record
+from jaxdist.run.jobs import joint_record, outer_steps
+from jaxdist.run.jobs.position import ALONE, Position
 from jaxdist.run.loop.calls import Cadence, cadence
 from jaxdist.run.loop.evaluate import Evaluator, check_first_data, evaluator_of
 from jaxdist.run.loop.first_state import (
-    ALONE,
     FirstState,
-    Position,
     Resume,
     Say,
     restored_state,
@@ -169,7 +169,8 @@ def prepare(
     start = Start(config, folder, trainer, shapes, evaluations, meter, state, begin, pace, *so_far)
 
     # The folder. It is written from here on, so all checks that may refuse the run must come before.
-    joint_record.write(experiment, shapes, trainer, first, folder)
+    begins, version = first.origin != "checkpoint", first.position.version
+    joint_record.write(experiment, shapes, trainer, state, folder, begins=begins, version=version)
     is_new = first.origin == "other run"
     _write_folder(start, source, record, is_new, check=check, say=say, moved=watch.moved)
     if not paths.is_remote(folder):
@@ -181,6 +182,16 @@ def prepare(
     where = f"{experiment.workers} workers{on}, in {folder}"
     say(f"{_kind(begin, over)}: step {begin} of {experiment.steps}, {where}")
     return start
+
+
+def with_other_jobs(
+    start: Start, **given: Any
+) -> AbstractContextManager[outer_steps.OuterSteps | None]:
+    """The outer steps of a run that has not ended; see `outer_steps.taking`."""
+    if start.ended:
+        return nullcontext()
+    experiment = start.config.experiment
+    return outer_steps.taking(experiment, start.trainer, start.folder, start.position, **given)
 
 
 def _sums(first: FirstState, trainer: Trainer, sent: Sent) -> Sums:

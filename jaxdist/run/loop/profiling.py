@@ -5,7 +5,7 @@ The steps are those of the experiment's `profile`, or the next ones if `jaxdist 
 
 import contextlib
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -31,68 +31,69 @@ def check_folder(folder: Path, steps: Steps | None) -> None:
         )
 
 
-@contextlib.contextmanager
-def profiling(folder: Path, steps: Steps | None) -> Iterator[Callable[[int, Any], None]]:
-    """Starts and stops the profiler at the right steps.
+class Profiler:
+    """Starts and stops JAX's profiler at the right steps, in a `with` block.
 
     Args:
       folder: the run's folder.
       steps: the first and the last step to trace, counted from 1; None: only those that somebody asks for. If
         a run resumes between the two, the trace starts there.
-
-    Yields:
-      `trace(done, state)`, to be called before each step with the number of completed steps.
     """
-    process, looked = jax.process_index(), time.monotonic()
-    planned = range(steps[0] - 1, steps[1]) if steps else range(0)
-    traced, requested = range(0), False  # the steps of the trace that is being taken
 
-    def answer(words: dict[str, str | int]) -> None:
-        if requested:
-            trace_request.answer(folder, process, words)
+    def __init__(self, folder: Path, steps: Steps | None) -> None:
+        self._folder, self._process, self._looked = folder, jax.process_index(), time.monotonic()
+        self._planned = range(steps[0] - 1, steps[1]) if steps else range(0)
+        self._traced, self._requested = (
+            range(0),
+            False,
+        )  # the steps of the trace that is being taken
 
-    def begin() -> None:
-        nonlocal traced
-        try:
-            jax.profiler.start_trace(str(place(folder)))
-        except RuntimeError as error:  # the user's own code takes a trace
-            traced = range(0)
-            answer({"error": str(error)})
-            if not requested:
-                raise
+    def __enter__(self) -> "Profiler":
+        return self
 
-    def end() -> None:
-        nonlocal traced
-        if not traced:
-            return
-        first, traced = traced.start + 1, range(0)
-        try:
-            jax.profiler.stop_trace()
-            answer({"folder": str(place(folder).absolute()), "first": first})
-        except (OSError, RuntimeError) as error:
-            answer({"error": str(error)})
-            if not requested:
-                raise
+    def __exit__(self, *_: Any) -> None:
+        self._end()
 
-    def trace(done: int, state: Any) -> None:
-        nonlocal traced, requested, looked
-        if traced:
-            if done >= traced.stop:
+    def before_step(self, done: int, state: Any) -> None:
+        """Is called with the number of completed steps, and the state after them."""
+        if self._traced:
+            if done >= self._traced.stop:
                 jax.block_until_ready(state)
-                end()
-        elif done in planned:
-            traced, requested = planned[planned.index(done) :], False
-            begin()
-        elif time.monotonic() - looked >= LOOK_SECONDS:
-            looked = time.monotonic()
-            if count := trace_request.take(folder, process):
-                traced, requested = range(done, done + count), True
-                begin()
+                self._end()
+        elif done in self._planned:
+            self._begin(range(done, self._planned.stop), requested=False)
+        elif time.monotonic() - self._looked >= LOOK_SECONDS:
+            self._looked = time.monotonic()
+            if count := trace_request.take(self._folder, self._process):
+                self._begin(range(done, done + count), requested=True)
 
-    try:
-        yield trace
-    finally:
-        end()
+    def _end(self) -> None:
+        if not self._traced:
+            return
+        first, self._traced = self._traced.start + 1, range(0)
+        with self._answering_errors():
+            jax.profiler.stop_trace()
+            self._answer({"folder": str(place(self._folder).absolute()), "first": first})
+
+    def _begin(self, steps: range, *, requested: bool) -> None:
+        self._requested = requested
+        with self._answering_errors():  # the user's own code may take a trace
+            jax.profiler.start_trace(str(place(self._folder)))
+            self._traced = steps
+
+    @contextlib.contextmanager
+    def _answering_errors(self) -> Iterator[None]:
+        """A trace that somebody has asked for does not end the run."""
+        try:
+            yield
+        except (OSError, RuntimeError) as error:
+            if not self._requested:
+                raise
+            self._answer({"error": str(error)})
+
+    def _answer(self, words: dict[str, str | int]) -> None:
+        if self._requested:
+            trace_request.answer(self._folder, self._process, words)
 
 
 def place(folder: Path) -> Path:

@@ -10,8 +10,8 @@ import jax
 from jaxdist.algorithms.base import State
 from jaxdist.execution.untrained_state import with_frozen
 from jaxdist.run import model_programs
+from jaxdist.run.jobs.position import ALONE, Position
 from jaxdist.run.loop.evaluate import drop_non_finite
-from jaxdist.run.loop.first_state import ALONE, Position
 from jaxdist.run.loop.history import EVALUATION, evaluation_line, saving, stops_early
 from jaxdist.run.loop.preparing import Say, Start
 from jaxdist.run.loop.recorder import recording
@@ -77,8 +77,7 @@ def tracked(
     experiment, over = config.experiment, start.ended
     run = Run(folder, start.begin, experiment.steps, config.keywords, check)
     as_line = partial(drop_non_finite, say=say, undefined=set())
-    finite_at = finite_check(trainer)
-    step_lines = _step_lines(start)
+    finite_at, step_lines = finite_check(trainer), _step_lines(start)
     # `evaluated` waits for the metrics of its step, `newest` for a checkpoint.
     evaluated: dict[int, Mapping[str, float]] = {}
     newest: dict[int, Mapping[str, float]] = {}

@@ -8,12 +8,12 @@ import jax
 from jaxdist.algorithms.base import State
 from jaxdist.processes import barriers, signals
 from jaxdist.run.config_file import Config
-from jaxdist.run.loop import calls, input_pipeline, outcome, outer_steps, throughput
-from jaxdist.run.loop.calls import Program
+from jaxdist.run.jobs.outer_steps import OuterSteps, Taken, job_locked
+from jaxdist.run.loop import calls, input_pipeline, outcome, throughput
+from jaxdist.run.loop.calls import DeviceWork
 from jaxdist.run.loop.outcome import Outcome
-from jaxdist.run.loop.outer_steps import OuterSteps, Taken
-from jaxdist.run.loop.preparing import Resume, Say, Start, prepare
-from jaxdist.run.loop.profiling import profiling
+from jaxdist.run.loop.preparing import Resume, Say, Start, prepare, with_other_jobs
+from jaxdist.run.loop.profiling import Profiler
 from jaxdist.run.loop.tracked_run import TrackedRun, tracked
 from jaxdist.run.record import compiled_programs, folder_lock, run_folder
 from jaxdist.run.warm_start import NOTHING, InitFrom
@@ -50,7 +50,7 @@ def train(
     experiment = config.experiment
     with (
         folder_lock.locked(folder, say=say, now=watch.now) as check,
-        outer_steps.locked(experiment.joint, say=say, now=watch.now) as check_joint,
+        job_locked(experiment.joint, say=say, now=watch.now) as check_joint,
         signals.stop_requested(say) as stop_requested,
         compiled_programs.cached_in(folder) as store_programs,
         run_folder.marking_divergence(folder),
@@ -62,9 +62,9 @@ def train(
         with (
             tracked(start, check=check, say=say, moved=watch.moved, saved=store_programs) as run,
             input_pipeline.batches_of_run(start, loaded=watch.loaded) as batches,
-            outer_steps.taking(start, check=check_joint, say=say, moved=watch.moved) as outer,
+            with_other_jobs(start, check=check_joint, say=say, moved=watch.moved) as outer,
         ):
-            program = Program(start.trainer.step, start.trainer.steps, start.state, batches)
+            program = DeviceWork(start.trainer.step, start.trainer.steps, start.state, batches)
             state, done = train_loop(program, run, start, stop_requested, watch, outer)
         watch.enter("end", done)
         result = outcome.finish_run(start, state, done, finished=run.is_over(), say=say)
@@ -75,7 +75,7 @@ def train(
 
 
 def train_loop(
-    program: Program,
+    program: DeviceWork,
     run: TrackedRun,
     start: Start,
     stop_requested: Callable[[], bool],
@@ -124,10 +124,10 @@ def train_loop(
 
     if outer and meet(outer.begin) and run.is_over():
         evaluate_and_save()
-    with profiling(start.folder, experiment.profile) as trace:
+    with Profiler(start.folder, experiment.profile) as profiler:
         batches, first = program.batches(done), done
         while not (is_stopped or run.is_over() or stop_requested()):
-            trace(done, state)
+            profiler.before_step(done, state)
             watch.enter("data", done)
             steps, batch = next(batches)
             watch.enter("step" if done > first else "compile", done)

@@ -242,14 +242,14 @@ def write_record(
     if before:
         then = ("source", "versions", "devices", "processes", "init_from")
         record |= {name: before[name] for name in then if name in before}
-        replace(folder / FIRST_RECORD, paths.read(folder / RECORD).decode("utf-8"))
+        paths.replace(folder / FIRST_RECORD, paths.read(folder / RECORD).decode("utf-8"))
     record["signature"] = provenance.sign(record)
-    replace(folder / SOURCE, record["source"])
+    paths.replace(folder / SOURCE, record["source"])
     _write(record, folder)
 
 
 def _write(record: Mapping[str, Any], folder: Path) -> None:
-    replace(folder / RECORD, json.dumps(record, indent=1) + "\n")
+    paths.replace(folder / RECORD, json.dumps(record, indent=1) + "\n")
 
 
 @contextlib.contextmanager
@@ -291,16 +291,6 @@ def read_record(folder: Path) -> dict[str, Any]:
         raise Refused(f"{file} was not written by jaxdist")
     # The first release recorded no directions; its only metric was the accuracy.
     return {"better": {"test": "higher"}, **record}
-
-
-def replace(file: Path, text: str) -> None:
-    """Writes a file atomically.
-
-    Raises:
-      NoRoom: the file could not be written; the message has the free disk space. The old text is unchanged.
-    """
-    with paths.explain_os_errors(file.parent, file.name):
-        paths.write(file, text)
 
 
 def environment_versions() -> dict[str, str]:

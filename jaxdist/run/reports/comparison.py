@@ -13,7 +13,7 @@ from jaxdist.run.reports.plots import draw_losses, label_of, literal
 from jaxdist.storage.metric_lines import as_text, better_of, metric_names, worst_of
 from jaxdist.supervise.goodput import Goodput
 from jaxdist.supervise.terminal import printable
-from jaxdist.tables import aligned
+from jaxdist.text_tables import aligned
 
 MOST = 6  # metrics in a plot
 

@@ -14,7 +14,7 @@ from rich.text import Text
 from jaxdist.run.reports.progress import Progress
 from jaxdist.storage.metric_lines import as_text, metric_names
 from jaxdist.supervise.terminal import printable
-from jaxdist.tables import aligned
+from jaxdist.text_tables import aligned
 
 BLOCKS = "▁▂▃▄▅▆▇█"
 CURVE = 16  # letters

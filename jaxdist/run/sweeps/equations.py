@@ -38,10 +38,10 @@ class Equation(NamedTuple):
 
     source: Any
     operands: tuple[Operand, ...]
-    inner: tuple["Program", ...]
+    inner: tuple["Equations", ...]
 
 
-class Program(NamedTuple):
+class Equations(NamedTuple):
     """Equations without constants.
 
     Attributes:
@@ -55,7 +55,7 @@ class Program(NamedTuple):
 
 def separated(
     jaxpr: Jaxpr, consts: Iterable[Any], constants: list[Any], lines: list[str]
-) -> Program:
+) -> Equations:
     """Separates a jaxpr from its constants, which are appended to `constants`; `lines` describe the rest."""
     places: dict[Any, Operand] = {}
 
@@ -86,7 +86,7 @@ def separated(
             count += 1
     results = tuple(map(operand, jaxpr.outvars))
     lines.append(f"returns {results}")
-    return Program(tuple(equations), results)
+    return Equations(tuple(equations), results)
 
 
 def _as_array(value: Any, dtype: Any) -> Any:
@@ -129,7 +129,7 @@ def _described(value: Any) -> str:
     return repr(value)
 
 
-def evaluate(program: Program, constants: Sequence[Any], args: Iterable[Any]) -> list[Any]:
+def evaluate(program: Equations, constants: Sequence[Any], args: Iterable[Any]) -> list[Any]:
     """Evaluates a program with other constants."""
     values = [*args]
 

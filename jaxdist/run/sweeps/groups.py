@@ -137,7 +137,7 @@ def _compiled(
     """The trainers and evaluators of the runs, whose programs are compiled once for all runs."""
     # The checks of `trainer.init`: once, because the runs have the same program.
     params = jax.eval_shape(experiments[0].task.init, jax.random.key(0))
-    program.check_algorithm(
+    program.check_state_rooms(
         trainers[0].spec, trainers[0].mesh, jax.eval_shape(checks.as_params, params)
     )
     programs = [trainer.programs for trainer in trainers]

@@ -13,7 +13,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jaxdist.run.sweeps.equations import Program, as_numpy, evaluate, separated
+from jaxdist.run.sweeps.equations import Equations, as_numpy, evaluate, separated
 
 PyTree = Any
 
@@ -29,7 +29,7 @@ class Traced(NamedTuple):
     """
 
     text: str
-    program: Program
+    program: Equations
     constants: tuple[Any, ...]
     structure: Any
 

@@ -14,7 +14,7 @@ from jaxdist.run.reports.sample import read_sample
 from jaxdist.run.sweeps.sweep import Member
 from jaxdist.storage.metric_lines import Target, metric_names
 from jaxdist.supervise.terminal import printable
-from jaxdist.tables import aligned
+from jaxdist.text_tables import aligned
 
 NO_COLUMNS: Mapping[str, Mapping[str, str]] = {}
 

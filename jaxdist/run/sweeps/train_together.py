@@ -22,7 +22,7 @@ from jaxdist.processes import signals
 from jaxdist.run import batch_loading
 from jaxdist.run.config_file import Config
 from jaxdist.run.loop import calls, outcome
-from jaxdist.run.loop.calls import Program
+from jaxdist.run.loop.calls import DeviceWork
 from jaxdist.run.loop.preparing import Start, prepare
 from jaxdist.run.loop.tracked_run import TrackedRun, tracked
 from jaxdist.run.loop.train import train_loop
@@ -101,7 +101,7 @@ def _train(
     state = run_axis.stacked([start.state for start in starts], mesh)
     step, steps = (partial(program, constants) for program in run_axis.programs(group.step))
     with _batches(starts, mesh) as batches:
-        program = Program(step, steps, state, lambda begin: batches)
+        program = DeviceWork(step, steps, state, lambda begin: batches)
         train_loop(program, _as_one_run(runs, starts, say), starts[0], stop_requested)
 
 

@@ -9,7 +9,6 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jaxdist.arguments import is_count
 from jaxdist.errors import Refused
 
 Seconds = Callable[[jax.Array, jax.Array], jax.Array]
@@ -172,16 +171,6 @@ def later(now: jax.Array, passed: jax.Array, rest: jax.Array) -> tuple[jax.Array
     step = passed + rest
     total = now + step
     return total, jnp.where(jnp.isfinite(total), step - (total - now), 0.0)
-
-
-def check_workers(example: str, workers: Any) -> int:
-    """Refuses a `workers` argument that is not a positive integer; returns it as an int."""
-    if not is_count(workers):
-        raise Refused(
-            f"jd.clock.{example.split('(')[0]} was given workers={workers!r}: expected a positive integer; "
-            f"write for example jd.clock.{example}"
-        )
-    return int(workers)
 
 
 def check_seconds(name: str, value: Any, *, write: str) -> None:

@@ -8,9 +8,9 @@ import jax.numpy as jnp
 import numpy as np
 
 from jaxdist import keys
-from jaxdist.arguments import is_count
+from jaxdist.arguments import check_count, is_count
 from jaxdist.errors import Refused
-from jaxdist.simulation.clock.base import Clock, check_seconds, check_workers
+from jaxdist.simulation.clock.base import Clock, check_seconds
 
 
 def constant(workers: int, *, seconds: float = 1.0) -> Clock:
@@ -26,7 +26,7 @@ def constant(workers: int, *, seconds: float = 1.0) -> Clock:
       >>> tick.rank.tolist(), times.now.item()
       ([0, 1, 2, 3], 1.0)
     """
-    workers = check_workers("constant(8)", workers)
+    workers = check_count("workers", workers)
     check_seconds("seconds", seconds, write="seconds=1.0")
     return _fixed(f"constant({workers}, seconds={seconds})", np.full(workers, float(seconds)))
 
@@ -72,7 +72,7 @@ def lognormal(workers: int, *, mean_seconds: float = 1.0, sigma: float, seed: in
       >>> bool(times.now > 0)
       True
     """
-    workers = check_workers("lognormal(8, sigma=0.5, seed=0)", workers)
+    workers = check_count("workers", workers)
     check_seconds("mean_seconds", mean_seconds, write="mean_seconds=1.0")
     check_seconds("sigma", sigma, write="sigma=0.5")
     seed = keys.check_seed(seed)
@@ -103,7 +103,7 @@ def exponential_tail(
       >>> bool(clock.start().left.min() > 1.0)
       True
     """
-    workers = check_workers("exponential_tail(8, tail_seconds=0.5, seed=0)", workers)
+    workers = check_count("workers", workers)
     check_seconds("least_seconds", least_seconds, write="least_seconds=1.0")
     check_seconds("tail_seconds", tail_seconds, write="tail_seconds=0.5")
     seed = keys.check_seed(seed)
@@ -135,7 +135,7 @@ def periodic_straggler(workers: int, *, seconds: float = 1.0, factor: float, eve
       >>> periodic_straggler(4, factor=10.0, every=4).start().left.tolist()
       [10.0, 1.0, 1.0, 1.0]
     """
-    workers = check_workers("periodic_straggler(8, factor=10.0, every=8)", workers)
+    workers = check_count("workers", workers)
     check_seconds("seconds", seconds, write="seconds=1.0")
     check_seconds("factor", factor, write="factor=10.0")
     if not is_count(every):

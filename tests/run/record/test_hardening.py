@@ -12,8 +12,8 @@ import pytest
 import runs
 
 from jaxdist import checkpoint
-from jaxdist.cli import examine, main
-from jaxdist.data import check_batch
+from jaxdist.cli import doctor, main
+from jaxdist.data import check_batch, preparing
 from jaxdist.processes import coordinator
 from jaxdist.run import config_file
 from jaxdist.run.record import folder_lock, run_folder
@@ -42,10 +42,10 @@ def test_no_file_of_a_run_holds_what_the_environment_held(finished):
 
 
 def test_doctor_shows_named_variables_only(monkeypatch, tmp_path):
-    assert not [name for name in examine.VARIABLES if re.search("KEY|TOKEN|SECRET|PASS", name)]
+    assert not [name for name in doctor.VARIABLES if re.search("KEY|TOKEN|SECRET|PASS", name)]
     monkeypatch.setenv("MY_TOKEN", SECRET)
-    monkeypatch.setattr(examine.preparing, "reachable", lambda *host, **named: False)
-    shown = dict(examine.examine(tmp_path))
+    monkeypatch.setattr(preparing, "reachable", lambda *host, **named: False)
+    shown = dict(doctor.examine(tmp_path))
     assert shown["NPROC"] == os.environ["NPROC"]
     assert SECRET not in str(shown)
 

@@ -6,17 +6,16 @@ from jaxdist.algorithms.base import Algorithm
 from jaxdist.algorithms.topology_checks import check_doubly_stochastic
 from jaxdist.errors import Refused
 from jaxdist.joint.settings import Joint
-from jaxdist.tasks.base import Task
 
 
 def check_joint(
-    joint: Any, algorithm: Algorithm, task: Task, *, steps: int, workers: int, clock: Any
+    joint: Any, algorithm: Algorithm, *, steps: int, workers: int, clock: Any, averages: bool
 ) -> None:
     """Refuses an experiment that several jobs can not train together.
 
     Raises:
       Refused: the method has no outer step by itself, or no use for the topology; the workers can not be
-        shared evenly; the last step is no outer step; or the experiment has a simulated clock or averages
+        shared evenly; the last step is no outer step; or the experiment has a simulated clock or `averages`
         mutable entries at every step.
     """
     if not isinstance(joint, Joint):
@@ -51,7 +50,7 @@ def check_joint(
         )
     if clock is not None:
         raise Refused("joint and a simulated clock: jobs take real time; leave out clock")
-    if task.average_mutable and task.mutable:
+    if averages:
         raise Refused(
             "joint and average_mutable=True: the jobs meet only at outer steps; write average_mutable=False"
         )

@@ -20,3 +20,14 @@ def _accumulation_dtype(dtype: Any, _x64: bool) -> Any:
         return dtype
     with jax.numpy_dtype_promotion("standard"):  # the answer is about dtypes, not a silent cast
         return jnp.promote_types(dtype, jnp.float32)
+
+
+def widened(tree: Any) -> Any:
+    """The arrays of a pytree in their `accumulation_dtype`.
+
+    >>> widened([jnp.ones(2, jnp.bfloat16), 1])
+    [Array([1., 1.], dtype=float32), Array(1, dtype=int32)]
+    """
+    return jax.tree.map(
+        lambda x: x.astype(accumulation_dtype(x.dtype)), jax.tree.map(jnp.asarray, tree)
+    )

@@ -9,10 +9,10 @@ import jax
 
 from jaxdist.algorithms.base import State
 from jaxdist.errors import Refused
-from jaxdist.execution.outer_programs import Message
 from jaxdist.joint import messages, rounds
 from jaxdist.joint.rounds import Round
-from jaxdist.run.loop.outer_means import Contribution, Job, shapes_of, total_of
+from jaxdist.run.jobs.outer_means import Contribution, Job, shapes_of, total_of
+from jaxdist.run.jobs.outer_programs import Message
 
 PyTree = Any
 Place = tuple[int, int]  # of a stored outer state: its round, and the job that has stored it

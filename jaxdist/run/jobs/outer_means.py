@@ -11,13 +11,13 @@ import jax
 
 from jaxdist.algorithms.base import State
 from jaxdist.errors import NotFinite, Refused
-from jaxdist.execution.outer_programs import Message, OuterPrograms
 from jaxdist.joint import messages, neighbors, rounds
 from jaxdist.joint.messages import Stamp
 from jaxdist.joint.rounds import Round
 from jaxdist.joint.settings import Joint
 from jaxdist.processes.keepalive import Exchange
 from jaxdist.run.experiment import Experiment
+from jaxdist.run.jobs.outer_programs import Message, OuterPrograms
 from jaxdist.storage import manifest
 
 PyTree = Any

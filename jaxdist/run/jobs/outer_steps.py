@@ -4,6 +4,7 @@ import contextlib
 import time
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
+from pathlib import Path
 from typing import NamedTuple
 
 import jax
@@ -11,17 +12,18 @@ import jax
 from jaxdist.algorithms.base import State
 from jaxdist.checkpoint import async_save
 from jaxdist.errors import NoRoom, Refused
-from jaxdist.execution.outer_programs import outer_programs
+from jaxdist.execution.trainer import Trainer
 from jaxdist.joint import agreement, messages, rounds
 from jaxdist.joint.messages import Stamp
 from jaxdist.joint.rounds import Round
 from jaxdist.joint.settings import Joint
 from jaxdist.processes import keepalive
-from jaxdist.run.loop import rejoining
-from jaxdist.run.loop.first_state import Position
-from jaxdist.run.loop.outer_means import Job, by_first, contribute, rounds_of, total_of, wait
-from jaxdist.run.loop.preparing import Start
-from jaxdist.run.loop.rejoining import NOTHING, Unreadable, Way
+from jaxdist.run.experiment import Experiment
+from jaxdist.run.jobs import rejoining
+from jaxdist.run.jobs.outer_means import Job, by_first, contribute, rounds_of, total_of, wait
+from jaxdist.run.jobs.outer_programs import outer_programs
+from jaxdist.run.jobs.position import Position
+from jaxdist.run.jobs.rejoining import NOTHING, Unreadable, Way
 from jaxdist.run.record import folder_lock
 from jaxdist.run.saved_state import CHECKPOINTS
 
@@ -47,7 +49,7 @@ class Taken(NamedTuple):
 
 
 @contextlib.contextmanager
-def locked(
+def job_locked(
     joint: Joint | None, *, say: Say, now: Callable[[], tuple[str, int]]
 ) -> Iterator[Callable[[], None]]:
     """Refuses a second run with the number of this job, as long as the first one goes on.
@@ -72,33 +74,42 @@ def locked(
 
 @contextlib.contextmanager
 def taking(
-    start: Start, *, check: Callable[[], None], say: Say, moved: Callable[[], None]
+    experiment: Experiment,
+    trainer: Trainer,
+    folder: Path,
+    position: Position,
+    *,
+    check: Callable[[], None],
+    say: Say,
+    moved: Callable[[], None],
 ) -> Iterator["OuterSteps | None"]:
     """Prepares the outer steps of a run; None if it trains without other jobs.
 
     Args:
-      start: of the run.
-      check: see `locked`.
+      experiment: the share of this job.
+      trainer: of the run.
+      folder: of the run.
+      position: with which it begins.
+      check: see `job_locked`.
       say: called with each line for the user.
       moved: called whenever any process gets on, or has looked for the other jobs.
     """
-    experiment = start.config.experiment
     joint = experiment.joint
-    if joint is None or start.ended:
+    if joint is None:
         yield None
         return
-    counted, programs = rounds_of(experiment), outer_programs(start.trainer, joint.compressor)
-    checkpoints = start.folder / CHECKPOINTS
+    counted, programs = rounds_of(experiment), outer_programs(trainer, joint.compressor)
+    checkpoints = folder / CHECKPOINTS
     job = Job(joint, joint.root, checkpoints, counted, programs, check, moved, say)
 
     def keep(stored: list[int]) -> list[int]:
         return stored[-1:] if counted.last in stored else stored[-2:]
 
-    folder = messages.snapshot_folder(job.root, joint.job)
+    snapshots = messages.snapshot_folder(job.root, joint.job)
     with async_save.saving(
-        folder, keep=keep, method="joint", check=check, moved=moved, name="snapshot"
+        snapshots, keep=keep, method="joint", check=check, moved=moved, name="snapshot"
     ) as saver:
-        outer = OuterSteps(job, saver, start.position)
+        outer = OuterSteps(job, saver, position)
         yield outer
         outer.end()
 

@@ -8,9 +8,9 @@ import numpy as np
 
 from jaxdist.algorithms.base import State
 from jaxdist.execution import program
-from jaxdist.execution.outer_programs import OuterPrograms
 from jaxdist.execution.same_function import constants_in
 from jaxdist.execution.trainer import Trainer
+from jaxdist.run.jobs.outer_programs import OuterPrograms
 
 
 def rule_numbers(trainer: Trainer, programs: OuterPrograms, state: State) -> list[float]:

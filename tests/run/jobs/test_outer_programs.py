@@ -14,8 +14,8 @@ from jaxdist.algorithms.local_updates.schedule_numbers import (
     with_schedule_numbers,
 )
 from jaxdist.execution.execute import run_with
-from jaxdist.execution.outer_programs import outer_programs
 from jaxdist.execution.step import Execution
+from jaxdist.run.jobs.outer_programs import outer_programs
 
 WORKERS, ROUNDS = 4, 3
 METHODS = {

@@ -1,12 +1,13 @@
-"""The shapes of a function's results, traced once for each function and the shapes of its argument."""
+"""The shapes of a function's results, traced once for each shape of its argument, and sizes in bytes."""
 
 import functools
 from collections.abc import Callable, Hashable
 from typing import Any
 
 import jax
+import jax.numpy as jnp
 
-from jaxdist.precision import X64
+from jaxdist.worker.precision import X64
 
 
 def shapes_of(function: Callable[..., Any], tree: Any, *others: Hashable) -> Any:
@@ -17,7 +18,7 @@ def shapes_of(function: Callable[..., Any], tree: Any, *others: Hashable) -> Any
       tree: a pytree of arrays or shapes.
       others: passed as they are.
 
-    >>> shapes_of(jax.numpy.atleast_2d, jax.numpy.ones(3))
+    >>> shapes_of(jnp.atleast_2d, jnp.ones(3))
     ShapeDtypeStruct(shape=(1, 3), dtype=float32)
     """
     leaves, structure = jax.tree.flatten(tree)
@@ -31,3 +32,12 @@ def _traced(
 ) -> Any:
     tree = jax.tree.unflatten(structure, [jax.ShapeDtypeStruct(*kind) for kind in kinds])
     return jax.eval_shape(lambda tree: function(tree, *others), tree)
+
+
+def size_bytes(tree: Any) -> int:
+    """The total size in bytes of the arrays of a pytree.
+
+    >>> size_bytes({"w": jnp.zeros((3, 4)), "b": jnp.zeros(4)})
+    64
+    """
+    return sum(x.size * jnp.dtype(x.dtype).itemsize for x in jax.tree.leaves(tree))

@@ -10,15 +10,14 @@ import optax
 
 from jaxdist.algorithms.base import OuterStep, State
 from jaxdist.errors import Refused
-from jaxdist.execution.outer_programs import outer_programs
-from jaxdist.execution.rule_numbers import rule_numbers
 from jaxdist.execution.trainer import Trainer
 from jaxdist.joint import agreement
 from jaxdist.joint.settings import Joint
 from jaxdist.processes import barriers, coordinator
+from jaxdist.processes.global_arrays import whole_array
 from jaxdist.run.experiment import Experiment
-from jaxdist.run.loop.first_state import FirstState
-from jaxdist.run.loop.worker_metrics import fetch_global
+from jaxdist.run.jobs.outer_programs import outer_programs
+from jaxdist.run.jobs.rule_numbers import rule_numbers
 from jaxdist.run.record.as_json import shapes_text
 
 # The norm of the first parameters. Other devices may draw them with other last digits.
@@ -46,7 +45,14 @@ def check(experiment: Experiment, params: Any, folder: Path, *, is_new: bool) ->
 
 
 def write(
-    experiment: Experiment, params: Any, trainer: Trainer, first: FirstState, folder: Path
+    experiment: Experiment,
+    params: Any,
+    trainer: Trainer,
+    state: State,
+    folder: Path,
+    *,
+    begins: bool,
+    version: str,
 ) -> None:
     """Records the experiment in the folder of the jobs if this one is the first; else compares again.
 
@@ -54,8 +60,10 @@ def write(
       experiment: the share of this job.
       params: the shapes of the trained parameters.
       trainer: of the run.
-      first: the state that the run begins with.
+      state: that with which the run begins.
       folder: of the run.
+      begins: whether that state is from no checkpoint of this run.
+      version: of its outer parameters.
 
     Raises:
       Refused: see `check`; or a job that begins anew has other parameters than the first one had, or some
@@ -65,14 +73,13 @@ def write(
     if joint is None or outer is None:
         return
     programs = outer_programs(trainer, joint.compressor)
-    jax.eval_shape(programs.message, first.state)
-    begins = first.origin in ("init", "other run")
-    norm = _norm(trainer, first.state) if begins else math.nan
+    jax.eval_shape(programs.message, state)
+    norm = _norm(trainer, state) if begins else math.nan
 
     def record(joint: Joint, facts: dict[str, Any]) -> None:
         # Other versions may compute the same with other numbers, and have another name for them.
         versions = f"JAX {jax.__version__} and optax {optax.__version__}"
-        numbers = rule_numbers(trainer, outer_programs(trainer), first.state)
+        numbers = rule_numbers(trainer, outer_programs(trainer), state)
         facts |= {f"numbers in the optimizers of {versions}": numbers}
         known = agreement.record(joint.root, facts, more={NORM: norm} if begins else {}).get(NORM)
         if begins and known is not None and not math.isclose(norm, known, rel_tol=SAME):
@@ -81,8 +88,8 @@ def write(
                 f"{norm:.4g} and {known:.4g}): start all jobs with the same seed, the same files and the "
                 "same --init-from"
             )
-        taken = first.begin // outer.period
-        agreement.join(joint.root, folder, taken=taken, version=first.position.version)
+        taken = int(state.step) // outer.period
+        agreement.join(joint.root, folder, taken=taken, version=version)
 
     _by_first(experiment, params, record)
 
@@ -91,7 +98,7 @@ def _norm(trainer: Trainer, state: State) -> float:
     """The norm of the trained parameters of all workers."""
     # One program, because a large model has no room for a copy of its parameters.
     norm = jax.jit(lambda state: optax.tree.norm(trainer.programs.gradient_at(state)))
-    return float(fetch_global(norm(state), trainer))
+    return float(whole_array(norm(state)))
 
 
 def _by_first(

@@ -1,0 +1,63 @@
+"""What all methods have in common whose workers talk to their neighbors on a graph."""
+
+from collections.abc import Callable
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+
+from jaxdist import reduction
+from jaxdist.algorithms.base import Algorithm, Params, Resize, State, size_bytes
+from jaxdist.algorithms.decentralized.push_sum_weights import quotient
+from jaxdist.algorithms.resize_rules import AVERAGED
+from jaxdist.algorithms.topology_checks import exchanges
+from jaxdist.simulation import waiting
+from jaxdist.topology import Topology
+
+
+def on_graph(
+    name: str,
+    topology: Topology,
+    local: type,
+    init: Callable[[Params], Any],
+    update: Callable[..., Any],
+    *,
+    message: Callable[[Params], int] = size_bytes,
+    weighted: Callable[[Any], tuple[Params, jax.Array | tuple[()]]] = lambda kept: (
+        kept.params,
+        (),
+    ),
+    ahead: int = 0,
+    overlaps: bool = False,
+    resize: Resize = AVERAGED,
+) -> Algorithm:
+    """A method whose workers share no state, and whose readout is their mean.
+
+    Args:
+      name: of the method.
+      topology: the graph.
+      local: the type of a worker's state.
+      init: `init(params)` -> a worker's first state.
+      update: `update(grads, kept, t, *, key, value, objective)` -> its state after step t, from that before.
+      message: `message(params)` -> the bytes that a worker sends to one neighbor in a step.
+      weighted: `weighted(kept)` -> numerators and weight, whose quotient is the worker's parameters; an empty
+        weight: 1.
+      ahead: step t exchanges by round `t + ahead` of the graph.
+      overlaps: whether the messages of a step do not depend on its gradient.
+      resize: see `Algorithm`.
+    """
+
+    def step(grads: Params, state: State, **given: Any) -> State:
+        return State(state.step + 1, (), update(grads, state.local, state.step, **given))
+
+    return Algorithm(
+        name=name,
+        init=lambda params: State(jnp.int32(0), (), init(params)),
+        gradient_at=lambda state: quotient(*weighted(state.local)),
+        update=step,
+        readout=lambda state: quotient(*reduction.mean(weighted(state.local))),
+        bytes_per_step=lambda params, t: exchanges(topology, t + ahead) * message(params),
+        synchronization=waiting.neighbors(topology, ahead=ahead, overlaps=overlaps),
+        resize=resize,
+        rooms=(tuple, local),
+    )
