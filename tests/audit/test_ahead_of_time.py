@@ -142,6 +142,27 @@ OVERLAP_ALL_REDUCE = {
 }
 
 
+@pytest.mark.parametrize(
+    ("target", "options"), [("v5p:2x2x2", OVERLAP_ALL_REDUCE), ("h100:8", None)]
+)
+def test_the_shards_of_a_layer_travel_while_the_next_gradient_is_computed(target, options):
+    def scanned(layers, batch, key):
+        def layer(x, w):
+            return jax.nn.relu(x @ w["up"]) @ w["down"], None
+
+        return jnp.mean(jax.lax.scan(layer, batch, layers)[0] ** 2), {}
+
+    algorithm, mesh = jd.sharded_all_reduce(optax.sgd(0.1)), mesh_of(target)
+    trainer = jd.execute(algorithm, scanned, workers=8, mesh=mesh, metrics="workers")
+    stack = jax.ShapeDtypeStruct((8, WIDTH, WIDTH), jnp.float32)
+    batch = jax.ShapeDtypeStruct((8, 256, WIDTH), jnp.float32)
+    lowered = trainer.lower({"up": stack, "down": stack}, batch)
+    transfers = jd.audit.inspect(lowered.compile(compiler_options=options)).transfers
+    sums = [x for x in transfers if x.kind in ("reduce_scatter", "all_reduce")]
+    hidden = sum(x.bytes * x.times for x in sums if x.times > 1 and x.hidden_operations)
+    assert hidden >= sum(x.bytes * x.times for x in sums) / 2 > 0
+
+
 def overlap_sgp(topology, delay):
     return lambda workers: jd.push_sum(optax.sgd(0.1), topology(workers), delay=delay)
 

@@ -43,9 +43,11 @@ def test_a_step_by_hand_is_that_of_jaxdist(name, standard_promotion, monkeypatch
 
 @pytest.mark.slow
 @pytest.mark.tpu
-def test_a_step_costs_no_more_than_by_hand():
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(("name", "size"), [("diloco", "tiny"), ("sharded_all_reduce", "1B")])
+def test_a_step_costs_no_more_than_by_hand(name, size):
     try:
-        ours, theirs = compiled.compared("v5e:2x2", "diloco", size="tiny")
+        ours, theirs = compiled.compared("v5e:2x2", name, size=size)
     except Refused as error:
         if "cannot compile for target" in str(error):  # without the extra aot
             pytest.skip(str(error))
