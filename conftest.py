@@ -54,7 +54,7 @@ def pytest_configure(config):
         11,
     ):  # later ones end the process for a flag that they do not know
         quick += " --xla_cpu_use_fusion_emitters=false"
-    if config.option.markexpr == "not slow":
+    if config.option.markexpr.endswith("not slow"):
         quick += " --xla_backend_optimization_level=0 --xla_llvm_disable_expensive_passes=true"
     else:
         quick += " --xla_backend_optimization_level=2"
@@ -72,6 +72,12 @@ def _inherit_no_ignored_signal():
     for number in (signal.SIGHUP, signal.SIGINT):
         if signal.getsignal(number) is signal.SIG_IGN:
             signal.signal(number, lambda *_: None)
+
+
+def pytest_itemcollected(item):
+    """Marks the doctests that make models or train runs, for a doctest has no decorator."""
+    if item.nodeid.startswith(("jaxdist/fields/", "jaxdist/models/", "jaxdist/run/")):
+        item.add_marker(pytest.mark.medium)
 
 
 def pytest_collection_finish():

@@ -89,6 +89,7 @@ def alone(case, name, data, rest, steps):
     return recursion(left, steps, np.ones(data.dimension), **arguments)
 
 
+@pytest.mark.medium
 @by_default(BY_DEFAULT, GOES_ON)
 def test_with_a_worker_away_a_method_is_what_it_is_with_the_others_alone(x64, speeds, name, label):
     case, data = cases.case(name, label), problem(W)
@@ -105,6 +106,7 @@ def test_with_a_worker_away_a_method_is_what_it_is_with_the_others_alone(x64, sp
     np.testing.assert_allclose(readouts, np.stack(read), rtol=0, atol=1e-10)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("name", "label"), REFUSED)
 def test_a_method_that_keeps_something_for_all_refuses_workers_that_are_away(name, label):
     case, lost = cases.case(name, label), jd.faults.workers_lost([2], stop=10**6)
@@ -150,6 +152,7 @@ REPORTING = {
 }
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", cases.sample(REPORTING, ["polyak", "power_sgd", "messages"]))
 def test_what_is_reported_is_what_the_others_report_alone(x64, standard_promotion, name):
     make = REPORTING[name]
@@ -172,6 +175,7 @@ def test_a_clock_around_faults_times_those_who_are_there(x64):
     np.testing.assert_allclose(metrics["simulated_seconds"], alone["simulated_seconds"])
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "make",
     [
@@ -206,6 +210,7 @@ def test_lost_links_and_lost_workers_strike_together(x64):
     assert abs(first - run(jd.faulty(gossip, worker), TARGETS)[0]) > 1e-3
 
 
+@pytest.mark.medium
 def test_where_nobody_is_there_nothing_moves_and_the_loss_is_that_of_all(x64):
     half = [jd.faults.workers_lost(workers, start=2, stop=5) for workers in ([0, 1], [2, 3])]
     algorithm = jd.faulty(jd.faulty(jd.all_reduce(optax.sgd(0.1, momentum=0.5)), half[0]), half[1])
@@ -231,6 +236,7 @@ class Known(NamedTuple):
     present: jax.Array
 
 
+@pytest.mark.medium
 def test_a_method_of_ones_own_counts_only_those_who_are_there(x64):
     def update(grads, state, *, key, value, objective):
         total, scattered = worker.sum(grads), worker.reduce_scatter(jnp.full(4, 1.0) * grads)

@@ -114,6 +114,7 @@ def test_pairs_that_are_always_ready_are_gossip(x64):
 # --------------------------------------------------------------------------------------- stability
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("delay", sample([0, 5], [5]))
 def test_delayed_is_stable_up_to_the_known_learning_rate(x64, delay):
     edge = 2 * np.sin(np.pi / (2 * (2 * delay + 1)))
@@ -209,6 +210,7 @@ def test_arrivals_are_those_of_the_event_queue_and_nobody_leads_by_more(seconds,
     assert histogram.sum() >= steps
 
 
+@pytest.mark.medium
 def test_workers_of_equal_speed_are_stale_by_all_others():
     W, steps = 4, 50
     _, metrics = after(jd.downpour(optax.sgd(0.01), clock=jd.clock.constant(W)), steps, workers=W)
@@ -256,6 +258,7 @@ def unconditional(text):
     return [line for name in seen for line in bodies[name].splitlines()]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("devices", sample([8, 4], [8]))
 def test_an_idle_worker_with_a_device_of_its_own_computes_no_gradient(devices):
     algorithm = jd.downpour(optax.sgd(0.1), clock=jd.clock.constant(8))

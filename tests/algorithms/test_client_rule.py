@@ -53,6 +53,7 @@ def ran(rule, steps, x, **options):
     return np.asarray(trainer.readout(state))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", cases.sample(SHRINKING, ["weight decay"]))
 def test_a_schedule_goes_on_over_rounds_whatever_state_counts_its_steps(standard_promotion, name):
     steps = 3 * ROUND
@@ -62,6 +63,7 @@ def test_a_schedule_goes_on_over_rounds_whatever_state_counts_its_steps(standard
         np.testing.assert_allclose(readout, expected, rtol=1e-5)
 
 
+@pytest.mark.medium
 def test_pruning_reaches_its_share_over_rounds(standard_promotion):
     rule = jd.pruning.magnitude(optax.sgd(0.0), lambda t: jnp.minimum(t / 8, 0.9), every=2)
     x = ran(rule, 4 * ROUND, jnp.arange(1.0, 11.0).reshape(2, 5))

@@ -64,6 +64,7 @@ PAIRS += [(m, c) for m in ("streaming_diloco", "push_sum") for c in ("sign", "to
 SENT = [("gossip", "random_k"), ("all_reduce", "sign"), ("diloco", "top_k")]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("method", "name"), cases.sample(PAIRS, SENT))
 def test_declared_bytes_are_those_of_the_program(method, name):
     params = {"w": jnp.ones((7, 5)), "b": jnp.ones(3), "h": jnp.ones(6, jnp.bfloat16)}
@@ -115,6 +116,7 @@ def test_a_memory_with_nothing_left_out_is_all_reduce(x64, name):
     np.testing.assert_allclose(same, exact, rtol=0, atol=1e-10)
 
 
+@pytest.mark.medium
 def test_every_route_hands_over_what_its_compressor_made():
     """Integers and bits are exchanged and gathered, never added up on the wire."""
     routes = {
@@ -146,6 +148,7 @@ def test_every_route_hands_over_what_its_compressor_made():
 SIGNS = ["plain", "error_feedback", "ef21", "one_bit_adam"]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("memory", cases.sample(SIGNS, ["ef21", "one_bit_adam"]))
 def test_signs_of_parts_of_many_numbers_are_the_recursion(x64, memory):
     """A scaled sign loses nothing of one number; eleven on four workers are parts of three, filled up."""
@@ -166,6 +169,7 @@ def test_signs_of_parts_of_many_numbers_are_the_recursion(x64, memory):
         np.testing.assert_allclose(trainer.readout(state), twin.readout[t + 1], rtol=0, atol=1e-10)
 
 
+@pytest.mark.medium
 def test_compressed_push_sum_loses_nothing(x64):
     """Its mean moves by the mean update, however coarse the payload is and wherever workers are."""
     algorithm = jd.push_sum(optax.sgd(0.1), one_way(W, move=0.5), compressor=C.ternary())
@@ -192,6 +196,7 @@ def test_rounding_moves_compressed_push_sum_by_less_than_a_last_place_a_step():
     assert moved.max() < 2000 * np.finfo(np.float32).eps
 
 
+@pytest.mark.medium
 def test_choco_without_compression_is_gossip(x64):
     ring, rule = jd.topology.ring(W), optax.sgd(0.1, momentum=0.5)
     exact = path(jd.gossip(rule, ring), QUIET)
@@ -199,6 +204,7 @@ def test_choco_without_compression_is_gossip(x64):
     np.testing.assert_allclose(same, exact, rtol=0, atol=1e-12)
 
 
+@pytest.mark.medium
 def test_neighbors_copies_stay_those_of_their_owners(x64):
     ring = jd.topology.ring(W)
     algorithm = jd.choco(optax.sgd(0.1), ring, C.int4(4), consensus_step=0.3)
@@ -238,6 +244,7 @@ def low_rank_run(reducer, steps, *, devices=2, rate=0.1):
     return trainer.readout(matrix_steps(trainer, None, steps)), warm
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("devices", "start"), cases.sample([(1, 0), (4, 0), (2, 5)], [(2, 5)]))
 def test_power_sgd_is_the_papers_recursion(x64, devices, start):
     got, warm = low_rank_run(C.power_sgd(1, start=start), 12, devices=devices)
@@ -257,6 +264,7 @@ def test_power_sgd_is_exact_until_its_start_and_converges_after_it(x64):
     np.testing.assert_allclose(final["w"], minimum, atol=1e-3)
 
 
+@pytest.mark.medium
 def test_power_sgd_sends_what_it_declares():
     params = {"w": jnp.ones((6, 4)), "b": jnp.ones(3), "h": jnp.ones((8, 3, 3), jnp.bfloat16)}
     for start in (0, 4):

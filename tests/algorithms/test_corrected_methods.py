@@ -93,6 +93,7 @@ def _mixed_thrice(x, topology):
     return x
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "topology",
     [pytest.param(RING, id="doubly", marks=pytest.mark.slow), pytest.param(ONE_WAY, id="column")],
@@ -136,6 +137,7 @@ EXCHANGES = {
 }
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", sample(EXCHANGES, ["tracking", "extra"]))
 def test_messages_have_the_precision_of_the_parameters_and_travel_in_one_bucket(name):
     make, exchanges = EXCHANGES[name]

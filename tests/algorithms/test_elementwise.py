@@ -166,6 +166,7 @@ def moved(rule, x, gradients):
     return jax.jit(lambda x, s, g: jax.lax.scan(step, (x, s), g)[0][0])(x, state, gradients)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("name", "placed"),
     [

@@ -51,6 +51,7 @@ def test_readout_and_evaluations_of_a_schedule_free_rule_are_at_x(
     np.testing.assert_allclose(trainer.evaluated_at(state), x, rtol=1e-5, atol=1e-6)
 
 
+@pytest.mark.medium
 def test_it_holds_with_a_clock_and_faults_around(standard_promotion):
     algorithm = jd.with_eval_params(jd.all_reduce(optax.contrib.schedule_free_sgd(0.05)), X_OF)
     expected = stepped(algorithm)

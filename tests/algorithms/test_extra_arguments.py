@@ -55,6 +55,7 @@ def plain_loop(rule, target, *, steps):
     return params
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("devices", sample([1, 2], [1]))
 @pytest.mark.parametrize("name", sample(RULES, [*RULES][:2]))
 def test_a_local_rule_takes_the_steps_of_a_plain_loop(standard_promotion, name, devices):
@@ -80,6 +81,7 @@ def test_a_rule_for_all_workers_takes_the_steps_of_one_with_all_data(standard_pr
 VISIBLE = optax.contrib.sam(optax.sgd(0.02), ASCENT)
 
 
+@pytest.mark.medium
 def test_an_ascent_that_others_see_is_refused_where_workers_exchange_parameters(standard_promotion):
     with pytest.raises(jd.Refused, match="sam returns to .* write .*opaque_mode=True"):
         jd.execute(jd.gossip(VISIBLE, jd.topology.ring(W)), loss, workers=W).init(jnp.zeros(3))

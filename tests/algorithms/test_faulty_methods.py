@@ -103,6 +103,7 @@ def test_every_method_that_talks_to_neighbors_is_in_the_law():
     assert {name.split(",")[0] for name in LAW} == {*decentralized.ENTRIES, "push_diging"}
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", sample(LAW, ["extra, ring"]))
 @pytest.mark.parametrize("percent", [pytest.param(1, marks=pytest.mark.slow), 10])
 def test_under_lost_links_a_method_keeps_what_the_law_says(x64, name, percent):

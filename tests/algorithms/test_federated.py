@@ -16,6 +16,7 @@ from jaxdist.data import Stream
 ROUND = 3
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("correction", cases.sample(["fedprox", "scaffold"], ["scaffold"]))
 @pytest.mark.parametrize("devices", cases.sample([1, 4], [4]))
 def test_a_bank_of_clients_equals_the_twin_in_which_each_is_a_worker(x64, correction, devices):
@@ -63,6 +64,7 @@ def test_a_bank_of_clients_equals_the_twin_in_which_each_is_a_worker(x64, correc
     np.testing.assert_allclose(losses, expected, rtol=0, atol=1e-10)
 
 
+@pytest.mark.medium
 def test_the_host_and_the_compiled_step_draw_the_same_clients():
     for clients, workers, part in ((1000, 8, None), (8, 8, 3), (1, 1, None), (35, 5, 1)):
         for seed in (0, 2**40 + 3):
@@ -75,6 +77,7 @@ def test_the_host_and_the_compiled_step_draw_the_same_clients():
                 np.testing.assert_array_equal(delivers, drawn.delivers(number))
 
 
+@pytest.mark.medium
 def test_clients_are_drawn_evenly_from_each_workers_own():
     drawn = jd.cohort(80, 8, 3, clients_per_round=3)
     ids = np.stack([drawn(r) for r in range(4000)])
@@ -133,6 +136,7 @@ def test_what_can_not_work_is_refused_with_its_cure(options, message):
         start()
 
 
+@pytest.mark.medium
 def test_random_keys_of_the_inner_rule_go_on_from_round_to_round(standard_promotion):
     rule = optax.chain(optax.add_noise(1.0, 0.0, key=0), optax.sgd(0.1))
     trainer = jd.execute(jd.federated(rule, local_steps=1), cases.loss, workers=4)
@@ -147,6 +151,7 @@ def test_random_keys_of_the_inner_rule_go_on_from_round_to_round(standard_promot
     assert np.abs(moved[1] - moved[0]).max() > 1e-3
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("injected", cases.sample([False, True], [True]))
 @pytest.mark.parametrize("schedule", ["global", "round"])
 def test_a_schedule_counts_the_steps_of_all_rounds_or_of_each(
@@ -184,6 +189,7 @@ def test_a_step_copies_no_bank_of_clients(devices):
     assert extra[1] - extra[0] < 4000, f"a step needs {extra} bytes beside its state"
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("begin", [0.0, 1e-6])
 def test_fedadam_takes_the_steps_of_the_paper_for_any_displacement(x64, begin):
     """Reddi et al. 2021, Algorithm 2: small displacements too, beside eps = 0.001."""

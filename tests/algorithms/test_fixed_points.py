@@ -187,6 +187,7 @@ def test_every_method_that_talks_to_neighbors_has_a_place_to_rest():
     assert {name.split(",")[0] for name in {**BIASED, **EXACT}} == {*decentralized.ENTRIES}
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "name", sample(BIASED, ["gossip, ring", "event_triggered, ring", "push_sum, delay 1"])
 )

@@ -22,6 +22,7 @@ def tilted(x, slope, key):
     return sum(jnp.sum(a * b) for a, b in zip(x, slope, strict=True)), {}
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("devices", sample([1, 2, 8], [2]))
 def test_the_reported_scale_and_gain_are_those_of_the_workers_gradients(x64, devices):
     data, decay = twins.quadratic(8, 5, seed=3, noise=0.3), 0.7
@@ -55,6 +56,7 @@ def test_the_reported_scale_and_gain_are_those_of_the_workers_gradients(x64, dev
     assert np.isfinite(reported).sum() > 5
 
 
+@pytest.mark.medium
 def test_the_noise_scale_is_near_the_one_that_the_noise_was_made_with():
     draw = np.random.default_rng(0)
     truth = [draw.normal(size=(20,)), draw.normal(size=(3, 4))]
@@ -73,6 +75,7 @@ def gain_of(slopes):
     return float(metrics["gain"]), np.asarray(trainer.readout(state)[0])
 
 
+@pytest.mark.medium
 def test_the_gain_is_one_for_equal_gradients_and_the_workers_for_noise():
     assert gain_of([[1, 2]] * 4)[0] == 1.0
     gain, x = gain_of([[1, 0], [-1, 0], [0, 1], [0, -0.9]])

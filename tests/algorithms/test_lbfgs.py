@@ -146,6 +146,7 @@ def test_history_per_device_falls_as_one_over_the_workers():
     assert kept[8].peak_memory_in_bytes < kept[1].peak_memory_in_bytes / 3
 
 
+@pytest.mark.medium
 def test_only_two_numbers_travel_in_a_trial():
     trainer = jd.execute(jd.lbfgs(), lambda x, b, key: (jnp.sum((x - b) ** 2), {}), workers=8)
     lowered = trainer.compiled.lower(trainer.init(jnp.zeros(13)), np.zeros((8, 13), np.float32))

@@ -58,6 +58,7 @@ RESTING = {
 }
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", cases.sample(RESTING, ["fedprox"]))
 def test_the_fixed_point_is_the_closed_form(x64, name):
     make, where = RESTING[name]

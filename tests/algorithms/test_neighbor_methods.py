@@ -41,6 +41,7 @@ def test_decentlam_alone_is_sgd_with_momentum(x64):
     np.testing.assert_allclose(points, other, atol=1e-12)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "name", cases.sample(["quasi_global_momentum", "decentlam"], ["decentlam"])
 )
@@ -61,6 +62,7 @@ def test_a_schedule_that_begins_and_ends_at_zero_follows_its_rule(x64, standard_
     assert np.isfinite(run(getattr(jd, name)(warm, topology, momentum=0.5), data, 15)).all()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", ["quasi_global_momentum", "decentlam"])
 def test_rounding_errors_of_tiny_steps_never_reach_a_warm_restart(standard_promotion, name):
     data, topology, b = twins.quadratic(4, 3, seed=0), jd.topology.ring(4), 0.9
@@ -119,6 +121,7 @@ def test_relay_of_two_is_all_reduce_and_of_one_its_rule(x64):
         np.testing.assert_allclose(points, run(jd.all_reduce(rule), data, 20), atol=1e-12)
 
 
+@pytest.mark.medium
 def test_relay_with_nothing_to_learn_keeps_everybody_where_they_are():
     data = twins.quadratic(6, 3, seed=0)
     points = run(jd.relay(optax.sgd(0.0), jd.topology.tree(6)), data, 30, np.float32)
@@ -159,6 +162,7 @@ def test_without_a_threshold_everybody_speaks_and_it_is_gossip(x64):
     np.testing.assert_allclose(points, run(jd.gossip(rule, star), data, 20), atol=1e-12)
 
 
+@pytest.mark.medium
 def test_the_mean_follows_the_mean_update_whoever_speaks(x64):
     data, ring = twins.quadratic(5, 3, seed=0, noise=0.3), jd.topology.ring(5)
     points = run(jd.event_triggered(optax.sgd(0.1), ring, threshold=0.5), data, 20)

@@ -73,6 +73,7 @@ def test_every_reduction_hands_it_to_everybody(name):
     check(of_each(mean), np.full(W, True))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", cases.sample(CATALOGUE, ["sign"]))
 def test_every_compressed_exchange_hands_it_to_the_neighbors(name):
     path = jd.topology.path(W)
@@ -107,6 +108,7 @@ def split_loss(params, batch, key):
     return cases.loss(sum(params.values()), batch, key)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("method", cases.sample(METHODS | OWN, ["all_reduce", "gossip"]))
 def test_a_gradient_that_is_not_a_number_shows_in_every_methods_readout(method):
     """From the step on at which it appears, the last of some: the memories are not empty then."""

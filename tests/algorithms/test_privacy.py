@@ -33,6 +33,7 @@ def after(rounds, targets, *, inner, outer=None, devices=1):
     return np.append(readout["x"], readout["b"])
 
 
+@pytest.mark.medium
 def test_one_client_changes_the_mean_by_at_most_its_share_of_the_norm():
     targets = np.random.default_rng(0).normal(size=(WORKERS, 50)).astype(np.float32)
     other = targets.copy()
@@ -79,6 +80,7 @@ def length(tree):
     return np.linalg.norm(np.concatenate(leaves))
 
 
+@pytest.mark.medium
 def test_no_displacement_is_rounded_beyond_the_norm_in_half_precision():
     """Next to 1, neighboring numbers of bfloat16 are 0.008 apart, and each entry may move by 0.004."""
     start = {"x": jnp.ones(1000, jnp.bfloat16), "b": jnp.linspace(-0.1, 1, 50).astype("bfloat16")}
@@ -96,6 +98,7 @@ def test_no_displacement_is_rounded_beyond_the_norm_in_half_precision():
 WRONG = [(rule, wrong) for rule in ("clipped", "plain") for wrong in (1e6, 1e30, "nan")]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("name", "wrong"), cases.sample(WRONG, [("clipped", "nan")]))
 def test_whatever_a_client_has_the_noise_is_made_for_it(standard_promotion, name, wrong):
     """Two runs have the same noise, so they differ by what the client changes."""

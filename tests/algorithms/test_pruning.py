@@ -32,6 +32,7 @@ def schedule(step):
     return 0.75 * np.minimum(step / 10, 1)
 
 
+@pytest.mark.medium
 def test_the_smallest_weights_become_zero_on_schedule(standard_promotion):
     """An independent recursion in float64."""
     rule = jd.pruning.magnitude(
@@ -53,6 +54,7 @@ def test_the_smallest_weights_become_zero_on_schedule(standard_promotion):
     assert pruned.mean() == 0.75
 
 
+@pytest.mark.medium
 def test_workers_with_local_steps_prune_the_same_weights(standard_promotion):
     rule = jd.pruning.magnitude(optax.sgd(RATE), 0.5, every=2 * EVERY)
     _, _, reached = trajectory(jd.local_sgd(rule, period=EVERY), 3 * EVERY)
@@ -62,6 +64,7 @@ def test_workers_with_local_steps_prune_the_same_weights(standard_promotion):
         assert (readout["w"] == 0).mean() == 0.5
 
 
+@pytest.mark.medium
 def test_two_of_four_weights_stay_along_the_axis_that_is_summed(standard_promotion):
     rule = jd.pruning.structured(optax.sgd(RATE), every=EVERY)
     start, _, reached = trajectory(jd.all_reduce(rule), 1)

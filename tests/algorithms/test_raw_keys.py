@@ -12,6 +12,8 @@ from trajectories import mesh_of
 
 import jaxdist as jd
 
+pytestmark = pytest.mark.medium
+
 COUNTS = np.array([7, 5], np.uint32)  # which look like a key
 
 

@@ -39,6 +39,7 @@ def test_rooms_are_what_the_method_says_and_every_leaf_has_a_name(name, label):
         assert isinstance(path[1], jax.tree_util.GetAttrKey), jax.tree_util.keystr(path)
 
 
+@pytest.mark.medium
 def test_a_leaf_of_a_checkpoint_and_a_nan_in_it_are_called_what_they_are(tmp_path):
     algorithm = jd.timed(
         jd.gossip(optax.sgd(0.1, momentum=0.9), jd.topology.ring(8)), jd.clock.constant(8)

@@ -103,6 +103,7 @@ def test_workers_spread_over_devices_and_a_pmap_of_ones_own_give_the_same(standa
         jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, rtol=1e-5), result, expected)
 
 
+@pytest.mark.medium
 def test_buckets_do_not_change_what_arrives():
     ends = [
         end(jd.sharded_all_reduce(optax.sgd(0.01)), workers=4, devices=4, bucket_bytes=size)[1]
@@ -111,6 +112,7 @@ def test_buckets_do_not_change_what_arrives():
     jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, rtol=1e-6), *ends)
 
 
+@pytest.mark.medium
 def test_low_precision_is_averaged_in_float32_and_stays_low(standard_promotion):
     params = start(jnp.bfloat16)
     algorithm = jd.sharded_all_reduce(optax.sgd(0.1, momentum=0.9))
@@ -128,6 +130,7 @@ def test_low_precision_is_averaged_in_float32_and_stays_low(standard_promotion):
     assert sent["reduce_scatter"] == 2 * 8 * sent["all_gather"]
 
 
+@pytest.mark.medium
 def test_gradients_are_sent_in_the_dtype_that_is_asked_for(standard_promotion):
     compressor = jd.compress.cast(jnp.bfloat16, summed=True)
     algorithm = jd.sharded_all_reduce(optax.sgd(0.01), compressor=compressor)
@@ -166,6 +169,7 @@ def test_parts_of_any_array_are_those_of_the_new_workers(before, after):
         np.testing.assert_array_equal(shards.unrow(x, array.shape), array)
 
 
+@pytest.mark.medium
 def test_more_and_fewer_workers_continue_as_if_nothing_had_changed(standard_promotion):
     """Each half of the workers has data of its own: the mean is the same for any even number."""
     params = {"w": jnp.ones((6, 4)), "deep": [jnp.ones((5, 8)), jnp.ones(3)]}
@@ -188,6 +192,7 @@ def test_more_and_fewer_workers_continue_as_if_nothing_had_changed(standard_prom
     )
 
 
+@pytest.mark.medium
 def test_flat_parts_of_earlier_releases_are_read(standard_promotion, tmp_path):
     params = {"w": jnp.ones((6, 4)), "deep": {"w": jnp.ones((5, 8)), "b": jnp.ones(3)}}
     trainer = jd.execute(jd.sharded_all_reduce(optax.adam(0.1)), loss, workers=4)
@@ -204,6 +209,7 @@ def test_flat_parts_of_earlier_releases_are_read(standard_promotion, tmp_path):
     jax.tree.map(np.testing.assert_array_equal, restored, state)
 
 
+@pytest.mark.medium
 def test_optimizer_state_per_device_falls_as_one_over_the_workers(standard_promotion):
     size = 1 << 14
 
@@ -267,6 +273,7 @@ def test_a_rule_for_matrices_is_refused_before_anything_is_compiled(standard_pro
         begin()
 
 
+@pytest.mark.medium
 def test_workers_that_may_be_away_are_refused_and_lost_messages_change_nothing():
     plain = jd.sharded_all_reduce(optax.sgd(0.1))
     lossy = jd.faulty(plain, jd.faults.link_loss(0.5, seed=0))

@@ -146,6 +146,7 @@ def test_seconds_are_those_of_the_discrete_event_simulation(x64, name, link):
     np.testing.assert_allclose(got, want, rtol=1e-12)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", cases.sample(["local_sgd", "one_peer"], ["one_peer"]))
 def test_a_run_reports_them(name):
     algorithm, clock = METHODS[name][0], table_clock(TABLE)
@@ -237,6 +238,7 @@ def test_what_a_method_computes_and_sends_is_what_it_was():
     assert seconds[1] > 5
 
 
+@pytest.mark.medium
 def test_more_bandwidth_and_less_latency_take_less_time():
     clock, rule = jd.clock.constant(6), jd.all_reduce(SGD)
     links = [PRESETS["home_uplink"], PRESETS["ethernet_1g"], PRESETS["nvlink4"], None]
@@ -276,6 +278,7 @@ def test_payloads_that_are_gathered_take_longer_with_more_workers():
         assert seconds(rule, 8) == 7.0
 
 
+@pytest.mark.medium
 def test_the_seconds_of_a_step_are_compute_waiting_and_exchange():
     """All wait for the slowest worker, and then exchange."""
     clock = jd.clock.speeds([1.0, 1.0, 1.0, 0.5])

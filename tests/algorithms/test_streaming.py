@@ -13,6 +13,7 @@ from trajectories import mesh_of, problem, trajectory
 import jaxdist as jd
 
 
+@pytest.mark.medium
 def test_one_fragment_at_once_is_diloco(x64):
     rules = optax.sgd(0.1, momentum=0.5), optax.sgd(0.7, momentum=0.9, nesterov=True)
     whole = jd.diloco(*rules, period=4)
@@ -44,6 +45,7 @@ CHOOSING = {
 }
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", cases.sample(CHOOSING, ["labels by path", "a pytree of labels"]))
 def test_an_outer_rule_sees_the_names_of_the_parameters(name):
     def loss(x, target, key):
@@ -85,6 +87,7 @@ def test_fragments_that_can_not_work_are_refused(options, message):
         start()
 
 
+@pytest.mark.medium
 def test_slow_momentum_counts_in_gradients_where_the_learning_rate_changes(x64, standard_promotion):
     data, period, a, b = problem(4), 3, 0.8, 0.6
 
@@ -109,6 +112,7 @@ def test_slow_momentum_counts_in_gradients_where_the_learning_rate_changes(x64, 
         np.testing.assert_allclose(readouts[t + 1], z, rtol=0, atol=1e-7)
 
 
+@pytest.mark.medium
 def test_slow_momentum_takes_no_rounding_errors_into_a_warm_restart(standard_promotion):
     data, period, b = problem(4), 2, 0.7
 

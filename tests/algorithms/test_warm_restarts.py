@@ -35,6 +35,7 @@ def loss(params, target, key):
     return 0.5 * jnp.sum((params - target) ** 2), {}
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", cases.sample(METHODS, ["one_bit_adam"]))
 def test_no_residual_grows_until_the_learning_rate_returns(standard_promotion, name):
     make, bound = METHODS[name]

@@ -66,6 +66,7 @@ def test_what_is_sent_every_so_often_sits_in_a_branch():
     assert inspection.sent(branches.pop()) > 2 * 7 / 8 * 4 * 32 * 32 * 4
 
 
+@pytest.mark.medium
 def test_fragments_that_travel_in_different_steps_are_not_added_up():
     rule = jd.streaming_diloco(optax.sgd(0.1), optax.sgd(0.7), period=8, fragments=4)
     inspection = jd.audit.inspect(lowered(rule))
@@ -181,6 +182,7 @@ def test_a_scan_of_steps_multiplies_its_messages():
     ) == 5 * (256 + 4)
 
 
+@pytest.mark.medium
 def test_donated_bytes_are_the_state():
     inspection = jd.audit.inspect(
         lowered(jd.gossip(optax.sgd(0.1, momentum=0.9), jd.topology.ring(8)))
@@ -263,6 +265,7 @@ def test_text_without_a_program_is_refused():
         hlo.parse("nothing")
 
 
+@pytest.mark.medium
 def test_the_shell_shows_and_writes_what_a_step_sends(tmp_path, capsys):
     config, file = runs.small(tmp_path), tmp_path / "found.json"
     assert main.main(["inspect", config, "--target", "cpu:4", "--json", str(file)]) == 0

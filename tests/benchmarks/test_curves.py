@@ -17,6 +17,7 @@ CURVES = {
 MANY = {f"{name}_{number}": seeds for name, seeds in CURVES.items() for number in range(3)}
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("shown", [CURVES, MANY])
 def test_a_picture_names_every_config_and_does_not_change_by_itself(tmp_path, shown):
     files = [tmp_path / "first.svg", tmp_path / "second.svg"]

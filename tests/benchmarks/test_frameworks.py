@@ -26,6 +26,7 @@ def started(*, work=1, source=PROGRAM):
     return program_process.start([sys.executable, "-c", source], {})
 
 
+@pytest.mark.medium
 def test_a_program_answers_once_for_each_turn_and_then_waits():
     program = started(work=1_000_000)
     assert program_process.answer(program) == {"loss": 1.0}

@@ -36,6 +36,7 @@ def test_without_a_gpu_it_is_refused_with_what_to_write():
         gpu.measure(methods=("gosip",), platform="cpu")
 
 
+@pytest.mark.medium
 def test_the_examples_of_the_module_hold():
     assert doctest.testmod(gpu).failed == 0
 

@@ -114,12 +114,14 @@ def summary(lowered):
     return sorted((c.kind, c.dtype, c.shape, c.bytes, c.branch) for c in collectives)
 
 
+@pytest.mark.medium
 def test_the_collectives_are_those_of_the_hand_written_step(both):
     ours, hand, _ = both
     assert summary(ours) == summary(hand)
     assert len(summary(ours)) > 1
 
 
+@pytest.mark.medium
 def test_memory_and_donation_are_those_of_the_hand_written_step(both):
     ours, hand, held = both
     mine, theirs = ours.compile().memory_analysis(), hand.compile().memory_analysis()

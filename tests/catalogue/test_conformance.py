@@ -82,6 +82,7 @@ def test_equals_its_dense_matrix_recursion_on_one_device(x64, name, label):
 BRANCHED = [place for place in cases.ALL if cases.case(*place).make(6).variants is not None]
 
 
+@pytest.mark.medium
 @by_default([place for place in BRANCHED if place[0] == "gossip"], BRANCHED)
 def test_a_step_of_each_kind_by_itself_is_the_same_step(x64, name, label):
     case, lanes = cases.case(name, label), mesh_of(3)
@@ -93,6 +94,7 @@ def test_methods_whose_messages_need_no_gradient_have_kinds_of_steps():
     assert {name for name, _ in BRANCHED} >= {"gossip", "push_sum", "streaming_diloco"}
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("lost", [0.0, 1.0])
 def test_the_recursion_differs_where_workers_do_not_communicate(x64, lost):
     name, label = FIRST_OF_FAMILIES[2]
@@ -124,6 +126,7 @@ def test_a_leaf_without_numbers_changes_nothing(name, label):
     assert beside[1].shape == (0, 3)
 
 
+@pytest.mark.medium
 @ONE_THEN_FAMILIES
 def test_layouts_agree_in_float32(name, label):
     data, case = problem(24), cases.case(name, label)
@@ -136,6 +139,7 @@ def test_layouts_agree_in_float32(name, label):
 
 
 # A sum over all workers, and weighted sums over neighbors.
+@pytest.mark.medium
 @by_default([FIRST_OF_FAMILIES[0], FIRST_OF_FAMILIES[2]], FIRST)
 def test_reproducible_is_bit_for_bit_on_one_device_and_on_others_in_another_order(name, label):
     data, case = problem(8), cases.case(name, label)

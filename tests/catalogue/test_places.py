@@ -50,6 +50,7 @@ def test_there_is_nothing_for_a_method_that_is_none():
     assert all(name.startswith(tuple(CATALOGUE)) for name in beside), beside  # a half of one
 
 
+@pytest.mark.medium
 def test_no_other_file_lists_the_methods_by_hand():
     """A list of most of them would have to be kept up; of some it is a choice."""
     listed = {}

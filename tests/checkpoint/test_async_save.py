@@ -139,6 +139,7 @@ def test_a_full_disk_is_said_with_numbers_and_spoils_nothing(tmp_path):
     assert bits(checkpoint.restore(tmp_path, state).state) == bits(state)
 
 
+@pytest.mark.medium
 def test_of_many_arrays_that_a_full_disk_does_not_take_one_error_is_seen(tmp_path, capfd, caplog):
     draw = np.random.default_rng(0)
     state = {f"w{i}": jnp.asarray(draw.normal(size=2**12), jnp.float32) for i in range(40)}
@@ -151,6 +152,7 @@ def test_of_many_arrays_that_a_full_disk_does_not_take_one_error_is_seen(tmp_pat
     assert not [record for record in caplog.records if record.exc_info]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("error", "logged"),
     [(ValueError('OUT_OF_RANGE: Error writing "11/0"'), 0), (ValueError("a bug"), 1)],
@@ -172,6 +174,7 @@ async def async_serialize_from_host():
     """Named as that of Orbax."""
 
 
+@pytest.mark.medium
 def test_of_writes_that_had_not_begun_nothing_is_said(tmp_path):
     checkpoint.save(tmp_path, 1, {"w": jnp.ones(3)})
     async_serialize_from_host()  # a warning is an error here

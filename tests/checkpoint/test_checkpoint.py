@@ -93,6 +93,7 @@ def structs(state):
     )
 
 
+@pytest.mark.medium
 def test_a_round_trip_is_bit_for_bit(tmp_path):
     state = state_of(3)
     extra = {"seed": 3, "loss": 0.1, "names": ["é"], "more": {"none": None}}
@@ -155,6 +156,7 @@ def two_steps(tmp_path_factory):
     return root, state
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("kind", sample(KINDS, ["flipped", "deleted"]))
 def test_any_damage_to_any_file_is_seen_and_the_older_step_is_taken(two_steps, tmp_path, kind):
     saved, state = two_steps
@@ -301,6 +303,7 @@ def test_another_tree_shape_or_dtype_is_named(two_steps, change, message):
         checkpoint.restore(two_steps[0], change(two_steps[1]))
 
 
+@pytest.mark.medium
 def test_matrices_of_lora_are_widened_and_no_others(two_steps, tmp_path):
     """Earlier releases trained them in the precision in which the model computed."""
     half, whole = jnp.full((2, 2), 0.1, jnp.bfloat16), jnp.zeros((2, 2))
@@ -324,6 +327,7 @@ def test_nan_is_not_saved_and_infinity_is(two_steps, tmp_path, dtype):
     assert checkpoint.restore(tmp_path / "run", state).state.shared["w"][1, 1] == np.inf
 
 
+@pytest.mark.medium
 def test_nan_of_one_worker_is_named_with_it(tmp_path):
     state = placed(state_of(), jax.devices()[:8])
     params = state.local.params.at[5, 2].set(np.nan)

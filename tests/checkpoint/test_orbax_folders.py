@@ -59,6 +59,7 @@ def test_a_step_whose_parts_were_never_merged_is_restored_and_not_changed(
         assert sum(p.stat().st_size for p in written) < STATE["a"].nbytes / 4
 
 
+@pytest.mark.medium
 def test_a_table_whose_number_of_rows_is_a_prime_gets_few_chunks(tmp_path, monkeypatch):
     monkeypatch.setattr(orbax_arrays, "LEAST_BYTES", 100_000)
     table = {"table": jnp.arange(1009 * 64.0).reshape(1009, 64)}

@@ -62,6 +62,7 @@ FIELDS = {name.split("_")[0]: name for name in reversed(CONFIGS) if name not in 
 TRAINED = {*SHORT, *FIELDS.values()}
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", sample(CONFIGS, SHORT))
 def test_every_config_is_valid_and_one_of_each_field_takes_two_steps(
     tmp_path, capsys, monkeypatch, sets, standard_promotion, name

@@ -171,6 +171,7 @@ def injected(folder, kind, where):
     return ["train", str(file), "--workers", "1", "--topology", "1", "--steps", "12"]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("where", "kind"),
     sample(
@@ -219,6 +220,7 @@ def test_an_error_of_an_evaluation_by_hand_is_kept_too(tmp_path, capsys):
     assert "ValueError: mine" in file.read_text()
 
 
+@pytest.mark.medium
 def test_a_refusal_keeps_no_traceback(tmp_path, capsys):
     config = runs.small(tmp_path)
     given = ["train", config, "--workdir", str(tmp_path / "run"), "--steps", "2"]

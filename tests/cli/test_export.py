@@ -96,6 +96,7 @@ def test_what_is_no_dict_has_names_too():
     assert [*export.named(jnp.ones(2))] == ["params"]
 
 
+@pytest.mark.medium
 def test_boxes_of_flax_have_no_part_in_a_name():
     ones = nn.with_partitioning(nn.initializers.ones, (None, "x"))
     boxed = nn.Dense(3, kernel_init=ones).init(jax.random.key(0), jnp.ones((1, 2)))["params"]
@@ -145,6 +146,7 @@ def test_a_program_needs_to_know_how_the_model_is_called(lacks):
         export.program(task.predict, task.example, None)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("arguments", "reason"),
     [

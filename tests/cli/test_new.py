@@ -46,6 +46,7 @@ def write_files(field, folder):
         prepared_sets.write_vit(folder / "vit")
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("field", FIELDS)
 def test_a_template_trains_as_it_is(field, tmp_path, monkeypatch, capsys, standard_promotion):
     monkeypatch.chdir(tmp_path)
@@ -114,6 +115,7 @@ def test_a_template_learns_other_classes(field, tmp_path, monkeypatch, standard_
     assert runs.lines(tmp_path / "runs" / "mine")[-1]["test/accuracy"] > 0.9
 
 
+@pytest.mark.medium
 def test_a_template_has_parameters_for_all_users(tmp_path, monkeypatch, capsys, standard_promotion):
     monkeypatch.chdir(tmp_path)
     with_own_data("recommendation", tmp_path)

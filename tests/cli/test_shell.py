@@ -38,6 +38,7 @@ def finished(tmp_path_factory):
     return config, folder / "run"
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("word", "shown"), [("--help", "Train a config"), ("trian", "subcommands: train, launch")]
 )
@@ -85,6 +86,7 @@ def test_a_command_is_a_function(tmp_path, capsys):
 BOTH_OPTIONS = ["--workdir=runs/none", "--rate=0.5"]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("before", sample([["--rate=0.5"], BOTH_OPTIONS], [BOTH_OPTIONS]))
 def test_options_stand_before_a_config_or_after_it(tmp_path, shell, before):
     config = runs.small(tmp_path)
@@ -92,6 +94,7 @@ def test_options_stand_before_a_config_or_after_it(tmp_path, shell, before):
     assert "0.5" in shell("check", *before, config)[1]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("unbuffered", ["", "1"])
 @pytest.mark.parametrize(
     "command", sample(["--help", "topology ring", "train small.py"], ["--help"])
@@ -116,6 +119,7 @@ def test_the_loop_can_be_read_in_one_go():
     assert len(loop.read_text().splitlines()) <= 150
 
 
+@pytest.mark.medium
 def test_what_a_run_leaves(finished):
     config, folder = finished
     assert sorted(p.name for p in folder.iterdir()) == [
@@ -150,6 +154,7 @@ def test_check_counts_the_bytes_of_what_is_trained_alone(tmp_path, shell):
     assert re.search(r"bytes sent at step 0 +24 per worker\n", out)
 
 
+@pytest.mark.medium
 def test_simulated_seconds_stand_beside_those_on_the_wall(tmp_path, shell):
     config = tmp_path / "timed.py"
     clock = "execution=jd.Execution(clock=jd.clock.speeds([1.0, 1.0, 0.5, 1.0]), "
@@ -164,6 +169,7 @@ def test_simulated_seconds_stand_beside_those_on_the_wall(tmp_path, shell):
     assert all(line["seconds"] != line["simulated_seconds"] for line in lines)
 
 
+@pytest.mark.medium
 def test_a_finished_run_says_so_and_is_evaluated(finished, shell):
     config, folder = finished
     before = (folder / "metrics.jsonl").read_bytes()
@@ -263,6 +269,7 @@ def test_a_folder_with_another_experiment_stays_as_it_is(finished, shell):
     assert {p: p.read_bytes() for p in folder.rglob("*") if p.is_file()} == before
 
 
+@pytest.mark.medium
 def test_eval_and_check_take_the_folder_by_name(finished, shell):
     config, folder = finished
     assert shell("eval", "--workdir", folder) == shell("eval", folder)
@@ -285,6 +292,7 @@ def test_a_folder_that_is_none_or_has_no_room_is_refused(tmp_path, monkeypatch, 
     assert not (tmp_path / "run").exists()
 
 
+@pytest.mark.medium
 def test_what_is_saved_already_needs_no_more_room(tmp_path, monkeypatch, shell):
     config, folder = runs.small(tmp_path), tmp_path / "run"
     assert shell("train", config, "--workdir", folder, "--steps", "21")[0] == 0
@@ -319,6 +327,7 @@ def test_a_folder_that_is_in_use_names_its_user(tmp_path, shell):
     assert "is being written to by process" in err
 
 
+@pytest.mark.medium
 def test_columns_that_were_not_scaled_are_named(tmp_path, shell):
     config = tmp_path / "incomes.py"
     raw = "(draw.normal(size=(64, 3)) * [1.0, 5e4, 1.0])"
@@ -331,6 +340,7 @@ def test_columns_that_were_not_scaled_are_named(tmp_path, shell):
     assert "large values" not in shell("check", runs.small(tmp_path))[1]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("spoiled", [12, 40])
 def test_a_value_that_is_not_finite_stops_the_run_and_spoils_nothing(tmp_path, shell, spoiled):
     arguments = ["train", runs.small(tmp_path), "--spoiled", spoiled, "--workdir", tmp_path / "run"]
@@ -341,6 +351,7 @@ def test_a_value_that_is_not_finite_stops_the_run_and_spoils_nothing(tmp_path, s
     assert runs.lines(tmp_path / "run")[-1]["step"] == spoiled - 1
 
 
+@pytest.mark.medium
 def test_a_learning_rate_that_explodes_is_named_before_its_state_is_saved(tmp_path, shell):
     code, _, err = shell(
         "train", runs.small(tmp_path), "--rate", 1e30, "--workdir", tmp_path / "run"
@@ -375,6 +386,7 @@ def test_doctor_names_what_a_run_would_find(finished, shell, monkeypatch, tmp_pa
     assert f"GiB in {tmp_path}" in out
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("platform", ["tpu", pytest.param("cuda", marks=pytest.mark.slow)])
 def test_a_backend_that_is_not_there_is_one_line(platform):
     code = "import sys; from jaxdist.cli.main import main; sys.exit(main())"
@@ -395,6 +407,7 @@ def test_a_backend_that_is_not_there_is_one_line(platform):
     assert "Traceback" not in done.stderr
 
 
+@pytest.mark.medium
 def test_data_is_prepared_and_listed(shell, tmp_path):
     code, out, _ = shell("data", "prepare", "digits", "--workdir", tmp_path)
     assert code == 0

@@ -4,6 +4,8 @@ import pytest
 
 from jaxdist.cli import main
 
+pytestmark = pytest.mark.medium
+
 
 @pytest.fixture
 def shell(capsys):

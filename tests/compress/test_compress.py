@@ -70,6 +70,7 @@ def arrays(draw):
 SOME = sample(CATALOGUE, ["cast to float8", "int8", "sign", "top_k", "dct_top_k"])
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", SOME)
 @settings(max_examples=10)
 @given(x=arrays())
@@ -116,6 +117,7 @@ KINDS = [
 ARRAYS = [(*KINDS[0], name) for name in CATALOGUE] + [(*kind, "int8") for kind in KINDS[1:]]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("dtype", "shape", "name"), ARRAYS, ids=str)
 def test_shape_and_type_come_back_and_the_payload_has_the_declared_bytes(x64, name, dtype, shape):
     compressor = CATALOGUE[name]()
@@ -150,6 +152,7 @@ def test_the_largest_finite_numbers_do_not_become_infinite():
         assert (y[:, :2] * np.sign(big[:2]) > 1e38).all(), name
 
 
+@pytest.mark.medium
 def test_bits_are_packed_without_loss():
     draw = np.random.default_rng(0)
     for width in (1, 2, 4):
@@ -160,6 +163,7 @@ def test_bits_are_packed_without_loss():
             np.testing.assert_array_equal(bits.unpack(packed, bits=width, size=size), x)
 
 
+@pytest.mark.medium
 def test_the_rules_by_hand():
     x = jnp.array([3.0, -1.0, 0.0, -4.0, 0.5])
     np.testing.assert_array_equal(row(jd.compress.top_k(0.4), x), [3, 0, 0, -4, 0])

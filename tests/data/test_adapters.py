@@ -65,6 +65,7 @@ def test_each_epoch_shows_each_example_once_in_another_order(name):
         assert not np.array_equal(epochs[1], epochs[2])
 
 
+@pytest.mark.medium
 def test_a_part_of_a_batch_has_the_rows_of_the_whole(name):
     whole, parts = STREAMS[name](), STREAMS[name]()
     for step in range(6):
@@ -130,6 +131,7 @@ def test_one_source_is_cut_along_its_rows():
     assert batch.ravel().tolist() == grain_map()[5]["x"].tolist()
 
 
+@pytest.mark.medium
 def test_with_a_source_each_a_worker_sees_its_examples_only():
     stream = STREAMS["grain map each"]()
     for worker, shard in enumerate(SHARDS):
@@ -230,6 +232,7 @@ def trainer():
     return jd.execute(rule, loss_fn, workers=WORKERS)
 
 
+@pytest.mark.medium
 def test_a_loop_that_goes_on_ends_where_the_uninterrupted_ends(name, trainer):
     def loop(state, stream, steps):
         for step in steps:

@@ -69,6 +69,7 @@ def test_shards_are_disjoint_complete_and_never_empty(name, workers):
     assert sorted(np.concatenate(shards).tolist()) == list(range(len(LABELS)))
 
 
+@pytest.mark.medium
 @given(
     st.lists(st.integers(-2, 5), min_size=1, max_size=40),
     st.integers(1, 40),
@@ -231,6 +232,7 @@ def test_a_share_of_the_examples_is_a_part_of_the_whole_batch():
     )
 
 
+@pytest.mark.medium
 def test_threads_see_the_same_batches():
     stream, alone = uneven_stream(), uneven_stream()
     steps = [step % 17 for step in range(400)]

@@ -33,6 +33,7 @@ def digits(tmp_path_factory):
     return folder
 
 
+@pytest.mark.medium
 def test_our_own_digits_are_prepared_offline_and_hold_the_same_arrays(digits):
     direct = data.digits.load()
     train = data.tfds.load("tfds:digits", "train", data_dir=digits)
@@ -55,6 +56,7 @@ def test_preparing_again_does_nothing(digits):
     assert (path / "dataset_info.json").stat().st_mtime_ns == before
 
 
+@pytest.mark.medium
 def test_slices_take_what_they_say(digits):
     whole = data.tfds.load("tfds:digits", "train", data_dir=digits)["label"]
     slices = {"train[:80%]": whole[:1150], "train[80%:]": whole[1150:], "train[5:9]": whole[5:9]}
@@ -89,6 +91,7 @@ def test_what_is_not_there_is_named_with_its_cure(digits, name, split, message):
     assert "\n" not in str(error.value)
 
 
+@pytest.mark.medium
 def test_images_are_decoded_once(mnist, monkeypatch):
     images, labels = prepared_sets.drawn(prepared_sets.TRAIN, seed=0)
     first = data.tfds.load("tfds:mnist", "train", data_dir=mnist)
@@ -137,6 +140,7 @@ print(int(images.sum(dtype=int)))
 """
 
 
+@pytest.mark.medium
 def test_of_several_processes_one_decodes(mnist, tmp_path):
     command = [sys.executable, "-c", LOADING, str(mnist), str(tmp_path)]
     started = [subprocess.Popen(command, stdout=subprocess.PIPE, text=True) for _ in range(3)]

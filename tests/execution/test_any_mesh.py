@@ -10,6 +10,8 @@ from jax.sharding import AxisType, NamedSharding, PartitionSpec
 
 import jaxdist as jd
 
+pytestmark = pytest.mark.medium
+
 W = 4
 AXES = {"the mesh of the workers": ("worker",), "another mesh": ("data", "model")}
 TYPES = {"automatic": AxisType.Auto, "explicit": AxisType.Explicit}

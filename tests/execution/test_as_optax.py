@@ -95,6 +95,7 @@ def test_a_search_along_the_loss_asks_for_the_loss(x64):
         own_loop(jd.lbfgs(), problem(W), 1, value=False)
 
 
+@pytest.mark.medium
 @cases.by_default(cases.FIRST, cases.FIRST_OF_FAMILIES)
 def test_workers_of_a_vmap_go_where_those_of_devices_go(x64, name, label):
     case, data = cases.case(name, label), problem(W)

@@ -90,6 +90,7 @@ def test_axes_follow_the_order_of_the_leaves():
     assert batch_axes.examples(Weighted(0, None), Weighted(1.0, 2.0)) == [True, False]
 
 
+@pytest.mark.medium
 def test_a_batch_in_its_own_order_trains_as_any_other():
     ordered = OrderedDict((name, examples()[name]) for name in ("x", "y", "weights"))
     given = {"accumulate": 2, "batch_axes": {"weights": None}}
@@ -132,6 +133,7 @@ def test_running_statistics_are_neither_cast_nor_split(standard_promotion, optio
     np.testing.assert_allclose(means, expected, rtol=1e-3)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("features", sample([5, 8], [8]))
 def test_statistics_that_come_back_in_aux_have_to_be_named(standard_promotion, features):
     """As many features as examples look like examples."""

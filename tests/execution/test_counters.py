@@ -10,6 +10,8 @@ from cases import sample
 
 import jaxdist as jd
 
+pytestmark = pytest.mark.medium
+
 W, MANY = 4, 2**24
 RING = jd.topology.ring(W)
 METHODS = {

@@ -36,6 +36,7 @@ def program(algorithm, n, **more):
     return trainer.lower([jnp.zeros(4), jnp.ones(4)], np.zeros((8, 4, 4), np.float32)).as_text()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("kind", sample(KINDS, ["jnp.array"]))
 @pytest.mark.parametrize("name", sample(ALGORITHMS, [*ALGORITHMS][::3]))
 def test_the_program_of_a_step_is_the_same(name, kind):
@@ -43,6 +44,7 @@ def test_the_program_of_a_step_is_the_same(name, kind):
     assert program(make(n), n, accumulate=n(2)) == program(make(int), int, accumulate=2)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("kind", sample(KINDS, ["jnp.array"]))
 def test_a_run_and_its_record_are_the_same(tmp_path, kind):
     def train(folder, n):

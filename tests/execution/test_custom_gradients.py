@@ -9,6 +9,8 @@ import pytest
 import jaxdist as jd
 from jaxdist.execution.state_sharding import default_mesh
 
+pytestmark = pytest.mark.medium
+
 # What a backward pass does with the slope that it is given.
 BACKWARD = {
     "clipped": lambda x, slope: jnp.clip(slope, -1, 1),

@@ -33,6 +33,7 @@ def test_a_loss_that_drops_batch_statistics_is_refused(standard_promotion):
         step(norm, copy=True)
 
 
+@pytest.mark.medium
 def test_a_loss_that_returns_them_or_only_reads_them_trains(standard_promotion):
     norm = nnx.BatchNorm(3, momentum=0.0, rngs=nnx.Rngs(0))
     stats = step(norm, copy=True, returned=True)["stats"]
@@ -50,6 +51,7 @@ def linen_step(params, loss, **options):
     return trainer.readout(trainer.step(trainer.init(params), BATCH)[0])
 
 
+@pytest.mark.medium
 def test_a_linen_loss_returns_them_or_is_refused(standard_promotion):
     variables = NORM.init(jax.random.key(0), BATCH[0])
 

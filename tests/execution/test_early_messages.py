@@ -76,6 +76,7 @@ def test_each_layer_is_sent_inside_the_backward_pass(name, summed, dtype):
     assert sorted(scattered(step.jaxpr)) == [(0, dtype, (WIDTH,)), (1, dtype, (WIDTH, WIDTH))]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "options",
     [{}, {"apply": MODELS["jitted twice"], "finite": True}, {"devices": 2}, {"reproducible": True}],

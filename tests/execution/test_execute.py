@@ -221,6 +221,7 @@ def test_a_state_that_changes_type_is_refused():
         jd.execute(sharing(widened), pull, workers=8).init(jnp.zeros(3))
 
 
+@pytest.mark.medium
 def test_trainers_may_alternate():
     """No index of one trace may be found in another (branches of cond are cached by JAX)."""
     algorithm = jd.local_sgd(SGD, period=2)
@@ -304,6 +305,7 @@ def test_an_idle_worker_with_a_device_to_itself_computes_nothing(devices, inside
     assert ("dot_general" in branches) == inside
 
 
+@pytest.mark.medium
 def test_every_worker_and_step_has_a_key_of_its_own_on_any_layout():
     def noisy(x, batch, key):
         return jnp.sum(x * jax.random.normal(key, (3,))), {"bits": jax.random.uniform(key)}
@@ -326,6 +328,7 @@ def test_every_worker_and_step_has_a_key_of_its_own_on_any_layout():
     np.testing.assert_allclose(points[1][2], -0.1 * expected, rtol=1e-6)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("devices", cases.one_in(2, [2, 8]))
 def test_parts_add_up_to_one_big_batch(x64, devices):
     draw = np.random.default_rng(0)
@@ -352,6 +355,7 @@ def test_parts_add_up_to_one_big_batch(x64, devices):
         jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, atol=1e-12), other, ends[0])
 
 
+@pytest.mark.medium
 def test_bfloat16_compute_keeps_a_float32_state():
     seen = []
 
@@ -374,6 +378,7 @@ def test_bfloat16_compute_keeps_a_float32_state():
     assert not np.array_equal(ends[1], ends[0])
 
 
+@pytest.mark.medium
 def test_nothing_downcasts_float64(x64):
     data = twins.quadratic(8, 5, seed=0)
     trainer = jd.execute(jd.gossip(SGD, jd.topology.ring(8)), cases.loss, workers=8)
@@ -381,6 +386,7 @@ def test_nothing_downcasts_float64(x64):
     assert trainer.readout(state).dtype == metrics["loss"].dtype == jnp.float64
 
 
+@pytest.mark.medium
 def test_the_callers_parameters_survive_and_the_old_state_is_donated():
     for given in (jnp.zeros(3), np.zeros(3, np.float32)):
         trainer = jd.execute(jd.gossip(SGD, jd.topology.ring(8)), pull, workers=8)
@@ -392,6 +398,7 @@ def test_the_callers_parameters_survive_and_the_old_state_is_donated():
         assert np.asarray(given).tolist() == [0, 0, 0]
 
 
+@pytest.mark.medium
 def test_evaluate_gives_the_readout_and_each_workers_own_model():
     for devices in (2, 8):
         trainer = jd.execute(jd.local_sgd(SGD, period=100), pull, workers=8, mesh=mesh_of(devices))
@@ -403,6 +410,7 @@ def test_evaluate_gives_the_readout_and_each_workers_own_model():
         np.testing.assert_allclose(got.readout["sum"], points.mean(0).sum() + 1, rtol=1e-6)
 
 
+@pytest.mark.medium
 def test_a_bare_scalar_and_a_python_number_are_parameters():
     for params in (0.0, jnp.zeros(()), np.float64(0)):
         trainer = jd.execute(jd.all_reduce(SGD), pull, workers=8)
@@ -419,6 +427,7 @@ IN_A_PMAP = {
 }
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", cases.one_in(3, IN_A_PMAP))
 def test_an_algorithm_runs_inside_a_pmap_of_ones_own(name):
     algorithm = IN_A_PMAP[name]
@@ -437,6 +446,7 @@ def test_an_algorithm_runs_inside_a_pmap_of_ones_own(name):
     np.testing.assert_allclose(read(state)[3], trainer.readout(mine), rtol=1e-5)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("mapped", cases.sample(["pmap", "shard_map"], ["shard_map"]))
 def test_as_optax_follows_the_trainer(mapped):
     algorithm = jd.diloco(SGD, optax.sgd(0.7, momentum=0.9), period=3)

@@ -10,6 +10,8 @@ import pytest
 import jaxdist as jd
 from jaxdist.execution import gradient_report
 
+pytestmark = pytest.mark.medium
+
 DTYPES = ("float16", "bfloat16", "float32", "float64", "complex64")
 
 

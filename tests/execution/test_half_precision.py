@@ -10,6 +10,8 @@ import pytest
 import jaxdist as jd
 from jaxdist.execution.state_sharding import default_mesh
 
+pytestmark = pytest.mark.medium
+
 EXAMPLES, TOKENS, FEATURES = 16, 64, 4
 
 

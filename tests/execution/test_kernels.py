@@ -14,6 +14,8 @@ import jaxdist as jd
 from jaxdist.execution.state_sharding import default_mesh
 from jaxdist.models.attention import attend, splash
 
+pytestmark = pytest.mark.medium
+
 W = 4
 METHODS = {
     "all_reduce": jd.all_reduce(optax.sgd(0.1, momentum=0.9)),

@@ -109,6 +109,7 @@ LAYOUTS = sample(
 )
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("devices", "name"), LAYOUTS)
 def test_a_loss_that_runs_under_jit_has_the_same_gradient_in_a_worker(
     standard_promotion, name, devices
@@ -221,6 +222,7 @@ def test_a_recurrent_loss_runs_on_workers_of_several_devices(options):
     np.testing.assert_allclose(split, trained(mesh_of(1)), rtol=1e-5)
 
 
+@pytest.mark.medium
 def test_a_metric_may_scan_from_a_constant():
     trainer = jd.execute(jd.gossip(optax.sgd(0.1), jd.topology.ring(W)), of_worker(scan), workers=W)
     measured = trainer.evaluate(trainer.init(START), scan, X[0])
@@ -228,6 +230,7 @@ def test_a_metric_may_scan_from_a_constant():
     np.testing.assert_allclose(measured.readout, scan(START, X[0]), rtol=1e-6)
 
 
+@pytest.mark.medium
 def test_what_a_loss_closes_over_stays_a_value_of_its_own():
     table = jnp.arange(8.0)
     trainer = jd.execute(
@@ -252,6 +255,7 @@ def test_gradients_of_parts_are_summed_in_float32(parts):
     assert trainer.readout(state).dtype == jnp.bfloat16
 
 
+@pytest.mark.medium
 def test_the_objective_of_parts_has_the_gradient_of_the_whole():
     """Its slope is summed in float32 as well."""
 

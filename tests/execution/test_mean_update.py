@@ -57,6 +57,7 @@ def each_its_own(algorithm):
 SHARED = [(parts, d, method) for parts in (1, 2) for d in (1, 2, 8) for method in BY_MEAN]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("accumulate", "devices", "method"),
     sample(SHARED, [(2, 2, "all_reduce")]),
@@ -79,6 +80,7 @@ def test_gradients_of_all_workers_are_in_memory_only_where_they_are_needed(metho
     assert (of_each in text) == (method in GOSSIP)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("method", sample(BY_MEAN, ["delayed"]))
 @pytest.mark.parametrize("devices", sample([1, 4, 8], [4]))
 def test_the_norm_of_a_method_that_steps_along_the_mean_is_that_of_the_mean(method, devices):
@@ -98,6 +100,7 @@ def test_the_norm_of_a_method_that_steps_along_the_mean_is_that_of_the_mean(meth
     np.testing.assert_allclose(metrics["gradient_norm"], expected, rtol=1e-5)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("devices", sample([1, 4, 8], [4]))
 def test_the_norm_of_any_other_method_is_that_of_each_worker(devices):
     made = trainer(GOSSIP["gossip"](), devices, gradient_norm=True, metrics="workers")
@@ -126,6 +129,7 @@ def test_whose_gradient_is_not_finite_is_reported_where_its_loss_is(method, devi
     np.testing.assert_array_equal(metrics["finite"], expected)
 
 
+@pytest.mark.medium
 def test_large_numbers_are_finite():
     def steep(params, batch, key):
         return 1e30 * jnp.sum(params["w"]) * batch, {}

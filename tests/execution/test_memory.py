@@ -22,6 +22,7 @@ def loss(params, batch, key):
     return jnp.mean((jnp.tanh(batch @ params["a"]) @ params["b"]) ** 2), {}
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("name", "devices"),
     sample([(name, d) for name in METHODS for d in (1, W)], [("gossip", 1)]),

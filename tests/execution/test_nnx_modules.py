@@ -13,6 +13,8 @@ from jax.sharding import AxisType, PartitionSpec
 import jaxdist as jd
 from jaxdist.execution.state_sharding import default_mesh
 
+pytestmark = pytest.mark.medium
+
 W = 4
 SGD = optax.sgd(0.1)
 METHODS = {

@@ -64,6 +64,7 @@ def test_any_default_generator_gives_one_trajectory_on_any_layout(
         np.testing.assert_allclose(other, first, rtol=1e-5)
 
 
+@pytest.mark.medium
 def test_a_default_generator_changes_no_trajectory():
     expected = trajectory(METHODS["gossip"](), 2)
     with jax.default_prng_impl("rbg"):
@@ -93,6 +94,7 @@ def specs(tree):
     }
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("model", sample(["mlp", "resnet", "vit"], ["mlp"]))
 def test_reproducible_losses_have_the_same_bits_on_any_number_of_devices(standard_promotion, model):
     """Also with matrix products and norms, which XLA rounds by what it computes together."""
@@ -123,6 +125,7 @@ def momentum():
     return jd.gossip(optax.sgd(0.1, momentum=0.9), jd.topology.ring(W))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", sample(GIVEN, ["other"]))
 def test_parameters_whose_paths_end_alike_lie_where_each_is_said_to(name):
     sharding, expected = GIVEN[name]
@@ -144,6 +147,7 @@ def boxed():
     return {"w": box(jnp.ones((8, 4)), ("fsdp", None)), "b": box(jnp.ones((8, 4)), (None, "fsdp"))}
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("said_by", sample(["user", "model"], ["model"]))
 def test_lowering_before_init_puts_parameters_where_init_puts_them(said_by):
     def made():

@@ -53,6 +53,7 @@ def layout(state):
     return [x.sharding for x in jax.tree.leaves(state)]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("given_by", "method"),
     sample(

@@ -37,6 +37,7 @@ def test_a_program_does_not_grow_with_leaves_times_rounds(devices):
     assert growth(12) < 1.5 * growth(2)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", sample(["all_reduce", "gossip"], ["gossip"]))
 def test_where_nothing_is_sent_no_leaf_is_cut_out_of_a_buffer(name):
     """XLA on CPU compiles each of these cuts by itself: it took five times as long as the rest."""

@@ -45,6 +45,7 @@ def batches(data, first, steps):
     return {k: np.stack([row[k] for row in rows]) for k in rows[0]}
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("name", "label", "workers"), CHANGES)
 def test_the_readout_is_kept_and_training_goes_on(x64, name, label, workers):
     case = cases.case(name, label)
@@ -84,6 +85,7 @@ EXACT = {
 }
 
 
+@pytest.mark.medium
 def test_in_the_middle_of_a_round_nothing_is_resized(x64):
     rule = jd.federated(optax.sgd(0.1), local_steps=2, clients_per_round=3)
     before, after = on_one(rule, 8), on_one(rule, 6)
@@ -92,6 +94,7 @@ def test_in_the_middle_of_a_round_nothing_is_resized(x64):
         jd.resize(state, before, after)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", cases.sample(EXACT, ["extra"]))
 def test_an_exact_method_finds_the_minimizer_of_the_other_workers_exactly(x64, name):
     before, after = on_one(EXACT[name](8), 8), on_one(EXACT[name](6), 6)
@@ -103,6 +106,7 @@ def test_an_exact_method_finds_the_minimizer_of_the_other_workers_exactly(x64, n
     np.testing.assert_allclose(after.readout(state), six.minimiser, rtol=0, atol=1e-9)
 
 
+@pytest.mark.medium
 def test_a_large_state_keeps_its_shardings_its_means_and_the_old_state():
     """Leaves of a megabyte or more do not pass through the host."""
     mesh = jax.make_mesh((2, 2), ("worker", "fsdp"), devices=jax.devices()[:4])
@@ -159,6 +163,7 @@ for donate in (True, False):
 """
 
 
+@pytest.mark.medium
 def test_a_donated_state_makes_room_for_the_new_one():
     """Old and new leaves are never all in memory together."""
     places = {"JAX_PLATFORMS": "cpu", "JAX_NUM_CPU_DEVICES": "1"}
@@ -177,6 +182,7 @@ def means(tree):
     return jax.tree.map(lambda x: np.asarray(x, np.float64).mean(0), tree)
 
 
+@pytest.mark.medium
 @cases.by_default(
     [("gradient_tracking", "one way, combine_while_adapt")],
     [
@@ -199,6 +205,7 @@ def test_means_of_residuals_trackers_corrections_and_weights_are_kept(x64, name,
     jax.tree.map(np.testing.assert_array_equal, state.shared, new.shared)
 
 
+@pytest.mark.medium
 @REMEMBERED
 def test_what_compression_has_left_out_keeps_its_mean(x64, name):
     """Residuals, copies, estimates, velocities: their mean, or of shares of one array, all of it."""
@@ -236,6 +243,7 @@ def test_what_compression_has_left_out_keeps_its_mean(x64, name):
             np.testing.assert_array_equal(b.ravel()[:size], a.ravel()[:size])
 
 
+@pytest.mark.medium
 def test_what_a_sharded_server_has_not_been_sent_keeps_its_sum(x64):
     def trainer(workers):
         clock = jd.clock.speeds([1.0 + i / 7 for i in range(workers)])
@@ -255,6 +263,7 @@ def test_what_a_sharded_server_has_not_been_sent_keeps_its_sum(x64):
     assert seconds[0] == seconds[1] > 0
 
 
+@pytest.mark.medium
 def test_every_client_of_a_bank_keeps_its_control_variate():
     def trainer(workers):
         rule = jd.federated(
@@ -275,6 +284,7 @@ def test_every_client_of_a_bank_keeps_its_control_variate():
     np.testing.assert_array_equal(new.local.control, banks[1][clients])
 
 
+@pytest.mark.medium
 def test_random_keys_stay_different(standard_promotion):
     rule = optax.chain(optax.add_noise(1.0, 0.0, key=0), optax.sgd(0.1))
     before, after = (on_one(jd.local_sgd(rule, period=100), W) for W in (4, 6))
@@ -284,6 +294,7 @@ def test_random_keys_stay_different(standard_promotion):
     assert len(np.unique(np.asarray(after.gradient_at(new))[:, 0])) == 6
 
 
+@pytest.mark.medium
 def test_simulated_seconds_go_on():
     def trainer(workers):
         rule = jd.timed(jd.all_reduce(optax.sgd(0.1)), jd.clock.constant(workers, seconds=2.0))
@@ -296,6 +307,7 @@ def test_simulated_seconds_go_on():
     assert after.algorithm.report(new)["simulated_seconds"] == 2.0
 
 
+@pytest.mark.medium
 def test_what_can_not_be_resized_is_named():
     ring = [on_one(jd.gossip(optax.sgd(0.1), jd.topology.ring(W)), W) for W in (8, 6)]
     state = ring[0].init(jnp.ones(5))
@@ -323,6 +335,7 @@ def test_every_method_of_the_catalogue_has_its_name_whatever_its_arguments():
                 assert jd.timed(made, jd.clock.constant(6)).name == name
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("first", "other"),
     [
@@ -352,6 +365,7 @@ def test_two_methods_that_keep_alike_arrays_are_refused_by_name(first, other):
         jd.resize(state, before, after)
 
 
+@pytest.mark.medium
 def test_one_method_with_other_arguments_and_in_other_hands_is_accepted():
     def under_faults(made):
         return jd.faulty(made, jd.faults.link_loss(0.1, seed=0))

@@ -53,6 +53,7 @@ def init(trainer, x):
     return trainer.init({"x": x, **PARAMS}).shared.params["x"]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("offset", [0, 16], ids=["aligned", "not aligned"])
 @pytest.mark.parametrize(
     ("call", "devices"),

@@ -68,6 +68,7 @@ class Scaled:
         return self.scale * jnp.sum(params)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("kind", ["a method", "a closure", "a partial function", "an array"])
 def test_a_metric_sees_what_has_changed_outside(kind):
     trainer = jd.execute(jd.all_reduce(optax.sgd(0.1)), loss, workers=2)
@@ -87,6 +88,7 @@ def test_a_metric_sees_what_has_changed_outside(kind):
         np.testing.assert_array_equal(result.workers, [3 * scale] * 2)
 
 
+@pytest.mark.medium
 def test_a_jitted_metric_is_not_traced_again_for_the_same_shapes():
     traced = []
 

@@ -37,6 +37,7 @@ def loss_with(mixture):
     return loss
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("devices", [8, 4, 2])
 @pytest.mark.parametrize("name", METHODS)
 def test_experts_on_several_devices_learn_what_they_learn_on_one(name, devices, standard_promotion):

@@ -41,6 +41,7 @@ def places(state):
     return [(x.shape, x.dtype, x.sharding) for x in jax.tree.leaves(state)]
 
 
+@pytest.mark.medium
 def test_a_function_makes_the_state_of_its_parameters_without_making_these():
     arrays = []
 
@@ -58,12 +59,14 @@ def test_a_function_makes_the_state_of_its_parameters_without_making_these():
     jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, rtol=1e-6), made, expected)
 
 
+@pytest.mark.medium
 def test_a_model_that_annotates_its_parameters_is_split_as_it_says():
     made = trainer(fsdp=4).init(lambda: Annotated().init(KEY, jnp.zeros((1, 128)))["params"])
     kernel = made.local.params["Dense_0"]["kernel"].value
     assert kernel.sharding.spec == PartitionSpec("worker", None, "fsdp")
 
 
+@pytest.mark.medium
 def test_parameters_stay_where_their_function_puts_them():
     spread = trainer(fsdp=4)
     columns = NamedSharding(spread.mesh, PartitionSpec(None, "fsdp"))
@@ -95,6 +98,7 @@ def test_a_function_of_numpy_gives_the_numbers_that_it_draws(as_numpy):
     np.testing.assert_array_equal(made.local.params["w"], np.stack([weights] * W))
 
 
+@pytest.mark.medium
 def test_a_state_is_restored_from_shapes_alone(tmp_path):
     spread = trainer(fsdp=4)
     state = spread.init(drawn)

@@ -61,6 +61,7 @@ def means(active):
     return mean
 
 
+@pytest.mark.medium
 @cases.by_default(cases.FIRST_OF_FAMILIES[:3], cases.FIRST)
 def test_every_method_trains_the_rest_and_keeps_the_state_of_each(name, label, standard_promotion):
     algorithm = cases.case(name, label).make(W)
@@ -102,6 +103,7 @@ def every_other_entry():
     )
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("devices", cases.sample([1, 4], [1]))
 @pytest.mark.parametrize("method", METHODS)
 def test_all_workers_can_share_the_mean_of_the_state(method, devices):
@@ -115,6 +117,7 @@ def test_all_workers_can_share_the_mean_of_the_state(method, devices):
     assert each["steps"].ravel().tolist() == [2**24 + STEPS] * W
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("method", METHODS)
 def test_the_mean_of_the_state_is_among_the_declared_bytes(method):
     algorithm = METHODS[method]()
@@ -126,6 +129,7 @@ def test_the_mean_of_the_state_is_among_the_declared_bytes(method):
         assert held.measured.endswith("a step, as in the program")
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("method", cases.sample([*METHODS], ["one gradient"]))
 def test_microbatches_and_half_precision_leave_the_state_exact(method):
     trainer, state, active = trained(
@@ -137,6 +141,7 @@ def test_microbatches_and_half_precision_leave_the_state_exact(method):
     np.testing.assert_allclose(each["mean"], means(active), rtol=0.02, atol=0.02)
 
 
+@pytest.mark.medium
 def test_a_frozen_entry_is_in_the_state_once_and_no_constant(standard_promotion):
     width = 300
     params = {
@@ -193,6 +198,7 @@ def test_a_frozen_entry_is_split_over_the_devices_of_a_worker():
     jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, rtol=1e-4, atol=1e-4), split, whole)
 
 
+@pytest.mark.medium
 def test_an_nnx_model_trains_with_statistics_and_dropout(standard_promotion):
     class Model(nnx.Module):
         def __init__(self, rngs):
@@ -226,6 +232,7 @@ def test_an_nnx_model_trains_with_statistics_and_dropout(standard_promotion):
     np.testing.assert_allclose(model.norm.mean[...], mean, rtol=1e-5, atol=1e-6)
 
 
+@pytest.mark.medium
 def test_a_state_is_resized_with_its_entries():
     def trainer(workers):
         algorithm = jd.gossip(optax.sgd(0.1), jd.topology.ring(workers))
@@ -288,6 +295,7 @@ def test_a_rule_with_a_tree_of_all_parameters_is_refused_by_name(rule, standard_
     jd.execute(jd.all_reduce(rule(some)), loss, **options).init(start())
 
 
+@pytest.mark.medium
 def test_statistics_of_a_frozen_layer_stay_although_the_model_updates_them():
     model = linen.Sequential([linen.BatchNorm(False), linen.Dense(2), linen.BatchNorm(False)])
 

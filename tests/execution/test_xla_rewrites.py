@@ -37,6 +37,7 @@ CASES = {
 }
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("case", CASES)
 def test_convolutions_have_the_same_numbers_alone_and_for_each_worker_of_each_run(case):
     of_x, of_kernel, options, order = CASES[case]
@@ -103,6 +104,7 @@ def layers(x, y):
     return plain, scanned, branch, jnp.einsum("aib,ajb->ij", x, y)
 
 
+@pytest.mark.medium
 def test_products_over_adjacent_axes_sum_over_one():
     x, y = np.random.default_rng(0).uniform(1, 2, (2, 2, 3, 4))
     joined = rewritten(layers, on_cpu())
@@ -151,6 +153,7 @@ def test_a_product_is_rounded_before_it_is_added():
         assert [np.array_equal(x, y) for x, y in zip(results, expected, strict=True)] == [same] * 2
 
 
+@pytest.mark.medium
 def test_a_quotient_is_no_product_with_a_reciprocal():
     a, b = np.random.default_rng(0).uniform(1, 2, size=(2, 40)).astype(np.float32)
 

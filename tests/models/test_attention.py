@@ -18,6 +18,7 @@ KERNEL = "tpu_custom_call"
 
 
 # One block, which is filled up; several; and so many that the queries have a kernel of their own.
+@pytest.mark.medium
 @pytest.mark.parametrize("length", [70, 200, pytest.param(1030, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("causal", [True, False])
 def test_the_kernel_for_tpus_has_the_values_and_gradients_of_xla(length, causal):
@@ -51,6 +52,7 @@ def gradient_of_gpt(*, axes=(), workers=2, length=512, **fields):
     return jax.jit(mapped).trace(params, tokens)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("options", "kernels"),
     [
@@ -69,6 +71,7 @@ def test_the_platform_of_a_program_decides_about_its_attention(options, kernels)
         assert text.count(f"@{KERNEL}") == count
 
 
+@pytest.mark.medium
 def test_exported_models_have_no_kernel_that_another_number_of_devices_could_not_run():
     model = GPT(vocabulary=8, context=512, layers=1, heads=2, width=16)
     params = jax.eval_shape(model.init, jax.random.key(0), jnp.zeros((1, 8), int))

@@ -56,6 +56,7 @@ def test_matrices_of_low_rank_act_like_other_weights(params):
     assert abs(beside - before).max() > 0.1
 
 
+@pytest.mark.medium
 def test_layers_for_lora_can_be_named(params):
     some = lora.init(MODEL, params, START, rank=1, key=jax.random.key(0), layers=["qkv"])
     assert {*some["lora"]["blocks"]} == {"qkv"}

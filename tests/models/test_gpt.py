@@ -71,6 +71,7 @@ def test_the_default_is_gpt_2_with_its_number_of_parameters():
     assert {str(leaf.dtype) for leaf in jax.tree.leaves(shapes)} == {"float32"}
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("length", [1, 7, 12])
 def test_the_logits_equal_those_of_numpy_in_float64(length):
     params, x = parameters(), tokens(length=length)
@@ -78,6 +79,7 @@ def test_the_logits_equal_those_of_numpy_in_float64(length):
     np.testing.assert_allclose(logits(params, x), expected, atol=2e-5 * np.abs(expected).max())
 
 
+@pytest.mark.medium
 def test_a_later_token_changes_no_earlier_logits():
     params, x = parameters(), tokens()
     before = logits(params, x)
@@ -112,6 +114,7 @@ def test_rematerialization_changes_neither_loss_nor_gradient():
     close(gradient(remat=True), gradient())
 
 
+@pytest.mark.medium
 def test_the_gradient_equals_finite_differences_of_numpy():
     """Holds the derivative of the logits, which is written by hand."""
     params, x = parameters(), tokens()
@@ -139,6 +142,7 @@ def products(jaxpr):
                 yield from products(getattr(value, "jaxpr", value))
 
 
+@pytest.mark.medium
 def test_bfloat16_is_the_type_of_matrix_products_and_float32_that_of_logits(standard_promotion):
     params, x = parameters(scale=0.1), tokens()
     narrow = GPT(**SMALL, dtype=jnp.bfloat16)
@@ -170,6 +174,7 @@ def test_the_program_does_not_grow_with_the_number_of_layers():
     assert size(3) == size(30)
 
 
+@pytest.mark.medium
 def test_a_step_over_fsdp_and_model_axes_equals_that_of_one_device():
     devices = np.array(jax.devices()).reshape(2, 2, 2)
     trainer = jd.execute(

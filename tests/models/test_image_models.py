@@ -56,6 +56,7 @@ def test_bfloat16_computes_in_bfloat16_over_float32_parameters(kind, standard_pr
     assert logits.dtype == jnp.float32
 
 
+@pytest.mark.medium
 @each_kind
 def test_one_example_does_not_see_the_others_in_its_batch(kind):
     x = images(3)
@@ -66,6 +67,7 @@ def test_one_example_does_not_see_the_others_in_its_batch(kind):
     assert jnp.abs(among_others[1:] - together[1:]).max(axis=1).min() > 0.01
 
 
+@pytest.mark.medium
 def test_a_vision_transformer_without_positions_ignores_the_order_of_patches():
     """A causal mask, which the blocks have in `GPT`, would break this."""
     x, model = images(2), VIT()

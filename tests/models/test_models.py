@@ -57,6 +57,7 @@ def test_shapes_and_parameter_counts(model, shape, count):
     assert set(variables) == {"params"}, "a model here has no state beside its parameters"
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("kind", KINDS)
 def test_bfloat16_computes_in_bfloat16_over_float32_parameters(kind, standard_promotion):
     x = inputs(kind, 4)
@@ -89,6 +90,7 @@ def test_float64_stays_float64(kind, x64, standard_promotion):
     assert jax.eval_shape(kind().apply, *wide).dtype == jnp.float64
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("kind", KINDS)
 def test_one_example_does_not_see_the_others_in_its_batch(kind):
     x = inputs(kind, 6)
@@ -108,6 +110,7 @@ def test_batch_norm_would_fail_the_law_above():
     assert jnp.abs(apply(params, x)[0] - apply(params, others)[0]).max() > 0.01
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("kind", "rate", "steps", "at_least"),
     [(MLP, 0.01, 150, 0.93), pytest.param(ConvNet, 0.01, 80, 0.9, marks=pytest.mark.slow)],
@@ -158,6 +161,7 @@ def test_impossible_shapes_are_refused_with_the_cure(model, shape, message):
         model.init(jax.random.key(0), jnp.zeros(shape))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("size", "stride", "padding"), [(2, 2, 0), (3, 2, 1), (3, 1, 1)])
 def test_maxima_of_windows_are_those_of_flax_and_so_are_their_gradients(size, stride, padding):
     x = jnp.asarray(np.random.default_rng(0).normal(size=(2, 9, 8, 3)), jnp.float32)

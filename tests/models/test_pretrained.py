@@ -46,6 +46,7 @@ def made(name):
     return model, params, logits_of(model, params, inputs)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", MODELS)
 def test_what_is_written_is_read_again(tmp_path, name):
     model, params, logits = made(name)
@@ -146,6 +147,7 @@ def test_an_interrupted_save_leaves_the_old_or_the_new_model(tmp_path, monkeypat
     assert {file.name for file in tmp_path.iterdir()} == {"config.json", "model.safetensors"}
 
 
+@pytest.mark.medium
 def test_what_is_no_model_is_refused_in_a_line(tmp_path, monkeypatch):
     def refused(message):
         with pytest.raises(jd.Refused, match=message):

@@ -71,6 +71,7 @@ def test_rows_are_sorted_and_those_without_a_prediction_are_last(monkeypatch):
     assert "not measured" in advise.table(rows).splitlines()[-1]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", predict.METHODS)
 def test_seconds_of_a_step_are_those_of_the_simulation(name):
     """Of a whole period; a simulated step takes as long as the slowest worker."""
@@ -126,6 +127,7 @@ def test_the_table_of_steps_is_complete():
     assert {(row["method"], row["split"], row["workers"]) for row in rows} == expected
 
 
+@pytest.mark.medium
 def test_the_command_takes_a_config_or_numbers(capsys):
     config = str(ROOT / "configs" / "digits_gossip.py")
     given = ["advise", config, "--network", "ethernet_1g", "--batch-size", "8"]

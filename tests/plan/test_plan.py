@@ -152,6 +152,7 @@ def test_a_method_with_a_clock_is_refused():
         predicted(jd.downpour(optax.sgd(0.1), clock=jd.clock.constant(4)), 4)
 
 
+@pytest.mark.medium
 def test_the_command_says_that_it_predicts(tmp_path, capsys):
     file, picture = tmp_path / "plan.json", tmp_path / "plan.png"
     config = str(ROOT / "configs" / "digits_gossip.py")

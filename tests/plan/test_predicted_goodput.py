@@ -58,6 +58,7 @@ def test_saves_wait_for_the_store_and_hopeless_jobs_reach_nothing():
     assert goodput.goodput(60, Failures(save_seconds=0), per_hour=0) == 1
 
 
+@pytest.mark.medium
 def test_plan_says_how_often_to_save(capsys, tmp_path):
     config = "configs/digits_gossip.py"
     file = tmp_path / "plan.json"

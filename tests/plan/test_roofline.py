@@ -41,6 +41,7 @@ def gpt(attention, remat):
     return loss, params, tokens
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("chip", "attention", "remat"), XLA)
 def test_a_gradient_takes_within_a_quarter_what_xla_estimates(chip, attention, remat):
     loss, params, tokens = gpt(attention, remat)
@@ -63,6 +64,7 @@ def test_an_operation_counts_as_often_as_it_is_computed():
     assert products == [3 * 4 * (2 * 32 * 64 + 64 * 64)] * 4
 
 
+@pytest.mark.medium
 def test_attention_moves_no_scores_where_the_chip_has_a_kernel():
     def cost(**options):
         def loss(x, _, key):

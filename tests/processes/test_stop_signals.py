@@ -69,6 +69,7 @@ def test_a_signal_in_the_middle_of_a_print_stops_the_run_and_breaks_nothing():
     assert raw.text.startswith(b"> step 1\nstopping: this step is saved")
 
 
+@pytest.mark.medium
 @pytest.mark.processes
 @pytest.mark.parametrize(
     ("number", "code", "last"),

@@ -2,11 +2,13 @@
 
 import re
 
+import pytest
 from source_tree import ROOT
 
 PAGE = (ROOT / "docs" / "engine.md").read_text("utf-8")
 
 
+@pytest.mark.medium
 def test_the_engine_in_small_prints_what_the_page_says(capsys):
     (program,) = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
     exec(program, {})

@@ -33,6 +33,7 @@ def assert_same(printed: str, shown: str) -> None:
     assert numbers[0] == pytest.approx(numbers[1], abs=0.02)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=marks(name)) for name in sorted(SCRIPTS)]
 )

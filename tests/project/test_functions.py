@@ -88,6 +88,7 @@ def test_the_package_keeps_the_law(law):
     report([wrong for path, text in python_files("jaxdist").items() for wrong in law(path, text)])
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "law", [rooms_by_name, algorithms_by_keyword], ids=lambda law: law.__name__
 )

@@ -26,6 +26,7 @@ def complaints(path: str, source: str) -> list[str]:
     ]
 
 
+@pytest.mark.medium
 def test_every_package_imports_what_the_law_lets_it():
     report(
         [
@@ -43,6 +44,7 @@ def test_only_parts_that_stand_before_it_may_be_imported(law):
         assert {*may.split()} <= {*order[: order.index(name)]}
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("law", PARTS.values(), ids=PARTS)
 def test_nothing_is_allowed_that_nobody_needs(law):
     used = {

@@ -4,6 +4,7 @@ import pathlib
 import re
 import runpy
 
+import pytest
 from catalogue import CATALOGUE, page
 
 import jaxdist as jd
@@ -67,6 +68,7 @@ def test_the_example_of_the_library_runs():
     assert float(names["metrics"]["loss"]) < 0.01, names["metrics"]
 
 
+@pytest.mark.medium
 def test_the_example_script_reaches_its_accuracy(monkeypatch, capsys):
     script = README.parent / "examples" / "digits_gossip.py"
     monkeypatch.setattr("sys.argv", [str(script), "--steps", "300"])

@@ -31,6 +31,7 @@ from jaxdist.data import digits
 from jaxdist.models import MLP, ConvNet
 
 
+@pytest.mark.medium
 def test_pytree_of_arrays():
     target = np.linspace(-1.0, 1.0, WORKERS, dtype=np.float32)
     batch = {
@@ -56,6 +57,7 @@ def test_pytree_of_arrays():
     assert_every_gradient_counts(trainer, loss_fn, params, batch)
 
 
+@pytest.mark.medium
 def test_bare_scalar():
     targets = np.arange(8.0, dtype=np.float32)  # one number for each worker
 
@@ -76,6 +78,7 @@ def test_bare_scalar():
     assert_every_gradient_counts(trainer, loss_fn, start, targets, weights=np.eye(WORKERS))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "model", [MLP(features=(32, 10)), pytest.param(ConvNet(features=(8,)), marks=pytest.mark.slow)]
 )

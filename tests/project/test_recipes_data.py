@@ -122,6 +122,7 @@ def sentences():
     return np.where(np.arange(9) <= np.array(LENGTHS)[:, None], words, 0)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("workers", "accumulate"),
     sample([(1, 1), (1, 4), (2, 1), (2, 2), (4, 1), (8, 1)], [(2, 2)]),

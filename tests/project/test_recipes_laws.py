@@ -5,6 +5,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import optax
+import pytest
 
 import jaxdist as jd
 
@@ -38,6 +39,7 @@ def halfway(inner, *, pull=0.5):
     )
 
 
+@pytest.mark.medium
 def test_a_planted_fault_is_named(capsys):
     try:
         jd.testing.check(halfway(optax.sgd(0.1), pull=0.0))  # they meet, and nobody moves

@@ -4,10 +4,13 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
+import pytest
 from recipe_checks import cross_entropy, digit_stream, flat, run, scaled
 
 import jaxdist as jd
 from jaxdist.models import MLP
+
+pytestmark = pytest.mark.medium
 
 STEPS = 30
 

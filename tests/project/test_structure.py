@@ -295,6 +295,7 @@ def test_the_package_keeps_the_law(law):
     report([wrong for path, text in python_files("jaxdist").items() for wrong in law(path, text)])
 
 
+@pytest.mark.medium
 def test_no_test_imports_another():
     files = python_files("tests")
     report([w for path, text in files.items() for w in no_test_imports_another(path, text)])
@@ -306,6 +307,7 @@ def test_files_are_short():
     report(median_length(sources))
 
 
+@pytest.mark.medium
 def test_nothing_private_is_tracked():
     files = tracked_files()
     assert Path(__file__).relative_to(ROOT).as_posix() in files
@@ -319,6 +321,7 @@ def test_packages_import_only_from_those_that_stand_before_them():
         assert not above, f"{name} may import {above}, which stand after it: a circle can begin so"
 
 
+@pytest.mark.medium
 def test_nothing_is_allowed_that_nobody_needs():
     used = {name: set() for name in PACKAGES}
     for path, source in python_files("jaxdist").items():

@@ -51,6 +51,7 @@ def plain_words(path: str, source: str) -> list[str]:
     )
 
 
+@pytest.mark.medium
 def test_every_python_file_keeps_the_law():
     files = {
         path: text

@@ -60,6 +60,7 @@ def by_hand(compressor, x, key, leaf):
     return jnp.concatenate(out)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "name",
     [pytest.param(n, marks=() if n in BY_DEFAULT else pytest.mark.slow) for n in COMPRESSORS],

@@ -20,6 +20,7 @@ MODULES = [
 ]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "names",
     [

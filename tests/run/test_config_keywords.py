@@ -71,6 +71,7 @@ def seen():
     return module.seen[-1]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("words", ["", WORDS])
 def test_keywords_of_every_type_come_back_as_they_were(config, tmp_path, words):
     made = config_file.read(str(config), words.split())
@@ -93,6 +94,7 @@ def test_another_value_of_any_type_is_another_experiment(config, tmp_path):
             train(config_file.read(str(config), words), folder, say=lambda line: None)
 
 
+@pytest.mark.medium
 def test_a_file_that_a_config_reads_and_that_has_changed_since_is_said(config, tmp_path):
     folder, lines = tmp_path / "run", []
     train(config_file.read(str(config)), folder, say=lines.append)
@@ -101,6 +103,7 @@ def test_a_file_that_a_config_reads_and_that_has_changed_since_is_said(config, t
     assert len([line for line in lines if "file ./rates.yaml has changed" in line]) == 1
 
 
+@pytest.mark.medium
 def test_a_record_can_ask_the_command_line_for_nothing_but_keywords(config, tmp_path):
     folder = tmp_path / "run"
     train(config_file.read(str(config)), folder, say=lambda line: None)
@@ -124,6 +127,7 @@ def test_a_record_with_a_byte_order_mark_is_of_the_same_program():
     assert not same_program.same_program("\ufeffx = 1", "x = 2")
 
 
+@pytest.mark.medium
 def test_a_run_that_goes_on_with_other_data_says_so(tmp_path, capsys):
     config = tmp_path / "study.py"
     text = """

@@ -51,6 +51,7 @@ def made(tmp_path_factory):
     return dataclasses.replace(made, evaluate_every=5, stop=rule)
 
 
+@pytest.mark.medium
 def test_a_resumed_run_knows_the_evaluations_and_no_metrics_of_the_loss(tmp_path, made):
     seen = []
 
@@ -69,6 +70,7 @@ def test_a_resumed_run_knows_the_evaluations_and_no_metrics_of_the_loss(tmp_path
     assert recorded_evaluations(variant, tmp_path, 15) == seen[-1]
 
 
+@pytest.mark.medium
 def test_a_run_ends_there_and_is_finished_and_stays_so(tmp_path, made):
     messages = []
     outcome = jd.train(made, tmp_path / "run", say=messages.append)

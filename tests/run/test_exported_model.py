@@ -84,6 +84,7 @@ def finished(tmp_path_factory):
         return train(folder)
 
 
+@pytest.mark.medium
 def test_the_model_is_loaded_from_any_checkpoint(finished, standard_promotion):
     experiment = made()
     trainer = jd.execute(
@@ -111,6 +112,7 @@ def test_the_model_is_loaded_from_any_checkpoint(finished, standard_promotion):
     assert finished.params["base"]["w"].shape == (WIDTH, WIDTH)
 
 
+@pytest.mark.medium
 def test_what_is_frozen_is_saved_once_and_a_run_goes_on_with_it(
     finished, tmp_path, standard_promotion
 ):
@@ -130,6 +132,7 @@ def test_what_is_frozen_is_saved_once_and_a_run_goes_on_with_it(
         train(copy)
 
 
+@pytest.mark.medium
 def test_export_needs_no_program(finished, tmp_path, capsys):
     run = str(finished.folder)
     for name in ("model.safetensors", "model.stablehlo", "model"):
@@ -166,6 +169,7 @@ def test_parameters_open_without_a_program_that_a_later_jax_may_not_read(finishe
     jax.tree.map(np.testing.assert_array_equal, jd.load_model(copy).params, finished.params)
 
 
+@pytest.mark.medium
 def test_parameters_that_need_a_program_have_one(tmp_path, standard_promotion):
     plain = jd.gossip(optax.sgd(0.01), jd.topology.ring(W))
     other = plain._replace(readout=lambda state: jax.tree.map(jnp.tanh, plain.readout(state)))
@@ -181,6 +185,7 @@ def test_parameters_that_need_a_program_have_one(tmp_path, standard_promotion):
     )
 
 
+@pytest.mark.medium
 def test_a_run_that_goes_on_has_the_model_of_its_last_start(finished, tmp_path, standard_promotion):
     """Whatever was corrected in between, and though `predict` could not be exported at first."""
     copy = tmp_path / "run"
@@ -203,6 +208,7 @@ def test_a_run_that_goes_on_has_the_model_of_its_last_start(finished, tmp_path, 
     assert files == {"model.json", "predict.stablehlo", "new_predict.stablehlo"}
 
 
+@pytest.mark.medium
 def test_the_model_of_a_run_of_an_earlier_format_is_loaded(tmp_path, standard_promotion):
     """Its arrays had other names and values; a run that goes on writes the model anew."""
     named = orbax_arrays.named
@@ -253,6 +259,7 @@ def test_a_program_that_calls_the_host_is_not_run(finished, tmp_path):
         jd.load_model(copy).predict(ROWS)
 
 
+@pytest.mark.medium
 def test_a_model_that_is_no_portable_program_trains_all_the_same(tmp_path, standard_promotion):
     experiment = made()
     plain = experiment.task.predict
@@ -273,6 +280,7 @@ SQUARE = np.ones((1, 16, 16, 3), np.float32)
 VIT: Any = jd.models.ViT(8, 1, heads=1, width=4, classes=3, class_token=True)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "make",
     [
@@ -314,6 +322,7 @@ def test_programs_do_not_name_the_folders_of_their_sources(finished):
         assert home not in program
 
 
+@pytest.mark.medium
 def test_a_prediction_is_that_of_the_inputs_at_the_call(finished):
     model = jd.load_model(finished.folder)
     inputs = np.repeat(

@@ -64,6 +64,7 @@ def test_a_job_has_the_batches_of_its_workers():
         np.testing.assert_array_equal(share.batch(5, workers=[1]), stream.batch(5, workers=[3]))
 
 
+@pytest.mark.medium
 def test_sites_train_together_on_data_that_only_they_have(tmp_path):
     def site(job):
         draw = np.random.default_rng(job)
@@ -140,6 +141,7 @@ def test_what_jobs_can_not_train_together_is_refused(tmp_path, algorithm, more, 
         joint_jobs.experiment(algorithm, **{"steps": 2 * PERIOD, "joint": place, **more})
 
 
+@pytest.mark.medium
 def test_another_experiment_in_the_folder_of_the_jobs_is_refused(tmp_path):
     """By one line, and before the run's folder is written."""
     first = joint_jobs.experiment(DILOCO, steps=PERIOD, joint=joint(tmp_path, deadline_seconds=0))

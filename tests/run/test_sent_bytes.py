@@ -5,6 +5,7 @@ import shutil
 import cases
 import jax.numpy as jnp
 import optax
+import pytest
 import runs
 
 import jaxdist as jd
@@ -12,6 +13,8 @@ from jaxdist.algorithms.base import bytes_sent
 from jaxdist.run.reports import comparison, network_time
 from jaxdist.run.sent_bytes import counted
 from jaxdist.simulation.network import PRESETS
+
+pytestmark = pytest.mark.medium
 
 PARAMS = {"w": jnp.ones((3, 4)), "b": jnp.ones(5), "c": jnp.ones(2)}
 WORKERS = 4

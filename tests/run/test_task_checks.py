@@ -95,6 +95,7 @@ def test_a_schedule_that_returns_no_number_is_refused_at_once(schedule):
         dataclasses.replace(made, schedules={"learning_rate": schedule})
 
 
+@pytest.mark.medium
 def test_a_task_that_changes_the_working_directory_does_not_move_the_run(tmp_path, monkeypatch):
     def init(key):
         os.chdir("/")
@@ -158,6 +159,7 @@ def test_check_refuses_what_train_refuses_in_the_same_words(change, tmp_path, ca
     assert refusals[0] == refusals[1] != ""
 
 
+@pytest.mark.medium
 def test_a_run_says_that_every_process_makes_all_parameters(tmp_path):
     """Those of NumPy can not be made where they live, on the devices of each worker."""
     x = np.ones((8, 64), np.float32)

@@ -37,6 +37,7 @@ def readout(folder, step):
     return trainer.readout(checkpoint.restore(folder / "checkpoints", state, step=step).state)
 
 
+@pytest.mark.medium
 def test_other_workers_go_on_at_the_same_step(finished, tmp_path, capsys):
     config, source = finished
     before = {p: p.read_bytes() for p in source.rglob("*") if p.is_file()}
@@ -62,6 +63,7 @@ def test_other_workers_go_on_at_the_same_step(finished, tmp_path, capsys):
     assert "already complete: step 15 of 15" in out
 
 
+@pytest.mark.medium
 def test_a_tuple_is_the_same_when_it_is_read_back(tmp_path, capsys):
     config = tmp_path / "tuple.py"
     config.write_text(
@@ -89,6 +91,7 @@ def test_more_steps_carry_everything(finished, tmp_path, capsys):
     assert [dict(line)["loss"] for line in whole[14:]] == [dict(line)["loss"] for line in more]
 
 
+@pytest.mark.medium
 def test_another_method_begins_at_the_parameters(finished, tmp_path, capsys):
     config, source = finished
     arguments = ["train", config, "--method", "all_reduce", "--steps", 7]
@@ -119,6 +122,7 @@ def test_a_run_that_was_killed_before_its_first_checkpoint_inherits_again(
     assert f"from step 14 of {source}, 4 workers, 6 from now on" in out
 
 
+@pytest.mark.medium
 def test_what_can_not_be_inherited_is_one_line(finished, tmp_path, capsys):
     config, source = finished
     other = tmp_path / "other.py"

@@ -67,6 +67,7 @@ BOUNDS = st.sampled_from([None, 0, 1, 3])
 EIGHTHS = st.sampled_from([1, 2, 3, 4, 8, 24, 800]).map(lambda n: n / 8)
 
 
+@pytest.mark.medium
 @settings(max_examples=150)
 @given(tables(EIGHTHS), BOUNDS)
 def test_ticks_are_the_discrete_event_simulation_exactly_ties_included(table, bound):
@@ -76,6 +77,7 @@ def test_ticks_are_the_discrete_event_simulation_exactly_ties_included(table, bo
     assert len(got) >= TICKS  # at least one in every tick
 
 
+@pytest.mark.medium
 @settings(max_examples=100)
 @given(tables(st.floats(1e-3, 1e3)), BOUNDS)
 def test_ticks_are_the_discrete_event_simulation_for_any_durations(table, bound):
@@ -94,6 +96,7 @@ def test_ticks_are_the_discrete_event_simulation_for_any_durations(table, bound)
         assert [d[1:] for d in got] == [d[1:] for d in want[: len(got)]]
 
 
+@pytest.mark.medium
 def test_a_lead_never_exceeds_its_bound_and_reaches_it():
     table = jnp.asarray([[1.0, 3.0, 10.0]] * ROWS)
     for bound in (0, 1, 2, 5):
@@ -142,6 +145,7 @@ def run_clock(clock, many=TICKS):
     return jax.tree.map(lambda *x: jnp.stack(x), *seen)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", CLOCKS)
 def test_every_clock_runs_as_the_simulation_of_its_own_durations(x64, name):
     clock = CLOCKS[name]
@@ -195,6 +199,7 @@ def test_nobody_delivers_once_all_have_stopped():
     assert times.now[-1] == 2.0
 
 
+@pytest.mark.medium
 def test_durations_depend_on_seed_worker_and_count_only():
     def made(seed):
         return jd.clock.lognormal(4, sigma=1.0, seed=seed).seconds
@@ -208,6 +213,7 @@ def test_durations_depend_on_seed_worker_and_count_only():
     assert many[0] != many[3]
 
 
+@pytest.mark.medium
 def test_random_durations_have_the_mean_they_promise():
     count = jnp.zeros(20_000, jnp.int32)
     lognormal = jd.clock.lognormal(20_000, mean_seconds=3.0, sigma=0.5, seed=0)

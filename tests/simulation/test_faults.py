@@ -47,6 +47,7 @@ GRAPHS = {
 }
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", cases.sample(GRAPHS, ["star", "gathered"]))
 @pytest.mark.parametrize(("keeps", "devices"), [("receiver", 2), ("sender", 6)])
 def test_mix_gives_the_weight_of_a_lost_message_to_one_end(x64, monkeypatch, name, keeps, devices):
@@ -68,6 +69,7 @@ def test_mix_gives_the_weight_of_a_lost_message_to_one_end(x64, monkeypatch, nam
         np.testing.assert_array_equal(got[~alive], x[~alive])
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", cases.sample(["ring", "star", "base_k"], ["star"]))
 def test_the_mean_of_those_who_are_there_is_preserved(name):
     topology, draw = GRAPHS[name], np.random.default_rng(1)
@@ -81,6 +83,7 @@ def test_the_mean_of_those_who_are_there_is_preserved(name):
         x = got
 
 
+@pytest.mark.medium
 def test_what_the_sender_keeps_is_lost_to_nobody(x64):
     links = np.eye(5) + np.roll(np.eye(5), 1, 0)
     links[3, 0] = links[1, 4] = 1
@@ -112,6 +115,7 @@ def walk(algorithm, data, happens, steps, devices=2):
     return np.stack(points)
 
 
+@pytest.mark.medium
 @cases.by_default(
     [("gossip", "matching, adapt_then_combine"), ("event_triggered", "decaying")],
     [
@@ -130,6 +134,7 @@ def test_under_lost_links_a_method_is_its_recursion_with_the_struck_matrix(x64, 
     np.testing.assert_allclose(points, np.stack(twin.points), rtol=0, atol=1e-10)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("devices", cases.sample([1, 6], [1]))
 def test_a_worker_that_is_away_stands_still_and_the_others_go_on(x64, devices):
     data, ring = problem(6), jd.topology.ring(6)
@@ -141,6 +146,7 @@ def test_a_worker_that_is_away_stands_still_and_the_others_go_on(x64, devices):
         np.testing.assert_allclose(points[t + 1], X, atol=1e-12)
 
 
+@pytest.mark.medium
 def test_reductions_are_over_those_who_are_there(x64):
     data, lost = problem(4), jd.faults.workers_lost([1], start=3)
     points = walk(jd.all_reduce(optax.sgd(0.1)), data, lost, 10)
@@ -151,6 +157,7 @@ def test_reductions_are_over_those_who_are_there(x64):
         np.testing.assert_allclose(points[t + 1], np.tile(x, (4, 1)), atol=1e-12)
 
 
+@pytest.mark.medium
 def test_the_readout_is_the_mean_of_those_who_are_there(x64):
     data = problem(4)
     algorithm = jd.faulty(
@@ -164,6 +171,7 @@ def test_the_readout_is_the_mean_of_those_who_are_there(x64):
     np.testing.assert_allclose(trainer.readout(state), points[[0, 1, 3]].mean(0), atol=1e-12)
 
 
+@pytest.mark.medium
 def test_workers_come_back_where_they_were(x64):
     data, away = problem(4), jd.faults.workers_lost([2], start=3, stop=6)
     points = walk(jd.gossip(optax.sgd(0.1), jd.topology.ring(4)), data, away, 9)
@@ -171,6 +179,7 @@ def test_workers_come_back_where_they_were(x64):
     assert np.abs(points[7, 2] - points[6, 2]).max() > 1e-3
 
 
+@pytest.mark.medium
 def test_relay_uses_the_message_before_a_lost_one(x64):
     data, tree = problem(6), jd.topology.tree(6)
     points = walk(jd.relay(optax.sgd(0.05), tree), data, LOSSES["links"], 20)
@@ -193,6 +202,7 @@ def test_relay_uses_the_message_before_a_lost_one(x64):
         np.testing.assert_allclose(points[t + 1], X, rtol=0, atol=1e-12)
 
 
+@pytest.mark.medium
 def test_faults_depend_on_the_seed_and_the_step_only_and_are_as_frequent_as_said():
     for make in (jd.faults.link_loss, jd.faults.worker_loss):
         first, again, other = (list(draws(make(0.2, seed=s), 12, 60)) for s in (0, 0, 1))
@@ -229,6 +239,7 @@ def test_faults_refuse_what_makes_no_sense():
         jd.faults.workers_lost([1], start=5, stop=5)
 
 
+@pytest.mark.medium
 def test_a_thousand_rounds_are_one_program_that_sends_what_is_declared():
     topology = jd.topology.random_matching(16, 1000, seed=0)
     params = {"a": jnp.ones(7, jnp.bfloat16), "b": jnp.ones((2, 3))}

@@ -109,6 +109,7 @@ SHARES = {
 }
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("devices", sample([1, 2, 4], [2]))
 @pytest.mark.parametrize("name", sample(SHARES, ["sizes", "rows"]))
 def test_uneven_shares_give_the_gradient_of_the_union(name, devices):

@@ -20,6 +20,7 @@ from jaxdist.storage import file_lock
 from jaxdist.supervise import launch
 
 
+@pytest.mark.medium
 def test_who_has_lost_its_lock_stops_and_writes_nothing(tmp_path, capsys):
     """A second run begins after the file was removed: the kernel lets both have a lock of that name."""
     config, folder = tmp_path / "config.py", tmp_path / "run"
@@ -136,6 +137,7 @@ def test_a_lock_is_no_link_and_no_device(tmp_path, lock):
         lock(folder).__enter__()
 
 
+@pytest.mark.medium
 def test_a_folder_that_is_refused_keeps_no_lock(tmp_path, capsys):
     config, full = runs.small(tmp_path), tmp_path / "full"
     full.mkdir()

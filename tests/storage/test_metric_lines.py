@@ -51,6 +51,7 @@ def stopped(tmp_path, monkeypatch, capsys):
     return command, folder
 
 
+@pytest.mark.medium
 def test_sums_are_those_of_all_steps_though_lines_are_lost_and_each_hole_is_said(stopped, capsys):
     command, folder = stopped
     file = folder / "metrics.jsonl"
@@ -73,6 +74,7 @@ def test_sums_are_those_of_all_steps_though_lines_are_lost_and_each_hole_is_said
     assert "bytes sent per worker   1,280" in out
 
 
+@pytest.mark.medium
 def test_without_its_metrics_a_run_goes_on_with_its_sums(stopped, capsys):
     command, folder = stopped
     (folder / "metrics.jsonl").unlink()
@@ -82,6 +84,7 @@ def test_without_its_metrics_a_run_goes_on_with_its_sums(stopped, capsys):
     assert runs.lines(folder)[0]["bytes_sent"] == 32 * 22
 
 
+@pytest.mark.medium
 def test_a_checkpoint_that_was_given_another_number_is_not_gone_on_from(stopped, capsys):
     command, folder = stopped
     (folder / "checkpoints" / "21").rename(folder / "checkpoints" / "35")
@@ -125,6 +128,7 @@ def test_damaged_lines_stop_no_run_and_no_comparison(stopped, tmp_path, capsys):
     assert shell(capsys, "eval", folder)[0] == 0
 
 
+@pytest.mark.medium
 def test_a_kill_before_the_first_checkpoint_says_what_is_done_again(tmp_path, monkeypatch, capsys):
     config, folder = runs.small(tmp_path), tmp_path / "run"
     command = ("train", config, "--workdir", folder, "--steps", "9")
@@ -142,6 +146,7 @@ def test_a_kill_before_the_first_checkpoint_says_what_is_done_again(tmp_path, mo
     assert [line["bytes_sent"] for line in runs.lines(folder)] == [32 * t for t in range(1, 10)]
 
 
+@pytest.mark.medium
 def test_killed_and_resumed_it_adds_up_to_the_same(stopped, tmp_path, capsys):
     command, folder = stopped
     assert shell(capsys, *command)[0] == 0
@@ -164,6 +169,7 @@ def test_a_whole_file_is_left_as_it_is(tmp_path):
     assert messages == []
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "read",
     [
@@ -185,6 +191,7 @@ def test_the_metrics_of_a_long_run_are_read_in_the_memory_of_a_short_one(tmp_pat
     assert peaks[1] < 10_000_000
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("target", [None, metric_lines.Target("loss", 0.5)])
 def test_a_sample_of_a_file_is_that_of_all_its_lines(tmp_path, target):
     written(tmp_path, *range(1, 20_003))

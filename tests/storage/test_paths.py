@@ -66,6 +66,7 @@ def names(url):
     return sorted({p.name for p in paths.children(paths.folder(url))})
 
 
+@pytest.mark.medium
 def test_a_round_trip_is_bit_for_bit_and_old_steps_go(url):
     assert checkpoint.restore(url, state_of(0)) is None
     for step in (1, 2, 3):
@@ -87,6 +88,7 @@ def test_a_folder_named_like_a_pattern_is_removed_without_those_that_match_it(ur
     assert checkpoint.restore(others, state_of(0)).step == 1
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("kind", ["flipped", "cut", "deleted"])
 def test_any_damage_to_any_object_is_seen_and_the_older_step_is_taken(url, kind):
     for step in (1, 2):
@@ -112,6 +114,7 @@ def test_any_damage_to_any_object_is_seen_and_the_older_step_is_taken(url, kind)
     assert checkpoint.restore(url, state_of(0)).step == 2
 
 
+@pytest.mark.medium
 def test_all_corrupt_is_refused_and_a_broken_step_is_set_aside(url):
     checkpoint.save(url, 1, state_of(1))
     (paths.folder(url) / "1" / "about" / "metadata").write_text("{")
@@ -212,6 +215,7 @@ def test_a_store_that_fails_for_a_while_loses_no_step(monkeypatch, capsys):
     assert "503 Slow Down; trying again for up to 300 s" in capsys.readouterr().err
 
 
+@pytest.mark.medium
 def test_a_store_that_fails_hides_nothing(monkeypatch):
     kind, errors = fsspec.get_filesystem_class("gs"), []
     whole = kind._info

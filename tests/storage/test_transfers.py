@@ -10,6 +10,7 @@ import pytest
 from jaxdist.storage import paths, transfers
 
 
+@pytest.mark.medium
 def test_files_are_copied_at_the_same_time(tmp_path):
     """The store answers no request for an object before another one has come."""
     traffic = object_stores.Traffic()

@@ -43,6 +43,7 @@ def test_a_launcher_of_another_host_lives_as_long_as_it_writes(folder):
     assert look(0.2) == {}
 
 
+@pytest.mark.medium
 def test_who_does_not_look_for_a_while_loses_nobody(folder):
     look = launchers.watcher(folder)
     for beat in (0, 1):

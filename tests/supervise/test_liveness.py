@@ -4,6 +4,8 @@ import json
 import os
 import time
 
+import pytest
+
 from jaxdist.supervise import liveness
 
 
@@ -28,6 +30,7 @@ def test_only_a_living_process_that_is_silent_is_frozen(tmp_path):
     assert look() is None
 
 
+@pytest.mark.medium
 def test_a_clock_that_jumps_is_no_silence(tmp_path):
     look = liveness.watcher(tmp_path, [10], seconds=0.2)
     for instant in (1e9, 2e9, 5.0):  # forward and back

@@ -50,6 +50,7 @@ def test_a_tpu_vm_gets_the_command_that_the_example_script_runs(capsys):
     assert sites.tpu_vm.text(command, sites.JobSpec("demo", zone="here")) == shown
 
 
+@pytest.mark.medium
 def test_a_batch_script_is_a_script_and_requeues_itself(capsys, tmp_path):
     text = printed(capsys, "--on", "slurm", "--name", "demo", "--processes", "4")
     script = tmp_path / "job.sh"

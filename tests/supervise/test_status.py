@@ -72,6 +72,7 @@ def test_what_the_thread_writes_is_what_is_shown(tmp_path):
     assert runs.status_rows(tmp_path)["step"] == "17"
 
 
+@pytest.mark.medium
 def test_a_plain_run_shows_nothing_of_the_supervised_one_before_it(tmp_path, capsys):
     """Which had four processes and two restarts, and has ended."""
     folder = tmp_path / "run"
@@ -138,6 +139,7 @@ def test_compiling_does_not_count_for_the_first_rate():
     assert means.rate == 20.0
 
 
+@pytest.mark.medium
 def test_the_rate_counts_steps_and_not_calls(tmp_path):
     """By it a fast process is told from one that the others wait for."""
     with watchdog.watching(lambda: (0, 1)) as watch:
@@ -230,6 +232,7 @@ VALUES = [
 ]  # fmt: skip
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("text", VALUES)
 @pytest.mark.parametrize("name", ["status/1.json", "status/supervisor.jsonl", "experiment.json"])
 def test_no_file_makes_a_traceback_or_reaches_the_terminal_as_an_escape(

@@ -20,6 +20,7 @@ def is_stepping(folder, count):
     return sum(phase in ("data", "step", "report") for phase in phases) == count
 
 
+@pytest.mark.medium
 def test_a_process_traces_its_next_steps_on_request(tmp_path):
     folder = tmp_path / "run"
 

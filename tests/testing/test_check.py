@@ -101,6 +101,7 @@ FAULTS = {
 }
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("law", FAULTS)
 def test_a_planted_fault_breaks_the_law_of_its_name(law):
     make, cure = FAULTS[law]

@@ -26,6 +26,7 @@ def _random_stochastic(seed, n, kind):
     return matrix / matrix.sum(axis=0 if kind == "column" else 1, keepdims=kind == "row")
 
 
+@pytest.mark.medium
 @given(st.integers(0, 10**6), st.integers(2, 9), st.sampled_from(["doubly", "row", "column"]))
 def test_any_stochastic_matrix_is_accepted_as_it_is(seed, n, kind):
     matrix = _random_stochastic(seed, n, kind)
@@ -240,6 +241,7 @@ def test_an_argument_that_can_not_work_is_refused_with_a_cure(make, message):
 # Components.
 
 
+@pytest.mark.medium
 @given(st.integers(1, 12), st.lists(st.tuples(st.integers(0, 11), st.integers(0, 11)), max_size=25))
 def test_components_are_those_of_networkx(n, edges):
     edges = [(a % n, b % n) for a, b in edges]

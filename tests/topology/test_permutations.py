@@ -33,6 +33,7 @@ partials = sizes.flatmap(
 )
 
 
+@pytest.mark.medium
 @given(multigraphs)
 def test_a_coloring_is_proper_and_uses_exactly_the_highest_degree(graph):
     size, edges = graph

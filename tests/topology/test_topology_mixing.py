@@ -84,6 +84,7 @@ def test_one_peer_hypercube_is_exact_in_log_n_rounds(bits):
     np.testing.assert_allclose(_product(graph), 1 / graph.size, rtol=0, atol=1e-15)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("k", [1, 2, 3, 4])
 def test_base_k_is_exact_for_every_number_of_workers(k):
     for n in range(1, 100):

@@ -33,6 +33,7 @@ def table(*shape, dtype=np.float32):
     return np.random.default_rng(0).normal(size=(W, *shape)).astype(dtype)
 
 
+@pytest.mark.medium
 @LAYOUTS
 def test_shift_moves_everything_up(devices):
     values = table(5)
@@ -42,6 +43,7 @@ def test_shift_moves_everything_up(devices):
         np.testing.assert_array_equal(out, np.roll(values, k, axis=0))
 
 
+@pytest.mark.medium
 @LAYOUTS
 def test_permute_takes_from_its_source(devices):
     values = table(2, 3)
@@ -161,6 +163,7 @@ def test_the_sum_of_small_integers_does_not_wrap(devices):
     np.testing.assert_array_equal(np.ravel(scattered), np.full(W, 100 * W))
 
 
+@pytest.mark.medium
 def test_reproducible_sums_do_not_depend_on_the_layout():
     values = table(1000)
     sums = [

@@ -34,6 +34,7 @@ def perfect():
     return Maps(heat[None], wanted.box[None])
 
 
+@pytest.mark.medium
 def test_a_model_that_reaches_the_targets_has_no_loss_and_finds_every_single_thing(perfect):
     assert max(map(float, jax.jit(detection_loss)(perfect, BATCH))) < 1e-3
     result = jax.jit(found_boxes)(perfect)
@@ -54,6 +55,7 @@ def test_what_is_said_in_a_crowd_does_not_count(perfect):
     assert at(12, 3) > 1
 
 
+@pytest.mark.medium
 def test_a_mirrored_picture_has_mirrored_boxes():
     image = np.zeros((8, 10, 10, 1), np.uint8)
     image[:, 2:5, 1:4] = 255
@@ -120,6 +122,7 @@ def test_what_is_missing_or_contradicts_is_refused(tmp_path):
     refused("test_pictures=0", test_pictures=0)
 
 
+@pytest.mark.medium
 def test_each_box_counts_the_same_in_the_batch_of_any_worker(tmp_path):
     for i in range(2):
         Image.new("RGB", (48, 48), (90 * i,) * 3).save(tmp_path / f"{i}.png")

@@ -23,6 +23,7 @@ def exact(params, x, time):
     return MEAN + (time * SPREAD**2 - (1 - time)) / variance * (x - time * MEAN)
 
 
+@pytest.mark.medium
 def test_a_diffusion_model_that_is_exact_draws_the_distribution_and_has_the_least_loss():
     made = diffusion(SimpleNamespace(apply=exact), (4, 4, 1))
     noise = jax.random.normal(jax.random.key(0), (50, 4, 4, 1))
@@ -34,6 +35,7 @@ def test_a_diffusion_model_that_is_exact_draws_the_distribution_and_has_the_leas
     assert float(made.loss({}, images, jax.random.key(2))) == pytest.approx(least, rel=0.02)
 
 
+@pytest.mark.medium
 def test_each_network_of_a_gan_follows_its_own_loss(x64):
     def draw(variables, noise):
         return (noise[:, :4] * variables["params"][None]).reshape(-1, 2, 2, 1)
@@ -60,6 +62,7 @@ def test_each_network_of_a_gan_follows_its_own_loss(x64):
     )
 
 
+@pytest.mark.medium
 def test_images_are_drawn_by_the_average_over_the_steps_that_forgets_the_first():
     def scaled(variables, x, time):
         return x * variables["params"]["scale"]
@@ -105,6 +108,7 @@ def test_the_distance_is_that_of_two_normal_distributions():
     assert frechet.distance(first, second) == pytest.approx(expected, rel=1e-5)
 
 
+@pytest.mark.medium
 def test_the_distance_of_images_does_not_depend_on_their_contrast():
     draws = jax.random.normal(jax.random.key(0), (2, 500, 8, 8, 1))
 
@@ -116,6 +120,7 @@ def test_the_distance_of_images_does_not_depend_on_their_contrast():
     assert distance(1e-3) == pytest.approx(distance(1e-2), rel=0.05)
 
 
+@pytest.mark.medium
 def test_real_digits_are_near_each_other_and_noise_is_far():
     digits = jd.data.digits.load()
     noise = jax.random.normal(jax.random.key(0), (360, 8, 8, 1))

@@ -90,6 +90,7 @@ def test_a_worker_without_intact_pictures_is_refused(folder, tmp_path):
             jd.data.photographs.read([tmp_path / "dark" / "0.jpg"], side=8)
 
 
+@pytest.mark.medium
 def test_the_metadata_are_enough_to_name_the_class_of_a_new_picture(folder):
     task = task_of(folder, workers=1, batch_size=12, augment=())
 
@@ -110,6 +111,7 @@ def test_the_metadata_are_enough_to_name_the_class_of_a_new_picture(folder):
     assert [task.metadata["classes"][i] for i in logits.argmax(-1)] == [*CLASSES]
 
 
+@pytest.mark.medium
 def test_the_config_mirrors_pictures_unless_left_and_right_differ(folder, tmp_path):
     prepared_sets.write_vit(tmp_path / "vit")
     experiment = runpy.run_path(str(runs.ROOT / "configs" / "image_folder.py"))["experiment"]
@@ -129,6 +131,7 @@ def test_the_config_mirrors_pictures_unless_left_and_right_differ(folder, tmp_pa
         assert len(losses) == 1 + mirror
 
 
+@pytest.mark.medium
 def test_a_pretrained_model_gets_a_new_last_layer(folder, tmp_path):
     prepared_sets.write_vit(tmp_path / "vit")
     task = task_of(folder, model=None, pretrained=tmp_path / "vit", side=16)

@@ -23,6 +23,7 @@ def test_a_flip_mirrors_half_of_the_images():
     assert 16 < mirrored.sum() < 48
 
 
+@pytest.mark.medium
 def test_a_shift_is_a_crop_of_the_padded_image_and_all_crops_occur():
     shifted = np.asarray(jd.tasks.augment.shift(1)(jnp.asarray(PIXELS), jax.random.key(0)))
     padded = np.pad(PIXELS, ((0, 0), (1, 1), (1, 1), (0, 0)))
@@ -34,6 +35,7 @@ def test_a_shift_is_a_crop_of_the_padded_image_and_all_crops_occur():
     assert np.any(crops, axis=1).all()
 
 
+@pytest.mark.medium
 def test_images_are_normalised_by_channel():
     model = jd.models.MLP(features=(4,))
     made = classifier(
@@ -45,6 +47,7 @@ def test_images_are_normalised_by_channel():
     np.testing.assert_allclose(made.predict(params, jnp.asarray(PIXELS)), wanted, atol=1e-5)
 
 
+@pytest.mark.medium
 def test_training_changes_the_images_by_the_key_and_prediction_does_not():
     made = classifier(
         jd.models.MLP(), (5, 6, 3), field="image", white=255, augment=(jd.tasks.augment.flip,)
@@ -67,6 +70,7 @@ class Normalized(nn.Module):
         return nn.Dense(4)(nn.Dropout(0.5, deterministic=not train)(x.mean((1, 2))))
 
 
+@pytest.mark.medium
 def test_a_model_that_takes_train_learns_with_running_statistics(standard_promotion):
     examples = {"image": PIXELS, "label": np.arange(64, dtype=np.int32) % 4}
     task = jd.tasks.images(

@@ -61,6 +61,7 @@ def test_a_category_beyond_its_table_does_not_read_the_next_one():
     assert apply(last["dense"], last["category"]) == apply(beyond["dense"], beyond["category"])
 
 
+@pytest.mark.medium
 def test_tables_start_uniform_with_the_variance_of_their_size():
     x = batch(1)
     params = jax.jit(MODEL.init)(jax.random.key(0), x["dense"], x["category"])["params"]
@@ -81,6 +82,7 @@ def trainer_on(workers, fsdp, model):
     )
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "sizes", [(2, 2, 2), *(pytest.param(n, marks=pytest.mark.slow) for n in [(2, 1, 4), (1, 4, 1)])]
 )
@@ -114,6 +116,7 @@ def test_neither_the_table_nor_the_vectors_of_all_examples_travel():
     assert few < 4 * 309 * 8
 
 
+@pytest.mark.medium
 def test_bfloat16_changes_the_logits_little_and_leaves_them_float32(standard_promotion):
     x, params = batch(20), {"params": parameters()}
     narrow = DLRM(MODEL.rows, 8, (5,), (6,), jnp.bfloat16)

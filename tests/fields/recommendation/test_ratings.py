@@ -34,6 +34,7 @@ def test_a_worker_has_all_ratings_of_its_users():
     assert sum(map(len, stream.shards)) == 30_000
 
 
+@pytest.mark.medium
 def test_the_metrics_are_those_of_their_definitions():
     task = jd.tasks.ratings(2)
     evaluation = task.evaluations["test"]

@@ -79,6 +79,7 @@ def test_metrics_compare_with_the_people_for_all_and_for_each_source(archive):
     assert wrong_on_news["accuracy"] == pytest.approx(0.75, abs=0.05)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("label", "expected"), [("stars", 5.0), ("mood", "happy")])
 def test_new_reviews_are_judged_by_what_was_learned_from_own_ones(label, expected):
     task = jd.tasks.sentiment(REVIEWS, text="review", label=label, by="shop", length=8)
@@ -99,6 +100,7 @@ def test_new_reviews_are_judged_by_what_was_learned_from_own_ones(label, expecte
     assert task.loss_fn(solved, batch, None)[0] < 0.8 * task.loss_fn(zeros, batch, None)[0]
 
 
+@pytest.mark.medium
 def test_what_a_message_says_is_an_option_of_the_config(tmp_path, capsys, standard_promotion):
     file = tmp_path / "reviews.csv"
     rows = [f"Séjour {x}{y} à Genève;{i}" for i, (x, y) in enumerate(product("abcdefg", repeat=2))]

@@ -3,8 +3,11 @@
 import jax
 import jax.numpy as jnp
 import numpy as np
+import pytest
 
 from jaxdist.models import GRU, MLP, SignalConvNet
+
+pytestmark = pytest.mark.medium
 
 SIGNALS = np.random.default_rng(0).normal(size=(3, 40)).astype(np.float32)
 

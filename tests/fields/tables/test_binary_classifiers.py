@@ -40,6 +40,7 @@ def test_a_logistic_regression_equals_that_of_scikit_learn(method):
     assert score[0] == pytest.approx(score[1], abs=0.002)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("batch_size", [16, None])
 def test_the_mean_loss_of_unequal_hospitals_is_that_of_all_patients(batch_size):
     task = jd.tasks.hospitals(5, batch_size=batch_size)

@@ -76,6 +76,7 @@ def test_two_classes_have_an_auc_for_each_branch():
     assert made.metadata["workers"] == BRANCHES
 
 
+@pytest.mark.medium
 def test_a_number_is_predicted_in_its_unit():
     made = task("price", by="branch", batch_size=None)
     params = solved(made)
@@ -129,6 +130,7 @@ def test_rows_without_a_label_or_a_branch_are_named():
         jd.tasks.table(TABLE, label="bad", by="branch", workers=4)
 
 
+@pytest.mark.medium
 def test_a_line_for_each_column_says_how_it_was_read(tmp_path, capsys, standard_promotion):
     names = [f"customer {i}" for i in range(300)]
     paid = [None if i % 3 else 0.5 for i in range(300)]

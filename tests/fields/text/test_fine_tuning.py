@@ -45,6 +45,7 @@ def perplexity_of(params, windows):
     return np.exp(-np.log(right).mean())
 
 
+@pytest.mark.medium
 def test_the_perplexity_is_that_before_and_after(task_of, params):
     task = task_of(test_windows=5)
     evaluation = task.evaluations["test"]

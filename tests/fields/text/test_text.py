@@ -43,6 +43,7 @@ def test_paragraphs_are_padded_and_each_of_their_bytes_is_predicted_once(tmp_pat
     assert bytes(windows[0]) == b"\naaa\n\0\0\0\0"
 
 
+@pytest.mark.medium
 def test_the_loss_of_paragraphs_is_the_mean_over_all_their_bytes(tmp_path):
     """Of all workers, who have different numbers of bytes."""
     (tmp_path / "text").write_bytes(b"\n\n".join([b"a" * 3, b"b" * 17, b"c" * 8, b"d" * 9] * 30))
@@ -81,6 +82,7 @@ def test_the_default_text_repeats_no_paragraph():
     assert len({*paragraphs}) == len(paragraphs)
 
 
+@pytest.mark.medium
 def test_bits_per_byte_are_those_of_the_probabilities_of_the_held_out_bytes(file):
     task = jd.tasks.text(2, model=TINY, file=file)
     params = jax.jit(task.init)(jax.random.key(0))

@@ -56,6 +56,7 @@ def test_a_stopped_run_opens_and_goes_on_as_if_nobody_had_stopped_it(release, na
     assert_same(then["end"], model_of(run))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("release", LATER)
 def test_an_exported_model_of_a_table_predicts_new_rows(release, tmp_path):
     model, _ = unpack(release, "exported", tmp_path)

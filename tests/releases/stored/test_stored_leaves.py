@@ -87,6 +87,7 @@ class Last(NamedTuple):
     d: Any
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("wrapped", [False, True], ids=["plain", "with untrained entries"])
 def test_rules_of_several_formats_follow_one_another(wrapped, tmp_path, monkeypatch):
     """A leaf is renamed, halved and renamed again, another is added; a new step is left as it is."""

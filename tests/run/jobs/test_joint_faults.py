@@ -47,6 +47,7 @@ def test_a_job_that_comes_when_the_others_have_ended_gets_their_model(job):
     np.testing.assert_array_equal(job(1)(), first)
 
 
+@pytest.mark.medium
 def test_a_new_run_takes_no_steps_of_an_earlier_one(tmp_path, job):
     job(0, jobs=1)()
     with pytest.raises(
@@ -72,6 +73,7 @@ def test_a_resumed_job_may_wait_for_another_time_in_another_folder(tmp_path):
         compared("--folder", "a", "--learning-rate", "0.2")
 
 
+@pytest.mark.medium
 def test_a_job_whose_folder_has_lost_the_training_is_refused(tmp_path, job):
     job(0, deadline=0, s6=stops)()
     (tmp_path / "joint").rename(tmp_path / "elsewhere")

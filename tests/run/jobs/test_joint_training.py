@@ -125,6 +125,7 @@ def test_a_trace_of_absences_equals_a_recursion(tmp_path, job):
     ]
 
 
+@pytest.mark.medium
 def test_a_killed_job_repeats_rounds_that_are_over_with_the_same_numbers(job):
     job = partial(job, steps=5 * PERIOD, options={"save_every": 2 * PERIOD})
 

@@ -36,6 +36,7 @@ def test_these_methods_have_an_outer_step_by_itself():
     assert {name for name, _ in METHODS} == names
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("name", "label"), cases.sample([*METHODS], [("diloco", "nesterov")]))
 def test_two_jobs_take_the_steps_of_the_method(x64, name, label):
     algorithm, problem = (
@@ -71,6 +72,7 @@ def test_two_jobs_take_the_steps_of_the_method(x64, name, label):
         np.testing.assert_allclose(point, expected[i * half : (i + 1) * half], rtol=1e-12)
 
 
+@pytest.mark.medium
 def test_a_worker_that_comes_back_takes_over_schedules_and_keeps_moments(standard_promotion):
     def after(rule, steps):
         state = rule.init(jnp.ones(3))

@@ -141,6 +141,7 @@ def test_a_resumed_run_keeps_its_cadences_and_its_numbers(density, tmp_path, mon
     assert (folder / "samples").exists()
 
 
+@pytest.mark.medium
 def test_a_run_that_is_stopped_before_its_first_step_claims_no_checkpoint(
     density, tmp_path, monkeypatch, capsys
 ):
@@ -155,6 +156,7 @@ def test_a_run_that_is_stopped_before_its_first_step_claims_no_checkpoint(
     assert "saved nothing; to start: jaxdist train" in out
 
 
+@pytest.mark.medium
 def test_train_and_eval_print_every_metric(density, capsys):
     config, fast, _ = density
     assert main.main(["train", str(config), "--workdir", str(fast)]) == 0
@@ -197,6 +199,7 @@ def test_compare_marks_the_best_by_what_the_folders_say(density, tmp_path, capsy
     assert record["better"] == {"train": "lower", "held_out": {"median": "lower"}}
 
 
+@pytest.mark.medium
 def test_a_negative_loss_has_no_logarithmic_axis(density, tmp_path, monkeypatch):
     _, fast, _ = density
     drawn = []
@@ -220,6 +223,7 @@ def test_a_negative_loss_has_no_logarithmic_axis(density, tmp_path, monkeypatch)
     assert drawn[0][1] == "log"
 
 
+@pytest.mark.medium
 def test_a_picture_says_which_metrics_it_leaves_out(tmp_path, monkeypatch):
     titles = []
     monkeypatch.setattr(
@@ -261,6 +265,7 @@ def test_a_task_looks_at_its_first_batch_before_anything_is_written(tmp_path, ca
     assert not (folder / "experiment.json").exists()
 
 
+@pytest.mark.medium
 def test_a_run_without_evaluations_has_a_loss_and_a_distance(tmp_path, capsys):
     config, folder = tmp_path / "bare.py", tmp_path / "run"
     start = DENSITY.index("            evaluations={")
@@ -290,6 +295,7 @@ def test_what_the_model_makes_is_kept_in_the_folder(density):
     assert (kept / "tone.wav").read_bytes()[:4] == b"RIFF"
 
 
+@pytest.mark.medium
 def test_a_number_that_is_not_finite_is_said_and_the_line_stays_json(density, tmp_path, capsys):
     config, _, _ = density
     folder = tmp_path / "run"

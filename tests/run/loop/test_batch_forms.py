@@ -63,6 +63,7 @@ def loss_after(experiment, folder):
     return jd.train(experiment, folder, say=lambda line: None).last["loss"]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", sample(FORMS, ["named tuple", "bfloat16"]))
 def test_a_run_learns_the_same_from_examples_of_any_form(name, tmp_path):
     examples, inputs = FORMS[name]
@@ -79,6 +80,7 @@ def test_a_run_learns_the_same_from_examples_of_any_form(name, tmp_path):
         assert loss == pytest.approx(expected, rel=tolerance)
 
 
+@pytest.mark.medium
 def test_a_batch_may_hold_keys(tmp_path):
     assert loss_after(run_of(WithKeys(), lambda batch: batch["x"]), tmp_path) > 0
 
@@ -108,6 +110,7 @@ def test_a_leaf_that_is_no_array_of_numbers_is_refused_with_the_cure(name):
         trainer.step(trainer.init(jnp.zeros(3)), {"x": leaf})
 
 
+@pytest.mark.medium
 def test_an_evaluation_takes_and_refuses_the_same_forms(tmp_path):
     def evaluated(examples, folder):
         def measure(params, batch, key):

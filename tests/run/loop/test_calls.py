@@ -29,6 +29,7 @@ def usual(experiment):
     return cadence(experiment, trainer_of(experiment), params, batch).steps_per_call
 
 
+@pytest.mark.medium
 def test_the_lines_of_a_run_are_the_same_however_many_steps_a_call_takes(made, tmp_path):
     assert usual(made) == 10
     for size in (1, 2, None):

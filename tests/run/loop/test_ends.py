@@ -68,6 +68,7 @@ def newest(config, folder):
     return checkpoint.restore(folder / "checkpoints", state).step
 
 
+@pytest.mark.medium
 def test_no_intact_checkpoint_is_exit_code_3_and_never_a_fresh_start(tmp_path, shell):
     config, folder = runs.small(tmp_path), tmp_path / "run"
     assert shell("train", config, "--steps", 14, "--workdir", folder)[0] == 0
@@ -104,6 +105,7 @@ def test_a_damaged_step_is_set_aside_and_written_again(tmp_path, shell):
     assert "already complete" in shell(*command)[1]
 
 
+@pytest.mark.medium
 @NEEDS_ROOT
 @pytest.mark.parametrize(
     ("room", "message"),
@@ -257,6 +259,7 @@ POISONS = {
 }
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "name",
     [pytest.param(n, marks=() if n == "outer momentum" else pytest.mark.slow) for n in POISONS],
@@ -281,6 +284,7 @@ SKIPPING = {
 }
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", sample(SKIPPING, ["its own model", "one for all"]))
 def test_a_step_that_the_optimizer_skips_is_no_end_of_a_run(
     tmp_path, shell, standard_promotion, name
@@ -295,6 +299,7 @@ def test_a_step_that_the_optimizer_skips_is_no_end_of_a_run(
     assert lines[11]["loss"] == lines[10]["loss"] > lines[-1]["loss"]
 
 
+@pytest.mark.medium
 def test_an_optimizer_that_gives_up_skipping_ends_the_run(tmp_path, shell):
     config = tmp_path / "skipping.py"
     never = SKIPPING["its own model"].replace(", 3)", ", 0)")

@@ -92,6 +92,7 @@ LAYOUTS = [{"devices": 1}, {"devices": 2}, {"devices": 4}, {"devices": 2, "fsdp"
 EACH_LAYOUT = pytest.mark.parametrize("layout", sample(LAYOUTS, [LAYOUTS[1], LAYOUTS[3]]))
 
 
+@pytest.mark.medium
 @EACH_LAYOUT
 def test_a_perplexity_is_of_sums_over_all_tokens_and_the_worst_is_the_highest(layout):
     metrics = measured({"text": perplexity()}, **layout)
@@ -102,6 +103,7 @@ def test_a_perplexity_is_of_sums_over_all_tokens_and_the_worst_is_the_highest(la
     assert metrics["text/perplexity"] != pytest.approx(np.mean(means), rel=1e-3)
 
 
+@pytest.mark.medium
 @EACH_LAYOUT
 def test_an_auc_is_of_all_rows_in_order(layout):
     metrics = measured({"test": auc()}, **layout)
@@ -110,6 +112,7 @@ def test_an_auc_is_of_all_rows_in_order(layout):
     assert metrics["test/worst_auc"] == pytest.approx(worst)
 
 
+@pytest.mark.medium
 @EACH_LAYOUT
 @pytest.mark.parametrize("merge", ["sum", "stack"])
 def test_each_worker_is_measured_on_its_own_examples_and_the_readout_on_all(layout, merge):
@@ -138,6 +141,7 @@ def test_each_worker_is_measured_on_its_own_examples_and_the_readout_on_all(layo
     assert metrics["hospitals/worst_error"] == pytest.approx(max(scores), rel=1e-5)
 
 
+@pytest.mark.medium
 def test_hospitals_of_unlike_sizes_are_filled_up_with_examples_of_no_weight():
     sizes = [10, 7, 1, 4]
     weight = np.array([[float(i < size) for i in range(10)] for size in sizes], np.float32)
@@ -194,6 +198,7 @@ def test_a_key_depends_on_the_seed_and_the_batch_alone():
     assert measured({"a": other})["a/drawn"] * 3 != pytest.approx(first["a/drawn"])
 
 
+@pytest.mark.medium
 def test_a_measure_is_compiled_once_for_each_size_of_a_batch():
     calls = []
     made = {"text": perplexity(calls)}
@@ -219,6 +224,7 @@ def test_without_a_better_end_only_the_readout_is_measured():
     assert len(calls) == 2, "once for its shapes, once for the program of the readout"
 
 
+@pytest.mark.medium
 def test_metrics_of_one_pass_may_have_ends_of_their_own():
     def compute(merged):
         return {"low": merged, "high": merged, "none": merged}
@@ -236,6 +242,7 @@ def test_metrics_of_one_pass_may_have_ends_of_their_own():
     assert "a/worst_none" not in metrics
 
 
+@pytest.mark.medium
 def test_many_halves_and_counts_do_not_lose_what_float32_and_int32_would():
     many = jd.tasks.Evaluation(
         lambda: [np.ones(1, np.float32)] * 5,
@@ -256,6 +263,7 @@ def test_many_halves_and_counts_do_not_lose_what_float32_and_int32_would():
     assert measured({"a": rows})["a/rows"] == 5
 
 
+@pytest.mark.medium
 def test_a_worker_without_a_number_is_the_worst_and_is_left_out_of_the_line(capsys):
     made = jd.tasks.Evaluation(
         lambda: [X],
@@ -349,6 +357,7 @@ LATER = {
 }
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", LATER)
 def test_what_comes_out_of_an_evaluation_is_refused_by_name(name):
     made, message = LATER[name]

@@ -26,6 +26,7 @@ def folder(s3):
     return paths.folder(object_stores.fresh("s3"))
 
 
+@pytest.mark.medium
 def test_a_folder_of_a_store_is_empty_until_there_is_an_object_in_it(folder):
     paths.make(folder)
     assert not folder.exists()
@@ -50,6 +51,7 @@ def test_a_misspelled_bucket_is_refused_and_not_made(s3, capsys, tmp_path):
     assert not paths.folder("s3://buckets").exists()
 
 
+@pytest.mark.medium
 def test_a_lock_is_read_while_it_is_renewed(folder):
     """By one request: of two the second would find another version than the first."""
     text, over, seen = json.dumps({"token": "x", "beat": 1}), threading.Event(), []

@@ -55,6 +55,7 @@ def test_a_text_that_is_no_unicode_is_saved(tmp_path):
     assert (tmp_path / "x.txt").read_text("utf-8") == "a?b"
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("fault", ["type", "file"])
 def test_samples_that_can_not_be_saved_fail_no_run_that_is_complete(tmp_path, fault):
     made = read(runs.small(tmp_path), keywords={"steps": 2}).experiment

@@ -35,6 +35,7 @@ def made(tmp_path_factory):
     return lambda **keywords: read(file, keywords={"steps": STEPS, **keywords}).experiment
 
 
+@pytest.mark.medium
 def test_a_value_trains_as_its_config_file_does(tmp_path, made):
     config = runs.small(tmp_path)
     given = ["train", config, "--workdir", str(tmp_path / "file"), "--steps", str(STEPS)]
@@ -48,6 +49,7 @@ def test_a_value_trains_as_its_config_file_does(tmp_path, made):
     assert names[0] - {"status"} == names[1]
 
 
+@pytest.mark.medium
 def test_a_run_that_a_mistake_has_ended_goes_on_by_the_same_line(tmp_path, made):
     jd.train(made(), tmp_path / "whole", say=quiet)
     experiment = made()
@@ -126,6 +128,7 @@ def test_a_folder_with_another_experiment_is_refused_by_name(begun, name, made):
     assert (begun / "run" / "experiment.json").read_bytes() == before
 
 
+@pytest.mark.medium
 def test_what_is_only_watched_may_change(begun, made):
     other = dataclasses.replace(made(), save_every=3, report_every=2)
     assert jd.train(other, begun / "run", say=quiet).finished
@@ -162,6 +165,7 @@ def test_a_field_that_an_old_record_lacks_has_its_default(begun, tmp_path, made,
         assert jd.train(made(), folder, say=quiet).finished
 
 
+@pytest.mark.medium
 def test_a_notebook_shows_the_metrics_of_the_run(begun, made, monkeypatch):
     drawn = []
     save = Figure.savefig
@@ -180,6 +184,7 @@ def test_a_run_without_a_plot_is_shown_as_text(tmp_path):
     assert Outcome(0, finished=False, last={})._repr_png_() is None
 
 
+@pytest.mark.medium
 def test_a_notebook_shows_values_without_importing_matplotlib(begun):
     code = (
         "import pathlib, sys, jaxdist as jd; from jaxdist.run.loop.outcome import Outcome\n"
@@ -192,6 +197,7 @@ def test_a_notebook_shows_values_without_importing_matplotlib(begun):
     assert done.stdout == "b'\\x89PNG' <svg\nFalse\n"
 
 
+@pytest.mark.medium
 def test_a_file_and_a_value_are_not_taken_for_each_other(begun, tmp_path, made, capsys):
     config = runs.small(tmp_path)
     assert main.main(["train", config, "--workdir", str(begun / "run")]) == 2
@@ -201,6 +207,7 @@ def test_a_file_and_a_value_are_not_taken_for_each_other(begun, tmp_path, made, 
         jd.train(made(), tmp_path / "run", say=quiet)
 
 
+@pytest.mark.medium
 def test_eval_of_a_value_asks_for_a_file_and_takes_it(begun, tmp_path, capsys):
     assert main.main(["eval", str(begun / "run")]) == 2
     assert "was written by jd.train" in capsys.readouterr().err
@@ -211,6 +218,7 @@ def test_eval_of_a_value_asks_for_a_file_and_takes_it(begun, tmp_path, capsys):
     assert f"{last['test/accuracy']:.4f}" in capsys.readouterr().out
 
 
+@pytest.mark.medium
 def test_a_thread_that_is_not_the_main_one_trains_too(tmp_path, made):
     ends = []
     thread = threading.Thread(

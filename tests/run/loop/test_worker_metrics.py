@@ -107,6 +107,7 @@ def test_a_run_records_the_same_however_seldom_it_gathers(tmp_path):
     assert recorded[1] == recorded[7] == recorded[1000]
 
 
+@pytest.mark.medium
 def test_of_several_processes_many_steps_of_any_number_compile_one_program(monkeypatch):
     trainer, steps = trained(jd.local_sgd(optax.sgd(0.1), period=3), drawn(5))
     by_one_process = list(worker_metrics.lines(steps, trainer, jnp.zeros(3), room=6))

@@ -34,6 +34,7 @@ def finished(tmp_path_factory):
     return config, folder / "run"
 
 
+@pytest.mark.medium
 def test_no_file_of_a_run_holds_what_the_environment_held(finished):
     _, folder = finished
     held = {file: file.read_bytes() for file in folder.rglob("*") if file.is_file()}
@@ -124,6 +125,7 @@ def ports_and_shells(source):
             yield node.lineno
 
 
+@pytest.mark.medium
 def test_only_watch_opens_a_port_and_nothing_a_shell():
     """`jaxdist watch --http` serves a page, on loopback unless told otherwise (tests/cli/test_watch.py)."""
     files = sorted((runs.ROOT / "jaxdist").rglob("*.py"))
@@ -174,6 +176,7 @@ def below(folder):
     return stats
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("name", "where"),
     [

@@ -119,6 +119,7 @@ def test_a_named_config_is_run_unless_the_folder_holds_it(evil, finished, capsys
     assert not trap.exists()
 
 
+@pytest.mark.medium
 def test_a_moved_or_copied_run_is_evaluated_from_any_directory(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     runs.small(tmp_path)
@@ -132,6 +133,7 @@ def test_a_moved_or_copied_run_is_evaluated_from_any_directory(tmp_path, monkeyp
         assert "since" not in out
 
 
+@pytest.mark.medium
 def test_a_record_without_this_users_key_needs_a_named_config(
     finished, tmp_path, monkeypatch, capsys
 ):
@@ -168,6 +170,7 @@ def test_the_key_is_this_users_alone(tmp_path, monkeypatch):
     assert provenance.sign(record) == ""
 
 
+@pytest.mark.medium
 def test_a_comment_refuses_no_run_and_a_program_does(finished, tmp_path, capsys):
     config, folder = finished
     command = ["train", config, "--steps", 2, "--workdir", folder]
@@ -263,6 +266,7 @@ def test_versions_that_have_changed_are_said(finished, capsys):
     assert "jax was 0.0.1 and is" in out
 
 
+@pytest.mark.medium
 def test_a_config_that_changes_the_working_directory_moves_nothing_of_its_run(
     tmp_path, monkeypatch
 ):

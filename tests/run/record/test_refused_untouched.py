@@ -51,6 +51,7 @@ def made(tmp_path_factory):
     return read(file, keywords={"steps": STEPS}).experiment
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("spoil", "reason"),
     [
@@ -83,6 +84,7 @@ def test_a_trace_behind_a_url_is_refused_before_the_run_has_a_record(tmp_path, m
     assert "run/experiment.json" not in files(tmp_path)
 
 
+@pytest.mark.medium
 def test_a_run_that_can_not_go_on_from_another_leaves_no_record(tmp_path, capsys):
     """`--init-from` first puts the state of the other run into the folder."""
     once = """

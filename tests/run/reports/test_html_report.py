@@ -229,6 +229,7 @@ def test_names_are_text_to_the_terminal_and_to_the_plots(tmp_path, monkeypatch, 
     assert (tmp_path / "report.md").read_text("utf-8").count("\n") == 2 + len(NAMES)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", NAMES)
 def test_the_plot_of_a_run_has_the_names_of_its_metrics_and_its_config(tmp_path, name):
     made = run(metric=f"{name}/{name}")

@@ -34,6 +34,7 @@ def values():
     }
 
 
+@pytest.mark.medium
 def test_a_value_without_a_text_has_the_same_name_in_every_process():
     code = "import test_folder_names as t; print(t.folder_name(t.values()))"
     folders = [os.path.dirname(__file__), str(runs.ROOT / "tests"), str(runs.ROOT)]
@@ -79,6 +80,7 @@ def small(*, scale, rule, seed=0):
     )
 
 
+@pytest.mark.medium
 def test_a_sweep_over_functions_trains_each_run_once(tmp_path):
     def sweep_again():
         lines = []
@@ -91,6 +93,7 @@ def test_a_sweep_over_functions_trains_each_run_once(tmp_path):
     assert "2 of 2 runs are complete already" in sweep_again()
 
 
+@pytest.mark.medium
 def test_a_line_comes_before_the_first_experiment_is_made_and_more_while_they_are(tmp_path):
     events = []
 

@@ -79,6 +79,7 @@ def last_steps(folder):
     return {path.name: runs.lines(path)[-1]["step"] for path in sorted(folder.iterdir())}
 
 
+@pytest.mark.medium
 def test_the_better_half_goes_on_with_twice_the_steps(whole):
     folder, ends, messages = whole
     assert {name: end.step for name, end in ends.items()} == {
@@ -167,6 +168,7 @@ def test_a_setting_that_diverges_ends_although_few_are_left(config, tmp_path):
     assert {ends[name].reason for name in ("rate=1e30", "rate=1e35")} == {"no finite test/distance"}
 
 
+@pytest.mark.medium
 def test_the_command_shows_where_and_why_each_setting_ended(config, tmp_path, capsys):
     words = ["sweep", config, "--set", "rate=0.1,0.2", "--halving", "--steps", "4"]
     assert main.main([*words, "--workdir", str(tmp_path / "all")]) == 0

@@ -38,6 +38,7 @@ def by_captured_key(key):
 FUNCTIONS = [by_scan, by_loop, by_branch, by_gradient, by_key]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("function", sample(FUNCTIONS, [by_scan, by_gradient]))
 def test_a_function_mapped_over_its_constants_equals_each_function(function):
     x, numbers = jnp.asarray([0.5, -1.0, 2.0]), (0.25, 0.75, 1.5)

@@ -3,6 +3,7 @@
 import cases
 import jax
 import numpy as np
+import pytest
 from cases import FIRST, by_default
 
 import jaxdist as jd
@@ -12,6 +13,7 @@ from jaxdist.run.sweeps import hoisted_constants, run_axis
 WORKERS, SEEDS, STEPS = 4, (0, 7), 3
 
 
+@pytest.mark.medium
 @by_default(FIRST[:1], FIRST)
 def test_two_seeds_in_one_program_equal_each_by_itself(name, label, standard_promotion):
     case = cases.case(name, label)

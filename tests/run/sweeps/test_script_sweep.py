@@ -23,6 +23,7 @@ def experiment(*, learning_rate=0.1, workers=2, seed=0):
     )
 
 
+@pytest.mark.medium
 def test_runs_are_grouped_by_their_values_and_a_finished_sweep_trains_nothing(tmp_path):
     def sweep(say):
         return jd.sweep(
@@ -60,6 +61,7 @@ def test_a_sweep_without_runs_is_refused(tmp_path, build, values, message):
     assert not (tmp_path / "sweep").exists()
 
 
+@pytest.mark.medium
 def test_a_prediction_can_be_looked_at():
     scaling = jd.predict_scaling(experiment, workers=[64])
     assert scaling._repr_png_().startswith(PNG)

@@ -66,6 +66,7 @@ def test_what_can_not_be_read_is_refused_with_the_line_to_write(values, seeds, m
         sweep.members(values, seeds)
 
 
+@pytest.mark.medium
 def test_the_command_trains_compares_and_repeats_nothing(tmp_path, capsys):
     words = ["sweep", DIGITS, "--seeds", "2", "--steps", "2", "--workdir", str(tmp_path / "all")]
     assert main.main(words) == 0
@@ -93,6 +94,7 @@ def experiment(*, rate: str = "low", seed: int = 0) -> jd.Experiment:
 """
 
 
+@pytest.mark.medium
 def test_results_of_older_code_are_named(tmp_path, capsys):
     """A new comment or entry of a dictionary changes nothing."""
     module, study = tmp_path / "rule_of_a_study.py", tmp_path / "study.py"
@@ -116,6 +118,7 @@ def test_results_of_older_code_are_named(tmp_path, capsys):
     assert "module rule_of_a_study has changed between" in capsys.readouterr().err
 
 
+@pytest.mark.medium
 def test_a_run_that_has_diverged_is_not_the_best(tmp_path, capsys):
     study = tmp_path / "study.py"
     study.write_text(

@@ -89,6 +89,7 @@ def test_two_rates_with_two_seeds_equal_runs_one_by_one(config, tmp_path):
         check_equal(tmp_path / "all" / run.name, tmp_path / "each" / run.name)
 
 
+@pytest.mark.medium
 def test_a_run_that_diverges_ends_and_the_others_go_on(config, tmp_path):
     chosen, messages = sweep.members(["rate=0.05,1e30"], seeds=0), []
     assert sweep.run_all(config, [], tmp_path, chosen, say=messages.append)
@@ -139,6 +140,7 @@ def test_an_interrupted_group_resumes_each_run_from_its_newest_checkpoint(
         check_equal(tmp_path / "cut" / run.name, tmp_path / "whole" / run.name)
 
 
+@pytest.mark.medium
 def test_runs_are_grouped_by_their_programs(config):
     words = (["--workers", "2"], ["--workers", "4"], ["--seed", "3"], ["--steps", "9"])
     groups = group_by_program([config_file.read(config, options) for options in words])

@@ -137,6 +137,7 @@ def test_a_writer_hears_of_an_error_that_ends_the_run(tmp_path):
     assert heard == [raised.value]
 
 
+@pytest.mark.medium
 def test_a_config_adds_a_writer_of_its_own(tmp_path):
     took = []
 
@@ -170,6 +171,7 @@ def test_a_writer_without_its_package_names_the_extra(monkeypatch, make, extra):
         make()
 
 
+@pytest.mark.medium
 def test_what_the_run_knows_itself_is_not_given_to_wandb():
     pytest.importorskip("wandb", reason="the extra wandb is not installed")
     with pytest.raises(jd.Refused, match=r"jd\.writers\.wandb\(id='a'\)"):
@@ -416,6 +418,7 @@ def test_mlflow_has_every_line_once_after_a_run_went_on(tmp_path, monkeypatch):
     assert run.data.params["steps"] == "12"
 
 
+@pytest.mark.medium
 def test_what_was_deleted_in_mlflow_is_said_with_the_command_that_restores_it(
     tmp_path, monkeypatch, capsys
 ):
