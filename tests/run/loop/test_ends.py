@@ -343,7 +343,8 @@ def test_rates_that_can_not_work_are_refused_by_their_name(shell, change, messag
 
 def test_the_versions_that_are_asked_for_are_those_of_the_package():
     project = tomllib.loads((runs.ROOT / "pyproject.toml").read_text())["project"]
-    assert f"jax>={'.'.join(map(str, jaxdist.JAX))}" in project["dependencies"]
+    lower_bounds = [line.split(",")[0] for line in project["dependencies"]]
+    assert f"jax>={'.'.join(map(str, jaxdist.JAX))}" in lower_bounds
     assert project["requires-python"] == ">=" + ".".join(map(str, jaxdist.PYTHON))
 
 
