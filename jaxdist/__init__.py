@@ -44,6 +44,6 @@ _check(sys.version_info[:2], _installed("jax"))
 
 # Public names are listed in `__init__.pyi` and imported when first used: JAX takes seconds to import, and
 # `jaxdist --help` or a mistyped command need none of it.
-__getattr__, __dir__, __all__ = lazy_names.attach(__name__, __file__)
+__getattr__, __dir__, __all__ = lazy_names.attach(__name__, __file__.removesuffix(".py") + ".pyi")
 deprecated.keep_names(__name__)
 deprecated.keep_modules()

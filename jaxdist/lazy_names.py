@@ -12,23 +12,24 @@ from typing import Any
 def attach(
     package: str, file: str
 ) -> tuple[Callable[[str], Any], Callable[[], list[str]], list[str]]:
-    """The `__getattr__`, `__dir__` and `__all__` of a package, whose names its `__init__.pyi` lists.
+    """The `__getattr__`, `__dir__` and `__all__` of a package, whose names a file imports as `x as x`.
 
     Type checkers read the same list. A module keeps its name or gets another, a function keeps its own.
 
     Args:
       package: its `__name__`.
-      file: its `__file__`.
+      file: its stub, or its `__init__.py` with these imports under `if TYPE_CHECKING`.
     """
-    stub = ast.parse(Path(file).with_suffix(".pyi").read_text("utf-8"))
+    listed = ast.parse(Path(file).read_text("utf-8"))
     places = {
-        (name.asname or name.name): (
+        name.asname: (
             resolve_name("." * node.level + (node.module or ""), package),
             name.name,
         )
-        for node in stub.body
+        for node in ast.walk(listed)
         if isinstance(node, ast.ImportFrom)
         for name in node.names
+        if name.asname
     }
 
     def get(name: str) -> Any:

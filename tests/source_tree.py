@@ -28,6 +28,10 @@ def name_of(node: ast.AST) -> str:
 def imports(path: str, tree: ast.AST) -> Iterator[tuple[int, str]]:
     """Every module or name that is imported, at any depth, as (line, absolute dotted name)."""
     package = module_of(path) if path.endswith("__init__.py") else module_of(path)[:-1]
+    if path.endswith("__init__.py"):  # what it lists for type checkers, it hands on when asked
+        tree = ast.Module(
+            [x for x in tree.body if name_of(getattr(x, "test", x)) != "TYPE_CHECKING"], []
+        )
     for node in ast.walk(tree):
         if isinstance(node, ast.Import):
             yield from ((node.lineno, alias.name) for alias in node.names)

@@ -1,5 +1,38 @@
 """Streams of batches, and how examples are split over workers; also hands on the data of all fields."""
 
+from typing import TYPE_CHECKING
+
 from jaxdist import lazy_names
 
-__getattr__, __dir__, __all__ = lazy_names.attach(__name__, __file__)
+if TYPE_CHECKING:
+    from jaxdist.data import digits as digits
+    from jaxdist.data import split as split
+    from jaxdist.data import tfds as tfds
+    from jaxdist.data.adapters.grain import from_grain as from_grain
+    from jaxdist.data.adapters.iterable import from_iterable as from_iterable
+    from jaxdist.data.adapters.torch import from_torch as from_torch
+    from jaxdist.data.checks import check_batch as check_batch
+    from jaxdist.data.full_batch import FullBatch as FullBatch
+    from jaxdist.data.prefetching import prefetch as prefetch
+    from jaxdist.data.preparing import prepare as prepare
+    from jaxdist.data.process_local import ProcessLocal as ProcessLocal
+    from jaxdist.data.stream import Stream as Stream
+    from jaxdist.data.uneven import deal as deal
+    from jaxdist.data.uneven import mask_weights as mask_weights
+    from jaxdist.fields import tables as tables
+    from jaxdist.fields.detection import coco as coco
+    from jaxdist.fields.detection import prepared_boxes as prepared_boxes
+    from jaxdist.fields.detection import scenes as scenes
+    from jaxdist.fields.pictures import image_files as image_files
+    from jaxdist.fields.pictures import photographs as photographs
+    from jaxdist.fields.recommendation import clicks as clicks
+    from jaxdist.fields.recommendation import ratings as ratings
+    from jaxdist.fields.sentiment import rated_texts as rated_texts
+    from jaxdist.fields.signals import mnist1d as mnist1d
+    from jaxdist.fields.speech import sounds as sounds
+    from jaxdist.fields.tables import breast_cancer as breast_cancer
+    from jaxdist.fields.tables import german_credit as german_credit
+    from jaxdist.fields.text import text as text
+    from jaxdist.fields.translation import parallel_texts as parallel_texts
+else:  # each when it is first used
+    __getattr__, __dir__, __all__ = lazy_names.attach(__name__, __file__)

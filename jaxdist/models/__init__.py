@@ -1,5 +1,34 @@
 """Flax models that several fields share; also hands on those of a single field."""
 
+from typing import TYPE_CHECKING
+
 from jaxdist import lazy_names
 
-__getattr__, __dir__, __all__ = lazy_names.attach(__name__, __file__)
+if TYPE_CHECKING:
+    from jaxdist.fields.detection.detector import Detector as Detector
+    from jaxdist.fields.generation.dit import DiT as DiT
+    from jaxdist.fields.generation.gan import Critic as Critic
+    from jaxdist.fields.generation.gan import ImageGenerator as ImageGenerator
+    from jaxdist.fields.generation.inception import Inception as Inception
+    from jaxdist.fields.recommendation.dlrm import DLRM as DLRM
+    from jaxdist.fields.recommendation.dlrm import dlrm_sharding as dlrm_sharding
+    from jaxdist.fields.recommendation.two_tower import TwoTower as TwoTower
+    from jaxdist.fields.recommendation.two_tower import embedding_sharding as embedding_sharding
+    from jaxdist.fields.sentiment.bag_of_embeddings import BagOfEmbeddings as BagOfEmbeddings
+    from jaxdist.fields.signals.signal_convnet import SignalConvNet as SignalConvNet
+    from jaxdist.fields.speech.speech_convnet import SpeechConvNet as SpeechConvNet
+    from jaxdist.fields.translation.encoder_decoder import EncoderDecoder as EncoderDecoder
+    from jaxdist.models import lora as lora
+    from jaxdist.models.convnet import ConvNet as ConvNet
+    from jaxdist.models.generation import generate as generate
+    from jaxdist.models.gpt import GPT as GPT
+    from jaxdist.models.gpt import gpt_sharding as gpt_sharding
+    from jaxdist.models.gru import GRU as GRU
+    from jaxdist.models.mlp import MLP as MLP
+    from jaxdist.models.pretrained import Pretrained as Pretrained
+    from jaxdist.models.pretrained import load_pretrained as load_pretrained
+    from jaxdist.models.pretrained import save_pretrained as save_pretrained
+    from jaxdist.models.resnet import ResNet as ResNet
+    from jaxdist.models.vit import ViT as ViT
+else:  # each when it is first used
+    __getattr__, __dir__, __all__ = lazy_names.attach(__name__, __file__)

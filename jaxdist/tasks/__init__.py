@@ -1,5 +1,35 @@
 """Tasks: data, model, loss and evaluations together, for any algorithm; hands on those of all fields."""
 
+from typing import TYPE_CHECKING
+
 from jaxdist import lazy_names
 
-__getattr__, __dir__, __all__ = lazy_names.attach(__name__, __file__)
+if TYPE_CHECKING:
+    from jaxdist.fields.detection.detection_task import detection as detection
+    from jaxdist.fields.generation.generation_task import generation as generation
+    from jaxdist.fields.pictures import augment as augment
+    from jaxdist.fields.pictures.digits_task import digits as digits
+    from jaxdist.fields.pictures.image_folder_task import image_folder as image_folder
+    from jaxdist.fields.pictures.images_task import images as images
+    from jaxdist.fields.pictures.mnist_task import mnist as mnist
+    from jaxdist.fields.pictures.photographs_task import photographs as photographs
+    from jaxdist.fields.pictures.tfds_images_task import tfds_images as tfds_images
+    from jaxdist.fields.recommendation.clicks_task import clicks as clicks
+    from jaxdist.fields.recommendation.ratings_task import ratings as ratings
+    from jaxdist.fields.sentiment.sentiment_task import rate_texts as rate_texts
+    from jaxdist.fields.sentiment.sentiment_task import sentiment as sentiment
+    from jaxdist.fields.signals.signals_task import signals as signals
+    from jaxdist.fields.speech.speech_task import speech as speech
+    from jaxdist.fields.tables.credit_task import credit as credit
+    from jaxdist.fields.tables.hospitals_task import hospitals as hospitals
+    from jaxdist.fields.tables.table_task import table as table
+    from jaxdist.fields.text import subwords as subwords
+    from jaxdist.fields.text.text_task import text as text
+    from jaxdist.fields.translation.translation_task import translate as translate
+    from jaxdist.fields.translation.translation_task import translation as translation
+    from jaxdist.tasks import evaluation as evaluation
+    from jaxdist.tasks.base import Evaluation as Evaluation
+    from jaxdist.tasks.base import Stream as Stream
+    from jaxdist.tasks.base import Task as Task
+else:  # each when it is first used
+    __getattr__, __dir__, __all__ = lazy_names.attach(__name__, __file__)
