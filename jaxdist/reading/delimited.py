@@ -85,7 +85,9 @@ def rows(content: bytes, name: str, fit: Fit, *, encoding: str | None, words: in
     """
     encoded, declared = _text(content, name, encoding)
     text = encoded.decode()
-    separators = declared or f"{SEPARATORS} "
+    separators = (
+        declared or "\t|,; "
+    )  # of two that fit alike the first, which texts have less often
     return max(
         (_split(text, x, words) for x in separators if x in text or x == separators[0]), key=fit
     )

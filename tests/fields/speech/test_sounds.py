@@ -171,6 +171,7 @@ TABLES = {
     "a header and no quotes": "file,text\n{0}.wav,Hello, you\n{1}.wav,Good, bye\n",
     "a space after each comma": "{0}.wav, Hello, you\n{1}.wav, good bye\n",
     "quotes": 'sep=,\nTexts,,\nfile,text,who\n"{0}.wav","Hello,\nyou",ann\n{1}.wav,Good bye,bob\n',
+    "paths after texts with commas": "Hello, you\tclips/{0}.wav\nGood, bye\tclips/{1}.wav\n",
     "quotes after a backslash": '{0}.wav,"\\"Hello\\", you"\n{1}.wav,"Good bye"\n',
     "a quote that does not close": '{0}.wav,"Hello, you\n{1}.wav,"Good bye"\n',
 }
