@@ -161,7 +161,7 @@ def _with_gradient(
 ) -> Callable[..., jax.Array]:
     """A loss of microbatches whose derivative is `gradient`, with the activations of only one part in memory.
 
-    JAX's own derivative would give each part the slope of a mean; see `custom_gradients`.
+    JAX's own derivative would give each part the slope of a mean; see `_has_gradient_of_mean`.
     """
     loss = jax.custom_vjp(value)
 

@@ -43,10 +43,8 @@ class Profiler:
     def __init__(self, folder: Path, steps: Steps | None) -> None:
         self._folder, self._process, self._looked = folder, jax.process_index(), time.monotonic()
         self._planned = range(steps[0] - 1, steps[1]) if steps else range(0)
-        self._traced, self._requested = (
-            range(0),
-            False,
-        )  # the steps of the trace that is being taken
+        self._traced = range(0)  # the steps of the trace that is being taken
+        self._requested = False
 
     def __enter__(self) -> "Profiler":
         return self
