@@ -8,12 +8,12 @@ leaves a choice, the docstring says which one was taken.
 
 import inspect
 
-from . import asynchronous, compressed, gossip, local_updates, synchronous
-from .inner import Inner, adagrad, adam, momentum, sgd
+from . import asynchronous, compressed, events, gossip, local_updates, synchronous
+from .inner import Inner, adagrad, adam, delayed_nesterov, momentum, sgd
 from .local_updates import fedprox, scaffold
 from .problem import Problem, Trace, quadratic
 
-FAMILIES = (synchronous, local_updates, compressed, gossip, asynchronous)
+FAMILIES = (synchronous, local_updates, compressed, gossip, asynchronous, events)
 
 
 def _is_twin(name, value, module):
@@ -35,6 +35,6 @@ TWINS = {
 }
 
 __all__ = [
-    "TWINS", "Inner", "Problem", "Trace", "adagrad", "adam", "fedprox", "momentum", "quadratic",
-    "scaffold", "sgd",
+    "TWINS", "Inner", "Problem", "Trace", "adagrad", "adam", "delayed_nesterov", "fedprox",
+    "momentum", "quadratic", "scaffold", "sgd",
 ]  # fmt: skip

@@ -28,6 +28,23 @@ def momentum(lr, m, nesterov=False):
     return Inner(np.zeros_like, update)
 
 
+def delayed_nesterov(lr, b, every):
+    """u = -lr g / N;  S = S + g. Each N-th step also: m = b m + S / N;  u = u - lr b m;  S = 0.
+
+    N = every. (Algorithm 3 of 2401.09135 with c = 0; optax has no such rule.)
+    """
+
+    def update(g, state, x):
+        k, S, m = state
+        k, S, u = k + 1, S + g, -lr * g / every
+        if k % every == 0:
+            m = b * m + S / every
+            u, S = u - lr * b * m, np.zeros_like(S)
+        return u, (k, S, m)
+
+    return Inner(lambda x: (0, np.zeros_like(x), np.zeros_like(x)), update)
+
+
 def adam(lr, b1=0.9, b2=0.999, eps=1e-8):
     """u = -lr (m / (1 - b1^k)) / (sqrt(v / (1 - b2^k)) + eps), step k from 1. (Kingma & Ba 2015.)
 

@@ -13,12 +13,25 @@ from .inner import begin, each
 from .problem import Trace, copies
 
 
-def local_sgd(problem, steps, x0, *, inner, period, start=0):
+def _mean_state(states):
+    """The mean of the floating-point parts of W states of inner; counts are alike, and stay."""
+    if isinstance(states[0], tuple):
+        return tuple(_mean_state(part) for part in zip(*states, strict=True))
+    return np.mean(states, 0) if np.asarray(states[0]).dtype.kind == "f" else states[0]
+
+
+def local_sgd(problem, steps, x0, *, inner, period, start=0, groups=1, memory_period=None):
     """x_i' = x_i + u_i; every period steps x_i <- mean x. (Stich 2019.)
 
-    At steps t < start inner gets mean g instead of g_i: post-local SGD (Lin et al. 2020). The
-    states of inner are never averaged.
+    At steps t < start inner gets mean g instead of g_i: post-local SGD (Lin et al. 2020).
+    period=(k1, k2): every k1 steps the mean within each of so many equal groups of neighbouring
+    index, every k2 steps, a multiple of k1, the mean over all. Every memory_period steps, after the
+    update, the floating-point state of inner becomes its mean over all workers, whatever the groups
+    (DES-LOC 2505.22549); None: never.
     """
+    k1, k2 = (period, period) if np.ndim(period) == 0 else period
+    assert k2 % k1 == 0
+    assert problem.workers % groups == 0
     X = copies(problem, x0)
     states = begin(inner, X)
     trace = Trace.begin(X, X.mean(0))
@@ -28,8 +41,12 @@ def local_sgd(problem, steps, x0, *, inner, period, start=0):
             G = copies(problem, G.mean(0))
         U, states = each(inner, G, states, X)
         X = X + U
-        if (t + 1) % period == 0:
+        if (t + 1) % k2 == 0:
             X = copies(problem, X.mean(0))
+        elif (t + 1) % k1 == 0:
+            X = np.repeat([group.mean(0) for group in np.split(X, groups)], len(X) // groups, 0)
+        if memory_period is not None and (t + 1) % memory_period == 0:
+            states = [_mean_state(states) for _ in states]
         trace.record(X, X.mean(0))
     return trace
 
