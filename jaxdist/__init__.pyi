@@ -14,6 +14,7 @@ from . import worker as worker
 from .algorithms import learning_rates as learning_rates
 from .algorithms import privacy as privacy
 from .algorithms import pruning as pruning
+from .algorithms.asynchronous.asynchronous_local import asynchronous_local as asynchronous_local
 from .algorithms.asynchronous.delay_compensated import delay_compensated as delay_compensated
 from .algorithms.asynchronous.delayed import delayed as delayed
 from .algorithms.asynchronous.downpour import downpour as downpour
@@ -21,6 +22,9 @@ from .algorithms.asynchronous.elastic_averaging import elastic_averaging as elas
 from .algorithms.asynchronous.hogwild import hogwild as hogwild
 from .algorithms.asynchronous.pairwise import pairwise as pairwise
 from .algorithms.asynchronous.stale_synchronous import stale_synchronous as stale_synchronous
+from .algorithms.asynchronous.staleness_cures import delayed_nesterov as delayed_nesterov
+from .algorithms.asynchronous.staleness_cures import polynomial as polynomial
+from .algorithms.asynchronous.staleness_cures import steps_by_speed as steps_by_speed
 from .algorithms.base import Algorithm as Algorithm
 from .algorithms.base import MeanUpdate as MeanUpdate
 from .algorithms.base import OuterStep as OuterStep

@@ -131,6 +131,12 @@ def check_fraction(name: str, value: Any) -> None:
         )
 
 
+def check_number(name: str, value: Any, *, write: str) -> None:
+    """Refuses a value that is not a finite number of at least 0."""
+    if not (_is_number(value) and 0 <= value < np.inf):
+        raise Refused(f"{name}={value!r}: expected a finite number of at least 0; write {write}")
+
+
 def check_learning_rate(
     value: Any, *, example: str, name: str = "learning_rate", schedule: bool = True
 ) -> None:

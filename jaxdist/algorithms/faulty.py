@@ -4,7 +4,7 @@ from contextlib import AbstractContextManager
 from typing import Any
 
 import jax
-import jax.numpy as jnp
+import optax
 
 from jaxdist import worker
 from jaxdist.algorithms.base import Algorithm, Params, State
@@ -27,7 +27,7 @@ def faulty(algorithm: Algorithm, happens: faults.Faults) -> Algorithm:
 
     Methods in which one worker stores state for all others can not continue without it, and are refused:
     sharded_all_reduce, lbfgs, sharded servers, compressors whose second compression is split over the workers
-    (all but `top_k`, `random_k` and `dct_top_k`), `ef21`, one_bit_adam, relay. Compressed exchanges with
+    (all but `random_k` and the kinds of `top_k`), `ef21`, one_bit_adam, relay. Compressed exchanges with
     neighbors and a delayed push_sum do not support lost messages either.
 
     Args:
@@ -46,7 +46,7 @@ def faulty(algorithm: Algorithm, happens: faults.Faults) -> Algorithm:
       network with acknowledgements.
 
     Example:
-      >>> import optax, jaxdist as jd
+      >>> import jax.numpy as jnp, jaxdist as jd
       >>> loss = lambda x, target, key: (jnp.sum((x - target) ** 2), {})
       >>> gossip = jd.gossip(optax.sgd(0.05), jd.topology.ring(4))
       >>> algorithm = jd.faulty(gossip, jd.faults.link_loss(0.1, seed=0))
@@ -86,8 +86,8 @@ def faulty(algorithm: Algorithm, happens: faults.Faults) -> Algorithm:
             if happens.alive is None:
                 return new
             present = worker.present()
-        shared = _where(present.any(), new.shared, state.shared)
-        local = _where(present[worker.index()], worker.vary(new.local), state.local)
+        shared = optax.tree.where(present.any(), new.shared, state.shared)
+        local = optax.tree.where(present[worker.index()], worker.vary(new.local), state.local)
         return State(new.step, shared, local)
 
     def readout(state: State) -> Params:
@@ -102,7 +102,3 @@ def faulty(algorithm: Algorithm, happens: faults.Faults) -> Algorithm:
         alive=alive if away else algorithm.alive,
         outer_step=None,  # jobs that train one model are away by themselves
     )
-
-
-def _where(so: jax.Array, new: Any, old: Any) -> Any:
-    return jax.tree.map(lambda new, old: jnp.where(so, new, old), new, old)

@@ -1,11 +1,13 @@
 """Cases of the methods in which workers are stale."""
 
 import functools
+import itertools
 
 import jax
 import numpy as np
 import optax
 import twins
+from twins import events
 
 import jaxdist as jd
 from cases.base import Case, over
@@ -13,6 +15,8 @@ from cases.base import Case, over
 MOMENTUM = dict(ours=optax.sgd(0.1, momentum=0.5), twin=twins.momentum(0.1, 0.5))
 ADAGRAD = dict(ours=optax.adagrad(0.1), twin=twins.adagrad(0.1))
 MISSED = 0.6
+NESTEROV = optax.sgd(0.7, momentum=0.6, nesterov=True), twins.momentum(0.7, 0.6, True)
+FADING = jd.polynomial(0.5), lambda staleness: (1 + staleness) ** -0.5
 
 
 def clock(W):
@@ -54,6 +58,39 @@ def _shown(W, steps=40, dimension=5):
     return np.asarray(rows(np.arange(steps, dtype=np.int32), np.arange(W, dtype=np.int32)))
 
 
+def _seconds(W):
+    """The durations of `clock(W)`, as the twin of events takes them."""
+    left = np.asarray(clock(W).start().left, np.float64)
+    return lambda i, k: left[i]
+
+
+def _local(ours, twin, *, weight=(None, None), merge="mean", parts=(), **rules):
+    """Local steps without a barrier; `ours` and `twin` are the outer rule, `weight` is a pair too."""
+
+    @functools.cache
+    def delivers():
+        waits = {name: rules[name] for name in ("wait", "grace") if name in rules}
+        ticks = events.ticks(events.events(_seconds(8), 8, **rules), _seconds(8), **waits)
+        return [any(event.delivers for event in tick) for tick in itertools.islice(ticks, 40)]
+
+    return Case(
+        make=lambda W: jd.asynchronous_local(
+            MOMENTUM["ours"], ours, clock=clock(W), weight=weight[0], merge=merge, **rules
+        ),
+        twin=lambda W: dict(
+            rules,
+            inner=MOMENTUM["twin"],
+            outer=twin,
+            seconds=_seconds(W),
+            weight=weight[1],
+            merge=merge,
+            parts=parts,
+        ),
+        branch=lambda t: f"case {int(delivers()[t])}",
+        parts=parts,
+    )
+
+
 def _pairs(W):
     return jd.topology.random_matching(W, 3, seed=0)
 
@@ -67,6 +104,24 @@ CASES: dict[str, dict[str, Case]] = {
     "stale_synchronous": {
         "replicated": _served(jd.stale_synchronous, MOMENTUM, bound=2),
         "sharded": _served(jd.stale_synchronous, MOMENTUM, "sharded", bound=1),
+    },
+    "asynchronous_local": {
+        "delayed momentum": _local(
+            jd.delayed_nesterov(0.2, 0.5, every=3),
+            twins.delayed_nesterov(0.2, 0.5, 3),
+            local_steps=2,
+        ),
+        "a buffer": _local(*NESTEROV, local_steps=2, buffer=3, weight=FADING),
+        "a quorum": _local(*NESTEROV, local_steps=2, buffer=3, wait=True),
+        "directions, with grace": _local(
+            *NESTEROV,
+            local_steps=2,
+            buffer=2,
+            grace=0.2,
+            weight=FADING,
+            merge="directions",
+            parts=(2, 3),
+        ),
     },
     "delay_compensated": {
         "replicated": _served(jd.delay_compensated, MOMENTUM, strength=0.1),

@@ -76,11 +76,13 @@ def events(seconds, workers, *, local_steps, buffer=1, wait=False, grace=0.0):
         yield Event(time, i, k, delivers=True, staleness=staleness, outer=outer, begin=again)
 
 
-def _joins(event, tick, seconds, waits):
+def _joins(event, tick, seconds, wait, grace):
     """Whether the event may go into the tick: rules (a) and (b) of ticks."""
     if any(event.time >= e.time + seconds(e.worker, e.step + 1) for e in tick):
         return False
-    return not (waits and any(e.outer and event.time > e.time for e in tick))
+    return not any(
+        (e.delivers if grace else wait and e.outer) and event.time > e.time for e in tick
+    )
 
 
 def ticks(events, seconds, *, wait=False, grace=0.0):
@@ -88,14 +90,15 @@ def ticks(events, seconds, *, wait=False, grace=0.0):
 
     A tick begins with the next event and goes on while (a) the next event is strictly earlier than
     any worker of the tick could end another local step, were it to go on at once, and (b), only if
-    workers wait, it is not later than the first outer step of the tick. Then, if the tick holds a
-    delivery, the events later in time than its last delivery are put back, to begin the next tick.
+    workers wait, it is not later than the first outer step of the tick, with a grace its first
+    delivery. Then, if the tick holds a delivery, the events later in time than its last delivery are put
+    back, to begin the next tick.
     """
     source, put_back = iter(events), []
     while True:
         tick, queue, refused = [], iter(put_back), []
         for event in chain(queue, source):
-            if not _joins(event, tick, seconds, wait or grace > 0):
+            if not _joins(event, tick, seconds, wait, grace):
                 refused = [event, *queue]
                 break
             tick.append(event)

@@ -1,6 +1,7 @@
 """Asynchronous methods: workers at different speeds, with a parameter server or with neighbors."""
 
 from catalogue.entry import Entry
+from jaxdist.algorithms.asynchronous.asynchronous_local import asynchronous_local
 from jaxdist.algorithms.asynchronous.delay_compensated import delay_compensated
 from jaxdist.algorithms.asynchronous.delayed import delayed
 from jaxdist.algorithms.asynchronous.downpour import downpour
@@ -29,6 +30,16 @@ ENTRIES: dict[str, Entry] = {
         sends="as downpour",
         when="workers of different speed, bounded staleness",
         paper="Ho et al. 2013",
+    ),
+    "asynchronous_local": Entry(
+        make=asynchronous_local,
+        tier=2,
+        rule="local steps; when `buffer` have delivered: z += outer(mean weight(staleness) (z_i - x_i))",
+        shared="server params, outer state, buffer, clock",
+        local="params, origin, inner state",
+        sends="size(params) to all, at steps with a delivery",
+        when="workers of different speed on a slow network",
+        paper="arXiv:2401.09135",
     ),
     "delay_compensated": Entry(
         make=delay_compensated,

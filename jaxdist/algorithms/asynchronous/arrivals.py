@@ -80,27 +80,33 @@ def enter(
     # Pushes that arrive before worker j does, and pushes that have arrived when worker j pulls.
     before = (pushes[None] & (tick.rank[None] < tick.rank[:, None])).sum(1, dtype=jnp.int32)
     until = (pushes[None] & (tick.rank[None] <= pull_at[:, None])).sum(1, dtype=jnp.int32)
-    lag = book.version + before - book.pulled
-    bins = jnp.minimum(lag, len(book.staleness) - 1)
-    book = Book(
+    book = counted(book, book.version + before - book.pulled, pushes)._replace(
         times=times,
         version=book.version + pushes.sum(dtype=jnp.int32),
         pulled=jnp.where(pull_at < workers, book.version + until, book.pulled),
-        staleness=book.staleness.at[bins].add(pushes.astype(jnp.int32)),
-        stale=_added(book.stale, jnp.where(pushes, lag, 0).sum().astype(jnp.uint32)),
     )
     order = jnp.argsort(tick.rank).astype(jnp.int32)
     return Turn(order, tick.active.sum(dtype=jnp.int32), pushes, pull_at), book
 
 
-def report(book: Book) -> dict[str, Any]:
-    """The metrics after a step; they cover the whole run so far."""
+def counted(book: Book, staleness: jax.Array, pushes: jax.Array) -> Book:
+    """The record with the staleness, int32 [W], of the workers that push."""
+    bins = jnp.minimum(staleness, len(book.staleness) - 1)
+    return book._replace(
+        staleness=book.staleness.at[bins].add(pushes.astype(jnp.int32)),
+        stale=_added(book.stale, jnp.where(pushes, staleness, 0).sum().astype(jnp.uint32)),
+    )
+
+
+def report(book: Book, pushes: jax.Array | None = None) -> dict[str, Any]:
+    """The metrics after a step, of the whole run so far; `pushes`: their number, unless each is a version."""
     low, high = book.stale.astype(jnp.float32)
+    count = jnp.maximum(book.version if pushes is None else pushes, 1).astype(jnp.float32)
     return {
         "simulated_seconds": book.times.now,
         "server_version": book.version,
         "staleness": book.staleness,
-        "mean_staleness": (low + high * 2.0**32) / jnp.maximum(book.version, 1).astype(jnp.float32),
+        "mean_staleness": (low + high * 2.0**32) / count,
     }
 
 

@@ -99,6 +99,7 @@ class Clock:
         *,
         bound: int | jax.Array | None = None,
         alive: jax.Array | None = None,
+        until: jax.Array | None = None,
     ) -> tuple[Tick, Times]:
         """Advances the simulation until a worker would deliver for the second time.
 
@@ -117,6 +118,7 @@ class Clock:
             all have delivered; None: no worker waits.
           alive: bool [W], which workers are present; None: all. Time stands still for absent workers, and
             the others do not wait for them. With a bound, a returning worker counts as one of the slowest.
+          until: seconds from `times.now`; later deliveries are left to the next tick.
 
         Returns:
           The deliveries, and the next state. If all workers have stopped forever, none delivers and time
@@ -137,6 +139,8 @@ class Clock:
         end = jnp.where(waits, left, after).min()
         first = jnp.where(waits, jnp.inf, left).min()
         active = (left < end) | ((left == first) & ~waits & jnp.isfinite(left))
+        if until is not None:
+            active &= left <= until
         # Workers that deliver come first in this order, so their places are their ranks.
         place = jnp.argsort(jnp.argsort(left, stable=True), stable=True).astype(jnp.int32)
         rank = jnp.where(active, place, self.size)

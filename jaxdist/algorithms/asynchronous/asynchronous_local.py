@@ -1,0 +1,282 @@
+"""Local steps without a barrier: workers deliver when they are done; a server steps when enough have."""
+
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple, Never
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+from jax import lax
+
+from jaxdist import worker
+from jaxdist.algorithms.asynchronous import arrivals, deliveries, merging
+from jaxdist.algorithms.asynchronous.deliveries import Events, Progress, Rules
+from jaxdist.algorithms.asynchronous.merging import Merge, Sums
+from jaxdist.algorithms.asynchronous.stale_workers import check_clock
+from jaxdist.algorithms.base import (
+    Algorithm,
+    Params,
+    PyTree,
+    Resize,
+    State,
+    apply,
+    check_rule,
+    local_init,
+    refuse_others,
+)
+from jaxdist.algorithms.local_updates.outer_step import displacement
+from jaxdist.algorithms.occasional import when
+from jaxdist.algorithms.privacy import refuse_private
+from jaxdist.algorithms.resize_rules import averaged
+from jaxdist.arguments import check_choice, check_function, check_number, check_period
+from jaxdist.errors import Refused
+from jaxdist.reduction import mean_bytes
+from jaxdist.simulation.clock import Clock
+from jaxdist.worker import buckets
+
+Weight = Callable[[jax.Array], Any]
+
+
+class AsynchronousShared(NamedTuple):
+    """The state that all workers share.
+
+    Attributes:
+      params: z, the parameters of the server.
+      outer: the state of the outer rule.
+      buffer: the sums of the deliveries since the last outer step.
+      progress: where all workers are.
+    """
+
+    params: Params
+    outer: PyTree
+    buffer: Sums
+    progress: Progress
+
+
+class AsynchronousLocal(NamedTuple):
+    """The state of one worker.
+
+    Attributes:
+      params: x_i, like the parameters.
+      origin: z_i, the parameters of the server at which it began.
+      inner: the state of the optax rule.
+    """
+
+    params: Params
+    origin: Params
+    inner: PyTree
+
+
+def asynchronous_local(
+    inner: optax.GradientTransformation,
+    outer: optax.GradientTransformation,
+    *others: Never,
+    clock: Clock,
+    local_steps: int | Sequence[int],
+    buffer: int = 1,
+    wait: bool = False,
+    grace: float = 0.0,
+    weight: Weight | None = None,
+    merge: Merge = "mean",
+) -> Algorithm:
+    """DiLoCo in which nobody waits for the slowest: Async Local-SGD, FedAsync, FedBuff, or a quorum.
+
+    With z the parameters of a server, and s_i the outer steps since worker i began,
+
+        z_i = x_i = z                                   worker i begins
+        x_i <- x_i + u_i                                local_steps times; the state of inner stays
+        d_i = z_i - x_i                                 it delivers; in order of arrival, ties by index
+        z  <- z + outer(1/n sum_i weight(s_i) d_i)      when `buffer` deliveries are there; n with the grace
+
+    FedAsync is `buffer=1`, FedBuff a larger one, and a quorum that with `wait=True`. `buffer=W` with
+    `wait=True` is `diloco` at the pace of its slowest worker. A momentum in `outer` that moves at every
+    delivery overshoots: with `buffer=1` write `jd.delayed_nesterov(0.7, 0.9, every=W)`. Real jobs do the same
+    by `jd.Joint(..., quorum=K, round_seconds=S)`.
+
+    A step of the trainer is one tick of the clock, as in `downpour`: each worker ends at most one local step.
+    A tick with deliveries ends with the last of them. The metrics cover the run so far: `simulated_seconds`,
+    `outer_steps`, `deliveries`, `mean_staleness`, and `staleness`, int32 [4 W], a histogram whose last entry
+    counts everything beyond.
+
+    Args:
+      inner: the local rule. It never communicates; its state stays on the worker.
+      outer: the rule of the server for the displacement.
+      others: must be empty; the error for a topology names a method that takes one.
+      clock: how long each worker's local steps take; its size is the number of workers.
+      local_steps: from one delivery to the next: one number, or one for each worker (`jd.steps_by_speed`).
+      buffer: the number of deliveries for an outer step.
+      wait: whether who has delivered waits for the outer step, and begins from its result. If not, it begins
+        at once, from z as it is after its delivery. Nobody waits for workers that are absent (`jd.faulty`).
+      grace: seconds; deliveries that come at most so much later than the one that filled the buffer are taken
+        in too, and the outer step follows the last of them. Above 0, workers wait.
+      weight: `weight(staleness)` -> a number, for example `jd.polynomial(0.5)`; None: 1.
+      merge: `"mean"` as above, or `"directions"`: for each leaf the weighted mean of the norms, in the
+        direction of the weighted mean of the unit vectors; leaves with "embed" in their path get the weighted
+        mean. Its steps are up to sqrt(W) times as long: tune the outer rate anew.
+
+    Returns:
+      An `Algorithm`. shared: `AsynchronousShared`. local: `AsynchronousLocal`.
+
+    Raises:
+      Refused: `clock` is not a clock or has another size, a number is out of range, workers wait for more
+        deliveries than there are workers, or `inner` or `outer` is not an optax rule.
+
+    Communication:
+      A real worker would send size(params) bytes at each of its deliveries. The simulation sends more: at
+      each step with any delivery one all-gather of size(params) bytes, in at least float32, which needs
+      W size(params) bytes of memory on every device. No communication in between, or for the readout.
+
+    Example:
+      Four workers, the last one four times slower, so that it takes a quarter of the steps:
+
+      >>> import jaxdist as jd
+      >>> loss = lambda x, target, key: (jnp.sum((x - target) ** 2), {})
+      >>> clock = jd.clock.speeds([1.0, 1.0, 1.0, 0.25])
+      >>> algorithm = jd.asynchronous_local(
+      ...     optax.sgd(0.01),
+      ...     jd.delayed_nesterov(0.7, 0.5, every=4),
+      ...     clock=clock,
+      ...     local_steps=jd.steps_by_speed(8, clock),
+      ... )
+      >>> trainer = jd.execute(algorithm, loss, workers=4)
+      >>> state, metrics = trainer.steps(trainer.init(jnp.zeros(())), jnp.tile(jnp.arange(4.0), (400, 1)))
+      >>> print(f"{trainer.readout(state):.1f} after {metrics['outer_steps'][-1]} outer steps")
+      1.2 after 200 outer steps
+
+      Its target, 3, counts a quarter as much: the mean weighted by steps is 15/13.
+
+    References:
+      Liu et al., Asynchronous Local-SGD Training for Language Modeling, 2024. arXiv:2401.09135
+      Xie, Koyejo, Gupta, Asynchronous Federated Optimization, 2019. arXiv:1903.03934
+      Nguyen et al., Federated Learning with Buffered Asynchronous Aggregation, 2022. arXiv:2106.06639
+      Decoupled DiLoCo, 2026. arXiv:2604.21428 (the quorum, and the merge of directions)
+    """
+    refuse_others("asynchronous_local", others)
+    check_rule("inner", inner)
+    check_rule("outer", outer)
+    check_clock("asynchronous_local", clock)
+    check_number("grace", grace, write="grace=0.5, in seconds")
+    check_choice("merge", merge, Merge)
+    if weight is not None:
+        check_function("weight", weight, "staleness")
+    buffer, wait = check_period("buffer", buffer), bool(wait or grace)
+    if wait and buffer > clock.size:
+        raise Refused(
+            f"buffer={buffer} with {clock.size} workers that wait for the outer step, which would never "
+            f"come; write buffer={clock.size} or less"
+        )
+    rules = Rules(clock, _of_each(local_steps, clock.size), buffer, wait, float(grace))
+    return _algorithm(inner, outer, rules, weight or (lambda staleness: 1.0), merge)
+
+
+def _of_each(local_steps: Any, workers: int) -> tuple[int, ...]:
+    """The local steps of each worker."""
+    given = np.asarray(local_steps).tolist() if np.ndim(local_steps) else [local_steps] * workers
+    if len(given) != workers:
+        raise Refused(
+            f"local_steps has {len(given)} numbers and the clock times {workers} workers: expected one "
+            "number, or one for each worker; write local_steps=jd.steps_by_speed(20, clock)"
+        )
+    return tuple(check_period("local_steps", steps) for steps in given)
+
+
+def _algorithm(
+    inner: optax.GradientTransformation,
+    outer: optax.GradientTransformation,
+    rules: Rules,
+    weight: Weight,
+    merge: Merge,
+) -> Algorithm:
+    delivers = deliveries.foreseen(rules)
+
+    def init(params: Params) -> State:
+        arrivals.check_size(rules.clock)
+        inner_state, outer_state = local_init(inner, params), outer.init(params)
+        refuse_private("asynchronous_local", inner_state, outer_state)
+        progress = deliveries.start(rules.clock)
+        shared = AsynchronousShared(params, outer_state, merging.empty(params, merge), progress)
+        return State(jnp.int32(0), shared, AsynchronousLocal(params, params, inner_state))
+
+    def active(state: State) -> jax.Array:
+        steps = deliveries.advance(rules, state.shared.progress, worker.alive())[0].active
+        # If nobody steps, all report their loss, so that its mean is defined.
+        return (steps | ~steps.any())[worker.index()]
+
+    def update(grads, state: State, *, key, **loss) -> State:
+        events, progress = deliveries.advance(rules, state.shared.progress, worker.alive())
+        local = state.local
+        x, inner_state = apply(inner, grads, local.inner, local.params, **loss)
+        stepped = AsynchronousLocal(x, local.origin, inner_state)
+        local = worker.vary(optax.tree.where(events.active[worker.index()], stepped, local))
+        shared, local = when(
+            events.turns > 0,
+            lambda rooms: _served(outer, weight, merge, events, *rooms),
+            (state.shared._replace(progress=progress), local),
+        )
+        return State(state.step + 1, shared, local)
+
+    def report(state: State) -> dict[str, Any]:
+        book = state.shared.progress.book
+        count = book.staleness.sum(dtype=jnp.int32)
+        return {**arrivals.report(book, count), "outer_steps": book.version, "deliveries": count}
+
+    def resized(state: State, fresh: State) -> State:
+        old, new = state.shared.progress, fresh.shared.progress
+        book = arrivals.reopen(rules.clock, old.book, new.book)
+        book = book._replace(version=old.book.version, pulled=book.pulled + old.book.version)
+        shared = state.shared._replace(progress=new._replace(book=book, buffered=old.buffered))
+        local = fresh.local._replace(inner=averaged(state.local.inner, fresh.local.inner))
+        return State(state.step, shared, local)
+
+    return Algorithm(
+        name="asynchronous_local",
+        init=init,
+        gradient_at=lambda state: state.local.params,
+        update=update,
+        readout=lambda state: state.shared.params,
+        active=active,
+        bytes_per_step=lambda params, step: mean_bytes(params) * delivers(step),
+        report=report,
+        resize=Resize(
+            resized,
+            "the server, its buffer and simulated time are kept; every worker begins at the server's "
+            "parameters with the workers' mean optimizer state, and steps that were not delivered are lost",
+        ),
+        rooms=(AsynchronousShared, AsynchronousLocal),
+    )
+
+
+def _served(
+    outer: optax.GradientTransformation,
+    weight: Weight,
+    merge: Merge,
+    events: Events,
+    shared: AsynchronousShared,
+    local: AsynchronousLocal,
+) -> tuple[AsynchronousShared, AsynchronousLocal]:
+    """Both parts of the state after the server has taken the deliveries of a tick, one after the other."""
+    buffers, restore = buckets.pack(displacement(local.origin, local.params))
+    everyones, begins = worker.all_gather(buffers), events.begins[worker.index()]
+    order = jnp.argsort(events.turn)
+
+    def add(i: jax.Array, sums: Sums) -> Sums:
+        d = restore([lax.dynamic_index_in_dim(rows, i, keepdims=False) for rows in everyones])
+        staleness = events.staleness[i].astype(sums.divisor.dtype)
+        return merging.added(sums, d, jnp.asarray(weight(staleness)), merge)
+
+    def step(shared: AsynchronousShared) -> AsynchronousShared:
+        z, d = shared.params, merging.merged(shared.buffer, merge)
+        d = jax.tree.map(lambda d, z: d.astype(z.dtype), d, z)
+        z, outer_state = apply(outer, d, shared.outer, z)
+        return AsynchronousShared(z, outer_state, merging.empty(z, merge), shared.progress)
+
+    def turn(k: jax.Array, carry: tuple[AsynchronousShared, Params]) -> Any:
+        (shared, origin), i = carry, order[k]
+        sums = when(events.turn[i] == k, lambda sums: add(i, sums), shared.buffer)
+        shared = when(events.steps[k], step, shared._replace(buffer=sums))
+        return shared, worker.vary(optax.tree.where(begins == k, shared.params, origin))
+
+    shared, origin = lax.fori_loop(0, events.turns, turn, (shared, local.origin))
+    x = optax.tree.where(begins < events.turns, origin, local.params)
+    return shared, worker.vary(AsynchronousLocal(x, origin, local.inner))

@@ -1,0 +1,83 @@
+"""How a server merges the displacements in its buffer into one: by their mean, or by their directions."""
+
+from typing import Literal, NamedTuple
+
+import jax
+import jax.numpy as jnp
+
+from jaxdist.algorithms.base import Params, PyTree, widest
+from jaxdist.worker.precision import widened
+
+Merge = Literal["mean", "directions"]
+LEAST_NORM = 1e-12
+
+
+class Sums(NamedTuple):
+    """The deliveries in a buffer, in at least float32.
+
+    Attributes:
+      vectors: like the parameters: the weighted sum of the displacements, or of their directions.
+      lengths: for each leaf the weighted sum of their norms. Empty for the mean.
+      divisor: their number, or for directions the sum of their weights.
+    """
+
+    vectors: PyTree
+    lengths: PyTree
+    divisor: jax.Array
+
+
+def empty(params: Params, merge: Merge) -> Sums:
+    """The sums of no deliveries."""
+    vectors = jax.tree.map(jnp.zeros_like, widened(params))
+    lengths = jax.tree.map(lambda x: jnp.zeros((), x.dtype), vectors)
+    return Sums(vectors, () if merge == "mean" else lengths, jnp.zeros((), widest(params)))
+
+
+def added(sums: Sums, d: PyTree, weight: jax.Array, merge: Merge) -> Sums:
+    """The sums with one more displacement."""
+
+    def add(total: jax.Array, x: jax.Array) -> jax.Array:
+        return total + weight.astype(x.dtype) * x
+
+    if merge == "mean":
+        return Sums(jax.tree.map(add, sums.vectors, d), (), sums.divisor + 1)
+    directions = jax.tree.map_with_path(lambda path, x: x if _is_embedding(path) else _unit(x), d)
+    return Sums(
+        jax.tree.map(add, sums.vectors, directions),
+        jax.tree.map(add, sums.lengths, jax.tree.map(_norm, d)),
+        sums.divisor + weight.astype(sums.divisor.dtype),
+    )
+
+
+def merged(sums: Sums, merge: Merge) -> PyTree:
+    """The displacement of all deliveries in the sums.
+
+    >>> sums = empty(jnp.zeros(2), "directions")
+    >>> for d in ([3.0, 0.0], [0.0, 1.0]):
+    ...     sums = added(sums, jnp.array(d), jnp.float32(1), "directions")
+    >>> [round(x, 3) for x in merged(sums, "directions").tolist()]
+    [1.414, 1.414]
+    """
+
+    def mean(total: jax.Array) -> jax.Array:
+        return total / jnp.where(sums.divisor > 0, sums.divisor, 1).astype(total.dtype)
+
+    if merge == "mean":
+        return jax.tree.map(mean, sums.vectors)
+    return jax.tree.map_with_path(
+        lambda path, u, r: mean(u) if _is_embedding(path) else mean(r) * _unit(mean(u)),
+        sums.vectors,
+        sums.lengths,
+    )
+
+
+def _is_embedding(path: jax.tree_util.KeyPath) -> bool:
+    return "embed" in jax.tree_util.keystr(path).lower()
+
+
+def _norm(x: jax.Array) -> jax.Array:
+    return jnp.sqrt(jnp.square(x).sum())
+
+
+def _unit(x: jax.Array) -> jax.Array:
+    return x / jnp.maximum(_norm(x), LEAST_NORM)

@@ -1,0 +1,132 @@
+"""Cures for stale deliveries: less weight, fewer steps for slow workers, and a momentum that waits.
+
+Xie, Koyejo, Gupta, Asynchronous Federated Optimization, 2019. arXiv:1903.03934
+Liu et al., Asynchronous Local-SGD Training for Language Modeling, 2024. arXiv:2401.09135
+"""
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+from jax import lax
+
+from jaxdist.algorithms.asynchronous.stale_workers import check_clock
+from jaxdist.arguments import check_fraction, check_number, check_period
+from jaxdist.simulation.clock.base import Clock, duration
+
+# The speed of a worker is the mean of so many of its first steps.
+SAMPLED_STEPS = 1024
+# Durations are float32: a third of 30 steps must not be 9.
+ROUNDING = 1e-6
+
+
+def polynomial(exponent: float) -> Callable[[Any], Any]:
+    """The weight (1 + staleness)^-exponent, for `jd.asynchronous_local`; the paper's exponent is 0.5.
+
+    >>> polynomial(0.5)(3)
+    0.5
+    """
+    check_number("exponent", exponent, write="jd.polynomial(0.5)")
+    return lambda staleness: (1.0 + staleness) ** -exponent
+
+
+def steps_by_speed(local_steps: int, clock: Clock) -> list[int]:
+    """Local steps for each worker, so that all deliver about equally often; for `jd.asynchronous_local`.
+
+    With v_i the steps a second of worker i, in the mean of its first 1,024,
+
+        H_i = max(1, floor(H v_i / max_j v_j))
+
+    Args:
+      local_steps: H, those of the fastest worker.
+      clock: how long each worker's steps take.
+
+    Example:
+      >>> import jaxdist as jd
+      >>> steps_by_speed(30, jd.clock.speeds([3.0, 1.0, 0.01]))
+      [30, 10, 1]
+    """
+    local_steps = check_period("local_steps", local_steps)
+    check_clock("steps_by_speed", clock)
+
+    def step(start: jax.Array, count: jax.Array) -> tuple[jax.Array, jax.Array]:
+        seconds = duration(clock, jnp.broadcast_to(count, start.shape), start)
+        return start + seconds, seconds
+
+    counts = jnp.arange(SAMPLED_STEPS, dtype=jnp.int32)
+    seconds = np.asarray(lax.scan(step, jnp.zeros(clock.size), counts)[1], np.float64).T
+    ended = np.isfinite(seconds)  # a worker may stop for good
+    speeds = ended.sum(1) / np.where(ended.any(1), seconds.sum(1, where=ended), 1)
+    steps = np.floor(local_steps * speeds / (speeds.max() or 1) * (1 + ROUNDING))
+    return np.clip(steps, 1, local_steps).astype(int).tolist()
+
+
+class DelayedNesterovState(NamedTuple):
+    """The state of `delayed_nesterov`.
+
+    Attributes:
+      gathered: int32 (), the number of deliveries in `total`.
+      total: S, their sum.
+      momentum: m.
+    """
+
+    gathered: jax.Array
+    total: optax.Updates
+    momentum: optax.Updates
+
+
+def delayed_nesterov(
+    learning_rate: float, momentum: float, every: int = 1
+) -> optax.GradientTransformation:
+    """Nesterov's momentum for an outer rule that gets deliveries one by one: it moves once in `every`.
+
+    With a the learning rate, b the momentum, N = `every` and d a delivery,
+
+        z <- z - a d / N;   S <- S + d                      at each delivery
+        m <- b m + S / N;   z <- z - a b m;   S <- 0        at each N-th also
+
+    A momentum that moved at each delivery would be N times too fast, which is what spoils asynchronous
+    DiLoCo. With N = 1 it is `optax.sgd(a, b, nesterov=True)`. Unlike a buffer of N, every delivery reaches
+    the workers at once. Algorithm 3 of arXiv:2401.09135, with c = 0.
+
+    Args:
+      learning_rate: a; that of `jd.diloco` is a good start.
+      momentum: b, at least 0 and below 1.
+      every: N, usually the number of workers.
+
+    Example:
+      >>> rule, z = delayed_nesterov(1.0, 0.9, every=3), jnp.zeros(())
+      >>> state = rule.init(z)
+      >>> for _ in range(3):
+      ...     update, state = rule.update(jnp.ones(()), state)
+      ...     print(f"{(z := z + update):.3f}")
+      -0.333
+      -0.667
+      -1.900
+    """
+    check_number("learning_rate", learning_rate, write="jd.delayed_nesterov(0.7, 0.9, every=4)")
+    check_fraction("momentum", momentum)
+    every = check_period("every", every)
+
+    def init(params: optax.Params) -> DelayedNesterovState:
+        zeros = optax.tree.zeros_like
+        return DelayedNesterovState(jnp.int32(0), zeros(params), zeros(params))
+
+    def update(updates: Any, state: Any, params: Any = None) -> tuple[Any, DelayedNesterovState]:
+        is_due = state.gathered + 1 == every
+        total = jax.tree.map(jnp.add, state.total, updates)
+        moments = jax.tree.map(
+            lambda m, s: jnp.where(is_due, momentum * m + s / every, m), state.momentum, total
+        )
+        updates = jax.tree.map(
+            lambda d, m: -learning_rate * (d / every + jnp.where(is_due, momentum * m, 0)),
+            updates,
+            moments,
+        )
+        total = jax.tree.map(lambda s: jnp.where(is_due, 0, s), total)
+        return updates, DelayedNesterovState((state.gathered + 1) % every, total, moments)
+
+    return optax.GradientTransformation(init, update)
