@@ -55,6 +55,7 @@ from .algorithms.local_updates.fedadam import fedadam as fedadam
 from .algorithms.local_updates.federated import federated as federated
 from .algorithms.local_updates.federated_corrections import fedprox as fedprox
 from .algorithms.local_updates.federated_corrections import scaffold as scaffold
+from .algorithms.local_updates.fragments import layers as layers
 from .algorithms.local_updates.local_sgd import local_sgd as local_sgd
 from .algorithms.local_updates.slow_momentum import slow_momentum as slow_momentum
 from .algorithms.local_updates.streaming_diloco import streaming_diloco as streaming_diloco

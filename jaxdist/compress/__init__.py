@@ -6,6 +6,7 @@ import jax.numpy as jnp
 
 from jaxdist.compress.base import Compressor as Compressor
 from jaxdist.compress.base import contractive as contractive
+from jaxdist.compress.chunked import chunked_top_k as chunked_top_k
 from jaxdist.compress.feedback import Feedback as Feedback
 from jaxdist.compress.feedback import PowerSGD as PowerSGD
 from jaxdist.compress.feedback import ef21 as ef21
@@ -34,6 +35,8 @@ CATALOGUE: dict[str, Callable[[], Compressor]] = {
     "sign": sign,
     "top_k": lambda: top_k(0.3),
     "random_k": lambda: random_k(0.3),
+    "chunked_top_k": lambda: chunked_top_k(2, chunk=5),
+    "chunked_top_k of 2 bits": lambda: chunked_top_k(3, chunk=8, bits=2),
     "dct_top_k": lambda: dct_top_k(2, chunk=4),
     "dct_top_k of blocks": lambda: dct_top_k(2, chunk=(2, 4)),
 }

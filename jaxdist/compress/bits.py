@@ -1,4 +1,4 @@
-"""Packs small integers into bytes, 8, 4 or 2 per byte."""
+"""Packs small integers into bytes."""
 
 import jax
 import jax.numpy as jnp
@@ -21,7 +21,7 @@ def pack(values: jax.Array, *, bits: int) -> jax.Array:
       Array([1, 1], dtype=uint8)
     """
     each = 8 // bits
-    rows = jnp.pad(values, (0, -values.size % each)).reshape(-1, each)
+    rows = jnp.pad(values, (0, -values.size % each)).reshape(-(-values.size // each), each)
     return jnp.bitwise_or.reduce(rows << _shifts(bits), axis=1)
 
 
@@ -38,3 +38,21 @@ def unpack(packed: jax.Array, *, bits: int, size: int) -> jax.Array:
 def _shifts(bits: int) -> jax.Array:
     # XLA on CPU computes numbers from 0 to 7 much faster than it looks them up in a constant.
     return lax.iota(jnp.uint8, 8 // bits)[None] * np.uint8(bits)
+
+
+def pack_wide(values: jax.Array, *, bits: int) -> jax.Array:
+    """`pack` for any number of bits up to 32, without a gap between two integers.
+
+    Example:
+      >>> packed = pack_wide(jnp.array([4095, 1]), bits=12)
+      >>> packed.tolist(), unpack_wide(packed, bits=12, size=2).tolist()
+      ([255, 31, 0], [4095, 1])
+    """
+    digits = (values.astype(jnp.uint32)[:, None] >> lax.iota(jnp.uint32, bits)[None]) & 1
+    return pack(digits.astype(jnp.uint8).ravel(), bits=1)
+
+
+def unpack_wide(packed: jax.Array, *, bits: int, size: int) -> jax.Array:
+    """The inverse of `pack_wide`: int32 [size]."""
+    digits = unpack(packed, bits=1, size=size * bits).reshape(size, bits).astype(jnp.int32)
+    return (digits << lax.iota(jnp.int32, bits)[None]).sum(1, dtype=jnp.int32)

@@ -10,7 +10,7 @@ Compression, NeurIPS 2019. arXiv:1905.13727
 from collections.abc import Callable
 from typing import Any, Literal, NamedTuple
 
-from jaxdist.arguments import check_integer
+from jaxdist.arguments import check_integer, is_probability
 from jaxdist.compress.base import Compressor, PyTree, check_compressor, contractive
 from jaxdist.errors import Refused
 
@@ -25,12 +25,14 @@ class Feedback(NamedTuple):
       compressor: the contractive compressor of the messages.
       rule: the kind of error feedback.
       learning_rate: the schedule by which the residual is rescaled, see `error_feedback`.
+      decay: the factor by which the residual shrinks from one message to the next.
     """
 
     name: str
     compressor: Compressor
     rule: Literal["error_feedback", "ef21"]
     learning_rate: Schedule | None = None
+    decay: float = 1.0
 
     def __repr__(self) -> str:
         return self.name
@@ -40,14 +42,16 @@ class Feedback(NamedTuple):
         return self.compressor.bytes(like)
 
 
-def error_feedback(compressor: Compressor, *, learning_rate: Schedule | None = None) -> Feedback:
+def error_feedback(
+    compressor: Compressor, *, learning_rate: Schedule | None = None, decay: float = 1.0
+) -> Feedback:
     """Error feedback: the compression error of one message is added to the next.
 
-        p = x + e;   sent = C(p);   e' = p - sent
+        p = x + decay e;   sent = C(p);   e' = p - sent
 
-    so that nothing is lost, only delayed. An unbiased C is scaled to C / (1 + error), because otherwise the
-    residual e may grow without bound. If the mean is compressed too (see `jd.all_reduce`), that compression
-    has its own residual.
+    so that without decay nothing is lost, only delayed. An unbiased C is scaled to C / (1 + error), because
+    otherwise the residual e may grow without bound. If the mean is compressed too (see `jd.all_reduce`), that
+    compression has its own residual.
 
     In `jd.all_reduce` the residual is in units of gradients, and the learning rate is applied later, by
     `inner`. The error of a step with a large learning rate would then be applied with a later, smaller one.
@@ -61,6 +65,8 @@ def error_feedback(compressor: Compressor, *, learning_rate: Schedule | None = N
     Args:
       compressor: compresses the messages.
       learning_rate: the schedule of the rule that gets the mean; None: constant.
+      decay: from 0 to 1. Below 1 old errors fade, and the residual acts as a momentum: SparseLoCo
+        (arXiv:2508.15706) has 0.95, `jd.compress.chunked_top_k` and no other outer momentum.
 
     Example:
       >>> from jaxdist import compress
@@ -69,8 +75,10 @@ def error_feedback(compressor: Compressor, *, learning_rate: Schedule | None = N
     """
     check_compressor("jd.compress.error_feedback", compressor)
     _check_schedule("error_feedback", learning_rate)
-    name = f"error_feedback({compressor!r})"
-    return Feedback(name, contractive(compressor), "error_feedback", learning_rate)
+    if not is_probability(decay):
+        raise Refused(f"decay={decay!r}: expected a number from 0 to 1; write decay=0.95")
+    name = f"error_feedback({compressor!r}{'' if decay == 1 else f', decay={decay:g}'})"
+    return Feedback(name, contractive(compressor), "error_feedback", learning_rate, float(decay))
 
 
 def ef21(compressor: Compressor) -> Feedback:

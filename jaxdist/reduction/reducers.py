@@ -4,6 +4,7 @@ from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
+import optax
 
 from jaxdist import worker
 from jaxdist.compress.base import Compressor
@@ -84,6 +85,8 @@ def _remembering(how: Feedback) -> Reducer:
             out = known
         else:
             kept, second = rescaled(how.learning_rate, step, (kept, second), remembered=remembered)
+            if how.decay != 1:
+                kept, second = optax.tree.scale(how.decay, (kept, second))
             target = jax.tree.map(lambda x, e: x.astype(e.dtype) + e, tree, kept)
             new = average(target, compressor, key=key, residual=second)
             kept = jax.tree.map(jnp.subtract, target, new.decoded)

@@ -1,5 +1,6 @@
 """Describes which workers wait for each other in a synchronous method, to simulate its time."""
 
+import math
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -65,6 +66,37 @@ def everyone(
         return Exchange(None, seconds, gathers) if meets else None
 
     return Synchronization(exchange, period, start)
+
+
+def groups(count: int, *, period: int) -> Synchronization:
+    """Workers wait for the slowest of their group, then for its all-reduce.
+
+    Args:
+      count: the number of equal groups of workers with neighboring indices.
+      period: number of steps between all-reduces; the first is at the end of step period - 1.
+    """
+
+    def exchange(step: int, workers: int) -> Exchange | None:
+        size = workers // count
+
+        def seconds(link: Network, size_bytes: float) -> list[float]:
+            return [network.all_reduce(link, size_bytes, size)] * workers
+
+        if (step + 1) % period:
+            return None
+        firsts = (i - i % size for i in range(workers))
+        return Exchange(tuple(tuple(range(first, first + size)) for first in firsts), seconds)
+
+    return Synchronization(exchange, period)
+
+
+def either(first: Synchronization, second: Synchronization) -> Synchronization:
+    """The exchange of the first at the steps at which it has one, else that of the second."""
+    return Synchronization(
+        lambda step, workers: first.exchange(step, workers) or second.exchange(step, workers),
+        math.lcm(first.period, second.period),
+        max(first.start, second.start),
+    )
 
 
 def server(*, period: int = 1) -> Synchronization:

@@ -27,6 +27,7 @@ from jaxdist.worker.scope import present as present
 from jaxdist.worker.scope import present_count as present_count
 from jaxdist.worker.scope import with_faults as with_faults
 from jaxdist.worker.scope import with_worker_count as with_worker_count
+from jaxdist.worker.sums import group_mean as group_mean
 from jaxdist.worker.sums import integer_mean as integer_mean
 from jaxdist.worker.sums import integer_mean_of as integer_mean_of
 from jaxdist.worker.sums import integer_terms as integer_terms

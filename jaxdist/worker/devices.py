@@ -140,6 +140,14 @@ def sum(x: jax.Array) -> jax.Array:
     return retyped([x])[0]
 
 
+def sum_among(x: jax.Array, count: int) -> jax.Array:
+    """The sum over this device's group; the first `count` devices are one, then the next, and so on."""
+    if count == 1:
+        return x
+    groups = [[*range(first, first + count)] for first in range(0, size(), count)]
+    return lax.psum(x, current().axis, axis_index_groups=groups)
+
+
 def reduce_scatter(x: jax.Array, axis: int) -> jax.Array:
     """The sum over all devices, of which device `d` gets the `d`-th part of an axis."""
     if size() == 1:

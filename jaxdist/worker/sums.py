@@ -1,5 +1,7 @@
 """Sums and means over all workers, accumulated in at least float32."""
 
+import math
+from functools import partial
 from typing import Any
 
 import jax
@@ -11,7 +13,7 @@ from jaxdist.worker import devices
 from jaxdist.worker.collectives import all_to_all, gather
 from jaxdist.worker.lanes import communicate
 from jaxdist.worker.precision import accumulation_dtype
-from jaxdist.worker.scope import alive, count, current, index, present_count
+from jaxdist.worker.scope import alive, count, current, index, present, present_count
 
 PyTree = Any
 
@@ -45,6 +47,39 @@ def mean(tree: PyTree, dtype: Any = None) -> PyTree:
         n = jnp.maximum(workers, 1)
         means = jax.tree.map(lambda x: x / n.astype(x.dtype), totals)
     return jax.tree.map(lambda x, mean: mean.astype(dtype_of(x)), arrays, means)
+
+
+def group_mean(tree: PyTree, groups: int) -> PyTree:
+    """The mean over this worker's group, as in `mean`; it is this worker's own value.
+
+    Args:
+      tree: this worker's floating-point arrays.
+      groups: the number of equal groups of workers with neighboring indices; it divides `count()`.
+    """
+    size = count() // groups
+    group = index() // size
+
+    def lanes(block: jax.Array) -> jax.Array:
+        # So many devices hold whole groups. Each adds its lanes into a row for each of these groups.
+        unit = math.lcm(size, len(block)) // len(block)
+        run = math.gcd(size, len(block))  # lanes that are certainly in one group
+        runs = jax.vmap(ordered_sum)(block.reshape(-1, run, *block.shape[1:]))
+        row = (
+            (devices.index() % unit) * len(block) + jnp.arange(len(block), dtype=jnp.int32)
+        ) // size
+        rows = jax.ops.segment_sum(runs, row[::run], unit * len(block) // size)
+        return devices.sum_among(rows, unit)[row]
+
+    terms = jax.tree.map(lambda x: _present_term(x.astype(accumulation_dtype(x.dtype))), tree)
+    if current().reproducible:
+        totals = jax.tree.map(
+            lambda x: ordered_sum(lax.dynamic_slice_in_dim(x, group * size, size)), gather(terms)
+        )
+    else:
+        plain = partial(devices.sum_among, count=size)
+        totals = communicate("group_mean", terms, plain=plain, lanes=lanes, shape=lambda x: x)
+    members = jnp.maximum(present().reshape(groups, size).sum(1)[group], 1)
+    return jax.tree.map(lambda x, t: (t / members.astype(t.dtype)).astype(x.dtype), tree, totals)
 
 
 def integer_mean(x: jax.Array, *, active: jax.Array | None = None) -> jax.Array:

@@ -42,7 +42,8 @@ REFUSED = {
     ("relay", "chain"): r"jd.gossip\(rule, topology\)",
     ("relay", "star"): r"jd.gossip\(rule, topology\)",
 }
-GOES_ON = [case for case in cases.ALL if case not in REFUSED]
+# The others alone would be in other groups: see test_groups.py.
+GOES_ON = [case for case in cases.ALL if case not in [*REFUSED, ("local_sgd", "in groups")]]
 # Of the ways in which a method can count who is not there: a number of workers in a formula, draws of
 # clients, messages to neighbors.
 BY_DEFAULT = [

@@ -11,6 +11,7 @@ import pytest
 from trajectories import mesh_of, problem, trajectory
 
 import jaxdist as jd
+from jaxdist.algorithms.base import bytes_sent
 
 
 @pytest.mark.medium
@@ -132,3 +133,46 @@ def test_slow_momentum_takes_no_rounding_errors_into_a_warm_restart(standard_pro
             z, u = z - lr * b * u - d, b * u + (d / lr if lr > 1e-8 else 0)
             x = np.tile(z, (4, 1))
         np.testing.assert_allclose(readouts[t + 1], z, rtol=0, atol=1e-5)
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("delay", cases.sample([0, 1, 2], [2]))
+def test_a_scanned_model_follows_the_unrolled_one(x64, delay):
+    def loss(params, batch, key):
+        x = batch["b"]
+        for layer in params["blocks"]:
+            x = jnp.tanh(layer @ x)
+        return jnp.sum((params["head"] * x - batch["b"]) ** 2), {}
+
+    blocks, data, ends = jax.random.normal(jax.random.key(0), (5, 5, 5)), problem(4), []
+    rules = optax.sgd(0.01, momentum=0.5), optax.sgd(0.7, momentum=0.9, nesterov=True)
+    labels = {"blocks": [0, 1, 0, 1, 0], "head": 0}
+    for layers, fragments in ((blocks, jd.layers("blocks", 2)), ([*blocks], labels)):
+        algorithm = jd.streaming_diloco(
+            *rules, period=4, fragments=fragments, delay=delay, blend=0.3
+        )
+        trainer = jd.execute(algorithm, loss, workers=4, mesh=mesh_of(2))
+        state = trainer.init(params := {"blocks": layers, "head": jnp.ones(5)})
+        for t in range(10):
+            state, _ = trainer.step(state, data.arrays(t))
+        sent = [bytes_sent(algorithm, params, t, workers=4) for t in range(8)]
+        ends.append((np.asarray(trainer.readout(state)["blocks"]), sent))
+    np.testing.assert_allclose(ends[0][0], ends[1][0], rtol=0, atol=1e-12)
+    assert ends[0][1] == ends[1][1]
+    assert {*ends[0][1]} == {0, 8 * (3 * 25 + 5), 8 * 2 * 25}
+    assert (np.abs(ends[0][0] - blocks).max((1, 2)) > 1e-3).all()
+
+
+@pytest.mark.parametrize(
+    ("fragments", "words"),
+    [
+        (("block", 2), "no parameter has this prefix"),
+        (("blocks", 4), r"blocks/w has the shape \(3, 2\)"),
+    ],
+)
+def test_layers_that_are_not_there_are_refused(fragments, words):
+    algorithm = jd.streaming_diloco(
+        optax.sgd(0.1), optax.sgd(1.0), period=4, fragments=jd.layers(*fragments)
+    )
+    with pytest.raises(jd.Refused, match=words):
+        jd.execute(algorithm, cases.loss, workers=2).init({"blocks": {"w": jnp.ones((3, 2))}})

@@ -3,7 +3,7 @@
 import numpy as np
 import optax
 import twins
-from twins.compressed import ef21, error_feedback, gathered, top
+from twins.compressed import ef21, error_feedback, gathered, in_chunks, top
 
 import jaxdist as jd
 from cases.base import Case
@@ -113,6 +113,18 @@ CASES: dict[str, dict[str, Case]] = {
             twin=lambda W: dict(inner=twins.momentum(0.1, 0.5), period=3, start=4),
             branch=lambda t: (f"case {int(t < 4)}", f"case {int((t + 1) % 3 == 0)}"),
         ),
+        "in groups": Case(
+            make=lambda W: jd.local_sgd(
+                optax.sgd(0.1, momentum=0.5), period=(2, 6), groups=2 - W % 2
+            ),
+            twin=lambda W: dict(inner=twins.momentum(0.1, 0.5), period=(2, 6), groups=2 - W % 2),
+            branch=lambda t: (f"case {int(t % 6 in (1, 3))}", _every(6)(t)),
+        ),
+        "memory apart": Case(
+            make=lambda W: jd.local_sgd(optax.sgd(0.1, momentum=0.5), period=2, memory_period=3),
+            twin=lambda W: dict(inner=twins.momentum(0.1, 0.5), period=2, memory_period=3),
+            branch=lambda t: (_every(2)(t), _every(3)(t)),
+        ),
     },
     "diloco": {
         "nesterov": Case(
@@ -139,6 +151,23 @@ CASES: dict[str, dict[str, Case]] = {
             ),
             branch=lambda t: f"case {int((t + 1) % 2 == 0)}",
         ),
+        "sparse, with decayed feedback": Case(
+            make=lambda W: jd.diloco(
+                optax.sgd(0.1),
+                optax.sgd(1.0),
+                period=2,
+                compressor=jd.compress.error_feedback(
+                    jd.compress.chunked_top_k(1, chunk=3), decay=0.8
+                ),
+            ),
+            twin=lambda W: dict(
+                inner=twins.sgd(0.1),
+                outer=twins.sgd(1.0),
+                period=2,
+                mean=error_feedback(gathered(in_chunks(top(1), 3)), decay=0.8),
+            ),
+            branch=_every(2),
+        ),
     },
     "streaming_diloco": {
         "late, blended": _streaming(2, [[0, 3, 4], [1, 2]], delay=2, blend=0.4),
@@ -146,6 +175,7 @@ CASES: dict[str, dict[str, Case]] = {
         "a fragment a step, by label": _streaming(
             ["b", "a", "b"], [[1, 2], [0, 3, 4]], period=2, delay=1, blend=0.5
         ),
+        "through layers": _streaming(jd.layers("1", 2), [[0, 1], [2, 3, 4]], delay=2, blend=0.4),
         "late, error feedback of top_k": _streaming(
             3,
             [[0], [1, 2], [3, 4]],

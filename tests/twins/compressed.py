@@ -24,6 +24,13 @@ def top(k):
     return compress
 
 
+def in_chunks(compress, chunk):
+    """The compressor on every chunk by itself; the last one is shorter. (Sarfi et al. 2025.)"""
+    return lambda v: np.concatenate(
+        [compress(v[at : at + chunk]) for at in range(0, len(v), chunk)]
+    )
+
+
 def scaled_sign(v):
     """The signs, sign(0) = 1, times |v|_1 / n. (Karimireddy et al. 2019.)"""
     return np.where(v >= 0, 1.0, -1.0) * np.abs(v).sum() / v.size
@@ -77,10 +84,10 @@ def plain(average):
     return lambda W, n: lambda G, r=1.0: average(G, None)[0]
 
 
-def error_feedback(average):
+def error_feedback(average, decay=1.0):
     """p = g + r e; send C(p); e = p - C(p). (Karimireddy et al. 2019; second residual: Tang et al.)
 
-    r = 1, or what a changed learning rate makes of both residuals.
+    r = decay, times what a changed learning rate makes of both residuals.
     """
 
     def begin_mean(W, n):
@@ -88,8 +95,8 @@ def error_feedback(average):
 
         def mean(G, r=1.0):
             nonlocal e, second
-            p = G + r * e
-            m, sent, second = average(p, r * second)
+            p = G + decay * r * e
+            m, sent, second = average(p, decay * r * second)
             e = p - sent
             return m
 

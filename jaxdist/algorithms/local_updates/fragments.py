@@ -6,6 +6,7 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 import optax
 
 from jaxdist import reduction, worker
@@ -13,6 +14,7 @@ from jaxdist.algorithms.base import Params, PyTree, apply
 from jaxdist.algorithms.elementwise import UNFIT
 from jaxdist.algorithms.local_updates.outer_step import displacement
 from jaxdist.algorithms.occasional import when
+from jaxdist.arguments import check_count
 from jaxdist.errors import Refused
 from jaxdist.worker.shapes import shapes_of
 
@@ -78,20 +80,57 @@ def in_turn(which: Any, count: int, step: Callable[[int, Any], Any], rooms: Any)
     return rooms
 
 
-def groups(params: Params, fragments: int | PyTree) -> list[list[int]]:
-    """The indices of the leaves, in the order of `jax.tree.leaves`, that belong to each fragment.
+class Layers(NamedTuple):
+    """Fragments that cut through stacked layers; made by `layers`."""
 
-    >>> groups({"a": 1.0, "b": 2.0, "c": 3.0}, 2)
+    path_prefix: str
+    parts: int
+
+
+def layers(path_prefix: str, parts: int) -> Layers:
+    """Fragments of `jd.streaming_diloco` for a model that scans over layers, so that a leaf holds them all.
+
+    Of the leaves under the prefix, whose first axis counts layers, layer l belongs to fragment l mod `parts`.
+    Of the other leaves, in the order of `jax.tree.leaves`, number l does. An unrolled model with these labels
+    follows the same trajectory.
+
+    Args:
+      path_prefix: the keys that lead to the stacked layers: "params/blocks". "": all leaves are stacked.
+      parts: the number of fragments.
+
+    Example:
+      >>> import jaxdist as jd
+      >>> fragments = jd.layers("blocks", 2)
+      >>> algorithm = jd.streaming_diloco(optax.sgd(0.1), optax.sgd(0.7), period=4, fragments=fragments)
+    """
+    if not isinstance(path_prefix, str):
+        raise Refused(f'path_prefix={path_prefix!r}: expected text; write jd.layers("blocks", 4)')
+    return Layers(path_prefix.strip("/"), check_count("parts", parts))
+
+
+class Piece(NamedTuple):
+    """What a fragment has of a leaf: its index in `jax.tree.leaves`, and some layers; None: all of it."""
+
+    leaf: int
+    rows: slice | None = None
+
+
+def groups(params: Params, fragments: int | Layers | PyTree) -> list[list[Piece]]:
+    """The pieces of each fragment, in the order of their leaves.
+
+    >>> [[piece.leaf for piece in pieces] for pieces in groups({"a": 1.0, "b": 2.0, "c": 3.0}, 2)]
     [[0, 2], [1]]
     """
     leaves, structure = jax.tree.flatten(params)
+    if isinstance(fragments, Layers):
+        return _of_layers(params, *fragments)
     if isinstance(fragments, int):
         if fragments > len(leaves):
             raise Refused(
                 f"fragments={fragments} of parameters with {len(leaves)} leaves: a fragment would be "
-                f"empty; write fragments={len(leaves)} or fewer"
+                f"empty; write fragments={len(leaves)} or fewer, or jd.layers for layers that are stacked"
             )
-        return [list(range(p, len(leaves), fragments)) for p in range(fragments)]
+        return [[*map(Piece, range(p, len(leaves), fragments))] for p in range(fragments)]
     labels, labelled = jax.tree.flatten(fragments)
     if labelled != structure:
         raise Refused(
@@ -99,24 +138,60 @@ def groups(params: Params, fragments: int | PyTree) -> list[list[int]]:
             "for each leaf: jax.tree.map(lambda x: label, params)"
         )
     return [
-        [i for i, given in enumerate(labels) if given == label] for label in sorted(set(labels))
+        [Piece(i) for i, given in enumerate(labels) if given == label]
+        for label in sorted(set(labels))
     ]
 
 
-def take(values: list[Any], which: list[int]) -> list[Any]:
-    """The values at some indices of a list."""
-    return [values[i] for i in which]
+def _of_layers(params: Params, prefix: str, parts: int) -> list[list[Piece]]:
+    pieces: list[list[Piece]] = [[] for _ in range(parts)]
+    names, others = [], 0
+    for i, (path, x) in enumerate(jax.tree.leaves_with_path(params)):
+        names.append(jax.tree_util.keystr(path, simple=True, separator="/"))
+        if prefix and not f"{names[-1]}/".startswith(f"{prefix}/"):
+            pieces[others % parts].append(Piece(i))
+            others += 1
+            continue
+        if not x.shape or x.shape[0] < parts:
+            raise Refused(
+                f"jd.layers({prefix!r}, {parts}): {names[-1]} has the shape {x.shape}, expected a first axis "
+                f"of at least {parts} layers; write fewer parts, or a prefix of stacked layers only"
+            )
+        for p in range(parts):
+            pieces[p].append(Piece(i, slice(p, None, parts)))
+    if others == len(names):
+        raise Refused(
+            f"jd.layers({prefix!r}, {parts}): no parameter has this prefix; write the beginning of a path "
+            f"such as {names[len(names) // 2]!r}"
+        )
+    return pieces
 
 
-def put(values: list[Any], which: list[int], new: list[Any]) -> list[Any]:
-    """The list with the values at some indices replaced."""
-    changed = dict(zip(which, new, strict=True))
-    return [changed.get(i, value) for i, value in enumerate(values)]
+def take(leaves: list[Any], which: list[Piece]) -> list[Any]:
+    """Some pieces of the leaves."""
+    return [leaves[i] if rows is None else leaves[i][rows] for i, rows in which]
 
 
-def displacements(z: list[jax.Array], x: list[jax.Array], which: list[int]) -> list[jax.Array]:
-    """z - x of some leaves, in at least float32."""
-    return [displacement(z[i], x[i]) for i in which]
+def shapes(leaves: list[Any], which: list[Piece]) -> list[jax.ShapeDtypeStruct]:
+    """`take` of leaves that are only shapes."""
+    pieces = take([np.broadcast_to(0, x.shape) for x in leaves], which)
+    return [
+        jax.ShapeDtypeStruct(x.shape, leaves[i].dtype)
+        for x, (i, _) in zip(pieces, which, strict=True)
+    ]
+
+
+def put(values: list[Any], which: list[Piece], new: list[Any]) -> list[Any]:
+    """The list with some pieces replaced."""
+    values = [*values]
+    for (i, rows), value in zip(which, new, strict=True):
+        values[i] = value if rows is None else values[i].at[rows].set(value)
+    return values
+
+
+def displacements(z: list[jax.Array], x: list[jax.Array], which: list[Piece]) -> list[jax.Array]:
+    """z - x of some pieces, in at least float32."""
+    return displacement(take(z, which), take(x, which))
 
 
 def send(
@@ -125,15 +200,18 @@ def send(
     x: list[jax.Array],
     *,
     z: list[jax.Array],
-    members: list[list[int]],
+    members: list[list[Piece]],
     mean: Callable[[int, list[jax.Array], reduction.Residual], Any],
 ) -> Any:
     """Updates the mean displacement of fragment p, and the state of its compressor."""
     d, known, left_out = rooms
     mine = displacements(z, x, members[p])
     shared, residual = mean(p, mine, reduction.Residual(known[p], left_out[p]))
-    shared = [d.astype(z[i].dtype) for d, i in zip(shared, members[p], strict=True)]
-    known, left_out = put(known, [p], [residual.shared]), put(left_out, [p], [residual.local])
+    shared = [d.astype(z[i].dtype) for d, (i, _) in zip(shared, members[p], strict=True)]
+    known, left_out = (
+        put(known, [Piece(p)], [residual.shared]),
+        put(left_out, [Piece(p)], [residual.local]),
+    )
     return put(d, members[p], shared), known, left_out
 
 
@@ -144,7 +222,7 @@ def outer_step(
     *,
     outer: optax.GradientTransformation,
     structure: Any,
-    members: list[list[int]],
+    members: list[list[Piece]],
     blend: float,
 ) -> Any:
     """The outer parameters, outer states and this worker's parameters after the outer step of fragment p."""
@@ -155,13 +233,13 @@ def outer_step(
     )
     moved, state = apply(outer, displacement, state, params)
     new = jax.tree.leaves(moved)
-    kept = [_blended(z, x[i], blend) for z, i in zip(new, members[p], strict=True)]
-    states = put(outer_states, [p], [_stored(outer, params, state)])
+    kept = [_blended(*pair, blend) for pair in zip(new, take(x, members[p]), strict=True)]
+    states = put(outer_states, [Piece(p)], [_stored(outer, params, state)])
     return put(z, members[p], new), states, put(x, members[p], kept)
 
 
 def outer_init(
-    outer: optax.GradientTransformation, params: Params, members: list[list[int]]
+    outer: optax.GradientTransformation, params: Params, members: list[list[Piece]]
 ) -> list[PyTree]:
     """The initial state of the outer rule for each fragment."""
     leaves, structure = jax.tree.flatten(params)
@@ -169,14 +247,13 @@ def outer_init(
     return [_stored(outer, part, outer.init(part)) for part in parts]
 
 
-def _masked(structure: Any, leaves: list[Any], which: list[int]) -> Params:
+def _masked(structure: Any, leaves: list[Any], which: list[Piece]) -> Params:
     """The parameters of a fragment at their places in the whole pytree, for rules that choose by path.
 
     As under `optax.masked`, there is an `optax.MaskedNode` in place of each other leaf.
     """
-    return jax.tree.unflatten(
-        structure, [x if i in which else optax.MaskedNode() for i, x in enumerate(leaves)]
-    )
+    pieces = dict(zip((piece.leaf for piece in which), take(leaves, which), strict=True))
+    return structure.unflatten([pieces.get(i, optax.MaskedNode()) for i in range(len(leaves))])
 
 
 def _stored(outer: optax.GradientTransformation, params: Params, state: PyTree) -> PyTree:

@@ -1,6 +1,6 @@
 """Local SGD: local steps on each worker, and an average over all workers every few steps."""
 
-from typing import Literal, NamedTuple, Never
+from typing import Any, Literal, NamedTuple, Never
 
 import jax
 import jax.numpy as jnp
@@ -20,8 +20,10 @@ from jaxdist.algorithms.base import (
 from jaxdist.algorithms.local_updates.outer_step import outer_step, with_local
 from jaxdist.algorithms.occasional import every, when
 from jaxdist.algorithms.resize_rules import AVERAGED
-from jaxdist.arguments import check_choice, check_period
+from jaxdist.arguments import check_choice, check_count, check_period
+from jaxdist.errors import Refused
 from jaxdist.simulation import waiting
+from jaxdist.worker import buckets
 from jaxdist.worker.precision import widened
 from jaxdist.worker.shapes import shapes_of
 
@@ -43,9 +45,11 @@ class LocalSgdLocal(NamedTuple):
 def local_sgd(
     inner: optax.GradientTransformation,
     *others: Never,
-    period: int,
+    period: int | tuple[int, int],
     start: int = 0,
     memory: Memory = "kept",
+    groups: int = 1,
+    memory_period: int | None = None,
 ) -> Algorithm:
     """Local SGD: `period` steps on each worker's own data, then all workers continue from the mean.
 
@@ -62,20 +66,27 @@ def local_sgd(
     Args:
       inner: the local rule. It sees one worker's gradients and never communicates.
       others: must be empty; the error for a topology names a method that takes one.
-      period: steps from one average to the next.
+      period: steps from one average to the next. With `groups` a pair: that of the mean within a group, and
+        that of the mean over all, a multiple of the first.
       start: the number of initial steps in which gradients are averaged.
       memory: whether each worker keeps the floating-point state of `inner`, such as momentum (`"kept"`), or
         the state is averaged together with the parameters (`"averaged"`).
+      groups: the number of equal groups of workers with neighboring indices, such as the hosts of a cluster,
+        whose links inside are fast: `period=(4, 64), groups=8`.
+      memory_period: steps from one average of the state of `inner` over all workers to the next, apart from
+        those of the parameters (DES-LOC). Moments change slowly, so that a multiple of `period` is enough.
 
     Returns:
       An `Algorithm`. shared: nothing. local: `LocalSgdLocal`.
 
     Raises:
-      Refused: `period` is below 1, `start` is negative, `memory` is unknown, or `inner` is not an optax rule.
+      Refused: `period` is below 1, `start` is negative, `memory` is unknown, the groups are not equal,
+        or `inner` is not an optax rule.
 
     Communication:
-      One all-reduce of size(params) bytes every `period` steps (plus the state of `inner` if it is averaged);
-      before `start`, one at every step. Dtypes below float32 are averaged in float32: 4 bytes a number.
+      One all-reduce of size(params) bytes every `period` steps (plus the state of `inner` if it is averaged),
+      with `groups` mostly within a group; before `start`, one at every step. Dtypes below float32 are
+      averaged in float32: 4 bytes a number.
 
     Example:
       >>> import jaxdist as jd
@@ -90,31 +101,58 @@ def local_sgd(
     References:
       Stich, Local SGD Converges Fast and Communicates Little, ICLR 2019. arXiv:1805.09767
       Lin et al., Don't Use Large Mini-Batches, Use Local SGD, ICLR 2020. arXiv:1808.07217
+      Iacob et al., DES-LOC: Desynced Low Communication Adaptive Optimizers, 2025. arXiv:2505.22549
     """
     refuse_others("local_sgd", others)
     check_rule("inner", inner)
-    period = check_period("period", period)
     start = check_period("start", start, least=0)
     check_choice("memory", memory, Memory)
+    groups = check_count("groups", groups)
+    near, period = _periods(period, groups)
+    if memory_period is not None:
+        memory_period, memory = check_period("memory_period", memory_period), "kept"
+    if memory_period == period == near:
+        memory_period, memory = None, "averaged"
 
     def init(params: Params) -> State:
+        _check_groups(groups, worker.count())
         return State(jnp.int32(0), (), LocalSgdLocal(params, local_init(inner, params)))
 
     parts = _outer_step(inner, period=period, memory=memory)
+
+    def in_group(state: State) -> State:
+        buffers, restore = buckets.pack(_averaged(state, memory))
+        return parts.restart(restore(worker.group_mean(buffers, groups)), state)
+
+    def of_memory(state: State) -> State:
+        return parts.restart(
+            (state.local.params, reduction.mean(_split(state.local.inner)[0])), state
+        )
 
     def update(grads, state: State, **given) -> State:
         t = state.step
         if start:
             grads = when(t < start, lambda g: worker.vary(reduction.mean(g)), worker.vary(grads))
         new = parts.update(grads, state, **given)
-        return every(period, t + 1, lambda new: parts.restart(parts.agreed(new), new), new)
+        if near < period:
+            new = when(((t + 1) % near == 0) & ((t + 1) % period > 0), in_group, new)
+        new = every(period, t + 1, lambda new: parts.restart(parts.agreed(new), new), new)
+        return every(memory_period, t + 1, of_memory, new) if memory_period else new
 
     def bytes_per_step(params: Params, step: int) -> int:
-        synced = reduction.mean_bytes(params)
-        if memory == "averaged":
-            synced += reduction.mean_bytes(_split(shapes_of(inner.init, params))[0])
-        return reduction.mean_bytes(params) * (step < start) + synced * ((step + 1) % period == 0)
+        sends = period if near == period or worker.count() == groups else near  # not to itself
+        of_params = (step < start) + ((step + 1) % sends == 0)
+        apart = memory_period or (sends if memory == "averaged" else 0)
+        moments = (
+            _split(shapes_of(inner.init, params))[0] if apart and (step + 1) % apart == 0 else {}
+        )
+        return of_params * reduction.mean_bytes(params) + reduction.mean_bytes(moments)
 
+    meetings = waiting.everyone(period=period, start=start)
+    if memory_period:
+        meetings = waiting.either(meetings, waiting.everyone(period=memory_period))
+    if near < period:
+        meetings = waiting.either(meetings, waiting.groups(groups, period=near))
     return Algorithm(
         name="local_sgd",
         init=init,
@@ -122,18 +160,46 @@ def local_sgd(
         update=update,
         readout=lambda state: reduction.mean(state.local.params),
         bytes_per_step=bytes_per_step,
-        synchronization=waiting.everyone(period=period, start=start),
+        synchronization=meetings,
         resize=AVERAGED,
         rooms=(tuple, LocalSgdLocal),
-        outer_step=None if start else parts,
+        outer_step=None if start or memory_period or near < period else parts,
     )
+
+
+def _periods(period: Any, groups: int) -> tuple[int, int]:
+    """The steps between two means of a group, and between two of all workers."""
+    if not isinstance(period, tuple | list):
+        period = check_period("period", period)
+        if groups > 1:
+            raise Refused(
+                f"groups={groups} and period={period}: expected a period for the groups and one for all; "
+                f"write period=({period}, {4 * period})"
+            )
+        return period, period
+    periods = [check_period("period", steps) for steps in period]
+    if len(periods) != 2 or periods[1] % periods[0]:
+        raise Refused(
+            f"period={period!r}: expected the period of a group, and a multiple of it for all workers; write "
+            "period=(4, 16)"
+        )
+    return periods[0], periods[groups > 1]
+
+
+def _check_groups(groups: int, workers: int) -> None:
+    if workers % groups:
+        raise Refused(
+            f"groups={groups} of {workers} workers: expected equal groups; write a divisor of {workers}"
+        )
+
+
+def _averaged(state: State, memory: Memory) -> PyTree:
+    """What a worker averages with others."""
+    return state.local.params, _split(state.local.inner)[0] if memory == "averaged" else {}
 
 
 def _outer_step(inner: optax.GradientTransformation, *, period: int, memory: Memory) -> OuterStep:
     """The average over all workers by itself."""
-
-    def averaged(state: State) -> PyTree:
-        return state.local.params, _split(state.local.inner)[0] if memory == "averaged" else {}
 
     def restart(mean: PyTree, state: State) -> State:
         params, floats = mean
@@ -143,8 +209,8 @@ def _outer_step(inner: optax.GradientTransformation, *, period: int, memory: Mem
         return jax.tree.map(lambda x, y: x.astype(y.dtype), mean, before)
 
     return outer_step(inner, period, step)._replace(
-        displacement=lambda state: widened(averaged(state)),
-        agreed=lambda state: reduction.mean(averaged(state)),
+        displacement=lambda state: widened(_averaged(state, memory)),
+        agreed=lambda state: reduction.mean(_averaged(state, memory)),
         restart=restart,
         compressible=False,
     )

@@ -20,6 +20,7 @@ from jaxdist.algorithms.base import (
     refuse_others,
 )
 from jaxdist.algorithms.local_updates.fragments import (
+    Layers,
     Turns,
     displacements,
     groups,
@@ -27,6 +28,7 @@ from jaxdist.algorithms.local_updates.fragments import (
     outer_init,
     outer_step,
     send,
+    shapes,
 )
 from jaxdist.algorithms.privacy import refuse_private
 from jaxdist.algorithms.resize_rules import AVERAGED, averaged, by_field, keep_shared, residuals
@@ -78,7 +80,7 @@ def streaming_diloco(
     outer: optax.GradientTransformation,
     *others: Never,
     period: int,
-    fragments: int | PyTree,
+    fragments: int | Layers | PyTree,
     delay: int = 0,
     blend: float = 0.0,
     compressor: Compressor | Feedback | None = None,
@@ -108,6 +110,7 @@ def streaming_diloco(
       period: local steps from one outer step of a fragment to its next; a multiple of F.
       fragments: F; leaf l in the order of `jax.tree.leaves` belongs to fragment l mod F. Or a pytree like the
         parameters with a label for each leaf: leaves with equal labels form a fragment, in sorted order.
+        Or `jd.layers(path_prefix, F)`, for a model that scans over layers.
       delay: steps from sending to applying, at least 0 and below `period`.
       blend: the weight of the worker's own parameters, at least 0 and below 1; the paper uses 0.5 with a
         delay, and 0 without.
@@ -152,7 +155,11 @@ def streaming_diloco(
     check_fraction("blend", blend)
     if isinstance(fragments, int) or is_whole(fragments):
         fragments = check_period("fragments", fragments)
-    count = fragments if isinstance(fragments, int) else len(set(jax.tree.leaves(fragments)))
+        count = fragments
+    elif isinstance(fragments, Layers):
+        count = fragments.parts
+    else:
+        count = len(set(jax.tree.leaves(fragments)))
     if count == 0 or period % count:
         raise Refused(
             f"period={period} is not a multiple of the {count} fragments; write "
@@ -170,7 +177,7 @@ def _streaming(
     inner: optax.GradientTransformation,
     outer: optax.GradientTransformation,
     turns: Turns,
-    fragments: int | PyTree,
+    fragments: int | Layers | PyTree,
     blend: float,
     compressor: Compressor | Feedback | None,
 ) -> Algorithm:
@@ -210,8 +217,7 @@ def _streaming(
         p = turns.sent_after(step)
         if p is None:
             return 0
-        leaves, members = jax.tree.leaves(params), groups(params, fragments)[p]
-        wide = shapes_of(widened, [leaves[i] for i in members])
+        wide = shapes_of(widened, shapes(jax.tree.leaves(params), groups(params, fragments)[p]))
         return how.bytes(wide, turns.means_before(p, step + turns.early))
 
     return Algorithm(
@@ -236,7 +242,7 @@ def _begun(
     inner: optax.GradientTransformation,
     outer: optax.GradientTransformation,
     turns: Turns,
-    fragments: int | PyTree,
+    fragments: int | Layers | PyTree,
     how: reduction.Reducer,
 ) -> State:
     """The initial state."""
