@@ -126,7 +126,8 @@ def test_memory_and_donation_are_those_of_the_hand_written_step(both):
     ours, hand, held = both
     mine, theirs = ours.compile().memory_analysis(), hand.compile().memory_analysis()
     assert mine.alias_size_in_bytes == theirs.alias_size_in_bytes == held
-    assert mine.peak_memory_in_bytes <= theirs.peak_memory_in_bytes
+    flags = ours.as_text().count("stablehlo.while")  # a byte says whether an outer step is due
+    assert mine.peak_memory_in_bytes <= theirs.peak_memory_in_bytes + flags
 
 
 def rounds_program(leaves, rounds, **options):

@@ -4,6 +4,8 @@ The means of what workers report (loss, and how many of them are active) are one
 one for all steps of a scan. With `metrics="workers"` they are not taken, and a silent step is silent.
 """
 
+import itertools
+
 import cases
 import compiled_steps
 import jax
@@ -30,11 +32,14 @@ def check(program, case, algorithm, *, always, steps=24):
     """Every branch that communicates is taken exactly when `sends` says so, and sends no less."""
     params = cases.start(parts=case.parts)
     assert program.always == always, "a collective was moved out of its conditional"
-    for t in range(steps):
-        taken = [int(branch.split()[1]) for branch in case.branches(t)]
-        assert len(taken) == len(program.conditionals), "a conditional became something else"
-        sent = [branches[k] for branches, k in zip(program.conditionals, taken, strict=True)]
-        assert sum(sent) == bytes_sent(algorithm, params, t, workers=8)
+    taken = [[int(branch.split()[1]) for branch in case.branches(t)] for t in range(steps)]
+    assert len(taken[0]) == len(program.conditionals), "a conditional became something else"
+    # XLA may change the order of conditionals that do not depend on each other.
+    sent = [
+        [sum(branches[k] for branches, k in zip(order, ks, strict=True)) for ks in taken]
+        for order in itertools.permutations(program.conditionals)
+    ]
+    assert [bytes_sent(algorithm, params, t, workers=8) for t in range(steps)] in sent
     quiet = [t for t in range(steps) if bytes_sent(algorithm, params, t, workers=8) == 0]
     assert quiet or case.parts, "there is no silent step to look at"
 

@@ -85,7 +85,10 @@ def test_exported_models_have_no_kernel_that_another_number_of_devices_could_not
 @pytest.mark.tpu
 @pytest.mark.parametrize("causal", [True, False])
 def test_the_kernel_compiles_for_workers_on_several_tpus(causal):
-    devices = np.array(jd.targets.devices("v5e:2x4")).reshape(2, 2, 2)
+    try:
+        devices = np.array(jd.targets.devices("v5e:2x4")).reshape(2, 2, 2)
+    except jd.Refused as error:  # without the extra aot
+        pytest.skip(str(error))
     mesh = Mesh(devices, ("worker", "fsdp", "model"))
 
     def total(given):
