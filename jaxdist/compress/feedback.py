@@ -99,6 +99,11 @@ def ef21(compressor: Compressor) -> Feedback:
       ef21(top_k(0.01))
     """
     check_compressor("jd.compress.ef21", compressor)
+    if compressor.sum_dtype is not None:
+        raise Refused(
+            f"jd.compress.ef21({compressor!r}): the rounding of sums would stay in the estimate for ever; "
+            "write summed=False, or jd.compress.error_feedback"
+        )
     return Feedback(f"ef21({compressor!r})", contractive(compressor), "ef21")
 
 

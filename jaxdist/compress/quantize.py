@@ -52,7 +52,7 @@ def cast(dtype: Any, summed: bool = False) -> Compressor:
         )
 
     def scaled(x: Any) -> bool:
-        return to.maxexp < jnp.finfo(x.dtype).maxexp
+        return not summed and to.maxexp < jnp.finfo(x.dtype).maxexp  # scales can not be summed
 
     def encode(key: jax.Array, x: jax.Array) -> PyTree:
         if scaled(x):

@@ -20,7 +20,11 @@ C = jd.compress
 VALUES = np.array([0.5, np.nan, np.inf, -np.inf], np.float32)
 # With one memory and with another the same payloads travel.
 WAYS = {
-    **{f"ef21 {name}": lambda make=make: C.ef21(make()) for name, make in CATALOGUE.items()},
+    **{
+        f"ef21 {name}": lambda make=make: C.ef21(make())
+        for name, make in CATALOGUE.items()
+        if make().sum_dtype is None
+    },
     "power_sgd": lambda: C.power_sgd(1),
 }
 # One of each of three routes.

@@ -54,7 +54,17 @@ def with_memory(method, compressor):
 
 
 # Blocks of matrices leave nothing out of five numbers.
-OF_VECTORS = [name for name in CATALOGUE if name != "dct_top_k of blocks"]
+OF_VECTORS = [
+    name for name in CATALOGUE if name not in ("dct_top_k of blocks", "summed in bfloat16")
+]
+
+
+@pytest.mark.medium
+def test_sums_in_bfloat16_take_float64_and_no_estimate_that_would_keep_their_errors(x64):
+    summed = CATALOGUE["summed in bfloat16"]()
+    assert end(jd.all_reduce(optax.sgd(0.05), compressor=summed), 400) < 0.01
+    with pytest.raises(jd.Refused, match="write summed=False"):
+        C.ef21(summed)
 
 
 @pytest.mark.slow
