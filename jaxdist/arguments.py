@@ -131,10 +131,11 @@ def check_fraction(name: str, value: Any) -> None:
         )
 
 
-def check_number(name: str, value: Any, *, write: str) -> None:
-    """Refuses a value that is not a finite number of at least 0."""
-    if not (_is_number(value) and 0 <= value < np.inf):
-        raise Refused(f"{name}={value!r}: expected a finite number of at least 0; write {write}")
+def check_number(name: str, value: Any, *, write: str, zero: bool = True, what: str = "") -> None:
+    """Refuses a value that is not a finite number above 0, or if allowed `zero`; it is `what` is expected."""
+    if not (_is_number(value) and 0 <= value < np.inf and (zero or value > 0)):
+        what = what or f"a finite number {'of at least' if zero else 'above'} 0"
+        raise Refused(f"{name}={value!r}: expected {what}; write {write}")
 
 
 def check_learning_rate(

@@ -65,22 +65,6 @@ def read_about(path: Path) -> dict[str, Any]:
     return about
 
 
-def read_extra(path: Path) -> dict[str, Any]:
-    """Reads the `extra` of a step without its arrays; empty if the metadata is damaged.
-
-    Args:
-      path: the step's folder.
-
-    Raises:
-      OSError: the file system can not be read.
-    """
-    try:
-        about = json.loads(manifest.read_listed(path, "about/metadata"))
-    except (FileNotFoundError, ValueError):
-        return {}
-    return about["extra"]
-
-
 def check_fits(step: int, saved: list[Any], wanted: list[Any]) -> None:
     """Refuses a step whose tree, shapes or dtypes differ from the expected ones; names the leaves."""
     names = [[str(leaf[0]) for leaf in leaves] for leaves in (saved, wanted)]

@@ -9,6 +9,7 @@ from typing import Annotated, Any
 
 from jaxdist.cli import printing
 from jaxdist.cli.types import FOLDER_OR_URL
+from jaxdist.run.reports import jobs_table
 from jaxdist.supervise import goodput, heartbeats, status, terminal, trace_request
 
 
@@ -21,10 +22,10 @@ def run(
     trace: int | None = None,
     process: int = 0,
 ) -> None:
-    """Show what the processes of a run are doing.
+    """Show what the processes of a run are doing, and all jobs with which it trains one model.
 
     Args:
-      workdir: the run's folder
+      workdir: the run's folder, or the folder in which jobs meet
       watch: repeat every second until Ctrl-C
       json: print a line of JSON
       trace: first let a process trace so many of its next steps, for Perfetto and XProf
@@ -32,16 +33,23 @@ def run(
     """
     if trace is not None:
         _trace(workdir, trace, process)
+    trainings = jobs_table.following()
     while True:
         # Read everything first: a consistent snapshot, and an error before the screen is cleared.
-        seen = status.look(workdir, now=time.time())
+        jobs = trainings([workdir])
+        is_run = not jobs or jobs[0]["folder"] != str(workdir)
+        seen = status.look(workdir, now=time.time()) if is_run else {}
         if json:
-            terminal.say(dumps(seen, allow_nan=False), sys.stdout)
+            terminal.say(
+                dumps(seen | ({"jobs": jobs[0]} if jobs else {}), allow_nan=False), sys.stdout
+            )
         else:
             if watch and sys.stdout.isatty():
                 print("\033[H\033[J", end="")
-            for name, value in rows(seen):
+            for name, value in rows(seen) if is_run else ():
                 printing.row(name, value)
+            for training in jobs:
+                terminal.say(jobs_table.text(training), sys.stdout)
         if not watch:
             return
         time.sleep(1)

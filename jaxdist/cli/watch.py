@@ -9,13 +9,13 @@ from typing import Annotated
 
 from jaxdist.cli.types import LOCAL_FOLDER
 from jaxdist.errors import Refused
-from jaxdist.run.reports import progress, tail_metrics
+from jaxdist.run.reports import jobs_table, progress, tail_metrics
 from jaxdist.supervise import goodput, terminal
 
 LEAST_SECONDS = 1.0  # between two pictures
 SHARE = 0.1  # the part of the time of a core that reading and drawing may take
 
-Read = Callable[[], list[progress.Progress]]
+Read = Callable[[], tuple[list[progress.Progress], list[str]]]
 
 
 def run(
@@ -27,7 +27,8 @@ def run(
     """Show how runs go on: steps, loss, metrics, speed and time left.
 
     The picture is drawn anew every second, until all runs have ended or until Ctrl-C. If the output is no
-    terminal, it is printed once. Runs that begin later are shown, too.
+    terminal, it is printed once. Runs that begin later are shown, too, and below them all jobs with
+    which they train one model.
 
     Args:
       runs: the folders of runs, or folders that hold runs, as a sweep or runs/
@@ -40,13 +41,15 @@ def run(
     if http is not None:
         serve(runs, http)
         return
-    following = tail_metrics.followed(runs)
+    following, trainings = tail_metrics.followed(runs), jobs_table.following()
 
-    def read() -> list[progress.Progress]:
-        return [
+    def read() -> tuple[list[progress.Progress], list[str]]:
+        followed = following()
+        each = [
             progress.read(name, path, lines=lines, now=time.time())
-            for name, (path, lines) in following().items()
+            for name, (path, lines) in followed.items()
         ]
+        return each, [*map(jobs_table.text, trainings(path for path, _ in followed.values()))]
 
     if sys.stdout.isatty():
         with contextlib.suppress(KeyboardInterrupt):
@@ -54,17 +57,19 @@ def run(
     else:
         from jaxdist.run.reports import live_screen
 
-        terminal.say(live_screen.plain(read()), sys.stdout)
+        each, tables = read()
+        terminal.say("\n\n".join([live_screen.plain(each), *tables]), sys.stdout)
 
 
 def draw(read: Read) -> None:
     """Draws runs in the terminal until all have ended.
 
     Args:
-      read: `read()` -> how far each run is.
+      read: `read()` -> how far each run is, and tables to show below them.
     """
-    from rich.console import Console
+    from rich.console import Console, Group
     from rich.live import Live
+    from rich.text import Text
 
     from jaxdist.run.reports import live_screen
 
@@ -73,9 +78,10 @@ def draw(read: Read) -> None:
         goes_on = True
         while goes_on:
             begun = time.monotonic()
-            runs = read()
+            runs, tables = read()
             goes_on = any(run.goes_on or run.sweep_goes_on for run in runs)
-            picture.update(live_screen.drawn(runs, console), refresh=True)
+            below = (Text(f"\n{table}", no_wrap=True) for table in tables)
+            picture.update(Group(live_screen.drawn(runs, console), *below), refresh=True)
             if goes_on:
                 time.sleep(max(LEAST_SECONDS, (time.monotonic() - begun) / SHARE))
 

@@ -12,6 +12,8 @@ from jaxdist.storage import paths
 RECORD = "joint.json"
 # In a record: a random name of the training, which all of its jobs have. Earlier releases wrote none.
 TRAINING = "training"
+# In the folder of a run: the path or URL of the folder that it shares with other jobs.
+PLACE = "joint_folder.txt"
 
 
 def read(folder: Path) -> dict[str, Any]:
@@ -127,3 +129,4 @@ def join(root: Path, run: Path, *, taken: int, version: str) -> None:
             )
     if mine != known:
         paths.write(run / RECORD, json.dumps(known))
+    paths.write(run / PLACE, str(root if paths.is_remote(root) else root.absolute()))

@@ -28,12 +28,15 @@ def check_joint(
         raise Refused(
             f"joint and {algorithm!r}: expected a method whose workers meet only at outer steps; "
             "write jd.diloco, jd.local_sgd or jd.federated, without compressor, start, clients or jd.faulty; "
-            "jobs gossip by jd.local_sgd and jd.Joint(..., topology=jd.topology.ring(jobs))"
+            "jobs gossip by jd.local_sgd and jd.Joint(..., topology=jd.topology.ring(jobs)), and compress by "
+            "jd.Joint(..., compressor=...)"
         )
-    if joint.compressor is not None and not outer.compressible:
+    if not outer.compressible and (joint.compressor is not None or not joint.is_lockstep):
+        what = "quorum or round_seconds" if joint.compressor is None else "compressor"
+        given = what if joint.compressor is None else f"compressor={joint.compressor!r}"
         raise Refused(
-            f"joint with compressor={joint.compressor!r} and {algorithm!r}, which sends parameters and not "
-            "their changes: expected no compressor; write jd.diloco(rule, optax.sgd(1.0), period=...)"
+            f"joint with {given} and {algorithm!r}, which sends parameters and not their changes: expected "
+            f"no {what}; write jd.diloco(rule, optax.sgd(1.0), period=...)"
         )
     if joint.topology is not None:
         _check_topology(joint, joint.topology, algorithm)

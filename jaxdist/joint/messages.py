@@ -7,7 +7,7 @@ as job J has stored it, for jobs that were away. The `extra` of each is a `Stamp
 
 from collections.abc import Callable, Collection
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import jax
 
@@ -15,30 +15,13 @@ from jaxdist.checkpoint import checkpoint, checks, orbax_arrays, step_folders
 from jaxdist.checkpoint.reading import read_arrays
 from jaxdist.checkpoint.writing import Ready
 from jaxdist.errors import NoRoom, Refused
-from jaxdist.joint import rounds
+from jaxdist.joint import rounds, stamps
+from jaxdist.joint.stamps import Stamp, stamp_of
 from jaxdist.storage import manifest, paths
 
 PyTree = Any
 
 SNAPSHOTS = "snapshots"
-
-
-class Stamp(NamedTuple):
-    """What is stored with a message or an outer state.
-
-    Attributes:
-      version: of the outer parameters from which the message starts, or which the outer state has; see
-        `rounds.Round`.
-      saved: the round from which the job would go on after a kill. It may read the messages since then.
-    """
-
-    version: str = ""
-    saved: int = 0
-
-
-def stamp_of(extra: dict[str, Any]) -> Stamp:
-    """The stamp in an `extra`; fields of later releases are left out."""
-    return Stamp(**{name: extra[name] for name in Stamp._fields if name in extra})
 
 
 def snapshot_folder(root: Path, job: int) -> Path:
@@ -130,7 +113,7 @@ def snapshots(root: Path, *, most: int) -> list[tuple[int, int]]:
 
 def version_of(root: Path, job: int, number: int) -> str:
     """The version of the outer state that a job has stored after a round."""
-    return stamp_of(checks.read_extra(snapshot_folder(root, job) / str(number))).version
+    return stamp_of(manifest.read_extra(snapshot_folder(root, job) / str(number))).version
 
 
 def oldest_needed(root: Path, number: int, *, readers: Collection[int], snapshot: int) -> int:
@@ -147,11 +130,7 @@ def oldest_needed(root: Path, number: int, *, readers: Collection[int], snapshot
     """
     before = rounds.read(root, number)
     members = {*readers} & {*(before.jobs if before else ())}
-    stamps = (
-        stamp_of(checks.read_extra(rounds.message_folder(root, job) / str(number)))
-        for job in sorted(members)
-    )
-    return min([snapshot, *(stamp.saved for stamp in stamps)])
+    return min([snapshot, *(stamps.of_message(root, job, number).saved for job in sorted(members))])
 
 
 def prune(root: Path, job: int, oldest: int, *, check: Callable[[], None]) -> None:

@@ -24,6 +24,22 @@ PAUSES, PAUSES_OF_STORE = (0.02, 1.0), (0.5, 5.0)
 QUIET_SECONDS = 10.0
 
 
+class Delivery(NamedTuple):
+    """A message that counts in a round with a quorum.
+
+    Attributes:
+      job: that has written it.
+      number: of the round for which it was written; an earlier one if it is late.
+      step: of the job.
+      weight: in the mean; the weights of a round sum to 1, unless no job has taken a step.
+    """
+
+    job: int
+    number: int
+    step: int
+    weight: float
+
+
 class Round(NamedTuple):
     """A round whose members are decided.
 
@@ -35,12 +51,29 @@ class Round(NamedTuple):
       before: the version from which the round starts; empty: unknown, as in rounds of earlier releases.
       version: that after it, a random name.
       absent: the jobs that had asked to be waited for, and did not come: they need the outer state after it.
+      deliveries: the `Delivery` of these jobs, and of late ones. This and the rest are set only by
+        `jaxdist/joint/quorum.py`; without them all messages weigh the same.
+      counted: for each job, the newest round whose message has counted, in this round or before.
+      step: the furthest step of these jobs.
+      time: when it was decided, in seconds since the epoch.
     """
 
     jobs: list[int]
     before: str = ""
     version: str = ""
     absent: Sequence[int] = ()
+    deliveries: Sequence[Any] = ()
+    counted: Sequence[int] = ()
+    step: int = 0
+    time: float = 0.0
+
+    def delivered(self) -> list[Delivery]:
+        """The deliveries, which JSON has as lists; fields of later releases are left out."""
+        return [Delivery(*fields[: len(Delivery._fields)]) for fields in self.deliveries]
+
+    def members(self) -> set[int]:
+        """The jobs that count, in time or late."""
+        return {*self.jobs, *(delivery.job for delivery in self.delivered())}
 
 
 def same(version: str, other: str) -> bool:
@@ -56,6 +89,12 @@ def message_folder(root: Path, job: int) -> Path:
 def decided(root: Path) -> list[int]:
     """The rounds whose members are known, oldest first; old ones are removed."""
     return sorted(_numbers(root / MEMBERS))
+
+
+def written(root: Path, job: int, *, after: int = 0) -> list[int]:
+    """The rounds after one for which a job has stored a whole message, oldest first."""
+    numbers = sorted(_numbers(message_folder(root, job)))
+    return [number for number in numbers if number > after and has_message(root, job, number)]
 
 
 def _numbers(folder: Path) -> list[int]:
@@ -168,14 +207,19 @@ def deciding(
                 say(f"waiting for job {missing}, up to {deadline_seconds:g} s")
             return None
         members = [x for x in range(jobs) if is_present(x)]
-        absent = sorted(back.keys() - {*members})
         check()
-        if decide(root, number, Round(members, version, secrets.token_hex(8), absent)):
-            for other in (x for x in back if back[x] <= number):  # it has been waited for
-                paths.unlink(root / RETURNING / str(other), missing_ok=True)
-        return read(root, number)
+        return concluded(root, number, Round(members, version), back)
 
     return look
+
+
+def concluded(root: Path, number: int, chosen: Round, back: dict[int, int]) -> Round | None:
+    """Decides a round and gives it a version, unless another job was faster; `back` is `asked`."""
+    absent = sorted(back.keys() - {*chosen.jobs})
+    if decide(root, number, chosen._replace(version=secrets.token_hex(8), absent=absent)):
+        for other in (x for x in back if back[x] <= number):  # it has been waited for
+            paths.unlink(root / RETURNING / str(other), missing_ok=True)
+    return read(root, number)
 
 
 def pauses(root: Path) -> Iterator[float]:

@@ -4,8 +4,8 @@ import os
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from jaxdist.arguments import check_count, check_period, is_whole
-from jaxdist.compress import Compressor
+from jaxdist.arguments import check_count, check_number, check_period, is_whole
+from jaxdist.compress import Compressor, Feedback
 from jaxdist.compress.base import check_compressor
 from jaxdist.errors import Refused
 from jaxdist.storage import paths
@@ -29,6 +29,12 @@ class Joint:
     moments of its own optimizers. So does a job that has other outer parameters, whatever the cause. A job
     may also begin later than the others. A new training needs a new folder.
 
+    Jobs of unequal speed need not wait for each other. With `round_seconds` a round lasts a time, in which
+    each job takes as many steps as it can. Steps are then those of the fastest job: at an outer step the
+    others skip to its step, and take over its schedules. With `quorum` an outer step is taken when so many
+    jobs have delivered, and a late delivery counts in the next. With either, a delivery of n examples in k
+    steps that is s outer steps late has the weight n^2 / k / (1 + s). Results then depend on the timing.
+
     Args:
       folder: a path or a URL, `gs://bucket/model`, that all jobs can read and write.
       job: the number of this job, from 0 on.
@@ -36,15 +42,20 @@ class Joint:
       deadline_seconds: how long to wait for another job at an outer step, after this job has reached it.
         Longer than the slowest job needs beyond the fastest one, and than a restart worth waiting for.
       compressor: compresses what a job writes, for a slow network: `jd.compress.int8()` needs a quarter of
-        the bytes, `jd.compress.int4()` an eighth. Without one the jobs exchange float32.
+        the bytes, `jd.compress.int4()` an eighth. Without one the jobs exchange float32. With
+        `jd.compress.error_feedback(...)` a job keeps its error in memory; it has none when it is started
+        again, or was left out.
       workers: the number of workers of all jobs; set by the run.
       topology: which jobs average with each other: `jd.topology.ring(jobs)` for gossip, in which a job reads
         only what its neighbors write, however many jobs there are. The last outer step averages all. For
         methods that average parameters, such as `jd.local_sgd`. None: all jobs, at every outer step.
+      quorum: the number of jobs that an outer step waits for, up to `deadline_seconds`; None: all. With
+        `round_seconds` it waits a twentieth of that for the others too, if they were in the round before.
+      round_seconds: the time from one outer step to the next, in place of the method's period; at least ten
+        times as long as an outer step takes (`outer_seconds` in the metrics). None: the period.
 
     Raises:
-      Refused: there is no such job, a number is not positive, or the compressor is none, or has error
-        feedback.
+      Refused: there is no such job, a number is not positive, or the compressor is none.
 
     Example:
       >>> import jaxdist as jd, optax
@@ -61,9 +72,11 @@ class Joint:
     job: int = field(kw_only=True)
     jobs: int = field(kw_only=True)
     deadline_seconds: float = field(default=600.0, kw_only=True)
-    compressor: Compressor | None = field(default=None, kw_only=True)
+    compressor: Compressor | Feedback | None = field(default=None, kw_only=True)
     workers: int | None = field(default=None, kw_only=True)
     topology: Topology | None = field(default=None, kw_only=True)
+    quorum: int | None = field(default=None, kw_only=True)
+    round_seconds: float | None = field(default=None, kw_only=True)
 
     def __post_init__(self) -> None:
         if not isinstance(self.folder, str | os.PathLike) or not str(self.folder):
@@ -78,16 +91,30 @@ class Joint:
                 f"job=0 for the first job and job={self.jobs - 1} for the last"
             )
         object.__setattr__(self, "job", check_period("job", self.job, least=0))
-        seconds = self.deadline_seconds
-        number = isinstance(seconds, int | float) and not isinstance(seconds, bool)
-        if not number or not 0 <= seconds < float("inf"):
-            raise Refused(
-                f"deadline_seconds={seconds!r}: expected how long to wait for another job; write "
-                "deadline_seconds=600"
-            )
-
-        if self.compressor is not None:
+        seconds, what = self.deadline_seconds, "how long to wait for another job"
+        check_number("deadline_seconds", seconds, write="deadline_seconds=600", what=what)
+        if self.round_seconds is not None:
+            check_number("round_seconds", self.round_seconds, write="round_seconds=60", zero=False)
+        if self.quorum is not None:
+            if not is_whole(self.quorum) or not 1 <= self.quorum <= self.jobs:
+                raise Refused(
+                    f"quorum={self.quorum!r} of jobs={self.jobs}: expected a number from 1 to {self.jobs}; "
+                    "write quorum=1 to wait for nobody"
+                )
+            object.__setattr__(self, "quorum", int(self.quorum))
+        if isinstance(self.compressor, Feedback):
+            if self.compressor.rule == "ef21" or self.compressor.learning_rate:
+                raise Refused(
+                    f"jd.Joint was given {self.compressor!r}: expected plain error feedback, without a "
+                    "learning rate; write jd.compress.error_feedback(jd.compress.top_k(0.01))"
+                )
+        elif self.compressor is not None:
             check_compressor("jd.Joint", self.compressor)
+
+    @property
+    def is_lockstep(self) -> bool:
+        """Whether all jobs take the same steps in a round, and wait for each other."""
+        return self.round_seconds is None and self.quorum in (None, self.jobs)
 
     @property
     def root(self) -> Path:

@@ -56,7 +56,8 @@ def _meeting(config: Config) -> dict[str, Any]:
     They have the names of the fields of `jd.Joint` to which they are given.
     """
     joint = config.experiment.joint
-    given = {name: as_json(getattr(joint, name, None)) for name in ("folder", "deadline_seconds")}
+    names = "folder", "deadline_seconds", "quorum", "round_seconds"
+    given = {name: as_json(getattr(joint, name, None)) for name in names}
     return {name: x for name, x in given.items() if joint and config.keywords.get(name) == x}
 
 

@@ -166,3 +166,19 @@ def line(error: BaseException) -> str:
     text = " ".join(str(error).split())
     short = text if len(text) <= 200 else f"{text[:100]} ... {text[-100:]}"
     return f"{type(error).__name__}: {short}"
+
+
+def read_extra(path: Path) -> dict[str, Any]:
+    """Reads the `extra` of a step without its arrays; empty if the metadata is damaged.
+
+    Args:
+      path: the step's folder.
+
+    Raises:
+      OSError: the file system can not be read.
+    """
+    try:
+        about = json.loads(read_listed(path, "about/metadata"))
+    except (FileNotFoundError, ValueError):
+        return {}
+    return about["extra"]

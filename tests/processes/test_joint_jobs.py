@@ -78,3 +78,28 @@ def test_a_job_that_is_stopped_while_it_waits_takes_the_outer_step_when_it_is_re
         assert code == 0, err
     assert_same_model(tmp_path / "0", tmp_path / "1")
     assert [line["step"] for line in runs.lines(tmp_path / "0")] == [*range(1, 61)]
+
+
+def test_the_processes_of_a_job_end_a_round_of_a_time_at_the_same_step(tmp_path):
+    options = (
+        "--steps",
+        "3000",
+        "--folder",
+        str(tmp_path / "joint"),
+        "--round-seconds",
+        "2",
+        "--sparse",
+    )
+    jobs = [
+        runs.launch(CONFIG, tmp_path / "0", *options, "--job", "0"),
+        runs.start("train", CONFIG, *options, "--job", "1", "--workdir", str(tmp_path / "1")),
+    ]
+    for process in jobs:
+        code, _, err = runs.ended(process)
+        assert code == 0, err
+    assert_same_model(tmp_path / "0", tmp_path / "1")
+    for job in "01":
+        lines = runs.lines(tmp_path / job)
+        assert sum("outer_local_steps" in line for line in lines) > 1
+        assert lines[-1]["step"] == 3000
+        assert lines[-1]["test/accuracy"] > 0.8

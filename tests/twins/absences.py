@@ -59,3 +59,30 @@ def gossip_with_absences(problem, rounds, x0, *, inner, rate, period, matrix):
             X[[*present]] = sent[[*present]].mean(0)
         trace.append(X.copy())
     return trace
+
+
+def diloco_with_deliveries(problem, rounds, x0, *, inner, outer, rate, send=lambda job, d: d):
+    """z <- z + outer(sum w d / sum w) over the deliveries of a round; w = examples^2 / steps / (1 + s).
+
+    rounds has for each round its deliveries as (workers, number, steps, examples). The workers have begun at
+    the z before round `number`, counted from 1, and have taken `steps`, a range, on so many examples each
+    step; s rounds lie between that one and this. send(workers, d) is what arrives of their mean d.
+
+    Returns z after each round.
+    """
+    trace = [np.array(x0, np.float64)]
+    states, v = [inner.init(trace[0]) for _ in range(problem.workers)], outer.init(trace[0])
+    for now, deliveries in enumerate(rounds, 1):
+        D, w = [], []
+        for workers, number, steps, examples in deliveries:
+            X = copies(problem, trace[number - 1])
+            for t in steps:
+                G = problem.gradient(t, X)
+                for i in workers:
+                    u, states[i] = inner.update(G[i], states[i], X[i])
+                    X[i] += rate(t) * u
+            D.append(send(workers, trace[number - 1] - X[[*workers]].mean(0)))
+            w.append((examples * len(steps)) ** 2 / len(steps) / (1 + now - number))
+        u, v = outer.update(np.average(D, axis=0, weights=w), v, trace[-1])
+        trace.append(trace[-1] + u)
+    return trace[1:]

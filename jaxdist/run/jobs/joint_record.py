@@ -17,6 +17,7 @@ from jaxdist.processes import barriers, coordinator
 from jaxdist.processes.global_arrays import whole_array
 from jaxdist.run.experiment import Experiment
 from jaxdist.run.jobs.outer_programs import outer_programs
+from jaxdist.run.jobs.position import Position
 from jaxdist.run.jobs.rule_numbers import rule_numbers
 from jaxdist.run.record.as_json import shapes_text
 
@@ -52,7 +53,7 @@ def write(
     folder: Path,
     *,
     begins: bool,
-    version: str,
+    position: Position,
 ) -> None:
     """Records the experiment in the folder of the jobs if this one is the first; else compares again.
 
@@ -63,7 +64,7 @@ def write(
       state: that with which the run begins.
       folder: of the run.
       begins: whether that state is from no checkpoint of this run.
-      version: of its outer parameters.
+      position: of that state.
 
     Raises:
       Refused: see `check`; or a job that begins anew has other parameters than the first one had, or some
@@ -88,8 +89,8 @@ def write(
                 f"{norm:.4g} and {known:.4g}): start all jobs with the same seed, the same files and the "
                 "same --init-from"
             )
-        taken = int(state.step) // outer.period
-        agreement.join(joint.root, folder, taken=taken, version=version)
+        taken = position.with_round(int(state.step), outer.period).round[0] + position.is_due
+        agreement.join(joint.root, folder, taken=taken, version=position.version)
 
     _by_first(experiment, params, record)
 
@@ -122,6 +123,8 @@ def _by_first(
             "parameters": shapes_text(params),
             "compressor": repr(joint.compressor),
             "topology": repr(joint.topology),
+            "quorum below jobs or round_seconds": not joint.is_lockstep,
+            "round_seconds given": joint.round_seconds is not None,
         }
         try:
             function(joint, facts)

@@ -11,10 +11,10 @@ import jax
 
 from jaxdist.algorithms.base import State
 from jaxdist.errors import NotFinite, Refused
-from jaxdist.joint import messages, neighbors, rounds
-from jaxdist.joint.messages import Stamp
+from jaxdist.joint import messages, neighbors, quorum, rounds
 from jaxdist.joint.rounds import Round
 from jaxdist.joint.settings import Joint
+from jaxdist.joint.stamps import Stamp
 from jaxdist.processes.keepalive import Exchange
 from jaxdist.run.experiment import Experiment
 from jaxdist.run.jobs.outer_programs import Message, OuterPrograms
@@ -22,27 +22,41 @@ from jaxdist.storage import manifest
 
 PyTree = Any
 
+TIMED_SNAPSHOTS = 8  # rounds of a time from one stored outer state to the next
+
 
 class Rounds(NamedTuple):
     """How the rounds of several jobs are counted, the same in all of them.
 
     Attributes:
       period: the steps of a round, which ends with an outer step.
-      last: the last round of the training.
+      steps: of the training.
       snapshots: rounds from one stored outer state to the next.
+      is_timed: whether a round lasts a time instead.
     """
 
     period: int
-    last: int
+    steps: int
     snapshots: int
+    is_timed: bool
+
+    @property
+    def last(self) -> int:
+        """The last round of the training, if rounds have a period."""
+        return self.steps // self.period
+
+    def step_after(self, number: int, chosen: Round) -> int:
+        """The step of the training after a round."""
+        return chosen.step if self.is_timed else number * self.period
 
 
 def rounds_of(experiment: Experiment) -> Rounds:
     """The rounds of an experiment. An outer state is stored about as often as a checkpoint."""
-    outer = experiment.algorithm.outer_step
+    outer, joint = experiment.algorithm.outer_step, experiment.joint
     assert outer is not None, "the experiment has checked it"
-    snapshots = -(-experiment.save_every // outer.period)
-    return Rounds(outer.period, experiment.steps // outer.period, snapshots)
+    is_timed = joint is not None and joint.round_seconds is not None
+    snapshots = TIMED_SNAPSHOTS if is_timed else -(-experiment.save_every // outer.period)
+    return Rounds(outer.period, experiment.steps, snapshots, is_timed)
 
 
 class Job(NamedTuple):
@@ -77,11 +91,13 @@ class Contribution(NamedTuple):
       written: the bytes that were written; 0 if the round has begun without them, or with an earlier message
         of this job, which counts.
       early: by job, a message that was read while this job wrote its own.
+      error: of compression, for the next message; None without feedback, or if nothing was written.
     """
 
     message: Message
     written: int
     early: dict[int, tuple[PyTree, Stamp]]
+    error: PyTree = None
 
 
 def by_first(others: Exchange, function: Callable[[], Any]) -> Any:
@@ -90,7 +106,7 @@ def by_first(others: Exchange, function: Callable[[], Any]) -> Any:
 
 
 def contribute(
-    job: Job, number: int, state: State, others: Exchange, *, version: str
+    job: Job, number: int, state: State, others: Exchange, *, stamp: Stamp, error: PyTree
 ) -> Contribution:
     """Writes the mean displacement of this job's workers, unless the round can do without it.
 
@@ -102,24 +118,27 @@ def contribute(
       number: of the round.
       state: at its end.
       others: exchanges values with the other processes.
-      version: of the outer parameters from which the round has started.
+      stamp: of the round; what is known only here is added.
+      error: of the `Contribution` before.
 
     Raises:
       NotFinite: the displacement is not finite. Nothing was written.
     """
-    message, finite = job.programs.message(state)
+    message, finite, error = job.programs.message(state, error)
     if not bool(finite):
         raise NotFinite(
-            f"step {number * job.counted.period}: the parameters of a worker are not finite; earlier "
+            f"step {stamp.step}: the parameters of a worker are not finite; earlier "
             "checkpoints are kept, and the other jobs go on; write a smaller learning rate"
         )
     root, mine = job.root, job.joint.job
-    ready = messages.ready(message, Stamp(version, _saved(job)))
+    saved = _saved(job) if job.joint.is_lockstep else number - 1  # which repeats no round
+    stamp = stamp._replace(saved=saved, size_bytes=size_of(message), time=time.time())
+    ready = messages.ready(message, stamp)
 
     def is_known() -> bool:
         chosen = rounds.read(root, number)
-        is_late = chosen is not None and mine not in chosen.jobs
-        return is_late or messages.is_written(root, mine, number, ready)
+        is_lost = job.joint.is_lockstep and chosen is not None and mine not in chosen.jobs
+        return is_lost or messages.is_written(root, mine, number, ready)
 
     if by_first(others, is_known):
         return Contribution(message, 0, {})
@@ -132,7 +151,7 @@ def contribute(
         )
         early = _read_early(job, number, shapes_of(Message(message.mean, [])), others)
         writing.result()
-    return Contribution(message, size_of(message), early)
+    return Contribution(message, stamp.size_bytes, early, error)
 
 
 def _saved(job: Job) -> int:
@@ -150,6 +169,8 @@ def _kept(job: Job, number: int, stored: list[int]) -> list[int]:
     oldest = messages.oldest_needed(job.root, before, readers=readers, snapshot=snapshot)
     # Others than the readers may have saved less, and a round has few bytes.
     rounds.forget(job.root, oldest - job.counted.snapshots)
+    if not job.joint.is_lockstep:  # the last two before it may have been late, and count since then
+        oldest = min([oldest, *sorted(round for round in stored if round < oldest)[-2:]])
     return [round for round in stored if round >= oldest]
 
 
@@ -174,26 +195,26 @@ def _read_early(
 
 
 def wait(
-    job: Job, number: int, others: Exchange, stop: Callable[[], bool], *, version: str
+    job: Job, number: int, others: Exchange, stop: Callable[[], bool], *, stamp: Stamp
 ) -> Round | None:
     """Waits until the members of a round are known; None if the user stops this job before.
 
     All processes look at the same time whether to stop, as `signals.stop_requested` needs it.
     """
-    joint = job.joint
-    look = None
+    joint, look = job.joint, None
+    if jax.process_index() == 0:
+        deciding = partial(quorum.deciding, joint=joint)
+        if joint.is_lockstep:
+            place = {"job": joint.job, "jobs": joint.jobs}
+            deciding = partial(rounds.deciding, deadline_seconds=joint.deadline_seconds, **place)
+        look = deciding(
+            job.root,
+            number,
+            version=stamp.version,
+            check=job.check,
+            say=lambda line: job.say(f"step {stamp.step}: {line}"),
+        )
     for pause in rounds.pauses(job.root):
-        if look is None and jax.process_index() == 0:
-            look = rounds.deciding(
-                job.root,
-                number,
-                job=joint.job,
-                jobs=joint.jobs,
-                deadline_seconds=joint.deadline_seconds,
-                version=version,
-                check=job.check,
-                say=lambda line: job.say(f"step {number * job.counted.period}: {line}"),
-            )
         chosen = others.announce(look and look())
         if chosen is not None:
             return Round(*chosen)
@@ -227,13 +248,17 @@ def total_of(job: Job, number: int, chosen: Round, given: Contribution) -> Total
       Refused: a message is damaged or gone.
     """
     like, total, read = shapes_of(Message(given.message.mean, [])), None, 0
-    weights = neighbors.weights_of_members(job.joint, number, chosen.jobs, last=job.counted.last)
-    for member, weight in weights.items():
-        if member == job.joint.job and given.written:
+    weights = _weights(job, number, chosen)
+    for (member, written_for), weight in weights.items():
+        is_current = written_for == number
+        if is_current and member == job.joint.job and given.written:
             mean = given.message.mean
         else:
-            message, stamp = _message_of(job, number, member, like, given)
-            if not rounds.same(stamp.version, chosen.before):  # the same for all who read it
+            folder = rounds.message_folder(job.root, member)
+            known = given.early.pop(member, None) if is_current else None
+            message, stamp = known or messages.read(folder, written_for, like, moved=job.moved)
+            # The same for all who read it. Whoever has decided a quorum has looked already.
+            if not chosen.deliveries and not rounds.same(stamp.version, chosen.before):
                 left = [other for other in chosen.jobs if other != member]
                 return total_of(job, number, chosen._replace(jobs=left), given)
             mean = message.mean
@@ -242,14 +267,14 @@ def total_of(job: Job, number: int, chosen: Round, given: Contribution) -> Total
     return Total(total, sum(weights.values()), read, chosen.jobs)
 
 
-def _message_of(
-    job: Job, number: int, member: int, like: Message, given: Contribution
-) -> tuple[Message, Stamp]:
-    """What a member has contributed to a round, as it is stored."""
-    if known := given.early.pop(member, None):
-        return known
-    folder = rounds.message_folder(job.root, member)
-    return messages.read(folder, number, like, moved=job.moved)
+def _weights(job: Job, number: int, chosen: Round) -> dict[tuple[int, int], float]:
+    """The weights of the messages of a round, by their job and the round for which they were written."""
+    if deliveries := chosen.delivered():
+        # If no job has taken a step, all displacements are zero, and so is their mean.
+        is_idle = not any(x.weight for x in deliveries)
+        return {(x.job, x.number): x.weight + is_idle for x in deliveries if x.weight or is_idle}
+    weights = neighbors.weights_of_members(job.joint, number, chosen.jobs, last=job.counted.last)
+    return {(member, number): weight for member, weight in weights.items()}
 
 
 def shapes_of(tree: PyTree) -> Any:

@@ -7,11 +7,12 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 from jax.sharding import NamedSharding
 
 from jaxdist import keys, reduction
 from jaxdist.algorithms.base import UPDATE, State
-from jaxdist.compress import Compressor
+from jaxdist.compress import Compressor, Feedback
 from jaxdist.compress.base import decode_leaves, encode_leaves
 from jaxdist.errors import Refused
 from jaxdist.execution import program, state_sharding
@@ -37,8 +38,9 @@ class OuterPrograms(NamedTuple):
     """The parts of an outer step; each compiles at its first call.
 
     Attributes:
-      message: `message(state)` -> the `Message` of this job, and whether all its numbers are finite. Call it
-        before the others: they need its shapes.
+      message: `message(state, error=None)` -> the `Message` of this job, whether all its numbers are finite,
+        and the `error` of compression for the next one, None without feedback. Call it before the others:
+        they need its shapes.
       add: `add(total, mean, weight=1.0)` -> the sum with the weighted `mean` of a message; donates `total`,
         which may be None.
       take: `take(state, total, weight)` -> the state after the outer step along `total / weight`; donates
@@ -49,7 +51,7 @@ class OuterPrograms(NamedTuple):
         donates `state`.
     """
 
-    message: Callable[[State], tuple[Message, jax.Array]]
+    message: Callable[..., tuple[Message, jax.Array, PyTree]]
     add: Callable[..., PyTree]
     take: Callable[[State, PyTree, float], State]
     agreed: Callable[[State], PyTree]
@@ -70,7 +72,9 @@ class Layout(NamedTuple):
     shared: Callable[[PyTree], PyTree]
 
 
-def outer_programs(trainer: Trainer, compressor: Compressor | None = None) -> OuterPrograms:
+def outer_programs(
+    trainer: Trainer, compressor: Compressor | Feedback | None = None
+) -> OuterPrograms:
     """The programs of a trainer whose algorithm has an `outer_step`.
 
     Args:
@@ -152,29 +156,35 @@ def _of_changes(function: Callable[..., PyTree], mean: PyTree, *like: PyTree) ->
 
 
 def _messages(
-    trainer: Trainer, compressor: Compressor | None, layout: Layout
-) -> tuple[Callable[[State], Any], Callable[..., PyTree]]:
+    trainer: Trainer, how: Compressor | Feedback | None, layout: Layout
+) -> tuple[Callable[..., Any], Callable[..., PyTree]]:
     """`message` and `add` of `OuterPrograms`."""
     spec, outer = trainer.spec, trainer.algorithm.outer_step
     over_workers = program.mapping(spec, trainer.mesh)
     shapes: list[PyTree] = []  # of the displacement, which a payload does not tell
+    compressor = how.compressor if isinstance(how, Feedback) else how
 
     def of_worker(state: State) -> tuple[PyTree, list[jax.Array]]:
         assert outer is not None
         return reduction.mean(outer.displacement(state)), outer.schedules(state)
 
     @jax.jit
-    def message(state: State) -> tuple[Message, jax.Array]:
+    def message(state: State, error: PyTree = None) -> tuple[Message, jax.Array, PyTree]:
         mean, schedules = over_workers(of_worker, (program.ROOMS,), (None, 0))(state)
         mean = layout.shared(mean)
         finite = jnp.stack([jnp.isfinite(x).all() for x in jax.tree.leaves(mean)]).all()
         shapes[:] = [jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), mean)]
-        if compressor is not None:
-            # The same at every start of this job, and different in each job.
-            key = jax.random.fold_in(keys.key(spec.seed), state.step)
-            key = jax.random.fold_in(jax.random.fold_in(key, UPDATE), spec.first)
-            mean = _of_changes(partial(encode_leaves, compressor, key), mean)
-        return Message(mean, schedules), finite
+        if compressor is None:
+            return Message(mean, schedules), finite, None
+        if isinstance(how, Feedback) and error is not None:
+            mean = optax.tree.add_scale(mean, how.decay, error)
+        # The same at every start of this job, and different in each job.
+        key = jax.random.fold_in(keys.key(spec.seed), state.step)
+        key = jax.random.fold_in(jax.random.fold_in(key, UPDATE), spec.first)
+        payload = _of_changes(partial(encode_leaves, compressor, key), mean)
+        if isinstance(how, Feedback):
+            error = layout.shared(optax.tree.sub(mean, decoded(payload)))
+        return Message(payload, schedules), finite, error
 
     def decoded(mean: PyTree) -> PyTree:
         if compressor is None:

@@ -14,16 +14,25 @@ from jaxdist.checkpoint import async_save
 from jaxdist.errors import NoRoom, Refused
 from jaxdist.execution.trainer import Trainer
 from jaxdist.joint import agreement, messages, rounds
-from jaxdist.joint.messages import Stamp
 from jaxdist.joint.rounds import Round
 from jaxdist.joint.settings import Joint
+from jaxdist.joint.stamps import Stamp
 from jaxdist.processes import keepalive
 from jaxdist.run.experiment import Experiment
 from jaxdist.run.jobs import rejoining
-from jaxdist.run.jobs.outer_means import Job, by_first, contribute, rounds_of, total_of, wait
+from jaxdist.run.jobs.outer_means import (
+    Contribution,
+    Job,
+    by_first,
+    contribute,
+    rounds_of,
+    total_of,
+    wait,
+)
 from jaxdist.run.jobs.outer_programs import outer_programs
 from jaxdist.run.jobs.position import Position
 from jaxdist.run.jobs.rejoining import NOTHING, Unreadable, Way
+from jaxdist.run.jobs.round_timer import RoundTimer
 from jaxdist.run.record import folder_lock
 from jaxdist.run.saved_state import CHECKPOINTS
 
@@ -79,6 +88,7 @@ def taking(
     folder: Path,
     position: Position,
     *,
+    examples: int,
     check: Callable[[], None],
     say: Say,
     moved: Callable[[], None],
@@ -90,6 +100,7 @@ def taking(
       trainer: of the run.
       folder: of the run.
       position: with which it begins.
+      examples: of a step of this job.
       check: see `job_locked`.
       say: called with each line for the user.
       moved: called whenever any process gets on, or has looked for the other jobs.
@@ -103,13 +114,13 @@ def taking(
     job = Job(joint, joint.root, checkpoints, counted, programs, check, moved, say)
 
     def keep(stored: list[int]) -> list[int]:
-        return stored[-1:] if counted.last in stored else stored[-2:]
+        return stored[-1:] if outer.last and outer.last[0] in stored else stored[-2:]
 
     snapshots = messages.snapshot_folder(job.root, joint.job)
     with async_save.saving(
         snapshots, keep=keep, method="joint", check=check, moved=moved, name="snapshot"
     ) as saver:
-        outer = OuterSteps(job, saver, position)
+        outer = OuterSteps(job, saver, position, examples)
         yield outer
         outer.end()
 
@@ -119,17 +130,28 @@ class OuterSteps:
 
     Attributes:
       position: where the run is between them, for its checkpoints.
+      last: the last round of the training and the state after it; None before that.
     """
 
-    def __init__(self, job: Job, saver: async_save.Saver, position: Position) -> None:
+    def __init__(
+        self, job: Job, saver: async_save.Saver, position: Position, examples: int
+    ) -> None:
         self.position = position
-        self._job, self._saver = job, saver
+        self.last: tuple[int, State] | None = None
+        self._job, self._saver, self._examples = job, saver, examples
         self._present = {*range(job.joint.jobs)}
-        self._last: State | None = None  # after the last round
+        self._error = None  # of compression
+        self._writing = self._waiting = 0.0  # seconds of the outer step before
+        self._timer = RoundTimer(
+            job.joint.round_seconds or 0.0, lambda look: by_first(self._exchange("time"), look)
+        )
 
     def due(self, step: int) -> bool:
-        """Whether there is an outer step after this number of steps."""
-        return step % self._job.counted.period == 0
+        """Whether there is an outer step after this number of steps; call it once after each call."""
+        counted = self._job.counted
+        if counted.is_timed:
+            return step == counted.steps or self._timer.is_over(step)
+        return step % counted.period == 0
 
     def begin(self, state: State, step: int, stop: Stop) -> Taken:
         """Takes the outer step at which this job was stopped, or goes on where the others are.
@@ -140,59 +162,92 @@ class OuterSteps:
           stop: `stop()`: whether the user has stopped this job.
         """
         job = self._job
-        jax.eval_shape(
-            job.programs.message, state
-        )  # the other programs need the shapes of a message
-        taken = step // job.counted.period - self.position.is_due
+        # The other programs need the shapes of a message.
+        jax.eval_shape(job.programs.message, state)
+        self.position = self.position.with_round(step, job.counted.period)
+        taken = self.position.round[0]
         if by_first(self._exchange("begin"), lambda: rejoining.is_ahead(job, taken)):
-            self._lead(state, taken)
+            self._lead(state)
         elif jax.process_index() == 0 and (before := rounds.read(job.root, taken)):
-            self._present = {*before.jobs}
+            self._present = before.members()
         if self.position.is_due:
             return self.take(state, step, stop)
+        self._timer.begin(step, spent=0.0)
         return self._going_on(state, step, stop)
 
     def take(self, state: State, step: int, stop: Stop) -> Taken:
         """Takes an outer step together with the other jobs; see `begin`."""
-        job, began, version = self._job, time.monotonic(), self.position.version
-        number = step // job.counted.period
-        self.position = Position(True, version)
+        taken = self._take(state, step, stop)
+        # Its last steps were late for the round of slower jobs: it ends the training by one without steps.
+        while taken.step == self._job.counted.steps and not (self.last or taken.is_stopped):
+            taken = self._take(taken.state, taken.step, stop)._replace(line=taken.line)
+        return taken
+
+    def _take(self, state: State, step: int, stop: Stop) -> Taken:
+        job, began = self._job, time.monotonic()
+        _, version, (taken, first) = self.position
+        number, steps = taken + 1, step - first
+        self.position = self.position._replace(is_due=True)
         others = self._exchange("outer step")
-        given = contribute(job, number, state, others, version=version)
+        stamp = Stamp(version, 0, step, steps, steps * self._examples, waited_seconds=self._waiting)
+        given = contribute(job, number, state, others, stamp=stamp, error=self._error)
         waits = time.monotonic()
-        chosen = wait(job, number, others, stop, version=version)
-        waited = time.monotonic() - waits
+        chosen = wait(job, number, others, stop, stamp=stamp)
+        self._writing, self._waiting = waits - began, round(time.monotonic() - waits, 3)
         if chosen is None:
             return Taken(state, step, is_stopped=True)
-        if not rounds.same(chosen.before, version):
+        is_same, is_member = rounds.same(chosen.before, version), job.joint.job in chosen.jobs
+        is_late = not (is_member or job.joint.is_lockstep)
+        self._error = given.error if is_same and (is_member or is_late) else None
+        line = {"outer_bytes_written": given.written, "outer_waiting_seconds": self._waiting}
+        if not job.joint.is_lockstep:
+            share = sum(x.weight for x in chosen.delivered() if x.job == job.joint.job)
+            line |= {"outer_local_steps": steps, "outer_share": round(share * is_member, 4)}
+        if not is_same:
             job.say(f"step {step}: this job has another model than the others")
             return self._rejoined(state, step, stop)
+        if is_late:
+            result = self._rejoined(state, step, stop)
+        else:
+            result = self._stepped(state, step, stop, chosen, given)
+        line |= {**result.line, "outer_seconds": round(time.monotonic() - began, 3)}
+        return result._replace(line=line)
+
+    def _stepped(
+        self, state: State, step: int, stop: Stop, chosen: Round, given: Contribution
+    ) -> Taken:
+        """Takes the outer step of a round that is decided."""
+        job, began, number = self._job, time.monotonic(), self.position.round[0] + 1
         try:
             total = total_of(job, number, chosen, given)
         except Refused as error:
             job.say(f"step {step}: a message can not be read: {error}")
             return self._rejoined(state, step, stop, Unreadable(message=number))
         state = job.programs.take(state, total.sum, total.weight)
-        self.position = Position(False, chosen.version)
-        self._report(step, total.jobs)
+        members = chosen._replace(jobs=total.jobs).members()
+        self._report(step, members)
+        if job.counted.step_after(number, chosen) > step:
+            state, step = rejoining.skipped(job, state, number, chosen, given.message), chosen.step
+        self._arrive(state, number, step, chosen)
         self._store(state, number, total.jobs[0], is_asked=bool(chosen.absent))
         jax.block_until_ready(state.step)
-        line = {
-            "outer_jobs": len(total.jobs),
-            "outer_bytes_written": given.written,
-            "outer_bytes_read": total.read,
-            "outer_waiting_seconds": round(waited, 3),
-            "outer_seconds": round(time.monotonic() - began, 3),
-        }
+        self._timer.begin(step, spent=time.monotonic() - began + self._writing)
+        line = {"outer_jobs": len(members), "outer_bytes_read": total.read}
         if given.written and job.joint.job in total.jobs:
             return Taken(state, step, line)
         return self._going_on(state, step, stop)._replace(line=line)
 
+    def _arrive(self, state: State, number: int, step: int, chosen: Round) -> None:
+        """Notes that this job has the outer parameters after a round."""
+        counted = self._job.counted
+        self.position = Position(False, chosen.version, (number, step))
+        self.last = (number, state) if counted.step_after(number, chosen) == counted.steps else None
+
     def end(self) -> None:
         """After the last round, removes what nobody needs any more."""
-        job, last = self._job, self._job.counted.last
-        if self._last is None:
+        if self.last is None:
             return
+        job, (last, state) = self._job, self.last
         self._saver.wait()
 
         def is_stored() -> bool | None:
@@ -204,7 +259,7 @@ class OuterSteps:
         if (is_there := by_first(self._exchange("last round"), is_stored)) is None:
             return  # the user has removed the folder already
         if not is_there:
-            self._save(self._last, last)
+            self._save(state, last)
             self._saver.wait()
         if jax.process_index() == 0:
             messages.prune(job.root, job.joint.job, last, check=job.check)
@@ -217,13 +272,13 @@ class OuterSteps:
 
     def _going_on(self, state: State, step: int, stop: Stop) -> Taken:
         """Goes on at this step, or where the others are if they do not wait for this job."""
-        job, version = self._job, self.position.version
-        taken = step // job.counted.period
+        job, (_, version, (taken, _)) = self._job, self.position
 
         def is_apart() -> bool:
             if rejoining.is_apart(job, taken, version):
                 return True
-            if (before := rounds.read(job.root, taken)) and job.joint.job not in before.jobs:
+            before = rounds.read(job.root, taken) if job.joint.is_lockstep else None
+            if before and job.joint.job not in before.jobs:
                 rounds.ask(job.root, job.joint.job, taken + 1)
             return False
 
@@ -236,7 +291,7 @@ class OuterSteps:
     ) -> Taken:
         """Goes on with the model of the others, at their step; waits until that is stored."""
         job, position = self._job, self.position
-        taken = step // job.counted.period - position.is_due
+        taken = position.round[0]
         others = self._exchange("rejoin")
         is_reported = False
         for pause in rounds.pauses(job.root):
@@ -254,7 +309,7 @@ class OuterSteps:
                 time.sleep(pause)
                 continue
             way = Way(*known)
-            new = rejoining.followed(job, state, way)
+            new = rejoining.followed(job, state, way, step=step)
             if isinstance(new, Unreadable):
                 if way.stored_by < 0 and not position.is_due:
                     # It repeats its steps instead, and with them writes its damaged messages again.
@@ -262,30 +317,30 @@ class OuterSteps:
                 unreadable = unreadable.and_more(new)
                 continue
             number, newest = way.begin + len(way.rounds), Round(*way.newest)
-            self.position, self._present = Position(False, newest.version), {*newest.jobs}
-            self._last = new if number == job.counted.last else None
-            step = number * job.counted.period
+            later = job.counted.step_after(number, newest)
+            step = max(step, later) if job.counted.is_timed else later
+            self._present = newest.members()
+            self._arrive(new, number, step, newest)
+            # By the clock of another job: if that is wrong, this one is only early or late once more.
+            self._timer.begin(step, spent=max(time.time() - newest.time, 0) + self._writing)
             job.say(
-                f"the other jobs are at step {step}: this one goes on from there, with their parameters"
+                f"the other jobs are at step {later}: this one goes on from there, with their parameters"
             )
             return Taken(new, step)
         raise AssertionError("there is always another pause")
 
-    def _lead(self, state: State, taken: int) -> None:
+    def _lead(self, state: State) -> None:
         """Stores the outer state of this job in a folder that has lost it, so that all go on from it."""
-        job = self._job
+        job, (_, version, (taken, step)) = self._job, self.position
         self._save(state, taken)
         self._saver.wait()
         if jax.process_index() == 0:
-            version = self.position.version
-            rounds.decide(job.root, taken, Round([job.joint.job], version, version))
+            rounds.decide(job.root, taken, Round([job.joint.job], version, version, step=step))
 
     def _store(self, state: State, number: int, first: int, *, is_asked: bool) -> None:
         """Stores the outer state now and then, and for a job that needs it; the first member does so."""
         joint, counted = self._job.joint, self._job.counted
-        is_last = number == counted.last
-        self._last = state if is_last else None
-        is_due = is_last or (
+        is_due = self.last or (
             joint.topology is None and (is_asked or number % counted.snapshots == 0)
         )
         if is_due and first == joint.job:
@@ -297,7 +352,7 @@ class OuterSteps:
         stored = {"agreed": programs.agreed(state), "schedules": schedules}
         self._saver.save(number, stored, stamp._asdict())
 
-    def _report(self, step: int, members: list[int]) -> None:
+    def _report(self, step: int, members: set[int]) -> None:
         """Says which jobs are left out, and which take part again."""
         joint, say = self._job.joint, self._job.say
         if joint.job not in members:
@@ -305,10 +360,8 @@ class OuterSteps:
                 f"step {step}: the other jobs did not wait for this one, which takes their outer step"
             )
         for absent in sorted(self._present - {*members, joint.job}):
-            say(
-                f"step {step}: job {absent} is left out until it is back: it did not come within "
-                f"{joint.deadline_seconds:g} s"
-            )
-        for back in sorted({*members} - self._present - {joint.job}):
+            why = f"within {joint.deadline_seconds:g} s" if joint.is_lockstep else "in time"
+            say(f"step {step}: job {absent} is left out until it is back: it did not come {why}")
+        for back in sorted(members - self._present - {joint.job}):
             say(f"step {step}: job {back} takes part again")
-        self._present = {*members}
+        self._present = members

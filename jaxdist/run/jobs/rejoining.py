@@ -56,7 +56,8 @@ NOTHING = Unreadable()
 def is_apart(job: Job, taken: int, version: str) -> bool:
     """Whether a job has to leave its own way: others are ahead without it, or have another model.
 
-    A killed job that the others still count with repeats its steps, with the same numbers.
+    A killed job that the others still count with repeats its steps, with the same numbers, if all are in
+    lockstep.
 
     Args:
       job: this job.
@@ -68,7 +69,8 @@ def is_apart(job: Job, taken: int, version: str) -> bool:
     newest = max(line, default=0)
     if newest < max(taken, 1):
         return False
-    is_left = newest > taken and job.joint.job not in line[newest].jobs
+    repeats = job.joint.is_lockstep and job.joint.job in line[newest].jobs
+    is_left = newest > taken and not repeats
     return is_left or not _leads_on(line, taken, version)
 
 
@@ -80,7 +82,7 @@ def is_ahead(job: Job, taken: int) -> bool:
 def way(job: Job, taken: int, version: str, unreadable: Unreadable) -> Way | None:
     """How a job gets to the newest outer parameters; None: what is stored is not enough yet.
 
-    The other jobs are asked to wait for it in the round after that.
+    Other jobs in lockstep are asked to wait for it in the round after that.
 
     Args:
       job: this job.
@@ -105,7 +107,7 @@ def way(job: Job, taken: int, version: str, unreadable: Unreadable) -> Way | Non
         if mine not in line[newest].absent:  # else the outer state is being stored
             rounds.ask(root, mine, newest + 2)
         return None
-    if mine not in line[newest].jobs:
+    if job.joint.is_lockstep and mine not in line[newest].jobs:
         rounds.ask(root, mine, newest + 1)
     return Way(begin, stored_by, [line[n] for n in range(begin + 1, newest + 1)], line[newest])
 
@@ -128,7 +130,7 @@ def _leads_on(line: Mapping[int, Round], number: int, version: str) -> bool:
     return known is not None and rounds.same(known, version)
 
 
-def followed(job: Job, state: State, way: Way) -> State | Unreadable:
+def followed(job: Job, state: State, way: Way, *, step: int) -> State | Unreadable:
     """The state of this job with the newest outer parameters, at the step of the others.
 
     The outer parameters and the state of the outer rule are those of the others, bit for bit on equal
@@ -138,8 +140,10 @@ def followed(job: Job, state: State, way: Way) -> State | Unreadable:
       job: this job.
       state: its state; it is donated if the result is another one.
       way: how to get there.
+      step: of the state; it stays if this job is ahead, with its schedules.
     """
-    like = shapes_of(job.programs.message(state)[0])
+    message = job.programs.message(state)[0]
+    like = shapes_of(message)
     agreed = job.programs.agreed(state)
     if way.stored_by >= 0:
         folder, wanted = messages.snapshot_folder(job.root, way.stored_by), shapes_of(agreed)
@@ -158,17 +162,29 @@ def followed(job: Job, state: State, way: Way) -> State | Unreadable:
             return Unreadable(message=number)
         agreed = job.programs.follow(agreed, total.sum, total.weight)
     newest = way.begin + len(way.rounds)
+    later = job.counted.step_after(newest, Round(*way.newest))
+    if job.counted.is_timed and later <= step:
+        return job.programs.rejoin(state, agreed, message.schedules, step)
     schedules = _schedules(job, way, newest, like.schedules)
     if schedules is None:
         return Unreadable(message=newest)
-    return job.programs.rejoin(state, agreed, schedules, newest * job.counted.period)
+    return job.programs.rejoin(state, agreed, schedules, later)
+
+
+def skipped(job: Job, state: State, number: int, chosen: Round, message: Message) -> State:
+    """The state after an outer step, at the later step of the fastest job, and with its schedules."""
+    theirs = _schedules(job, Way(number, -1, [], chosen), number, shapes_of(message.schedules))
+    schedules = message.schedules if theirs is None else theirs
+    return job.programs.rejoin(state, job.programs.agreed(state), schedules, chosen.step)
 
 
 def _schedules(job: Job, way: Way, newest: int, like: list[Any]) -> list[jax.Array] | None:
     """The schedules of the others after the newest round; None if nothing can be read that has them."""
     if not like:
         return []
-    members = (rounds.message_folder(job.root, member) for member in Round(*way.newest).jobs)
+    chosen = Round(*way.newest)
+    fastest = [x.job for x in chosen.delivered() if (x.number, x.step) == (newest, chosen.step)]
+    members = (rounds.message_folder(job.root, member) for member in fastest or chosen.jobs)
     places: list[tuple[Path, Any]] = [(folder, Message((), like)) for folder in members]
     if way.begin == newest and way.stored_by >= 0:
         stored_in = messages.snapshot_folder(job.root, way.stored_by)

@@ -296,3 +296,9 @@ def _distance(points: Params, readout: Params) -> jax.Array:
     points, readout, scale = jax.lax.optimization_barrier((points, readout, scale))
     squares = [jnp.sum(jnp.square(x / scale)) / len(x) for x in apart(points, readout)]
     return scale * jnp.sqrt(sum(squares))
+
+
+def evaluations_due(evaluator: Evaluator, passed: range, last: int) -> list[str] | None:
+    """`Evaluator.due` after any of some steps, in a run of `last` steps."""
+    dues = [due for step in passed if (due := evaluator.due(step, step == last)) is not None]
+    return [*dict.fromkeys(name for due in dues for name in due)] if dues else None

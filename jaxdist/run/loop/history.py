@@ -9,10 +9,10 @@ from typing import Any
 import jax
 
 from jaxdist.checkpoint import async_save
-from jaxdist.checkpoint.checks import read_extra
 from jaxdist.checkpoint.retention import kept
 from jaxdist.processes import coordinator
 from jaxdist.run.experiment import Experiment, better_of
+from jaxdist.storage import manifest
 from jaxdist.storage.metric_lines import is_evaluated, may_be_evaluated, stream_metrics
 
 History = list[dict[str, float]]
@@ -93,7 +93,7 @@ def retention(experiment: Experiment, saves: Path) -> Stay:
         try:
             for step in steps:
                 if step not in known:
-                    known[step] = read_extra(saves / str(step)).get(EVALUATION, {})
+                    known[step] = manifest.read_extra(saves / str(step)).get(EVALUATION, {})
         except OSError:
             return steps  # the store did not answer: keep all until the next save
         scores = {step: known[step][keep.best] for step in steps if keep.best in known[step]}

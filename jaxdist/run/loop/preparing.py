@@ -169,8 +169,8 @@ def prepare(
     start = Start(config, folder, trainer, shapes, evaluations, meter, state, begin, pace, *so_far)
 
     # The folder. It is written from here on, so all checks that may refuse the run must come before.
-    begins, version = first.origin != "checkpoint", first.position.version
-    joint_record.write(experiment, shapes, trainer, state, folder, begins=begins, version=version)
+    begins, position = first.origin != "checkpoint", first.position
+    joint_record.write(experiment, shapes, trainer, state, folder, begins=begins, position=position)
     is_new = first.origin == "other run"
     _write_folder(start, source, record, is_new, check=check, say=say, moved=watch.moved)
     if not paths.is_remote(folder):
@@ -190,7 +190,7 @@ def with_other_jobs(
     """The outer steps of a run that has not ended; see `outer_steps.taking`."""
     if start.ended:
         return nullcontext()
-    experiment = start.config.experiment
+    experiment, given["examples"] = start.config.experiment, start.meter.examples
     return outer_steps.taking(experiment, start.trainer, start.folder, start.position, **given)
 
 

@@ -41,11 +41,13 @@ class Meter(NamedTuple):
         `examples_per_second`, and `mfu` if the chip's peak is known. The time includes evaluations and saves.
         If an evaluation was `compiled` since the last call, later means begin now.
       restart: `restart()`: later means begin with the next step.
+      examples: of a step, of all workers.
     """
 
     reach: Callable[[int], None]
     measure: Callable[[int, bool], dict[str, float]]
     restart: Callable[[], None] = lambda: None
+    examples: int = 0
 
 
 NO_METER = Meter(lambda step: None, lambda step, compiled: {})
@@ -114,7 +116,7 @@ def meter(
         share = {} if part_of_peak is None else {"mfu": _rounded(rate * part_of_peak)}
         return {"examples_per_second": _rounded(rate * examples), **share}
 
-    return Meter(reach, measure, reports.clear)
+    return Meter(reach, measure, reports.clear, examples)
 
 
 def examples_in(trainer: Trainer, batch: PyTree) -> int:

@@ -1,6 +1,7 @@
 """Reports, evaluates and saves a run; the training loop decides when."""
 
 import contextlib
+import itertools
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import NamedTuple
@@ -26,6 +27,11 @@ from jaxdist.run.loop.worker_metrics import (
 from jaxdist.run.saved_state import CHECKPOINTS
 from jaxdist.run.schedules import at_steps
 from jaxdist.run.writers import Run
+
+Line = tuple[
+    int, dict[str, float], int | None
+]  # a step, its metrics, and the bytes that a worker sent
+Lines = Callable[[Mapping[int, Metrics], int], Iterator[Line]]
 
 
 class TrackedRun(NamedTuple):
@@ -77,11 +83,11 @@ def tracked(
     experiment, over = config.experiment, start.ended
     run = Run(folder, start.begin, experiment.steps, config.keywords, check)
     as_line = partial(drop_non_finite, say=say, undefined=set())
-    finite_at, step_lines = finite_check(trainer), _step_lines(start)
-    # `evaluated` waits for the metrics of its step, `newest` for a checkpoint.
+    # `evaluated` and `added` wait for the metrics of their step, `newest` for a checkpoint.
     evaluated: dict[int, Mapping[str, float]] = {}
-    newest: dict[int, Mapping[str, float]] = {}
     added: dict[int, Mapping[str, float]] = {}
+    newest: dict[int, Mapping[str, float]] = {}
+    finite_at, step_lines = finite_check(trainer), _whole_lines(start, evaluated, added)
     # A step that the optimizer skips may have no finite loss. Every line has one: that of the step before.
     loss: list[float] = []
     with (
@@ -102,8 +108,7 @@ def tracked(
 
         def report(calls: dict[int, Metrics], step: int) -> None:
             for number, line, sent in step_lines(calls, step):
-                more = {**added.pop(number, {}), **evaluated.pop(number, {})}
-                line = as_line(number, {**line, **more})
+                line = as_line(number, line)
                 loss[:] = [line["loss"]] if "loss" in line else loss
                 if loss:
                     recorder.write(number, {**line, "loss": loss[0]}, sent)
@@ -139,9 +144,25 @@ def tracked(
         )
 
 
-def _step_lines(
-    start: Start,
-) -> Callable[[Mapping[int, Metrics], int], Iterator[tuple[int, dict[str, float], int | None]]]:
+def _whole_lines(
+    start: Start, evaluated: dict[int, Mapping[str, float]], added: dict[int, Mapping[str, float]]
+) -> Lines:
+    """`_step_lines` with the evaluations and outer steps that wait for them, which it takes out."""
+    step_lines, joint = _step_lines(start), start.config.experiment.joint
+    # The method does not know when such a job writes, nor how much.
+    by_outer_steps = joint is not None and not (joint.is_lockstep and joint.compressor is None)
+
+    def whole_lines(calls: Mapping[int, Metrics], last: int) -> Iterator[Line]:
+        # A job that has skipped to the step of others has no other metrics of that step.
+        skipped = [(step, {}, 0) for step in evaluated if step < min(calls, default=last + 1)]
+        for step, line, sent in itertools.chain(skipped, step_lines(calls, last)):
+            line = {**line, **added.pop(step, {}), **evaluated.pop(step, {})}
+            yield step, line, int(line.get("outer_bytes_written", 0)) if by_outer_steps else sent
+
+    return whole_lines
+
+
+def _step_lines(start: Start) -> Lines:
     """Makes `lines(calls, last)`, which yields for each step its metrics and the bytes that a worker sent.
 
     `calls` are the metrics returned by each call, by its first step; `last` is the last step.
@@ -150,9 +171,7 @@ def _step_lines(
     evaluations = (f"{name}/" for name in experiment.task.evaluations)
     taken = {*RESERVED_NAMES, *experiment.schedules, *evaluations}
 
-    def step_lines(
-        calls: Mapping[int, Metrics], last: int
-    ) -> Iterator[tuple[int, dict[str, float], int | None]]:
+    def step_lines(calls: Mapping[int, Metrics], last: int) -> Iterator[Line]:
         if not calls:
             return
         first = min(calls)

@@ -11,6 +11,7 @@ from jaxdist.run.config_file import Config
 from jaxdist.run.jobs.outer_steps import OuterSteps, Taken, job_locked
 from jaxdist.run.loop import calls, input_pipeline, outcome, throughput
 from jaxdist.run.loop.calls import DeviceWork
+from jaxdist.run.loop.evaluate import evaluations_due
 from jaxdist.run.loop.outcome import Outcome
 from jaxdist.run.loop.preparing import Resume, Say, Start, prepare, with_other_jobs
 from jaxdist.run.loop.profiling import Profiler
@@ -100,19 +101,18 @@ def train_loop(
         run.report(pending, done)
         run.save(state, done, *([outer.position] if outer else []))
 
-    def evaluate_and_save() -> None:
-        if (due := start.evaluations.due(done, done == experiment.steps)) is not None:
+    def evaluate_and_save(passed: range) -> None:  # several steps if this job has skipped some
+        if (due := evaluations_due(start.evaluations, passed, experiment.steps)) is not None:
             barrier("evaluate")
             run.evaluate(state, done, due)
-        if run.save_due(done):
+        if any(map(run.save_due, passed)):
             save()
 
     def meet(others: Callable[[State, int, Callable[[], bool]], Taken]) -> bool:
         """Meets the other jobs; returns whether this one goes on from a later step, where they are."""
         nonlocal state, done, is_stopped
         barrier("outer")
-        # The last outer step is waited for, or the run would have no end.
-        last, before = done == experiment.steps, done
+        last, before = done == experiment.steps, done  # the last one is waited for, or nothing ends
         taken = others(state, done, (lambda: False) if last else stop_requested)
         run.add(done, taken.line)
         if taken.step > done:
@@ -123,7 +123,7 @@ def train_loop(
         return done > before
 
     if outer and meet(outer.begin) and run.is_over():
-        evaluate_and_save()
+        evaluate_and_save(range(done, done + 1))
     with Profiler(start.folder, experiment.profile) as profiler:
         batches, first = program.batches(done), done
         while not (is_stopped or run.is_over() or stop_requested()):
@@ -144,7 +144,7 @@ def train_loop(
             if outer and outer.due(done) and meet(outer.take):
                 batches = program.batches(done)
             if not is_stopped:
-                evaluate_and_save()
+                evaluate_and_save(range(steps[-1] + 1, done + 1))
         if done > start.begin and (is_stopped or not run.is_over()):  # else it is saved
             save()
     return state, done

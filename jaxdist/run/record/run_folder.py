@@ -4,12 +4,14 @@ experiment.json   the record: keywords, text and imports of the config, versions
                   each metric; signed, see `jaxdist/run/record/provenance.py`
 experiment.first-release.json   the record as the first release wrote it, if a later one has resumed the run
 joint.json        of one of several jobs: the training to which it belongs, see `jaxdist/joint/agreement.py`
+joint_folder.txt  where these jobs meet, for `jaxdist status`
 config.py.txt     the text of the config, for reading; it is never executed
 metrics.jsonl     one JSON object per step: step, loss, bytes_sent, seconds (wall time); evaluations add
                   EVALUATION/METRIC, EVALUATION/worst_METRIC, consensus_distance; a clock simulated_seconds,
                   waiting_seconds, exchange_seconds; an outer step with other jobs (`jd.Joint`) outer_jobs
                   (how many took part), outer_bytes_written, outer_bytes_read, outer_seconds, and how many of
-                  these it waited for the others: outer_waiting_seconds
+                  these it waited for the others: outer_waiting_seconds. With a quorum or round_seconds also
+                  outer_local_steps, and outer_share, its weight; 0 if it is late, and counts in a later one
 checkpoints/      the newest two (see `Experiment.keep`), with checksums and the totals of the metrics
 model/            what `jd.load_model` needs besides a checkpoint; see `jaxdist/run/exported_model.py`
 frozen/           entries of the parameters that never change (see `Task.frozen`)

@@ -1,0 +1,212 @@
+"""Jobs that do not wait for each other: a quorum, rounds of a time, and error feedback."""
+
+import threading
+import time
+from functools import partial
+
+import joint_jobs
+import numpy as np
+import optax
+import pytest
+import runs
+from joint_jobs import PERIOD, PROBLEM, decided, stops
+from twins import inner
+from twins.absences import diloco_with_deliveries
+from twins.compressed import top
+
+import jaxdist as jd
+from jaxdist.cli import status, watch
+from jaxdist.joint import rounds
+from jaxdist.run.jobs.round_timer import RoundTimer
+
+WORKERS = range(2), range(2, 4)
+
+
+def rate(t):
+    return 0.02 * 0.995**t
+
+
+def expected(deliveries, **given):
+    """The parameters after rounds whose deliveries are (job, the round it was written for, steps)."""
+    each = [[(WORKERS[job], *rest, 1) for job, *rest in some] for some in deliveries]
+    rules = {"inner": inner.momentum(1.0, 0.5), "outer": inner.momentum(0.7, 0.5, nesterov=True)}
+    return diloco_with_deliveries(PROBLEM, each, np.zeros(2), rate=rate, **rules, **given)[-1]
+
+
+def of_period(job, number):
+    return job, number, range((number - 1) * PERIOD, number * PERIOD)
+
+
+@pytest.fixture
+def job(tmp_path, x64, standard_promotion):
+    """`job(number, steps, events, **options of jd.Joint)` -> a function that trains."""
+
+    def make(number, steps, events=(), *, root=tmp_path, **options):
+        outer = optax.sgd(0.7, momentum=0.5, nesterov=True)
+        algorithm = jd.diloco(optax.sgd(rate, momentum=0.5), outer, period=PERIOD)
+        joint = jd.Joint(root / "joint", job=number, jobs=2, **options)
+        made = joint_jobs.experiment(
+            algorithm, steps=steps, events=events, joint=joint, save_every=60
+        )
+        return lambda: joint_jobs.train(made, root / str(number))
+
+    return make
+
+
+@pytest.mark.medium
+def test_a_late_delivery_counts_in_the_next_round_by_its_staleness(tmp_path, job, capsys):
+    root, steps, begun = tmp_path / "joint", 4 * PERIOD, threading.Event()
+
+    def delivered():
+        runs.until(lambda: rounds.has_message(root, 1, 1))
+        status.run(root)
+
+    def slow_step():
+        begun.set()
+        decided(root, 3)()
+
+    # Job 1 ends its first round when job 0 has taken three alone, and its next one after the last.
+    fast = job(0, steps, {1: partial(begun.wait, 90), 3 * PERIOD: delivered}, quorum=1)
+    slow = job(1, steps, {1: slow_step, 3 * PERIOD: decided(root, 4)}, quorum=1)
+    left, right = joint_jobs.together(fast, slow)
+    np.testing.assert_array_equal(left, right)
+    alone = [[of_period(0, number)] for number in (1, 2, 3)]
+    last = [of_period(0, 4), of_period(1, 1)]
+    np.testing.assert_allclose(left, expected([*alone, last]), rtol=1e-12)
+    assert runs.lines(tmp_path / "0")[-1]["outer_share"] == 0.8
+    rows = [line.split() for line in capsys.readouterr().out.splitlines() if "rounds" in line]
+    assert [" ".join(row[:9]) for row in rows[1:]] == [
+        "0 3 of 3 rounds 100 % 0 3",
+        "1 0 of 3 rounds 0 % 2 3",
+    ]
+    watch.run((tmp_path / "0", tmp_path / "1"))
+    assert capsys.readouterr().out.count("in the mean") == 1
+
+
+def recorded(folder):
+    """The deliveries of all rounds, of which the folder has the members and each job its steps."""
+    steps = [
+        {x["step"]: x.get("outer_local_steps") for x in runs.lines(folder / job)} for job in "01"
+    ]
+    return [
+        [
+            (x.job, x.number, range(x.step - int(steps[x.job][x.step]), x.step))
+            for x in rounds.read(folder / "joint", number).delivered()
+            if x.weight
+        ]
+        for number in rounds.decided(folder / "joint")
+    ]
+
+
+def paced(seconds, steps):
+    """Events by which each step takes some time."""
+    return dict.fromkeys(range(steps), partial(time.sleep, seconds))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("quorum", [pytest.param(1, marks=pytest.mark.short), None])
+def test_in_rounds_of_a_time_each_job_does_what_it_can(tmp_path, job, monkeypatch, quorum):
+    """Whatever the timing was, the result is that of a recursion which knows only who took which steps."""
+    monkeypatch.setattr(rounds, "forget", lambda root, before: None)
+    steps, options = 420, {"quorum": quorum, "round_seconds": 2.0}
+    left, right = joint_jobs.together(
+        job(0, steps, paced(0.03, steps), **options), job(1, steps, paced(0.09, steps), **options)
+    )
+    np.testing.assert_array_equal(left, right)
+    deliveries = recorded(tmp_path)
+    np.testing.assert_allclose(left, expected(deliveries), rtol=1e-10)
+    taken = [sum(len(x) for some in deliveries for j, _, x in some if j == job) for job in (0, 1)]
+    assert 0 < taken[1] < 0.7 * taken[0]
+    assert runs.lines(tmp_path / "1")[-1]["step"] == steps
+
+
+@pytest.mark.medium
+def test_a_job_whose_last_steps_are_late_ends_the_training_by_a_round_without_steps(
+    tmp_path, job, monkeypatch
+):
+    monkeypatch.setattr(rounds, "forget", lambda root, before: None)
+    root, steps = tmp_path / "joint", 2 * PERIOD
+    assert job(1, steps, {1: stops}, quorum=1, round_seconds=1e-6)() is None
+    chosen = rounds.read(root, 1)
+    (root / rounds.MEMBERS / "1").unlink()
+    events = {1: lambda: rounds.decide(root, 1, chosen)}
+    left = job(0, steps, events, quorum=1, round_seconds=600)()
+    np.testing.assert_allclose(
+        left, expected([[(1, 1, range(1))], [(0, 1, range(steps))]]), rtol=1e-12
+    )
+    assert [(x.number, x.weight) for x in rounds.read(root, 2).delivered()] == [(1, 1.0), (2, 0.0)]
+    np.testing.assert_array_equal(job(1, steps, quorum=1, round_seconds=600)(), left)
+
+
+@pytest.mark.slow
+def test_a_quorum_of_all_is_lockstep_to_the_bit(tmp_path, job):
+    plain, of_all = (
+        joint_jobs.together(
+            *(job(j, 3 * PERIOD, root=tmp_path / str(quorum), quorum=quorum) for j in (0, 1))
+        )
+        for quorum in (None, 2)
+    )
+    np.testing.assert_array_equal(plain, of_all)
+
+
+@pytest.mark.medium
+def test_errors_are_fed_back_and_a_job_that_is_started_again_has_none(tmp_path, job):
+    sparse = jd.compress.error_feedback(jd.compress.chunked_top_k(1, chunk=2), decay=0.8)
+    job, errors, sent = partial(job, steps=5 * PERIOD, compressor=sparse), {}, []
+
+    def killed():
+        assert job(1, events={2 * PERIOD + 1: stops})() is None
+        return job(1)()
+
+    def send(workers, d):
+        sent.append(workers)
+        is_new = workers == WORKERS[1] and sent.count(workers) == 3
+        whole = d + 0.8 * (0 if is_new else errors.get(workers, 0))
+        errors[workers] = whole - top(1)(whole)
+        return top(1)(whole)
+
+    left, right = joint_jobs.together(job(0), killed)
+    np.testing.assert_array_equal(left, right)
+    deliveries = [[of_period(0, number), of_period(1, number)] for number in range(1, 6)]
+    np.testing.assert_allclose(left, expected(deliveries, send=send), rtol=1e-12)
+    last = runs.lines(tmp_path / "0")[-1]
+    assert last["bytes_sent"] == 5 * last["outer_bytes_written"] > 0
+
+
+def test_a_round_ends_in_time_though_a_machine_becomes_slow_and_processes_agree_seldom():
+    now, looks = 0.0, []
+
+    def agreed(look):
+        looks.append(now)
+        return look()
+
+    timer, step = RoundTimer(60.0, agreed, clock=lambda: now), 0
+    while not timer.is_over(step := step + 1):
+        now += 0.01 if now < 30 else 0.02
+    assert 59.9 < now <= 60
+    assert len(looks) < 40
+    timer.begin(step, spent=100.0)  # messages took longer than a round
+    while not timer.is_over(step := step + 1):
+        now += 0.02
+    assert 89.8 < now <= 90
+
+
+@pytest.mark.parametrize(
+    ("options", "words"),
+    [
+        ({"quorum": 3}, "quorum=3 of jobs=2: expected a number from 1 to 2"),
+        ({"quorum": 0}, "write quorum=1"),
+        ({"round_seconds": 0}, "above 0; write round_seconds=60"),
+        ({"compressor": jd.compress.ef21(jd.compress.sign())}, "expected plain error feedback"),
+        ({"quorum": 1}, r"sends parameters .* write jd.diloco\(rule, optax.sgd\(1.0\)"),
+    ],
+)
+def test_what_can_not_work_is_refused(options, words):
+    def make():
+        joint = jd.Joint("memory://x", job=0, jobs=2, **options)
+        return joint_jobs.experiment(
+            jd.local_sgd(optax.sgd(0.1), period=PERIOD), steps=PERIOD, joint=joint
+        )
+
+    with pytest.raises(jd.Refused, match=words):
+        make()
