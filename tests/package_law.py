@@ -33,7 +33,7 @@ PACKAGES: dict[str, str] = {
     "joint": "errors arguments compress topology algorithms storage checkpoint",
     "execution": "errors any_mesh keys arguments worker simulation reduction algorithms data processes",
     "testing": "errors any_mesh text_tables arguments worker algorithms audit checkpoint execution",
-    "plan": "errors text_tables topology simulation algorithms audit",
+    "plan": "errors text_tables topology simulation compress algorithms audit",
     "tasks": "errors lazy_names arguments execution",
     "run": "errors any_mesh text_tables keys arguments reading topology worker simulation compress reduction "
     "algorithms execution audit plan data tasks storage supervise processes checkpoint joint",

@@ -30,6 +30,7 @@ from jaxdist.plan.predict import over_a_period
 Network = jd.network.Network
 RATES = (0.03, 0.1, 0.3, 1.0)
 SPARSE = jd.compress.top_k(0.01)
+CHUNKS = jd.compress.chunked_top_k(64, chunk=4096, bits=2)
 METHODS: dict[str, Make] = {
     "all_reduce": lambda n, rule: jd.all_reduce(rule),
     "all_reduce, power_sgd": lambda n, rule: jd.all_reduce(rule, reducer=jd.compress.power_sgd(1)),
@@ -38,6 +39,9 @@ METHODS: dict[str, Make] = {
     ),
     "diloco, 20 steps": lambda n, rule: jd.diloco(
         rule, optax.sgd(0.7, momentum=0.9, nesterov=True), period=20
+    ),
+    "diloco, 20 steps, sparse": lambda n, rule: jd.diloco(
+        rule, optax.sgd(1.0), period=20, compressor=jd.compress.error_feedback(CHUNKS, decay=0.95)
     ),
     "choco, top_k": lambda n, rule: jd.choco(rule, ring(n), SPARSE, consensus_step=0.1),
 }
@@ -120,7 +124,7 @@ def study(
             rates=RATES,
             every=10,
         )
-        print(f"{name:24}steps {steps} at learning rate {rate}", flush=True)
+        print(f"{name:26}steps {steps} at learning rate {rate}", flush=True)
         median[name] = np.median([np.inf if x is None else x for x in steps])
         if np.isinf(median[name]):
             raise jd.Refused(
@@ -143,12 +147,12 @@ def report(gigabits: np.ndarray, times: dict[str, np.ndarray]) -> None:
     """Prints the fastest method of each range of bandwidths, and its gain over `all_reduce` at both ends."""
     fastest = np.argmin([*times.values()], axis=0)
     ends = np.flatnonzero(np.diff(fastest)).tolist()
-    print(f"\n{'fastest':24}{'from, Gb/s':>12}{'to, Gb/s':>12}{'gain over all_reduce':>24}")
+    print(f"\n{'fastest':26}{'from, Gb/s':>12}{'to, Gb/s':>12}{'gain over all_reduce':>24}")
     for first, last in zip([0, *(end + 1 for end in ends)], [*ends, len(fastest) - 1], strict=True):
         name = [*times][fastest[first]]
         gains = (times["all_reduce"] / times[name])[[first, last]]
         print(
-            f"{name:24}{gigabits[first]:12.3g}{gigabits[last]:12.3g}"
+            f"{name:26}{gigabits[first]:12.3g}{gigabits[last]:12.3g}"
             f"{f'{gains[0]:.1f} to {gains[1]:.1f}':>24}"
         )
 

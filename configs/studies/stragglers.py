@@ -1,4 +1,4 @@
-"""Compares eight methods in simulated time when one of eight workers is four times slower.
+"""Compares twelve methods in simulated time when one of eight workers is four times slower.
 
     python configs/studies/stragglers.py --picture stragglers.png
 
@@ -6,11 +6,14 @@ A gradient takes 1 simulated second, 4 on the last worker; messages take no time
 digits, split evenly at random; nothing is downloaded.
 
 Every method trains with four learning rates, and the one that reaches 0.95 first counts. Simulated seconds
-until then, on 18 December 2026, with one seed, so that small differences mean little: `downpour`,
+until then, on 25 December 2026, with one seed, so that small differences mean little: `downpour`,
 `delay_compensated` and `pairwise` 88, `elastic_averaging` 128, `downpour` with Adagrad 176; `gossip` 192,
-`stale_synchronous` with bound 3 280, and with bound 0, as `all_reduce`, 304.
+`stale_synchronous` with bound 3 280, and with bound 0, as `all_reduce`, 304. With 8 local steps: `diloco`
+256; `asynchronous_local` with a quorum of 7 and merged directions 88, with steps by speed and a delayed
+momentum 104, with a buffer of 4 128.
 """
 
+from functools import partial
 from pathlib import Path
 
 import jax
@@ -22,7 +25,7 @@ from matplotlib.figure import Figure
 
 import jaxdist as jd
 
-WORKERS, SLOWER = 8, 4.0
+WORKERS, SLOWER, LOCAL_STEPS = 8, 4.0, 8
 
 
 def methods(learning_rate: float) -> dict[str, jd.Algorithm]:
@@ -30,6 +33,8 @@ def methods(learning_rate: float) -> dict[str, jd.Algorithm]:
     clock = jd.clock.speeds([1.0] * (WORKERS - 1) + [1 / SLOWER])
     whole, push = optax.sgd(learning_rate), optax.sgd(learning_rate / WORKERS)
     pairs = jd.topology.random_matching(WORKERS, 16, seed=0)
+    outer = optax.sgd(0.7, momentum=0.5, nesterov=True)
+    local = partial(jd.asynchronous_local, whole, clock=clock, local_steps=LOCAL_STEPS)
     return {
         "synchronous": jd.stale_synchronous(push, clock=clock, bound=0),
         "gossip": jd.gossip(whole, jd.topology.one_peer_exponential(WORKERS)),
@@ -39,6 +44,13 @@ def methods(learning_rate: float) -> dict[str, jd.Algorithm]:
         "DC-ASGD": jd.delay_compensated(push, clock=clock, strength=1.0),
         "EASGD": jd.elastic_averaging(whole, period=4, attraction=0.9 / WORKERS, clock=clock),
         "AD-PSGD": jd.pairwise(whole, pairs, clock=clock),
+        "DiLoCo": jd.diloco(whole, outer, period=LOCAL_STEPS),
+        "Async Local-SGD": local(
+            jd.delayed_nesterov(0.7, 0.5, every=WORKERS),
+            local_steps=jd.steps_by_speed(LOCAL_STEPS, clock),
+        ),
+        "FedBuff, 4": local(optax.sgd(0.7), buffer=4, weight=jd.polynomial(0.5)),
+        "quorum of 7": local(outer, buffer=WORKERS - 1, wait=True, merge="directions"),
     }
 
 
@@ -98,7 +110,8 @@ def study(
         }
         best = min(curves, key=lambda rate: _rank(curves[rate]))
         points = curves[best]
-        axes.plot(*points.T, marker="o", markersize=3, label=name)
+        style = "--" if len(axes.lines) >= 10 else "-"  # there are ten colors
+        axes.plot(*points.T, style, marker="o", markersize=3, label=name)
         reached = [_first(points, level) for level in (0.90, 0.95)]
         print(
             f"{name:20} {reached[0]:>11} {reached[1]:>11}   {points[-1, 1]:.3f}               {best:g}",

@@ -20,6 +20,7 @@ HEADINGS = {
     "Use": {
         "docs/library": "",
         "docs/runs": "",
+        "docs/two_sites": "",
         "docs/plan": "jaxdist plan",
     },
     "Reference": {"docs/methods": "", "docs/api/index": ""},

@@ -19,18 +19,20 @@ def run(
     step_seconds: float | None = None,
     arguments: Suppress[Sequence[str]] = (),
     machines: int | None = None,
+    slower: float = 1.0,
 ) -> None:
     """Rank methods for a model, its data and a network.
 
     Args:
       config: a Python file, for the size of its model and the time of a gradient here
-      network: the link of each machine, from jd.network.PRESETS
+      network: the link of each machine, from jd.network.PRESETS, or its bandwidth: 100Mbit/s
       workers: the number of workers, as of GPUs; default that of the config, or 8
       data: iid or shuffled: similar for all workers; by-label: each has few of the labels
       model_bytes: the size of the parameters, instead of a config
       step_seconds: the time of a worker's gradient, instead of measuring it here
       arguments: options for the config's keywords
       machines: the number of machines, whose workers share a link; default one for each worker
+      slower: how many times slower one of the workers is than the others
     """
     if config is None and (model_bytes is None or step_seconds is None):
         printing.refuse(
@@ -68,13 +70,15 @@ def run(
         network=link.network,
         split=split,
         machines=machines,
+        slower=slower,
     )
     places = f" of {machines} machines" if machines else ""
+    places += f" (one {slower:g} times slower)" if slower > 1 else ""
     print(f"{workers} workers{places} on {network}, data {data}: a PREDICTION, not a measurement\n")
     print(advise.table(rows))
     print()
     chosen, *others = advise.equally_fast(rows)
-    printing.row("advice", f"{chosen}: {advise.STARTS[chosen].begin}")
+    printing.row("advice", f"{chosen}: {advise.start_of(chosen).begin}")
     printing.row("  about as fast", "; ".join(others) or "none")
     size = sum(x.size * x.dtype.itemsize for x in jax.tree.leaves(params))
     printing.row("parameters", f"{size:,} bytes")

@@ -74,7 +74,33 @@ STARTS = {
         "sends in every 100th step",
         "jd.diloco(optax.sgd(0.1), optax.sgd(0.7, momentum=0.9, nesterov=True), period=100)",
     ),
+    "diloco, period 30, sparse": Start(
+        "sends a 141st, in every 30th step",
+        "jd.diloco(optax.sgd(0.1), optax.sgd(1.0), period=30, compressor=jd.compress.error_feedback("
+        "jd.compress.chunked_top_k(64, chunk=4096, bits=2), decay=0.95))",
+    ),
 }
+_TIMED = "jd.Joint(folder, job=0, jobs=2, quorum=1, round_seconds=60{}); simulated: jd.asynchronous_local"
+# If a worker is slower, these methods have a form in which each does what it can: its name, and its start.
+BY_SPEED = {
+    BASELINE: (
+        "all_reduce, balanced",
+        Start("slow workers get fewer examples", "jd.balance(clock, total) for jd.data.deal"),
+    ),
+    "diloco, period 100": (
+        "diloco, rounds of a time",
+        Start("nobody waits for a slow job", _TIMED.format("")),
+    ),
+    "diloco, period 30, sparse": (
+        "diloco, rounds of a time, sparse",
+        Start("the same; sends a 141st", _TIMED.format(", compressor=...")),
+    ),
+}
+
+
+def start_of(method: str) -> Start:
+    """The start of a row of the advice."""
+    return {**STARTS, **dict(BY_SPEED.values())}[method]
 
 
 class Factor(NamedTuple):
@@ -95,7 +121,7 @@ class Row(NamedTuple):
     """The advice on one method.
 
     Attributes:
-      method: a key of `METHODS`.
+      method: a key of `METHODS`, or a name in `BY_SPEED`.
       prediction: the seconds of a step.
       steps: its factor of steps; None: not measured.
     """
@@ -118,6 +144,7 @@ def advise(
     network: Network,
     split: Split = "iid",
     machines: int | None = None,
+    slower: float = 1.0,
 ) -> list[Row]:
     """Ranks the methods of `jaxdist.plan.predict.METHODS` by the predicted time until a target accuracy.
 
@@ -128,6 +155,8 @@ def advise(
       network: the link of each machine.
       split: `"iid"`: all workers have similar data; `"by_label"`: each has few of the labels.
       machines: the number of machines, whose workers share a link; None: one for each worker.
+      slower: how many times as long the gradient of one of the workers takes. Above 1 the methods of
+        `BY_SPEED` are added: they use all the time of all workers, and are taken to need as many examples.
 
     Returns:
       One `Row` per method, the fastest first; methods without a prediction are last.
@@ -142,22 +171,31 @@ def advise(
       >>> params = jax.ShapeDtypeStruct((10**8,), jnp.float32)
       >>> rows = advise(params, 0.2, workers=8, network=PRESETS["home_uplink"])
       >>> rows[0].method
-      'diloco, period 100'
+      'diloco, period 30, sparse'
     """
     check_positive("step_seconds", step_seconds, "0.2")
+    if not 1 <= slower < math.inf:
+        raise Refused(
+            f"slower={slower:g}: expected how many times slower a worker is, from 1 on; write 3"
+        )
     measured = nearest(workers)
     layout = on_machines(network, workers, workers if machines is None else machines)
     factors = steps_factors(split, measured)
-    rows = []
-    for name, method in METHODS.items():
+
+    def row(name: str, method: str, compute_seconds: float) -> Row:
         prediction = over_a_period(
-            method(workers, optax.sgd(0.1)),
+            METHODS[method](workers, optax.sgd(0.1)),
             params,
             workers=workers,
-            compute_seconds=step_seconds,
+            compute_seconds=compute_seconds,
             exchange_seconds=partial(exchange_seconds, layout),
         )
-        rows.append(Row(name, prediction, factors.get(SAME_STEPS.get(name, name))))
+        return Row(name, prediction, factors.get(SAME_STEPS.get(method, method)))
+
+    rows = [row(method, method, slower * step_seconds) for method in METHODS]
+    if slower > 1:
+        shared = step_seconds * workers / (workers - 1 + 1 / slower)
+        rows += [row(name, method, shared) for method, (name, _) in BY_SPEED.items()]
     return sorted(rows, key=lambda row: row.seconds)
 
 
@@ -273,7 +311,7 @@ def table(rows: Sequence[Row]) -> str:
                 f"{row.prediction.compute_seconds:.3g}",
                 f"{row.prediction.exchange_seconds:.3g}",
                 _steps(row.steps),
-                *STARTS[row.method],
+                *start_of(row.method),
             )
         )
     return aligned(lines, numbers=(1, 2, 3, 4))

@@ -21,7 +21,7 @@ import jax
 import numpy as np
 import optax
 
-from jaxdist import audit, topology
+from jaxdist import audit, compress, topology
 from jaxdist.algorithms.base import Algorithm, Params, bytes_at_steps
 from jaxdist.algorithms.decentralized.exact_diffusion import exact_diffusion
 from jaxdist.algorithms.decentralized.gossip import gossip
@@ -83,6 +83,14 @@ METHODS: dict[str, Callable[[int, optax.GradientTransformation], Algorithm]] = {
     "local_sgd, period 8": lambda workers, inner: local_sgd(inner, period=8),
     "diloco, period 100": lambda workers, inner: diloco(
         inner, optax.sgd(0.7, momentum=0.9, nesterov=True), period=100
+    ),
+    "diloco, period 30, sparse": lambda workers, inner: diloco(
+        inner,
+        optax.sgd(1.0),
+        period=30,
+        compressor=compress.error_feedback(
+            compress.chunked_top_k(64, chunk=4096, bits=2), decay=0.95
+        ),
     ),
 }
 

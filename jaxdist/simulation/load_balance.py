@@ -35,6 +35,13 @@ class Portions(NamedTuple):
     equal_seconds: float
 
 
+def mean_seconds(clock: Clock) -> np.ndarray:
+    """The mean duration of each worker's first gradients, `[workers]`."""
+    seconds = _seconds(clock)
+    counts = [np.full(clock.size, k) for k in range(SAMPLED)]
+    return np.mean([seconds(k, np.zeros(clock.size)) for k in counts], axis=0)
+
+
 def balance(clock: Clock, total: int) -> np.ndarray:
     """The number of examples per worker that minimizes the time of the slowest worker.
 
@@ -58,9 +65,7 @@ def balance(clock: Clock, total: int) -> np.ndarray:
     if not is_count(total, least=0):
         raise Refused(f"total={total!r} is not a number of examples; write for example total=512")
     total = int(total)
-    seconds = _seconds(clock)
-    counts = [np.full(clock.size, k) for k in range(SAMPLED)]
-    pace = np.mean([seconds(k, np.zeros(clock.size)) for k in counts], axis=0)
+    pace = mean_seconds(clock)
     if not np.isfinite(pace).any():
         raise Refused(
             f"{clock} never delivers a gradient: expected a worker with finite times; write for example "

@@ -17,9 +17,9 @@ COUNTS = sorted({row["workers"] for row in advise.study()["rows"]})
 PARAMS = advise.params_of(500e6)
 
 
-def advised(network, *, split="iid", workers=8, step_seconds=0.2):
+def advised(network, *, split="iid", workers=8, step_seconds=0.2, slower=1):
     return advise.advise(
-        PARAMS, step_seconds, workers=workers, network=PRESETS[network], split=split
+        PARAMS, step_seconds, workers=workers, network=PRESETS[network], split=split, slower=slower
     )
 
 
@@ -27,7 +27,7 @@ def advised(network, *, split="iid", workers=8, step_seconds=0.2):
 def test_all_reduce_wins_on_a_fast_network_and_a_method_that_sends_rarely_on_a_slow_one(workers):
     fast, slow = (advised(name, workers=workers) for name in ("nvlink4", "home_uplink"))
     assert advise.equally_fast(fast)[0] == "all_reduce"
-    assert advise.equally_fast(slow) == ["diloco, period 100"]
+    assert advise.equally_fast(slow) == ["diloco, period 30, sparse"]
 
 
 def test_workers_of_a_machine_share_its_link():
@@ -158,3 +158,16 @@ def test_the_command_takes_a_config_or_numbers(capsys):
 def test_a_command_without_what_it_needs_is_refused(words, message, capsys):
     assert main.main(["advise", *words]) == 2
     assert message in capsys.readouterr().err
+
+
+def test_sites_that_differ_in_speed_on_a_slow_link_are_advised_not_to_wait(capsys):
+    given = ["advise", "--model-bytes", "500e6", "--step-seconds", "0.2", "--workers", "2"]
+    assert main.main([*given, "--network", "100Mbit/s", "--slower", "3"]) == 0
+    (advice,) = (line for line in capsys.readouterr().out.splitlines() if line.startswith("advice"))
+    assert "rounds of a time, sparse: jd.Joint(" in advice
+    rows = {
+        row.method: row.prediction
+        for row in advised("nvlink4", workers=2, step_seconds=0.2, slower=3)
+    }
+    assert rows["all_reduce"].compute_seconds == pytest.approx(0.6)
+    assert rows["all_reduce, balanced"].compute_seconds == pytest.approx(0.3)

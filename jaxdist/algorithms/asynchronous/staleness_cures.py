@@ -11,14 +11,12 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
-from jax import lax
 
 from jaxdist.algorithms.asynchronous.stale_workers import check_clock
 from jaxdist.arguments import check_fraction, check_number, check_period
-from jaxdist.simulation.clock.base import Clock, duration
+from jaxdist.simulation.clock import Clock
+from jaxdist.simulation.load_balance import mean_seconds
 
-# The speed of a worker is the mean of so many of its first steps.
-SAMPLED_STEPS = 1024
 # Durations are float32: a third of 30 steps must not be 9.
 ROUNDING = 1e-6
 
@@ -36,7 +34,7 @@ def polynomial(exponent: float) -> Callable[[Any], Any]:
 def steps_by_speed(local_steps: int, clock: Clock) -> list[int]:
     """Local steps for each worker, so that all deliver about equally often; for `jd.asynchronous_local`.
 
-    With v_i the steps a second of worker i, in the mean of its first 1,024,
+    With v_i the mean steps a second of worker i,
 
         H_i = max(1, floor(H v_i / max_j v_j))
 
@@ -51,15 +49,7 @@ def steps_by_speed(local_steps: int, clock: Clock) -> list[int]:
     """
     local_steps = check_period("local_steps", local_steps)
     check_clock("steps_by_speed", clock)
-
-    def step(start: jax.Array, count: jax.Array) -> tuple[jax.Array, jax.Array]:
-        seconds = duration(clock, jnp.broadcast_to(count, start.shape), start)
-        return start + seconds, seconds
-
-    counts = jnp.arange(SAMPLED_STEPS, dtype=jnp.int32)
-    seconds = np.asarray(lax.scan(step, jnp.zeros(clock.size), counts)[1], np.float64).T
-    ended = np.isfinite(seconds)  # a worker may stop for good
-    speeds = ended.sum(1) / np.where(ended.any(1), seconds.sum(1, where=ended), 1)
+    speeds = 1 / mean_seconds(clock).astype(np.float64)
     steps = np.floor(local_steps * speeds / (speeds.max() or 1) * (1 + ROUNDING))
     return np.clip(steps, 1, local_steps).astype(int).tolist()
 

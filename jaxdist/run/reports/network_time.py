@@ -1,12 +1,15 @@
 """Derives from steps and bytes how long a run would at least take on a given network."""
 
 import math
+import re
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 from jaxdist.errors import Refused
 from jaxdist.simulation.network import PRESETS, Network
 from jaxdist.storage.metric_lines import SENT
+
+SITES_SECONDS = 0.02  # the latency of a network of which only the bandwidth is known
 
 
 class Link(NamedTuple):
@@ -30,6 +33,8 @@ def link(name: str | None, step_seconds: float) -> Link | None:
 
     >>> print(link("ethernet_10g", 0.01))
     seconds on ethernet_10g, at least
+    >>> link("100 Mbit/s", 0.0).network.bytes_per_second
+    12500000.0
     >>> link("pigeon", 0.01)
     Traceback (most recent call last):
       ...
@@ -42,11 +47,18 @@ def link(name: str | None, step_seconds: float) -> Link | None:
         )
     if name is None:
         return None
+    if given := re.fullmatch(r"(\d+\.?\d*) *([MG])(bit(/s)?|b/s|bps)", name):
+        rate = float(given[1]) * {"M": 1e6, "G": 1e9}[given[2]] / 8
+        if 0 < rate < math.inf:
+            source = (
+                f"bandwidth: given; latency: assumed, {1e3 * SITES_SECONDS:g} ms as between sites"
+            )
+            return Link(Network(name, SITES_SECONDS, rate, source), step_seconds)
     if name not in PRESETS:
         others = ", ".join(other for other in PRESETS if other != "ethernet_1g")
         raise Refused(
             f"--network {name}: expected a network of jd.network.PRESETS; write ethernet_1g, or one of "
-            f"{others}"
+            f"{others}; or a bandwidth, 100Mbit/s"
         )
     return Link(PRESETS[name], step_seconds)
 

@@ -1,0 +1,40 @@
+"""Eight workers of unequal speed learn handwritten digits by local steps, and nobody waits.
+
+    jaxdist train configs/digits_asynchronous.py
+
+A step takes the first worker 1 simulated second, and the last one 4. Each takes as many local steps as fit
+into 20 s, and a server takes an outer step for each delivery, with a momentum that moves once in eight.
+Measured on 25 December 2026, 2 CPU cores, one device: test accuracy 0.964 after 598 simulated seconds and 246
+deliveries, which are 6.9 outer steps old on average.
+"""
+
+import numpy as np
+import optax
+
+import jaxdist as jd
+
+
+def experiment(
+    *,
+    workers: int = 8,
+    learning_rate: float = 0.3,
+    local_steps: int = 20,
+    slower: float = 4.0,
+    batch_size: int = 32,
+    steps: int = 600,
+    seed: int = 0,
+) -> jd.Experiment:
+    """The experiment; its keywords are command-line options."""
+    clock = jd.clock.speeds((1 / np.linspace(1, slower, workers)).tolist())
+    return jd.Experiment(
+        algorithm=jd.asynchronous_local(
+            optax.sgd(learning_rate),
+            jd.delayed_nesterov(0.7, 0.5, every=workers),
+            clock=clock,
+            local_steps=jd.steps_by_speed(local_steps, clock),
+        ),
+        task=jd.tasks.digits(workers, batch_size=batch_size, seed=seed),
+        steps=steps,
+        workers=workers,
+        seed=seed,
+    )

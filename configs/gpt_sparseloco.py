@@ -1,0 +1,48 @@
+"""Four workers learn to write like Python's reference by SparseLoCo: DiLoCo with a 130th of the bytes.
+
+    jaxdist train configs/gpt_sparseloco.py
+
+The model and the text are those of gpt_diloco. Of every 4,096 numbers of a displacement the 64 largest
+travel, in 2 bits each. What is left out fades by 0.95 in each outer step, and takes the place of the outer
+momentum (arXiv:2508.15706).
+Measured on 25 December 2026, 2 CPU cores, one device: 3.53 bits per byte of the test text, 135 kB sent by
+each worker in 10 outer steps. gpt_diloco sends 130 times as much in as many, of 20 steps each, and has 4.07.
+"""
+
+import optax
+
+import jaxdist as jd
+
+
+def experiment(
+    *,
+    workers: int = 4,
+    learning_rate: float = 3e-3,
+    period: int = 30,
+    batch_size: int = 8,
+    steps: int = 300,
+    seed: int = 0,
+) -> jd.Experiment:
+    """The experiment; its keywords are command-line options."""
+    schedule = optax.warmup_cosine_decay_schedule(
+        0.0,
+        learning_rate,
+        warmup_steps=steps // 10,
+        decay_steps=steps,
+        end_value=learning_rate / 10,
+    )
+    sparse = jd.compress.chunked_top_k(64, chunk=4096, bits=2)
+    return jd.Experiment(
+        algorithm=jd.diloco(
+            optax.adamw(schedule),
+            optax.sgd(1.0),
+            period=period,
+            compressor=jd.compress.error_feedback(sparse, decay=0.95),
+        ),
+        task=jd.tasks.text(workers, batch_size=batch_size, seed=seed),
+        steps=steps,
+        workers=workers,
+        seed=seed,
+        evaluate_every=300,
+        schedules={"learning_rate": schedule},
+    )
