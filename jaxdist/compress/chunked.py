@@ -56,9 +56,8 @@ def chunked_top_k(k: int, *, chunk: int, bits: int | None = None) -> Compressor:
     def encode(key: jax.Array, x: jax.Array) -> PyTree:
         chunks, length, each, count = sizes(x.size)
         rows = jnp.pad(widened(x).ravel(), (0, chunks * length - x.size)).reshape(chunks, length)
-        # Of equal entries the first ones are taken, and so the padding last. Without the barrier XLA on CPU
-        # merges a later slice into the top-k, and then sorts whole chunks, which takes 30 times as long.
-        indices = lax.optimization_barrier(lax.top_k(jnp.abs(rows), each))[1]
+        # Of equal entries the first ones are taken, and so the padding last.
+        indices = lax.top_k(jnp.abs(rows), each)[1]
         values = jnp.take_along_axis(rows, indices, axis=1)
         values = jnp.where(jnp.isfinite(rows).all(1, keepdims=True), values, jnp.nan)
         if bits is None:

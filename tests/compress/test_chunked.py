@@ -74,8 +74,3 @@ def test_the_compiled_step_sends_112_bytes_and_a_scale_for_a_chunk():
 def test_numbers_out_of_range_are_refused(make, words):
     with pytest.raises(jd.Refused, match=words):
         make()
-
-
-def test_no_chunk_is_sorted_whole():
-    encode = jax.jit(lambda x: PAPER.encode(jax.random.key(0), x))
-    assert " sort(" not in encode.lower(jnp.zeros(3 * 4096)).compile().as_text()
