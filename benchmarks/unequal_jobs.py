@@ -208,8 +208,8 @@ def speeds(at: Sites, period: int, round_seconds: float) -> list[list[str]]:
     alone = start(at, "alone", None, steps=2 * period, period=period, step_seconds=STEP_SECONDS)
     free = rate(finished(at, "alone", alone))
     options = {"steps": ROUNDS * shorter, "period": shorter}
-    one = start(at, "one", None, step_seconds=together * STEP_SECONDS, **options)
-    whole = finished(at, "one", one)
+    single = start(at, "one", None, step_seconds=together * STEP_SECONDS, **options)
+    whole = finished(at, "one", single)
     target = next(line for line in whole if line["step"] >= 6 * shorter and "test/loss" in line)
     best = seconds_to(whole, target["test/loss"])
     rows = [
