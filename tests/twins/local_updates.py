@@ -170,6 +170,12 @@ def scaffold():
     return Correction("scaffold")
 
 
+def clipped(v, bound):
+    """v, scaled down to the L2 norm `bound` if it is longer."""
+    norm = np.linalg.norm(v)
+    return v * (bound / norm) if norm > bound else v
+
+
 def federated(
     problem,
     steps,
@@ -182,6 +188,8 @@ def federated(
     client_weights=None,
     correction=None,
     reset=True,
+    clip=None,
+    mean=None,
 ):
     """FedAvg (McMahan et al. 2017), FedOpt (Reddi et al. 2021), and their two corrections.
 
@@ -193,8 +201,12 @@ def federated(
     Choices: inner begins afresh every round (the papers' clients are stateless; reset=False: its
     states live on, untouched while a client is idle). An idle worker stays at z: its row of
     points is a filler. Readout is z.
+    clip: every z - x_i is scaled to at most this L2 norm first (scaffold's dc_i is not). mean: another
+    mean, of twins.robust, which gets the z - x_i of S in the order of the workers, and has no weights.
     """
+    assert mean is None or client_weights is None
     N, z = problem.workers, np.array(x0, np.float64)
+    mean = mean(N, z.size) if mean else None
     weights = np.ones(N) if client_weights is None else np.asarray(client_weights, np.float64)
     kind, mu = correction or Correction("none")
     X, C, c = copies(problem, z), np.zeros((N, problem.dimension)), np.zeros(problem.dimension)
@@ -211,7 +223,9 @@ def federated(
         for i in S:
             X[i], states[i] = X[i] + U[i], new_states[i]
         if (t + 1) % local_steps == 0:
-            m = weights[S] @ X[S] / weights[S].sum()
+            if clip is not None:
+                X = np.stack([z - clipped(z - x, clip) for x in X])
+            m = z - mean(z - X[sorted(S)]) if mean else weights[S] @ X[S] / weights[S].sum()
             u, outer_state = outer.update(z - m, outer_state, z) if outer else (m - z, None)
             z = z + u if outer else m
             dC = raw / local_steps - C
