@@ -63,7 +63,10 @@ def chunked_top_k(k: int, *, chunk: int, bits: int | None = None) -> Compressor:
         if bits is None:
             payload = {"values": values.ravel()[:count].astype(x.dtype)}
         else:
-            codes, indices, scales = _quantized(values, indices, bits)
+            # Not `indices[:, :1]`: XLA on CPU would then sort whole chunks, ten times as slowly.
+            first = jnp.abs(rows).argmax(1, keepdims=True).astype(indices.dtype)
+            codes, is_kept, scales = _quantized(values, bits)
+            indices = jnp.where(is_kept, indices, first)
             payload = {"values": pack_wide(codes.ravel()[:count], bits=bits), "scales": scales}
         if index_bits:
             payload["indices"] = pack_wide(indices.ravel()[:count], bits=index_bits)
@@ -94,18 +97,12 @@ def chunked_top_k(k: int, *, chunk: int, bits: int | None = None) -> Compressor:
     return floating(Compressor(name, encode, decode, False, error, route="gather"))
 
 
-def _quantized(
-    values: jax.Array, indices: jax.Array, bits: int
-) -> tuple[jax.Array, jax.Array, jax.Array]:
-    """Codes, indices and scales, from values `[chunks, k]` that have the largest of a chunk first."""
+def _quantized(values: jax.Array, bits: int) -> tuple[jax.Array, jax.Array, jax.Array]:
+    """Codes, which are not dropped, and scales, from values `[chunks, k]` with the largest first."""
     largest = jnp.abs(values[:, :1])
     parts = normalized(jnp.abs(values), largest)
     levels = jnp.round(parts * 2 ** (bits - 1))
     scales = largest[:, 0] * ((levels * parts).sum(1) / jnp.maximum(jnp.square(levels).sum(1), 1))
     codes = 2 * (jnp.maximum(levels, 1).astype(jnp.int32) - 1) + (values < 0).astype(jnp.int32)
     is_kept = levels > 0
-    return (
-        jnp.where(is_kept, codes, codes[:, :1]),
-        jnp.where(is_kept, indices, indices[:, :1]),
-        scales,
-    )
+    return jnp.where(is_kept, codes, codes[:, :1]), is_kept, scales
