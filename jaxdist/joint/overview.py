@@ -56,8 +56,8 @@ def parts(root: Path, *, now: float) -> list[Part]:
         if written := rounds.written(root, job):
             part = part._replace(behind=max([written[-1], *numbers]) - written[-1])
             if (stamp := stamps.of_message(root, job, written[-1])).time:
-                reported = stamp.steps, stamp.size_bytes, stamp.waited_seconds, max(now - stamp.time, 0)
-                part = Part(*part[:5], *reported)
+                ago = max(now - stamp.time, 0)
+                part = Part(*part[:5], stamp.steps, stamp.size_bytes, stamp.waited_seconds, ago)
         result.append(part)
     return result
 

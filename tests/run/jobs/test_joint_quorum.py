@@ -1,5 +1,6 @@
 """Jobs that do not wait for each other: a quorum, rounds of a time, and error feedback."""
 
+import random
 import threading
 import time
 from functools import partial
@@ -136,6 +137,48 @@ def test_a_job_whose_last_steps_are_late_ends_the_training_by_a_round_without_st
     )
     assert [(x.number, x.weight) for x in rounds.read(root, 2).delivered()] == [(1, 1.0), (2, 0.0)]
     np.testing.assert_array_equal(job(1, steps, quorum=1, round_seconds=600)(), left)
+
+
+@pytest.mark.slow
+def test_a_job_that_is_sixty_rounds_late_counts_again_from_its_next_delivery(tmp_path, job):
+    """The rounds from which it has started are removed by then."""
+    root, steps, begun = tmp_path / "joint", 64 * PERIOD, threading.Event()
+
+    def frozen():
+        begun.set()
+        decided(root, 60)()
+        assert rounds.read(root, 1) is None
+
+    def delivered():
+        runs.until(lambda: rounds.has_message(root, 1, 61))
+
+    events = {1: partial(begun.wait, 90), 60 * PERIOD + 1: delivered}
+    left, right = joint_jobs.together(
+        job(0, steps, events, quorum=1), job(1, steps, {1: frozen}, quorum=1)
+    )
+    np.testing.assert_array_equal(left, right)
+    shares = {x["step"]: x.get("outer_share") for x in runs.lines(tmp_path / "1")}
+    assert shares[PERIOD] == 0
+    assert shares[61 * PERIOD] >= 0.5
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("round_seconds", [None, 1.0])
+def test_jobs_that_are_killed_and_slow_at_any_time_end_with_one_model(job, seed, round_seconds):
+    steps = 40 * PERIOD
+
+    def lives(number):
+        draw = random.Random(f"{seed} {number}")
+        for kills in (True, True, True, False):
+            events = paced(0.02, steps) | {draw.randrange(steps): partial(time.sleep, 2)}
+            events |= {draw.randrange(steps): stops} if kills else {}
+            trained = job(number, steps, events, quorum=1, round_seconds=round_seconds)()
+            if trained is not None:
+                return trained
+        raise AssertionError("the last attempt is not killed")
+
+    np.testing.assert_array_equal(*joint_jobs.together(partial(lives, 0), partial(lives, 1)))
 
 
 @pytest.mark.slow
