@@ -29,6 +29,7 @@ from .algorithms.base import Algorithm as Algorithm
 from .algorithms.base import MeanUpdate as MeanUpdate
 from .algorithms.base import OuterStep as OuterStep
 from .algorithms.base import State as State
+from .algorithms.byzantine import byzantine as byzantine
 from .algorithms.client_sampling import cohort as cohort
 from .algorithms.compressed.choco import choco as choco
 from .algorithms.compressed.demo import demo as demo
@@ -59,6 +60,7 @@ from .algorithms.local_updates.fragments import layers as layers
 from .algorithms.local_updates.local_sgd import local_sgd as local_sgd
 from .algorithms.local_updates.slow_momentum import slow_momentum as slow_momentum
 from .algorithms.local_updates.streaming_diloco import streaming_diloco as streaming_diloco
+from .algorithms.moving_average import averaged as averaged
 from .algorithms.simulated_time import timed as timed
 from .algorithms.synchronous.all_reduce import all_reduce as all_reduce
 from .algorithms.synchronous.gradient_noise import adascale as adascale
@@ -76,6 +78,7 @@ from .joint.settings import Joint as Joint
 from .mixing import mix as mix
 from .plan import targets as targets
 from .reduction import mean as mean
+from .reduction import robust as robust
 from .run import writers as writers
 from .run.early_stopping import early_stopping as early_stopping
 from .run.experiment import Experiment as Experiment
@@ -83,6 +86,7 @@ from .run.exported_model import load_model as load_model
 from .run.loop.script import train as train
 from .run.predict_scaling import predict_scaling as predict_scaling
 from .run.sweeps.script import sweep as sweep
+from .simulation import attacks as attacks
 from .simulation import clock as clock
 from .simulation import faults as faults
 from .simulation import network as network

@@ -22,7 +22,7 @@ PACKAGES: dict[str, str] = {
     "simulation": "errors reading keys arguments topology worker",
     "compress": "errors keys arguments worker",
     "mixing": "errors topology worker simulation compress",
-    "reduction": "errors keys worker simulation compress",
+    "reduction": "errors keys arguments worker simulation compress",
     "algorithms": "errors keys arguments topology worker simulation compress mixing reduction",
     "audit": "errors text_tables",
     "models": "errors lazy_names",

@@ -86,6 +86,8 @@ class OuterStep(NamedTuple):
         a list: counts of schedules, and hyperparameters.
       with_schedules: `with_schedules(numbers, state)` -> the `State` with the `schedules` of another worker.
       compressible: whether `displacement` is a difference, whose compression loses little.
+      reducer: combines the messages of jobs in place of their mean; if it remembers, `step` keeps its result
+        in `agreed.residual`. None: the mean.
     """
 
     period: int
@@ -97,6 +99,19 @@ class OuterStep(NamedTuple):
     schedules: Callable[[State], list[jax.Array]]
     with_schedules: Callable[[list[jax.Array], State], State]
     compressible: bool = True
+    reducer: reduction.Robust | None = None
+
+
+class Bank(NamedTuple):
+    """Clients that take turns on the workers; each worker owns as many, of neighboring numbers.
+
+    Attributes:
+      clients: of all workers.
+      slot: `slot(step)` -> the index among its own clients of the one that this worker runs.
+    """
+
+    clients: int
+    slot: Callable[[jax.Array], jax.Array]
 
 
 @keep_arguments
@@ -139,6 +154,10 @@ class Algorithm(NamedTuple):
         declared.
       outer_step: the step at which all workers meet, if the method has one that jobs can take together
         (`jd.Joint`); None: it has none.
+      restart_at: `State` -> the parameters from which `jd.resize` starts new workers; None: the readout.
+      inner: the optax rule that takes the workers' gradients; it also trains their `personal` entries (see
+        `jd.execute`). None: the method has no such rule.
+      bank: which of its clients a worker runs, if it has several.
 
     Example:
       >>> import jaxdist as jd
@@ -161,6 +180,9 @@ class Algorithm(NamedTuple):
     alive: Callable[[State], jax.Array] | None = None
     rooms: tuple[type, type] | None = None
     outer_step: OuterStep | None = None
+    restart_at: Callable[[State], Params] | None = None
+    inner: optax.GradientTransformation | None = None
+    bank: Bank | None = None
 
     def __repr__(self) -> str:
         if self.rooms is None:
@@ -181,14 +203,18 @@ class MeanUpdate(NamedTuple):
       step: `step(mean, state, *, key, value, objective)` -> the next `State`: `update` for the mean gradient.
       sharded: whether a worker gets only its shard of the mean: its row of `shards.rows`.
       dtype: the floating-point type in which shards are sent and summed; None: at least float32.
+      scatter: `scatter(grads)` -> this worker's shard of the mean, if that is not its row of `shards.rows`.
     """
 
     step: Callable[..., State]
     sharded: bool = False
     dtype: Any = None
+    scatter: Callable[[Params], PyTree] | None = None
 
     def mean(self, grads: Params) -> PyTree:
         """The mean gradient that `step` takes, or this worker's shard of it."""
+        if self.scatter is not None:
+            return self.scatter(grads)
         if self.sharded:
             return shards.scattered_mean(grads, self.dtype)
         return reduction.mean(grads)

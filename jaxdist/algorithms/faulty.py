@@ -94,10 +94,15 @@ def faulty(algorithm: Algorithm, happens: faults.Faults) -> Algorithm:
         with strike(state):
             return algorithm.readout(state)
 
+    def restart_at(state: State) -> Params:
+        with strike(state):
+            return (algorithm.restart_at or algorithm.readout)(state)
+
     away = happens.alive is not None
     return algorithm._replace(
         update=update,
         readout=readout,
+        restart_at=algorithm.restart_at and restart_at,
         active=active if away or algorithm.active is not None else None,
         alive=alive if away else algorithm.alive,
         outer_step=None,  # jobs that train one model are away by themselves

@@ -5,6 +5,7 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+import optax
 
 from jaxdist import reduction
 from jaxdist.algorithms.base import Algorithm, Params, Resize, State, size_bytes
@@ -30,6 +31,7 @@ def on_graph(
     ahead: int = 0,
     overlaps: bool = False,
     resize: Resize = AVERAGED,
+    inner: optax.GradientTransformation | None = None,
 ) -> Algorithm:
     """A method whose workers share no state, and whose readout is their mean.
 
@@ -45,6 +47,7 @@ def on_graph(
       ahead: step t exchanges by round `t + ahead` of the graph.
       overlaps: whether the messages of a step do not depend on its gradient.
       resize: see `Algorithm`.
+      inner: likewise.
     """
 
     def step(grads: Params, state: State, **given: Any) -> State:
@@ -60,4 +63,5 @@ def on_graph(
         synchronization=waiting.neighbors(topology, ahead=ahead, overlaps=overlaps),
         resize=resize,
         rooms=(tuple, local),
+        inner=inner,
     )

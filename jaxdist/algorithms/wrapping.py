@@ -34,7 +34,7 @@ def wrapped(
     def of_inside(function: Callable[[State], Any] | None) -> Any:
         return function and (lambda state: function(inside(state)))
 
-    names = "gradient_at", "readout", "evaluated_at", "active", "alive", "report"
+    names = "gradient_at", "readout", "evaluated_at", "active", "alive", "report", "restart_at"
     return algorithm._replace(
         update=by_mean._replace(step=update) if by_mean else update,
         resize=resize and resize._replace(rule=rule),

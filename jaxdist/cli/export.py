@@ -29,6 +29,7 @@ def run(
     step: int | None = None,
     config: str | None = None,
     int8: bool = False,
+    worker: str | None = None,
 ) -> None:
     """Write the model of a run for use without the program that trained it.
 
@@ -41,6 +42,7 @@ def run(
       config: the run's config; needed for a run of an earlier release, if it has changed
       int8: write weights as 8-bit integers, each NAME with NAME.scale to multiply it by, and evaluate the
         model before and after
+      worker: the name or number of the worker whose personal entries the model has; default their mean
     """
     folder = printing.run_of(run_folder, workdir, "jaxdist export WORKDIR --to model.safetensors")
     if to.suffix not in (WEIGHTS, PROGRAM, ""):
@@ -50,12 +52,14 @@ def run(
         )
     if int8 and not to.suffix:
         raise Refused(f"--to {to} --int8: expected a file; write --to model{WEIGHTS}")
+    if worker is not None and (int8 or config):
+        raise Refused("--worker with --int8 or --config: expected one of them")
     from jaxdist.run import exported_model
     from jaxdist.run.record.run_folder import read_record
 
-    if config is None and not int8 and exported_model.is_in(folder):
+    if config is None and not int8 and (worker is not None or exported_model.is_in(folder)):
         steps = read_record(folder)["steps"]
-        _export(exported_model.load_model(folder, step=step), to, steps=steps)
+        _export(exported_model.load_model(folder, step=step, worker=worker), to, steps=steps)
         return
     _export_by_config(folder, to, step=step, config=config, int8=int8)
 

@@ -12,7 +12,7 @@ import jax
 from jax import lax
 from jax.extend.core import Var, jaxpr_as_fun, primitives
 
-from jaxdist.execution.jaxprs import scan_of, scan_sizes, with_equations
+from jaxdist.algorithms.jaxprs import scan_of, scan_sizes, with_equations
 
 
 class Message(NamedTuple):

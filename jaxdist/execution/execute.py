@@ -13,6 +13,7 @@ from jaxdist.arguments import check_count, check_function, is_count
 from jaxdist.execution import batch_axes as axes_of_batch
 from jaxdist.execution import checks, program, state_sharding
 from jaxdist.execution.gradient import Loss, local_loss
+from jaxdist.execution.personal import with_personal
 from jaxdist.execution.step import Execution, StepSpec
 from jaxdist.execution.trainer import Trainer
 from jaxdist.execution.untrained import NOTHING, Untrained, checked
@@ -45,6 +46,7 @@ def execute(
     mutable: Collection[str] = (),
     frozen: Collection[str] = (),
     average_mutable: bool = False,
+    personal: Collection[str] = (),
 ) -> Trainer:
     """Builds a `Trainer` that runs an algorithm with any number of workers on any number of devices.
 
@@ -85,6 +87,9 @@ def execute(
         one more message. If not, each worker has its own, as in the code of most papers: PyTorch's DDP keeps
         the running statistics of the first worker, gossip (arXiv:1811.10792) those of each, FedAvg their mean
         after a round, FedBN (arXiv:2102.07623) those of each site.
+      personal: entries that each worker trains for itself, such as "params/head" (FedPer, arXiv:1912.00818):
+        by the method's `inner`, with a state of its own. No message has them. A bank of clients keeps those
+        of each. `trainer.evaluated_at` has each worker's own, the readout their mean.
 
     `jd.Execution` documents the arguments from `accumulate` on in detail.
 
@@ -141,7 +146,7 @@ def execute(
             learning_rate=learning_rate,
             metrics=metrics,
         ),
-        untrained=checked(mutable, frozen, average=average_mutable),
+        untrained=checked(mutable, frozen, average=average_mutable, personal=personal),
     )
 
 
@@ -166,7 +171,7 @@ def run_with(
     checks.check_clock(execution.clock, execution.network, workers)
     if execution.clock is not None:
         algorithm = timed(algorithm, execution.clock, execution.network)
-    algorithm = with_untrained(algorithm, untrained)
+    algorithm = with_untrained(with_personal(algorithm, untrained.personal), untrained)
     if mesh is None:
         threads.size_pool()  # before JAX initializes its devices
         count = workers if is_count(workers) else 1

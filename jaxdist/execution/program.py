@@ -60,6 +60,7 @@ class Programs(NamedTuple):
       gradient_at: the parameters at which each worker takes its next gradient.
       evaluated_at: the parameters at which each worker's model is evaluated.
       readout: the parameters to evaluate and deploy.
+      restart_at: the parameters from which other workers start.
       metric_of_workers: `metric_of_workers(metric, state, batch)` -> the metric of each worker's model.
       metric_of_readout: `metric_of_readout(metric, params, batch)` -> the metric of one model.
     """
@@ -70,6 +71,7 @@ class Programs(NamedTuple):
     gradient_at: Callable[[State], Params]
     evaluated_at: Callable[[State], Params]
     readout: Callable[[State], Params]
+    restart_at: Callable[[State], Params]
     metric_of_workers: Any
     metric_of_readout: Any
 
@@ -168,13 +170,21 @@ def build(spec: StepSpec, mesh: Mesh) -> Programs:
 
         return over_workers(of_worker, (ROOMS, None), 0)(state, batch)
 
+    readout, restart_at = (
+        jax.jit(over_workers(function, (ROOMS,), None))
+        for function in (
+            spec.algorithm.readout,
+            spec.algorithm.restart_at or spec.algorithm.readout,
+        )
+    )
     return Programs(
         start=jax.jit(start, static_argnums=0),
         step=_stepping(spec, mesh, over_workers, scan=False),
         steps=_stepping(spec, mesh, over_workers, scan=True),
         gradient_at=jax.jit(over_workers(partial(gradient_point, spec), (ROOMS,), 0)),
         evaluated_at=jax.jit(over_workers(partial(evaluation_point, spec), (ROOMS,), 0)),
-        readout=jax.jit(over_workers(spec.algorithm.readout, (ROOMS,), None)),
+        readout=readout,
+        restart_at=restart_at,
         metric_of_workers=metric_of_workers,
         metric_of_readout=jax.jit(
             lambda metric, params, batch: metric(params, batch), static_argnums=0

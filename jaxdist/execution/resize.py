@@ -12,6 +12,7 @@ from jaxdist.algorithms.base import State
 from jaxdist.any_mesh import under_any_mesh
 from jaxdist.deprecated import keep_arguments
 from jaxdist.errors import Refused
+from jaxdist.execution.nnx_modules import module_of
 from jaxdist.execution.resize_in_place import resized_in_place
 from jaxdist.execution.trainer import Trainer
 from jaxdist.keys import is_key
@@ -96,7 +97,7 @@ def _resized(state: State, before: Trainer, after: Trainer, *, donate: bool) -> 
         made = resized_in_place(state, before, after, checked, _on_host, donate=donate)
         if made is not None:
             return Resized(made, rule.summary)
-    fresh = after.init(before.readout(state))
+    fresh = after.init(module_of(before.programs.restart_at(state)))
     if old != new:
         raise Refused(
             f"before runs {old} and after runs {new}: expected the same method; write "

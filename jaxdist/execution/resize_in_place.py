@@ -12,8 +12,8 @@ from jax.extend.core import ClosedJaxpr, jaxpr_as_fun
 from jax.sharding import NamedSharding, PartitionSpec
 
 from jaxdist.algorithms.base import State
+from jaxdist.algorithms.jaxprs import pruned
 from jaxdist.errors import Refused
-from jaxdist.execution.jaxprs import pruned
 from jaxdist.execution.trainer import Trainer
 
 # Rules are NumPy for arrays on the host. Only larger leaves of floating-point numbers stay on the devices,
@@ -56,7 +56,9 @@ def resized_in_place(
     new_large = [*map(_is_large, jax.tree.leaves(like))]
 
     def fresh_of(state: State) -> State:
-        return after.programs.start(tuple(jax.tree.leaves(where)), before.programs.readout(state))
+        return after.programs.start(
+            tuple(jax.tree.leaves(where)), before.programs.restart_at(state)
+        )
 
     whole = NamedSharding(after.mesh, PartitionSpec())
     small = jax.jit(

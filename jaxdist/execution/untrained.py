@@ -1,5 +1,6 @@
 """Entries of the parameters that the optimizer does not train: frozen weights, and state of the model."""
 
+import itertools
 from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import wraps
 from typing import Any, NamedTuple
@@ -23,11 +24,13 @@ class Untrained(NamedTuple):
       mutable: updated by the loss, as Flax's `mutable`.
       frozen: never changed.
       average: whether all workers share the mean of the mutable entries; else each has its own.
+      personal: not trained by the algorithm, but by each worker for itself.
     """
 
     mutable: tuple[str, ...] = ()
     frozen: tuple[str, ...] = ()
     average: bool = False
+    personal: tuple[str, ...] = ()
 
 
 NOTHING = Untrained()
@@ -71,7 +74,7 @@ class Parts(NamedTuple):
     mutable: dict[str, Any]
 
 
-def checked(mutable: Any, frozen: Any, *, average: Any) -> Untrained:
+def checked(mutable: Any, frozen: Any, *, average: Any, personal: Any = ()) -> Untrained:
     """An `Untrained` from the arguments of the user."""
     names = [_names(argument, x) for argument, x in (("mutable", mutable), ("frozen", frozen))]
     if nested := [name for name in names[0] if "/" in name]:
@@ -83,7 +86,13 @@ def checked(mutable: Any, frozen: Any, *, average: Any) -> Untrained:
         raise Refused(f"{min(twice)!r} is mutable and frozen: expected one of them")
     if not isinstance(average, bool):
         raise Refused(f"average_mutable={average!r}: expected True or False")
-    return Untrained(names[0], names[1], average)
+    personal = _names("personal", personal)
+    for name, other in itertools.product(personal, (*names[0], *names[1])):
+        if f"{name}/".startswith(f"{other}/"):
+            raise Refused(
+                f"{name!r} is personal, but {other!r} is not trained: expected one of them"
+            )
+    return Untrained(names[0], names[1], average, personal)
 
 
 def _names(argument: str, given: Any) -> tuple[str, ...]:
@@ -103,9 +112,11 @@ def split(params: Params, untrained: Untrained) -> Parts:
     >>> split({"params": {"body": 1.0, "head": 2.0}, "stats": 3.0}, Untrained(("stats",), ("params/body",)))
     Parts(trained={'params': {'head': 2.0}}, frozen={'params': {'body': 1.0}}, mutable={'stats': 3.0})
     """
-    params = nnx_modules.entries_of(params, named=bool(untrained.frozen))
+    params = nnx_modules.entries_of(params, named=bool(untrained.frozen or untrained.personal))
     if nnx_modules.has_structure(params):
         untrained = _of_module(untrained, params)
+    for name in untrained.personal:
+        _check_name("personal", name, params)
     if not (untrained.mutable or untrained.frozen):
         return Parts(params, {}, {})
     for argument, names in zip(("mutable", "frozen"), untrained[:2], strict=True):
@@ -127,12 +138,24 @@ def _of_module(untrained: Untrained, params: Mapping[str, Any]) -> Untrained:
             f"mutable={untrained.mutable!r} with a module of Flax NNX, of which all that is no nnx.Param is "
             "mutable; leave it out"
         )
-    inside = params[PARAMS]
-    names = (
-        name if name.startswith(f"{PARAMS}/") and PARAMS not in inside else f"{PARAMS}/{name}"
-        for name in untrained.frozen
+
+    def inside(names: tuple[str, ...]) -> tuple[str, ...]:
+        is_known = PARAMS not in params[PARAMS]
+        return tuple(
+            x if x.startswith(f"{PARAMS}/") and is_known else f"{PARAMS}/{x}" for x in names
+        )
+
+    return Untrained(
+        (VARIABLES, MODULE), inside(untrained.frozen), untrained.average, inside(untrained.personal)
     )
-    return untrained._replace(mutable=(VARIABLES, MODULE), frozen=tuple(names))
+
+
+def personal_split(
+    trained: Params, names: Collection[str]
+) -> tuple[dict[str, Any], dict[str, Any]]:
+    """The personal entries of the trained parameters, and the others; `split` has checked the names."""
+    of_module = [name if name.split("/")[0] in trained else f"{PARAMS}/{name}" for name in names]
+    return _picked(trained, of_module)
 
 
 def _check_name(argument: str, name: str, params: Any) -> None:

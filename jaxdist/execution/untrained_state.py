@@ -63,11 +63,11 @@ def with_untrained(algorithm: Algorithm, untrained: Untrained) -> Algorithm:
             LocalEntries(state.local, worker.vary(each)),
         )
 
-    def readout(state: State) -> Params:
+    def with_all(readout: Callable[[State], Params], state: State) -> Params:
         if not isinstance(state.shared, SharedEntries):
-            return algorithm.readout(state)
+            return readout(state)
         mutable = _joined(state.shared.mutable, _means(state.local.mutable))
-        return merged(algorithm.readout(_inside(state)), state.shared.frozen, mutable)
+        return merged(readout(_inside(state)), state.shared.frozen, mutable)
 
     def evaluated_at(state: State) -> Params:
         params = (algorithm.evaluated_at or algorithm.gradient_at)(_inside(state))
@@ -89,7 +89,8 @@ def with_untrained(algorithm: Algorithm, untrained: Untrained) -> Algorithm:
     declared, named = algorithm.bytes_per_step, bool(untrained.mutable or untrained.frozen)
     return wrapped(algorithm, _inside, stepped=_around, resized=resized)._replace(
         init=init,
-        readout=readout,
+        readout=partial(with_all, algorithm.readout),
+        restart_at=algorithm.restart_at and partial(with_all, algorithm.restart_at),
         evaluated_at=evaluated_at,
         bytes_per_step=None if declared is None else bytes_per_step,
         rooms=(SharedEntries, LocalEntries) if algorithm.rooms and named else algorithm.rooms,

@@ -29,8 +29,8 @@ from jax.custom_batching import custom_vmap
 from jax.extend.core import ClosedJaxpr, Jaxpr, Primitive, jaxpr_as_fun, primitives
 
 from jaxdist import worker
+from jaxdist.algorithms.jaxprs import with_equations
 from jaxdist.execution.early_messages import sent_early
-from jaxdist.execution.jaxprs import with_equations
 
 PyTree = Any
 # From the options and operands of an operation to the function that replaces it; None: it stays.

@@ -27,8 +27,9 @@ def check_joint(
     if outer is None:
         raise Refused(
             f"joint and {algorithm!r}: expected a method whose workers meet only at outer steps; "
-            "write jd.diloco, jd.local_sgd or jd.federated, without compressor, start, clients or jd.faulty; "
-            "jobs gossip by jd.local_sgd and jd.Joint(..., topology=jd.topology.ring(jobs)), and compress by "
+            "write jd.diloco, jd.local_sgd or jd.federated, without compressor, start, clients, jd.faulty, "
+            "jd.byzantine or an EMA; jobs gossip by jd.local_sgd and "
+            "jd.Joint(..., topology=jd.topology.ring(jobs)), and compress by "
             "jd.Joint(..., compressor=...)"
         )
     if not outer.compressible and (joint.compressor is not None or not joint.is_lockstep):
@@ -38,6 +39,8 @@ def check_joint(
             f"joint with {given} and {algorithm!r}, which sends parameters and not their changes: expected "
             f"no {what}; write jd.diloco(rule, optax.sgd(1.0), period=...)"
         )
+    if outer.reducer is not None:
+        outer.reducer.check(joint.jobs, "jobs")
     if joint.topology is not None:
         _check_topology(joint, joint.topology, algorithm)
     if joint.workers is None and workers % joint.jobs:

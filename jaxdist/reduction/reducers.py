@@ -13,6 +13,7 @@ from jaxdist.errors import Refused
 from jaxdist.reduction.base import PyTree, Reducer, Residual, mean, mean_bytes, wide_shape
 from jaxdist.reduction.low_rank import low_rank, rescaled
 from jaxdist.reduction.routes import average, average_bytes, second_residual
+from jaxdist.reduction.shares import Robust, by_shares
 from jaxdist.simulation import faults
 
 
@@ -27,6 +28,24 @@ class FeedbackResidual(NamedTuple):
 
     first: PyTree
     second: PyTree
+
+
+def chosen(
+    method: str, compressor: Compressor | Feedback | None, given: PowerSGD | Robust | None
+) -> Reducer:
+    """The reducer of a method, from its arguments `compressor` and `reducer`."""
+    if isinstance(compressor, Robust):
+        raise Refused(
+            f"jd.{method} was given compressor={compressor!r}, which is a reducer; "
+            f"write reducer=jd.robust.{compressor!r}"
+        )
+    if given is not None and (compressor is not None or not isinstance(given, PowerSGD | Robust)):
+        raise Refused(
+            f"jd.{method} was given compressor={compressor!r} and reducer={given!r}; write either "
+            "compressor=jd.compress.top_k(0.01) or the like, or reducer=jd.compress.power_sgd(4), or "
+            "reducer=jd.robust.median()"
+        )
+    return by_shares(given) if isinstance(given, Robust) else reducer(given or compressor)
 
 
 def reducer(how: Compressor | Feedback | PowerSGD | None) -> Reducer:

@@ -54,23 +54,25 @@ def _by_dtype(leaves: list[Any]) -> list[list[int]]:
     return list(groups.values())
 
 
-def rows(tree: PyTree, workers: int) -> PyTree:
+def rows(tree: PyTree, workers: int, leading: bool = False) -> PyTree:
     """Splits every leaf separately into `[workers, ...]`, which keeps the pytree structure.
+
+    With `leading` it is split along its leading axis, which the workers have to divide.
 
     >>> jax.tree.map(jnp.shape, rows({"w": jnp.ones((3, 8)), "b": jnp.ones(3)}, 4))
     {'b': (4, 1), 'w': (4, 3, 2)}
     """
 
     def of_leaf(x: jax.Array) -> jax.Array:
-        axis = axis_of(x.shape, workers)
+        axis = 0 if leading else axis_of(x.shape, workers)
         return split(x, workers)[0] if axis is None else cut(x, axis, workers)
 
     return jax.tree.map(of_leaf, tree)
 
 
-def unrow(x: Any, shape: tuple[int, ...]) -> Any:
+def unrow(x: Any, shape: tuple[int, ...], leading: bool = False) -> Any:
     """The array of this shape, from its rows; of NumPy or of JAX, like them."""
-    axis = axis_of(shape, len(x))
+    axis = 0 if leading else axis_of(shape, len(x))
     if axis is None:
         return x.reshape(-1)[: math.prod(shape)].reshape(shape)
     return x.transpose(*range(1, axis + 1), 0, *range(axis + 1, x.ndim)).reshape(shape)
@@ -108,18 +110,19 @@ def share(tree: PyTree) -> PyTree:
     return jax.tree.map(of_leaf, tree)
 
 
-def _large(leaves: list[jax.Array]) -> dict[int, int]:
+def _large(leaves: list[jax.Array], leading: bool) -> dict[int, int]:
     """The split axis of each leaf that is sent as it lies, by its index; TPUs would copy it to make rows."""
-    axes = {i: axis_of(x.shape, worker.count()) for i, x in enumerate(leaves)}
+    axes = {i: 0 if leading else axis_of(x.shape, worker.count()) for i, x in enumerate(leaves)}
     return {i: axis for i, axis in axes.items() if axis is not None and buckets.is_large(leaves[i])}
 
 
-def scattered_mean(tree: PyTree, dtype: Any = None) -> PyTree:
+def scattered_mean(tree: PyTree, dtype: Any = None, *, leading: bool = False) -> PyTree:
     """The mean over all workers, of which each worker keeps its row of `rows`.
 
     Args:
       tree: this worker's arrays, floating point.
       dtype: the floating-point type in which they are sent and summed; None: at least float32.
+      leading: see `rows`.
 
     Returns:
       This worker's shards. Dtypes below float32 are averaged in float32 and cast back.
@@ -139,28 +142,34 @@ def scattered_mean(tree: PyTree, dtype: Any = None) -> PyTree:
     workers = worker.count()
     leaves, structure = jax.tree.flatten(tree)
     wide = widened(leaves)
-    sums = {i: worker.reduce_scatter(wide[i], dtype, axis=axis) for i, axis in _large(wide).items()}
+    sums = {
+        i: worker.reduce_scatter(wide[i], dtype, axis=axis)
+        for i, axis in _large(wide, leading).items()
+    }
     others = {i: x for i, x in enumerate(wide) if i not in sums}
-    buffers, restore = buckets.pack(rows(others, workers), leading=1)
+    buffers, restore = buckets.pack(rows(others, workers, leading), leading=1)
     sums |= {i: x[0] for i, x in restore(worker.reduce_scatter(buffers, dtype)).items()}
     return structure.unflatten((sums[i] / workers).astype(x.dtype) for i, x in enumerate(leaves))
 
 
-def gathered(tree: PyTree, like: PyTree) -> PyTree:
+def gathered(tree: PyTree, like: PyTree, *, leading: bool = False) -> PyTree:
     """The whole arrays, the same for every worker, from each worker's row of `rows`.
 
     Args:
       tree: this worker's shards.
       like: the shapes of the whole arrays.
+      leading: see `rows`.
 
     Communication:
       One all-gather with every leaf once, in its own dtype, small leaves together; a ring moves W - 1 times
       that in and out of every worker.
     """
     parts, (leaves, structure) = jax.tree.leaves(tree), jax.tree.flatten(like)
-    whole = {i: worker.all_gather(parts[i], axis=axis) for i, axis in _large(leaves).items()}
+    whole = {
+        i: worker.all_gather(parts[i], axis=axis) for i, axis in _large(leaves, leading).items()
+    }
     others = {i: x[None] for i, x in enumerate(parts) if i not in whole}
     buffers, restore = buckets.pack(others, leading=1)
     stacked = restore([x[:, 0] for x in worker.all_gather(buffers)])
-    whole |= {i: unrow(x, leaves[i].shape) for i, x in stacked.items()}
+    whole |= {i: unrow(x, leaves[i].shape, leading) for i, x in stacked.items()}
     return structure.unflatten(whole[i] for i in range(len(leaves)))

@@ -124,15 +124,19 @@ class Model:
 
 
 @under_any_mesh
-def load_model(folder: str | os.PathLike[str], *, step: int | None = None) -> Model:
+def load_model(
+    folder: str | os.PathLike[str], *, step: int | None = None, worker: int | str | None = None
+) -> Model:
     """Loads a trained model, without the program that trained it.
 
     Args:
       folder: a run's folder, or one that `jaxdist export RUN --to FOLDER` has written; a path or a URL.
       step: the step of the checkpoint; None: the newest intact one.
+      worker: whose personal entries the model has (`Task.personal`): the index of a worker of this run or of
+        a client, or a name in `metadata["workers"]`. None: their mean.
 
     Raises:
-      Refused: the folder has no model, or no checkpoint yet.
+      Refused: the folder has no model, no checkpoint yet, or no personal entries of this worker.
 
     Example:
       >>> import tempfile, optax, jaxdist as jd
@@ -164,8 +168,42 @@ def load_model(folder: str | os.PathLike[str], *, step: int | None = None) -> Mo
     else:
         readout = about.get("readout") or paths.read(program_in(source, READOUT, about))
         data, at = _read_data(root, about["arrays"], readout, step, about.get("format", 3))
+    if worker is not None:
+        data = _of_worker(root, about, data, worker, step=at)
     method, metadata, names = about["method"], about["metadata"], about["parameters"]
     return Model(at, method, metadata, names, data, paths.read(program_in(source, PREDICT, about)))
+
+
+@coordinator.alone()
+def _of_worker(
+    root: Path, about: Mapping[str, Any], data: list[Any], worker: int | str, *, step: int
+) -> list[Any]:
+    """The parameters with the personal entries of a worker in place of their mean."""
+    if not (personal := about.get("personal")):
+        raise Refused(
+            f"worker={worker!r}, but {root} is no run with personal entries: all have one model; leave it out"
+        )
+    cpu = make_single_device_sharding(jax.local_devices(backend="cpu")[0])
+    like = [
+        (name, jax.ShapeDtypeStruct(tuple(shape), jnp.dtype(dtype), sharding=cpu))
+        for _, (name, shape, dtype) in personal
+    ]
+    count = like[0][1].size // data[personal[0][0]].size
+    # A job of `jd.Joint` has only some of the workers.
+    names = about["metadata"].get("workers", [])[about.get("first", 0) :][:count]
+    index = names.index(worker) if worker in names else str(worker)
+    if str(index) not in map(str, range(count)):
+        known = f", or one of {names}" if names else ""
+        raise Refused(
+            f"worker={worker!r} is not in {root}; write a number from 0 to {count - 1}{known}"
+        )
+    restored = read_arrays(root / CHECKPOINTS, like, step=step, partial=about["format"])
+    assert restored is not None, "a named step is read or refused"
+    mine = {
+        i: x.reshape(count, *data[i].shape)[int(index)]
+        for (i, _), x in zip(personal, restored.state, strict=True)
+    }
+    return [mine.get(i, x) for i, x in enumerate(data)]
 
 
 def program_in(source: Path, name: str, about: Mapping[str, Any]) -> Path:

@@ -12,10 +12,11 @@ import jax.numpy as jnp
 from jax.extend.core import jaxpr_as_fun
 
 from jaxdist.algorithms.base import State
+from jaxdist.algorithms.jaxprs import pruned
 from jaxdist.checkpoint import orbax_arrays
 from jaxdist.execution import program
-from jaxdist.execution.jaxprs import pruned
 from jaxdist.execution.nnx_modules import of_model
+from jaxdist.execution.personal import personal_entries
 from jaxdist.execution.state_sharding import default_mesh
 from jaxdist.execution.trainer import Trainer
 from jaxdist.run import readout_steps
@@ -25,6 +26,7 @@ from jaxdist.run.exported_model import (
     PREDICT,
     READOUT,
     Model,
+    Name,
     name_of,
     portable,
     program_in,
@@ -69,12 +71,23 @@ def write_programs(folder: Path, task: Task, trainer: Trainer, state: State) -> 
         "format": manifest.FORMAT,
         "readout": None if isinstance(readout, bytes) else readout,
     }
+    if task.personal:
+        about |= {"personal": _personal(state, about["parameters"]), "first": trainer.spec.first}
     programs = {PREDICT: _predict(task, params)}
     if isinstance(readout, bytes):
         programs[READOUT] = readout
     with paths.explain_os_errors(folder, FOLDER):
         _replace(folder / FOLDER, about, programs)
     written.add(folder)
+
+
+def _personal(state: State, parameters: list[Name]) -> list[Any]:
+    """For each personal parameter its index, and the array of a state that has those of all workers."""
+    named = {id(x): (name, x) for name, x in orbax_arrays.named(state)}
+    return [
+        [parameters.index(name_of(path)), *orbax_arrays.signature([named[id(x)]])]
+        for path, x in without_keys(personal_entries(state.local))
+    ]
 
 
 def _replace(target: Path, about: dict[str, Any], programs: Mapping[str, bytes]) -> None:

@@ -121,6 +121,8 @@ class Task(NamedTuple):
       average_mutable: whether all workers share the mean of the mutable entries.
       read: lines that say how the data were read. `jaxdist train` and `jaxdist check` print the first ones,
         and `model/model.json` of the run has them all.
+      personal: entries that each worker trains for itself; see `jd.execute`. Evaluations `per_worker` use
+        each worker's own model, all others the mean. `jd.load_model(folder, worker=...)` loads that of one.
 
     Example:
       A linear regression, with the loss as its metric.
@@ -151,8 +153,11 @@ class Task(NamedTuple):
     frozen: Collection[str] = ()
     average_mutable: bool = False
     read: Sequence[str] = ()
+    personal: Collection[str] = ()
 
     @property
     def untrained(self) -> Untrained:
         """The entries of the parameters that are not trained."""
-        return checked(self.mutable, self.frozen, average=self.average_mutable)
+        return checked(
+            self.mutable, self.frozen, average=self.average_mutable, personal=self.personal
+        )

@@ -59,3 +59,34 @@ def test_fine_tuning_sends_and_changes_the_last_layer_only(standard_promotion):
     assert np.abs(flat(tuned["Dense_1"]) - flat(before["Dense_1"])).max() > 1e-2
     sent = jd.audit.inspect(trainer.lower(params, batches[0])).sent()
     assert sent < sum(x.nbytes for x in jax.tree.leaves(params)) / 2
+
+
+@pytest.mark.medium
+def test_the_ema_lags_behind_the_weights(standard_promotion):
+    params, loss_fn, batches = problem()
+
+    algorithm = jd.averaged(jd.all_reduce(optax.adam(0.01)), decay=0.9)
+    trainer = jd.execute(algorithm, loss_fn, workers=8)
+
+    state, _ = trainer.step(trainer.init(params), batches[0])
+    now = jax.tree.map(lambda x: x[0], trainer.gradient_at(state))
+    np.testing.assert_allclose(
+        flat(trainer.readout(state)), 0.9 * flat(params) + 0.1 * flat(now), atol=1e-6
+    )
+
+
+@pytest.mark.medium
+def test_sharded_muon_takes_the_steps_of_all_reduce(standard_promotion):
+    params, loss_fn, batches = problem()
+
+    def matrices(params):  # optax would take every leaf of two dimensions, and none of three
+        kernel = optax.contrib.MuonDimensionNumbers(reduction_axis=-2, output_axis=-1)
+        return jax.tree.map_with_path(
+            lambda at, _: kernel if at[-1].key == "kernel" else None, params
+        )
+
+    rule = optax.contrib.muon(0.02, muon_weight_dimension_numbers=matrices)
+    trainer = jd.execute(jd.sharded_all_reduce(rule, unit="leaf"), loss_fn, workers=8)
+
+    _, expected = run(jd.execute(jd.all_reduce(rule), loss_fn, workers=8), params, batches)
+    np.testing.assert_allclose(run(trainer, params, batches)[1], expected, rtol=1e-3)

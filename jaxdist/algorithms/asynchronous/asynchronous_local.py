@@ -244,6 +244,7 @@ def _algorithm(
             "parameters with the workers' mean optimizer state, and steps that were not delivered are lost",
         ),
         rooms=(AsynchronousShared, AsynchronousLocal),
+        inner=inner,
     )
 
 

@@ -91,4 +91,5 @@ def delay_compensated(
         name="delay_compensated",
         parts=2,
         pushed=lambda grads, copy: (grads, copy),
+        inner=inner,
     )

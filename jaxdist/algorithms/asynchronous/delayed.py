@@ -117,4 +117,5 @@ def delayed(inner: optax.GradientTransformation, *others: Never, delay: int) -> 
         resize=AVERAGED,
         synchronization=waiting.everyone(),
         rooms=(DelayedShared, tuple),
+        inner=inner,
     )

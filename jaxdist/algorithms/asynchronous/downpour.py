@@ -97,4 +97,5 @@ def downpour(
         name="downpour",
         push_every=push_every,
         pull_every=pull_every,
+        inner=inner,
     )

@@ -183,6 +183,7 @@ def elastic_averaging(
         resize=AVERAGED,
         synchronization=waiting.everyone(period=period),
         rooms=(ElasticAveragingShared, ElasticAveragingLocal),
+        inner=inner,
     )
 
 
@@ -246,6 +247,7 @@ def _by_arrivals(
             "and mean optimizer state",
         ),
         rooms=(ElasticAveragingShared, ElasticAveragingLocal),
+        inner=inner,
     )
 
 

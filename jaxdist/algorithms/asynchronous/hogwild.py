@@ -88,4 +88,4 @@ def hogwild(
         return jax.tree.map(of, keys, new, old)
 
     made = make_server(inner, server, workers=clock.size)
-    return served(made, clock, name="hogwild", pulled=torn)
+    return served(made, clock, name="hogwild", pulled=torn, inner=inner)

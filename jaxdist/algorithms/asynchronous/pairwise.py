@@ -172,6 +172,7 @@ def pairwise(inner: optax.GradientTransformation, topology: Topology, *, clock: 
             "optimizer state",
         ),
         rooms=(PairwiseShared, PairwiseLocal),
+        inner=inner,
     )
 
 

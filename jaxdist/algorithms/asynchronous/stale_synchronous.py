@@ -76,4 +76,4 @@ def stale_synchronous(
     check_clock("stale_synchronous", clock)
     bound = check_period("bound", bound, least=0)
     made = make_server(inner, server, workers=clock.size)
-    return served(made, clock, name="stale_synchronous", bound=bound)
+    return served(made, clock, name="stale_synchronous", bound=bound, inner=inner)

@@ -5,6 +5,7 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import optax
 
 from jaxdist import worker
 from jaxdist.algorithms.asynchronous.arrivals import Book, arrives, enter, open_book, reopen, report
@@ -62,6 +63,7 @@ def served(
     pull_every: int = 1,
     pushed: Callable[[Params, Params], tuple[Params, ...]] = lambda grads, copy: (grads,),
     pulled: Callable[..., Params] = lambda key, new, old: new,
+    inner: optax.GradientTransformation | None = None,
 ) -> Algorithm:
     """An algorithm whose workers take gradients at stale copies, and push them to a server when they finish.
 
@@ -76,6 +78,7 @@ def served(
       pushed: `pushed(gradients, copy)` -> the tuple of pytrees that a worker sends.
       pulled: `pulled(key, new, old)` -> the new copy of a worker, from the server's parameters and its old
         copy.
+      inner: see `Algorithm`.
 
     Returns:
       An `Algorithm`. shared: `ServedShared`. local: `ServedLocal`.
@@ -146,4 +149,5 @@ def served(
             "gradients that were not pushed yet",
         ),
         rooms=(ServedShared, ServedLocal),
+        inner=inner,
     )

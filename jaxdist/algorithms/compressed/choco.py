@@ -138,4 +138,4 @@ def choco(
     def message(params: Params) -> int:
         return contracting.bytes(shapes_of(widened, params))
 
-    return on_graph("choco", topology, ChocoLocal, init, update, message=message)
+    return on_graph("choco", topology, ChocoLocal, init, update, message=message, inner=inner)

@@ -102,6 +102,7 @@ def compressed_push_sum(
         message=lambda params: contracting.bytes(shapes_of(widened, params)) + weight_bytes(params),
         weighted=lambda kept: (kept.numerator, kept.weight),
         resize=_resize(topology),
+        inner=inner,
     )
 
 

@@ -171,6 +171,7 @@ def event_triggered(
             "neighbors know",
         ),
         rooms=(EventTriggeredShared, EventTriggeredLocal),
+        inner=inner,
     )
 
 

@@ -254,7 +254,9 @@ def _corrected(
             x, dropped = compensated.moved(x, kept.compensation, Sum(d.high, low), u, rest.high)
         return ExactDiffusionLocal(x, dropped, d, inner_state)
 
-    return on_graph(name, topology, ExactDiffusionLocal, init, update, overlaps=overlaps)
+    return on_graph(
+        name, topology, ExactDiffusionLocal, init, update, overlaps=overlaps, inner=inner
+    )
 
 
 def _moved(x: jax.Array, u: jax.Array, high: jax.Array, low: jax.Array) -> jax.Array:

@@ -142,5 +142,13 @@ def gossip(
 
     message = size_bytes if compressor is None else compressor.bytes
     return on_graph(
-        "gossip", topology, GossipLocal, init, update, message=message, ahead=ahead, overlaps=early
+        "gossip",
+        topology,
+        GossipLocal,
+        init,
+        update,
+        message=message,
+        ahead=ahead,
+        overlaps=early,
+        inner=inner,
     )._replace(variants=rounds(topology) if early and compressor is None else None)

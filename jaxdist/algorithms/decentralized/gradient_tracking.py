@@ -153,6 +153,7 @@ def gradient_tracking(
         init,
         update,
         weighted=lambda kept: (kept.params, kept.weight),
+        inner=inner,
     )._replace(bytes_per_step=bytes_per_step)
 
 

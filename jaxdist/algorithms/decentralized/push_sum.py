@@ -205,6 +205,7 @@ def _exact(inner: optax.GradientTransformation, topology: Topology, delay: int) 
             "every worker continues from the sum of numerators over the sum of weights, delayed messages "
             "included, with weight 1 and the workers' mean optimizer state",
         ),
+        inner=inner,
     )._replace(readout=readout, variants=rounds(topology, late=delay) if delay else None)
 
 

@@ -141,7 +141,7 @@ def relay(inner: optax.GradientTransformation, tree: Topology) -> Algorithm:
         "every worker continues from the workers' mean parameters and mean optimizer state, as if all "
         "workers had always sent these",
     )
-    method = on_graph("relay", tree, RelayLocal, init, update, resize=resize)
+    method = on_graph("relay", tree, RelayLocal, init, update, resize=resize, inner=inner)
     return method._replace(bytes_per_step=bytes_per_step)
 
 

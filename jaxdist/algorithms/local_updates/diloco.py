@@ -17,13 +17,13 @@ from jaxdist.algorithms.base import (
     local_init,
     refuse_others,
 )
-from jaxdist.algorithms.local_updates.outer_step import outer_step, with_local
+from jaxdist.algorithms.local_updates.outer_step import guarded, outer_step, with_local
 from jaxdist.algorithms.occasional import every
 from jaxdist.algorithms.privacy import refuse_private
 from jaxdist.algorithms.resize_rules import AVERAGED, averaged, by_field, keep_shared, residuals
 from jaxdist.algorithms.rule_state import remembers
 from jaxdist.arguments import check_period
-from jaxdist.compress import Compressor, Feedback
+from jaxdist.compress import Compressor, Feedback, PowerSGD
 from jaxdist.simulation import waiting
 from jaxdist.worker.precision import widened
 from jaxdist.worker.shapes import shapes_of
@@ -35,7 +35,7 @@ class DilocoShared(NamedTuple):
     Attributes:
       params: z, the outer parameters, like the parameters.
       outer: the state of the outer rule.
-      residual: the shared part of the compression state. Empty if there is none.
+      residual: the shared state of the compressor or the reducer. Empty if there is none.
     """
 
     params: Params
@@ -63,6 +63,7 @@ def diloco(
     *others: Never,
     period: int,
     compressor: Compressor | Feedback | None = None,
+    reducer: PowerSGD | reduction.Robust | None = None,
 ) -> Algorithm:
     """DiLoCo: `period` local steps, whose mean displacement is the gradient of an outer optimizer.
 
@@ -84,6 +85,7 @@ def diloco(
       period: local steps from one outer step to the next.
       compressor: compresses the displacements, as in `all_reduce`. With error feedback
         (`jd.compress.error_feedback(...)`) the error of one outer step is added to the next.
+      reducer: in place of the mean of the displacements, as in `all_reduce`: `jd.robust.median()`.
 
     Returns:
       An `Algorithm`. shared: `DilocoShared`. local: `DilocoLocal`.
@@ -115,7 +117,7 @@ def diloco(
     check_rule("inner", inner)
     check_rule("outer", outer)
     period = check_period("period", period)
-    how = reduction.reducer(compressor)
+    how = reduction.chosen("diloco", compressor, reducer)
 
     def init(params: Params) -> State:
         residual = how.init(widened(params))
@@ -166,5 +168,6 @@ def diloco(
             by_field(params=averaged, inner=averaged, residual=residuals), AVERAGED.summary
         ),
         rooms=(DilocoShared, DilocoLocal),
-        outer_step=None if compressor else parts,
+        outer_step=None if compressor or isinstance(reducer, PowerSGD) else guarded(parts, reducer),
+        inner=inner,
     )

@@ -45,7 +45,7 @@ def fedadam(
     Example:
       >>> import jaxdist as jd
       >>> jd.federated(optax.sgd(0.1), jd.fedadam(0.01), local_steps=20)
-      Algorithm('federated', shared: params, outer, control, local: params, inner, grad_sum, control, bank)
+      Algorithm('federated', shared: params, outer, control, ...)
 
     References:
       Reddi et al., Adaptive Federated Optimization, ICLR 2021. arXiv:2003.00295

@@ -12,24 +12,30 @@ from numpy.typing import ArrayLike
 from jaxdist import reduction, worker
 from jaxdist.algorithms.base import (
     Algorithm,
+    Bank,
     OuterStep,
     Params,
     Resize,
     State,
     check_rule,
     local_init,
-    size_bytes,
 )
 from jaxdist.algorithms.client_sampling import cohort
 from jaxdist.algorithms.local_updates.client_rule import CountFrom, check_schedule, idle, next_round
 from jaxdist.algorithms.local_updates.federated_clients import (
     Clients,
+    check_guards,
     check_weights,
     next_row,
     written,
 )
 from jaxdist.algorithms.local_updates.federated_corrections import FedProx, Scaffold, corrected
-from jaxdist.algorithms.local_updates.outer_step import displacement, outer_step, with_local
+from jaxdist.algorithms.local_updates.outer_step import (
+    displacement,
+    guarded,
+    outer_step,
+    with_local,
+)
 from jaxdist.algorithms.local_updates.private_clients import (
     bounded,
     check_private,
@@ -41,6 +47,7 @@ from jaxdist.algorithms.privacy import bounds
 from jaxdist.algorithms.resize_rules import averaged, by_field
 from jaxdist.arguments import check_period, check_seed
 from jaxdist.errors import Refused
+from jaxdist.reduction import robust
 from jaxdist.simulation import waiting
 from jaxdist.worker.precision import widened
 from jaxdist.worker.shapes import shapes_of
@@ -55,11 +62,13 @@ class FederatedShared(NamedTuple):
       params: z, like the parameters.
       outer: the state of the server's rule.
       control: c of SCAFFOLD, like the parameters. Otherwise empty.
+      residual: the center of `jd.robust.centered_clipping`. Otherwise empty.
     """
 
     params: Params
     outer: PyTree
     control: PyTree
+    residual: PyTree = ()
 
 
 class FederatedLocal(NamedTuple):
@@ -92,6 +101,8 @@ def federated(
     correction: FedProx | Scaffold | None = None,
     schedule: CountFrom = "global",
     seed: int = 0,
+    clip: float | None = None,
+    reducer: reduction.Robust | None = None,
 ) -> Algorithm:
     """FedAvg and FedOpt: clients start each round from z, and z moves by their mean displacement.
 
@@ -140,6 +151,9 @@ def federated(
         (`optax.contrib.prodigy`) always count the current round; use `optax.chain(rule,
         optax.scale_by_schedule(...))` instead.
       seed: the seed for drawing clients; pass the same to `jd.cohort`.
+      clip: each client's displacement, all leaves together, is scaled to at most this L2 norm; one that is
+        not finite counts as zero. Jobs (`jd.Joint`) also scale the messages that they read.
+      reducer: a rule of `jd.robust` in place of the mean, without `client_weights` and SCAFFOLD.
 
     Returns:
       An `Algorithm`. shared: `FederatedShared`. local: `FederatedLocal`.
@@ -188,7 +202,8 @@ def federated(
     check_schedule(schedule)
     seed = check_seed(seed, bits=64)
     weights = None if client_weights is None else check_weights(client_weights)
-    known = Clients(clients, clients_per_round, weights, seed)
+    known = Clients(clients, clients_per_round, weights, seed, clip, reducer)
+    check_guards(known, controlled=isinstance(correction, Scaffold))
     server = optax.sgd(1.0) if outer is None else outer
     check_private(inner, server, known, correction)
     return _federated(inner, server, local_steps, known, correction, schedule)
@@ -204,7 +219,7 @@ def _federated(
 ) -> Algorithm:
     controlled = isinstance(correction, Scaffold)
     rules = dict(inner=inner, server=server, clients=clients, schedule=schedule)
-    parts = _outer_step(inner, server, local_steps, schedule)
+    parts = _outer_step(inner, server, local_steps, schedule, clients)
     end_round = partial(_end_of_round, parts, inner, server, clients, controlled=controlled)
 
     def delivers(round: jax.Array) -> jax.Array:
@@ -242,7 +257,7 @@ def _federated(
 
     def bytes_per_step(params: Params, step: int) -> int:
         wide = shapes_of(widened, params)
-        return (1 + controlled) * size_bytes(wide) * ((step + 1) % local_steps == 0)
+        return (1 + controlled) * clients.how().bytes(wide, 0) * ((step + 1) % local_steps == 0)
 
     return Algorithm(
         name="federated",
@@ -262,6 +277,10 @@ def _federated(
         outer_step=None
         if controlled or not clients.are_workers()
         else parts._replace(update=lambda *args, **given: local_step(*args, **given)[0]),
+        inner=inner,
+        bank=None
+        if clients.total is None
+        else Bank(clients.total, lambda t: clients.slot(t // local_steps)),
     )
 
 
@@ -270,6 +289,7 @@ def _outer_step(
     server: optax.GradientTransformation,
     local_steps: int,
     schedule: CountFrom,
+    clients: Clients,
 ) -> OuterStep:
     """The step of the server, from which all clients of the next round start."""
 
@@ -287,9 +307,11 @@ def _outer_step(
                 "joint and jd.privacy: while a job is away, each remaining client has a larger part in the "
                 "mean than the noise is made for; leave out joint or jd.privacy"
             )
-        return displacement(state.shared.params, state.local.params)
+        return clients.clipped(displacement(state.shared.params, state.local.params))
 
-    return outer_step(inner, local_steps, step)._replace(displacement=of_job, restart=restart)
+    parts = outer_step(inner, local_steps, step)._replace(displacement=of_job, restart=restart)
+    clip, rule = clients.clip, clients.reducer
+    return guarded(parts, rule if clip is None else robust.clipped(clip, rule))
 
 
 def _begun(
@@ -303,7 +325,7 @@ def _begun(
 ) -> State:
     """The initial state."""
     check_round(inner, server, params, clients=clients, correction=correction, schedule=schedule)
-    shared = FederatedShared(params, server.init(params), ())
+    shared = FederatedShared(params, server.init(params), (), clients.how().init(params).shared)
     local = FederatedLocal(params, local_init(inner, params))
     if isinstance(correction, Scaffold):
         clients_each = clients.drawn().clients // worker.count()
@@ -328,8 +350,12 @@ def _end_of_round(
     """The state, c_i and dc_i after the step of the server along the weighted mean displacement."""
     state, c_i, local_dc = rooms
     z = state.shared.params
-    d = bounded(displacement(z, state.local.params), inner, server, z)
-    d, dc = reduction.mean((clients.weighted(d, round), local_dc))
+    d = bounded(clients.clipped(displacement(z, state.local.params)), inner, server, z)
+    if clients.reducer is None:
+        d, dc = reduction.mean((clients.weighted(d, round), local_dc))
+    else:
+        center = reduction.Residual(state.shared.residual, ())
+        d, dc = clients.how().mean(d, center, among=clients.take_part(round))[0], ()
     shared = parts.step(d, state.shared)
     if controlled:
         part = worker.count() / clients.drawn().clients

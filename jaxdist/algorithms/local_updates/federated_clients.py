@@ -1,4 +1,4 @@
-"""Which clients take part in a round of federated averaging, and the weight of each."""
+"""Which clients take part in a round of federated averaging, and how much each counts."""
 
 from typing import Any, NamedTuple
 
@@ -8,9 +8,11 @@ import numpy as np
 from jax import lax
 from numpy.typing import ArrayLike
 
-from jaxdist import worker
+from jaxdist import reduction, worker
 from jaxdist.algorithms.base import Params
 from jaxdist.algorithms.client_sampling import Cohort, cohort
+from jaxdist.algorithms.privacy import shortened
+from jaxdist.arguments import check_number, is_count
 from jaxdist.errors import Refused
 
 
@@ -22,12 +24,24 @@ class Clients(NamedTuple):
       per_round: the number of workers that take part in a round; None: all.
       weights: the weight of each client, float64 [total]; None: equal weights.
       seed: the seed for drawing clients.
+      clip: the largest norm of a displacement; None: any.
+      reducer: in place of the mean; None: the mean.
     """
 
     total: int | None
     per_round: int | None
     weights: np.ndarray | None
     seed: int
+    clip: float | None = None
+    reducer: reduction.Robust | None = None
+
+    def how(self) -> reduction.Reducer:
+        """What combines the displacements."""
+        return reduction.chosen("federated", None, self.reducer)
+
+    def clipped(self, d: Params) -> Params:
+        """A displacement within the bound."""
+        return d if self.clip is None or not jax.tree.leaves(d) else shortened(d, self.clip)
 
     def are_workers(self) -> bool:
         """Whether every worker is one client, and all take part in all rounds with equal weights."""
@@ -103,3 +117,21 @@ def check_weights(given: ArrayLike) -> np.ndarray:
             "np.array([len(shard) for shard in shards])"
         )
     return weights
+
+
+def check_guards(clients: Clients, *, controlled: bool) -> None:
+    """Refuses a bad `clip` or `reducer`, and what would let a liar get around the reducer."""
+    if clients.clip is not None:
+        check_number("clip", clients.clip, write="clip=1.0", zero=False)
+    if (rule := clients.reducer) is None:
+        return
+    if not isinstance(rule, reduction.Robust):
+        raise Refused(f"reducer={rule!r} is no robust rule; write reducer=jd.robust.median()")
+    if controlled or clients.weights is not None:
+        what = "correction=jd.scaffold()" if controlled else "client_weights"
+        raise Refused(
+            f"reducer={rule!r} with {what}, by which a single client could still decide the result; leave "
+            "out one of them"
+        )
+    if is_count(clients.per_round):
+        rule.check(clients.per_round or 0, "clients in a round")

@@ -164,6 +164,7 @@ def local_sgd(
         resize=AVERAGED,
         rooms=(tuple, LocalSgdLocal),
         outer_step=None if start or memory_period or near < period else parts,
+        inner=inner,
     )
 
 

@@ -16,6 +16,7 @@ from jaxdist.algorithms.local_updates.schedule_numbers import (
     schedule_numbers,
     with_schedule_numbers,
 )
+from jaxdist.reduction import Robust
 from jaxdist.worker.precision import widened
 
 
@@ -50,6 +51,15 @@ def outer_step(
         restart=restart,
         schedules=lambda state: schedule_numbers(inner, state.local.params, state.local.inner),
         with_schedules=with_schedules,
+    )
+
+
+def guarded(parts: OuterStep, rule: Robust | None) -> OuterStep:
+    """The outer step of jobs whose messages a robust rule combines; its center is `shared.residual`."""
+    if rule is None or not rule.remembers:
+        return parts._replace(reducer=rule)
+    return parts._replace(
+        reducer=rule, step=lambda mean, shared: parts.step(mean, shared._replace(residual=mean))
     )
 
 

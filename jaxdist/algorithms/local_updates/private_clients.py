@@ -65,6 +65,11 @@ def check_round(
 def _check(limits: list[Bound], clients: Clients, correction: FedProx | Scaffold | None) -> None:
     if not limits:
         return
+    if clients.reducer is not None:
+        raise Refused(
+            f"under reducer={clients.reducer!r} a private client can change the result by more than the "
+            "noise is made for; leave out the reducer or jd.privacy"
+        )
     if isinstance(correction, Scaffold):
         raise Refused(
             "correction=jd.scaffold() sends the gradients of private clients to all others, neither clipped "

@@ -233,6 +233,7 @@ def _streaming(
         synchronization=_synchronization(turns, gathers=how.gathers),
         variants=Variants(turns.fragments + 1, turns.sent) if turns.delay else None,
         rooms=(StreamingDilocoShared, StreamingDilocoLocal),
+        inner=inner,
     )
 
 

@@ -32,7 +32,8 @@ class AllReduceShared(NamedTuple):
       params: like the parameters.
       inner: the state of the optax rule.
       residual: the shared part of the compression state: for `ef21` the mean estimate, like the parameters;
-        for `power_sgd` the initial factors of the next step. Otherwise empty.
+        for `power_sgd` the initial factors of the next step; for centered clipping its center. Otherwise
+        empty.
     """
 
     params: Params
@@ -55,7 +56,7 @@ def all_reduce(
     inner: optax.GradientTransformation,
     *others: Never,
     compressor: Compressor | Feedback | None = None,
-    reducer: PowerSGD | None = None,
+    reducer: PowerSGD | reduction.Robust | None = None,
 ) -> Algorithm:
     """Synchronous data parallelism: average the gradients, take one step together.
 
@@ -79,7 +80,8 @@ def all_reduce(
       others: must be empty; the error for a topology names a method that takes one.
       compressor: compresses the messages, for example `jd.compress.int8()` or
         `jd.compress.error_feedback(jd.compress.top_k(0.01))`; None: full arrays.
-      reducer: `jd.compress.power_sgd(rank)`: two small consecutive reductions instead of a large one.
+      reducer: `jd.compress.power_sgd(rank)`: two small consecutive reductions instead of a large one. Or a
+        rule of `jd.robust`, for example `jd.robust.median()`, if some workers may lie.
 
     Returns:
       An `Algorithm`. shared: `AllReduceShared`. local: `AllReduceLocal`.
@@ -116,12 +118,7 @@ def all_reduce(
             f"jd.all_reduce was given compressor={compressor!r}, which is a reducer; "
             f"write reducer=jd.compress.{compressor!r}"
         )
-    if reducer is not None and (compressor is not None or not isinstance(reducer, PowerSGD)):
-        raise Refused(
-            f"jd.all_reduce was given compressor={compressor!r} and reducer={reducer!r}; write either "
-            "compressor=jd.compress.top_k(0.01) or the like, or reducer=jd.compress.power_sgd(4)"
-        )
-    how = reduction.reducer(compressor if reducer is None else reducer)
+    how = reduction.chosen("all_reduce", compressor, reducer)
 
     def init(params: Params) -> State:
         residual = how.init(params)
@@ -159,6 +156,7 @@ def all_reduce(
         synchronization=waiting.everyone(gathers=how.gathers),
         resize=REDUCED,
         rooms=(AllReduceShared, AllReduceLocal),
+        inner=inner,
     )
 
 

@@ -155,6 +155,7 @@ def noise_scale(
         report=report,
         resize=AVERAGED,
         rooms=(NoiseScaleShared, tuple),
+        inner=inner,
     )
 
 

@@ -1,7 +1,7 @@
 """Synchronous data parallelism with the optimizer state sharded over the workers (ZeRO-1)."""
 
 from functools import partial
-from typing import Any, NamedTuple, Never
+from typing import Any, Literal, NamedTuple, Never
 
 import jax
 import jax.numpy as jnp
@@ -22,11 +22,15 @@ from jaxdist.algorithms.base import (
 )
 from jaxdist.algorithms.elementwise import check_elementwise
 from jaxdist.algorithms.resize_rules import recut
+from jaxdist.algorithms.synchronous.sharded_matrices import by_matrices
+from jaxdist.arguments import check_choice
 from jaxdist.compress import Compressor
 from jaxdist.errors import Refused
 from jaxdist.reduction.shards import gathered, rows, share
 from jaxdist.simulation import waiting
 from jaxdist.worker.shapes import shapes_of
+
+Unit = Literal["element", "leaf"]
 
 
 class ShardedAllReduceShared(NamedTuple):
@@ -50,7 +54,10 @@ class ShardedAllReduceLocal(NamedTuple):
 
 
 def sharded_all_reduce(
-    inner: optax.GradientTransformation, *others: Never, compressor: Compressor | None = None
+    inner: optax.GradientTransformation,
+    *others: Never,
+    compressor: Compressor | None = None,
+    unit: Unit = "element",
 ) -> Algorithm:
     """The step of `jd.all_reduce` with 1/W of the optimizer state on every worker (ZeRO-1).
 
@@ -77,14 +84,23 @@ def sharded_all_reduce(
     leaf is flattened), noise, and `optax.apply_if_finite` are not, and are refused: the check compares the
     jaxpr of `inner` for the parameters with that for a shard of them.
 
+    With `unit="leaf"` the rule may be any that looks at one leaf at a time: Muon, Shampoo, SOAP, LAMB. Whole
+    matrices are dealt to the workers, balanced by the cost r r (r + 2 c) for r rows and c >= r columns; each
+    updates its own, and all gather them. If the rule treats the positions along a leaf's leading axis
+    separately, as Muon the layers of a scan (`muon_weight_dimension_numbers`) and Adam the rows of an
+    embedding, these are dealt singly. Rules that look across leaves, such as `optax.clip_by_global_norm`, are
+    refused.
+
     Args:
-      inner: the optax rule for the mean gradient; elementwise. Its state is sharded.
+      inner: the optax rule for the mean gradient. Its state is sharded.
       others: must be empty; the error for a topology names a method that takes one.
       compressor: `jd.compress.cast(jnp.bfloat16, summed=True)` sends and sums the gradients in that dtype;
         None: in at least float32. Parameters are sent as they are.
+      unit: what the rule has to see whole: `"element"` or `"leaf"`.
 
     Returns:
-      An `Algorithm`. shared: `ShardedAllReduceShared`. local: `ShardedAllReduceLocal`.
+      An `Algorithm`. shared: `ShardedAllReduceShared`. local: `ShardedAllReduceLocal`. For `"leaf"`:
+      `MatricesShared` and `MatricesLocal`.
 
     Raises:
       Refused: `compressor` is another one; `inner` is not an optax rule, or is not elementwise (raised here,
@@ -94,7 +110,8 @@ def sharded_all_reduce(
     Communication:
       Per step one reduce-scatter of size(params) bytes, in at least float32 or the dtype of the compressor,
       and one all-gather of size(params) / W bytes from every worker, both with padding. The TPU compiler may
-      replace the reduce-scatter by an all-reduce (docs/measurements.md).
+      replace the reduce-scatter by an all-reduce (docs/measurements.md). Hands of matrices are padded to
+      the largest; if that would double them, as with more workers than matrices, two all-reduces send them.
 
     Example:
       >>> import jaxdist as jd
@@ -112,12 +129,25 @@ def sharded_all_reduce(
     """
     refuse_others("sharded_all_reduce", others)
     check_rule("inner", inner)
+    check_choice("unit", unit, Unit)
     dtype = None if compressor is None else _sum_dtype(compressor)
+    return Algorithm(
+        name="sharded_all_reduce",
+        gradient_at=lambda state: state.shared.params,
+        readout=lambda state: state.shared.params,
+        synchronization=waiting.everyone(),
+        inner=inner,
+        **(by_matrices if unit == "leaf" else _by_elements)(inner, dtype),
+    )
+
+
+def _by_elements(inner: optax.GradientTransformation, dtype: Any) -> dict[str, Any]:
+    """The fields of `Algorithm` that depend on the unit; gradients are summed in `dtype`."""
     check = partial(
         check_elementwise,
         inner,
         where="jd.sharded_all_reduce",
-        instead="jd.all_reduce(rule)",
+        instead='jd.sharded_all_reduce(rule, unit="leaf"), or jd.all_reduce(rule)',
         value=jnp.zeros(()),
     )
     check()
@@ -150,20 +180,14 @@ def sharded_all_reduce(
         )
         return size_bytes(wide) + size_bytes(filled) // workers
 
-    return Algorithm(
-        name="sharded_all_reduce",
-        init=init,
-        gradient_at=lambda state: state.shared.params,
-        update=MeanUpdate(step, sharded=True, dtype=dtype),
-        readout=lambda state: state.shared.params,
-        bytes_per_step=bytes_per_step,
-        synchronization=waiting.everyone(),
-        resize=Resize(
-            partial(_resized, inner),
-            "shared state is kept; the optimizer state is split over the new workers",
-        ),
-        rooms=(ShardedAllReduceShared, ShardedAllReduceLocal),
-    )
+    summary = "shared state is kept; the optimizer state is split over the new workers"
+    return {
+        "init": init,
+        "update": MeanUpdate(step, sharded=True, dtype=dtype),
+        "bytes_per_step": bytes_per_step,
+        "resize": Resize(partial(_resized, inner), summary),
+        "rooms": (ShardedAllReduceShared, ShardedAllReduceLocal),
+    }
 
 
 def _sum_dtype(compressor: Compressor) -> Any:

@@ -10,7 +10,7 @@ from jaxdist.fields.tables.joined import WORDS, cells_as, same_unit
 from jaxdist.reading import table_files as files
 from jaxdist.reading.cells import Cells, Kind, spelling
 from jaxdist.reading.meaning import Column, Place, Style, as_text, meanings, value_of, yes_or_no
-from jaxdist.reading.sheet import finder
+from jaxdist.reading.sheet import Sheet, finder, no_column
 
 # In standard deviations from the mean: a slip of the pen in one cell decides nothing.
 FARTHEST = 10.0
@@ -88,11 +88,16 @@ class Columns(NamedTuple):
         Raises:
           Refused: a column is missing, or a cell is not of the kind that it was in training.
         """
+        names = [x.name for x in self.described]
+        return self.of_sheets(files.read(rows, names, encoding=encoding, sheet=sheet))
+
+    def of_sheets(self, sheets: Sequence[Sheet]) -> np.ndarray:
+        """The inputs of the rows of files that were read; see `features`."""
         made = []
-        for read in files.read(
-            rows, [x.name for x in self.described], encoding=encoding, sheet=sheet
-        ):
+        for read in sheets:
             find = finder(read.columns)
+            if missing := [x.name for x in self.described if find(x.name) is None]:
+                raise Refused(no_column(read.name, missing, [*read.columns]))
             used = {x.name: read.columns[find(x.name) or ""] for x in self.described}
             read_as, _ = meanings(used, read.place, style=self.style, missing=self.missing)
             known = {x.name: _as_trained(read_as[x.name], x, read.place) for x in self.described}

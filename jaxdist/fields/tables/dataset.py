@@ -80,6 +80,7 @@ def load(
     seed: int,
     options: Options,
     exchange: Exchange = alone,
+    known: tuple[Columns, Label] | None = None,
 ) -> Dataset:
     """Reads files, and fits the inputs to the training rows of all processes.
 
@@ -95,6 +96,7 @@ def load(
       seed: of the split.
       options: how to read the files.
       exchange: gathers a value from all processes that have files of their own.
+      known: the inputs and the label of a trained model; None: they are fitted.
     """
     sheets = files.read(source, [label], encoding=options.encoding, sheet=options.sheet)
     for_training = len(sheets)
@@ -132,6 +134,8 @@ def load(
             "columns": {column: fitting.summary(x, train) for column, x in inputs.items()},
         },
     )
+    if known is not None:
+        return _as_known(*known, sheets, joined, name, mine, sites)
     predicted = labels.label(name, common.units.get(name, ""), [site["label"] for site in sites])
     columns, notes = _fitted(sites, common, options)
     if without := int(cells.missing().sum()):
@@ -145,6 +149,30 @@ def load(
     lines = summary.lines(sheets, joined, predicted, targets, columns.described, of_columns)
     features = columns.encode(inputs)
     return Dataset(columns, predicted, features, targets, mine, sites, notes, [*lines])
+
+
+def _as_known(
+    columns: Columns,
+    label: Label,
+    sheets: Sequence[Sheet],
+    joined: Joined,
+    name: str,
+    mine: Shares,
+    sites: list[dict[str, Any]],
+) -> Dataset:
+    """The rows as inputs and targets of a trained model; `name` is that of their label."""
+    cells = joined.columns[name]
+    if finder([name])(label.name) is None or (cells.kind != "number" and not label.classes):
+        raise Refused(
+            f"the trained model predicts {label.name}: expected that column as the label, as then"
+        )
+    targets = labels.targets(cells, label)
+    if label.classes and (unknown := (targets < 0) & ~cells.missing()).any():
+        raise Refused(
+            f"{joined.place(int(unknown.argmax()))}: {name} is none of the classes of the trained model, "
+            f"{', '.join(label.classes)}"
+        )
+    return Dataset(columns, label, columns.of_sheets(sheets), targets, mine, sites, [], [])
 
 
 class _Common(NamedTuple):

@@ -16,6 +16,7 @@ from jaxdist.arguments import check_count
 from jaxdist.errors import Refused
 from jaxdist.fields.tables import dataset
 from jaxdist.fields.tables.binary_classifier import Params, binary_losses, model, weighted_stream
+from jaxdist.fields.tables.columns import Columns
 from jaxdist.fields.tables.dataset import Dataset, Options
 from jaxdist.fields.tables.label import Label
 from jaxdist.processes import coordinator
@@ -43,6 +44,8 @@ def table(
     files_of_process: bool = False,
     test: Any = None,
     seed: int = 0,
+    personal: bool = False,
+    trained: Any = None,
 ) -> Task:
     """Predicts a column of a table from the others: classes, or a number.
 
@@ -88,6 +91,10 @@ def table(
       files_of_process: whether each process has files that the others can not read, as in hospitals.
       test: files or a data frame with the test rows; None: a fifth of each worker's rows, or some 10,000.
       seed: of the split and of the order of the rows.
+      personal: whether each worker of `by` has a head of its own: the last layer, or of a linear model the
+        intercept. Test rows are predicted by their worker's: `jd.load_model("runs/table", worker="north")`.
+      trained: a model of `jd.load_model`, for a new site: only a head is trained, from that of the model.
+        Inputs, classes and layers are those of the model.
 
     Returns:
       A `Task`. Batches are `features`, float32 [workers, batch_size, inputs], `label` and `weight`. `predict`
@@ -103,10 +110,8 @@ def table(
       >>> task.stream.workers, task.metadata["workers"]
       (2, ['north', 'south'])
     """
-    if by is not None and workers is not None:
-        raise Refused(
-            f"by={by!r} and workers={workers}: expected one of them, for by makes a worker of each name"
-        )
+    _check_workers(by, workers, heads=personal and not files_of_process)
+    known = None if trained is None else _known(trained)
     process, processes = coordinator.place()
     apart = files_of_process and processes > 1
     loaded = dataset.load(
@@ -119,6 +124,7 @@ def table(
         seed=seed,
         options=Options(drop, categories, missing, decimal, day_first, encoding, sheet),
         exchange=_exchange if apart else dataset.alone,
+        known=known,
     )
     if loaded.notes:
         warnings.warn("; ".join(loaded.notes), stacklevel=2)
@@ -135,6 +141,9 @@ def table(
         _check_sites(loaded.sites, names, batch_size)
         stream = data.ProcessLocal(stream, workers=len(names))
     goal = _goal(loaded.label)
+    if trained is not None:
+        hidden = [len(trained.params[f"Dense_{i}"]["bias"]) for i in range(len(trained.params) - 1)]
+    head, body = _head_and_body(len(hidden))
     fitted = model(
         len(loaded.columns.names), goal.outputs, goal.losses, hidden=hidden, penalty=penalty
     )
@@ -145,7 +154,7 @@ def table(
     first = process * len(loaded.shares.names) if apart else None
     test_examples = _test_examples(loaded, examples, first or 0)
     return Task(
-        init=fitted.init,
+        init=fitted.init if trained is None else lambda key: trained.params,
         loss_fn=fitted.loss_fn,
         stream=stream,
         evaluations={"test": goal.evaluation(predict, test_examples, names, first)},
@@ -158,7 +167,35 @@ def table(
             "workers": names,
         },
         read=loaded.lines,
+        frozen=() if trained is None else body,
+        personal=head if personal else (),
     )
+
+
+def _check_workers(by: str | None, workers: int | None, *, heads: bool) -> None:
+    if by is not None and workers is not None:
+        raise Refused(
+            f"by={by!r} and workers={workers}: expected one of them, for by makes a worker of each name"
+        )
+    if heads and by is None:
+        raise Refused('personal=True needs workers with rows of their own; write by="branch"')
+
+
+def _head_and_body(hidden: int) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """The names of the parameters of a model with so many hidden layers."""
+    if not hidden:
+        return ("Dense_0/bias",), ("Dense_0/kernel",)
+    return (f"Dense_{hidden}",), tuple(f"Dense_{i}" for i in range(hidden))
+
+
+def _known(trained: Any) -> tuple[Columns, Label]:
+    """How a trained model reads rows."""
+    metadata = getattr(trained, "metadata", {})
+    if not {"columns", "label"} <= {*metadata}:
+        raise Refused(
+            f'trained={trained!r} is no model of a table; write jd.load_model("runs/table")'
+        )
+    return Columns.from_json(metadata["columns"]), Label.from_json(metadata["label"])
 
 
 class _Goal(NamedTuple):

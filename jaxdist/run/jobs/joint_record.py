@@ -80,7 +80,7 @@ def write(
     def record(joint: Joint, facts: dict[str, Any]) -> None:
         # Other versions may compute the same with other numbers, and have another name for them.
         versions = f"JAX {jax.__version__} and optax {optax.__version__}"
-        numbers = rule_numbers(trainer, outer_programs(trainer), state)
+        numbers = rule_numbers(trainer, outer_programs(trainer, by_mean=True), state)
         facts |= {f"numbers in the optimizers of {versions}": numbers}
         known = agreement.record(joint.root, facts, more={NORM: norm} if begins else {}).get(NORM)
         if begins and known is not None and not math.isclose(norm, known, rel_tol=SAME):
@@ -122,6 +122,8 @@ def _by_first(
             "seed": experiment.seed,
             "parameters": shapes_text(params),
             "compressor": repr(joint.compressor),
+            "reducer": repr(outer.reducer),
+            "personal": sorted(experiment.task.untrained.personal),
             "topology": repr(joint.topology),
             "quorum below jobs or round_seconds": not joint.is_lockstep,
             "round_seconds given": joint.round_seconds is not None,

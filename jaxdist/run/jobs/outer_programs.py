@@ -18,6 +18,8 @@ from jaxdist.errors import Refused
 from jaxdist.execution import program, state_sharding
 from jaxdist.execution.trainer import Trainer
 from jaxdist.execution.untrained_state import WithStatistics
+from jaxdist.reduction import robust, shards
+from jaxdist.reduction.shares import combined
 
 PyTree = Any
 
@@ -42,7 +44,7 @@ class OuterPrograms(NamedTuple):
         and the `error` of compression for the next one, None without feedback. Call it before the others:
         they need its shapes.
       add: `add(total, mean, weight=1.0)` -> the sum with the weighted `mean` of a message; donates `total`,
-        which may be None.
+        which may be None. With a reducer `total` is a list of the messages instead.
       take: `take(state, total, weight)` -> the state after the outer step along `total / weight`; donates
         `state`.
       agreed: `agreed(state)` -> what all workers have in common after an outer step.
@@ -73,13 +75,14 @@ class Layout(NamedTuple):
 
 
 def outer_programs(
-    trainer: Trainer, compressor: Compressor | Feedback | None = None
+    trainer: Trainer, compressor: Compressor | Feedback | None = None, *, by_mean: bool = False
 ) -> OuterPrograms:
     """The programs of a trainer whose algorithm has an `outer_step`.
 
     Args:
       trainer: of the run.
       compressor: compresses the mean displacement of each job.
+      by_mean: whether to leave out the method's reducer.
 
     Raises:
       Refused: the algorithm has no outer step.
@@ -117,7 +120,7 @@ def outer_programs(
         return program.constrain_shardings(new, where)
 
     agreed = over_workers(outer.agreed, (rooms,), None)
-    return OuterPrograms(
+    programs = OuterPrograms(
         message,
         add,
         take=lambda state, total, weight: take(layout.of_state(state), state, total, float(weight)),
@@ -126,6 +129,40 @@ def outer_programs(
         rejoin=lambda state, agreed, schedules, step: rejoin(
             layout.of_state(state), state, agreed, schedules, np.int32(step)
         ),
+    )
+    if by_mean or outer.reducer is None:
+        return programs
+    return _guarded(programs, outer.reducer, over_workers)
+
+
+def _guarded(
+    plain: OuterPrograms, rule: reduction.Robust, over_workers: Callable[..., Any]
+) -> OuterPrograms:
+    """The programs with a robust rule in place of the mean; each worker keeps its share of every message."""
+    share = jax.jit(over_workers(shards.share, (None,), 0))
+
+    def of_worker(each: list[PyTree], weights: jax.Array, agreed: PyTree) -> PyTree:
+        stacked = jax.tree.map(lambda *x: jnp.stack(x), *each)
+        if not isinstance(agreed, WithStatistics):
+            return combined(rule, stacked, weights, agreed.params, agreed.residual)
+        # Statistics are no changes, so that no norm bounds them.
+        statistics = combined(robust.median(), stacked.statistics, weights, agreed.statistics, ())
+        return WithStatistics(
+            of_worker([x.algorithm for x in each], weights, agreed.algorithm), statistics
+        )
+
+    reduce = jax.jit(over_workers(of_worker, (0, None, None), None))
+
+    def result(total: list[tuple[PyTree, float]], agreed: PyTree) -> PyTree:
+        return reduce([x for x, _ in total], np.array([weight for _, weight in total]), agreed)
+
+    def add(total: Any, mean: PyTree, weight: float = 1.0) -> Any:
+        return [*(total or []), (share(plain.add(None, mean)), float(weight))]
+
+    return plain._replace(
+        add=add,
+        take=lambda state, total, _: plain.take(state, result(total, plain.agreed(state)), 1.0),
+        follow=lambda agreed, total, _: plain.follow(agreed, result(total, agreed), 1.0),
     )
 
 

@@ -12,7 +12,7 @@ import numpy as np
 from jaxdist.errors import Refused
 from jaxdist.execution.state_sharding import model_axes
 from jaxdist.execution.trainer import Trainer
-from jaxdist.execution.untrained import split
+from jaxdist.execution.untrained import personal_split, split
 from jaxdist.processes import coordinator
 from jaxdist.processes.equal_values import digest
 from jaxdist.processes.global_arrays import gather_rows, local_rows
@@ -57,8 +57,8 @@ def evaluator(
 ) -> Evaluator:
     """Prepares the evaluations of a task; they are compiled when first used.
 
-    `consensus_distance` is the root mean square over workers of |x_i - readout|, where x_i are all trained
-    parameters of worker i.
+    `consensus_distance` is the root mean square over workers of |x_i - readout|, where x_i are the trained
+    parameters of worker i that are not personal.
 
     Args:
       evaluations: of the task.
@@ -110,9 +110,17 @@ def evaluator_of(experiment: Experiment, trainer: Trainer) -> Evaluator:
 
 
 def _distance_of(trainer: Trainer) -> Callable[[Params, Params], jax.Array]:
-    return lambda *both: _distance(
-        *(split(params, trainer.spec.untrained).trained for params in both)
-    )
+    untrained = trainer.spec.untrained
+
+    def common(params: Params) -> Params:
+        trained = split(params, untrained).trained
+        return (
+            (personal_split(trained, untrained.personal)[1] or trained)
+            if untrained.personal
+            else trained
+        )
+
+    return lambda *both: _distance(*map(common, both))
 
 
 def _identity(state: PyTree) -> PyTree:
@@ -171,6 +179,8 @@ def _pass(
 ) -> Callable[[Params, Params], dict[str, float]]:
     """Makes `run(readout, points)` -> the metrics of one evaluation."""
     per_worker, workers = evaluation.per_worker, trainer.workers
+    # With personal entries the readout is nobody's model.
+    is_personal = per_worker and bool(trainer.spec.untrained.personal)
     seen: list[str] = []
     if jax.process_count() > 1 and not per_worker:
         evaluation = evaluation._replace(batches=partial(_noting, evaluation.batches, seen))
@@ -183,8 +193,8 @@ def _pass(
         for number, batch in enumerate(evaluation.batches()):
             batches.append(number)
             placed, index = on.put(batch), np.int32(number)
-            each = on.workers(points, placed, index) if evaluation.better else ()
-            yield on.readout(readout, placed, index), each
+            each = on.workers(points, placed, index) if evaluation.better or is_personal else ()
+            yield each if is_personal else on.readout(readout, placed, index), each
 
     def run(readout: Params, points: Params) -> dict[str, float]:
         # The axis of the examples in both results: in `each` it comes after the axis of workers.

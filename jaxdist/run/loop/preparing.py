@@ -206,6 +206,14 @@ def _notes(start: Start, initial: Any) -> Iterator[str]:
     """Lines for the user about what a run needs, and about work of which a share would be enough."""
     yield redundant_reads(start.config.experiment.task.stream, start.trainer)
     yield _sizes(start)
+    task = start.config.experiment.task
+    if task.personal and (
+        names := [name for name, x in task.evaluations.items() if not x.per_worker]
+    ):
+        yield (
+            f"{', '.join(names)}: evaluated with the mean of the workers' personal entries; for each "
+            "worker's model on its examples write per_worker=True"
+        )
     if start.sent([start.begin]) == [None]:
         yield (
             "how many bytes a worker sends is not recorded, for the method sends them in a branch or a loop; "

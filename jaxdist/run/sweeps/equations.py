@@ -14,7 +14,7 @@ from jax import lax
 from jax.extend.core import ClosedJaxpr, Jaxpr, Literal
 from jax.extend.core.primitives import cond_p, remat_p, scan_p, while_p
 
-from jaxdist.execution.jaxprs import scan_of
+from jaxdist.algorithms.jaxprs import scan_of
 
 
 class Constant(NamedTuple):

@@ -51,6 +51,8 @@ def why_not_grouped(experiment: Experiment) -> str:
         return "a worker has several devices"
     if experiment.task.mutable or experiment.task.frozen:
         return "some entries of the parameters are not trained"
+    if experiment.task.personal:
+        return "some entries of the parameters are personal"
     if experiment.profile is not None:
         return "the config sets profile"
     if tuple(experiment.writers) not in ((), (where_installed,)):

@@ -1,0 +1,115 @@
+"""Any method with some workers that lie."""
+
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from jaxdist import reduction, worker
+from jaxdist.algorithms.base import Algorithm, Params, State
+from jaxdist.arguments import is_count
+from jaxdist.errors import Refused
+from jaxdist.simulation.attacks import Attack, Known
+from jaxdist.worker.precision import widened
+
+LIES = np.uint32(2**32 - 2)  # folded into the key, so that the method draws other numbers
+
+
+def byzantine(algorithm: Algorithm, workers: int | Sequence[int], attack: Attack) -> Algorithm:
+    """Runs a method in which some workers put a false gradient in the place of their own.
+
+    In all else they follow the method: under `jd.diloco` they take local steps along their lies, and send the
+    displacement. The reported losses are true. The rules of `jd.robust` withstand liars.
+
+    Args:
+      algorithm: any, for example `jd.all_reduce(rule, reducer=jd.robust.median())`.
+      workers: the indices of the liars, or their number f, for workers 0 to f - 1.
+      attack: for example `jd.attacks.sign_flip(10.0)`.
+
+    Returns:
+      An `Algorithm` with the same `shared` and `local` as the given one.
+
+    Raises:
+      Refused: `attack` is none, or a liar is no worker of the run.
+
+    Communication:
+      The method's. Attacks that know the honest gradients add one or two all-reduces to every step.
+
+    Example:
+      >>> import jaxdist as jd, optax
+      >>> loss = lambda x, target, key: (jnp.sum((x - target) ** 2), {})
+      >>> for reducer in (None, jd.robust.trimmed_mean(1)):
+      ...     method = jd.all_reduce(optax.sgd(0.25), reducer=reducer)
+      ...     trainer = jd.execute(jd.byzantine(method, [3], jd.attacks.sign_flip(7.0)), loss, workers=4)
+      ...     state = trainer.init(jnp.zeros(()))
+      ...     for _ in range(10):
+      ...         state, metrics = trainer.step(state, jnp.ones(4))
+      ...     print(f"{trainer.readout(state):.2f}")
+      -56.67
+      1.00
+
+    References:
+      Blanchard et al., Machine Learning with Adversaries, NeurIPS 2017. arXiv:1703.02757
+    """
+    liars = _liars(workers)
+    if not isinstance(attack, Attack):
+        raise Refused(
+            f"attack={attack!r} is no attack; write for example jd.attacks.sign_flip(10.0)"
+        )
+
+    def update(grads: Params, state: State, *, key: jax.Array, **given: Any) -> State:
+        if max(liars, default=0) >= worker.count():
+            raise Refused(
+                f"jd.byzantine names worker {max(liars)}, but the run has {worker.count()} workers; write "
+                f"numbers from 0 to {worker.count() - 1}"
+            )
+        lies = jnp.asarray(np.isin(np.arange(worker.count()), liars))[worker.index()]
+        active = jnp.bool_(True) if algorithm.active is None else algorithm.active(state)
+        leaves, structure = jax.tree.flatten(grads)
+        honest = _moments(widened(leaves), active & ~lies, attack.moments)
+        mine = jax.random.fold_in(jax.random.fold_in(key, LIES), worker.global_index())
+
+        def sent(i: int, x: jax.Array) -> jax.Array:
+            known = Known(widened(x), jax.random.fold_in(mine, i), tuple(m[i] for m in honest))
+            return jnp.where(active & lies, attack.lie(known).astype(x.dtype), x)
+
+        false = structure.unflatten(sent(i, x) for i, x in enumerate(leaves))
+        return algorithm.update(false, state, key=key, **given)
+
+    def bytes_per_step(params: Params, step: int) -> int:
+        assert declared is not None
+        counted = 4 * bool(attack.moments)
+        return declared(params, step) + attack.moments * reduction.mean_bytes(params) + counted
+
+    declared = algorithm.bytes_per_step
+    return algorithm._replace(
+        update=update, bytes_per_step=declared and bytes_per_step, outer_step=None
+    )
+
+
+def _liars(workers: Any) -> list[int]:
+    indices = [*workers] if isinstance(workers, Iterable) else None
+    if indices is None and is_count(workers, least=0):
+        return [*range(workers)]
+    if indices is None or not all(is_count(i, least=0) for i in indices):
+        raise Refused(f"workers={workers!r}: expected the indices of the liars; write [0, 1]")
+    return [*map(int, indices)]
+
+
+def _moments(leaves: list[jax.Array], honest: jax.Array, count: int) -> list[list[jax.Array]]:
+    """So many of the mean and the standard deviation over the honest workers."""
+    if not count:
+        return []
+    n = jnp.maximum(worker.sum(honest.astype(jnp.float32)), 1)
+
+    def mean(arrays: list[jax.Array]) -> list[jax.Array]:
+        totals = worker.sum([jnp.where(honest, x, 0) for x in arrays])
+        return [x / n.astype(x.dtype) for x in totals]
+
+    means = mean(leaves)
+    if count == 1:
+        return [means]
+    squares = mean([jnp.square(x - m) for x, m in zip(leaves, means, strict=True)])
+    return [means, [*map(jnp.sqrt, squares)]]

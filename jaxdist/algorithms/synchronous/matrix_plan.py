@@ -1,0 +1,122 @@
+"""Which worker updates which matrices, and which leaves are split evenly."""
+
+import math
+from functools import lru_cache
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from jaxdist.algorithms import leafwise
+from jaxdist.algorithms.base import Params, PyTree
+from jaxdist.reduction import dealing
+from jaxdist.reduction.dealing import Layout
+from jaxdist.worker.precision import X64
+
+# A leaf is split evenly if that needs at most this part of it as padding, or of vectors so many numbers.
+PADDING, FEW = 1 / 8, 1 << 16
+
+
+class Plan(NamedTuple):
+    """How leaves are cut along their leading axis, and which worker gets the pieces.
+
+    Attributes:
+      rows: for each leaf the length of a piece; 0: it stays whole.
+      pieces: their shapes, in the structure of the parameters.
+      even: the leaves of which every worker has one piece.
+      kinds: the others, in groups that one program can update.
+      params: where their pieces lie.
+      state: where the state of these lies.
+    """
+
+    rows: list[int]
+    pieces: PyTree
+    even: list[int]
+    kinds: list[list[int]]
+    params: Layout
+    state: Layout
+
+    def cut(self, i: int, x: jax.Array) -> jax.Array:
+        """Leaf i, or an array of its state, as `[pieces, ...]`."""
+        if not self.rows[i]:
+            return x[None]
+        x = self.padded(i, x) if i in self.even else x
+        return x.reshape(-1, self.rows[i], *x.shape[1:])
+
+    def padded(self, i: int, x: jax.Array) -> jax.Array:
+        """A leaf that is split evenly, with rows of zeros at its end."""
+        missing = self.rows[i] * len(self.params.hands) - len(x)
+        return jnp.pad(x, [(0, missing)] + [(0, 0)] * (x.ndim - 1)) if missing else x
+
+    def stacks(self, fields: Any) -> list[list[jax.Array]]:
+        """The stacks of each kind, from a list of arrays for the index of every leaf."""
+        cut = [[[self.cut(i, x) for x in fields[i]] for i in kind] for kind in self.kinds]
+        return [[jnp.concatenate(x) for x in zip(*kind, strict=True)] for kind in cut]
+
+    def whole(self, stacks: dealing.Stacks, leaves: list[Any]) -> dict[int, list[jax.Array]]:
+        """The opposite of `stacks`, by leaf."""
+        result = {}
+        for kind, fields in zip(self.kinds, stacks, strict=True):
+            end = 0
+            for i in kind:
+                begin, end = end, end + (len(leaves[i]) if self.rows[i] else 1)
+                result[i] = [x[begin:end, 0] if self.rows[i] else x[begin] for x in fields]
+        return result
+
+
+def plan_of(inner: optax.GradientTransformation, params: Params, workers: int) -> Plan:
+    """The plan for parameters of these shapes.
+
+    Raises:
+      Refused: the rule looks across leaves.
+    """
+    like = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), params)
+    leaves, structure = jax.tree.flatten(like)
+    return _plan(inner, (*leaves,), structure, workers, getattr(jax.config, X64))
+
+
+@lru_cache(maxsize=32)
+def _plan(inner: Any, leaves: tuple[Any, ...], structure: Any, workers: int, _x64: bool) -> Plan:
+    like = structure.unflatten(leaves)
+    whole = leafwise.taken_apart(inner, like)
+    layered = leafwise.by_layer(inner, like, whole)
+    rows = [
+        _rows(x, workers) if is_layered else 0
+        for x, is_layered in zip(leaves, layered, strict=True)
+    ]
+    while True:
+        pieces = [
+            x.update(shape=(n, *x.shape[1:])) if n else x for x, n in zip(leaves, rows, strict=True)
+        ]
+        parts = leafwise.taken_apart(inner, structure.unflatten(pieces))
+        pairs = zip(parts.leaves, whole.leaves, rows, strict=True)
+        same = [
+            n * (a.state == b.state and leafwise.numbers(a) == leafwise.numbers(b))
+            for a, b, n in pairs
+        ]
+        if same == rows:
+            break
+        rows = same
+    even = [i for i, x in enumerate(leaves) if rows[i] and _is_even(x, workers)]
+    by_kind: dict[Any, list[int]] = {}
+    for i in sorted({*range(len(leaves))} - {*even}):
+        by_kind.setdefault((pieces[i], leafwise.kind_of(parts, i)), []).append(i)
+    kinds, states = [*by_kind.values()], jax.tree.leaves(parts.state)
+    counts = [sum(len(leaves[i]) if rows[i] else 1 for i in kind) for kind in kinds]
+    hands = dealing.dealt(
+        counts, [dealing.matrix_cost(pieces[i].shape) for i, *_ in kinds], workers
+    )
+    of_params = Layout(hands, [[pieces[i]] for i, *_ in kinds])
+    of_state = Layout(hands, [[states[k] for k in parts.leaves[i].state] for i, *_ in kinds])
+    return Plan(rows, structure.unflatten(pieces), even, kinds, of_params, of_state)
+
+
+def _is_even(x: Any, workers: int) -> bool:
+    padding = -len(x) % workers * math.prod(x.shape[1:])
+    return padding <= max(PADDING * x.size, FEW * (x.ndim < 3))
+
+
+def _rows(x: Any, workers: int) -> int:
+    """The length of a piece of a leaf whose layers are independent."""
+    return -(-len(x) // workers) if _is_even(x, workers) else int(x.ndim > 2)

@@ -1,0 +1,213 @@
+"""Robust means, for `reducer=` of `jd.all_reduce`, `jd.diloco` and `jd.federated`: some workers may lie.
+
+A message x_i is all leaves of worker i together, and n the number of workers that are present. A message that
+is not finite counts as infinitely far away. `jd.byzantine` simulates liars.
+
+Each worker receives 1/W of every message by an all-to-all, and sends its share of the result to all: as many
+bytes as a ring all-reduce moves. Distances need a small all-reduce besides.
+
+Where honest workers have different data, these rules also discard what is true
+(docs/measurements.md#workers-that-lie). With `jd.Joint` a message is the mean of a job's workers, and a job
+holds the messages of all others, split over its workers. The weights of a quorum count in all rules but
+`median`, `trimmed_mean` and `krum`.
+"""
+
+from collections.abc import Callable
+from dataclasses import replace
+
+import jax
+import jax.numpy as jnp
+
+from jaxdist import worker
+from jaxdist.arguments import check_integer, check_number
+from jaxdist.reduction.shares import Messages, Robust
+from jaxdist.worker.isolated import isolated
+
+
+def median() -> Robust:
+    """The median of each coordinate; for an even n the mean of the two in the middle. Withstands a minority.
+
+    Example:
+      >>> import jaxdist as jd, optax
+      >>> loss = lambda x, target, key: (jnp.sum((x - target) ** 2), {})
+      >>> trainer = jd.execute(jd.all_reduce(optax.sgd(0.5), reducer=jd.robust.median()), loss, workers=3)
+      >>> state, _ = trainer.step(trainer.init(jnp.zeros(())), jnp.array([1.0, 2.0, 1e9]))
+      >>> trainer.readout(state).item()
+      2.0
+
+    References:
+      Yin et al., Byzantine-Robust Distributed Learning, ICML 2018. arXiv:1803.01498
+    """
+    return Robust("median()", lambda given: _trimmed(given.rows, given.weights, len(given.rows)))
+
+
+def trimmed_mean(count: int) -> Robust:
+    """The mean of each coordinate without its `count` smallest and `count` largest values.
+
+    It needs more than 2 `count` workers; while fewer are present it is the median.
+
+    Args:
+      count: the number of liars that it withstands.
+
+    References:
+      Yin et al., Byzantine-Robust Distributed Learning, ICML 2018. arXiv:1803.01498
+    """
+    count = check_integer("robust.trimmed_mean(2)", count, what="a count", least=0)
+    return Robust(
+        f"trimmed_mean({count})",
+        lambda given: _trimmed(given.rows, given.weights, count),
+        least=2 * count + 1,
+    )
+
+
+def krum(byzantine: int, *, selected: int = 1) -> Robust:
+    """The message whose squared distances to its n - `byzantine` - 2 nearest others have the least sum.
+
+    Ties go to the lower index. The paper's guarantee needs n > 2 `byzantine` + 2.
+
+    Args:
+      byzantine: the number of liars that it withstands.
+      selected: take the mean of so many of the best messages (Multi-Krum).
+
+    References:
+      Blanchard et al., Machine Learning with Adversaries, NeurIPS 2017. arXiv:1703.02757
+    """
+    example = "robust.krum(2, selected=4)"
+    byzantine = check_integer(example, byzantine, what="a number of liars", least=0)
+    selected = check_integer(example, selected, what="a number of messages")
+
+    def combine(given: Messages) -> jax.Array:
+        counts, index = given.weights > 0, jnp.arange(len(given.rows))
+        n, others = counts.sum(), counts[None] & (index[None] != index[:, None])
+        # Row by row: all differences at once would be n copies of a whole message.
+        apart = _summed(lambda rows: jax.lax.map(lambda x: _squares(rows, x), rows), given.rows)
+        nearest = jnp.sort(jnp.where(others, apart, jnp.inf), axis=1)
+        scores = jnp.where(index[None] < jnp.maximum(n - byzantine - 2, 1), nearest, 0).sum(1)
+        ranks = jnp.argsort(jnp.lexsort((scores, ~counts)))
+        return _weighted(given.rows, (counts & (ranks < selected)).astype(scores.dtype))
+
+    name = f"krum({byzantine}, selected={selected})"
+    return Robust(name, combine, least=max(byzantine + 3, selected), sums=lambda n: n * n)
+
+
+def geometric_median(iterations: int = 3, epsilon: float = 1e-6) -> Robust:
+    """Approaches the point with the least sum of distances to all messages. Withstands a minority.
+
+        v <- sum_i b_i x_i / sum_i b_i,   b_i = 1 / max(epsilon, |x_i - v|),   from v = 0
+
+    Args:
+      iterations: of this formula (Weiszfeld).
+      epsilon: the least distance.
+
+    References:
+      Pillutla et al., Robust Aggregation for Federated Learning, 2022. arXiv:1912.13445
+    """
+    iterations = check_integer("robust.geometric_median(3)", iterations, what="iterations")
+    check_number("epsilon", epsilon, write="epsilon=1e-6", zero=False)
+
+    def combine(given: Messages) -> jax.Array:
+        rows, weights, v = given
+        for _ in range(iterations):
+            v = _weighted(rows, weights / jnp.maximum(_distances(rows, v), epsilon))
+        return v
+
+    name = f"geometric_median({iterations}, {epsilon})"
+    return Robust(name, combine, sums=lambda n: n * iterations)
+
+
+def centered_clipping(radius: float, iterations: int = 1) -> Robust:
+    """The mean of the messages, each drawn to within `radius` of the previous result.
+
+        v <- v + 1/n sum_i (x_i - v) min(1, radius / |x_i - v|),   at first from v = 0
+
+    So one message moves the result by at most `radius` / n in each iteration. Shared state: v.
+
+    Args:
+      radius: about as large as honest messages differ.
+      iterations: of this formula.
+
+    References:
+      Karimireddy et al., Learning from History for Byzantine Robust Optimization, ICML 2021. arXiv:2012.10333
+    """
+    check_number("radius", radius, write="jd.robust.centered_clipping(1.0, 1)", zero=False)
+    iterations = check_integer("robust.centered_clipping(1.0, 1)", iterations, what="iterations")
+
+    def combine(given: Messages) -> jax.Array:
+        rows, weights, v = given
+        for _ in range(iterations):
+            v = v + _weighted(_within(rows - v[None], _distances(rows, v), radius), weights)
+        return v
+
+    name = f"centered_clipping({radius}, {iterations})"
+    return Robust(name, combine, sums=lambda n: n * iterations, remembers=True)
+
+
+def median_norm() -> Robust:
+    """The mean of the messages, each scaled to at most the median of their norms: none counts for more."""
+
+    def combine(given: Messages) -> jax.Array:
+        rows, weights, zeros = given
+        norms = _distances(rows, zeros)
+        return _weighted(
+            _within(rows, norms, _trimmed(norms[:, None], weights, len(rows))[0]), weights
+        )
+
+    return Robust("median_norm()", combine, sums=lambda n: n)
+
+
+def clipped(norm: float, rule: Robust | None = None) -> Robust:
+    """A rule, or the mean, of messages that are first scaled to at most a norm.
+
+    Args:
+      norm: the largest L2 norm of a message.
+      rule: another one of this module; None: the mean.
+    """
+    check_number("clip", norm, write="clip=1.0", zero=False)
+    then = rule or Robust("mean", lambda given: _weighted(given.rows, given.weights))
+
+    def combine(given: Messages) -> jax.Array:
+        norms = _distances(given.rows, jnp.zeros_like(given.center))
+        return then.combine(given._replace(rows=_within(given.rows, norms, norm)))
+
+    name = f"clipped({norm}, {rule!r})"
+    return replace(then, name=name, combine=combine, sums=lambda n: n + then.sums(n))
+
+
+def _trimmed(rows: jax.Array, weights: jax.Array, count: int) -> jax.Array:
+    """The mean of each column without so many values at each end; at least one or two are left."""
+    counts = (weights > 0)[:, None]
+    ordered = jnp.sort(jnp.where(counts & ~jnp.isnan(rows), rows, jnp.inf), axis=0)
+    n, rank = counts.sum(), jnp.arange(len(rows))
+    dropped = jnp.clip((n - 1) // 2, 0, count)
+    return _weighted(ordered, ((rank >= dropped) & (rank < n - dropped)).astype(rows.dtype))
+
+
+def _weighted(rows: jax.Array, weights: jax.Array) -> jax.Array:
+    """The weighted mean of rows, of which those without weight may be anything; zeros if none has any."""
+
+    def mean(rows: jax.Array, weights: jax.Array) -> jax.Array:
+        total = weights.sum()
+        parts = (weights / jnp.where(total > 0, total, 1))[:, None]
+        return worker.ordered_sum(jnp.where(parts > 0, parts * rows, 0))
+
+    return isolated(mean)(rows, weights)
+
+
+def _within(rows: jax.Array, norms: jax.Array, radius: float | jax.Array) -> jax.Array:
+    """Rows that are scaled to at most a radius; zeros for those of infinite norm."""
+    scales = jnp.where(norms > radius, radius / norms, 1)[:, None]
+    return jnp.where(jnp.isfinite(norms)[:, None], scales * rows, 0)
+
+
+def _distances(rows: jax.Array, point: jax.Array) -> jax.Array:
+    return jnp.sqrt(_summed(_squares, rows, point))
+
+
+def _squares(rows: jax.Array, point: jax.Array) -> jax.Array:
+    return jnp.square(rows - point[None]).sum(1)
+
+
+def _summed(function: Callable[..., jax.Array], *shares: jax.Array) -> jax.Array:
+    """Squared distances of whole messages, from a function for those of shares; infinite in place of NaN."""
+    total = worker.sum(isolated(function)(*shares))
+    return jnp.where(jnp.isnan(total), jnp.inf, total)

@@ -1,0 +1,82 @@
+"""What lying workers send in place of their gradients; for `jd.byzantine`."""
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+import jax
+
+from jaxdist.arguments import check_number
+
+
+class Known(NamedTuple):
+    """What a liar knows of one leaf.
+
+    Attributes:
+      gradient: its true one.
+      key: its own, for this leaf and step.
+      honest: as many as the attack asks for, of the mean and the standard deviation of the honest gradients.
+    """
+
+    gradient: jax.Array
+    key: jax.Array
+    honest: tuple[jax.Array, ...]
+
+
+class Attack(NamedTuple):
+    """A way to lie.
+
+    Attributes:
+      lie: `Known` -> the false gradient.
+      moments: the length of `Known.honest`: 0, 1 or 2.
+    """
+
+    lie: Callable[[Known], jax.Array]
+    moments: int = 0
+
+
+def sign_flip(scale: float = 1.0) -> Attack:
+    """Sends -scale times its gradient.
+
+    Args:
+      scale: with f liars among W workers, the mean points uphill from (W - f) / f on.
+    """
+    check_number("scale", scale, write="jd.attacks.sign_flip(10.0)")
+    return Attack(lambda known: -scale * known.gradient)
+
+
+def gaussian(std: float = 1.0) -> Attack:
+    """Sends noise around zero, other for each liar and step.
+
+    Args:
+      std: the standard deviation of each number.
+    """
+    check_number("std", std, write="jd.attacks.gaussian(1.0)")
+    return Attack(
+        lambda known: std * jax.random.normal(known.key, known.gradient.shape, known.gradient.dtype)
+    )
+
+
+def a_little_is_enough(z: float = 1.0) -> Attack:
+    """Sends mean - z std of the honest gradients, in each coordinate: near enough to pass for one of them.
+
+    Args:
+      z: the number of standard deviations, which divide by the number of honest workers.
+
+    References:
+      Baruch et al., A Little Is Enough, NeurIPS 2019. arXiv:1902.06156
+    """
+    check_number("z", z, write="jd.attacks.a_little_is_enough(1.0)")
+    return Attack(lambda known: known.honest[0] - z * known.honest[1], moments=2)
+
+
+def inner_product(epsilon: float = 0.1) -> Attack:
+    """Sends -epsilon times the mean of the honest gradients.
+
+    Args:
+      epsilon: a small one draws medians and Krum towards zero or uphill.
+
+    References:
+      Xie et al., Fall of Empires, UAI 2019. arXiv:1903.03936
+    """
+    check_number("epsilon", epsilon, write="jd.attacks.inner_product(0.1)")
+    return Attack(lambda known: -epsilon * known.honest[0], moments=1)
