@@ -44,6 +44,7 @@ def record_fields(config: Config) -> dict[str, Any]:
         "keywords": config.keywords,
         "source": config.source,
         "modules": config.modules,
+        "config": config.path,
         "complete": lambda then: with_defaults(
             config.renewed(then) | _meeting(config), config.experiment, config.keywords
         ),
@@ -79,7 +80,12 @@ def read(
     file = home.expanded(path)
     if not file.is_file():
         near = sorted(str(p) for p in file.parent.glob("*.py")) if file.parent.is_dir() else []
-        raise Refused(f"{path}: no such config; there are: {', '.join(near) or 'none'}")
+        cure = (
+            f"there are: {', '.join(near)}"
+            if near
+            else "configs/ is in a checkout; jaxdist new mine writes one"
+        )
+        raise Refused(f"{path}: no such config; {cure}")
     # Restores the working directory: a config that changes it must not move the run's folder.
     with contextlib.chdir("."), files_read.recording_opened_files() as opened:
         build = getattr(load(file), "experiment", None)
@@ -147,7 +153,7 @@ def read_recorded(
       Refused: the folder does not hold a run, its record was not written by this user, the config has changed
         or is missing, or the config is inside the folder. Nothing was executed.
     """
-    record = run_folder.read_record(folder)
+    record = run_folder.read_record(folder, near=config)
     path, keywords = config or record["config"], record["keywords"]
     if not record["config"]:
         if not config:

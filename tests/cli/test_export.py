@@ -1,6 +1,5 @@
 """jaxdist export: what it writes is the readout bit for bit, and what can not be written is refused."""
 
-import json
 import re
 
 import jax
@@ -168,7 +167,7 @@ def test_a_run_without_a_checkpoint_is_refused(finished, tmp_path, capsys):
     (tmp_path / "checkpoints").mkdir()
     record = (finished / "experiment.json").read_bytes()
     (tmp_path / "experiment.json").write_bytes(record)
-    config = json.loads(record)["config"]
+    config = str(config_file.read_recorded(finished).path)
     to = ["--to", str(tmp_path / "model.safetensors"), "--config", config]
     for step in ([], ["--step", "3"]):
         assert main.main(["export", str(tmp_path), *to, *step]) == 2

@@ -1,7 +1,5 @@
 """Runs that begin from another run: other workers, more steps, another method; what is refused."""
 
-import json
-
 import jax
 import numpy as np
 import pytest
@@ -11,6 +9,7 @@ from jaxdist.checkpoint import checkpoint, step_folders
 from jaxdist.cli import main
 from jaxdist.execution.execute import execute
 from jaxdist.run import config_file
+from jaxdist.run.record.run_folder import read_record
 
 
 def shell(capsys, *arguments):
@@ -51,7 +50,7 @@ def test_other_workers_go_on_at_the_same_step(finished, tmp_path, capsys):
     assert f"from step 14 of {source}, 4 workers, 6 from now on: shared state is kept" in out
     assert "resuming: step 14 of 15, 6 workers" in out
     assert [line["step"] for line in runs.lines(tmp_path)] == [15]
-    assert json.loads((tmp_path / "experiment.json").read_text())["init_from"] == str(source)
+    assert read_record(tmp_path)["init_from"] == str(source)
     jax.tree.map(
         lambda a, b: np.testing.assert_allclose(a, b, rtol=1e-6), readout(tmp_path, 14), expected
     )

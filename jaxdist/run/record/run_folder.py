@@ -1,7 +1,7 @@
 """The folder of a run: its record, and the checks before a run is resumed.
 
 experiment.json   the record: keywords, text and imports of the config, versions, devices, the direction of
-                  each metric; signed, see `jaxdist/run/record/provenance.py`
+                  each metric; signed (`provenance.py`), and without the user's folders (`private_folders.py`)
 experiment.first-release.json   the record as the first release wrote it, if a later one has resumed the run
 joint.json        of one of several jobs: the training to which it belongs, see `jaxdist/joint/agreement.py`
 joint_folder.txt  where these jobs meet, for `jaxdist status`
@@ -19,6 +19,7 @@ events/           for TensorBoard, if tensorboardX is installed
 compiled/         compiled programs, so that a restart is faster; see `compiled_programs.py`
 run.png           plots of loss and metrics, drawn at the end
 samples/          the files made by `Task.samples` at the end
+quality/          a text and a picture by `Task.report`: whether the model is good
 lock              held by the process that writes; behind a URL see `jaxdist/storage/lease.py`
 status/           what each process is doing, and the log of the supervisor
 error.json        the error that ended the last attempt of several processes; removed by the next one
@@ -44,7 +45,7 @@ import jax
 from jaxdist.errors import NoRoom, NotFinite, Refused
 from jaxdist.joint import agreement
 from jaxdist.processes import barriers, coordinator
-from jaxdist.run.record import provenance, same_program
+from jaxdist.run.record import private_folders, provenance, same_program
 from jaxdist.storage import lease, manifest, paths
 from jaxdist.storage.manifest import JSON_BYTES
 from jaxdist.supervise import exits, goodput, protocol, tracebacks
@@ -64,6 +65,7 @@ def check(
     modules: dict[str, str] | None = None,
     complete: Callable[[dict[str, Any]], dict[str, Any]] = dict,
     say: Callable[[str], None] = lambda line: None,
+    config: Path | None = None,
 ) -> dict[str, Any]:
     """Refuses a folder that holds another run or other files; it may be empty.
 
@@ -74,6 +76,7 @@ def check(
       modules: see `provenance.modules`; None skips their comparison.
       complete: adds keywords that did not exist when a record was written.
       say: called with a line about changes that are allowed: comments, versions, modules.
+      config: the path of the config.
 
     Returns:
       The record of the run, for `write_record`; empty if there is none yet, and in all processes but the
@@ -86,7 +89,7 @@ def check(
     # Only the first process checks: the others could see files that it has written since.
     if coordinator.place()[0] == 0:
         try:
-            if before := _record_of(folder, keywords=keywords, source=source, complete=complete):
+            if before := _record_of(folder, config, keywords, source, complete):
                 now = {
                     "source": source,
                     "modules": modules,
@@ -102,7 +105,7 @@ def check(
 
 
 def _record_of(
-    folder: Path, *, keywords: dict[str, Any], source: str, complete: Any
+    folder: Path, config: Path | None, keywords: dict[str, Any], source: str, complete: Any
 ) -> dict[str, Any]:
     """The record of this run; empty if the folder is, and refused if it holds anything else."""
     if not paths.exists(folder / RECORD):
@@ -111,7 +114,7 @@ def _record_of(
                 f"--workdir {folder} has {others[0]} and no {RECORD}: choose an empty folder"
             )
         return {}
-    before = read_record(folder)
+    before = read_record(folder, near=[config, keywords])
     if bool(before["source"]) != bool(source):
         made = f"a run of {before['config']}" if before["source"] else "a run of jd.train"
         raise Refused(f"--workdir {folder} holds {made}: resume that run, or choose another folder")
@@ -251,7 +254,7 @@ def write_record(
 
 
 def _write(record: Mapping[str, Any], folder: Path) -> None:
-    paths.replace(folder / RECORD, json.dumps(record, indent=1) + "\n")
+    paths.replace(folder / RECORD, json.dumps(private_folders.hidden(record), indent=1) + "\n")
 
 
 @contextlib.contextmanager
@@ -270,8 +273,8 @@ def mark_diverged(folder: Path, error: NotFinite) -> None:
         _write({**read_record(folder), DIVERGED: str(error)}, folder)
 
 
-def read_record(folder: Path) -> dict[str, Any]:
-    """Reads the record of a run.
+def read_record(folder: Path, *, near: Any = None) -> dict[str, Any]:
+    """Reads the record of a run; for `near` see `private_folders.revealed`.
 
     Raises:
       Refused: the folder does not hold a run.
@@ -282,6 +285,8 @@ def read_record(folder: Path) -> dict[str, Any]:
         if (size := paths.size(file)) > JSON_BYTES:
             raise Refused(f"{file} has {size} bytes, at most {JSON_BYTES} are read")
         record = json.loads(paths.read(file).decode("utf-8"))
+        if isinstance(record, dict):
+            record = private_folders.revealed(record, near=[folder, near])
     except NoRoom:  # the store has failed for minutes
         raise
     except (OSError, ValueError, RecursionError):

@@ -14,7 +14,7 @@ import runs
 from jaxdist.cli import main
 from jaxdist.errors import Refused
 from jaxdist.run import config_file
-from jaxdist.run.record import provenance
+from jaxdist.run.record import provenance, run_folder
 
 HELPED = runs.SMALL.replace("import jaxdist as jd\n", "import jaxdist as jd\nimport the_helper\n")
 
@@ -92,7 +92,7 @@ def test_no_program_of_a_folder_from_elsewhere_is_run(
 def test_a_record_that_was_changed_is_not_this_users(finished, change):
     _, folder = finished
     file = folder / "experiment.json"
-    record = json.loads(file.read_text())
+    record = run_folder.read_record(folder)
     assert provenance.is_signed_by_user(record)
     record[change] = {"steps": 2} if change in ("keywords", "modules") else "x\u00e9"
     assert not provenance.is_signed_by_user(record)
