@@ -11,7 +11,14 @@ from jaxdist.run import command_line
 from jaxdist.run.config_module import load, source_of
 from jaxdist.run.experiment import Experiment
 from jaxdist.run.job_share import share_of_job
-from jaxdist.run.record import files_read, provenance, run_folder, same_program, unsigned_records
+from jaxdist.run.record import (
+    files_read,
+    more_steps,
+    provenance,
+    run_folder,
+    same_program,
+    unsigned_records,
+)
 from jaxdist.run.record.as_json import as_json, with_defaults
 from jaxdist.storage import home, paths
 
@@ -46,9 +53,22 @@ def record_fields(config: Config) -> dict[str, Any]:
         "modules": config.modules,
         "config": config.path,
         "complete": lambda then: with_defaults(
-            config.renewed(then) | _meeting(config), config.experiment, config.keywords
+            config.renewed(then) | _meeting(config) | _longer(config, then),
+            config.experiment,
+            config.keywords,
         ),
     }
+
+
+def _longer(config: Config, then: dict[str, Any]) -> dict[str, Any]:
+    """The keyword `steps` if it has grown; jobs that train one model have agreed on their last step."""
+    steps = config.experiment.steps
+    is_length = config.keywords.get("steps") == steps and not config.experiment.joint
+    return (
+        {"steps": steps}
+        if is_length and more_steps.earlier({"keywords": then}, config.keywords)
+        else {}
+    )
 
 
 def _meeting(config: Config) -> dict[str, Any]:

@@ -137,10 +137,10 @@ def test_what_can_not_be_inherited_is_one_line(finished, tmp_path, capsys):
         assert (code, err.count("\n")) == (2, 1), err
         assert message in err
         assert not (tmp_path / "run" / "experiment.json").exists()
-    code, _, err = shell(capsys, "train", config, "--steps", 20, "--workdir", source)
+    code, _, err = shell(capsys, "train", config, "--workers", 6, "--workdir", source)
     assert code == 2
     assert (
-        "steps=14 there and 20 here): choose another folder, or start a new run from its checkpoint"
+        "workers=4 there and 6 here): choose another folder, or start a new run from its checkpoint"
         in err
     )
     assert f"--workdir NEW --init-from {source}" in err

@@ -31,7 +31,7 @@ from jaxdist.run.loop.first_state import (
 from jaxdist.run.loop.history import History, recorded_evaluations, stops_early
 from jaxdist.run.loop.profiling import check_folder
 from jaxdist.run.loop.throughput import Meter, meter_of
-from jaxdist.run.record import run_folder
+from jaxdist.run.record import more_steps, run_folder
 from jaxdist.run.sent_bytes import Sent, sent_bytes
 from jaxdist.run.task_checks import check_next_step, check_start
 from jaxdist.run.warm_start import NOTHING, InitFrom
@@ -175,7 +175,9 @@ def prepare(
     _write_folder(start, source, record, is_new, check=check, say=say, moved=watch.moved)
     if not paths.is_remote(folder):
         watch.follow(folder)
-    read = [] if compiled else how_read.lines(task)
+    read = [] if compiled else [*how_read.lines(task)]
+    if not compiled and begin and (earlier := more_steps.earlier(record, config.keywords)):
+        read.append(f"the run is {more_steps.note(earlier, experiment.steps, config.source)}")
     for line in filter(None, (origin, *read, *_notes(start, checked.initial))):
         say(line)
     on = "" if compiled else f" on {state_sharding.devices_of(trainer.mesh)}"

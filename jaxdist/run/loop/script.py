@@ -45,6 +45,7 @@ def train(
     differ: there is no watchdog, since it would end the process of a notebook, and `jaxdist eval` needs a
     config (`--config FILE`).
 
+    With more `steps` a run goes on in its folder; a schedule that depends on them jumps there.
     A folder that holds another experiment is refused. The comparison covers the name of the algorithm, all
     numbers and strings in the experiment, the shapes of the parameters, the first batch of worker 0, and the
     names of the evaluations. It does not cover functions: a changed loss, or another learning rate in an

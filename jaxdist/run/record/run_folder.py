@@ -45,7 +45,7 @@ import jax
 from jaxdist.errors import NoRoom, NotFinite, Refused
 from jaxdist.joint import agreement
 from jaxdist.processes import barriers, coordinator
-from jaxdist.run.record import private_folders, provenance, same_program
+from jaxdist.run.record import more_steps, private_folders, provenance, same_program
 from jaxdist.storage import lease, manifest, paths
 from jaxdist.storage.manifest import JSON_BYTES
 from jaxdist.supervise import exits, goodput, protocol, tracebacks
@@ -118,7 +118,7 @@ def _record_of(
     if bool(before["source"]) != bool(source):
         made = f"a run of {before['config']}" if before["source"] else "a run of jd.train"
         raise Refused(f"--workdir {folder} holds {made}: resume that run, or choose another folder")
-    if not same_program.extends(before["source"], source):
+    if not same_program.extends(before["source"], source, before["keywords"]):
         raise Refused(
             f"--workdir {folder} holds a run of {before['config']}, which has changed since then "
             f"({same_program.difference(before['source'], source)}): restore the config from {SOURCE} in "
@@ -128,6 +128,14 @@ def _record_of(
         difference = ", ".join(
             f"{name}={then!r} there and {now!r} here" for name, (then, now) in changed.items()
         )
+        if [*changed] == ["steps"] and more_steps.earlier(
+            {"keywords": keywords}, before["keywords"]
+        ):
+            steps = changed["steps"][0]
+            raise Refused(
+                f"--workdir {folder} holds a longer run ({difference}): write {steps} steps or more, as by "
+                f"--steps {steps}, or choose another folder"
+            )
         raise Refused(
             f"--workdir {folder} holds another experiment ({difference}): choose another folder, or start a "
             f"new run from its checkpoint: --workdir NEW --init-from {folder}"
@@ -219,14 +227,16 @@ def write_record(
       folder: the run's folder.
       data: a hash of the first batch.
       before: the record that `check` has found; a record of the first release gets the missing fields and a
-        signature, because the user has named the config. The old file is kept beside it.
+        signature, because the user has named the config. The old file is kept beside it. A run that has
+        more steps now gets its new keywords.
     """
     if jax.process_index() != 0:
         return
     paths.unlink(folder / protocol.ERROR, missing_ok=True)
     if not paths.is_remote(folder) and not exits.supervised():  # otherwise the supervisor does it
         goodput.forget(folder)
-    if before and "signature" in before:
+    earlier = more_steps.earlier(before or {}, keywords)
+    if before and "signature" in before and not earlier:
         if DIVERGED in before:
             _write({name: value for name, value in before.items() if name != DIVERGED}, folder)
         return
@@ -245,9 +255,15 @@ def write_record(
         "better": better or {},
     }
     if before:
-        then = ("source", "versions", "devices", "processes", "init_from")
+        then = ["versions", "devices", "processes", "init_from"]
+        if "signature" in before:
+            then += ["modules", "data"]
+        else:
+            then += ["source"]
+            paths.replace(folder / FIRST_RECORD, paths.read(folder / RECORD).decode("utf-8"))
         record |= {name: before[name] for name in then if name in before}
-        paths.replace(folder / FIRST_RECORD, paths.read(folder / RECORD).decode("utf-8"))
+        if earlier:
+            record[more_steps.EXTENDED] = [*before.get(more_steps.EXTENDED, ()), earlier]
     record["signature"] = provenance.sign(record)
     paths.replace(folder / SOURCE, record["source"])
     _write(record, folder)

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import Any
 
-from jaxdist.run.record import provenance, same_program
+from jaxdist.run.record import more_steps, provenance, same_program
 
 Record = Mapping[str, Any]
 
@@ -14,9 +14,12 @@ def changes(then: Record, now: Record) -> list[str]:
     >>> changes({"source": "x = 1", "modules": {"a": "1"}}, {"source": "x = 1  # one", "modules": {"a": "2"}})
     ['module a has changed']
     """
-    same = same_program.extends(then["source"], now["source"])
-    source = {} if same else {"source": now["source"]}
-    return provenance.changed(then, {**source, "modules": now.get("modules")})
+    if not same_program.extends(then["source"], now["source"], then.get("keywords")):
+        return provenance.changed(then, {"source": now["source"], "modules": now.get("modules")})
+    old, new = then.get("modules"), now.get("modules")
+    if isinstance(old, Mapping) and isinstance(new, Mapping):  # a new one is that of a new choice
+        new = {name: new[name] for name in new if name in old}
+    return provenance.changed(then, {"modules": new})
 
 
 def same_code(a: Record, b: Record) -> bool:
@@ -25,7 +28,7 @@ def same_code(a: Record, b: Record) -> bool:
 
 
 def notes(records: Mapping[str, Record]) -> list[str]:
-    """A line for each change between runs of the same config.
+    """A line for each change between runs of the same config, and for schedules of extended runs.
 
     Args:
       records: the record of each run, by its name.
@@ -38,6 +41,9 @@ def notes(records: Mapping[str, Record]) -> list[str]:
     lines: dict[str, str] = {}
     for name, record in records.items():
         first = firsts.setdefault(record.get("config", ""), name)
-        for change in changes(records[first], record):
+        for change in () if same_code(records[first], record) else changes(records[first], record):
             lines.setdefault(change, f"{change} between {first} and {name}")
+        is_extended = record.get(more_steps.EXTENDED) and record["source"]
+        if is_extended and (warning := more_steps.warning(record["source"])):
+            lines.setdefault(warning, f"{name} was extended, and {warning}")
     return [*lines.values()]

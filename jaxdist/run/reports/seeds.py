@@ -1,7 +1,6 @@
 """Groups runs that differ only in their seed, and averages their curves."""
 
 import itertools
-import json
 import math
 import re
 from collections.abc import Mapping, Sequence
@@ -57,25 +56,27 @@ def grouped(runs: Mapping[str, Run]) -> list[Group]:
       [('rate=1', 2)]
     """
     names = _short_names(list(runs))
-    members: dict[str, dict[str, Run]] = {}
-    codes: list[Mapping[str, Any]] = []
+    members: list[dict[str, Run]] = []
     for path, run in runs.items():
-        keywords = {**run.record["keywords"]}
-        seed = keywords.pop("seed", None)
-        if not run.record.get("config"):
-            keywords.pop("data", None)  # of `jd.train`: the first batch, which depends on the seed
-        code = next((i for i, x in enumerate(codes) if same_code(x, run.record)), len(codes))
-        codes[code:] = codes[code:] or [run.record]
-        parts = [code, run.record.get("init_from")]
-        copies = 0
-        while True:
-            key = json.dumps([parts, keywords, copies], sort_keys=True)
-            alike = members.setdefault(key, {})
-            if all(other.record["keywords"].get("seed") != seed for other in alike.values()):
-                break
-            copies += 1
+        fits = (x for x in members if all(_other_seed(run.record, y.record) for y in x.values()))
+        if (alike := next(fits, None)) is None:
+            members.append(alike := {})
         alike[names[path]] = run
-    return [Group(_common_name([*alike]), tuple(alike.values())) for alike in members.values()]
+    return [Group(_common_name([*alike]), tuple(alike.values())) for alike in members]
+
+
+def _other_seed(a: Mapping[str, Any], b: Mapping[str, Any]) -> bool:
+    """Whether two records differ in their seed, and in nothing else."""
+    first, second = a["keywords"], b["keywords"]
+    # A config may have got keywords for a new method. Of `jd.train`, `data` is a hash of the first batch.
+    names = {*first} & {*second} if a["source"] != b["source"] else {*first, *second}
+    names -= {"seed"} if a.get("config") else {"seed", "data"}
+    return (
+        first.get("seed") != second.get("seed")
+        and all(first.get(name) == second.get(name) for name in names)
+        and a.get("init_from") == b.get("init_from")
+        and same_code(a, b)
+    )
 
 
 def _short_names(paths: Sequence[str]) -> dict[str, str]:

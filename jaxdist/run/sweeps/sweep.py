@@ -6,6 +6,7 @@ Runs whose programs differ only in numbers are trained together (`jaxdist/run/sw
 import contextlib
 import dataclasses
 import itertools
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -16,13 +17,13 @@ from jaxdist.run import config_file
 from jaxdist.run.config_file import Config, record_fields
 from jaxdist.run.early_stopping import stop_at
 from jaxdist.run.loop.train import train
-from jaxdist.run.record import run_folder
+from jaxdist.run.record import more_steps, run_folder, same_program
 from jaxdist.run.reports import code_versions
 from jaxdist.run.sweeps.folder_names import folder_name
 from jaxdist.run.sweeps.groups import group_by_program, why_not_grouped
 from jaxdist.run.sweeps.progress_lines import counted
 from jaxdist.run.sweeps.train_together import train_together
-from jaxdist.storage import file_lock, manifest
+from jaxdist.storage import file_lock, manifest, paths
 from jaxdist.storage.metric_lines import Target
 from jaxdist.supervise import protocol
 
@@ -162,21 +163,10 @@ def train_all(
             "a sweep of an experiment with joint: its runs would meet in one folder; write joint=None, or "
             "jaxdist train for each run, with a folder of its own"
         )
-    changed: dict[str, list[str]] = {}
-    complete = [
-        _is_complete(config, folder / run.name, changed)
-        for config, run in zip(configs, runs, strict=True)
-    ]
-    if any(complete):  # they would be compiled again only to find that nothing is left to do
-        say(f"{sum(complete)} of {len(runs)} runs are complete already")
-        for change, names in changed.items():
-            more = f" and {len(names) - 1} more" if len(names) > 1 else ""
-            say(
-                f"{change} since {names[0]}{more} ended, and the results are those of then: to train anew, "
-                "choose another folder"
-            )
-        configs = [config for config, done in zip(configs, complete, strict=True) if not done]
-        runs = [run for run, done in zip(runs, complete, strict=True) if not done]
+    complete = _complete(configs, [folder / run.name for run in runs], say)
+    # They would be compiled again only to find that nothing is left to do.
+    configs = [config for config, done in zip(configs, complete, strict=True) if not done]
+    runs = [run for run, done in zip(runs, complete, strict=True) if not done]
     reasons = [
         "--one-by-one" if one_by_one else why_not_grouped(config.experiment) for config in configs
     ]
@@ -204,22 +194,48 @@ def train_all(
     return True
 
 
-def _is_complete(config: Config, folder: Path, changed: dict[str, list[str]]) -> bool:
-    """Whether a run has saved its last step. The folder of another config is refused.
+def _complete(
+    configs: Sequence[Config], folders: Sequence[Path], say: Callable[[str], None]
+) -> list[bool]:
+    """Whether each run has saved its last step; says which are extended, and which are of older code."""
+    complete: list[bool] = []
+    changed: dict[str, list[str]] = {}
+    extended: Counter[str] = Counter()
+    for config, folder in zip(configs, folders, strict=True):
+        before, steps = _checked(config, folder), config.experiment.steps
+        saved = manifest.saved(folder / "checkpoints")
+        complete.append(steps in saved)
+        if saved and (earlier := more_steps.earlier(before, config.keywords)):
+            extended[more_steps.note(earlier, steps, config.source)] += 1
+        if before and saved:
+            now = {"source": config.source, "modules": config.modules}
+            for change in code_versions.changes(before, now):
+                changed.setdefault(change, []).append(folder.name)
+    if any(complete):
+        say(f"{sum(complete)} of {len(folders)} runs are complete already")
+    for note, count in extended.items():
+        say(f"{count} of {len(folders)} runs are {note}")
+    for change, names in changed.items():
+        more = f" and {len(names) - 1} more" if len(names) > 1 else ""
+        say(
+            f"{change} since {names[0]}{more} ended, and the results so far are those of then: to train "
+            "anew, choose another folder"
+        )
+    return complete
 
-    Args:
-      config: of the run.
-      folder: of the run.
-      changed: gets the name of a complete run for each change of its code since then.
-    """
-    before = run_folder.check(folder, **record_fields(config))
-    if config.experiment.steps not in manifest.saved(folder / "checkpoints"):
-        return False
-    if before:
-        now = {"source": config.source, "modules": config.modules}
-        for change in code_versions.changes(before, now):
-            changed.setdefault(change, []).append(folder.name)
-    return True
+
+def _checked(config: Config, folder: Path) -> dict[str, Any]:
+    """The record of a run; empty if it is new. The folder of another config is refused."""
+    if config.source and paths.exists(folder / run_folder.RECORD):
+        before = run_folder.read_record(folder)
+        then = before["source"]
+        if then and not same_program.extends(then, config.source, before["keywords"]):
+            raise Refused(
+                f"{config.path} has changed since {folder} was trained "
+                f"({same_program.difference(then, config.source)}): to add runs to that sweep, write only "
+                "their values after --set; to train all anew, choose another folder"
+            )
+    return run_folder.check(folder, **record_fields(config))
 
 
 @contextlib.contextmanager

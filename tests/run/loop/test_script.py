@@ -92,7 +92,7 @@ class Later:
 
 
 OTHERS = {
-    "steps": (lambda e: dataclasses.replace(e, steps=13), "steps=12 there and 13 here"),
+    "steps": (lambda e: dataclasses.replace(e, steps=11), "steps=12 there and 11 here"),
     "seed": (lambda e: dataclasses.replace(e, seed=1), "seed=0 there and 1 here"),
     "data": (lambda e: dataclasses.replace(e, task=e.task._replace(stream=Later(e))), "data='"),
     "parameters": (of_three, "parameters='4 numbers in 2, "),
