@@ -23,21 +23,23 @@ VARIABLES = (
 )
 
 
-def run(*, workdir: Annotated[Path, LOCAL_FOLDER] = Path()) -> None:
-    """Show versions, devices, ports, disk, network and data sets.
+def run(*, workdir: Annotated[Path, LOCAL_FOLDER] = Path(), network: bool = False) -> None:
+    """Show versions, devices, ports, disk and data sets.
 
     Args:
       workdir: the folder of a run, which may not exist yet
+      network: also try to connect to storage.googleapis.com, which has most data sets
     """
-    for name, value in examine(workdir):
+    for name, value in examine(workdir, network=network):
         printing.row(name, value)
 
 
-def examine(workdir: Path) -> Iterator[tuple[str, str]]:
+def examine(workdir: Path, *, network: bool = False) -> Iterator[tuple[str, str]]:
     """Yields rows of a name and a value; changes nothing.
 
     Args:
       workdir: the folder of a run, which may not exist yet.
+      network: whether to try `HOST`; nothing else leaves this host.
     """
     from jaxdist.data import preparing, tfds
     from jaxdist.run.record import run_folder
@@ -52,8 +54,11 @@ def examine(workdir: Path) -> Iterator[tuple[str, str]]:
     writable = "" if os.access(existing, os.W_OK) else ", not writable"
     yield "free disk", f"{_size(shutil.disk_usage(existing).free)} in {existing}{writable}"
     yield "run folder", _run(workdir)
-    answers = preparing.reachable(HOST, seconds=SECONDS)
-    yield "network", f"{HOST} {'answers' if answers else 'does not answer'}"
+    if network:
+        answers = preparing.reachable(HOST, seconds=SECONDS)
+        yield "network", f"{HOST} {'answers' if answers else 'does not answer'}"
+    else:
+        yield "network", f"not tried; --network connects to {HOST}"
     yield "data sets", ", ".join(tfds.prepared()) or "none prepared"
     yield "  in", str(tfds.directory())
 
