@@ -47,7 +47,17 @@ INTRODUCTION = """# `jaxdist plan`: predictions and their errors
 jaxdist plan configs/digits_gossip.py --target v5e:16x16 --workers 64,256,1024,4096 --picture plan.png
 ```
 
-`--target` is the chip and the shape of a whole slice; more workers use several slices. The batch per worker
+| `--target`, also of `jaxdist inspect` | is |
+|---|---|
+| `v5e:16x16`, `v5p:2x2x4`, `v6e:4x4` | a TPU and the shape of a slice; `inspect` also has `v4` and `tpu7x` |
+| `v5litepod-8`, `v5p-32`, `v6e-16` | one slice, as Google names it |
+| `a100:4` | a host with four GPUs: `a100` (80 GB), `a100-40gb`, `l40s`, `h100`, `h200`, `b200` |
+| `'h100:8*4'` or `h100:32`, `'v5e:4x4*2'` | four hosts, two slices |
+
+More workers use more slices or hosts. [chips.py](../jaxdist/plan/chips.py) has the figures and their sources;
+each GPU has a link of its own to other hosts, InfiniBand or for the L40S 100 Gb/s of Ethernet.
+
+The batch per worker
 is constant. Each operation of a worker's gradient takes the longer of two times: for its FLOPs at 40% of the
 chip's peak rate (`--utilisation`), which includes what the chips of a worker send, or for the bytes that it
 moves at the bandwidth of the memory. Communication time follows from the bytes that the method declares, the
@@ -74,7 +84,8 @@ jaxdist plan configs/gpt_sharded.py --target v5e:4x4 --workers 16 --size 1B --ch
 ```
 
 A third table has the share of its time in which the job trains when hosts fail, and how often to save. Give
-it `--failures-per-hour` (default: as Llama 3 had them), `--restart-seconds` and `--save-seconds`.
+it `--failures-per-hour` (default: as Llama 3 had them), `--restart-seconds` and `--save-seconds`. A run
+that is shorter than a restart, or whose steps take less than 1 ms, has it only with `--failures-per-hour`.
 
 `--check` prints a line, with a cure, for each thing that does not fit the target, and exits with 2. If
 all fit, it compiles a step for the target (`pip install 'jaxdist[aot]'`; minutes), and checks its memory.

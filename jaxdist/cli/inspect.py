@@ -24,7 +24,7 @@ def run(
 
     Args:
       config: a Python file; CONFIG --help shows its keywords
-      target: compile for cpu:8, v5e:4x4, h100:8, ...
+      target: compile for cpu:8, v5e:4x4, v5litepod-8, a100:4, h100:8*2 (two hosts), ...
       json: also write the result to this file
       arguments: options for the config's keywords
     """

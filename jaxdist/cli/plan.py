@@ -42,9 +42,9 @@ def run(
 
     Args:
       config: a Python file; CONFIG --help shows its keywords
-      target: a chip and the shape of a whole slice
-      workers: numbers of workers, with one prediction for each; default 64,256,1024,4096, with --check that
-        of the config
+      target: a chip and the shape of a whole slice, as v5e:4x4, v5litepod-8, a100:4, h100:8*2 (two hosts)
+      workers: numbers of workers, with one prediction for each; default 64,256,1024,4096, or as many as fill
+        a target such as v5litepod-8 or h100:8*2; with --check that of the config
       chips_per_worker: chips per worker; default as many as the config gives it devices
       utilisation: the assumed fraction of the peak FLOP rate; default 0.4
       json: also write the result to this file
@@ -90,18 +90,20 @@ def run(
             store_bandwidth=store_bandwidth,
         )
     scaling = predict_scaling(
-        experiment, target, workers=workers or WORKERS, chips_per_worker=chips, utilisation=rate
+        experiment,
+        target,
+        workers=workers or _usual_workers(target, chips),
+        chips_per_worker=chips,
+        utilisation=rate,
     )
     jobs = plan_job.jobs(experiment, scaling, chips=chips, store_bandwidth=store_bandwidth)
     failures = goodput.Failures(failures_per_hour, restart_seconds, save_seconds)
+    steps, times = experiment().steps, [seconds for _, seconds in plan_job.step_seconds(scaling)]
     shares = goodput.of_jobs(
-        jobs,
-        failures,
-        save_every=experiment().save_every,
-        step_seconds=[seconds for _, seconds in plan_job.step_seconds(scaling)],
+        jobs, failures, save_every=experiment().save_every, step_seconds=times, steps=steps
     )
     _show(config, scaling, jobs, store_bandwidth)
-    _show_goodput(shares, failures)
+    _show_goodput(shares, failures, step_seconds=times, steps=steps)
     if json:
         _write(json, scaling, jobs, shares)
     if picture:
@@ -113,25 +115,42 @@ def run(
     return 0
 
 
+def _usual_workers(target: str, chips: int) -> list[int]:
+    """The workers that fill a target; `WORKERS` if it does not say how many slices it has."""
+    from jaxdist.plan.costs import planned_target
+
+    planned = planned_target(target)
+    filling = max((planned.slices or 1) * planned.slice_chips // chips, 1)
+    if planned.slices:
+        return [filling]
+    small = [filling] if filling < WORKERS[0] else []
+    return [*small, *(n for n in WORKERS if n < filling or n % filling == 0)]
+
+
 def _show(config: str, scaling: "Scaling", jobs: "Sequence[Job]", store_bandwidth: float) -> None:
-    from jaxdist.plan import job, predict
+    from jaxdist.plan import goodput, job, predict
 
     chip = scaling.chip
     print(f"{config} on {scaling.target}: a PREDICTION by a model, not a measurement\n")
     print(predict.table(scaling.rows))
+    compute_seconds = scaling.rows[0].prediction.compute_seconds
+    if compute_seconds < goodput.TRUSTED_STEP_SECONDS:
+        print(
+            "\nA gradient takes less than 1 ms: low efficiencies say only that fewer chips would do."
+        )
     if jobs:
         print(f"\nWhat this config needs on each device and host:\n\n{job.table(jobs)}")
     print("\n".join(["", *scaling.missing]))
     printing.row("parameters", f"{scaling.parameters:,}")
-    compute_seconds = scaling.rows[0].prediction.compute_seconds
     printing.row("FLOPs of a gradient", f"{scaling.flops:,}, {compute_seconds * 1e3:.4f} ms")
     printing.row(
         "assumed",
         f"{scaling.utilisation:.0%} of {chip.peak / 1e12:.0f} TFLOP/s, or "
         f"{chip.memory_bytes_per_second / 1e9:.0f} GB/s of memory where that is slower ({chip.source})",
     )
-    printing.row("inside a slice", f"{max(1, chip.links)} x {_speed(chip.inside)}")
-    printing.row("between slices", _speed(chip.across))
+    unit = "slice" if chip.links else "host"
+    printing.row(f"inside a {unit}", f"{max(1, chip.links)} x {_speed(chip.inside)}")
+    printing.row(f"between {unit}s", _speed(chip.across))
     printing.row("memory of a device", job.size(chip.memory_bytes))
     host = chip.host
     printing.row(
@@ -141,12 +160,23 @@ def _show(config: str, scaling: "Scaling", jobs: "Sequence[Job]", store_bandwidt
     printing.row("model, and its errors", "docs/plan.md")
 
 
-def _show_goodput(shares: "Sequence[Goodput]", failures: "Failures") -> None:
+def _show_goodput(
+    shares: "Sequence[Goodput]", failures: "Failures", *, step_seconds: Sequence[float], steps: int
+) -> None:
     from jaxdist.plan import goodput
 
-    if not shares:
+    shown = [
+        share
+        for share, seconds in zip(shares, step_seconds, strict=True)
+        if failures.per_hour or not goodput.is_small(seconds, steps, failures)
+    ]
+    if small := ", ".join(str(share.workers) for share in shares if share not in shown):
+        print(
+            f"\nWith {small} workers the run or its steps are too short to plan for failures of hosts."
+        )
+    if not shown:
         return
-    print(f"\nThe share of its time in which the job trains:\n\n{goodput.table(shares)}\n")
+    print(f"\nThe share of its time in which the job trains:\n\n{goodput.table(shown)}\n")
     printing.row(
         "assumed",
         f"{failures.restart_seconds:g} s for a restart (--restart-seconds), and {failures.save_seconds:g} s "

@@ -14,7 +14,7 @@ from jaxdist.data import Stream
 from jaxdist.errors import Refused
 from jaxdist.execution import batch_axes, state_sharding
 from jaxdist.plan import fit, targets
-from jaxdist.plan.costs import Layout, lay_out
+from jaxdist.plan.costs import Layout, lay_out, planned_target
 from jaxdist.plan.job import CompiledStep, Job, job, table
 from jaxdist.plan.predict import predict
 from jaxdist.run.experiment import Experiment, trainer_of
@@ -144,8 +144,10 @@ def compiled_step(
     experiment: Experiment, shapes: Shapes, target: str, layout: Layout
 ) -> CompiledStep:
     """The memory of a device in a step, from the compiler of the target."""
+    planned = planned_target(target)
+    slices = planned.slices_for(experiment.workers * layout.chips)
     try:
-        devices = targets.devices(f"{target}*{layout.slices}" if layout.slices > 1 else target)
+        devices = targets.devices(target if planned.slices else f"{target}*{slices}")
     except Refused as error:
         raise Refused(
             f"all fits but the memory of a step, which was not checked: {error}"

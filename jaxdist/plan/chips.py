@@ -1,5 +1,6 @@
 """Specifications of accelerators, of their hosts, links and of the networks between slices."""
 
+from dataclasses import replace
 from typing import NamedTuple
 
 from jaxdist.simulation.network import PRESETS, Network
@@ -43,7 +44,138 @@ class Chip(NamedTuple):
     memory_bytes_per_second: float
 
 
+class Gpu(NamedTuple):
+    """The specification of a GPU of NVIDIA.
+
+    Attributes:
+      kind: its `device_kind`.
+      sheet: the name of its data sheet.
+      peak: see `Chip`.
+      memory_bytes: the memory that CUDA reports, of that in the data sheet.
+      memory_bytes_per_second: see `Chip`.
+      inside: its link to the GPUs of its host.
+      across: its link to other hosts.
+      host: see `Chip`.
+      capability: its compute capability, which decides on what a core can do.
+      cores: its streaming multiprocessors.
+      cache_bytes: its L2 cache.
+      gigahertz: its highest clock rate.
+    """
+
+    kind: str
+    sheet: str
+    peak: float
+    memory_bytes: int
+    memory_bytes_per_second: float
+    inside: Network
+    across: Network
+    host: Host
+    capability: tuple[int, int]
+    cores: int
+    cache_bytes: int
+    gigahertz: float
+
+    def chip(self) -> Chip:
+        """What predictions need of it."""
+        source = f"specification, nvidia.com {self.sheet}"
+        # JAX reserves 75 % by default: docs.jax.dev/en/latest/gpu_memory_allocation.html
+        usable, rate = 0.75 * self.memory_bytes, self.memory_bytes_per_second
+        return Chip(self.peak, 0, self.inside, self.across, source, usable, self.host, rate)
+
+
+MIB = 2**20
 _TPU = "specification, cloud.google.com/tpu/docs"
+_DGX = "specification, nvidia.com DGX"
+_NVLINK5 = replace(
+    PRESETS["nvlink4"],
+    name="nvlink5",
+    bytes_per_second=9e11,
+    source=PRESETS["nvlink4"].source.replace("H100", "B200"),
+)
+_V6E_DCN = replace(
+    PRESETS["tpu_v5e_dcn"],
+    name="tpu_v6e_dcn",
+    bytes_per_second=100e9 / 8,
+    source=f"bandwidth: {_TPU}/v6e: 25.6 Tb/s for 256 chips; latency: assumed",
+)
+_A100 = Gpu(
+    kind="NVIDIA A100-SXM4-80GB",
+    sheet="A100 80GB SXM",
+    peak=312e12,
+    memory_bytes=81050 * MIB,  # of 80 GB
+    memory_bytes_per_second=2039e9,
+    inside=PRESETS["nvlink3"],
+    across=PRESETS["infiniband_hdr"],
+    host=Host(8, 2e12, f"{_DGX} A100 640GB"),
+    capability=(8, 0),
+    cores=108,
+    cache_bytes=40 * MIB,
+    gigahertz=1.41,
+)
+_H100 = Gpu(
+    kind="NVIDIA H100 80GB HBM3",
+    sheet="H100 SXM",
+    peak=989e12,
+    memory_bytes=84929347584,  # of 80 GB
+    memory_bytes_per_second=3350e9,
+    inside=PRESETS["nvlink4"],
+    across=PRESETS["infiniband_ndr"],
+    host=Host(
+        8, 1872e9, "specification, cloud.google.com/compute/docs/accelerator-optimized-machines, A3"
+    ),
+    capability=(9, 0),
+    cores=132,
+    cache_bytes=50 * MIB,
+    gigahertz=1.98,
+)
+GPUS: dict[str, Gpu] = {
+    "a100": _A100,
+    "a100-40gb": _A100._replace(
+        kind="NVIDIA A100-SXM4-40GB",
+        sheet="A100 40GB SXM",
+        memory_bytes=40536 * MIB,  # of 40 GB
+        memory_bytes_per_second=1555e9,
+        host=Host(8, 1e12, f"{_DGX} A100 320GB"),
+    ),
+    "l40s": Gpu(
+        kind="NVIDIA L40S",
+        sheet="L40S",
+        peak=362e12,
+        memory_bytes=45589 * MIB,  # of 48 GB
+        memory_bytes_per_second=864e9,
+        inside=PRESETS["pcie4"],
+        across=PRESETS["ethernet_100g"],
+        host=Host(8, 768e9, "assumed, as its network: the card is in many kinds of server"),
+        capability=(8, 9),
+        cores=142,
+        cache_bytes=96 * MIB,
+        gigahertz=2.52,
+    ),
+    "h100": _H100,
+    "h200": _H100._replace(
+        kind="NVIDIA H200",
+        sheet="H200 SXM",
+        memory_bytes=143156 * MIB,  # of 141 GB
+        memory_bytes_per_second=4800e9,
+        host=Host(8, 2e12, f"{_DGX} H200"),
+        cache_bytes=60 * MIB,
+    ),
+    "b200": Gpu(
+        kind="NVIDIA B200",
+        sheet="HGX B200",
+        peak=2250e12,
+        memory_bytes=182631 * MIB,  # of 180 GB
+        memory_bytes_per_second=7700e9,
+        inside=_NVLINK5,
+        across=PRESETS["infiniband_ndr"],
+        host=Host(8, 2e12, f"{_DGX} B200"),
+        capability=(10, 0),
+        cores=148,
+        cache_bytes=129536 * 1024,
+        gigahertz=1.965,
+    ),
+}
+
 CHIPS: dict[str, Chip] = {
     "v5e": Chip(
         197e12,
@@ -65,21 +197,17 @@ CHIPS: dict[str, Chip] = {
         Host(4, 448e9, f"{_TPU}/v5p-training, properties of the VM"),
         2765e9,
     ),
-    "h100": Chip(
-        989e12,
-        0,
-        PRESETS["nvlink4"],
-        PRESETS["infiniband_ndr"],
-        "specification, nvidia.com H100 SXM",
-        # Of 80 GB, JAX reserves 75 % by default: docs.jax.dev/en/latest/gpu_memory_allocation.html
-        0.75 * 84929347584,
-        Host(
-            8,
-            1872e9,
-            "specification, cloud.google.com/compute/docs/accelerator-optimized-machines, A3",
-        ),
-        3350e9,
+    "v6e": Chip(
+        918e12,
+        4,
+        PRESETS["tpu_v6e_ici"],
+        _V6E_DCN,
+        f"{_TPU}/v6e",
+        31.25 * 2**30,  # what XLA's compiler for this chip allows; specified are 32 GB
+        Host(4, 720e9, f"{_TPU}/v6e, ct6e-standard-4t"),
+        1638e9,
     ),
+    **{name: gpu.chip() for name, gpu in GPUS.items()},
 }
 
 # Peak rates by part of JAX's `device_kind` in lower case. The first match counts, so longer names come first.
@@ -88,14 +216,13 @@ _KINDS = {
     "tpu v5e": CHIPS["v5e"].peak,
     "tpu v5p": CHIPS["v5p"].peak,
     "tpu v5": CHIPS["v5p"].peak,
-    "tpu v6": 918e12,  # specification, cloud.google.com/tpu/docs/v6e
+    "tpu v6": CHIPS["v6e"].peak,
     "tpu v4": 275e12,  # specification, cloud.google.com/tpu/docs/v4
     "h100 pcie": 756e12,  # specification, nvidia.com H100 PCIe
     "h100 nvl": 835e12,  # specification, nvidia.com H100 NVL
     "h200 nvl": 835e12,  # specification, nvidia.com H200 NVL
-    "h100": CHIPS["h100"].peak,
-    "h200": CHIPS["h100"].peak,  # specification, nvidia.com H200 SXM: the H100 with another memory
-    "a100": 312e12,  # specification, nvidia.com A100
+    "gb200": 2500e12,  # specification, nvidia.com GB200 NVL72
+    **{name: gpu.peak for name, gpu in GPUS.items()},
 }
 
 

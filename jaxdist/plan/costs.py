@@ -10,14 +10,15 @@ network, of which every chip has its own share. With B the bandwidth of a link:
 """
 
 import math
-import re
 from collections.abc import Sequence
 from typing import NamedTuple
 
 import numpy as np
 
 from jaxdist.errors import Refused
-from jaxdist.plan.chips import CHIPS, Chip
+from jaxdist.plan import target_names
+from jaxdist.plan.chips import CHIPS, GPUS, Chip
+from jaxdist.plan.target_names import Target
 from jaxdist.simulation import network
 from jaxdist.simulation.network import PRESETS, Network
 
@@ -49,7 +50,8 @@ def lay_out(target: str, workers: int, *, chips: int = 1) -> Layout:
     """Lays out workers on the smallest number of slices.
 
     Args:
-      target: the chip and the shape of a whole slice: `v5e:16x16`, `v5p:16x20x28`, `h100:8` (one host).
+      target: the chip and the shape of a whole slice: `v5e:16x16`, `v5p:16x20x28`, `h100:8` (one host);
+        see `target_names`.
       workers: number of workers.
       chips: number of chips per worker.
 
@@ -63,27 +65,39 @@ def lay_out(target: str, workers: int, *, chips: int = 1) -> Layout:
       >>> lay_out("v5e:16x16", 64).grid, lay_out("v5e:16x16", 1024).slices
       ((8, 8), 4)
     """
-    match = re.fullmatch(r"(\w+):(\d+(?:x\d+)*)", target)
-    if not match or match[1] not in CHIPS:
+    planned = planned_target(target)
+    size = planned.slice_chips
+    # A worker may have several hosts of GPUs, which then count as its slice.
+    spread = planned.kind in GPUS and chips % size == 0
+    if chips < 1 or (size % chips and not spread):
         raise Refused(
-            f"there is no target {target!r} to plan for; write a chip ({', '.join(CHIPS)}) and the shape of "
-            "a whole slice, for example v5e:16x16, v5p:16x20x28 or h100:8"
+            f"chips-per-worker={chips} does not divide the {size} chips of {planned.slice_name}; write "
+            f"{math.gcd(chips, size) or 1}"
         )
-    shape = [int(n) for n in match[2].split("x")]
-    most = math.prod(shape) // chips
-    if chips < 1 or math.prod(shape) % chips:
-        raise Refused(
-            f"chips-per-worker={chips} does not divide the {math.prod(shape)} chips of {target}; write "
-            f"{math.gcd(chips, math.prod(shape)) or 1}"
-        )
+    most = max(size // chips, 1)
     if workers < 1 or (workers > most and workers % most):
         raise Refused(
             f"workers={workers} do not fill slices of {target}, which hold {most} workers each; write "
             f"{max(1, -(-workers // most)) * most}"
         )
-    return Layout(
-        CHIPS[match[1]], _grid(min(workers, most), len(shape)), max(1, workers // most), chips
-    )
+    grid = _grid(min(workers, most), len(planned.shape))
+    return Layout(planned.chip(), grid, max(1, workers // most), chips)
+
+
+def planned_target(name: str) -> Target:
+    """The target of a name, if its chip can be planned for.
+
+    Raises:
+      Refused: says which can.
+    """
+    target = target_names.read(name)
+    if target is None or target.kind not in CHIPS:
+        compiled = f"; jaxdist inspect compiles for {target.kind}" if target else ""
+        raise Refused(
+            f"there is no target {name!r} to plan for{compiled}; write a chip ({', '.join(CHIPS)}) and the "
+            "shape of a whole slice, for example v5e:16x16, v5litepod-8, a100:4 or 'h100:8*2' for two hosts"
+        )
+    return target
 
 
 def on_machines(link: Network, workers: int, machines: int) -> Layout:

@@ -3,14 +3,14 @@
 import math
 from collections.abc import Iterator
 
-from jaxdist.plan.costs import Layout
+from jaxdist.plan.costs import Layout, planned_target
 from jaxdist.plan.job import Job, size
 
 SHORT_SAVE_SECONDS = 1.0  # a shorter save delays a run little, however often it saves
 
 
 def idle_hosts(target: str, layout: Layout) -> Iterator[str]:
-    """A line if some hosts of the slices have no worker: `jaxdist train` refuses that.
+    """A line if some hosts of a target have no worker, which `jaxdist train` refuses, or it has too few.
 
     >>> from jaxdist.plan.costs import lay_out
     >>> list(idle_hosts("v5e:4x4", lay_out("v5e:4x4", 16)))
@@ -18,14 +18,17 @@ def idle_hosts(target: str, layout: Layout) -> Iterator[str]:
     >>> next(idle_hosts("v5e:4x4", lay_out("v5e:4x4", 8)))
     'hosts: 2 of 4 have no worker; write --workers 16, or rent a slice of 8 chips'
     """
-    slice_chips = math.prod(map(int, target.partition(":")[2].split("x")))
-    used = layout.workers_in_slice * layout.chips
-    hosts, busy = (-(-chips // layout.chip.host.chips) for chips in (slice_chips, used))
+    planned = planned_target(target)
+    used = layout.workers_in_slice * layout.slices * layout.chips
+    needed = planned.slices_for(used)
+    rented = (planned.slices or needed) * planned.slice_chips
+    hosts, busy = (-(-chips // layout.chip.host.chips) for chips in (rented, used))
+    cure = f"write --workers {max(rented // layout.chips, 1)}, or"
     if busy < hosts:
-        yield (
-            f"hosts: {hosts - busy} of {hosts} have no worker; write --workers "
-            f"{slice_chips // layout.chips}, or rent a slice of {used} chips"
-        )
+        yield f"hosts: {hosts - busy} of {hosts} have no worker; {cure} rent a slice of {used} chips"
+    elif used > rented:
+        larger = f"{planned.slice_name}*{needed}"
+        yield f"chips: {used} are needed, and there are {rented}; {cure} --target '{larger}'"
 
 
 def misfits(

@@ -21,6 +21,7 @@ HOUR = 3600.0
 # "Meta report details hundreds of GPU and HBM3 related interruptions to Llama 3 training run".
 FAILURES_PER_HOST_HOUR = 419 / (54 * 24 * 16384 / 8)
 RESTART_SECONDS, SAVE_SECONDS = 300.0, 0.5
+TRUSTED_STEP_SECONDS = 1e-3  # see docs/plan.md
 
 
 class Failures(NamedTuple):
@@ -110,7 +111,12 @@ def best_interval(failures: Failures, *, per_hour: float, stored_seconds: float 
 
 
 def of_jobs(
-    jobs: Sequence[Job], failures: Failures, *, save_every: int, step_seconds: Sequence[float]
+    jobs: Sequence[Job],
+    failures: Failures,
+    *,
+    save_every: int,
+    step_seconds: Sequence[float],
+    steps: int,
 ) -> list[Goodput]:
     """The predicted goodput of some jobs.
 
@@ -119,14 +125,30 @@ def of_jobs(
       failures: see `Failures`.
       save_every: steps between two saves.
       step_seconds: the time of a step of each job.
+      steps: of the run, at whose end it is saved in any case.
     """
     return [
-        _of_job(job, failures, save_every=save_every, seconds=max(seconds, LEAST_STEP_SECONDS))
+        _of_job(
+            job,
+            failures,
+            min(save_every, steps),
+            seconds=max(seconds, LEAST_STEP_SECONDS),
+            most=steps,
+        )
         for job, seconds in zip(jobs, step_seconds, strict=True)
     ]
 
 
-def _of_job(job: Job, failures: Failures, *, save_every: int, seconds: float) -> Goodput:
+def is_small(step_seconds: float, steps: int, failures: Failures) -> bool:
+    """Whether a goodput would say nothing: the run is over before a restart is, or its steps are too short.
+
+    >>> [is_small(*job, Failures()) for job in ((0.1, 400), (1e-5, 10**9), (0.1, 10_000))]
+    [True, True, False]
+    """
+    return step_seconds < TRUSTED_STEP_SECONDS or steps * step_seconds < failures.restart_seconds
+
+
+def _of_job(job: Job, failures: Failures, save_every: int, *, seconds: float, most: int) -> Goodput:
     """The predicted goodput of a job whose steps take so many seconds."""
     per_hour, stored = failures.of_job(job.hosts), job.save_seconds
 
@@ -137,7 +159,7 @@ def _of_job(job: Job, failures: Failures, *, save_every: int, seconds: float) ->
         return reached * steps * seconds / interval
 
     interval = best_interval(failures, per_hour=per_hour, stored_seconds=stored)
-    best = max(1, math.ceil(interval / seconds))
+    best = max(1, min(math.ceil(interval / seconds), most))
     reached = share(save_every), share(best)
     return Goodput(job.workers, per_hour, save_every, reached[0], best, reached[1], best * seconds)
 

@@ -12,8 +12,11 @@ from typing import Any
 import jax
 
 from jaxdist.errors import Refused
+from jaxdist.plan import target_names
+from jaxdist.plan.chips import CHIPS, GPUS, Gpu
+from jaxdist.plan.target_names import Target
 
-EXAMPLES = "cpu, cpu:8, v4:2x2x1, v5e:4x4, v5p:2x2x4, v6e:4x4, tpu7x:2x2x1, h100:8"
+EXAMPLES = "cpu, cpu:8, v4:2x2x1, v5e:4x4, v5p:2x2x4, v6e:4x4, tpu7x:2x2x1, v5litepod-8, h100:8"
 # Set before libtpu is loaded, so that it does not look for a real TPU and several processes can compile.
 ENVIRONMENT = {
     "TPU_SKIP_MDS_QUERY": "1",
@@ -22,22 +25,13 @@ ENVIRONMENT = {
     "TPU_WORKER_HOSTNAMES": "localhost",
     "TPU_WORKER_ID": "0",
 }
-# NVIDIA's specification of the H100 SXM5, in the format of XLA's compiler.
-H100 = """
-gpu_device_info {
-  threads_per_block_limit: 1024  threads_per_warp: 32  shared_memory_per_block: 49152
-  shared_memory_per_core: 233472  threads_per_core_limit: 2048  core_count: 132
-  fpus_per_core: 128  block_dim_limit_x: 2147483647  block_dim_limit_y: 65535
-  block_dim_limit_z: 65535  memory_bandwidth: 3352320000000  l2_cache_size: 52428800
-  clock_rate_ghz: 1.98  device_memory_size: 84929347584  shared_memory_per_block_optin: 232448
-  cuda_compute_capability { major: 9 }
-  registers_per_core_limit: 65536  registers_per_block_limit: 65536
+# By compute capability, a core's threads, FP32 units and KiB of shared memory (CUDA's programming guide).
+CORES = {
+    (8, 0): (2048, 64, 164),
+    (8, 9): (1536, 128, 100),
+    (9, 0): (2048, 128, 228),
+    (10, 0): (2048, 128, 228),
 }
-runtime_version { major: 13 minor: 0 patch: 0 }
-platform_name: "CUDA"
-dnn_version_info { major: 9 minor: 12 }
-device_description_str: "NVIDIA H100 80GB HBM3"
-"""
 
 
 def devices(target: str) -> list[Any]:
@@ -45,8 +39,9 @@ def devices(target: str) -> list[Any]:
 
     Args:
       target: `cpu` (the devices of this machine), `cpu:8` (eight simulated devices), a TPU generation and the
-        shape of its slice (`v5e:4x4`; several slices as `v5p:2x2x2*4`), or `h100:8` (GPUs of one host;
-        several hosts as `h100:8*4`).
+        shape of its slice (`v5e:4x4`; several slices as `v5p:2x2x2*4`), Google's name of a slice
+        (`v5litepod-8`, `v5p-32`), or a GPU and how many a host has (`h100:8`; several hosts as `h100:8*4` or
+        `h100:32`). GPUs are `a100`, `a100-40gb`, `l40s`, `h100`, `h200` and `b200`.
 
     Returns:
       JAX devices. Those of a TPU or GPU are for compilation only.
@@ -61,32 +56,60 @@ def devices(target: str) -> list[Any]:
     cpu = re.fullmatch(r"cpu(?::(\d+))?", target)
     if cpu:
         return _simulated(int(cpu[1])) if cpu[1] else jax.devices("cpu")
-    gpu = re.fullmatch(r"h100:(\d+)(?:\*(\d+))?", target)
-    tpu = re.fullmatch(r"((?:v[2-6]\w?|tpu7x):[\dx]+)(?:\*(\d+))?", target)
-    if not (gpu or tpu):
-        raise Refused(f"there is no target {target!r}; write one like {EXAMPLES}")
-    from jax.experimental import topologies
-
+    named = target_names.read(target)
+    if named is None:
+        raise Refused(
+            f"there is no target {target!r}; write one like {EXAMPLES}; GPUs are {', '.join(GPUS)}"
+        )
     try:
-        if gpu:
-            described = topologies.get_topology_desc(
-                "h100", "cuda", target_config=H100, topology=f"1x{gpu[2] or 1}x{gpu[1]}"
-            )
-        else:
-            assert tpu
-            for name, value in ENVIRONMENT.items():
-                os.environ.setdefault(name, value)
-            slices = {"num_slices": int(tpu[2])} if tpu[2] else {}
-            described = topologies.get_topology_desc(platform="tpu", topology_name=tpu[1], **slices)
-    except (
-        Exception
-    ) as error:  # plugins raise different errors if they are missing or refuse a shape
+        return list(_topology(named).devices)
+    # Plugins raise different errors if they are missing or refuse a shape.
+    except Exception as error:
         message = " ".join(str(error).split())[:200]
+        planned = "; jaxdist plan without --check needs no compiler" if named.kind in CHIPS else ""
         raise Refused(
             f"cannot compile for target {target!r}: {message}; install the compilers with "
-            f"pip install 'jaxdist[aot]', or write a shape like {EXAMPLES}"
+            f"pip install 'jaxdist[aot]', or write a shape like {EXAMPLES}{planned}"
         ) from error
-    return list(described.devices)
+
+
+def _topology(target: Target) -> Any:
+    from jax.experimental import topologies
+
+    slices = target.slices or 1
+    if gpu := GPUS.get(target.kind):
+        hosts = f"1x{slices}x{target.slice_chips}"
+        return topologies.get_topology_desc(
+            target.kind, "cuda", target_config=_description(gpu), topology=hosts
+        )
+    for name, value in ENVIRONMENT.items():
+        os.environ.setdefault(name, value)
+    options: dict[str, Any] = {"num_slices": slices} if slices > 1 else {}
+    if target.one_host:  # by default a host has 2x2 chips
+        options["chips_per_host_bounds"] = (*target.shape, 1)
+    return topologies.get_topology_desc(target.slice_name, "tpu", **options)
+
+
+def _description(gpu: Gpu) -> str:
+    """A GPU in the format of XLA's compiler."""
+    threads, units, shared = CORES[gpu.capability]
+    major, minor = gpu.capability
+    return f"""
+gpu_device_info {{
+  threads_per_block_limit: 1024  threads_per_warp: 32  shared_memory_per_block: 49152
+  shared_memory_per_core: {shared * 1024}  shared_memory_per_block_optin: {(shared - 1) * 1024}
+  threads_per_core_limit: {threads}  core_count: {gpu.cores}  fpus_per_core: {units}
+  block_dim_limit_x: 2147483647  block_dim_limit_y: 65535  block_dim_limit_z: 65535
+  memory_bandwidth: {gpu.memory_bytes_per_second:.0f}  l2_cache_size: {gpu.cache_bytes}
+  clock_rate_ghz: {gpu.gigahertz}  device_memory_size: {gpu.memory_bytes}
+  cuda_compute_capability {{ major: {major} minor: {minor} }}
+  registers_per_core_limit: 65536  registers_per_block_limit: 65536
+}}
+runtime_version {{ major: 13 minor: 0 patch: 0 }}
+platform_name: "CUDA"
+dnn_version_info {{ major: 9 minor: 12 }}
+device_description_str: "{gpu.kind}"
+"""
 
 
 def _simulated(count: int) -> list[Any]:

@@ -282,3 +282,21 @@ def test_a_model_that_does_not_fit_says_so_with_the_numbers():
     lowered = trainer.lower(params, jax.ShapeDtypeStruct((4, 8, 32768), jnp.float32))
     with pytest.raises(ValueError, match=r"does not fit .* \d+\.\d+G.* hbm|HBM"):
         jd.audit.inspect(lowered)
+
+
+@pytest.mark.parametrize(
+    ("target", "kind", "devices", "hosts"),
+    [
+        ("a100:4", "A100-SXM4-80GB", 4, 1),
+        ("a100-40gb:2*2", "A100-SXM4-40GB", 4, 2),
+        ("l40s:4", "L40S", 4, 1),
+        ("h200:16", "H200", 16, 2),
+        ("b200:8", "B200", 8, 1),
+        ("v5litepod-8", "TPU v5 lite", 8, 1),
+    ],
+)
+def test_a_step_is_compiled_for_the_chips_and_hosts_of_a_name(target, kind, devices, hosts):
+    mesh = mesh_of(target)
+    assert kind in mesh.devices[0].device_kind
+    assert (mesh.size, len({device.process_index for device in mesh.devices})) == (devices, hosts)
+    assert permutes(jd.audit.inspect(lower(d_psgd, mesh)))

@@ -69,3 +69,27 @@ def test_plan_says_how_often_to_save(capsys, tmp_path):
     assert 0 < row["goodput"] < row["best_goodput"] < 1 - 2 * 90 / 3600 + 0.01
     assert "best save_every" in capsys.readouterr().out
     assert main([*command, "--failures-per-hour", "-1"]) == 2
+
+
+@pytest.mark.medium
+def test_a_small_job_is_planned_at_its_size_and_without_alarm(capsys, tmp_path):
+    file = tmp_path / "plan.json"
+    command = ["plan", "configs/digits_gossip.py", "--steps", "400", "--json", str(file)]
+    assert main([*command, "--target", "v5litepod-8"]) == 0
+    out = capsys.readouterr().out
+    assert "goodput" not in out
+    assert "With 8 workers the run or its steps are too short" in out
+    assert "fewer chips would do" in out
+    written = json.loads(file.read_text())
+    assert [(job["workers"], job["hosts"]) for job in written["jobs"]] == [(8, 1)]
+    assert written["goodput"][0]["best_save_every"] == 400
+
+
+@pytest.mark.medium
+def test_a_long_job_has_its_goodput_unasked(capsys):
+    slow = ["--target", "l40s:2*2", "--utilisation", "1e-7", "--steps", "100000"]
+    assert main(["plan", "configs/digits_gossip.py", *slow]) == 0
+    out = capsys.readouterr().out
+    assert "best save_every" in out
+    assert "too short" not in out
+    assert "fewer chips" not in out
