@@ -3,12 +3,22 @@
 import sys
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
+
+from tyro.conf import UseAppendAction, arg
 
 from jaxdist.cli import printing
 from jaxdist.cli.types import FILE, FOLDER_OR_URL, LOCAL_FOLDER
 from jaxdist.errors import Refused
+from jaxdist.storage import home, paths
 from jaxdist.supervise import goodput, terminal
+
+if TYPE_CHECKING:
+    from jaxdist.run.reports.comparison import Run
+    from jaxdist.run.reports.network_time import Link
+    from jaxdist.storage.metric_lines import Target
+
+Several = UseAppendAction[tuple[str, ...]]
 
 
 def run(
@@ -19,24 +29,106 @@ def run(
     network: str | None = None,
     step_seconds: float = 0.0,
     output: Annotated[Path | None, FILE] = None,
-    workdir: Annotated[Path, LOCAL_FOLDER] = Path(),
+    workdir: Annotated[Path | None, LOCAL_FOLDER] = None,
+    to: Annotated[Several, arg(metavar="FILE")] = (),
+    metric: Annotated[Several, arg(metavar="METRIC,...")] = (),
+    against: Annotated[Several, arg(metavar="AXIS,...")] = (),
+    name: Annotated[Several, arg(metavar="OLD=NEW")] = (),
+    width: float | None = None,
 ) -> None:
     """Compare runs in a table, a plot and a page.
+
+    Runs that differ only in their seed are one line, their mean, with a band of one standard deviation.
 
     Args:
       runs: the folders of runs or sweeps, or configs, which are trained first in WORKDIR/runs/CONFIG
       target: sort by the steps until a metric has a value, as test/accuracy=0.95
       network: one more axis: seconds on a network of jd.network.PRESETS, as ethernet_1g
       step_seconds: the time that a worker computes in a step, for that axis
-      output: the file of the plot; default comparison.png in the workdir
-      workdir: the folder of the plot, report.html, report.csv and report.md
+      output: the file of the plot of all metrics; default comparison.png in the workdir, none with --to
+      workdir: the folder of report.html, report.csv and report.md; default that of --output, or this one
+      to: a figure (.pdf, .svg, .png) or a table (.tex, .csv, .md) for a paper; again for each further file
+      metric: the metrics to show, as test/accuracy,loss; for --to default the first one
+      against: the axes: steps, bytes, seconds, simulated, network; for --to default steps
+      name: a name for a value in legends and tables, as gossip=Ours; again for each further one
+      width: of a figure in inches; default 3.25, a column, and 6.75 for several axes
     """
-    from jaxdist.run.record import run_folder
-    from jaxdist.run.reports import code_versions, comparison, network_time, page, sample
+    from jaxdist.run.reports import (
+        code_versions,
+        comparison,
+        figures,
+        network_time,
+        page,
+        paper,
+        ranking,
+        seeds,
+    )
+    from jaxdist.run.reports.short_names import short_names
     from jaxdist.storage import metric_lines
 
     link = network_time.link(network, step_seconds)
     goal = metric_lines.read_target("--target", target) if target else None
+    files, costs = [*map(home.expanded, to)], paper.read_costs(against, link)
+    folder = workdir or (output.parent if output else Path())
+    plot = _plot(output) if output else None if files else folder / "comparison.png"
+    paper.check_request(files, width)
+    if (compared := _read(runs, workdir or Path(), goal, link)) is None:
+        printing.row("to go on", "write the same command again")
+        return
+    groups = seeds.grouped(compared)
+    goal = ranking.target(target, groups) if target else None
+    metrics, names = paper.read_metrics(metric, groups, goal), short_names(groups, name)
+    paper.check_costs(costs, groups)
+    chosen = paper.Paper(groups, names, metrics, costs or {"step": "steps"}, goal, width)
+    contents = {file: paper.content(chosen, file.suffix) for file in files}
+    if plot:
+        all_metrics, all_costs = figures.overview(groups)
+        whole = chosen._replace(
+            metrics=metrics if metric else all_metrics, costs=costs or all_costs
+        )
+        if not metric and len(all_metrics) > figures.MOST:
+            _note(f"{plot} has at most {figures.MOST} metrics; for others write --metric")
+        contents[plot] = paper.content(whole, plot.suffix)
+    for place in {folder, *(file.parent for file in contents)}:
+        printing.check_writable(place)
+    reports = page.write(compared, folder, target=target, link=link)
+    for file, content in contents.items():
+        paths.replace(file, content)
+    is_chosen = files or metric or against
+    print(
+        ranking.as_plain_text(chosen.table, names.texts)
+        if is_chosen
+        else comparison.table(compared)
+    )
+    records = {path: run.record for path, run in compared.items()}
+    for line in (*code_versions.notes(records), *(paper.gaps(chosen) if is_chosen else ())):
+        _note(line)
+    printing.row("written", ", ".join(map(str, (*contents, *reports))))
+
+
+def _plot(output: Path) -> Path:
+    """The file of `--output`; refuses one that matplotlib does not write."""
+    from matplotlib.backend_bases import FigureCanvasBase
+
+    file = output if output.suffix else output.parent / f"{output.name}.png"
+    if file.suffix[1:].lower() not in FigureCanvasBase.get_supported_filetypes():
+        raise Refused(
+            f"--output {output}: expected a picture; write --output plot.png, or --to table.tex"
+        )
+    return file
+
+
+def _note(line: str) -> None:
+    terminal.say(terminal.printable(f"jaxdist: {line}"), sys.stderr)
+
+
+def _read(
+    runs: Sequence[Path], workdir: Path, goal: "Target | None", link: "Link | None"
+) -> "dict[str, Run] | None":
+    """The runs that have metrics, by their folder; configs are trained first. None after Ctrl-C."""
+    from jaxdist.run.record import run_folder
+    from jaxdist.run.reports import comparison, network_time, sample
+
     folders = _folders(runs, workdir)
     if len(folders) < 2 and {*folders} <= {*runs}:
         printing.refuse(
@@ -45,34 +137,21 @@ def run(
     records = {
         folder: run_folder.read_record(folder) for folder in folders if folders[folder] is None
     }
-    for folder, config in folders.items():
-        if config and not _trained(config, folder):
-            printing.row("to go on", "write the same command again")
-            return
+    if not all(_trained(config, folder) for folder, config in folders.items() if config):
+        return None
     compared = {}
-
-    def note(line: str) -> None:
-        terminal.say(terminal.printable(f"jaxdist: {line}"), sys.stderr)
-
     for folder in folders:
         timer = network_time.timer(link) if link else None
-        if metrics := sample.read_sample(folder, target=goal, add_fields=timer, say=note):
+        if metrics := sample.read_sample(folder, target=goal, add_fields=timer, say=_note):
             record = records.get(folder) or run_folder.read_record(folder)
             compared[str(folder)] = comparison.Run(metrics, record, goodput.look(folder))
         elif folder in runs:
             raise Refused(f"{folder} has no metrics yet; run jaxdist train first")
         else:
-            note(f"{folder} has no metrics yet and is left out")
+            _note(f"{folder} has no metrics yet and is left out")
     if not compared:
         raise Refused("none of the runs has metrics yet; run jaxdist train first")
-    file = output or workdir / "comparison.png"
-    printing.check_writable(file.parent)
-    written = page.write(compared, file.parent, target=target, link=link)
-    print(comparison.table(compared))
-    for line in code_versions.notes({name: run.record for name, run in compared.items()}):
-        note(line)
-    comparison.draw(compared, file)
-    printing.row("drawn", f"{file}, with {', '.join(report.name for report in written)}")
+    return compared
 
 
 def _folders(arguments: Sequence[Path], workdir: Path) -> dict[Path, Path | None]:
@@ -84,7 +163,6 @@ def _folders(arguments: Sequence[Path], workdir: Path) -> dict[Path, Path | None
     """
     from jaxdist.run.record.run_folder import RECORD
     from jaxdist.run.reports.tail_metrics import distinct
-    from jaxdist.storage import paths
 
     folders: dict[Path, Path | None] = {}
     for path in arguments:

@@ -10,7 +10,8 @@ import runs
 
 import jaxdist as jd
 from jaxdist.algorithms.base import bytes_sent
-from jaxdist.run.reports import comparison, network_time
+from jaxdist.run.reports import comparison, figures, network_time
+from jaxdist.run.reports.seeds import Group
 from jaxdist.run.sent_bytes import counted
 from jaxdist.simulation.network import PRESETS
 
@@ -84,5 +85,6 @@ def test_bytes_that_can_not_be_known_enter_no_comparison(tmp_path):
     head, _, mine = comparison.table(compared).splitlines()
     assert "bytes per worker" in head
     assert mine.split()[-2] == "-"
-    comparison.draw(compared, tmp_path / "comparison.svg")
-    assert "bytes sent" not in (tmp_path / "comparison.svg").read_text()
+    groups = [Group(name, (run,)) for name, run in compared.items()]
+    assert figures.overview(groups)[1] == {"step": "steps"}
+    assert figures.overview(groups[:1])[1]["bytes_sent"] == "bytes sent per worker"

@@ -1,21 +1,16 @@
-"""Compares runs: a table of final metrics with the best marked, and plots of losses and metrics."""
+"""Compares runs: a table of final metrics with the best marked, and their spread over seeds."""
 
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from pathlib import Path
-from typing import Any, BinaryIO, NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
-from matplotlib.figure import Figure
 
 from jaxdist.run.record.run_folder import DIVERGED
-from jaxdist.run.reports.plots import draw_losses, label_of, literal
 from jaxdist.storage.metric_lines import as_text, better_of, metric_names, worst_of
 from jaxdist.supervise.goodput import Goodput
 from jaxdist.supervise.terminal import printable
 from jaxdist.text_tables import aligned
-
-MOST = 6  # metrics in a plot
 
 
 class Run(NamedTuple):
@@ -40,6 +35,17 @@ def final_values(run: Run) -> dict[str, float]:
     return {key: math.nan if key == "loss" or "/" in key else x for key, x in last.items()}
 
 
+def deviation(values: Sequence[float]) -> float:
+    """The standard deviation of a sample; 0 if its values differ only by the rounding of float32.
+
+    >>> deviation([0.97, 0.9700001]), deviation([10**9, 10**9 + 1, 10**9 + 2]), deviation([3.0])
+    (0.0, 1.0, 0.0)
+    """
+    spread = float(np.std(values, ddof=1)) if len(values) > 1 else 0.0
+    is_exact = all(float(value).is_integer() for value in values)
+    return 0.0 if not is_exact and spread < 1e-6 * abs(values[0]) else spread
+
+
 def spread(values: Sequence[float], *, form: Callable[[float], str] = as_text) -> str:
     """The mean, written by `form`, and the standard deviation.
 
@@ -49,9 +55,10 @@ def spread(values: Sequence[float], *, form: Callable[[float], str] = as_text) -
     mean = form(float(np.mean(values)))
     if len(values) < 2:
         return mean
-    # Of equal values NumPy's standard deviation may be 1e-16.
-    deviation = float(np.std(values, ddof=1)) if min(values) != max(values) else 0.0
-    return f"{mean} ± {format(deviation, ',.0f' if deviation >= 100 else '.2g')}"
+    size = deviation(values)
+    text = format(size, ",.0f" if size >= 99.5 else ".2g")
+    # Far below the last digit of the mean.
+    return f"{mean} ± {0 if 'e' in text and {*map(form, values)} == {mean} else text}"
 
 
 def table(runs: Mapping[str, Run]) -> str:
@@ -99,45 +106,6 @@ def table(runs: Mapping[str, Run]) -> str:
         rows.append([name, *map(str.__add__, cells, stars)])
     rows = [[printable(cell) for cell in row] for row in rows]
     return aligned(rows, numbers=range(1, len(rows[0])))
-
-
-def draw(runs: Mapping[str, Run], file: Path | BinaryIO) -> None:
-    """Plots the loss and the metrics of several runs, one row each, against steps.
-
-    They are also plotted against bytes sent and simulated seconds, if these are known of all runs.
-
-    Args:
-      runs: by name.
-      file: the output, a .png or .svg, or an open file for a PNG.
-    """
-    lasts = [final_values(run) for run in runs.values()]
-    words = {"bytes_sent": "bytes sent per worker", "simulated_seconds": "simulated seconds"}
-    known = {cost: word for cost, word in words.items() if all(cost in last for last in lasts)}
-    costs = {"step": "step", **known}
-    metrics = metric_names(lasts)
-    rows = 1 + min(len(metrics), MOST)
-    figure = Figure(figsize=(4.2 * len(costs) + 1, 3.2 * rows), layout="constrained")
-    grid = figure.subplots(rows, len(costs), squeeze=False)
-    for axes, (cost, word) in zip(grid[0], costs.items(), strict=True):
-        draw_losses(axes, {name: run.lines for name, run in runs.items()}, against=cost)
-        axes.set(xlabel=word)
-    for row, metric in zip(grid[1:], metrics, strict=False):
-        for axes, (cost, word) in zip(row, costs.items(), strict=True):
-            for name, run in runs.items():
-                # A resumed run may have gained or lost its simulated clock.
-                seen = [m for m in run.lines if cost in m and metric in m]
-                xs, ys = [m[cost] for m in seen], [m[metric] for m in seen]
-                axes.plot(xs, ys, marker=".", label=literal(name))
-            axes.set(
-                xlabel=word, ylabel=literal(label_of(metric, direction(metric, runs.values())))
-            )
-            axes.grid(alpha=0.3)
-    handles, labels = grid[0][0].get_legend_handles_labels()
-    figure.legend(handles, labels, loc="outside upper left", fontsize="small")
-    if len(metrics) > MOST:
-        hidden = literal(", ".join(metrics[MOST:]))
-        figure.supxlabel(f"not drawn: {hidden}", fontsize="small")
-    figure.savefig(file, dpi=120)
 
 
 def direction(metric: str, runs: Iterable[Run]) -> str:

@@ -44,8 +44,7 @@ def draw_run(
     rows = -(-count // columns)
     figure = Figure(figsize=(4.5 * columns, 3.3 * rows + 0.3), layout="constrained")
     first, *others = figure.subplots(rows, columns, squeeze=False).ravel()
-    draw_losses(first, {"": lines}, against="step")
-    first.set(xlabel="step")
+    _draw_loss(first, lines)
     for axes, metric in zip(others, panels, strict=False):
         of_metric = [name for name in names if name.split("/", 1)[1] == metric]
         for name in of_metric:
@@ -78,24 +77,12 @@ def _draw_metric(axes: Any, lines: Sequence[Mapping[str, Any]], name: str) -> No
             color = drawn.get_color()
 
 
-def draw_losses(
-    axes: Any, runs: Mapping[str, Sequence[Mapping[str, Any]]], *, against: str
-) -> None:
-    """Plots losses, on a logarithmic axis if all are positive and differ by more than a factor of two.
-
-    Args:
-      axes: of matplotlib.
-      runs: the lines of each run, by name.
-      against: the field on the x-axis; lines without it are skipped.
-    """
-    losses = []
-    for name, lines in runs.items():
-        seen = [line for line in lines if against in line]
-        ys = [line["loss"] for line in seen]
-        axes.plot([line[against] for line in seen], ys, linewidth=0.8, label=literal(name))
-        losses += ys
+def _draw_loss(axes: Any, lines: Sequence[Mapping[str, Any]]) -> None:
+    """Plots the loss, on a logarithmic axis if it is positive and changes by more than a factor of two."""
+    losses = [line["loss"] for line in lines]
+    axes.plot([line["step"] for line in lines], losses, linewidth=0.8)
     wide = losses and min(losses) > 0 and max(losses) > 2 * min(losses)
-    axes.set(ylabel="loss, mean over workers", yscale="log" if wide else "linear")
+    axes.set(xlabel="step", ylabel="loss, mean over workers", yscale="log" if wide else "linear")
 
 
 def label_of(metric: str, end: str) -> str:

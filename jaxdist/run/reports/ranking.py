@@ -3,17 +3,18 @@
 import csv
 import io
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
 
 from jaxdist.errors import Refused
-from jaxdist.run.reports.comparison import Run, direction, final_values, spread
+from jaxdist.run.reports.comparison import Run, deviation, direction, final_values, spread
 from jaxdist.run.reports.seeds import Group
 from jaxdist.storage.metric_lines import Target, as_text, metric_names, read_target
 from jaxdist.supervise.goodput import TRAINING
 from jaxdist.supervise.terminal import printable
+from jaxdist.text_tables import aligned
 
 Form = Callable[[float], str]
 # A spreadsheet takes a text for a formula if it begins with one of these letters.
@@ -40,11 +41,13 @@ class Table(NamedTuple):
       heads: of the columns after the name.
       forms: how the numbers of each column are written.
       rows: for each group its number, and for each column the values over the seeds.
+      ends: by the head of a column, whether higher or lower values are better.
     """
 
     heads: list[str]
     forms: list[Form]
     rows: list[tuple[int, list[list[float]]]]
+    ends: Mapping[str, str]
 
 
 def target(text: str, groups: Sequence[Group]) -> Target:
@@ -73,7 +76,13 @@ def runs_of(groups: Sequence[Group]) -> list[Run]:
     return [run for group in groups for run in group.runs]
 
 
-def ranked(groups: Sequence[Group], goal: Target | None = None) -> Table:
+def ranked(
+    groups: Sequence[Group],
+    goal: Target | None = None,
+    *,
+    metrics: Sequence[str] = (),
+    costs: Collection[str] = (),
+) -> Table:
     """The table of some groups.
 
     With a target, groups that reach it with more of their seeds come first, then those with fewer steps.
@@ -82,44 +91,49 @@ def ranked(groups: Sequence[Group], goal: Target | None = None) -> Table:
     Args:
       groups: the result of `seeds.grouped`.
       goal: the result of `target`.
+      metrics: those to show; none: all.
+      costs: the fields of those to show; none: all.
     """
     lasts = [[final_values(run) for run in group.runs] for group in groups]
-    metrics = [*metric_names(last for values in lasts for last in values), "loss"]
+    metrics = metrics or [*metric_names(last for values in lasts for last in values), "loss"]
+    shown = [cost for cost in COSTS if not costs or cost[0] in costs]
     counts: dict[str, list[list[float]]] = {"runs": [[len(values)] for values in lasts]}
     if goal:
         ends = [
             [*filter(None, (goal.first_line(run.lines) for run in group.runs))] for group in groups
         ]
         counts["reached by"] = [[len(lines)] for lines in ends]
-        costs = {
+        spent = {
             (word if word.endswith("%") else f"{word} to {goal.value:g}"): (
                 form,
                 _where_all(_values(ends, key), lasts),
             )
-            for key, word, form in COSTS
+            for key, word, form in shown
         }
-        metrics = [goal.metric, *(name for name in metrics if name != goal.metric)]
-        finals = {f"last {name}": (as_text, _values(lasts, name)) for name in metrics}
+        heads = {f"last {name}": name for name in (goal.metric, *metrics)}
         steps = _values(ends, "step")
         keys = [(-len(steps[i]) / len(lasts[i]), mean(steps[i])) for i in range(len(groups))]
     else:
-        costs = {word: (form, _values(lasts, key)) for key, word, form in COSTS}
-        finals = {name: (as_text, _values(lasts, name)) for name in metrics}
+        spent = {word: (form, _values(lasts, key)) for key, word, form in shown}
+        heads = {name: name for name in metrics}
         sign = {"higher": -1, "lower": 1, "": 0}[direction(metrics[0], runs_of(groups))]
         keys = [(0.0, sign * mean(values)) for values in _values(lasts, metrics[0])]
+    finals = {head: (as_text, _values(lasts, name)) for head, name in heads.items()}
     columns = {head: ("{:.0f}".format, cells) for head, cells in counts.items()}
-    columns |= {**costs, **finals} if goal else {**finals, **costs}
-    columns["training % of wall time"] = (
-        "{:.1f}".format,
-        [
-            [100 * run.time.shares.get(TRAINING, 0.0) for run in group.runs if run.time]
-            for group in groups
-        ],
-    )
+    columns |= {**spent, **finals} if goal else {**finals, **spent}
+    if not costs:
+        columns["training % of wall time"] = (
+            "{:.1f}".format,
+            [
+                [100 * run.time.shares.get(TRAINING, 0.0) for run in group.runs if run.time]
+                for group in groups
+            ],
+        )
     columns = {head: column for head, column in columns.items() if any(column[1])}
     order = sorted(range(len(groups)), key=lambda i: [math.inf if x != x else x for x in keys[i]])
     rows = [(i, [cells[i] for _, cells in columns.values()]) for i in order]
-    return Table([*columns], [form for form, _ in columns.values()], rows)
+    better = {head: direction(name, runs_of(groups)) for head, name in heads.items()}
+    return Table([*columns], [form for form, _ in columns.values()], rows, better)
 
 
 def _values(lines: Sequence[Sequence[Mapping[str, Any]]], key: str) -> list[list[float]]:
@@ -146,7 +160,7 @@ def cell(values: Sequence[float], form: Form) -> str:
 
 
 def as_csv(table: Table, names: Sequence[str]) -> str:
-    """The table with the mean and the standard deviation of each column, in full precision.
+    """The table with the mean and the standard deviation of each column, without the noise of rounding.
 
     Args:
       table: the result of `ranked`.
@@ -163,9 +177,9 @@ def as_csv(table: Table, names: Sequence[str]) -> str:
     for group, cells in table.rows:
         row = [_no_formula(names[group])]
         for values, more in zip(cells, wide, strict=True):
-            row.append(_exact(mean(values)) if values else "")
+            row.append(_exact(float(f"{mean(values):.14g}")) if values else "")
             if more:
-                row.append(_exact(float(np.std(values, ddof=1))) if len(values) > 1 else "")
+                row.append(_exact(deviation(values)) if len(values) > 1 else "")
         writer.writerow(row)
     return file.getvalue()
 
@@ -186,6 +200,13 @@ def _exact(value: float) -> str:
     ('3', '0.1')
     """
     return repr(value).removesuffix(".0")
+
+
+def as_plain_text(table: Table, names: Sequence[str]) -> str:
+    """The table for a terminal; see `as_csv`."""
+    rows = [[names[group], *map(cell, cells, table.forms)] for group, cells in table.rows]
+    rows = [[*map(printable, row)] for row in (["run", *table.heads], *rows)]
+    return aligned(rows, numbers=range(1, len(rows[0])))
 
 
 def as_markdown(table: Table, names: Sequence[str]) -> str:

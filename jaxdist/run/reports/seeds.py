@@ -80,10 +80,18 @@ def _other_seed(a: Mapping[str, Any], b: Mapping[str, Any]) -> bool:
 
 
 def _short_names(paths: Sequence[str]) -> dict[str, str]:
-    """The paths without the folders that all of them share."""
+    """The paths without the folders that all of them share, nor those of the user above a run or a sweep."""
     parts = [path.rstrip("/").split("/") for path in paths]
     shared = _shared([folders[:-1] for folders in parts])
-    return {path: "/".join(names[shared:]) for path, names in zip(paths, parts, strict=True)}
+    below = [names[shared:] for names in parts]
+
+    def short(path: str, names: list[str]) -> str:
+        for size in range(1 + ("=" in names[-1]), len(names)) if path.startswith("/") else ():
+            if sum(other[-size:] == names[-size:] for other in below) == 1:
+                return "/".join(names[-size:])
+        return "/".join(names)
+
+    return dict(zip(paths, map(short, paths, below), strict=True))
 
 
 def labels(names: Sequence[str]) -> list[str]:

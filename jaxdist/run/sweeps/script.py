@@ -1,6 +1,5 @@
 """`jd.sweep`: trains an experiment of a script or a notebook with several values and seeds."""
 
-import io
 import os
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -42,15 +41,14 @@ class Sweep(NamedTuple):
     def __str__(self) -> str:
         return self.table
 
-    def _repr_png_(self) -> bytes:
+    def _repr_png_(self) -> bytes | None:
         """The picture that notebooks show."""
-        from jaxdist.run.reports import comparison  # imports matplotlib when it draws
+        from jaxdist.run.reports import figures, seeds  # imports matplotlib
 
         folders = {name: self.folder / name for name in self.runs}
         runs = {name: Run(read_sample(at), read_record(at)) for name, at in folders.items()}
-        picture = io.BytesIO()
-        comparison.draw({name: run for name, run in runs.items() if run.lines}, picture)
-        return picture.getvalue()
+        groups = seeds.grouped({name: run for name, run in runs.items() if run.lines})
+        return figures.draw(groups, *figures.overview(groups)) if groups else None
 
 
 @under_any_mesh
