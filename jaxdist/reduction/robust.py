@@ -23,6 +23,8 @@ from jaxdist.arguments import check_integer, check_number
 from jaxdist.reduction.shares import Messages, Robust
 from jaxdist.worker.isolated import isolated
 
+FEW = 32  # messages
+
 
 def median() -> Robust:
     """The median of each coordinate; for an even n the mean of the two in the middle. Withstands a minority.
@@ -176,10 +178,24 @@ def clipped(norm: float, rule: Robust | None = None) -> Robust:
 def _trimmed(rows: jax.Array, weights: jax.Array, count: int) -> jax.Array:
     """The mean of each column without so many values at each end; at least one or two are left."""
     counts = (weights > 0)[:, None]
-    ordered = jnp.sort(jnp.where(counts & ~jnp.isnan(rows), rows, jnp.inf), axis=0)
+    ordered = _sorted(jnp.where(counts & ~jnp.isnan(rows), rows, jnp.inf))
     n, rank = counts.sum(), jnp.arange(len(rows))
     dropped = jnp.clip((n - 1) // 2, 0, count)
     return _weighted(ordered, ((rank >= dropped) & (rank < n - dropped)).astype(rows.dtype))
+
+
+def _sorted(rows: jax.Array) -> jax.Array:
+    """Sorts each column; few rows by comparing neighbors, as XLA sorts one column after the other."""
+    if len(rows) > FEW:
+        return jnp.sort(rows, axis=0)
+
+    def turns(_: jax.Array, rows: list[jax.Array]) -> list[jax.Array]:
+        rows = [*rows]
+        for i in (*range(0, len(rows) - 1, 2), *range(1, len(rows) - 1, 2)):
+            rows[i : i + 2] = jnp.minimum(*rows[i : i + 2]), jnp.maximum(*rows[i : i + 2])
+        return rows
+
+    return jnp.stack(jax.lax.fori_loop(0, (len(rows) + 1) // 2, turns, [*rows]))
 
 
 def _weighted(rows: jax.Array, weights: jax.Array) -> jax.Array:

@@ -51,6 +51,16 @@ def test_all_reduce_with_a_rule_equals_its_recursion(x64, rule, devices):
 
 
 @pytest.mark.medium
+@pytest.mark.parametrize("workers", [1, 7, 33])
+def test_the_median_of_any_number_of_workers_is_that_of_numpy(workers):
+    algorithm = jd.all_reduce(optax.sgd(1.0), reducer=jd.robust.median())
+    trainer = jd.execute(algorithm, lambda x, g, key: (x @ g, {}), workers=workers, mesh=mesh_of(1))
+    messages = np.random.default_rng(0).normal(size=(workers, 500)).astype(np.float32)
+    state, _ = trainer.step(trainer.init(jnp.zeros(500)), messages)
+    np.testing.assert_array_equal(trainer.readout(state), -np.median(messages, axis=0))
+
+
+@pytest.mark.medium
 def test_multi_krum_averages_the_best_messages(x64):
     ours, theirs = both("krum", selected=3)
     assert_follows(jd.all_reduce(SGD, reducer=ours), "all_reduce", mean=theirs)
