@@ -37,9 +37,9 @@ PACKAGES: dict[str, str] = {
     "tasks": "errors lazy_names arguments execution",
     "run": "errors any_mesh text_tables keys arguments reading topology worker simulation compress reduction "
     "algorithms execution audit plan data tasks storage supervise processes checkpoint joint",
-    "fields": "errors arguments storage reading algorithms models data processes tasks",
+    "fields": "errors text_tables arguments storage reading algorithms models data processes tasks",
     "templates": "",
-    "cli": "errors topology execution audit plan data storage supervise processes run",
+    "cli": "errors topology execution audit plan data tasks storage supervise processes run",
     "__main__": "cli",
 }
 
@@ -66,6 +66,7 @@ PARTS: dict[str, dict[str, str]] = {
         "fields.sentiment": "fields.tables fields.text",
         "fields.translation": "fields.tables fields.text",
         "fields.speech": "fields.text",
+        "fields.predictions": "fields.pictures fields.tables fields.text fields.translation fields.speech",
     },
 }
 

@@ -3,9 +3,9 @@
 from pathlib import Path
 from typing import Annotated
 
-from jaxdist.cli import printing
-from jaxdist.cli.types import FOLDER_OR_URL
-from jaxdist.supervise import watchdog
+from jaxdist.cli import predict, printing
+from jaxdist.cli.types import FILE, FOLDER_OR_URL
+from jaxdist.supervise import status, terminal, watchdog
 
 
 def run(
@@ -14,6 +14,13 @@ def run(
     *,
     workdir: Annotated[Path | None, FOLDER_OR_URL] = None,
     config: str | None = None,
+    file: Annotated[Path | None, FILE] = None,
+    threshold: float = 0.5,
+    worker: str | None = None,
+    column: str | None = None,
+    language: str | None = None,
+    encoding: str | None = None,
+    sheet: str | None = None,
 ) -> None:
     """Evaluate the newest checkpoint of a run.
 
@@ -21,13 +28,39 @@ def run(
       run_folder: the run's folder
       workdir: another way to write the run's folder
       config: the run's config; needed if it has changed, or if another user created the run
+      file: evaluate on this in place of the run's test data: a table with the label, a folder of pictures
+        with one for each class, or of sounds with 1.txt beside 1.wav
+      threshold: with --file, as for jaxdist predict
+      worker: likewise
+      column: likewise
+      language: likewise
+      encoding: likewise
+      sheet: likewise
     """
     folder = printing.run_of(run_folder, workdir, "jaxdist eval WORKDIR")
+    options = {"column": column, "language": language, "encoding": encoding, "sheet": sheet}
+    if file is not None:
+        for line in predict.results(folder, file, threshold, worker, judged=True, **options).judged(
+            threshold
+        ):
+            print(terminal.printable(line))
+        return
+    if threshold != 0.5 or any((worker, *options.values())):
+        printing.refuse(
+            "these options are for new data: write jaxdist eval WORKDIR --file july.xlsx"
+        )
     # Says what takes long, as a download does.
     with printing.tracebacks_kept(folder), watchdog.watching(lambda: (0, 1)) as watch:
         from jaxdist.run import restored
         from jaxdist.run.loop.evaluate import evaluator_of
 
+        if config is None and (line := restored.recorded_evaluation(folder)):
+            print(
+                "recorded by jd.train; to evaluate anew, write --config FILE with the same experiment"
+            )
+            printing.row("step", f"{line['step']} of {status.steps_of(folder)}")
+            printing.rows(line)
+            return
         watch.enter("restore", 0)
         saved = restored.restore(folder, config=config, say=print)
         watch.enter("evaluate", saved.step)

@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from jaxdist.fields.pictures.mnist_task import mnist as mnist
     from jaxdist.fields.pictures.photographs_task import photographs as photographs
     from jaxdist.fields.pictures.tfds_images_task import tfds_images as tfds_images
+    from jaxdist.fields.predictions.predicting import predict_file as predict_file
     from jaxdist.fields.recommendation.clicks_task import clicks as clicks
     from jaxdist.fields.recommendation.ratings_task import ratings as ratings
     from jaxdist.fields.sentiment.sentiment_task import rate_texts as rate_texts

@@ -123,6 +123,10 @@ class Task(NamedTuple):
         and `model/model.json` of the run has them all.
       personal: entries that each worker trains for itself; see `jd.execute`. Evaluations `per_worker` use
         each worker's own model, all others the mean. `jd.load_model(folder, worker=...)` loads that of one.
+      report: `report(params_of)` -> what the first process says of the model at the end of a run: a dict with
+        a `"text"`, which is printed, and a `"picture"`, as in `samples`; saved in `quality/`, and shown in
+        `report.html`. `params_of(worker)` is the readout, with `personal` that worker's own model, and None
+        for a worker of another job. For small models: the process holds all of it.
 
     Example:
       A linear regression, with the loss as its metric.
@@ -154,6 +158,7 @@ class Task(NamedTuple):
     average_mutable: bool = False
     read: Sequence[str] = ()
     personal: Collection[str] = ()
+    report: Callable[[Callable[[int], Params]], Mapping[str, Any]] | None = None
 
     @property
     def untrained(self) -> Untrained:

@@ -109,7 +109,7 @@ def load_unlabelled(folder: str | os.PathLike[str]) -> Mapping[str, ImageFiles]:
     root = home.expanded(os.fspath(folder))
     if not root.is_dir():
         raise Refused(f"{root} is no folder; write the folder of your pictures")
-    files = [path[len(str(root)) + 1 :] for path in _files(root) if decoding.is_picture(path)]
+    files = [path[len(str(root)) + 1 :] for path in files_below(root) if decoding.is_picture(path)]
     _check_decoders(root, files)
     listed = ImageFiles(root, files, np.zeros(len(files), np.int32), ["picture"])
     held_out = split.held_out(listed.labels, one_in=5, seed=0)
@@ -147,7 +147,7 @@ def _listed(folder: Path, classes: Sequence[str] | None) -> ImageFiles:
     subfolders = _subfolders(folder)
     for place in subfolders:
         pictures = []
-        for path in _files(place):
+        for path in files_below(place):
             file = place.name + path[len(str(place)) :]  # os.path.relpath takes much longer
             (pictures if decoding.is_picture(path) else others).append(file)
         if not pictures:
@@ -204,7 +204,7 @@ def _subfolders(folder: Path) -> list[Path]:
         _refuse(error)
 
 
-def _files(folder: Path) -> Iterator[str]:
+def files_below(folder: Path) -> Iterator[str]:
     """The files below a folder in a fixed order, also those behind links."""
     for place, inside, files in os.walk(folder, onerror=_refuse, followlinks=True):
         inside[:] = sorted(filter(_is_visible, inside))

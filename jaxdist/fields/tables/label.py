@@ -41,9 +41,8 @@ class Label(NamedTuple):
         values = np.asarray(outputs, np.float64)
         if not self.classes:
             return [{self.name: float(f"{value:.6g}")} for value in values.tolist()]
-        logits = values if values.ndim == 2 else np.stack([np.zeros_like(values), values], -1)
-        odds = np.exp(logits - logits.max(-1, keepdims=True))
-        best, shares = odds.argmax(-1).tolist(), (1 / odds.sum(-1)).tolist()
+        each = probabilities(values)
+        best, shares = each.argmax(-1).tolist(), each.max(-1).tolist()
         return [
             {self.name: self.classes[i], "probability": round(share, 3)}
             for i, share in zip(best, shares, strict=True)
@@ -57,6 +56,14 @@ class Label(NamedTuple):
     def from_json(cls, made: Mapping[str, Any]) -> "Label":
         """Reads what `to_json` has written."""
         return cls(**{**made, "classes": tuple(made["classes"])})
+
+
+def probabilities(outputs: Any) -> np.ndarray:
+    """The probability of each class, `[rows, classes]`, from logits or the log-odds of the second of two."""
+    values = np.asarray(outputs, np.float64)
+    logits = values if values.ndim == 2 else np.stack([np.zeros_like(values), values], -1)
+    odds = np.exp(logits - logits.max(-1, keepdims=True))
+    return odds / odds.sum(-1, keepdims=True)
 
 
 def summary(cells: Cells, rows: np.ndarray) -> dict[str, Any]:

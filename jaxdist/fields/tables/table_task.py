@@ -15,10 +15,17 @@ from jaxdist import data
 from jaxdist.arguments import check_count
 from jaxdist.errors import Refused
 from jaxdist.fields.tables import dataset
-from jaxdist.fields.tables.binary_classifier import Params, binary_losses, model, weighted_stream
+from jaxdist.fields.tables.binary_classifier import (
+    Model,
+    Params,
+    binary_losses,
+    model,
+    weighted_stream,
+)
 from jaxdist.fields.tables.columns import Columns
 from jaxdist.fields.tables.dataset import Dataset, Options
 from jaxdist.fields.tables.label import Label
+from jaxdist.fields.tables.report import report
 from jaxdist.processes import coordinator
 from jaxdist.tasks import evaluation
 from jaxdist.tasks.base import Evaluation, Task
@@ -46,6 +53,7 @@ def table(
     seed: int = 0,
     personal: bool = False,
     trained: Any = None,
+    class_weights: bool = False,
 ) -> Task:
     """Predicts a column of a table from the others: classes, or a number.
 
@@ -59,7 +67,8 @@ def table(
 
     The evaluation `test` has for two classes the metrics of `jd.tasks.evaluation.binary`, for more `accuracy`
     and `log_loss`, and for a number `mean_absolute_error`, `rmse` and `r2`; with `by` the first of them for
-    each worker by its name, too.
+    each worker by its name, too. At its end a run compares the model with the most frequent class or the
+    mean, and with one pooled linear model, and says which columns count.
 
     **What leaves a site.** With `files_of_process` every process reads its own files. It tells the others the
     names and units of its columns, their means, deviations and texts where five or more training rows have
@@ -95,6 +104,8 @@ def table(
         intercept. Test rows are predicted by their worker's: `jd.load_model("runs/table", worker="north")`.
       trained: a model of `jd.load_model`, for a new site: only a head is trained, from that of the model.
         Inputs, classes and layers are those of the model.
+      class_weights: whether each class counts the same in the loss, however rare. Probabilities are then
+        those of a world in which all classes are equally frequent.
 
     Returns:
       A `Task`. Batches are `features`, float32 [workers, batch_size, inputs], `label` and `weight`. `predict`
@@ -141,35 +152,70 @@ def table(
         _check_sites(loaded.sites, names, batch_size)
         stream = data.ProcessLocal(stream, workers=len(names))
     goal = _goal(loaded.label)
-    if trained is not None:
-        hidden = [len(trained.params[f"Dense_{i}"]["bias"]) for i in range(len(trained.params) - 1)]
-    head, body = _head_and_body(len(hidden))
-    fitted = model(
-        len(loaded.columns.names), goal.outputs, goal.losses, hidden=hidden, penalty=penalty
+    weights = (
+        _class_weights(loaded, _exchange if apart else dataset.alone) if class_weights else None
     )
+    fitted, (head, body) = _model(loaded, goal, weights, trained, hidden=hidden, penalty=penalty)
 
     def predict(params: Params, features: Any) -> jax.Array:
         return goal.predict(fitted.outputs(params, features))
 
     first = process * len(loaded.shares.names) if apart else None
     test_examples = _test_examples(loaded, examples, first or 0)
+    about = {"columns": loaded.columns.to_json(), "label": loaded.label.to_json(), "workers": names}
     return Task(
-        init=fitted.init if trained is None else lambda key: trained.params,
+        init=fitted.init,
         loss_fn=fitted.loss_fn,
         stream=stream,
         evaluations={"test": goal.evaluation(predict, test_examples, names, first)},
         check=partial(data.check_batch, classes=len(loaded.label.classes) or None),
         predict=predict,
         example=loaded.features[:1],
-        metadata={
-            "columns": loaded.columns.to_json(),
-            "label": loaded.label.to_json(),
-            "workers": names,
-        },
+        metadata=about | ({"heads_by": by} if personal else {}),
         read=loaded.lines,
         frozen=() if trained is None else body,
         personal=head if personal else (),
+        report=partial(report, loaded, predict, penalty=penalty, class_weights=weights),
     )
+
+
+def _model(
+    loaded: Dataset,
+    goal: "_Goal",
+    weights: np.ndarray | None,
+    trained: Any,
+    *,
+    hidden: Sequence[int],
+    penalty: float,
+) -> tuple[Model, tuple[tuple[str, ...], tuple[str, ...]]]:
+    """The model of a table, and the names of its head and its body."""
+
+    def losses(outputs: jax.Array, targets: jax.Array) -> jax.Array:
+        each = goal.losses(outputs, targets)
+        return each if weights is None else each * jnp.asarray(weights, each.dtype)[targets]
+
+    if trained is not None:
+        hidden = [len(trained.params[f"Dense_{i}"]["bias"]) for i in range(len(trained.params) - 1)]
+    drawn = model(len(loaded.columns.names), goal.outputs, losses, hidden=hidden, penalty=penalty)
+
+    def init(key: jax.Array) -> Params:
+        if trained is not None:
+            return trained.params
+        # Random weights would only have to be unlearned by a linear model.
+        return drawn.init(key) if hidden else optax.tree.zeros_like(drawn.init(key))
+
+    return drawn._replace(init=init), _head_and_body(len(hidden))
+
+
+def _class_weights(loaded: Dataset, exchange: dataset.Exchange) -> np.ndarray:
+    """The weight of each class, by which all count the same in the training rows of all processes."""
+    if not loaded.label.classes:
+        raise Refused(f"class_weights=True, but {loaded.label.name} is a number; leave it out")
+    mine = np.bincount(
+        loaded.targets[np.concatenate(loaded.shares.train)], minlength=len(loaded.label.classes)
+    )
+    counts = np.sum(exchange("rows of classes", mine.tolist()), axis=0)
+    return counts.sum() / np.count_nonzero(counts) / np.maximum(counts, 1)
 
 
 def _check_workers(by: str | None, workers: int | None, *, heads: bool) -> None:

@@ -10,13 +10,16 @@ import jax
 
 from jaxdist.errors import Refused
 from jaxdist.execution.nnx_modules import Structure, of_model, structure_of
+from jaxdist.processes.global_arrays import whole_array
 from jaxdist.run.evaluation_checks import directions
 from jaxdist.run.exported_model import load_model
 from jaxdist.run.loop import samples
 from jaxdist.run.loop.preparing import Say, Start
+from jaxdist.run.reports.quality_section import QUALITY
 from jaxdist.run.reports.sample import read_sample
 from jaxdist.storage import paths
 from jaxdist.storage.metric_lines import may_be_evaluated, stream_metrics
+from jaxdist.supervise.terminal import printable
 
 PLOT = "run.png"  # in the run's folder
 
@@ -84,7 +87,7 @@ def finish_run(
 
         better = directions(experiment.task.evaluations)
         try:
-            plots.draw_run(lines, folder / PLOT, title=str(config.path or folder), better=better)
+            plots.draw_run(lines, folder / PLOT, title=(config.path or folder).name, better=better)
         except OSError as error:  # not a reason to fail the run
             say(f"{PLOT} was not drawn: {error}")
     if finished and experiment.task.samples is not None:
@@ -97,7 +100,30 @@ def finish_run(
                 samples.write_samples(made, folder / "samples")
             except (Refused, OSError) as error:  # the run is complete, and stays so
                 say(f"the samples were not saved: {error}")
+    if finished and draw and experiment.task.report is not None:
+        _report(start, state, say)
     evaluated = deque(stream_metrics(folder, wanted=may_be_evaluated), maxlen=1)
     last = evaluated.pop() if evaluated else {}
     module = structure_of(jax.eval_shape(start.trainer.programs.readout, state))
     return Outcome(step, finished, last, folder, module)
+
+
+def _report(start: Start, state: Any, say: Say) -> None:
+    """Says and saves what the task says of the trained model; all processes gather it."""
+    task, trainer = start.config.experiment.task, start.trainer
+    assert task.report is not None
+    read = trainer.evaluated_at if task.personal else trainer.readout
+    params = jax.tree.map(whole_array, read(state))
+
+    def params_of(worker: int) -> Any:
+        if not 0 <= (row := worker - trainer.spec.first) < trainer.workers:
+            return None
+        return jax.tree.map(lambda x: x[row], params) if task.personal else params
+
+    if jax.process_index() == 0 and (made := task.report(params_of)):
+        for line in made["text"].splitlines():
+            say(printable(line))
+        try:
+            samples.write_samples(made, start.folder / QUALITY)
+        except (Refused, OSError) as error:  # the run is complete, and stays so
+            say(f"{QUALITY} was not saved: {error}")

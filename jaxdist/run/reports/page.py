@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from jaxdist.run.reports import network_time, ranking, svg_curves, time_table
+from jaxdist.run.reports import network_time, quality_section, ranking, svg_curves, time_table
 from jaxdist.run.reports.comparison import Run, direction
 from jaxdist.run.reports.plots import label_of
 from jaxdist.run.reports.seeds import Curve, Group, curve, grouped, labels
@@ -88,8 +88,14 @@ def texts(
     )
     table, names = table._replace(rows=rows), [group.name for group in groups]
     caption = f"Costs until {goal}" if goal else "Last values"
+    folders = {id(run): folder for folder, run in runs.items()}
+    quality = quality_section.section(
+        {i: (x.name, folders[id(x.runs[0])]) for i, x in enumerate(groups)}
+    )
     return {
-        "report.html": page(groups, table, costs, caption=caption, version=version),
+        "report.html": page(
+            groups, table, costs, caption=caption, version=version, quality=quality
+        ),
         "report.csv": ranking.as_csv(table, names),
         "report.md": ranking.as_markdown(table, names),
     }
@@ -104,7 +110,7 @@ def policy(version: str = "") -> str:
     script = _template().split("<script>")[1].split("</script>")[0]
     digest = base64.b64encode(hashlib.sha256(script.encode()).digest()).decode()
     ask = "; connect-src 'self'" if version else ""
-    return f"default-src 'none'; style-src 'unsafe-inline'; script-src 'sha256-{digest}'{ask}"
+    return f"default-src 'none'; img-src data:; style-src 'unsafe-inline'; script-src 'sha256-{digest}'{ask}"
 
 
 def _template() -> str:
@@ -118,6 +124,7 @@ def page(
     *,
     caption: str,
     version: str = "",
+    quality: str = "",
 ) -> str:
     """The text of report.html.
 
@@ -128,6 +135,7 @@ def page(
       caption: of the table.
       version: of a page that a server makes anew while runs go on. The page then asks for the ETag of its
         address every few seconds, and is loaded again if that is another one. Empty for a file.
+      quality: see `quality_section.section`.
     """
     lines = [line for group in groups for run in group.runs for line in run.lines]
     of_workers = [name for name in OF_WORKERS if any(name in line for line in lines)]
@@ -156,6 +164,7 @@ def page(
         caption=html.escape(caption),
         table=_table(groups, table),
         settings=_settings(groups),
+        quality=quality,
         time=time_table.section(groups),
         data=embedded({"runs": [group.name for group in groups], "metrics": numbers}),
     )

@@ -43,10 +43,14 @@ def transcripts(model: Model, files: Sequence[str | os.PathLike[str]]) -> list[s
     Raises:
       Refused: a file can not be read; the message says why.
     """
+    with ThreadPoolExecutor(THREADS) as pool:
+        return of_sounds(model, [*pool.map(partial(read, rate=model.metadata["rate"]), files)])
+
+
+def of_sounds(model: Model, sounds: Sequence[np.ndarray]) -> list[str]:
+    """What is said in sounds that were read."""
     letters, rate, seconds = (model.metadata[name] for name in ("letters", "rate", "seconds"))
     window = Window(seconds, rate)
-    with ThreadPoolExecutor(THREADS) as pool:
-        sounds = [*pool.map(partial(_read, rate=rate), files)]
     parts = [(i, part) for i, sound in enumerate(sounds) for part in pieces(sound, window)]
     sizes = np.array([-(-len(part) * FRAMES // rate) + 1 for _, part in parts], np.int64)
     windows = packed(sizes, window.frames)
@@ -87,7 +91,8 @@ def pieces(sound: np.ndarray, window: Window) -> list[np.ndarray]:
     return [*made, sound] if len(sound) else made
 
 
-def _read(file: str | os.PathLike[str], *, rate: int) -> np.ndarray:
+def read(file: str | os.PathLike[str], *, rate: int) -> np.ndarray:
+    """The samples of a file; refuses one that can not be read."""
     try:
         return reading.read(Path(file), rate=rate)
     except reading.Unreadable as error:

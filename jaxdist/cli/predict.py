@@ -1,0 +1,89 @@
+"""jaxdist predict: writes what a trained model says of each new row or file."""
+
+import sys
+from pathlib import Path
+from typing import Annotated, Any, Literal
+
+from jaxdist.cli import printing, table_writing
+from jaxdist.cli.types import FILE, FOLDER_OR_URL
+from jaxdist.errors import Refused
+from jaxdist.storage import paths
+from jaxdist.supervise import terminal
+
+
+def run(
+    run_folder: Annotated[Path, FOLDER_OR_URL],
+    file: Annotated[Path, FILE],
+    /,
+    *,
+    to: Annotated[Path | None, FILE] = None,
+    threshold: float = 0.5,
+    worker: str | None = None,
+    column: str | None = None,
+    language: str | None = None,
+    encoding: str | None = None,
+    sheet: str | None = None,
+    decimal: Literal[".", ","] | None = None,
+    day_first: bool | None = None,
+) -> None:
+    """Predict the rows of a table, or texts, pictures or sounds.
+
+    Args:
+      run_folder: the folder of a run, or of jaxdist export
+      file: a table; a .txt with a text in each line; a picture, a sound, or a folder of these
+      to: a .csv, .xlsx or .parquet; default FILE_predicted.csv here
+      threshold: of two classes, the probability of the second from which it is predicted
+      worker: whose head predicts all rows; default that of each row's branch
+      column: that of the texts; default the one with the most letters
+      language: into which texts are translated
+      encoding: of a text that does not tell
+      sheet: of a workbook with several
+      decimal: the mark of decimals, where neither this file nor those of the training tell
+      day_first: whether 01/02/2024 is in February, where they do not tell
+    """
+    to = to or Path(f"{file.absolute().stem}_predicted.csv")
+    write = table_writing.writer(to)
+    if to.exists() and file.exists() and to.samefile(file):
+        raise Refused(
+            f"--to {to} would replace what is predicted; write --to {to.stem}_predicted{to.suffix}"
+        )
+    printing.check_writable(to.parent)
+    options = {"column": column, "language": language, "encoding": encoding, "sheet": sheet}
+    made = results(
+        run_folder, file, threshold, worker, decimal=decimal, day_first=day_first, **options
+    )
+    with paths.explain_os_errors(to.parent, to.name):
+        paths.write(to, write(made.table(threshold)))
+    count = sum(output is not None for output in made.outputs)
+    printing.row("predicted", f"{count:,} of {len(made.outputs):,}, in {to}")
+    if odd := [i for i, problem in enumerate(made.problems) if problem]:
+        name, ids = next(iter(made.ids.items()))
+        printing.row(
+            "with a problem", f"{len(odd):,}, as {name} {ids[odd[0]]}: {made.problems[odd[0]]}"
+        )
+
+
+def results(folder: Path, file: Path, threshold: float, worker: str | None, **options: Any) -> Any:
+    """What `jd.tasks.predict_file` says of a file, by the model in a folder."""
+    if not 0 < threshold < 1:
+        raise Refused(f"--threshold {threshold:g}: expected a probability; write --threshold 0.3")
+    from jaxdist import tasks
+    from jaxdist.run.exported_model import load_model
+
+    def head_of(name: str) -> Any:
+        try:
+            return load_model(folder, step=model.step, worker=name)
+        except Refused:  # that of another job, or of an exported model: each row says so
+            return None
+
+    def progress(done: int, count: int) -> None:
+        if done % 1024 == 0:
+            terminal.say(f"{done:,} of {count:,} files", sys.stderr)
+
+    model = load_model(folder, worker=worker)
+    made = tasks.predict_file(
+        model, file, head_of=None if worker else head_of, progress=progress, **options
+    )
+    if threshold != 0.5 and len(made.label.classes) != 2:
+        raise Refused(f"--threshold {threshold:g} is for models of two classes; leave it out")
+    return made

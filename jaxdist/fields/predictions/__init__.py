@@ -1,0 +1,1 @@
+"""Predictions of a trained model for new files, and how good they are."""

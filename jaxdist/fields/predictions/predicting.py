@@ -1,0 +1,50 @@
+"""Predicts new files by whatever a model was trained for."""
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from jaxdist.errors import Refused
+from jaxdist.fields.predictions import of_files, of_rows
+from jaxdist.fields.predictions.results import Results
+from jaxdist.storage import home
+
+
+def predict_file(
+    model: Any,
+    file: Any,
+    *,
+    judged: bool = False,
+    head_of: Callable[[str], Any] | None = None,
+    progress: of_files.Progress = lambda done, count: None,
+    **options: Any,
+) -> Results:
+    """What `jaxdist predict` writes: a prediction, or why there is none, for each row or file.
+
+        rows = jd.tasks.predict_file(jd.load_model("runs/table"), "july.xlsx").table()
+
+    Args:
+      model: of `jd.load_model`, trained on `jd.tasks.table`, `sentiment`, `translation`, `image_folder` or
+        `speech`.
+      file: a table; a text with a line for each; a picture, a sound, or a folder of these.
+      judged: whether the true labels are read too, for `judged()` of the result.
+      head_of: `head_of(worker)` -> the model for the rows of a worker that has a head of its own.
+      progress: `progress(done, count)`, called while files are read.
+      options: those of `jaxdist predict`: `column`, `language`, `encoding`, `sheet`, `decimal`, `day_first`.
+
+    Raises:
+      Refused: the model is of another task, or the file can not be read or lacks a column.
+    """
+    known, path, given = model.metadata, home.expanded(str(Path(file))), of_rows.Options(**options)
+    if "columns" in known:
+        return of_rows.of_table(model, path, given, head_of=head_of, judged=judged)
+    if "inputs" in known or "subwords" in known:
+        return of_rows.of_texts(model, path, given, judged=judged)
+    if {"classes", "side", "mean"} <= {*known}:
+        return of_files.of_pictures(model, path, progress)
+    if "letters" in known:
+        return of_files.of_sounds(model, path, progress, encoding=given.encoding, judged=judged)
+    raise Refused(
+        "the model does not say how files become its inputs, as those of the configs table, sentiment, "
+        "translation, image_folder and speech do; write jd.load_model(RUN).predict(inputs)"
+    )

@@ -1,0 +1,105 @@
+"""What a model has said of each new row or file, as a table, and how good that was."""
+
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from jaxdist.errors import Refused
+from jaxdist.fields.tables import quality
+from jaxdist.fields.tables.label import Label, probabilities
+from jaxdist.reading.sheet import titles
+
+BATCH = 256
+
+
+class Results(NamedTuple):
+    """Predictions for some rows or files.
+
+    Attributes:
+      ids: columns that tell which each is.
+      problems: for each, why it has no prediction, or what else is to know; empty: nothing.
+      outputs: for each, that of the model, or a text; None: there is none.
+      label: what is predicted.
+      truth: for each, the number of its class, a number in its unit, or a text; None: not known.
+    """
+
+    ids: dict[str, list[Any]]
+    problems: list[str]
+    outputs: list[Any]
+    label: Label
+    truth: Sequence[Any] = ()
+
+    def table(self, threshold: float = 0.5) -> list[list[Any]]:
+        """A header, and a row for each: its ids, the prediction, the probability of each class, its problem.
+
+        Args:
+          threshold: of two classes, the probability of the second from which it is predicted.
+        """
+        label, known = self.label, [x for x in self.outputs if x is not None]
+        cells = [
+            [x if isinstance(x, str) else float(f"{x:.6g}")] for x in known if not label.classes
+        ]
+        if label.classes and known:
+            each = probabilities(known)
+            pairs = zip(quality.chosen(each, threshold), each.round(6).tolist(), strict=True)
+            cells = [[label.classes[i], *row] for i, row in pairs]
+        heads = [f"predicted {label.name}", *(f"probability {name}" for name in label.classes)]
+        made, empty = iter(cells), [None] * len(heads)
+        rows = zip(self.outputs, self.problems, *self.ids.values(), strict=True)
+        return [
+            titles([*self.ids, *heads, "problem"]),
+            *([*ids, *(empty if x is None else next(made)), why or None] for x, why, *ids in rows),
+        ]
+
+    def judged(self, threshold: float = 0.5) -> list[str]:
+        """Lines that say how good the predictions are whose truth is known.
+
+        Raises:
+          Refused: there is none.
+        """
+        pairs = [
+            pair
+            for pair in zip(self.outputs, self.truth, strict=False)
+            if all(x is not None for x in pair)
+        ]
+        if not pairs:
+            raise Refused(
+                f"none of {len(self.outputs):,} has a {self.label.name} to compare its prediction with"
+            )
+        outputs, truth = zip(*pairs, strict=True)
+        left = len(self.outputs) - len(pairs)
+        lines = [f"{left:,} without a prediction or a known {self.label.name} are left out"] * bool(
+            left
+        )
+        if isinstance(outputs[0], str):
+            return [*lines, _error_rates(truth, outputs)]
+        predicted = probabilities(outputs) if self.label.classes else np.array(outputs, np.float64)
+        each = {
+            quality.MODEL: predicted,
+            **quality.constant(self.label, np.array(truth), len(truth)),
+        }
+        return [*lines, *quality.Quality(self.label, np.array(truth), each, threshold).lines()]
+
+
+def _error_rates(truth: Sequence[str], texts: Sequence[str]) -> str:
+    try:
+        import jiwer
+    except ModuleNotFoundError:
+        raise Refused("errors of texts are counted by jiwer; write pip install jiwer") from None
+    letters, words = (rate([*truth], [*texts]) for rate in (jiwer.cer, jiwer.wer))
+    return f"{len(truth):,} texts: character error rate {letters:.4g}, word error rate {words:.4g}"
+
+
+def outputs_of(model: Any, inputs: np.ndarray) -> list[Any]:
+    """The output of a model for each input; one size of batches is compiled."""
+    size, outputs = min(BATCH, len(inputs)), []
+    for begin in range(0, len(inputs), max(size, 1)):
+        rows = np.arange(begin, begin + size).clip(max=len(inputs) - 1)
+        outputs += [*np.asarray(model.predict(inputs[rows]), np.float64)]
+    return outputs[: len(inputs)]
+
+
+def spread(values: Sequence[Any], rows: Sequence[int], count: int) -> list[Any]:
+    """A list with the values at these places, and None at all others."""
+    return [*map(dict(zip(rows, values, strict=True)).get, range(count))]

@@ -1,0 +1,234 @@
+"""`jaxdist predict` and `jaxdist eval --file`: every row or file is in the result."""
+
+import csv
+import datetime
+import types
+
+import numpy as np
+import openpyxl
+import optax
+import pytest
+import soundfile
+from PIL import Image
+from pyarrow import parquet
+
+import jaxdist as jd
+from jaxdist.cli.main import main
+from jaxdist.fields.tables import Columns, Feature, Label
+
+COLUMNS = Columns(
+    (Feature("income", "number", 2.0, 1.0), Feature("use", "text", texts=("car", "TV")))
+)
+ROWS = [
+    ["Loans of July"],
+    ["id", "Income", "use", "bad"],
+    ["00123", 3.5, "car", "yes"],
+    [],
+    ["12345678901234567890", "unknown", "TV", "no"],
+    ["=1+1", 1.25, "boat\nor ship", "no"],
+    ["7", "n/a", "TV", "yes"],
+    ["Total", 4.75],
+]
+
+
+def stand_in(predict, **metadata):
+    return types.SimpleNamespace(predict=predict, metadata=metadata)
+
+
+def loans():
+    """The log-odds are the income minus 2, and 1 less for a TV."""
+    label = Label("bad", ("no", "yes")).to_json()
+    return stand_in(lambda x: x @ np.array([1.0, 0, -1]), columns=COLUMNS.to_json(), label=label)
+
+
+def saved(path, rows):
+    if path.suffix == ".xlsx":
+        book = openpyxl.Workbook()
+        for row in rows:
+            book.active.append(row)
+        for cell in book.active["A"]:
+            cell.data_type = "s" if cell.data_type == "f" else cell.data_type
+        book.save(path)
+    else:
+        german = path.stem == "german"
+        with path.open("w", newline="", encoding="utf-16" if german else "utf-8") as file:
+            rows = [[str(x).replace(".", ",") if german else x for x in row] for row in rows]
+            csv.writer(file, delimiter=";" if german else ",").writerows(rows)
+    return path
+
+
+@pytest.mark.parametrize("name", ["july.csv", "german.csv", "july.xlsx"])
+def test_every_row_is_in_the_result_however_the_table_was_saved(tmp_path, name):
+    made = jd.tasks.predict_file(loans(), saved(tmp_path / name, ROWS), judged=True)
+    head, *rows = made.table()
+    assert head == [
+        "row",
+        "id",
+        "bad",
+        "predicted bad",
+        "probability no",
+        "probability yes",
+        "problem",
+    ]
+    assert [row[0] for row in rows] == (
+        [3, 4, 5, 6, 7, 8] if "xlsx" in name else [3, 4, 5, 6, 8, 9]
+    )
+    assert [row[1] for row in rows] == ["00123", "", "12345678901234567890", "=1+1", "7", "Total"]
+    assert [row[3] for row in rows] == ["yes", None, None, "no", "no", None]
+    odds = np.exp([1.5, -0.75, -1])
+    np.testing.assert_allclose([row[5] for row in rows if row[5]], odds / (1 + odds), atol=1e-6)
+    problems = [None, "blank", "income holds 'unknown': expected numbers", None, None, "a total"]
+    assert [row[6] for row in rows] == problems
+    assert [row[3] for row in made.table(0.3)[1:]] == ["yes", None, None, "yes", "no", None]
+    left_out, _, ours, constant, *_, no, yes = made.judged()
+    assert left_out == "3 without a prediction or a known bad are left out"
+    assert [ours.split()[2:4], constant.split()[4:6]] == [["0.5", "0.6667"]] * 2
+    assert [no.split(), yes.split()] == [["no", "1", "0"], ["yes", "1", "1"]]
+
+
+def test_dates_yes_and_percents_of_a_workbook_are_read_as_in_training(tmp_path):
+    columns = Columns(
+        (
+            Feature("day", "date", 20_000.0),
+            Feature("ill", "yes_no"),
+            Feature("rate", "number", unit="%"),
+        )
+    )
+    label = Label("x").to_json()
+    model = stand_in(lambda x: x @ np.array([100.0, 10, 1]), columns=columns.to_json(), label=label)
+    rows = [
+        ["day", "ill", "rate"],
+        [datetime.date(2024, 10, 6), True, 0.5],
+        ["soon", False, 0.25],
+        [None, "?!", 1],
+    ]
+    table = jd.tasks.predict_file(model, saved(tmp_path / "a.xlsx", rows)).table()
+    assert [row[1] for row in table[1:]] == [210.5, None, None]
+
+
+@pytest.mark.parametrize(
+    ("rows", "words"),
+    [
+        ([["incme", "use"], [1, "car"]], "has no column 'income'"),
+        ([["income", "use"]], "no rows below"),
+        (
+            [["income", "use"], ["high", "car"]],
+            "no row of a.csv can be read; row 2: income holds 'high'",
+        ),
+    ],
+)
+def test_a_file_that_does_not_fit_is_refused(tmp_path, rows, words):
+    with pytest.raises(jd.Refused, match=words):
+        jd.tasks.predict_file(loans(), saved(tmp_path / "a.csv", rows))
+
+
+def test_pictures_have_their_names_and_a_broken_one_its_problem(tmp_path):
+    for name, grey in {
+        "dark/1.png": 0,
+        "dark/2.png": 200,
+        "light/a/3.png": 255,
+        "4.png": 9,
+    }.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        Image.new("L", (9, 9), grey).save(tmp_path / name)
+    (tmp_path / "dark/cut.jpg").write_bytes(b"\xff\xd8")
+    about = {"classes": ["dark", "light"], "side": 8, "mean": []}
+    model = stand_in(lambda x: np.stack([np.full(len(x), 128), x.mean((1, 2, 3))], 1), **about)
+    made = jd.tasks.predict_file(model, tmp_path, judged=True)
+    assert {row[0]: row[1] or row[-1][:18] for row in made.table()[1:]} == {
+        "4.png": "dark",
+        "dark/1.png": "dark",
+        "dark/2.png": "light",
+        "dark/cut.jpg": "can not be decoded",
+        "light/a/3.png": "light",
+    }
+    assert [line.split() for line in made.judged()[-2:]] == [
+        ["dark", "1", "1"],
+        ["light", "0", "1"],
+    ]
+
+
+def test_sounds_are_written_down(tmp_path):
+    soundfile.write(tmp_path / "1.wav", np.sin(np.arange(4000) / 5), 8000)
+    (tmp_path / "1.txt").write_text("A b")
+    (tmp_path / "2.wav").write_bytes(b"RIFF")
+
+    def predict(inputs):  # the first letter, and the end
+        frames = np.zeros((len(inputs["segment"]), inputs["segment"].shape[1]), int)
+        frames[:, :2] = 2, 1
+        return np.eye(4)[frames]
+
+    made = jd.tasks.predict_file(
+        stand_in(predict, letters="ab", rate=8000, seconds=2), tmp_path, judged=True
+    )
+    first, second = made.table()[1:]
+    assert (first, second[:2]) == (["1.wav", "a", None], ["2.wav", None])
+    assert second[2].startswith("can not be read")
+    assert made.judged()[-1] == "1 texts: character error rate 0.6667, word error rate 0.5"
+
+
+def trained(task, folder, steps=60):
+    workers = task.stream.workers
+    algorithm = jd.all_reduce(optax.adam(0.1))
+    made = jd.Experiment(algorithm=algorithm, task=task, steps=steps, workers=workers, writers=())
+    jd.train(made, folder, say=lambda line: None)
+    return str(folder)
+
+
+@pytest.mark.medium
+def test_texts_are_rated_from_lines_and_from_a_column(tmp_path, standard_promotion):
+    reviews = {
+        "review": [f"{x} film {i}" for i in range(30) for x in ("good", "bad")],
+        "liked": ["yes", "no"] * 30,
+    }
+    model = jd.load_model(
+        trained(jd.tasks.sentiment(file=reviews, text="review", label="liked"), tmp_path / "run")
+    )
+    (tmp_path / "a.txt").write_text("good, good\n\nbad\n")
+    assert [row[:3] for row in jd.tasks.predict_file(model, tmp_path / "a.txt").table()[1:]] == [
+        [1, "good, good", "yes"],
+        [2, "", None],
+        [3, "bad", "no"],
+    ]
+    rows = [
+        ["id", "said", "liked"],
+        [1, "a good film", "yes"],
+        [2, "", "no"],
+        [3, "a bad film", "no"],
+    ]
+    made = jd.tasks.predict_file(model, saved(tmp_path / "a.csv", rows), judged=True)
+    assert made.problems == ["", "it has no text", ""]
+    assert [line.split() for line in made.judged()[-2:]] == [["no", "1", "0"], ["yes", "0", "1"]]
+
+
+@pytest.mark.medium
+def test_the_commands_predict_each_row_by_its_branch_s_head(tmp_path, standard_promotion, capsys):
+    x = np.linspace(-2, 2, 100)
+    old = {"x": [*x, *x], "branch": ["north"] * 100 + ["south"] * 100, "bad": [*(x > -1), *(x > 1)]}
+    run = trained(jd.tasks.table(old, label="bad", by="branch", personal=True), tmp_path / "run")
+    rows = [
+        ["id", "branch", "x", "bad"],
+        ["=A1", "North", 0, True],
+        ["b", "south", 0, False],
+        ["c", "east", 2, True],
+    ]
+    july = str(saved(tmp_path / "july.xlsx", rows))
+    for name in ("a.xlsx", "a.csv", "a.parquet"):
+        assert main(["predict", run, july, "--to", str(tmp_path / name)]) == 0
+    assert "1, as row 4: no head for its branch" in capsys.readouterr().out
+    sheet = openpyxl.load_workbook(tmp_path / "a.xlsx").active
+    assert [(cell.value, cell.data_type) for cell in (sheet["B2"], sheet["A2"])] == [
+        ("=A1", "s"),
+        (2, "n"),
+    ]
+    assert [cell.value for cell in sheet["E"]] == ["predicted bad", "yes", "no", "yes"]
+    assert parquet.read_table(tmp_path / "a.parquet")["predicted bad"].to_pylist() == [
+        "yes",
+        "no",
+        "yes",
+    ]
+    assert (tmp_path / "a.csv").read_text("utf-8-sig").splitlines()[1].startswith("2,'=A1,North")
+    assert main(["eval", run, "--file", july]) == 0
+    assert capsys.readouterr().out.splitlines()[1].split()[:4] == ["this", "model", "1", "1"]
+    assert main(["predict", run, july, "--to", july]) == 2
+    assert "would replace what is predicted" in capsys.readouterr().err
