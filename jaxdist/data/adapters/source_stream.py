@@ -61,6 +61,11 @@ class SourceStream:
         """Whether the rows of some workers can only be read together with those of all others."""
         return self.parts > 1 and not isinstance(self.reads[0], Indexed)
 
+    @property
+    def not_resumable(self) -> str:
+        """Why a run on it can not be resumed, and what to write instead; empty: it can."""
+        return next(filter(None, (getattr(read, "refusal", "") for read in self.reads)), "")
+
     def batch(
         self, step: int, *, workers: Sequence[int] | None = None, examples: slice | None = None
     ) -> PyTree:

@@ -208,6 +208,8 @@ def _notes(start: Start, initial: Any) -> Iterator[str]:
     """Lines for the user about what a run needs, and about work of which a share would be enough."""
     yield redundant_reads(start.config.experiment.task.stream, start.trainer)
     yield _sizes(start)
+    if why := getattr(start.config.experiment.task.stream, "not_resumable", ""):
+        yield f"this run can not be resumed if it is stopped: {why}"
     task = start.config.experiment.task
     if task.personal and (
         names := [name for name, x in task.evaluations.items() if not x.per_worker]
