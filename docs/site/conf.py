@@ -66,6 +66,7 @@ def setup(app):
     python_files.setup(app)
     app.connect("builder-inited", lambda app: generate.write_pages(ROOT / "docs"))
     app.connect("source-read", contents.add)
+    app.connect("doctree-read", contents.offer_colab)
     app.connect("autodoc-process-docstring", docstrings.to_rst, priority=400)  # before napoleon
     app.connect("autodoc-process-signature", signatures.shorten)
     app.connect("build-finished", contents.write_index)

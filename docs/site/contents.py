@@ -1,5 +1,6 @@
 """The order of the pages on the site, and what a page has there beyond its file in the repository."""
 
+import os
 import re
 import shutil
 from collections.abc import Iterable
@@ -23,7 +24,7 @@ HEADINGS = {
         "docs/two_sites": "",
         "docs/plan": "jaxdist plan",
     },
-    "Reference": {"docs/methods": "", "docs/api/index": ""},
+    "Reference": {"docs/methods": "", "docs/api/commands": "", "docs/api/index": ""},
     "Measurements": {
         "docs/measurements": "",
         "docs/benchmarks": "",
@@ -89,3 +90,21 @@ def write_index(app, exception: Exception | None) -> None:
     """Makes the start page the one that a server shows for a folder."""
     if exception is None and app.builder.format == "html":
         shutil.copy(app.outdir / f"{app.config.root_doc}.html", app.outdir / "index.html")
+
+
+def offer_colab(app, doctree) -> None:
+    """Links a notebook to Colab, which reads it from the repository that GITHUB_REPOSITORY names."""
+    from docutils import nodes
+
+    path, repository = (
+        app.env.doc2path(app.env.docname, base=False),
+        os.environ.get("GITHUB_REPOSITORY"),
+    )
+    if repository and path.suffix == ".ipynb":
+        address = (
+            f"https://colab.research.google.com/github/{repository}/blob/main/{path.as_posix()}"
+        )
+        install = nodes.literal("", f"%pip install git+https://github.com/{repository}")
+        link = nodes.reference("", "Open in Colab", refuri=address)
+        line = nodes.paragraph("", "", link, nodes.Text(", and run there first "), install)
+        doctree.next_node(nodes.section).insert(1, line)

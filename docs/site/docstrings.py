@@ -2,20 +2,28 @@
 
 import re
 
+import formulas
+
 
 def to_rst(app, what, name, value, options, lines: list[str]) -> None:
-    """Changes the lines of a docstring in place: formulas and drawings stay as they are."""
+    """Changes the lines of a docstring in place: formulas are typeset, drawings stay as they are."""
     result: list[str] = []
     indent = 0  # of the last text
-    formula = False
+    is_literal = False
     for block in re.split(r"\n\s*\n", "\n".join(lines)):
         depth = min(len(line) - len(line.lstrip()) for line in block.split("\n"))
         is_doctest = block.lstrip().startswith(">>>")
         if result and depth >= indent + 3 and not is_doctest:
-            result += [block] if formula else [" " * indent + "::", block]
-            formula = True
+            if formulas.is_formula(block):
+                result += [
+                    " " * indent + ".. raw:: html",
+                    " " * (indent + 3) + formulas.table(block),
+                ]
+            else:
+                result += [block] if is_literal else [" " * indent + "::", block]
+            is_literal = not formulas.is_formula(block)
             continue
-        formula = False
+        is_literal = False
         text, *doctest = re.split(r"^(?=\s*>>>)", block, maxsplit=1, flags=re.MULTILINE)
         result.append("\n".join([prose(text), *doctest]) if text else block)
         if text.strip():

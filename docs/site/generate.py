@@ -1,6 +1,8 @@
 """Writes the pages that are made from docstrings: one for each method, and one for each public module."""
 
+import contextlib
 import inspect
+import io
 import re
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,6 +13,7 @@ import catalogue
 from catalogue import CATALOGUE, Entry
 
 import jaxdist as jd
+from jaxdist.cli import main
 
 # In the order of docs/methods.md.
 FAMILIES = {
@@ -29,7 +32,7 @@ def write_pages(docs: Path) -> None:
     pages |= {f"methods/{name}.md": family(name, value) for name, value in FAMILIES.items()}
     modules = dict(public_modules("jaxdist", jd))
     pages |= {f"api/{path}.md": module(path, value) for path, value in modules.items()}
-    pages["api/index.md"] = index(modules)
+    pages |= {"api/index.md": index(modules), "api/commands.md": commands()}
     for name, text in pages.items():
         path = docs / name
         path.parent.mkdir(exist_ok=True)
@@ -103,6 +106,10 @@ def module(path: str, value: ModuleType) -> str:
     """The page of a module: its docstring, and everything that it offers but methods."""
     names = [name for name in dir(value) if value is not jd or name not in CATALOGUE]
     public = [name for name in names if is_public(value, name, getattr(value, name))]
+    # What one calls comes before what one gets.
+    public.sort(
+        key=lambda name: (inspect.isclass(getattr(value, name)), name not in ("execute", "train"))
+    )
     parts = [described(f"{path}.{name}", getattr(value, name)) for name in public]
     tables = [
         f"`{name}` has {', '.join(f'`{key}`' for key in getattr(value, name))}.\n"
@@ -142,3 +149,14 @@ def index(modules: dict[str, ModuleType]) -> str:
         "| module | what it is |\n|---|---|\n" + "\n".join(rows) + "\n\n"
         f"```{{toctree}}\n:hidden:\n\n{pages}\n```\n"
     )
+
+
+def commands() -> str:
+    """The page of the commands of the shell, each with what `--help` prints."""
+    parts = ["# Commands\n"]
+    for name in main.COMMANDS:
+        with contextlib.redirect_stdout(io.StringIO()) as printed, contextlib.suppress(SystemExit):
+            main.main([name, "--help"])
+        plain = re.sub(r"\x1b\[[\d;]*m", "", printed.getvalue())
+        parts.append(f"## jaxdist {name}\n\n```text\n{plain.strip()}\n```\n")
+    return "\n".join(parts)

@@ -54,11 +54,11 @@ def test_an_example_prints_what_its_docstring_shows(name, monkeypatch, capsys):
 def test_a_notebook_prints_what_it_shows(path):
     names: dict = {}
     cells = [c for c in json.loads(path.read_text())["cells"] if c["cell_type"] == "code"]
-    assert any(cell["outputs"] for cell in cells)
+    assert "image/png" in cells[-1]["outputs"][0]["data"]
     for cell in cells:
         with contextlib.redirect_stdout(io.StringIO()) as printed:
             exec("".join(cell["source"]), names)  # our own page, not data
-        shown = [line for output in cell["outputs"] for line in output["text"]]
+        shown = [line for output in cell["outputs"] for line in output.get("text", [])]
         assert_same(printed.getvalue(), "".join(shown))
 
 

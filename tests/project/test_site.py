@@ -51,14 +51,28 @@ def test_public_modules_and_their_names_are_found():
     assert "Callable" not in page
 
 
+def test_execute_comes_first_and_every_command_has_its_options():
+    assert re.findall(r":: jaxdist\.(\w+)", generate.module("jaxdist", jd))[:2] == [
+        "execute",
+        "train",
+    ]
+    page = generate.commands()
+    assert "--threshold" in page.split("## jaxdist predict")[1].split("## ")[0]
+
+
 @pytest.mark.parametrize(
     ("plain", "marked"),
     [
         ("`x` and `y` of *one*, 2 * 3", r"``x`` and ``y`` of *one*, 2 \* 3"),
         ("`Array`s", r"``Array``\ s"),
         (
-            "With x,\n\n    x_i = *y\n\n    z\n\nand so on.",
-            "With x,\n\n::\n\n    x_i = *y\n\n    z\n\nand so on.",
+            "With x,\n\n    x_i *y\n\n    z\n\nand so on.",
+            "With x,\n\n::\n\n    x_i *y\n\n    z\n\nand so on.",
+        ),
+        (
+            "So\n\n    x_i <- sum_j local_steps^2    if a < b",
+            'So\n\n.. raw:: html\n\n   <div class="formula"><table><tr><td><i>x</i><sub><i>i</i></sub> ← '
+            "∑<sub><i>j</i></sub> local_steps<sup>2</sup></td><td>if a &lt; b</td></tr></table></div>",
         ),
         ("Example:\n  >>> `x` * 2", "Example:\n\n  >>> `x` * 2"),
         ("arXiv:1705.09056", "`arXiv:1705.09056 <https://arxiv.org/abs/1705.09056>`__"),
