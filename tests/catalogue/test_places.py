@@ -16,6 +16,8 @@ ROOT = Path(__file__).resolve().parents[2]
 STUB = (ROOT / "jaxdist" / "__init__.pyi").read_text("utf-8")
 # Where many are named for people to read: a command prints the tables.
 PRINTED = {"docs/methods.md", "docs/benchmarks.md", "docs/measurements.md"}
+# It has the arguments of each method; test_comparison.py holds it to the catalogue.
+STUDY = "configs/studies/all_methods.py"
 PLACES = (
     "jaxdist/algorithms/",
     "docs/site/catalogue/",
@@ -57,7 +59,7 @@ def test_no_other_file_lists_the_methods_by_hand():
     for path in sorted(ROOT.rglob("*")):
         name = path.relative_to(ROOT).as_posix()
         kind = path.suffix in (".py", ".pyi", ".md", ".toml") and path.is_file()
-        if not kind or name.startswith((".", *PLACES)) or name in PRINTED or "/." in name:
+        if not kind or name.startswith((".", STUDY, *PLACES)) or name in PRINTED or "/." in name:
             continue
         words = set(re.findall(r"\w+", path.read_text("utf-8", errors="replace")))
         if len(words & set(CATALOGUE)) > 2 * len(CATALOGUE) / 3:

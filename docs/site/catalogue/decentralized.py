@@ -57,7 +57,7 @@ ENTRIES: dict[str, Entry] = {
         shared="-",
         local="params, correction d, inner state",
         sends="degree x size(params)",
-        when="as exact_diffusion, if all eigenvalues of W are above -1/3",
+        when="as exact_diffusion, if all eigenvalues of the graph are above -1/3",
         paper="arXiv:1803.07068",
     ),
     "extra": Entry(

@@ -9,7 +9,7 @@ class Entry(NamedTuple):
 
     Attributes:
       make: the public function that creates the algorithm.
-      tier: 1 for methods that must never break, 2 for all others.
+      tier: 1 for the methods to pick first, which must never break; 2 for all others.
       rule: the update rule in one line.
       shared: the state that all workers share.
       local: the state of each worker.
