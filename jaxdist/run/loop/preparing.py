@@ -175,9 +175,7 @@ def prepare(
     _write_folder(start, source, record, is_new, check=check, say=say, moved=watch.moved)
     if not paths.is_remote(folder):
         watch.follow(folder)
-    read = [] if compiled else [*how_read.lines(task)]
-    if not compiled and begin and (earlier := more_steps.earlier(record, config.keywords)):
-        read.append(f"the run is {more_steps.note(earlier, experiment.steps, config.source)}")
+    read = [] if compiled else [*how_read.lines(task), _extended(start, record)]
     for line in filter(None, (origin, *read, *_notes(start, checked.initial))):
         say(line)
     on = "" if compiled else f" on {state_sharding.devices_of(trainer.mesh)}"
@@ -202,6 +200,14 @@ def _sums(first: FirstState, trainer: Trainer, sent: Sent) -> Sums:
         return first.sums
     (size,) = sent([first.begin])
     return first.sums._replace(bytes_sent=size and size * (first.begin - first.sums.began))
+
+
+def _extended(start: Start, record: dict[str, Any]) -> str:
+    """A line for the user if the run has more steps than its record; else empty."""
+    config = start.config
+    if not start.begin or not (earlier := more_steps.earlier(record, config.keywords)):
+        return ""
+    return f"the run is {more_steps.note(earlier, config.experiment.steps, config.source)}"
 
 
 def _notes(start: Start, initial: Any) -> Iterator[str]:

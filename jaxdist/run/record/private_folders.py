@@ -1,6 +1,6 @@
 """Keeps the user's folders out of the record of a run, which may be published.
 
-In experiment.json `/home/me/paper/study.py` is `<folder DIGEST>/study.py`. The folder of a digest is kept
+In experiment.json the absolute path of study.py is `<folder DIGEST>/study.py`. The folder of a digest is kept
 beside the user's key. Without it, as in a new container, the folders of the command at hand are tried.
 """
 

@@ -45,13 +45,13 @@ def test_a_published_run_has_no_path_of_its_author(tmp_path, monkeypatch, capsys
 
 
 def test_only_whole_folders_of_the_user_are_hidden(monkeypatch, tmp_path):
-    monkeypatch.setenv("HOME", "/home/me")
+    monkeypatch.setenv("HOME", "/people/me")
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     keywords = {
-        "files": ["/home/me/a.csv", "/home/mean/b.csv", "/data/home/me/c"],
-        "to": "/home/me",
+        "files": ["/people/me/a.csv", "/people/mean/b.csv", "/data/people/me/c"],
+        "to": "/people/me",
     }
-    record = {"config": "/work/p (1)/study.py", "keywords": keywords, "source": "'/home/me'"}
+    record = {"config": "/disk/p (1)/study.py", "keywords": keywords, "source": "'/people/me'"}
     hidden = private_folders.hidden(record)
     assert private_folders.MARK.sub("~", json.dumps(hidden)) == json.dumps(
         {
