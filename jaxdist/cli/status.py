@@ -9,7 +9,7 @@ from typing import Annotated, Any
 
 from jaxdist.cli import printing
 from jaxdist.cli.types import FOLDER_OR_URL
-from jaxdist.run.reports import jobs_table
+from jaxdist.run.reports import jobs_table, progress
 from jaxdist.supervise import goodput, heartbeats, status, terminal, trace_request
 
 
@@ -38,7 +38,7 @@ def run(
         # Read everything first: a consistent snapshot, and an error before the screen is cleared.
         jobs = trainings([workdir])
         is_run = not jobs or jobs[0]["folder"] != str(workdir)
-        seen = status.look(workdir, now=time.time()) if is_run else {}
+        seen = progress.look(workdir, now=time.time()) if is_run else {}
         if json:
             terminal.say(
                 dumps(seen | ({"jobs": jobs[0]} if jobs else {}), allow_nan=False), sys.stdout
@@ -67,7 +67,7 @@ def _trace(folder: Path, steps: int, process: int) -> None:
 
 
 def rows(seen: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
-    """The rows to print, names and values, from the result of `jaxdist.supervise.status.look`."""
+    """The rows to print, names and values, from the result of `progress.look`."""
     yield "run folder", seen["run_folder"]
     if (last := seen.get("supervisor")) and last["event"] != "start":
         yield "supervisor", f"{last['event']}: {last.get('cause', '')}"
@@ -93,6 +93,10 @@ def rows(seen: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     )
     if "writer" in seen:
         yield from _writer(seen["writer"])
+        return
+    if "processes" not in seen:
+        if seen["steps_per_second"]:
+            yield "steps a second", f"{seen['steps_per_second']:.1f}"
         return
     if spent := seen["goodput"]:
         yield "trained", goodput.text(goodput.Goodput(**spent))

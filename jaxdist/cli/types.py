@@ -23,8 +23,8 @@ def _local_folder(text: str) -> Path:
     """
     if "://" in text:
         raise Refused(
-            f"{text} is a URL: expected a local path; only train, status, eval, export, compare and check "
-            "take a URL"
+            f"{text} is a URL: expected a local path; only train, status, eval, export, compare, watch and "
+            "check take a URL"
         )
     return paths.folder(text)
 

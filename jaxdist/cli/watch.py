@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Annotated
 
-from jaxdist.cli.types import LOCAL_FOLDER
+from jaxdist.cli.types import FOLDER_OR_URL
 from jaxdist.errors import Refused
 from jaxdist.run.reports import jobs_table, progress, tail_metrics
 from jaxdist.supervise import goodput, terminal
@@ -19,16 +19,16 @@ Read = Callable[[], tuple[list[progress.Progress], list[str]]]
 
 
 def run(
-    runs: tuple[Annotated[Path, LOCAL_FOLDER], ...],
+    runs: tuple[Annotated[Path, FOLDER_OR_URL], ...],
     /,
     *,
     http: str | None = None,
 ) -> None:
     """Show how runs go on: steps, loss, metrics, speed and time left.
 
-    The picture is drawn anew every second, until all runs have ended or until Ctrl-C. If the output is no
-    terminal, it is printed once. Runs that begin later are shown, too, and below them all jobs with
-    which they train one model.
+    The picture is drawn anew every second, of a bucket every 30, until all runs have ended or until Ctrl-C.
+    If the output is no terminal, it is printed once. Runs that begin later are shown, too, and below them
+    all jobs with which they train one model.
 
     Args:
       runs: the folders of runs, or folders that hold runs, as a sweep or runs/
@@ -53,7 +53,7 @@ def run(
 
     if sys.stdout.isatty():
         with contextlib.suppress(KeyboardInterrupt):
-            draw(read)
+            draw(read, max(LEAST_SECONDS, tail_metrics.pause_seconds(runs)))
     else:
         from jaxdist.run.reports import live_screen
 
@@ -61,11 +61,12 @@ def run(
         terminal.say("\n\n".join([live_screen.plain(each), *tables]), sys.stdout)
 
 
-def draw(read: Read) -> None:
+def draw(read: Read, least_seconds: float = LEAST_SECONDS) -> None:
     """Draws runs in the terminal until all have ended.
 
     Args:
       read: `read()` -> how far each run is, and tables to show below them.
+      least_seconds: between two pictures.
     """
     from rich.console import Console, Group
     from rich.live import Live
@@ -83,7 +84,7 @@ def draw(read: Read) -> None:
             below = (Text(f"\n{table}", no_wrap=True) for table in tables)
             picture.update(Group(live_screen.drawn(runs, console), *below), refresh=True)
             if goes_on:
-                time.sleep(max(LEAST_SECONDS, (time.monotonic() - begun) / SHARE))
+                time.sleep(max(least_seconds, (time.monotonic() - begun) / SHARE))
 
 
 def serve(runs: Sequence[Path], text: str) -> None:
@@ -99,14 +100,19 @@ def serve(runs: Sequence[Path], text: str) -> None:
     host, port = server.read_address(text)
     following = tail_metrics.followed(runs)
 
+    # A new result of `following` is another dictionary.
+    known: list[tuple[object, dict[str, comparison.Run]]] = [(None, {})]
+
     def read() -> dict[str, comparison.Run]:
-        made = {}
-        for path, lines in following().values():
-            with contextlib.suppress(Refused):  # its processes still start
-                record = run_folder.read_record(path)
-                if lines:
-                    made[str(path)] = comparison.Run(lines, record, goodput.look(path))
-        return made
+        followed, made = following(), {}
+        if followed is not known[0][0]:
+            for path, lines in followed.values():
+                with contextlib.suppress(Refused):  # its processes still start
+                    record = run_folder.read_record(path)
+                    if lines:
+                        made[str(path)] = comparison.Run(lines, record, goodput.look(path))
+            known[0] = followed, made
+        return known[0][1]
 
     with server.bound((host, port), server.live(read)) as listening:
         port = listening.server_port

@@ -12,6 +12,8 @@ from jaxdist.errors import Refused
 from jaxdist.execution.trainer import Trainer
 from jaxdist.run import config_file, experiment, saved_state
 from jaxdist.run.experiment import Experiment
+from jaxdist.run.record import run_folder
+from jaxdist.storage.metric_lines import may_be_evaluated, stream_metrics
 
 
 class RestoredRun(NamedTuple):
@@ -54,3 +56,15 @@ def restore(
     for line in restored.refused:
         say(line)
     return RestoredRun(made, trainer, restored.state, restored.step)
+
+
+def recorded_evaluation(folder: Path) -> dict[str, Any]:
+    """The newest line with an evaluation, up to the newest checkpoint, of a run of `jd.train`.
+
+    Such a run has no config that could evaluate it anew. Empty for other runs, and if there is no such line.
+    """
+    if run_folder.read_record(folder)["config"]:
+        return {}
+    saved = step_folders.latest(folder / saved_state.CHECKPOINTS) or 0
+    lines = stream_metrics(folder, wanted=may_be_evaluated)
+    return max((x for x in lines if x["step"] <= saved), key=lambda x: x["step"], default={})

@@ -62,7 +62,7 @@ def look(folder: Path, *, now: float) -> dict[str, Any]:
         **_job(folder, processes, last, now),
         "most_processes": _most_processes(events),
         "steps": steps_of(folder),
-        "last_checkpoint": _checkpoint(folder, now),
+        "last_checkpoint": last_checkpoint(folder, now),
         "restarts": sum(event["event"] == "start" for event in events[1:]),
         "failures": [{"cause": cause, "count": count} for cause, count in causes.items()],
         "goodput": (spent := goodput.look(folder)) and spent._asdict(),
@@ -160,7 +160,7 @@ def _look_afar(folder: Path, now: float) -> dict[str, Any]:
         "phase": written.get("phase"),
         "step": max(lines[-1]["step"] if lines else 0, saved, written.get("step", 0)),
         "steps": steps_of(folder),
-        "last_checkpoint": _checkpoint(folder, now),
+        "last_checkpoint": last_checkpoint(folder, now),
         "writer": {"name": written.get("who"), "seconds_ago": ago} if lock else None,
     }
 
@@ -240,7 +240,8 @@ def steps_of(folder: Path) -> int | None:
     return None
 
 
-def _checkpoint(folder: Path, now: float) -> dict[str, float] | None:
+def last_checkpoint(folder: Path, now: float) -> dict[str, float] | None:
+    """The `step` of the newest checkpoint, and `seconds_ago`; None if there is none."""
     step = launch.newest(folder)
     try:
         saved = (folder / "checkpoints" / str(step) / manifest.MANIFEST).stat().st_mtime

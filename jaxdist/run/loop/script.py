@@ -42,8 +42,8 @@ def train(
 
     This is `jaxdist train CONFIG` for an `Experiment` built in a script or notebook. The folder has the same
     files: call `jd.train` again to resume a killed run, and compare runs with `jaxdist compare`. Two things
-    differ: there is no watchdog, since it would end the process of a notebook, and `jaxdist eval` needs a
-    config (`--config FILE`).
+    differ: there is no watchdog, since it would end the process of a notebook, and `jaxdist eval` shows the
+    recorded evaluation, unless it gets a config (`--config FILE`).
 
     With more `steps` a run goes on in its folder; a schedule that depends on them jumps there.
     A folder that holds another experiment is refused. The comparison covers the name of the algorithm, all
@@ -51,7 +51,7 @@ def train(
     names of the evaluations. It does not cover functions: a changed loss, or another learning rate in an
     optax rule, goes unnoticed. Config files are compared by their text; use one if this matters.
 
-    With several processes, all call this function after `jax.distributed.initialize`.
+    With several processes, all call this function after `jd.processes.initialize()`.
 
     Args:
       experiment: the experiment to train.

@@ -1,12 +1,14 @@
 """Reads how far runs are, from their metrics, locks and status files."""
 
+import os
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from jaxdist.errors import Refused
-from jaxdist.storage import file_lock
-from jaxdist.supervise import protocol, status
+from jaxdist.run.reports.sample import read_sample
+from jaxdist.storage import file_lock, lease, paths
+from jaxdist.supervise import heartbeats, protocol, status
 
 LEAST_SECONDS = 1.0  # a shorter time says nothing of the speed
 RATE_SECONDS = 10.0  # the speed is a mean over at least this time, if the run has taken as long
@@ -66,8 +68,14 @@ def read(name: str, folder: Path, *, lines: Sequence[Mapping[str, Any]], now: fl
         seen = status.look(folder, now=now)
     except Refused:  # the runs of a sweep have no status
         seen = {"phase": None, "step": None, "steps": status.steps_of(folder)}
-    steps, supervisor = seen["steps"], folder / protocol.STATUS / protocol.SUPERVISOR_LOCK
-    active = is_held(folder / status.RUN_LOCK) or is_held(supervisor)
+    steps, is_remote = seen["steps"], bool(paths.is_remote(folder))
+    active = is_held(heartbeats.status_folder(folder) / protocol.SUPERVISOR_LOCK)
+    if is_remote:
+        # A killed process leaves its lock, and the clock of its host may differ.
+        ago = (seen.get("writer") or {}).get("seconds_ago")
+        active = active or (ago is not None and ago < 4 * lease.STALE_SECONDS)
+    else:
+        active = active or is_held(folder / status.RUN_LOCK)
     step = max(lines[-1]["step"] if lines else 0, seen["step"] or 0)
     if active:
         phase = seen["phase"] or (TRAINING if lines else STARTING)
@@ -83,7 +91,7 @@ def read(name: str, folder: Path, *, lines: Sequence[Mapping[str, Any]], now: fl
         name=name,
         phase=phase,
         goes_on=active,
-        sweep_goes_on=is_held(folder.absolute().parent / protocol.SWEEP_LOCK),
+        sweep_goes_on=not is_remote and is_held(folder.absolute().parent / protocol.SWEEP_LOCK),
         step=step,
         steps=steps,
         rate=(rate_of(lines) or seen.get("steps_per_second", 0.0)) if active else 0.0,
@@ -91,6 +99,24 @@ def read(name: str, folder: Path, *, lines: Sequence[Mapping[str, Any]], now: fl
         newest={name: value for line in lines for name, value in line.items()},
         losses=[line["loss"] for line in lines],
     )
+
+
+def look(folder: Path, *, now: float) -> dict[str, Any]:
+    """`status.look`, also of a run of `jd.train` or of a sweep, whose process writes no status."""
+    try:
+        return status.look(folder, now=now)
+    except Refused:
+        if not os.path.isfile(str(folder / status.RECORD)):
+            raise
+    run = read("", folder, lines=read_sample(folder), now=now)
+    return {
+        "run_folder": str(folder),
+        "phase": run.phase,
+        "step": run.step,
+        "steps": run.steps,
+        "steps_per_second": run.rate,
+        "last_checkpoint": status.last_checkpoint(folder, now),
+    }
 
 
 def rate_of(lines: Sequence[Mapping[str, Any]]) -> float:

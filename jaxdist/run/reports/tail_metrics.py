@@ -1,14 +1,15 @@
 """Finds the runs in some folders, and reads the new lines of their metrics."""
 
 import os
+import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from jaxdist.errors import Refused
+from jaxdist.run.reports.jobs_table import STORE_SECONDS
 from jaxdist.run.reports.sample import Sample
-from jaxdist.storage import metric_lines
-from jaxdist.storage.paths import is_remote
+from jaxdist.storage import metric_lines, paths
 from jaxdist.supervise import protocol, status
 
 DEPTH = 3  # `runs/` may hold sweeps, and a folder of projects several `runs/`
@@ -20,37 +21,48 @@ def followed(folders: Sequence[Path]) -> Callable[[], dict[str, tuple[Path, Line
     """Returns `read()` -> by name, the folder and the lines of each run, also of those that are new.
 
     Args:
-      folders: of runs, or folders that hold runs; not behind URLs.
+      folders: of runs, or folders that hold runs. Those behind URLs are read every `STORE_SECONDS`.
 
     Raises:
       Refused: a folder holds no run.
     """
     for folder in folders:
         if not runs_below(folder):
-            missing = "" if folder.is_dir() else "does not exist, or "
+            missing = "" if paths.is_folder(folder) else "does not exist, or "
             raise Refused(
                 f"{folder} {missing}holds no run: expected the folder of a run, or one that holds runs; "
                 "write jaxdist watch runs/NAME"
             )
     followed_runs: dict[Path, Callable[[], Lines]] = {}
+    pause = pause_seconds(folders)
+    until, seen = 0.0, {}
 
     def read() -> dict[str, tuple[Path, Lines]]:
-        paths = distinct(run for folder in folders for run in runs_below(folder))
-        for path in paths:
-            followed_runs.setdefault(path, follow(path))
-        return {
-            name: (path, followed_runs[path]())
-            for name, path in zip(short_names(paths), paths, strict=True)
-        }
+        nonlocal until, seen
+        if time.monotonic() >= until:
+            until = time.monotonic() + pause
+            runs = distinct(run for folder in folders for run in runs_below(folder))
+            for path in runs:
+                followed_runs.setdefault(path, follow(path))
+            seen = {
+                name: (path, followed_runs[path]())
+                for name, path in zip(short_names(runs), runs, strict=True)
+            }
+        return seen
 
     return read
+
+
+def pause_seconds(folders: Sequence[Path]) -> float:
+    """The least time between two looks at some folders: requests to a store cost money."""
+    return STORE_SECONDS if any(map(paths.is_remote, folders)) else 0.0
 
 
 def follow(folder: Path) -> Callable[[], Lines]:
     """Returns `read()` -> a sample of all lines of a run; each call reads only those that are new.
 
     Args:
-      folder: of the run, not behind a URL.
+      folder: of the run.
     """
     sample, size, last = Sample(), 0, b""
     lines: Lines = []
@@ -74,31 +86,38 @@ def follow(folder: Path) -> Callable[[], Lines]:
 
 def _continues(folder: Path, size: int, last: bytes) -> bool:
     """Whether the metrics still have a line that ended at `size`; a resumed run removes what it repeats."""
+    file = folder / metric_lines.METRICS
     try:
-        with (folder / metric_lines.METRICS).open("rb") as file:
-            file.seek(size - len(last))
-            return file.read(len(last)) == last
+        if paths.is_remote(folder):
+            # A request for what is behind the last byte fails.
+            return paths.size(file) >= size > 0 and paths.read(
+                file, start=size - len(last)
+            ).startswith(last)
+        with file.open("rb") as handle:
+            handle.seek(size - len(last))
+            return handle.read(len(last)) == last
     except OSError:
         return False
 
 
-def short_names(paths: Sequence[Path]) -> list[str]:
+def short_names(runs: Sequence[Path]) -> list[str]:
     """The paths of several runs without the folders that they share.
 
     >>> short_names([Path("runs/a"), Path("runs/all/b")]), short_names([Path("runs/a")])
     (['a', 'all/b'], ['runs/a'])
     """
-    if len(paths) < 2:
-        return [str(path) for path in paths]
-    shared = os.path.commonpath([path.absolute().parent for path in paths])
-    return [os.path.relpath(path.absolute(), shared) for path in paths]
+    if len(runs) < 2:
+        return [str(path) for path in runs]
+    whole = [Path(str(path).replace("://", "/")).absolute() for path in runs]
+    shared = os.path.commonpath([path.parent for path in whole])
+    return [os.path.relpath(path, shared) for path in whole]
 
 
 def distinct(folders: Iterable[Path]) -> list[Path]:
     """The folders in order, each once, however many links lead to it."""
     names: dict[Path, Path] = {}
     for folder in folders:
-        place = folder if is_remote(folder) else folder.resolve()
+        place = folder if paths.is_remote(folder) else folder.resolve()
         if place not in names or names[place].is_symlink():
             names[place] = folder
     return list(names.values())
@@ -112,8 +131,8 @@ def runs_below(folder: Path, *, depth: int = DEPTH) -> list[Path]:
     if is_run(folder):
         return [folder]
     try:
-        inside = sorted(folder.iterdir()) if depth else []
-        inside = [path for path in inside if path.is_dir() and not path.is_symlink()]
+        inside = sorted(paths.children(folder)) if depth else []
+        inside = [path for path in inside if paths.is_folder(path) and not path.is_symlink()]
     except OSError:
         return []
     return [

@@ -1,5 +1,6 @@
 """Runs on `s3://` and `gs://`, against servers on loopback: killed, resumed, looked at and begun from."""
 
+import contextlib
 import itertools
 import json
 import os
@@ -12,6 +13,7 @@ import pytest
 import runs
 
 from jaxdist.cli import main
+from jaxdist.run.reports import tail_metrics
 from jaxdist.storage import lease, manifest, metric_lines, paths, scratch
 
 
@@ -153,3 +155,51 @@ def test_a_run_is_killed_goes_on_and_is_looked_at(tmp_path, capsys):
         assert "step                    40 of 40" in output
         assert "written to by           no process" in output
         assert "behind a URL only process 0 is visible" in output
+
+
+def write_run(folder, steps, *, seed=0):
+    """The record and the metrics of a run of ten steps."""
+    record = {"config": "a.py", "source": "", "steps": 10, "keywords": {"seed": seed}}
+    paths.write(folder / "experiment.json", json.dumps(record))
+    lines = ({"step": t, "loss": seed + 1 / t, "seconds": t} for t in range(1, steps + 1))
+    paths.write(folder / "metrics.jsonl", "".join(json.dumps(line) + "\n" for line in lines))
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("scheme", ["s3", "gs"])
+def test_the_runs_of_a_bucket_are_watched_and_compared(s3, scheme, tmp_path, capsys):
+    with object_stores.serving("gs") if scheme == "gs" else contextlib.nullcontext():
+        url = object_stores.fresh(scheme)
+        sweep = paths.folder(url) / "sweep"
+        for seed, steps in enumerate((10, 4, 5)):
+            write_run(sweep / f"seed={seed}", steps, seed=seed)
+        paths.write(sweep / "seed=2" / "lock", json.dumps({"who": "killed", "time": 1.0}))
+        with lease.held(sweep / "seed=1"):
+            assert main.main(["watch", url]) == 0
+        rows = [row.split()[:3] for row in capsys.readouterr().out.splitlines()[1:]]
+        assert rows == [
+            ["seed=0", "10/10", "done"],
+            ["seed=1", "4/10", "training"],
+            ["seed=2", "5/10", "stopped"],
+        ]
+        table = tmp_path / "table.md"
+        assert (
+            main.main(["compare", str(sweep), "--workdir", str(tmp_path), "--to", str(table)]) == 0
+        )
+        assert "| all seeds | 3 |" in table.read_text()
+        assert main.main(["watch", f"{url}/nothing"]) == 2
+        assert "holds no run" in capsys.readouterr().err
+
+
+@pytest.mark.medium
+def test_a_bucket_is_followed_but_asked_seldom(folder, monkeypatch):
+    write_run(folder, 2)
+    seldom = tail_metrics.followed([folder])
+    first = seldom()
+    monkeypatch.setattr(tail_metrics, "STORE_SECONDS", 0.0)
+    often = tail_metrics.followed([folder])
+    for steps in (2, 6, 6, 3):  # a resumed run removes what it repeats
+        write_run(folder, steps)
+        ((_, lines),) = often().values()
+        assert [line["step"] for line in lines] == [*range(1, steps + 1)]
+    assert seldom() is first

@@ -20,6 +20,7 @@ import jaxdist as jd
 from jaxdist.cli import main
 from jaxdist.run.config_file import read
 from jaxdist.run.loop.outcome import Outcome
+from jaxdist.storage import file_lock
 
 STEPS = 12
 
@@ -208,14 +209,28 @@ def test_a_file_and_a_value_are_not_taken_for_each_other(begun, tmp_path, made, 
 
 
 @pytest.mark.medium
-def test_eval_of_a_value_asks_for_a_file_and_takes_it(begun, tmp_path, capsys):
-    assert main.main(["eval", str(begun / "run")]) == 2
-    assert "was written by jd.train" in capsys.readouterr().err
+def test_eval_of_a_value_shows_what_was_recorded_or_takes_a_file(begun, tmp_path, capsys):
+    last = runs.lines(begun / "run")[-1]
+    assert main.main(["eval", str(begun / "run")]) == 0
+    out = capsys.readouterr().out
+    assert "recorded by jd.train" in out
+    assert f"{STEPS} of {STEPS}\ntest accuracy           {last['test/accuracy']:.4f}" in out
     file = tmp_path / "again.py"
     file.write_text(runs.SMALL.replace("steps: int = 40", f"steps: int = {STEPS}"))
     assert main.main(["eval", str(begun / "run"), "--config", str(file)]) == 0
-    last = runs.lines(begun / "run")[-1]
-    assert f"{last['test/accuracy']:.4f}" in capsys.readouterr().out
+    out = capsys.readouterr().out
+    assert f"{last['test/accuracy']:.4f}" in out
+    assert "recorded" not in out
+
+
+def test_the_status_of_a_script_is_read_from_its_lock_and_metrics(begun, capsys):
+    folder = begun / "run"
+    assert main.main(["status", str(folder)]) == 0
+    out = " ".join(capsys.readouterr().out.split())
+    assert f"phase done step {STEPS} of {STEPS} last checkpoint step {STEPS}," in out
+    with file_lock.held(folder / "lock", of=folder):
+        assert main.main(["status", str(folder), "--json"]) == 0
+    assert json.loads(capsys.readouterr().out)["phase"] == "training"
 
 
 @pytest.mark.medium
