@@ -6,9 +6,11 @@ import re
 
 import numpy as np
 import pytest
+import runs
 from matplotlib.figure import Figure
-from test_html_report import run, save
+from recorded_runs import run, save
 
+import jaxdist
 from jaxdist.cli import main
 from jaxdist.run.reports import latex_table, ranking, seeds
 from jaxdist.run.reports.comparison import spread
@@ -138,7 +140,7 @@ def test_names_are_short_and_differ(folders, title, texts):
 
 
 def test_no_name_has_the_folders_above_a_run_or_a_sweep():
-    paths = ["/home/me/paper/rate=1", "/data/me/a/last", "/data/me/b/last", "runs/c"]
+    paths = ["/people/me/paper/rate=1", "/data/me/a/last", "/data/me/b/last", "runs/c"]
     groups = seeds.grouped({path: run(place) for place, path in enumerate(paths)})
     assert [group.name for group in groups] == ["paper/rate=1", "a/last", "b/last", "runs/c"]
 
@@ -180,3 +182,9 @@ def test_a_mistake_is_one_line_and_writes_nothing(paper, compare, tmp_path, word
     assert (code, err.count("\n")) == (2, 1)
     assert message in err
     assert not [*tmp_path.iterdir()]
+
+
+def test_the_citation_is_that_of_this_version():
+    version = jaxdist.__version__
+    assert f"\nversion: {version}\n" in (runs.ROOT / "CITATION.cff").read_text("utf-8")
+    assert f"Version {version}}}" in (runs.ROOT / "README.md").read_text("utf-8")
