@@ -80,7 +80,7 @@ def saving(
 
     def save(step: int, state: PyTree, extra: dict[str, Any] | None = None) -> None:
         wait()
-        if step in step_folders.steps(directory):
+        if step_folders.has_step(step_folders.root_of(directory), step):
             return
         try:
             about, arrays = checkpoint.ready(state, extra=extra, method=method)

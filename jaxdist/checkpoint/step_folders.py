@@ -38,14 +38,17 @@ def steps(directory: str | os.PathLike[str]) -> list[int]:
     """
     root = root_of(directory)
     gone = cut_short(root)
-    numbered = [p for p in paths.children(root) if _is_number(p.name) and p != gone]
-    return sorted(int(p.name) for p in numbered if paths.is_folder(p))
+    listed = paths.entries(root).items()
+    return sorted(
+        int(p.name) for p, is_folder in listed if _is_number(p.name) and p != gone and is_folder()
+    )
 
 
 def has_step(root: Path, step: int) -> bool:
     """Whether `steps` has a step."""
     path = root / str(step)
-    return paths.is_folder(path) and path != cut_short(root)
+    is_folder = paths.entries(root).get(path)  # one request to a store, where there is no such step
+    return bool(is_folder and is_folder()) and path != cut_short(root)
 
 
 def _is_number(name: str) -> bool:
@@ -130,12 +133,13 @@ def begin(root: Path, step: int, *, check: Callable[[], None]) -> None:
       OSError: the folder can not be written.
     """
     path = root / str(step)
-    exists = paths.exists(path) and path != cut_short(root)
+    listed = paths.children(root)
+    exists = path in listed and path != cut_short(root)
     if exists and not manifest.fault(path):
         raise Refused(f"{root} already holds an intact step {step}, which is not overwritten")
     check()
     paths.make(root)
-    clean(root)
+    clean(root, listed)
     if exists:
         paths.move(path, unused_name(path))
     if paths.is_remote(root):
@@ -160,11 +164,11 @@ def cut_short(root: Path) -> Path | None:
     return step if named else None
 
 
-def clean(root: Path) -> None:
-    """Removes the remains of interrupted saves."""
+def clean(root: Path, listed: list[Path] | None = None) -> None:
+    """Removes the remains of interrupted saves; `listed` are the entries of the folder, if they are known."""
     if gone := cut_short(root):
         discard(gone)
-    for path in paths.children(root):
+    for path in paths.children(root) if listed is None else listed:
         if (
             UNFINISHED in path.name
             and path.name.split(".")[0].isdecimal()
@@ -182,7 +186,8 @@ def prune(
 ) -> None:
     """Removes the steps that `keep` does not select, after `step` is saved; see `checkpoint.write`."""
     # Newer steps belong to an abandoned run: they are neither counted nor removed.
-    mine = [s for s in steps(root) if s <= step and paths.exists(root / str(s) / manifest.MANIFEST)]
+    older = [s for s in steps(root) if s < step and paths.exists(root / str(s) / manifest.MANIFEST)]
+    mine = [*older, step]
     stay = {step, *(mine[-keep:] if isinstance(keep, int) else keep(mine))}
     for old in (s for s in mine if s not in stay):
         check()
@@ -200,7 +205,7 @@ def discard(path: Path) -> None:
     paths.write(path.parent / SAVING, path.name)
     paths.unlink(path / manifest.MANIFEST, missing_ok=True)
     paths.remove(path)
-    paths.unlink(path.parent / SAVING)
+    paths.unlink(path.parent / SAVING, missing_ok=True)
 
 
 def unused_name(path: Path) -> Path:

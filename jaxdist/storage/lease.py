@@ -23,7 +23,7 @@ from jaxdist.errors import NoRoom, Refused
 from jaxdist.storage import paths, retries
 
 LOCK = "lock"
-RENEW_SECONDS, STALE_SECONDS, SETTLE_SECONDS = 5.0, 30.0, 1.0
+RENEW_SECONDS, STALE_SECONDS, SETTLE_SECONDS = 7.0, 30.0, 1.0
 
 
 @contextlib.contextmanager
@@ -74,6 +74,7 @@ def held(
 
     try:
         paths.make(folder)
+        paths.check_store(folder)
         # Read first: not every store can create an object exclusively.
         while _read(file) or not paths.create(file, text(0)):
             if _stale(file, say):

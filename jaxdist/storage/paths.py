@@ -8,11 +8,14 @@ each object is written atomically. So a checkpoint is uploaded file by file, wit
 import contextlib
 import errno
 import glob
+import logging
+import operator
 import os
 import secrets
 import shutil
 import sys
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any, Concatenate, ParamSpec, TypeVar, cast
 
@@ -31,8 +34,8 @@ PACKAGES = {
     "az": "adlfs",
     "abfs": "adlfs",
 }
-# By default s3fs holds ten parts of a file in memory, with 50 MB each.
-OPTIONS: dict[str, dict[str, Any]] = {scheme: {"max_concurrency": 2} for scheme in ("s3", "s3a")}
+# With more, s3fs asks for the size of every file before it reads it; see also `transfers.PARTS_AT_ONCE`.
+OPTIONS: dict[str, dict[str, Any]] = {scheme: {"max_concurrency": 1} for scheme in ("s3", "s3a")}
 PRECONDITION_FAILED = 412  # of HTTP
 EXTRA = "write pip install 'jaxdist[stores]'"
 
@@ -57,6 +60,8 @@ def folder(text: str | os.PathLike[str]) -> Path:
         from upath import UPath
     except ImportError:
         raise Refused(f"{text}: URLs need the package universal_pathlib; {EXTRA}") from None
+    logging.getLogger("gcsfs").addFilter(_has_no_traceback)
+    path = None
     try:
         # A cached listing would hide what other processes have just written.
         path = UPath(text, use_listings_cache=False, **OPTIONS.get(scheme, {}))
@@ -68,10 +73,39 @@ def folder(text: str | os.PathLike[str]) -> Path:
         raise Refused(f"{text}: no package for {scheme}:// is installed; {cure}") from None
     except Exception as error:
         # Unknown scheme, missing bucket, no permission: each package raises its own errors.
-        raise Refused(
-            f"{text}: {' '.join(str(error).split())}; write a path, or gs://, s3://, file://"
-        ) from None
+        cure = "see that the store answers, and that the bucket exists"
+        if retries.is_denied(error) or "credential" in f"{error!r}".lower():
+            cure = "the store does not accept your credentials: check the key, its secret and its permissions"
+        cure = "write a path, or gs://, s3://, file://" if path is None else cure
+        raise Refused(f"{text}: {' '.join(str(error).split())}; {cure}") from None
     return cast(Path, path)
+
+
+def _has_no_traceback(record: logging.LogRecord) -> bool:
+    """gcsfs logs each error that it raises, which `retries` then tells in one line."""
+    return not record.exc_info
+
+
+def check_store(folder: Path) -> None:
+    """Refuses a store in which a run could begin, and would fail or be unsafe later.
+
+    Raises:
+      Refused: objects can not be deleted there, or the bucket is a zonal one of Google Cloud.
+    """
+    # Private in gcsfs 2026.10, which has looked it up already; earlier ones can not write such buckets.
+    kind_of = getattr(is_remote(folder), "_sync_lookup_bucket_type", None)
+    if kind_of and "ZONAL" in str(kind_of(cast(Any, folder).path.split("/")[0])):
+        raise Refused(
+            f"{folder} is in a zonal bucket (Rapid), which writes no object atomically or exclusively, as "
+            "locks and checkpoints need it; choose a regional bucket"
+        )
+    try:
+        unlink(folder / "may_delete", missing_ok=True)  # permissions are checked before existence
+    except PermissionError:
+        raise Refused(
+            f"{folder}: you may not delete objects there, as a run does with old checkpoints and its lock; "
+            "allow s3:DeleteObject or storage.objects.delete"
+        ) from None
 
 
 def _check_path(text: str) -> None:
@@ -125,16 +159,29 @@ def make(folder: Path) -> None:
         folder.mkdir(parents=True, exist_ok=True)
 
 
-@repeated
 def children(folder: Path) -> list[Path]:
-    """The entries of a folder; empty if it does not exist.
+    """The entries of a folder; empty if it does not exist."""
+    return [*entries(folder)]
 
-    In an object store an empty folder does not exist, and `iterdir` raises NotADirectoryError.
-    """
+
+@repeated
+def entries(folder: Path) -> dict[Path, Callable[[], bool]]:
+    """`children`, each with a function that says without a request whether it is a folder."""
     try:
-        return list(folder.iterdir())
+        if not (fs := is_remote(folder)):
+            return {path: path.is_dir for path in folder.iterdir()}
+        root = cast(Any, folder).path.strip("/")
+        listed = {
+            x["name"].strip("/"): x["type"] for x in fs.ls(cast(Any, folder).path, detail=True)
+        }
     except (FileNotFoundError, NotADirectoryError):
-        return []
+        return {}
+    # The listing of a file has that file, and some stores list a folder in itself.
+    return {
+        folder / name.rpartition("/")[2]: partial(operator.eq, kind, "directory")
+        for name, kind in listed.items()
+        if name != root
+    }
 
 
 def files_below(folder: Path) -> list[Path]:
@@ -196,9 +243,10 @@ def unlink(file: Path, *, missing_ok: bool = False) -> None:
     """
     if not (fs := is_remote(file)):
         file.unlink(missing_ok=missing_ok)
-    elif exists(file):
-        fs.rm_file(cast(Any, file).path)
-    elif not missing_ok:
+    elif missing_ok or exists(file):  # S3 deletes what is not there without an error
+        with contextlib.suppress(FileNotFoundError):
+            fs.rm_file(cast(Any, file).path)
+    else:
         raise FileNotFoundError(str(file))
 
 

@@ -1,8 +1,10 @@
 """Repeats requests to a store that fails for a while, as during an outage or when it limits their rate."""
 
 import contextvars
+import errno
 import functools
 import os
+import re
 import sys
 import time
 from collections.abc import Callable, Mapping
@@ -31,6 +33,17 @@ def is_restarted(surroundings: Mapping[str, str] = os.environ) -> bool:
     """
     counts = (surroundings.get(name, "") for name in (RESTARTS, SLURM_RESTARTS))
     return any(count.isdecimal() and int(count) for count in counts)
+
+
+def is_denied(error: Exception) -> bool:
+    """Whether a store has refused a permission. gcsfs says so by a plain OSError, as for too many requests.
+
+    >>> is_denied(OSError("Forbidden: b/a")), is_denied(OSError("Forbidden: b/a\\nRate Limit Exceeded"))
+    (True, False)
+    """
+    first, _, reason = str(error).partition("\n")
+    is_forbidden = first.startswith("Forbidden") and not re.search(r"(?i)rate ?limit|quota", reason)
+    return isinstance(error, PermissionError) or (isinstance(error, OSError) and is_forbidden)
 
 
 def repeated(
@@ -65,6 +78,8 @@ def repeated(
                 raise
             except Exception as error:
                 fails = may_fail(path)
+                if is_denied(error):
+                    raise PermissionError(errno.EACCES, " ".join(str(error).split())) from error
                 if isinstance(error, OSError) and not fails:
                     raise
                 # The packages of fsspec raise errors of their own.

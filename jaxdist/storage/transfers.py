@@ -13,6 +13,8 @@ from jaxdist.storage import paths
 
 # One connection seldom fills a link. Each may hold 100 MB of a file in memory.
 FILES_AT_ONCE = 4
+# Of 50 MB each, by the scheme of the store.
+PARTS_AT_ONCE = {scheme: {"max_concurrency": 2} for scheme in paths.OPTIONS}
 
 
 def upload(
@@ -98,12 +100,18 @@ def _next(ended: "SimpleQueue[BaseException | None]") -> BaseException | None:
 
 @paths.repeated
 def _upload_file(copy: Path, file: Path, progress: Any) -> None:
-    paths.is_remote(copy).put_file(str(file), cast(Any, copy).path, callback=progress)
+    remote = cast(Any, copy)
+    remote.fs.put_file(
+        str(file), remote.path, callback=progress, **PARTS_AT_ONCE.get(remote.protocol, {})
+    )
 
 
 @paths.repeated
 def _download_file(file: Path, copy: Path, progress: Any) -> None:
-    paths.is_remote(file).get_file(cast(Any, file).path, str(copy), callback=progress)
+    remote = cast(Any, file)
+    remote.fs.get_file(
+        remote.path, str(copy), callback=progress, **PARTS_AT_ONCE.get(remote.protocol, {})
+    )
 
 
 def _progress(moved: Callable[[], None]) -> Any:

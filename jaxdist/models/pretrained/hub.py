@@ -1,10 +1,11 @@
 """Downloads of models from Hugging Face, and their tokenizers."""
 
+import errno
 import json
 from pathlib import Path
 from typing import Any
 
-from jaxdist.errors import Refused
+from jaxdist.errors import NoRoom, Refused
 
 TOKENIZER = "tokenizer.json"
 END = "<|endoftext|>"
@@ -77,6 +78,13 @@ def download(name: str) -> Path:
     except hub.errors.RepositoryNotFoundError:
         reason = "Hugging Face has no model of this name, or shows it only to some"
     except Exception as error:
+        if getattr(error, "errno", None) in (errno.ENOSPC, errno.EDQUOT) or "No space left" in str(
+            error
+        ):
+            raise NoRoom(
+                f"cannot load {name}: the disk of {hub.constants.HF_HUB_CACHE} is full; free some space, or "
+                "set HF_HUB_CACHE to another folder"
+            ) from error
         kind = type(error).__name__
         reason = f"it is not in the cache, and Hugging Face can not be reached ({kind})"
     raise Refused(f"cannot load {name}: {reason}")
