@@ -7,6 +7,7 @@ from . import checkpoint as checkpoint
 from . import compress as compress
 from . import data as data
 from . import models as models
+from . import processes as processes
 from . import tasks as tasks
 from . import testing as testing
 from . import topology as topology

@@ -141,13 +141,14 @@ def join(process, port, config, folder, *arguments, processes=2, **more):
     return start("train", config, "--workdir", str(folder), *arguments, **{**joined, **more})
 
 
-def together(program: str) -> list[tuple[str, str]]:
+def together(program: str, *, codes=(0, 0), **more: str) -> list[tuple[str, str]]:
     """Output and errors of two processes that run a Python program, which calls `coordinator.join()`."""
     joined = {
         "JAX_COORDINATOR_ADDRESS": f"127.0.0.1:{free_port()}",
         "JAX_NUM_PROCESSES": "2",
         "JAX_PLATFORMS": "cpu",
         "PYTHONPATH": str(ROOT),
+        **more,
     }
     job = [
         subprocess.Popen(
@@ -166,7 +167,7 @@ def together(program: str) -> list[tuple[str, str]]:
         for process in job:
             if process.poll() is None:
                 os.killpg(process.pid, 9)
-    assert [code for code, *_ in ends] == [0, 0], ends
+    assert [code for code, *_ in ends] == [*codes], ends
     return [(out, err) for _, out, err in ends]
 
 

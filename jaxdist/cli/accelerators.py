@@ -34,7 +34,7 @@ def use_cpu_without_chips() -> None:
 
 def leave_accelerators_alone() -> None:
     """Makes JAX use the CPU in commands that only compile."""
-    os.environ.setdefault("JAX_PLATFORMS", "cpu")
+    os.environ["JAX_PLATFORMS"] = os.environ.get("JAX_PLATFORMS") or "cpu"
 
 
 def shorten_plugin_errors() -> None:

@@ -1,7 +1,8 @@
 """The fork server of `jaxdist launch`: imports JAX once, and forks a process for each request.
 
 So the processes of a host import JAX only once, and restarted processes do not import it again, which takes
-seconds. JAX can be forked after its import, but not after it has initialized its devices.
+seconds. JAX can be forked after its import, but not after it has initialized its devices. For a script of the
+user nothing is imported, and the forked process becomes its program.
 
 Processes of the fork server of `multiprocessing` end without the functions that a config, a logger or JAX has
 registered with `atexit` (measured with Python 3.11).
@@ -10,9 +11,11 @@ registered with `atexit` (measured with Python 3.11).
 import contextlib
 import json
 import os
+import signal
 import socket
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from typing import NoReturn
 
 from jaxdist.supervise import children, protocol
 
@@ -26,9 +29,11 @@ def serve() -> None:
     if not supervisor:
         return
     children.die_with(int(supervisor))
-    # If an import fails, it fails again in the forked processes, which report it as usual.
-    with contextlib.suppress(Exception):
-        _import_jax()
+    command = sys.argv[1:]
+    if not children.is_script(command):
+        # If an import fails, it fails again in the forked processes, which report it as usual.
+        with contextlib.suppress(Exception):
+            _import_jax()
     server = os.getpid()
     with socket.socket(fileno=os.dup(sys.stdin.fileno())) as channel:
         environment = _fork_on_request(channel)
@@ -36,6 +41,19 @@ def serve() -> None:
     with open(os.devnull) as nothing:
         os.dup2(nothing.fileno(), sys.stdin.fileno())
     os.environ.update(environment)
+    if children.is_script(command):
+        _become(command)
+
+
+def _become(command: Sequence[str]) -> NoReturn:
+    signal.signal(
+        signal.SIGPIPE, signal.SIG_DFL
+    )  # Python ignores it, and a program would inherit that
+    try:
+        os.execvp(command[0], list(command))
+    except OSError as error:
+        print(f"jaxdist: {command[0]}: {error.strerror}; write -- python my.py", file=sys.stderr)
+        sys.exit(protocol.REFUSAL)
 
 
 def _import_jax() -> None:
@@ -65,8 +83,11 @@ def _fork_on_request(channel: socket.socket) -> dict[str, str]:
             sys.exit(0)  # the supervisor has closed the channel
         if request:
             if not (pid := os.fork()):
+                os.setpgid(0, 0)  # a group of its own, which the supervisor can kill
                 return json.loads(request)
-            os.setpgid(pid, pid)  # a group of its own, which the supervisor can kill
+            # The group must exist before the report. A process that has become a script has made it itself.
+            with contextlib.suppress(PermissionError):
+                os.setpgid(pid, pid)
             _report(channel, pid, None)
         for pid, code in _ended():
             _report(channel, pid, code)

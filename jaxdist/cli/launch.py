@@ -1,5 +1,6 @@
 """jaxdist launch: trains in several processes on this host, or prints the job for another site."""
 
+import shutil
 import sys
 from collections.abc import Sequence
 from typing import Annotated, Any
@@ -7,7 +8,8 @@ from typing import Annotated, Any
 from jaxdist.cli import printing, train
 from jaxdist.cli.types import SITE
 from jaxdist.run import command_line
-from jaxdist.supervise import sites
+from jaxdist.storage import scratch
+from jaxdist.supervise import children, sites
 
 
 def run(
@@ -28,14 +30,21 @@ def run(
     min: int | None = None,
     max: int | None = None,
     address: str | None = None,
+    gpus_per_node: str | None = None,
+    cpus_per_task: int | None = None,
+    mem: str | None = None,
+    time: str | None = None,
+    partition: str | None = None,
+    account: str | None = None,
 ) -> int:
     """Train in several processes on this host, and restart them.
 
     Args:
-      command: -- train CONFIG ...
+      command: -- train CONFIG ..., or -- python my.py for a script that calls jd.processes.initialize()
       processes: the number of processes; default 2, with --max its value
       devices_per_process: simulated CPU devices per process; default 1
-      max_restarts: how many failures in a row, without a new checkpoint, end the job; default 3
+      max_restarts: how many failures in a row, without a new checkpoint, end the job; default 3, for a
+        script 0
       on: print the job for another site
       dry_run: only print the command or the manifest
       name: with --on: the name of the job, or of the TPU VM
@@ -48,14 +57,22 @@ def run(
         other hosts, may join at any time
       max: with --min: the most processes that the run uses; default --processes
       address: with --min: the name or address of this host for the others; default its host name
+      gpus_per_node: with --on slurm or gke-jobset: the GPUs of each node, as 4, or with their type a100:4
+      cpus_per_task: with --on slurm or gke-jobset: the cores of each process; default under SLURM whole nodes
+      mem: with --on slurm or gke-jobset: the memory of each process, as 64G
+      time: with --on slurm: the time limit, as 4:00:00, before which the run saves and is requeued
+      partition: with --on slurm: the partition
+      account: with --on slurm: the account that pays
 
     Returns:
       The exit code.
     """
     from jaxdist.supervise import elastic, launch, sizes
 
-    if command[:1] != ("train",):
-        printing.refuse("jaxdist launch --processes 2 -- train CONFIG ...: expected train after --")
+    command = _checked(command, elsewhere=bool(on))
+    script = children.is_script(command)
+    if script and (min is not None or max is not None):
+        printing.refuse("--min and --max need train CONFIG; for a script write --processes 2")
     # Only the options that the user has written: jaxdist/supervise/sites checks which of them a site uses.
     options = {
         "processes": processes,
@@ -70,16 +87,18 @@ def run(
         "min": min,
         "max": max,
         "address": address,
+        "gpus_per_node": gpus_per_node,
+        "cpus_per_task": cpus_per_task,
+        "mem": mem,
+        "time": time,
+        "partition": partition,
+        "account": account,
     }
     written = {option: value for option, value in sorted(options.items()) if value is not None}
     if on:
         if not dry_run:
             printing.refuse(f"--on {on} prints what to run elsewhere: write --on {on} --dry-run")
-        # Checks the command without its URLs, whose packages are needed on the other site only.
-        _arguments([word.replace("://", "/") for word in command])
-        print(sites.text(on, command, written))
-        for line in sites.remarks(on, command, written):
-            print(f"jaxdist: {line}", file=sys.stderr)
+        _print_job(on, command, written)
         return 0
     if dry_run:
         printing.refuse("--dry-run is only for other sites: write --on slurm --dry-run")
@@ -89,12 +108,39 @@ def run(
         size = sizes.size_of(min, max, processes, devices_per_process)
     elif address is not None:
         printing.refuse(f"--address {address} is for several launchers: write --min 1 --max 2")
+    if script:
+        with scratch.folder() as folder:
+            return launch.launch(command, folder, **{**sites.OF_SCRIPTS, **written})
     arguments = _arguments(command)
     folder = train.folder_of(arguments["config"], arguments["workdir"])
     if size is None:
         return launch.launch(command, folder, **written)
     restarts = 3 if max_restarts is None else max_restarts
     return elastic.run(command, folder, size, max_restarts=restarts, address=address or "")
+
+
+def _checked(command: tuple[str, ...], *, elsewhere: bool) -> tuple[str, ...]:
+    """The command, if it is `train` or begins with a program; another site may have other programs."""
+    if command[:2] == ("jaxdist", "train"):
+        return command[1:]
+    first = command[0] if command else ""
+    plausible = first.startswith(("python", "/")) or command[1:2] == ("run",)  # as uv run
+    if first != "train" and not shutil.which(first) and not (elsewhere and plausible):
+        script = first if first.endswith(".py") else "my.py"
+        printing.refuse(
+            f"{first!r} is no program: expected train after --, or a program; write -- train CONFIG, or "
+            f"-- python {script}"
+        )
+    return command
+
+
+def _print_job(site: str, command: Sequence[str], written: dict[str, Any]) -> None:
+    if not children.is_script(command):
+        # Checks the command without its URLs, whose packages are needed on the other site only.
+        _arguments([word.replace("://", "/") for word in command])
+    print(sites.text(site, command, written))
+    for line in sites.remarks(site, command, written):
+        print(f"jaxdist: {line}", file=sys.stderr)
 
 
 def _arguments(command: Sequence[str]) -> dict[str, Any]:

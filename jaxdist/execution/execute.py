@@ -18,7 +18,7 @@ from jaxdist.execution.step import Execution, StepSpec
 from jaxdist.execution.trainer import Trainer
 from jaxdist.execution.untrained import NOTHING, Untrained, checked
 from jaxdist.execution.untrained_state import with_untrained
-from jaxdist.processes import threads
+from jaxdist.processes import script, threads
 from jaxdist.simulation.clock import Clock
 from jaxdist.simulation.network import Network
 
@@ -166,6 +166,7 @@ def run_with(
     `first` is the index of worker 0 among the workers of all jobs that train one model.
     """
     checks.check_algorithm(algorithm)
+    script.warn_if_alone()
     check_function("loss_fn", loss_fn, "params", "batch", "key")
     seed = keys.check_seed(seed)
     checks.check_clock(execution.clock, execution.network, workers)

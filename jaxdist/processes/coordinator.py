@@ -34,10 +34,11 @@ SECONDS = 600.0  # default time to wait for other processes
 START_SECONDS, CURE_SECONDS = 300, 30
 LOOK_SECONDS = 0.02
 CURE = "start the same command once for each process (on TPU VMs: --worker=all)"
+VARIABLES = "JAX_COORDINATOR_ADDRESS, JAX_NUM_PROCESSES and JAX_PROCESS_ID"
 UNREAD_JOB = (
-    "JAX could not read the Job of this pod from Kubernetes: {}; allow its service account to read pods, "
-    "jobs and services, or set JAX_COORDINATOR_ADDRESS, JAX_NUM_PROCESSES and JAX_PROCESS_ID as in the "
-    "manifest that jaxdist launch --on gke-jobset --dry-run prints; a single pod needs JAX_NUM_PROCESSES=1"
+    "JAX could not read the Job of this pod from Kubernetes: {}; {}allow its service account to read pods, "
+    f"jobs and services, or set {VARIABLES} as in the manifest that jaxdist launch --on gke-jobset "
+    "--dry-run prints; a pod that trains alone needs JAX_NUM_PROCESSES=1"
 )
 # Number of uses of each name. It is the same in all processes, because they use names in the same order.
 _used: Counter[str] = Counter()
@@ -59,8 +60,8 @@ def join() -> bool:
       Whether there are other processes.
 
     Raises:
-      Refused: one of these variables is not a number, the coordinator's port is in use, MPI has started
-        several processes without the coordinator's address, or JAX can not read the Indexed Job of a pod.
+      Refused: one of these variables is missing or not a number, the coordinator's port is in use, or JAX
+        can not read the Indexed Job of a pod.
     """
     address = os.environ.get(protocol.COORDINATOR_ADDRESS, "")
     count, mine = environment.given()
@@ -82,20 +83,31 @@ def join() -> bool:
                 shutdown_timeout_seconds=60,
             )
     except Exception as error:
-        # There are no other processes, or this process has used JAX already and so runs alone.
+        text = " ".join(str(error).split())
+        if "must be called before any JAX" in text:
+            return False  # this process has used JAX already, and so runs alone
         # The second is said under Open MPI 5, by JAX 0.12.
         unknown = "coordinator_address should be defined", "requires mpi4py for distributed"
-        used = "must be called before any JAX"
-        if any(words in str(error) for words in unknown) and (cure := environment.unjoined()):
-            raise Refused(cure) from None
-        if not any(words in str(error) for words in (*unknown, used)):
-            # JAX stores the address once it has read a pod's Job.
-            if environment.in_indexed_job() and not distributed.global_state.coordinator_address:
-                raise Refused(UNREAD_JOB.format(" ".join(str(error).split())[:200])) from error
-            raise
-        return False
+        if any(words in text for words in unknown):
+            if cure := environment.unjoined():
+                raise Refused(cure) from None
+            if environment.in_indexed_job():
+                missing = "the package kubernetes is missing", "pip install kubernetes and "
+                raise Refused(UNREAD_JOB.format(*missing)) from None
+            return False  # there are no other processes
+        if address and "must be defined" in text:
+            raise Refused(f"{text.rstrip('.')}: set all of {VARIABLES}") from None
+        # JAX stores the address once it has read a pod's Job.
+        if environment.in_indexed_job() and not distributed.global_state.coordinator_address:
+            raise Refused(UNREAD_JOB.format(text[:200], "")) from error
+        raise
     # jax.process_count() would initialize the devices of all processes together, and hang if counts differ.
     return distributed.global_state.num_processes > 1
+
+
+def connected() -> bool:
+    """Whether this process has a coordinator, by `join` or by `jax.distributed.initialize`."""
+    return distributed.global_state.client is not None
 
 
 def client() -> Any:
@@ -129,7 +141,7 @@ def alone() -> Iterator[None]:
 
 def expected() -> tuple[int, int]:
     """Like `place`, but before `join` the values are taken from environment variables."""
-    return environment.expected() if distributed.global_state.client is None else place()
+    return place() if connected() else environment.expected()
 
 
 def on_one_host() -> bool:

@@ -127,6 +127,11 @@ def _heard(say: Callable[[str], None], effect: str, *, tell_jax: bool) -> Iterat
         _stops.extend(number for number in came if before[number] == signal.SIG_DFL)
 
 
+def stopped_a_run() -> bool:
+    """Whether a signal that would have ended this process has only stopped a run."""
+    return bool(_stops)
+
+
 def check_not_stopped(say: Callable[[str], None]) -> None:
     """Ends a script that was told to stop while it trained, and now begins another run.
 

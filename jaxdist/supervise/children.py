@@ -62,12 +62,21 @@ class Child(NamedTuple):
             _listen(self.server, LOOK_SECONDS)
 
 
+def is_script(command: Sequence[str]) -> bool:
+    """Whether a command is a program of the user, of which a supervisor knows only the exit code.
+
+    >>> is_script(["python", "my.py"]), is_script(["train", "config.py"])
+    (True, False)
+    """
+    return command[0] != "train"
+
+
 @contextlib.contextmanager
 def servers(command: Sequence[str], devices: int) -> Iterator[Callable[[], Server]]:
     """Yields a function that returns the fork server, and starts a new one if that has ended.
 
     Args:
-      command: what the forked processes run: `jaxdist COMMAND`.
+      command: what the forked processes run: `jaxdist COMMAND`, or a script.
       devices: simulated CPU devices of each process.
     """
     started: list[Server] = []

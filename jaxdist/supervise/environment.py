@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import warnings
 from collections.abc import Iterator, Mapping
 
 from jaxdist.errors import Refused
@@ -20,6 +21,7 @@ ON_HOST = (
 )
 # Variables that restrict the GPUs that a process sees.
 VISIBLE = ("CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES")
+POD_INDEX = "JOB_COMPLETION_INDEX"  # Kubernetes sets it in the pods of an Indexed Job
 
 
 def expected() -> tuple[int, int]:
@@ -48,15 +50,38 @@ def given() -> tuple[int | None, int | None]:
 
 
 def unjoined() -> str:
-    """An error message if MPI started several processes without a coordinator address; else empty."""
+    """An error message if several processes were started without a coordinator address; else empty."""
     starter, size, _ = _started()
-    if (number(size) or 1) < 2:
-        return ""
     address = protocol.COORDINATOR_ADDRESS
-    return (
-        f"{size}={os.environ[size]}: {starter} started several processes without the address of the first: "
-        f"expected {address}; write mpirun -x {address}=HOST:PORT (MPICH: -genv {address} HOST:PORT)"
+    if (number(size) or 1) > 1:
+        return (
+            f"{size}={os.environ[size]}: {starter} started several processes without the address of the "
+            f"first: expected {address}; write mpirun -x {address}=HOST:PORT (MPICH: -genv {address} "
+            "HOST:PORT)"
+        )
+    if (count := number(protocol.PROCESS_COUNT) or 1) > 1:
+        return f"{protocol.PROCESS_COUNT}={count} without the address of process 0: write {address}=HOST:PORT"
+    return ""
+
+
+def sign_of_others(environment: Mapping[str, str] = os.environ) -> str:
+    """The variable, with its value, which says that this process is one of several; empty if none does.
+
+    >>> sign_of_others({"SLURM_STEP_NUM_TASKS": "4"}), sign_of_others({"SLURM_NTASKS": "4"})
+    ('SLURM_STEP_NUM_TASKS=4', '')
+    >>> sign_of_others({"JAX_NUM_PROCESSES": "1", "SLURM_STEP_NUM_TASKS": "4"})
+    ''
+    """
+    # SLURM_NTASKS is also set in a batch script, which is a single process.
+    counts = (
+        protocol.PROCESS_COUNT,
+        *(size for size, _ in STARTERS.values()),
+        "SLURM_STEP_NUM_TASKS",
     )
+    for name in (*counts, protocol.COORDINATOR_ADDRESS, POD_INDEX):
+        if value := environment.get(name):
+            return "" if name in counts and value == "1" else f"{name}={value}"
+    return ""
 
 
 def local_devices(environment: Mapping[str, str] = os.environ) -> list[int] | None:
@@ -92,7 +117,7 @@ def local_devices(environment: Mapping[str, str] = os.environ) -> list[int] | No
 
 def in_indexed_job(environment: Mapping[str, str] = os.environ) -> bool:
     """Whether this pod may be one of several of a Kubernetes Job with `completionMode: Indexed`."""
-    return "JOB_COMPLETION_INDEX" in environment and environment.get(protocol.PROCESS_COUNT) != "1"
+    return POD_INDEX in environment and environment.get(protocol.PROCESS_COUNT) != "1"
 
 
 @contextlib.contextmanager
@@ -105,7 +130,10 @@ def kubernetes_if_indexed() -> Iterator[None]:
     name = "KUBERNETES_SERVICE_HOST"  # the variable by which JAX recognizes a pod
     address = None if in_indexed_job() else os.environ.pop(name, None)
     try:
-        yield
+        with warnings.catch_warnings():
+            # Six lines about a missing package; `coordinator.join` refuses such a pod in one.
+            warnings.filterwarnings("ignore", "Kubernetes environment detected")
+            yield
     finally:
         if address is not None:
             os.environ[name] = address

@@ -43,11 +43,11 @@ def launch(
     devices_per_process: int = 1,
     max_restarts: int = 3,
 ) -> int:
-    """Runs `jaxdist COMMAND` in several processes until it is done.
+    """Runs `jaxdist COMMAND`, or a script, in several processes until it is done.
 
     Args:
-      command: `["train", CONFIG, ...]`.
-      folder: the run folder, which may be behind a URL.
+      command: `["train", CONFIG, ...]`, or a script with its program: `["python", "my.py"]`.
+      folder: the run folder, which may be behind a URL; for a script any empty folder.
       processes: number of processes.
       devices_per_process: simulated CPU devices per process.
       max_restarts: number of failures in a row, without a new checkpoint, after which the job restarts.
@@ -63,6 +63,7 @@ def launch(
             raise Refused(f"--{name} {value}: expected a positive integer; write --{name} 2")
     if max_restarts < 0:
         raise Refused(f"--max-restarts {max_restarts}: expected 0 or more; write 3")
+    script = children.is_script(command)
     with (
         _alone(folder) as event,
         signals_noted() as came,
@@ -71,13 +72,15 @@ def launch(
         restarts, counted = 0, Failures(max_restarts, newest(folder))
         while True:
             event("start", restarts=restarts, step=counted.step)
-            end = _attempt(server, folder, processes, restarts, came, event)
+            end = _attempt(server, folder, processes, restarts, came, event, script=script)
             step = newest(folder)
             stopped = came or end.stopped
             word = "stopped" if stopped else "failed" if end.code else "done"
             event(word, cause=end.cause, step=step, restarts=restarts)
             over = end.code == 0 or came or not end.again
             why = "" if over else counted.add(end, step)
+            if why and script:  # its checkpoints are unknown
+                why = f"a script is restarted at most --max-restarts {max_restarts} times"
             if over or why:
                 # The traceback is printed last, where users look for it.
                 say(why and f"jaxdist launch: {end.cause}; given up: {why}", end.shown)
@@ -118,6 +121,8 @@ def _attempt(
     attempt: int,
     came: list[int],
     event: Callable[..., None],
+    *,
+    script: bool,
 ) -> diagnosis.End:
     """Starts all processes, waits for all of them or the first failure, then kills those that are left."""
     if not paths.is_remote(folder):
@@ -132,7 +137,7 @@ def _attempt(
             for process in range(processes):
                 given = children.environment(process, processes, attempt, port, str(errors))
                 started.append(children.start(server, given))
-            return _wait(started, folder, errors, came, event)
+            return _wait(started, folder, errors, came, event, script=script)
         finally:
             for child in started:
                 child.kill()
@@ -156,23 +161,29 @@ def _wait(
     errors: Path,
     came: list[int],
     event: Callable[..., None],
+    *,
+    script: bool,
 ) -> diagnosis.End:
     passed = 0
     # A shorter stall timeout also shortens the time after which a silent process counts as frozen.
     stall_timeout = min(watchdog.FROZEN_SECONDS, watchdog.stall_timeout_seconds())
-    look = liveness.watcher(folder, [child.pid for child in started], seconds=stall_timeout)
+    watched = [] if script else [child.pid for child in started]  # a script writes no status
+    look = liveness.watcher(folder, watched, seconds=stall_timeout)
     while True:
         codes = [child.poll() for child in started]
         if len(came) > passed:
             if passed or came[0] in AT_ONCE:
                 return diagnosis.End(128 + came[-1], "stopped at once", False)
             passed = len(came)
+            # JAX handles SIGTERM, and makes all processes stop at the same step. A loop that does not ask
+            # JAX would go on, so a script gets Ctrl-C as it is.
+            interrupted = script and came[-1] == signal.SIGINT
             for child in started:
-                # JAX handles SIGTERM, and makes all processes stop at the same step.
-                child.send_signal(signal.SIGTERM)
+                child.send_signal(signal.SIGINT if interrupted else signal.SIGTERM)
             name = signal.Signals(came[-1]).name
             event("stopping", cause=name)
-            say(f"jaxdist launch: {name}: saving, then stopping; repeat the signal to stop at once")
+            effect = "passed on to the script" if script else "saving, then stopping"
+            say(f"jaxdist launch: {name}: {effect}; repeat the signal to stop at once")
         if all(code == 0 for code in codes):
             return diagnosis.of_done(errors, came)
         if any(codes):

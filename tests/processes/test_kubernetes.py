@@ -36,3 +36,15 @@ def test_a_pod_trains_alone_unless_it_may_have_others(tmp_path, more, expected):
         assert "set JAX_COORDINATOR_ADDRESS" in line
     else:
         assert "fresh run: step 0 of 4, 4 workers on 1 x cpu" in out
+
+
+def test_a_pod_of_an_indexed_job_without_the_package_is_refused(tmp_path):
+    """JAX only warns, and each pod would train a model of its own."""
+    (tmp_path / "kubernetes.py").write_text("raise ModuleNotFoundError('kubernetes')")
+    pod = {"KUBERNETES_SERVICE_HOST": "127.0.0.1", "PYTHONPATH": f"{tmp_path}:{runs.ROOT}"}
+    given = ("train", runs.small(tmp_path), "--workdir", str(tmp_path / "run"), "--steps", "4")
+    code, _, err = runs.ended(runs.start(*given, **pod, JOB_COMPLETION_INDEX="1"))
+    assert code == 2
+    (line,) = err.splitlines()
+    assert "pip install kubernetes" in line
+    assert "JAX_NUM_PROCESSES=1" in line

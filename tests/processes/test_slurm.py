@@ -39,6 +39,11 @@ def submit(cluster, name, *arguments, options=(), launch=()):
     """Submits the script for a run of a config; returns the number of the job and the run's folder."""
     folder = cluster.folder / name
     command = ["train", str(cluster.folder / f"{name}.py"), "--workdir", str(folder), *arguments]
+    return submit_command(cluster, name, command, options=options, launch=launch), folder
+
+
+def submit_command(cluster, name, command, *, options=(), launch=()):
+    """Submits the script for any command; returns the number of the job."""
     words = ["launch", "--on", "slurm", "--dry-run", *launch, "--", *command]
     printed = subprocess.run(
         [sys.executable, "-m", "jaxdist", *words],
@@ -48,7 +53,7 @@ def submit(cluster, name, *arguments, options=(), launch=()):
         check=True,
     )
     (cluster.folder / f"{name}.sh").write_text(printed.stdout)
-    return cluster.run("sbatch", "--parsable", *options, f"{name}.sh").strip(), folder
+    return cluster.run("sbatch", "--parsable", *options, f"{name}.sh").strip()
 
 
 def ended(cluster, number, *, seconds=120):
@@ -125,3 +130,33 @@ def test_a_job_with_a_full_disk_is_not_requeued(cluster):
     assert "Exited with exit code 75" in out, "srun returns the highest code"
     assert job["ExitCode"] == "74:0", out
     assert job["Restarts"] == "0"
+
+
+SCRIPT = """
+import jax, numpy as np, optax
+import jaxdist as jd
+
+jd.processes.initialize()
+loss = lambda params, batch, key: (((params - batch) ** 2).mean(), {})
+trainer = jd.execute(jd.all_reduce(optax.sgd(0.5)), loss, workers=2)
+rows = np.full((1, 1), jax.process_index() + 1, np.float32)
+state, _ = trainer.step(trainer.init(np.float32(0)), rows)
+print(f"model {float(trainer.readout(state)):.3f}")
+"""
+
+
+@pytest.mark.parametrize(
+    ("launch", "cores"), [((), "4"), (("--cpus-per-task", "1", "--mem", "900M"), "2")]
+)
+def test_a_script_trains_one_model_with_what_its_job_asks_for(cluster, launch, cores):
+    (cluster.folder / "my.py").write_text(SCRIPT)
+    launch = (*launch, "--time", "1:30:00", "--partition", "all")
+    job, out = ended(
+        cluster, submit_command(cluster, "my", [sys.executable, "my.py"], launch=launch)
+    )
+    assert (job["JobState"], job["NumCPUs"], job["TimeLimit"]) == (
+        "COMPLETED",
+        cores,
+        "01:30:00",
+    ), out
+    assert out.count("model 1.500") == 2

@@ -1,17 +1,19 @@
 """What `jaxdist launch --on SITE --dry-run` prints: text that a shell and Kubernetes read as meant."""
 
 import importlib.util
+import itertools
 import json
 import re
 import shlex
 import subprocess
 import sys
+from unittest import mock
 
 import pytest
 import runs
 
-from jaxdist.cli import main
-from jaxdist.supervise import protocol, sites
+from jaxdist.cli import accelerators, main
+from jaxdist.supervise import children, protocol, sites
 
 NASTY = ["train", "a b.py", "--workdir", "runs/it's; rm -rf ~"]
 AFAR = ["train", "a b.py", "--workdir", "gs://bucket/it's; rm -rf ~"]
@@ -180,6 +182,7 @@ def test_on_tpu_nodes_the_slice_says_who_is_who(capsys):
     text = printed(capsys, "--on", "gke-jobset", *more, command=AFAR)
     pod = json.loads(text)["spec"]["replicatedJobs"][0]["template"]["spec"]["template"]["spec"]
     assert pod["containers"][0]["resources"]["limits"] == {"google.com/tpu": 8}
+    assert {"name": "JAX_NUM_PROCESSES", "value": "1"} in pod["containers"][0]["env"]
 
 
 @pytest.mark.parametrize(
@@ -205,7 +208,7 @@ def test_pods_that_share_no_folder_are_remarked_on(capsys, workdir):
         assert main.main(["launch", "--on", site, "--dry-run", "--", *command]) == 0
         assert ("or write --workdir gs://BUCKET/run" in capsys.readouterr().err) == remarked
     assert main.main(["launch", "--on", "gke-jobset", "--dry-run", "--", *AFAR]) == 0
-    assert not capsys.readouterr().err
+    assert "--workdir gs://BUCKET/run" not in capsys.readouterr().err
 
 
 def test_options_of_a_launch_here_are_remarked_on_where_they_say_nothing(capsys):
@@ -273,6 +276,138 @@ def test_two_dashes_before_the_command_may_be_left_out(capsys):
     assert capsys.readouterr().out == printed(capsys, "--on", "slurm")
 
 
-def test_only_training_is_launched(capsys):
-    assert main.main(["launch", "--", "eval", "runs/a"]) == 2
-    assert "expected train after --" in capsys.readouterr().err
+def test_only_training_and_programs_are_launched(capsys):
+    assert "expected train after --" in refused(capsys, command=["eval", "runs/a"])
+    assert "expected train after --" in refused(capsys, command=[])
+    for options in ([], ["--on", "slurm", "--dry-run"]):
+        assert "or -- python mine.py" in refused(capsys, *options, command=["mine.py"])
+        line = refused(capsys, *options, "--min", "1", command=[sys.executable, "my.py"])
+        assert "for a script write --processes 2" in line
+    whole = printed(capsys, "--on", "slurm", command=["jaxdist", *NASTY])
+    assert whole == printed(capsys, "--on", "slurm")
+
+
+def asked_for(text):
+    """The options of a batch script that sbatch reads: those before the first command."""
+    head = itertools.takewhile(lambda line: line.startswith("#"), text.splitlines())
+    return {line.removeprefix("#SBATCH ") for line in head}
+
+
+def pod_of(text):
+    return json.loads(text)["spec"]["replicatedJobs"][0]["template"]["spec"]["template"]["spec"]
+
+
+def ran(text, folder, srun, **variables):
+    """The exit code and the lines of a batch script whose srun is this command of the shell."""
+    stand_ins = f"srun() {{ {srun}; }}\nscontrol() {{ echo again; }}\n"
+    done = subprocess.run(
+        ["bash", "-c", stand_ins + text],
+        capture_output=True,
+        text=True,
+        cwd=folder,
+        env={"SLURM_JOB_ID": "17", "PATH": "/usr/bin:/bin", **variables},
+    )
+    assert not done.stderr
+    return done.returncode, done.stdout.splitlines()
+
+
+def test_a_batch_script_asks_for_whole_nodes_or_for_what_it_is_told(capsys, tmp_path):
+    whole = {"--exclusive", "--mem=0"}
+    assert whole <= asked_for(printed(capsys, "--on", "slurm"))
+    assert whole <= asked_for(printed(capsys, "--on", "slurm", "--min", "1", "--max", "2"))
+    assert "gpus" not in printed(capsys, "--on", "slurm", "--gpus-per-node", "0")
+    options = ["--gpus-per-node=a100:4", "--cpus-per-task=8", "--mem=64G", "--time=1-00:00:00"]
+    options += ["--partition=gpu,long", "--account=my-lab"]
+    text = printed(capsys, "--on", "slurm", *options)
+    assert {*options} <= asked_for(text)
+    assert not whole & asked_for(text)
+    cores = ran(text, tmp_path, "printenv SRUN_CPUS_PER_TASK", SLURM_CPUS_PER_TASK="8")
+    assert cores == (0, ["8"])
+    assert "holds a job after 100 requeues" in text
+
+
+@pytest.mark.parametrize("platforms", [{}, {"JAX_PLATFORMS": "cuda"}])
+def test_the_launchers_of_an_elastic_job_leave_the_gpus_of_their_nodes_to_jax(
+    capsys, monkeypatch, tmp_path, platforms
+):
+    text = printed(capsys, "--on", "slurm", "--min", "1", "--max", "2")
+    _, (inherited,) = ran(text, tmp_path, "printenv JAX_PLATFORMS", **platforms)
+    monkeypatch.setenv("JAX_PLATFORMS", inherited)
+    (tmp_path / "nvidia0").touch()
+    monkeypatch.setattr(accelerators, "CHIPS", (f"{tmp_path}/nvidia*",))
+    accelerators.use_cpu_without_chips()
+    monkeypatch.setattr(subprocess, "Popen", popen := mock.Mock())
+    with children.servers(NASTY, 1) as server:
+        server()
+    assert popen.call_args.kwargs["env"]["JAX_PLATFORMS"] == platforms.get("JAX_PLATFORMS", "")
+
+
+def test_pods_ask_for_gpus_cores_and_memory(capsys):
+    options = ("--gpus-per-node", "nvidia-l4:2", "--cpus-per-task", "8", "--mem", "64G")
+    pod = pod_of(printed(capsys, "--on", "gke-jobset", *options, command=AFAR))
+    assert pod["containers"][0]["resources"] == {
+        "limits": {"nvidia.com/gpu": 2},
+        "requests": {"cpu": 8, "memory": "64Gi"},
+    }
+    assert pod["nodeSelector"] == {"cloud.google.com/gke-accelerator": "nvidia-l4"}
+    assert pod["containers"][0]["volumeMounts"][0]["name"] == pod["volumes"][0]["name"]
+    pod = pod_of(printed(capsys, "--on", "gke-jobset", "--gpus-per-node", "8", command=AFAR))
+    assert pod["containers"][0]["resources"]["limits"] == {"nvidia.com/gpu": 8}
+    assert "nodeSelector" not in pod
+
+
+@pytest.mark.parametrize("site", ["slurm", "gke-jobset"])
+def test_a_job_without_gpus_is_remarked_on_unless_that_is_meant(capsys, site):
+    for options in ([], ["--gpus-per-node", "0"], ["--gpus-per-node", "4"]):
+        assert main.main(["launch", "--on", site, "--dry-run", *options, "--", *AFAR]) == 0
+        assert ("asks for no GPU" in capsys.readouterr().err) == (not options)
+
+
+@pytest.mark.parametrize(
+    ("site", "options", "reader"),
+    [
+        ("slurm", ["--time", "90", "--min", "1"], "sbatch"),
+        ("gke-jobset", ["--gpus-per-node", "8"], "kubectl apply -f -"),
+        ("tpu-vm", ["--zone", "a"], "sh"),
+    ],
+)
+def test_the_last_remark_is_the_line_that_submits_this_very_job(capsys, site, options, reader):
+    assert main.main(["launch", "--on", site, "--dry-run", *options, "--", *NASTY]) == 0
+    output = capsys.readouterr()
+    line = output.err.splitlines()[-1].removeprefix("jaxdist: to submit it: jaxdist ")
+    assert line.endswith(f" | {reader}")
+    assert main.main(shlex.split(line.removesuffix(f" | {reader}"))) == 0
+    assert capsys.readouterr().out == output.out
+
+
+@pytest.mark.parametrize(
+    ("options", "words"),
+    [
+        (["slurm", "--gpus-per-node", "a100"], "write --gpus-per-node 4, or a100:4"),
+        (["slurm", "--cpus-per-task", "0"], "--cpus-per-task 0: expected a positive integer"),
+        (["slurm", "--mem", "64"], "write --mem 64G"),
+        (["slurm", "--time", "4h"], "write --time 4:00:00"),
+        (["slurm", "--time", "4:00"], "--time 4:00 is 4 minutes"),
+        (["slurm", "--partition", "a\n#SBATCH --nodes=9"], "write --partition gpu"),
+        (["slurm", "--account", "a b"], "write --account my-lab"),
+        (["gke-jobset", "--time", "90"], "(it is for --on slurm)"),
+        (["gke-jobset", "--topology", "4x4", "--gpus-per-node", "4"], "4x4 is for TPUs"),
+    ],
+)
+def test_resources_that_a_scheduler_would_misread_are_refused(capsys, options, words):
+    assert words in refused(capsys, "--dry-run", "--on", *options, command=AFAR)
+
+
+def test_every_site_runs_a_script_as_it_is_and_restarts_it_only_on_request(capsys, tmp_path):
+    script = ["python", "a b.py", "--workdir", "gs://bucket/run", "--resume", "never"]
+    text = printed(capsys, "--on", "gke-jobset", command=script)
+    assert pod_of(text)["containers"][0]["command"] == script
+    assert json.loads(text)["spec"]["failurePolicy"]["maxRestarts"] == 0
+    inside = shlex.split(printed(capsys, "--on", "tpu-vm", command=script))[-1]
+    assert shlex.split(inside.split(" && ")[-1]) == script
+    srun = 'shift; printf "%s\\n" "$@"; return 70'
+    text = printed(capsys, "--on", "slurm", command=script)
+    assert ran(text, tmp_path, srun) == (70, script)
+    text = printed(capsys, "--on", "slurm", "--max-restarts", "1", command=script)
+    assert ran(text, tmp_path, srun) == (70, [*script, "again"])
+    assert ran(text, tmp_path, srun) == (70, script)

@@ -12,9 +12,12 @@ from jaxdist.supervise.sites.job import (
     check_chips,
     check_first_attempt,
     plain,
+    program,
 )
 
 USES = ("name", "processes", "max_restarts", "image", "topology", "accelerator", "chips")
+USES += ("gpus_per_node", "cpus_per_task", "mem")
+SUBMIT = "kubectl apply -f -"
 
 
 def text(command: Sequence[str], job: JobSpec) -> str:
@@ -83,8 +86,9 @@ def _pod(command: Sequence[str], job: JobSpec, name: str) -> dict[str, Any]:
     container: dict[str, Any] = {
         "name": "jaxdist",
         "image": job.image,
-        "command": ["jaxdist", *command],
+        "command": program(command),
         "ports": [{"containerPort": PORT}],
+        "resources": _resources(job),
     }
     pod: dict[str, Any] = {
         "restartPolicy": "Never",
@@ -92,18 +96,37 @@ def _pod(command: Sequence[str], job: JobSpec, name: str) -> dict[str, Any]:
         "containers": [container],
     }
     if job.topology:
-        container["resources"] = {"limits": {"google.com/tpu": job.chips}}
         pod["nodeSelector"] = {
             "cloud.google.com/gke-tpu-accelerator": job.accelerator,
             "cloud.google.com/gke-tpu-topology": job.topology,
         }
+    if job.gpus:
+        # NCCL sends through shared memory, of which a container has 64 MB otherwise.
+        pod["volumes"] = [{"name": "shm", "emptyDir": {"medium": "Memory"}}]
+        container["volumeMounts"] = [{"name": "shm", "mountPath": "/dev/shm"}]
+        if kind := job.gpus_per_node.rpartition(":")[0]:
+            pod["nodeSelector"] = {"cloud.google.com/gke-accelerator": kind}
     restarter = {"name": protocol.RESTARTER, "value": "gke-jobset"}
-    container["env"] = [restarter, *([] if job.topology else _variables(job, name))]
+    container["env"] = [restarter, *_variables(job, name)]
     return pod
+
+
+def _resources(job: JobSpec) -> dict[str, Any]:
+    """What a pod asks for. Cores and memory are no limits: the pod may use what its node has left."""
+    chips = {"google.com/tpu": job.chips} if job.topology else {"nvidia.com/gpu": job.gpus}
+    # 64G of SLURM are 64Gi.
+    host = {"cpu": job.cpus_per_task, "memory": job.mem and f"{job.mem}i"}
+    return {
+        kind: {name: amount for name, amount in amounts.items() if amount}
+        for kind, amounts in (("limits", chips), ("requests", host))
+    }
 
 
 def _variables(job: JobSpec, name: str) -> list[dict[str, Any]]:
     """Variables by which the pods find each other on nodes without a TPU slice."""
+    if job.topology:
+        # Else a single pod of an Indexed Job may be refused, for it can not know that there are no others.
+        return [{"name": protocol.PROCESS_COUNT, "value": "1"}] if job.processes == 1 else []
     index = "metadata.annotations['batch.kubernetes.io/job-completion-index']"
     return [
         {"name": protocol.COORDINATOR_ADDRESS, "value": f"{name}-workers-0-0.{name}:{PORT}"},

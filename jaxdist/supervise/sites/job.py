@@ -2,19 +2,31 @@
 
 import math
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import PurePath
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from jaxdist.errors import Refused
 from jaxdist.storage import home
-from jaxdist.supervise import protocol
+from jaxdist.supervise import children, protocol
 
 PORT = 1234  # of the coordinator; each pod has its own ports, so any number works
 # Exit codes after which a scheduler does not restart. 1 is not among them: it means a value that is not
 # finite, but Python also exits with 1 after other errors, and a scheduler cannot tell them apart.
 FINAL = tuple(code for code in protocol.REFUSED if code != protocol.NOT_FINITE)
 CHIPS = (4, 2, 1)  # possible numbers of chips per host, the largest first
+# By option, the form of its text, what is expected and an example. None can end a line of a script.
+FORMS = {
+    "gpus_per_node": (
+        r"([\w.-]+:)?(0|[1-9]\d*)",
+        "a number, or a type and a number",
+        "4, or a100:4",
+    ),
+    "mem": (r"[1-9]\d*[MGT]", "a number with M, G or T", "64G"),
+    "time": (r"(\d+-)?\d+(:\d+){0,2}", "minutes, H:MM:SS or D-H:MM:SS", "4:00:00"),
+    "partition": (r"[\w.,+-]+", "a name, or several with commas", "gpu"),
+    "account": (r"[\w.@+-]+", "a name", "my-lab"),
+}
 
 
 class JobSpec(NamedTuple):
@@ -31,6 +43,12 @@ class JobSpec(NamedTuple):
       chips: TPU chips per host.
       min: the job goes on with fewer processes, down to this number; 0: it needs all of them.
       max: the most processes of such a job.
+      gpus_per_node: the GPUs of each host, perhaps with their type: "4", "a100:4".
+      cpus_per_task: the cores of each process; None: under SLURM whole nodes.
+      mem: the memory of each process, for example "64G".
+      time: the time limit, as SLURM writes it.
+      partition: of SLURM.
+      account: of SLURM.
     """
 
     name: str = "jaxdist"
@@ -43,6 +61,44 @@ class JobSpec(NamedTuple):
     chips: int = 4
     min: int = 0
     max: int = 0
+    gpus_per_node: str = "0"
+    cpus_per_task: int | None = None
+    mem: str = ""
+    time: str = ""
+    partition: str = ""
+    account: str = ""
+
+    @property
+    def gpus(self) -> int:
+        """The number of GPUs of each host."""
+        return int(self.gpus_per_node.rpartition(":")[2])
+
+
+def flag(name: str) -> str:
+    """An option as the user writes it.
+
+    >>> flag("max_restarts")
+    '--max-restarts'
+    """
+    return f"--{name.replace('_', '-')}"
+
+
+def check_forms(given: Mapping[str, Any]) -> None:
+    """Refuses options whose text is not as `FORMS` has it."""
+    for name, (form, expected, example) in FORMS.items():
+        if name in given and not re.fullmatch(form, given[name], re.ASCII):
+            raise Refused(
+                f"{flag(name)} {given[name]!r}: expected {expected}; write {flag(name)} {example}"
+            )
+
+
+def program(command: Sequence[str]) -> list[str]:
+    """What each host runs.
+
+    >>> program(["train", "a.py"]), program(["python", "my.py"])
+    (['jaxdist', 'train', 'a.py'], ['python', 'my.py'])
+    """
+    return [*command] if children.is_script(command) else ["jaxdist", *command]
 
 
 def option(command: Sequence[str], name: str) -> str:
@@ -72,7 +128,7 @@ def folder(command: Sequence[str]) -> str:
 
 def check_first_attempt(command: Sequence[str]) -> None:
     """Refuses `--resume never`, with which a restarted job would be refused."""
-    if option(command, "--resume") == "never":
+    if not children.is_script(command) and option(command, "--resume") == "never":
         raise Refused(
             "--resume never: a pod does not know whether it was restarted, and a restarted run would be "
             "refused; choose a new --workdir and leave the option out"

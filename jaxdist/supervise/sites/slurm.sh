@@ -4,23 +4,25 @@
 #SBATCH --requeue
 #SBATCH --open-mode=append
 #SBATCH --signal=TERM@120
-# Two minutes before the time limit the run is stopped; it saves, exits with 75 and is requeued.
+@of_run@# Two minutes before the time limit the run is stopped; it saves, exits with 75 and is requeued.
+# From version 26.11 SLURM holds a job after 100 requeues: then cancel it, and submit this script again.
 export @restarter@=slurm
-saved() { @status@ 2>/dev/null | sed -n 's/.*"last_checkpoint": {"step": \([0-9]*\).*/\1/p'; }
-before=$(saved)
+@variables@
+@of_run@saved() { @status@ 2>/dev/null | sed -n 's/.*"last_checkpoint": {"step": \([0-9]*\).*/\1/p'; }
+@of_run@before=$(saved)
 @make_folder@
-rm -f @refused@* @error@
+@of_run@rm -f @refused@* @error@
 srun @task@
 code=$?
-# Count failures in a row without a new checkpoint.
+@of_run@# Count failures in a row without a new checkpoint.
 failures="slurm-$SLURM_JOB_ID.failures"
 count=$(($(cat "$failures" 2>/dev/null || echo 0) + 1))
-[ "$(saved)" = "$before" ] || count=0
+@of_run@[ "$(saved)" = "$before" ] || count=0
 # Done, or refused: a restart would not help.
 case "$code" in @final@) count=end ;; esac
-for file in @refused@*; do
-  [ -e "$file" ] && code="${file##*.}" count=end
-done
+@of_run@for file in @refused@*; do
+@of_run@  [ -e "$file" ] && code="${file##*.}" count=end
+@of_run@done
 @remove_folder@
 if [ "$count" = end ]; then
   rm -f "$failures"

@@ -3,9 +3,10 @@
 import shlex
 from collections.abc import Sequence
 
-from jaxdist.supervise.sites.job import JobSpec
+from jaxdist.supervise.sites.job import JobSpec, program
 
 USES = ("name", "zone")
+SUBMIT = "sh"
 CHECKOUT = "jaxdist-checkout"
 
 
@@ -17,6 +18,6 @@ def text(command: Sequence[str], job: JobSpec) -> str:
       gcloud compute tpus tpu-vm ssh demo --zone=here --worker=all
         '--command=cd jaxdist-checkout && . .venv/bin/activate && jaxdist train '"'"'a b.py'"'"''
     """
-    inside = f"cd {CHECKOUT} && . .venv/bin/activate && {shlex.join(['jaxdist', *command])}"
+    inside = f"cd {CHECKOUT} && . .venv/bin/activate && {shlex.join(program(command))}"
     ssh = ["gcloud", "compute", "tpus", "tpu-vm", "ssh", job.name, f"--zone={job.zone}"]
     return shlex.join([*ssh, "--worker=all", f"--command={inside}"])

@@ -1,0 +1,96 @@
+"""`jd.processes.initialize`: the line with which a script of one's own runs in several processes."""
+
+import atexit
+import os
+import sys
+import time
+import warnings
+from collections.abc import Callable
+from functools import partial
+from types import TracebackType
+from typing import NoReturn
+
+import jax
+
+from jaxdist.errors import Refused
+from jaxdist.processes import coordinator, signals, threads
+from jaxdist.supervise import environment, exits, protocol, terminal
+
+FIRST = (
+    "write jd.processes.initialize() before the script makes its first array or asks for devices"
+)
+
+
+def initialize() -> None:
+    """Connects the processes that run this script, so that they train one model on the devices of all.
+
+    Call it before the script makes an array or asks for devices. It finds the other processes as `jaxdist
+    train` does: under `jaxdist launch -- python my.py`, SLURM, MPI, Kubernetes and on TPU slices, or by
+    `JAX_COORDINATOR_ADDRESS`, `JAX_NUM_PROCESSES` and `JAX_PROCESS_ID`. A single process goes on alone, and a
+    second call does nothing. Afterwards `jax.process_index()` tells the processes apart.
+
+    An exception that the script does not catch then ends its process at once, without the functions of
+    `atexit`: JAX would wait there for the others, which wait in their next step. As after
+    `jax.distributed.initialize`, SIGTERM is only a notice: `jd.train` saves and stops, and a loop of your own
+    can ask `jax.experimental.multihost_utils.reached_preemption_sync_point(step)`.
+
+    Raises:
+      Refused: there are other processes, and JAX has been used already or a variable is missing.
+
+    Example:
+      >>> import jax, jaxdist as jd
+      >>> jd.processes.initialize()
+      >>> jax.process_index(), jax.process_count()
+      (0, 1)
+    """
+    if coordinator.connected():
+        return
+    if coordinator.join():
+        sys.excepthook = partial(_end_after_error, sys.excepthook)
+    elif sign := _unconnected():
+        raise Refused(f"{sign}, but JAX has been used already, and can no longer connect: {FIRST}")
+    threads.size_pool()
+    if exits.restarted():
+        atexit.register(_end_unfinished)
+
+
+def warn_if_alone() -> None:
+    """Warns the caller of `jd.execute` if this process is one of several, and not connected to the others."""
+    if sign := _unconnected():
+        warnings.warn(
+            f"{sign}, but this process is not connected to others, and trains a model of its own: {FIRST}; "
+            f"if it is meant to be alone, set {protocol.PROCESS_COUNT}=1",
+            stacklevel=4,
+        )
+
+
+def _unconnected() -> str:
+    """The variable which says that there are other processes, unless this one is connected."""
+    return "" if coordinator.connected() else environment.sign_of_others()
+
+
+def _end_after_error(
+    show: Callable[..., object],
+    kind: type[BaseException],
+    error: BaseException,
+    traceback: TracebackType | None,
+) -> NoReturn:
+    if exits.runtime_failed(error):
+        time.sleep(1.0)  # often another process is lost, and the supervisor should name that one
+    show(kind, error, traceback)
+    if isinstance(error, KeyboardInterrupt):
+        _end(protocol.INTERRUPTED)
+    _end(protocol.REFUSAL if isinstance(error, Refused) else protocol.FAILED)
+
+
+def _end_unfinished() -> None:
+    """After `jd.train` was stopped a script ends with 0, by which a scheduler would take the job for done."""
+    if signals.stopped_a_run():
+        jax.distributed.shutdown()  # waits for the others, which the scheduler kills after this exit
+        _end(protocol.GO_ON)
+
+
+def _end(code: int) -> NoReturn:
+    terminal.flush(sys.stdout)
+    terminal.flush(sys.stderr)
+    os._exit(code)
