@@ -13,6 +13,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
+from jax.core import Tracer
 from jax.extend.core import ClosedJaxpr, Literal
 
 from jaxdist.algorithms import extra_arguments
@@ -233,6 +234,8 @@ def _read(
 def _constant(value: Any, named: Named) -> Numbers:
     if _is_key(jnp.result_type(value)):
         return Numbers(named("key"), mixed="noise")
+    if isinstance(value, Tracer):  # a learning rate under `jax.vmap`
+        return Numbers(named("traced", id(value)), uneven=bool(value.shape))
     array = np.asarray(value)
     bits = array.tobytes()
     element = bits[: array.itemsize]

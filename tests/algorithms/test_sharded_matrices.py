@@ -190,3 +190,16 @@ def test_it_obeys_the_laws():
 def test_what_can_not_work_is_refused(algorithm, words):
     with pytest.raises(jd.Refused, match=words):
         trainer_of(algorithm, 4, 2).init(start())
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("unit", ["element", "leaf"])
+def test_the_learning_rate_may_be_traced(unit):
+    def stepped(rate):
+        algorithm = jd.sharded_all_reduce(optax.sgd(rate), unit=unit)
+        trainer = jd.execute(algorithm, lambda x, g, key: (x @ g, {}), workers=2, mesh=mesh_of(1))
+        return trainer.readout(trainer.step(trainer.init(jnp.zeros(2)), jnp.ones((2, 2)))[0])
+
+    np.testing.assert_allclose(
+        jax.jit(jax.vmap(stepped))(jnp.array([0.5, 2.0])), [[-0.5] * 2, [-2] * 2]
+    )
