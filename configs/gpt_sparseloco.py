@@ -7,6 +7,7 @@ travel, in 2 bits each. What is left out fades by 0.95 in each outer step, and t
 momentum (arXiv:2508.15706).
 Measured on 25 December 2026, 2 CPU cores, one device: 3.53 bits per byte of the test text, 135 kB sent by
 each worker in 10 outer steps. gpt_diloco sends 130 times as much in as many, of 20 steps each, and has 4.07.
+Neither rate is tuned, and that of gpt_diloco is too high: see gpt_muloco.
 """
 
 import optax
