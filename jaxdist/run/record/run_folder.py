@@ -90,8 +90,10 @@ def check(
     if coordinator.place()[0] == 0:
         try:
             if before := _record_of(folder, config, keywords, source, complete):
+                is_same = same_program.same_program(before["source"], source)
                 now = {
-                    "source": source,
+                    # Otherwise it has only got more to choose from, which changes nothing for this run.
+                    "source": source if is_same else before["source"],
                     "modules": modules,
                     "versions": environment_versions(),
                     "processes": coordinator.place()[1],

@@ -82,7 +82,9 @@ def test_a_new_baseline_joins_a_finished_sweep_which_then_goes_on(shell, tmp_pat
         seeds = {row["run"]: row["runs"] for row in csv.DictReader(file)}
     assert seeds == {"method=gossip": "2", "method=local": "2"}
 
-    assert "4 of 4 runs are extended from 10 to 20 steps\n" in shell(f"{both} --steps 20")
+    out = shell(f"{both} --steps 20")
+    assert "4 of 4 runs are extended from 10 to 20 steps\n" in out
+    assert "changed" not in out
     lines = runs.lines(tmp_path / "paper" / "method=gossip,seed=0")
     assert lines[:10] == first
     assert [line["step"] for line in lines] == [*range(1, 21)]
