@@ -90,9 +90,9 @@ def byzantine(algorithm: Algorithm, workers: int | Sequence[int], attack: Attack
 
 
 def _liars(workers: Any) -> list[int]:
-    indices = [*workers] if isinstance(workers, Iterable) else None
-    if indices is None and is_count(workers, least=0):
+    if is_count(workers, least=0):
         return [*range(workers)]
+    indices = [*workers] if isinstance(workers, Iterable) else None
     if indices is None or not all(is_count(i, least=0) for i in indices):
         raise Refused(f"workers={workers!r}: expected the indices of the liars; write [0, 1]")
     return [*map(int, indices)]

@@ -203,3 +203,19 @@ def test_the_learning_rate_may_be_traced(unit):
     np.testing.assert_allclose(
         jax.jit(jax.vmap(stepped))(jnp.array([0.5, 2.0])), [[-0.5] * 2, [-2] * 2]
     )
+
+
+@pytest.mark.medium
+def test_no_message_stands_in_a_branch_if_a_worker_has_several_devices():
+    """Workers take different branches, and would wait for each other for ever."""
+    mesh = jax.make_mesh((4, 2), ("worker", "fsdp"))
+    params = start({"a": (3, 64, 64), "b": (3, 64, 128)})
+
+    def squares(x, batch, key):
+        return sum(jnp.sum((batch @ leaf) ** 2) for leaf in x.values()), {}
+
+    sharding = {"a": jax.P(None, "fsdp"), "b": jax.P(None, None, "fsdp")}
+    trainer = jd.execute(sharded(muon()), squares, workers=4, mesh=mesh, sharding=sharding)
+    transfers = jd.audit.inspect(trainer.lower(params, np.ones((4, 2, 64), np.float32))).transfers
+    assert transfers
+    assert not [x for x in transfers if x.branch]

@@ -118,8 +118,8 @@ def _step(
             plan.state.unpacked(old, hand),
         )
         made = [
-            jax.vmap(partial(moved, i, common))(*x, *g, old)
-            for (i, *_), count, x, g, old in zip(plan.kinds, hand, *given, strict=True)
+            jax.vmap(partial(moved, i, common))(x, g, old)
+            for (i, *_), count, (x,), (g,), old in zip(plan.kinds, hand, *given, strict=True)
             if count
         ]
         return plan.params.packed([x for x, _ in made]), plan.state.packed([new for _, new in made])
@@ -144,9 +144,16 @@ def _shares(plan: Plan, leaves: list[jax.Array]) -> dict[int, jax.Array]:
 def _by_hand(plan: Plan, function: Callable[..., PyTree], *args: PyTree) -> PyTree:
     """`function(hand, *args)` for this worker's hand; there are about as many branches as kinds."""
     hands, which = np.unique(plan.params.hands, axis=0, return_inverse=True)
-    branches = [partial(function, hand) for hand in hands.tolist()]
+    branches = [lambda *args, hand=hand: _unsplit(function(hand, *_unsplit(args))) for hand in hands.tolist()]
     index = jnp.asarray(which.ravel(), jnp.int32)[worker.index()]
-    return isolated(lambda index, *args: lax.switch(index, branches, *args))(index, *args)
+    return _unsplit(isolated(lambda i, *args: lax.switch(i, branches, *args))(index, *_unsplit(args)))
+
+
+def _unsplit(tree: PyTree) -> PyTree:
+    """Keeps arrays whole on each device of a worker: messages in a branch would wait for other branches."""
+    mesh = jax.sharding.get_abstract_mesh()
+    is_spread = any(mesh.shape[axis] > 1 for axis in mesh.auto_axes)
+    return lax.with_sharding_constraint(tree, jax.sharding.PartitionSpec()) if is_spread else tree
 
 
 def _common(parts: leafwise.Parts, arrays: list[jax.Array]) -> PyTree:
