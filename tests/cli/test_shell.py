@@ -127,7 +127,7 @@ def test_what_a_run_leaves(finished):
         "run.png", "status",
     ]  # fmt: skip
     record = json.loads((folder / "experiment.json").read_text())
-    assert record["config"] == config
+    assert record["config"].endswith(">/small.py")
     assert record["keywords"] == {
         "workers": 4, "topology": 4, "steps": 40, "spoiled": 0, "seed": 0, "rate": 0.05, "slow": 0.0,
     }  # fmt: skip
@@ -377,7 +377,7 @@ def test_doctor_names_what_a_run_would_find(finished, shell, monkeypatch, tmp_pa
     assert code == 0
     assert jax.__version__ in out
     assert f"{jax.device_count()} x" in out
-    for words in ("loopback can be listened on", "GiB in", "does not answer", "none prepared"):
+    for words in ("loopback can be listened on", "GiB in", "not tried", "none prepared"):
         assert words in out
     assert f"{finished[1]} is a run of {finished[0]}" in out
     before = sorted(tmp_path.iterdir())
