@@ -14,6 +14,7 @@ import os
 import signal
 import socket
 import sys
+import time
 from collections.abc import Iterator, Sequence
 from typing import NoReturn
 
@@ -41,8 +42,22 @@ def serve() -> None:
     with open(os.devnull) as nothing:
         os.dup2(nothing.fileno(), sys.stdin.fileno())
     os.environ.update(environment)
+    if folder := os.environ.get(protocol.LOG_FOLDER):
+        _log_to(os.path.join(folder, f"process_{environment[protocol.PROCESS_ID]}.log"))
     if children.is_script(command):
         _become(command)
+
+
+def _log_to(file: str) -> None:
+    """Appends all output to a file, also that of libraries; if that fails it stays on the terminal."""
+    with contextlib.suppress(OSError), open(file, "a") as log:
+        print(
+            f"--- restart {os.environ[protocol.RESTARTS]} on {socket.gethostname()}, {time.ctime()}",
+            file=log,
+            flush=True,
+        )
+        for stream in (1, 2):
+            os.dup2(log.fileno(), stream)
 
 
 def _become(command: Sequence[str]) -> NoReturn:

@@ -1,15 +1,18 @@
 """jaxdist launch: trains in several processes on this host, or prints the job for another site."""
 
+import contextlib
+import os
 import shutil
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from pathlib import Path
 from typing import Annotated, Any
 
-from jaxdist.cli import printing, train
-from jaxdist.cli.types import SITE
+from jaxdist.cli import printing, status, train
+from jaxdist.cli.types import LOCAL_FOLDER, SITE
 from jaxdist.run import command_line
 from jaxdist.storage import scratch
-from jaxdist.supervise import children, sites
+from jaxdist.supervise import children, protocol, sites, terminal
 
 
 def run(
@@ -36,6 +39,9 @@ def run(
     time: str | None = None,
     partition: str | None = None,
     account: str | None = None,
+    log_dir: Annotated[Path | None, LOCAL_FOLDER] = None,
+    http: str | None = None,
+    on_event: str | None = None,
 ) -> int:
     """Train in several processes on this host, and restart them.
 
@@ -63,12 +69,14 @@ def run(
       time: with --on slurm: the time limit, as 4:00:00, before which the run saves and is requeued
       partition: with --on slurm: the partition
       account: with --on slurm: the account that pays
+      log_dir: the output of each process goes to process_N.log in this folder
+      http: serve /healthz, and /metrics for Prometheus; a port, or 0.0.0.0:9100 for the network
+      on_event: a command of the shell, run with JAXDIST_EVENT (failed, restart, waiting, left_out, stopped,
+        done), JAXDIST_CAUSE, JAXDIST_STEP and JAXDIST_RUN
 
     Returns:
       The exit code.
     """
-    from jaxdist.supervise import elastic, launch, sizes
-
     command = _checked(command, elsewhere=bool(on))
     script = children.is_script(command)
     if script and (min is not None or max is not None):
@@ -96,6 +104,10 @@ def run(
     }
     written = {option: value for option, value in sorted(options.items()) if value is not None}
     if on:
+        if log_dir or http or on_event:
+            printing.refuse(
+                "--log-dir, --http and --on-event are for this host; write jaxdist status RUN --http"
+            )
         if not dry_run:
             printing.refuse(f"--on {on} prints what to run elsewhere: write --on {on} --dry-run")
         _print_job(on, command, written)
@@ -103,20 +115,51 @@ def run(
     if dry_run:
         printing.refuse("--dry-run is only for other sites: write --on slurm --dry-run")
     sites.check_used(sites.HERE, written)
-    size = None
-    if min is not None or max is not None:
-        size = sizes.size_of(min, max, processes, devices_per_process)
+    with _set(log_dir, on_event):
+        return _launch(command, written, http)
+
+
+def _launch(command: Sequence[str], written: dict[str, Any], http: str | None) -> int:
+    """Runs the job on this host."""
+    from jaxdist.supervise import elastic, launch, sizes
+
+    size, address = None, written.get("address")
+    if {"min", "max"} & {*written}:
+        size = sizes.size_of(*map(written.get, ("min", "max", "processes", "devices_per_process")))
     elif address is not None:
         printing.refuse(f"--address {address} is for several launchers: write --min 1 --max 2")
-    if script:
+    if children.is_script(command):
+        if http is not None:
+            printing.refuse(
+                "--http needs train CONFIG, for a script writes no status; leave it out"
+            )
         with scratch.folder() as folder:
             return launch.launch(command, folder, **{**sites.OF_SCRIPTS, **written})
     arguments = _arguments(command)
-    folder = train.folder_of(arguments["config"], arguments["workdir"])
-    if size is None:
-        return launch.launch(command, folder, **written)
-    restarts = 3 if max_restarts is None else max_restarts
-    return elastic.run(command, folder, size, max_restarts=restarts, address=address or "")
+    folder = train.folder_of(config := arguments["config"], arguments["workdir"])
+    with contextlib.nullcontext() if http is None else status.health_served(folder, http):
+        if size is None:
+            return launch.launch(command, folder, **written)
+        restarts = written.get("max_restarts", 3)
+        return elastic.run(
+            command, folder, size, max_restarts=restarts, address=address or "", config=str(config)
+        )
+
+
+@contextlib.contextmanager
+def _set(log_dir: Path | None, hook: str | None) -> Iterator[None]:
+    """Sets the variables by which processes and events find these options."""
+    given = {protocol.HOOK: hook} if hook else {}
+    if log_dir is not None:
+        printing.check_writable(log_dir)
+        given[protocol.LOG_FOLDER] = str(log_dir.absolute())
+        terminal.say(f"jaxdist launch: the output of the processes is in {log_dir}", sys.stderr)
+    os.environ.update(given)
+    try:
+        yield
+    finally:
+        for name in given:
+            del os.environ[name]
 
 
 def _checked(command: tuple[str, ...], *, elsewhere: bool) -> tuple[str, ...]:

@@ -1,5 +1,7 @@
 """jaxdist status: shows what the processes of a run are doing."""
 
+import contextlib
+import signal
 import sys
 import time
 from collections.abc import Iterator, Mapping
@@ -10,7 +12,7 @@ from typing import Annotated, Any
 from jaxdist.cli import printing
 from jaxdist.cli.types import FOLDER_OR_URL
 from jaxdist.run.reports import jobs_table, progress
-from jaxdist.supervise import goodput, heartbeats, status, terminal, trace_request
+from jaxdist.supervise import goodput, health, heartbeats, status, terminal, trace_request
 
 
 def run(
@@ -21,6 +23,7 @@ def run(
     json: bool = False,
     trace: int | None = None,
     process: int = 0,
+    http: str | None = None,
 ) -> None:
     """Show what the processes of a run are doing, and all jobs with which it trains one model.
 
@@ -30,7 +33,11 @@ def run(
       json: print a line of JSON
       trace: first let a process trace so many of its next steps, for Perfetto and XProf
       process: the process that traces
+      http: serve /healthz, and /metrics for Prometheus, until Ctrl-C; a port, or 0.0.0.0:9100 for the network
     """
+    if http is not None:
+        with health_served(workdir, http):
+            signal.pause()
     if trace is not None:
         _trace(workdir, trace, process)
     trainings = jobs_table.following()
@@ -53,6 +60,19 @@ def run(
         if not watch:
             return
         time.sleep(1)
+
+
+@contextlib.contextmanager
+def health_served(folder: Path, http: str) -> Iterator[None]:
+    """Serves the health of a run during the `with` block, at the address of `--http`."""
+    from jaxdist.run.reports.server import read_address
+
+    host, port = read_address(http)
+    with health.serving((host, port), lambda: progress.look(folder, now=time.time())) as port:
+        terminal.say(
+            f"jaxdist: http://{host}:{port}/healthz and /metrics tell of the run", sys.stderr
+        )
+        yield
 
 
 def _trace(folder: Path, steps: int, process: int) -> None:

@@ -20,6 +20,7 @@ from jaxdist.supervise import (
     exits,
     goodput,
     heartbeats,
+    identity,
     launch,
     launchers,
     member,
@@ -36,7 +37,13 @@ USED = "has a supervisor:"
 
 
 def run(
-    command: Sequence[str], folder: Path, size: Size, *, max_restarts: int = 3, address: str = ""
+    command: Sequence[str],
+    folder: Path,
+    size: Size,
+    *,
+    max_restarts: int = 3,
+    address: str = "",
+    config: str = "",
 ) -> int:
     """Takes part in the job of a run folder until it is over, or this launcher is asked to stop.
 
@@ -46,18 +53,20 @@ def run(
       size: the numbers of processes.
       max_restarts: number of failures in a row, without a new checkpoint, after which the job restarts.
       address: the name or address by which other hosts reach this one; empty: its host name.
+      config: the one in the command.
 
     Returns:
       The exit code: 0 if the run is done, or stopped and saved, or goes on without this launcher; else that
       of the process that failed first.
 
     Raises:
-      Refused: the folder has the supervisor of another kind of job, or one with other numbers.
+      Refused: the folder has the supervisor of another kind of job, or of one with other numbers, options or
+        versions.
     """
     if max_restarts < 0:
         raise Refused(f"--max-restarts {max_restarts}: expected 0 or more; write 3")
-    options = size.options()
-    _check_leader(folder, options)
+    options, trains = size.options(), identity.of(command, config)
+    _check_leader(folder, options, trains)
     with (
         launch.signals_noted() as came,
         children.servers(command, size.devices) as servers,
@@ -69,6 +78,7 @@ def run(
             address=address or socket.gethostname(),
             options=options,
             at_once=launch.AT_ONCE,
+            identity=trains,
         ) as mine,
     ):
         try:
@@ -85,8 +95,16 @@ def _take_part(mine: member.Member, size: Size, max_restarts: int) -> int:
     while True:
         if time.monotonic() - looked > LOOK_SECONDS:
             looked = time.monotonic()
-            look(0.0)  # so that it knows, when it leads, who lives on other hosts
+            # Also so that it knows, when it leads, who lives on other hosts.
+            living = look(launchers.ANSWER_SECONDS)
             led = not _is_free(_lock(mine.folder))
+            if not mine.record.attempt[
+                0
+            ]:  # it has no part in the job yet, whose leader may just have gone
+                given = mine.record.options, mine.record.identity
+                _check_leader(mine.folder, *given)
+                for other in (x for x in living.values() if x.attempt[0] and not x.leaving):
+                    _check_alike(mine.folder, other, *given)
             # A launcher that still imports JAX leaves the lead to those that are ready.
             if not led and mine.record.processes:
                 if (code := _lead(mine, size, max_restarts, look)) is not None:
@@ -120,7 +138,7 @@ def _lead(
             lock = file_lock.held(_lock(folder), of=folder, used=USED)
             check = stack.enter_context(lock)
         except Refused:
-            _check_leader(folder, mine.record.options)
+            _check_leader(folder, mine.record.options, mine.record.identity)
             return None
         attempt = attempts.read(folder)
         if attempt is None or attempt.job != mine.record.attempt[0]:
@@ -144,7 +162,7 @@ def _lead(
         return leader.code if last.code is None else last.code
 
 
-def _check_leader(folder: Path, options: str) -> None:
+def _check_leader(folder: Path, options: str, trains: str) -> None:
     """Refuses a folder whose supervisor is none of these launchers, or one with other options."""
     lock = _lock(folder)
     if _is_free(lock):
@@ -153,8 +171,17 @@ def _check_leader(folder: Path, options: str) -> None:
     if leader is None:
         with file_lock.held(lock, of=folder, used=USED):
             return  # it has ended in the meantime
-    if leader.options != options:
-        raise Refused(f"{options}: the job in {folder} has {leader.options}; write these")
+    _check_alike(folder, leader, options, trains)
+
+
+def _check_alike(folder: Path, other: launchers.Launcher, options: str, trains: str) -> None:
+    if other.options != options:
+        raise Refused(f"{options}: the job in {folder} has {other.options}; write these")
+    if differing := identity.differences(trains, other.identity):
+        raise Refused(
+            f"the job in {folder} is another one, and goes on without this launcher: {differing}; start it "
+            f"as {other.host} was started, or choose another --workdir"
+        )
 
 
 def _lock(folder: Path) -> Path:

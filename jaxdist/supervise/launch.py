@@ -22,6 +22,7 @@ from jaxdist.supervise import (
     diagnosis,
     goodput,
     heartbeats,
+    hooks,
     liveness,
     protocol,
     stop_requests,
@@ -215,6 +216,7 @@ def event_log(folder: Path, **always: Any) -> Callable[..., None]:
         file = heartbeats.status_folder(folder) / protocol.EVENTS
         with contextlib.suppress(OSError), file.open("a") as events:
             events.write(json.dumps(line) + "\n")
+        hooks.call(folder, line)
 
     return event
 

@@ -1,6 +1,7 @@
 """The launchers of an elastic job: each writes what it offers, and the others see from it that it lives."""
 
 import contextlib
+import errno
 import json
 import os
 import time
@@ -8,7 +9,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
-from jaxdist.storage import atomic
+from jaxdist.storage import atomic, paths
 from jaxdist.supervise import attempts, heartbeats, liveness
 
 # After a failure, a launcher of another host that has written nothing for this long counts as lost; it may
@@ -39,6 +40,7 @@ class Launcher(NamedTuple):
       codes: the exit codes of its processes, None for those that run.
       frozen: how the attempt has ended, if one of its processes is frozen; the fields of `diagnosis.End`.
       beat: a number that grows while it lives.
+      identity: what it would train, see `identity.of`.
     """
 
     token: str
@@ -55,6 +57,7 @@ class Launcher(NamedTuple):
     codes: tuple[int | None, ...]
     frozen: tuple[object, ...]
     beat: int
+    identity: str = ""
 
 
 KINDS = {
@@ -80,12 +83,21 @@ def machine() -> str:
 
 
 def write(folder: Path, launcher: Launcher) -> None:
-    """Writes what a launcher says. On a full disk it only shows that it lives."""
+    """Writes what a launcher says. On a full disk it only shows that it lives.
+
+    Raises:
+      NoRoom: the disk is full, and a process has ended: the job would wait for ever to hear of it.
+    """
     file = _file(folder, launcher.token)
     try:
         with atomic.replacing(file, durable=False) as handle:
             handle.write(json.dumps(launcher._asdict()).encode())
-    except OSError:
+    except OSError as error:
+        if error.errno in (errno.ENOSPC, errno.EDQUOT) and any(
+            x is not None for x in launcher.codes
+        ):
+            with paths.explain_os_errors(folder, "the end of a process"):
+                raise
         with contextlib.suppress(OSError):
             os.utime(file)
 
@@ -110,6 +122,7 @@ def read(folder: Path, token: str) -> Launcher | None:
         attempt=tuple(values["attempt"]),
         codes=tuple(values["codes"]),
         frozen=tuple(values["frozen"]),
+        identity=str(values.get("identity", "")),
     )
 
 

@@ -114,6 +114,8 @@ class Leader:
             if misfit := self.offers.misfit():
                 launch.say(f"jaxdist: {misfit}")
                 return self._publish(attempt._replace(code=protocol.REFUSAL, cause=misfit))
+            for line in self.offers.inherit(self.folder, living.values()):
+                launch.say(f"jaxdist launch: {line}")
             offers = self.offers.of(x for x in living.values() if x.attempt == attempt.key)
             size = self.offers.largest(offers)
             late = [x for x in living.values() if waited < IMPORT_SECONDS and _is_late(x, attempt)]
@@ -195,6 +197,8 @@ class Leader:
         self._read_layout(attempt)
         # Of a lost launcher the last offer may still count as young, but it does not follow.
         following = [x for x in living.values() if x.attempt == attempt.key]
+        for line in self.offers.inherit(self.folder, following):
+            launch.say(f"jaxdist launch: {line}")
         size = self.offers.largest(self.offers.of(following))
         if size > attempt.processes and pays(self.folder, attempt, size):
             return "more processes are offered"
@@ -279,6 +283,11 @@ class Leader:
             return False
         self.excused, self.suspect, self.failures.count = end.same, "", 0
         self.cause = f"{end.cause} again and again"
+        self.offers.note(self.folder, launcher)
+        minutes = self.offers.paused[token].seconds / 60
+        text = f"{count} of the processes of {launcher.host} left out for {minutes:.0f} minutes: {self.cause}"
+        launch.say(f"jaxdist launch: {text}")
+        self.event("left_out", cause=text, step=self.failures.step)
         return True
 
 

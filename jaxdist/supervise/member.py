@@ -147,6 +147,7 @@ def joined(
     address: str,
     options: str,
     at_once: tuple[int, ...],
+    identity: str = "",
 ) -> Iterator[Member]:
     """Inside, this launcher is known to the others; afterwards its processes have ended.
 
@@ -158,6 +159,7 @@ def joined(
       address: the name or address of this host for others.
       options: the options in which all launchers must agree.
       at_once: the signals that end everything without saving.
+      identity: see `identity.of`.
     """
     record = launchers.Launcher(
         token=file_lock.TOKEN,
@@ -174,6 +176,7 @@ def joined(
         codes=(),
         frozen=(),
         beat=0,
+        identity=identity,
     )
     attempts.meeting_place(folder).mkdir(parents=True, exist_ok=True)
     member = Member(folder, record, processes, servers, servers(), came, at_once)

@@ -1,12 +1,16 @@
 """The processes that the launchers of an elastic job offer, without those that failed again and again."""
 
+import contextlib
+import itertools
+import json
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
-from jaxdist.supervise import goodput, heartbeats, sizes, status
+from jaxdist.storage import manifest
+from jaxdist.supervise import goodput, heartbeats, protocol, sizes, status
 from jaxdist.supervise.attempts import Attempt
 from jaxdist.supervise.launchers import Launcher
 
@@ -21,11 +25,13 @@ class Pause(NamedTuple):
       processes: their number.
       seconds: for how long.
       until: the end of this time, by the monotonic clock.
+      is_inherited: whether an earlier leader or job has left them out; they are used if the job needs them.
     """
 
     processes: int
     seconds: float
     until: float
+    is_inherited: bool = False
 
 
 @dataclass
@@ -46,7 +52,46 @@ class Offers:
 
     def of(self, launchers: Iterable[Launcher]) -> dict[str, int]:
         """The number of processes that can be used, by launcher."""
-        return {x.token: self._usable(x) for x in launchers if not x.leaving}
+        staying = [x for x in launchers if not x.leaving]
+        offers = {x.token: self._usable(x) for x in staying}
+        inherited = {token for token, pause in self.paused.items() if pause.is_inherited}
+        return (
+            offers
+            if self.largest(offers)
+            else offers | {x.token: x.processes for x in staying if x.token in inherited}
+        )
+
+    def note(self, folder: Path, launcher: Launcher) -> None:
+        """Writes the pause of a launcher into the run folder, for later leaders and jobs."""
+        pause, now = self.paused[launcher.token], time.time()
+        line = {"address": launcher.address, "token": launcher.token, "processes": pause.processes}
+        line |= {"time": now, "seconds": pause.seconds}
+        with contextlib.suppress(OSError), _bad_hosts(folder).open("a") as file:
+            file.write(json.dumps(line) + "\n")
+
+    def inherit(self, folder: Path, launchers: Iterable[Launcher]) -> Iterator[str]:
+        """Takes over the pauses of launchers, and of later ones on their hosts; yields a line for each."""
+        file, kinds = (
+            _bad_hosts(folder),
+            {"address": str, "token": str, "processes": int, "time": float, "seconds": float},
+        )
+        lines = map(heartbeats.record, heartbeats.text_of(file, manifest.JSON_BYTES).splitlines())
+        noted = [line for line in lines if heartbeats.fits(line, kinds)]
+        for launcher, line in itertools.product(launchers, reversed(noted)):
+            left = min(line["time"] + line["seconds"] - time.time(), line["seconds"])
+            is_later = line["address"] == launcher.address and launcher.joined > line["time"]
+            if (
+                left > 0
+                and launcher.token not in self.paused
+                and (is_later or line["token"] == launcher.token)
+            ):
+                self.paused[launcher.token] = Pause(
+                    line["processes"], line["seconds"], time.monotonic() + left, True
+                )
+                yield (
+                    f"{line['processes']} of the processes of {launcher.host} failed before, and for "
+                    f"{left / 60:.0f} minutes are used only if needed; to forget that, remove {file}"
+                )
 
     def largest(self, offers: dict[str, int]) -> int:
         """The largest number of processes with which the job can run now; 0: it has to wait."""
@@ -85,6 +130,10 @@ class Offers:
         paused = self.paused.get(launcher.token)
         less = paused.processes if paused and paused.until > time.monotonic() else 0
         return max(launcher.processes - less, 0)
+
+
+def _bad_hosts(folder: Path) -> Path:
+    return heartbeats.status_folder(folder) / protocol.BAD_HOSTS
 
 
 def pays(folder: Path, attempt: Attempt, larger: int) -> bool:

@@ -44,6 +44,10 @@ JOB_FOLDER = "JAXDIST_JOB_FOLDER"
 # processes wait for each other at the start. The supervisor also reads the first one.
 STALL_TIMEOUT = "JAXDIST_STALL_TIMEOUT_SECONDS"
 START_TIMEOUT = "JAXDIST_START_SECONDS"
+# Set by `jaxdist launch --log-dir` and `--on-event`: the folder for the output of each process, and a command
+# of the shell (`hooks.py`).
+LOG_FOLDER = "JAXDIST_LOG_DIR"
+HOOK = "JAXDIST_ON_EVENT"
 
 # Set by tests. "1" enables the other two: a plan of faults (`fault_injection.py`), and package versions that
 # a process pretends to have, as JSON (`jaxdist/run/handshake.py`).
@@ -98,6 +102,8 @@ SUPERVISOR_LOCK = "supervisor.lock"
 # runs (`attempts.py`), and makes the folders `errors.<attempt>`, which are ERRORS_FOLDER there.
 LAUNCHERS = "launchers"
 ATTEMPT = "attempt.json"
+# status/bad_hosts.jsonl: a line whenever processes are left out; later leaders and jobs read it.
+BAD_HOSTS = "bad_hosts.jsonl"
 # sweep.lock, in the folder that holds the runs of a sweep: locked by `jaxdist sweep`, so that `jaxdist watch`
 # knows that more runs may start.
 SWEEP_LOCK = "sweep.lock"

@@ -99,7 +99,7 @@ def _job(
     slowest = min(alive or processes, key=lambda s: (s["step"], s["phase"] in heartbeats.MEETING))
     over = all(status["phase"] == "end" for status in alive)
     phase = DEAD if over and any(dead.values()) else slowest["phase"]
-    if last.get("event") in ("failed", "waiting") and not free:
+    if last.get("event") in ("failed", "waiting", "left_out") and not free:
         phase, alive = RESTARTING, []
     reasons = {
         status["process"]: [DEAD] if dead[status["process"]] else odd(status, alive, now)

@@ -129,6 +129,10 @@ class _Loop:
         """Whether other processes or a supervisor wait for this process."""
         return self.rank_and_size()[1] > 1 or exits.supervised()
 
+    def may_be_ended(self) -> bool:
+        """Whether this process ends when it is stuck: if others wait, or the user has set a timeout."""
+        return self.several() or protocol.STALL_TIMEOUT in os.environ
+
     def say(self, text: str) -> None:
         """Prints a line for the user."""
         process = f"[process {self.rank_and_size()[0]}] " if self.several() else ""
@@ -224,7 +228,7 @@ def _look(loop: _Loop, over: threading.Event, stall_timeout: float) -> None:
         if means.update(instant, loop.taken(), seconds):
             status = loop.status(means.rate, means.shares)
         loop.write(status)
-        if loop.several():
+        if loop.may_be_ended():
             _end_if_stuck(loop, status, stall_timeout)
         # Every process prints what takes long. If all goes well, only process 0 prints a line.
         if status["lasted"] >= quiet and instant - warned >= quiet:
@@ -257,7 +261,7 @@ def watching(
 
     Args:
       rank_and_size: `rank_and_size()` -> the number of this process and the number of processes. A stuck
-        process is ended only if there are several, or if it has a supervisor.
+        process is ended only if there are several, if it has a supervisor, or if the user has set a timeout.
       joining: `joining()` -> a description of the processes that have joined; used in the phase `start`.
 
     Example:
@@ -293,6 +297,6 @@ def watching(
         over.set()
         thread.join()
         faulthandler.unregister(protocol.STACKS)
-        if loop.several():
+        if loop.may_be_ended():
             faulthandler.cancel_dump_traceback_later()
         loop.write(loop.status(0.0, {}))

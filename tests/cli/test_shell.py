@@ -121,7 +121,7 @@ def test_the_loop_can_be_read_in_one_go():
 
 @pytest.mark.medium
 def test_what_a_run_leaves(finished):
-    config, folder = finished
+    _, folder = finished
     assert sorted(p.name for p in folder.iterdir()) == [
         "checkpoints", "config.py.txt", "events", "experiment.json", "lock", "metrics.jsonl", "model",
         "run.png", "status",

@@ -171,3 +171,15 @@ def test_only_launchers_with_the_same_numbers_share_a_folder(calm, tmp_path):
     assert (code, f"has a supervisor: process {plain.pid} on " in err) == (2, True), err
     os.killpg(plain.pid, signal.SIGTERM)
     assert runs.ended(plain)[0] == 0
+
+
+@pytest.mark.short
+def test_a_launcher_with_another_option_is_turned_away_and_disturbs_nothing(calm, tmp_path):
+    config, folder = calm[0], tmp_path / "run"
+    first = join(config, folder)
+    runs.stepping(folder, 1)
+    code, _, err = runs.ended(join(config, folder, "--steps=5000", "--slow", "0.2"))
+    assert code == 2
+    assert "goes on without this launcher: --slow is 0.1 there and 0.2 here;" in err
+    stopped(folder, first)
+    assert sizes(folder) == [1]

@@ -88,8 +88,8 @@ def sharded_all_reduce(
     matrices are dealt to the workers, balanced by the cost r r (r + 2 c) for r rows and c >= r columns; each
     updates its own, and all gather them. If the rule treats the positions along a leaf's leading axis
     separately, as Muon the layers of a scan (`muon_weight_dimension_numbers`) and Adam the rows of an
-    embedding, these are dealt singly. Rules that look across leaves, such as `optax.clip_by_global_norm`, are refused.
-    If a worker has several devices, each computes all that the worker was dealt.
+    embedding, these are dealt singly. Rules that look across leaves, such as `optax.clip_by_global_norm`, are
+    refused. If a worker has several devices, each computes all that the worker was dealt.
 
     Args:
       inner: the optax rule for the mean gradient. Its state is sharded.

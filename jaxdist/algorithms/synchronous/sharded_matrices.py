@@ -144,9 +144,14 @@ def _shares(plan: Plan, leaves: list[jax.Array]) -> dict[int, jax.Array]:
 def _by_hand(plan: Plan, function: Callable[..., PyTree], *args: PyTree) -> PyTree:
     """`function(hand, *args)` for this worker's hand; there are about as many branches as kinds."""
     hands, which = np.unique(plan.params.hands, axis=0, return_inverse=True)
-    branches = [lambda *args, hand=hand: _unsplit(function(hand, *_unsplit(args))) for hand in hands.tolist()]
+    branches = [
+        lambda *args, hand=hand: _unsplit(function(hand, *_unsplit(args)))
+        for hand in hands.tolist()
+    ]
     index = jnp.asarray(which.ravel(), jnp.int32)[worker.index()]
-    return _unsplit(isolated(lambda i, *args: lax.switch(i, branches, *args))(index, *_unsplit(args)))
+    return _unsplit(
+        isolated(lambda i, *args: lax.switch(i, branches, *args))(index, *_unsplit(args))
+    )
 
 
 def _unsplit(tree: PyTree) -> PyTree:

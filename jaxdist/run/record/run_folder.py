@@ -36,7 +36,6 @@ import os
 import platform
 import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from importlib import metadata
 from pathlib import Path
 from typing import Any
 
@@ -49,12 +48,12 @@ from jaxdist.run.record import more_steps, private_folders, provenance, same_pro
 from jaxdist.storage import lease, manifest, paths
 from jaxdist.storage.manifest import JSON_BYTES
 from jaxdist.supervise import exits, goodput, protocol, tracebacks
+from jaxdist.supervise.identity import versions as versions
 
 RECORD = "experiment.json"
 SOURCE = "config.py.txt"
 FIRST_RECORD = "experiment.first-release.json"
 DIVERGED = "diverged"  # the field of a record with the error of a run that is no longer finite
-PACKAGES = ("jaxdist", "jax", "jaxlib", "flax", "optax", "orbax-checkpoint", "numpy")
 
 
 def check(
@@ -321,12 +320,3 @@ def read_record(folder: Path, *, near: Any = None) -> dict[str, Any]:
 def environment_versions() -> dict[str, str]:
     """The versions of Python and of `PACKAGES`."""
     return {"python": platform.python_version(), **versions()}
-
-
-def versions() -> dict[str, str]:
-    """The installed versions of `PACKAGES`, on which results may depend."""
-    installed = {}
-    for name in PACKAGES:
-        with contextlib.suppress(metadata.PackageNotFoundError):
-            installed[name] = metadata.version(name)
-    return installed

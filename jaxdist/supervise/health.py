@@ -1,0 +1,109 @@
+"""Serves the health of a run, and its numbers for Prometheus: /healthz and /metrics."""
+
+import contextlib
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping
+from http import HTTPStatus
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from typing import Any
+
+from jaxdist.errors import Refused
+from jaxdist.supervise import heartbeats, status
+
+Seen = Mapping[str, Any]  # the result of `status.look`; empty: the run has not begun
+LEAST_SECONDS, REQUEST_SECONDS = (
+    1.0,
+    10.0,
+)  # between two looks at the run, and for a client's request
+
+
+def ailment(seen: Seen) -> str:
+    """Why a run is not healthy; empty if it trains, or is done."""
+    processes = [x for x in seen.get("processes", ()) if x["phase"] != "end"]
+    if (last := seen.get("supervisor") or {}).get("event") in ("failed", "waiting", "left_out"):
+        return last["event"]
+    if seen.get("phase") in (None, status.DEAD, status.RESTARTING):
+        return seen.get("phase") or "no process runs"
+    silent = [x for x in processes if x["dead"] or x["silent"] > heartbeats.SILENT_SECONDS]
+    return f"process {silent[0]['process']} is silent" if silent else ""
+
+
+def metrics(seen: Seen) -> str:
+    """The numbers of a run in the text format of Prometheus; those that are unknown are left out."""
+    saved, processes = seen.get("last_checkpoint") or {}, seen.get("processes")
+    numbers = {
+        "healthy": ("1 if the run trains or is done.", not ailment(seen)),
+        "step": ("The step of the slowest process.", seen.get("step")),
+        "steps": ("The last step of the run.", seen.get("steps")),
+        "steps_per_second": ("The rate of the slowest process.", seen.get("steps_per_second")),
+        "processes": ("Processes that live.", processes and sum(not x["dead"] for x in processes)),
+        "stragglers": (
+            "Processes that are dead, silent or slow.",
+            processes and len(seen["stragglers"]),
+        ),
+        "restarts_total": ("Restarts of the job.", seen.get("restarts")),
+        "checkpoint_step": ("The step of the newest checkpoint.", saved.get("step")),
+        "checkpoint_age_seconds": ("Since it was saved.", saved.get("seconds_ago")),
+    }
+    return "".join(
+        f"# HELP jaxdist_{name} {about}\n"
+        f"# TYPE jaxdist_{name} {'counter' if name.endswith('_total') else 'gauge'}\n"
+        f"jaxdist_{name} {float(value)!r}\n"
+        for name, (about, value) in numbers.items()
+        if isinstance(value, int | float)
+    )
+
+
+@contextlib.contextmanager
+def serving(address: tuple[str, int], look: Callable[[], Seen]) -> Iterator[int]:
+    """Answers in a thread during the `with` block, with numbers and no names; yields the port.
+
+    Raises:
+      Refused: the address belongs to another machine, or the port is in use.
+    """
+    lock, newest = threading.Lock(), [(-LEAST_SECONDS, {})]
+
+    def seen() -> Seen:
+        with lock:
+            if time.monotonic() - newest[0][0] >= LEAST_SECONDS:
+                try:
+                    newest[0] = time.monotonic(), dict(look())
+                except (Refused, OSError):
+                    newest[0] = time.monotonic(), {}
+            return newest[0][1]
+
+    class Handler(BaseHTTPRequestHandler):
+        server_version, sys_version, timeout = "jaxdist", "", REQUEST_SECONDS
+
+        def do_GET(self) -> None:
+            code, text = HTTPStatus.NOT_FOUND, "there are /healthz and /metrics\n"
+            if (path := self.path.partition("?")[0]) == "/metrics":
+                code, text = HTTPStatus.OK, metrics(seen())
+            elif path == "/healthz":
+                why = ailment(seen())
+                code, text = (
+                    HTTPStatus.SERVICE_UNAVAILABLE if why else HTTPStatus.OK,
+                    f"{why or 'ok'}\n",
+                )
+            with contextlib.suppress(ConnectionError, TimeoutError):  # the client has hung up
+                self.send_response(code)
+                self.send_header("Content-Type", "text/plain; version=0.0.4; charset=utf-8")
+                self.end_headers()
+                self.wfile.write(text.encode())
+
+        def log_message(self, format: str, *args: object) -> None:
+            """Prints nothing: the terminal is the user's."""
+
+    try:
+        server = ThreadingHTTPServer(address, Handler)
+    except OSError as error:
+        raise Refused(
+            f"--http {address[0]}:{address[1]}: {error.strerror}; write --http 0 for a free port"
+        ) from None
+    with server:
+        threading.Thread(target=server.serve_forever, name="health", daemon=True).start()
+        try:
+            yield server.server_port
+        finally:
+            server.shutdown()
