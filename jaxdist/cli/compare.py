@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 from tyro.conf import UseAppendAction, arg
 
 from jaxdist.cli import printing
-from jaxdist.cli.types import FILE, FOLDER_OR_URL, LOCAL_FOLDER
+from jaxdist.cli.types import FILE, FOLDERS_OR_URLS, LOCAL_FOLDER
 from jaxdist.errors import Refused
 from jaxdist.storage import home, paths
 from jaxdist.supervise import goodput, terminal
@@ -22,7 +22,7 @@ Several = UseAppendAction[tuple[str, ...]]
 
 
 def run(
-    runs: tuple[Annotated[Path, FOLDER_OR_URL], ...],
+    runs: Annotated[tuple[Path, ...], FOLDERS_OR_URLS],
     /,
     *,
     target: str | None = None,

@@ -12,7 +12,7 @@ from jaxdist.cli import printing, status, train
 from jaxdist.cli.types import LOCAL_FOLDER, SITE
 from jaxdist.run import command_line
 from jaxdist.storage import scratch
-from jaxdist.supervise import children, protocol, sites, terminal
+from jaxdist.supervise import children, hooks, protocol, sites, terminal
 
 
 def run(
@@ -71,8 +71,8 @@ def run(
       account: with --on slurm: the account that pays
       log_dir: the output of each process goes to process_N.log in this folder
       http: serve /healthz, and /metrics for Prometheus; a port, or 0.0.0.0:9100 for the network
-      on_event: a command of the shell, run with JAXDIST_EVENT (failed, restart, waiting, left_out, stopped,
-        done), JAXDIST_CAUSE, JAXDIST_STEP and JAXDIST_RUN
+      on_event: a program with its arguments, run with JAXDIST_EVENT (failed, restart, waiting, left_out,
+        stopped, done), JAXDIST_CAUSE, JAXDIST_STEP and JAXDIST_RUN
 
     Returns:
       The exit code.
@@ -149,7 +149,10 @@ def _launch(command: Sequence[str], written: dict[str, Any], http: str | None) -
 @contextlib.contextmanager
 def _set(log_dir: Path | None, hook: str | None) -> Iterator[None]:
     """Sets the variables by which processes and events find these options."""
-    given = {protocol.HOOK: hook} if hook else {}
+    given = {}
+    if hook is not None:
+        hooks.check(hook)
+        given[protocol.HOOK] = hook
     if log_dir is not None:
         printing.check_writable(log_dir)
         given[protocol.LOG_FOLDER] = str(log_dir.absolute())

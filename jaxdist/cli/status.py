@@ -12,7 +12,7 @@ from typing import Annotated, Any
 from jaxdist.cli import printing
 from jaxdist.cli.types import FOLDER_OR_URL
 from jaxdist.run.reports import jobs_table, progress
-from jaxdist.supervise import goodput, health, heartbeats, status, terminal, trace_request
+from jaxdist.supervise import goodput, health, heartbeats, server, status, terminal, trace_request
 
 
 def run(
@@ -65,9 +65,7 @@ def run(
 @contextlib.contextmanager
 def health_served(folder: Path, http: str) -> Iterator[None]:
     """Serves the health of a run during the `with` block, at the address of `--http`."""
-    from jaxdist.run.reports.server import read_address
-
-    host, port = read_address(http)
+    host, port = server.read_address(http)
     with health.serving((host, port), lambda: progress.look(folder, now=time.time())) as port:
         terminal.say(
             f"jaxdist: http://{host}:{port}/healthz and /metrics tell of the run", sys.stderr

@@ -23,8 +23,8 @@ def _local_folder(text: str) -> Path:
     """
     if "://" in text:
         raise Refused(
-            f"{text} is a URL: expected a local path; only train, status, eval, export, compare, watch and "
-            "check take a URL"
+            f"{text} is a URL: expected a local path; only train, status, eval, predict, export, compare, "
+            "watch and check take a URL"
         )
     return paths.folder(text)
 
@@ -107,6 +107,14 @@ def _read_by(
 
 FILE = _read_by(home.expanded, "PATH")
 FOLDER_OR_URL = _read_by(paths.folder, "FOLDER")
+# As one argument: of the items of a tuple, tyro would hide why one is refused.
+FOLDERS_OR_URLS = PrimitiveConstructorSpec(
+    nargs="*",
+    metavar="[FOLDER ...]",
+    instance_from_str=lambda words: tuple(map(paths.folder, words)),
+    is_instance=lambda value: True,
+    str_from_instance=lambda value: list(map(str, value)),
+)
 LOCAL_FOLDER = _read_by(_local_folder, "FOLDER")
 COUNTS = _read_by(_counts, "64,256,...")
 FRACTION = _read_by(_fraction, "FRACTION")

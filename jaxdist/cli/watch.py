@@ -7,10 +7,10 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Annotated
 
-from jaxdist.cli.types import FOLDER_OR_URL
+from jaxdist.cli.types import FOLDERS_OR_URLS
 from jaxdist.errors import Refused
 from jaxdist.run.reports import jobs_table, progress, tail_metrics
-from jaxdist.supervise import goodput, terminal
+from jaxdist.supervise import goodput, server, terminal
 
 LEAST_SECONDS = 1.0  # between two pictures
 SHARE = 0.1  # the part of the time of a core that reading and drawing may take
@@ -19,7 +19,7 @@ Read = Callable[[], tuple[list[progress.Progress], list[str]]]
 
 
 def run(
-    runs: tuple[Annotated[Path, FOLDER_OR_URL], ...],
+    runs: Annotated[tuple[Path, ...], FOLDERS_OR_URLS],
     /,
     *,
     http: str | None = None,
@@ -95,7 +95,7 @@ def serve(runs: Sequence[Path], text: str) -> None:
       text: the address.
     """
     from jaxdist.run.record import run_folder
-    from jaxdist.run.reports import comparison, server
+    from jaxdist.run.reports import comparison, live_page
 
     host, port = server.read_address(text)
     following = tail_metrics.followed(runs)
@@ -114,7 +114,7 @@ def serve(runs: Sequence[Path], text: str) -> None:
             known[0] = followed, made
         return known[0][1]
 
-    with server.bound((host, port), server.live(read)) as listening:
+    with server.bound((host, port), {"/": live_page.live(read)}) as listening:
         port = listening.server_port
         terminal.say(f"http://{host}:{port} shows the runs until Ctrl-C", sys.stdout)
         if not host.startswith("127."):

@@ -5,17 +5,14 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
 from http import HTTPStatus
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
 from jaxdist.errors import Refused
-from jaxdist.supervise import heartbeats, status
+from jaxdist.supervise import heartbeats, server, status
 
 Seen = Mapping[str, Any]  # the result of `status.look`; empty: the run has not begun
-LEAST_SECONDS, REQUEST_SECONDS = (
-    1.0,
-    10.0,
-)  # between two looks at the run, and for a client's request
+LEAST_SECONDS = 1.0  # between two looks at the run
+TEXT = {"Content-Type": "text/plain; version=0.0.4; charset=utf-8"}
 
 
 def ailment(seen: Seen) -> str:
@@ -73,37 +70,18 @@ def serving(address: tuple[str, int], look: Callable[[], Seen]) -> Iterator[int]
                     newest[0] = time.monotonic(), {}
             return newest[0][1]
 
-    class Handler(BaseHTTPRequestHandler):
-        server_version, sys_version, timeout = "jaxdist", "", REQUEST_SECONDS
+    def health() -> server.Response:
+        why = ailment(seen())
+        code = HTTPStatus.SERVICE_UNAVAILABLE if why else HTTPStatus.OK
+        return server.Response(f"{why or 'ok'}\n".encode(), TEXT, code)
 
-        def do_GET(self) -> None:
-            code, text = HTTPStatus.NOT_FOUND, "there are /healthz and /metrics\n"
-            if (path := self.path.partition("?")[0]) == "/metrics":
-                code, text = HTTPStatus.OK, metrics(seen())
-            elif path == "/healthz":
-                why = ailment(seen())
-                code, text = (
-                    HTTPStatus.SERVICE_UNAVAILABLE if why else HTTPStatus.OK,
-                    f"{why or 'ok'}\n",
-                )
-            with contextlib.suppress(ConnectionError, TimeoutError):  # the client has hung up
-                self.send_response(code)
-                self.send_header("Content-Type", "text/plain; version=0.0.4; charset=utf-8")
-                self.end_headers()
-                self.wfile.write(text.encode())
-
-        def log_message(self, format: str, *args: object) -> None:
-            """Prints nothing: the terminal is the user's."""
-
-    try:
-        server = ThreadingHTTPServer(address, Handler)
-    except OSError as error:
-        raise Refused(
-            f"--http {address[0]}:{address[1]}: {error.strerror}; write --http 0 for a free port"
-        ) from None
-    with server:
-        threading.Thread(target=server.serve_forever, name="health", daemon=True).start()
+    routes = {
+        "/healthz": health,
+        "/metrics": lambda: server.Response(metrics(seen()).encode(), TEXT),
+    }
+    with server.bound(address, routes, by_any_name=True) as listening:
+        threading.Thread(target=listening.serve_forever, name="health", daemon=True).start()
         try:
-            yield server.server_port
+            yield listening.server_port
         finally:
-            server.shutdown()
+            listening.shutdown()

@@ -1,7 +1,8 @@
-"""Runs the command of `jaxdist launch --on-event` at each restart, alarm and end of a job."""
+"""Runs the program of `jaxdist launch --on-event` at each restart, alarm and end of a job."""
 
-import contextlib
 import os
+import shlex
+import shutil
 import signal
 import subprocess
 import sys
@@ -10,9 +11,24 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from jaxdist.errors import Refused
 from jaxdist.supervise import protocol, terminal
 
 SECONDS = 60.0  # after which a hook is killed
+
+
+def check(command: str) -> None:
+    """Refuses a hook that is no program with its arguments: no shell reads it."""
+    try:
+        words = shlex.split(command)
+    except ValueError:
+        words = []
+    cure = "write --on-event ./notify.sh, an executable file that reads $JAXDIST_EVENT"
+    if not words or not shutil.which(words[0]):
+        raise Refused(f"--on-event {command!r}: expected a program and its arguments; {cure}")
+    of_shell = {"|", "||", "&&", ";", ">", ">>"}.intersection(words) or "$" in command
+    if of_shell and "-c" not in words:
+        raise Refused(f"--on-event {command!r}: no shell reads this line; {cure}")
 
 
 def call(folder: Path, event: Mapping[str, Any]) -> None:
@@ -30,16 +46,21 @@ def call(folder: Path, event: Mapping[str, Any]) -> None:
 
 
 def _run(command: str, environment: dict[str, str]) -> None:
-    options = {"env": environment, "stdin": subprocess.DEVNULL, "start_new_session": True}
-    with subprocess.Popen(command, shell=True, **options) as process:
-        with contextlib.suppress(subprocess.TimeoutExpired):
-            process.wait(SECONDS)
-        if process.returncode is None:
-            os.killpg(process.pid, signal.SIGKILL)
-    if code := process.returncode:
-        how = (
-            f"was killed after {SECONDS:.0f} s"
-            if code == -signal.SIGKILL
-            else f"ended with code {code}"
+    if trouble := _trouble(shlex.split(command), environment):
+        terminal.say(f"jaxdist launch: the program of --on-event {trouble}", sys.stderr)
+
+
+def _trouble(words: list[str], environment: dict[str, str]) -> str:
+    """Runs a program; returns what went wrong, if anything."""
+    try:
+        process = subprocess.Popen(
+            words, env=environment, stdin=subprocess.DEVNULL, start_new_session=True
         )
-        terminal.say(f"jaxdist launch: the command of --on-event {how}", sys.stderr)
+    except OSError as error:
+        return f"did not start: {error.strerror}"
+    try:
+        return f"ended with code {code}" if (code := process.wait(SECONDS)) else ""
+    except subprocess.TimeoutExpired:
+        os.killpg(process.pid, signal.SIGKILL)
+        process.wait()
+        return f"was killed after {SECONDS:.0f} s"

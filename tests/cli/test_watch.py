@@ -15,9 +15,10 @@ import runs
 
 from jaxdist.cli import main, watch
 from jaxdist.errors import Refused
-from jaxdist.run.reports import progress, server, tail_metrics
+from jaxdist.run.reports import live_page, progress, tail_metrics
 from jaxdist.run.reports.comparison import Run
 from jaxdist.storage import file_lock
+from jaxdist.supervise import server
 
 RECORD = {"config": "a.py", "source": "", "better": {"test": "higher"}}
 
@@ -171,12 +172,12 @@ def test_what_can_not_be_watched_is_refused_in_a_line(
 @pytest.fixture
 def served(monkeypatch):
     """Starts a server of some runs; returns `ask(method, path, host)` -> status, headers, text."""
-    monkeypatch.setattr(server, "LEAST_SECONDS", 0.0)
-    monkeypatch.setattr(server, "SHARE", 1e9)
+    monkeypatch.setattr(live_page, "LEAST_SECONDS", 0.0)
+    monkeypatch.setattr(live_page, "SHARE", 1e9)
     started = []
 
     def start(read):
-        listening = server.bound(("127.0.0.1", 0), server.live(read))
+        listening = server.bound(("127.0.0.1", 0), {"/": live_page.live(read)})
         thread = threading.Thread(target=listening.serve_forever, args=[0.01])
         thread.start()
         started.append((listening, thread))
@@ -226,7 +227,7 @@ def test_the_page_shows_new_steps_and_new_runs_and_says_that_it_is_new(served):
 
 
 def test_the_page_is_not_made_anew_for_each_request(served, monkeypatch):
-    monkeypatch.setattr(server, "LEAST_SECONDS", 60.0)
+    monkeypatch.setattr(live_page, "LEAST_SECONDS", 60.0)
     reads = []
     ask = served(lambda: reads.append(1) or {"runs/a": made(len(reads))})
     assert ask()[2] == ask()[2]
@@ -272,7 +273,9 @@ def test_only_the_page_is_served_and_only_to_who_names_this_server(
 )
 def test_a_client_that_hangs_up_prints_nothing(monkeypatch, capfd, request_text):
     ended = threading.Event()
-    with server.bound(("127.0.0.1", 0), lambda: server.Page(b"x" * 10_000_000, "1")) as listening:
+    with server.bound(
+        ("127.0.0.1", 0), {"/": lambda: server.Response(b"x" * 10_000_000, {})}
+    ) as listening:
         close = listening.shutdown_request
         monkeypatch.setattr(listening, "shutdown_request", lambda of: (close(of), ended.set()))
         thread = threading.Thread(target=listening.serve_forever, args=[0.01])
@@ -295,12 +298,12 @@ def test_an_error_of_the_server_itself_is_printed(served, capfd):
 
 
 def test_a_port_in_use_is_refused_with_another(served):
-    with server.bound(("127.0.0.1", 0), server.live(dict)) as listening:
+    with server.bound(("127.0.0.1", 0), {}) as listening:
         port = listening.server_port
         with pytest.raises(
             Refused, match=f"127.0.0.1:{port}: Address already in use; write --http"
         ):
-            server.bound(("127.0.0.1", port), server.live(dict))
+            server.bound(("127.0.0.1", port), {})
 
 
 @pytest.mark.parametrize(("address", "warned"), [("127.0.0.1:0", False), ("0.0.0.0:0", True)])

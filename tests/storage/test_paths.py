@@ -402,8 +402,10 @@ def test_what_is_not_for_a_url_says_so(capsys):
     for arguments, message in (
         (
             ["doctor", "--workdir", "memory://a/b"],
-            "only train, status, eval, export, compare and check take a URL",
+            "only train, status, eval, predict, export, compare, watch and check take a URL",
         ),
+        (["watch", "s3x://runs"], "write a path, or gs://"),
+        (["compare", "runs", "s3x://runs"], "write a path, or gs://"),
         (["status", "memory://a/b"], "holds no status"),
     ):
         assert main.main(arguments) == 2

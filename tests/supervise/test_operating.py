@@ -4,15 +4,18 @@ import errno
 import http.client
 import json
 import re
+import shlex
 import signal
+import threading
 import time
 
 import pytest
 import runs
 
+from jaxdist.cli import main
 from jaxdist.errors import NoRoom
 from jaxdist.storage import atomic
-from jaxdist.supervise import health, identity, launchers
+from jaxdist.supervise import health, hooks, identity, launchers
 from jaxdist.supervise.offers import Offers
 
 
@@ -89,12 +92,41 @@ def test_a_run_is_healthy_while_its_processes_are(changed, why):
     assert health.ailment({}) == "no process runs"
 
 
+@pytest.mark.parametrize(
+    ("hook", "cause"),
+    [
+        ("./missing.sh", "expected a program"),
+        ("echo 'open", "expected a program"),
+        ("", "expected a program"),
+        ("echo $JAXDIST_EVENT", "no shell reads"),
+        ("echo a >> events", "no shell reads"),
+    ],
+)
+def test_a_hook_that_could_not_run_is_refused_before_the_start(hook, cause, capsys):
+    assert main.main(["launch", "--on-event", hook, "--", "train", "missing.py"]) == 2
+    assert cause in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("hook", "trouble"),
+    [("false", "ended with code 1"), ("sleep 30", "was killed after"), ("./gone", "did not start")],
+)
+def test_a_hook_that_fails_or_hangs_is_named(hook, trouble, monkeypatch, capsys, tmp_path):
+    monkeypatch.setenv("JAXDIST_ON_EVENT", hook)
+    monkeypatch.setattr(hooks, "SECONDS", 0.2 if "sleep" in hook else 30)
+    hooks.call(tmp_path, {"event": "failed"})
+    for thread in threading.enumerate():
+        if thread.name == "hook":
+            thread.join()
+    assert trouble in capsys.readouterr().err
+
+
 @pytest.mark.slow
 @pytest.mark.short
 @pytest.mark.processes
 def test_a_launch_has_logs_health_numbers_and_calls_its_hook(tmp_path):
     folder, logs, events = tmp_path / "run", tmp_path / "logs", tmp_path / "events"
-    hook = f'echo "$JAXDIST_EVENT: $JAXDIST_CAUSE" >> {events}'
+    hook = shlex.join(["sh", "-c", f'echo "$JAXDIST_EVENT: $JAXDIST_CAUSE" >> {events}'])
     options = ("--log-dir", str(logs), "--http", "0", "--on-event", hook)
     train = (
         "train",

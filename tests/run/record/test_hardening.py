@@ -126,8 +126,8 @@ def ports_and_shells(source):
 
 
 @pytest.mark.medium
-def test_only_watch_opens_a_port_and_nothing_a_shell():
-    """`jaxdist watch --http` serves a page, on loopback unless told otherwise (tests/cli/test_watch.py)."""
+def test_only_the_option_http_opens_a_port_and_nothing_a_shell():
+    """`--http` serves a page or numbers, on loopback unless told otherwise (tests/cli/test_watch.py)."""
     files = sorted((runs.ROOT / "jaxdist").rglob("*.py"))
     assert coordinator.__file__ in map(str, files), "the package is not where it is looked for"
     openings = {
@@ -135,7 +135,9 @@ def test_only_watch_opens_a_port_and_nothing_a_shell():
         for file in files
         if (lines := list(ports_and_shells(file.read_text("utf-8"))))
     }
-    assert openings.keys() == {"cli/watch.py", "run/reports/server.py"}, openings
+    assert openings.keys() == {"cli/watch.py", "supervise/health.py", "supervise/server.py"}, (
+        openings
+    )
 
 
 @pytest.mark.parametrize(

@@ -1,23 +1,16 @@
-"""Serves the page of a comparison while runs go on: it can be read, and nothing else."""
+"""A small HTTP server that can be read, and nothing else; it listens where `--http` says."""
 
 import contextlib
 import errno
-import hashlib
 import ipaddress
-import threading
-import time
 from collections.abc import Callable, Mapping
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import NamedTuple
 
 from jaxdist.errors import Refused
-from jaxdist.run.reports import page
-from jaxdist.run.reports.comparison import Run
 
 LOOPBACK = "127.0.0.1"
-LEAST_SECONDS = 3.0  # the page is made at most this often
-SHARE = 0.1  # and takes at most this part of the time of a core
 REQUEST_SECONDS = 10.0  # the time that a client has to send its request
 HEADERS = {
     "Cache-Control": "no-store",
@@ -27,11 +20,12 @@ HEADERS = {
 }
 
 
-class Page(NamedTuple):
-    """A page, and the version by which a browser sees that it is a new one."""
+class Response(NamedTuple):
+    """The answer to a request."""
 
     body: bytes
-    version: str
+    headers: Mapping[str, str]
+    status: HTTPStatus = HTTPStatus.OK
 
 
 def read_address(text: str) -> tuple[str, int]:
@@ -56,42 +50,21 @@ def read_address(text: str) -> tuple[str, int]:
     return host, int(port)
 
 
-def live(read: Callable[[], Mapping[str, Run]]) -> Callable[[], Page]:
-    """Returns `newest()`, the page of runs that go on; it is made again only after some seconds.
+def bound(
+    address: tuple[str, int],
+    routes: Mapping[str, Callable[[], Response]],
+    *,
+    by_any_name: bool = False,
+) -> ThreadingHTTPServer:
+    """A server that answers GET and HEAD; start it with `serve_forever`.
 
-    Args:
-      read: `read()` -> the runs by the path of their folder, without those that have no metrics.
-    """
-    lock, made, due = threading.Lock(), Page(b"", ""), 0.0
-
-    def newest() -> Page:
-        nonlocal made, due
-        with lock:  # requests are answered in several threads
-            if (begun := time.monotonic()) >= due:
-                runs = read()
-                known = [
-                    (name, len(run.lines), run.lines[-1]["step"]) for name, run in runs.items()
-                ]
-                version = hashlib.sha256(repr(known).encode()).hexdigest()[:16]
-                if version != made.version:
-                    text = page.texts(runs, version=version)["report.html"]
-                    made = Page(text.encode("utf-8", "replace"), version)
-                ended = time.monotonic()
-                due = ended + max(LEAST_SECONDS, (ended - begun) / SHARE)
-            return made
-
-    return newest
-
-
-def bound(address: tuple[str, int], newest: Callable[[], Page]) -> ThreadingHTTPServer:
-    """A server that answers GET and HEAD of `/` with a page; start it with `serve_forever`.
-
-    A web site can give its name the address of this server, and would then read the page in the browser of
+    A web site can give its name the address of this server, and would then read the answers in the browser of
     its visitor. So a request has to name this server by its address or as localhost.
 
     Args:
       address: where it listens; port 0: any free port.
-      newest: `newest()` -> the page.
+      routes: what answers at each path.
+      by_any_name: also answer requests that name a host, as those of monitors do.
 
     Raises:
       Refused: the address belongs to another machine, or the port is in use.
@@ -105,31 +78,26 @@ def bound(address: tuple[str, int], newest: Callable[[], Page]) -> ThreadingHTTP
                 super().handle()
 
         def do_GET(self) -> None:
-            self.answer()
-
-        def do_HEAD(self) -> None:
-            self.answer()
-
-        def answer(self) -> None:
             hosts = {"localhost", address[0], self.connection.getsockname()[0]}
             name, _, port = self.headers.get("Host", "").partition(":")
-            if name not in hosts or (port and not port.isdecimal()):
+            if not by_any_name and (name not in hosts or (port and not port.isdecimal())):
                 self.send_error(HTTPStatus.FORBIDDEN, "Write the address of this server")
-            elif self.path.partition("?")[0] != "/":
-                self.send_error(HTTPStatus.NOT_FOUND)
+            elif (path := self.path.partition("?")[0]) not in routes:
+                self.send_error(HTTPStatus.NOT_FOUND, f"Write {' or '.join(routes)}")
             else:
-                self.send(newest())
+                self.send(routes[path]())
 
-        def send(self, made: Page) -> None:
-            self.send_response(HTTPStatus.OK)
-            self.send_header("Content-Type", "text/html; charset=utf-8")
-            self.send_header("Content-Length", str(len(made.body)))
-            self.send_header("ETag", f'"{made.version}"')
-            rules = f"{page.policy(made.version)}; frame-ancestors 'none'; base-uri 'none'"
-            self.send_header("Content-Security-Policy", f"{rules}; form-action 'none'")
+        def do_HEAD(self) -> None:
+            self.do_GET()
+
+        def send(self, response: Response) -> None:
+            self.send_response(response.status)
+            self.send_header("Content-Length", str(len(response.body)))
+            for name, value in response.headers.items():
+                self.send_header(name, value)
             self.end_headers()
             if self.command == "GET":
-                self.wfile.write(made.body)
+                self.wfile.write(response.body)
 
         def end_headers(self) -> None:
             for name, value in HEADERS.items():
