@@ -9,6 +9,7 @@ registered with `atexit` (measured with Python 3.11).
 """
 
 import contextlib
+import gc
 import json
 import os
 import signal
@@ -79,6 +80,8 @@ def _import_jax() -> None:
     from jaxdist.run.loop import train
 
     del scipy, train
+    # Otherwise each process would search these objects for garbage, and so copy all their pages.
+    gc.freeze()
     # Otherwise NumPy's global generator would draw the same numbers in all processes.
     os.register_at_fork(after_in_child=np.random.seed)
 

@@ -66,7 +66,7 @@ def tracked(
     check: Callable[[], None],
     say: Say,
     moved: Callable[[], None] = lambda: None,
-    saved: Callable[[], None] = lambda: None,
+    recorded: Callable[[], None] = lambda: None,
     progress: bool = True,
 ) -> Iterator[TrackedRun]:
     """Opens the metrics and the checkpoints of a run.
@@ -76,7 +76,7 @@ def tracked(
       check: raises an error if the lock of the run's folder was lost.
       say: called with each line for the user.
       moved: called whenever a save gets on.
-      saved: called after each save.
+      recorded: called after each report and save.
       progress: whether to show progress on stderr.
     """
     config, folder, trainer = start.config, start.folder, start.trainer
@@ -113,6 +113,7 @@ def tracked(
                 if loss:
                     recorder.write(number, {**line, "loss": loss[0]}, sent)
             calls.clear()
+            recorded()
 
         def evaluate(state: State, step: int, names: Sequence[str]) -> None:
             nonlocal over
@@ -130,7 +131,7 @@ def tracked(
             saver.save(step, with_frozen(state, {}), extra)
             if jax.process_index() == 0:
                 model_programs.write_programs(folder, experiment.task, trainer, state)
-            saved()
+            recorded()
 
         yield TrackedRun(
             reach,

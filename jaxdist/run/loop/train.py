@@ -61,7 +61,7 @@ def train(
         )
         watch, seconds = throughput.phase_seconds(watch)
         with (
-            tracked(start, check=check, say=say, moved=watch.moved, saved=store_programs) as run,
+            tracked(start, check=check, say=say, moved=watch.moved, recorded=store_programs) as run,
             input_pipeline.batches_of_run(start, loaded=watch.loaded) as batches,
             with_other_jobs(start, check=check_joint, say=say, moved=watch.moved) as outer,
         ):

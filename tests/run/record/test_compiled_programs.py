@@ -3,7 +3,9 @@
 import jax
 import jax.numpy as jnp
 import pytest
+import runs
 
+from jaxdist.cli import main
 from jaxdist.run.record import compiled_programs
 
 
@@ -68,3 +70,19 @@ def test_it_can_be_switched_off(tmp_path):
         assert compile_in(tmp_path) == {}
     finally:
         jax.config.update("jax_enable_compilation_cache", True)
+
+
+@pytest.mark.medium
+def test_a_run_that_ends_before_its_first_checkpoint_has_kept_its_step(tmp_path):
+    arguments = [
+        "train",
+        runs.small(tmp_path),
+        "--workdir",
+        str(tmp_path / "run"),
+        "--spoiled",
+        "6",
+    ]
+    jax.clear_caches()
+    assert main.main(arguments) == 1
+    assert not list((tmp_path / "run").glob("checkpoints/*"))
+    assert list((tmp_path / "run").glob("compiled/*step*"))
