@@ -1,7 +1,7 @@
 """jaxdist eval: evaluates the newest checkpoint of a run."""
 
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Literal
 
 from jaxdist.cli import predict, printing
 from jaxdist.cli.types import FILE, FOLDER_OR_URL
@@ -21,6 +21,8 @@ def run(
     language: str | None = None,
     encoding: str | None = None,
     sheet: str | None = None,
+    decimal: Literal[".", ","] | None = None,
+    day_first: bool | None = None,
 ) -> None:
     """Evaluate the newest checkpoint of a run.
 
@@ -36,16 +38,19 @@ def run(
       language: likewise
       encoding: likewise
       sheet: likewise
+      decimal: likewise
+      day_first: likewise
     """
     folder = printing.run_of(run_folder, workdir, "jaxdist eval WORKDIR")
     options = {"column": column, "language": language, "encoding": encoding, "sheet": sheet}
+    options |= {"decimal": decimal, "day_first": day_first}
     if file is not None:
         for line in predict.results(folder, file, threshold, worker, judged=True, **options).judged(
             threshold
         ):
             print(terminal.printable(line))
         return
-    if threshold != 0.5 or any((worker, *options.values())):
+    if threshold != 0.5 or any(x is not None for x in (worker, *options.values())):
         printing.refuse(
             "these options are for new data: write jaxdist eval WORKDIR --file july.xlsx"
         )

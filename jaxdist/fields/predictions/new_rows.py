@@ -65,15 +65,18 @@ class NewRows(NamedTuple):
         columns = {name: self.cells(name, rows) for name in names}
         return Sheet(self.name, columns, lambda i: f"{self.name}, row {self.numbers[rows[i]]}")
 
+    def written(self, text: str) -> str:
+        """A cell as people write it."""
+        return repr(float(text)) if self.is_typed and FRACTION.fullmatch(text) else text
+
     def ids(self, *, without: Collection[str]) -> dict[str, list[Any]]:
         """The numbers of the rows, and all columns but some."""
         left_out = {*map(finder(self.columns), without)}
-        kept = {name: x for name, x in self.columns.items() if name not in left_out and any(x)}
-        if self.is_typed:
-            kept = {
-                name: [repr(float(x)) if FRACTION.fullmatch(x) else x for x in texts]
-                for name, texts in kept.items()
-            }
+        kept = {
+            name: [*map(self.written, texts)]
+            for name, texts in self.columns.items()
+            if name not in left_out and any(texts)
+        }
         return dict(zip(titles(["row", *kept]), [self.numbers, *kept.values()], strict=True))
 
 

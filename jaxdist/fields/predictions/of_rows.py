@@ -1,6 +1,6 @@
 """Predictions for the rows of a table: from their columns, or from a text in each."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -11,7 +11,7 @@ from jaxdist.fields.predictions import new_rows
 from jaxdist.fields.predictions.new_rows import NewRows
 from jaxdist.fields.predictions.results import BATCH, Results, outputs_of, spread
 from jaxdist.fields.tables import label as labels
-from jaxdist.fields.tables.columns import Columns, Feature
+from jaxdist.fields.tables.columns import FARTHEST, Columns, Feature
 from jaxdist.fields.tables.joined import WORDS, same_unit
 from jaxdist.fields.tables.label import Label
 from jaxdist.fields.text import text_models
@@ -54,16 +54,17 @@ def of_table(
         )
     inputs = columns.of_sheets([table.sheet(names, rows)])
     outputs, problems = spread(outputs_of(model, inputs), rows, count), [*table.problems]
+    for i, remark in _remarks(table, columns, inputs):
+        problems[rows[i]] = problems[rows[i]] or remark
     if head_of is not None and (by := model.metadata.get("heads_by")):
         branches = _branches(table, by, rows, model.metadata["workers"])
         for branch in dict.fromkeys(branches):
             mine = [i for i, name in enumerate(branches) if name == branch]
             head = head_of(branch) if branch else None
             for i, output in zip(mine, outputs_of(head or model, inputs[mine]), strict=True):
-                outputs[rows[i]], problems[rows[i]] = (
-                    output,
-                    "" if head else f"no head for its {by}: their mean",
-                )
+                outputs[rows[i]] = output
+                if not head:
+                    problems[rows[i]] = f"no head for its {by}: their mean"
     truth = _truth(table, label, columns.style, columns.missing) if judged else ()
     return Results(table.ids(without=names), problems, outputs, label, truth)
 
@@ -164,6 +165,24 @@ def _mark_unreadable(table: NewRows, feature: Feature, columns: Columns) -> None
             table.problems[rows[i]] = (
                 f"{feature.name} holds {text!r}: expected {WORDS[feature.kind]}"
             )
+
+
+def _remarks(table: NewRows, columns: Columns, inputs: np.ndarray) -> Iterator[tuple[int, str]]:
+    """The readable rows, by their index among these, with a cell that the model does not see as it is."""
+    begin = 0
+    for feature in columns.described:
+        if feature.kind == "text":
+            cells = _present(table, feature.name, columns.missing)[1]
+            odd = ~inputs[:, begin : begin + len(feature.texts)].any(1) & ~cells.missing()
+            why = "is no category of the model: predicted without it"
+        else:
+            odd = np.abs(inputs[:, begin]) >= FARTHEST
+            why = f"is far from all of the training: predicted as {FARTHEST:g} deviations from the mean"
+        if odd.any():
+            texts, rows = table.column(feature.name), table.readable()
+            for i in np.flatnonzero(odd).tolist():
+                yield i, f"{feature.name} {table.written(texts[rows[i]])!r} {why}"
+        begin += len(feature.inputs())
 
 
 def _branches(table: NewRows, by: str, rows: list[int], workers: list[str]) -> list[str]:

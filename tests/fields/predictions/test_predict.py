@@ -77,13 +77,22 @@ def test_every_row_is_in_the_result_however_the_table_was_saved(tmp_path, name):
     assert [row[3] for row in rows] == ["yes", None, None, "no", "no", None]
     odds = np.exp([1.5, -0.75, -1])
     np.testing.assert_allclose([row[5] for row in rows if row[5]], odds / (1 + odds), atol=1e-6)
-    problems = [None, "blank", "income holds 'unknown': expected numbers", None, None, "a total"]
+    boat = "use 'boat\\nor ship' is no category of the model: predicted without it"
+    problems = [None, "blank", "income holds 'unknown': expected numbers", boat, None, "a total"]
     assert [row[6] for row in rows] == problems
     assert [row[3] for row in made.table(0.3)[1:]] == ["yes", None, None, "yes", "no", None]
     left_out, _, ours, constant, *_, no, yes = made.judged()
     assert left_out == "3 without a prediction or a known bad are left out"
     assert [ours.split()[2:4], constant.split()[4:6]] == [["0.5", "0.6667"]] * 2
     assert [no.split(), yes.split()] == [["no", "1", "0"], ["yes", "1", "1"]]
+
+
+def test_a_number_far_from_all_of_the_training_is_predicted_and_named(tmp_path):
+    rows = [["income", "use"], [350.5, "car"], [3.5, ""]]
+    made = jd.tasks.predict_file(loans(), saved(tmp_path / "cents.xlsx", rows))
+    assert made.outputs == [10, 1.5]
+    assert made.problems[0].startswith("income '350.5' is far from all of the training")
+    assert made.problems[1] == ""
 
 
 def test_dates_yes_and_percents_of_a_workbook_are_read_as_in_training(tmp_path):

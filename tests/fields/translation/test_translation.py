@@ -179,6 +179,20 @@ def test_placeholders_survive_even_a_model_that_knows_nothing(task, params):
 
 
 @pytest.mark.slow
+def test_the_texts_of_a_file_are_translated_row_by_row(task, params, tmp_path):
+    model = SimpleNamespace(metadata=task.metadata, predict=partial(task.predict, params))
+    texts, file = ["Save %s", "{user} quits"], tmp_path / "new.csv"
+    file.write_text(f"text,fr\n{texts[0]},a\n{'q z ' * 200},b\n{texts[1]},c\n")
+    made = jd.tasks.predict_file(model, file, language="fr", judged=True)
+    first, second = jd.tasks.translate(model, texts, to="fr")
+    assert (made.outputs, made.truth) == ([first, None, second], ["a", "b", "c"])
+    assert "%s" in first
+    assert made.problems[1].endswith("subwords")
+    with pytest.raises(jd.Refused, match="write --language de"):
+        jd.tasks.predict_file(model, file)
+
+
+@pytest.mark.slow
 def test_texts_in_a_row_and_tokens_one_by_one_have_the_logits_of_whole_texts():
     model = jd.models.EncoderDecoder(vocabulary=11, length=4, layers=1, heads=2, width=8)
     draw = np.random.default_rng(0)
