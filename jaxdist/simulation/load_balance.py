@@ -162,7 +162,8 @@ def _seconds(clock: Clock):
     compiled = jax.jit(clock.seconds)
 
     def of(count: np.ndarray, start: np.ndarray) -> np.ndarray:
-        begin = jnp.asarray(start, jnp.result_type(float))
-        return np.asarray(compiled(jnp.asarray(count, jnp.int32), begin), np.float64)
+        with jax.ensure_compile_time_eval():  # a method may be made while a function is traced
+            begin = jnp.asarray(start, jnp.result_type(float))
+            return np.asarray(compiled(jnp.asarray(count, jnp.int32), begin), np.float64)
 
     return of

@@ -145,6 +145,7 @@ def test_directions_are_merged_and_embeddings_averaged(vectors, weights, expecte
 
 def test_steps_follow_speeds():
     assert jd.steps_by_speed(20, TOY) == [20, 15, 7, 3]
+    assert jax.jit(lambda: jd.steps_by_speed(20, TOY)[1])() == 15
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ import twins
 from cases import FIRST, FIRST_OF_FAMILIES, by_default
 
 import jaxdist as jd
-from jaxdist.algorithms.base import Algorithm
+from jaxdist.algorithms.base import Algorithm, Bank
 from jaxdist.checkpoint import checkpoint, orbax_arrays
 from jaxdist.errors import NotFinite
 
@@ -76,6 +76,8 @@ def full():
         report=lambda state: {},
         alive=lambda state: jnp.ones(8, bool),
         evaluated_at=made.gradient_at,
+        restart_at=made.readout,
+        bank=Bank(16, lambda step: step % 2),
         outer_step=jd.diloco(optax.sgd(0.1), optax.sgd(0.7), period=4).outer_step,
     )
     empty = [field for field, value in whole._asdict().items() if value is None]

@@ -225,7 +225,7 @@ def test_a_refusal_keeps_no_traceback(tmp_path, capsys):
     config = runs.small(tmp_path)
     given = ["train", config, "--workdir", str(tmp_path / "run"), "--steps", "2"]
     assert main.main(given) == 0
-    assert main.main([*given, "--steps", "3"]) == 2
+    assert main.main([*given, "--seed", "3"]) == 2
     assert "Traceback" not in capsys.readouterr().err
     assert not (tmp_path / "run" / "errors").exists()
 

@@ -151,7 +151,7 @@ def test_a_folder_that_is_refused_keeps_no_lock(tmp_path, capsys):
     run = tmp_path / "run"
     assert main.main(["train", config, "--steps", "2", "--workdir", str(run)]) == 0
     (run / "lock").unlink()
-    assert main.main(["train", config, "--steps", "3", "--workdir", str(run)]) == 2
+    assert main.main(["train", config, "--seed", "3", "--workdir", str(run)]) == 2
     assert (run / "experiment.json").exists()
 
 

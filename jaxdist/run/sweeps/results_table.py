@@ -68,6 +68,9 @@ def table_of(
       >>> print(table_of({"rate=0.1": [run(0.75), run(0.25)]}, until=Target("test/accuracy", 0.7)))
       run       runs  reached by  steps until 0.7        loss  test/accuracy (higher)
       rate=0.1     2           1                -  0.5000 ± 0           0.5000 ± 0.35
+      >>> untested = Run([{"step": 9, "loss": 0.5}], record)
+      >>> table_of({"a": [untested, untested], "b": [run(0.5)]}).splitlines()[1].split()[-1]
+      '-'
     """
     steps = _steps_until(groups, until) if until else {}
     if until:
@@ -89,7 +92,12 @@ def table_of(
         for metric, end in ends.items()
     }
     for name, values in lasts.items():
-        cells = [spread([last.get(key, math.nan) for last in values]) for key in ("loss", *ends)]
+        cells = [
+            spread([last.get(key, math.nan) for last in values])
+            if any(key in last for last in values)
+            else "-"
+            for key in ("loss", *ends)
+        ]
         stars = ["", *("*" if name in best[key] else "" for key in ends)]
         rows.append([name, str(len(values)), *map(str.__add__, cells, stars)])
     if until:
