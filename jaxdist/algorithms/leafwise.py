@@ -212,9 +212,8 @@ def _keeps(equation: Any, mark: int) -> bool:
     if any(isinstance(x, Literal) for x in given):
         return False
     if any(True for _ in jaxprs_in_params(equation.params)):
-        return (
-            equation.params.get("length", 1) % mark != 0
-        )  # its operations are looked at one by one
+        # Its operations are looked at one by one.
+        return equation.params.get("length", 1) % mark != 0
     if not given:
         return not made or (name == "broadcast_in_dim" and len(_marked(made[0], mark)) == 1)
     if name not in BY_LAYER or any(len(_marked(x, mark)) != 1 for x in (*given, *equation.outvars)):

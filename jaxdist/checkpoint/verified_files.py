@@ -73,9 +73,8 @@ def read_arrays(
             # Small arrays may be beside the index, which is here already.
             of_arrays = parts & {f"{STATE}/{file}" for file in files.values()}
             needed = parts & {f"{STATE}/{files.get(chunk, '')}" for chunk in chunks}
-        except (
-            ValueError
-        ):  # a copy of a step whose parts were never merged; see `orbax_folders.merged`
+        except ValueError:
+            # A copy of a step whose parts were never merged; see `orbax_folders.merged`.
             needed, of_arrays = parts, parts
         names = [*needed, *sorted(parts - of_arrays)[mine::count]]
         transfers.download(stored, local, names, moved=moved)

@@ -62,9 +62,8 @@ def _log_to(file: str) -> None:
 
 
 def _become(command: Sequence[str]) -> NoReturn:
-    signal.signal(
-        signal.SIGPIPE, signal.SIG_DFL
-    )  # Python ignores it, and a program would inherit that
+    # Python ignores it, and a program would inherit that.
+    signal.signal(signal.SIGPIPE, signal.SIG_DFL)
     try:
         os.execvp(command[0], list(command))
     except OSError as error:

@@ -139,9 +139,8 @@ def _sum_in_float32(primitive: Primitive, options: dict[str, Any], *operands: An
     if wide == narrow:
         return None
     add = partial(primitive.bind, **options)
-    if (
-        primitive is primitives.scatter_add_p
-    ):  # its options hold a program for numbers of the narrow dtype
+    # Its options hold a program for numbers of the narrow dtype.
+    if primitive is primitives.scatter_add_p:
         names = "dimension_numbers", "indices_are_sorted", "unique_indices", "mode"
         add = partial(lax.scatter_add, **{name: options[name] for name in names})
 

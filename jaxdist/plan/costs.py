@@ -186,9 +186,8 @@ def neighbors_seconds(layout: Layout, listens: Sequence[Sequence[int]], size_byt
         return max(seconds, network.message(layout.chip.inside, busiest * each))
     load, hops = 0.0, 0
     total = layout.workers_in_slice * layout.slices
-    side = layout.chips ** (
-        1 / len(layout.grid)
-    )  # chips per worker along an axis: hops to a neighbor
+    # Chips per worker along an axis: hops to a neighbor.
+    side = layout.chips ** (1 / len(layout.grid))
     for axis, length in enumerate(layout.grid):
         at = np.stack(np.unravel_index(within, layout.grid), -1)[..., axis]
         step = (at[:, 1] - at[:, 0] + length // 2) % length - length // 2

@@ -85,9 +85,8 @@ def rows(content: bytes, name: str, fit: Fit, *, encoding: str | None, words: in
     """
     encoded, declared = _text(content, name, encoding)
     text = encoded.decode()
-    separators = (
-        declared or "\t|,; "
-    )  # of two that fit alike the first, which texts have less often
+    # Of two that fit alike the first, which texts have less often.
+    separators = declared or "\t|,; "
     return max(
         (_split(text, x, words) for x in separators if x in text or x == separators[0]), key=fit
     )

@@ -98,9 +98,8 @@ def _take_part(mine: member.Member, size: Size, max_restarts: int) -> int:
             # Also so that it knows, when it leads, who lives on other hosts.
             living = look(launchers.ANSWER_SECONDS)
             led = not _is_free(_lock(mine.folder))
-            if not mine.record.attempt[
-                0
-            ]:  # it has no part in the job yet, whose leader may just have gone
+            # It has no part in the job yet, whose leader may just have gone.
+            if not mine.record.attempt[0]:
                 given = mine.record.options, mine.record.identity
                 _check_leader(mine.folder, *given)
                 for other in (x for x in living.values() if x.attempt[0] and not x.leaving):

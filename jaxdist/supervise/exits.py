@@ -98,9 +98,8 @@ def _leave(
         tracebacks.keep(folder, text, process=process, at=at)
         if not supervised():
             print(tagged(record), file=sys.stderr)
-    elif (
-        not reported
-    ):  # else the supervisor prints it last, below the output of the other processes
+    elif not reported:
+        # Else the supervisor prints it last, below the output of the other processes.
         print(refusal(record), file=sys.stderr)
     sys.stdout.flush()  # os._exit does not flush
     sys.stderr.flush()

@@ -44,8 +44,8 @@ JOB_FOLDER = "JAXDIST_JOB_FOLDER"
 # processes wait for each other at the start. The supervisor also reads the first one.
 STALL_TIMEOUT = "JAXDIST_STALL_TIMEOUT_SECONDS"
 START_TIMEOUT = "JAXDIST_START_SECONDS"
-# Set by `jaxdist launch --log-dir` and `--on-event`: the folder for the output of each process, and a command
-# of the shell (`hooks.py`).
+# Set by `jaxdist launch --log-dir` and `--on-event`: the folder for the output of each process, and a program
+# with its arguments (`hooks.py`).
 LOG_FOLDER = "JAXDIST_LOG_DIR"
 HOOK = "JAXDIST_ON_EVENT"
 

@@ -12,9 +12,8 @@ class Plan(NamedTuple):
 
     senders: np.ndarray  # [permutes, devices]: device d receives from senders[m, d], a permutation
     rows: np.ndarray  # [permutes, devices]: which of its lanes device d sends
-    pick: (
-        np.ndarray
-    )  # [devices, lanes]: for each lane, the index of its row in [own block; received rows]
+    # [devices, lanes]: for each lane, the index of its row in [own block; received rows].
+    pick: np.ndarray
 
 
 def plan(source: np.ndarray, *, lanes: int) -> Plan:

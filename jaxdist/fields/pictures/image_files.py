@@ -81,9 +81,8 @@ def load(
     others = {name: _listed(part, train.classes) for name, part in parts.items()}
     if not others:
         held_out = split.held_out(train.labels, one_in=5, seed=0)
-        held_out &= np.isin(
-            train.labels, train.labels[~held_out]
-        )  # a class needs a picture to learn
+        # A class needs a picture to learn.
+        held_out &= np.isin(train.labels, train.labels[~held_out])
         if not held_out.any():
             raise Refused(f"{train.folder} has {len(train)} pictures: expected five for each class")
         train, others = (

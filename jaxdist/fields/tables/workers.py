@@ -13,10 +13,11 @@ from jaxdist.reading.meaning import MANY, as_names
 from jaxdist.reading.sheet import Sheet, finder, no_column
 
 FILE = "file"  # with this value of `by` each file is a worker, if no column has the name
+# Of so many rows one is for testing, but hardly more than so many of a worker.
 ONE_IN, MOST = (
     5,
     10_000,
-)  # of so many rows one is for testing, but hardly more than so many of a worker
+)
 
 
 class Shares(NamedTuple):

@@ -190,9 +190,8 @@ def _schedules(job: Job, way: Way, newest: int, like: list[Any]) -> list[jax.Arr
         stored_in = messages.snapshot_folder(job.root, way.stored_by)
         places.insert(0, (stored_in, {"schedules": like}))
     for folder, wanted in places:
-        with contextlib.suppress(
-            Refused
-        ):  # earlier releases stored no schedules with an outer state
+        # Earlier releases stored no schedules with an outer state.
+        with contextlib.suppress(Refused):
             stored, _ = messages.read(folder, newest, wanted, moved=job.moved)
             return jax.tree.leaves(stored)
     return None

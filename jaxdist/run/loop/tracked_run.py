@@ -28,9 +28,8 @@ from jaxdist.run.saved_state import CHECKPOINTS
 from jaxdist.run.schedules import at_steps
 from jaxdist.run.writers import Run
 
-Line = tuple[
-    int, dict[str, float], int | None
-]  # a step, its metrics, and the bytes that a worker sent
+# A step, its metrics, and the bytes that a worker sent.
+Line = tuple[int, dict[str, float], int | None]
 Lines = Callable[[Mapping[int, Metrics], int], Iterator[Line]]
 
 

@@ -100,9 +100,8 @@ def assembled(
         start = letter = number = 0
         for part, word in zip(parts, words, strict=True):
             frames = -(-len(part) // step)
-            if (
-                start + frames >= window.frames
-            ):  # the header of a damaged file told a shorter length
+            # The header of a damaged file told a shorter length.
+            if start + frames >= window.frames:
                 continue
             number += 1
             sound[row, start * step : start * step + len(part)] = part
