@@ -114,8 +114,7 @@ def meanings(
       Style(decimal=',', day_first=None)
     """
     given = {text.casefold() for text in missing}
-    marks = MISSING | given
-    present = {name: _without(column, marks) for name, column in cells.items()}
+    present = {name: without_marks(column, missing) for name, column in cells.items()}
     numbers = {
         name: _numbers(column, name, place, name == label) for name, column in present.items()
     }
@@ -137,7 +136,7 @@ def meanings(
             kinds, not_text, column = {}, None, as_names(column)
         if name == label and not kinds:
             words = {x for x in MISSING if x.isalpha()} if name in categories else NAMES
-            column = _without(cells[name], marks - words | given)
+            column = _without(cells[name], MISSING - words | given)
             column = as_names(column) if name in categories else column
         untold = (column.kind != "text" and column.decimal is None) or column.missing().all()
         made[name] = Column(
@@ -151,6 +150,11 @@ def meanings(
         None if decimal is None else ".,"[decimal], None if day_first is None else day_first == 0
     )
     return made, written
+
+
+def without_marks(cells: Cells, missing: Collection[str] = ()) -> Cells:
+    """The cells, of which those are missing that hold a usual mark for that, or one of these."""
+    return _without(cells, MISSING | {text.casefold() for text in missing})
 
 
 def _kinds(

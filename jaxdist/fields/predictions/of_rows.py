@@ -17,7 +17,7 @@ from jaxdist.fields.tables.label import Label
 from jaxdist.fields.text import text_models
 from jaxdist.reading.cells import Cells, plain, spelling
 from jaxdist.reading.dates import day
-from jaxdist.reading.meaning import CODE, TRUTH, Style, as_names, meanings, value_of
+from jaxdist.reading.meaning import CODE, TRUTH, Style, as_names, meanings, value_of, without_marks
 from jaxdist.reading.numerals import numeral
 from jaxdist.reading.sheet import finder
 
@@ -47,6 +47,8 @@ def of_table(
     table = new_rows.read(path, names, encoding=options.encoding, sheet=options.sheet)
     for feature in columns.described:
         _mark_unreadable(table, feature, columns)
+    for row in np.array(table.readable(), int)[_missing(table, columns).all(0)]:
+        table.problems[row] = "all that the model takes is missing"
     rows, count = table.readable(), len(table.numbers)
     if not rows:
         raise Refused(
@@ -54,8 +56,8 @@ def of_table(
         )
     inputs = columns.of_sheets([table.sheet(names, rows)])
     outputs, problems = spread(outputs_of(model, inputs), rows, count), [*table.problems]
-    for i, remark in _remarks(table, columns, inputs):
-        problems[rows[i]] = problems[rows[i]] or remark
+    for row, remark in _remarks(table, columns, inputs):
+        problems[row] = problems[row] or remark
     if head_of is not None and (by := model.metadata.get("heads_by")):
         branches = _branches(table, by, rows, model.metadata["workers"])
         for branch in dict.fromkeys(branches):
@@ -130,15 +132,6 @@ def _translated(model: Any, table: NewRows, texts: list[str], language: str) -> 
     )
 
 
-def _present(table: NewRows, name: str, missing: tuple[str, ...]) -> tuple[list[int], Cells]:
-    """The readable rows, and their cells in a column without the marks of missing values."""
-    rows = table.readable()
-    read, _ = meanings(
-        {name: table.cells(name, rows)}, str, style=Style(), missing=missing, label=name
-    )
-    return rows, read[name].cells
-
-
 def _mark_unreadable(table: NewRows, feature: Feature, columns: Columns) -> None:
     """Notes the rows whose cell is not of the kind that the column had in training."""
 
@@ -157,7 +150,8 @@ def _mark_unreadable(table: NewRows, feature: Feature, columns: Columns) -> None
 
     if feature.kind == "text" or not table.readable():
         return
-    rows, cells = _present(table, feature.name, columns.missing)
+    rows = table.readable()
+    cells = without_marks(table.cells(feature.name, rows), columns.missing)
     if cells.kind == "text":
         odd = [code for code, text in enumerate(cells.texts) if not fits(text)]
         for i in np.flatnonzero(np.isin(cells.values, odd)):
@@ -167,21 +161,28 @@ def _mark_unreadable(table: NewRows, feature: Feature, columns: Columns) -> None
             )
 
 
+def _missing(table: NewRows, columns: Columns) -> np.ndarray:
+    """Which cells of the readable rows are missing: bool `[columns of the model, rows]`."""
+    rows = table.readable()
+    each = (without_marks(table.cells(x.name, rows), columns.missing) for x in columns.described)
+    return np.array([cells.missing() for cells in each], bool)
+
+
 def _remarks(table: NewRows, columns: Columns, inputs: np.ndarray) -> Iterator[tuple[int, str]]:
-    """The readable rows, by their index among these, with a cell that the model does not see as it is."""
-    begin = 0
-    for feature in columns.described:
+    """The readable rows with a cell unlike those of the training, and what the model takes for it."""
+    begin, rows = 0, table.readable()
+    for feature, missing in zip(columns.described, _missing(table, columns), strict=True):
         if feature.kind == "text":
-            cells = _present(table, feature.name, columns.missing)[1]
-            odd = ~inputs[:, begin : begin + len(feature.texts)].any(1) & ~cells.missing()
+            odd = ~inputs[:, begin : begin + len(feature.texts)].any(1) & ~missing
             why = "is no category of the model: predicted without it"
         else:
             odd = np.abs(inputs[:, begin]) >= FARTHEST
             why = f"is far from all of the training: predicted as {FARTHEST:g} deviations from the mean"
-        if odd.any():
-            texts, rows = table.column(feature.name), table.readable()
-            for i in np.flatnonzero(odd).tolist():
-                yield i, f"{feature.name} {table.written(texts[rows[i]])!r} {why}"
+        texts = table.column(feature.name)
+        for i in np.flatnonzero(odd):
+            yield rows[i], f"{feature.name} {table.written(texts[rows[i]])!r} {why}"
+        for i in () if feature.missing else np.flatnonzero(missing):
+            yield rows[i], f"{feature.name} is missing, as never in training: predicted without it"
         begin += len(feature.inputs())
 
 

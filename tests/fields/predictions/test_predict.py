@@ -29,6 +29,7 @@ ROWS = [
     ["7", "n/a", "TV", "yes"],
     ["Total", 4.75],
 ]
+NO_INCOME = "income is missing, as never in training: predicted without it"
 
 
 def stand_in(predict, **metadata):
@@ -78,7 +79,14 @@ def test_every_row_is_in_the_result_however_the_table_was_saved(tmp_path, name):
     odds = np.exp([1.5, -0.75, -1])
     np.testing.assert_allclose([row[5] for row in rows if row[5]], odds / (1 + odds), atol=1e-6)
     boat = "use 'boat\\nor ship' is no category of the model: predicted without it"
-    problems = [None, "blank", "income holds 'unknown': expected numbers", boat, None, "a total"]
+    problems = [
+        None,
+        "blank",
+        "income holds 'unknown': expected numbers",
+        boat,
+        NO_INCOME,
+        "a total",
+    ]
     assert [row[6] for row in rows] == problems
     assert [row[3] for row in made.table(0.3)[1:]] == ["yes", None, None, "yes", "no", None]
     left_out, _, ours, constant, *_, no, yes = made.judged()
@@ -87,12 +95,24 @@ def test_every_row_is_in_the_result_however_the_table_was_saved(tmp_path, name):
     assert [no.split(), yes.split()] == [["no", "1", "0"], ["yes", "1", "1"]]
 
 
-def test_a_number_far_from_all_of_the_training_is_predicted_and_named(tmp_path):
-    rows = [["income", "use"], [350.5, "car"], [3.5, ""]]
+def test_cells_unlike_those_of_the_training_are_named(tmp_path):
+    rows = [
+        ["income", "use"],
+        [350.5, "car"],
+        [3.5, "none"],
+        ["None", "car"],
+        ["much", "TV"],
+        ["-", "n/a"],
+    ]
     made = jd.tasks.predict_file(loans(), saved(tmp_path / "cents.xlsx", rows))
-    assert made.outputs == [10, 1.5]
+    assert made.outputs == [10, 1.5, 0, None, None]
     assert made.problems[0].startswith("income '350.5' is far from all of the training")
-    assert made.problems[1] == ""
+    assert made.problems[1:] == [
+        NO_INCOME.replace("income", "use"),
+        NO_INCOME,
+        "income holds 'much': expected numbers",
+        "all that the model takes is missing",
+    ]
 
 
 def test_dates_yes_and_percents_of_a_workbook_are_read_as_in_training(tmp_path):
