@@ -28,7 +28,7 @@ extensions = ["myst_nb", "sphinx.ext.autodoc", "sphinx.ext.napoleon", "sphinx_co
 include_patterns = [
     *("README.md", "CONTRIBUTING.md", "CHANGELOG.md"),
     *("docs/**.md", "examples/**", "configs/**"),
-    "jaxdist/supervise/protocol.py",
+    *("jaxdist/supervise/protocol.py", "jaxdist/plan/chips.py"),
 ]
 exclude_patterns = [
     *("**/__pycache__", "**/__init__.py"),

@@ -37,6 +37,7 @@ HEADINGS = {
         "CHANGELOG": "",
     },
 }
+OF_FAMILY = 4  # columns beside the name in the table of a family: rule, bytes, use, paper
 # Pages below another page.
 BELOW = {
     "docs/methods": [f"docs/methods/{family}" for family in FAMILIES],
@@ -61,11 +62,11 @@ def toctree(pages: Iterable[str], *, caption: str = "") -> str:
 
 
 def short_row(row: re.Match[str]) -> str:
-    """A row of the table of methods that fits on a screen: the page of the method also names the paper."""
-    method, rule, sends, use, _ = row[0].strip("|").split("|")
+    """A row of a table of methods with a link, and without the paper, which the method's page names."""
+    method, *cells = row[0].strip("|").split("|")
     name = method.strip(" `")
     link = f" [{name}](methods/{name}.md) " if name in CATALOGUE else method
-    return "|".join(["", link, rule, sends, use, ""])
+    return "|".join(["", link, *(cells[:-1] if len(cells) == OF_FAMILY else cells), ""])
 
 
 def add(app, docname: str, source: list[str]) -> None:
