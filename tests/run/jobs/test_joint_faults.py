@@ -121,7 +121,9 @@ def test_of_jobs_that_began_apart_the_one_that_is_ahead_is_refused_or_leads(tmp_
     root.mkdir()
     shutil.copy(tmp_path / "0" / agreement.RECORD, root)
     leads = decided(root, 3)
-    left, right = joint_jobs.together(job(0), job(1, run="new", lines=lines, s0=leads))
+    # Job 0 waits for nobody who was away, and could end before job 1 has asked to take part.
+    waiting = job(0, s11=joint_jobs.returning(root, 1, 4))
+    left, right = joint_jobs.together(waiting, job(1, run="new", lines=lines, s0=leads))
     np.testing.assert_array_equal(left, right)
     assert any(line.startswith("the other jobs are at step 9: this one goes on") for line in lines)
 
