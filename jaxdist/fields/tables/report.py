@@ -103,7 +103,9 @@ def _pooled(
             }
         if len(np.unique(y)) < 2:
             return {}
-        fitted = LogisticRegression(C=1 / strength, max_iter=200)
+        fitted = LogisticRegression(max_iter=200)
+        has_alpha = "alpha" in fitted.get_params()  # since scikit-learn 1.10, which deprecates C
+        fitted.set_params(**({"alpha": strength} if has_alpha else {"C": 1 / strength}))
         fitted.fit(x, y, sample_weight=None if weights is None else weights[y])
     result = np.zeros((len(features), len(label.classes)))
     result[:, fitted.classes_] = fitted.predict_proba(features)
