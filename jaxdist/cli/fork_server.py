@@ -73,12 +73,14 @@ def _become(command: Sequence[str]) -> NoReturn:
 
 def _import_jax() -> None:
     """Imports what takes long and most runs need before their first step."""
+    import flax.linen
     import numpy as np
     import scipy.sparse.csgraph
 
+    from jaxdist.cli import main
     from jaxdist.run.loop import train
 
-    del scipy, train
+    del flax, main, scipy, train
     # Otherwise each process would search these objects for garbage, and so copy all their pages.
     gc.freeze()
     # Otherwise NumPy's global generator would draw the same numbers in all processes.

@@ -167,7 +167,8 @@ class Leader:
             self.member.follow(attempt)
             living = self._living(launchers.SILENT_SECONDS)
             if outcome.is_over(attempt, living):
-                if any(outcome.codes(attempt, living)):
+                # If a launcher is gone, that is the cause, whatever the others report.
+                if any(outcome.codes(attempt, living)) and attempt.ranks.keys() <= living.keys():
                     self._follow_for(SETTLE_SECONDS, attempt)
                     living = self._living(launchers.SILENT_SECONDS)
                 return self._next(attempt, self._end(attempt, living))

@@ -13,6 +13,7 @@ CONFIG = """
 import os, pathlib, sys, time
 import numpy as np
 
+assert "flax" in sys.modules, "every restart would import it again"
 here = pathlib.Path(__file__).parent / os.environ["NAME"]
 here.write_text(f"{os.getppid()} {np.random.random()} {sys.stdin.read()!r} {sys.argv[1:]}")
 time.sleep(60)
