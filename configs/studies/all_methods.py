@@ -1,7 +1,7 @@
-"""Compares all methods by their steps, bytes and simulated seconds to one accuracy, for docs/methods.md.
+"""Compares all methods by their steps, bytes and simulated seconds to one accuracy, for the reference.
 
     python configs/studies/all_methods.py
-    PYTHONPATH=docs/site python -m catalogue > docs/methods.md
+    python docs/site/generate.py
 
 An MLP on scikit-learn's digits, 8 images per worker and step. Every method trains with six learning rates,
 each twice the one before, with and without momentum, and all seeds in one program. The setting counts with

@@ -1,7 +1,7 @@
 """Settings of Sphinx for the site of the documentation: `sphinx-build -W -c docs/site . build/site`.
 
 The source folder is the root of the repository, so links between files work on the site as in the repository.
-Pages that are made from docstrings are written before a build, to folders that git ignores.
+The reference in docs/reference is part of the repository; `generate.py` writes it.
 """
 
 import os
@@ -13,10 +13,7 @@ sys.path.insert(0, str(Path(__file__).parent))
 os.environ.setdefault("JAX_PLATFORMS", "cpu")
 
 import contents
-import docstrings
-import generate
 import python_files
-import signatures
 
 import jaxdist
 
@@ -24,7 +21,7 @@ ROOT = Path(__file__).resolve().parents[2]
 project, author = "jaxdist", "The jaxdist authors"
 version = release = jaxdist.__version__
 root_doc = "README"
-extensions = ["myst_nb", "sphinx.ext.autodoc", "sphinx.ext.napoleon", "sphinx_copybutton"]
+extensions = ["myst_nb", "sphinx_copybutton"]
 include_patterns = [
     *("README.md", "CONTRIBUTING.md", "CHANGELOG.md"),
     *("docs/**.md", "examples/**", "configs/**"),
@@ -40,16 +37,6 @@ highlight_language = "text"  # of blocks that name none: outputs and formulas
 nb_execution_mode = "off"
 myst_heading_anchors = 3
 
-autodoc_typehints_format = "short"
-autodoc_member_order = "bysource"
-autodoc_class_signature = "mixed"
-python_use_unqualified_type_names = True
-python_maximum_signature_line_length = 80
-# "Returns" is prose as well: by default the words before its first colon would be a type.
-napoleon_custom_sections = ["Communication", "Returns", "References", "Example", "Examples"]
-napoleon_use_ivar = True
-napoleon_attr_annotations = False  # the signature has them
-
 html_theme = "furo"
 html_title = f"jaxdist {release}"
 html_static_path, html_css_files = ["static"], ["site.css"]
@@ -64,9 +51,6 @@ copybutton_prompt_is_regexp = True
 def setup(app):
     """Connects what the other files of this folder do to the steps of a build."""
     python_files.setup(app)
-    app.connect("builder-inited", lambda app: generate.write_pages(ROOT / "docs"))
     app.connect("source-read", contents.add)
     app.connect("doctree-read", contents.offer_colab)
-    app.connect("autodoc-process-docstring", docstrings.to_rst, priority=400)  # before napoleon
-    app.connect("autodoc-process-signature", signatures.shorten)
     app.connect("build-finished", contents.write_index)

@@ -6,9 +6,6 @@ import shutil
 from collections.abc import Iterable
 from pathlib import Path
 
-from catalogue import CATALOGUE
-from generate import FAMILIES
-
 # What stands in the side bar below which heading. A page has its own title, or one that is shorter.
 HEADINGS = {
     "Start": {
@@ -24,7 +21,16 @@ HEADINGS = {
         "docs/two_sites": "",
         "docs/plan": "jaxdist plan",
     },
-    "Reference": {"docs/methods": "", "docs/api/commands": "", "docs/api/index": ""},
+    "Reference": {
+        "docs/reference/api": "",
+        "docs/reference/cli": "",
+        "docs/reference/algorithms": "",
+        "docs/reference/configs": "",
+        "docs/reference/run_folder": "",
+        "docs/reference/environment": "",
+        "docs/reference/exit_codes": "",
+        "docs/reference/extras": "",
+    },
     "Measurements": {
         "docs/measurements": "",
         "docs/benchmarks": "",
@@ -37,10 +43,9 @@ HEADINGS = {
         "CHANGELOG": "",
     },
 }
-OF_FAMILY = 4  # columns beside the name in the table of a family: rule, bytes, use, paper
 # Pages below another page.
 BELOW = {
-    "docs/methods": [f"docs/methods/{family}" for family in FAMILIES],
+    "docs/reference/api": ["docs/reference/api/*"],
     "docs/runs": ["configs/README"],
     "examples/README": ["examples/*"],
 }
@@ -61,21 +66,11 @@ def toctree(pages: Iterable[str], *, caption: str = "") -> str:
     return f"\n\n```{{toctree}}\n:hidden:\n:glob:\n{head}\n" + "\n".join(pages) + "\n```\n"
 
 
-def short_row(row: re.Match[str]) -> str:
-    """A row of a table of methods with a link, and without the paper, which the method's page names."""
-    method, *cells = row[0].strip("|").split("|")
-    name = method.strip(" `")
-    link = f" [{name}](methods/{name}.md) " if name in CATALOGUE else method
-    return "|".join(["", link, *(cells[:-1] if len(cells) == OF_FAMILY else cells), ""])
-
-
 def add(app, docname: str, source: list[str]) -> None:
     """Adds its table of contents to a page, and links that only the site has."""
     text = source[0]
     for path in with_another_page(Path(app.srcdir, "examples")):
         text = re.sub(rf"\]\(((?:[\w./]+/)?{path.name})\)", r"](path:\1)", text)
-    if docname == "docs/methods":
-        text = re.sub(r"^\|.*\|$", short_row, text, flags=re.MULTILINE)
     if docname == app.config.root_doc:
         for heading, pages in HEADINGS.items():
             titled = (

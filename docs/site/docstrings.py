@@ -1,53 +1,109 @@
-"""Turns the docstrings, which are plain text, into the markup that Sphinx reads."""
+"""Converts docstrings, which are plain text with Google-style sections, to Markdown."""
 
+import inspect
 import re
+import textwrap
+from collections.abc import Iterable, Sequence
 
-import formulas
+# Sections that consist of `name: description` items.
+LISTS = ("Args", "Attributes", "Raises")
+SECTION = re.compile(r"^([A-Z][a-z]+):\n(?= )", re.MULTILINE)
+TITLES = {"Args": "Arguments"}
 
 
-def to_rst(app, what, name, value, options, lines: list[str]) -> None:
-    """Changes the lines of a docstring in place: formulas are typeset, drawings stay as they are."""
-    result: list[str] = []
-    indent = 0  # of the last text
-    is_literal = False
-    for block in re.split(r"\n\s*\n", "\n".join(lines)):
-        depth = min(len(line) - len(line.lstrip()) for line in block.split("\n"))
-        is_doctest = block.lstrip().startswith(">>>")
-        if result and depth >= indent + 3 and not is_doctest:
-            if formulas.is_formula(block):
-                result += [
-                    " " * indent + ".. raw:: html",
-                    " " * (indent + 3) + formulas.table(block),
-                ]
-            else:
-                result += [block] if is_literal else [" " * indent + "::", block]
-            is_literal = not formulas.is_formula(block)
-            continue
-        is_literal = False
-        text, *doctest = re.split(r"^(?=\s*>>>)", block, maxsplit=1, flags=re.MULTILINE)
-        result.append("\n".join([prose(text), *doctest]) if text else block)
-        if text.strip():
-            last = text.rstrip().split("\n")[-1]
-            indent = len(last) - len(last.lstrip())
-    lines[:] = "\n\n".join(result).split("\n")
+def summary(docstring: str | None) -> str:
+    """The first paragraph of a docstring, on one line."""
+    return " ".join(inspect.cleandoc(docstring or "").split("\n\n")[0].split())
+
+
+def sections(docstring: str | None) -> list[tuple[str, str]]:
+    """The sections of a docstring as (title, text); text outside of any section has an empty title."""
+    first, *rest = SECTION.split(inspect.cleandoc(docstring or ""))
+    parts = [("", first)]
+    for title, text in zip(rest[::2], rest[1::2], strict=True):
+        body, *after = re.split(r"^(?=\S)", text, maxsplit=1, flags=re.MULTILINE)
+        parts += [(title, textwrap.dedent(body)), ("", "".join(after))]
+    return [(title, text.strip("\n")) for title, text in parts if text.strip()]
+
+
+def items(text: str) -> dict[str, str]:
+    """The descriptions in a section such as `Args`, by name."""
+    pairs = (" ".join(item.split()).partition(": ") for item in re.split(r"\n(?=\S)", text))
+    return {name: description for name, _, description in pairs}
+
+
+def references(docstring: str | None) -> list[str]:
+    """The publications that a docstring cites, one string each."""
+    text = dict(sections(docstring)).get("References", "")
+    # A publication starts on a new line, after the year, the arXiv number or a remark of the previous one.
+    starts = r"(?:(?<=\d{4})|(?<=\d{4}\.)|(?<=\))|(?<=\)\.))\n(?=[A-Z])"
+    return [" ".join(paper.split()) for paper in re.split(starts, text) if paper]
+
+
+def markdown(docstring: str | None) -> str:
+    """A whole docstring in Markdown."""
+    parts = []
+    for title, text in sections(docstring):
+        if title:
+            parts.append(f"**{TITLES.get(title, title)}**")
+        if title in LISTS:
+            named = items(text).items()
+            parts.append(
+                bullets(f"`{name}`: {prose(x)}" if x else prose(name) for name, x in named)
+            )
+        elif title == "References":
+            parts.append(bullets(map(prose, references(docstring))))
+        else:
+            parts.append(paragraphs(text))
+    return "\n\n".join(parts)
+
+
+def paragraphs(text: str) -> str:
+    """Prose, in which examples and indented blocks such as formulas and drawings become code blocks."""
+    blocks: list[tuple[str, str]] = []  # (language, text); prose has no language
+    for block in re.split(r"\n\s*\n", text):
+        before, *example = re.split(r"^(?= *>>>)", block, maxsplit=1, flags=re.MULTILINE)
+        is_indented = all(line.startswith("  ") for line in before.splitlines())
+        for language, part in (
+            ("text" if is_indented else "", before),
+            ("pycon", "".join(example)),
+        ):
+            if not part:
+                continue
+            if language and blocks and blocks[-1][0] == language:
+                part = f"{blocks.pop()[1]}\n\n{part}"
+            blocks.append((language, part.rstrip()))
+    return "\n\n".join(
+        f"```{language}\n{textwrap.dedent(part)}\n```" if language else prose(part)
+        for language, part in blocks
+    )
 
 
 def prose(text: str) -> str:
-    """Text in which `x` becomes code, and signs that mean something to Sphinx stay signs."""
-    # A list of papers has one a line, or a few lines each, which end with its number.
-    text = re.sub(r"(arXiv:[\d.]+(?: \([^)]*\))?\n)(?= *[A-Z])", r"\1\n", text)
-    parts = re.split(r"(`[^`]+`)", text)  # text and code in turn
-    marked = escaped(parts[0])
-    for code, after in zip(parts[1::2], parts[2::2], strict=True):
-        # Code ends where a word would go on, as in `Array`s.
-        end = "\\ " if after[:1].isalnum() else ""
-        marked += f"`{code}`{end}{escaped(after)}"
-    return marked
+    """Plain text with `code` in it: Markdown syntax is escaped, and papers are linked."""
+    parts = re.split(r"(`[^`]+`)", text)
+    parts[::2] = map(_escaped, parts[::2])
+    # Line breaks are dropped, so that no wrapped line starts with a sign that opens a list or a heading.
+    lines = re.split(r"(?<=[:.;,])\n(?=- )", "".join(parts))
+    return "\n".join(" ".join(line.split()) for line in lines)
 
 
-def escaped(text: str) -> str:
-    """Plain text, with links to papers on arXiv."""
-    stressed = r"(?<![\w*])\*\w+\*(?![\w*])"
-    text = re.sub(rf"({stressed})|([\\|`*])", lambda m: m[1] or f"\\{m[2]}", text)
-    text = re.sub(r"(?<=\w)_(?!\w)", r"\\_", text)
-    return re.sub(r"arXiv:(\d{4}\.\d{4,5})", r"`arXiv:\1 <https://arxiv.org/abs/\1>`__", text)
+def _escaped(text: str) -> str:
+    emphasis = r"(?<![\w*])\*\w+\*(?![\w*])"
+    special = r"[\\*$~`]|<(?=[A-Za-z/])|(?<![^\W_])_|_(?![^\W_])|\](?=\()"
+    text = re.sub(rf"({emphasis})|({special})", lambda match: match[1] or f"\\{match[2]}", text)
+    # Some renderers would turn the two hyphens of an option into a dash.
+    text = re.sub(r"(?<![\w-])--[a-z][a-z0-9-]*", r"`\g<0>`", text)
+    return re.sub(r"arXiv:(\d{4}\.\d{4,5})", r"[arXiv:\1](https://arxiv.org/abs/\1)", text)
+
+
+def bullets(lines: Iterable[str]) -> str:
+    """A Markdown list."""
+    return "\n".join(f"- {line}" for line in lines)
+
+
+def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    """A Markdown table."""
+    lines = [" | ".join(cell.replace("|", r"\|") for cell in row) for row in (header, *rows)]
+    lines.insert(1, " | ".join("---" for _ in header))
+    return "\n".join(f"| {line} |" for line in lines)

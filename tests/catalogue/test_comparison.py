@@ -6,7 +6,7 @@ import math
 
 import numpy as np
 import pytest
-from catalogue import CATALOGUE, comparison, first, page
+from catalogue import CATALOGUE, comparison
 from source_tree import ROOT
 
 import jaxdist as jd
@@ -34,9 +34,8 @@ def test_the_results_have_every_method_and_no_other():
         comparison.costs(rows, [*CATALOGUE, "mine"])
 
 
-def test_the_page_is_short_and_leads_with_fifteen_methods():
-    assert len(page().split()) <= 1700
-    assert first().count("\n| `") == 15
+def test_fifteen_algorithms_are_recommended_first():
+    assert sum(entry.tier == 1 for entry in CATALOGUE.values()) == 15
 
 
 def test_never_best_is_who_is_near_the_least_of_no_column():

@@ -15,12 +15,13 @@ import jaxdist as jd
 ROOT = Path(__file__).resolve().parents[2]
 STUB = (ROOT / "jaxdist" / "__init__.pyi").read_text("utf-8")
 # Where many are named for people to read: a command prints the tables.
-PRINTED = {"docs/methods.md", "docs/benchmarks.md", "docs/measurements.md"}
+PRINTED = {"docs/benchmarks.md", "docs/measurements.md"}
 # It has the arguments of each method; test_comparison.py holds it to the catalogue.
 STUDY = "configs/studies/all_methods.py"
 PLACES = (
     "jaxdist/algorithms/",
     "docs/site/catalogue/",
+    "docs/reference/",
     "jaxdist/__init__.pyi",
     "tests/cases/",
     "tests/twins/",
@@ -68,5 +69,5 @@ def test_no_other_file_lists_the_methods_by_hand():
 
 
 def test_such_a_list_is_found():
-    words = set(re.findall(r"\w+", (ROOT / "docs" / "methods.md").read_text("utf-8")))
+    words = set(re.findall(r"\w+", (ROOT / "docs/reference/algorithms.md").read_text("utf-8")))
     assert len(words & set(CATALOGUE)) == len(CATALOGUE)

@@ -5,21 +5,12 @@ import re
 import runpy
 
 import pytest
-from catalogue import CATALOGUE, page
 
 import jaxdist as jd
 from jaxdist.cli import main
 
 ROOT = pathlib.Path(__file__).parents[2]
 README = ROOT / "README.md"
-
-
-def test_the_page_of_methods_is_the_catalogue():
-    shown = (ROOT / "docs" / "methods.md").read_text()
-    assert shown == page() + "\n", (
-        "write PYTHONPATH=docs/site python -m catalogue > docs/methods.md"
-    )
-    assert all(f"`{name}`" in shown for name in CATALOGUE)
 
 
 def test_the_readme_is_short_and_names_what_there_is():

@@ -22,7 +22,7 @@ def costs(rows: list[dict[str, Any]], names: list[str]) -> dict[str, list[float]
     by_key = {(row["method"], row["split"]): row for row in rows}
     if missing := [name for name in names if any((name, x) not in by_key for x in SPLITS)]:
         raise LookupError(
-            f"{RESULTS.name} lacks {missing[0]}: add it to METHODS of the study, and write "
+            f"{RESULTS.name} lacks {missing[0]}: add it to METHODS of the study, and run "
             f"python configs/studies/all_methods.py --methods {' '.join(missing)}"
         )
     return {
@@ -48,8 +48,11 @@ def never_best(by_method: dict[str, list[float]]) -> list[str]:
 def table(by_method: dict[str, list[float]]) -> str:
     """The costs in Markdown, the best in bold."""
     lines = [
-        "| method |"
-        + "".join(f" {data}: steps | MB | fast | slow | straggler |" for data in ("iid", "sorted")),
+        "| algorithm |"
+        + "".join(
+            f" {data}: steps | MB | fast (s) | slow (s) | straggler (s) |"
+            for data in ("IID", "non-IID")
+        ),
         "|---" + "|--:" * len(SPLITS) * len(COSTS) + "|",
     ]
     for name, marks in among_the_best(by_method).items():

@@ -1,4 +1,4 @@
-"""Methods that are designed for compressed messages; others take a compressor as an argument."""
+"""Algorithms that are designed for compressed messages; others take a compressor as an argument."""
 
 from catalogue.entry import Entry
 from jaxdist.algorithms.compressed.choco import choco
@@ -12,8 +12,8 @@ ENTRIES: dict[str, Entry] = {
         make=choco,
         tier=1,
         rule="h_i += C(x_i + u_i - h_i); x_i += u_i + c sum_j W_ij (h_j - h_i)",
-        shared="-",
-        local="params, inner state, two copies",
+        shared="none",
+        local="params, optimizer state, two copies",
         sends="degree x payload",
         when="gossip over slow links",
         paper="arXiv:1902.00340",
@@ -22,10 +22,10 @@ ENTRIES: dict[str, Entry] = {
         make=sign_majority,
         tier=2,
         rule="x += inner(sign(sum sign g_i))",
-        shared="params, inner state",
-        local="-",
+        shared="params, optimizer state",
+        local="none",
         sends="one bit per entry, and 1/W of that",
-        when="very slow networks, similar data",
+        when="very slow networks, IID data",
         paper="arXiv:1810.05291",
     ),
     "one_bit_adam": Entry(
@@ -52,7 +52,7 @@ ENTRIES: dict[str, Entry] = {
         make=demo,
         tier=2,
         rule="m_i = d m_i + g_i; q_i = top DCT of m_i; m_i -= q_i; x += inner(mean q)",
-        shared="params, inner state",
+        shared="params, optimizer state",
         local="momentum",
         sends="values and indices of the largest frequencies",
         when="large models on slow networks",

@@ -5,16 +5,16 @@ from typing import Any, Literal, NamedTuple
 
 
 class Entry(NamedTuple):
-    """One method of the catalogue.
+    """One algorithm of the catalogue.
 
     Attributes:
       make: the public function that creates the algorithm.
-      tier: 1 for the methods to pick first, which must never break; 2 for all others.
-      rule: the update rule in one line.
+      tier: 1 for the algorithms to try first, which must never break; 2 for all others.
+      rule: the update formula in one line.
       shared: the state that all workers share.
       local: the state of each worker.
       sends: the bytes that one worker sends in a step, in words.
-      when: when to use the method.
+      when: when to use the algorithm.
       paper: the publication.
     """
 

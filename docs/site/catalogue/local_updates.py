@@ -1,4 +1,4 @@
-"""Methods with many local steps between two messages."""
+"""Algorithms with many local steps between two messages."""
 
 from catalogue.entry import Entry
 from jaxdist.algorithms.local_updates.block_momentum import block_momentum
@@ -13,10 +13,10 @@ ENTRIES: dict[str, Entry] = {
         make=local_sgd,
         tier=1,
         rule="x_i += u_i; every `period` steps x_i <- mean x",
-        shared="-",
-        local="params, inner state",
+        shared="none",
+        local="params, optimizer state",
         sends="size(params) every `period` steps",
-        when="a slow network, similar data",
+        when="a slow network, IID data",
         paper="arXiv:1805.09767",
     ),
     "diloco": Entry(
@@ -24,7 +24,7 @@ ENTRIES: dict[str, Entry] = {
         tier=1,
         rule="x_i += u_i; every `period` steps z += outer(z - mean x), x_i <- z",
         shared="outer params, outer state",
-        local="params, inner state",
+        local="params, optimizer state",
         sends="size(params) every `period` steps",
         when="slow links between workers, long periods",
         paper="arXiv:2311.08105",
@@ -34,7 +34,7 @@ ENTRIES: dict[str, Entry] = {
         tier=1,
         rule="diloco, one fragment at a time, `delay` steps late; x_i <- (1-blend) z + blend x_i",
         shared="outer params, outer states, messages in flight",
-        local="params, inner state",
+        local="params, optimizer state",
         sends="size(params)/F every `period`/F steps",
         when="slow links between workers, evenly spread traffic",
         paper="arXiv:2501.18512",
@@ -44,9 +44,9 @@ ENTRIES: dict[str, Entry] = {
         tier=1,
         rule="clients of a round: x_i += u_i(g_i, corrected); at its end z += outer(z - mean x), x_i <- z",
         shared="z, outer state, control variate",
-        local="params, inner state, control variates",
+        local="params, optimizer state, control variates",
         sends="size(params) a round; twice with SCAFFOLD",
-        when="many clients with heterogeneous data, few at a time; FedAdam has jd.fedadam on the server",
+        when="federated learning with many non-IID clients; for FedAdam, add `jd.fedadam`",
         paper="arXiv:1602.05629",
     ),
     "slow_momentum": Entry(
@@ -54,9 +54,9 @@ ENTRIES: dict[str, Entry] = {
         tier=2,
         rule="x_i += u_i; every `period` steps v = b v + (z - mean x)/lr, z -= a lr v, x_i <- z",
         shared="slow params, their momentum",
-        local="params, inner state",
+        local="params, optimizer state",
         sends="size(params) every `period` steps",
-        when="if Local SGD converges more slowly than all_reduce",
+        when="cases where Local SGD converges more slowly than `all_reduce`",
         paper="arXiv:1910.00643",
     ),
     "block_momentum": Entry(
@@ -64,7 +64,7 @@ ENTRIES: dict[str, Entry] = {
         tier=2,
         rule="x_i += u_i; every `period` steps D = b D + c (mean x - y), z += D, x_i <- y",
         shared="block start, its momentum",
-        local="params, inner state",
+        local="params, optimizer state",
         sends="size(params) every `period` steps",
         when="many workers, long blocks",
         paper="Chen & Huo 2016",

@@ -1,4 +1,4 @@
-"""Methods in which all workers take the same step."""
+"""Algorithms in which all workers take the same step."""
 
 from catalogue.entry import Entry
 from jaxdist.algorithms.synchronous.all_reduce import all_reduce
@@ -11,8 +11,8 @@ ENTRIES: dict[str, Entry] = {
         make=all_reduce,
         tier=1,
         rule="x += inner(mean g)",
-        shared="params, inner state",
-        local="-",
+        shared="params, optimizer state",
+        local="none",
         sends="size(params)",
         when="a fast network; the baseline",
         paper="arXiv:1706.02677",
@@ -22,9 +22,9 @@ ENTRIES: dict[str, Entry] = {
         tier=1,
         rule="x += inner(mean g), each worker updates 1/W of x",
         shared="params",
-        local="1/W of the inner state",
+        local="1/W of the optimizer state",
         sends="size(params) (1 + 1/W)",
-        when="an optimizer state that does not fit into memory",
+        when="an optimizer state that does not fit into memory (ZeRO-1)",
         paper="arXiv:1910.02054",
     ),
     "lbfgs": Entry(
@@ -41,18 +41,18 @@ ENTRIES: dict[str, Entry] = {
         make=noise_scale,
         tier=2,
         rule="x += inner(mean g); reports the noise scale",
-        shared="params, inner state, two averages",
-        local="-",
+        shared="params, optimizer state, two averages",
+        local="none",
         sends="size(params) + 1 number",
-        when="to choose the number of workers",
+        when="choosing the number of workers",
         paper="arXiv:1812.06162",
     ),
     "adascale": Entry(
         make=adascale,
         tier=2,
         rule="x += r inner(mean g), r in [1, W] the gain of averaging",
-        shared="params, inner state, tau, two averages",
-        local="-",
+        shared="params, optimizer state, tau, two averages",
+        local="none",
         sends="size(params) + 1 number",
         when="more workers without tuning the learning rate again",
         paper="arXiv:2007.05105",

@@ -1,0 +1,98 @@
+"""The page of algorithms: what each is for, a comparison on one task, and the papers."""
+
+from catalogue import CATALOGUE, FAMILIES, comparison
+from docstrings import bullets, prose, references, table
+
+import jaxdist as jd
+from reference import api
+
+STUDIES = "../measurements.md"
+
+
+def page() -> str:
+    """The text of algorithms.md."""
+    families = [
+        f"## {family.title}\n\n{family.about}\n\n{_table(list(family.entries))}"
+        for family in FAMILIES.values()
+    ]
+    introduction = f"""# Algorithms
+
+jaxdist has {len(CATALOGUE)} algorithms in {len(FAMILIES)} families. Try those in **bold** first, or see
+[how to choose](../choosing.md). Each name links to the algorithm's formula, arguments and example."""
+    return "\n\n".join([introduction, *families, _wrappers(), _comparison(), _papers()])
+
+
+def _table(names: list[str]) -> str:
+    rows = []
+    for name in sorted(names, key=lambda name: CATALOGUE[name].tier):
+        entry, link = CATALOGUE[name], api.link(f"jd.{name}")
+        shown = f"**{link}**" if entry.tier == 1 else link
+        rows.append([shown, prose(entry.when), prose(entry.sends), prose(entry.paper)])
+    return table(["algorithm", "use it for", "each worker sends", "paper"], rows)
+
+
+def _wrappers() -> str:
+    return f"""## Additions to an algorithm
+
+- {api.link("jd.faulty")} simulates lost messages and workers that drop out.
+- {api.link("jd.timed")} reports the simulated time of a synchronous algorithm.
+- {api.link("jd.averaged")} keeps an exponential moving average (EMA) of the model.
+- {api.link("jd.byzantine")} simulates [Byzantine workers]({STUDIES}) with the attacks in
+  [`jd.attacks`](api/attacks.md). To defend against them, pass a robust aggregator such as
+  `reducer=jd.robust.median()` to an algorithm that accepts one.
+- `personal=[...]` in {api.link("jd.execute")} names parameters that each worker keeps to itself."""
+
+
+def _comparison() -> str:
+    results = comparison.results()
+    costs = comparison.costs(results["rows"], list(CATALOGUE))
+    never = ", ".join(f"`{name}`" for name in comparison.never_best(costs))
+    return f"""## All algorithms on one task
+
+No algorithm is best in every column. Lower is better throughout. These algorithms are not among the best in
+any column: {never}.
+
+Eight workers train an MLP on the digits data set until the test accuracy reaches {results["target"]}. The
+data are split at random (IID) or sorted by label (non-IID). Each figure is the median of {results["seeds"]}
+seeds, with a tuned learning rate and momentum. The command is `python configs/studies/all_methods.py`
+(measured on {results["date"]}).
+
+- **Steps** count eight gradients each.
+- **MB** is the number of megabytes that one worker sends for the MLP.
+- The three **times** are simulated seconds for a model of 100 million parameters whose gradient takes 0.1 s:
+  on a 400 Gb/s network (fast), on a 1 Gb/s network (slow), and with free communication but one worker that is
+  four times slower than the others (straggler).
+
+A bold figure is at most {comparison.NEAR} times the best in its column; seeds often differ by that much. A
+dash means that none of twelve settings reached the accuracy within {results["most_steps"]:,} steps.
+
+{comparison.table(costs)}
+
+The comparison has these limits:
+
+- The clocks of the asynchronous algorithms do not model a network. Their megabytes and their fast and slow
+  times are estimates from the messages of `all_reduce`, `local_sgd` or `gossip`, with a sharded server and no
+  overlap.
+- An iteration of `lbfgs` counts as two passes over all data, or 45 steps. Its line search may take more.
+- The [other arguments](../../configs/studies/all_methods.py) are not tuned: periods are 8 steps, sparse
+  algorithms send about 1 % of the values, and `federated` uses SCAFFOLD. The topologies differ: one peer per
+  step, a ring, or a tree. `event_triggered` is also charged for messages that it does not need.
+  `sharded_all_reduce` is given the step counts of `all_reduce`.
+- Compression is assumed to take no time. Compressors that are passed as arguments are
+  [compared separately]({STUDIES}).
+- The runs are short and the model is small. Other strengths of an algorithm do not count here, such as lower
+  memory use, directed links, or tolerance of clients that drop out."""
+
+
+def _papers() -> str:
+    cited: dict[str, list[str]] = {}
+    for path, module in api.public_modules("jd", jd):
+        for name, value in api.members(module).items():
+            for paper in references(value.__doc__):
+                cited.setdefault(paper, []).append(api.link(f"{path}.{name}"))
+    papers = bullets(f"{prose(paper)} — {', '.join(cited[paper])}" for paper in sorted(cited))
+    return f"""## Papers
+
+Please cite the papers of the algorithms, compressors, topologies and models that you use.
+
+{papers}"""

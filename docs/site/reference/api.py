@@ -1,0 +1,181 @@
+"""The API reference: an index, a page for each public module, and one for each family of algorithms."""
+
+import ast
+import inspect
+import re
+from collections.abc import Iterator
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+import signatures
+from catalogue import CATALOGUE, FAMILIES, Family
+from docstrings import bullets, markdown, prose, summary, table
+
+import jaxdist as jd
+
+FIRST = ("execute", "train")  # These lead their page.
+
+
+def pages() -> dict[str, str]:
+    """All pages of the API, by their paths."""
+    modules = dict(public_modules("jd", jd))
+    return {
+        "api.md": index(modules),
+        **{f"api/{name}.md": family_page(family) for name, family in FAMILIES.items()},
+        **{page_of(path): module_page(path, module) for path, module in modules.items()},
+    }
+
+
+def public_modules(path: str, module: ModuleType) -> Iterator[tuple[str, ModuleType]]:
+    """A module and all modules that it exports, each with the path that a user writes."""
+    yield path, module
+    for name in exported(module):
+        if inspect.ismodule(below := getattr(module, name)):
+            yield from public_modules(f"{path}.{name}", below)
+
+
+def exported(module: ModuleType) -> list[str]:
+    """The names that a module imports for its users, as `from x import NAME as NAME`."""
+    path = Path(inspect.getfile(module))
+    stub = path.with_suffix(".pyi")
+    text = (stub if stub.exists() else path).read_text("utf-8")
+    return sorted({*re.findall(r"\b(\w+) as \1\b", text)})
+
+
+def members(module: ModuleType) -> dict[str, Any]:
+    """The public functions of a module, followed by its public classes."""
+    defined = [x for x, value in vars(module).items() if _module_of(value) == module.__name__]
+    values = {name: getattr(module, name) for name in sorted({*exported(module), *defined})}
+    public = [
+        (name, value)
+        for name, value in values.items()
+        if not name.startswith("_") and _module_of(value).startswith("jaxdist")
+    ]
+    return dict(sorted(public, key=lambda x: (inspect.isclass(x[1]), x[0] not in FIRST)))
+
+
+def _module_of(value: Any) -> str:
+    return value.__module__ if inspect.isfunction(value) or inspect.isclass(value) else ""
+
+
+def page_of(path: str) -> str:
+    """The page of a module such as `jd.topology`."""
+    return f"api/{path.partition('.')[2] or 'jaxdist'}.md"
+
+
+def anchor(path: str) -> str:
+    """The anchor of the heading of a name such as `jd.topology.ring`."""
+    return "#" + path.replace(".", "").lower()
+
+
+def link(path: str) -> str:
+    """A link to a public name, from a page that is directly in docs/reference."""
+    module, _, name = path.rpartition(".")
+    families = [x for x, family in FAMILIES.items() if module == "jd" and name in family.entries]
+    page = f"api/{families[0]}.md" if families else page_of(module)
+    return f"[`{path}`]({page}{anchor(path)})"
+
+
+def index(modules: dict[str, ModuleType]) -> str:
+    """The list of all public modules and of the names in them."""
+    names = [[link(f"jd.{x}"), prose(summary(value.__doc__))] for x, value in _on_jd().items()]
+    families = [
+        [f"[{family.title}](api/{name}.md)", ", ".join(link(f"jd.{x}") for x in family.entries)]
+        for name, family in FAMILIES.items()
+    ]
+    rows = [
+        [
+            f"[`{path}`]({page_of(path)})",
+            prose(summary(module.__doc__)),
+            ", ".join(f"`{name}`" for name in members(module)),
+        ]
+        for path, module in modules.items()
+        if module is not jd
+    ]
+    return f"""# API
+
+All names are reached through `import jaxdist as jd`. These pages show the same text as `help(jd.execute)`.
+Start with {link("jd.execute")} to write your own training loop, or with {link("jd.Experiment")} and
+{link("jd.train")} for a complete run with checkpoints and metrics.
+
+## Algorithms
+
+[Algorithms](algorithms.md) compares them and lists their papers.
+
+{table(["family", "algorithms"], families)}
+
+## Modules
+
+{table(["module", "purpose", "contents"], rows)}
+
+## Other names on `jd`
+
+{table(["name", "purpose"], names)}
+"""
+
+
+def _on_jd() -> dict[str, Any]:
+    return {name: value for name, value in members(jd).items() if name not in CATALOGUE}
+
+
+def module_page(path: str, module: ModuleType) -> str:
+    """The page of a module: its docstring, and its functions and classes other than algorithms."""
+    public = _on_jd() if module is jd else members(module)
+    constants = [
+        f"`{path}.{name}` has the keys {', '.join(f'`{key}`' for key in value)}."
+        for name in sorted({*vars(module), *exported(module)})
+        if name.isupper()
+        and name != "CATALOGUE"
+        and isinstance(value := getattr(module, name), dict)
+    ]
+    described = {f"{path}.{name}": entry(f"{path}.{name}", x) for name, x in public.items()}
+    return _page(path, [markdown(module.__doc__), *constants], described)
+
+
+def family_page(family: Family) -> str:
+    """The page of a family: each algorithm with an overview, its docstring and the classes of its state."""
+    described = {}
+    for name, row in family.entries.items():
+        overview = [
+            f"**Use it for:** {prose(row.when)}",
+            f"**Update:** `{row.rule.replace('`', '')}`",
+            f"**Shared state:** {prose(row.shared)}",
+            f"**State of each worker:** {prose(row.local)}",
+            f"**Each worker sends:** {prose(row.sends)}",
+        ]
+        source = inspect.getmodule(row.make)
+        assert source is not None
+        states = [
+            f"**State class `{label}`**\n\n{markdown(value.__doc__)}"
+            for label, value in members(source).items()
+            if hasattr(value, "_fields")
+        ]
+        text = entry(f"jd.{name}", row.make, overview=bullets(overview))
+        described[f"jd.{name}"] = "\n\n".join([text, *states])
+    return _page(f"{family.title} algorithms", [family.about], described)
+
+
+def _page(title: str, introduction: list[str], described: dict[str, str]) -> str:
+    links = (f"[`{path.rpartition('.')[2]}`]({anchor(path)})" for path in described)
+    contents = " · ".join(["[API index](../api.md)", *links])
+    return "\n\n".join([f"# {title}", *introduction, contents, *described.values()])
+
+
+def entry(path: str, value: Any, *, overview: str = "") -> str:
+    """The section of a function or a class: its signature, its docstring and its public methods."""
+    node = signatures.definition(value)
+    parts = [f"## {path}", _signature(path, node), overview, markdown(value.__doc__)]
+    for method in node.body if isinstance(node, ast.ClassDef) else ():
+        if not isinstance(method, ast.FunctionDef) or method.name.startswith("_"):
+            continue
+        if (text := ast.get_docstring(method) or "").startswith("Deprecated"):
+            continue
+        is_property = any("property" in ast.unparse(x) for x in method.decorator_list)
+        signature = "" if is_property else _signature(method.name, method)
+        parts += [f"### {node.name}.{method.name}", signature, markdown(text)]
+    return "\n\n".join(filter(None, parts))
+
+
+def _signature(path: str, node: signatures.Definition) -> str:
+    return f"```py\n{signatures.signature(path, node)}\n```"

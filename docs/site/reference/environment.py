@@ -1,0 +1,99 @@
+"""The page of environment variables; a test checks that it names every variable in the source."""
+
+from docstrings import table
+
+from jaxdist import deprecated
+from jaxdist.processes.coordinator import START_SECONDS
+from jaxdist.supervise.watchdog import STALL_SECONDS
+
+# By heading: the meaning of each variable. Names that share a meaning are separated by spaces.
+VARIABLES: dict[str, dict[str, str]] = {
+    "Settings of jaxdist": {
+        "JAXDIST_STALL_TIMEOUT_SECONDS": "How long a process may stay in one phase, such as loading or "
+        f"compiling, before it counts as stuck (default: {STALL_SECONDS:.0f}). A run in a single process is "
+        "ended for being stuck only if this variable is set.",
+        "JAXDIST_START_SECONDS": "How long processes wait for each other at the start (default: "
+        f"{START_SECONDS}).",
+        "JAXDIST_OFFLINE": "`1` makes jaxdist assume that there is no network when it prepares a data set.",
+        "JAXDIST_REWRITES": "`0` switches off the rewrites that jaxdist applies to the jaxpr of a step to "
+        "make it faster. Try it if a step fails after an upgrade of JAX.",
+    },
+    "Devices and threads": {
+        "JAX_PLATFORMS": "The JAX backend: `cpu`, `cuda` or `tpu`. Unless it is set, `jaxdist launch` runs "
+        "its processes on the CPU.",
+        "JAX_NUM_CPU_DEVICES": "The number of CPU devices that JAX simulates in a process.",
+        "CUDA_VISIBLE_DEVICES ROCR_VISIBLE_DEVICES HIP_VISIBLE_DEVICES": "The GPUs that a process sees. A "
+        "process that sees a single GPU uses it, whatever its rank.",
+        "JAX_LOCAL_DEVICE_IDS": "The GPUs that a process uses. It overrides the choice that jaxdist makes "
+        "under SLURM and MPI.",
+        "NPROC": "The number of XLA threads on the CPU. Unless it is set, jaxdist divides the cores among "
+        "the processes of a host, with at least two threads per device if a process simulates several.",
+        "XLA_FLAGS": "Options of the XLA compiler. `jaxdist doctor` shows them.",
+        "GLIBC_TUNABLES": "`train`, `launch`, `sweep` and `eval` add `glibc.malloc.hugetlb=1` where huge "
+        "pages need it. Set `glibc.malloc.hugetlb=0` to prevent that.",
+    },
+    "Multi-host training": {
+        "JAX_COORDINATOR_ADDRESS": "`HOST:PORT` of process 0. Set it where JAX cannot detect the cluster, "
+        "which includes Open MPI 5 and MPICH.",
+        "JAX_NUM_PROCESSES JAX_PROCESS_ID": "The number of processes and the index of this one. Set them "
+        "unless SLURM, MPI, Kubernetes or a TPU slice provides them.",
+    },
+    "Folders and services": {
+        "TFDS_DATA_DIR": "The folder of TensorFlow Datasets (default: `~/tensorflow_datasets`).",
+        "XDG_CACHE_HOME": "jaxdist caches tokenized text below this folder (default: `~/.cache`).",
+        "XDG_STATE_HOME": "jaxdist keeps the key that signs your runs, and the status of runs in object "
+        "storage, below this folder (default: `~/.local/state`).",
+        "HF_HUB_CACHE": "The folder into which pretrained models are downloaded.",
+        "WANDB_MODE": "`offline` makes `jd.writers.wandb` write to `wandb/` in the run folder.",
+        "MLFLOW_TRACKING_URI": "The server of `jd.writers.mlflow`, unless you pass `tracking_uri`.",
+        "COLUMNS": "The width of the terminal, for `--help`.",
+    },
+    "Passed to the program of `jaxdist launch --on-event`": {
+        "JAXDIST_EVENT": "`failed`, `restart`, `waiting`, `left_out`, `stopped` or `done`.",
+        "JAXDIST_CAUSE": "The cause of the event, if it has one.",
+        "JAXDIST_STEP": "The step of the run, if it is known.",
+        "JAXDIST_RUN": "The run folder.",
+    },
+    "Set by a scheduler and read by jaxdist": {
+        "SLURM_NTASKS SLURM_PROCID SLURM_STEP_NUM_TASKS SLURM_STEP_NUM_NODES": "The processes and nodes of "
+        "a SLURM job step.",
+        "SLURM_RESTART_COUNT": "How often SLURM has requeued the job.",
+        "OMPI_COMM_WORLD_SIZE OMPI_COMM_WORLD_RANK PMI_SIZE PMI_RANK": "The number of MPI processes and the "
+        "rank of this one.",
+        "OMPI_COMM_WORLD_LOCAL_SIZE OMPI_COMM_WORLD_LOCAL_RANK MPI_LOCALNRANKS MPI_LOCALRANKID "
+        "PMI_LOCAL_SIZE PMI_LOCAL_RANK": "The same on one host. The local rank selects the GPU.",
+        "JOB_COMPLETION_INDEX KUBERNETES_SERVICE_HOST": "Mark a Kubernetes pod. Only the pods of an Indexed "
+        "Job connect to each other.",
+    },
+    "Set by jaxdist for its own processes": {
+        "JAXDIST_RESTARTER": "The scheduler that restarts the run: `slurm` or `gke-jobset`. With it, a run "
+        "that was stopped and saved exits with [code 75](exit_codes.md), so that it is resumed.",
+        "JAXDIST_RESTARTS": "The number of restarts so far.",
+        "JAXDIST_ERRORS": "The folder in which processes report errors to `jaxdist launch`.",
+        "JAXDIST_JOB_FOLDER": "A shared folder in which the SLURM script finds the errors of a run that is "
+        "in object storage.",
+        "JAXDIST_FORK_SERVER": "Marks the process from which `jaxdist launch` forks the others.",
+        "JAXDIST_LOG_DIR JAXDIST_ON_EVENT": "The values of `--log-dir` and `--on-event`.",
+        "TPU_SKIP_MDS_QUERY TPU_ACCELERATOR_TYPE TPU_WORKER_HOSTNAMES TPU_WORKER_ID "
+        "ALLOW_MULTIPLE_LIBTPU_LOAD": "Let libtpu compile for a TPU that is not attached (`--target`).",
+    },
+    "For tests": {
+        "JAXDIST_TEST_FAULTS": "`1` enables the next two variables.",
+        "JAXDIST_FAULT_PLAN": "Faults to inject into the processes of a run.",
+        "JAXDIST_TEST_VERSIONS": "Package versions that a process pretends to have, as JSON.",
+    },
+    "Deprecated": {
+        old: f"The earlier name of `{new}`." for old, new in deprecated.VARIABLES.items()
+    },
+}
+
+
+def page() -> str:
+    """The text of environment.md."""
+    parts = ["# Environment variables", "A run on one machine needs none of these variables."]
+    for heading, meanings in VARIABLES.items():
+        rows = [
+            [", ".join(f"`{x}`" for x in names.split()), text] for names, text in meanings.items()
+        ]
+        parts += [f"## {heading}", table(["variable", "meaning"], rows)]
+    return "\n\n".join(parts)

@@ -1,0 +1,106 @@
+"""The page of the files in a run folder and of the metrics that a run records."""
+
+from docstrings import table
+
+FILES = {
+    "experiment.json": "The record of the run: the options, text and imports of the config, package "
+    "versions, devices, and whether each metric is better high or low. It is signed, and it has digests in "
+    "place of your home folder and working directory.",
+    "experiment.first-release.json": "The record as the first release wrote it, if a later release has "
+    "resumed the run.",
+    "config.py.txt": "A copy of the config, for reading. It is never executed.",
+    "metrics.jsonl": "The [metrics](#metrics), as one JSON object per step.",
+    "checkpoints/": "The newest two checkpoints (see `keep` in `jd.Experiment`), each in a folder named by "
+    "its step, with checksums and the running totals of the metrics.",
+    "model/": "What `jd.load_model` needs in addition to a checkpoint.",
+    "frozen/": "Parameters that never change (see `frozen` in `jd.tasks.Task`).",
+    "run.png": "Plots of the loss and the metrics, drawn at the end of the run.",
+    "samples/": "The files that the task's `samples` function makes at the end.",
+    "quality/": "The task's report on the quality of the model, as text and a plot.",
+    "events/": "TensorBoard events, if tensorboardX is installed.",
+    "wandb/": "The files of `jd.writers.wandb`.",
+    "profile/": "The trace of the JAX profiler, if the experiment sets `profile`.",
+    "compiled/": "Compiled programs, which make a restart faster.",
+    "lock": "Held by the process that writes to the folder.",
+    "status/": "The status of each process (`0.json`, `1.json`, ...) and the log of the supervisor "
+    "(`supervisor.jsonl`). `jaxdist status` reads them.",
+    "error.json": "The error that ended the last attempt of a run with several processes. The next attempt "
+    "removes it.",
+    "errors/": "The newest twenty tracebacks of unexpected errors.",
+    "joint.json": "With `jd.Joint`: the cross-site training that this run belongs to.",
+    "joint_folder.txt": "With `jd.Joint`: the folder that the sites share, for `jaxdist status`.",
+}
+EVERY, EVALUATION, CLOCK = "every step", "evaluations", "with a simulated clock"
+OUTER = "outer steps of `jd.Joint`"
+QUORUM = f"{OUTER} with `quorum` or `round_seconds`"
+# By name: when a metric is recorded, and its meaning.
+METRICS = {
+    "step": (EVERY, "The number of completed steps."),
+    "loss": (EVERY, "The training loss, averaged over the active workers."),
+    "seconds": (EVERY, "The wall time so far, including earlier starts of the run."),
+    "bytes_sent": (f"{EVERY}, if known", "The bytes that each worker has sent so far."),
+    "gradient_norm": (EVERY, "The L2 norm of the gradient."),
+    "learning_rate": (
+        f"{EVERY}, if known",
+        "Recorded for an optimizer made with `optax.inject_hyperparams`, or through `schedules`.",
+    ),
+    "NAME": (
+        EVERY,
+        "A scalar that the loss function or the algorithm reports. If the loss function uses a reserved "
+        "name, it is recorded as `aux.NAME`.",
+    ),
+    "examples_per_second": ("reports", "The recent throughput, including evaluations and saves."),
+    "mfu": ("reports", "The model FLOPs utilization, if the peak rate of the chip is known."),
+    "EVALUATION/METRIC": (EVALUATION, "A metric of the global model, for example `test/accuracy`."),
+    "EVALUATION/worst_METRIC": (EVALUATION, "The same metric for the worst worker's model."),
+    "consensus_distance": (
+        EVALUATION,
+        "How far the parameters of the workers are from each other.",
+    ),
+    "simulated_seconds": (CLOCK, "The simulated time so far."),
+    "waiting_seconds": (
+        CLOCK,
+        "The simulated time that a worker has waited for others, on average.",
+    ),
+    "exchange_seconds": (CLOCK, "The simulated time of communication beyond that of the gradient."),
+    "outer_jobs": (OUTER, "The number of sites that took part."),
+    "outer_bytes_written": (OUTER, "The bytes that this site wrote to the shared folder."),
+    "outer_bytes_read": (OUTER, "The bytes that this site read from the shared folder."),
+    "outer_seconds": (OUTER, "The duration of the outer step."),
+    "outer_waiting_seconds": (OUTER, "The part of that duration spent waiting for other sites."),
+    "outer_local_steps": (QUORUM, "The number of local steps that this site took."),
+    "outer_share": (
+        QUORUM,
+        "The weight of this site's update. It is 0 if the update was late and counts in a later outer step.",
+    ),
+}
+
+
+def page() -> str:
+    """The text of run_folder.md."""
+    files = [[f"`{name}`", text] for name, text in FILES.items()]
+    metrics = [[f"`{name}`", *texts] for name, texts in METRICS.items()]
+    return f"""# Run folder and metrics
+
+`jaxdist train` writes everything about a run to one folder: `runs/CONFIG`, or the one given with `--workdir`.
+
+## Files
+
+A file exists only if the run uses the feature that writes it.
+
+{table(["path", "contents"], files)}
+
+If the folder is in object storage (`gs://`, `s3://`), then `events/`, `compiled/`, `wandb/`, `profile/` and
+`error.json` are not written. `status/` stays on the host of the processes, `metrics.jsonl` is updated at each
+save, and the lock also shows what process 0 is doing.
+
+Before you publish a run, remove `status/`, `errors/`, `events/` and `compiled/`, because they may name hosts
+and files.
+
+## Metrics
+
+Each line of `metrics.jsonl` is a JSON object whose values are numbers.
+`pandas.read_json("metrics.jsonl", lines=True)` reads the file as a table.
+
+{table(["metric", "recorded at", "meaning"], metrics)}
+"""
