@@ -6,7 +6,7 @@ from importlib import metadata
 
 from jaxdist import deprecated, lazy_names
 
-__version__ = "0.2.0"
+__version__ = "0.3.0"
 # As in pyproject.toml: pip asks once, this asks each time. No JAX is imported for it.
 PYTHON, JAX = (3, 11), (0, 10, 2)
 

@@ -20,15 +20,21 @@ from pathlib import Path
 HERE = Path(__file__).parent
 LOANS = "--file loans.csv --label defaulted --by branch --learning-rate 1 --local-steps 4"
 NOVEL = "--file novel.txt --model gpt --lora 2 --context 16 --method all_reduce"
-# The runs that are asked to stop: models in parts, data of one's own, LoRA, several processes.
+FEATURES = """
+    module module_with_state module_frozen module_personal mask_by_attribute mask_by_key personal ema
+    ema_of_gossip sharded_by_element sharded_by_leaf sparse centered_clipping byzantine faulty
+    asynchronous_local
+"""
+# The runs that are asked to stop: frozen and mutable variables, users' data, LoRA, several processes.
 STOPPED = {
-    "parts": "parts.py --method-name gossip --steps 24",
-    "parts_shared": "parts.py --method-name diloco --steps 24 --seed 1",
-    "table": f"table.py {LOANS} --steps 24",
-    "classes": "pictures.py --folder pictures --steps 24",
+    "parts": "b5f7793/parts.py --method-name gossip --steps 24",
+    "parts_shared": "b5f7793/parts.py --method-name diloco --steps 24 --seed 1",
+    "table": f"b5f7793/table.py {LOANS} --steps 24",
+    "classes": "b5f7793/pictures.py --folder pictures --steps 24",
     # By a prime number above 100 each step is a call of its own, after which the run can stop.
-    "lora": f"gpt_finetune.py {NOVEL} --steps 101",
-    "elastic": "parts.py --steps 40 --slow 0.1",
+    "lora": f"b5f7793/gpt_finetune.py {NOVEL} --steps 101",
+    "elastic": "b5f7793/parts.py --steps 40 --slow 0.1",
+    **{name: f"5736411/features.py --feature {name}" for name in FEATURES.split()},
 }
 
 
@@ -121,8 +127,8 @@ def killed_runs():
 
 
 def stopped_runs():
-    """Makes the runs of `STOPPED`, and two jobs that meet; returns what they give when nobody stops them."""
-    from stored_runs import LAUNCH, STOP, lines, model_of, shell, sites
+    """Makes the runs of `STOPPED`, and joint jobs; returns what they give when nobody stops them."""
+    from stored_runs import LAUNCH, MEETINGS, STOP, lines, meet, model_of, shell
 
     def compare(name):
         whole = f"whole_{name}"
@@ -133,7 +139,7 @@ def stopped_runs():
     results, stop = {}, partial(stop_after, 3)
     for name, options in STOPPED.items():
         config, *words = options.split()
-        words = ("train", f"configs/b5f7793/{config}", *words, "--workdir")
+        words = ("train", f"configs/{config}", *words, "--workdir")
         if name == "elastic":
             launched = [sys.executable, "-m", "jaxdist", *LAUNCH, *words, name]
             with subprocess.Popen(launched) as job:
@@ -143,13 +149,16 @@ def stopped_runs():
             in_child(stop, partial(shell, *words, name))
         in_child(partial(shell, *words, f"whole_{name}"))
         results[name] = compare(name)
-    in_child(stop, sites)
-    keep(*results, "site_0", "site_1", "sites")
-    shutil.rmtree("sites")
-    in_child(partial(sites, "whole_"))
+    keep(*results)
+    for folder, (*_, runs) in MEETINGS.items():
+        in_child(stop, partial(meet, folder))
+        keep(folder, *runs)
+        shutil.rmtree(folder)
+        in_child(partial(meet, folder, "whole_"))
+        results |= {name: compare(name) for name in runs}
     in_child(partial(shell, "export", "whole_table", "--to", "exported"))
     keep("exported")
-    return results | {name: compare(name) for name in ("site_0", "site_1")}
+    return results
 
 
 def make(release):

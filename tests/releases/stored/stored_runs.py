@@ -5,7 +5,7 @@ Each folder here is named by the commit of a release:
 runs.tar.xz     the folders of runs; earlier releases have an archive for each. One of each family of methods
                 was killed after step 8 of 12, `script` too, which is one of `jd.train`; `complete` was not,
                 and `sweep` has four runs. Those of `STOPPED` in `make_stored.py` were asked to stop, as were
-                `site_0` and `site_1`, jobs that met in `sites`; `exported` is the model of a table
+                the jobs of `MEETINGS`; `exported` is the model of a table
 model.*         exports of the run `complete`
 expected.json   metrics and parameters of the same runs of that release when nobody ends them
 leaves.json     the format of the checkpoints, and path, shape and dtype of every leaf in the state of every
@@ -19,6 +19,7 @@ import io
 import json
 import runpy
 import tarfile
+from functools import partial
 from importlib.metadata import entry_points
 from pathlib import Path
 
@@ -39,6 +40,14 @@ FAMILIES = ("synchronous", "sharded", "local", "gossip", "asynchronous", "federa
 WITHOUT_CONFIG = ("script", "sweep", "exported")
 STEPS, STOP, WORKERS = 12, 8, 8
 LAUNCH = ("launch", "--processes", "2", "--min", "1", "--max", "2", "--address", "127.0.0.1", "--")
+FEATURES = "5736411/features.py"
+# By the folder in which they meet: the config of joint jobs, its options, and the run of each job. A quorum
+# gives the same result each time only if it is all jobs, or if the others never start.
+MEETINGS = {
+    "sites": ("b5f7793/sites.py", {}, ("site_0", "site_1")),
+    "quorum_of_all": (FEATURES, {"feature": "module_in_diloco"}, ("member_0", "member_1")),
+    "quorum_of_one": (FEATURES, {"quorum": 1}, ("first_member",)),
+}
 
 
 def expected(release):
@@ -104,10 +113,11 @@ def script(run, config, **keywords):
     return jd.train(runpy.run_path(str(config))["experiment"](**keywords), run).step
 
 
-def sites(prefix=""):
-    """Trains or resumes two jobs that meet in the folder `sites`."""
-    config = HERE.parent / "configs" / "b5f7793" / "sites.py"
-    together(*(lambda job=job: script(f"{prefix}site_{job}", config, job=job) for job in range(2)))
+def meet(folder, prefix=""):
+    """Trains or resumes the jobs that meet in one of the folders of `MEETINGS`."""
+    config, options, runs = MEETINGS[folder]
+    train = partial(script, config=HERE.parent / "configs" / config, folder=folder, **options)
+    together(*(partial(train, f"{prefix}{run}", job=job) for job, run in enumerate(runs)))
 
 
 def assert_same(then, now):

@@ -6,39 +6,44 @@ import jax
 import pytest
 from stored_runs import (
     LAUNCH,
+    MEETINGS,
     RELEASES,
     assert_same,
     expected,
     lines,
+    meet,
     model_of,
     shell,
-    sites,
     unpack,
     unpack_data,
 )
 
 import jaxdist as jd
 
+JOBS = {run: folder for folder, (*_, runs) in MEETINGS.items() for run in runs}
 STOPPED = [
     (release, name)
     for release in RELEASES
     for name, then in expected(release).items()
-    if "model" in then and "site" not in name
+    if "model" in then and name not in JOBS
 ]
+JOINT = sorted({(x, JOBS[name]) for x in RELEASES for name in expected(x) if name in JOBS})
 LATER = sorted({release for release, _ in STOPPED})
 
 
 @pytest.fixture(autouse=True)
-def _as_users_have_it(tmp_path, monkeypatch):
+def _as_users_have_it(tmp_path, monkeypatch, standard_promotion):
     unpack_data(tmp_path)
     monkeypatch.chdir(tmp_path)
-    with jax.numpy_rank_promotion("allow"), jax.numpy_dtype_promotion("standard"):
-        yield
+    # Not a context manager, which would not reach the threads of joint jobs.
+    before = jax.config.jax_numpy_rank_promotion
+    jax.config.update("jax_numpy_rank_promotion", "allow")
+    yield
+    jax.config.update("jax_numpy_rank_promotion", before)
 
 
 @pytest.mark.parametrize(("release", "name"), STOPPED)
 @pytest.mark.slow
-@pytest.mark.short
 def test_a_stopped_run_opens_and_goes_on_as_if_nobody_had_stopped_it(release, name, tmp_path):
     run, config = unpack(release, name, tmp_path)
     then, begun = expected(release)[name], lines(run)
@@ -66,15 +71,14 @@ def test_an_exported_model_of_a_table_predicts_new_rows(release, tmp_path):
     assert [row["defaulted"] for row in predicted] == ["yes", "no"]
 
 
-@pytest.mark.parametrize("release", LATER)
+@pytest.mark.parametrize(("release", "folder"), JOINT)
 @pytest.mark.slow
-@pytest.mark.short
-def test_stopped_jobs_that_meet_in_a_folder_go_on_together(release, tmp_path):
-    jobs = {name: unpack(release, name, tmp_path)[0] for name in ("site_0", "site_1")}
-    unpack(release, "sites", tmp_path)
+def test_stopped_jobs_that_meet_in_a_folder_go_on_together(release, folder, tmp_path):
+    jobs = {name: unpack(release, name, tmp_path)[0] for name in MEETINGS[folder][2]}
+    unpack(release, folder, tmp_path)
     for name, run in jobs.items():
         assert_same(expected(release)[name]["model"], model_of(run))
-    sites()
+    meet(folder)
     for name, run in jobs.items():
         then = expected(release)[name]
         # Without the line of an outer step at which a job was stopped: it is taken after the start.
