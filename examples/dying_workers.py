@@ -1,11 +1,11 @@
-"""Gossip goes on while workers fail: some for one step, some for ever.
+"""Gossip continues while workers drop out, some for one step and some forever.
 
     python examples/dying_workers.py [--workers 8] [--steps 200]
 
 Each worker averages its model with two neighbors. There is no server, so no failure stops the others. The
 failures are simulated inside the program.
 
-It prints (measured on 18 December 2026, 2 CPU cores):
+It prints:
 
     no failures  test accuracy 0.975
     failures     test accuracy 0.972

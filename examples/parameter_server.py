@@ -1,11 +1,12 @@
-"""One of eight workers is ten times slower: waiting for it, or a parameter server that waits for nobody.
+"""Simulates one worker that is ten times slower, under all-reduce and under a parameter server.
 
     python examples/parameter_server.py [--seconds 300]
 
 The times are simulated: a gradient takes 1 second, and 10 seconds on the slow worker. `all_reduce` waits for
-all gradients. With `downpour` each worker sends its gradient to the server as soon as it is ready.
+all gradients. With `downpour` each worker sends its gradient to the server as soon as it is ready, in
+simulated time. The real devices run both algorithms in lockstep.
 
-It prints (measured on 18 December 2026, 2 CPU cores):
+It prints:
 
     all_reduce   30 steps in 300 s  test accuracy 0.903
     downpour    300 steps in 300 s  test accuracy 0.967
@@ -19,11 +20,11 @@ import jaxdist as jd
 
 
 def main(*, seconds: int = 300) -> None:
-    """Trains both methods for the same simulated time and prints their accuracies."""
+    """Trains both algorithms for the same simulated time and prints their accuracies."""
     clock = jd.clock.speeds([1.0] * 7 + [0.1])  # gradients a second
     task = jd.tasks.digits(8)
     test = jd.data.digits.load()
-    # The server takes a step for each gradient, not for the mean of eight: its rate is an eighth.
+    # The server takes a step for each gradient, not for the mean of eight: it needs an eighth of the rate.
     algorithms = {
         "all_reduce": jd.timed(jd.all_reduce(optax.sgd(0.4)), clock),
         "downpour": jd.downpour(optax.sgd(0.05), clock=clock),

@@ -2,10 +2,10 @@
 
     python examples/pmap_to_jaxdist.py [--workers 8] [--steps 100]
 
-`pmap` needs a device for each part of the batch. Workers of jaxdist share the devices that there are. To
-change the method, for example to gossip, you change one line.
+`pmap` needs a device for each part of the batch. The workers of jaxdist share the available devices. To
+change the algorithm, for example to gossip, you change one line.
 
-It prints (measured on 18 December 2026, 2 CPU cores):
+It prints:
 
     step    pmap  jaxdist
        0  2.3592   2.3592
@@ -23,30 +23,30 @@ import tyro
 import jaxdist as jd
 
 
-def with_pmap(task, rule, *, workers: int, steps: int) -> list[float]:
+def with_pmap(task, optimizer, *, workers: int, steps: int) -> list[float]:
     """The classic loop: each device has a part of the batch, and `pmean` averages the gradients."""
     devices = jax.local_devices()[: math.gcd(workers, jax.local_device_count())]
 
-    def train_step(params, memory, batch):
+    def train_step(params, opt_state, batch):
         (loss, _), grads = jax.value_and_grad(task.loss_fn, has_aux=True)(params, batch, None)
         loss, grads = jax.lax.pmean((loss, grads), "device")
-        updates, memory = rule.update(grads, memory, params)
-        return optax.apply_updates(params, updates), memory, loss
+        updates, opt_state = optimizer.update(grads, opt_state, params)
+        return optax.apply_updates(params, updates), opt_state, loss
 
     mapped = jax.pmap(train_step, "device", in_axes=(None, None, 0), out_axes=None, devices=devices)
     params = task.init(jax.random.key(0))
-    memory, losses = rule.init(params), []
+    opt_state, losses = optimizer.init(params), []
     for step in range(steps):
         batch = task.stream.batch(step)  # leaves [workers, 32, ...]
         parts = jax.tree.map(lambda x: x.reshape(len(devices), -1, *x.shape[2:]), batch)
-        params, memory, loss = mapped(params, memory, parts)
+        params, opt_state, loss = mapped(params, opt_state, parts)
         losses.append(float(loss))
     return losses
 
 
-def with_jaxdist(task, rule, *, workers: int, steps: int) -> list[float]:
-    """The same: jaxdist replicates, averages and compiles."""
-    trainer = jd.execute(jd.all_reduce(rule), task.loss_fn, workers=workers)
+def with_jaxdist(task, optimizer, *, workers: int, steps: int) -> list[float]:
+    """The same training: jaxdist replicates the model, averages the gradients and compiles the step."""
+    trainer = jd.execute(jd.all_reduce(optimizer), task.loss_fn, workers=workers)
     state = trainer.init(task.init(jax.random.key(0)))
     losses = []
     for step in range(steps):
@@ -57,9 +57,9 @@ def with_jaxdist(task, rule, *, workers: int, steps: int) -> list[float]:
 
 def main(*, workers: int = 8, steps: int = 100) -> None:
     """Trains twice and prints the losses side by side."""
-    task, rule = jd.tasks.digits(workers), optax.sgd(0.1, momentum=0.9)
-    classic = with_pmap(task, rule, workers=workers, steps=steps)
-    ours = with_jaxdist(task, rule, workers=workers, steps=steps)
+    task, optimizer = jd.tasks.digits(workers), optax.sgd(0.1, momentum=0.9)
+    classic = with_pmap(task, optimizer, workers=workers, steps=steps)
+    ours = with_jaxdist(task, optimizer, workers=workers, steps=steps)
     print("step    pmap  jaxdist")
     for step in range(0, steps, max(steps // 4, 1)):
         print(f"{step:4d}  {classic[step]:.4f}   {ours[step]:.4f}")

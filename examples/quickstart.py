@@ -2,9 +2,9 @@
 
     python examples/quickstart.py [--workers 8] [--steps 200]
 
-Each worker has an eighth of the images, and averages its model with one other worker a step.
+Each worker has an eighth of the images, and averages its model with one other worker per step.
 
-It prints (measured on 18 December 2026, 2 CPU cores):
+It prints:
 
     loss 0.035, test accuracy 0.975
 """

@@ -1,10 +1,10 @@
-"""Saves a training with eight workers, restores it, and continues it with three.
+"""Saves a run with eight workers, restores it, and continues it with three.
 
     python examples/resume_and_resize.py [--before 8] [--after 3] [--steps 100]
 
 This is what you do when a machine is lost, or when you get a larger one.
 
-It prints (measured on 18 December 2026, 2 CPU cores):
+It prints:
 
     step 100, 8 workers: test accuracy 0.956
     shared state is kept; every worker continues from the workers' mean parameters and mean optimizer state
@@ -28,7 +28,7 @@ def trainer_of(workers: int):
 
 
 def train(task, trainer, state, *, steps: int):
-    """Takes some steps, from where the state is, and prints the accuracy."""
+    """Continues from the state's step, and prints the accuracy."""
     for step in range(int(state.step), int(state.step) + steps):
         state, _ = trainer.step(state, task.stream.batch(step))
     test = jd.data.digits.load()
@@ -39,14 +39,14 @@ def train(task, trainer, state, *, steps: int):
 
 
 def main(*, before: int = 8, after: int = 3, steps: int = 100) -> None:
-    """Trains, saves, restores, changes the number of workers, and trains on."""
+    """Trains, saves, restores, changes the number of workers, and continues."""
     task, trainer = trainer_of(before)
     params = task.init(jax.random.key(0))
     with tempfile.TemporaryDirectory() as folder:
         state = train(task, trainer, trainer.init(params), steps=steps)
         jd.checkpoint.save(folder, int(state.step), state)
 
-        # Another program can begin here, with the same trainer. A new state says what to expect.
+        # Another program can begin here, with the same trainer. A new state gives the expected shapes.
         start = trainer.init(params)
         saved = jd.checkpoint.restore(folder, start)
         state = saved.state if saved else start

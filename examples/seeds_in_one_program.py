@@ -2,10 +2,10 @@
 
     python examples/seeds_in_one_program.py [--seeds 5] [--workers 8] [--steps 100]
 
-A trainer is made of pure functions, so `jax.vmap` maps a whole training over seeds. Here the seed decides the
+A trainer is made of pure functions, so `jax.vmap` maps a whole run over seeds. Here the seed decides the
 initial parameters.
 
-It prints (measured on 18 December 2026, 2 CPU cores):
+It prints:
 
     test accuracies 0.956 0.956 0.964 0.961 0.961
     mean 0.959, standard deviation 0.004

@@ -2,10 +2,10 @@
 
     python examples/your_own_algorithm.py [--steps 100]
 
-Each worker shortens its gradient to at most `norm`, so that no worker can move the model far. The check needs
+Each worker clips its gradient to at most `norm`, so that no worker can move the model far. The check needs
 a device for each worker, so this program simulates eight on the CPU.
 
-It prints (measured on 18 December 2026, 2 CPU cores):
+It prints:
 
     clipped_mean, 8 workers
       accepted by jd.execute                for 8 workers
@@ -35,14 +35,14 @@ import jaxdist as jd
 
 
 class Shared(NamedTuple):
-    """What is the same on all workers."""
+    """The state that is the same on all workers."""
 
     params: Any
     inner: Any
 
 
 def clipped_mean(inner: optax.GradientTransformation, *, norm: float) -> jd.Algorithm:
-    """With gradients g_i and an optax rule: x <- x + inner(mean_i(g_i min(1, norm / |g_i|)))."""
+    """With gradients g_i and an optax optimizer: x <- x + inner(mean_i(g_i min(1, norm / |g_i|)))."""
 
     def update(grads, state, *, key, value, objective):
         scale = jnp.minimum(1.0, norm / optax.tree.norm(grads))

@@ -2,10 +2,10 @@
 
     python examples/your_own_model.py [--workers 8] [--steps 100]
 
-jaxdist needs two things of a model: its parameters, as any pytree of arrays, and a pure function from
+jaxdist needs two things from a model: its parameters, as any pytree of arrays, and a pure function from
 parameters and images to logits.
 
-It prints (measured on 18 December 2026, 2 CPU cores):
+It prints:
 
     plain JAX  test accuracy 0.953
     Linen      test accuracy 0.956
@@ -39,7 +39,7 @@ def in_linen(key):
 
 
 def in_nnx(key):
-    """An NNX module contains its parameters: it is given as it is, and called."""
+    """An NNX module contains its parameters: pass the module itself, and call it in the loss."""
     rngs = nnx.Rngs(key)
     model = nnx.Sequential(nnx.Linear(64, 32, rngs=rngs), nnx.relu, nnx.Linear(32, 10, rngs=rngs))
     return model, lambda model, x: model(x)

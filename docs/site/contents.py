@@ -9,17 +9,36 @@ from pathlib import Path
 # What stands in the side bar below which heading. A page has its own title, or one that is shorter.
 HEADINGS = {
     "Start": {
+        "docs/installation": "",
         "docs/tutorial": "Tutorial",
-        "docs/own_data": "",
-        "docs/choosing": "How to choose a method",
-        "docs/coming_from": "",
+        "docs/concepts": "",
+        "docs/migrating": "Migrating",
         "examples/README": "",
     },
-    "Use": {
-        "docs/library": "",
-        "docs/runs": "",
+    "Training": {
+        "docs/models": "",
+        "docs/data": "",
+        "docs/evaluation": "",
+        "docs/checkpointing": "",
+        "docs/fine_tuning": "",
+        "docs/configs_and_sweeps": "",
+        "docs/tasks": "",
+    },
+    "Algorithms": {
+        "docs/choosing": "",
+        "docs/local_sgd": "",
+        "docs/federated": "",
+        "docs/gossip": "",
+        "docs/compression": "",
+        "docs/simulation": "",
+        "docs/custom_algorithms": "",
+    },
+    "Scale": {
+        "docs/sharding": "",
+        "docs/plan": "Predicting step times",
+        "docs/multi_host": "Multi-GPU and multi-host",
         "docs/two_sites": "",
-        "docs/plan": "jaxdist plan",
+        "docs/troubleshooting": "",
     },
     "Reference": {
         "docs/reference/api": "",
@@ -31,12 +50,12 @@ HEADINGS = {
         "docs/reference/exit_codes": "",
         "docs/reference/extras": "",
     },
-    "Measurements": {
-        "docs/measurements": "",
-        "docs/benchmarks": "",
+    "Evidence": {
+        "docs/benchmarks": "Benchmarks",
+        "docs/studies": "Studies",
+        "configs/README": "Results of the configs",
     },
     "Project": {
-        "docs/reliability": "",
         "docs/engine": "",
         "docs/decisions": "",
         "CONTRIBUTING": "",
@@ -46,7 +65,6 @@ HEADINGS = {
 # Pages below another page.
 BELOW = {
     "docs/reference/api": ["docs/reference/api/*"],
-    "docs/runs": ["configs/README"],
     "examples/README": ["examples/*"],
 }
 

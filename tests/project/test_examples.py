@@ -17,13 +17,12 @@ TESTED_ELSEWHERE = {"digits_gossip", "tpu_vm"}
 SCRIPTS = {path.stem: path for path in EXAMPLES.glob("*.py") if path.stem not in TESTED_ELSEWHERE}
 NOTEBOOKS = sorted(EXAMPLES.glob("*.ipynb"))
 QUICK = {"quickstart"}
-SHORT = {"parameter_server", "resume_and_resize", "your_own_algorithm"}  # 6 to 10 seconds
 NUMBER = r"\d+(?:\.\d+)?(?:e-?\d+)?"
 
 
 def marks(name: str) -> list[pytest.MarkDecorator]:
     """The lane of an example, by how long it takes to compile."""
-    return [pytest.mark.slow] * (name not in QUICK) + [pytest.mark.short] * (name in SHORT)
+    return [pytest.mark.slow] * (name not in QUICK)
 
 
 def assert_same(printed: str, shown: str) -> None:
@@ -44,7 +43,7 @@ def test_an_example_prints_what_its_docstring_shows(name, monkeypatch, capsys):
         first = jax.devices()[:1]
         monkeypatch.setattr(jax, "devices", lambda *_: first)
     names = runpy.run_path(str(SCRIPTS[name]), run_name="__main__")
-    shown = re.search(r"\nIt prints \(measured on .*\):\n\n(.*)", names["__doc__"], re.DOTALL)
+    shown = re.search(r"\nIt prints:\n\n(.*)", names["__doc__"], re.DOTALL)
     assert shown, "write the output at the end of the docstring"
     assert_same(capsys.readouterr().out, shown.group(1))
 

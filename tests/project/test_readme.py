@@ -1,40 +1,92 @@
-"""What the README shows is what the package does."""
+"""What the README shows is what the package does, and the links of all pages lead somewhere."""
 
 import pathlib
 import re
 import runpy
 
 import pytest
+from catalogue import CATALOGUE
+from pages import FENCED, sections
+from source_tree import ROOT, tracked_files
 
-import jaxdist as jd
 from jaxdist.cli import main
 
-ROOT = pathlib.Path(__file__).parents[2]
 README = ROOT / "README.md"
+TEXT = README.read_text("utf-8")
+(EXAMPLE,) = re.findall(r"```python\n(.*?)```", TEXT, re.S)
+ALGORITHMS = re.findall(r"^(?:# )?(algorithm = .*)$", EXAMPLE, re.M)
+PAGES = {path: text for path, text in tracked_files().items() if path.endswith(".md")}
 
 
 def test_the_readme_is_short_and_names_what_there_is():
-    lines = README.read_text().splitlines()
-    assert len(lines) <= 150, "move it to a page of docs/"
-    table = README.read_text().split("## Methods")[1].split("## ")[0]
-    named = set(re.findall(r"`([a-z_]+)`", table))
-    assert named
-    assert all(hasattr(jd, name) for name in named)
-    commands = set(re.findall(r"^jaxdist (\w+)", README.read_text(), re.M))
+    assert len(TEXT.splitlines()) <= 150, "move it to a page of docs/"
+    assert f"**{len(CATALOGUE)} algorithms**" in TEXT
+    commands = set(
+        re.findall(r"^jaxdist (\w+)", "".join(re.findall(r"```bash(.*?)```", TEXT, re.S)), re.M)
+    )
     assert commands >= {"train", "eval", "compare", "launch", "status", "inspect", "plan"}
     assert commands <= main.COMMANDS.keys()
 
 
+def test_the_first_screen_has_the_status_and_both_commands():
+    screen = "\n".join(TEXT.splitlines()[:30])
+    assert "never run" in screen
+    assert "jaxdist train" in screen
+    assert "<!-- end of test command -->" in screen
+
+
+def test_the_readme_links_to_every_page():
+    pages = [path for path in PAGES if re.fullmatch(r"docs/(reference/)?\w+\.md", path)]
+    assert "docs/tutorial.md" in pages
+    linked = TEXT + PAGES["docs/reference/api.md"].replace("](", "](docs/reference/")
+    assert not [path for path in pages if f"]({path})" not in linked]
+
+
+def anchors(page: str) -> set[str]:
+    """The anchors that GitHub and the site give to the headings of a page."""
+    titles = [re.sub(r"\[(.*?)\]\(.*?\)", r"\1", title) for title in sections(page)]
+    return {re.sub(r"[^\w\- ]", "", title.lower()).replace(" ", "-") for title in titles}
+
+
+def broken_links(path: pathlib.Path, page: str) -> list[str]:
+    """The links of a page to files or headings that do not exist."""
+    prose = re.sub(r"`[^`\n]*`", "", FENCED.sub("", page))
+    broken = []
+    for link in re.findall(r"\]\((?!https?:)([^)\s]+)\)", prose):
+        name, _, anchor = link.partition("#")
+        target = path.parent / name if name else path
+        has_headings = anchor and target.suffix == ".md"
+        if not target.exists() or (
+            has_headings and anchor not in anchors(target.read_text("utf-8"))
+        ):
+            broken.append(f"{path.name}: {link}")
+    return broken
+
+
 def test_every_link_of_the_pages_leads_somewhere():
-    pages = [README, ROOT / "CONTRIBUTING.md", *(ROOT / "docs").rglob("*.md")]
-    links = [
-        (page, link)
-        for page in pages
-        for link in re.findall(r"\]\(([^)#]+)[^)]*\)", page.read_text())
-        if not link.startswith("http")
+    assert len(PAGES) > 20
+    assert not [link for path, page in PAGES.items() for link in broken_links(ROOT / path, page)]
+
+
+def test_a_broken_link_is_noticed():
+    page = "[a](docs/gossip.md#non-iid-data) [b](docs/gossip.md#gone) [c](gone.md) [d](#limits)"
+    assert broken_links(README, page) == ["README.md: docs/gossip.md#gone", "README.md: gone.md"]
+
+
+def test_the_pages_that_programs_name_exist():
+    # Programs written for earlier releases name the pages of that time.
+    named = {
+        (path, page, anchor)
+        for path, text in tracked_files().items()
+        if not path.startswith(("tests/", "CHANGELOG.md"))
+        for page, anchor in re.findall(r"(?<![\w./-])(docs/[\w/]+\.md)(?:#([\w-]+))?", text)
+    }
+    assert named
+    assert not [
+        f"{path}: {page}#{anchor}"
+        for path, page, anchor in sorted(named)
+        if page not in PAGES or (anchor and anchor not in anchors(PAGES[page]))
     ]
-    assert len(links) > 20
-    assert not [(p.name, link) for p, link in links if not (p.parent / link).exists()]
 
 
 def test_the_picture_is_what_its_script_draws():
@@ -42,21 +94,17 @@ def test_the_picture_is_what_its_script_draws():
     assert shown == runpy.run_path(str(ROOT / "docs" / "overview.py"))["picture"]() + "\n"
 
 
-def test_every_config_stands_on_a_page():
-    pages = ("docs/runs.md", "docs/own_data.md", "docs/measurements.md", "configs/README.md")
-    text = "".join((ROOT / page).read_text() for page in pages)
-    configs = [path for path in (ROOT / "configs").rglob("*.py") if path.name != "__init__.py"]
-    assert configs
-    missing = [path.stem for path in configs if path.name not in text]
-    assert not missing, "add a link to docs/runs.md"
-
-
-def test_the_example_of_the_library_runs():
-    code = re.search(r"```python\n(.*?)```", README.read_text(), re.S)
-    assert code, "README.md shows no code"
+@pytest.mark.parametrize(
+    "line",
+    [ALGORITHMS[0], *(pytest.param(line, marks=pytest.mark.medium) for line in ALGORITHMS[1:])],
+    ids=["all_reduce", "diloco", "federated", "gossip"],
+)
+def test_the_example_of_the_library_runs_with_each_algorithm(line, capsys):
     names: dict = {}
-    exec(compile(code.group(1), "README.md", "exec"), names)  # our own page, not data
+    code = EXAMPLE.replace(ALGORITHMS[0], line)
+    exec(compile(code, "README.md", "exec"), names)  # our own page, not data
     assert float(names["metrics"]["loss"]) < 0.01, names["metrics"]
+    assert capsys.readouterr().out == EXAMPLE.rpartition("# ")[2]
 
 
 @pytest.mark.medium

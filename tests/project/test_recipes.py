@@ -1,12 +1,7 @@
-"""Recipes for users: each is the loop as one would write it, and what it promises is asserted.
+"""Recipes for users: each is the loop as one would write it, and what it promises is asserted."""
 
-The code blocks of `docs/library.md` are taken from here; the last test compares them.
-"""
-
-import re
 from functools import cache
 from itertools import islice
-from pathlib import Path
 
 import jax
 import jax.numpy as jnp
@@ -292,22 +287,3 @@ def test_donation(name):
     assert float(metrics["loss"]) < first
     weights = ring.matrix() if name == "gossip" else None
     assert_every_gradient_counts(trainer, loss_fn, params, batches[0], weights=weights)
-
-
-def test_the_page_shows_this_code():
-    module = Path(__file__)
-    source = module.read_text() + module.with_name("test_recipes_sharding.py").read_text()
-    source += module.with_name("test_recipes_tasks.py").read_text()
-    source += module.with_name("test_recipes_data.py").read_text()
-    source += module.with_name("test_recipes_runs.py").read_text()
-    source += module.with_name("test_recipes_export.py").read_text()
-    source += module.with_name("test_recipes_laws.py").read_text()
-    source += module.with_name("test_recipes_rules.py").read_text()
-    source += (module.parents[1] / "recipe_checks.py").read_text()
-    page = (module.parents[2] / "docs" / "library.md").read_text()
-    blocks = re.findall(r"```python\n(.*?)```", page, flags=re.DOTALL)
-    assert len(blocks) > 10
-    for shown in blocks:
-        block = re.sub(r"^(from|import) .*\n", "", shown, flags=re.MULTILINE)
-        # Blank space apart: the formatter lays out a page and an indented test differently.
-        assert "".join(block.split()) in "".join(source.split()), block

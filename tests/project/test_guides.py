@@ -1,0 +1,159 @@
+"""The guides run as printed, and print what they show.
+
+A page is run from top to bottom in an empty folder. Its Python blocks form one program, and a `text` block
+shows lines that the block before it prints. A comment above a block, `<!-- test: ... -->`, changes that:
+
+- `needs MODULE`: the block runs only where this module is installed;
+- `skip, REASON`: the block does not run;
+- `save as FILE`: the block is a file for later commands;
+- `new program`: the block begins another program;
+- `run`: the block is run by the shell. Other shell blocks are only checked for their options.
+"""
+
+import ast
+import contextlib
+import re
+import shlex
+import sys
+
+import pytest
+from pages import Block, assert_shown, blocks, outputs, sections
+from source_tree import ROOT
+
+from jaxdist.cli import main
+
+sys.path.append(str(ROOT / "docs" / "site"))
+import contents
+
+PARTS = ("Start", "Training", "Algorithms", "Scale")
+# The first has a test of its own, and the others are indexes and tables that programs print.
+OTHERS = {"docs/tutorial", "examples/README", "docs/plan"}
+GUIDES = [page for part in PARTS for page in contents.HEADINGS[part] if page not in OTHERS]
+
+# What people search for: the page that answers, and code in it that the test below runs.
+RECIPES = {
+    "federated learning": ("federated", "jd.federated("),
+    "non-IID": ("data", "split.dirichlet("),
+    "differential privacy": ("federated", "jd.privacy.gaussian_noise("),
+    "Byzantine": ("federated", "jd.byzantine("),
+    "mixed precision": ("models", "compute_dtype=jnp.bfloat16"),
+    "gradient accumulation": ("models", "accumulate="),
+    "gradient clipping": ("models", "clip_by_global_norm("),
+    "ZeRO": ("sharding", "jd.sharded_all_reduce("),
+    "FSDP": ("sharding", '("worker", "fsdp")'),
+    "tensor parallelism": ("sharding", '("worker", "model")'),
+    "activation checkpointing": ("sharding", "jax.checkpoint("),
+    "remat": ("sharding", "jax.checkpoint("),
+    "out of memory": ("troubleshooting", "temporary_bytes"),
+    "LoRA": ("fine_tuning", "lora.init("),
+    "quantization": ("compression", "jd.compress.int8("),
+    "error feedback": ("compression", "jd.compress.error_feedback("),
+    "checkpointing": ("checkpointing", "jd.checkpoint.save("),
+    "fault tolerance": ("checkpointing", "jd.checkpoint.restore("),
+    "preemption": ("multi_host", "signal.SIGTERM"),
+    "straggler": ("simulation", "jd.clock.speeds("),
+    "multi-GPU": ("multi_host", "trainer.mesh.size"),
+    "multi-host": ("multi_host", "jaxdist launch"),
+    "logging": ("evaluation", "jd.writers.Writer("),
+    "TensorBoard": ("evaluation", "jd.writers.tensorboard("),
+    "early stopping": ("evaluation", "jd.early_stopping("),
+    "data loader": ("data", "jd.data.from_grain("),
+}
+
+
+def text_of(page: str) -> str:
+    return (ROOT / f"{page}.md").read_text("utf-8")
+
+
+@pytest.mark.slow
+# tests/processes/test_two_sites.py runs the config of that page, in two processes.
+@pytest.mark.parametrize("page", [page for page in GUIDES if page != "docs/two_sites"])
+def test_a_guide_prints_what_it_shows(page, tmp_path):
+    checked = [(block, output) for block, output in outputs(text_of(page), tmp_path) if block.shown]
+    assert checked, "show what the program prints"
+    for block, output in checked:
+        assert_shown(output, block.shown)
+
+
+@pytest.mark.parametrize("page", GUIDES)
+def test_a_guide_begins_with_a_complete_program(page):
+    first = next(block for block in blocks(text_of(page)) if block.language == "python")
+    assert not first.note.startswith(("skip", "needs"))
+    assert "import jaxdist as jd" in first.code
+    assert first.code in text_of(page).split("\n## ")[0], "put it above the first section"
+
+
+@pytest.mark.parametrize("page", GUIDES)
+def test_blocks_that_do_not_run_are_python_and_say_why(page):
+    for block in blocks(text_of(page)):
+        if block.language == "python":
+            ast.parse(block.code)
+        assert re.fullmatch(r"|run|new program|needs \w+|save as \S+|skip, .+", block.note)
+
+
+@pytest.mark.parametrize("term", RECIPES)
+def test_a_search_term_leads_to_code_that_runs(term):
+    page, code = RECIPES[term]
+    text = text_of(f"docs/{page}")
+    assert f"docs/{page}" in GUIDES
+    assert any(term.lower() in title.lower() for title in sections(text)), "name it in a heading"
+    assert any(code in block.code for block in blocks(text) if block.is_tested)
+
+
+def commands(text: str) -> list[list[str]]:
+    """The arguments of each `jaxdist` command in the blocks and the inline code of a page."""
+    shell = "".join(block.code for block in blocks(text) if block.language == "bash")
+    lines = re.findall(r"^(?:\w+=\S+ )?jaxdist (.*)$", shell, re.MULTILINE)
+    return [
+        shlex.split(line, comments=True) for line in lines + re.findall(r"`jaxdist (.*?)`", text)
+    ]
+
+
+def options_of(command: str, capsys) -> str:
+    """The help of a command."""
+    with contextlib.suppress(SystemExit):
+        main.main([command, "--help"])
+    return capsys.readouterr().out
+
+
+@pytest.mark.medium
+def test_the_commands_on_the_pages_have_their_options(capsys):
+    pages = ["README", "docs/tutorial", "examples/README", "examples/tpu_vm", *GUIDES]
+    helps = {command: options_of(command, capsys) for command in main.COMMANDS}
+    unknown = []
+    for page in pages:
+        for command, *arguments in commands(text_of(page)):
+            assert command in helps, f"{page}: jaxdist {command}"
+            # A config adds its options; those that pages define themselves are in the page.
+            sources = [(ROOT / a).read_text() for a in arguments if a.startswith("configs/")]
+            sources += [
+                block.code for block in blocks(text_of(page)) if "def experiment" in block.code
+            ]
+            keywords = set(re.findall(r"(\w+): ", "".join(sources)))
+            known = helps[command] + (helps["train"] if "--" in arguments else "")
+            unknown += [
+                f"{page}: jaxdist {command} {option}"
+                for option in arguments
+                if re.fullmatch(r"--[\w-]+", option)
+                and option not in re.findall(r"--[\w-]+", known)
+                and option[2:].replace("-", "_") not in keywords
+            ]
+    assert not unknown
+
+
+def test_blocks_have_their_notes_and_outputs():
+    page = "<!-- test: needs x -->\n```python\na\n```\n\nSo:\n\n```text\nb\n```\n```bash\nc\n```\n"
+    assert blocks(page) == [Block("python", "a\n", "needs x", "b\n"), Block("bash", "c\n", "", "")]
+
+
+@pytest.mark.medium
+def test_a_block_that_fails_is_noticed(tmp_path):
+    with pytest.raises(AssertionError, match="NameError"):
+        list(outputs("```python\nprint(np.pi)\n```\n", tmp_path))
+
+
+def test_another_output_is_noticed():
+    assert_shown("loss 0.04\naccuracy 0.97", "accuracy 0.96")
+    for shown in ("accuracy 0.80", "accuracies 0.97"):
+        with pytest.raises(AssertionError):
+            assert_shown("loss 0.04\naccuracy 0.97", shown)
