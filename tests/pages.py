@@ -10,12 +10,18 @@ from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
+import jax
 import pytest
 from source_tree import ROOT
 
 FENCED = re.compile(r"(?:<!-- test: ([^\n]*) -->\n)?^```(\w*)\n(.*?)^```", re.DOTALL | re.MULTILINE)
 NUMBER = r"\d[\d,]*(?:\.\d+)?(?:e[-+]?\d+)?"
 END = "end of block"
+# The programs are tiny, so most of their time would go into optimizing them.
+QUICK = "--xla_backend_optimization_level=0 --xla_llvm_disable_expensive_passes=true"
+QUICK += " --xla_cpu_parallel_codegen_split_count=1"
+if jax.__version_info__ < (0, 11):  # later versions do not know this flag
+    QUICK += " --xla_cpu_use_fusion_emitters=false"
 
 
 class Block(NamedTuple):
@@ -63,8 +69,8 @@ def printed(folder: Path, *command: str) -> str:
         "PYTHONPATH": str(ROOT),
         "PYTHONWARNINGS": "error::DeprecationWarning:__main__",  # a page shows no old names
         "JAX_PLATFORMS": "cpu",
-        # The programs are tiny, so most of their time would go into optimizing them.
-        "XLA_FLAGS": "--xla_backend_optimization_level=0 --xla_llvm_disable_expensive_passes=true",
+        "XLA_FLAGS": QUICK,
+        "OPENBLAS_NUM_THREADS": "1",
         "NO_GCE_CHECK": "true",
         "HOME": str(folder),
     }
