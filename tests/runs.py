@@ -96,6 +96,13 @@ def small(folder: Path, *, writers: bool = False) -> str:
     return str(file)
 
 
+def environment(**more: str) -> dict[str, str]:
+    """The environment of a process that a test starts: a user's, without the settings of pytest."""
+    kept = {x: os.environ[x] for x in ("PATH", "HOME", "XDG_STATE_HOME") if x in os.environ}
+    ours = {"PYTHONPATH": str(ROOT), "JAX_PLATFORMS": "cpu", "NO_GCE_CHECK": "true"}
+    return {**kept, **ours, **more}
+
+
 def start(*arguments: str, terminal: int | None = None, **more: str) -> subprocess.Popen[str]:
     """`jaxdist ARGUMENTS` as a process of its own, on one device, with nothing inherited from pytest.
 
@@ -106,13 +113,10 @@ def start(*arguments: str, terminal: int | None = None, **more: str) -> subproce
     if terminal is not None:
         seat = f"os.setsid(); fcntl.ioctl({terminal}, termios.TIOCSCTTY, 0)"
         code = f"import fcntl, os, termios; {seat}; {code}"
-    keep = {
-        name: os.environ[name] for name in ("PATH", "HOME", "XDG_STATE_HOME") if name in os.environ
-    }
     process = subprocess.Popen(
         [sys.executable, "-c", code, *arguments],
         cwd=ROOT,
-        env={**keep, "PYTHONPATH": str(ROOT), "JAX_PLATFORMS": "cpu", **more},
+        env=environment(**more),
         process_group=None if terminal is not None else 0,
         pass_fds=() if terminal is None else (terminal,),
         stdout=subprocess.PIPE,
@@ -146,14 +150,12 @@ def together(program: str, *, codes=(0, 0), **more: str) -> list[tuple[str, str]
     joined = {
         "JAX_COORDINATOR_ADDRESS": f"127.0.0.1:{free_port()}",
         "JAX_NUM_PROCESSES": "2",
-        "JAX_PLATFORMS": "cpu",
-        "PYTHONPATH": str(ROOT),
         **more,
     }
     job = [
         subprocess.Popen(
             [sys.executable, "-c", program],
-            env={**joined, "JAX_PROCESS_ID": str(process)},
+            env=environment(**joined, JAX_PROCESS_ID=str(process)),
             process_group=0,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
@@ -259,8 +261,8 @@ def alive(pid: int) -> bool:
 
 
 def crowd() -> float:
-    """How many times longer work takes because others want the cores of this host too; 1.0: idle."""
-    return max(os.getloadavg()[0] / (os.cpu_count() or 1), 1.0)
+    """The factor by which the load of this host stretches time limits: 1 if it is idle, at most 3."""
+    return min(max(os.getloadavg()[0] / (os.cpu_count() or 1), 1.0), 3.0)
 
 
 def until(condition, *, seconds: float = 90, job: subprocess.Popen[str] | None = None):

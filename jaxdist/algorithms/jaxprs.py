@@ -1,11 +1,13 @@
 """Takes traced programs apart and builds them again, alike in JAX 0.10.2 and 0.12."""
 
 from collections.abc import Callable, Mapping, Sequence
+from itertools import compress
 from typing import Any
 
 from jax import lax
-from jax.extend.core import ClosedJaxpr
-from jax.interpreters import partial_eval  # no page of JAX promises it; seen in 0.10.2 and 0.12.1
+from jax.extend.core import ClosedJaxpr, Literal
+
+from jaxdist import compat
 
 
 def pruned(program: ClosedJaxpr, wanted: Sequence[bool]) -> tuple[ClosedJaxpr, list[bool]]:
@@ -17,8 +19,27 @@ def pruned(program: ClosedJaxpr, wanted: Sequence[bool]) -> tuple[ClosedJaxpr, l
     >>> len(program.eqns), len(smaller.eqns), needed
     (2, 1, [True, False])
     """
-    jaxpr, needed = partial_eval.dce_jaxpr(program.jaxpr, [*wanted])
+    dce = compat.dce_jaxpr() or _shallow_dce
+    jaxpr, needed = dce(program.jaxpr, [*wanted])
     return ClosedJaxpr(jaxpr, program.consts), needed
+
+
+def _shallow_dce(jaxpr: Any, wanted: Sequence[bool]) -> tuple[Any, list[bool]]:
+    """Dead code elimination that keeps or drops whole equations, and does not look inside of them."""
+    results = [*compress(jaxpr.outvars, wanted)]
+    live, kept = {x for x in results if not isinstance(x, Literal)}, []
+    for equation in reversed(jaxpr.eqns):
+        if equation.effects or live.intersection(equation.outvars):
+            kept.append(equation)
+            live.update(x for x in equation.invars if not isinstance(x, Literal))
+    needed = [x in live for x in jaxpr.invars]
+    smaller = jaxpr.replace(
+        invars=[*compress(jaxpr.invars, needed)],
+        outvars=results,
+        eqns=kept[::-1],
+        debug_info=jaxpr.debug_info.with_unknown_names(),
+    )
+    return smaller, needed
 
 
 def with_equations(program: Any, change: Callable[[Sequence[Any]], list[Any]]) -> Any:

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any
 
-from orbax.checkpoint._src.arrays import subchunking  # seen in 0.12.8 to 0.12.13
+from jaxdist import compat
 
 Shape = tuple[int, ...]
 SMALL = 32  # chunks below this part of the wanted size are cut anew
@@ -20,6 +20,9 @@ _LOCK = threading.Lock()
 @contextlib.contextmanager
 def of_any_length() -> Iterator[None]:
     """For a block that saves: large arrays get few chunks, whatever their shape."""
+    if (subchunking := compat.subchunking()) is None:
+        yield
+        return
     with _LOCK:
         of_orbax = subchunking.choose_chunk_shape
         subchunking.choose_chunk_shape = partial(_chosen, of_orbax)
@@ -31,26 +34,22 @@ def of_any_length() -> Iterator[None]:
 
 def _chosen(
     of_orbax: Callable[..., Shape],
-    whole: Sequence[int],
-    written: Sequence[int],
+    global_shape: Sequence[int],
+    write_shape: Sequence[int],
     dtype: Any,
-    most: int | None,
+    target_byte_size: int | None,
+    *others: Any,
     **options: Any,
 ) -> Shape:
-    """The shape of the chunks of an array of which this process writes a shard.
+    """The chunk shape for the shard that this process writes: that of Orbax, unless it is tiny.
 
-    Args:
-      of_orbax: the function of Orbax that chooses it.
-      whole: the shape of the array.
-      written: that of the shard.
-      dtype: of the array.
-      most: bytes of a chunk.
-      **options: of Orbax.
+    After `of_orbax`, the arguments are those of Orbax's `choose_chunk_shape`.
     """
-    shape = of_orbax(whole, written, dtype, most, **options)
+    most = target_byte_size
+    shape = of_orbax(global_shape, write_shape, dtype, most, *others, **options)
     if most is None or math.prod(shape) * dtype.itemsize * SMALL >= most:
         return shape
-    return cut(whole, written, max(1, most // dtype.itemsize))
+    return cut(global_shape, write_shape, max(1, most // dtype.itemsize))
 
 
 def cut(whole: Sequence[int], written: Sequence[int], most: int) -> Shape:

@@ -6,6 +6,8 @@ import os
 import pkgutil
 from importlib import metadata, util
 
+from jaxdist import compat
+
 # As JAX looks for them (jax/_src/hardware_utils.py), and the files of TPU VMs.
 CHIPS = (
     "/dev/nvidia0",
@@ -42,7 +44,7 @@ def shorten_plugin_errors() -> None:
 
     JAX logs a traceback in every command if, for example, the CUDA plugin is installed and there is no GPU.
     """
-    logging.getLogger("jax._src.xla_bridge").addFilter(_without_traceback)
+    logging.getLogger(compat.BACKEND_LOGGER).addFilter(_without_traceback)
 
 
 def _without_traceback(record: logging.LogRecord) -> bool:

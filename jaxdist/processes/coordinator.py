@@ -1,7 +1,7 @@
 """Connects the processes of a job, and exchanges values between them through JAX's coordinator.
 
 The coordinator's key-value store and barriers work on the host, before JAX has initialized its devices, and
-have time limits. The coordinator's client is private in JAX; only `client` uses it.
+have time limits. The coordinator's client is private in JAX; `jaxdist.compat` finds it.
 """
 
 import contextlib
@@ -18,14 +18,7 @@ from typing import Any
 
 import jax
 
-try:
-    from jax._src import distributed  # seen in 0.10.2 to 0.12.1
-except ImportError as error:
-    raise ImportError(
-        f"JAX {jax.__version__} has moved the coordinator of its processes, which jaxdist needs; write "
-        "pip install 'jax<=0.12.1'"
-    ) from error
-
+from jaxdist import compat
 from jaxdist.errors import Refused
 from jaxdist.supervise import environment, exits, protocol, tcp_table
 
@@ -43,6 +36,7 @@ UNREAD_JOB = (
 # Number of uses of each name. It is the same in all processes, because they use names in the same order.
 _used: Counter[str] = Counter()
 _alone: ContextVar[bool] = ContextVar("alone", default=False)
+_connecting = threading.Event()
 
 
 def join() -> bool:
@@ -98,16 +92,16 @@ def join() -> bool:
         if address and "must be defined" in text:
             raise Refused(f"{text.rstrip('.')}: set all of {VARIABLES}") from None
         # JAX stores the address once it has read a pod's Job.
-        if environment.in_indexed_job() and not distributed.global_state.coordinator_address:
+        if environment.in_indexed_job() and not _address():
             raise Refused(UNREAD_JOB.format(text[:200], "")) from error
         raise
     # jax.process_count() would initialize the devices of all processes together, and hang if counts differ.
-    return distributed.global_state.num_processes > 1
+    return _numbers()[1] > 1
 
 
 def connected() -> bool:
     """Whether this process has a coordinator, by `join` or by `jax.distributed.initialize`."""
-    return distributed.global_state.client is not None
+    return jax.distributed.is_initialized()
 
 
 def client() -> Any:
@@ -115,18 +109,41 @@ def client() -> Any:
 
     Raises:
       RuntimeError: this process is not connected to others.
+      Refused: neither JAX nor Orbax has the client where jaxdist looks for it.
     """
-    service = distributed.global_state.client
-    if service is None:
+    if not connected():
         raise RuntimeError("there is no coordinator: coordinator.join() found no other processes")
-    return service
+    if state := compat.distributed_state():
+        return state.client
+    if get_client := compat.orbax_client_getter():
+        return get_client()
+    raise Refused(
+        f"jaxdist cannot find the coordinator of several processes in JAX {jax.__version__}; run a single "
+        "process, upgrade jaxdist, or install the versions in its constraints.txt"
+    )
 
 
 def place() -> tuple[int, int]:
     """The number of this process and the number of processes; does not initialize devices."""
-    state = distributed.global_state
-    single = state.client is None or _alone.get()
-    return (0, 1) if single else (state.process_id, state.num_processes)
+    return _numbers() if connected() and not _alone.get() else (0, 1)
+
+
+def _numbers() -> tuple[int, int]:
+    """The number of this process and the number of processes, as the coordinator was told them."""
+    if state := compat.distributed_state():
+        return state.process_id, state.num_processes
+    mine, count = environment.expected()
+    if count > 1 or _connecting.is_set():
+        return mine, count
+    # Only JAX knows the numbers, as on a TPU slice. Its public functions initialize the devices.
+    return jax.process_index(), jax.process_count()
+
+
+def _address() -> str:
+    """The address of the coordinator; empty if there is none or it is unknown."""
+    if state := compat.distributed_state():
+        return state.coordinator_address or ""
+    return os.environ.get(protocol.COORDINATOR_ADDRESS, "")
 
 
 @contextlib.contextmanager
@@ -150,13 +167,13 @@ def on_one_host() -> bool:
     >>> on_one_host()
     False
     """
-    return (distributed.global_state.coordinator_address or "").startswith(LOOPBACK)
+    return _address().startswith(LOOPBACK)
 
 
 def joining() -> str:
     """Describes which processes have connected, from the TCP connections of this host; empty if unknown."""
     mine, count = place()
-    _, _, port = (distributed.global_state.coordinator_address or "").rpartition(":")
+    _, _, port = _address().rpartition(":")
     if count == 1 or not port.isdecimal():
         return ""
     if mine == 0:
@@ -164,7 +181,7 @@ def joining() -> str:
         return f"{len(connected)} of {count} processes connected ({', '.join(sorted(connected)) or 'none'})"
     if tcp_table.reaches(int(port)):
         return "connected to process 0, which waits for others"
-    return f"process 0 does not answer at {distributed.global_state.coordinator_address}"
+    return f"process 0 does not answer at {_address()}"
 
 
 @contextlib.contextmanager
@@ -185,12 +202,14 @@ def _ending_after(seconds: int) -> Iterator[None]:
         os._exit(protocol.GO_ON if again else protocol.REFUSAL)
 
     thread = threading.Thread(target=look, name="joining", daemon=True)
+    _connecting.set()
     thread.start()
     try:
         yield
     finally:
         over.set()
         thread.join()
+        _connecting.clear()
 
 
 def once(name: str) -> str:

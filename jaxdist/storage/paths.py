@@ -19,6 +19,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Concatenate, ParamSpec, TypeVar, cast
 
+from jaxdist import compat
 from jaxdist.errors import NoRoom, Refused
 from jaxdist.storage import atomic, home, retries
 
@@ -92,9 +93,11 @@ def check_store(folder: Path) -> None:
     Raises:
       Refused: objects can not be deleted there, or the bucket is a zonal one of Google Cloud.
     """
-    # Private in gcsfs 2026.10, which has looked it up already; earlier ones can not write such buckets.
-    kind_of = getattr(is_remote(folder), "_sync_lookup_bucket_type", None)
-    if kind_of and "ZONAL" in str(kind_of(cast(Any, folder).path.split("/")[0])):
+    store = is_remote(folder)
+    # Only the extended file system of gcsfs can write to zonal buckets. It has looked the type up already.
+    extended = type(store).__module__ == "gcsfs.extended_gcsfs"
+    is_zonal = compat.is_zonal() if extended else None
+    if is_zonal and is_zonal(store, cast(Any, folder).path.split("/")[0]):
         raise Refused(
             f"{folder} is in a zonal bucket (Rapid), which writes no object atomically or exclusively, as "
             "locks and checkpoints need it; choose a regional bucket"

@@ -12,13 +12,13 @@ from typing import Any
 
 import psutil
 
+from jaxdist import compat
+
 # Means over shorter windows are too noisy.
 MEAN_SECONDS, MEAN_STEPS = 2.0, 5
 # The threads on which XLA computes for CPU devices. They sleep during collectives, and if XLA uses an
 # accelerator.
 XLA_THREADS = "tf_XLAEigen"
-# JAX runs host callbacks of a compiled program through this function.
-HOST_CALLBACK = "_wrapped_callback"
 
 
 @dataclass
@@ -104,7 +104,7 @@ def in_host_callback() -> bool:
 
 def _calls_host(frame: Any) -> bool:
     while frame is not None:
-        if frame.f_code.co_name == HOST_CALLBACK:
+        if frame.f_code.co_name == compat.HOST_CALLBACK:
             return True
         frame = frame.f_back
     return False

@@ -7,6 +7,7 @@ from typing import Any
 import jax
 import numpy as np
 
+from jaxdist import compat
 from jaxdist.algorithms.base import Params, State, bytes_sent
 from jaxdist.audit.stablehlo import Collective, collectives
 from jaxdist.execution.trainer import Trainer
@@ -46,7 +47,9 @@ def same_on_any_layout(runs: Mapping[int, np.ndarray], *, tolerance: float) -> H
 
 def one_compile(trainer: Trainer, *, steps: int) -> Held:
     """All steps use one compiled program."""
-    programs = trainer.compiled._cache_size()
+    if (cache_size := compat.jit_cache_size()) is None:
+        return Held(COMPILE, "not checked, because this version of JAX does not tell")
+    programs = cache_size(trainer.compiled)
     if programs != 1:
         raise LawBroken(
             COMPILE,

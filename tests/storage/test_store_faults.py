@@ -1,5 +1,6 @@
 """Stores that refuse or are down get one line with the cause, and a save costs few requests."""
 
+import dataclasses
 import errno
 import logging
 import types
@@ -74,9 +75,15 @@ def test_forbidden_is_not_tried_again(monkeypatch):
 
 
 def test_a_zonal_bucket_is_refused():
-    store = types.SimpleNamespace(
-        _sync_lookup_bucket_type={"rapid": "BucketType.ZONAL_HIERARCHICAL"}.get
-    )
+    from gcsfs import extended_gcsfs as gcs
+
+    # Not initialized, so it asks no server. The answers are those of the installed version.
+    store = object.__new__(gcs.ExtendedGcsFileSystem)
+    if hasattr(gcs, "BucketLayout"):
+        zonal = dataclasses.replace(gcs.BucketLayout.UNKNOWN, storage_class=gcs.StorageClass.RAPID)
+        store._sync_lookup_bucket_layout = {"rapid": zonal}.get
+    else:
+        store._sync_lookup_bucket_type = {"rapid": gcs.BucketType.ZONAL_HIERARCHICAL}.get
     with pytest.raises(jd.Refused, match="zonal bucket .* choose a regional"):
         paths.check_store(types.SimpleNamespace(fs=store, path="rapid/run"))
 

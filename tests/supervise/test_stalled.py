@@ -38,10 +38,9 @@ def config_with(folder, before, after):
     return str(file)
 
 
-@pytest.mark.short
 def test_slow_data_and_a_slow_process_are_named_and_ctrl_c_saves_and_leaves_nobody(tmp_path):
     # Batches are made ahead, so that the others wait less than that, above all on a busy host.
-    late = f"{13 * min(runs.crowd(), 3)} if step == 9 and {MINE} == 1 else slow"
+    late = f"{13 * runs.crowd()} if step == 9 and {MINE} == 1 else slow"
     config = config_with(tmp_path, "time.sleep(slow)", f"time.sleep({late})")
     folder, (keyboard, terminal) = tmp_path / "run", os.openpty()
     process = runs.launch(config, folder, "--slow", "0.3", terminal=terminal)

@@ -2,6 +2,7 @@
 
 from typing import Any
 
+from jaxdist import compat
 from jaxdist.data.adapters.reading import Reader
 from jaxdist.data.adapters.source_stream import Indexed, Read, SourceStream, sources
 from jaxdist.errors import Refused
@@ -89,26 +90,20 @@ def _by_index(dataset: Any) -> Read:
 
     if not _stacks_rows(dataset):
         return read
-    (examples,), rows = dataset.parents, dataset._batch_size
+    (examples,), (rows, stack) = dataset.parents, compat.grain_batching()(dataset)
 
     def indices(step: int) -> range:
         check(step)
         return range(step * rows, min((step + 1) * rows, len(examples)))
 
-    return Indexed(indices, lambda chosen: dataset._batch_fn([examples[i] for i in chosen]))
+    return Indexed(indices, lambda chosen: stack([examples[i] for i in chosen]))
 
 
 def _stacks_rows(dataset: Any) -> bool:
-    """Whether the last transformation is `.batch(rows)`, without a function that may look at the whole batch.
-
-    Grain has no public way to ask. Where another version keeps this elsewhere, whole batches are read.
-    """
+    """Whether the last transformation is `.batch(rows)`, with no function that may see the whole batch."""
     import grain
 
-    plain: Any = grain.MapDataset.source([0]).batch(1)
-    names = ("parents", "_batch_size", "_batch_fn")
-    return (
-        type(dataset) is type(plain)
-        and all(hasattr(dataset, name) for name in names)
-        and dataset._batch_fn is plain._batch_fn
-    )
+    plain = grain.MapDataset.source([0]).batch(1)
+    if type(dataset) is not type(plain) or (batching := compat.grain_batching()) is None:
+        return False
+    return batching(dataset)[1] is batching(plain)[1]

@@ -13,16 +13,16 @@ and another one compiled waits for ever in its first sum over both.
 """
 
 import contextlib
+import copy
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
 
 import jax
-from jax._src import compiler  # seen in 0.10.2 to 0.12.1
 from jax.experimental.compilation_cache import compilation_cache
 
+from jaxdist import compat
 from jaxdist.run.record import provenance
 from jaxdist.storage import atomic, paths, scratch
 
@@ -65,8 +65,7 @@ def cached_in(folder: Path) -> Iterator[Callable[[], None]]:
     if options[CACHE] or not getattr(jax.config, ENABLED) or paths.is_remote(folder):
         yield lambda: None
         return
-    apart = several and jax.process_index() > 0
-    apart = apart and hasattr(compiler, "distributed")  # else this process compiles at each start
+    apart = several and jax.process_index() > 0 and compat.compiler() is not None
     mine = folder / FOLDER / (f"process_{jax.process_index()}" if apart else "")
     with scratch.folder() as cache, _written() if apart else contextlib.nullcontext():
         _fetch(mine, cache)
@@ -85,10 +84,11 @@ def cached_in(folder: Path) -> Iterator[Callable[[], None]]:
 @contextlib.contextmanager
 def _written() -> Iterator[None]:
     """Inside, JAX writes the programs of this process too; it has no option for that."""
-    module: Any = compiler
+    module = compat.compiler()
     before = module.distributed
-    state = SimpleNamespace(process_id=0, client=before.global_state.client)
-    module.distributed = SimpleNamespace(global_state=state)
+    state = copy.copy(before.global_state)
+    state.process_id = 0
+    module.distributed = SimpleNamespace(**{**vars(before), "global_state": state})
     try:
         yield
     finally:

@@ -1,0 +1,151 @@
+"""The private names of other libraries that jaxdist uses, each with a fallback.
+
+A library may rename or remove a private name in any release. So each one is imported only when it is needed.
+If it is missing, its function here warns once and returns None, and the caller does without it. They are all
+present in JAX 0.10.2 to 0.12.1, Orbax 0.12.8 to 0.12.13, Grain 0.2.18 to 0.2.19 and gcsfs 2026.10 to
+2026.12.
+"""
+
+import functools
+import inspect
+import warnings
+from collections.abc import Callable
+from typing import Any
+
+# These two are only compared with other names. If JAX changes them, a diagnosis is less precise.
+HOST_CALLBACK = "_wrapped_callback"  # the function through which JAX runs host callbacks
+BACKEND_LOGGER = "jax._src.xla_bridge"
+
+
+def _optional(name: str, *, consequence: str) -> Callable[[Callable[[], Any]], Callable[[], Any]]:
+    """Decorates a function that finds a private name: it runs once, and gives None if the name is gone."""
+
+    def decorate(find: Callable[[], Any]) -> Callable[[], Any]:
+        @functools.cache
+        @functools.wraps(find)
+        def found() -> Any:
+            try:
+                return find()
+            except (ImportError, AttributeError, TypeError) as error:
+                warnings.warn(
+                    f"jaxdist cannot use the private name {name} of the installed version ({error}). "
+                    f"{consequence} Upgrade jaxdist, or install the versions in its constraints.txt.",
+                    RuntimeWarning,
+                    stacklevel=2,
+                )
+                return None
+
+        return found
+
+    return decorate
+
+
+def _require(value: Any, *attributes: str) -> Any:
+    """Returns the value, or raises AttributeError if it lacks one of these attributes."""
+    for attribute in attributes:
+        getattr(value, attribute)
+    return value
+
+
+@_optional(
+    "jax._src.distributed.global_state",
+    consequence="Several processes reach their coordinator through Orbax instead.",
+)
+def distributed_state() -> Any:
+    """JAX's record of `jax.distributed.initialize`: the coordinator's client and the process numbers."""
+    from jax._src import distributed
+
+    fields = "client", "process_id", "num_processes", "coordinator_address"
+    return _require(distributed.global_state, *fields)
+
+
+@_optional(
+    "orbax.checkpoint.multihost.get_jax_distributed_client",
+    consequence="Only a single process can train.",
+)
+def orbax_client_getter() -> Any:
+    """The function by which Orbax finds the coordinator's client, which it needs for its own barriers."""
+    import orbax.checkpoint as ocp
+
+    return ocp.multihost.get_jax_distributed_client
+
+
+@_optional(
+    "jax._src.compiler.distributed",
+    consequence="CPU processes other than the first compile again after a restart.",
+)
+def compiler() -> Any:
+    """The module of JAX that decides which process writes to the compilation cache."""
+    from jax._src import compiler
+
+    module: Any = compiler
+    _require(module.distributed.global_state, "process_id")
+    return module
+
+
+@_optional(
+    "jax.interpreters.partial_eval.dce_jaxpr",
+    consequence="Dead code is not removed inside of calls and loops, which can take more time and memory.",
+)
+def dce_jaxpr() -> Any:
+    """JAX's dead code elimination: `(jaxpr, used_outputs)` -> the smaller jaxpr and its used inputs."""
+    from jax.interpreters.partial_eval import dce_jaxpr
+
+    inspect.signature(dce_jaxpr).bind("jaxpr", "used_outputs")
+    return dce_jaxpr
+
+
+@_optional(
+    "orbax.checkpoint._src.arrays.subchunking.choose_chunk_shape",
+    consequence="Large arrays whose number of rows has no small divisor are saved slowly.",
+)
+def subchunking() -> Any:
+    """The module of Orbax whose `choose_chunk_shape` cuts an array into chunks."""
+    from orbax.checkpoint._src.arrays import subchunking
+
+    arguments = [*inspect.signature(subchunking.choose_chunk_shape).parameters]
+    if arguments[:4] != ["global_shape", "write_shape", "dtype", "target_byte_size"]:
+        raise TypeError(f"its arguments are {', '.join(arguments)}")
+    return subchunking
+
+
+@_optional(
+    "_batch_size or _batch_fn of grain.MapDataset.batch",
+    consequence="Each process reads whole batches, and not only the examples of its own workers.",
+)
+def grain_batching() -> Any:
+    """A function from a batched Grain `MapDataset` to its batch size and its batch function."""
+    import grain
+
+    def batching(dataset: Any) -> tuple[int, Any]:
+        return dataset._batch_size, dataset._batch_fn
+
+    batching(grain.MapDataset.source([0]).batch(1))
+    return batching
+
+
+@_optional(
+    "_sync_lookup_bucket_layout of gcsfs",
+    consequence="Zonal buckets, in which checkpoints are not safe, are not recognized.",
+)
+def is_zonal() -> Any:
+    """A function from gcsfs's extended file system and the name of a bucket to whether that is zonal."""
+    from gcsfs.extended_gcsfs import ExtendedGcsFileSystem
+
+    extended: Any = ExtendedGcsFileSystem
+    if hasattr(extended, "_sync_lookup_bucket_type"):  # gcsfs 2026.10
+        return lambda store, bucket: "ZONAL" in str(store._sync_lookup_bucket_type(bucket))
+    _require(extended, "_sync_lookup_bucket_layout")
+    return lambda store, bucket: store._sync_lookup_bucket_layout(bucket).is_zonal
+
+
+@_optional(
+    "_cache_size of a function under jax.jit",
+    consequence="jd.testing.check cannot count how often a step is compiled.",
+)
+def jit_cache_size() -> Any:
+    """A function from a function under `jax.jit` to the number of programs that were compiled for it."""
+    import jax
+
+    _require(jax.jit(abs), "_cache_size")
+    return lambda jitted: jitted._cache_size()
