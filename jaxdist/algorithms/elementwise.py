@@ -6,6 +6,7 @@ from, and which expression computes them, regardless of shapes. It finds rules t
 rules that depend on shapes, because their program for a shard is a different one.
 """
 
+import functools
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
@@ -24,18 +25,18 @@ Term = int
 # Returns the number of an expression; equal expressions have equal numbers.
 Named = Callable[..., Term]
 
+# The usual elementwise primitives. `is_elementwise` examines all others, which takes a few milliseconds.
 OPERATIONS = """
-    abs add add_any and cbrt ceil clamp convert_element_type copy copy_p div eq exp exp2 expm1 floor
-    ge gt integer_pow is_finite le log log1p logistic lt max min mul ne neg nextafter not or pow rem
-    round rsqrt select_n sign sqrt square sub tanh xor acos acosh asin asinh atan atan2 atanh cos
-    cosh sin sinh tan complex conj digamma erf erf_inv erfc imag lgamma real reduce_precision
+    abs add add_any and clamp convert_element_type copy div eq exp ge gt integer_pow is_finite le log lt
+    max min mul ne neg not or pow rsqrt select_n sign sqrt square sub
 """
 ELEMENTWISE = frozenset(OPERATIONS.split())
 # Applied to an array of equal elements, these return equal elements. The first two keep the array as it is if
 # its shape does not change.
-MOVES = ("broadcast_in_dim", "reshape", "squeeze", "expand_dims", "transpose", "slice", "rev")
+MOVES = ("broadcast_in_dim", "reshape", "squeeze", "transpose", "slice", "rev")
 STILL = MOVES[:2]
-CALLS = ("jit", "closed_call", "core_call", "custom_jvp_call", "custom_vjp_call", "checkpoint")
+# JAX 0.12 has `eval_jaxpr` in place of `closed_call`.
+CALLS = ("jit", "closed_call", "eval_jaxpr", "custom_jvp_call", "custom_vjp_call", "remat2")
 CALLED = ("jaxpr", "call_jaxpr")
 # The exceptions that a rule raises when it gets a pytree of another structure than it was made for.
 UNFIT = (TypeError, ValueError, KeyError, AttributeError, IndexError)
@@ -267,7 +268,7 @@ def _made(
     params = [(k, str(v)) for k, v in sorted(eqn.params.items()) if k not in SHAPES]
     ones = _joined(given, named, name, *params, *[x.dtype for x in outs])
     still = name in STILL and not ones.uneven and eqn.params.get("dimensions") is None
-    if name in ELEMENTWISE or still:
+    if still or is_elementwise(eqn):
         # A result of another shape than its leaf was broadcast: its elements depend on other positions.
         if ones.leaf is not None and outs[0].shape != shapes[ones.leaf]:
             ones = ones._replace(mixed=ones.mixed or name)
@@ -282,6 +283,41 @@ def _made(
         ones._replace(term=named(ones.term, shapes_too, i), uneven=bool(x.shape))
         for i, x in enumerate(outs)
     ]
+
+
+def is_elementwise(eqn: Any) -> bool:
+    """Whether each element of an equation's result depends only on the same elements of its operands.
+
+    JAX adds primitives in most releases, so a list of them would soon reject valid optimizers. But `jax.vmap`
+    knows them all: a primitive is elementwise if mapping it over any axis leaves it as it is.
+
+    >>> functions = jax.lax.atanh, jax.lax.cumsum
+    >>> [is_elementwise(jax.make_jaxpr(f)(jnp.eye(2)).eqns[-1]) for f in functions]
+    [True, False]
+    """
+    if eqn.primitive.name in ELEMENTWISE:
+        return True
+    if len(eqn.outvars) != 1 or not eqn.invars or eqn.effects:
+        return False
+    dtypes = tuple(x.aval.dtype for x in eqn.invars)
+    return _commutes_with_vmap(eqn.primitive, tuple(eqn.params.items()), dtypes)
+
+
+@functools.lru_cache(maxsize=256)
+def _commutes_with_vmap(primitive: Any, params: tuple[Any, ...], dtypes: tuple[Any, ...]) -> bool:
+    shape, apply = (2, 2, 2), functools.partial(primitive.bind, **dict(params))
+    operands = [jax.ShapeDtypeStruct(shape, dtype) for dtype in dtypes]
+    for axis in range(len(shape)):
+        try:
+            (mapped,) = jax.make_jaxpr(jax.vmap(apply, axis, axis))(*operands).eqns
+        except (
+            Exception
+        ):  # it has become several equations, or its parameters do not fit this shape
+            return False
+        same = mapped.primitive is primitive and mapped.params == dict(params)
+        if not same or mapped.outvars[0].aval.shape != shape:
+            return False
+    return True
 
 
 def _branched(

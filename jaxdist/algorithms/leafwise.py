@@ -15,7 +15,7 @@ import optax
 from jax.extend.core import ClosedJaxpr, Literal, jaxpr_as_fun, jaxprs_in_params
 
 from jaxdist.algorithms import extra_arguments
-from jaxdist.algorithms.elementwise import ELEMENTWISE, MOVES, UNFIT
+from jaxdist.algorithms.elementwise import MOVES, UNFIT, is_elementwise
 from jaxdist.algorithms.jaxprs import pruned, with_equations
 from jaxdist.errors import Refused
 
@@ -23,10 +23,10 @@ PyTree = Any
 
 # If these keep an axis of their operand, they treat each position along it alone, and all alike.
 OPERATIONS = """
-    broadcast_in_dim reshape squeeze transpose slice split concatenate stop_gradient dot_general reduce_sum
+    broadcast_in_dim reshape squeeze transpose slice split concatenate dot_general reduce_sum
     reduce_max reduce_min reduce_and reduce_or eigh qr svd cholesky triangular_solve
 """
-BY_LAYER = ELEMENTWISE | frozenset(OPERATIONS.split())
+BY_LAYER = frozenset(OPERATIONS.split())
 
 
 class Cut(NamedTuple):
@@ -216,7 +216,9 @@ def _keeps(equation: Any, mark: int) -> bool:
         return equation.params.get("length", 1) % mark != 0
     if not given:
         return not made or (name == "broadcast_in_dim" and len(_marked(made[0], mark)) == 1)
-    if name not in BY_LAYER or any(len(_marked(x, mark)) != 1 for x in (*given, *equation.outvars)):
+    if name not in BY_LAYER and not is_elementwise(equation):
+        return False
+    if any(len(_marked(x, mark)) != 1 for x in (*given, *equation.outvars)):
         return False
     shapes = [(x.aval.shape, *_marked(x, mark)) for x in (*given, *made)]
     if name == "reshape":  # it may join the layers with later axes, and part them again

@@ -19,7 +19,7 @@ PyTree = Any
 WORDS = (2, 4)
 # These operations return parts of an array, or the array in another shape.
 MOVES = """
-    slice dynamic_slice gather squeeze reshape expand_dims broadcast_in_dim transpose copy copy_p
+    slice dynamic_slice gather squeeze reshape broadcast_in_dim transpose copy unstack
 """
 PARTS = frozenset(MOVES.split())
 

@@ -14,7 +14,7 @@ from jax import lax
 from jax.extend.core import Jaxpr, Literal
 
 # What is evaluated as if its equations stood in its place. The mesh has one device.
-CALLS = ("jit", "pjit", "shard_map")
+CALLS = ("jit", "shard_map")
 # By the name of a primitive: its options, and the function that takes its operands and these options.
 STEPS: dict[str, tuple[tuple[str, ...], Callable[..., jax.Array]]] = {
     "add": ((), jnp.add),

@@ -185,6 +185,7 @@ def _repeated(
 PROGRAMS = {
     "jit": ("jaxpr",),
     "closed_call": ("call_jaxpr",),
+    "eval_jaxpr": ("call_jaxpr",),  # the same in JAX 0.12
     "custom_jvp_call": ("call_jaxpr",),
     "custom_vjp_call": ("call_jaxpr",),
     # One that is left after the workers were mapped has only operands that all workers share.
