@@ -62,12 +62,6 @@ def over_workers(
     lanes = workers // mesh.shape[axis]
     # Where bits must not depend on the layout, a worker alone on its device runs as one of several would.
     by_vmap = lanes > 1 or reproducible
-    rules = xla_rewrites.rules(
-        lanes=lanes,
-        on_cpu=isinstance(mesh, Mesh) and mesh.devices.flat[0].platform == "cpu",
-        spread=mesh.size > mesh.shape[axis],
-        reproducible=reproducible,
-    )
 
     def with_index(index: jax.Array, *args: Any) -> Any:
         with scope.enter(
@@ -93,11 +87,19 @@ def over_workers(
         return lax.scan(lambda state, batch: block(index, state, batch), state, batches)
 
     blocks = many_blocks if scan else block
+    if xla_rewrites.enabled(reproducible=reproducible):
+        rules = xla_rewrites.rules(
+            lanes=lanes,
+            on_cpu=isinstance(mesh, Mesh) and mesh.devices.flat[0].platform == "cpu",
+            spread=mesh.size > mesh.shape[axis],
+            reproducible=reproducible,
+        )
+        blocks = xla_rewrites.rewritten(blocks, rules)
     inputs, outputs = tuple(_specs(axes, axis) for axes in in_axes), _specs(out_axes, axis)
     if scan:
         inputs, outputs = (inputs[0], _later(inputs[1])), (outputs[0], _later(outputs[1]))
     mapped = jax.shard_map(
-        xla_rewrites.rewritten(blocks, rules),
+        blocks,
         mesh=mesh,
         axis_names={axis},
         in_specs=(PartitionSpec(axis), *inputs),

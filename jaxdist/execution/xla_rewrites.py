@@ -15,9 +15,13 @@
   into `a * (1 / b)`, if it fuses both. What it fuses depends on the shapes, and so on how many workers
   share a device.
 - The gradients of a scan over layers are sent layer by layer; see `early_messages`.
+
+The rewrites depend on how JAX writes its programs. `JAXDIST_REWRITES=0` switches them all off, in case a new
+version of JAX breaks one.
 """
 
 import math
+import os
 from collections.abc import Callable, Mapping
 from functools import cache, partial
 from typing import Any
@@ -30,18 +34,40 @@ from jax.extend.core import ClosedJaxpr, Jaxpr, Primitive, jaxpr_as_fun, primiti
 
 from jaxdist import worker
 from jaxdist.algorithms.jaxprs import with_equations
+from jaxdist.errors import Refused
 from jaxdist.execution.early_messages import sent_early
 
 PyTree = Any
 # From the options and operands of an operation to the function that replaces it; None: it stays.
 Rule = Callable[..., Callable[..., Any] | None]
 
-# The operations whose inner programs are rewritten too. A kernel, or a `shard_map` of the user, stays as
-# written.
-CALLS = {
-    primitives.jit_p, primitives.closed_call_p, primitives.remat_p, primitives.custom_jvp_call_p,
-    primitives.custom_vjp_call_p, primitives.scan_p, primitives.while_p, primitives.cond_p,
-}  # fmt: skip
+SWITCH = "JAXDIST_REWRITES"
+
+
+def enabled(*, reproducible: bool) -> bool:
+    """Whether steps are rewritten, which they are unless `JAXDIST_REWRITES=0`.
+
+    Raises:
+      Refused: the variable is neither 0 nor 1, or it is 0 and results must be reproducible.
+    """
+    value = os.environ.get(SWITCH) or "1"
+    if value not in ("0", "1"):
+        raise Refused(f"{SWITCH}={value!r}: expected 0 or 1; set {SWITCH}=0 to switch rewrites off")
+    if value == "0" and reproducible:
+        raise Refused(
+            f"reproducible=True needs the rewrites that {SWITCH}=0 switches off, because they keep "
+            f"results equal on any number of devices; unset {SWITCH}, or set reproducible=False"
+        )
+    return value == "1"
+
+
+@cache
+def _entered() -> set[Primitive]:
+    """The primitives whose inner programs are rewritten too; kernels and a user's `shard_map` are not."""
+    return {
+        primitives.jit_p, primitives.closed_call_p, primitives.remat_p, primitives.custom_jvp_call_p,
+        primitives.custom_vjp_call_p, primitives.scan_p, primitives.while_p, primitives.cond_p,
+    }  # fmt: skip
 
 
 def rules(*, lanes: int, on_cpu: bool, spread: bool, reproducible: bool) -> dict[Primitive, Rule]:
@@ -104,7 +130,7 @@ def _inside(value: Any, call: Callable[..., Any], known: dict[int, Any]) -> Any:
 
 def _equation(equation: Any, call: Callable[..., Any], known: dict[int, Any]) -> Any:
     primitive, options = equation.primitive, equation.params
-    if primitive in CALLS:
+    if primitive in _entered():
         inside = {name: _inside(x, call, known) for name, x in options.items()}
         return equation.replace(params=inside)
     made = call(equation)

@@ -164,3 +164,31 @@ def test_a_quotient_is_no_product_with_a_reciprocal():
     exact = rewritten(quotients, on_cpu(reproducible=True))
     results = jax.jit(exact, compiler_options=OPTIMIZED)(a, b)
     jax.tree.map(np.testing.assert_array_equal, results, quotients(a, b))
+
+
+def test_the_switch_turns_all_rewrites_off_and_the_step_stays_right(monkeypatch):
+    x = np.random.default_rng(0).normal(size=(4, 2, 5, 3))
+    algorithm = jd.all_reduce(optax.sgd(0.1))
+
+    def loss_fn(w, x, key):
+        return jnp.mean((x @ w - 1) ** 2), {}
+
+    monkeypatch.setattr("jaxdist.execution.xla_rewrites.primitives", None)  # as if JAX had changed
+    monkeypatch.setenv("JAXDIST_REWRITES", "0")
+    trainer = jd.execute(algorithm, loss_fn, workers=4)
+    state, _ = trainer.step(trainer.init(jnp.zeros(3)), x.astype(np.float32))
+    np.testing.assert_allclose(trainer.readout(state), 0.2 * x.mean((0, 1, 2)), rtol=1e-5)
+    monkeypatch.setenv("JAXDIST_REWRITES", "1")
+    with pytest.raises(AttributeError, match="reduce_sum_p"):
+        jd.execute(algorithm, loss_fn, workers=4, seed=1).init(jnp.zeros(5))
+
+
+@pytest.mark.parametrize(
+    ("value", "reproducible", "message"),
+    [("0", True, "reproducible=True needs the rewrites"), ("off", False, "expected 0 or 1")],
+)
+def test_a_switch_that_cannot_work_is_rejected(monkeypatch, value, reproducible, message):
+    monkeypatch.setenv("JAXDIST_REWRITES", value)
+    algorithm, loss_fn = jd.all_reduce(optax.sgd(0.1)), lambda w, x, key: (w * x, {})
+    with pytest.raises(jd.Refused, match=message):
+        jd.execute(algorithm, loss_fn, workers=2, reproducible=reproducible).init(0.0)

@@ -15,8 +15,9 @@ VARIABLES: dict[str, dict[str, str]] = {
         "JAXDIST_START_SECONDS": "How long processes wait for each other at the start (default: "
         f"{START_SECONDS}).",
         "JAXDIST_OFFLINE": "`1` makes jaxdist assume that there is no network when it prepares a data set.",
-        "JAXDIST_REWRITES": "`0` switches off the rewrites that jaxdist applies to the jaxpr of a step to "
-        "make it faster. Try it if a step fails after an upgrade of JAX.",
+        "JAXDIST_REWRITES": "`0` switches off the rewrites that jaxdist applies to the jaxpr of a step. Try "
+        "it if a step fails after an upgrade of JAX, and set it in every process. Steps on CPUs can be "
+        "slower, sums in half precision are less exact, and `reproducible=True` is rejected.",
     },
     "Devices and threads": {
         "JAX_PLATFORMS": "The JAX backend: `cpu`, `cuda` or `tpu`. Unless it is set, `jaxdist launch` runs "
