@@ -1,7 +1,7 @@
 """Times programs in turn, so that whatever else the machine does affects all of them alike."""
 
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 import numpy as np
@@ -31,12 +31,35 @@ def seconds(programs: Mapping[str, Callable[[], Any]], rounds: int) -> dict[str,
     return {name: np.array(values) for name, values in measured.items()}
 
 
-def quartiles(values: np.ndarray) -> str:
-    """The median of the rounds, with the quartiles if one of them is more than a tenth away.
+def figure(value: float) -> str:
+    """A value with three significant digits, or without decimals if it has more.
 
-    >>> quartiles(np.array([0.5, 0.95, 1.0, 1.05, 7.0])), quartiles(np.array([0.5, 0.8, 1.0, 1.1, 7.0]))
-    ('1.00', '1.00 (0.80–1.10)')
+    >>> [figure(x) for x in (1386.7, 55.34, 2.0, 0.4512)]
+    ['1,387', '55.3', '2.00', '0.45']
     """
-    low, middle, high = np.percentile(values, (25, 50, 75))
+    return f"{value:,.{0 if value >= 100 else 1 if value >= 10 else 2}f}"
+
+
+def scaled(reference: float, ratios: np.ndarray) -> str:
+    """The figure of a program, from that of the reference and from their ratio in each round.
+
+    The ratio within a round does not depend on how busy the machine was. The quartiles are added if one of
+    them is more than a tenth away from the median.
+
+    >>> steady, noisy = np.array([0.5, 0.95, 1.0, 1.05, 7.0]), np.array([0.5, 0.8, 1.0, 1.1, 7.0])
+    >>> scaled(200, steady), scaled(200, noisy)
+    ('200', '200 (160–220)')
+    """
+    low, middle, high = reference * np.percentile(ratios, (25, 50, 75))
     wide = max(high - middle, middle - low) > middle / 10
-    return f"{middle:.2f}" + (f" ({low:.2f}–{high:.2f})" if wide else "")
+    return figure(middle) + (f" ({figure(low)}–{figure(high)})" if wide else "")
+
+
+def noise(ratios: Iterable[float]) -> str:
+    """A sentence about the ratios between two copies of the reference.
+
+    >>> noise([0.93, 1.1])
+    'Two copies of the same program differed by up to 10 %.'
+    """
+    most = max(abs(ratio - 1) for ratio in ratios)
+    return f"Two copies of the same program differed by up to {100 * most:.0f} %."

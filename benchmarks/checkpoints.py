@@ -16,14 +16,10 @@ import numpy as np
 import orbax.checkpoint as ocp
 
 import jaxdist as jd
-from benchmarks.alternating import quartiles
+from benchmarks.alternating import scaled
 from jaxdist.errors import Refused
 
 COLUMNS = 1024
-INTRODUCTION = """A table of random numbers goes to a local disk, and a new process restores it, with its
-files still in memory. In brackets: the most memory beside the table, as a share of it. *Orbax* is how fast
-jaxdist is beside `StandardCheckpointer`, which computes no checksums. The number of rows is a power of two or
-a prime, which can not be cut into equal parts."""
 
 
 def measure(*, gigabytes: tuple[float, ...] = (0.2, 2.0, 10.0), rounds: int = 3) -> str:
@@ -33,7 +29,10 @@ def measure(*, gigabytes: tuple[float, ...] = (0.2, 2.0, 10.0), rounds: int = 3)
       gigabytes: sizes of the table; twice as much has to be free on the disk
       rounds: how often each is timed
     """
-    lines = ["| table | rows | save | Orbax | restore | Orbax |", "|---" * 6 + "|"]
+    lines = [
+        "| table | rows | save | save, Orbax alone | restore | restore, Orbax alone |",
+        "|---" * 6 + "|",
+    ]
     for size in gigabytes:
         even = 2 ** round(np.log2(size * 1e9 / 4 / COLUMNS))
         for rows in (even, _prime_above(even)):
@@ -50,9 +49,11 @@ def measure(*, gigabytes: tuple[float, ...] = (0.2, 2.0, 10.0), rounds: int = 3)
                 seconds, share = np.median(ours, axis=0)
                 cells.append(f"{seconds:.1f} s ({share:.0%})")
                 theirs = np.array([each[place] for each in by.get("orbax", [])])
-                cells.append(quartiles(theirs[:, 0] / ours[:, 0]) if len(theirs) else "")
+                cells.append(
+                    f"{scaled(seconds, theirs[:, 0] / ours[:, 0])} s" if len(theirs) else ""
+                )
             lines.append(f"| {' | '.join(cells)} |")
-    return "\n\n".join([INTRODUCTION, "\n".join(lines)])
+    return "\n".join(lines)
 
 
 def _prime_above(number: int) -> int:

@@ -33,17 +33,7 @@ TARGETS = "v5e:4x4", "v5p:2x2x4", "h100:8"
 WORSE = 0.03
 
 
-INTRODUCTION = """Nothing is run: XLA compiles each step for chips that are not here (`pip install
-'.[aot]'`), once of jaxdist and once of plain JAX (`benchmarks/by_hand/on_chips.py`). The figures are those
-of one chip: *1.02 of 3.50 GB* is 1.02 times the memory that JAX by hand needs. *Overlapping* are the bytes
-that travel beside matrix products; XLA estimates cycles for TPUs only. **Bold** is more than 3 % worse.
-
-Both train `jd.models.GPT` by AdamW in bfloat16, on 8 texts of 1,024 tokens a chip. It has {layers} layers,
-as wide as those of 124M (`all_reduce`, `gossip`) or 1B parameters; more layers repeat the same loop, and 24
-of them gave the same ratios for H100s (`diloco`, `sharded_all_reduce`). `fsdp` is one worker on all chips,
-`diloco` two, in a step without an outer one; elsewhere each chip is a worker. `-bfloat16` also sums
-gradients in that dtype, by `jd.compress.cast(jnp.bfloat16, summed=True)`."""
-HEAD = "| job | chips | peak | sent | overlapping | cycles |\n|---|---|---|---|---|---|"
+HEAD = "| job | chips | peak memory | sent | sent during products | cycles |\n|---|---|---|---|---|---|"
 
 
 class Size(NamedTuple):
@@ -238,13 +228,16 @@ def excess(ours: Cost, theirs: Cost) -> dict[str, float]:
 
 
 def row(ours: Cost, theirs: Cost) -> list[str]:
-    """The cells of a line: ratios with what they refer to, in bold where jaxdist is worse."""
+    """The cells of a line: the figures of hand-written JAX and how jaxdist differs, in bold if worse."""
 
     def size(count: int) -> str:
         return f"{count / 1e9:.2f} GB"
 
     def ratio(mine: int, reference: int, shown: str) -> str:
-        return f"{mine / reference:.2f} of {shown}" if reference else size(mine) if mine else ""
+        if not reference:
+            return f"none (jaxdist: {size(mine)})" if mine else ""
+        percent = round(100 * (mine / reference - 1))
+        return f"{shown} ({percent:+,} %)" if percent else shown
 
     dtypes = [
         name
@@ -293,7 +286,7 @@ def measure(
             print(lines[-1], file=sys.stderr, flush=True)
     if len(failed) == len(lines):
         raise Refused(f"no step could be compiled: {failed[-1]}")
-    return "\n\n".join([INTRODUCTION.format(layers=layers), "\n".join([HEAD, *lines])])
+    return "\n".join([f"The models have {layers} layers.", "", HEAD, *lines])
 
 
 def compared(target: str, name: str, *, size: str = "", layers: int = 2) -> tuple[Cost, Cost]:

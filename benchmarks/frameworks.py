@@ -43,10 +43,10 @@ class Row(NamedTuple):
 
 ROWS = (
     Row("jaxdist, `trainer.step`", REFERENCE, "", "by_jaxdist", "step", (*ADAM, "gpt", "gossip")),
-    Row("the same again", AGAIN, "", "by_jaxdist", "step", (*ADAM, "gpt", "gossip")),
+    Row("the same, timed again", AGAIN, "", "by_jaxdist", "step", (*ADAM, "gpt", "gossip")),
     Row("jaxdist, `trainer.steps`", REFERENCE, "", "by_jaxdist", "steps", TOGETHER),
-    Row("the same again", AGAIN, "", "by_jaxdist", "steps", ("fedavg",)),
-    Row("JAX by hand, one device", "jax", "", "by_jax", "step", (*ADAM, "gpt")),
+    Row("the same, timed again", AGAIN, "", "by_jaxdist", "steps", ("fedavg",)),
+    Row("hand-written JAX, one device", "jax", "", "by_jax", "step", (*ADAM, "gpt")),
     Row("PyTorch, one process, fused Adam", "ddp", "torch", "by_ddp", "alone", (*ADAM, "gpt")),
     Row("PyTorch DDP", "ddp", "torch", "by_ddp", "plain", (*ADAM, "gpt")),
     Row("PyTorch DDP, fused Adam", "ddp", "torch", "by_ddp", "fused", (*ADAM, "gpt")),
@@ -73,21 +73,6 @@ QUIET = {
     "TF_CPP_MIN_LOG_LEVEL": "2",
     "FLWR_TELEMETRY_ENABLED": "0",
     "RAY_USAGE_STATS_ENABLED": "0",
-}
-INTRODUCTION = """The same steps in float32, from the same parameters and batches, each framework as its
-documentation recommends. The first figure of a column has the steps a second, the others are speeds beside
-it: above 1 is faster. jaxdist has all workers on one CPU device, where nothing is sent, as PyTorch in one
-process; DDP, Decent-DP and Flower send between processes. Keras refuses `steps_per_execution` under a
-MirroredStrategy.
-
-`mlp-32` is an MLP (784-64-10) with 32 examples a step; `convnet` has 3x3 convolutions of 16 and 32
-channels for 64 images of 28x28, `gpt` 4 layers of width 256 for 8 texts of 128 tokens. Two workers use
-Adam. `fedavg` is SGD on 64 clients, whose MLPs are averaged after each 10 steps, `gossip` on 4 workers,
-each of which averages with another one at every step."""
-NOTES = {
-    "gpt": """Half of the GPT's time are matrix products (`python -m benchmarks.gpt_profile`), for which
-XLA needs twice as long as PyTorch (4.0 and 1.9 ms for 1024x256 by 256x1024); 15 % are sums of later
-gradients, which XLA repeats for each weight.""",
 }
 # Losses that differ by less are the same but for rounding.
 ROUNDING = 1e-3
@@ -191,15 +176,14 @@ def timed(
         return Timed(alternating.seconds(turns, rounds), losses, busy)
 
 
-def rate(workload: str, seconds: np.ndarray) -> str:
+def rate(workload: str, seconds: np.ndarray) -> float:
     """The median steps per second.
 
     >>> rate("mlp-4096", np.array([0.5]))
-    '40.0'
+    40.0
     """
     work = WORKLOADS[workload]
-    steps = work.steps * work.repeats / np.median(seconds)
-    return f"{steps:,.{0 if steps > 100 else 1}f}"
+    return work.steps * work.repeats / float(np.median(seconds))
 
 
 def table(times: Mapping[str, Timed]) -> str:
@@ -207,10 +191,10 @@ def table(times: Mapping[str, Timed]) -> str:
 
     >>> seconds = {"jaxdist, `trainer.step`": np.array([0.5]), "PyTorch DDP": np.array([1.0])}
     >>> print(table({"mlp-4096": Timed(seconds, {"FedJAX": "not measured: no wheel"}, 0.0)}))
-    | program | mlp-4096 |
+    | steps per second | mlp-4096 |
     | --- | --- |
-    | jaxdist, `trainer.step` | 40.0/s |
-    | PyTorch DDP | 0.50 |
+    | jaxdist, `trainer.step` | 40.0 |
+    | PyTorch DDP | 20.0 |
     | FedJAX | not measured: no wheel |
     """
     cells: dict[str, dict[str, str]] = {row.title: {} for row in ROWS}
@@ -218,11 +202,12 @@ def table(times: Mapping[str, Timed]) -> str:
         for title, text in measured.losses.items():
             cells[title][workload] = str(text)
         first, *others = measured.seconds
-        cells[first][workload] = f"{rate(workload, measured.seconds[first])}/s"
+        speed = rate(workload, measured.seconds[first])
+        cells[first][workload] = alternating.figure(speed)
         for title in others:
             ratio = measured.seconds[first] / measured.seconds[title]
-            cells[title][workload] = alternating.quartiles(ratio)
-    lines = [["program", *times], ["---"] * (1 + len(times))]
+            cells[title][workload] = alternating.scaled(speed, ratio)
+    lines = [["steps per second", *times], ["---"] * (1 + len(times))]
     lines += [[title, *(of.get(x, "") for x in times)] for title, of in cells.items() if of]
     return "\n".join(f"| {' | '.join(line)} |" for line in lines)
 
@@ -269,9 +254,8 @@ def measure(
     if not times:
         raise Refused(f"--frameworks {' '.join(frameworks)}: none does {', '.join(workloads)}")
     busy = max(measured.busy for measured in times.values())
-    about = f"Losses after a round are equal to {ROUNDING:.1%}"
+    about = f"Losses after a round agree within {ROUNDING:.1%}"
     about += f", except for: {different}. " if (different := unlike(times)) else ". "
     about += f"A program that waited used {busy:.0%} of a core. " if busy > BUSY else ""
     about += f"Versions: {', '.join(packages) or 'none installed'}."
-    notes = [text for workload, text in NOTES.items() if workload in times]
-    return "\n\n".join([INTRODUCTION, table(times), about, *notes])
+    return "\n\n".join([table(times), about])

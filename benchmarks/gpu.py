@@ -82,7 +82,7 @@ def row(name: str, model: GPT, params: Any, *, batch: int, rounds: int) -> str:
     peak = peak_of(device.device_kind)
     cells = [f"{tokens[..., 1:].size / of:,.0f}" for of in seconds.values()]
     cells += [f"{flops / of / peak:.1%}" if peak else "unknown" for of in seconds.values()]
-    cells += [alternating.quartiles(measured["hand"] / measured[of]) for of in ("ours", "again")]
+    cells += [f"{tokens[..., 1:].size / np.median(measured['again']):,.0f}"]
     return f"| `{name}` | {' | '.join(cells)} |"
 
 
@@ -133,10 +133,8 @@ def measure(
     if methods:
         model = GPT(vocabulary, context, layers, heads, width, dtype=jnp.bfloat16)
         params = jax.jit(model.init)(jax.random.key(0), np.zeros((1, context), np.int32))["params"]
-        lines = [
-            "| method | tokens/s: by hand | jaxdist | MFU: by hand | jaxdist | ratio | again |"
-        ]
-        lines.append("|---" * 7 + "|")
+        head = "| algorithm | tokens/s: hand-written | jaxdist | MFU: hand-written | jaxdist | "
+        lines = [f"{head}tokens/s: hand-written, timed again |", "|---" * 6 + "|"]
         for name in methods:
             lines.append(row(name, model, params, batch=batch, rounds=rounds))
             print(lines[-1], file=sys.stderr, flush=True)  # in case the next row does not end

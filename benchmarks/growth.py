@@ -391,12 +391,7 @@ def section(growths: Sequence[Growth], *, picture: bool) -> str:
     head = "| what grows | up to | cost there (slope) |"
     rows = (row(what, lines) for what, lines in panels(growths).items())
     table = "\n".join([head, "|---" * 3 + "|", *rows])
-    return f"""{shown}The slope is the exponent of the cost over the upper half of the sizes: 1 is
-proportional, as the dotted lines. Simulated devices share the cores of the machine, so their work adds up.
-The first step takes longer than by hand because jaxdist traces an algorithm once more, to check what it
-shares, and because examples keep an axis of workers.
-
-{table}"""
+    return f"{shown}{table}"
 
 
 if __name__ == "__main__":

@@ -139,7 +139,8 @@ def row(batch: int, devices: int, rounds: int) -> tuple[str, list[float]]:
     cells, copies = [], []
     for measured in kinds:
         hand, again, ours = (np.concatenate(measured[name]) for name in PROGRAMS)
-        cells += [f"{STEPS / np.median(hand):,.0f}", alternating.quartiles(hand / ours)]
+        speed = STEPS / float(np.median(hand))
+        cells += [alternating.figure(speed), alternating.scaled(speed, hand / ours)]
         copies.append(float(np.median(hand / again)))
     return f"| {devices} | {batch} | {' | '.join(cells)} |", copies
 
@@ -163,15 +164,11 @@ def measure(
 
 def table(batches: tuple[int, ...], devices: tuple[int, ...], rounds: int) -> str:
     """The table with what it shows, for any kind of device."""
-    each = "by hand, steps/s | jaxdist"
-    head = f"| devices | batch | scan: {each} | call a step: {each} |"
+    head = "| devices | batch | scan: hand-written | scan: jaxdist | "
+    head += "one call per step: hand-written | one call per step: jaxdist |"
     lines, copies = zip(
         *(row(batch, count, rounds) for count in devices for batch in batches), strict=True
     )
     again = [speed for of_row in copies for speed in of_row]
     rows = "\n".join([head, "|---" * 6 + "|", *lines])
-    halves = ", or half of it on each of two simulated ones, with a `psum` of the gradients"
-    return f"""Two workers train an MLP (784-64-10) by `jd.all_reduce(optax.adam(1e-3))`. By hand the whole
-batch is on one device{halves if max(devices) > 1 else ""}. *Again* is {min(again):.2f} to {max(again):.2f}.
-
-{rows}"""
+    return f"Steps per second of the MLP:\n\n{rows}\n\n{alternating.noise(again)}"

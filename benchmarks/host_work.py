@@ -26,9 +26,6 @@ METHODS: Mapping[str, Callable[[int], jd.Algorithm]] = {
 }
 PIXELS, BATCH, IMAGES = 784, 64, 2048  # of an image; images a worker and step; images a worker
 NOTES = "JAXDIST_HOST_WORK"
-INTRODUCTION = """What each process needs for a step, with one worker, 64 images a step and an MLP of
-51,000 parameters. All images are in one file, which grows with the number of workers. The kernel's time
-is mostly for messages."""
 
 
 class Used(NamedTuple):
@@ -122,8 +119,8 @@ def measure(
       methods: all_reduce, gossip
       steps: of each run; the first quarter is not counted
     """
-    head = "processes", "processor ms", "kernel ms", "peak MB", "bytes read"
-    parts = [INTRODUCTION]
+    head = "processes", "CPU ms per step", "kernel ms per step", "peak MB", "bytes read per step"
+    parts = []
     for method in methods:
         rows = [[str(count), *row(method, count, steps)] for count in processes]
         lines = [head, ["---", *["---:"] * (len(head) - 1)], *rows]

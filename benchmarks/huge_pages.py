@@ -48,10 +48,7 @@ def measure(
                 program_process.answer(program)
                 turns[pages] = partial(program_process.turn, program)
             seconds = alternating.seconds(turns, rounds)
-        ratio = alternating.quartiles(seconds["0"] / seconds["1"])
-        rows.append(f"| {config} | {STEPS / np.median(seconds['0']):.1f}/s | {ratio} |")
-    table = "\n".join(["| config | pages of 4 kB | huge pages |", "|---" * 3 + "|", *rows])
-    return f"""Where Linux leaves huge pages to programs (`madvise`), `jaxdist train` sets
-`{VARIABLE}={TUNABLE}=1`. Set it for your own loop.
-
-{table}"""
+        speed = STEPS / float(np.median(seconds["0"]))
+        huge = alternating.scaled(speed, seconds["0"] / seconds["1"])
+        rows.append(f"| {config} | {alternating.figure(speed)} | {huge} |")
+    return "\n".join(["| steps per second | pages of 4 kB | huge pages |", "|---" * 3 + "|", *rows])

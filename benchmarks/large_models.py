@@ -9,24 +9,9 @@ Tokens a second are those that `jaxdist plan` predicts, averaged over steps. It 
 40 % of the chip's peak rate, and leaves out what the chips of one worker send to each other. MFU follows from
 them: the FLOPs of the model, without those that rematerialization repeats, over the peak rate.
 
-It prints two tables, for GPTs and for a DLRM:
+It prints two tables, for GPTs and for a DLRM, which are in docs/studies.md:
 
     python benchmarks/large_models.py
-
-On 20 December 2026, sent in a step / if workers synchronise:
-
-    GPT  method      slice       layout   tokens     sent, GB       hidden  peak, GB  TFLOPs  tokens/s   MFU
-    1B   diloco      v5p:4x4x4   8x8x1    524,288    10.58 / 11.73  89%     7.92      84.2    1,142,594  33%
-    1B   gossip      v5e:16x16   16x16x1  1,048,576  10.71          0%      3.28      42.1    1,870,040  31%
-    1B   all_reduce  v5e:16x16   16x8x2   524,288    8.63           13%     3.75      22.3    1,830,749  31%
-    7B   diloco      v5p:4x4x4*2 2x16x4   131,072    22.00 + 1.23   43%     9.94      55.6    427,795    30%
-
-    DLRM method      slice       layout   examples   sent, GB       hidden  peak, GB  GFLOPs
-    105  all_reduce  v5p:4x4x4   1x16x4   65,536     0.036          0%      4.95      15.1
-    105  all_reduce  v5p:4x4x4   2x32x1   65,536     3.31           0%      13.10     15.1
-    105  diloco      v5p:4x4x4   2x32x1   65,536     0.032 / 3.31   0%      16.40     15.1
-
-The layout is workers x fsdp x model, and 1.23 GB of the 7B travel between slices.
 """
 
 import os

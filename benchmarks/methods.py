@@ -21,12 +21,7 @@ PyTree = Any
 STEPS = 12  # a multiple of every period
 # The largest difference that float32 rounding explains, relative to how far the parameters have moved.
 ROUNDING = 2e-3
-HEAD = "| other methods | ns by hand | jaxdist |"
-# A method that takes as long as by hand but for this is named in a sentence, not in the table.
-NEAR = 0.1
-
-ALIKE = """*Alike* is the time beside plain JAX that also does what only jaxdist has to: it keeps the
-rounding errors of sums that must cancel over all workers, and `one_bit_adam` packs signs into bytes."""
+HEAD = "| nanoseconds | hand-written JAX | jaxdist | hand-written with the same safeguards |"
 
 
 class Cost(NamedTuple):
@@ -35,15 +30,15 @@ class Cost(NamedTuple):
     Attributes:
       name: of the catalogue.
       by_hand: nanoseconds a step for each parameter of each worker.
-      ratio: the time of jaxdist beside it.
-      text: the ratio with its quartiles, and the one to a program that is more alike.
-      again: the time of a second copy of the hand-written program, beside it.
+      ours: the same figure for jaxdist, as text.
+      alike: that for plain JAX that has the safeguards of jaxdist; empty if there is no such program.
+      again: the time of a second copy of the hand-written program, relative to the first.
     """
 
     name: str
     by_hand: float
-    ratio: float
-    text: str
+    ours: str
+    alike: str
     again: float
 
 
@@ -129,12 +124,13 @@ def cost(name: str, width: int, rounds: int) -> Cost:
     )
     measured = alternating.seconds(by_turns, rounds)
     numbers = STEPS * WORKERS * sum(x.size for x in jax.tree.leaves(start))
-    text = alternating.quartiles(measured["ours"] / measured["hand"])
-    if "alike" in measured:
-        text += f"; alike {alternating.quartiles(measured['ours'] / measured['alike'])}"
-    again, ratio = (np.median(measured[of] / measured["hand"]) for of in ("again", "ours"))
-    by_hand_seconds = np.median(measured["hand"]) / numbers
-    return Cost(name, float(by_hand_seconds * 1e9), float(ratio), text, float(again))
+    hand = measured["hand"]
+    nanoseconds = 1e9 * float(np.median(hand)) / numbers
+    ours, alike = (
+        alternating.scaled(nanoseconds, measured[of] / hand) if of in measured else ""
+        for of in ("ours", "alike")
+    )
+    return Cost(name, nanoseconds, ours, alike, float(np.median(measured["again"] / hand)))
 
 
 def measure(*, methods: tuple[str, ...] = (), width: int = 512, rounds: int = 7) -> str:
@@ -156,22 +152,12 @@ def measure(*, methods: tuple[str, ...] = (), width: int = 512, rounds: int = 7)
 
 def report(costs: Sequence[Cost], size: int) -> str:
     """The text of the section, for models of `size` parameters."""
-    near = [f"`{x.name}` {x.by_hand:.2f}" for x in costs if abs(x.ratio - 1) <= NEAR]
     rows = (
-        f"| `{x.name}` | {x.by_hand:.2f} | {x.text} |" for x in costs if abs(x.ratio - 1) > NEAR
+        f"| `{x.name}` | {alternating.figure(x.by_hand)} | {x.ours} | {x.alike} |" for x in costs
     )
-    again = [cost.again for cost in costs]
-    table = "\n".join([HEAD, "|---" * 3 + "|", *rows])
     left_out = "; ".join(f"`{name}`: {reason}" for name, reason in by_hand.NOT_MEASURED.items())
-    return f"""{WORKERS} workers on one device, {size:,} parameters, and a linear regression on one example
-as loss, which hides little. By hand is the same arithmetic in plain JAX on stacked arrays
-(`benchmarks/by_hand`), in nanoseconds a step for each parameter of each worker; both programs have to agree
-to float32 rounding. *Again* is {min(again):.2f} to {max(again):.2f}.
-
-Within {NEAR:.0%} of the time by hand, which follows the name: {", ".join(near) or "none"}.
-
-{table}
-
-{ALIKE}
-
-Not measured: {left_out}."""
+    about = f"There are {WORKERS} workers with {size:,} parameters each."
+    noise = alternating.noise(cost.again for cost in costs)
+    return "\n".join(
+        [HEAD, "|---" * 4 + "|", *rows, "", f"{about} {noise} Not measured: {left_out}."]
+    )

@@ -1,4 +1,8 @@
-"""docs/benchmarks.md: a section for each benchmark, with its date, machine and command."""
+"""Writes the results of a benchmark into docs/benchmarks.md, with their command, date and machine.
+
+The conclusions and methods on that page are written by people. Only what stands between the two comments of a
+benchmark is replaced.
+"""
 
 import datetime
 import os
@@ -6,45 +10,36 @@ from pathlib import Path
 
 import jax
 
+from jaxdist.errors import Refused
+
 PAGE = Path(__file__).resolve().parents[1] / "docs" / "benchmarks.md"
-
-INTRODUCTION = """# Speed
-
-A section is measured by its command, the page by `python -m benchmarks`. Programs take turns: a ratio is
-the median of the rounds, with its quartiles where they are more than a tenth away. *Again* is a second copy
-of the reference: how far it is from 1 is what the measurement can not resolve.
-"""
-NOT_MEASURED = "Not measured yet.\n"
+BEGIN, END = "<!-- measured: {} -->\n", "<!-- end of measured -->"
 
 
-def titled(title: str, body: str, *, command: str) -> str:
-    """A section: its heading, when and where it was measured, and its text."""
+def signed(results: str, *, command: str) -> str:
+    """The results, followed by how, when and where they were measured."""
     day = f"{datetime.datetime.now(datetime.UTC):%d %B %Y}".lstrip("0")
     device = jax.devices()[0]
     kind = "" if device.platform == "cpu" else f"{device.device_kind}, "
     machine = f"{kind}{os.cpu_count()} CPU cores, JAX {jax.__version__}"
-    return f"## {title}\n\n`{command}`, {day}, {machine}.\n\n{body.strip()}\n"
+    return f"{results.strip()}\n\nMeasured with `{command}` on {day}; {machine}.\n"
 
 
-def replaced(page: str, section: str, titles: list[str]) -> str:
-    """The page with a section in place of the one with the same title.
+def replaced(page: str, name: str, results: str) -> str:
+    """The page with new results of a benchmark.
 
-    Args:
-      page: the page, possibly empty.
-      section: begins with its heading, `## TITLE`.
-      titles: of all sections, in their order on the page. Sections with other titles are removed.
-
-    >>> page = replaced("", "## B\\n\\nfast\\n", ["A", "B"])
-    >>> page.count("Not measured"), replaced(page, "## A\\n\\nslow\\n", ["A", "B"]).split("\\n\\n")[-3:]
-    (1, ['slow', '## B', 'fast\\n'])
+    Raises:
+      Refused: the page has no place for this benchmark.
     """
-    parts = [f"## {part}" for part in ("\n" + page).split("\n## ")[1:]]
-    of_title = {part.splitlines()[0].removeprefix("## "): part for part in (*parts, section)}
-    bodies = (of_title.get(title, f"## {title}\n\n{NOT_MEASURED}") for title in titles)
-    return "\n".join([INTRODUCTION, *(f"{body.rstrip()}\n" for body in bodies)])
+    before, begin, rest = page.partition(BEGIN.format(name))
+    _, end, after = rest.partition(END)
+    if not end:
+        raise Refused(
+            f"{PAGE.name} has no place for {name}; add {BEGIN.format(name)!r} and {END!r}"
+        )
+    return f"{before}{begin}{results}{end}{after}"
 
 
-def write(section: str, titles: list[str]) -> None:
-    """Writes a section into docs/benchmarks.md."""
-    before = PAGE.read_text("utf-8") if PAGE.exists() else ""
-    PAGE.write_text(replaced(before, section, titles), "utf-8")
+def write(name: str, results: str) -> None:
+    """Writes the results of a benchmark into docs/benchmarks.md."""
+    PAGE.write_text(replaced(PAGE.read_text("utf-8"), name, results), "utf-8")

@@ -37,7 +37,7 @@ TENSORFLOW = {
     "ResNet-50": (25.6e6, 8 * 64, (378, 751, 1388, 2744)),
     "ResNet-152": (60.4e6, 8 * 32, (146, 291, 565, 981)),
 }
-# Of docs/measurements.md, "Killed processes": seconds of a run without kills, and with eight. It saves 180
+# Of docs/studies.md, "Killed processes": seconds of a run without kills, and with eight. It saves 180
 # times, and the next step comes 3.85 s after a kill.
 KILLED = ((92, 130), (100, 146))
 
@@ -67,7 +67,7 @@ links between chips, and the workers that wait for each other.
 - The optimizer, lookups in tables, stragglers, input, failed links and the fixed overhead of an operation are
   left out, so do not trust predictions below about 1 ms.
 - Communication overlaps with computation only where the compiled program allows it
-  ([which methods](measurements.md#overlap-of-communication-and-computation-on-tpus)). The all-reduce of a
+  ([which methods](studies.md#overlap-of-communication-and-computation-on-tpus)). The all-reduce of a
   gradient is assumed never to overlap, so predictions for synchronous methods are rather too slow.
 - `sharded_all_reduce` is charged for a reduce-scatter; the all-reduce of v5e and v5p sends 1.5 times as much.
 - A gossip ring leaves each slice through a single chip, whose share of the data-center network is then the
@@ -175,7 +175,7 @@ def main() -> None:
     )
     print(
         "**Killed processes.** Predicted are {:.0f} and {:.0f} s for ".format(*killed())
-        + "[runs](measurements.md#killed-processes) that took {} and {} s.".format(
+        + "[runs](studies.md#killed-processes) that took {} and {} s.".format(
             *(wall for _, wall in KILLED)
         )
     )

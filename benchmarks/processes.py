@@ -13,16 +13,10 @@ ROWS = (
     Row("`trainer.step`", REFERENCE, "", "by_jaxdist", "step host ranks", WORKLOADS),
     Row("again", AGAIN, "", "by_jaxdist", "step host ranks", WORKLOADS),
     Row("`trainer.steps`", REFERENCE, "", "by_jaxdist", "steps host ranks", WORKLOADS),
-    Row("JAX by hand, one flat gradient", "jax", "", "by_jax_ranks", "host", ADAM),
+    Row("hand-written JAX", "jax", "", "by_jax_ranks", "host", ADAM),
     Row("PyTorch", "ddp", "torch", "by_ddp", "fused", ADAM),
     Row("PyTorch", "decent_dp", "decent_dp", "by_decent_dp", "sgd", ("gossip",)),
 )
-INTRODUCTION = """Each worker has a process, and all send by gloo, over loopback unless a link is given.
-Ratios are speeds beside `trainer.step`: above 1 is faster. All programs compute on batches in
-memory-mapped files where they are. PyTorch is DDP with fused Adam, for gossip Decent-DP, where each process
-reports its own loss (`metrics="workers"`). It is faster for the GPT, whose matrix products XLA on CPUs
-computes more slowly. The workloads are those [below](#beside-other-frameworks), where the products are timed;
-`diloco` is Adam with an outer step after each 50."""
 HEADINGS = dict.fromkeys(row.title for row in ROWS if row.framework != AGAIN)
 
 
@@ -45,7 +39,7 @@ def measure(
     """
     known("--workloads", workloads, WORKLOADS)
     link = f", {megabits:g} Mbit/s, {milliseconds:g} ms" if megabits else ""
-    lines = [f"| workload | processes | {' | '.join(HEADINGS)} |"]
+    lines = [f"| steps per second | processes | {' | '.join(HEADINGS)} |"]
     lines += ["|---" * (2 + len(HEADINGS)) + "|"]
     again = []
     for count in processes:
@@ -57,18 +51,18 @@ def measure(
                 lines.append(f"| {workload} | {count}{link} | {cells(workload, times)} |")
                 again.append(np.median(times.seconds["`trainer.step`"] / times.seconds["again"]))
     versions = ", ".join(environments.PACKAGES["decent_dp"])
-    resolved = f"*Again* is {min(again):.2f} to {max(again):.2f}. Versions: {versions}."
-    return "\n\n".join([f"{INTRODUCTION} {resolved}", "\n".join(lines)])
+    return "\n".join([*lines, "", f"{alternating.noise(again)} Versions: {versions}."])
 
 
 def cells(workload: str, times: Timed) -> str:
     """The figures of a workload, one for each of `HEADINGS`."""
     first, *others = HEADINGS
     reference = times.seconds[first]
-    texts = [f"{rate(workload, reference)}/s"]
+    speed = rate(workload, reference)
+    texts = [alternating.figure(speed)]
     for title in others:
         if title in times.seconds:
-            texts.append(alternating.quartiles(reference / times.seconds[title]))
+            texts.append(alternating.scaled(speed, reference / times.seconds[title]))
         else:
             texts.append(str(times.losses.get(title, "")))
     return " | ".join(texts)

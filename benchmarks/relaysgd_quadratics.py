@@ -13,17 +13,7 @@ little less. Step sizes are a grid of factors 2^(1/2), refined around the best; 
 
     python benchmarks/relaysgd_quadratics.py
 
-Published steps, and those of three seeds on 24 November 2026:
-
-    zeta^2              0                 0.1                       10
-    relay               51: 50, 50, 53    51: 50, 50, 53            54: 67, 54, 56
-    d2                  18: 32, 15, 21    34: 44, 41, 79            54: 49, 62, 46
-    gradient_tracking   10: 18, 14, 17    301: 477, 438, 381        641: 852, 810, 768
-    gossip              13: 11, 9, 10     1469: 8372, 4564, 3598    19818: 85932, 52470, 43164
-
-RelaySGD needs about the same number for any zeta^2, the main claim of the paper, and the ranking is the same.
-Gossip with different data needs three times as many as published: the authors' instance leaves it a smaller
-residual error than 30 of our draws. Whether that is due to their generator or their draw is not known.
+docs/studies.md has the results.
 """
 
 import argparse

@@ -4,15 +4,7 @@
 
 MLPs with one hidden layer, 8 workers with 32 images each, the loop of `jaxdist train` without its records.
 Both ways see the same batches. The order alternates, the best of three is printed.
-
-Seen on 24 November 2026 on 2 CPU cores that other programs kept busy (so: the ratio, not the rates):
-
-    images    devices   host  resident
-     8 x  8      1       352       426
-     8 x  8      2       877      1159
-    28 x 28      2        77       100
-
-1.2 to 1.3 times as many steps. Not measured on GPU or TPU, where the link to the host is what it saves.
+docs/benchmarks.md has the results.
 """
 
 import argparse

@@ -70,7 +70,7 @@ INTRODUCTION = f"""# Results of the configs
 `python -m benchmarks.results` writes this page; `--fields NAME` writes one section. Metrics are means over
 the seeds, with the standard deviation. The simulated time is that of a cluster where each step computes for
 {1000 * COMPUTE_SECONDS:.0f} ms and the network is `{NETWORK}` of `jd.network.PRESETS`.
-The docstring of a config says what it does; all are listed in [docs/runs.md](../docs/runs.md#all-configs).
+The docstring of a config says what it does, and [the reference](../docs/reference/configs.md) lists them all.
 Curves are means over the seeds, and the bands reach from the lowest to the highest seed.
 Processors round differently, so a single run can end elsewhere on another machine: `digits_diloco` has
 reached 0.961 on one and 0.972 on another.
@@ -213,7 +213,7 @@ def cost_of_silence(results: Sequence[Result]) -> str:
     >>> def made(name, auc, size):
     ...     return Result(f"loans --method {name}", [[{"auc": auc, "bytes_sent": size}]], {"auc": "higher"})
     >>> print(cost_of_silence([made("all_reduce", 0.75, 8e6), made("diloco", 0.5, 2e6)]))
-    `all_reduce` learns as if all data lay in one place. 4 times fewer bytes cost `diloco` 0.2500.
+    `all_reduce` equals training on the pooled data. 4 times fewer bytes cost `diloco` 0.2500.
     """
     metric, end = next(iter(results[0].better.items()))
     every = {made.name.rpartition(" --method ")[2]: made for made in results}
@@ -230,7 +230,7 @@ def cost_of_silence(results: Sequence[Result]) -> str:
     texts = [
         f"{times} times fewer bytes cost {' and '.join(names)}." for times, names in costs.items()
     ]
-    return " ".join(["`all_reduce` learns as if all data lay in one place.", *texts])
+    return " ".join(["`all_reduce` equals training on the pooled data.", *texts])
 
 
 def picture(field: str, results: Sequence[Result]) -> str:

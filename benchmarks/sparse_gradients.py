@@ -5,7 +5,7 @@ column is that of the worker with the most rows. Bytes are those that a worker s
 steps compiled for four simulated devices, one for each worker. `top_k` keeps as many entries as the rows of
 the second column have.
 
-docs/measurements.md says what follows from it:
+docs/studies.md says what follows from it:
 
     python benchmarks/sparse_gradients.py
 """

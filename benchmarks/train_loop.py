@@ -71,13 +71,8 @@ def measure(
         experiment = dataclasses.replace(made, steps=steps, evaluate_every=every, save_every=every)
         alone = of_steps(experiment)
         rates = np.array([(of_run(experiment), alone()) for _ in range(rounds)])
-        bare = np.median(rates[:, 1])
-        rows.append(
-            f"| {name} | {bare:,.0f} | {alternating.quartiles(rates[:, 0] / rates[:, 1])} |"
-        )
-    table = "\n".join(["| config | `trainer.steps` | `jaxdist train` |", "|---" * 3 + "|", *rows])
-    return f"""Steps a second of `trainer.steps`, on batches that are on the device, and the speed of a run
-beside it, which records every step: {rounds} runs of {steps:,} steps, without compilation, evaluations and
-checkpoints.
-
-{table}"""
+        bare = float(np.median(rates[:, 1]))
+        run = alternating.scaled(bare, rates[:, 0] / rates[:, 1])
+        rows.append(f"| {name} | {alternating.figure(bare)} | {run} |")
+    head = "| steps per second | `trainer.steps` | `jaxdist train` |"
+    return "\n".join([head, "|---" * 3 + "|", *rows, "", f"Each run has {steps:,} steps."])

@@ -4,9 +4,6 @@
     jaxdist train configs/credit_all_reduce.py
 
 A logistic regression on the German credit data: 800 loans for training, 200 for testing.
-Measured on 18 December 2026, 2 CPU cores, one device, 12 s of training after the imports: test AUC
-0.764, KS statistic 0.431, calibration error 0.046 (10 bins), Brier score 0.171, 0.09 MB sent by each worker.
-credit_lbfgs finds the minimum of the same loss: AUC 0.763.
 """
 
 import optax

@@ -5,9 +5,6 @@
 
 The same as credit_all_reduce, but each lender sends its largest entries, and adds the others to its next
 gradient.
-Measured on 20 December 2026, 2 CPU cores shared with other jobs, one device, 16 s of training after the
-imports: test AUC 0.764, KS statistic 0.426, calibration error 0.046 (10 bins), Brier score 0.171, 14 kB sent
-by each worker in place of 90 kB.
 """
 
 import optax

@@ -5,8 +5,6 @@
 
 A logistic regression on the German credit data: 800 loans for training, 200 for testing. The lenders differ
 in size and in their fraction of bad loans, by a Dirichlet split.
-Measured on 18 December 2026, 2 CPU cores, one device, 18 s of training after the imports: test AUC
-0.761, KS statistic 0.433, calibration error 0.056 (10 bins), Brier score 0.171, 4.5 kB sent by each worker.
 """
 
 import optax

@@ -4,9 +4,8 @@
     jaxdist train configs/credit_lbfgs.py
 
 A logistic regression on the German credit data: 800 loans for training, 200 for testing.
-Measured on 18 December 2026, 2 CPU cores, one device, 25 s of training after the imports: test AUC
-0.763, KS statistic 0.433, calibration error 0.067 (10 bins), Brier score 0.172, 0.05 MB sent by each worker.
-scikit-learn's LogisticRegression(C=0.125) has the same AUC, 0.763, on this split.
+
+The loss is that of scikit-learn's LogisticRegression(C=0.125).
 """
 
 import jaxdist as jd

@@ -1,11 +1,10 @@
-"""Eight workers of unequal speed learn handwritten digits by local steps, and nobody waits.
+"""Eight workers of unequal speed learn handwritten digits by asynchronous local SGD, in simulated time.
 
     jaxdist train configs/digits_asynchronous.py
 
 A step takes the first worker 1 simulated second, and the last one 4. Each takes as many local steps as fit
-into 20 s, and a server takes an outer step for each delivery, with a momentum that moves once in eight.
-Measured on 25 December 2026, 2 CPU cores, one device: test accuracy 0.964 after 598 simulated seconds and 246
-deliveries, which are 6.9 outer steps old on average.
+into 20 s, and a server takes an outer step for each update, with a momentum that moves once in eight.
+The clock is simulated: on the devices all workers run in lockstep.
 """
 
 import numpy as np

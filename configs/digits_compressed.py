@@ -4,8 +4,6 @@
 
 The same as digits_diloco, which sends float32. Error feedback adds the rounding error of int4 to the next
 outer gradient. An MLP on scikit-learn's digits, split evenly at random; nothing is downloaded.
-Measured on 18 December 2026, 2 CPU cores, one device: test accuracy 0.972, 0.972 for the worst worker,
-0.094 MB sent by each worker. The same run without the compressor: 0.972 and 0.577 MB.
 """
 
 import optax

@@ -4,8 +4,8 @@
 
 An MLP on scikit-learn's digits; a client has about eleven images, mostly of one or two digits. Nothing is
 downloaded.
-Measured on 18 December 2026, 2 CPU cores, one device: test accuracy 0.964, 7.7 MB sent by each worker.
-Its learning rate was not tuned.
+
+The learning rate is not tuned.
 """
 
 import optax

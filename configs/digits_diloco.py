@@ -3,8 +3,6 @@
     jaxdist train configs/digits_diloco.py
 
 An MLP on scikit-learn's digits, split evenly at random; nothing is downloaded.
-Measured on 18 December 2026, 2 CPU cores, one device: test accuracy 0.972, 0.972 for the worst worker,
-0.58 MB sent by each worker.
 """
 
 import optax

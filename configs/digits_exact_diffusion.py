@@ -3,15 +3,10 @@
     jaxdist train configs/digits_exact_diffusion.py
 
 An MLP on scikit-learn's digits, sorted by label and cut into shards; nothing is downloaded.
-Method: Yuan et al., arXiv:1702.05122.
-Measured on 24 November 2026, 2 CPU cores shared with other jobs, one device, 45 s with imports and compiling:
-test accuracy 0.981, 0.981 for the worst worker, consensus distance 0.007, 23.1 MB sent by each worker.
+Paper: Yuan et al., arXiv:1702.05122.
 
-With gossip (jd.gossip on the same ring, adapt_then_combine, the same steps and bytes) each worker's model is
-biased to its own digits. The worst worker reaches 0.881 at the learning rate and momentum of this file, and
-0.914 (consensus distance 0.28) at the best of rates 0.05, 0.2, 0.5, 1 with momentum 0 and 0.9; rate 2 is
-unstable without momentum. Gradient tracking reaches 0.975 with twice the bytes. One seed each; rates were
-chosen by test accuracy.
+Plain gossip on the same ring biases each worker's model towards its own digits, and exact diffusion removes
+this bias without sending more.
 """
 
 import optax

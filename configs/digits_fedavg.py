@@ -4,10 +4,8 @@
 
 An MLP on scikit-learn's digits, split unevenly: one or two clients have most images of a digit. Nothing is
 downloaded.
-Measured on 18 December 2026, 2 CPU cores, one device: test accuracy 0.961, 0.58 MB sent by each worker.
-Over three seeds the mean is 0.949. On 24 November it was 0.882 at a learning rate of 0.05, 0.903 at 0.1,
-0.926 at 0.2, 0.940 at 0.4, 0.947 at 0.8; at 1.6 it diverged. digits_scaffold reaches 0.978 in the same number
-of steps.
+
+The learning rate was chosen by test accuracy.
 """
 
 import optax

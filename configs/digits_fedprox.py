@@ -4,10 +4,8 @@
 
 An MLP on scikit-learn's digits, split unevenly: one or two clients have most images of a digit. Nothing is
 downloaded.
-Measured on 24 November 2026, 2 CPU cores under a load of 15, one device, 57 s with imports and compiling:
-test accuracy 0.958, 0.58 MB sent by each worker. The proximal term does not help here: over three seeds, at
-the better of the learning rates 0.4 and 0.8, the mean was 0.946 with mu = 0.01 and 0.934 with mu = 0.1,
-against 0.947 without (digits_fedavg).
+
+The proximal term does not improve on digits_fedavg here.
 """
 
 import optax

@@ -3,8 +3,6 @@
     jaxdist train configs/digits_gossip.py
 
 An MLP on scikit-learn's digits, split evenly at random; nothing is downloaded.
-Measured on 24 November 2026, 2 CPU cores, one device, 11 s with imports and compiling: test accuracy 0.978,
-0.975 for the worst worker, 11.5 MB sent by each worker.
 """
 
 import optax

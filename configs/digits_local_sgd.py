@@ -3,8 +3,6 @@
     jaxdist train configs/digits_local_sgd.py
 
 An MLP on scikit-learn's digits, split evenly at random; nothing is downloaded.
-Measured on 24 November 2026, 2 CPU cores under a load of 15, one device, 91 s with imports and compiling:
-test accuracy 0.975, 0.975 for the worst worker, 0.58 MB sent by each worker.
 """
 
 import optax

@@ -4,8 +4,6 @@
 
 The smallest weights become zero in steps, until after two thirds of the training 90 % of them are. The others
 are trained to the end. An MLP on scikit-learn's digits, split evenly at random; nothing is downloaded.
-Measured on 18 December 2026, 2 CPU cores shared with other programs, one device, 14 s of training after the
-imports: test accuracy 0.978 with 10 % of the weights, 0.975 with all (`--sparsity 0`), 0.958 with 5 %.
 """
 
 import optax

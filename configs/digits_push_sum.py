@@ -4,10 +4,7 @@
     jaxdist train configs/digits_push_sum.py --delay 2    # messages arrive two steps late
 
 An MLP on scikit-learn's digits, split evenly at random; nothing is downloaded. Worker i sends to workers
-i + 1, i + 2 and i + 4, and need not receive from them. Method: Assran et al., arXiv:1811.10792.
-Measured on 24 November 2026, 2 CPU cores shared with other jobs, one device, 46 s with imports and compiling:
-test accuracy 0.975, 0.969 for the worst worker, consensus distance 0.027, 34.6 MB sent by each worker.
-With --delay 2, 47 s: 0.975, 0.972 for the worst worker, consensus distance 0.059.
+i + 1, i + 2 and i + 4, and need not receive from them. Paper: Assran et al., arXiv:1811.10792.
 """
 
 import optax

@@ -3,9 +3,7 @@
     jaxdist train configs/digits_ring.py
 
 An MLP on scikit-learn's digits, split evenly at random; nothing is downloaded. The parameters that a
-worker sends do not depend on the gradient of the same step. Method: Lian et al., arXiv:1705.09056.
-Measured on 24 November 2026, 2 CPU cores shared with other jobs, one device, 43 s with imports and compiling:
-test accuracy 0.978, 0.969 for the worst worker, consensus distance 0.10, 23.1 MB sent by each worker.
+worker sends do not depend on the gradient of the same step. Paper: Lian et al., arXiv:1705.09056.
 """
 
 import optax

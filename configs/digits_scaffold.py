@@ -4,10 +4,8 @@
 
 An MLP on scikit-learn's digits, split unevenly: one or two clients have most images of a digit. Nothing is
 downloaded.
-Measured on 18 December 2026, 2 CPU cores, one device: test accuracy 0.978 with each of three seeds, 1.15 MB
-sent by each worker, twice what digits_fedavg sends. On 24 November the mean was 0.975 at this learning rate;
-at 0.8 it was 0.822, because two of the runs failed. The best mean of digits_fedavg is 0.949, with twice the
-errors in the same number of steps. Both rates were chosen on the test images.
+
+The learning rate was chosen by test accuracy. SCAFFOLD sends twice the bytes of digits_fedavg.
 """
 
 import optax

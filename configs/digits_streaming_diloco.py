@@ -3,8 +3,6 @@
     jaxdist train configs/digits_streaming_diloco.py
 
 An MLP on scikit-learn's digits, split evenly at random; nothing is downloaded.
-Measured on 25 November 2026, 2 CPU cores, one device, 8 s with imports and compiling: test accuracy 0.969,
-0.958 for the worst worker, 0.58 MB sent by each worker.
 """
 
 import optax

@@ -4,9 +4,8 @@
 
 A transformer of 437,760 parameters predicts the next byte of the reference of the Python language, which
 comes with CPython (here 3.11.7). The windows are split evenly at random; nothing is downloaded.
-Measured on 18 December 2026, 2 CPU cores shared with other programs, one device, 138 s of CPU time with
-imports and compiling: 3.26 bits per byte of the test text, 350 MB sent by each worker. After 150 steps a
-learning rate of 0.003 was better than 0.006; no other was tried.
+
+Only the learning rates 0.003 and 0.006 were tried.
 """
 
 import optax

@@ -4,9 +4,6 @@
 
 A transformer of 437,760 parameters predicts the next byte of the reference of the Python language, which
 comes with CPython (here 3.11.7). The windows are split evenly at random; nothing is downloaded.
-Measured on 18 December 2026, 2 CPU cores, one device, 109 s of training after the imports: 4.20 bits per
-byte of the test text, 3.1 MB sent by each worker. gpt_diloco, which sends float32, has 4.07 with six times
-the bytes.
 """
 
 import optax

@@ -4,9 +4,8 @@
 
 A transformer of 437,760 parameters predicts the next byte of the reference of the Python language, which
 comes with CPython (here 3.11.7). The windows are split evenly at random; nothing is downloaded.
-Measured on 18 December 2026, 2 CPU cores, one device, 77 s of training after the imports: 4.07 bits per
-byte of the test text, 17.5 MB sent by each worker. gpt_all_reduce has 3.26 after the same 200 steps, with
-twenty times the bytes; 10 outer steps are few.
+
+The run has only 10 outer steps, and its learning rate is too high (see docs/studies.md).
 """
 
 import optax

@@ -4,8 +4,6 @@
 
 A transformer of 437,760 parameters predicts the next byte of the reference of the Python language, which
 comes with CPython (here 3.11.7). The windows are split evenly at random; nothing is downloaded.
-Measured on 18 December 2026, 2 CPU cores, one device, 78 s of training after the imports: 3.67 bits per
-byte of the test text, 350 MB sent by each worker. gpt_all_reduce has 3.26 after the same 200 steps.
 """
 
 import optax

@@ -1,21 +1,10 @@
-"""Four workers learn to write like Python's reference by MuLoCo: DiLoCo with Muon as the inner rule.
+"""Four workers learn to write like Python's reference by MuLoCo: DiLoCo with Muon as the inner optimizer.
 
-jaxdist train configs/gpt_muloco.py
+    jaxdist train configs/gpt_muloco.py
     jaxdist train configs/gpt_muloco.py --inner adamw --learning-rate 0.001
 
 The model and the text are those of gpt_diloco. Muon trains the matrices of the blocks, Adam all else
-(arXiv:2505.23725). Measured on 26 December 2026, one CPU core, with `--seed` 0, 1 and 2: 2.44, 2.45 and 2.43
-bits per byte of the test text; with AdamW, by the second command, 3.32, 3.28 and 3.27. Either way a worker
-sends 17.5 MB in 10 outer steps. The rates are the best of these, with seed 0:
-
-    --learning-rate                0.0003  0.001  0.003  0.01  0.03
-    Muon                                           2.85  best  2.59
-    Muon, --outer-momentum 0.9                           2.58
-    AdamW                            3.51   best   3.92  3.93
-    AdamW, --outer-momentum 0.9             3.36   4.04
-
-The last row is `gpt_diloco.py --period 30 --steps 300`. So the outer momentum does not explain the gain.
-The runs are short, and the gain may be smaller in long ones.
+(arXiv:2505.23725). docs/studies.md compares it with AdamW at several learning rates.
 """
 
 from typing import Any, Literal

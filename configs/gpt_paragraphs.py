@@ -6,8 +6,6 @@ As gpt_all_reduce, but a window holds one paragraph of Python's reference and is
 draw paragraphs of different lengths; weights (`jd.data.mask_weights`) make the loss the mean over all bytes
 nevertheless, for any number of workers. Paragraphs begin without what came before, so bits per byte do not
 compare with those of gpt_all_reduce.
-Measured on 18 December 2026, 2 CPU cores shared with other programs, one device: 3.55 bits per byte of the
-test paragraphs after 200 steps, 350 MB sent by each worker.
 """
 
 import optax

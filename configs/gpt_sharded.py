@@ -6,9 +6,7 @@
 
 Every worker has its own copy of the model, split over the mesh axes `fsdp` and `model` by the rules of
 `jd.models.gpt_sharding`. In float32 the steps equal those on one device to 1e-5 (tests/models/test_gpt.py).
-docs/measurements.md shows what larger models need on TPUs; none but the default has been trained.
-The default, two workers with DiLoCo, reaches 4.02 bits per byte after 200 steps, with 17.5 MB sent by each
-worker (18 December 2026, 2 CPU cores shared with other programs).
+docs/studies.md shows what larger models need on TPUs; only the default size has been trained.
 """
 
 from typing import Literal, NamedTuple

@@ -2,12 +2,11 @@
 
     jaxdist train configs/gpt_sparseloco.py
 
-The model and the text are those of gpt_diloco. Of every 4,096 numbers of a displacement the 64 largest
+The model and the text are those of gpt_diloco. Of every 4,096 numbers of a pseudo-gradient the 64 largest
 travel, in 2 bits each. What is left out fades by 0.95 in each outer step, and takes the place of the outer
 momentum (arXiv:2508.15706).
-Measured on 25 December 2026, 2 CPU cores, one device: 3.53 bits per byte of the test text, 135 kB sent by
-each worker in 10 outer steps. gpt_diloco sends 130 times as much in as many, of 20 steps each, and has 4.07.
-Neither rate is tuned, and that of gpt_diloco is too high: see gpt_muloco.
+
+The learning rates are not tuned.
 """
 
 import optax

@@ -4,9 +4,6 @@
 
 A logistic regression on scikit-learn's breast cancer data: 379 patients for training, 190 for testing. The
 hospitals differ in size and in their fraction of malignant cases. Nothing is downloaded.
-Measured on 18 December 2026, 2 CPU cores, one device, 16 s of training after the imports: test AUC
-0.9993, 0.996 for the patients of the worst hospital, KS statistic 0.992 (0.955), calibration error 0.053
-(0.081, 10 bins), Brier score 0.019 (0.029), 50 kB sent by each worker.
 """
 
 import optax

@@ -4,10 +4,6 @@
 
 The same as medicine_all_reduce, but each hospital sends its largest entries, and adds the others to its next
 gradient.
-Measured on 20 December 2026, 2 CPU cores shared with other jobs, one device, 10 s of training after the
-imports: test AUC 0.9993, 0.996 for the patients of the worst hospital, KS statistic 0.992 (0.955),
-calibration error 0.052 (0.080, 10 bins), Brier score 0.018 (0.029), 8 kB sent by each worker
-(50 kB without a compressor).
 """
 
 import optax

@@ -4,13 +4,12 @@
     pip install dp-accounting && python configs/medicine_private.py
 
 A logistic regression on scikit-learn's breast cancer data: 379 patients for training, 190 for testing. The
-displacement of a hospital is clipped, and noise is added to the mean. The second command prints the epsilon
+model delta of a hospital is clipped, and noise is added to the mean. The second command prints the epsilon
 spent: 2.35 at delta = 0.001, if all patients of one hospital are removed. The sizes of the hospitals and the
 mean and deviation of the features are treated as public.
-Measured on 18 December 2026, 2 CPU cores, one device, 18 s of training after the imports: test AUC 0.997,
-0.996 for the patients of the worst hospital, KS statistic 0.952, calibration error 0.047 (0.181, 10 bins),
-Brier score 0.027 (0.093), 1.2 kB sent by each worker. The defaults are from a trial of 16 settings on the
-same test patients, so the AUC is optimistic, and the epsilon does not cover that choice.
+
+The defaults were chosen from 16 settings on the same test patients, so the test AUC is optimistic, and
+epsilon does not cover that choice.
 """
 
 import optax

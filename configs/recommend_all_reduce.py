@@ -2,11 +2,10 @@
 
     jaxdist train configs/recommend_all_reduce.py
 
-A matrix factorisation on synthetic ratings: 30 of each user for training, 10 for testing, 400 items. Nothing
+A matrix factorization on synthetic ratings: 30 of each user for training, 10 for testing, 400 items. Nothing
 is downloaded.
-Measured on 18 December 2026, 2 CPU cores shared with other programs, one device, 23 s of training after the
-imports: RMSE 0.475 of the test ratings (the noise in the data alone gives 0.41), NDCG@10 0.967, 42 MB
-sent by each worker.
+
+The noise in the ratings alone gives an RMSE of 0.41.
 """
 
 from typing import Literal

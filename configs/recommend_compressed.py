@@ -2,13 +2,10 @@
 
     jaxdist train configs/recommend_compressed.py
 
-A matrix factorisation on synthetic ratings: 30 of each user for training, 10 for testing, 400 items. Nothing
+A matrix factorization on synthetic ratings: 30 of each user for training, 10 for testing, 400 items. Nothing
 is downloaded.
 A worker's batch of 32 ratings has at most 32 of the 400 items, so 8 % of the entries are all that can differ
 from zero.
-Measured on 18 December 2026, 2 CPU cores shared with other programs, one device, 37 s of training after the
-imports: RMSE 0.475 and NDCG@10 0.967 as in recommend_all_reduce, with 5.0 MB sent by each worker in place of
-42 MB.
 """
 
 from typing import Literal

@@ -2,11 +2,8 @@
 
     jaxdist train configs/recommend_diloco.py
 
-A matrix factorisation on synthetic ratings: 30 of each user for training, 10 for testing, 400 items. Nothing
+A matrix factorization on synthetic ratings: 30 of each user for training, 10 for testing, 400 items. Nothing
 is downloaded.
-Measured on 18 December 2026, 2 CPU cores shared with other programs, one device, 18 s of training after the
-imports: RMSE 0.492 of the test ratings, NDCG@10 0.965, 2.1 MB sent by each worker: a twentieth of
-recommend_all_reduce, which has 0.475 and 0.967.
 """
 
 from typing import Literal

@@ -6,12 +6,10 @@
 
 The clicks are synthetic: 200,000 for training, each used once, and 20,000 for testing, with 13 numbers and 26
 categories. Nothing is downloaded.
-Measured on 18 December 2026, 2 CPU cores shared with other programs, one device, 100 s of training: AUC
-0.752 and log loss 0.538 of the test clicks, 940 MB sent by each worker. The probabilities from which the
-clicks were drawn have 0.808 and 0.489. The other methods are not measured.
-Over the axes `fsdp` and `model` the tables are split by the rules of `jd.models.dlrm_sharding`. In float32
-the steps equal those on one device to 1e-5, as a test shows. docs/measurements.md shows what large tables
-need on TPUs; none but the default size has been trained.
+
+The tables are sharded over the axes `fsdp` and `model` by `jd.models.dlrm_sharding`. In float32 the steps
+equal those on one device to 1e-5. docs/studies.md shows what large models need on TPUs; only the default size
+has been trained.
 """
 
 from typing import Literal, NamedTuple

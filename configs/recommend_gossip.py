@@ -2,11 +2,11 @@
 
     jaxdist train configs/recommend_gossip.py
 
-A matrix factorisation on synthetic ratings: 30 of each user for training, 10 for testing, 400 items. Nothing
+A matrix factorization on synthetic ratings: 30 of each user for training, 10 for testing, 400 items. Nothing
 is downloaded.
-Measured on 18 December 2026, 2 CPU cores shared with other programs, one device, 18 s of training after the
-imports: RMSE 0.557 of the test ratings, NDCG@10 0.954, 42 MB sent by each worker. recommend_all_reduce has
-0.475: here a worker meets a user in few of its batches, and Adam treats these rare gradients on its own.
+
+Gossip does worse than recommend_all_reduce, because a worker sees a user in few of its batches, and each
+worker's Adam handles these rare gradients on its own.
 """
 
 from typing import Literal

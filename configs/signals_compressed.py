@@ -7,9 +7,8 @@ The same as signals_diloco, which sends float32. Error feedback adds the roundin
 outer gradient.
 The data set is MNIST-1D (Greydanus and Kobak, arXiv:2011.14439). It needs the package mnist1d:
 `pip install 'jaxdist[mnist1d]'`.
-Measured on 18 December 2026 by `python -m benchmarks.results --fields signals`, 2 CPU cores: test accuracy
-0.916 ± 0.005 over three seeds, 1.1 MB sent by each worker. Sorted by label, a worker has signals of two or
-three classes: 0.352 with seed 0.
+
+With `--split by_label` a worker has signals of two or three classes.
 """
 
 import optax

@@ -5,9 +5,8 @@
 
 The data set is MNIST-1D (Greydanus and Kobak, arXiv:2011.14439). It needs the package mnist1d:
 `pip install 'jaxdist[mnist1d]'`.
-Measured on 18 December 2026 by `python -m benchmarks.results --fields signals`, 2 CPU cores: test accuracy
-0.917 ± 0.015 over three seeds, 6.3 MB sent by each worker. Sorted by label, a worker has signals of two or
-three classes: 0.318 with seed 0. The learning rates were not tuned.
+
+With `--split by_label` a worker has signals of two or three classes. The learning rates are not tuned.
 """
 
 import optax

@@ -5,9 +5,8 @@
 
 The data set is MNIST-1D (Greydanus and Kobak, arXiv:2011.14439). It needs the package mnist1d:
 `pip install 'jaxdist[mnist1d]'`.
-Measured on 18 December 2026 by `python -m benchmarks.results --fields signals`, 2 CPU cores: test accuracy
-0.893 ± 0.016 over three seeds, 125 MB sent by each worker. Sorted by label, a worker has signals of two or
-three classes: 0.625 with seed 0, and 0.406 for the worst worker.
+
+With `--split by_label` a worker has signals of two or three classes.
 """
 
 import optax

@@ -1,12 +1,10 @@
-"""Eight workers learn to recognise digits with a residual network: the mean of all gradients in every step.
+"""Eight workers learn to recognize digits with a residual network: the mean of all gradients in every step.
 
     jaxdist train configs/vision_all_reduce.py
     jaxdist train configs/vision_all_reduce.py --model vit
 
 The baseline of the other vision configs, on scikit-learn's digits of 8x8 pixels; nothing is downloaded.
 The models are mlp, resnet, vit and inception; their sizes are those of `jd.tasks.digits`.
-Measured on 18 December 2026, 2 CPU cores shared with other jobs, one device, 133 s with imports and
-compiling: test accuracy 0.986, 62 MB sent by each worker.
 """
 
 import optax

@@ -1,13 +1,12 @@
-"""Eight workers learn to recognise digits with a residual network by DiLoCo, with messages in int4.
+"""Eight workers learn to recognize digits with a residual network by DiLoCo, with messages in int4.
 
     jaxdist train configs/vision_compressed.py
     jaxdist train configs/vision_compressed.py --model vit
 
 The same as vision_diloco, which sends float32. Error feedback adds the rounding error of int4 to the next
 outer gradient.
-Measured on 18 December 2026, 2 CPU cores shared with other jobs, one device, 300 s with imports
-and compiling, two thirds of it for compiling: test accuracy 0.986, 0.5 MB sent by each worker. The learning
-rates were not tuned.
+
+The learning rates are not tuned.
 """
 
 import optax

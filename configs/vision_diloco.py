@@ -1,11 +1,11 @@
-"""Eight workers learn to recognise digits with a residual network by DiLoCo: an outer step every 20 steps.
+"""Eight workers learn to recognize digits with a residual network by DiLoCo: an outer step every 20 steps.
 
     jaxdist train configs/vision_diloco.py
     jaxdist train configs/vision_diloco.py --model vit
 
 The same as vision_all_reduce with one message in 20 steps.
-Measured on 18 December 2026, 2 CPU cores shared with other jobs, one device, 100 s of CPU time with
-imports and compiling: test accuracy 0.972, 3.1 MB sent by each worker. The learning rates were not tuned.
+
+The learning rates are not tuned.
 """
 
 import optax

@@ -1,11 +1,9 @@
-"""Eight workers learn to recognise digits with a residual network by gossip: one neighbor per step.
+"""Eight workers learn to recognize digits with a residual network by gossip: one neighbor per step.
 
     jaxdist train configs/vision_gossip.py
     jaxdist train configs/vision_gossip.py --model vit
 
 The same as vision_all_reduce without a server.
-Measured on 18 December 2026, 2 CPU cores shared with other jobs, one device, 102 s of CPU time with
-imports and compiling: test accuracy 0.989, 0.986 for the worst worker, 62 MB sent by each worker.
 """
 
 import optax

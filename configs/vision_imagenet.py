@@ -2,7 +2,7 @@
 
     jaxdist train configs/vision_imagenet.py
 
-ImageNet must be prepared once: 1,281,167 photographs, 155 GB. Its licence does not allow an automatic
+ImageNet must be prepared once: 1,281,167 photographs, 155 GB. Its license does not allow an automatic
 download: `jaxdist data prepare` says which files to download by hand. This needs TensorFlow, training does
 not:
 

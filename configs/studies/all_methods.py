@@ -1,13 +1,13 @@
-"""Compares all methods by their steps, bytes and simulated seconds to one accuracy, for the reference.
+"""Compares all algorithms by their steps, bytes and simulated seconds to one accuracy, for the reference.
 
     python configs/studies/all_methods.py
     python docs/site/generate.py
 
-An MLP on scikit-learn's digits, 8 images per worker and step. Every method trains with six learning rates,
+An MLP on scikit-learn's digits, 8 images per worker and step. Every algorithm trains with six learning rates,
 each twice the one before, with and without momentum, and all seeds in one program. The setting counts with
 which all seeds have the accuracy first; if its rate is at an edge, the grid moves there (not if none
-reaches it). It is chosen by test accuracy, so the numbers compare methods, not models. Periods, graphs and
-compression are not tuned. All methods take about half an hour on one core.
+reaches it). It is chosen by test accuracy, so the numbers compare algorithms, not models. Periods, graphs and
+compression are not tuned. All algorithms take about half an hour on one core.
 
 Seconds are those of the larger model of networks.py, and of the slow worker of stragglers.py.
 """

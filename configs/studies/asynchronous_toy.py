@@ -4,8 +4,8 @@
 
 Four workers with 0.58, 0.75, 1.51 and 3.33 s a step classify a mixture of 32 Gaussians in 512 dimensions, by
 an MLP of 34 million parameters. Each takes 20 steps of a fresh AdamW, and the server a step with momentum for
-each delivery. Beside each line stands what the authors' notebook printed, whose data and first parameters
-are other draws. Deliveries within its grace of 0.5 s are one outer step here, and one each there. A thousand
+each update. Each result is printed with what the authors' notebook printed, whose data and first parameters
+are other draws. Updates within its grace of 0.5 s are one outer step here, and one each there. A thousand
 updates take about 15 minutes and 8 GB on two CPU cores.
 """
 

@@ -1,12 +1,12 @@
-"""Compares methods when up to a tenth of the workers is away, or dies.
+"""Compares algorithms when up to a tenth of the workers drops out or dies.
 
     python configs/studies/dead_workers.py --picture dead_workers.png
 
 An MLP on scikit-learn's digits, split by a Dirichlet distribution over 20 workers, 32 images per worker and
-step; nothing is downloaded. In each step every worker is away with the same probability, or the first workers
-die after a quarter of the steps. The goodput is the share of the steps of all workers that take place. Every
-method trains with three learning rates and three seeds in one program, and the best rate counts. The same
-workers are away in all of these runs.
+step; nothing is downloaded. In each step every worker drops out with the same probability, or the first
+workers die after a quarter of the steps. The goodput is the share of the steps of all workers that take
+place. Every algorithm trains with three learning rates and three seeds in one program, and the best rate
+counts. The same workers drop out in all of these runs.
 """
 
 from pathlib import Path

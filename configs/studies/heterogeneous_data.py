@@ -1,10 +1,10 @@
-"""Compares methods on data that differ more and more between the workers.
+"""Compares algorithms on increasingly non-IID data.
 
     python configs/studies/heterogeneous_data.py --picture heterogeneous_data.png
 
 An MLP on scikit-learn's digits, eight workers, 32 images per worker and step; nothing is downloaded. The
-images are split at random, by a Dirichlet distribution, or sorted by digit and cut. Every method trains with
-three learning rates and three seeds in one program, and the best rate counts.
+images are split at random, by a Dirichlet distribution, or sorted by digit and cut. Every algorithm trains
+with three learning rates and three seeds in one program, and the best rate counts.
 """
 
 from pathlib import Path

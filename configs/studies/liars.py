@@ -1,10 +1,11 @@
-"""Compares robust means when two of eight workers lie.
+"""Compares robust means when two of eight workers are Byzantine.
 
     python configs/studies/liars.py
 
 An MLP on scikit-learn's digits by `jd.all_reduce`, 32 images per worker and step, SGD with momentum 0.9 on
-the combined gradient; nothing is downloaded. Every rule trains with three learning rates and three seeds in
-one program, and the best rate under each attack counts. The attacks are not tuned against the rules.
+the combined gradient; nothing is downloaded. Every aggregator trains with three learning rates and three
+seeds in one program, and the best rate under each attack counts. The attacks are not tuned against the
+aggregators.
 """
 
 import tyro

@@ -1,4 +1,4 @@
-"""Compares methods by their time to a test accuracy on networks from 10 Mb/s to 400 Gb/s.
+"""Compares algorithms by their time to a test accuracy on networks from 10 Mb/s to 400 Gb/s.
 
     python configs/studies/networks.py --picture networks.png
 
@@ -7,8 +7,8 @@ The time is the product of two factors:
     steps to the target    measured: an MLP of 4,810 parameters on scikit-learn's digits, split at random
     seconds of a step      computed: the gradient, then the messages on links without other traffic
 
-The seconds are those of a larger model, with `--parameters` and `--step-seconds`. Of this model a method
-sends the same share as of the MLP. Compression takes no time. Every method trains with four learning rates
+The seconds are those of a larger model, with `--parameters` and `--step-seconds`. Of this model a algorithm
+sends the same share as of the MLP. Compression takes no time. Every algorithm trains with four learning rates
 and eight seeds in one program, and the best rate counts.
 """
 

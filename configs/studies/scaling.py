@@ -4,8 +4,8 @@
 
 Weak scaling gives every worker the same number of images, so the total batch grows with the workers. Strong
 scaling splits one total batch over them. An MLP on scikit-learn's digits, split at random; nothing is
-downloaded. Every method trains with six learning rates and three seeds in one program until all seeds of one
-rate have the test accuracy, and that rate counts.
+downloaded. Every algorithm trains with six learning rates and three seeds in one program until all seeds of
+one rate have the test accuracy, and that rate counts.
 
 McCandlish et al., An Empirical Model of Large-Batch Training, 2018 (arXiv:1812.06162), predict the steps for
 a batch size B: S(B) = S_min (1 + B_crit / B). They estimate B_crit by the noise scale of the gradients.

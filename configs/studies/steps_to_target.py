@@ -1,10 +1,10 @@
-"""Counts the steps that each method needs to reach a test accuracy, for `jaxdist advise`.
+"""Counts the steps that each algorithm needs to reach a test accuracy, for `jaxdist advise`.
 
     python configs/studies/steps_to_target.py
 
 An MLP on MNIST-1D (`pip install 'jaxdist[mnist1d]'`), 13 signals per worker and step, SGD with momentum 0.9.
-All learning rates and seeds of a method train together, in one program, until all seeds of one rate have the
-accuracy. That rate counts. It is chosen by test accuracy, so the numbers compare methods, not models.
+All learning rates and seeds of a algorithm train together, in one program, until all seeds of one rate have
+the accuracy. That rate counts. It is chosen by test accuracy, so the numbers compare algorithms, not models.
 """
 
 import json

@@ -1,16 +1,11 @@
-"""Compares twelve methods in simulated time when one of eight workers is four times slower.
+"""Compares twelve algorithms in simulated time when one of eight workers is four times slower.
 
     python configs/studies/stragglers.py --picture stragglers.png
 
 A gradient takes 1 simulated second, 4 on the last worker; messages take no time. An MLP on scikit-learn's
 digits, split evenly at random; nothing is downloaded.
 
-Every method trains with four learning rates, and the one that reaches 0.95 first counts. Simulated seconds
-until then, on 25 December 2026, with one seed, so that small differences mean little: `downpour`,
-`delay_compensated` and `pairwise` 88, `elastic_averaging` 128, `downpour` with Adagrad 176; `gossip` 192,
-`stale_synchronous` with bound 3 280, and with bound 0, as `all_reduce`, 304. With 8 local steps: `diloco`
-256; `asynchronous_local` with a quorum of 7 and merged directions 88, with steps by speed and a delayed
-momentum 104, with a buffer of 4 128.
+Every algorithm trains with four learning rates, and the one that reaches 0.95 first counts.
 """
 
 from functools import partial

@@ -69,7 +69,7 @@ def test_a_job_that_fails_does_not_lose_the_others(monkeypatch):
     lines = compiled.measure(targets=("h100:8",), jobs=("fsdp", "gossip")).splitlines()
     assert lines[-2:] == [
         "| fsdp | h100:8 | failed: XLA aborted |  |  |  |",
-        "| gossip | h100:8 | **1.50 of 2.00 GB** | f32 1.00 of 1.00 GB |  |  |",
+        "| gossip | h100:8 | **2.00 GB (+50 %)** | f32 1.00 GB |  |  |",
     ]
     with pytest.raises(Refused, match="XLA aborted"):
         compiled.measure(targets=("h100:8",), jobs=("fsdp",))

@@ -1,29 +1,34 @@
-"""docs/benchmarks.md keeps the sections that a command does not measure."""
+"""A benchmark replaces its own results in docs/benchmarks.md, and nothing else."""
 
 import doctest
+import re
+
+import pytest
 
 from benchmarks import alternating, page
-from benchmarks.__main__ import TITLES
+from benchmarks.__main__ import BENCHMARKS
+from jaxdist.errors import Refused
 
 
-def test_a_section_replaces_only_itself():
-    titles = ["First", "Second", "Third"]
-    before = page.replaced("", "## Second\n\nold\n", titles)
-    after = page.replaced(before, "## Third\n\nnew\n", titles)
-    assert after.startswith(page.INTRODUCTION)
-    sections = [part.splitlines() for part in after.split("\n## ")[1:]]
-    assert [(lines[0], lines[2]) for lines in sections] == [
-        ("First", page.NOT_MEASURED.strip()),
-        ("Second", "old"),
-        ("Third", "new"),
-    ]
+def section(name, results):
+    return (
+        f"## {name}\n\nA conclusion.\n\n{page.BEGIN.format(name)}{results}{page.END}\n\nA note.\n"
+    )
 
 
-def test_the_page_has_the_sections_that_can_be_measured():
+def test_results_replace_only_the_earlier_results_of_their_benchmark():
+    before = section("first", "old\n") + section("second", "old\n") + section("third", "old\n")
+    after = section("first", "old\n") + section("second", "new\n") + section("third", "old\n")
+    assert page.replaced(before, "second", "new\n") == after
+    with pytest.raises(Refused, match="no place for fourth"):
+        page.replaced(before, "fourth", "new\n")
+
+
+def test_the_page_has_a_place_for_every_benchmark():
     text = page.PAGE.read_text("utf-8")
-    assert [line[3:] for line in text.splitlines() if line.startswith("## ")] == [*TITLES.values()]
+    assert sorted(re.findall(page.BEGIN.format(r"(\w+)"), text)) == sorted(BENCHMARKS)
+    assert text.count(page.END) == len(BENCHMARKS)
 
 
-def test_the_examples_of_these_modules_hold():
-    for module in (alternating, page):
-        assert doctest.testmod(module).failed == 0
+def test_the_examples_of_the_module_hold():
+    assert doctest.testmod(alternating).failed == 0

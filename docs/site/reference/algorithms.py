@@ -6,7 +6,7 @@ from docstrings import bullets, prose, references, table
 import jaxdist as jd
 from reference import api
 
-STUDIES = "../measurements.md"
+STUDIES = "../studies.md"
 
 
 def page() -> str:
