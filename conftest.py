@@ -6,6 +6,7 @@ It stands at the root of the tree so that the doctests in `jaxdist/` run under i
 import gc
 import os
 import signal
+import subprocess
 import sys
 import tempfile
 
@@ -16,6 +17,8 @@ os.environ.setdefault("JAX_PLATFORMS", "cpu")
 # threads for each device were seen to be safe.
 os.environ.setdefault("NPROC", "16")
 os.environ.setdefault("TF_CPP_MIN_LOG_LEVEL", "2")
+# gcsfs would otherwise ask the metadata server of Google Cloud for credentials.
+os.environ.setdefault("NO_GCE_CHECK", "true")
 # Pictures are drawn to files; no test may look for a display.
 os.environ.setdefault("MPLBACKEND", "Agg")
 # The key that signs the records of runs is the user's own; tests have another, and their processes too.
@@ -23,9 +26,12 @@ if not os.environ.get("PYTEST_XDIST_WORKER"):
     STATE = tempfile.TemporaryDirectory(prefix="jaxdist-state-")
     os.environ["XDG_STATE_HOME"] = STATE.name
 
+import forking
 import jax
 import pytest
 from hypothesis import settings
+
+pytest_plugins = ["ci_coverage", "rotation"]
 
 jax.config.update("jax_num_cpu_devices", 8)
 jax.config.update("jax_numpy_rank_promotion", "raise")
@@ -41,24 +47,23 @@ settings.register_profile("jaxdist", deadline=None, derandomize=True, print_blob
 settings.load_profile("jaxdist")
 
 
-def pytest_configure(config):
-    """Compiles the programs of the tests with fewer optimizations, which takes a third of the time.
+def pytest_addoption(parser):
+    parser.addoption(
+        "--no-fork", action="store_true", help="start every process as a new interpreter"
+    )
 
-    Those of the slow lane run for longer, and need more of them: with level 1, sums have other bits on one
-    device than on several. The processes that `runs.start` starts have programs as users have them. XLA reads
-    the variable with the first program.
-    """
-    quick = "--xla_cpu_parallel_codegen_split_count=1"
-    if jax.__version_info__ < (
-        0,
-        11,
-    ):  # later ones end the process for a flag that they do not know
-        quick += " --xla_cpu_use_fusion_emitters=false"
-    if config.option.markexpr.endswith("not slow"):
-        quick += " --xla_backend_optimization_level=0 --xla_llvm_disable_expensive_passes=true"
-    else:
-        quick += " --xla_backend_optimization_level=2"
-    os.environ.setdefault("XLA_FLAGS", quick)
+
+def pytest_unconfigure():
+    forking.stop_servers()
+
+
+def pytest_configure(config):
+    """Sets the flags that make XLA compile faster; it reads them when it compiles its first program."""
+    flags = "--xla_cpu_parallel_codegen_split_count=1"
+    # Later versions end the process for this flag, which they do not know.
+    if jax.__version_info__ < (0, 11):
+        flags += " --xla_cpu_use_fusion_emitters=false"
+    os.environ.setdefault("XLA_FLAGS", flags)
     if hasattr(config, "workerinput") or not config.getoption("numprocesses", None):
         _inherit_no_ignored_signal()
 
@@ -86,6 +91,19 @@ def pytest_collection_finish():
     gc.collect()
     gc.freeze()
     gc.set_threshold(20_000, 10, 50)
+
+
+@pytest.hookimpl(tryfirst=True)  # before the fixtures
+def pytest_runtest_setup(item):
+    """Chooses by the marks of a test how it compiles, and how it starts Python processes.
+
+    Compiling is faster without LLVM's optimizations. Processes that a test starts compile as for users.
+    """
+    marks = {mark.name for mark in item.iter_markers()}
+    jax.config.update("jax_disable_most_optimizations", "optimized" not in marks)
+    fresh = "fresh_interpreter" in marks or item.config.option.no_fork or sys.platform != "linux"
+    forks = {"slow", "processes"} <= marks and not fresh
+    subprocess.Popen = forking.Popen if forks else forking.USUAL
 
 
 @pytest.fixture

@@ -23,8 +23,6 @@ PACKAGES = {
         "scipy==1.12.0",
     ),
     "decent_dp": (*TORCH, "decent-dp==0.2.3"),
-    # Opens what `jd.models.save_pretrained` writes.
-    "transformers": (*TORCH, "transformers==5.27.1"),
 }
 
 

@@ -81,6 +81,7 @@ def test_where_nothing_is_learned_the_mean_stays_however_long_it_has_been_correc
 @pytest.mark.parametrize(
     "name", [pytest.param(n, marks=() if n in FREE else pytest.mark.slow) for n in METHODS]
 )
+@pytest.mark.optimized
 def test_corrections_of_all_workers_cancel_to_the_last_bit_that_is_kept(name):
     _, state, _ = ran(METHODS[name], 2000)
     kept = [x for x in jax.tree.leaves(state.local, is_leaf=_is_sum) if _is_sum(x)]

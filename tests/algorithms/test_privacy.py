@@ -169,6 +169,7 @@ def test_numbers_that_are_not_positive_are_refused():
         jd.privacy.gaussian_noise(norm=1.0, multiplier=-1, clients=3, seed=0)
 
 
+@pytest.mark.interop
 @pytest.mark.skipif(
     importlib.util.find_spec("dp_accounting") is None, reason="needs the extra privacy"
 )

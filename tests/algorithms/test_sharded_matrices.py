@@ -155,6 +155,7 @@ def test_a_resize_loses_nothing_of_the_optimizer(x64, old, new):
 
 
 @pytest.mark.slow
+@pytest.mark.optimized
 def test_reproducible_steps_have_the_same_bits_on_any_layout():
     trainers = [trainer_of(sharded(muon()), 4, devices, reproducible=True) for devices in (1, 4)]
     np.testing.assert_array_equal(

@@ -91,6 +91,7 @@ def commands():
 
 @pytest.mark.slow
 @pytest.mark.processes
+@pytest.mark.fresh_interpreter  # it looks for the command lines
 def test_a_soak_that_is_stopped_leaves_nobody(tmp_path):
     script = str(runs.ROOT / "benchmarks" / "soak.py")
     environment = {**os.environ, "PYTHONPATH": str(runs.ROOT), "TMPDIR": str(tmp_path)}

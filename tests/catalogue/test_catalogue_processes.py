@@ -57,6 +57,7 @@ def losses(folder, processes, layout):
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("layout", ["workers", "fsdp"])
+@pytest.mark.optimized
 def test_a_method_has_the_same_losses_bit_for_bit_in_1_2_and_4_processes(tmp_path, layout):
     alone = losses(tmp_path, 1, layout)
     assert [*alone] == METHODS

@@ -141,6 +141,7 @@ def test_layouts_agree_in_float32(name, label):
 # A sum over all workers, and weighted sums over neighbors.
 @pytest.mark.medium
 @by_default([FIRST_OF_FAMILIES[0], FIRST_OF_FAMILIES[2]], FIRST)
+@pytest.mark.optimized
 def test_reproducible_is_bit_for_bit_on_one_device_and_on_others_in_another_order(name, label):
     data, case = problem(8), cases.case(name, label)
     ends = []

@@ -86,7 +86,6 @@ def test_an_index_of_large_nodes_is_written_anew_beside_the_step(tmp_path, monke
 
 
 @pytest.mark.slow
-@pytest.mark.short
 @pytest.mark.processes
 def test_two_processes_that_are_killed_in_such_a_folder_go_on(tmp_path):
     config, folder = runs.small(tmp_path), tmp_path / "job[1]" / "hidden=[64, 64]"

@@ -175,7 +175,6 @@ def test_a_run_without_a_checkpoint_is_refused(finished, tmp_path, capsys):
 
 
 @pytest.mark.slow
-@pytest.mark.short
 def test_int8_is_a_quarter_of_the_size_and_keeps_the_accuracy(tmp_path, capsys):
     config = str(runs.CONFIGS / "digits_all_reduce.py")
     run, file = tmp_path / "run", tmp_path / "model.safetensors"

@@ -30,6 +30,8 @@ from adapter_sources import (
 import jaxdist as jd
 from jaxdist.cli import main
 
+pytestmark = pytest.mark.interop
+
 REPEATS_ITS_ORDER = {"hugging face"}  # its repeat() begins the same epoch again
 
 

@@ -9,6 +9,8 @@ from adapter_sources import EXAMPLES, ROWS, RandomSampler, X, loader_of, rows_of
 
 import jaxdist as jd
 
+pytestmark = pytest.mark.interop
+
 
 def generator_of_batches():
     return ({"x": rows_of(step)} for step in range(40))

@@ -82,7 +82,12 @@ def test_a_bank_keeps_the_heads_of_absent_clients_also_for_other_workers(x64):
     np.testing.assert_array_equal(*heads)
 
 
-WITH_A_RULE = [case for case in cases.FIRST if cases.case(*case).make(6).inner is not None]
+WITH_A_RULE = [
+    case
+    for case in cases.FIRST
+    # The case of streaming_diloco names fragments by their place in a list.
+    if cases.case(*case).make(6).inner is not None and case[0] != "streaming_diloco"
+]
 
 
 @pytest.mark.medium
@@ -90,8 +95,6 @@ WITH_A_RULE = [case for case in cases.FIRST if cases.case(*case).make(6).inner i
 def test_the_body_of_any_method_does_not_notice_a_head_and_the_head_no_method(x64, name, label):
     """With a loss in two separate terms, the body follows the method, and each head its rule alone."""
     case, data = cases.case(name, label), problem(6)
-    if name == "streaming_diloco":
-        pytest.skip("its case names fragments by their place in a list")
 
     def loss(x, batch, key):
         return cases.loss(x["body"], batch, key)[0] + jnp.sum((x["head"] - batch["b"]) ** 2) / 2, {}
@@ -124,7 +127,7 @@ def test_if_all_is_personal_the_workers_train_alone(x64, name):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("name", "label"), [x for x in WITH_A_RULE if x[0] != "streaming_diloco"])
+@pytest.mark.parametrize(("name", "label"), WITH_A_RULE)
 def test_any_method_takes_a_model_of_which_all_is_personal(name, label):
     trainer = trainer_of(cases.case(name, label).make(6), ["head", "body"])
     state, _ = jax.eval_shape(

@@ -96,6 +96,7 @@ def specs(tree):
 
 @pytest.mark.medium
 @pytest.mark.parametrize("model", sample(["mlp", "resnet", "vit"], ["mlp"]))
+@pytest.mark.optimized
 def test_reproducible_losses_have_the_same_bits_on_any_number_of_devices(standard_promotion, model):
     """Also with matrix products and norms, which XLA rounds by what it computes together."""
     task = jd.tasks.digits(8, model=model, batch_size=8)

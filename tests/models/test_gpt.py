@@ -195,7 +195,6 @@ def test_a_step_over_fsdp_and_model_axes_equals_that_of_one_device():
 
 
 @pytest.mark.slow
-@pytest.mark.short
 def test_over_fsdp_parameters_travel_and_activations_do_not():
     """Of each further token its number is exchanged, which is less than the activations of one layer."""
     mesh = jax.sharding.Mesh(np.array(jax.devices()[:4]).reshape(1, 4), ("worker", "fsdp"))

@@ -1,7 +1,9 @@
 """Pretrained models: what is written is what is read, here and by transformers."""
 
+import importlib.util
 import json
 import subprocess
+import sys
 from pathlib import Path
 
 import jax
@@ -13,7 +15,6 @@ from safetensors.numpy import save_file
 from tokenizers import Tokenizer, models, pre_tokenizers
 
 import jaxdist as jd
-from benchmarks import environments
 
 IMAGES = np.random.default_rng(0).normal(size=(2, 32, 32, 3)).astype(np.float32)
 TOKENS = np.random.default_rng(0).integers(0, 11, (2, 7))
@@ -225,16 +226,14 @@ with torch.no_grad():
 
 
 @pytest.mark.slow
+@pytest.mark.interop
+@pytest.mark.skipif(not importlib.util.find_spec("transformers"), reason="needs the extra interop")
 @pytest.mark.parametrize("name", MODELS)
 def test_other_libraries_compute_the_same_logits(tmp_path, name):
     model, params, logits = made(name)
     jd.models.save_pretrained(tmp_path, model, params)
     np.save(tmp_path / "inputs.npy", MODELS[name][1])
-    program = [
-        environments.interpreter("transformers"),
-        "-c",
-        READ.replace("LOGITS", LOGITS[name]),
-    ]
+    program = [sys.executable, "-c", READ.replace("LOGITS", LOGITS[name])]
     done = subprocess.run([*program, str(tmp_path)], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     theirs = json.loads(done.stdout.splitlines()[-1])

@@ -19,7 +19,6 @@ SHARE = 4_000_000  # bytes of a process
 OUTAGE = 10  # seconds
 
 
-@pytest.mark.short
 def test_launched_processes_are_killed_while_they_upload_and_go_on(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     with object_stores.serving("gs") as environment:

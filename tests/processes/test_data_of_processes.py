@@ -9,7 +9,7 @@ import runs
 import jaxdist as jd
 from jaxdist.cli import main
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.short]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 # Workers 0 and 1 are in process 0, workers 2 and 3 in process 1. Each process writes what it reads.
 CONFIG = '''"""Four workers find the mean of their numbers."""

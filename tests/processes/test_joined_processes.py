@@ -143,7 +143,6 @@ def from_to(folder, before, after):
     assert checkpoint.steps(folder / f"again{after[0]}" / "disk") == [7, 8]
 
 
-@pytest.mark.short
 def test_a_job_of_two_restarts_as_one_of_one(tmp_path):
     from_to(tmp_path, [2], [1])
 

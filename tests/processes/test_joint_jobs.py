@@ -56,7 +56,6 @@ def test_jobs_with_other_devices_meet_in_a_bucket_and_one_is_killed(tmp_path):
     assert (last["step"], last["outer_jobs"]) == (60, 2)
 
 
-@pytest.mark.short
 def test_a_job_that_is_stopped_while_it_waits_takes_the_outer_step_when_it_is_resumed(tmp_path):
     options = (*SHORT, "--folder", str(tmp_path / "joint"))
 

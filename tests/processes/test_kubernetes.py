@@ -3,7 +3,7 @@
 import pytest
 import runs
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.short]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 # What the package does in a pod without a token; nothing is connected to.
 WITHOUT_TOKEN = """
 class ConfigException(Exception):

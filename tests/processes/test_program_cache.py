@@ -3,7 +3,7 @@
 import pytest
 import runs
 
-pytestmark = [pytest.mark.processes, pytest.mark.short]
+pytestmark = pytest.mark.processes
 
 
 @pytest.mark.medium

@@ -3,7 +3,7 @@
 import pytest
 import runs
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.short]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 SCRIPT = """
 import jax, numpy as np, warnings

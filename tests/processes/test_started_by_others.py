@@ -116,7 +116,6 @@ def test_processes_of_a_host_take_one_gpu_each_and_a_single_one_takes_all(starte
     assert [process.communicate(timeout=60)[0].strip() for process in both] == visible
 
 
-@pytest.mark.short
 @pytest.mark.parametrize("starter", [by_open_mpi_5, by_mpich])
 def test_a_starter_that_does_not_say_where_process_0_is_is_told(tmp_path, starter):
     variables = starter(0, 1)

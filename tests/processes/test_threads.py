@@ -46,6 +46,7 @@ def test_simulated_devices_have_two_threads_each_unless_the_user_says_how_many()
 
 @pytest.mark.slow
 @pytest.mark.processes
+@pytest.mark.fresh_interpreter
 def test_processes_of_a_host_share_its_cores():
     cores = len(os.sched_getaffinity(0))
     address = f"127.0.0.1:{runs.free_port()}"

@@ -3,7 +3,7 @@
 import pytest
 import runs
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.short]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 # Each case is one line: a name, and what both processes do.
 CASES = {

@@ -65,6 +65,7 @@ def test_a_source_for_each_worker():
         assert seen <= {int(x) for x in data.train_labels[shard]}
 
 
+@pytest.mark.interop
 def test_torch():
     torch = pytest.importorskip("torch", reason="torch is not installed")
     data = DATA
@@ -81,6 +82,7 @@ def test_torch():
     assert_goes_on(make)
 
 
+@pytest.mark.interop
 def test_hugging_face():
     datasets = pytest.importorskip("datasets", reason="datasets is not installed")
 

@@ -25,7 +25,7 @@ MODULES = [
     "names",
     [
         pytest.param(MODULES, id="modules"),
-        pytest.param([], id="all", marks=[pytest.mark.slow, pytest.mark.short]),
+        pytest.param([], id="all", marks=pytest.mark.slow),
     ],
 )
 def test_a_name_can_be_used_first(names):

@@ -16,7 +16,7 @@ HERE = Path(__file__).parent
 PROGRAMS = [
     x for x in sorted(HERE.glob("programs/*/*.py")) if 'print("OK")' in x.read_text("utf-8")
 ]
-pytestmark = [pytest.mark.slow, pytest.mark.short]
+pytestmark = pytest.mark.slow
 
 
 def output(*command, folder, program=sys.executable):

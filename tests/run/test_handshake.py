@@ -15,7 +15,6 @@ def both(first, second):
     return [runs.ended(process, seconds=120) for process in (first, second)]
 
 
-@pytest.mark.short
 def test_another_config_in_one_process_is_a_table_that_both_print(tmp_path):
     config, port = runs.small(tmp_path), runs.free_port()
     first = runs.join(0, port, config, tmp_path / "run")
@@ -81,7 +80,6 @@ def test_a_process_that_is_missing_under_a_supervisor_may_come_in_the_next_life(
     assert "[process 0] 1 of 2 processes connected (127.0.0.1) in 5 s: start the same" in err
 
 
-@pytest.mark.short
 def test_a_port_in_use_is_a_sentence(tmp_path):
     config = runs.small(tmp_path)
     with socket.create_server(("127.0.0.1", 0)) as other:

@@ -255,7 +255,6 @@ def test_a_store_that_fails_refuses_no_restarted_job(monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.short
 def test_of_two_who_create_an_object_one_is_told_so_by_any_store():
     """SeaweedFS does not name the condition that failed."""
     traffic, condition = object_stores.Traffic(), b"<Condition>If-None-Match</Condition>"

@@ -8,7 +8,7 @@ import runs
 
 from jaxdist.supervise import children
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.short]
+pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.fresh_interpreter]
 CONFIG = """
 import os, pathlib, sys, time
 import numpy as np

@@ -53,7 +53,6 @@ def same_losses(calm, folder):
     return True
 
 
-@pytest.mark.short
 def test_a_job_goes_on_with_the_launchers_that_are_left_and_grows_again(calm, tmp_path):
     config, folder = calm[0], tmp_path / "run"
     first, second = join(config, folder), join(config, folder, processes=2)
@@ -173,7 +172,6 @@ def test_only_launchers_with_the_same_numbers_share_a_folder(calm, tmp_path):
     assert runs.ended(plain)[0] == 0
 
 
-@pytest.mark.short
 def test_a_launcher_with_another_option_is_turned_away_and_disturbs_nothing(calm, tmp_path):
     config, folder = calm[0], tmp_path / "run"
     first = join(config, folder)

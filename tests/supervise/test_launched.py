@@ -87,7 +87,7 @@ def nobody_left(pids, *, seconds=5.0):
 @pytest.mark.parametrize(
     "plan",
     [
-        pytest.param("kill:1@step=17,kill:0@compile=*/1", marks=pytest.mark.short),
+        "kill:1@step=17,kill:0@compile=*/1",
         "kill:0@step=23",
         "kill:1@read=0,kill:0@init=0/1,kill:1@compile=0/2",
         "kill:1@step=17,kill:0@restore=0/1,kill:1@save=28/2,kill:0@start=0/3",
@@ -143,25 +143,36 @@ def test_whoever_is_killed_all_start_again_at_once_and_compile_nothing(tmp_path)
 def test_killed_while_it_saves_the_step_before_is_restored(whole, tmp_path):
     config, _ = whole
     folder = tmp_path / "run"
-    process = runs.launch(config, folder, "--slow", "0")
+    process = runs.launch(config, folder, "--slow", "0.1")
     saves = folder / "checkpoints"
 
     def unfinished():
-        return saves.is_dir() and [p for p in saves.iterdir() if step_folders.UNFINISHED in p.name]
+        return [p.name for p in saves.iterdir() if step_folders.UNFINISHED in p.name]
 
-    leftover = runs.until(unfinished)
-    os.kill(next(s["pid"] for s in runs.statuses(folder) if s["process"] == 0), signal.SIGKILL)
-    code, _, err = runs.ended(process)
+    def frozen_in_a_save():
+        """Only process 0 completes a save. So one that is unfinished once it is stopped stays unfinished."""
+        if unfinished():
+            os.kill(first, signal.SIGSTOP)
+            runs.until(lambda: runs.state(first) == "T")
+            if names := unfinished():
+                return names
+            os.kill(first, signal.SIGCONT)
+
+    runs.until(lambda: step_folders.steps(saves), job=process)
+    first = next(s["pid"] for s in runs.statuses(folder) if s["process"] == 0)
+    (name,) = runs.until(frozen_in_a_save, job=process)
+    before = max(step_folders.steps(saves))
+    assert name == step_folders.unfinished(min(before + 7, 40))
+    os.kill(first, signal.SIGKILL)
+    code, out, err = runs.ended(process)
     assert code == 0, err
     assert "process 0 died of SIGKILL" in err
-    assert leftover
+    assert f"resuming: step {before} of 40" in out
     assert not unfinished()
     assert same_as(whole, folder)
 
 
-@pytest.mark.parametrize(
-    "phase", [pytest.param("data=9", marks=pytest.mark.short), "save=14", "evaluate=10"]
-)
+@pytest.mark.parametrize("phase", ["data=9", "save=14", "evaluate=10"])
 def test_an_error_in_one_process_ends_all_at_once_and_its_traceback_is_last(tmp_path, phase):
     config, folder = runs.small(tmp_path), tmp_path / "run"
     code, _, err = runs.ended(runs.launch(config, folder, plan=f"raise:1@{phase}/*"))
@@ -360,7 +371,6 @@ def test_it_gives_up_after_failures_without_a_new_checkpoint(tmp_path):
     assert "given up: 2 failures without a new checkpoint" in err
 
 
-@pytest.mark.short
 def test_a_folder_has_one_supervisor_and_names_it(tmp_path):
     config, folder = runs.small(tmp_path), tmp_path / "run"
     first = runs.launch(config, folder, plan="hang:0@read=0")
@@ -384,6 +394,7 @@ def test_one_supervised_process_is_started_again_too(tmp_path):
     assert runs.lines(folder)[-1]["step"] == 40
 
 
+@pytest.mark.optimized
 def test_reproducible_losses_are_those_of_one_process_with_one_device(tmp_path):
     config = tmp_path / "fixed.py"
     config.write_text(runs.REPRODUCIBLE)

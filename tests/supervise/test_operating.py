@@ -122,7 +122,6 @@ def test_a_hook_that_fails_or_hangs_is_named(hook, trouble, monkeypatch, capsys,
 
 
 @pytest.mark.slow
-@pytest.mark.short
 @pytest.mark.processes
 def test_a_launch_has_logs_health_numbers_and_calls_its_hook(tmp_path):
     folder, logs, events = tmp_path / "run", tmp_path / "logs", tmp_path / "events"

@@ -65,7 +65,6 @@ def test_one_process_that_is_stopped_goes_on_too(tmp_path, number):
     assert "to resume: jaxdist train" in out
 
 
-@pytest.mark.short
 @pytest.mark.parametrize(("restarter", "expected"), [("gke-jobset", 75), ("", 2)])
 def test_a_process_that_comes_late_may_come_in_the_next_life(tmp_path, restarter, expected):
     alone = runs.join(

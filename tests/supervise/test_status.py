@@ -214,7 +214,6 @@ def test_the_death_of_one_process_is_told_while_the_others_wait_for_it(tmp_path)
 
 @pytest.mark.slow
 @pytest.mark.processes
-@pytest.mark.short
 def test_after_sigkill_a_plain_run_is_dead(tmp_path):
     folder = tmp_path / "run"
     process = runs.start("train", runs.small(tmp_path), "--workdir", str(folder), "--slow", "0.2")

@@ -66,9 +66,7 @@ def saved(folder):
 
 @slow
 @processes
-@pytest.mark.parametrize(
-    "command", [ALONE, pytest.param(SUPERVISED, marks=pytest.mark.short)], ids=["alone", "launch"]
-)
+@pytest.mark.parametrize("command", [ALONE, SUPERVISED], ids=["alone", "launch"])
 def test_a_closed_terminal_saves_and_stops(tmp_path, command):
     config, folder = runs.small(tmp_path), tmp_path / "run"
     given = (*command, config, "--workdir", folder, "--slow", "0.2")

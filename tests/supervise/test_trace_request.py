@@ -53,7 +53,6 @@ def test_a_trace_of_no_steps_or_too_many_is_refused(tmp_path, steps):
 
 
 @pytest.mark.slow
-@pytest.mark.short
 @pytest.mark.processes
 def test_any_process_of_a_job_can_be_asked_in_the_shell(tmp_path):
     folder = tmp_path / "run"

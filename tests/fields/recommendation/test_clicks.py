@@ -32,7 +32,6 @@ def test_tables_smaller_than_the_data_are_refused():
 
 
 @pytest.mark.slow
-@pytest.mark.short
 def test_the_model_learns_more_than_the_numbers_tell(standard_promotion):
     """A logistic regression of the numbers has an AUC of 0.662."""
     task = jd.tasks.clicks(2, batch_size=256)

@@ -103,7 +103,6 @@ def test_steps_with_split_tables_equal_those_of_whole_ones(sizes):
 
 
 @pytest.mark.slow
-@pytest.mark.short
 def test_neither_the_table_nor_the_vectors_of_all_examples_travel():
     """A device sends its share of the vectors, twice, and numbers of rows."""
     trainer = trainer_on(1, 2, 2)

@@ -41,7 +41,6 @@ def job(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.short
 def test_a_job_that_comes_when_the_others_have_ended_gets_their_model(job):
     first = job(0, deadline=0)()
     np.testing.assert_array_equal(job(1)(), first)
@@ -84,9 +83,7 @@ def test_a_job_whose_folder_has_lost_the_training_is_refused(tmp_path, job):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "steps", [pytest.param((3, 2), marks=pytest.mark.short), (2, 3), (2, 2)], ids=str
-)
+@pytest.mark.parametrize("steps", [(3, 2), (2, 3), (2, 2)], ids=str)
 def test_jobs_that_were_apart_end_with_one_model(tmp_path, job, steps):
     """Each has a copy of the folder for a while, as if the network between their disks was cut."""
     joint_jobs.together(job(0, s3=stops), job(1, s3=stops))
@@ -100,7 +97,6 @@ def test_jobs_that_were_apart_end_with_one_model(tmp_path, job, steps):
 
 
 @pytest.mark.slow
-@pytest.mark.short
 def test_of_jobs_that_began_apart_the_one_that_is_behind_takes_over_the_model(tmp_path, job):
     job(0, deadline=0, root="unmounted", s6=stops)()
     job(1, deadline=0, s9=stops)()
@@ -109,7 +105,6 @@ def test_of_jobs_that_began_apart_the_one_that_is_behind_takes_over_the_model(tm
 
 
 @pytest.mark.slow
-@pytest.mark.short
 def test_of_jobs_that_began_apart_the_one_that_is_ahead_is_refused_or_leads(tmp_path, job):
     job(0, deadline=0, root="unmounted", s9=stops)()
     job(1, deadline=0, s6=stops)()
@@ -129,7 +124,6 @@ def test_of_jobs_that_began_apart_the_one_that_is_ahead_is_refused_or_leads(tmp_
 
 
 @pytest.mark.slow
-@pytest.mark.short
 def test_a_damaged_message_stops_nobody(tmp_path, job):
     root, lines = tmp_path / "joint", []
 
@@ -158,7 +152,6 @@ def test_a_message_with_the_arrays_of_an_earlier_release_is_written_again(tmp_pa
 
 
 @pytest.mark.slow
-@pytest.mark.short
 def test_a_folder_that_is_renamed_ends_the_jobs_which_go_on_when_it_is_back(tmp_path, job):
     root = tmp_path / "joint"
     moved = tmp_path / "moved"
@@ -171,7 +164,6 @@ def test_a_folder_that_is_renamed_ends_the_jobs_which_go_on_when_it_is_back(tmp_
 
 
 @pytest.mark.slow
-@pytest.mark.short
 def test_only_what_somebody_may_need_is_kept(tmp_path, job):
     """A killed job repeats the steps since its checkpoint, and one that was away takes an outer state."""
     root, counts, last, every = tmp_path / "joint", [], 24, 6

@@ -48,7 +48,6 @@ def expected(members, topology):
 
 
 @pytest.mark.slow
-@pytest.mark.short
 @pytest.mark.parametrize("topology", [jd.topology.ring(JOBS), PAIRS], ids=lambda graph: graph.name)
 def test_a_trace_of_absences_equals_a_recursion(tmp_path, x64, standard_promotion, topology):
     """Rounds 3 and 4 are without job 3, which is stopped and started."""

@@ -93,7 +93,6 @@ def test_too_few_jobs_for_a_rule_and_an_ema_are_refused(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.short
 def test_heads_stay_with_their_jobs(tmp_path):
     def loss(x, batch, key):
         return joint_jobs.loss(jnp.concatenate([x["body"], x["head"]]), batch, key)

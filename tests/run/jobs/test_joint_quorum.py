@@ -105,7 +105,7 @@ def paced(seconds, steps):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("quorum", [pytest.param(1, marks=pytest.mark.short), None])
+@pytest.mark.parametrize("quorum", [1, None])
 def test_in_rounds_of_a_time_each_job_does_what_it_can(tmp_path, job, monkeypatch, quorum):
     """Whatever the timing was, the result is that of a recursion which knows only who took which steps."""
     monkeypatch.setattr(rounds, "forget", lambda root, before: None)
@@ -182,6 +182,7 @@ def test_jobs_that_are_killed_and_slow_at_any_time_end_with_one_model(job, seed,
 
 
 @pytest.mark.slow
+@pytest.mark.optimized
 def test_a_quorum_of_all_is_lockstep_to_the_bit(tmp_path, job):
     plain, of_all = (
         joint_jobs.together(

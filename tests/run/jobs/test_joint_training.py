@@ -73,7 +73,7 @@ METHODS = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", [pytest.param("diloco", marks=pytest.mark.short), *[*METHODS][1:]])
+@pytest.mark.parametrize("name", METHODS)
 def test_two_jobs_are_one_job_with_all_workers(tmp_path, job, name):
     options = {"loss_fn": joint_jobs.noisy_loss}
     given = {"steps": 3 * PERIOD, "algorithm": METHODS[name](), "options": options}
@@ -101,7 +101,6 @@ def test_jobs_that_compress_what_they_write_keep_the_same_parameters(tmp_path, j
 
 
 @pytest.mark.slow
-@pytest.mark.short
 def test_a_trace_of_absences_equals_a_recursion(tmp_path, job):
     """Jobs are really stopped and started; the recursion knows only who was there."""
     job, root, lines = partial(job, steps=8 * PERIOD), tmp_path / "joint", []
@@ -170,7 +169,6 @@ def test_a_job_goes_on_at_the_step_of_others_that_are_ahead(tmp_path, job):
 
 
 @pytest.mark.slow
-@pytest.mark.short
 @pytest.mark.parametrize("compressor", [None, jd.compress.int8()], ids=str)
 def test_statistics_of_a_model_are_those_of_all_workers(tmp_path, standard_promotion, compressor):
     """Worker w sees only the number w, and the mean of the four is 1.5."""

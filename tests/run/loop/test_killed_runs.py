@@ -12,7 +12,7 @@ import runs
 from jaxdist import checkpoint
 from jaxdist.run import config_file, experiment
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.short]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 
 def finish(process):

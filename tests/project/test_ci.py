@@ -1,0 +1,72 @@
+"""CI runs a case of every test function, and fails if it has missed one."""
+
+import subprocess
+import sys
+
+import ci_coverage
+import pytest
+import rotation
+import runs
+
+CASES = [f"test_a.py::test_b[{number}]" for number in range(40)]
+
+
+def test_a_commit_chooses_the_same_cases_again_and_all_cases_get_their_turn():
+    def chosen(commit):
+        return rotation.chosen(CASES, seconds=rotation.SECONDS / 4, commit=commit)
+
+    assert len(chosen("a")) == 4
+    assert chosen("a") == rotation.chosen(CASES[::-1], seconds=rotation.SECONDS / 4, commit="a")
+    assert {case for commit in range(200) for case in chosen(commit)} == {*CASES}
+
+
+def test_a_slow_function_keeps_one_case_and_a_quick_one_all():
+    assert len(rotation.chosen(CASES, seconds=500, commit="a")) == 1
+    assert len(rotation.chosen(CASES, seconds=0.001, commit="a")) == len(CASES)
+
+
+def test_every_exception_has_one_of_the_three_reasons():
+    reasons = {reason.partition(":")[0] for reason in ci_coverage.EXCEPTIONS.values()}
+    assert reasons <= {"root", "compiler", "an hour"}
+
+
+def test_an_exception_excuses_only_its_functions_and_must_name_one():
+    collected, exceptions = {"a.py::test_x", "b.py::test_y"}, {"b.py::*": "root"}
+    assert not ci_coverage.complaints(collected, {"a.py::test_x[1]"}, exceptions)
+    (missed,) = ci_coverage.complaints(collected, set(), exceptions)
+    assert missed.startswith("a.py::test_x: no case passed")
+    (stale,) = ci_coverage.complaints({"a.py::test_x"}, {"a.py::test_x"}, exceptions)
+    assert stale.startswith("b.py::*: no test has this name")
+
+
+SUITE = """
+import pytest
+
+@pytest.mark.parametrize("number", range(50))
+def test_rotated(number): pass
+def test_skipped(): pytest.skip("something is not installed")
+def test_deselected(): pass
+"""
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("workers", ["0", "2"])
+def test_functions_that_are_skipped_or_deselected_fail_the_check(tmp_path, capsys, workers):
+    (tmp_path / "test_some.py").write_text(SUITE)
+    (tmp_path / "test_optional.py").write_text("import pytest\npytest.importorskip('not_there')")
+    options = ["-p", "ci_coverage", "-p", "rotation", "--rotate", "abc", "--ledger=ledger", "-k"]
+    done = subprocess.run(
+        [sys.executable, "-m", "pytest", *options, "not deselected", "-n", workers],
+        cwd=tmp_path,
+        env=runs.environment(PYTHONPATH=str(runs.ROOT / "tests")),
+        capture_output=True,
+        text=True,
+    )
+    assert f"{int(rotation.SECONDS / rotation.QUICK)} passed" in done.stdout, done.stdout
+    assert ci_coverage.main(tmp_path / "ledger") == 1
+    lines = capsys.readouterr().out.splitlines()
+    assert [line.split(": ")[0] for line in lines if "no case passed" in line] == [
+        "test_optional.py::*",
+        "test_some.py::test_deselected",
+        "test_some.py::test_skipped",
+    ]
