@@ -1,4 +1,4 @@
-"""Distributed optimisation for JAX: how many workers, each with its own data, agree on one model."""
+"""Distributed training for JAX: data parallelism, DiLoCo, federated learning, gossip and more."""
 
 import re
 import sys
@@ -24,8 +24,8 @@ def _check(python: tuple[int, ...], jax: str) -> None:
         raise ImportError(f"this is Python {_dotted(python)}, and jaxdist needs {_dotted(PYTHON)}")
     if tuple(map(int, re.findall(r"\d+", jax)[:3])) < JAX:
         raise ImportError(
-            f"this is JAX {jax or 'missing'}, and jaxdist {__version__} needs {_dotted(JAX)} or newer; "
-            "write pip install -U jax"
+            f"this is JAX {jax or 'missing'}, and jaxdist {__version__} needs {_dotted(JAX)} or newer; run "
+            "pip install -U jax"
         )
 
 

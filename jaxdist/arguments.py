@@ -159,7 +159,7 @@ def check_learning_rate(
     if schedule and callable(value):
         return
     is_rule = hasattr(value, "init") and hasattr(value, "update")
-    given = f"{name} is an optax rule" if is_rule else f"{name}={value!r}"
+    given = f"{name} is an optax optimizer" if is_rule else f"{name}={value!r}"
     expected = "a number or a schedule" if schedule else "a number"
     raise Refused(f"{given}: expected {expected}; write {example}")
 

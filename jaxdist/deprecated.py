@@ -82,16 +82,16 @@ NAMES = {
 
 # What papers and other libraries call a method of `jd`, in any spelling, and what to write here.
 ELSEWHERE = {
-    "ddp": "all_reduce(rule)",
-    "dsgd": "gossip(rule, jd.topology.ring(8))",
-    "easgd": "elastic_averaging(rule, period=8, attraction=0.1)",
-    "fedavg": "federated(rule, local_steps=20)",
-    "fedopt": "federated(rule, jd.fedadam(0.01), local_steps=20)",
-    "fedsgd": "all_reduce(rule)",
-    "powersgd": "all_reduce(rule, reducer=jd.compress.power_sgd(2))",
-    "sgp": "push_sum(rule, jd.topology.exponential(8))",
-    "slowmo": "slow_momentum(rule, period=12, learning_rate=0.1)",
-    "zero": "sharded_all_reduce(rule)",
+    "ddp": "all_reduce(optimizer)",
+    "dsgd": "gossip(optimizer, jd.topology.ring(8))",
+    "easgd": "elastic_averaging(optimizer, period=8, attraction=0.1)",
+    "fedavg": "federated(optimizer, local_steps=20)",
+    "fedopt": "federated(optimizer, jd.fedadam(0.01), local_steps=20)",
+    "fedsgd": "all_reduce(optimizer)",
+    "powersgd": "all_reduce(optimizer, reducer=jd.compress.power_sgd(2))",
+    "sgp": "push_sum(optimizer, jd.topology.exponential(8))",
+    "slowmo": "slow_momentum(optimizer, period=12, learning_rate=0.1)",
+    "zero": "sharded_all_reduce(optimizer)",
 }
 
 # Arguments of a class, which are also its attributes, or of a function.
@@ -143,7 +143,7 @@ def keep_names(module: str) -> None:
             return getattr(namespace, names[name])
         known = ELSEWHERE.get(name.lower().replace("_", "")) if public == "jd" else None
         if known:
-            raise AttributeError(f"there is no jd.{name}; with an optax rule write jd.{known}")
+            raise AttributeError(f"there is no jd.{name}; with an optax optimizer write jd.{known}")
         if other:
             return other(name)
         raise AttributeError(f"module {module!r} has no attribute {name!r}")

@@ -70,9 +70,9 @@ class Variants(NamedTuple):
 
 
 class OuterStep(NamedTuple):
-    """The step at which all workers of a method meet, apart from the local steps before it.
+    """The step at which all workers of an algorithm synchronize, without the local steps before it.
 
-    Jobs that train one model together (`jd.Joint`) take their local steps by themselves, and exchange only
+    Sites that train one model together (`jd.Joint`) take their local steps by themselves, and exchange only
     the means of `displacement`.
 
     Attributes:
@@ -82,12 +82,12 @@ class OuterStep(NamedTuple):
       agreed: `State` -> what all workers have in common after an outer step.
       step: `step(mean, agreed)` -> the next `agreed`.
       restart: `restart(agreed, state)` -> the `State` from which this worker takes its next local steps.
-      schedules: `State` -> the numbers in this worker's optimizer that follow the steps and not the data, in
-        a list: counts of schedules, and hyperparameters.
+      schedules: `State` -> the numbers in this worker's optimizer that depend on the step and not on the
+        data, in a list: counts of schedules, and hyperparameters.
       with_schedules: `with_schedules(numbers, state)` -> the `State` with the `schedules` of another worker.
       compressible: whether `displacement` is a difference, whose compression loses little.
-      reducer: combines the messages of jobs in place of their mean; if it remembers, `step` keeps its result
-        in `agreed.residual`. None: the mean.
+      reducer: combines the messages of the sites in place of their mean; if it has state, `step` keeps its
+        result in `agreed.residual`. None means the mean.
     """
 
     period: int
@@ -116,48 +116,48 @@ class Bank(NamedTuple):
 
 @keep_arguments
 class Algorithm(NamedTuple):
-    """A distributed training method, written from the point of view of one worker.
+    """A distributed training algorithm, written from the point of view of one worker.
 
     Pass the fields by keyword. To wrap another algorithm use `_replace`, which keeps the fields that the
     wrapper does not know.
 
     Attributes:
-      name: of the method, independent of its arguments; used by runs, messages and the catalogue.
+      name: the name of the algorithm, independent of its arguments. Runs, messages and the documentation use
+        it.
       init: parameters -> `State`; every worker starts at the same parameters.
       gradient_at: `State` -> the parameters at which this worker takes its next gradient, without
         communication.
-      update: `update(grads, state, *, key, value, objective)` -> the next `State`. `grads` is this
-        worker's gradient; `key` is the same for every worker (fold in `worker.index()` for a private
-        one); `value` is this worker's loss; `objective(params)` is this worker's loss as a function.
-        Use a `MeanUpdate` if the method needs only the mean gradient.
+      update: `update(grads, state, *, key, value, objective)` -> the next `State`. `grads` is this worker's
+        gradient; `key` is the same for every worker (fold in `worker.index()` for a private one); `value` is
+        this worker's loss; `objective(params)` is this worker's loss as a function. Use a `MeanUpdate` if the
+        algorithm needs only the mean gradient.
       readout: `State` -> the parameters to evaluate and deploy, the same for every worker.
       evaluated_at: `State` -> the parameters at which this worker's own model is evaluated, without
-        communication; None: those of `gradient_at`. Set by `jd.with_eval_params`.
-      active: `State` -> whether this worker delivers a gradient at this step; if not, `grads` are zeros.
-        None: always.
+        communication. None means those of `gradient_at`. Set by `jd.with_eval_params`.
+      active: `State` -> whether this worker contributes a gradient at this step; if not, `grads` are zeros.
+        None means always.
       bytes_per_step: `bytes_per_step(params, step)` -> the bytes that one worker sends at that step (the
         operands of its collectives), computed from the shapes of the parameters; `worker.count()` may be
-        called. None: not declared; a run then reads them from the program, if every step sends the same.
-      report: `State` -> a dict of metrics to record after a step beside the loss (staleness, simulated
-        seconds), the same for every worker, computed from `shared` without communication.
+        called. None means not declared; a run then reads them from the program, if every step sends the same.
+      report: `State` -> a dict of metrics to record after a step in addition to the loss (staleness,
+        simulated seconds), the same for every worker, computed from `shared` without communication.
       synchronization: which workers a worker waits for at the end of a step, for example
-        `waiting.everyone()`; `jd.timed` computes simulated seconds from it. None: not declared, or the
-        method takes a clock itself.
-      resize: the rule by which `jd.resize` changes the number of workers; None: only the parameters are
-        kept.
+        `waiting.everyone()`; `jd.timed` computes simulated seconds from it. None means not declared, or the
+        algorithm takes a clock itself.
+      resize: how `jd.resize` changes the number of workers. None means only the parameters are kept.
       variants: the variants of a step, if some messages do not depend on the gradient. `update` then also
         takes `branch`: the variant of this step as an int, or None if it is only known from the traced
         step. Used by `jd.execute(..., overlap=True)`.
-      alive: `State` -> which workers take part in this step, bool `[workers]`, the same for every worker;
-        None: all. Set by `jd.faulty`.
-      rooms: the types of `shared` and `local`: NamedTuples, or `tuple` if that part is empty. None: not
+      alive: `State` -> which workers take part in this step, bool `[workers]`, the same for every worker.
+        None means all. Set by `jd.faulty`.
+      rooms: the types of `shared` and `local`: NamedTuples, or `tuple` if that part is empty. None means not
         declared.
-      outer_step: the step at which all workers meet, if the method has one that jobs can take together
-        (`jd.Joint`); None: it has none.
-      restart_at: `State` -> the parameters from which `jd.resize` starts new workers; None: the readout.
-      inner: the optax rule that takes the workers' gradients; it also trains their `personal` entries (see
-        `jd.execute`). None: the method has no such rule.
-      bank: which of its clients a worker runs, if it has several.
+      outer_step: the step at which all workers synchronize, if the algorithm has one that sites can take
+        together (`jd.Joint`). None means it has none.
+      restart_at: `State` -> the parameters from which `jd.resize` starts new workers. None means the readout.
+      inner: the optax optimizer that takes the workers' gradients; it also trains their `personal` parameters
+        (see `jd.execute`). None means the algorithm has no such optimizer.
+      bank: the client pool: which of its clients a worker runs, if it has several.
 
     Example:
       >>> import jaxdist as jd
@@ -194,15 +194,15 @@ class Algorithm(NamedTuple):
 
 
 class MeanUpdate(NamedTuple):
-    """The `update` of a method that needs only the mean gradient, at parameters that all workers share.
+    """The `update` of an algorithm that needs only the mean gradient, at parameters that all workers share.
 
     Workers on the same device then compute one gradient together, which saves memory and time. With
-    `reproducible=True` each computes its own, for the order of a sum would depend on the layout.
+    `reproducible=True` each computes its own, because the order of a sum would depend on the layout.
 
     Attributes:
       step: `step(mean, state, *, key, value, objective)` -> the next `State`: `update` for the mean gradient.
       sharded: whether a worker gets only its shard of the mean: its row of `shards.rows`.
-      dtype: the floating-point type in which shards are sent and summed; None: at least float32.
+      dtype: the floating-point type in which shards are sent and summed. None means at least float32.
       scatter: `scatter(grads)` -> this worker's shard of the mean, if that is not its row of `shards.rows`.
     """
 
@@ -274,7 +274,7 @@ def local_init(inner: optax.GradientTransformation, params: Params) -> PyTree:
         if raw:
             return jax.random.key_data(varying(jax.random.wrap_key_data(x), False))
         if isinstance(x, jax.Array) and jnp.issubdtype(x.dtype, jax.dtypes.prng_key):
-            check_key("the inner rule", x)
+            check_key("the inner optimizer", x)
             drawn = worker.vary(x)
             flat = jax.vmap(lambda key: jax.random.fold_in(key, worker.global_index()))(
                 drawn.ravel()
@@ -369,7 +369,7 @@ def refuse_others(method: str, others: tuple[Any, ...]) -> None:
     if others:
         raise Refused(
             f"jd.{method} was also given {', '.join(map(repr, others))}, which it does not take: every "
-            "worker averages with all others; leave it out, or write jd.gossip(rule, topology)"
+            "worker averages with all others; leave it out, or write jd.gossip(optimizer, topology)"
         )
 
 

@@ -18,24 +18,26 @@ LIES = np.uint32(2**32 - 2)  # folded into the key, so that the method draws oth
 
 
 def byzantine(algorithm: Algorithm, workers: int | Sequence[int], attack: Attack) -> Algorithm:
-    """Runs a method in which some workers put a false gradient in the place of their own.
+    """Runs an algorithm with Byzantine workers, which replace their gradients by false ones.
 
-    In all else they follow the method: under `jd.diloco` they take local steps along their lies, and send the
-    displacement. The reported losses are true. The rules of `jd.robust` withstand liars.
+    In all other respects they follow the algorithm: under `jd.diloco` they take local steps along the false
+    gradients and send the resulting model delta. The reported losses are the true ones. The aggregators of
+    `jd.robust` withstand Byzantine workers.
 
     Args:
-      algorithm: any, for example `jd.all_reduce(rule, reducer=jd.robust.median())`.
-      workers: the indices of the liars, or their number f, for workers 0 to f - 1.
+      algorithm: any algorithm, for example `jd.all_reduce(optimizer, reducer=jd.robust.median())`.
+      workers: the indices of the Byzantine workers, or their number f, for workers 0 to f - 1.
       attack: for example `jd.attacks.sign_flip(10.0)`.
 
     Returns:
       An `Algorithm` with the same `shared` and `local` as the given one.
 
     Raises:
-      Refused: `attack` is none, or a liar is no worker of the run.
+      Refused: `attack` is not an attack, or an index is not a worker of the run.
 
     Communication:
-      The method's. Attacks that know the honest gradients add one or two all-reduces to every step.
+      The same as the algorithm's. Attacks that know the honest gradients add one or two all-reduces to every
+      step.
 
     Example:
       >>> import jaxdist as jd, optax
@@ -56,7 +58,7 @@ def byzantine(algorithm: Algorithm, workers: int | Sequence[int], attack: Attack
     liars = _liars(workers)
     if not isinstance(attack, Attack):
         raise Refused(
-            f"attack={attack!r} is no attack; write for example jd.attacks.sign_flip(10.0)"
+            f"attack={attack!r} is not an attack; write for example jd.attacks.sign_flip(10.0)"
         )
 
     def update(grads: Params, state: State, *, key: jax.Array, **given: Any) -> State:
@@ -94,7 +96,9 @@ def _liars(workers: Any) -> list[int]:
         return [*range(workers)]
     indices = [*workers] if isinstance(workers, Iterable) else None
     if indices is None or not all(is_count(i, least=0) for i in indices):
-        raise Refused(f"workers={workers!r}: expected the indices of the liars; write [0, 1]")
+        raise Refused(
+            f"workers={workers!r}: expected the indices of the Byzantine workers; write [0, 1]"
+        )
     return [*map(int, indices)]
 
 

@@ -97,7 +97,7 @@ def cohort(
       clients: the number of clients, a multiple of `workers`.
       workers: the number of workers.
       seed: the `seed` of `jd.federated`.
-      clients_per_round: the number of workers that take part in a round; None: all.
+      clients_per_round: the number of workers that take part in a round. None means all.
 
     Returns:
       A `Cohort`: called with a round, it returns the client of each worker, int32 [workers].
@@ -119,7 +119,7 @@ def cohort(
     clients, workers = int(clients), int(workers)
     if clients % workers:
         raise Refused(
-            f"clients={clients} can not be divided evenly among {workers} workers; write "
+            f"clients={clients} cannot be divided evenly among {workers} workers; write "
             f"clients={max(clients // workers, 1) * workers}"
         )
     seed = check_seed(seed, bits=64)

@@ -14,17 +14,18 @@ NEEDED = {"params", "inner"}
 def with_eval_params(
     algorithm: Algorithm, eval_params: Callable[[PyTree, Params], Params]
 ) -> Algorithm:
-    """Evaluates and deploys a method at parameters that its optax rule computes.
+    """Evaluates and deploys an algorithm at parameters that its optax optimizer computes.
 
-    Some rules take gradients at one point, y, and return their result at another, x: schedule-free rules
-    (`optax.contrib.schedule_free`), or a rule that keeps an average of the iterates. Training continues at
-    y; `trainer.readout`, `trainer.evaluate`, the evaluations of a run and `jaxdist export` use x.
+    Some optimizers take gradients at one point, y, and return their result at another, x: schedule-free
+    optimizers (`optax.contrib.schedule_free`), or an optimizer that keeps an average of the iterates.
+    Training continues at y; `trainer.readout`, `trainer.evaluate`, the evaluations of a run and `jaxdist
+    export` use x.
 
     Args:
-      algorithm: a method that keeps its parameters together with the state of `inner`, either shared
+      algorithm: an algorithm that keeps its parameters together with the state of `inner`, either shared
         (`jd.all_reduce`) or on each worker (`jd.local_sgd`, `jd.gossip`). In the latter case the readout is
         the mean of the workers' x.
-      eval_params: `eval_params(inner_state, params)` -> x, without communication. For a rule inside
+      eval_params: `eval_params(inner_state, params)` -> x, without communication. For an optimizer inside
         `optax.chain` the state is one entry of a tuple: `lambda state, params:
         optax.contrib.schedule_free_eval_params(state[1], params)`.
 
@@ -32,8 +33,8 @@ def with_eval_params(
       An `Algorithm` that trains like the given one.
 
     Raises:
-      Refused: the method keeps the parameters apart from the state of `inner`, or two copies of them; or it
-        is already wrapped in `jd.timed` or `jd.faulty`, which have to be outside.
+      Refused: the algorithm keeps the parameters apart from the state of `inner`, or two copies of them; or
+        it is already wrapped in `jd.timed` or `jd.faulty`, which have to be outside.
 
     Example:
       >>> import jax.numpy as jnp, optax, jaxdist as jd
@@ -57,9 +58,9 @@ def with_eval_params(
     apart = not shared and local >= NEEDED and "weight" not in local
     if not (together or apart) or algorithm.alive is not None:
         raise Refused(
-            f"jd.with_eval_params was given {algorithm!r}: expected a method with one copy of the parameters "
-            "beside the state of inner, and no jd.timed or jd.faulty around it; write for example "
-            "jd.with_eval_params(jd.all_reduce(rule), optax.contrib.schedule_free_eval_params)"
+            f"jd.with_eval_params was given {algorithm!r}: expected an algorithm with one copy of the "
+            "parameters next to the state of inner, and no jd.timed or jd.faulty around it; write for "
+            "example jd.with_eval_params(jd.all_reduce(optimizer), optax.contrib.schedule_free_eval_params)"
         )
 
     def evaluated_at(state: State) -> Params:

@@ -58,10 +58,15 @@ def update(
             elif missing and missing[1] in others:
                 known[missing[1]] = others.pop(missing[1])
             elif missing or "required keyword-only arg" in text:
-                instead = "all_reduce(rule)" if objective is None else "local_sgd(rule, period=20)"
+                instead = (
+                    "all_reduce(optimizer)"
+                    if objective is None
+                    else "local_sgd(optimizer, period=20)"
+                )
                 raise Refused(
-                    f"an optax rule of this method needs more than gradients: {text}; write a rule that "
-                    f"needs only these, for example optax.adam(0.1), or run it in jd.{instead}"
+                    f"an optax optimizer of this algorithm needs more than gradients: {text}; use an "
+                    "optimizer that needs only gradients, for example optax.adam(0.1), or run it in "
+                    f"jd.{instead}"
                 ) from error
             else:
                 raise
@@ -82,5 +87,5 @@ def refuse_restored_params(state: PyTree) -> None:
     if any(map(restores, jax.tree.leaves(state, is_leaf=restores))):
         raise Refused(
             "optax.contrib.sam returns to the parameters of an earlier step, which would undo what workers "
-            "have exchanged since; write optax.contrib.sam(rule, ascent, opaque_mode=True)"
+            "have exchanged since; write optax.contrib.sam(optimizer, ascent, opaque_mode=True)"
         )

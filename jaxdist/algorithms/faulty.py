@@ -12,7 +12,7 @@ from jaxdist.simulation import faults
 
 
 def faulty(algorithm: Algorithm, happens: faults.Faults) -> Algorithm:
-    """Runs a method on a simulated network that loses messages and workers.
+    """Runs an algorithm on a simulated network in which messages are lost and workers drop out.
 
     `happens` decides at every step which messages are lost and which workers are absent. With weights whose
     rows sum to one, the receiver gives the weight of a lost message to its own value; under push-sum the
@@ -21,29 +21,29 @@ def faulty(algorithm: Algorithm, happens: faults.Faults) -> Algorithm:
 
     An absent worker takes no step: it computes and receives nothing, and its local state does not change.
     Means, votes, draws of clients and worker counts include only the workers that are present. The clock of
-    an absent worker stops, and no worker waits for it. If some workers never come back, the method runs as it
-    would with the others alone. If all workers are absent, the state does not change. `jd.faulty` can be
+    an absent worker stops, and no worker waits for it. If some workers never come back, the algorithm runs as
+    it would with the others alone. If all workers are absent, the state does not change. `jd.faulty` can be
     nested: all faults apply.
 
-    Methods in which one worker stores state for all others can not continue without it, and are refused:
+    Algorithms in which one worker stores state for all others cannot continue without it, and are rejected:
     sharded_all_reduce, lbfgs, sharded servers, compressors whose second compression is split over the workers
     (all but `random_k` and the kinds of `top_k`), `ef21`, one_bit_adam, relay. Compressed exchanges with
     neighbors and a delayed push_sum do not support lost messages either.
 
     Args:
-      algorithm: any, for example `jd.gossip(optax.sgd(0.1), jd.topology.ring(8))`.
-      happens: for example `jd.faults.link_loss(0.01, seed=0)`.
+      algorithm: any algorithm, for example `jd.gossip(optax.sgd(0.1), jd.topology.ring(8))`.
+      happens: the faults, for example `jd.faults.link_loss(0.01, seed=0)`.
 
     Returns:
       An `Algorithm` with the same `shared` and `local` as the given one.
 
     Raises:
       Refused: while tracing: the workers that never come back leave the others disconnected, or are all of
-        the workers; a named worker does not exist in the run; the method is one of those above.
+        the workers; a named worker does not exist in the run; the algorithm is one of those above.
 
     Communication:
-      The same as the method's: a lost message is sent and then ignored. Both ends know of the loss, as on a
-      network with acknowledgements.
+      The same as the algorithm's: a lost message is sent and then ignored. Both ends know of the loss, as on
+      a network with acknowledgements.
 
     Example:
       >>> import jax.numpy as jnp, jaxdist as jd

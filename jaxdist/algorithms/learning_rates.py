@@ -15,11 +15,12 @@ Schedule = Callable[[Any], Any]
 def linear(learning_rate: float | Schedule, workers: int, *, warmup_steps: int) -> Schedule:
     """The linear scaling rule: W times the learning rate of one worker, after a linear warm-up.
 
-    W workers average W times as many examples a step. While their gradients are mostly noise, the step may
+    W workers average W times as many examples per step. While their gradients are mostly noise, the step may
     be W times as long. The rule fails for batches beyond the gradient noise scale (`jd.noise_scale`).
 
     Args:
-      learning_rate: for one worker: a number, or an optax schedule, which is scaled as a whole.
+      learning_rate: the learning rate for one worker: a number, or an optax schedule, which is scaled as a
+        whole.
       workers: the number of workers, W.
       warmup_steps: the steps in which the factor grows from 1 to W; 0: no warm-up.
 
@@ -44,11 +45,12 @@ def linear(learning_rate: float | Schedule, workers: int, *, warmup_steps: int) 
 def square_root(learning_rate: float | Schedule, workers: int, *, warmup_steps: int) -> Schedule:
     """The square-root scaling rule: sqrt(W) times the learning rate of one worker, after a linear warm-up.
 
-    It preserves the covariance of the updates, and suits rules that divide by the size of the gradient,
+    It preserves the covariance of the updates, and suits optimizers that divide by the size of the gradient,
     such as Adam and LAMB.
 
     Args:
-      learning_rate: for one worker: a number, or an optax schedule, which is scaled as a whole.
+      learning_rate: the learning rate for one worker: a number, or an optax schedule, which is scaled as a
+        whole.
       workers: the number of workers, W.
       warmup_steps: the steps in which the factor grows from 1 to sqrt(W); 0: no warm-up.
 

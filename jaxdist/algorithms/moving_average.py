@@ -26,29 +26,30 @@ class Averaged(NamedTuple):
 
 
 def averaged(algorithm: Algorithm, *, decay: float) -> Algorithm:
-    """EMA: evaluates and deploys the exponential moving average of a method's readouts r_t.
+    """EMA: evaluates and deploys the exponential moving average of an algorithm's readouts r_t.
 
         a_t = decay a_(t-1) + (1 - decay) r_t,   a_0 = r_0
 
     Training is unchanged; `trainer.readout`, the evaluations of a run and `jaxdist export` use a_t. If all
-    workers share the readout there is one copy of it. Else, as under `jd.gossip`, each worker averages its
-    own parameters, and the readout is the mean over workers. Mutable and personal entries are not averaged.
+    workers share the readout there is one copy of it. Otherwise, as under `jd.gossip`, each worker averages
+    its own parameters, and the readout is the mean over workers. Mutable and personal parameters are not
+    averaged.
 
-    The initial parameters keep the weight decay^t: train for several times 1 / (1 - decay) steps. Jobs of
-    `jd.Joint` can not keep an EMA.
+    The initial parameters keep the weight decay^t: train for several times 1 / (1 - decay) steps. Sites of
+    `jd.Joint` cannot keep an EMA.
 
     Args:
-      algorithm: any; `jd.faulty` goes around the result.
-      decay: from 0 up to 1, for example 0.999.
+      algorithm: any algorithm. Apply `jd.faulty` to the result, not to this argument.
+      decay: at least 0 and below 1, for example 0.999.
 
     Returns:
-      An `Algorithm`. shared and local: `Averaged`.
+      An `Algorithm`. Both its shared state and the state of each worker are an `Averaged`.
 
     Raises:
-      Refused: `decay` is not such a number, or workers may be absent inside.
+      Refused: `decay` is out of range, or the algorithm is already wrapped in `jd.faulty`.
 
     Communication:
-      The same as the method's.
+      The same as the algorithm's.
 
     Example:
       >>> import jax.numpy as jnp, optax, jaxdist as jd
@@ -110,9 +111,9 @@ def averaged(algorithm: Algorithm, *, decay: float) -> Algorithm:
 
 
 def _check(algorithm: Any, decay: Any) -> None:
-    example = "jd.averaged(jd.all_reduce(rule), decay=0.999)"
+    example = "jd.averaged(jd.all_reduce(optimizer), decay=0.999)"
     if not isinstance(algorithm, Algorithm):
-        raise Refused(f"the EMA was given {algorithm!r}: expected a method; write {example}")
+        raise Refused(f"the EMA was given {algorithm!r}: expected an algorithm; write {example}")
     if not is_part(decay):
         raise Refused(f"decay={decay!r}: the EMA needs a number from 0 up to 1; write {example}")
     if algorithm.alive is not None:

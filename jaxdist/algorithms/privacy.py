@@ -1,4 +1,4 @@
-"""Differential privacy for the clients of `jd.federated`: clipped displacements and Gaussian noise.
+"""Differential privacy for the clients of `jd.federated`: clipped model deltas and Gaussian noise.
 
 McMahan et al., Learning Differentially Private Recurrent Language Models, ICLR 2018. arXiv:1710.06963
 
@@ -33,8 +33,9 @@ class Bound:
     """What one client may contribute to a round. It is part of a state, but holds no arrays.
 
     Attributes:
-      norm: the largest displacement.
-      clients: the number of clients in the mean that the noise is made for; None: there is no noise.
+      norm: the largest norm of a model delta.
+      clients: the number of clients in the mean that the noise is calibrated for. None means there is no
+        noise.
     """
 
     norm: float
@@ -42,11 +43,11 @@ class Bound:
 
 
 class ClippedState(NamedTuple):
-    """The state of a clipped rule.
+    """The state of a clipped optimizer.
 
     Attributes:
       start: the parameters at the start of the round.
-      inner: the state of the rule.
+      inner: the state of the optimizer.
       bound: the norm, for `jd.federated`.
     """
 
@@ -58,7 +59,7 @@ class ClippedState(NamedTuple):
 @jax.tree_util.register_dataclass
 @dataclass(frozen=True)
 class NoiseState:
-    """The state of the noise: that of `optax.add_noise`, and what the noise is made for.
+    """The state of the noise: that of `optax.add_noise`, and what the noise is calibrated for.
 
     Attributes:
       count: the number of steps so far.
@@ -72,26 +73,26 @@ class NoiseState:
 
 
 def clipped(inner: optax.GradientTransformation, *, norm: float) -> optax.GradientTransformation:
-    """A local rule for `jd.federated` whose displacement within a round never exceeds a norm.
+    """A local optimizer for `jd.federated` whose model delta within a round never exceeds a norm.
 
     With z the parameters at the start of the round, after each step of `inner`
 
         x <- z + (x - z) min(1, norm / |x - z|)
 
-    where |.| is the Euclidean norm over all parameters. A client whose displacement is not finite stays at z.
-    `jd.federated` applies the same bound again, in at least float32, to what it averages. It refuses
-    everything by which a client would have more influence: `jd.scaffold`, `client_weights`, absent workers
+    where |.| is the Euclidean norm over all parameters. A client whose model delta is not finite stays at z.
+    `jd.federated` applies the same bound again, in at least float32, to what it averages. It rejects
+    everything that would give a client more influence: `jd.scaffold`, `client_weights`, absent workers
     (`jd.faulty`).
 
     Args:
-      inner: the local rule.
-      norm: the largest displacement, above zero.
+      inner: the local optimizer.
+      norm: the largest norm of a model delta, above zero.
 
     Returns:
-      An optax rule for the argument `inner` of `jd.federated`, which resets it in every round.
+      An optax optimizer for the argument `inner` of `jd.federated`, which resets it in every round.
 
     Raises:
-      Refused: `inner` is not an optax rule, or the norm is not positive.
+      Refused: `inner` is not an optax optimizer, or the norm is not positive.
 
     Example:
       >>> rule = clipped(optax.sgd(1.0), norm=0.5)
@@ -143,7 +144,7 @@ def _towards(x: Params, z: Params, moved: PyTree, norm: float) -> PyTree:
 
 
 def shortened(moved: PyTree, norm: float) -> PyTree:
-    """A displacement of at most this norm in the same direction; 0 if the displacement is not finite.
+    """Clips a model delta to this norm; the result is 0 if the delta is not finite.
 
     >>> shortened({"w": jnp.array([3e30, 4e30])}, 0.5)["w"].round(3).tolist()
     [0.30000001192092896, 0.4000000059604645]
@@ -163,21 +164,21 @@ def shortened(moved: PyTree, norm: float) -> PyTree:
 def gaussian_noise(
     *, norm: float, multiplier: float, clients: int, seed: int
 ) -> optax.GradientTransformation:
-    """Adds Gaussian noise to the mean displacement, as the first part of the server's rule.
+    """Adds Gaussian noise to the mean model delta, as the first part of the server optimizer.
 
     The standard deviation is `multiplier` x `norm` / `clients`. The noise is drawn once, for all workers.
-    `jd.federated` shortens displacements to `norm`, also those of rules that are not `clipped`.
+    `jd.federated` clips model deltas to `norm`, also those of optimizers that are not `clipped`.
 
     Args:
       norm: the norm given to `clipped`.
       multiplier: the noise multiplier: the ratio of the deviation to the effect that one client can have.
       clients: the number of clients in the mean: `clients_per_round`, or the number of workers. They need
         equal weights: leave out `client_weights`.
-      seed: of the noise. Whoever knows it can remove the noise: for real data take it from
+      seed: the seed of the noise. Anyone who knows it can remove the noise: for real data take it from
         `secrets.randbits(32)`, and do not publish it.
 
     Returns:
-      An optax rule: write `outer=optax.chain(jd.privacy.gaussian_noise(...), optax.sgd(1.0))`.
+      An optax optimizer: write `outer=optax.chain(jd.privacy.gaussian_noise(...), optax.sgd(1.0))`.
 
     Raises:
       Refused: a number is not positive, or the seed is out of range.
@@ -211,7 +212,7 @@ def gaussian_noise(
 
 
 def bounds(*states: PyTree) -> list[Bound]:
-    """The bounds that clipped rules and noise have left in optimizer states.
+    """The bounds that clipped optimizers and noise have stored in optimizer states.
 
     >>> bounds(clipped(optax.sgd(0.1), norm=0.5).init(jnp.zeros(3)))
     [Bound(norm=0.5, clients=None)]
@@ -226,9 +227,9 @@ def _check_positive(name: str, value: float) -> None:
 
 
 def refuse_private(method: str, *states: PyTree) -> None:
-    """Refuses clipped rules and noise in a method that does not bound the contribution of a client."""
+    """Rejects clipping and noise in an algorithm that does not bound the contribution of a client."""
     if bounds(*states):
         raise Refused(
             f"jd.{method} does not bound what a client contributes to a round, as jd.privacy needs; write "
-            "jd.federated(inner, outer, local_steps=...) with the same rules"
+            "jd.federated(inner, outer, local_steps=...) with the same optimizers"
         )

@@ -19,12 +19,12 @@ PyTree = Any
 
 
 class PrunedState(NamedTuple):
-    """The state of a rule that prunes.
+    """The state of an optimizer that prunes.
 
     Attributes:
       step: the number of steps so far, int32.
-      kept: bool, like the parameters: which weights are not pruned.
-      inner: the state of the rule.
+      kept: bool, shaped like the parameters: which weights are not pruned.
+      inner: the state of the optimizer.
     """
 
     step: jax.Array
@@ -38,27 +38,27 @@ def magnitude(
     *,
     every: int = 100,
 ) -> optax.GradientTransformation:
-    """Prunes the smallest weights of each matrix, more of them as training goes on.
+    """Prunes the smallest weights of each matrix, more of them as training continues.
 
-    At every `every`-th step, from the first on, the share `sparsity` of each leaf with two or more dimensions
-    is chosen: the entries of smallest magnitude. They become zero, and `inner` sees no gradient for them.
-    Biases and scales are not pruned.
+    At every `every`-th step, from the first on, the fraction `sparsity` of each leaf with two or more
+    dimensions is chosen: the entries of smallest magnitude. They become zero, and `inner` sees no gradient
+    for them. Biases and scales are not pruned.
 
-    All workers prune the same weights if they choose them from the same parameters. So it is with
+    All workers prune the same weights if they choose them from the same parameters. This holds for
     `jd.all_reduce`, which has one copy, and with `jd.local_sgd(period=k)` if `every` is a multiple of k.
     Workers that only average with neighbors choose different weights, and mixing fills the zeros again.
 
     Args:
-      inner: the rule that trains the other weights.
-      sparsity: the share of pruned weights, from 0 to below 1, or a schedule of it. The usual one prunes fast
-        at first: `optax.polynomial_schedule(0.0, 0.9, power=3, transition_steps=1000)`.
-      every: steps between two choices.
+      inner: the optimizer that trains the other weights.
+      sparsity: the fraction of pruned weights, from 0 to below 1, or a schedule of it. The usual one prunes
+        fast at first: `optax.polynomial_schedule(0.0, 0.9, power=3, transition_steps=1000)`.
+      every: the number of steps between two choices of the pruned weights.
 
     Returns:
-      An optax rule.
+      An optax optimizer.
 
     Raises:
-      Refused: `inner` is not an optax rule, `every` is not positive, or a number is out of range.
+      Refused: `inner` is not an optax optimizer, `every` is not positive, or a number is out of range.
 
     Example:
       >>> rule = magnitude(optax.sgd(0.1), 0.5)
@@ -73,7 +73,8 @@ def magnitude(
     """
     if not callable(sparsity) and not 0 <= sparsity < 1:
         raise Refused(
-            f"sparsity={sparsity!r}: expected a share from 0 to below 1, or a schedule; write sparsity=0.9"
+            f"sparsity={sparsity!r}: expected a fraction from 0 to below 1, or a schedule; write "
+            "sparsity=0.9"
         )
 
     def largest(x: jax.Array, count: jax.Array) -> jax.Array:
@@ -91,19 +92,20 @@ def structured(
     """Keeps `keep` of each `of` consecutive weights: 2 of 4 is what NVIDIA's sparse matrix units take.
 
     The groups are along the axis before the last one, which a matrix product sums over. A leaf stays whole if
-    it has fewer than two dimensions, or if that axis is no multiple of `of`. See `magnitude` for all else.
+    it has fewer than two dimensions, or if that axis is not a multiple of `of`. See `magnitude` for
+    everything else.
 
     Args:
-      inner: the rule that trains the other weights.
+      inner: the optimizer that trains the other weights.
       keep: the number of weights of a group that stay: those of largest magnitude.
       of: the size of a group.
-      every: steps between two choices.
+      every: the number of steps between two choices of the pruned weights.
 
     Returns:
-      An optax rule.
+      An optax optimizer.
 
     Raises:
-      Refused: `inner` is not an optax rule, or the numbers are not `0 < keep < of`.
+      Refused: `inner` is not an optax optimizer, or the numbers are not `0 < keep < of`.
 
     Example:
       >>> rule = structured(optax.sgd(0.1), keep=1, of=2)

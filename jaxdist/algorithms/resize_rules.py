@@ -29,7 +29,7 @@ def averaged(old: PyTree, fresh: PyTree) -> PyTree:
     if jax.tree.structure(old) != jax.tree.structure(fresh):
         raise Refused(
             f"the state of the workers has the structure {jax.tree.structure(old)}, expected "
-            f"{jax.tree.structure(fresh)}: it belongs to another method; write "
+            f"{jax.tree.structure(fresh)}: it belongs to another algorithm; write "
             "after.init(before.readout(state)), which keeps only the parameters"
         )
     return jax.tree.map(_mean, old, fresh)

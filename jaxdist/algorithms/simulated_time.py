@@ -45,7 +45,7 @@ class TimedShared(NamedTuple):
 
 
 def timed(algorithm: Algorithm, clock: Clock, network: Network | None = None) -> Algorithm:
-    """Adds the metric `simulated_seconds` to a method, and what a worker does in them.
+    """Adds the metric `simulated_seconds` to an algorithm, and how much of that time is spent waiting.
 
     With s_i the time at which worker i begins step t, d_i(t) the duration of its gradient, N_i the workers
     that it waits for at the end of the step, itself included, and c_i the duration of the exchange (0 for a
@@ -57,21 +57,21 @@ def timed(algorithm: Algorithm, clock: Clock, network: Network | None = None) ->
     and `simulated_seconds` is the time of the last worker. Of these seconds a worker spends in this step, on
     average, `waiting_seconds` waiting for others and `exchange_seconds` on the exchange beyond its gradient.
 
-    This sends nothing and does not change what the method computes. No worker waits for an absent one
+    This sends nothing and does not change what the algorithm computes. No worker waits for an absent one
     (`jd.faulty`); a worker that comes back begins with the first of the others. An exchange takes as long as
     with all workers present.
 
     Args:
-      algorithm: a method that declares its `synchronization`. Methods that take a clock report simulated
-        seconds themselves.
+      algorithm: an algorithm that declares its `synchronization`. Algorithms that take a clock report
+        simulated seconds themselves.
       clock: how long gradients take.
-      network: how long messages take, from the bytes that the method declares; None: no time.
+      network: how long messages take, from the bytes that the algorithm declares. None means no time.
 
     Returns:
-      An `Algorithm`. shared: `TimedShared`. local: unchanged.
+      An `Algorithm`. Shared state: `TimedShared`. State of each worker: unchanged.
 
     Raises:
-      Refused: `clock` is not a clock, `network` is not a network, or the method declares no
+      Refused: `clock` is not a clock, `network` is not a network, or the algorithm declares no
         `synchronization`.
 
     Example:
@@ -231,12 +231,12 @@ def _check(algorithm: Any, clock: Any, network: Any) -> None:
         )
     if algorithm.synchronization is None:
         raise Refused(
-            "the method does not declare its synchronization: an asynchronous method takes the clock itself, "
-            "for example jd.downpour(rule, clock=clock); for a method of your own write Algorithm(..., "
-            "synchronization=jd.waiting.everyone())"
+            "the algorithm does not declare its synchronization: an asynchronous algorithm takes the clock "
+            "itself, for example jd.downpour(optimizer, clock=clock); for an algorithm of your own write "
+            "Algorithm(..., synchronization=jd.waiting.everyone())"
         )
     if network is not None and algorithm.bytes_per_step is None:
         raise Refused(
-            "the method does not declare how many bytes it sends, so a network can not time it; "
-            "write Algorithm(..., bytes_per_step=...), or leave network out"
+            "the algorithm does not declare how many bytes it sends, so a network cannot time it; write "
+            "Algorithm(..., bytes_per_step=...), or leave network out"
         )

@@ -41,7 +41,7 @@ def save(
     `<step>.refused-<n>`.
 
     Args:
-      directory: holds one directory per step; created if missing. A path, or a URL as `gs://bucket/run`.
+      directory: holds one directory per step; created if missing. A path, or a URL such as `gs://bucket/run`.
       step: the step number.
       state: a `State` or any pytree of JAX arrays, including keys made by `jax.random.key`.
       extra: a dict to store with the state; it must survive a round trip through JSON.

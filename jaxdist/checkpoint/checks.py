@@ -47,7 +47,7 @@ def checked_extra(extra: dict[str, Any] | None) -> dict[str, Any]:
     try:
         same = json.loads(json.dumps(extra, allow_nan=False)) == extra
     except (TypeError, ValueError) as error:
-        raise Refused(f"extra can not be written as JSON: {manifest.line(error)}") from error
+        raise Refused(f"extra cannot be written as JSON: {manifest.line(error)}") from error
     if not same or not isinstance(extra, dict):
         raise Refused("extra must be a dict that JSON does not change: str keys, no tuples")
     return extra
@@ -72,7 +72,7 @@ def check_fits(step: int, saved: list[Any], wanted: list[Any]) -> None:
         lost, more = sorted({*names[1]} - {*names[0]}), sorted({*names[0]} - {*names[1]})
         raise Refused(
             f"step {step} has another tree (missing: {lost[:3]}, unexpected: {more[:3]}): restore it with "
-            "the algorithm, the optax rule and the model that it was saved with"
+            "the algorithm, the optax optimizer and the model that it was saved with"
         )
     for (name, *has), (_, *wants) in zip(saved, wanted, strict=True):
         for what, a, b in zip(("shape", "dtype"), has, wants, strict=True):

@@ -91,11 +91,11 @@ def read_arrays(
         if isinstance(restored, Restored):
             return restored._replace(refused=tuple(refused))
         if manifest.NEWER in restored:
-            raise Refused(f"step {number} in {root} can not be read: {restored}")
+            raise Refused(f"step {number} in {root} cannot be read: {restored}")
         refused.append(f"step {number} refused: {restored}")
     raise NothingIntact(
-        f"no step in {root} can be restored; all stay as they are. To start anew, choose another folder:\n  "
-        + "\n  ".join(refused)
+        f"no step in {root} can be restored; all stay as they are. To start from scratch, choose another "
+        "folder:\n  " + "\n  ".join(refused)
     )
 
 

@@ -58,8 +58,8 @@ def _is_number(name: str) -> bool:
 def latest(directory: str | os.PathLike[str]) -> int | None:
     """The newest intact step; damaged steps are skipped.
 
-    All files of a step are read to verify their checksums, also behind a URL. Processes do not synchronize
-    here, so their results may differ while a step is being saved.
+    All files of a step are read to verify their checksums, also in object storage. Processes do not
+    synchronize here, so their results may differ while a step is being saved.
 
     Args:
       directory: see `save`.

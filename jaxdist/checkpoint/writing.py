@@ -158,8 +158,8 @@ def _explained(
             free = paths.free_bytes(root)
             message += (
                 f". It needs {sum(x.nbytes for x in arrays.values()):,} bytes and there are "
-                f"{'no' if free is None else f'{free:,}'} free; {paths.remedy(root)}, and write "
-                f"--resume auto, there are steps {step_folders.steps(root)}"
+                f"{'no' if free is None else f'{free:,}'} free; {paths.remedy(root)}, and run again with "
+                f"--resume auto; the saved steps are {step_folders.steps(root)}"
             )
         # Frees the disk now. The next save removes what remains.
         with contextlib.suppress(OSError):

@@ -21,26 +21,26 @@ def run(
     machines: int | None = None,
     slower: float = 1.0,
 ) -> None:
-    """Rank methods for a model, its data and a network.
+    """Rank algorithms for a model, its data and a network.
 
     Args:
-      config: a Python file, for the size of its model and the time of a gradient here
-      network: the link of each machine, from jd.network.PRESETS, or its bandwidth: 100Mbit/s
-      workers: the number of workers, as of GPUs; default that of the config, or 8
-      data: iid or shuffled: similar for all workers; by-label: each has few of the labels
-      model_bytes: the size of the parameters, instead of a config
-      step_seconds: the time of a worker's gradient, instead of measuring it here
-      arguments: options for the config's keywords
-      machines: the number of machines, whose workers share a link; default one for each worker
-      slower: how many times slower one of the workers is than the others
+      config: a config, from which the model size and the time of a gradient on this machine are taken
+      network: the link of each machine: a name from jd.network.PRESETS, or a bandwidth such as 100Mbit/s
+      workers: the number of workers, for example of GPUs (default: that of the config, or 8)
+      data: iid or shuffled if all workers have similar data; by-label (non-IID) if each has few of the labels
+      model_bytes: the size of the parameters in bytes, in place of a config
+      step_seconds: the time of one worker's gradient (default: measured on this machine)
+      arguments: the options of the config
+      machines: the number of machines; the workers of a machine share its link (default: one per worker)
+      slower: how many times slower the slowest worker (the straggler) is than the others
     """
     if config is None and (model_bytes is None or step_seconds is None):
         printing.refuse(
-            "expected a config, or the size of a model and the time of its gradient: write jaxdist advise "
+            "expected a config, or the size of a model and the time of its gradient: run jaxdist advise "
             "--model-bytes 500e6 --step-seconds 0.2"
         )
     if config is not None and model_bytes is not None:
-        printing.refuse(f"--model-bytes: {config} has a model already; leave one of them out")
+        printing.refuse(f"--model-bytes: {config} already defines a model; leave one of them out")
     if step_seconds is not None:
         accelerators.leave_accelerators_alone()
     import jax
@@ -80,12 +80,16 @@ def run(
     chosen, *others = advise.equally_fast(rows)
     printing.row("advice", f"{chosen}: {advise.start_of(chosen).begin}")
     printing.row("  about as fast", "; ".join(others) or "none")
+    if slower > 1:
+        printing.row("stragglers", advise.STRAGGLERS)
     size = sum(x.size * x.dtype.itemsize for x in jax.tree.leaves(params))
     printing.row("parameters", f"{size:,} bytes")
     printing.row("time of a gradient", f"{step_seconds:.3g} s, {source}")
     printing.row("network", f"{link.network.bytes_per_second / 1e9:g} GB/s, {link.network.source}")
     printing.row("steps", advise.described(split, workers))
-    printing.row("error", f"up to {advise.ERROR} times; docs/choosing.md of jaxdist's repository")
+    printing.row(
+        "error", f"up to {advise.ERROR} times; see docs/choosing.md in the jaxdist repository"
+    )
 
 
 def _of_config(config: str, arguments: Sequence[str], *, measure: bool) -> tuple[Any, float, int]:

@@ -20,9 +20,9 @@ def run(
     """Build a config and check it, without training.
 
     Args:
-      config: a Python file; CONFIG --help shows its keywords
-      workdir: the folder of an existing run to compare with
-      arguments: options for the config's keywords
+      config: a config file; CONFIG --help shows its options
+      workdir: the folder of an existing run, to check that the config can resume it
+      arguments: the options of the config
     """
     import jax
 

@@ -36,22 +36,24 @@ def run(
     name: Annotated[Several, arg(metavar="OLD=NEW")] = (),
     width: float | None = None,
 ) -> None:
-    """Compare runs in a table, a plot and a page.
+    """Compare runs in a table, a plot and an HTML page.
 
-    Runs that differ only in their seed are one line, their mean, with a band of one standard deviation.
+    Runs that differ only in their seed are drawn as one line, their mean, with a band of one standard
+    deviation.
 
     Args:
-      runs: the folders of runs or sweeps, or configs, which are trained first in WORKDIR/runs/CONFIG
-      target: sort by the steps until a metric has a value, as test/accuracy=0.95
-      network: one more axis: seconds on a network of jd.network.PRESETS, as ethernet_1g
-      step_seconds: the time that a worker computes in a step, for that axis
-      output: the file of the plot of all metrics; default comparison.png in the workdir, none with --to
-      workdir: the folder of report.html, report.csv and report.md; default that of --output, or this one
-      to: a figure (.pdf, .svg, .png) or a table (.tex, .csv, .md) for a paper; again for each further file
-      metric: the metrics to show, as test/accuracy,loss; for --to default the first one
-      against: the axes: steps, bytes, seconds, simulated, network; for --to default steps
-      name: a name for a value in legends and tables, as gossip=Ours; again for each further one
-      width: of a figure in inches; default 3.25, a column, and 6.75 for several axes
+      runs: folders of runs or sweeps, or configs; a config is trained first, in WORKDIR/runs/CONFIG
+      target: sort the runs by the steps until a metric reaches a value, for example test/accuracy=0.95
+      network: add an axis with the seconds on a network from jd.network.PRESETS, for example ethernet_1g
+      step_seconds: the compute time of a worker in one step, for the axis of --network
+      output: the file for the plot of all metrics (default: comparison.png in the workdir; none with --to)
+      workdir: the folder for report.html, report.csv and report.md (default: the folder of --output, or the
+        current one)
+      to: write a figure (.pdf, .svg, .png) or a table (.tex, .csv, .md) for a paper
+      metric: the metrics to show, for example test/accuracy,loss (default with --to: the first one)
+      against: the x axes: steps, bytes, seconds, simulated or network (default with --to: steps)
+      name: rename a value in legends and tables, for example gossip=Ours
+      width: the width of a figure in inches (default: 3.25 for one axis, 6.75 for several)
     """
     from jaxdist.run.reports import (
         code_versions,
@@ -73,7 +75,7 @@ def run(
     plot = _plot(output) if output else None if files else folder / "comparison.png"
     paper.check_request(files, width)
     if (compared := _read(runs, workdir or Path(), goal, link)) is None:
-        printing.row("to go on", "write the same command again")
+        printing.row("to continue", "run the same command again")
         return
     groups = seeds.grouped(compared)
     goal = ranking.target(target, groups) if target else None
@@ -113,7 +115,7 @@ def _plot(output: Path) -> Path:
     file = output if output.suffix else output.parent / f"{output.name}.png"
     if file.suffix[1:].lower() not in FigureCanvasBase.get_supported_filetypes():
         raise Refused(
-            f"--output {output}: expected a picture; write --output plot.png, or --to table.tex"
+            f"--output {output}: expected an image file; write --output plot.png, or --to table.tex"
         )
     return file
 
@@ -132,7 +134,7 @@ def _read(
     folders = _folders(runs, workdir)
     if len(folders) < 2 and {*folders} <= {*runs}:
         printing.refuse(
-            "jaxdist compare needs two different runs: write jaxdist compare runs/a runs/b"
+            "jaxdist compare needs two different runs: run jaxdist compare runs/a runs/b"
         )
     records = {
         folder: run_folder.read_record(folder) for folder in folders if folders[folder] is None

@@ -16,19 +16,19 @@ def run(
     *,
     data_dir: Annotated[Path | None, LOCAL_FOLDER, tyro.conf.arg(aliases=("--workdir",))] = None,
 ) -> None:
-    """Prepare data sets of TFDS, or list the prepared ones.
+    """Prepare a data set of TensorFlow Datasets (TFDS), or list the prepared ones.
 
     Args:
-      action: prepare: download a data set and write it as array_record; list: list prepared data sets
+      action: prepare downloads a data set and writes it as array_record; list shows the prepared data sets
       name: the data set to prepare, for example mnist; digits needs no network
-      data_dir: the folder of all data sets; default TFDS_DATA_DIR, or ~/tensorflow_datasets
+      data_dir: the folder of all data sets (default: TFDS_DATA_DIR, or ~/tensorflow_datasets)
     """
     from jaxdist.data import preparing, tfds
 
     if action == "prepare" and name is None:
-        printing.refuse("expected the name of a data set: write jaxdist data prepare digits")
+        printing.refuse("expected the name of a data set: run jaxdist data prepare digits")
     if action == "list" and name is not None:
-        printing.refuse(f"expected no name after list, got {name!r}: write jaxdist data list")
+        printing.refuse(f"expected no name after list, got {name!r}: run jaxdist data list")
     if name is not None:
         preparing.prepare(name, data_dir=data_dir)
     folder = tfds.directory(data_dir)

@@ -24,11 +24,11 @@ VARIABLES = (
 
 
 def run(*, workdir: Annotated[Path, LOCAL_FOLDER] = Path(), network: bool = False) -> None:
-    """Show versions, devices, ports, disk and data sets.
+    """Show versions, devices, ports, disk space and data sets.
 
     Args:
-      workdir: the folder of a run, which may not exist yet
-      network: also try to connect to storage.googleapis.com, which has most data sets
+      workdir: the run folder to check; it does not need to exist yet
+      network: also try to connect to storage.googleapis.com, which hosts most data sets
     """
     for name, value in examine(workdir, network=network):
         printing.row(name, value)
@@ -82,9 +82,9 @@ def _port() -> str:
     """Whether processes on this host can listen on a port, to connect to each other."""
     try:
         with socket.create_server(("127.0.0.1", 0)) as server:
-            return f"loopback can be listened on (tried {server.getsockname()[1]})"
+            return f"can listen on loopback (tried {server.getsockname()[1]})"
     except OSError as error:
-        return f"loopback can not be listened on: {error.strerror}"
+        return f"cannot listen on loopback: {error.strerror}"
 
 
 def _run(folder: Path) -> str:

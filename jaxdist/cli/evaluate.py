@@ -27,19 +27,19 @@ def run(
     """Evaluate the newest checkpoint of a run.
 
     Args:
-      run_folder: the run's folder
-      workdir: another way to write the run's folder
+      run_folder: the run folder
+      workdir: the run folder, as an option instead of an argument
       config: the run's config; needed if it has changed, or if another user created the run
-      file: evaluate on this in place of the run's test data: a table with the label, a folder of pictures
-        with one for each class, or of sounds with 1.txt beside 1.wav
-      threshold: with --file, as for jaxdist predict
-      worker: likewise
-      column: likewise
-      language: likewise
-      encoding: likewise
-      sheet: likewise
-      decimal: likewise
-      day_first: likewise
+      file: evaluate on these data instead of the run's test data: a table that has the label, a folder of
+        images with a subfolder for each class, or a folder of audio files with 1.txt next to 1.wav
+      threshold: with --file: for two classes, the probability from which the second one is predicted
+      worker: with --file: the worker whose personal head predicts all rows
+      column: with --file: the column that holds the texts
+      language: with --file: the language to translate into
+      encoding: with --file: the text encoding, if it cannot be detected
+      sheet: with --file: the sheet to read from a workbook
+      decimal: with --file: the decimal separator, if it is ambiguous
+      day_first: with --file: whether 01/02/2024 is in February, if the dates are ambiguous
     """
     folder = printing.run_of(run_folder, workdir, "jaxdist eval WORKDIR")
     options = {"column": column, "language": language, "encoding": encoding, "sheet": sheet}
@@ -51,9 +51,7 @@ def run(
             print(terminal.printable(line))
         return
     if threshold != 0.5 or any(x is not None for x in (worker, *options.values())):
-        printing.refuse(
-            "these options are for new data: write jaxdist eval WORKDIR --file july.xlsx"
-        )
+        printing.refuse("these options are for new data: run jaxdist eval WORKDIR --file july.xlsx")
     # Says what takes long, as a download does.
     with printing.tracebacks_kept(folder), watchdog.watching(lambda: (0, 1)) as watch:
         from jaxdist.run import restored
@@ -61,7 +59,7 @@ def run(
 
         if config is None and (line := restored.recorded_evaluation(folder)):
             print(
-                "recorded by jd.train; to evaluate anew, write --config FILE with the same experiment"
+                "recorded by jd.train; to evaluate it again, write --config FILE with the same experiment"
             )
             printing.row("step", f"{line['step']} of {status.steps_of(folder)}")
             printing.rows(line)

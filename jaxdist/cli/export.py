@@ -31,18 +31,18 @@ def run(
     int8: bool = False,
     worker: str | None = None,
 ) -> None:
-    """Write the model of a run for use without the program that trained it.
+    """Export the model of a run, for use without the program that trained it.
 
     Args:
-      run_folder: the run's folder
-      to: model.safetensors: the parameters; model.stablehlo: the model as a program; a folder: both, and the
-        names of classes or columns, for jd.load_model
-      workdir: another way to write the run's folder
-      step: the step of the checkpoint; default the newest intact one
-      config: the run's config; needed for a run of an earlier release, if it has changed
-      int8: write weights as 8-bit integers, each NAME with NAME.scale to multiply it by, and evaluate the
-        model before and after
-      worker: the name or number of the worker whose personal entries the model has; default their mean
+      run_folder: the run folder
+      to: model.safetensors for the parameters; model.stablehlo for the model as a program; or a folder for
+        both and the names of the classes or columns, which jd.load_model reads
+      workdir: the run folder, as an option instead of an argument
+      step: the step of the checkpoint (default: the newest intact one)
+      config: the run's config; needed for a run of an earlier release if the config has changed
+      int8: quantize the weights to 8-bit integers, each NAME with a factor NAME.scale, and evaluate the model
+        before and after
+      worker: the name or number of the worker whose personal parameters are exported (default: their mean)
     """
     folder = printing.run_of(run_folder, workdir, "jaxdist export WORKDIR --to model.safetensors")
     if to.suffix not in (WEIGHTS, PROGRAM, ""):

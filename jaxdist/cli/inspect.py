@@ -23,10 +23,11 @@ def run(
     """Show the communication, FLOPs and memory of a compiled step.
 
     Args:
-      config: a Python file; CONFIG --help shows its keywords
-      target: compile for cpu:8, v5e:4x4, v5litepod-8, a100:4, h100:8*2 (two hosts), ...
+      config: a config file; CONFIG --help shows its options
+      target: compile for other hardware, for example cpu:8, v5e:4x4, v5litepod-8, a100:4 or h100:8*2 (two
+        hosts)
       json: also write the result to this file
-      arguments: options for the config's keywords
+      arguments: the options of the config
     """
     accelerators.leave_accelerators_alone()
     import jax

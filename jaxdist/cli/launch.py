@@ -43,36 +43,38 @@ def run(
     http: str | None = None,
     on_event: str | None = None,
 ) -> int:
-    """Train in several processes on this host, and restart them.
+    """Train in several processes on this host and restart them after failures, or print a cluster job.
 
     Args:
-      command: -- train CONFIG ..., or -- python my.py for a script that calls jd.processes.initialize()
-      processes: the number of processes; default 2, with --max its value
-      devices_per_process: simulated CPU devices per process; default 1
-      max_restarts: how many failures in a row, without a new checkpoint, end the job; default 3, for a
-        script 0
-      on: print the job for another site
+      command: what to run: -- train CONFIG ..., or -- python my.py for a script that calls
+        jd.processes.initialize()
+      processes: the number of processes (default: the value of --max, or 2)
+      devices_per_process: the number of simulated CPU devices per process (default: 1)
+      max_restarts: give up after this many failures in a row without a new checkpoint (default: 3; 0 for a
+        script)
+      on: print a job for this kind of cluster instead of running here
       dry_run: only print the command or the manifest
-      name: with --on: the name of the job, or of the TPU VM
+      name: with --on: the name of the job or of the TPU VM
       zone: with --on tpu-vm: the zone
       image: with --on gke-jobset: the container image
-      topology: with --on gke-jobset: the topology of a TPU slice, as 4x4
+      topology: with --on gke-jobset: the topology of a TPU slice, for example 4x4
       accelerator: with --topology: the accelerator label of the nodes
-      chips: with --topology: chips per host; default 4
-      min: go on with fewer processes, down to this number; more launchers with the same --workdir, also on
-        other hosts, may join at any time
-      max: with --min: the most processes that the run uses; default --processes
-      address: with --min: the name or address of this host for the others; default its host name
-      gpus_per_node: with --on slurm or gke-jobset: the GPUs of each node, as 4, or with their type a100:4
-      cpus_per_task: with --on slurm or gke-jobset: the cores of each process; default under SLURM whole nodes
-      mem: with --on slurm or gke-jobset: the memory of each process, as 64G
-      time: with --on slurm: the time limit, as 4:00:00, before which the run saves and is requeued
+      chips: with --topology: the number of chips per host (default: 4)
+      min: make the job elastic: it continues with as few as this many processes, and more launchers with the
+        same --workdir, also on other hosts, can join at any time
+      max: with --min: the largest number of processes that the run uses (default: the value of --processes)
+      address: with --min: the name or address by which other hosts reach this one (default: its host name)
+      gpus_per_node: with --on slurm or gke-jobset: the GPUs of each node, for example 4 or a100:4
+      cpus_per_task: with --on slurm or gke-jobset: the cores of each process (default under SLURM: whole
+        nodes)
+      mem: with --on slurm or gke-jobset: the memory of each process, for example 64G
+      time: with --on slurm: the time limit, for example 4:00:00; the run saves and is requeued before it
       partition: with --on slurm: the partition
-      account: with --on slurm: the account that pays
-      log_dir: the output of each process goes to process_N.log in this folder
-      http: serve /healthz, and /metrics for Prometheus; a port, or 0.0.0.0:9100 for the network
-      on_event: a program with its arguments, run with JAXDIST_EVENT (failed, restart, waiting, left_out,
-        stopped, done), JAXDIST_CAUSE, JAXDIST_STEP and JAXDIST_RUN
+      account: with --on slurm: the account to charge
+      log_dir: write the output of each process to process_N.log in this folder
+      http: serve /healthz, and /metrics for Prometheus, on a local port, or on the network with 0.0.0.0:9100
+      on_event: a program with its arguments to run at each event; it gets JAXDIST_EVENT (failed, restart,
+        waiting, left_out, stopped, done), JAXDIST_CAUSE, JAXDIST_STEP and JAXDIST_RUN
 
     Returns:
       The exit code.
@@ -106,7 +108,7 @@ def run(
     if on:
         if log_dir or http or on_event:
             printing.refuse(
-                "--log-dir, --http and --on-event are for this host; write jaxdist status RUN --http"
+                "--log-dir, --http and --on-event are for this host; run jaxdist status RUN --http"
             )
         if not dry_run:
             printing.refuse(f"--on {on} prints what to run elsewhere: write --on {on} --dry-run")
@@ -131,7 +133,7 @@ def _launch(command: Sequence[str], written: dict[str, Any], http: str | None) -
     if children.is_script(command):
         if http is not None:
             printing.refuse(
-                "--http needs train CONFIG, for a script writes no status; leave it out"
+                "--http needs train CONFIG, because a script writes no status; leave it out"
             )
         with scratch.folder() as folder:
             return launch.launch(command, folder, **{**sites.OF_SCRIPTS, **written})
@@ -174,7 +176,7 @@ def _checked(command: tuple[str, ...], *, elsewhere: bool) -> tuple[str, ...]:
     if first != "train" and not shutil.which(first) and not (elsewhere and plausible):
         script = first if first.endswith(".py") else "my.py"
         printing.refuse(
-            f"{first!r} is no program: expected train after --, or a program; write -- train CONFIG, or "
+            f"{first!r} is not a program: expected train after --, or a program; write -- train CONFIG, or "
             f"-- python {script}"
         )
     return command

@@ -1,5 +1,6 @@
 """The entry point of the command line; every command is a typed function in its own file."""
 
+import contextlib
 import inspect as signatures
 import sys
 from collections.abc import Callable, Mapping, Sequence
@@ -27,13 +28,13 @@ from jaxdist.cli import (
     train,
     watch,
 )
-from jaxdist.run import command_line, config_module
+from jaxdist.run import command_line, config_module, flag_names
 from jaxdist.storage import home
 from jaxdist.supervise import protocol, terminal, tracebacks
 
 ABOUT = (
-    "Distributed optimisation for JAX: many workers, each with its own data, agree. "
-    "jaxdist --version shows the version."
+    "Distributed training for JAX: data parallelism, DiLoCo, federated learning and gossip. jaxdist "
+    "--version shows the version."
 )
 # Commands import JAX inside of their functions, so that --help and a mistyped command are fast. Commands with
 # a parameter `arguments` take a config, which gets all options that the command does not know.
@@ -56,6 +57,8 @@ COMMANDS: Mapping[str, Callable[..., int | None]] = {
     "data": data.run,
     "doctor": doctor.run,
 }
+# These pass their options on to library functions, whose errors name them as Python arguments.
+FORWARDING = {"eval", "predict", "export", "advise", "plan"}
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -65,7 +68,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
       The exit code:
         0: done
         1: a value is not finite
-        2: refused
+        2: an option, config or folder is invalid
         3: all checkpoints are damaged
         70: an unexpected error; its traceback is on stderr, and in the run's folder if there is one
         74: the disk is full or gone
@@ -110,7 +113,8 @@ def _run(name: str, words: list[str]) -> int:
     of_config = "arguments" in signatures.signature(command).parameters
     read = command_line.read_with_config if of_config else command_line.read
     bound = read(command, words, program=f"jaxdist {name}")
-    return command(*bound.args, **bound.kwargs) or 0
+    with flag_names.of(command) if name in FORWARDING else contextlib.nullcontext():
+        return command(*bound.args, **bound.kwargs) or 0
 
 
 def _say(error: str, code: int) -> int:

@@ -26,14 +26,14 @@ def run(
     *,
     field: Annotated[str, tyro.conf.arg(name="from", metavar="|".join(FIELDS))] = "vision",
 ) -> None:
-    """Write a config to start from, that trains as it is.
+    """Create a config from a template; it trains without changes.
 
     Args:
-      name: the new file: mine, or mine.py
-      field: the field that is closest to yours
+      name: the file to create, for example mine or mine.py
+      field: the template whose task is closest to yours
     """
     if field not in FIELDS:
-        raise Refused(f"--from {field}: expected a field; write one of {', '.join(FIELDS)}")
+        raise Refused(f"--from {field}: expected a template; write one of {', '.join(FIELDS)}")
     file = name if name.suffix == ".py" else name.with_name(f"{name.name}.py")
     printing.check_writable(file.parent)
     template = (TEMPLATES / f"{field}.py").read_text("utf-8")
@@ -41,8 +41,8 @@ def run(
         with file.open("x", encoding="utf-8") as new:
             new.write(template.replace(f"{field}.py", str(file)))
     except FileExistsError:
-        raise Refused(f"{file} exists and was not changed; write another name") from None
+        raise Refused(f"{file} exists and was not changed; choose another name") from None
     except OSError as error:
-        raise Refused(f"{file}: {error.strerror}; write another name") from None
+        raise Refused(f"{file}: {error.strerror}; choose another name") from None
     printing.row("written", file)
     printing.row("to train it", f"jaxdist train {file}")

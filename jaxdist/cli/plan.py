@@ -38,23 +38,25 @@ def run(
     restart_seconds: Annotated[float, SECONDS] = 300.0,
     save_seconds: Annotated[float, SECONDS] = 0.5,
 ) -> int:
-    """Predict step times and needs of a config on other hardware, or check whether it fits there.
+    """Predict the step times and resource needs of a config on other hardware, or check that it fits.
 
     Args:
-      config: a Python file; CONFIG --help shows its keywords
-      target: a chip and the shape of a whole slice, as v5e:4x4, v5litepod-8, a100:4, h100:8*2 (two hosts)
-      workers: numbers of workers, with one prediction for each; default 64,256,1024,4096, or as many as fill
-        a target such as v5litepod-8 or h100:8*2; with --check that of the config
-      chips_per_worker: chips per worker; default as many as the config gives it devices
-      utilisation: the assumed fraction of the peak FLOP rate; default 0.4
+      config: a config file; CONFIG --help shows its options
+      target: a chip and the shape of a whole slice, for example v5e:4x4, v5litepod-8, a100:4 or h100:8*2 (two
+        hosts)
+      workers: the numbers of workers to predict for (default: 64,256,1024,4096; as many as fill a target such
+        as v5litepod-8 or h100:8*2; with --check, that of the config)
+      chips_per_worker: the number of chips per worker (default: the devices per worker of the config)
+      utilisation: the assumed fraction of the peak FLOP rate (default: 0.4)
       json: also write the result to this file
-      picture: also plot the efficiencies, to a .png or .svg
-      arguments: options for the config's keywords
-      store_bandwidth: bytes a second of the store of data and checkpoints, for all hosts together
-      check: say in one line each what does not fit, and exit with 2
-      failures_per_hour: of the whole job; default as published for Llama 3, for each host
-      restart_seconds: from a failure to the next step
-      save_seconds: the time by which a save delays training, which goes on while it is written
+      picture: also plot the scaling efficiencies to a .png or .svg file
+      arguments: the options of the config
+      store_bandwidth: the bandwidth of the storage for data and checkpoints, in bytes per second for all
+        hosts together
+      check: print one line for each resource that does not fit, and exit with code 2 if there is one
+      failures_per_hour: the failure rate of the whole job (default: the rate per host published for Llama 3)
+      restart_seconds: the time from a failure to the next step
+      save_seconds: the time by which a save delays training, which continues while the checkpoint is written
 
     Returns:
       The exit code.
@@ -136,7 +138,7 @@ def _show(config: str, scaling: "Scaling", jobs: "Sequence[Job]", store_bandwidt
     compute_seconds = scaling.rows[0].prediction.compute_seconds
     if compute_seconds < goodput.TRUSTED_STEP_SECONDS:
         print(
-            "\nA gradient takes less than 1 ms: low efficiencies say only that fewer chips would do."
+            "\nA gradient takes less than 1 ms: low efficiencies only mean that fewer chips would do."
         )
     if jobs:
         print(f"\nWhat this config needs on each device and host:\n\n{job.table(jobs)}")
@@ -176,7 +178,7 @@ def _show_goodput(
         )
     if not shown:
         return
-    print(f"\nThe share of its time in which the job trains:\n\n{goodput.table(shown)}\n")
+    print(f"\nThe fraction of its time in which the job trains:\n\n{goodput.table(shown)}\n")
     printing.row(
         "assumed",
         f"{failures.restart_seconds:g} s for a restart (--restart-seconds), and {failures.save_seconds:g} s "

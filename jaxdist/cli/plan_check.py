@@ -17,6 +17,7 @@ from jaxdist.plan import fit, targets
 from jaxdist.plan.costs import Layout, lay_out, planned_target
 from jaxdist.plan.job import CompiledStep, Job, job, table
 from jaxdist.plan.predict import predict
+from jaxdist.run import flag_names
 from jaxdist.run.experiment import Experiment, trainer_of
 from jaxdist.run.loop.throughput import traced_gradient
 from jaxdist.supervise import protocol, terminal
@@ -53,7 +54,7 @@ def run(
                 made, target, layout, utilisation=utilisation, store_bandwidth=store_bandwidth
             )
         except Refused as error:
-            needed, lines = None, [" ".join(str(error).split())]
+            needed, lines = None, [flag_names.as_flags(" ".join(str(error).split()), {"workers"})]
         if needed and not lines:
             fitting.append(needed)
         misfits += [f"{count} workers on {target}: {line}" for line in lines]
@@ -117,7 +118,7 @@ def _uneven(experiment: Experiment, shapes: Shapes) -> list[str]:
     if examples % devices == 0:
         return []
     return [
-        f"batch: {examples} examples can not be shared by the {devices} devices of a worker (fsdp), and each "
+        f"batch: {examples} examples cannot be shared by the {devices} devices of a worker (fsdp), and each "
         f"computes all of them; write a batch size of {math.ceil(examples / devices) * devices}"
     ]
 
@@ -150,7 +151,7 @@ def compiled_step(
         devices = targets.devices(target if planned.slices else f"{target}*{slices}")
     except Refused as error:
         raise Refused(
-            f"all fits but the memory of a step, which was not checked: {error}"
+            f"everything fits, except that the memory of a step was not checked: {error}"
         ) from None
     axes = experiment.execution.model_axes
     mesh = state_sharding.default_mesh(experiment.workers, devices, model_axes=axes)

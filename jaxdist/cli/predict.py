@@ -26,26 +26,27 @@ def run(
     decimal: Literal[".", ","] | None = None,
     day_first: bool | None = None,
 ) -> None:
-    """Predict the rows of a table, or texts, pictures or sounds.
+    """Predict for the rows of a table, or for texts, images or audio files.
 
     Args:
-      run_folder: the folder of a run, or of jaxdist export
-      file: a table; a .txt with a text in each line; a picture, a sound, or a folder of these
-      to: a .csv, .xlsx or .parquet; default FILE_predicted.csv here
-      threshold: of two classes, the probability of the second from which it is predicted
-      worker: whose head predicts all rows; default that of each row's branch
-      column: that of the texts; default the one with the most letters
-      language: into which texts are translated
-      encoding: of a text that does not tell
-      sheet: of a workbook with several
-      decimal: the mark of decimals, where neither this file nor those of the training tell
-      day_first: whether 01/02/2024 is in February, where they do not tell
+      run_folder: a run folder, or a folder written by jaxdist export
+      file: a table, a .txt file with one text per line, an image, an audio file, or a folder of images or
+        audio files
+      to: the output file: .csv, .xlsx or .parquet (default: FILE_predicted.csv in the current folder)
+      threshold: for two classes, the probability from which the second one is predicted
+      worker: the worker whose personal head predicts all rows (default: the worker that each row names)
+      column: the column that holds the texts (default: the one with the most characters)
+      language: the language to translate into
+      encoding: the text encoding, if it cannot be detected
+      sheet: the sheet to read from a workbook that has several
+      decimal: the decimal separator, if neither this file nor the training files show it
+      day_first: whether 01/02/2024 is in February, if neither this file nor the training files show it
     """
     to = to or Path(f"{file.absolute().stem}_predicted.csv")
     write = table_writing.writer(to)
     if to.exists() and file.exists() and to.samefile(file):
         raise Refused(
-            f"--to {to} would replace what is predicted; write --to {to.stem}_predicted{to.suffix}"
+            f"--to {to} would overwrite the input; write --to {to.stem}_predicted{to.suffix}"
         )
     printing.check_writable(to.parent)
     options = {"column": column, "language": language, "encoding": encoding, "sheet": sheet}

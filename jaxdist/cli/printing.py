@@ -24,7 +24,7 @@ def run_of(run_folder: Path | None, workdir: Path | None, command: str) -> Path:
     """The folder of a run, given as an argument or as `--workdir`; refuses none, and two different ones."""
     folders = {folder for folder in (run_folder, workdir) if folder is not None}
     if len(folders) != 1:
-        refuse(f"expected the folder of one run: write {command}")
+        refuse(f"expected the folder of one run: run {command}")
     return folders.pop()
 
 
@@ -84,9 +84,9 @@ def memory_explained() -> Iterator[None]:
             raise
         raise NoMemory(
             f"out of device memory: {str(error).splitlines()[0][:200]}; jaxdist inspect CONFIG shows the "
-            "memory of a step. Write a smaller batch or jd.execute(accumulate=...), use jax.checkpoint on "
+            "memory of a step. Use a smaller batch or jd.execute(accumulate=...), use jax.checkpoint on "
             "layers of the model, or shard each worker over several devices with a mesh axis fsdp "
-            "(docs/measurements.md)"
+            "(docs/sharding.md)"
         ) from error
 
 

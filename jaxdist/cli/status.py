@@ -25,15 +25,16 @@ def run(
     process: int = 0,
     http: str | None = None,
 ) -> None:
-    """Show what the processes of a run are doing, and all jobs with which it trains one model.
+    """Show what the processes of a run are doing, and the state of the other sites if it uses jd.Joint.
 
     Args:
-      workdir: the run's folder, or the folder in which jobs meet
+      workdir: a run folder, or the folder that the sites of jd.Joint share
       watch: repeat every second until Ctrl-C
-      json: print a line of JSON
-      trace: first let a process trace so many of its next steps, for Perfetto and XProf
-      process: the process that traces
-      http: serve /healthz, and /metrics for Prometheus, until Ctrl-C; a port, or 0.0.0.0:9100 for the network
+      json: print the status as one line of JSON
+      trace: first trace this many of the next steps of a process, for Perfetto and XProf
+      process: with --trace: the process to trace
+      http: serve /healthz, and /metrics for Prometheus, until Ctrl-C, on a local port, or on the network with
+        0.0.0.0:9100
     """
     if http is not None:
         with health_served(workdir, http):
@@ -68,7 +69,7 @@ def health_served(folder: Path, http: str) -> Iterator[None]:
     host, port = server.read_address(http)
     with health.serving((host, port), lambda: progress.look(folder, now=time.time())) as port:
         terminal.say(
-            f"jaxdist: http://{host}:{port}/healthz and /metrics tell of the run", sys.stderr
+            f"jaxdist: http://{host}:{port}/healthz and /metrics report on the run", sys.stderr
         )
         yield
 
@@ -79,7 +80,7 @@ def _trace(folder: Path, steps: int, process: int) -> None:
 
     traced = trace_request.ask(folder, steps, process=process, say=say)
     say(
-        f"{traced.file} begins at step {traced.first}: open it at ui.perfetto.dev, or write xprof --logdir "
+        f"{traced.file} begins at step {traced.first}: open it at ui.perfetto.dev, or run xprof --logdir "
         f"{traced.file.parents[3]}"
     )
 
@@ -142,5 +143,5 @@ def _writer(writer: Mapping[str, Any] | None) -> Iterator[tuple[str, str]]:
     yield "written to by", f"{writer['name'] or 'unknown'}{words}" if writer else "no process"
     yield (
         "not known",
-        "other processes, stragglers, restarts: behind a URL only process 0 is visible",
+        "other processes, stragglers, restarts: for a run in object storage, only process 0 is visible",
     )

@@ -34,15 +34,18 @@ def run(
     """Train a config with several values and seeds, and compare the results.
 
     Args:
-      config: a Python file, as jaxdist new writes
-      values: a keyword of the config and its values; again for each further keyword
+      config: a config file, such as one created by jaxdist new
+      values: an option of the config and its values, for example learning_rate=0.05,0.1
       seeds: the number of seeds for each combination of values
-      halving: train all for a few steps, and only the better half for twice as many, until the last step
-      metric: by which --halving compares, as test/accuracy; default the first one with a direction
-      until: end each run when a metric has a value, as test/accuracy=0.95, and sort by the steps
-      one_by_one: train one run after another, not together; needs less memory
-      workdir: the folder of all runs; default runs/CONFIG_sweep
-      arguments: options for the config's keywords, the same for all runs
+      halving: use successive halving: train all settings for a few steps, the better half for twice as many,
+        and so on until the last step
+      metric: the metric that --halving compares, for example test/accuracy (default: the first one that is
+        known to be better high or low)
+      until: end each run when a metric reaches a value, for example test/accuracy=0.95, and sort by the steps
+        needed
+      one_by_one: train the runs one after another instead of together, which needs less memory
+      workdir: the folder for all runs (default: runs/CONFIG_sweep)
+      arguments: the options of the config, the same for all runs
 
     Returns:
       The exit code.
@@ -53,7 +56,7 @@ def run(
 
     if until and halving:
         printing.refuse(
-            "--halving compares runs at equal steps, and --until ends them: write only one"
+            "--halving compares runs at equal steps, and --until ends them: use only one of them"
         )
     if metric and not halving:
         printing.refuse(f"--metric {metric} is for --halving: write --halving --metric {metric}")
@@ -80,7 +83,7 @@ def run(
         options += ["--until", until] if until else []
         options += ["--one-by-one"] if one_by_one else []
         again = ["jaxdist", "sweep", config, *arguments, *options, "--workdir", str(folder)]
-        printing.row("to go on", shlex.join(again))
+        printing.row("to continue", shlex.join(again))
         return 0
     print(text)
     printing.row("run folders", folder)

@@ -19,7 +19,7 @@ def writer(file: Path) -> Callable[[Table], bytes]:
     """The function that makes the content of a file; refuses another kind than these three."""
     suffix = file.suffix.lower()
     if suffix == ".xlsx" and find_spec("openpyxl") is None:
-        raise Refused(f"--to {file}: write pip install 'jaxdist[table]', or --to {file.stem}.csv")
+        raise Refused(f"--to {file}: run pip install 'jaxdist[table]', or --to {file.stem}.csv")
     if suffix not in (".csv", ".xlsx", ".parquet"):
         raise Refused(f"--to {file}: expected .csv, .xlsx or .parquet; write --to {file.stem}.csv")
     return {".csv": _csv, ".xlsx": _excel, ".parquet": _parquet}[suffix]
@@ -40,7 +40,7 @@ def _excel(table: Table) -> bytes:
     from openpyxl.cell.cell import ILLEGAL_CHARACTERS_RE, WriteOnlyCell
 
     if len(table) > EXCEL_ROWS:
-        raise Refused(f"{len(table):,} rows are more than a sheet of Excel has; write a file .csv")
+        raise Refused(f"{len(table):,} rows do not fit into an Excel sheet; write a .csv file")
     book, file = Workbook(write_only=True), io.BytesIO()
     sheet: Any = book.create_sheet("predictions")
     sheet.freeze_panes = "A2"

@@ -20,10 +20,10 @@ def run(
     """Show the graph, mixing matrix and consensus speed of a topology.
 
     Args:
-      name: for example ring
+      name: the name of a topology in jd.topology, for example ring
       size: the number of workers
-      workdir: the folder of the drawing
-      output: the file of the drawing; default NAME_SIZE.png in the workdir
+      workdir: the folder for the plot
+      output: the file for the plot (default: NAME_SIZE.png in the workdir)
     """
     import numpy as np
 

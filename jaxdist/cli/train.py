@@ -31,12 +31,12 @@ def run(
     """Train a config, or resume its run.
 
     Args:
-      config: a Python file, as jaxdist new writes; CONFIG --help shows its keywords
-      workdir: the run's folder, or a URL: gs://, s3://, file://; default runs/CONFIG
-      resume: auto: resume if there is a checkpoint; must: refuse a new run; never: refuse to resume
-      init_from: start from the checkpoint of another run, with other workers or another method
-      init_config: the config of that run, see jaxdist eval --config
-      arguments: options for the config's keywords
+      config: a config file, such as one created by jaxdist new; CONFIG --help shows its options
+      workdir: the run folder, which can be a gs://, s3:// or file:// URL (default: runs/CONFIG)
+      resume: auto resumes if there is a checkpoint; must fails if there is none; never fails if there is one
+      init_from: start from the checkpoint of another run, which may have other workers or another algorithm
+      init_config: the config of that run, as for jaxdist eval --config
+      arguments: the options of the config
 
     Returns:
       The exit code.

@@ -24,19 +24,20 @@ def run(
     *,
     http: str | None = None,
 ) -> None:
-    """Show how runs go on: steps, loss, metrics, speed and time left.
+    """Show the progress of runs: steps, loss, metrics, speed and remaining time.
 
-    The picture is drawn anew every second, of a bucket every 30, until all runs have ended or until Ctrl-C.
-    If the output is no terminal, it is printed once. Runs that begin later are shown, too, and below them
-    all jobs with which they train one model.
+    The table is refreshed every second (every 30 seconds for object storage) until all runs have ended or you
+    press Ctrl-C. If the output is not a terminal, it is printed once. Runs that start later appear too, and
+    the sites of jd.Joint are listed below their runs.
 
     Args:
-      runs: the folders of runs, or folders that hold runs, as a sweep or runs/
-      http: serve the page of jaxdist compare instead, until Ctrl-C; a port, or 127.0.0.1:8000
+      runs: run folders, or folders that contain runs, such as a sweep or runs/
+      http: serve the page of jaxdist compare instead, until Ctrl-C, on a port or an address such as
+        127.0.0.1:8000
     """
     if not runs:
         raise Refused(
-            "jaxdist watch needs a run: write jaxdist watch runs/NAME, or jaxdist watch runs"
+            "jaxdist watch needs a run: run jaxdist watch runs/NAME, or jaxdist watch runs"
         )
     if http is not None:
         serve(runs, http)
@@ -119,7 +120,7 @@ def serve(runs: Sequence[Path], text: str) -> None:
         terminal.say(f"http://{host}:{port} shows the runs until Ctrl-C", sys.stdout)
         if not host.startswith("127."):
             terminal.say(
-                f"jaxdist: anybody on the network of {host} can read these runs; write --http "
+                f"jaxdist: anyone on the network of {host} can read these runs; write --http "
                 f"{server.LOOPBACK}:{port} to show them on this machine only",
                 sys.stderr,
             )

@@ -31,7 +31,7 @@ class Compressor(NamedTuple):
       unbiased: whether the expectation of the decoded array, over keys, is the encoded one.
       error: `error(size)` -> a bound of the expectation of |decoded - x|^2 / |x|^2 for arrays of that size.
       route: how to compute a mean over workers from payloads.
-      sum_dtype: the dtype in which the route `sum` sends and sums payloads; None: at least float32.
+      sum_dtype: the dtype in which the route `sum` sends and sums payloads. None means at least float32.
     """
 
     name: str

@@ -26,13 +26,13 @@ def chunked_top_k(k: int, *, chunk: int, bits: int | None = None) -> Compressor:
     the least error. An entry that is nearer to 0 is dropped: the largest one is sent once more in its place.
 
     64 of 4096 with 2 bits are 112 bytes and a scale, where float32 has 16,384: 141 times fewer. The chunks of
-    the paper are tiles of 64 x 64 of a matrix, and its quantizer is another one. Contractive; use it with
+    the paper are tiles of 64 x 64 of a matrix, and it uses a different quantizer. Contractive; use it with
     error feedback. A mean over workers gathers all payloads. NaN makes its whole chunk NaN.
 
     Args:
       k: the number of entries to keep in each chunk.
       chunk: the number of entries in a chunk.
-      bits: of a value, from 1 to 8; None: values stay as they are.
+      bits: the bits per value, from 1 to 8. None means values stay as they are.
 
     Example:
       >>> x, compressor = jnp.array([3.0, -1.0, 0.0, -4.0, 1.0, 2.0]), chunked_top_k(1, chunk=4)

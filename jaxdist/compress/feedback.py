@@ -59,14 +59,14 @@ def error_feedback(
     learning_rate(t), which is equivalent to a residual in units of updates. If `inner` has a momentum or
     other moments, the residual is rescaled only where the learning rate rises: one that grows while the
     learning rate vanishes would stay in the momentum until a warm restart. In `jd.diloco` the compressed
-    displacements already include the learning rate of `inner`; pass the schedule of `outer`, a function of
-    the number of outer steps.
+    model deltas already include the learning rate of `inner`; pass the schedule of `outer`, a function of the
+    number of outer steps.
 
     Args:
       compressor: compresses the messages.
-      learning_rate: the schedule of the rule that gets the mean; None: constant.
+      learning_rate: the schedule of the optimizer that gets the mean. None means constant.
       decay: from 0 to 1. Below 1 old errors fade, and the residual acts as a momentum: SparseLoCo
-        (arXiv:2508.15706) has 0.95, `jd.compress.chunked_top_k` and no other outer momentum.
+        (arXiv:2508.15706) uses 0.95, `jd.compress.chunked_top_k` and no other outer momentum.
 
     Example:
       >>> from jaxdist import compress
@@ -101,7 +101,7 @@ def ef21(compressor: Compressor) -> Feedback:
     check_compressor("jd.compress.ef21", compressor)
     if compressor.sum_dtype is not None:
         raise Refused(
-            f"jd.compress.ef21({compressor!r}): the rounding of sums would stay in the estimate for ever; "
+            f"jd.compress.ef21({compressor!r}): the rounding of sums would stay in the estimate forever; "
             "write summed=False, or jd.compress.error_feedback"
         )
     return Feedback(f"ef21({compressor!r})", contractive(compressor), "ef21")
@@ -140,8 +140,8 @@ def power_sgd(rank: int, *, start: int = 0, learning_rate: Schedule | None = Non
     Args:
       rank: the number of columns of the factors.
       start: the number of initial steps that are reduced exactly.
-      learning_rate: the schedule of the rule that gets the mean, by which the residual is rescaled as in
-        `error_feedback`; None: constant.
+      learning_rate: the schedule of the optimizer that gets the mean, by which the residual is rescaled as in
+        `error_feedback`. None means constant.
 
     Example:
       >>> import jaxdist as jd, optax

@@ -1,4 +1,4 @@
-"""Streams of batches, and how examples are split over workers; also hands on the data of all fields."""
+"""Data loading: streams of batches, splits of the examples over workers, and the built-in data sets."""
 
 from typing import TYPE_CHECKING
 

@@ -14,7 +14,7 @@ LARGE = 100.0
 
 
 def check_batch(batch: Any, *, classes: int | None = None) -> None:
-    """Refuses a batch that is not fit for training.
+    """Raises an error if a batch is not fit for training.
 
     Args:
       batch: a pytree of arrays, leaves `[workers, batch, ...]`.

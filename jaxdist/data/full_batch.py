@@ -45,12 +45,12 @@ class FullBatch:
     def batch(
         self, step: int, *, workers: Sequence[int] | None = None, examples: slice | None = None
     ) -> dict[str, Any]:
-        """The batch of a step, which does not matter: leaves `[workers, examples, ...]`.
+        """The batch of a step, which is the same at every step: leaves `[workers, examples, ...]`.
 
         Args:
-          step: any.
-          workers: whose rows to return; None: those of all.
-          examples: which examples of each worker to return; None: all.
+          step: ignored.
+          workers: the workers whose rows to return. None means all workers.
+          examples: which examples of each worker to return. None means all.
         """
         if workers is None and examples is None:
             return self._batch

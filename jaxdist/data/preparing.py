@@ -31,7 +31,7 @@ def prepare(
 
     Args:
       name: `"digits"`, or any builder of TFDS: `"mnist"`, `"emnist/balanced"`.
-      data_dir: the folder of all data sets; None: `TFDS_DATA_DIR`, or `~/tensorflow_datasets`.
+      data_dir: the folder of all data sets. None means `TFDS_DATA_DIR`, or `~/tensorflow_datasets`.
       say: called with each line for the user.
 
     Returns:
@@ -39,7 +39,7 @@ def prepare(
 
     Raises:
       Refused: the name is unknown, TensorFlow or another package is missing, or there is no network. In the
-        last case the message lists the files to download by hand, and the folder to put them in.
+        last case the message lists the files to download manually, and the folder to put them in.
     """
     name = name.removeprefix(prepared_sets.PREFIX)
     root = prepared_sets.directory(data_dir)
@@ -61,8 +61,8 @@ def prepare(
         raise Refused(f"there is no data set {stock!r}; did you mean {', '.join(near)}?")
     if stock not in WITHOUT_TENSORFLOW and importlib.util.find_spec("tensorflow") is None:
         raise Refused(
-            f"preparing {name} needs TensorFlow (reading it does not): write "
-            f"pip install 'jaxdist[prepare]', then jaxdist data prepare {name} again"
+            f"preparing {name} needs TensorFlow (reading it does not): run pip install 'jaxdist[prepare]', "
+            f"then jaxdist data prepare {name} again"
         )
     builder = tfds.builder(name, data_dir=root, file_format="array_record")
     manual = root / "downloads" / "manual"
@@ -108,6 +108,6 @@ def _reach(name: str, files: dict[str, str], manual: Path) -> None:
         if not reachable(host):
             wanted = ", ".join(f"{file} (from {url})" for url, file in sorted(files.items()))
             raise Refused(
-                f"{name} can not be downloaded, because {host} does not answer: put the files {wanted} into "
-                f"{manual}, and write jaxdist data prepare {name} again"
+                f"{name} cannot be downloaded, because {host} does not answer: put the files {wanted} into "
+                f"{manual}, and run jaxdist data prepare {name} again"
             )

@@ -15,7 +15,7 @@ class ProcessLocal:
     processes.
 
     Args:
-      stream: of the workers of this process, for example a `jd.data.Stream` of its own files.
+      stream: the stream for the workers of this process, for example a `jd.data.Stream` of its own files.
       workers: the number of workers of all processes.
 
     Example:
@@ -33,7 +33,7 @@ class ProcessLocal:
         object.__setattr__(self, "workers", check_count("workers", self.workers))
 
     def batch(self, step: int, *, workers: Any = None) -> Any:
-        """The batch of a step for the workers of this process, which `workers` names in order; None: all."""
+        """The batch of a step for this process's workers, which `workers` names in order (None: all)."""
         count = self.workers if workers is None else len(workers)
         if count != self.stream.workers:
             raise Refused(

@@ -27,14 +27,14 @@ class Stream:
 
     Args:
       examples: arrays by name, or any pytree of arrays, all with the same leading axis [examples, ...]. Keep
-        them small (uint8 images, int32 labels), and normalise on the device.
+        them small (uint8 images, int32 labels), and normalize on the device.
       shards: for each worker an array of indices into the examples, for instance from `split.iid`.
       batch_size: the number of examples per worker and step. It may exceed the size of a shard.
       seed: the same seed gives the same batches.
       visit: `visit(step)` -> the shard that each worker uses at that step, for more shards (clients) than
-        workers: with `drawn = jd.cohort(len(shards), workers, seed)`, write
-        `visit=lambda step: drawn(step // local_steps)`. The position in a shard depends on the step alone,
-        whether or not the shard was used before. None: worker w uses shard w.
+        workers: with `drawn = jd.cohort(len(shards), workers, seed)`, write `visit=lambda step: drawn(step //
+        local_steps)`. The position in a shard depends on the step alone, whether or not the shard was used
+        before. None means worker w uses shard w.
 
     Example:
       Two workers with five examples each. In five steps with batches of two, each example is seen twice.

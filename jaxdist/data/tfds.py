@@ -42,7 +42,7 @@ def load(
       name: `"tfds:mnist"`; with a config `"tfds:emnist/balanced"`, a version `"tfds:mnist:3.0.1"`.
       split: as TFDS writes it: `"train"`, `"test"`, `"train[:80%]"`, `"train[1000:]"`, `"train+test"`.
       features: the features to load; None loads all numeric features of a fixed shape.
-      data_dir: the folder of all data sets; None: `TFDS_DATA_DIR`, or `~/tensorflow_datasets`.
+      data_dir: the folder of all data sets. None means `TFDS_DATA_DIR`, or `~/tensorflow_datasets`.
 
     Returns:
       Read-only arrays by feature, `[examples, ...]`. int64, the type of all TFDS labels, becomes int32.
@@ -86,15 +86,15 @@ def find(name: str, *, data_dir: str | os.PathLike[str] | None = None) -> Path:
         short = name.removeprefix(PREFIX)
         extra = "" if short == "digits" else "pip install 'jaxdist[prepare]' and "
         raise Refused(
-            f"{name} is not prepared in {root}: write {extra}jaxdist data prepare {short}{where}, or "
+            f"{name} is not prepared in {root}: run {extra}jaxdist data prepare {short}{where}, or "
             "set TFDS_DATA_DIR to the folder that has it"
         )
     path = versions[-1]
     kind = json.loads((path / INFO).read_text("utf-8")).get("fileFormat", "tfrecord")
     if kind != "array_record":
         raise Refused(
-            f"{path} is prepared as {kind}, which only TensorFlow can read: remove it and write "
-            f"jaxdist data prepare {folder}"
+            f"{path} is prepared as {kind}, which only TensorFlow can read: remove it and run jaxdist data "
+            f"prepare {folder}"
         )
     return path
 
@@ -155,9 +155,9 @@ def open_split(path: Path, name: str, split: str, *, decoders: Any = None) -> An
 
     Args:
       path: the result of `find(name)`.
-      name: of the data set, for messages.
+      name: the name of the data set, for messages.
       split: as in `load`.
-      decoders: of TFDS, to leave some features encoded.
+      decoders: TFDS decoders, to leave some features encoded.
 
     Raises:
       Refused: the split does not exist or is empty.

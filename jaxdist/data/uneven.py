@@ -24,8 +24,8 @@ def deal(
 
         loss = jnp.mean(batch["weight"] * losses)
 
-    With `jd.all_reduce` and other methods that average gradients, the result is the gradient of the whole
-    batch, also with `accumulate`. In methods with one model per worker, a worker's loss is scaled by its
+    With `jd.all_reduce` and other algorithms that average gradients, the result is the gradient of the whole
+    batch, also with `accumulate`. In algorithms with one model per worker, a worker's loss is scaled by its
     number of examples.
 
     Args:
@@ -33,7 +33,7 @@ def deal(
       shares: for each worker the number of rows, taken in order (`jd.balance` proposes them), or the indices
         of the rows, as `jd.data.split` returns them. A share may be empty.
       pad_to: the number of rows per worker after padding. Use the same value at every step, since each new
-        shape is compiled again. None: the size of the largest share.
+        shape is compiled again. None means the size of the largest share.
 
     Returns:
       The batch with leaves `[workers, pad_to, ...]`, and a leaf "weight" `[workers, pad_to]`: float64 if the
@@ -83,7 +83,7 @@ def mask_weights(mask: ArrayLike) -> np.ndarray:
 
         loss = jnp.mean(batch["weight"] * losses)
 
-    This loss does not depend on the split, for `jd.all_reduce` and other methods that average gradients.
+    This loss does not depend on the split, for `jd.all_reduce` and other algorithms that average gradients.
     Multiply everything else that you average by the same weights.
 
     Args:

@@ -40,7 +40,7 @@ def check_algorithm(algorithm: Any) -> None:
     if hasattr(algorithm, "init") and hasattr(algorithm, "update"):
         raise Refused(
             "jd.execute was given an optax rule, which does not say how workers agree; "
-            "write jd.execute(jd.all_reduce(rule), loss_fn, workers=...)"
+            "write jd.execute(jd.all_reduce(optimizer), loss_fn, workers=...)"
         )
     raise Refused(
         f"jd.execute was given {algorithm!r}, which is not a jaxdist Algorithm; "
@@ -254,8 +254,8 @@ def _warn_of_one_draw(name: str, program: Any) -> None:
     if key not in read and not any(map(_is_key, others)) and _draws(program):
         warnings.warn(
             f"{name} draws random numbers without its key: every worker draws the same at every step, and "
-            'dropout has one mask for ever; write model.apply(params, x, rngs={"dropout": key}), or give the '
-            "module of Flax NNX itself to trainer.init",
+            'dropout has one mask forever; write model.apply(params, x, rngs={"dropout": key}), or give '
+            "the module of Flax NNX itself to trainer.init",
             stacklevel=9,
         )
 

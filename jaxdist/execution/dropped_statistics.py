@@ -67,13 +67,13 @@ def check_returned(name: str, written: list[Any], kept: PyTree, trained: PyTree)
     """
     if written and isinstance(trained, Mapping) and STATISTICS in trained:
         raise Refused(
-            f"{name} updates {STATISTICS!r}, which is an entry of the parameters and would be trained as "
-            f'weights; write mutable=["{STATISTICS}"], and return the updates in aux under this name'
+            f"{name} updates {STATISTICS!r}, which is a collection of the parameters and would be trained "
+            f'as weights; write mutable=["{STATISTICS}"], and return the updates in aux under this name'
         )
     returned = {jnp.shape(x) for x in jax.tree.leaves(kept)}
     if any(jnp.shape(x) not in returned for x in written):
         raise Refused(
             f"{name} updates the running statistics of a BatchNorm, and drops them, so that evaluations "
             f'would use those of the start; write mutable=["{STATISTICS}"], and return the updates in aux '
-            "under this name (docs/library.md)"
+            "under this name (docs/models.md)"
         )

@@ -54,12 +54,12 @@ def execute(
       algorithm: the distributed optimizer, for example `jd.gossip(optax.sgd(0.1), jd.topology.ring(8))`.
       loss_fn: `loss_fn(params, batch, key) -> (loss, aux)` of *one* worker on its own batch. `loss` is a
         scalar; `aux` is a dict of arrays that are averaged over workers and reported. If `trainer.init` was
-        given a module of Flax NNX, `params` is a module. The loss must not communicate between workers; it
-        may call `jax.shard_map` over further axes of the mesh. The means of integers are float32, which is
-        exact up to 2^24.
+        given a Flax NNX module, `params` is a module. The loss must not communicate between workers; it may
+        call `jax.shard_map` over further axes of the mesh. The means of integers are float32, which is exact
+        up to 2^24.
       workers: number of workers, W.
-      mesh: the devices. The size of its axis "worker" must divide W; further axes (for example "fsdp")
-        spread one worker over several devices. None: the most devices whose number divides W.
+      mesh: the devices. The size of its axis "worker" must divide W; further axes (for example "fsdp") spread
+        one worker over several devices. None means the most devices whose number divides W.
       seed: seed of the random keys. Step t uses `fold_in(key(seed), t)`; the loss of worker i gets that key
         folded with i. Keys always use threefry, because the numbers that "rbg" draws depend on the layout.
       accumulate: number of microbatches per step; only one is in memory at a time.
@@ -68,30 +68,32 @@ def execute(
       reproducible: give the same bits on any number of devices.
       finite: report which losses and gradients are finite.
       gradient_norm: report the norm of the gradient.
-      learning_rate: report the learning rate of a rule made by `optax.inject_hyperparams`.
-      metrics: `"mean"` reports means over workers, for which all wait at every step, also where the method
-        sends nothing, as between the outer steps of `jd.diloco`. `"workers"` reports each worker's values
-        instead, without a message, as `jaxdist train` does.
+      learning_rate: report the learning rate of an optimizer made by `optax.inject_hyperparams`.
+      metrics: `"mean"` reports means over workers, for which all workers wait at every step, even when the
+        algorithm sends nothing, as between the outer steps of `jd.diloco`. `"workers"` reports each worker's
+        values instead, without a message, as `jaxdist train` does.
       bucket_bytes: leaves smaller than this are sent together.
       sharding: how parameters are split over further mesh axes.
       clock: simulated compute times, reported in `metrics["simulated_seconds"]`.
       network: simulated links; needs a clock.
-      overlap: overlap communication with the gradient computation, where the method allows it.
-      mutable: entries of the parameters, a dict, that are state of the model and no weights: running
-        statistics, counters, moving averages. The loss returns them in `aux`, updated, under the same name.
-        Evaluations and the readout have the mean over all workers. With `accumulate` every microbatch
-        begins with the same state, and their mean is the next one.
-      frozen: entries that never change, such as a pretrained backbone: one copy for all workers, which no
-        optimizer has a state for. "params/backbone" is a part of an entry.
-      average_mutable: whether all workers continue with the mean of the mutable entries after each step, for
-        one more message. If not, each worker has its own, as in the code of most papers: PyTorch's DDP keeps
-        the running statistics of the first worker, gossip (arXiv:1811.10792) those of each, FedAvg their mean
-        after a round, FedBN (arXiv:2102.07623) those of each site.
-      personal: entries that each worker trains for itself, such as "params/head" (FedPer, arXiv:1912.00818):
-        by the method's `inner`, with a state of its own. No message has them. A bank of clients keeps those
-        of each. `trainer.evaluated_at` has each worker's own, the readout their mean.
+      overlap: overlap communication with the gradient computation, where the algorithm allows it.
+      mutable: the top-level keys of the parameters (a dict) that hold model state instead of weights: running
+        statistics, counters, moving averages. The loss returns their updated values in `aux` under the same
+        name. Evaluations and the readout use the mean over all workers. With `accumulate`, every microbatch
+        starts from the same state, and their mean is the next state.
+      frozen: the parameter subtrees that never change, such as a pretrained backbone. All workers share one
+        copy, and no optimizer keeps a state for it. A path such as "params/backbone" names a nested subtree.
+      average_mutable: whether all workers continue with the mean of the mutable collections after each step,
+        which costs one more message. If not, each worker has its own, as in the code of most papers:
+        PyTorch's DDP keeps the running statistics of the first worker, gossip (arXiv:1811.10792) those of
+        each, FedAvg their mean after a round, FedBN (arXiv:2102.07623) those of each site.
+      personal: the parameter subtrees that each worker trains for itself, such as "params/head" (FedPer,
+        arXiv:1912.00818). The algorithm's `inner` optimizer trains them with a separate state, and they are
+        never sent. With a client pool, each client has its own. `trainer.evaluated_at` returns each worker's
+        own, and the readout has their mean.
 
-    `jd.Execution` documents the arguments from `accumulate` on in detail.
+    `jd.Execution` describes `accumulate`, `compute_dtype` and the other options that it shares with this
+    function in more detail.
 
     Returns:
       A `Trainer`.
@@ -112,7 +114,7 @@ def execute(
       >>> metrics["loss"].shape, trainer.gradient_at(state).shape
       ((), (4, 3))
 
-      A model of Flax with batch normalization: all of its variables are the parameters.
+      A Flax model with batch normalization; all of its variables are passed as the parameters.
 
       >>> from flax import linen as nn
       >>> model = nn.Sequential([nn.Dense(4), nn.BatchNorm(use_running_average=False), nn.Dense(1)])

@@ -18,7 +18,7 @@ def as_optax(algorithm: Algorithm, *, seed: int = 0) -> optax.GradientTransforma
     """Converts an algorithm to an optax transformation that communicates over the named axis `worker`.
 
     Given the same gradients and seed, it takes the same steps as `jd.execute` with one worker per device. In
-    methods where some workers skip a step (a clock, `clients_per_round`, `jd.faulty`), the gradients of
+    algorithms where some workers skip a step (a clock, `clients_per_round`, `jd.faulty`), the gradients of
     these workers are ignored.
 
     The optax state is the algorithm's `State`. The returned update is the algorithm's next point minus the
@@ -69,7 +69,9 @@ def as_optax(algorithm: Algorithm, *, seed: int = 0) -> optax.GradientTransforma
         **_: Any,
     ) -> tuple[Any, Any]:
         if params is None:
-            raise Refused("as_optax needs the parameters; write rule.update(grads, state, params)")
+            raise Refused(
+                "as_optax needs the parameters; write optimizer.update(grads, state, params)"
+            )
         # As in `worker_step`: the same keys, and zero gradients from idle workers.
         key = jax.random.fold_in(jax.random.fold_in(keys.key(seed), state.step), UPDATE)
         if algorithm.active is not None:

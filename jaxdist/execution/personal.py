@@ -50,8 +50,9 @@ def with_personal(algorithm: Algorithm, names: Sequence[str]) -> Algorithm:
         return algorithm
     if (inner := algorithm.inner) is None:
         raise Refused(
-            f"personal={[*names]} and {algorithm.name}, which has no optax rule for a worker's own gradient; "
-            "write for example jd.federated or jd.all_reduce, or name one: algorithm._replace(inner=rule)"
+            f"personal={[*names]} and {algorithm.name}, which has no optax optimizer for a worker's own "
+            "gradient; write for example jd.federated or jd.all_reduce, or name one: "
+            "algorithm._replace(inner=optimizer)"
         )
     bank, declared = algorithm.bank, algorithm.bytes_per_step
 
@@ -60,7 +61,8 @@ def with_personal(algorithm: Algorithm, names: Sequence[str]) -> Algorithm:
         state, kept = algorithm.init(rest), (worker.vary(mine), local_init(inner, mine))
         if privacy.bounds(state.shared, kept):
             raise Refused(
-                "personal entries and jd.privacy: they would reach the readout without noise; leave out one"
+                "personal parameters and jd.privacy cannot be combined: they would reach the readout "
+                "without noise; leave out one of them"
             )
         if bank is not None:
             each = bank.clients // worker.count()
@@ -84,7 +86,9 @@ def with_personal(algorithm: Algorithm, names: Sequence[str]) -> Algorithm:
         return new._replace(local=WithPersonal(new.local, *kept))
 
     result = wrapped(algorithm, _inside, stepped=_around, resized=resized)
-    more = "; personal entries " + ("stay with their clients" if bank else "go on from their mean")
+    more = "; personal parameters " + (
+        "stay with their clients" if bank else "continue from their mean"
+    )
     return result._replace(
         init=init,
         gradient_at=with_mine(algorithm.gradient_at),

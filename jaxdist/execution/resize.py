@@ -20,7 +20,9 @@ from jaxdist.processes.global_arrays import whole_array
 
 PyTree = Any
 
-PARAMETERS_ONLY = "the method has no resize rule: parameters are kept, all other state is reset"
+PARAMETERS_ONLY = (
+    "the algorithm does not define how to resize: parameters are kept, all other state is reset"
+)
 
 
 @keep_arguments
@@ -38,30 +40,30 @@ class Resized(NamedTuple):
 
 @under_any_mesh
 def resize(state: State, before: Trainer, after: Trainer, *, donate: bool = False) -> Resized:
-    """Converts a state to another number of workers of the same method.
+    """Converts a state to another number of workers of the same algorithm.
 
-    The readout, the step and `State.shared` are unchanged. The method's rule (`Algorithm.resize`) makes the
-    new `State.local`. Usually every new worker starts from the mean over the old workers, of parameters and
-    of all other per-worker arrays, which preserves means and sums that are zero. A method without a rule
+    The readout, the step and `State.shared` are unchanged. The algorithm's `Algorithm.resize` makes the new
+    `State.local`. Usually every new worker starts from the mean over the old workers, of parameters and of
+    all other per-worker arrays, which preserves means and sums that are zero. An algorithm without `resize`
     starts again at step 0 from its parameters.
 
-    To change the method, carry over only the parameters: `after.init(before.readout(state))`.
+    To change the algorithm, carry over only the parameters: `after.init(before.readout(state))`.
 
     Args:
       state: a state of `before`. A state of W workers can be restored on any number of devices that divides
         W, also on one.
       before: the trainer that made the state.
-      after: the trainer to continue with: the same method, built for the new number of workers (topologies
+      after: the trainer to continue with: the same algorithm, built for the new number of workers (topologies
         and clocks have a size).
-      donate: whether to delete the arrays of `state`, each as soon as it is not needed any more. Of a large
-        state then never much more is in memory than the larger of both states.
+      donate: whether to delete the arrays of `state`, each as soon as it is not needed any more. The peak
+        memory is then not much more than the larger of the two states.
 
     Returns:
       A `Resized`.
 
     Raises:
-      Refused: the state is not of `before`, the trainers have different methods, or the method cannot be
-        resized at this step.
+      Refused: the state does not belong to `before`, the trainers have different algorithms, or the algorithm
+        cannot be resized at this step.
 
     Example:
       >>> import jaxdist as jd, jax.numpy as jnp, optax
@@ -100,7 +102,7 @@ def _resized(state: State, before: Trainer, after: Trainer, *, donate: bool) -> 
     fresh = after.init(module_of(before.programs.restart_at(state)))
     if old != new:
         raise Refused(
-            f"before runs {old} and after runs {new}: expected the same method; write "
+            f"before runs {old} and after runs {new}: expected the same algorithm; write "
             "after.init(before.readout(state)) to keep only the parameters"
         )
     if rule is None:

@@ -20,7 +20,7 @@ PyTree = Any
 
 
 class Execution(NamedTuple):
-    """Options of a run that do not depend on the method; keywords of `jd.execute`.
+    """Execution options of an experiment, which do not depend on the algorithm; `jd.execute` takes them too.
 
     Attributes:
       accumulate: split each worker's examples into this many microbatches, computed one after the other.
@@ -36,25 +36,25 @@ class Execution(NamedTuple):
       model_axes: further mesh axes with their sizes, over which one worker is spread: `(("fsdp", 4),)`.
         Used by `jd.Experiment`; `jd.execute` takes the mesh itself.
       sharding: how parameters are split over these axes: a function `(path, shape) -> PartitionSpec`, or a
-        pytree of `PartitionSpec` like the parameters. None: the model's own annotations, else the largest
-        dimension over an axis named "fsdp".
-      overlap: compile a separate program for each variant of a step, where the method sends something
+        pytree of `PartitionSpec` shaped like the parameters. None means the model's own annotations, else the
+        largest dimension over an axis named "fsdp".
+      overlap: compile a separate program for each variant of a step, where the algorithm sends something
         different from step to step (a fragment in turn, a time-varying graph). An accelerator then computes
         the gradient while the message is in flight. The results are the same; compile time grows with the
-        number of variants. No effect if the message depends on the gradient, or if all steps are alike
-        (XLA then overlaps the message anyway).
-      clock: simulated compute times, reported in `metrics["simulated_seconds"]` (see `jd.timed`). Methods
+        number of variants. No effect if the message depends on the gradient, or if all steps are alike (XLA
+        then overlaps the message anyway).
+      clock: simulated compute times, reported in `metrics["simulated_seconds"]` (see `jd.timed`). Algorithms
         that take a clock themselves always report it.
       network: simulated cost of messages in seconds; needs a clock.
-      bucket_bytes: leaves smaller than this are sent together; None: a default for the backend.
+      bucket_bytes: leaves smaller than this are sent together. None means a default for the backend.
       finite: report in `metrics["finite"]`, bool `[workers, 1 + leaves]`, whether each worker's loss
         and each leaf of its gradient, in `jax.tree.leaves` order, is finite. Sends nothing. `"or skipped"`:
         all are true as well if the optimizer skips such steps (`optax.apply_if_finite`), and the worker's
         parameters stay finite.
-      gradient_norm: report the L2 norm of the gradient over all leaves: of the mean gradient if the method
-        steps along it (`all_reduce`), else of each worker's gradient.
-      learning_rate: report the learning rate of a rule made by `optax.inject_hyperparams`: of the worker's
-        own rule if it has one, else of the shared rule.
+      gradient_norm: report the L2 norm of the gradient over all leaves: of the mean gradient if the algorithm
+        steps along it (`all_reduce`), otherwise of each worker's gradient.
+      learning_rate: report the learning rate of an optimizer made by `optax.inject_hyperparams`: that of the
+        worker's own optimizer if it has one, otherwise that of the shared optimizer.
       metrics: `"mean"` reports loss and aux averaged over workers; this costs one small all-reduce per step,
         at which workers wait for each other. `"workers"` reports each worker's values in
         `metrics["workers"]`, leaves `[workers, ...]`, and sends nothing. If not all workers take part in

@@ -115,10 +115,10 @@ class Trainer:
         """The initial state for these parameters, which are copied.
 
         Args:
-          params: the parameters of one model, a module of Flax NNX, or a function that makes them:
+          params: the parameters of one model, a Flax NNX module, or a function that makes them:
             `trainer.init(lambda: model.init(key, x)["params"])`. If a worker is spread over several devices,
             the function is compiled, and each device makes only its own part of every parameter. A function
-            that can not be traced is called in every process.
+            that cannot be traced is called in every process.
         """
         if traced_params.is_function(params):
             params = self._traced(params) if self._spread else params()
@@ -170,8 +170,8 @@ class Trainer:
     def abstract_state(self, params: Params | Callable[[], Params]) -> State:
         """The shapes and shardings of the state that `init` returns; makes no array.
 
-        `jd.checkpoint.restore(folder, trainer.abstract_state(params))` restores a state, where
-        `trainer.init(params)` as the second argument would first make another one.
+        `jd.checkpoint.restore(folder, trainer.abstract_state(params))` restores a statewithout allocating
+        another one first, as `trainer.init(params)` in its place would.
 
         Args:
           params: as for `init`, or `jax.ShapeDtypeStruct`.
@@ -251,7 +251,7 @@ class Trainer:
 
     @under_any_mesh
     def readout(self, state: State) -> Params:
-        """The parameters to evaluate and deploy."""
+        """The readout: the global or averaged model, whose parameters you evaluate and deploy."""
         checks.check_state(state)
         return nnx_modules.module_of(self.programs.readout(state))
 
@@ -265,7 +265,8 @@ class Trainer:
           state: the current state; not donated.
           metric: `metric(params, batch)` -> a pytree of arrays. It compiles once, also as a lambda in a loop,
             and again if a value that it reads from outside has changed. To notice that, each call traces it,
-            which takes a large model some 100 ms: `jax.jit(metric)`, made once, is traced once.
+            which takes about 100 ms for a large model. A `jax.jit(metric)` that you create once is traced
+            only once.
           batch: the same examples for all workers, without a worker axis.
         """
         check_function("metric", metric, "params", "batch")

@@ -79,8 +79,8 @@ def checked(mutable: Any, frozen: Any, *, average: Any, personal: Any = ()) -> U
     names = [_names(argument, x) for argument, x in (("mutable", mutable), ("frozen", frozen))]
     if nested := [name for name in names[0] if "/" in name]:
         raise Refused(
-            f"mutable={nested[0]!r}: expected an entry of the parameters, not a part of one; write "
-            f"mutable={(nested[0].split('/')[0],)!r}"
+            f"mutable={nested[0]!r}: expected a top-level key of the parameters, not a path below one; "
+            f"write mutable={(nested[0].split('/')[0],)!r}"
         )
     if twice := {*names[0]} & {*names[1]}:
         raise Refused(f"{min(twice)!r} is mutable and frozen: expected one of them")
@@ -135,8 +135,8 @@ def _of_module(untrained: Untrained, params: Mapping[str, Any]) -> Untrained:
     """The names of what is not trained of a module; a user names its parts by their attributes."""
     if untrained.mutable:
         raise Refused(
-            f"mutable={untrained.mutable!r} with a module of Flax NNX, of which all that is no nnx.Param is "
-            "mutable; leave it out"
+            f"mutable={untrained.mutable!r} with a Flax NNX module, in which every variable that is not an "
+            "nnx.Param is already mutable; leave it out"
         )
 
     def inside(names: tuple[str, ...]) -> tuple[str, ...]:
@@ -167,7 +167,7 @@ def _check_name(argument: str, name: str, params: Any) -> None:
                 sorted(map(str, inside)) if isinstance(inside, Mapping) else type(inside).__name__
             )
             raise Refused(
-                f"{argument}={name!r}: the parameters have no such entry; expected one of {names}"
+                f"{argument}={name!r}: the parameters have no such key; expected one of {names}"
             )
         inside = inside[part]
 

@@ -94,8 +94,8 @@ def check_training(root: Path, run: Path, job: int, *, is_new: bool) -> None:
     known, mine = read(root), read(run)
     if mine and not known:
         raise Refused(
-            f"{root} does not hold the training of {run}: mount its disk, or bring it back; to go on in an "
-            f"empty folder, copy {run / RECORD} to it"
+            f"{root} does not hold the training of {run}: mount its disk, or bring it back; to continue in "
+            f"an empty folder, copy {run / RECORD} to it"
         )
     is_another = known.get(TRAINING) != mine.get(TRAINING) if mine else is_new
     if known and is_another and paths.children(rounds.message_folder(root, job)):

@@ -26,18 +26,17 @@ def check_joint(
     outer = algorithm.outer_step
     if outer is None:
         raise Refused(
-            f"joint and {algorithm!r}: expected a method whose workers meet only at outer steps; "
-            "write jd.diloco, jd.local_sgd or jd.federated, without compressor, start, clients, jd.faulty, "
-            "jd.byzantine or an EMA; jobs gossip by jd.local_sgd and "
-            "jd.Joint(..., topology=jd.topology.ring(jobs)), and compress by "
-            "jd.Joint(..., compressor=...)"
+            f"joint and {algorithm!r}: expected an algorithm whose workers meet only at outer steps; write "
+            "jd.diloco, jd.local_sgd or jd.federated, without compressor, start, clients, jd.faulty, "
+            "jd.byzantine or an EMA; jobs gossip by jd.local_sgd and jd.Joint(..., "
+            "topology=jd.topology.ring(jobs)), and compress by jd.Joint(..., compressor=...)"
         )
     if not outer.compressible and (joint.compressor is not None or not joint.is_lockstep):
         what = "quorum or round_seconds" if joint.compressor is None else "compressor"
         given = what if joint.compressor is None else f"compressor={joint.compressor!r}"
         raise Refused(
             f"joint with {given} and {algorithm!r}, which sends parameters and not their changes: expected "
-            f"no {what}; write jd.diloco(rule, optax.sgd(1.0), period=...)"
+            f"no {what}; write jd.diloco(optimizer, optax.sgd(1.0), period=...)"
         )
     if outer.reducer is not None:
         outer.reducer.check(joint.jobs, "jobs")
@@ -46,13 +45,13 @@ def check_joint(
     if joint.workers is None and workers % joint.jobs:
         up = -(-workers // joint.jobs) * joint.jobs
         raise Refused(
-            f"workers={workers} can not be shared evenly by jobs={joint.jobs}; write workers={up}"
+            f"workers={workers} cannot be divided evenly among jobs={joint.jobs}; write workers={up}"
         )
     if steps % outer.period:
         up = -(-steps // outer.period) * outer.period
         raise Refused(
-            f"steps={steps} is not a multiple of period={outer.period}: the jobs would end apart; write "
-            f"steps={up}"
+            f"steps={steps} is not a multiple of period={outer.period}: the jobs would end with different "
+            f"models; write steps={up}"
         )
     if clock is not None:
         raise Refused("joint and a simulated clock: jobs take real time; leave out clock")
@@ -73,5 +72,6 @@ def _check_topology(joint: Joint, topology: Any, algorithm: Algorithm) -> None:
     if algorithm.outer_step is not None and algorithm.outer_step.compressible:
         raise Refused(
             f"joint with topology={topology.name} and {algorithm!r}, whose jobs have outer parameters in "
-            "common: expected a method that averages parameters; write jd.local_sgd(rule, period=...)"
+            "common: expected an algorithm that averages parameters; write jd.local_sgd(optimizer, "
+            "period=...)"
         )

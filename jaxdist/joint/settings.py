@@ -14,48 +14,52 @@ from jaxdist.topology import Topology
 
 @dataclass(frozen=True)
 class Joint:
-    """Lets several jobs train one model, that meet only at outer steps, through a folder that all reach.
+    """Cross-site training: several sites train one model, and synchronize through a shared folder.
 
-    The experiment describes the whole training, with the workers of all jobs. Job j of J trains workers
-    j W / J to (j + 1) W / J - 1: it reads only their data, and takes the local steps that they would take in
-    one job. At every outer step each job writes the mean displacement of its workers into the folder, waits
-    for the others, and takes the same outer step as they do. So the result is that of one job with all
-    workers, up to the order in which a mean is summed. Mutable entries, such as batch statistics, go on from
-    their mean over all workers. The jobs may have different numbers of devices and processes, and no network
-    in common but the folder.
+    A site, or replica group, is one independently launched run; the arguments and messages call it a job. The
+    experiment describes the whole training, with the workers of all sites. Site j of J trains workers j W / J
+    to (j + 1) W / J - 1: it reads only their data, and takes the local steps that they would take in a single
+    run. At every outer step, each site writes the mean model delta of its workers to the folder, waits for
+    the others, and takes the same outer step as they do. So the result is that of a single run with all
+    workers, up to the order in which a mean is summed. Mutable collections, such as batch statistics,
+    continue from their mean over all workers. The sites may have different numbers of devices and processes,
+    and need no network connection except to the folder.
 
-    A job that is away is left out of the outer steps from `deadline_seconds` on, and the others wait for it
-    again when it is back: it then takes over the outer parameters and the step of the others, and keeps the
-    moments of its own optimizers. So does a job that has other outer parameters, whatever the cause. A job
-    may also begin later than the others. A new training needs a new folder.
+    A site that drops out is left out of the outer steps after `deadline_seconds`, and the others wait for it
+    again when it is back. It then takes over the outer parameters and the step of the others, and keeps the
+    moments of its own optimizers. So does a site whose outer parameters differ, whatever the cause. A site
+    may also start later than the others. A new training needs a new folder.
 
-    Jobs of unequal speed need not wait for each other. With `round_seconds` a round lasts a time, in which
-    each job takes as many steps as it can. Steps are then those of the fastest job: at an outer step the
-    others skip to its step, and take over its schedules. With `quorum` an outer step is taken when so many
-    jobs have delivered, and a late delivery counts in the next. With either, a delivery of n examples in k
+    Sites of unequal speed need not wait for each other. Unlike in the asynchronous algorithms, this is not
+    simulated. With `round_seconds`, a round lasts a fixed time, in which each site takes as many steps as it
+    can. The step count is then that of the fastest site: at an outer step the others skip to its step, and
+    take over its schedules. With `quorum`, an outer step is taken when that many sites have sent their
+    updates, and a late update counts in the next one. With either option, an update from n examples in k
     steps that is s outer steps late has the weight n^2 / k / (1 + s). Results then depend on the timing.
 
     Args:
-      folder: a path or a URL, `gs://bucket/model`, that all jobs can read and write.
-      job: the number of this job, from 0 on.
-      jobs: the number of jobs. It must divide the number of workers.
-      deadline_seconds: how long to wait for another job at an outer step, after this job has reached it.
-        Longer than the slowest job needs beyond the fastest one, and than a restart worth waiting for.
-      compressor: compresses what a job writes, for a slow network: `jd.compress.int8()` needs a quarter of
-        the bytes, `jd.compress.int4()` an eighth. Without one the jobs exchange float32. With
-        `jd.compress.error_feedback(...)` a job keeps its error in memory; it has none when it is started
-        again, or was left out.
-      workers: the number of workers of all jobs; set by the run.
-      topology: which jobs average with each other: `jd.topology.ring(jobs)` for gossip, in which a job reads
-        only what its neighbors write, however many jobs there are. The last outer step averages all. For
-        methods that average parameters, such as `jd.local_sgd`. None: all jobs, at every outer step.
-      quorum: the number of jobs that an outer step waits for, up to `deadline_seconds`; None: all. With
-        `round_seconds` it waits a twentieth of that for the others too, if they were in the round before.
-      round_seconds: the time from one outer step to the next, in place of the method's period; at least ten
-        times as long as an outer step takes (`outer_seconds` in the metrics). None: the period.
+      folder: a path or a URL, `gs://bucket/model`, that all sites can read and write.
+      job: the index of this site, starting at 0.
+      jobs: the number of sites. It must divide the number of workers.
+      deadline_seconds: how long to wait for another site at an outer step, after this site has reached it.
+        Choose it longer than the slowest site lags behind the fastest one, and longer than a restart that is
+        worth waiting for.
+      compressor: compresses what a site writes, for a slow network: `jd.compress.int8()` needs a quarter of
+        the bytes, `jd.compress.int4()` an eighth. Without one the sites exchange float32. With
+        `jd.compress.error_feedback(...)` a site keeps its residual in memory, and loses it when it is
+        restarted or left out.
+      workers: the number of workers of all sites; set by the run.
+      topology: which sites average with each other: `jd.topology.ring(jobs)` for gossip, in which a site
+        reads only what its neighbors write, however many sites there are. The last outer step averages over
+        all sites. It needs an algorithm that averages parameters, such as `jd.local_sgd`. None means all
+        sites, at every outer step.
+      quorum: the number of sites that an outer step waits for, up to `deadline_seconds`. None means all. With
+        `round_seconds` it waits a twentieth of a round for the others too, if they were in the round before.
+      round_seconds: the time from one outer step to the next, in place of the algorithm's period; at least
+        ten times as long as an outer step takes (`outer_seconds` in the metrics). None means the period.
 
     Raises:
-      Refused: there is no such job, a number is not positive, or the compressor is none.
+      Refused: `job` is out of range, a number is not positive, or `compressor` is not a compressor.
 
     Example:
       >>> import jaxdist as jd, optax
@@ -113,7 +117,7 @@ class Joint:
 
     @property
     def is_lockstep(self) -> bool:
-        """Whether all jobs take the same steps in a round, and wait for each other."""
+        """Whether all sites take the same steps in a round, and wait for each other."""
         return self.round_seconds is None and self.quorum in (None, self.jobs)
 
     @property

@@ -44,7 +44,7 @@ def change_compressed(
     """
     faults.refuse_any(
         "with a lost payload the copies of a worker would no longer agree",
-        "leave the compressor out, or write jd.gossip(rule, topology), which sends full arrays",
+        "leave the compressor out, or write jd.gossip(optimizer, topology), which sends full arrays",
     )
     check_size(topology)
     private = key if compressor.route == "sum" else jax.random.fold_in(key, worker.index())

@@ -41,22 +41,22 @@ def mix(
         x_i <- sum_j W(step)_ij x_j
 
     If a message is lost, its weight is added to the own value of either the receiver, so that its weights
-    still sum to one, or the sender, so that the sum over all workers is preserved. Under a symmetric matrix
-    a link fails in both directions, both rules are equivalent, and the mean over the present workers is
+    still sum to one, or the sender, so that the sum over all workers is preserved. Under a symmetric matrix a
+    link fails in both directions, both choices are equivalent, and the mean over the present workers is
     preserved. An absent worker keeps its arrays.
 
     Args:
       tree: this worker's arrays, floating point.
       topology: the communication graph; its size is the number of workers.
       step: the shared step, int32; it selects the round of a topology that varies.
-      alive: bool `[workers]`, the same for every worker: which workers take part. None: those that
+      alive: bool `[workers]`, the same for every worker: which workers take part. None means those that
         `jd.faulty` leaves, or all.
       dropped: bool `[workers, workers]`, row = receiver, the same for every worker: which messages are lost.
-        None: those that `jd.faulty` drops, or none.
-      keeps: who gets the weight of a lost message. None: the sender if only the columns of the matrix sum to
-        one, otherwise the receiver.
+        None means those that `jd.faulty` drops, or none.
+      keeps: who gets the weight of a lost message. None means the sender if only the columns of the matrix
+        sum to one, otherwise the receiver.
       branch: the index in `distinct_rounds(topology)` of this step's round, if it is known while tracing; the
-        program then contains only that exchange. None: `step` selects the round.
+        program then contains only that exchange. None means `step` selects the round.
 
     Returns:
       A pytree like `tree`, this worker's own.
@@ -140,7 +140,7 @@ def arriving(
     Communication:
       As `mix`: in the leaf's own dtype.
     """
-    faults.refuse_any("delayed messages can not be lost", "write delay=0")
+    faults.refuse_any("delayed messages cannot be lost", "write delay=0")
     nothing = faults.Masks()
 
     def combined(arrays: list[jax.Array], factors: list[Factor], given: list[Factor]):

@@ -48,7 +48,7 @@ def arrives(topology: Topology, source: np.ndarray) -> jax.Array:
     check_survivors(topology, now.gone)
     faults.refuse_away(
         "every worker relays the messages of the workers behind it",
-        "write jd.gossip(rule, topology), or faults that lose messages only: "
+        "write jd.gossip(optimizer, topology), or faults that lose messages only: "
         "jd.faults.link_loss(0.01, seed=0)",
     )
     me = worker.index()

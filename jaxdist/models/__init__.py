@@ -1,4 +1,4 @@
-"""Flax models that several fields share; also hands on those of a single field."""
+"""Flax models for the built-in tasks."""
 
 from typing import TYPE_CHECKING
 

@@ -21,7 +21,7 @@ class ConvNet(nn.Module):
 
     GroupNorm replaces BatchNorm because batch statistics are state that the workers would have to
     communicate. They also make the gradient of an example depend on the other examples of its worker, which
-    hurts when labels are skewed (Hsieh et al.). GroupNorm normalises each example alone and has no state.
+    hurts when labels are skewed (Hsieh et al.). GroupNorm normalizes each example alone and has no state.
 
     Input: floating point, [batch, height, width, channels], each side divisible by 2 ** len(features).
     Output: logits, [batch, classes], in float32 or wider.
@@ -30,13 +30,12 @@ class ConvNet(nn.Module):
       features: the channels of each block; each must be divisible by `groups`.
       classes: the number of logits.
       groups: the number of channel groups in GroupNorm.
-      dtype: the dtype of the computation, for instance `jnp.bfloat16`; the parameters stay float32.
-        None: inferred from parameters and input.
+      dtype: the dtype of the computation, for instance `jnp.bfloat16`; the parameters stay float32. None
+        means inferred from parameters and input.
 
     Example:
-      5,178 parameters for grey images of any size, thanks to the mean over pixels:
-      9 * 1 * 16 + 2 * 16 in the first block, 9 * 16 * 32 + 2 * 32 in the second, 32 * 10 + 10 in
-      the last layer.
+      5,178 parameters for gray images of any size, thanks to the mean over pixels: 9 * 1 * 16 + 2 * 16 in the
+      first block, 9 * 16 * 32 + 2 * 32 in the second, 32 * 10 + 10 in the last layer.
 
       >>> import jax, jax.numpy as jnp
       >>> images = jnp.zeros((32, 28, 28, 1))

@@ -21,16 +21,16 @@ def generate(
     temperature: float = 1.0,
     top: int | None = None,
 ) -> jax.Array:
-    """Draws the tokens that follow a text.
+    """Samples the tokens that follow a prompt.
 
     Args:
       model: the model.
       params: its parameters.
-      tokens: how the texts begin, integers [batch, tokens] with at least one token.
+      tokens: the prompts, integers [batch, tokens] with at least one token.
       length: the number of new tokens; together with `tokens` at most the model's context.
       key: a random key.
       temperature: below 1 likely tokens are drawn more often; 0: always the most likely one.
-      top: draw among this many of the most likely tokens; None: among all.
+      top: draw among this many of the most likely tokens. None means among all.
 
     Returns:
       int32 [batch, length].

@@ -113,7 +113,7 @@ def _next_positions(module: nn.Module, count: int) -> jax.Array:
 
 
 class GPT(nn.Module):
-    """Predicts the next token at every position, from the tokens up to there.
+    """Predicts the next token at every position, from the preceding tokens.
 
     Learned embeddings of tokens and positions, `layers` blocks, a LayerNorm, and the token embedding again as
     output weights. The blocks are compiled once: a scan runs over their stacked parameters
@@ -129,16 +129,16 @@ class GPT(nn.Module):
       heads: the number of attention heads; must divide `width`.
       width: the size of the residual stream.
       dtype: the dtype of the matrix products, for instance `jnp.bfloat16`. Parameters, softmax and logits
-        stay float32. None: inferred from the parameters.
-      remat: whether to compute the activations of a block again in the backward pass. This needs less memory
-        and a third more time.
+        stay float32. None means inferred from the parameters.
+      remat: whether to use activation checkpointing, which recomputes the activations of a block in the
+        backward pass. This needs less memory and a third more time.
       attention: `"cudnn"`: a fused kernel for NVIDIA GPUs and 16-bit dtypes, whose memory grows only linearly
-        with the length; `"xla"`: for all devices. None: the fastest on the chips that the program is compiled
-        for, cudnn or, in the step of a trainer, a kernel like it for TPUs.
+        with the length; `"xla"`: for all devices. None means the fastest on the chips that the program is
+        compiled for, cudnn or, in the step of a trainer, a kernel like it for TPUs.
       tied: whether the token embedding serves as output weights too, as in GPT-2; otherwise these are a
         parameter of their own, `output_embedding`.
       special_tokens: `bos_token_id`, `eos_token_id` and `pad_token_id`, as transformers names the tokens that
-        begin, end and fill up a text. They change no logits, but `jd.models.save_pretrained` writes them.
+        begin, end and pad a text. They change no logits, but `jd.models.save_pretrained` writes them.
 
     Example:
       GPT-2 has 124 million parameters. `jax.eval_shape` does not allocate them.
@@ -219,7 +219,7 @@ def gpt_sharding(
 
     Over the axis `model` every device has some heads and hidden units (tensor parallelism). Over `fsdp` it
     has a part of each matrix, which is gathered before it is used. A dimension that the axis does not divide
-    stays whole, and with both axes the token embedding.
+    is not split; with both axes, neither is the token embedding.
 
     Args:
       fsdp: the size of the mesh axis "fsdp"; 1: the mesh has none.

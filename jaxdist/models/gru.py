@@ -27,8 +27,8 @@ class GRU(nn.Module):
     Attributes:
       hidden: the size of the state of each direction.
       classes: the number of logits.
-      dtype: the dtype of the computation, for instance `jnp.bfloat16`; the parameters stay float32.
-        None: inferred from parameters and input.
+      dtype: the dtype of the computation, for instance `jnp.bfloat16`; the parameters stay float32. None
+        means inferred from parameters and input.
 
     Example:
       5,110 parameters for 40 samples: 3 * 6 + 3 * 6 * 6 + 4 * 6 for each direction, and 2 * 6 * 40 * 10 + 10

@@ -1,4 +1,4 @@
-"""Fine-tunes a model by small matrices beside its own, which stay as they are.
+"""LoRA: fine-tunes a model by training small low-rank matrices, while its own weights stay frozen.
 
 Hu et al., LoRA: Low-Rank Adaptation of Large Language Models, ICLR 2022. arXiv:2106.09685
 """
@@ -38,10 +38,10 @@ def init(
     Args:
       model: a Flax module, for instance that of `jd.models.load_pretrained`.
       params: its parameters.
-      *inputs: of the model, or their shapes.
+      *inputs: example inputs of the model, or their shapes.
       rank: the number of columns of a, 4 to 64 for most texts.
       key: a random key, for a.
-      layers: the names of the layers; None: all dense ones.
+      layers: the names of the layers. None means all dense ones.
 
     Returns:
       `{"base": params, "lora": matrices}`, for `apply` and `merge`.

@@ -24,8 +24,8 @@ class MLP(nn.Module):
       features: the width of each layer; the last is the number of classes.
       residual: whether each hidden layer after the first adds its input to its output, where both have the
         same width.
-      dtype: the dtype of the computation, for instance `jnp.bfloat16`; the parameters stay float32.
-        None: inferred from parameters and input.
+      dtype: the dtype of the computation, for instance `jnp.bfloat16`; the parameters stay float32. None
+        means inferred from parameters and input.
 
     Example:
       50,890 parameters on 28x28 images: 784 * 64 + 64 + 64 * 10 + 10.

@@ -98,7 +98,7 @@ class ResNet(nn.Module):
     """A convolution, stages of residual blocks, a mean over pixels, and a dense layer.
 
     Each stage after the first halves the sides of the image and doubles the channels. GroupNorm replaces
-    BatchNorm for the reasons given in `ConvNet`: the model has no state beside its parameters, and each
+    BatchNorm for the reasons given in `ConvNet`: the model has no state other than its parameters, and each
     example is processed alone.
 
     Input: floating point, [batch, height, width, channels], any size.
@@ -112,8 +112,8 @@ class ResNet(nn.Module):
       small_images: begin with a 3x3 convolution, for images of up to 64x64 pixels; otherwise with a 7x7
         convolution and a pooling that reduce the sides by 4.
       groups: the number of channel groups in GroupNorm.
-      dtype: the dtype of the computation, for instance `jnp.bfloat16`; the parameters stay float32.
-        None: inferred from parameters and input.
+      dtype: the dtype of the computation, for instance `jnp.bfloat16`; the parameters stay float32. None
+        means inferred from parameters and input.
       norm: `"frozen_batch"` for pretrained models, see `FrozenBatchNorm`.
 
     Example:

@@ -36,12 +36,13 @@ class ViT(nn.Module):
       heads: the number of attention heads; must divide `width`.
       width: the size of the vector of a patch. The MLPs are four times as wide.
       classes: the number of logits.
-      dtype: the dtype of the computation, for instance `jnp.bfloat16`; the parameters stay float32.
-        None: inferred from parameters and input.
-      remat: whether to compute the activations of a block again in the backward pass, to save memory.
-      class_token: whether the logits come from a learned token beside the patches, and the GELU is exact, as
-        in the first paper and in pretrained models.
-      epsilon: of the norms; None: 1e-5 in the blocks and 1e-6 after them.
+      dtype: the dtype of the computation, for instance `jnp.bfloat16`; the parameters stay float32. None
+        means inferred from parameters and input.
+      remat: whether to use activation checkpointing, which saves memory by recomputing the activations of a
+        block in the backward pass.
+      class_token: whether the logits come from a learned token in addition to the patches, and the GELU is
+        exact, as in the first paper and in pretrained models.
+      epsilon: the epsilon of the norms. None means 1e-5 in the blocks and 1e-6 after them.
 
     Example:
       ViT-S/16 has 22 million parameters (Touvron et al., table 1). `jax.eval_shape` does not allocate them.

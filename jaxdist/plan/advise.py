@@ -60,7 +60,7 @@ STARTS = {
         "jd.gossip(optax.sgd(0.1), jd.topology.one_peer_exponential(workers))",
     ),
     "exact_diffusion, ring": Start(
-        "corrects the bias of different data",
+        "corrects the bias of non-IID data",
         "jd.exact_diffusion(optax.sgd(0.1), jd.topology.ring(workers))",
     ),
     "push_sum, exponential, delay 1": Start(
@@ -75,12 +75,16 @@ STARTS = {
         "jd.diloco(optax.sgd(0.1), optax.sgd(0.7, momentum=0.9, nesterov=True), period=100)",
     ),
     "diloco, period 30, sparse": Start(
-        "sends a 141st, in every 30th step",
+        "sends 1/141 of the bytes, in every 30th step",
         "jd.diloco(optax.sgd(0.1), optax.sgd(1.0), period=30, compressor=jd.compress.error_feedback("
         "jd.compress.chunked_top_k(64, chunk=4096, bits=2), decay=0.95))",
     ),
 }
 _TIMED = "jd.Joint(folder, job=0, jobs=2, quorum=1, round_seconds=60{}); simulated: jd.asynchronous_local"
+STRAGGLERS = (
+    "only jd.Joint with a quorum really does not wait for a slow worker; jd.asynchronous_local, jd.downpour "
+    "and the other asynchronous algorithms run in lockstep on a simulated clock"
+)
 # If a worker is slower, these methods have a form in which each does what it can: its name, and its start.
 BY_SPEED = {
     BASELINE: (
@@ -89,11 +93,11 @@ BY_SPEED = {
     ),
     "diloco, period 100": (
         "diloco, rounds of a time",
-        Start("nobody waits for a slow job", _TIMED.format("")),
+        Start("sites do not wait for a slow site", _TIMED.format("")),
     ),
     "diloco, period 30, sparse": (
         "diloco, rounds of a time, sparse",
-        Start("the same; sends a 141st", _TIMED.format(", compressor=...")),
+        Start("the same; sends 1/141 of the bytes", _TIMED.format(", compressor=...")),
     ),
 }
 
@@ -176,7 +180,7 @@ def advise(
     check_positive("step_seconds", step_seconds, "0.2")
     if not 1 <= slower < math.inf:
         raise Refused(
-            f"slower={slower:g}: expected how many times slower a worker is, from 1 on; write 3"
+            f"slower={slower:g}: expected how many times slower a worker is, at least 1; write 3"
         )
     measured = nearest(workers)
     layout = on_machines(network, workers, workers if machines is None else machines)
@@ -241,7 +245,7 @@ def nearest(workers: int) -> int:
     """
     counts = sorted({row["workers"] for row in study()["rows"]})
     if workers < 2:
-        raise Refused(f"workers={workers}: methods differ from 2 workers on; write 8")
+        raise Refused(f"workers={workers}: algorithms differ from 2 workers on; write 8")
     if workers > FARTHEST * counts[-1]:
         raise Refused(
             f"workers={workers}: the numbers of steps were measured with up to {counts[-1]} workers; write "

@@ -71,7 +71,7 @@ def lay_out(target: str, workers: int, *, chips: int = 1) -> Layout:
     spread = planned.kind in GPUS and chips % size == 0
     if chips < 1 or (size % chips and not spread):
         raise Refused(
-            f"chips-per-worker={chips} does not divide the {size} chips of {planned.slice_name}; write "
+            f"chips_per_worker={chips} does not divide the {size} chips of {planned.slice_name}; write "
             f"{math.gcd(chips, size) or 1}"
         )
     most = max(size // chips, 1)

@@ -52,15 +52,15 @@ def misfits(
     yield from _on_host(job, layout)
     if reads_store and (all_hosts := job.read_bytes * job.hosts) > store_bandwidth:
         yield (
-            f"reading: {job.hosts} hosts read {size(all_hosts)}/s, and the store gives "
+            f"reading: {job.hosts} hosts read {size(all_hosts)}/s, and the storage delivers "
             f"{size(store_bandwidth)}/s; keep the examples in memory with jd.data.Stream, or write "
             "--store-bandwidth if yours is faster"
         )
     if job.save_seconds > max(save_every_seconds, SHORT_SAVE_SECONDS):
         yield (
-            f"saving: a checkpoint of {size(job.checkpoint_bytes)} takes {job.save_seconds:.1f} s, and steps "
-            f"wait, for the next is due after {save_every_seconds:.1f} s; write a larger save_every, or "
-            "--store-bandwidth if yours is faster"
+            f"saving: a checkpoint of {size(job.checkpoint_bytes)} takes {job.save_seconds:.1f} s, and "
+            f"steps wait, because the next one is due after {save_every_seconds:.1f} s; write a larger "
+            "save_every, or --store-bandwidth if yours is faster"
         )
 
 

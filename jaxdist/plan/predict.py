@@ -168,13 +168,14 @@ def over_a_period(
     synchronization = algorithm.synchronization
     if synchronization is None:
         raise Refused(
-            "the method does not declare when its workers wait for each other. An asynchronous method has a "
-            "clock: simulate it with jd.execute. For a custom method write Algorithm(..., "
-            "synchronization=jd.waiting.everyone())"
+            "the algorithm does not declare when its workers wait for each other. An asynchronous "
+            "algorithm has a clock: simulate it with jd.execute. For a custom algorithm write "
+            "Algorithm(..., synchronization=jd.waiting.everyone())"
         )
     if algorithm.bytes_per_step is None:
         raise Refused(
-            "the method does not declare how many bytes it sends; write Algorithm(..., bytes_per_step=...)"
+            "the algorithm does not declare how many bytes it sends; write Algorithm(..., "
+            "bytes_per_step=...)"
         )
     known: dict[Any, float] = {}
 

@@ -26,8 +26,8 @@ def initialize() -> None:
 
     Call it before the script makes an array or asks for devices. It finds the other processes as `jaxdist
     train` does: under `jaxdist launch -- python my.py`, SLURM, MPI, Kubernetes and on TPU slices, or by
-    `JAX_COORDINATOR_ADDRESS`, `JAX_NUM_PROCESSES` and `JAX_PROCESS_ID`. A single process goes on alone, and a
-    second call does nothing. Afterwards `jax.process_index()` tells the processes apart.
+    `JAX_COORDINATOR_ADDRESS`, `JAX_NUM_PROCESSES` and `JAX_PROCESS_ID`. A single process continues alone, and
+    a second call does nothing. Afterwards `jax.process_index()` tells the processes apart.
 
     An exception that the script does not catch then ends its process at once, without the functions of
     `atexit`: JAX would wait there for the others, which wait in their next step. As after

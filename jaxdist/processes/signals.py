@@ -145,7 +145,7 @@ def check_not_stopped(say: Callable[[str], None]) -> None:
     if came:
         (number,) = came[0]
         say(
-            f"{signal.Signals(number).name} came while a run was trained: it is saved, and no other one "
-            "begins; the same script goes on from there"
+            f"{signal.Signals(number).name} arrived during training: the run is saved, and no other run "
+            "starts; run the same script again to resume"
         )
         raise SystemExit(128 + number)

@@ -58,7 +58,7 @@ def as_utf8(content: bytes, name: str, encoding: str | None = None) -> bytes:
             near = " ".join(shown[max(0, place - 12) : place + 12].split())
             number = content.count(b"\n", 0, error.start) + 1
             raise Refused(
-                f"{name}, line {number} holds a damaged letter, {near!r}; write it again"
+                f"{name}, line {number} holds a damaged character, {near!r}; type it again"
             ) from None
         if (text := _european(content)) is not None:
             return text.encode()

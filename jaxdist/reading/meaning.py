@@ -25,12 +25,12 @@ EXPONENT, DASH = re.compile(r"\d+[eE]\d+"), re.compile(r"\s[^\w\s]?-\s\s+[^\w\s]
 NAMES, LETTERS = {"none", "nil"}, ({"s", "n"}, {"o", "n"})
 MANY = 20  # a column with more different numbers is no list of categories
 AMBIGUOUS = {
-    "number": "its mark may stand before decimals or between thousands; write decimal='.' or decimal=','",
-    "date": "the day or the month may stand first; write day_first=True or day_first=False",
+    "number": "its separator may mark decimals or thousands; write decimal='.' or decimal=','",
+    "date": "the day or the month may come first; write day_first=True or day_first=False",
 }
 MIXED = {
-    "number": "decimals have two marks; write all of them with a point",
-    "date": "the day stands first in only one of them; write all dates as 2024-01-31",
+    "number": "two different decimal separators are used; write all of them with a point",
+    "date": "the day comes first in only one of them; write all dates as 2024-01-31",
 }
 
 Place = Callable[[int], str]
@@ -176,8 +176,8 @@ def _kinds(
         kinds["date"] = _settled(column, days, day_first, "date", name, place)
         if short_years_first(column.texts):
             kinds["date"] = Refused(
-                f"{place(0)}: {name} holds dates such as {column.texts[0]}: the year may stand first; "
-                "write all dates as 2024-01-31"
+                f"{place(0)}: {name} holds dates such as {column.texts[0]}: the year may come first; write "
+                "all dates as 2024-01-31"
             )
     amounts, decimal = numbers
     if amounts is not None:

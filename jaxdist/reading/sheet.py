@@ -271,7 +271,7 @@ def no_column(file: str, wanted: Collection[str], names: Sequence[str]) -> str:
     near = difflib.get_close_matches(same_name(missing), known, n=1)
     shown = ", ".join([*known.values()][:20]) or "none"
     more = f" and {len(known) - 20} more" if len(known) > 20 else ""
-    cure = "; if these are no names, write a line with the names of all columns above them"
+    cure = "; if these are not names, write a line with the names of all columns above them"
     if near:
         cure = f"; write {known[near[0]]!r}"
     return f"{file} has no column {missing!r}: it has {shown}{more}{cure}"

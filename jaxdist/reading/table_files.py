@@ -199,7 +199,7 @@ def _unzipped(content: bytes, path: Path) -> bytes:
             return content
         if len(names) != 1:
             raise Refused(
-                f"{path} has the files {', '.join(names[:5])}; unpack it, and write which one"
+                f"{path} has the files {', '.join(names[:5])}; unpack it, and pass one of them"
             )
         return archive.read(names[0])
 

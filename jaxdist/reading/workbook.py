@@ -74,7 +74,7 @@ def _grids(
         from python_calamine import CalamineError, CalamineWorkbook
     except ModuleNotFoundError:
         raise Refused(
-            f"{name} is a workbook; write pip install 'jaxdist[table]', or save it as CSV"
+            f"{name} is a workbook; run pip install 'jaxdist[table]', or save it as CSV"
         ) from None
     try:
         book = CalamineWorkbook.from_filelike(io.BytesIO(content))
@@ -84,7 +84,7 @@ def _grids(
         grids = {title: _grid(book.get_sheet_by_name(title)) for title in chosen}
     except CalamineError as error:
         raise Refused(
-            f"{name} can not be read ({error}); save it again, without a password"
+            f"{name} cannot be read ({error}); save it again, without a password"
         ) from None
     return grids, book.sheet_names
 

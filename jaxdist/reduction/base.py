@@ -36,7 +36,7 @@ def mean(tree: PyTree, dtype: Any = None) -> PyTree:
 
     Args:
       tree: this worker's arrays; the means of integers and booleans are float32.
-      dtype: the floating-point type in which they are sent and summed; None: at least float32.
+      dtype: the floating-point type in which they are sent and summed. None means at least float32.
 
     Returns:
       A pytree like `tree`, the same for every worker, so it may go into the shared state.

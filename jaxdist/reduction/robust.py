@@ -1,15 +1,15 @@
-"""Robust means, for `reducer=` of `jd.all_reduce`, `jd.diloco` and `jd.federated`: some workers may lie.
+"""Byzantine-robust aggregators, for `reducer=` of `jd.all_reduce`, `jd.diloco` and `jd.federated`.
 
 A message x_i is all leaves of worker i together, and n the number of workers that are present. A message that
-is not finite counts as infinitely far away. `jd.byzantine` simulates liars.
+is not finite counts as infinitely far away. `jd.byzantine` simulates Byzantine workers.
 
 Each worker receives 1/W of every message by an all-to-all, and sends its share of the result to all: as many
-bytes as a ring all-reduce moves. Distances need a small all-reduce besides.
+bytes as a ring all-reduce moves. Distances need an additional small all-reduce.
 
-Where honest workers have different data, these rules also discard what is true
-(docs/measurements.md#workers-that-lie). With `jd.Joint` a message is the mean of a job's workers, and a job
-holds the messages of all others, split over its workers. The weights of a quorum count in all rules but
-`median`, `trimmed_mean` and `krum`.
+If the honest workers have non-IID data, these aggregators also discard correct information (see
+docs/studies.md). With `jd.Joint`, a message is the mean of a site's workers, and a site holds the messages of
+all others, split over its workers. The weights of a quorum count in all aggregators except `median`,
+`trimmed_mean` and `krum`.
 """
 
 from collections.abc import Callable
@@ -27,7 +27,7 @@ FEW = 32  # messages
 
 
 def median() -> Robust:
-    """The median of each coordinate; for an even n the mean of the two in the middle. Withstands a minority.
+    """The coordinate-wise median (for even n, the mean of the middle two). It withstands a minority.
 
     Example:
       >>> import jaxdist as jd, optax
@@ -49,7 +49,7 @@ def trimmed_mean(count: int) -> Robust:
     It needs more than 2 `count` workers; while fewer are present it is the median.
 
     Args:
-      count: the number of liars that it withstands.
+      count: the number of Byzantine workers that it withstands.
 
     References:
       Yin et al., Byzantine-Robust Distributed Learning, ICML 2018. arXiv:1803.01498
@@ -68,14 +68,14 @@ def krum(byzantine: int, *, selected: int = 1) -> Robust:
     Ties go to the lower index. The paper's guarantee needs n > 2 `byzantine` + 2.
 
     Args:
-      byzantine: the number of liars that it withstands.
-      selected: take the mean of so many of the best messages (Multi-Krum).
+      byzantine: the number of Byzantine workers that it withstands.
+      selected: take the mean of this many of the best messages (Multi-Krum).
 
     References:
       Blanchard et al., Machine Learning with Adversaries, NeurIPS 2017. arXiv:1703.02757
     """
     example = "robust.krum(2, selected=4)"
-    byzantine = check_integer(example, byzantine, what="a number of liars", least=0)
+    byzantine = check_integer(example, byzantine, what="a number of Byzantine workers", least=0)
     selected = check_integer(example, selected, what="a number of messages")
 
     def combine(given: Messages) -> jax.Array:
@@ -93,13 +93,13 @@ def krum(byzantine: int, *, selected: int = 1) -> Robust:
 
 
 def geometric_median(iterations: int = 3, epsilon: float = 1e-6) -> Robust:
-    """Approaches the point with the least sum of distances to all messages. Withstands a minority.
+    """Approximates the point with the least sum of distances to all messages. It withstands a minority.
 
         v <- sum_i b_i x_i / sum_i b_i,   b_i = 1 / max(epsilon, |x_i - v|),   from v = 0
 
     Args:
-      iterations: of this formula (Weiszfeld).
-      epsilon: the least distance.
+      iterations: the number of iterations of this formula (Weiszfeld).
+      epsilon: a lower bound on the distances.
 
     References:
       Pillutla et al., Robust Aggregation for Federated Learning, 2022. arXiv:1912.13445
@@ -118,15 +118,15 @@ def geometric_median(iterations: int = 3, epsilon: float = 1e-6) -> Robust:
 
 
 def centered_clipping(radius: float, iterations: int = 1) -> Robust:
-    """The mean of the messages, each drawn to within `radius` of the previous result.
+    """The mean of the messages, each clipped to within `radius` of the previous result.
 
         v <- v + 1/n sum_i (x_i - v) min(1, radius / |x_i - v|),   at first from v = 0
 
     So one message moves the result by at most `radius` / n in each iteration. Shared state: v.
 
     Args:
-      radius: about as large as honest messages differ.
-      iterations: of this formula.
+      radius: about the distance between honest messages.
+      iterations: the number of iterations of this formula.
 
     References:
       Karimireddy et al., Learning from History for Byzantine Robust Optimization, ICML 2021. arXiv:2012.10333
@@ -145,7 +145,7 @@ def centered_clipping(radius: float, iterations: int = 1) -> Robust:
 
 
 def median_norm() -> Robust:
-    """The mean of the messages, each scaled to at most the median of their norms: none counts for more."""
+    """The mean of the messages, each clipped to the median of their norms, so that none can dominate."""
 
     def combine(given: Messages) -> jax.Array:
         rows, weights, zeros = given
@@ -158,11 +158,11 @@ def median_norm() -> Robust:
 
 
 def clipped(norm: float, rule: Robust | None = None) -> Robust:
-    """A rule, or the mean, of messages that are first scaled to at most a norm.
+    """Clips the messages to a norm, then applies another aggregator or takes the mean.
 
     Args:
       norm: the largest L2 norm of a message.
-      rule: another one of this module; None: the mean.
+      rule: another aggregator of this module. None means the mean.
     """
     check_number("clip", norm, write="clip=1.0", zero=False)
     then = rule or Robust("mean", lambda given: _weighted(given.rows, given.weights))

@@ -136,8 +136,8 @@ def scattered_mean(tree: PyTree, dtype: Any = None, *, leading: bool = False) ->
     """
     faults.refuse_away(
         "each shard of the optimizer state is on one worker only",
-        "write jd.all_reduce(rule), or faults that lose messages only: "
-        "jd.faults.link_loss(0.01, seed=0)",
+        "write jd.all_reduce(optimizer), or faults that lose messages only: jd.faults.link_loss(0.01, "
+        "seed=0)",
     )
     workers = worker.count()
     leaves, structure = jax.tree.flatten(tree)

@@ -26,13 +26,14 @@ def redundant_reads(stream: Any, trainer: Trainer) -> str:
     every = f"every process loads the batches of all {trainer.workers} workers"
     if not accepts_keyword(stream, "workers"):
         return (
-            f"{every}, for the stream's batch(step) takes no workers; write batch(step, *, workers=None) to "
-            "load only their rows"
+            f"{every}, because the stream's batch(step) takes no workers; write batch(step, *, "
+            "workers=None) to load only their rows"
         )
     if getattr(stream, "reads_all", False):
         return (
-            f"{every}, for their one source can only be read whole; write {stream.name} with a list of one "
-            "source per worker, or an indexed one: grain.MapDataset.source(examples).repeat().batch(rows)"
+            f"{every}, because their single source can only be read whole; write {stream.name} with a list "
+            "of one source per worker, or an indexed one: "
+            "grain.MapDataset.source(examples).repeat().batch(rows)"
         )
     return ""
 

@@ -9,7 +9,7 @@ import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from decimal import Decimal
 from types import NoneType, UnionType
-from typing import Any, NoReturn, Union
+from typing import Annotated, Any, NoReturn, Union, get_type_hints
 
 import tyro
 from tyro.constructors import ConstructorRegistry, PrimitiveConstructorSpec, PrimitiveTypeInfo
@@ -18,6 +18,7 @@ from jaxdist.errors import Refused
 
 HELP = {"-h", "--help"}
 SHOWN = (tyro.conf.PositionalMetavarFromFieldName,)
+NO_DEFAULT = tyro.conf.arg(help_behavior_hint="")
 TYPES = ConstructorRegistry()
 
 
@@ -157,12 +158,21 @@ def refuse_command(
     words = [word] if word else []
     with _refused_in_one_line(words, program):
         tyro.extras.subcommand_cli_from_dict(
-            {name: _binding(command) for name, command in commands.items()},
+            {name: _summarized(command) for name, command in commands.items()},
             prog=program,
             description=about,
             args=words,
         )
     raise Refused(f"{word!r} is not a command; {program} --help shows all options")
+
+
+def _summarized(command: Callable[..., Any]) -> Callable[[], None]:
+    """A function whose docstring is the first line of that of a command."""
+
+    def listed() -> None: ...
+
+    listed.__doc__ = (command.__doc__ or "").partition("\n")[0]
+    return listed
 
 
 def _binding(function: Callable[..., Any]) -> Callable[..., inspect.BoundArguments]:
@@ -176,7 +186,26 @@ def _binding(function: Callable[..., Any]) -> Callable[..., inspect.BoundArgumen
     def bind(*given: Any, **named: Any) -> inspect.BoundArguments:
         return signature.bind(*given, **named)
 
+    if unset := [name for name in signature.parameters if _is_unset(function, signature, name)]:
+        hints = get_type_hints(function, include_extras=True)
+        hints |= {name: Annotated[hints[name], NO_DEFAULT] for name in unset if name in hints}
+        bind.__annotations__ = hints
+        # tyro would follow `__wrapped__` to the annotations of the function itself.
+        del bind.__wrapped__
+        vars(bind)["__signature__"] = signature
     return bind
+
+
+def _is_unset(function: Callable[..., Any], signature: inspect.Signature, name: str) -> bool:
+    """Whether the default of a documented parameter only means "not given".
+
+    Its description says what applies then, so tyro must not add "(default: None)" as a second default.
+    """
+    parameter = signature.parameters[name]
+    if not re.search(rf"(?m)^ +{name}: ", function.__doc__ or ""):
+        return False
+    is_list = parameter.default is parameter.empty and "tuple[" in str(parameter.annotation)
+    return is_list or parameter.default is None or parameter.default == ()
 
 
 @contextlib.contextmanager

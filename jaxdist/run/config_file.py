@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from jaxdist.errors import Refused
-from jaxdist.run import command_line
+from jaxdist.run import command_line, flag_names
 from jaxdist.run.config_module import load, source_of
 from jaxdist.run.experiment import Experiment
 from jaxdist.run.job_share import share_of_job
@@ -103,7 +103,7 @@ def read(
         cure = (
             f"there are: {', '.join(near)}"
             if near
-            else "configs/ is in a checkout; jaxdist new mine writes one"
+            else "configs/ is part of the repository; run jaxdist new mine to create a config"
         )
         raise Refused(f"{path}: no such config; {cure}")
     # Restores the working directory: a config that changes it must not move the run's folder.
@@ -116,8 +116,10 @@ def read(
         called = command_line.read(build, arguments, program=f"jaxdist train {path}").arguments
         if keywords is not None:
             called = _as_recorded(called, keywords)
-        _check_values(path, called)
-        experiment = build(**called)
+        # A user who did not write this command line has no flags to change.
+        with flag_names.of(build) if keywords is None else contextlib.nullcontext():
+            _check_values(path, called)
+            experiment = build(**called)
     if not isinstance(experiment, Experiment):
         raise Refused(
             f"{path}: experiment() returned {type(experiment).__name__}: expected a jd.Experiment"

@@ -14,9 +14,9 @@ Stop = Callable[[Sequence[Line], Callable[[str], str]], bool]
 def early_stopping(metric: str, *, patience: int, min_delta: float = 0.0) -> Stop:
     """Ends a run when a metric has stopped improving; pass it as `Experiment(stop=...)`.
 
-    The run is saved at that step and counts as finished. For another rule, write a function
-    `stop(lines, better)` -> bool. It is called after each evaluation with the lines of all evaluations so
-    far, each with its `step`, and must depend only on its arguments.
+    The run is saved at that step and counts as finished. For another stopping criterion, write a function
+    `stop(lines, better)` -> bool. It is called after each evaluation with the metrics records of all
+    evaluations so far, each with its `step`, and must depend only on its arguments.
 
     Args:
       metric: a metric with a direction, for example `"test/loss"` or `"test/worst_accuracy"`.

@@ -43,30 +43,30 @@ class Experiment:
       task: data, model, loss and evaluations.
       steps: the number of training steps.
       workers: the number of workers.
-      seed: of the initial parameters and of the keys in each step.
+      seed: the seed of the initial parameters and of the keys in each step.
       evaluate_every: steps between two evaluations, unless an evaluation has its own `every`. There is always
         one after the last step.
       save_every: steps between two checkpoints. There is always one after the last step.
       report_every: steps between two reports. A report gathers the metrics of all steps since the last one in
         a single message, records them, and checks that they are finite. Between reports the processes
-        communicate only for the algorithm. None: 10, or up to 100 if steps are very short or the algorithm
-        communicates less often.
+        communicate only for the algorithm. None means 10, or up to 100 if steps are very short or the
+        algorithm communicates less often.
       steps_per_call: how many steps the devices execute per call, in a scan. It must divide `evaluate_every`,
-        `save_every` and `report_every`. None: chosen automatically, 1 unless steps are very short.
+        `save_every` and `report_every`. None means chosen automatically, 1 unless steps are very short.
       resident: whether to keep all examples on every device, so that only indices are transferred. The
         batches are the same, bit for bit. The stream must be a `jd.data.Stream`.
       keep: which checkpoints to keep: `jd.checkpoint.Keep(newest=2, every=1000, best="test/accuracy")`.
-      stop: a rule to end the run early: `jd.early_stopping("test/loss", patience=5)`.
+      stop: a stopping criterion that ends the run early: `jd.early_stopping("test/loss", patience=5)`.
       writers: where to record metrics in addition to metrics.jsonl and the progress bar, for example
         `(jd.writers.wandb(project="digits"), jd.writers.tensorboard())`. The default writes TensorBoard
         events if tensorboardX is installed. Writers run on the first process only.
-      schedules: optax schedules to record, by name: `{"learning_rate": schedule}`. The learning rate of a
-        rule made by `optax.inject_hyperparams` is recorded without this.
+      schedules: optax schedules to record, by name: `{"learning_rate": schedule}`. The learning rate of an
+        optimizer made by `optax.inject_hyperparams` is recorded without this.
       profile: the first and the last step, counted from 1, to trace with JAX's profiler, into `profile/`.
       execution: precision, gradient accumulation, sharding of a worker over devices, and simulated clocks, as
         in `jd.execute`. The run sets `finite`, `gradient_norm`, `learning_rate` and `metrics` itself.
-      joint: the place of this run among several jobs that train one model: `jd.Joint(folder, job=0, jobs=2)`.
-        The experiment has the workers and the data of all jobs.
+      joint: the place of this run among several sites that train one model: `jd.Joint(folder, job=0,
+        jobs=2)`. The experiment has the workers and the data of all sites.
 
     Raises:
       Refused: a number is not positive, the stream has another number of workers, or a field has the wrong

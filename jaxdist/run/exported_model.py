@@ -131,12 +131,12 @@ def load_model(
 
     Args:
       folder: a run's folder, or one that `jaxdist export RUN --to FOLDER` has written; a path or a URL.
-      step: the step of the checkpoint; None: the newest intact one.
-      worker: whose personal entries the model has (`Task.personal`): the index of a worker of this run or of
-        a client, or a name in `metadata["workers"]`. None: their mean.
+      step: the step of the checkpoint. None means the newest intact one.
+      worker: whose personal parameters the model has (`Task.personal`): the index of a worker of this run or
+        of a client, or a name in `metadata["workers"]`. None means their mean.
 
     Raises:
-      Refused: the folder has no model, no checkpoint yet, or no personal entries of this worker.
+      Refused: the folder has no model, no checkpoint yet, or no personal parameters of this worker.
 
     Example:
       >>> import tempfile, optax, jaxdist as jd
@@ -181,7 +181,8 @@ def _of_worker(
     """The parameters with the personal entries of a worker in place of their mean."""
     if not (personal := about.get("personal")):
         raise Refused(
-            f"worker={worker!r}, but {root} is no run with personal entries: all have one model; leave it out"
+            f"worker={worker!r}, but {root} is not a run with personal parameters: all workers have the "
+            "same model; leave it out"
         )
     cpu = make_single_device_sharding(jax.local_devices(backend="cpu")[0])
     like = [
@@ -310,8 +311,8 @@ def _deserialized(program: bytes) -> Any:
         text = exported.mlir_module()
     except (ValueError, jax.errors.JaxRuntimeError) as error:
         raise Refused(
-            f"JAX {jax.__version__} can not read the model's program, which another JAX has written: "
-            "expected one that is as new, and at most six months newer; write pip install -U jax"
+            f"JAX {jax.__version__} cannot read the model's program, which another JAX has written: "
+            "expected one that is as new, and at most six months newer; run pip install -U jax"
         ) from error
     if calls := sorted({*re.findall(r"custom_call @(\w*callback\w*)", text)}):
         raise Refused(

@@ -58,9 +58,9 @@ def predict_scaling(
     chips_per_worker: int = 1,
     utilisation: float = predict.UTILISATION,
 ) -> Scaling:
-    """Predicts the step times of an experiment and of common methods on hardware that is not there.
+    """Predicts the step times of an experiment and of common algorithms on hardware that you do not have.
 
-    This is a model and no measurement; docs/plan.md has its errors. Nothing is compiled.
+    This is a model, not a measurement; docs/plan.md reports its errors. Nothing is compiled.
 
     Args:
       experiment: `experiment(workers=...)` -> an Experiment with this number of workers; `experiment()` ->

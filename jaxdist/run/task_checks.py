@@ -64,7 +64,7 @@ def check_task(task: Any) -> None:
     if not hasattr(stream, "workers") or not callable(getattr(stream, "batch", None)):
         lacks = "workers" if hasattr(stream, "batch") else "batch(step)"
         raise Refused(
-            f"stream of the task, {type(stream).__name__}, is without {lacks}: expected the number of "
+            f"the stream of the task, {type(stream).__name__}, lacks {lacks}: expected the number of "
             "workers as stream.workers, and stream.batch(step) with leaves [workers, ...]; write "
             "jd.data.Stream(examples, shards, batch_size=32, seed=0)"
         )

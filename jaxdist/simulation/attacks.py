@@ -1,4 +1,4 @@
-"""What lying workers send in place of their gradients; for `jd.byzantine`."""
+"""Attacks for `jd.byzantine`: what Byzantine workers send in place of their gradients."""
 
 from collections.abc import Callable
 from typing import NamedTuple
@@ -9,12 +9,12 @@ from jaxdist.arguments import check_number
 
 
 class Known(NamedTuple):
-    """What a liar knows of one leaf.
+    """What a Byzantine worker knows about one leaf.
 
     Attributes:
-      gradient: its true one.
-      key: its own, for this leaf and step.
-      honest: as many as the attack asks for, of the mean and the standard deviation of the honest gradients.
+      gradient: its true gradient.
+      key: its own random key for this leaf and step.
+      honest: the mean and the standard deviation of the honest gradients, as far as the attack asks for them.
     """
 
     gradient: jax.Array
@@ -23,7 +23,7 @@ class Known(NamedTuple):
 
 
 class Attack(NamedTuple):
-    """A way to lie.
+    """An attack of a Byzantine worker.
 
     Attributes:
       lie: `Known` -> the false gradient.
@@ -38,14 +38,15 @@ def sign_flip(scale: float = 1.0) -> Attack:
     """Sends -scale times its gradient.
 
     Args:
-      scale: with f liars among W workers, the mean points uphill from (W - f) / f on.
+      scale: with f Byzantine workers among W workers, the mean points uphill if the scale exceeds (W - f) /
+        f.
     """
     check_number("scale", scale, write="jd.attacks.sign_flip(10.0)")
     return Attack(lambda known: -scale * known.gradient)
 
 
 def gaussian(std: float = 1.0) -> Attack:
-    """Sends noise around zero, other for each liar and step.
+    """Sends Gaussian noise around zero, different for each Byzantine worker and step.
 
     Args:
       std: the standard deviation of each number.
@@ -60,7 +61,7 @@ def a_little_is_enough(z: float = 1.0) -> Attack:
     """Sends mean - z std of the honest gradients, in each coordinate: near enough to pass for one of them.
 
     Args:
-      z: the number of standard deviations, which divide by the number of honest workers.
+      z: the number of standard deviations; the variance is normalized by the number of honest workers.
 
     References:
       Baruch et al., A Little Is Enough, NeurIPS 2019. arXiv:1902.06156
@@ -73,7 +74,7 @@ def inner_product(epsilon: float = 0.1) -> Attack:
     """Sends -epsilon times the mean of the honest gradients.
 
     Args:
-      epsilon: a small one draws medians and Krum towards zero or uphill.
+      epsilon: a small value pulls medians and Krum towards zero or uphill.
 
     References:
       Xie et al., Fall of Empires, UAI 2019. arXiv:1903.03936

@@ -1,4 +1,4 @@
-"""Simulated faults: links that drop messages and workers that are away, drawn inside the compiled step."""
+"""Simulated faults: links that drop messages and workers that drop out, drawn inside the compiled step."""
 
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
@@ -20,9 +20,9 @@ class Faults(NamedTuple):
     """A schedule of faults, as functions of the shared step, so that all workers agree on them.
 
     Attributes:
-      alive: `alive(step, workers)` -> bool `[workers]`: which workers take part; None: all.
+      alive: `alive(step, workers)` -> bool `[workers]`: which workers take part. None means all.
       dropped: `dropped(step, workers)` -> bool `[workers, workers]`: which messages are lost; rows are
-        receivers. None: no message is lost.
+        receivers. None means no message is lost.
       gone: workers that leave and never come back.
     """
 
@@ -53,9 +53,9 @@ def link_loss(probability: float, *, seed: int) -> Faults:
 
 
 def worker_loss(probability: float, *, seed: int) -> Faults:
-    """Every worker is away at every step with the same probability, independently of other steps.
+    """Every worker drops out at every step with the same probability, independently of other steps.
 
-    If all workers would be away at a step, all take part.
+    If all workers would drop out at a step, all take part.
 
     Args:
       probability: from 0 to 1.
@@ -75,12 +75,12 @@ def worker_loss(probability: float, *, seed: int) -> Faults:
 
 
 def workers_lost(workers: Sequence[int], *, start: int = 0, stop: int | None = None) -> Faults:
-    """Given workers are away from step `start` until step `stop`.
+    """The given workers drop out from step `start` until step `stop`.
 
     Args:
-      workers: the workers that are away.
+      workers: the workers that drop out.
       start: the first step without them.
-      stop: the step at which they come back; None: never.
+      stop: the step at which they come back. None means never.
 
     Raises:
       Refused: `workers` is empty, or `stop` is not after `start`.
@@ -119,7 +119,7 @@ def happening(*these: Masks) -> Iterator[None]:
     """Applies these faults, in addition to the current ones, to everything that is traced inside.
 
     Raises:
-      Refused: all workers would be away forever.
+      Refused: all workers would be absent forever.
     """
     both = reduce(_both, these, current())
     if both.alive is not None and len(both.gone) == len(both.alive):
@@ -149,29 +149,29 @@ def current() -> Masks:
 
 
 def refuse_away(reason: str, cure: str) -> None:
-    """Refuses workers that are away; for methods that need all workers. Call it while tracing.
+    """Raises an error if workers drop out; for algorithms that need all workers. Call it while tracing.
 
     Args:
-      reason: why the method needs all workers, as a clause.
-      cure: what to write instead.
+      reason: why the algorithm needs all workers, as a clause.
+      cure: the suggested fix.
 
     Raises:
-      Refused: the current faults take workers away.
+      Refused: the current faults make workers drop out.
     """
     now = current()
     if now.alive is not None:
         raise Refused(
-            f"jd.faulty takes workers away, but {now.method or 'this method'} cannot continue without them: "
-            f"{reason}; {cure}"
+            f"jd.faulty makes workers drop out, but {now.method or 'this method'} cannot continue without "
+            f"them: {reason}; {cure}"
         )
 
 
 def refuse_any(reason: str, cure: str) -> None:
-    """Refuses all faults; for methods that need every worker and every message. Call it while tracing.
+    """Raises an error for any fault; for algorithms that tolerate none. Call it while tracing.
 
     Args:
-      reason: why the method tolerates no faults, as a clause.
-      cure: what to write instead.
+      reason: why the algorithm tolerates no faults, as a clause.
+      cure: the suggested fix.
 
     Raises:
       Refused: there are faults.

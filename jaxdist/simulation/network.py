@@ -132,7 +132,7 @@ _BOOK = "jax-ml.github.io/scaling-book (How to Scale Your Model, parts 2 and 3)"
 _HOP = "latency: assumed, about 1 us a hop"
 _ICI = f"one link, one direction; specification, as tabled in {_BOOK}; {_HOP}"
 _DCN = (
-    "latency: assumed, a tenth of the round trip of 500 us within a data centre of J. Dean (2009)"
+    "latency: assumed, a tenth of the round trip of 500 us within a data center of J. Dean (2009)"
 )
 _NVLINK = "nvidia.com/data-center/nvlink, half of the total of both directions; latency: assumed"
 _PCIE = (

@@ -1,4 +1,4 @@
-"""Describes which workers wait for each other in a synchronous method, to simulate its time."""
+"""Describes which workers wait for each other in a synchronous algorithm, to simulate its time."""
 
 import math
 from collections.abc import Callable
@@ -16,8 +16,9 @@ class Exchange(NamedTuple):
     """The communication at the end of a step.
 
     Attributes:
-      listens: for each worker, the workers whose messages it waits for; None: every worker waits for all.
-      seconds: `seconds(network, bytes)` -> the duration for each worker, given the bytes that the method
+      listens: for each worker, the workers whose messages it waits for. None means every worker waits for
+        all.
+      seconds: `seconds(network, bytes)` -> the duration for each worker, given the bytes that the algorithm
         declares to send at this step.
       gathers: whether every worker receives the messages of all others, and not their sum.
     """
@@ -29,10 +30,11 @@ class Exchange(NamedTuple):
 
 @keep_arguments
 class Synchronization(NamedTuple):
-    """When the workers of a method synchronize.
+    """When the workers of an algorithm synchronize.
 
     Attributes:
-      exchange: `exchange(step, workers)` -> the communication at the end of a step; None: no worker waits.
+      exchange: `exchange(step, workers)` -> the communication at the end of a step. None means no worker
+        waits.
       period: number of steps after which the pattern repeats, counted from `start`.
       start: all steps before this one are like step 0.
       overlaps: whether the message does not depend on the gradient of the same step, so that it is sent while
@@ -91,7 +93,7 @@ def groups(count: int, *, period: int) -> Synchronization:
 
 
 def either(first: Synchronization, second: Synchronization) -> Synchronization:
-    """The exchange of the first at the steps at which it has one, else that of the second."""
+    """The exchange of the first at the steps at which it has one, otherwise that of the second."""
     return Synchronization(
         lambda step, workers: first.exchange(step, workers) or second.exchange(step, workers),
         math.lcm(first.period, second.period),

@@ -78,7 +78,7 @@ def read_json(path: Path) -> dict[str, Any]:
     try:
         value = json.loads(paths.read(path))
     except (ValueError, RecursionError) as error:
-        raise Refused(f"{path.name} is no JSON: {line(error)}") from error
+        raise Refused(f"{path.name} is not valid JSON: {line(error)}") from error
     number = value.get("format") if isinstance(value, dict) else None
     if type(number) is not int or not 1 <= number <= FORMAT:
         cure = f"; {NEWER}" if type(number) is int and number > FORMAT else ""
@@ -99,7 +99,7 @@ def read(path: Path) -> Listing:
     if not isinstance(listed, dict) or _checksum(listed) != value.get("sha256"):
         raise Refused(f"{MANIFEST} does not match its own checksum")
     if strange := [name for name in listed if {*name.split("/")} & {"", ".", ".."}]:
-        raise Refused(f"{MANIFEST} lists {strange[0]!r}, which is no file of a step")
+        raise Refused(f"{MANIFEST} lists {strange[0]!r}, which is not a file of a step")
     return listed
 
 

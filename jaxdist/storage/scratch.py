@@ -33,7 +33,9 @@ def folder() -> Iterator[Path]:
     try:
         tempfile.gettempdir()
     except FileNotFoundError as error:
-        raise Refused(f"{error.strerror}: set TMPDIR to a folder on a disk with room") from None
+        raise Refused(
+            f"{error.strerror}: set TMPDIR to a folder on a disk with free space"
+        ) from None
     with tempfile.TemporaryDirectory(prefix="jaxdist-", ignore_cleanup_errors=True) as made:
         remover = subprocess.Popen(
             [sys.executable, "-I", "-S", "-c", REMOVE, made],

@@ -120,7 +120,7 @@ def _take_part(mine: member.Member, size: Size, max_restarts: int) -> int:
         if mine.came and attempt is None:
             return 128 + mine.came[0]  # stopped before the first step
         if mine.came and attempt and mine.record.token not in attempt.ranks:
-            launch.say("jaxdist launch: stopped; the other launchers go on without this one")
+            launch.say("jaxdist launch: stopped; the other launchers continue without this one")
             return protocol.GO_ON if exits.restarted() else 0
 
 
@@ -178,8 +178,8 @@ def _check_alike(folder: Path, other: launchers.Launcher, options: str, trains: 
         raise Refused(f"{options}: the job in {folder} has {other.options}; write these")
     if differing := identity.differences(trains, other.identity):
         raise Refused(
-            f"the job in {folder} is another one, and goes on without this launcher: {differing}; start it "
-            f"as {other.host} was started, or choose another --workdir"
+            f"the job in {folder} is a different one, and continues without this launcher: {differing}; "
+            f"start it as {other.host} was started, or choose another --workdir"
         )
 
 

@@ -56,7 +56,7 @@ def unjoined() -> str:
     if (number(size) or 1) > 1:
         return (
             f"{size}={os.environ[size]}: {starter} started several processes without the address of the "
-            f"first: expected {address}; write mpirun -x {address}=HOST:PORT (MPICH: -genv {address} "
+            f"first: expected {address}; run mpirun -x {address}=HOST:PORT (MPICH: -genv {address} "
             "HOST:PORT)"
         )
     if (count := number(protocol.PROCESS_COUNT) or 1) > 1:

@@ -41,7 +41,10 @@ def metrics(seen: Seen) -> str:
         ),
         "restarts_total": ("Restarts of the job.", seen.get("restarts")),
         "checkpoint_step": ("The step of the newest checkpoint.", saved.get("step")),
-        "checkpoint_age_seconds": ("Since it was saved.", saved.get("seconds_ago")),
+        "checkpoint_age_seconds": (
+            "The time since the newest checkpoint was saved.",
+            saved.get("seconds_ago"),
+        ),
     }
     return "".join(
         f"# HELP jaxdist_{name} {about}\n"

@@ -187,7 +187,7 @@ class Leader:
         self._read_layout(attempt)
         layout = self.offers.layout
         if end.code and layout and not sizes.fits(attempt.processes, layout):
-            cause = f"{layout.workers} workers can not be laid out on {attempt.processes} processes"
+            cause = f"{layout.workers} workers cannot be laid out on {attempt.processes} processes"
             return End(protocol.GO_ON, cause, True)
         return end
 

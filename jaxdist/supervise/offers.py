@@ -122,7 +122,7 @@ class Offers:
         # One process always fits, unless a worker needs more devices than it has.
         fitting = [n for n in range(1, self.least) if sizes.fits(n, self.layout)]
         cure = f"write --min {fitting[-1]}" if fitting else "write a larger --max"
-        workers = f"{self.layout.workers} workers can not be laid out on {self.least}"
+        workers = f"{self.layout.workers} workers cannot be laid out on {self.least}"
         up = f" to {self.most}" if self.most > self.least else ""
         return f"--min {self.least} --max {self.most}: {workers}{up} processes; {cure}"
 

@@ -109,6 +109,7 @@ def _check_trains(folder: Path, process: int) -> None:
     if process not in running:
         numbers = ", ".join(map(str, running)) or "none"
         raise Refused(
-            f"--trace: process {process} of {folder} does not train (of those that are seen from here, these "
-            f"do: {numbers}); write --process with one of them, on the host of a run behind a URL"
+            f"--trace: process {process} of {folder} does not train (of those that are seen from here, "
+            f"these do: {numbers}); write --process with one of them, and run this on its host if the run "
+            "is in object storage"
         )

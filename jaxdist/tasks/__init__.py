@@ -1,4 +1,4 @@
-"""Tasks: data, model, loss and evaluations together, for any algorithm; hands on those of all fields."""
+"""Tasks, which combine data, model, loss and evaluations and work with any algorithm."""
 
 from typing import TYPE_CHECKING
 

@@ -32,7 +32,7 @@ class Evaluation(NamedTuple):
     """An evaluation of the model during training: any number of metrics from one pass over some data.
 
     If the metrics are means over examples, use `jd.tasks.evaluation.mean` or `.accuracy`. For all others,
-    write an `Evaluation` by hand. It has three stages:
+    write an `Evaluation` yourself. It has three stages:
 
         measure    on the devices, for each batch: arrays that can be merged
         merge      over all batches
@@ -60,8 +60,8 @@ class Evaluation(NamedTuple):
         parameters, each on the examples of that worker.
       better: whether higher or lower values are better, `"higher"` or `"lower"`; or a dict by metric:
         `{"accuracy": "higher", "loss": "lower"}`. Metrics without a direction have no worst worker.
-      every: steps between two evaluations; None: the experiment's `evaluate_every`. There is always one after
-        the last step.
+      every: steps between two evaluations. None means the experiment's `evaluate_every`. There is always one
+        after the last step.
 
     Example:
       Perplexity is the exponential of a mean over tokens, not a mean of perplexities. The model here has one
@@ -98,7 +98,7 @@ class Task(NamedTuple):
     """Data, model, loss and evaluations of an experiment.
 
     Attributes:
-      init: `init(key)` -> the initial parameters, or a module of Flax NNX.
+      init: `init(key)` -> the initial parameters, or a Flax NNX module.
       loss_fn: `loss_fn(params, batch, key) -> (loss, aux)`, see `jd.execute`. Every number in aux is recorded
         under its name, nested ones as `heads.left`. A name that is already taken (`step`, `seconds`, a metric
         of an evaluation) is recorded as `aux.NAME`.
@@ -106,7 +106,7 @@ class Task(NamedTuple):
       evaluations: by name: the metrics of `{"test": evaluation}` are recorded as `test/accuracy` and
         `test/worst_accuracy`.
       check: `check(batch)` raises `jd.Refused` if the first batch, leaves `[workers, ...]`, is not fit for
-        training. It is called before anything is compiled. None: `jd.data.check_batch`.
+        training. It is called before anything is compiled. None means `jd.data.check_batch`.
       samples: `samples(params, key)` -> a dict of samples, generated from the readout at the end of a run and
         saved in `samples/` of its folder. A str is saved as text; an array `[height, width]` or
         `[height, width, 1, 3 or 4]`, uint8 or floats from 0 to 1, as an image; a pair of an array `[samples]`
@@ -114,19 +114,20 @@ class Task(NamedTuple):
       predict: `predict(params, inputs)` -> the model's output for inputs `[examples, ...]`, that of each
         example from this example alone. Needed for `jaxdist export --to model.stablehlo`.
       example: inputs for `predict`, leaves `[examples, ...]`, or their shapes.
-      metadata: what one must know to use the trained model beside its parameters, such as the names of the
-        classes: a dict that JSON can hold.
-      mutable: entries of the parameters that the loss updates, such as `batch_stats`; see `jd.execute`.
-      frozen: entries that are not trained; see `jd.execute`. A run saves them once.
-      average_mutable: whether all workers share the mean of the mutable entries.
+      metadata: a JSON-serializable dict of what is needed to use the trained model in addition to its
+        parameters, such as the names of the classes.
+      mutable: the variable collections that the loss updates, such as `batch_stats`; see `jd.execute`.
+      frozen: the parameter subtrees that are not trained; see `jd.execute`. A run saves them once.
+      average_mutable: whether all workers share the mean of the mutable collections.
       read: lines that say how the data were read. `jaxdist train` and `jaxdist check` print the first ones,
         and `model/model.json` of the run has them all.
-      personal: entries that each worker trains for itself; see `jd.execute`. Evaluations `per_worker` use
-        each worker's own model, all others the mean. `jd.load_model(folder, worker=...)` loads that of one.
-      report: `report(params_of)` -> what the first process says of the model at the end of a run: a dict with
+      personal: the parameter subtrees that each worker trains for itself; see `jd.execute`. Evaluations
+        `per_worker` use each worker's own model, all others the mean. `jd.load_model(folder, worker=...)`
+        loads the model of one worker.
+      report: `report(params_of)` -> the first process's report on the model at the end of a run: a dict with
         a `"text"`, which is printed, and a `"picture"`, as in `samples`; saved in `quality/`, and shown in
         `report.html`. `params_of(worker)` is the readout, with `personal` that worker's own model, and None
-        for a worker of another job. For small models: the process holds all of it.
+        for a worker of another site. Use it only for small models, because the process holds the whole model.
 
     Example:
       A linear regression, with the loss as its metric.
@@ -162,7 +163,7 @@ class Task(NamedTuple):
 
     @property
     def untrained(self) -> Untrained:
-        """The entries of the parameters that are not trained."""
+        """The parameter subtrees and variable collections that are not trained."""
         return checked(
             self.mutable, self.frozen, average=self.average_mutable, personal=self.personal
         )

@@ -39,9 +39,9 @@ def mean(
       better: whether higher or lower values are better, see `Evaluation`.
       weight: the key in `examples` of the weights of a weighted mean. Weight 0 excludes an example, for
         instance the padding of workers with fewer examples.
-      batch_size: examples per batch, the last one may be smaller; None: all at once.
+      batch_size: examples per batch, the last one may be smaller. None means all at once.
       per_worker: whether each worker has its own examples, see `Evaluation`.
-      every: steps between two evaluations; None: the experiment's `evaluate_every`.
+      every: steps between two evaluations. None means the experiment's `evaluate_every`.
 
     Raises:
       Refused: `examples` is empty or has arrays of different lengths, or `batch_size` is not positive.
@@ -115,8 +115,8 @@ def accuracy(
       logits: `logits(params, batch)` -> `[examples, classes]`.
       examples: a dict of arrays, see `mean`.
       label: the key in `examples` of the integer labels.
-      top: from 2 on there is another metric, for 5 `top_5_accuracy`: how often the label is among the 5
-        classes with the largest logits.
+      top: if at least 2, there is another metric. For 5 it is `top_5_accuracy`: how often the label is among
+        the 5 classes with the largest logits.
       weight: see `mean`.
       batch_size: see `mean`.
       per_worker: see `mean`.
@@ -286,7 +286,7 @@ def batched(
 
     Args:
       examples: arrays with the same leading axis; a function is returned as it is.
-      batch_size: examples per batch, the last one may be smaller; None: all at once.
+      batch_size: examples per batch, the last one may be smaller. None means all at once.
       axis: the axis of the examples: 0, or 1 after an axis of workers.
 
     Raises:

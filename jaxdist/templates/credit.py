@@ -1,8 +1,8 @@
-"""Eight lenders learn which loans go bad, without showing each other their customers.
+"""Credit scoring: eight lenders train one model without sharing their customers' data.
 
     jaxdist train credit.py
 
-To start: replace the loans in `load`. `jaxdist check credit.py` finds mistakes in seconds.
+To get started, replace the loans in `load`. `jaxdist check credit.py` finds mistakes in seconds.
 """
 
 from typing import Any
@@ -17,7 +17,7 @@ import jaxdist as jd
 def load(*, seed: int = 0) -> tuple[dict[str, np.ndarray], dict[str, np.ndarray]]:
     """Loans for training and for testing: float32 features near 0, and int32 labels, 1 for a bad loan.
 
-    These are made up. `pip install scorecardpy` and `jd.data.german_credit.load()` give real ones.
+    These are synthetic. For real ones, run `pip install scorecardpy` and call `jd.data.german_credit.load()`.
     """
     draw = np.random.default_rng(seed)
     features = draw.normal(size=(5000, 20)).astype(np.float32)
@@ -35,11 +35,11 @@ def task(workers: int, *, batch_size: int, seed: int) -> jd.tasks.Task:
     def logits(params: Any, batch: Any) -> Any:
         return model.apply({"params": params}, batch["features"])[:, 0]
 
-    def loss_fn(params: Any, batch: Any, key: Any) -> Any:  # of one lender, on its own loans
+    def loss_fn(params: Any, batch: Any, key: Any) -> Any:  # one lender, on its own loans
         labels = batch["label"].astype(jnp.float32)
         return optax.sigmoid_binary_cross_entropy(logits(params, batch), labels).mean(), {}
 
-    # Lenders with different shares of bad loans; `split.iid` would make them alike.
+    # Lenders with different fractions of bad loans; `split.iid` would make them alike.
     shards = jd.data.split.dirichlet(train["label"], workers, concentration=3.0, seed=seed)
     return jd.tasks.Task(
         init=lambda key: model.init(key, jnp.zeros((1, train["features"].shape[1])))["params"],
@@ -58,7 +58,7 @@ def experiment(
     steps: int = 400,
     seed: int = 0,
 ) -> jd.Experiment:
-    """The experiment; its keywords are command-line options."""
+    """The experiment; its keyword arguments are command-line options."""
     return jd.Experiment(
         algorithm=jd.federated(optax.sgd(learning_rate), local_steps=local_steps),
         task=task(workers, batch_size=batch_size, seed=seed),

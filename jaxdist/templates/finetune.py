@@ -1,9 +1,9 @@
-"""A pretrained GPT-2 learns to write like a text of your own, on two workers.
+"""Fine-tunes a pretrained GPT-2 on your own text, with two workers.
 
     jaxdist train finetune.py --file novel.txt
 
-At the end `test/perplexity` stands beside `test/perplexity_before`, and `samples/` in the run's folder has a
-text. `jd.models.save_pretrained("tuned", jd.load_model(FOLDER))` writes the model for transformers.
+At the end, compare `test/perplexity` with `test/perplexity_before`. `samples/` in the run's folder has a
+generated text. `jd.models.save_pretrained("tuned", jd.load_model(FOLDER))` writes the model for transformers.
 """
 
 import optax
@@ -24,9 +24,9 @@ def experiment(
     steps: int = 100,
     seed: int = 0,
 ) -> jd.Experiment:
-    """The experiment; its keywords are command-line options."""
+    """The experiment; its keyword arguments are command-line options."""
     if not file:
-        raise jd.Refused("give the text to learn: --file novel.txt")
+        raise jd.Refused("pass the text to train on: --file novel.txt")
     pretrained = jd.models.load_pretrained(model)
     return jd.Experiment(
         algorithm=jd.diloco(
@@ -41,7 +41,7 @@ def experiment(
             tokenizer=pretrained.tokenizer,
             file=file,
             context=context,
-            lora_rank=lora,  # 8: train small matrices beside the model's own
+            lora_rank=lora,  # 8 trains only LoRA matrices of rank 8
             test_windows=32,
             batch_size=batch_size,
             seed=seed,

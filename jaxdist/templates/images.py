@@ -1,9 +1,10 @@
-"""Two workers learn to tell your pictures apart, from one folder for each class, with a pretrained model.
+"""Image classification: two workers fine-tune a pretrained model on a folder for each class.
 
     jaxdist train images.py --folder pictures
 
-`pictures` has `cats/1.jpg`, `dogs/2.jpg` and so on, in any format and size. To start: give your own folder,
-then choose another method, or a model of your own by `model=` in place of `pretrained=`.
+The folder `pictures` holds `cats/1.jpg`, `dogs/2.jpg` and so on, in any format and size. To get started, pass
+your own folder. Then choose another algorithm, or pass your own model with `model=` in place of
+`pretrained=`.
 """
 
 from pathlib import Path
@@ -24,7 +25,7 @@ def experiment(
     steps: int = 200,
     seed: int = 0,
 ) -> jd.Experiment:
-    """The experiment; its keywords are command-line options."""
+    """The experiment; its keyword arguments are command-line options."""
     if folder is None:
         raise jd.Refused("write --folder PICTURES, a folder that has a subfolder for each class")
     return jd.Experiment(
@@ -33,8 +34,8 @@ def experiment(
             folder,
             workers=workers,
             pretrained=pretrained,
-            augment=(jd.tasks.augment.flip,),  # () where left and right differ
-            layers="last",  # with a GPU "all", and a tenth of the learning rate
+            augment=(jd.tasks.augment.flip,),  # use () if mirroring changes the class
+            layers="last",  # with a GPU, use "all" and a tenth of the learning rate
             side=side,
             batch_size=batch_size,
             seed=seed,

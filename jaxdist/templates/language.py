@@ -1,9 +1,9 @@
-"""Four workers learn to continue a text, byte by byte, and exchange their models only every 20 steps.
+"""Language modeling: four workers predict the next byte, and exchange their models only every 20 steps.
 
     jaxdist train language.py --file novel.txt
 
-Without a file the text is the reference of the Python language. To start: give your own text, then a larger
-model. At the end of a run the model writes a text into `samples/` of the run's folder.
+Without a file the text is the Python language reference. To get started, pass your own text, then choose a
+larger model. At the end of a run the model writes a text into `samples/` of the run's folder.
 """
 
 from pathlib import Path
@@ -26,7 +26,7 @@ def experiment(
     steps: int = 200,
     seed: int = 0,
 ) -> jd.Experiment:
-    """The experiment; its keywords are command-line options."""
+    """The experiment; its keyword arguments are command-line options."""
     model = jd.models.GPT(
         vocabulary=256, context=context, layers=layers, heads=width // 32, width=width
     )

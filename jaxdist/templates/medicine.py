@@ -1,8 +1,8 @@
-"""Five hospitals learn a diagnosis together; their patients' data stay with them.
+"""Federated learning: five hospitals train a diagnostic model, and their patients' data stay with them.
 
     jaxdist train medicine.py
 
-To start: replace the patients in `load`. `jaxdist check medicine.py` finds mistakes in seconds.
+To get started, replace the patients in `load`. `jaxdist check medicine.py` finds mistakes in seconds.
 """
 
 from typing import Any
@@ -17,7 +17,7 @@ Hospital = dict[str, np.ndarray]
 
 
 def load(hospitals: int, *, seed: int = 0) -> tuple[list[Hospital], list[Hospital]]:
-    """The patients of each hospital, for training and for testing: float32 features, label 1 is ill."""
+    """The patients of each hospital, for training and for testing: float32 features, and label 1 for ill."""
     table = jd.data.breast_cancer.load()
     parts = []
     for features, label in (
@@ -37,7 +37,7 @@ def task(workers: int, *, batch_size: int, seed: int) -> jd.tasks.Task:
     def logits(params: Any, batch: Any) -> Any:
         return model.apply({"params": params}, batch["features"])[:, 0]
 
-    def loss_fn(params: Any, batch: Any, key: Any) -> Any:  # of one hospital, on its own patients
+    def loss_fn(params: Any, batch: Any, key: Any) -> Any:  # one hospital, on its own patients
         labels = batch["label"].astype(jnp.float32)
         return optax.sigmoid_binary_cross_entropy(logits(params, batch), labels).mean(), {}
 
@@ -69,7 +69,7 @@ def experiment(
     steps: int = 400,
     seed: int = 0,
 ) -> jd.Experiment:
-    """The experiment; its keywords are command-line options."""
+    """The experiment; its keyword arguments are command-line options."""
     return jd.Experiment(
         algorithm=jd.federated(optax.sgd(learning_rate), local_steps=local_steps),
         task=task(workers, batch_size=batch_size, seed=seed),

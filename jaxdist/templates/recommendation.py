@@ -1,8 +1,8 @@
-"""Eight workers learn from ratings which items a user likes.
+"""Recommendation: eight workers learn from ratings which items a user likes.
 
     jaxdist train recommendation.py
 
-To start: replace the ratings in `load`. `jaxdist check recommendation.py` finds mistakes in seconds.
+To get started, replace the ratings in `load`. `jaxdist check recommendation.py` finds mistakes in seconds.
 """
 
 from typing import Any
@@ -17,9 +17,9 @@ USERS, ITEMS = 1000, 400
 
 
 def load() -> tuple[dict[str, np.ndarray], dict[str, np.ndarray]]:
-    """Ratings for training and for testing: int32 users and items from 0 on, float32 ratings.
+    """Ratings for training and for testing: int32 users and items starting at 0, float32 ratings.
 
-    These are made up. From a file with three columns: `np.loadtxt("ratings.csv", delimiter=",").T`.
+    These are synthetic. To read a file with three columns, use `np.loadtxt("ratings.csv", delimiter=",").T`.
     """
     made = jd.data.ratings.synthetic(USERS, ITEMS)
     train = {"user": made.train_users, "item": made.train_items, "rating": made.train_ratings}
@@ -39,7 +39,7 @@ def task(workers: int, *, batch_size: int, seed: int) -> jd.tasks.Task:
         scores = model.apply({"params": params}, batch["user"], batch["item"])
         return {"squared_error": jnp.square(mean + scores - batch["rating"])}
 
-    def loss_fn(params: Any, batch: Any, key: Any) -> Any:  # of one worker, on its own examples
+    def loss_fn(params: Any, batch: Any, key: Any) -> Any:  # one worker, on its own examples
         return squares(params, batch)["squared_error"].mean(), {}
 
     first = jnp.zeros(1, jnp.int32)
@@ -60,7 +60,7 @@ def experiment(
     steps: int = 600,
     seed: int = 0,
 ) -> jd.Experiment:
-    """The experiment; its keywords are command-line options."""
+    """The experiment; its keyword arguments are command-line options."""
     return jd.Experiment(
         algorithm=jd.all_reduce(optax.adam(learning_rate)),
         task=task(workers, batch_size=batch_size, seed=seed),

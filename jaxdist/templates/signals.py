@@ -2,7 +2,8 @@
 
     jaxdist train signals.py
 
-To start: replace the signals in `load`, then the model. `jaxdist check signals.py` finds mistakes in seconds.
+To get started, replace the signals in `load`, then the model. `jaxdist check signals.py` finds mistakes in
+seconds.
 """
 
 from typing import Any
@@ -15,9 +16,9 @@ import jaxdist as jd
 
 
 def load(*, seed: int = 0) -> tuple[dict[str, np.ndarray], dict[str, np.ndarray]]:
-    """Examples for training and for testing: signals [examples, samples], int32 labels from 0 on.
+    """Examples for training and for testing: signals [examples, samples], int32 labels starting at 0.
 
-    These are made up: the label is the number of waves in a signal, minus one.
+    These are synthetic: the label is the number of waves in a signal, minus one.
     """
     draw = np.random.default_rng(seed)
     label = draw.integers(0, 4, 2500).astype(np.int32)
@@ -38,7 +39,7 @@ def task(workers: int, *, batch_size: int, seed: int) -> jd.tasks.Task:
     def logits(params: Any, batch: Any) -> Any:
         return model.apply({"params": params}, batch["signal"].astype(jnp.float32) / scale)
 
-    def loss_fn(params: Any, batch: Any, key: Any) -> Any:  # of one worker, on its own examples
+    def loss_fn(params: Any, batch: Any, key: Any) -> Any:  # one worker, on its own examples
         losses = optax.softmax_cross_entropy_with_integer_labels(
             logits(params, batch), batch["label"]
         )
@@ -61,7 +62,7 @@ def experiment(
     steps: int = 300,
     seed: int = 0,
 ) -> jd.Experiment:
-    """The experiment; its keywords are command-line options."""
+    """The experiment; its keyword arguments are command-line options."""
     return jd.Experiment(
         algorithm=jd.all_reduce(optax.adam(learning_rate)),
         task=task(workers, batch_size=batch_size, seed=seed),

@@ -1,9 +1,9 @@
-"""The branches of a bank learn which loans go bad: a column of your table is predicted from the others.
+"""Tabular data: the branches of a bank predict one column of your table from the others.
 
     jaxdist train table.py --file loans.csv
 
-To start: write the name of the column to predict into `LABEL`, and that of the column that names the workers
-into `BY`. `jaxdist check table.py --file loans.csv` finds mistakes in seconds.
+To get started, set `LABEL` to the column to predict, and `BY` to the column that names the workers. `jaxdist
+check table.py --file loans.csv` finds mistakes in seconds.
 """
 
 import optax
@@ -11,7 +11,7 @@ import optax
 import jaxdist as jd
 
 LABEL = "defaulted"
-BY = None  # "branch" makes a worker of each branch; None deals the rows to `workers`
+BY = None  # "branch" creates one worker per branch; None splits the rows over `workers`
 DROP = ()  # columns that are not known when you predict, or that must not count
 
 
@@ -26,7 +26,7 @@ def experiment(
     steps: int = 400,
     seed: int = 0,
 ) -> jd.Experiment:
-    """The experiment; its keywords are command-line options."""
+    """The experiment; its keyword arguments are command-line options."""
     if not file:
         raise jd.Refused("name your table, CSV, Parquet or Excel: --file loans.csv")
     task = jd.tasks.table(

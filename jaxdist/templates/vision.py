@@ -3,7 +3,8 @@
     jaxdist train vision.py
     jaxdist train vision.py --workers 4 --steps 2000 --workdir runs/longer
 
-To start: replace the images in `load`, then the model. `jaxdist check vision.py` finds mistakes in seconds.
+To get started, replace the images in `load`, then the model. `jaxdist check vision.py` finds mistakes in
+seconds.
 """
 
 from typing import Any
@@ -17,7 +18,7 @@ import jaxdist as jd
 
 
 class Model(nn.Module):
-    """From images [examples, height, width, channels] to the logits of the classes."""
+    """Maps images [examples, height, width, channels] to the logits of the classes."""
 
     classes: int
 
@@ -30,7 +31,7 @@ class Model(nn.Module):
 
 
 def load() -> tuple[dict[str, np.ndarray], dict[str, np.ndarray]]:
-    """Examples for training and for testing: images of any size, and int32 labels from 0 on."""
+    """Examples for training and for testing: images of any size, and int32 labels starting at 0."""
     digits = jd.data.digits.load()
     train = {"image": digits.train_images, "label": digits.train_labels}
     return train, {"image": digits.test_images, "label": digits.test_labels}
@@ -45,7 +46,7 @@ def task(workers: int, *, batch_size: int, seed: int) -> jd.tasks.Task:
     def logits(params: Any, batch: Any) -> Any:
         return model.apply({"params": params}, batch["image"].astype(jnp.float32) / white)
 
-    def loss_fn(params: Any, batch: Any, key: Any) -> Any:  # of one worker, on its own examples
+    def loss_fn(params: Any, batch: Any, key: Any) -> Any:  # one worker, on its own examples
         losses = optax.softmax_cross_entropy_with_integer_labels(
             logits(params, batch), batch["label"]
         )
@@ -68,7 +69,7 @@ def experiment(
     steps: int = 600,
     seed: int = 0,
 ) -> jd.Experiment:
-    """The experiment; its keywords are command-line options."""
+    """The experiment; its keyword arguments are command-line options."""
     return jd.Experiment(
         algorithm=jd.all_reduce(optax.sgd(learning_rate, momentum=0.9)),
         task=task(workers, batch_size=batch_size, seed=seed),

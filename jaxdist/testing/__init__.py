@@ -1,4 +1,4 @@
-"""Conformance tests for any algorithm, including your own; knows no method by name."""
+"""Conformance checks for any algorithm, including your own."""
 
 from jaxdist.testing.conformance import check as check
 from jaxdist.testing.report import Held as Held

@@ -40,27 +40,28 @@ class Run(NamedTuple):
 def check(
     algorithm: Algorithm, *, workers: int = 8, params: Params | None = None, steps: int = 12
 ) -> Report:
-    """Checks that an algorithm obeys the laws that all methods of this package obey.
+    """Checks that an algorithm has the invariants that all algorithms of this package have.
 
     Every worker minimizes its own noisy convex quadratic with a curvature of at most 1, so learning rates
-    below 1 are safe. The laws, in order: `jd.execute` accepts the algorithm; all numbers stay finite; the
-    state keeps its shapes and dtypes; all steps use one compiled program; the result does not depend on how
-    many workers share a device; changing the data of any worker changes the readout, and the parameters of
-    another worker; the declared bytes are those of the lowered program; training from a restored checkpoint
-    is bitwise identical.
+    below 1 are safe. The checks, which the results call laws, are in order: `jd.execute` accepts the
+    algorithm; all numbers stay finite; the state keeps its shapes and dtypes; all steps use one compiled
+    program; the result does not depend on how many workers share a device; changing the data of any worker
+    changes the readout, and the parameters of another worker; the declared bytes are those of the lowered
+    program; training from a restored checkpoint is bitwise identical.
 
     Args:
       algorithm: the algorithm, for this number of workers.
       workers: the number of workers, at least 2; each needs a device.
-      params: the initial parameters, any pytree of floats; None: a matrix and a vector.
-      steps: the steps of each run. Use more than the period of the method: within these steps every worker
+      params: the initial parameters, any pytree of floats. None means a matrix and a vector.
+      steps: the steps of each run. Use more than the period of the algorithm: within these steps every worker
         has to take part, and to influence another one.
 
     Returns:
       A `Report`; print it.
 
     Raises:
-      LawBroken: an AssertionError whose message begins with the name of the law, which is also in `law`.
+      LawBroken: an AssertionError whose message begins with the name of the failed check, which is also in
+        `law`.
       Refused: there are fewer devices than workers, or `workers` or `steps` is not an integer of at least 2.
 
     Example:

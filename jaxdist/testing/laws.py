@@ -206,8 +206,8 @@ def workers_communicate(points: np.ndarray, changed: np.ndarray, *, tolerance: f
             COMMUNICATE,
             f"changing the data of worker {int(np.argmin(reached))} does not change the parameters of any "
             "other worker; expected that it does: average in update (jd.worker.mean(tree), jd.mix(tree, "
-            "topology, step)), or, if the method communicates less often, write "
-            "jd.testing.check(..., steps=) with more steps",
+            "topology, step)), or, if the algorithm communicates less often, write jd.testing.check(..., "
+            "steps=) with more steps",
         )
     return Held(COMMUNICATE, f"each reaches {reached.min()} others or more")
 

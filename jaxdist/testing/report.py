@@ -6,10 +6,10 @@ from jaxdist.text_tables import aligned
 
 
 class LawBroken(AssertionError):
-    """An algorithm breaks a law. The message has the name of the law, the measurement, and a remedy.
+    """A conformance check failed. The message has its name, the measurement, and a suggested fix.
 
     Attributes:
-      law: the name of the law.
+      law: the name of the check.
     """
 
     def __init__(self, law: str, text: str) -> None:
@@ -21,10 +21,10 @@ LawBroken.__module__ = "jaxdist.testing"
 
 
 class Held(NamedTuple):
-    """A law that holds.
+    """A conformance check that passed.
 
     Attributes:
-      law: the name of the law.
+      law: the name of the check.
       measured: the measurement, in words.
     """
 
@@ -38,7 +38,7 @@ class Report(NamedTuple):
     Attributes:
       name: the name of the algorithm.
       workers: the number of workers.
-      laws: the laws that hold, in the order in which they were checked.
+      laws: the checks that passed, in order.
 
     Example:
       >>> print(Report("all_reduce", 8, (Held("one compile", "1 program for 12 steps"),)))

@@ -200,8 +200,8 @@ def check_sums(name: str, rounds: Sequence[Round]) -> None:
     if not any(all(kind[side] for kind in kinds) for side in (0, 1)):
         by_rows, by_columns = kinds.index((True, False)), kinds.index((False, True))
         raise Refused(
-            f"{name}: in round {by_rows} only the rows sum to 1 and in round {by_columns} only the "
-            "columns, but no method can use both; transpose one of them, with matrix.T"
+            f"{name}: in round {by_rows} only the rows sum to 1 and in round {by_columns} only the columns, "
+            "but no algorithm can use both; transpose one of them, with matrix.T"
         )
 
 

@@ -20,7 +20,7 @@ def ring(n: int) -> Topology:
     and 1 for n ≤ 2. With n = 2 each worker has one neighbor.
 
     Args:
-      n: workers.
+      n: number of workers.
 
     Returns:
       An undirected, doubly stochastic `Topology`.
@@ -52,7 +52,7 @@ def path(n: int) -> Topology:
     a quarter of the ring's for large n, and 1 for n ≤ 2.
 
     Args:
-      n: workers.
+      n: number of workers.
 
     Returns:
       An undirected, doubly stochastic `Topology`; a tree, as RelaySGD needs.
@@ -77,7 +77,7 @@ def chain(n: int) -> Topology:
     Degree, weights and spectral gap are those of `path`. A value crosses the chain in n − 1 steps.
 
     Args:
-      n: workers.
+      n: number of workers.
 
     Returns:
       An undirected, doubly stochastic `Topology`.

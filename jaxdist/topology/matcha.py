@@ -43,8 +43,8 @@ def matcha(graph: Topology, budget: float, seed: int = 0, *, rounds: int = 16) -
 
     Args:
       graph: the undirected graph, for example `random_regular(16, 4, seed=0)`.
-      budget: mean share of matchings that are active, above 0 and at most 1. With 1 the result is the graph
-        itself, in a single round.
+      budget: mean fraction of matchings that are active, above 0 and at most 1. With 1 the result is the
+        graph itself, in a single round.
       seed: seed of the draws.
       rounds: number of rounds before the schedule repeats. Each round is a branch of the compiled step: more
         rounds follow the probabilities more closely, but take longer to compile.

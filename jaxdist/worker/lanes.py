@@ -36,7 +36,7 @@ def vary(tree: PyTree) -> PyTree:
 def is_per_worker(x: jax.Array) -> bool:
     """Whether a value being traced may differ between workers, as far as JAX can tell.
 
-    With one worker per device it can not, and the answer is yes.
+    With one worker per device it cannot, and the answer is yes.
     """
     return are_per_worker([x])[0]
 

@@ -23,10 +23,10 @@ class Masks(NamedTuple):
     """The faults of one step.
 
     Attributes:
-      alive: which workers take part, bool `[workers]`, the same for every worker; None: all.
-      dropped: which messages are lost, bool `[workers, workers]`, row = receiver; None: none.
+      alive: which workers take part, bool `[workers]`, the same for every worker. None means all.
+      dropped: which messages are lost, bool `[workers, workers]`, row = receiver. None means none.
       gone: the workers that are absent from some step on and never come back.
-      method: the name of the method that runs under these faults.
+      method: the name of the algorithm that runs under these faults.
     """
 
     alive: jax.Array | None = None
@@ -39,7 +39,7 @@ class Scope(NamedTuple):
     """The context in which primitives are called.
 
     Attributes:
-      me: this worker's index, traced, batched over the lanes; None: use JAX's axis index (inside a
+      me: this worker's index, traced, batched over the lanes. None means use JAX's axis index (inside a
         `jax.pmap` of the user).
       workers: the number of workers; 0: the size of JAX's axis.
       lanes: the number of workers on each device.
@@ -50,7 +50,7 @@ class Scope(NamedTuple):
       faults: which workers and messages are missing.
       link: what connects the CPUs of several processes, `"host"` or `"network"`; empty for other devices.
       isolated: not used any more.
-      first: the index of worker 0 among the workers of all jobs that train one model.
+      first: the index of worker 0 among the workers of all sites that train one model.
       on_cpu: not used any more.
       mapped: whether the workers of a device are mapped by `jax.vmap`, and not one alone on its device.
     """
@@ -121,7 +121,7 @@ def with_faults(faults: Masks) -> Iterator[None]:
 
 @contextlib.contextmanager
 def forbid_communication() -> Iterator[None]:
-    """Refuses communication inside, for losses, which belong to one worker."""
+    """Forbids communication inside the context; used for losses, which belong to one worker."""
     with _replaced({"communicates": False}):
         yield
 
@@ -130,7 +130,7 @@ def forbid_communication() -> Iterator[None]:
 def with_worker_count(workers: int) -> Iterator[None]:
     """Sets the result of `count` outside a step, for calls of `algorithm.bytes_per_step(...)`.
 
-    The bytes that a method sends may depend on the number of workers, for example if it shards arrays.
+    The bytes that an algorithm sends may depend on the number of workers, for example if it shards arrays.
 
     >>> with with_worker_count(8):
     ...     count()
@@ -169,9 +169,9 @@ def allowed(name: str) -> Scope:
         )
     if not in_scope():
         raise Refused(
-            f"jaxdist.worker.{name} was called outside a worker axis; call it from an algorithm's update "
-            f"or readout run by jd.execute, or inside jax.pmap(..., axis_name={AXIS!r}); to find out what "
-            "a method sends: with jd.worker.with_worker_count(8): algorithm.bytes_per_step(params, step)"
+            f"jaxdist.worker.{name} was called outside a worker axis; call it from an algorithm's update or "
+            f"readout run by jd.execute, or inside jax.pmap(..., axis_name={AXIS!r}); to find out what an "
+            "algorithm sends: with jd.worker.with_worker_count(8): algorithm.bytes_per_step(params, step)"
         )
     return now
 
@@ -202,13 +202,13 @@ def index() -> jax.Array:
 
 
 def global_index() -> jax.Array:
-    """This worker's index among those of all jobs that train one model (`jd.Joint`); for random keys."""
+    """This worker's index among those of all sites that train one model (`jd.Joint`); for random keys."""
     first = current().first
     return index() + first if first else index()
 
 
 def alive() -> jax.Array | None:
-    """Which workers take part in this step: bool `[count()]`, the same for every worker; None: all.
+    """Which workers take part in this step: bool `[count()]`, the same for every worker. None means all.
 
     `worker.mean`, `sum` and `reduce_scatter` include only these. `all_gather`, `all_to_all`, `shift` and
     `permute` also return values of absent workers, which have to be masked with this.

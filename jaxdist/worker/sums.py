@@ -26,7 +26,7 @@ def mean(tree: PyTree, dtype: Any = None) -> PyTree:
 
     Args:
       tree: this worker's arrays.
-      dtype: the floating-point type in which they are sent and summed; None: at least float32.
+      dtype: the floating-point type in which they are sent and summed. None means at least float32.
     """
     workers = present_count()
 
@@ -85,12 +85,12 @@ def group_mean(tree: PyTree, groups: int) -> PyTree:
 def integer_mean(x: jax.Array, *, active: jax.Array | None = None) -> jax.Array:
     """The mean over all workers of integers, rounded to integers of the same dtype.
 
-    It is exact where `mean`, in float32, is not: from 2^24 on.
+    It is also exact from 2^24 on, where `mean`, which uses float32, is not.
 
     Args:
       x: this worker's integers.
       active: whether this worker takes part, or for which entries of the first axes; where not, `x` is 0.
-        None: all workers do.
+        None means all workers do.
     """
     n = jnp.asarray(present_count() if active is None else sum(active))
     n = jnp.maximum(jnp.expand_dims(n, range(n.ndim, x.ndim)), 1)

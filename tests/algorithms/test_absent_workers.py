@@ -38,9 +38,9 @@ REFUSED = {
     ("push_sum", "one-peer, delay 1"): "write delay=0",
     ("choco", "top_k on a ring"): "write jd.gossip",
     ("one_bit_adam", "warm-up of 4"): r"jd.all_reduce\(optax.adam\(0.1\)\)",
-    ("relay", "tree"): r"jd.gossip\(rule, topology\)",
-    ("relay", "chain"): r"jd.gossip\(rule, topology\)",
-    ("relay", "star"): r"jd.gossip\(rule, topology\)",
+    ("relay", "tree"): r"jd.gossip\(optimizer, topology\)",
+    ("relay", "chain"): r"jd.gossip\(optimizer, topology\)",
+    ("relay", "star"): r"jd.gossip\(optimizer, topology\)",
 }
 # The others alone would be in other groups: see test_groups.py.
 GOES_ON = [case for case in cases.ALL if case not in [*REFUSED, ("local_sgd", "in groups")]]

@@ -335,7 +335,7 @@ def test_a_sharded_server_takes_any_pytree(x64):
             ),
             "elementwise",
         ),
-        (lambda: after(jd.downpour(optax.sgd(0.1), clock=CLOCK), 1, workers=2), "times 4 workers"),
+        (lambda: after(jd.downpour(optax.sgd(0.1), clock=CLOCK), 1, workers=2), "is for 4 workers"),
     ],
 )
 def test_what_cannot_work_is_refused_with_the_line_to_write(make, message):
@@ -349,7 +349,9 @@ CLOCK = jd.clock.constant(4)
 def test_a_server_refuses_a_rule_that_needs_the_loss(standard_promotion):
     """Workers push gradients only."""
     rule = optax.chain(optax.sgd(0.1), optax.contrib.reduce_on_plateau(0.5, 1))
-    with pytest.raises(jd.Refused, match="needs more than gradients: .*'value'; write a rule that"):
+    with pytest.raises(
+        jd.Refused, match="needs more than gradients: .*'value'; use an optimizer that"
+    ):
         after(jd.downpour(rule, clock=CLOCK), 1, workers=4)
 
 

@@ -153,7 +153,7 @@ def test_steps_follow_speeds():
     [
         (dict(buffer=5, wait=True), "write buffer=4 or less"),
         (dict(buffer=5, grace=1), "write buffer=4 or less"),
-        (dict(local_steps=[1, 2]), "local_steps has 2 numbers and the clock times 4"),
+        (dict(local_steps=[1, 2]), "local_steps has 2 numbers and the clock is for 4"),
         (dict(local_steps=[1, 2, 0, 1]), "local_steps=0"),
         (dict(grace=-1), "write grace=0.5"),
         (dict(weight=0.5), r"weight\(staleness\)"),

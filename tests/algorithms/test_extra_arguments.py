@@ -105,5 +105,7 @@ def test_a_method_without_the_loss_refuses_a_line_search(standard_promotion, mak
 
 
 def test_second_derivatives_of_the_mean_loss_are_refused(standard_promotion):
-    with pytest.raises(jd.Refused, match=r"obj_fn must be provided.* run it in jd.local_sgd\(rule"):
+    with pytest.raises(
+        jd.Refused, match=r"obj_fn must be provided.* run it in jd.local_sgd\(optimizer"
+    ):
         jd.execute(jd.all_reduce(RULES["sophia"]), loss, workers=W).init(jnp.zeros(3))

@@ -117,7 +117,7 @@ def test_a_stream_feeds_each_worker_the_client_that_it_drew():
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        (dict(clients=10), "clients=10 can not be divided evenly among 4 workers"),
+        (dict(clients=10), "clients=10 cannot be divided evenly among 4 workers"),
         (dict(clients_per_round=5), "clients_per_round=5 of 4 workers"),
         (dict(client_weights=[1.0, 2.0]), "2 entries for 4 clients"),
         (dict(client_weights=[1.0, 2.0, 0.0, 1.0]), "one positive number for each client"),

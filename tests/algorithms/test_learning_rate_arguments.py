@@ -25,6 +25,6 @@ def test_a_rule_in_place_of_a_learning_rate_is_named_in_one_line(written):
     with pytest.raises(jd.Refused) as refusal:
         CALLS[written]()
     message = str(refusal.value)
-    assert "learning_rate is an optax rule: expected a number" in message
+    assert "learning_rate is an optax optimizer: expected a number" in message
     assert f"write {written}" in message
     assert "\n" not in message

@@ -202,10 +202,10 @@ def test_liars_that_know_the_others_obey_the_laws():
             "at least 4 clients in a round",
         ),
         (lambda: jd.byzantine(jd.all_reduce(SGD), [4], jd.attacks.sign_flip()), "names worker 4"),
-        (lambda: jd.byzantine(jd.all_reduce(SGD), [0], jd.attacks.sign_flip), "is no attack"),
+        (lambda: jd.byzantine(jd.all_reduce(SGD), [0], jd.attacks.sign_flip), "is not an attack"),
         (
             lambda: jd.byzantine(jd.all_reduce(SGD), 0.25, jd.attacks.sign_flip()),
-            "indices of the liars",
+            "indices of the Byzantine workers",
         ),
     ],
 )

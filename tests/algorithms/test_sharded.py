@@ -246,7 +246,7 @@ REFUSED = {
 
 @pytest.mark.parametrize("name", REFUSED)
 def test_a_rule_that_sees_more_than_a_number_is_refused_at_once(standard_promotion, name):
-    with pytest.raises(ValueError, match=re.escape("or jd.all_reduce(rule)")):
+    with pytest.raises(ValueError, match=re.escape("or jd.all_reduce(optimizer)")):
         jd.sharded_all_reduce(REFUSED[name]())
 
 
@@ -269,7 +269,7 @@ def test_a_rule_for_matrices_is_refused_before_anything_is_compiled(standard_pro
         rule = jd.sharded_all_reduce(REFUSED_ON_MATRICES[name]())
         return jd.execute(rule, loss, workers=4).init(start())
 
-    with pytest.raises(jd.Refused, match=re.escape("jd.all_reduce(rule)")):
+    with pytest.raises(jd.Refused, match=re.escape("jd.all_reduce(optimizer)")):
         begin()
 
 

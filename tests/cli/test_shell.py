@@ -189,13 +189,13 @@ def test_a_finished_run_says_so_and_is_evaluated(finished, shell):
     [
         (["--worker", 4], "Unrecognized options: --worker"),
         (["--workers", "four"], "--workers: invalid literal"),
-        (["--workers", 0], "workers=0: expected one or more"),
-        (["--steps", 0], "steps=0 is not a number of steps"),
+        (["--workers", 0], "--workers 0: expected one or more"),
+        (["--steps", 0], "--steps 0 is not a number of steps"),
         (["--topology", 5], "connects 5 workers and the run has 4"),
         (["--spoiled", 1], "inf in the rows of worker 2"),
         (["--resume", "must"], "has no checkpoint"),
         (["--resume", "perhaps"], "invalid choice"),
-        (["--rate", "nan"], "rate=nan is not a number"),
+        (["--rate", "nan"], "--rate nan is not a number"),
         (["--workdir", "nothing://bucket/run"], "'nothing'; write a path, or gs://"),
     ],
 )
@@ -213,7 +213,7 @@ def test_a_mistake_is_one_line_and_starts_nothing(tmp_path, shell, change, messa
     ("arguments", "message"),
     [
         (["trian"], "Unrecognized options: trian; Available subcommands: train, "),
-        (["train"], "Missing from jaxdist train: CONFIG a Python file"),
+        (["train"], "Missing from jaxdist train: CONFIG a config file"),
         (["train", "configs/nothing.py"], "no such config; there are: configs/"),
         (["train", "tests/runs.py"], "defines no experiment"),
         (["eval", "configs"], "is not a run"),
@@ -226,10 +226,10 @@ def test_a_mistake_is_one_line_and_starts_nothing(tmp_path, shell, change, messa
         (["topology", "rin"], "did you mean ring"),
         (["topology", "ring", "--size", 0], "at least 1"),
         (["topology", "ring", "--workdir", "README.md"], "README.md: File exists; choose another"),
-        (["eval"], "write jaxdist eval WORKDIR"),
-        (["eval", "a", "--workdir", "b"], "write jaxdist eval WORKDIR"),
+        (["eval"], "run jaxdist eval WORKDIR"),
+        (["eval", "a", "--workdir", "b"], "run jaxdist eval WORKDIR"),
         (["data"], "Missing from jaxdist data: ACTION"),
-        (["data", "prepare"], "write jaxdist data prepare digits"),
+        (["data", "prepare"], "run jaxdist data prepare digits"),
         (["data", "prepare", "mnits"], "did you mean mnist"),
         (["train", "configs/mnist_mlp.py"], "'jaxdist[prepare]' and jaxdist data prepare mnist"),
         (["check", "configs/mnist_mlp.py"], "'jaxdist[prepare]' and jaxdist data prepare mnist"),
@@ -377,7 +377,7 @@ def test_doctor_names_what_a_run_would_find(finished, shell, monkeypatch, tmp_pa
     assert code == 0
     assert jax.__version__ in out
     assert f"{jax.device_count()} x" in out
-    for words in ("loopback can be listened on", "GiB in", "not tried", "none prepared"):
+    for words in ("can listen on loopback", "GiB in", "not tried", "none prepared"):
         assert words in out
     assert f"{finished[1]} is a run of {finished[0]}" in out
     before = sorted(tmp_path.iterdir())

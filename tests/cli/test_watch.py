@@ -316,4 +316,4 @@ def test_another_address_than_loopback_is_warned_of(tmp_path, monkeypatch, capsy
     assert main.main(["watch", str(tmp_path), "--http", address]) == 0
     printed = capsys.readouterr()
     assert "shows the runs until Ctrl-C" in printed.out
-    assert ("anybody on the network" in printed.err) == warned
+    assert ("anyone on the network" in printed.err) == warned

@@ -288,7 +288,7 @@ def test_the_shell_goes_on_with_a_grain_data_set_and_refuses_a_generator(tmp_pat
     config.write_text(CONFIG)
     command = ["train", str(config), "--once", str(once), "--workdir", str(folder)]
     assert main.main(command) == 0
-    assert ("can not be resumed if it is stopped: a generator" in capsys.readouterr().out) == bool(
+    assert ("cannot be resumed if it is stopped: a generator" in capsys.readouterr().out) == bool(
         once
     )
     whole = [line["loss"] for line in runs.lines(folder)]

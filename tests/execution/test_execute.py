@@ -68,7 +68,7 @@ def test_a_topology_of_another_size_is_refused():
 
 
 def test_an_optax_rule_in_place_of_an_algorithm_is_refused():
-    with pytest.raises(ValueError, match=r"write jd.execute\(jd.all_reduce\(rule\)"):
+    with pytest.raises(ValueError, match=r"write jd.execute\(jd.all_reduce\(optimizer\)"):
         jd.execute(SGD, pull, workers=8)
 
 
@@ -157,7 +157,7 @@ def test_a_topology_given_to_a_method_that_has_none_is_refused():
         lambda: jd.diloco(SGD, SGD, ring, period=2),
     ):
         with pytest.raises(
-            ValueError, match=r"does not take: .* write jd.gossip\(rule, topology\)"
+            ValueError, match=r"does not take: .* write jd.gossip\(optimizer, topology\)"
         ):
             give()
     with pytest.raises(ValueError, match=r"outer=ring\(8\).* is not an optax"):

@@ -128,7 +128,7 @@ def test_frozen_parts_have_the_names_of_their_attributes():
     assert (model.decoder.kernel[...] != start.decoder.kernel[...]).all()
     with pytest.raises(jd.Refused, match="leave it out"):
         trained(start, mutable=["norm"])
-    with pytest.raises(jd.Refused, match=r"no such entry; expected one of \['decoder'"):
+    with pytest.raises(jd.Refused, match=r"no such key; expected one of \['decoder'"):
         trained(start, frozen=["encodr"])
 
 

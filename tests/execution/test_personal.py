@@ -193,7 +193,7 @@ def test_a_part_of_a_module_is_named_by_its_attribute():
     [
         (jd.all_reduce(SGD), {"names": ["hed"]}, r"personal='hed': .* one of \['body', 'head'\]"),
         (jd.all_reduce(SGD), {"frozen": ["head"]}, "'head' is personal, but"),
-        (jd.lbfgs(), {}, "has no optax rule"),
+        (jd.lbfgs(), {}, "has no optax optimizer"),
     ],
 )
 def test_what_can_not_work_is_refused(algorithm, options, words):

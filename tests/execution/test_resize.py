@@ -317,7 +317,7 @@ def test_what_can_not_be_resized_is_named():
     with pytest.raises(ValueError, match=r"write after.init\(before.readout"):
         jd.resize(state, ring[0], other)
     all_reduce = on_one(jd.all_reduce(optax.sgd(0.1)), 6)
-    with pytest.raises(ValueError, match="expected the same method"):
+    with pytest.raises(ValueError, match="expected the same algorithm"):
         jd.resize(state, ring[0], all_reduce)
     alone = on_one(jd.noise_scale(optax.sgd(0.1)), 1)
     with pytest.raises(ValueError, match="there is one worker"):

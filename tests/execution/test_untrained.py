@@ -250,9 +250,9 @@ def test_a_state_is_resized_with_its_entries():
     [
         (
             {"mutable": "stat"},
-            r"mutable='stat': the parameters have no such entry; expected one of",
+            r"mutable='stat': the parameters have no such key; expected one of",
         ),
-        ({"frozen": ["x/y"]}, "frozen='x/y': the parameters have no such entry"),
+        ({"frozen": ["x/y"]}, "frozen='x/y': the parameters have no such key"),
         ({"mutable": ["stats/mean"]}, r"write mutable=\('stats',\)"),
         ({"mutable": "stats", "frozen": ["stats"]}, "'stats' is mutable and frozen"),
         ({"mutable": ["stats", "x", "b", "shift"]}, "nothing is left to train"),

@@ -154,7 +154,7 @@ def test_what_is_no_model_is_refused_in_a_line(tmp_path, monkeypatch):
         with pytest.raises(jd.Refused, match=message):
             jd.models.load_pretrained(tmp_path)
 
-    refused("config.json can not be read")
+    refused("config.json cannot be read")
     (tmp_path / "config.json").write_text('{"model_type": "bert"}')
     refused("a model of type bert: expected GPT-2")
     model, params, _ = made("gpt2")
@@ -166,7 +166,7 @@ def test_what_is_no_model_is_refused_in_a_line(tmp_path, monkeypatch):
     refused(r"has no \*.safetensors")
     save_file({"transformer.wte.weight": np.ones((11, 8))}, weights)
     refused("has no 'transformer.h.0.ln_1.weight' in its config.json or its weights")
-    with pytest.raises(jd.Refused, match="MLP can not be saved.*GPT"):
+    with pytest.raises(jd.Refused, match="MLP cannot be saved.*GPT"):
         jd.models.save_pretrained(tmp_path, jd.models.MLP(), {})
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
     with pytest.raises(jd.Refused, match="cannot load nobody/nothing: it is not in the cache"):

@@ -146,13 +146,16 @@ def test_the_command_takes_a_config_or_numbers(capsys):
     [
         ([], "expected a config"),
         (["--model-bytes", "1e6"], "expected a config"),
-        (["--model-bytes", "-5", "--step-seconds", "1"], "model_bytes=-5"),
+        (["--model-bytes", "-5", "--step-seconds", "1"], "--model-bytes -5"),
         (
             ["--model-bytes", "5", "--step-seconds", "1", "--network", "pigeon"],
             "jd.network.PRESETS",
         ),
         (["--model-bites", "5"], "--model-bites"),
-        ([str(ROOT / "configs" / "digits_gossip.py"), "--model-bytes", "5"], "has a model already"),
+        (
+            [str(ROOT / "configs" / "digits_gossip.py"), "--model-bytes", "5"],
+            "already defines a model",
+        ),
     ],
 )
 def test_a_command_without_what_it_needs_is_refused(words, message, capsys):

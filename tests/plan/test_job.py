@@ -209,16 +209,16 @@ def test_what_does_not_fit_is_one_line_with_its_place_and_a_cure(change, place, 
         ),
         (
             ["--workers", "24"],
-            "workers=24 do not fill slices of v5e:4x4, which hold 16 workers each",
+            "--workers 24 do not fill slices of v5e:4x4, which hold 16 workers each",
         ),
-        (["--workers", "65"], "65 workers on v5e:4x4: workers=65 with 64 examples"),
+        (["--workers", "65"], "65 workers on v5e:4x4: --workers 65 with 64 examples"),
         (
             ["--workers", "16", "--rows", "10000000", "--store-bandwidth", "1e12"],
             "device memory: at the start each needs 30.7 GB",
         ),
         (
             ["--workers", "8", "--fsdp", "2", "--batch-size", "7"],
-            "batch: 7 examples can not be shared by the 2 devices of a worker (fsdp)",
+            "batch: 7 examples cannot be shared by the 2 devices of a worker (fsdp)",
         ),
     ],
 )

@@ -139,7 +139,7 @@ def test_operations_are_those_of_the_products():
         ("v9:4x4", 4, 1, "v5e:16x16"),
         ("v5e", 4, 1, "v5e:16x16"),
         ("v5e:16x16", 300, 1, "write 512"),
-        ("v5e:16x16", 64, 3, "chips-per-worker=3"),
+        ("v5e:16x16", 64, 3, "chips_per_worker=3"),
     ],
 )
 def test_what_cannot_be_laid_out_is_refused(target, workers, chips, message):

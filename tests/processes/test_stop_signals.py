@@ -74,7 +74,7 @@ def test_a_signal_in_the_middle_of_a_print_stops_the_run_and_breaks_nothing():
 @pytest.mark.parametrize(
     ("number", "code", "last"),
     [
-        (signal.SIGTERM, 143, "SIGTERM came while a run was trained"),
+        (signal.SIGTERM, 143, "SIGTERM arrived during training"),
         (signal.SIGINT, 0, "second run finished: True"),
     ],
 )

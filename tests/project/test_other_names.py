@@ -12,7 +12,9 @@ def test_the_error_has_a_line_that_works(name):
     with pytest.raises(AttributeError, match=rf"there is no jd\.{name}; .* write jd\.") as error:
         getattr(jd, name)
     line = str(error.value).partition("write ")[2]
-    assert isinstance(eval(line, {"jd": jd, "optax": optax, "rule": optax.sgd(0.1)}), jd.Algorithm)
+    assert isinstance(
+        eval(line, {"jd": jd, "optax": optax, "optimizer": optax.sgd(0.1)}), jd.Algorithm
+    )
 
 
 def test_other_names_are_missing_as_in_any_module():

@@ -24,7 +24,7 @@ def test_each_page_has_a_place():
         assert name in placed or name.startswith(tuple(below)), f"add {name} to contents.py"
 
 
-@pytest.mark.parametrize("page", [x for x in PAGES if not x.endswith("api/tasks.md")])
+@pytest.mark.parametrize("page", PAGES)
 def test_the_public_names_on_a_page_exist(page):
     text = (ROOT / page).read_text("utf-8")
     for name in set(re.findall(r"\bjd((?:\.[a-zA-Z_]\w*)+)", text)):

@@ -143,4 +143,4 @@ def experiment() -> jd.Experiment:
     record = tmp_path / "run" / run_folder.RECORD
     record.write_text(record.read_text().replace('"data": "', '"data": "0'))
     assert main.main(words) == 0
-    assert "the first batch is not that with which this run began" in capsys.readouterr().out
+    assert "the first batch differs from the one that this run began" in capsys.readouterr().out

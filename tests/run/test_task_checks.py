@@ -67,8 +67,8 @@ WRONG = {
     ),
     "samples": ({"samples": {}}, r"samples of the task is a dict.* def samples\(params, key\)"),
     "integers": ({"init": lambda key: jnp.zeros(3, int)}, r"params is int32\[3\] .*no gradient"),
-    "stream": ({"stream": WithoutWorkers()}, r"WithoutWorkers, is without workers"),
-    "steps": ({"stream": [1, 2]}, r"list, is without batch\(step\)"),
+    "stream": ({"stream": WithoutWorkers()}, r"WithoutWorkers, lacks workers"),
+    "steps": ({"stream": [1, 2]}, r"list, lacks batch\(step\)"),
     "generator": (measured(batches=(x for x in [POINTS])), r"is a generator.* def batches\(\)"),
     "measure": (measured(measure=lambda params, batch: 0.0), r"def measure\(params, batch, key\)"),
     "accuracy": (

@@ -133,7 +133,7 @@ def test_a_lock_is_no_link_and_no_device(tmp_path, lock):
     assert victim.read_text() == "mine"
     assert not (tmp_path / "new").exists()
     os.mkfifo(file)
-    with pytest.raises(Refused, match="is no file"):
+    with pytest.raises(Refused, match="is not a file"):
         lock(folder).__enter__()
 
 

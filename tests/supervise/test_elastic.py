@@ -139,7 +139,7 @@ def test_a_job_uses_a_number_of_processes_that_fits_its_workers(tmp_path):
     code, _, err = runs.ended(process)
     assert code == 0, err
     assert sizes(folder) == [3, 2]
-    assert "4 workers can not be laid out on 3 processes; restart 1" in err
+    assert "4 workers cannot be laid out on 3 processes; restart 1" in err
     process = join(str(config), tmp_path / "none", *given, "5", least=2, processes=3)
     code, _, err = runs.ended(process)
     assert code == 2, err
@@ -178,6 +178,6 @@ def test_a_launcher_with_another_option_is_turned_away_and_disturbs_nothing(calm
     runs.stepping(folder, 1)
     code, _, err = runs.ended(join(config, folder, "--steps=5000", "--slow", "0.2"))
     assert code == 2
-    assert "goes on without this launcher: --slow is 0.1 there and 0.2 here;" in err
+    assert "continues without this launcher: --slow is 0.1 there and 0.2 here;" in err
     stopped(folder, first)
     assert sizes(folder) == [1]

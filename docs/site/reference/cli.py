@@ -47,6 +47,8 @@ def section(name: str, command: Callable[..., Any]) -> str:
         text = descriptions[parameter.name]
         if parameter.default and default is not False and default not in (None, ()):
             text += f" (default: `{default}`)"
+        if re.search(r"Several|UseAppendAction", parameter.annotation):
+            text += " (repeatable)"
         rows.append([f"`{shown}{choices(parameter)}`", prose(text)])
     usage += ["[OPTIONS]", *(["[CONFIG OPTIONS]"] if "arguments" in runtime else [])]
     return "\n\n".join(

@@ -39,8 +39,8 @@ def check_size(clock: Clock) -> None:
     workers = worker.count()
     if clock.size != workers:
         raise Refused(
-            f"the clock times {clock.size} workers and the run has {workers}; "
-            f"give a clock of size {workers}, or workers={clock.size} to jd.execute"
+            f"the clock is for {clock.size} workers and the run has {workers}; pass a clock of size "
+            f"{workers}, or workers={clock.size} to jd.execute"
         )
 
 

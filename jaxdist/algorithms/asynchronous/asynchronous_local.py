@@ -43,9 +43,9 @@ class AsynchronousShared(NamedTuple):
 
     Attributes:
       params: z, the parameters of the server.
-      outer: the state of the outer rule.
-      buffer: the sums of the deliveries since the last outer step.
-      progress: where all workers are.
+      outer: the state of the outer optimizer.
+      buffer: the sums of the updates since the last outer step.
+      progress: the progress of all workers on the simulated clock.
     """
 
     params: Params
@@ -58,9 +58,9 @@ class AsynchronousLocal(NamedTuple):
     """The state of one worker.
 
     Attributes:
-      params: x_i, like the parameters.
-      origin: z_i, the parameters of the server at which it began.
-      inner: the state of the optax rule.
+      params: x_i, shaped like the parameters.
+      origin: z_i, the parameters of the server from which it started its local steps.
+      inner: the state of the optax optimizer.
     """
 
     params: Params
@@ -80,7 +80,11 @@ def asynchronous_local(
     weight: Weight | None = None,
     merge: Merge = "mean",
 ) -> Algorithm:
-    """DiLoCo in which nobody waits for the slowest: Async Local-SGD, FedAsync, FedBuff, or a quorum.
+    """Simulated asynchronous DiLoCo: Async Local-SGD, FedAsync, FedBuff, or a quorum.
+
+    The asynchrony is simulated: all workers run in lockstep, and a simulated clock decides whose update
+    arrives when. On real hardware a step still waits for the slowest device. Only `jd.Joint` with a quorum
+    really does not wait.
 
     With z the parameters of a server, and s_i the outer steps since worker i began,
 
@@ -89,43 +93,45 @@ def asynchronous_local(
         d_i = z_i - x_i                                 it delivers; in order of arrival, ties by index
         z  <- z + outer(1/n sum_i weight(s_i) d_i)      when `buffer` deliveries are there; n with the grace
 
-    FedAsync is `buffer=1`, FedBuff a larger one, and a quorum that with `wait=True`. `buffer=W` with
-    `wait=True` is `diloco` at the pace of its slowest worker. A momentum in `outer` that moves at every
-    delivery overshoots: with `buffer=1` write `jd.delayed_nesterov(0.7, 0.9, every=W)`. Real jobs do the same
-    by `jd.Joint(..., quorum=K, round_seconds=S)`.
+    FedAsync is `buffer=1`, FedBuff is a larger buffer, and a quorum is a larger buffer with `wait=True`.
+    `buffer=W` with `wait=True` is `diloco` at the pace of its slowest worker. A momentum in `outer` that
+    moves at every update overshoots, so with `buffer=1` use `jd.delayed_nesterov(0.7, 0.9, every=W)`. For
+    real sites that do not wait for each other, use `jd.Joint(..., quorum=K, round_seconds=S)`.
 
-    A step of the trainer is one tick of the clock, as in `downpour`: each worker ends at most one local step.
-    A tick with deliveries ends with the last of them. The metrics cover the run so far: `simulated_seconds`,
-    `outer_steps`, `deliveries`, `mean_staleness`, and `staleness`, int32 [4 W], a histogram whose last entry
-    counts everything beyond.
+    A step of the trainer is one tick of the clock, as in `downpour`: each worker finishes at most one local
+    step. A tick in which updates arrive ends with the last of them. The metrics cover the run so far:
+    `simulated_seconds`, `outer_steps`, `deliveries`, `mean_staleness`, and `staleness`, int32 [4 W], a
+    histogram whose last entry counts everything beyond.
 
     Args:
-      inner: the local rule. It never communicates; its state stays on the worker.
-      outer: the rule of the server for the displacement.
-      others: must be empty; the error for a topology names a method that takes one.
+      inner: the local optimizer. It never communicates; its state stays on the worker.
+      outer: the server's optimizer, which is applied to the model delta.
+      others: must be empty. If you pass a topology, the error names an algorithm that takes one.
       clock: how long each worker's local steps take; its size is the number of workers.
-      local_steps: from one delivery to the next: one number, or one for each worker (`jd.steps_by_speed`).
-      buffer: the number of deliveries for an outer step.
-      wait: whether who has delivered waits for the outer step, and begins from its result. If not, it begins
-        at once, from z as it is after its delivery. Nobody waits for workers that are absent (`jd.faulty`).
-      grace: seconds; deliveries that come at most so much later than the one that filled the buffer are taken
-        in too, and the outer step follows the last of them. Above 0, workers wait.
-      weight: `weight(staleness)` -> a number, for example `jd.polynomial(0.5)`; None: 1.
+      local_steps: the number of local steps between two updates: one number, or one for each worker
+        (`jd.steps_by_speed`).
+      buffer: the number of updates that trigger an outer step.
+      wait: whether a worker that has sent its update waits for the outer step and continues from its result.
+        If not, it continues at once, from z as it is after its update. No worker waits for workers that have
+        dropped out (`jd.faulty`).
+      grace: a time in seconds. Updates that arrive at most this long after the one that filled the buffer are
+        included too, and the outer step follows the last of them. If it is above 0, workers wait.
+      weight: `weight(staleness)` -> a number, for example `jd.polynomial(0.5)`. None means 1.
       merge: `"mean"` as above, or `"directions"`: for each leaf the weighted mean of the norms, in the
         direction of the weighted mean of the unit vectors; leaves with "embed" in their path get the weighted
-        mean. Its steps are up to sqrt(W) times as long: tune the outer rate anew.
+        mean. Its steps are up to sqrt(W) times as long: tune the outer learning rate again.
 
     Returns:
-      An `Algorithm`. shared: `AsynchronousShared`. local: `AsynchronousLocal`.
+      An `Algorithm`. Shared state: `AsynchronousShared`. State of each worker: `AsynchronousLocal`.
 
     Raises:
       Refused: `clock` is not a clock or has another size, a number is out of range, workers wait for more
-        deliveries than there are workers, or `inner` or `outer` is not an optax rule.
+        updates than there are workers, or `inner` or `outer` is not an optax optimizer.
 
     Communication:
-      A real worker would send size(params) bytes at each of its deliveries. The simulation sends more: at
-      each step with any delivery one all-gather of size(params) bytes, in at least float32, which needs
-      W size(params) bytes of memory on every device. No communication in between, or for the readout.
+      A real worker would send size(params) bytes at each of its updates. The simulation sends more: at each
+      step with any update one all-gather of size(params) bytes, in at least float32, which needs W
+      size(params) bytes of memory on every device. No communication in between, or for the readout.
 
     Example:
       Four workers, the last one four times slower, so that it takes a quarter of the steps:
@@ -175,7 +181,7 @@ def _of_each(local_steps: Any, workers: int) -> tuple[int, ...]:
     given = np.asarray(local_steps).tolist() if np.ndim(local_steps) else [local_steps] * workers
     if len(given) != workers:
         raise Refused(
-            f"local_steps has {len(given)} numbers and the clock times {workers} workers: expected one "
+            f"local_steps has {len(given)} numbers and the clock is for {workers} workers: expected one "
             "number, or one for each worker; write local_steps=jd.steps_by_speed(20, clock)"
         )
     return tuple(check_period("local_steps", steps) for steps in given)
@@ -241,7 +247,8 @@ def _algorithm(
         resize=Resize(
             resized,
             "the server, its buffer and simulated time are kept; every worker begins at the server's "
-            "parameters with the workers' mean optimizer state, and steps that were not delivered are lost",
+            "parameters with the workers' mean optimizer state, and local steps that were not sent yet are "
+            "lost",
         ),
         rooms=(AsynchronousShared, AsynchronousLocal),
         inner=inner,

@@ -20,7 +20,11 @@ def delay_compensated(
     strength: float,
     server: Placement = "replicated",
 ) -> Algorithm:
-    """DC-ASGD: asynchronous SGD that extrapolates stale gradients to the current parameters of the server.
+    """Simulated DC-ASGD: asynchronous SGD that extrapolates stale gradients to the server's parameters.
+
+    The asynchrony is simulated: all workers run in lockstep, and a simulated clock decides whose update
+    arrives when. On real hardware a step still waits for the slowest device. Only `jd.Joint` with a quorum
+    really does not wait.
 
     With x the parameters of the server and x_i the copy of worker i, whenever worker i has finished
     g_i = grad f_i(x_i),
@@ -39,18 +43,18 @@ def delay_compensated(
     share a device, its gradient is computed and masked.
 
     Args:
-      inner: the optax rule of the server, run for every push on the corrected gradient.
-      others: must be empty; the error for a topology names a method that takes one.
+      inner: the optax optimizer of the server, run for every push on the corrected gradient.
+      others: must be empty. If you pass a topology, the error names an algorithm that takes one.
       clock: how long each worker's gradients take; its size is the number of workers.
       strength: the factor of the correction, at least 0.
       server: `"replicated"` or `"sharded"`, as in `downpour`.
 
     Returns:
-      An `Algorithm`. shared: `ServedShared`. local: `ServedLocal`.
+      An `Algorithm`. Shared state: `ServedShared`. State of each worker: `ServedLocal`.
 
     Raises:
       Refused: `clock` is not a clock or has another size, the strength is negative, or `inner` is not an
-        optax rule or, on a sharded server, not elementwise.
+        optax optimizer or, on a sharded server, not elementwise.
 
     Communication:
       A push consists of the gradient and the copy: per step one all-gather of 2 size(params) bytes. Sharded:

@@ -28,7 +28,7 @@ class DelayedShared(NamedTuple):
 
     Attributes:
       history: the last delay + 1 parameters, leaves `[delay + 1, ...]`.
-      inner: the state of the optax rule.
+      inner: the state of the optax optimizer.
     """
 
     history: Params
@@ -36,7 +36,10 @@ class DelayedShared(NamedTuple):
 
 
 def delayed(inner: optax.GradientTransformation, *others: Never, delay: int) -> Algorithm:
-    """Delayed SGD: each step uses the mean gradient at the parameters of `delay` steps before.
+    """Delayed SGD simulates staleness: each step uses the mean gradient from `delay` steps before.
+
+    The asynchrony is simulated: all workers run in lockstep and wait for each other at every step. Only
+    `jd.Joint` with a quorum really does not wait.
 
     With x the parameters that all workers share and f_i the loss on worker i's data,
 
@@ -51,16 +54,16 @@ def delayed(inner: optax.GradientTransformation, *others: Never, delay: int) -> 
     has to decrease in proportion to the staleness.
 
     Args:
-      inner: the optax rule for the mean gradient. It runs once for all workers, and sees the newest
+      inner: the optax optimizer for the mean gradient. It runs once for all workers, and sees the newest
         parameters. It may have any state; momentum accumulates the delayed gradients.
-      others: must be empty; the error for a topology names a method that takes one.
+      others: must be empty. If you pass a topology, the error names an algorithm that takes one.
       delay: the staleness of the gradients, in steps.
 
     Returns:
-      An `Algorithm`. shared: `DelayedShared`. local: nothing.
+      An `Algorithm`. Shared state: `DelayedShared`. State of each worker: nothing.
 
     Raises:
-      Refused: the delay is negative, or `inner` is not an optax rule.
+      Refused: the delay is negative, or `inner` is not an optax optimizer.
 
     Communication:
       Per step one all-reduce of size(params) bytes, in at least float32: twice that for bfloat16

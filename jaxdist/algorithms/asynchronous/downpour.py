@@ -19,7 +19,11 @@ def downpour(
     pull_every: int = 1,
     server: Placement = "replicated",
 ) -> Algorithm:
-    """Downpour SGD: no worker waits, and the server applies every push as it arrives, however stale.
+    """Simulated Downpour SGD: a parameter server applies every push as it arrives, however stale.
+
+    The asynchrony is simulated: all workers run in lockstep, and a simulated clock decides whose update
+    arrives when. On real hardware a step still waits for the slowest device. Only `jd.Joint` with a quorum
+    really does not wait.
 
     With x the parameters of the server and x_i the copy of worker i, whenever worker i has finished a
     gradient g_i = grad f_i(x_i), its k-th,
@@ -43,9 +47,9 @@ def downpour(
     masked, which is correct but not faster.
 
     Args:
-      inner: the optax rule of the server (Adagrad in the paper), run once for every push. It has one state,
-        which sees the pushes of all workers in the order of arrival. It gets no loss.
-      others: must be empty; the error for a topology names a method that takes one.
+      inner: the optax optimizer of the server (Adagrad in the paper), run once for every push. It has one
+        state, which sees the pushes of all workers in the order of arrival. It gets no loss.
+      others: must be empty. If you pass a topology, the error names an algorithm that takes one.
       clock: how long each worker's gradients take; its size is the number of workers.
       push_every: number of gradients that are summed into one push.
       pull_every: number of gradients from one pull to the next.
@@ -54,11 +58,11 @@ def downpour(
         results are the same; `inner` must be elementwise.
 
     Returns:
-      An `Algorithm`. shared: `ServedShared`. local: `ServedLocal`.
+      An `Algorithm`. Shared state: `ServedShared`. State of each worker: `ServedLocal`.
 
     Raises:
       Refused: `clock` is not a clock or has another size, a period is below 1, or `inner` is not an optax
-        rule or, on a sharded server, not elementwise.
+        optimizer or, on a sharded server, not elementwise.
 
     Communication:
       Per step one all-gather of size(params) bytes from every worker, which needs W size(params) bytes of

@@ -44,7 +44,7 @@ class ElasticAveragingShared(NamedTuple):
     """The state that all workers share.
 
     Attributes:
-      center: z, like the parameters.
+      center: z, shaped like the parameters.
       book: the record of arrivals. Empty without a clock.
     """
 
@@ -56,8 +56,8 @@ class ElasticAveragingLocal(NamedTuple):
     """The state of one worker.
 
     Attributes:
-      params: like the parameters.
-      inner: the state of the optax rule.
+      params: shaped like the parameters.
+      inner: the state of the optax optimizer.
     """
 
     params: Params
@@ -71,10 +71,14 @@ def elastic_averaging(
     attraction: float,
     clock: Clock | None = None,
 ) -> Algorithm:
-    """EASGD: every worker is attracted by a center, and the center by all workers.
+    """EASGD: every worker is attracted to a center, and the center to all workers.
 
-    With z the center, x_i the parameters of worker i, u_i the update of `inner` at x_i and a the
-    attraction, all on the right being values before the step,
+    With a clock, the asynchrony is simulated: all workers run in lockstep, and a simulated clock decides
+    whose update arrives when. On real hardware a step still waits for the slowest device. Only `jd.Joint`
+    with a quorum really does not wait.
+
+    With z the center, x_i the parameters of worker i, u_i the update of `inner` at x_i and a the attraction,
+    where the right-hand sides are the values before the step,
 
         x_i <- x_i + u_i - a (x_i - z)
         z   <- z + a sum_i (x_i - z)
@@ -95,23 +99,23 @@ def elastic_averaging(
     asynchronous one does not.
 
     Args:
-      inner: the local rule. It never communicates; its state stays on the worker, and does not see the
+      inner: the local optimizer. It never communicates; its state stays on the worker, and does not see the
         attraction.
-      others: must be empty; the error for a topology names a method that takes one.
+      others: must be empty. If you pass a topology, the error names an algorithm that takes one.
       period: steps (with a clock: arrivals of one worker) from one exchange to the next.
       attraction: a, above 0 and at most 1.
-      clock: how long each worker's gradients take; None: all workers step together.
+      clock: how long each worker's gradients take. None means all workers step together.
 
     Returns:
-      An `Algorithm`. shared: `ElasticAveragingShared`. local: `ElasticAveragingLocal`. The readout is
-      the center.
+      An `Algorithm`. Shared state: `ElasticAveragingShared`. State of each worker: `ElasticAveragingLocal`.
+      The readout is the center.
 
     Raises:
-      Refused: the period is below 1, the attraction is outside (0, 1], `inner` is not an optax rule, or the
-        clock has another size.
+      Refused: the period is below 1, the attraction is outside (0, 1], `inner` is not an optax optimizer, or
+        the clock has another size.
 
     Communication:
-      One all-reduce every `period` steps, of the displacement in at least float32: size(params) bytes for
+      One all-reduce every `period` steps, of the model delta in at least float32: size(params) bytes for
       float32 parameters. With a clock, one all-gather of size(params) bytes per step. The readout needs no
       communication.
 

@@ -20,7 +20,11 @@ def hogwild(
     missed: float = 0.5,
     server: Placement = "replicated",
 ) -> Algorithm:
-    """Hogwild, simulated: reads are inconsistent, every component of a copy has its own staleness.
+    """Simulated Hogwild: reads are inconsistent, so every component of a copy has its own staleness.
+
+    The asynchrony is simulated: all workers run in lockstep, and a simulated clock decides whose update
+    arrives when. On real hardware a step still waits for the slowest device. Only `jd.Joint` with a quorum
+    really does not wait.
 
     With x the shared parameters and x_i what worker i reads, whenever worker i has finished
     g_i = grad f_i(x_i),
@@ -32,25 +36,25 @@ def hogwild(
     in the order in which the workers finish. So a component is r pulls older than the last one with
     probability (1 - missed) missed^r. This *simulates* component-wise staleness: one XLA program has no
     lock-free writes, so no writes are lost, and it is not faster. Use it to find out what a model and an
-    optax rule tolerate. `missed=0` is `downpour`.
+    optax optimizer tolerate. `missed=0` is `downpour`.
 
     It reports the metrics of `downpour`: `staleness` (a histogram, for the newest components of a copy),
     `mean_staleness`, `server_version`, `simulated_seconds`. An idle worker computes nothing if it has a
     device of its own; if several workers share a device, its gradient is computed and masked.
 
     Args:
-      inner: the optax rule for the shared parameters, run once for every gradient; its state is shared.
-      others: must be empty; the error for a topology names a method that takes one.
+      inner: the optax optimizer for the shared parameters, run once for every gradient; its state is shared.
+      others: must be empty. If you pass a topology, the error names an algorithm that takes one.
       clock: how long each worker's gradients take; its size is the number of workers.
       missed: the probability that a read misses the newest value of a component; below 1.
       server: where the shared parameters are: `"replicated"` or `"sharded"`, as in `downpour`.
 
     Returns:
-      An `Algorithm`. shared: `ServedShared`. local: `ServedLocal`.
+      An `Algorithm`. Shared state: `ServedShared`. State of each worker: `ServedLocal`.
 
     Raises:
       Refused: `clock` is not a clock or has another size, the probability is outside [0, 1), or `inner` is
-        not an optax rule or, on a sharded server, not elementwise.
+        not an optax optimizer or, on a sharded server, not elementwise.
 
     Communication:
       As `downpour`: per step one all-gather of size(params) bytes; sharded: two all-to-alls.

@@ -49,9 +49,9 @@ class PairwiseLocal(NamedTuple):
     """The state of one worker.
 
     Attributes:
-      params: like the parameters.
-      copy: y_i, like the parameters, at which its gradient is taken.
-      inner: the state of the optax rule.
+      params: shaped like the parameters.
+      copy: y_i, shaped like the parameters, at which its gradient is taken.
+      inner: the state of the optax optimizer.
     """
 
     params: Params
@@ -60,7 +60,11 @@ class PairwiseLocal(NamedTuple):
 
 
 def pairwise(inner: optax.GradientTransformation, topology: Topology, *, clock: Clock) -> Algorithm:
-    """Asynchronous decentralized SGD: a worker that finishes averages with one neighbor, and no worker waits.
+    """Simulated asynchronous decentralized SGD: a worker that finishes averages with one neighbor.
+
+    The asynchrony is simulated: all workers run in lockstep, and a simulated clock decides whose update
+    arrives when. On real hardware a step still waits for the slowest device. Only `jd.Joint` with a quorum
+    really does not wait.
 
     With x_i the parameters of worker i, y_i the copy that it took when it began its gradient, P(t) the
     pairs of step t and u_i the update of `inner` for grad f_i(y_i),
@@ -69,29 +73,29 @@ def pairwise(inner: optax.GradientTransformation, topology: Topology, *, clock: 
         x_i <- x_i + u_i;  y_i <- x_i   if i has finished a gradient
 
     A step is one tick of the clock: all workers that finish before any worker finishes for the second time.
-    The partner takes part in the average even if it is still computing; its gradient then belongs to an
-    older copy than the parameters to which it is applied. So a slow worker delays no other worker. If all
-    workers finish in every step, this is `gossip` in the order `combine_while_adapt`. A pair averages once
-    in a step, even if both have finished.
+    The partner takes part in the average even if it is still computing; its gradient then belongs to an older
+    copy than the parameters to which it is applied. So in simulated time, a slow worker delays no other
+    worker. If all workers finish in every step, this is `gossip` in the order `combine_while_adapt`. A pair
+    averages once in a step, even if both have finished.
 
     It reports `staleness`, int32 [4 W], a histogram of the number of averages with others that each
     gradient had missed when it was applied; and `simulated_seconds`. An idle worker computes nothing if it
     has a device of its own; if several workers share a device, its gradient is computed and masked.
 
     Args:
-      inner: the local rule. It sees one worker's gradients and never communicates; its state stays on the
-        worker, and changes only when the worker finishes a gradient.
+      inner: the local optimizer. It sees one worker's gradients and never communicates; its state stays on
+        the worker, and changes only when the worker finishes a gradient.
       topology: rounds of pairs, for example `jd.topology.random_matching(8, 16, seed=0)` or
         `jd.topology.one_peer_hypercube(8)`, one round per step; or one undirected graph, whose links
         are split into alternating rounds of pairs.
       clock: how long each worker's gradients take; its size is the number of workers.
 
     Returns:
-      An `Algorithm`. shared: `PairwiseShared`. local: `PairwiseLocal`.
+      An `Algorithm`. Shared state: `PairwiseShared`. State of each worker: `PairwiseLocal`.
 
     Raises:
-      Refused: the topology is directed or has rounds in which a worker has several neighbors, `clock` is
-        not a clock or has another size, or `inner` is not an optax rule.
+      Refused: the topology is directed or has rounds in which a worker has several neighbors, `clock` is not
+        a clock or has another size, or `inner` is not an optax optimizer.
 
     Communication:
       Per step, every worker sends size(params) bytes to its partner, even if the pair does not average,

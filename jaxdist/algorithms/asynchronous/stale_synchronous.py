@@ -18,7 +18,11 @@ def stale_synchronous(
     bound: int,
     server: Placement = "replicated",
 ) -> Algorithm:
-    """SSP: a worker begins a gradient only if it is at most `bound` gradients ahead of the slowest worker.
+    """Simulated SSP: a worker starts a gradient only if it is at most `bound` gradients ahead of the slowest.
+
+    The asynchrony is simulated: all workers run in lockstep, and a simulated clock decides whose update
+    arrives when. On real hardware a step still waits for the slowest device. Only `jd.Joint` with a quorum
+    really does not wait.
 
     With x the parameters of the server, x_i the copy of worker i and k_i the number of gradients that it has
     delivered, whenever worker i has finished g_i = grad f_i(x_i),
@@ -30,7 +34,7 @@ def stale_synchronous(
     most 2 bound + 1, and in the long run the fastest workers are as fast as the slowest. A large bound is
     `downpour`. Bound 0 is synchronous: all gradients of a round are taken at the same parameters, a step of
     the trainer is a round, and it takes as long as its slowest worker. With plain SGD and learning rate r,
-    the W pushes of a round are one step of `all_reduce` with learning rate W r; a rule with state takes W
+    the W pushes of a round are one step of `all_reduce` with learning rate W r; a stateful optimizer takes W
     steps.
 
     It reports the metrics of `downpour`: `staleness` (a histogram), `mean_staleness`, `server_version`,
@@ -38,18 +42,18 @@ def stale_synchronous(
     share a device, its gradient is computed and masked.
 
     Args:
-      inner: the optax rule of the server, run once for every push.
-      others: must be empty; the error for a topology names a method that takes one.
+      inner: the optax optimizer of the server, run once for every push.
+      others: must be empty. If you pass a topology, the error names an algorithm that takes one.
       clock: how long each worker's gradients take; its size is the number of workers.
       bound: the number of gradients that a worker may be ahead of the slowest when it begins one.
       server: `"replicated"` or `"sharded"`, as in `downpour`.
 
     Returns:
-      An `Algorithm`. shared: `ServedShared`. local: `ServedLocal`.
+      An `Algorithm`. Shared state: `ServedShared`. State of each worker: `ServedLocal`.
 
     Raises:
       Refused: `clock` is not a clock or has another size, the bound is negative, or `inner` is not an optax
-        rule or, on a sharded server, not elementwise.
+        optimizer or, on a sharded server, not elementwise.
 
     Communication:
       As `downpour`: per step one all-gather of size(params) bytes; sharded: two all-to-alls.

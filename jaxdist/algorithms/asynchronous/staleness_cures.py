@@ -32,14 +32,14 @@ def polynomial(exponent: float) -> Callable[[Any], Any]:
 
 
 def steps_by_speed(local_steps: int, clock: Clock) -> list[int]:
-    """Local steps for each worker, so that all deliver about equally often; for `jd.asynchronous_local`.
+    """Local steps for each worker, so that all send updates about equally often; for `jd.asynchronous_local`.
 
-    With v_i the mean steps a second of worker i,
+    With v_i the mean steps per second of worker i,
 
         H_i = max(1, floor(H v_i / max_j v_j))
 
     Args:
-      local_steps: H, those of the fastest worker.
+      local_steps: H, the local steps of the fastest worker.
       clock: how long each worker's steps take.
 
     Example:
@@ -71,19 +71,19 @@ class DelayedNesterovState(NamedTuple):
 def delayed_nesterov(
     learning_rate: float, momentum: float, every: int = 1
 ) -> optax.GradientTransformation:
-    """Nesterov's momentum for an outer rule that gets deliveries one by one: it moves once in `every`.
+    """Nesterov momentum for an outer optimizer that gets updates one by one; it moves once in `every`.
 
-    With a the learning rate, b the momentum, N = `every` and d a delivery,
+    With a the learning rate, b the momentum, N = `every` and d an update,
 
         z <- z - a d / N;   S <- S + d                      at each delivery
         m <- b m + S / N;   z <- z - a b m;   S <- 0        at each N-th also
 
-    A momentum that moved at each delivery would be N times too fast, which is what spoils asynchronous
-    DiLoCo. With N = 1 it is `optax.sgd(a, b, nesterov=True)`. Unlike a buffer of N, every delivery reaches
-    the workers at once. Algorithm 3 of arXiv:2401.09135, with c = 0.
+    A momentum that moved at each update would be N times too fast, which is what spoils asynchronous DiLoCo.
+    With N = 1 it is `optax.sgd(a, b, nesterov=True)`. Unlike a buffer of N, every update reaches the workers
+    at once. Algorithm 3 of arXiv:2401.09135, with c = 0.
 
     Args:
-      learning_rate: a; that of `jd.diloco` is a good start.
+      learning_rate: a above; the value for `jd.diloco` is a good start.
       momentum: b, at least 0 and below 1.
       every: N, usually the number of workers.
 

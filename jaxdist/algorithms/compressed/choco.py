@@ -31,8 +31,8 @@ class ChocoLocal(NamedTuple):
     """The state of one worker.
 
     Attributes:
-      params: like the parameters.
-      inner: the state of the optax rule.
+      params: shaped like the parameters.
+      inner: the state of the optax optimizer.
       copy: h_i, the neighbors' copy of the parameters, in at least float32.
       flow: sum_j W_ij (h_j - h_i) and its rounding error, in at least float32.
       compensation: the rounding error of the parameters, in at least float32.
@@ -62,25 +62,25 @@ def choco(
         x_i <- v_i + c sum_j W_ij (h_j - h_i)
 
     The copies start at 0. The mean of the workers moves by the mean of their updates, whatever the error of
-    C. As x converges, the compressed difference vanishes, and with it the error of C. The method converges
+    C. As x converges, the compressed difference vanishes, and with it the error of C. The algorithm converges
     for any contractive C if the consensus step is small enough (about the delta of C); if it is too large,
     the copies diverge. All workers add the same payloads, so their copies agree. Since the weights do not
     change, a worker stores only the weighted sum of its neighbors' copies.
 
     Args:
-      inner: the local rule. It sees one worker's gradients and never communicates; its state stays on the
-        worker.
+      inner: the local optimizer. It sees one worker's gradients and never communicates; its state stays on
+        the worker.
       topology: the communication graph, doubly stochastic, the same at every step.
       compressor: compresses the messages, for example `jd.compress.top_k(0.01)`. An unbiased compressor is
         scaled down to make it contractive.
       consensus_step: how far to move towards the neighbors, above 0 and at most 1.
 
     Returns:
-      An `Algorithm`. shared: nothing. local: `ChocoLocal`.
+      An `Algorithm`. Shared state: nothing. State of each worker: `ChocoLocal`.
 
     Raises:
-      Refused: `inner` is not an optax rule, the topology varies or is not doubly stochastic, `compressor` is
-        not a compressor or has error feedback, or the consensus step is out of range.
+      Refused: `inner` is not an optax optimizer, the topology varies or is not doubly stochastic,
+        `compressor` is not a compressor or has error feedback, or the consensus step is out of range.
 
     Communication:
       Per step, every worker sends compressor.bytes(params) for each neighbor it listens to. The

@@ -25,8 +25,8 @@ class DemoShared(NamedTuple):
     """The state that all workers share.
 
     Attributes:
-      params: like the parameters.
-      inner: the state of the optax rule.
+      params: shaped like the parameters.
+      inner: the state of the optax optimizer.
     """
 
     params: Params
@@ -37,7 +37,7 @@ class DemoLocal(NamedTuple):
     """The state of one worker.
 
     Attributes:
-      momentum: like the parameters, without the components that were sent.
+      momentum: shaped like the parameters, without the components that were sent.
     """
 
     momentum: Params
@@ -60,27 +60,27 @@ def demo(
         x   <- x + inner(1/W sum_i q_i)
 
     The momenta of the workers never become equal; their common components are sent sooner or later. The
-    reference implementation steps along the sign: `optax.chain(optax.scale_by_sign(), optax.sgd(lr))`.
-    As in any rule with momentum, the learning rate is applied after the momentum: a component that was kept
+    reference implementation steps along the sign: `optax.chain(optax.scale_by_sign(), optax.sgd(lr))`. As in
+    any optimizer with momentum, the learning rate is applied after the momentum: a component that was kept
     back gets the learning rate of the step in which it is sent.
 
     The defaults take chunks of 64 entries from each flattened leaf. The authors take square blocks of
     matrices: `chunk=(64, 64), keep=32` sends 32 of 4,096 components, and `chunk=64, keep=32` half of all.
 
     Args:
-      inner: the optax rule for the mean of the sent components. It runs once for all workers, and needs no
-        momentum.
-      others: must be empty; the error for a topology names a method that takes one.
+      inner: the optax optimizer for the mean of the sent components. It runs once for all workers, and needs
+        no momentum.
+      others: must be empty. If you pass a topology, the error names an algorithm that takes one.
       decay: decay of the momenta.
       chunk: number of entries that are transformed together, or the sides of blocks of matrices; see
         `jd.compress.dct_top_k`.
       keep: number of components of each chunk that are sent.
 
     Returns:
-      An `Algorithm`. shared: `DemoShared`. local: `DemoLocal`.
+      An `Algorithm`. Shared state: `DemoShared`. State of each worker: `DemoLocal`.
 
     Raises:
-      Refused: `inner` is not an optax rule, or `keep` is more than `chunk`.
+      Refused: `inner` is not an optax optimizer, or `keep` is more than `chunk`.
 
     Communication:
       Per step an all-gather of `jd.compress.dct_top_k(keep, chunk=chunk).bytes(params)` bytes.

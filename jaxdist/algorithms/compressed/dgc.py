@@ -20,7 +20,7 @@ class DgcShared(NamedTuple):
     """The state that all workers share.
 
     Attributes:
-      params: like the parameters.
+      params: shaped like the parameters.
     """
 
     params: Params
@@ -30,8 +30,8 @@ class DgcLocal(NamedTuple):
     """The state of one worker.
 
     Attributes:
-      velocity: u_i, like the parameters.
-      residual: v_i, the part that was not sent yet, like the parameters.
+      velocity: u_i, shaped like the parameters.
+      residual: v_i, the part that was not sent yet, shaped like the parameters.
     """
 
     velocity: Params
@@ -57,8 +57,8 @@ def dgc(
     Entries that wait in v_i keep their momentum, whereas error feedback of plain gradients, followed by
     momentum, delays them. The momentum of entries that were just sent is reset, because it is stale. If the
     workers' data differ, this biases the result: entries that are sent often have less momentum than the
-    others, so the method does not converge to the minimizer, however small the learning rate.
-    With `velocity="kept"` there is no such bias, and the error vanishes with the learning rate.
+    others, so the algorithm does not converge to the minimizer, however small the learning rate. With
+    `velocity="kept"` there is no such bias, and the error vanishes with the learning rate.
 
     The learning rate is applied inside v_i, so an entry that waits keeps the learning rate of the step in
     which it was computed. Clip gradients in the loss. The paper uses a larger ratio in the first epochs;
@@ -66,14 +66,14 @@ def dgc(
 
     Args:
       learning_rate: a number, or a schedule.
-      others: must be empty; the error for a topology names a method that takes one.
+      others: must be empty. If you pass a topology, the error names an algorithm that takes one.
       ratio: the fraction of the entries of each leaf that is sent.
       momentum: decay of each worker's velocity.
       velocity: what happens to u_i where an entry was sent: `"masked"` resets it, as in the paper; `"kept"`
         does not.
 
     Returns:
-      An `Algorithm`. shared: `DgcShared`. local: `DgcLocal`.
+      An `Algorithm`. Shared state: `DgcShared`. State of each worker: `DgcLocal`.
 
     Raises:
       Refused: the learning rate is neither a number nor a schedule, the ratio is not above 0 and at most 1,

@@ -20,9 +20,9 @@ class OneBitAdamShared(NamedTuple):
     """The state that all workers share.
 
     Attributes:
-      params: like the parameters.
-      mu: the first moment, like the parameters.
-      nu: the second moment, like the parameters.
+      params: shaped like the parameters.
+      mu: the first moment, shaped like the parameters.
+      nu: the second moment, shaped like the parameters.
       residual: the shared part of the compression state, which is empty.
     """
 
@@ -59,9 +59,10 @@ def one_bit_adam(
         t >= T    m <- S(b1 m + (1 - b1) g_i)
         always    x <- x - lr (m / (1 - b1^k)) / (sqrt(v / (1 - b2^min(k, T))) + eps)    where v > 0
 
-    Error feedback needs a rule that is linear in the gradient. Adam is not, but becomes so once v is fixed.
-    Both compressions, that of each worker and that of the mean, have a residual. The residuals are in units
-    of the momentum; where a schedule lets the learning rate rise, they are multiplied by lr(t - 1) / lr(t).
+    Error feedback needs an update formula that is linear in the gradient. Adam is not, but becomes so once v
+    is fixed. Both compressions, that of each worker and that of the mean, have a residual. The residuals are
+    in units of the momentum; where a schedule lets the learning rate rise, they are multiplied by lr(t - 1) /
+    lr(t).
 
     A parameter whose second moment is still 0 at step T, for example in an embedding row that no example has
     used, never changes afterwards: the sign gives it a momentum, but there is no second moment to divide by.
@@ -69,14 +70,14 @@ def one_bit_adam(
 
     Args:
       learning_rate: a number, or a schedule.
-      others: must be empty; the error for a topology names a method that takes one.
+      others: must be empty. If you pass a topology, the error names an algorithm that takes one.
       warmup_steps: steps of exact Adam, at least 1; the paper uses 15 to 20 % of all steps.
       b1: decay of the first moment.
       b2: decay of the second moment.
       eps: added to the square root of the second moment.
 
     Returns:
-      An `Algorithm`. shared: `OneBitAdamShared`. local: `OneBitAdamLocal`.
+      An `Algorithm`. Shared state: `OneBitAdamShared`. State of each worker: `OneBitAdamLocal`.
 
     Raises:
       Refused: the learning rate is neither a number nor a schedule, the warm-up is shorter than one step, or

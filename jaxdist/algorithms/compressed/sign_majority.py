@@ -23,8 +23,8 @@ class SignMajorityShared(NamedTuple):
     """The state that all workers share.
 
     Attributes:
-      params: like the parameters.
-      inner: the state of the optax rule.
+      params: shaped like the parameters.
+      inner: the state of the optax optimizer.
     """
 
     params: Params
@@ -38,20 +38,20 @@ def sign_majority(inner: optax.GradientTransformation, *others: Never) -> Algori
 
         x(t+1) = x(t) + inner(sign(sum_i sign(g_i)))
 
-    A bit has only two values, so the sign of 0 is +1, for a gradient of 0 and for a tied vote. All steps
-    have the same size, so the learning rate has to decay. If the workers' data differ, the majority is not
-    the mean: the method converges to where as many gradients are positive as negative. A NaN gradient has
-    no sign; a byte beside the votes marks it, and the result for that leaf is NaN on all workers.
+    A bit has only two values, so the sign of 0 is +1, for a gradient of 0 and for a tied vote. All steps have
+    the same size, so the learning rate has to decay. If the workers' data differ, the majority is not the
+    mean: the algorithm converges to where as many gradients are positive as negative. A NaN gradient has no
+    sign; a byte next to the votes marks it, and the result for that leaf is NaN on all workers.
 
     Args:
-      inner: the optax rule for the result of the vote, +1 or -1. It runs once for all workers.
-      others: must be empty; the error for a topology names a method that takes one.
+      inner: the optax optimizer for the result of the vote, +1 or -1. It runs once for all workers.
+      others: must be empty. If you pass a topology, the error names an algorithm that takes one.
 
     Returns:
-      An `Algorithm`. shared: `SignMajorityShared`. local: nothing.
+      An `Algorithm`. Shared state: `SignMajorityShared`. State of each worker: nothing.
 
     Raises:
-      Refused: `inner` is not an optax rule.
+      Refused: `inner` is not an optax optimizer.
 
     Communication:
       Per step and leaf of size n, with b = ceil(n / 8 W) + 1: an all-to-all of W b bytes, after which every

@@ -41,8 +41,8 @@ class EventTriggeredLocal(NamedTuple):
     """The state of one worker.
 
     Attributes:
-      params: like the parameters.
-      inner: the state of the optax rule.
+      params: shaped like the parameters.
+      inner: the state of the optax optimizer.
       last_sent: the parameters that it last sent to its neighbors.
       compensation: the rounding error of the parameters, in at least float32.
     """
@@ -79,19 +79,19 @@ def event_triggered(
     `messages_sent` is the fraction of the messages that a network would have carried.
 
     Args:
-      inner: the local rule. It sees one worker's gradients and never communicates; its state stays on the
-        worker.
+      inner: the local optimizer. It sees one worker's gradients and never communicates; its state stays on
+        the worker.
       topology: the communication graph, doubly stochastic; its size is the number of workers. If it varies, a
         message goes to the neighbors of all rounds.
       threshold: the threshold at step 0, in units of the parameters; at least 0.
       decay: factor of the threshold per step, above 0 and at most 1.
 
     Returns:
-      An `Algorithm`. shared: `EventTriggeredShared`. local: `EventTriggeredLocal`.
+      An `Algorithm`. Shared state: `EventTriggeredShared`. State of each worker: `EventTriggeredLocal`.
 
     Raises:
-      Refused: the threshold or the decay is out of range, `inner` is not an optax rule, or the topology is
-        not doubly stochastic.
+      Refused: the threshold or the decay is out of range, `inner` is not an optax optimizer, or the topology
+        is not doubly stochastic.
 
     Communication:
       Executed: as `gossip`, and one all-reduce of 4 bytes for the metric. Needed: size(params)

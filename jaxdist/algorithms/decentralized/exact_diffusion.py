@@ -31,14 +31,14 @@ from jaxdist.topology import Topology
 
 
 class ExactDiffusionLocal(NamedTuple):
-    """The state of one worker, for each of the three methods.
+    """The state of one worker, for each of the three algorithms.
 
     Attributes:
-      params: like the parameters.
+      params: shaped like the parameters.
       compensation: the rounding error of the parameters, in at least float32. Without it the mean would
         drift.
-      correction: d and its rounding error, like the parameters, in at least float32.
-      inner: the state of the optax rule.
+      correction: d and its rounding error, shaped like the parameters, in at least float32.
+      inner: the state of the optax optimizer.
     """
 
     params: Params
@@ -48,7 +48,7 @@ class ExactDiffusionLocal(NamedTuple):
 
 
 def exact_diffusion(inner: optax.GradientTransformation, topology: Topology) -> Algorithm:
-    """Exact diffusion: adapt, correct, combine; one message per step, and no bias from heterogeneous data.
+    """Exact diffusion: adapt, correct, combine; one message per step, and no bias from non-IID data.
 
     With u_i the update that `inner` returns for the gradient of worker i at x_i, and psi_i(-1) = x_i(0),
 
@@ -56,23 +56,24 @@ def exact_diffusion(inner: optax.GradientTransformation, topology: Topology) -> 
         phi_i    = psi_i + x_i - psi_i(t-1)              correct
         x_i(t+1) = sum_j ((I + W) / 2)_ij phi_j          combine
 
-    With a fixed learning rate and heterogeneous data, gossip converges to a biased point, where the local
-    gradients balance the mixing. Here x_i - psi_i(t-1), the effect of the last exchange, is added back, and
-    all workers converge to the minimizer. The messages are as large as those of gossip. Any symmetric W is
-    valid, because (I + W) / 2 has no negative eigenvalues. Gradient noise has the same effect as in gossip.
+    With a fixed learning rate and non-IID data, gossip converges to a biased point, where the local gradients
+    balance the mixing. Here x_i - psi_i(t-1), the effect of the last exchange, is added back, and all workers
+    converge to the minimizer. The messages are as large as those of gossip. Any symmetric W is valid, because
+    (I + W) / 2 has no negative eigenvalues. Gradient noise has the same effect as in gossip.
 
     Args:
-      inner: the local rule. It never communicates; its state stays on the worker. At the fixed point the
-        mean of the *updates* vanishes. With SGD, momentum or a schedule that is the minimizer; with a rule
-        that is not linear in the gradient, such as Adam, it is another point, and `jd.gradient_tracking` is
-        the method without bias.
+      inner: the local optimizer. It never communicates; its state stays on the worker. At the fixed point the
+        mean of the *updates* vanishes. With SGD, momentum or a schedule that is the minimizer; with an
+        optimizer that is not linear in the gradient, such as Adam, it is another point, and
+        `jd.gradient_tracking` is the algorithm without bias.
       topology: the communication graph: one symmetric matrix for the whole run.
 
     Returns:
-      An `Algorithm`. shared: nothing. local: `ExactDiffusionLocal`, its correction x - psi(t-1).
+      An `Algorithm`. Shared state: nothing. State of each worker: `ExactDiffusionLocal`, its correction x -
+      psi(t-1).
 
     Raises:
-      Refused: `inner` is not an optax rule, or the topology varies or is not symmetric.
+      Refused: `inner` is not an optax optimizer, or the topology varies or is not symmetric.
 
     Communication:
       Per step, every worker sends size(params) bytes for each neighbor it listens to. The readout
@@ -108,8 +109,8 @@ def d2(inner: optax.GradientTransformation, topology: Topology) -> Algorithm:
         x_i(1)   = sum_j W_ij (x_j + u_j)
         x_i(t+1) = sum_j W_ij (2 x_j - x_j(t-1) + u_j - u_j(t-1))
 
-    The smallest eigenvalue of W must be above -1/3; otherwise the method is unstable at any learning rate. A
-    ring of an even number of workers with weights 1/3 has exactly -1/3. `jd.exact_diffusion` takes any
+    The smallest eigenvalue of W must be above -1/3; otherwise the algorithm is unstable at any learning rate.
+    A ring of an even number of workers with weights 1/3 has exactly -1/3. `jd.exact_diffusion` takes any
     symmetric W.
 
     Args:
@@ -117,11 +118,11 @@ def d2(inner: optax.GradientTransformation, topology: Topology) -> Algorithm:
       topology: the communication graph: one symmetric matrix for the whole run.
 
     Returns:
-      An `Algorithm`. shared: nothing. local: `ExactDiffusionLocal`, its correction
-      x - x(t-1) - u(t-1).
+      An `Algorithm`. Shared state: nothing. State of each worker: `ExactDiffusionLocal`, its correction x -
+      x(t-1) - u(t-1).
 
     Raises:
-      Refused: `inner` is not an optax rule, or the topology varies, is not symmetric, or has an
+      Refused: `inner` is not an optax optimizer, or the topology varies, is not symmetric, or has an
         eigenvalue of -1/3 or less.
 
     Communication:
@@ -171,11 +172,11 @@ def extra(inner: optax.GradientTransformation, topology: Topology) -> Algorithm:
       topology: the communication graph: one symmetric matrix for the whole run.
 
     Returns:
-      An `Algorithm`. shared: nothing. local: `ExactDiffusionLocal`, its correction half of what all
-      exchanges so far added to this worker.
+      An `Algorithm`. Shared state: nothing. State of each worker: `ExactDiffusionLocal`, its correction half
+      of what all exchanges so far added to this worker.
 
     Raises:
-      Refused: `inner` is not an optax rule, or the topology varies or is not symmetric.
+      Refused: `inner` is not an optax optimizer, or the topology varies or is not symmetric.
 
     Communication:
       Per step, every worker sends size(params) bytes for each neighbor it listens to. The readout

@@ -29,9 +29,9 @@ class GossipLocal(NamedTuple):
     """The state of one worker.
 
     Attributes:
-      params: like the parameters; for `combine_then_adapt` the combined y, at which the next gradient
+      params: shaped like the parameters; for `combine_then_adapt` the combined y, at which the next gradient
         is taken.
-      inner: the state of the optax rule.
+      inner: the state of the optax optimizer.
       compensation: the rounding error of the parameters, in at least float32. Empty without a compressor.
     """
 
@@ -57,11 +57,10 @@ def gossip(
         combine_while_adapt    x_i(t+1) = sum_j W(t)_ij x_j + u_i(x_i)
 
     A worker communicates only with its neighbors of step t. The workers' mean moves by the mean of their
-    updates. Their disagreement shrinks by a factor of 1 - spectral_gap per step, down to a level that
-    depends on the learning rate, on how different their data are, and on the order. `combine_while_adapt`
-    is D-PSGD as published: its messages do not depend on the gradient of the step, so the exchange can
-    overlap the backward pass (if the graph varies, with `jd.execute(..., overlap=True)`:
-    docs/measurements.md).
+    updates. Their disagreement shrinks by a factor of 1 - spectral_gap per step, down to a level that depends
+    on the learning rate, on how different their data are, and on the order. `combine_while_adapt` is D-PSGD
+    as published: its messages do not depend on the gradient of the step, so the exchange can overlap the
+    backward pass (if the graph varies, with `jd.execute(..., overlap=True)`: docs/studies.md).
 
     With a compressor C only compressed payloads are sent, and
 
@@ -72,18 +71,19 @@ def gossip(
     differences, and converges.
 
     Args:
-      inner: the local rule. It sees one worker's gradients and never communicates; its state stays on the
-        worker.
+      inner: the local optimizer. It sees one worker's gradients and never communicates; its state stays on
+        the worker.
       topology: the communication graph, doubly stochastic; its size is the number of workers.
       order: when to average, as above.
-      compressor: compresses the messages, for example `jd.compress.cast(jnp.bfloat16)`; None: full arrays.
+      compressor: compresses the messages, for example `jd.compress.cast(jnp.bfloat16)`. None means full
+        arrays.
 
     Returns:
-      An `Algorithm`. shared: nothing. local: `GossipLocal`.
+      An `Algorithm`. Shared state: nothing. State of each worker: `GossipLocal`.
 
     Raises:
-      Refused: the order is unknown, `inner` is not an optax rule, the topology is not doubly stochastic (the
-        mean of the workers would drift), or the compressor has error feedback.
+      Refused: the order is unknown, `inner` is not an optax optimizer, the topology is not doubly stochastic
+        (the mean of the workers would drift), or the compressor has error feedback.
 
     Communication:
       Per step, every worker sends size(params) bytes, or `compressor.bytes(params)`, for each neighbor it

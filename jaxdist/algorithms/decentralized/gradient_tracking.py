@@ -30,11 +30,12 @@ class GradientTrackingLocal(NamedTuple):
     """The state of one worker.
 
     Attributes:
-      params: like the parameters; the numerators of push-sum if only the columns of the matrix sum to one.
+      params: shaped like the parameters; the numerators of push-sum if only the columns of the matrix sum to
+        one.
       weight: the weight of push-sum, shape (), in at least float32. Empty if the rows sum to one too.
       correction: y - g, the sum of what exchanges have changed in the tracker, and its rounding error, which
-        would bias the mean for good. Like the parameters, in at least float32.
-      inner: the state of the optax rule.
+        would bias the mean permanently. Like the parameters, in at least float32.
+      inner: the state of the optax optimizer.
     """
 
     params: Params
@@ -49,7 +50,7 @@ def gradient_tracking(
     *,
     order: Order = "adapt_then_combine",
 ) -> Algorithm:
-    """Gradient tracking: gossip whose fixed point is the minimizer, also for heterogeneous data.
+    """Gradient tracking: gossip whose fixed point is the minimizer, also for non-IID data.
 
     Besides its parameters x_i every worker keeps a tracker y_i, an estimate of the mean gradient that `inner`
     gets instead of the worker's gradient. With g_i(t) the gradient at x_i, u_i = inner(y_i(t)), and
@@ -70,18 +71,18 @@ def gradient_tracking(
     push-DIGing as published. The more the weights differ, the smaller the learning rate has to be.
 
     Args:
-      inner: the local rule. It sees the tracker, so its state is nearly the same on all workers. The
-        minimizer is the fixed point of any rule whose updates vanish with its gradients. It never
+      inner: the local optimizer. It sees the tracker, so its state is nearly the same on all workers. The
+        minimizer is the fixed point of any optimizer whose updates vanish with its gradients. It never
         communicates.
       topology: the communication graph; its columns sum to one.
       order: as above.
 
     Returns:
-      An `Algorithm`. shared: nothing. local: `GradientTrackingLocal`.
+      An `Algorithm`. Shared state: nothing. State of each worker: `GradientTrackingLocal`.
 
     Raises:
-      Refused: the order is unknown, `inner` is not an optax rule, the topology is row-stochastic, or there
-        is a round in which a worker gets no weight.
+      Refused: the order is unknown, `inner` is not an optax optimizer, the topology is row-stochastic, or
+        there is a round in which a worker gets no weight.
 
     Communication:
       Per step, every worker sends twice size(params) bytes for each permutation of the round, and the

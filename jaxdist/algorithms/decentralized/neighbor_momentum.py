@@ -27,11 +27,11 @@ ERROR = 1e-5
 
 
 class NeighborMomentumLocal(NamedTuple):
-    """The state of one worker, for both methods.
+    """The state of one worker, for both algorithms.
 
     Attributes:
-      params: like the parameters.
-      momentum: like the parameters, in at least float32.
+      params: shaped like the parameters.
+      momentum: shaped like the parameters, in at least float32.
     """
 
     params: Params
@@ -41,7 +41,7 @@ class NeighborMomentumLocal(NamedTuple):
 def quasi_global_momentum(
     learning_rate: float | Schedule, topology: Topology, *, momentum: float
 ) -> Algorithm:
-    """Gossip with momentum along the actual displacement of a worker, including the effect of mixing.
+    """Gossip with momentum along the actual movement of a worker, including the effect of mixing.
 
     With x_i the parameters of worker i, m_i its momentum, g_i its gradient at x_i, b = `momentum` and
     W(t) the mixing matrix,
@@ -49,9 +49,9 @@ def quasi_global_momentum(
         x_i' = sum_j W(t)_ij (x_j - lr (b m_j + g_j))
         m_i' = b m_i + (1 - b) (x_i - x_i') / lr
 
-    With heterogeneous data, ordinary momentum accumulates the local gradients of each worker. The
-    displacement after mixing is closer to that of the workers' mean, and so is this momentum. There is no
-    `inner` rule. With b = 0 it is `gossip` with SGD, and for any b it has the same fixed point.
+    With non-IID data, ordinary momentum accumulates the local gradients of each worker. The movement after
+    mixing is closer to that of the workers' mean, and so is this momentum. There is no `inner` optimizer.
+    With b = 0 it is `gossip` with SGD, and for any b it has the same fixed point.
 
     Args:
       learning_rate: lr, a positive number or an optax schedule. A step adds nothing to the momentum if its
@@ -61,7 +61,7 @@ def quasi_global_momentum(
       momentum: b, both of the paper's beta and mu; at least 0 and below 1.
 
     Returns:
-      An `Algorithm`. shared: nothing. local: `NeighborMomentumLocal`.
+      An `Algorithm`. Shared state: nothing. State of each worker: `NeighborMomentumLocal`.
 
     Raises:
       Refused: the learning rate or the momentum is out of range, or the topology is not doubly stochastic.
@@ -109,9 +109,9 @@ def decentlam(learning_rate: float | Schedule, topology: Topology, *, momentum: 
         m_i' = b m_i + q_i
         x_i' = x_i - lr m_i'
 
-    Ordinary momentum increases the error of gossip with heterogeneous data by a factor of 1 / (1 - b)^2.
-    Here that factor is gone: the fixed point is that of `gossip` with plain SGD. There is no `inner` rule.
-    With one worker this is `optax.sgd(lr, momentum)`.
+    Ordinary momentum increases the error of gossip with non-IID data by a factor of 1 / (1 - b)^2. Here that
+    factor is gone: the fixed point is that of `gossip` with plain SGD. There is no `inner` optimizer. With
+    one worker this is `optax.sgd(lr, momentum)`.
 
     Args:
       learning_rate: lr, a positive number or an optax schedule. A step adds nothing to the momentum if its
@@ -122,7 +122,7 @@ def decentlam(learning_rate: float | Schedule, topology: Topology, *, momentum: 
         example `from_matrix((I + W) / 2)`.
 
     Returns:
-      An `Algorithm`. shared: nothing. local: `NeighborMomentumLocal`.
+      An `Algorithm`. Shared state: nothing. State of each worker: `NeighborMomentumLocal`.
 
     Raises:
       Refused: the learning rate or the momentum is out of range, or the topology is not doubly stochastic.

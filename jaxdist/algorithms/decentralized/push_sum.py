@@ -38,9 +38,9 @@ class PushSumLocal(NamedTuple):
     """The state of one worker.
 
     Attributes:
-      numerator: n, like the parameters.
+      numerator: n, shaped like the parameters.
       weight: w, shape (), in at least float32.
-      inner: the state of the optax rule.
+      inner: the state of the optax optimizer.
       in_flight: the last `delay` messages, leaves `[delay, ...]`. Empty without a delay.
     """
 
@@ -68,15 +68,15 @@ def push_sum(
 
     A sender splits its numerator among its receivers, and need not receive anything from them. The sum of n
     moves by the sum of u, so all updates have the same weight, and the sum of w stays W. Numerators
-    accumulate at workers with many senders; so do the weights, and the quotient corrects for it. Like
-    gossip, and unlike `jd.gradient_tracking`, the method is biased under a fixed learning rate if the
-    workers' data differ. On a doubly stochastic matrix all weights stay 1, and this is `jd.gossip`.
+    accumulate at workers with many senders; so do the weights, and the quotient corrects for it. Like gossip,
+    and unlike `jd.gradient_tracking`, the algorithm is biased under a fixed learning rate if the workers'
+    data differ. On a doubly stochastic matrix all weights stay 1, and this is `jd.gossip`.
 
     With `delay` = d > 0 (overlap SGP) a worker keeps its own share A_ii immediately, and messages arrive d
     steps later, weighted by the matrix of the step in which they were sent. The exchange of a step then does
-    not depend on its gradient, and XLA can overlap the two (if the graph varies, with
-    `jd.execute(..., overlap=True)`: docs/measurements.md). The price is staler averages. The last d messages
-    are stored by their senders, and are part of the state, of checkpoints and of the readout.
+    not depend on its gradient, and XLA can overlap the two (if the graph varies, with `jd.execute(...,
+    overlap=True)`: docs/studies.md). The price is staler averages. The last d messages are stored by their
+    senders, and are part of the state, of checkpoints and of the readout.
 
     With a compressor C every worker keeps a copy h_i of its numerator that the others know, and sends
     the compressed difference from it; the weight is sent uncompressed:
@@ -85,28 +85,29 @@ def push_sum(
         h_i <- h_i + C(v_i - h_i)                         only C(v_i - h_i) is sent; h starts at 0
         n_i <- v_i - h_i + sum_j A_ij h_j
 
-    The compression error stays with the sender, so the sum of n is exact whatever C does. As n converges
-    the error vanishes, and the result is the same as without C. The faster A mixes, the more accurate C has
-    to be; otherwise the method diverges. With a coarse C use a matrix closer to the identity,
+    The compression error stays with the sender, so the sum of n is exact whatever C does. As n converges the
+    error vanishes, and the result is the same as without C. The faster A mixes, the more accurate C has to
+    be; otherwise the algorithm diverges. With a coarse C use a matrix closer to the identity,
     `jd.topology.from_matrix((1 - c) * np.eye(W) + c * A)`, where c < 1 is the consensus step of `jd.choco`.
 
     Args:
-      inner: the local rule. It sees one worker's gradients and z_i, and never communicates; its state stays
-        on the worker, and is neither weighted nor mixed.
+      inner: the local optimizer. It sees one worker's gradients and z_i, and never communicates; its state
+        stays on the worker, and is neither weighted nor mixed.
       topology: the communication graph; the columns of its matrix sum to one. It may be directed and may
         vary.
       delay: the number of steps after which messages arrive.
       compressor: compresses the messages, for example `jd.compress.int8()`; an unbiased compressor is scaled
-        down to make it contractive. It needs the same matrix at every step, and no delay. None: full arrays.
+        down to make it contractive. It needs the same matrix at every step, and no delay. None means full
+        arrays.
 
     Returns:
-      An `Algorithm`. shared: nothing. local: `PushSumLocal`; with a compressor `CompressedPushSumLocal`.
-      The readout is sum n / sum w, including messages that have not arrived.
+      An `Algorithm`. Shared state: nothing. State of each worker: `PushSumLocal`; with a compressor
+      `CompressedPushSumLocal`. The readout is sum n / sum w, including messages that have not arrived.
 
     Raises:
-      Refused: `inner` is not an optax rule; the delay is negative; the topology is row-stochastic, or has a
-        round in which a worker gets no weight (with a delay: keeps none); a compressor is combined with a
-        delay or a topology that varies, or has error feedback.
+      Refused: `inner` is not an optax optimizer; the delay is negative; the topology is row-stochastic, or
+        has a round in which a worker gets no weight (with a delay: keeps none); a compressor is combined with
+        a delay or a topology that varies, or has error feedback.
 
     Communication:
       Per step, every worker sends size(params) bytes, or compressor.bytes(params), and the weight (4 bytes,
@@ -144,8 +145,8 @@ def push_sum(
     check_compressor("jd.push_sum", compressor)
     if delay:
         raise Refused(
-            f"jd.push_sum was given compressor={compressor!r} and delay={delay}, but compressed messages can "
-            "not arrive late; write delay=0"
+            f"jd.push_sum was given compressor={compressor!r} and delay={delay}, but compressed messages "
+            "cannot arrive late; write delay=0"
         )
     if topology.period != 1:
         raise Refused(

@@ -31,10 +31,10 @@ class RelayLocal(NamedTuple):
     """The state of one worker.
 
     Attributes:
-      params: like the parameters.
-      inner: the state of the optax rule.
-      messages: the last message from each neighbor, like the parameters, in at least float32. The length is
-        the degree of the tree; unused entries are zeros.
+      params: shaped like the parameters.
+      inner: the state of the optax optimizer.
+      messages: the last message from each neighbor, shaped like the parameters, in at least float32. The
+        length is the degree of the tree; unused entries are zeros.
     """
 
     params: Params
@@ -63,23 +63,23 @@ def relay(inner: optax.GradientTransformation, tree: Topology) -> Algorithm:
         m_{i->j}  = h_i + sum over k in N_i without j of m_{k->i} of the step before
         x_i'      = 1/n (h_i + sum over j in N_i of m_{j->i})
 
-    A worker's h reaches its neighbors in the same step, and needs one more step for every further hop;
-    until it arrives, x0 takes its place. So every worker gets the uniform mean over all workers, in which
-    each value is as old as its path is long. The result does not depend on a spectral gap, and has no bias
-    from heterogeneous data. The price is staleness: the learning rate has to decrease with the diameter of
-    the tree. A `star`, or a `tree` with many branches, is best.
+    A worker's h reaches its neighbors in the same step, and needs one more step for every further hop; until
+    it arrives, x0 takes its place. So every worker gets the uniform mean over all workers, in which each
+    value is as old as its path is long. The result does not depend on a spectral gap, and has no bias from
+    non-IID data. The price is staleness: the learning rate has to decrease with the diameter of the tree. A
+    `star`, or a `tree` with many branches, is best.
 
     Args:
-      inner: the local rule. It sees one worker's gradients and never communicates; its state stays on the
-        worker.
+      inner: the local optimizer. It sees one worker's gradients and never communicates; its state stays on
+        the worker.
       tree: an undirected topology without cycles, such as `jd.topology.tree(8)`, `chain` or `star`.
         Its weights are not used.
 
     Returns:
-      An `Algorithm`. shared: nothing. local: `RelayLocal`.
+      An `Algorithm`. Shared state: nothing. State of each worker: `RelayLocal`.
 
     Raises:
-      Refused: `inner` is not an optax rule, or the topology is not a tree.
+      Refused: `inner` is not an optax optimizer, or the topology is not a tree.
 
     Communication:
       Per step, every worker sends size(params) bytes for each slot, in at least float32, because a message

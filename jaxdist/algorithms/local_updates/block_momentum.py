@@ -21,7 +21,7 @@ def block_momentum(
     block_learning_rate: float = 1.0,
     nesterov: bool = False,
 ) -> Algorithm:
-    """Blockwise model-update filtering: a momentum step along the mean displacement of each block.
+    """Blockwise model-update filtering: a momentum step along the mean model delta of each block.
 
     With z the global parameters, y the parameters at the start of a block, x_i the parameters of worker i,
     u_i the update of `inner`, b = `momentum` and c = `block_learning_rate`,
@@ -31,29 +31,30 @@ def block_momentum(
         D    = b D + c G;   z <- z + D
         y    = z, with nesterov z + b D;  x_i <- y
 
-    The mean displacement is W times smaller than the sum over the workers; a momentum of 1 - 1/W
-    compensates for that over time. The readout is z. With `nesterov`, y follows the trajectory of `diloco`
-    with `outer=optax.sgd(c, momentum=b, nesterov=True)`, whose readout is y. The state of `inner` stays on
-    its worker and is not reset.
+    The mean model delta is W times smaller than the sum over the workers; a momentum of 1 - 1/W compensates
+    for that over time. The readout is z. With `nesterov`, y follows the trajectory of `diloco` with
+    `outer=optax.sgd(c, momentum=b, nesterov=True)`, whose readout is y. The state of `inner` stays on its
+    worker and is not reset.
 
     Args:
-      inner: the local rule. It sees one worker's gradients and never communicates.
-      others: must be empty; the error for a topology names a method that takes one.
+      inner: the local optimizer. It sees one worker's gradients and never communicates.
+      others: must be empty. If you pass a topology, the error names an algorithm that takes one.
       period: number of local steps in a block.
-      momentum: b above, at least 0 and below 1. None: 1 - 1/W, as in the paper.
+      momentum: b above, at least 0 and below 1. None means 1 - 1/W, as in the paper.
       block_learning_rate: c above; 1 in the paper.
       nesterov: whether a block begins at z + b D instead of z.
 
     Returns:
-      An `Algorithm`. shared: `DilocoShared`, the point y and the momentum D. local: `DilocoLocal`.
+      An `Algorithm`. Shared state: `DilocoShared`, the point y and the momentum D. State of each worker:
+      `DilocoLocal`.
 
     Raises:
       Refused: the period is below 1, the momentum is outside [0, 1), the block learning rate is not positive,
-        or `inner` is not an optax rule.
+        or `inner` is not an optax optimizer.
 
     Communication:
-      One all-reduce every `period` steps, of the displacement in at least float32: size(params) bytes
-      for float32 parameters, twice that for bfloat16 ones. No communication in between, or for the readout.
+      One all-reduce every `period` steps, of the model delta in at least float32: size(params) bytes for
+      float32 parameters, twice that for bfloat16 ones. No communication in between, or for the readout.
 
     Example:
       >>> import jax.numpy as jnp, jaxdist as jd

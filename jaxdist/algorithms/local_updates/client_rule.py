@@ -27,7 +27,7 @@ def check_schedule(schedule: Any) -> None:
         raise Refused(
             f'schedule={schedule!r}: expected "global", if schedules inside `inner` count the steps of all '
             'rounds, or "round", if they restart in every round; write schedule="global", and pass the '
-            "schedule itself to the rule: optax.sgd(optax.cosine_decay_schedule(0.1, 1000))"
+            "schedule itself to the optimizer: optax.sgd(optax.cosine_decay_schedule(0.1, 1000))"
         )
 
 

@@ -33,8 +33,8 @@ class DilocoShared(NamedTuple):
     """The state that all workers share.
 
     Attributes:
-      params: z, the outer parameters, like the parameters.
-      outer: the state of the outer rule.
+      params: z, the outer parameters, shaped like the parameters.
+      outer: the state of the outer optimizer.
       residual: the shared state of the compressor or the reducer. Empty if there is none.
     """
 
@@ -47,9 +47,9 @@ class DilocoLocal(NamedTuple):
     """The state of one worker.
 
     Attributes:
-      params: like the parameters.
-      inner: the state of the optax rule.
-      residual: the compression error of its displacement. Empty without error feedback.
+      params: shaped like the parameters.
+      inner: the state of the optax optimizer.
+      residual: the compression error of its model delta. Empty without error feedback.
     """
 
     params: Params
@@ -65,7 +65,7 @@ def diloco(
     compressor: Compressor | Feedback | None = None,
     reducer: PowerSGD | reduction.Robust | None = None,
 ) -> Algorithm:
-    """DiLoCo: `period` local steps, whose mean displacement is the gradient of an outer optimizer.
+    """DiLoCo: `period` local steps, whose mean model delta is the pseudo-gradient of an outer optimizer.
 
     With z the outer parameters, x_i those of worker i, and u_i the update of `inner`,
 
@@ -79,24 +79,25 @@ def diloco(
     workers is slow: it communicates once in hundreds of steps.
 
     Args:
-      inner: the local rule (AdamW in the paper). It never communicates; its state stays on the worker.
-      outer: the rule for the displacement; runs once for all workers.
-      others: must be empty; the error for a topology names a method that takes one.
+      inner: the local optimizer (AdamW in the paper). It never communicates; its state stays on the worker.
+      outer: the outer optimizer, which is applied to the mean model delta; it runs once for all workers.
+      others: must be empty. If you pass a topology, the error names an algorithm that takes one.
       period: local steps from one outer step to the next.
-      compressor: compresses the displacements, as in `all_reduce`. With error feedback
+      compressor: compresses the model deltas, as in `all_reduce`. With error feedback
         (`jd.compress.error_feedback(...)`) the error of one outer step is added to the next.
-      reducer: in place of the mean of the displacements, as in `all_reduce`: `jd.robust.median()`.
+      reducer: an aggregator in place of the mean of the model deltas, as in `all_reduce`:
+        `jd.robust.median()`.
 
     Returns:
-      An `Algorithm`. shared: `DilocoShared`. local: `DilocoLocal`.
+      An `Algorithm`. Shared state: `DilocoShared`. State of each worker: `DilocoLocal`.
 
     Raises:
-      Refused: the period is below 1, or `inner` or `outer` is not an optax rule.
+      Refused: the period is below 1, or `inner` or `outer` is not an optax optimizer.
 
     Communication:
-      One all-reduce every `period` steps, of the displacement in at least float32: size(params) bytes for
-      float32 parameters, twice that for bfloat16 ones. No communication in between, or for the readout.
-      With a compressor, its payload instead, as in `all_reduce`.
+      One all-reduce every `period` steps, of the model delta in at least float32: size(params) bytes for
+      float32 parameters, twice that for bfloat16 ones. No communication in between, or for the readout. With
+      a compressor, its payload instead, as in `all_reduce`.
 
     Example:
       >>> import jaxdist as jd

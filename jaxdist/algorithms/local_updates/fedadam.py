@@ -25,21 +25,21 @@ def fedadam(
     eps: float = 1e-3,
     initial_accumulator_value: float = 0.0,
 ) -> optax.GradientTransformation:
-    """The server's rule of FedAdam, for the second argument of `federated`.
+    """The server optimizer of FedAdam, for the second argument of `federated`.
 
-    With d the mean displacement of a round, whose negative the paper calls Δ, and eps its τ,
+    With d the mean model delta of a round, whose negative the paper calls Δ, and eps its τ,
 
         m <- b1 m + (1 - b1) d;   v <- b2 v + (1 - b2) d²;   z <- z - learning_rate m / (sqrt(v) + eps)
 
-    `optax.adam` corrects m and v for their start, which FedAdam does not. So in the first hundred rounds it
-    takes other steps: down to half as long where d is large, and up to ten times as long where d is small
-    beside eps.
+    `optax.adam` applies a bias correction to m and v, which FedAdam does not. So in the first hundred rounds
+    it takes other steps: down to half as long where d is large, and up to ten times as long where d is small
+    compared with eps.
 
     Args:
       learning_rate: a number or a schedule, which counts rounds.
       b1: the decay of m.
       b2: the decay of v.
-      eps: the larger, the less the steps adapt to each parameter.
+      eps: the larger it is, the less the steps adapt to each parameter.
       initial_accumulator_value: v before the first round. The analysis in the paper asks for eps² or more.
 
     Example:

@@ -59,9 +59,9 @@ class FederatedShared(NamedTuple):
     """The state that all workers share.
 
     Attributes:
-      params: z, like the parameters.
-      outer: the state of the server's rule.
-      control: c of SCAFFOLD, like the parameters. Otherwise empty.
+      params: z, shaped like the parameters.
+      outer: the state of the server optimizer.
+      control: c of SCAFFOLD, shaped like the parameters. Otherwise empty.
       residual: the center of `jd.robust.centered_clipping`. Otherwise empty.
     """
 
@@ -75,8 +75,8 @@ class FederatedLocal(NamedTuple):
     """The state of one worker.
 
     Attributes:
-      params: like the parameters.
-      inner: the state of the optax rule.
+      params: shaped like the parameters.
+      inner: the state of the optax optimizer.
       grad_sum: the sum of the uncorrected gradients of this round. This and the following are empty without
         SCAFFOLD.
       control: c_i of its client of this round, a copy of that row of `bank`.
@@ -104,7 +104,7 @@ def federated(
     clip: float | None = None,
     reducer: reduction.Robust | None = None,
 ) -> Algorithm:
-    """FedAvg and FedOpt: clients start each round from z, and z moves by their mean displacement.
+    """Federated learning (FedAvg, FedOpt): clients start each round from z, which moves by their mean delta.
 
     With S the clients of the round, x_i the parameters of client i and u_i(g) the update that `inner`
     returns for a gradient g, at each of the `local_steps` steps of a round (first line), and at its end
@@ -113,7 +113,7 @@ def federated(
         x_i <- x_i + u_i(g_i)                                          for i in S
         d    = z - sum_S w_i x_i / sum_S w_i;   z <- z + outer(d);     x_i <- z
 
-    `outer=None` is FedAvg: z <- z - d, the weighted mean. Any other optax rule is FedOpt, and
+    `outer=None` is FedAvg: z <- z - d, the weighted mean. Any other optax optimizer is FedOpt, and
     `outer=jd.fedadam(0.01)` FedAdam.
 
     The moments of `inner` are reset in every round, as clients in the papers have no state. All else in its
@@ -137,36 +137,38 @@ def federated(
     with 1024 on 8 workers, digits MLP, SCAFFOLD, one CPU device).
 
     Args:
-      inner: the local rule. It sees one client's gradients and never communicates.
-      outer: the server's rule for the displacement; runs once for all clients. None: the weighted mean.
+      inner: the local optimizer. It sees one client's gradients and never communicates.
+      outer: the server optimizer, which is applied to the mean model delta; it runs once for all clients.
+        None means the weighted mean.
       local_steps: number of steps in a round.
       clients_per_round: the number of workers that take part in a round, drawn in every round; the results of
-        the others are ignored. None: all.
-      clients: N, a multiple of the number of workers. None: the number of workers; client i is worker i.
-      client_weights: w above, [clients], positive, for example the sizes of their data sets. None: equal.
+        the others are ignored. None means all.
+      clients: N, a multiple of the number of workers. None means the number of workers; client i is worker i.
+      client_weights: w above, [clients], positive, for example the sizes of their data sets. None means
+        equal.
       correction: `jd.fedprox(mu)`, `jd.scaffold()` or None.
-      schedule: which steps a schedule inside `inner` counts. `"global"`: those of all rounds, for a
-        learning rate that decays over the run. `"round"`: those of the current round, at most
-        `local_steps`. Rules that use one count for their schedule and their moments
-        (`optax.contrib.prodigy`) always count the current round; use `optax.chain(rule,
-        optax.scale_by_schedule(...))` instead.
+      schedule: which steps a schedule inside `inner` counts. `"global"`: those of all rounds, for a learning
+        rate that decays over the run. `"round"`: those of the current round, at most `local_steps`.
+        Optimizers that use one count for their schedule and their moments (`optax.contrib.prodigy`) always
+        count the current round; use `optax.chain(optimizer, optax.scale_by_schedule(...))` instead.
       seed: the seed for drawing clients; pass the same to `jd.cohort`.
-      clip: each client's displacement, all leaves together, is scaled to at most this L2 norm; one that is
-        not finite counts as zero. Jobs (`jd.Joint`) also scale the messages that they read.
-      reducer: a rule of `jd.robust` in place of the mean, without `client_weights` and SCAFFOLD.
+      clip: each client's model delta, all leaves together, is scaled to at most this L2 norm; one that is not
+        finite counts as zero. Sites (`jd.Joint`) also scale the messages that they read.
+      reducer: an aggregator from `jd.robust` in place of the mean, without `client_weights` and SCAFFOLD.
 
     Returns:
-      An `Algorithm`. shared: `FederatedShared`. local: `FederatedLocal`.
+      An `Algorithm`. Shared state: `FederatedShared`. State of each worker: `FederatedLocal`.
 
     Raises:
       Refused: `local_steps` is below 1, `clients` is not a multiple of the number of workers,
         `clients_per_round` is more than the number of workers, there is not one positive weight for each
-        client, `inner` or `outer` is not an optax rule, the correction or the schedule is unknown, the seed
-        is negative, or a client of `jd.privacy` would have more influence than the noise is made for.
+        client, `inner` or `outer` is not an optax optimizer, the correction or the schedule is unknown, the
+        seed is negative, or a client of `jd.privacy` would have more influence than the noise is calibrated
+        for.
 
     Communication:
-      One all-reduce at the end of a round, of the displacement in at least float32: size(params) bytes
-      for float32 parameters, twice that with SCAFFOLD. Drawing the clients needs no communication.
+      One all-reduce at the end of a round, of the model delta in at least float32: size(params) bytes for
+      float32 parameters, twice that with SCAFFOLD. Drawing the clients needs no communication.
 
     Example:
       >>> import jaxdist as jd
@@ -304,8 +306,9 @@ def _outer_step(
     def of_job(state: State) -> PyTree:
         if bounds(state.local.inner, state.shared.outer):
             raise Refused(
-                "joint and jd.privacy: while a job is away, each remaining client has a larger part in the "
-                "mean than the noise is made for; leave out joint or jd.privacy"
+                "joint and jd.privacy cannot be combined: while a job is absent, each remaining client has "
+                "a larger weight in the mean than the noise is calibrated for; leave out joint or "
+                "jd.privacy"
             )
         return clients.clipped(displacement(state.shared.params, state.local.params))
 

@@ -126,7 +126,9 @@ def check_guards(clients: Clients, *, controlled: bool) -> None:
     if (rule := clients.reducer) is None:
         return
     if not isinstance(rule, reduction.Robust):
-        raise Refused(f"reducer={rule!r} is no robust rule; write reducer=jd.robust.median()")
+        raise Refused(
+            f"reducer={rule!r} is not a robust aggregator; write reducer=jd.robust.median()"
+        )
     if controlled or clients.weights is not None:
         what = "correction=jd.scaffold()" if controlled else "client_weights"
         raise Refused(

@@ -90,12 +90,13 @@ class Layers(NamedTuple):
 def layers(path_prefix: str, parts: int) -> Layers:
     """Fragments of `jd.streaming_diloco` for a model that scans over layers, so that a leaf holds them all.
 
-    Of the leaves under the prefix, whose first axis counts layers, layer l belongs to fragment l mod `parts`.
-    Of the other leaves, in the order of `jax.tree.leaves`, number l does. An unrolled model with these labels
-    follows the same trajectory.
+    The first axis of the leaves under the prefix counts layers, and layer l belongs to fragment l mod
+    `parts`. So does leaf l of the other leaves, in the order of `jax.tree.leaves`. An unrolled model with
+    these labels follows the same trajectory.
 
     Args:
-      path_prefix: the keys that lead to the stacked layers: "params/blocks". "": all leaves are stacked.
+      path_prefix: the keys that lead to the stacked layers, for example "params/blocks". With "", all leaves
+        are stacked.
       parts: the number of fragments.
 
     Example:

@@ -34,8 +34,8 @@ class LocalSgdLocal(NamedTuple):
     """The state of one worker.
 
     Attributes:
-      params: like the parameters.
-      inner: the state of the optax rule.
+      params: shaped like the parameters.
+      inner: the state of the optax optimizer.
     """
 
     params: Params
@@ -64,29 +64,30 @@ def local_sgd(
     their data differ; the bias decreases with the learning rate and the period.
 
     Args:
-      inner: the local rule. It sees one worker's gradients and never communicates.
-      others: must be empty; the error for a topology names a method that takes one.
-      period: steps from one average to the next. With `groups` a pair: that of the mean within a group, and
-        that of the mean over all, a multiple of the first.
+      inner: the local optimizer. It sees one worker's gradients and never communicates.
+      others: must be empty. If you pass a topology, the error names an algorithm that takes one.
+      period: steps from one average to the next. With `groups` it is a pair: the period of the mean within a
+        group, and the period of the mean over all workers, which is a multiple of the first.
       start: the number of initial steps in which gradients are averaged.
       memory: whether each worker keeps the floating-point state of `inner`, such as momentum (`"kept"`), or
         the state is averaged together with the parameters (`"averaged"`).
       groups: the number of equal groups of workers with neighboring indices, such as the hosts of a cluster,
-        whose links inside are fast: `period=(4, 64), groups=8`.
-      memory_period: steps from one average of the state of `inner` over all workers to the next, apart from
-        those of the parameters (DES-LOC). Moments change slowly, so that a multiple of `period` is enough.
+        whose internal links are fast: `period=(4, 64), groups=8`.
+      memory_period: steps from one average of the state of `inner` over all workers to the next,
+        independently of the averages of the parameters (DES-LOC). Moments change slowly, so a multiple of
+        `period` is enough.
 
     Returns:
-      An `Algorithm`. shared: nothing. local: `LocalSgdLocal`.
+      An `Algorithm`. Shared state: nothing. State of each worker: `LocalSgdLocal`.
 
     Raises:
-      Refused: `period` is below 1, `start` is negative, `memory` is unknown, the groups are not equal,
-        or `inner` is not an optax rule.
+      Refused: `period` is below 1, `start` is negative, `memory` is unknown, the groups are not equal, or
+        `inner` is not an optax optimizer.
 
     Communication:
       One all-reduce of size(params) bytes every `period` steps (plus the state of `inner` if it is averaged),
       with `groups` mostly within a group; before `start`, one at every step. Dtypes below float32 are
-      averaged in float32: 4 bytes a number.
+      averaged in float32: 4 bytes per number.
 
     Example:
       >>> import jaxdist as jd

@@ -51,14 +51,14 @@ def check_round(
         if bound.clients is not None and bound.clients > drawn.clients_per_round:
             raise Refused(
                 f"jd.privacy.gaussian_noise was given clients={bound.clients}, but a round has "
-                f"{drawn.clients_per_round}, each of which changes their mean by more than the noise is made "
-                f"for; write clients={drawn.clients_per_round}"
+                f"{drawn.clients_per_round}, each of which changes their mean by more than the noise is "
+                f"calibrated for; write clients={drawn.clients_per_round}"
             )
     if limits and drawn.clients > drawn.workers and carries_data(inner, params, schedule=schedule):
         raise Refused(
-            "the rule of private clients keeps more than counts from round to round, so data of one client "
-            'would reach the rounds of others; write jd.federated(..., schedule="round"), and accumulate '
-            "gradients in the loss instead of optax.MultiSteps"
+            "the optimizer of private clients keeps more than counts from round to round, so data of one "
+            'client would reach the rounds of others; write jd.federated(..., schedule="round"), and '
+            "accumulate gradients in the loss instead of optax.MultiSteps"
         )
 
 
@@ -68,7 +68,7 @@ def _check(limits: list[Bound], clients: Clients, correction: FedProx | Scaffold
     if clients.reducer is not None:
         raise Refused(
             f"under reducer={clients.reducer!r} a private client can change the result by more than the "
-            "noise is made for; leave out the reducer or jd.privacy"
+            "noise is calibrated for; leave out the reducer or jd.privacy"
         )
     if isinstance(correction, Scaffold):
         raise Refused(
@@ -77,8 +77,8 @@ def _check(limits: list[Bound], clients: Clients, correction: FedProx | Scaffold
         )
     if clients.weights is not None and len({*clients.weights.tolist()}) > 1:
         raise Refused(
-            "client_weights gives some private clients a larger part in the mean than the noise is made for; "
-            "leave it out"
+            "client_weights gives some private clients a larger weight in the mean than the noise is "
+            "calibrated for; leave it out"
         )
 
 
@@ -96,7 +96,8 @@ def bounded(d: PyTree, inner: Rule, server: Rule, z: Params) -> PyTree:
     if not clipped and not noise:
         return d
     faults.refuse_away(
-        "each remaining private client would have a larger part in the mean than the noise is made for",
+        "each remaining private client would have a larger weight in the mean than the noise is calibrated "
+        "for",
         "leave out jd.privacy or the absent workers",
     )
     # Several clipped rules have different parameters each.

@@ -23,7 +23,7 @@ class SlowMomentumState(NamedTuple):
 
     Attributes:
       rounds: int32 (), the number of rounds so far.
-      momentum: u, like the parameters.
+      momentum: u, shaped like the parameters.
     """
 
     rounds: jax.Array
@@ -38,7 +38,7 @@ def slow_momentum(
     slow_learning_rate: float = 1.0,
     slow_momentum: float = 0.7,
 ) -> Algorithm:
-    """SlowMo: `period` local steps, then a momentum step along the displacement of the mean.
+    """SlowMo: `period` local steps, then a momentum step along the model delta of the mean.
 
     With z the slow parameters, x_i those of worker i, u_i the update of `inner`, lr the learning rate
     of `inner`, a = `slow_learning_rate` and b = `slow_momentum`,
@@ -52,8 +52,8 @@ def slow_momentum(
     SGD. The state of `inner` stays on its worker, which the paper calls "maintain".
 
     Args:
-      inner: the local rule. It sees one worker's gradients and never communicates.
-      others: must be empty; the error for a topology names a method that takes one.
+      inner: the local optimizer. It sees one worker's gradients and never communicates.
+      others: must be empty. If you pass a topology, the error names an algorithm that takes one.
       period: local steps from one slow step to the next.
       learning_rate: the learning rate of `inner`: a number, or its schedule, which is evaluated at the last
         step of a round. Nothing is added to u if it is 0, or less than a hundredth of those that soon follow,
@@ -62,16 +62,16 @@ def slow_momentum(
       slow_momentum: b above, at least 0 and below 1; 0.4 to 0.8 in the paper.
 
     Returns:
-      An `Algorithm`. shared: `DilocoShared`, the slow parameters and a `SlowMomentumState`. local:
-      `DilocoLocal`.
+      An `Algorithm`. Shared state: `DilocoShared`, the slow parameters and a `SlowMomentumState`. State of
+      each worker: `DilocoLocal`.
 
     Raises:
       Refused: the period is below 1, the momentum is outside [0, 1), a learning rate is not positive, or
-        `inner` is not an optax rule.
+        `inner` is not an optax optimizer.
 
     Communication:
-      One all-reduce every `period` steps, of the displacement in at least float32: size(params) bytes
-      for float32 parameters, twice that for bfloat16 ones. No communication in between, or for the readout.
+      One all-reduce every `period` steps, of the model delta in at least float32: size(params) bytes for
+      float32 parameters, twice that for bfloat16 ones. No communication in between, or for the readout.
 
     Example:
       >>> import jaxdist as jd

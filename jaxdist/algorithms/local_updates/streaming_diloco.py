@@ -48,8 +48,8 @@ class StreamingDilocoShared(NamedTuple):
 
     Attributes:
       params: z, the leaves of the outer parameters.
-      outer: the state of the outer rule for each fragment.
-      in_flight: the displacements that were sent and not applied yet, like `params`. Empty with a delay of 0
+      outer: the state of the outer optimizer for each fragment.
+      in_flight: the model deltas that were sent and not applied yet, like `params`. Empty with a delay of 0
         or 1.
       residual: the shared part of the compression state for each fragment. Empty entries if there is none.
     """
@@ -64,9 +64,9 @@ class StreamingDilocoLocal(NamedTuple):
     """The state of one worker.
 
     Attributes:
-      params: like the parameters.
-      inner: the state of the optax rule.
-      residual: the compression error of its displacement for each fragment. Empty entries without error
+      params: shaped like the parameters.
+      inner: the state of the optax optimizer.
+      residual: the compression error of its model delta for each fragment. Empty entries without error
         feedback.
     """
 
@@ -95,18 +95,18 @@ def streaming_diloco(
         z_p <- z_p + outer_p(d_p)                   at every s with s mod period
         x_ip <- (1 - blend) z_p + blend x_ip        = (p + 1) period / F mod period
 
-    So every fragment is sent once in a period, and one fragment every period / F steps, which makes the
-    peak traffic F times lower than that of DiLoCo. A message has `delay` local steps to arrive: it is sent
-    before the gradient of step s - delay + 1, and `jd.execute(..., overlap=True)` lets an accelerator
-    compute that gradient at the same time (docs/measurements.md). `blend` keeps part of the worker's own
-    progress during the delay. Messages that would have been sent before step 1 are not applied. With one
-    fragment, no delay and no blend it is `diloco`.
+    So every fragment is sent once in a period, and one fragment every period / F steps, which makes the peak
+    traffic F times lower than that of DiLoCo. A message has `delay` local steps to arrive: it is sent before
+    the gradient of step s - delay + 1, and `jd.execute(..., overlap=True)` lets an accelerator compute that
+    gradient at the same time (docs/studies.md). `blend` keeps part of the worker's own progress during the
+    delay. Messages that would have been sent before step 1 are not applied. With one fragment, no delay and
+    no blend it is `diloco`.
 
     Args:
-      inner: the local rule (AdamW in the paper). It never communicates; its state stays on the worker.
-      outer: the rule for the displacement; runs separately for each fragment, whose leaves have their places
-        in the whole pytree.
-      others: must be empty; the error for a topology names a method that takes one.
+      inner: the local optimizer (AdamW in the paper). It never communicates; its state stays on the worker.
+      outer: the outer optimizer, which is applied to the mean model delta; it runs separately for each
+        fragment, whose leaves have their places in the whole pytree.
+      others: must be empty. If you pass a topology, the error names an algorithm that takes one.
       period: local steps from one outer step of a fragment to its next; a multiple of F.
       fragments: F; leaf l in the order of `jax.tree.leaves` belongs to fragment l mod F. Or a pytree like the
         parameters with a label for each leaf: leaves with equal labels form a fragment, in sorted order.
@@ -114,21 +114,21 @@ def streaming_diloco(
       delay: steps from sending to applying, at least 0 and below `period`.
       blend: the weight of the worker's own parameters, at least 0 and below 1; the paper uses 0.5 with a
         delay, and 0 without.
-      compressor: compresses the displacements, as in `diloco`. The paper sends 4 bits a number, like
+      compressor: compresses the model deltas, as in `diloco`. The paper sends 4 bits per number, like
         `jd.compress.int4()`.
 
     Returns:
-      An `Algorithm`. shared: `StreamingDilocoShared`. local: `StreamingDilocoLocal`.
+      An `Algorithm`. Shared state: `StreamingDilocoShared`. State of each worker: `StreamingDilocoLocal`.
 
     Raises:
-      Refused: the period is not a multiple of F, the delay is not below the period, the blend is outside
-        [0, 1), a fragment has no leaves, the labels have another structure than the parameters, or `inner`
-        or `outer` is not an optax rule.
+      Refused: the period is not a multiple of F, the delay is not below the period, the blend is outside [0,
+        1), a fragment has no leaves, the labels have another structure than the parameters, or `inner` or
+        `outer` is not an optax optimizer.
 
     Communication:
-      One all-reduce every period / F steps, of one fragment's displacement in at least float32: about
-      size(params) / F bytes for float32 parameters. No communication in between, or for the readout. With
-      a compressor, its payload instead, as in `all_reduce`.
+      One all-reduce every period / F steps, of one fragment's model delta in at least float32: about
+      size(params) / F bytes for float32 parameters. No communication in between, or for the readout. With a
+      compressor, its payload instead, as in `all_reduce`.
 
     Example:
       >>> import jaxdist as jd

@@ -29,11 +29,11 @@ class AllReduceShared(NamedTuple):
     """The state that all workers share.
 
     Attributes:
-      params: like the parameters.
-      inner: the state of the optax rule.
-      residual: the shared part of the compression state: for `ef21` the mean estimate, like the parameters;
-        for `power_sgd` the initial factors of the next step; for centered clipping its center. Otherwise
-        empty.
+      params: shaped like the parameters.
+      inner: the state of the optax optimizer.
+      residual: the shared part of the compression state: for `ef21` the mean estimate, shaped like the
+        parameters; for `power_sgd` the initial factors of the next step; for centered clipping its center.
+        Otherwise empty.
     """
 
     params: Params
@@ -45,8 +45,8 @@ class AllReduceLocal(NamedTuple):
     """The state of one worker.
 
     Attributes:
-      residual: the compression error of its gradients, like the parameters: a `FeedbackResidual`, or one
-        array for each matrix of `power_sgd`. Otherwise empty.
+      residual: the compression error of its gradients, shaped like the parameters: a `FeedbackResidual`, or
+        one array for each matrix of `power_sgd`. Otherwise empty.
     """
 
     residual: PyTree = ()
@@ -65,8 +65,8 @@ def all_reduce(
         x(t+1) = x(t) + inner(1/W sum_i grad f_i(x(t)))      one step of any optax optimizer
 
     This is exactly the step of one worker with all data of the step in one batch. Clipping inside `inner`
-    sees the mean gradient. Use it when the network is fast compared with the compute; it is the baseline
-    for all other methods. If workers have different numbers of examples, batches from `jd.data.deal` weight
+    sees the mean gradient. Use it when the network is fast compared with the compute; it is the baseline for
+    all other algorithms. If workers have different numbers of examples, batches from `jd.data.deal` weight
     the mean by example.
 
     With a compressor only compressed payloads are sent. Quantizers and signs: every worker receives one part
@@ -76,18 +76,18 @@ def all_reduce(
     gradients, before `inner`; see there for the effect of a learning rate schedule.
 
     Args:
-      inner: the optax rule for the mean gradient. It runs once for all workers, and may have any state.
-      others: must be empty; the error for a topology names a method that takes one.
+      inner: the optax optimizer for the mean gradient. It runs once for all workers, and may have any state.
+      others: must be empty. If you pass a topology, the error names an algorithm that takes one.
       compressor: compresses the messages, for example `jd.compress.int8()` or
-        `jd.compress.error_feedback(jd.compress.top_k(0.01))`; None: full arrays.
-      reducer: `jd.compress.power_sgd(rank)`: two small consecutive reductions instead of a large one. Or a
-        rule of `jd.robust`, for example `jd.robust.median()`, if some workers may lie.
+        `jd.compress.error_feedback(jd.compress.top_k(0.01))`. None means full arrays.
+      reducer: `jd.compress.power_sgd(rank)` makes two small consecutive reductions instead of a large one. An
+        aggregator from `jd.robust`, for example `jd.robust.median()`, defends against Byzantine workers.
 
     Returns:
-      An `Algorithm`. shared: `AllReduceShared`. local: `AllReduceLocal`.
+      An `Algorithm`. Shared state: `AllReduceShared`. State of each worker: `AllReduceLocal`.
 
     Raises:
-      Refused: `inner` is not an optax rule, `compressor` is not a compressor, or both a compressor and a
+      Refused: `inner` is not an optax optimizer, `compressor` is not a compressor, or both a compressor and a
         reducer are given.
 
     Communication:

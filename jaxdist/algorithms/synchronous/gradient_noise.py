@@ -31,8 +31,8 @@ class NoiseScaleShared(NamedTuple):
     """The state that all workers share; the two moving averages begin at 0, shape (), in at least float32.
 
     Attributes:
-      params: like the parameters.
-      inner: the state of the optax rule.
+      params: shaped like the parameters.
+      inner: the state of the optax optimizer.
       noise: moving average of the variance of one worker's gradient.
       signal: moving average of the squared norm of the true gradient.
     """
@@ -47,8 +47,8 @@ class AdaScaleShared(NamedTuple):
     """The state that all workers share; all numbers have shape () and at least float32.
 
     Attributes:
-      params: like the parameters.
-      inner: the state of the optax rule.
+      params: shaped like the parameters.
+      inner: the state of the optax optimizer.
       invariant_steps: tau, the number of single-worker steps that the run so far is equivalent to.
       gain: the gain of the last step.
       mean_square: moving average of the mean squared norm of the workers' gradients.
@@ -82,19 +82,19 @@ def noise_scale(
     steps; if it is much larger, more workers hardly help.
 
     Args:
-      inner: the optax rule for the mean gradient.
+      inner: the optax optimizer for the mean gradient.
       others: must be empty; a topology raises an error.
       decay: decay of the moving averages. Estimates from single steps are too noisy.
       examples_per_worker: examples in the batch of one worker.
 
     Returns:
-      An `Algorithm`. shared: `NoiseScaleShared`. local: nothing.
+      An `Algorithm`. Shared state: `NoiseScaleShared`. State of each worker: nothing.
 
     Raises:
-      Refused: `inner` is not an optax rule, the decay is outside [0, 1), or there is only one worker.
+      Refused: `inner` is not an optax optimizer, the decay is outside [0, 1), or there is only one worker.
 
     Communication:
-      Per step one all-reduce of size(params) bytes and one number, in at least float32: 4 bytes a number
+      Per step one all-reduce of size(params) bytes and one number, in at least float32: 4 bytes per number,
       also for bfloat16 parameters.
 
     Example:
@@ -179,22 +179,23 @@ def adascale(
     `metrics["invariant_steps"]`, tau, reaches the number of steps of one worker.
 
     Args:
-      inner: the optax rule for the mean gradient, with the learning rate of one worker: SGD with or without
-        momentum, whose updates are proportional to the rate. A schedule inside it would count steps, not tau.
+      inner: the optax optimizer for the mean gradient, with the learning rate of one worker: SGD with or
+        without momentum, whose updates are proportional to the rate. A schedule inside it would count steps,
+        not tau.
       others: must be empty; a topology raises an error.
-      schedule: factor of the update as a function of tau, any optax schedule. With `optax.sgd(1.0)` it
-        is the learning rate. None: 1.
-      decay: decay of the moving averages. None: 1 - W / 1000, at least 0, as in the paper.
+      schedule: factor of the update as a function of tau, any optax schedule. With `optax.sgd(1.0)` it is the
+        learning rate. None means 1.
+      decay: decay of the moving averages. None means 1 - W / 1000, at least 0, as in the paper.
 
     Returns:
-      An `Algorithm`. shared: `AdaScaleShared`. local: nothing.
+      An `Algorithm`. Shared state: `AdaScaleShared`. State of each worker: nothing.
 
     Raises:
-      Refused: `inner` is not an optax rule, the schedule is not a function, or the decay is outside
-        [0, 1).
+      Refused: `inner` is not an optax optimizer, the schedule is not a function, or the decay is outside [0,
+        1).
 
     Communication:
-      Per step one all-reduce of size(params) bytes and one number, in at least float32: 4 bytes a number
+      Per step one all-reduce of size(params) bytes and one number, in at least float32: 4 bytes per number,
       also for bfloat16 parameters.
 
     Example:

@@ -29,7 +29,7 @@ class LbfgsShared(NamedTuple):
     """The state that all workers share.
 
     Attributes:
-      params: like the parameters.
+      params: shaped like the parameters.
       step_length: a of the last step, shape (), in at least float32.
       trials: int32 (), the number of trials of its line search.
     """
@@ -82,13 +82,13 @@ def lbfgs(
     second condition holds, and needs no gradients in the trials. If no trial satisfies the conditions, x
     does not change and the history is reset. Without a history, d = -g min(1, 1/|g|).
 
-    There is no inner rule and no learning rate. Use the *same* batch at every step: all the data, split over
-    the workers, because differences of gradients of different examples are noise. Use L-BFGS for convex or
-    smooth models whose data fit into memory. To give workers of different speed different amounts of data,
+    There is no inner optimizer and no learning rate. Use the *same* batch at every step: all the data, split
+    over the workers, because differences of gradients of different examples are noise. Use L-BFGS for convex
+    or smooth models whose data fit into memory. To give workers of different speed different amounts of data,
     use `jd.balance` or `jd.portions`, and `jd.data.deal`.
 
     Args:
-      others: must be empty; rules and topologies raise an error.
+      others: must be empty; optimizers and topologies raise an error.
       memory: the number of pairs that are kept.
       line_search: `"wolfe"`, the strong Wolfe conditions, or `"armijo"`, sufficient decrease only.
       decrease: the fraction of the linearly predicted decrease that a step must reach.
@@ -96,7 +96,7 @@ def lbfgs(
       trials: the maximum number of trials in a step.
 
     Returns:
-      An `Algorithm`. shared: `LbfgsShared`. local: `LbfgsLocal`.
+      An `Algorithm`. Shared state: `LbfgsShared`. State of each worker: `LbfgsLocal`.
 
     Raises:
       Refused: `memory` or `trials` is below 1, the line search is unknown, the bounds are out of order, or
@@ -156,7 +156,7 @@ def _lbfgs(memory: int, wolfe: bool, searching: Callable[..., Any]) -> Algorithm
         if value is None or objective is None:
             raise Refused(
                 "jd.lbfgs needs the loss for its line search, and did not get it; write "
-                "rule.update(grads, state, params, value=loss, value_fn=loss_of_params)"
+                "optimizer.update(grads, state, params, value=loss, value_fn=loss_of_params)"
             )
         params = state.shared.params
         flat = _flat(params)

@@ -37,7 +37,7 @@ class ShardedAllReduceShared(NamedTuple):
     """The state that all workers share.
 
     Attributes:
-      params: like the parameters.
+      params: shaped like the parameters.
     """
 
     params: Params
@@ -47,7 +47,7 @@ class ShardedAllReduceLocal(NamedTuple):
     """The state of one worker.
 
     Attributes:
-      inner: the state of the rule for this worker's shard of every leaf.
+      inner: the state of the optimizer for this worker's shard of every leaf.
     """
 
     inner: PyTree
@@ -69,49 +69,51 @@ def sharded_all_reduce(
         x    = y_1, ..., y_W                    an all-gather
 
     It sends as much as an all-reduce, because a ring all-reduce consists of the same two operations. It saves
-    memory and arithmetic: with Adam in float32, 8 bytes a parameter become 8/W. Use it instead of
+    memory and arithmetic: with Adam in float32, 8 bytes per parameter become 8/W. Use it instead of
     `jd.all_reduce` if the optimizer state does not fit into memory. Parameters and gradients are not sharded.
     To shard them too, spread each worker over several devices with a mesh axis named "fsdp", and use
     `jd.all_reduce`, whose optimizer state is then sharded like the parameters.
 
-    Every leaf is split separately, so rules with labels or masks by path work. It is split along the longest
-    axis that W divides; without one it is flattened and padded with zeros. If the model scans over its
-    layers, as `jd.models.GPT` does, each layer's gradient is sent while that of the next is computed.
+    Every leaf is split separately, so optimizers with labels or masks by path work. It is split along the
+    longest axis that W divides; without one it is flattened and padded with zeros. If the model scans over
+    its layers, as `jd.models.GPT` does, each layer's gradient is sent while that of the next is computed.
 
-    The rule has to be *elementwise*: the update of an element may depend only on the gradients of that
+    The optimizer has to be *elementwise*: the update of an element may depend only on the gradients of that
     element. Adam, Lion, Adagrad, momentum, weight decay, schedules and `optax.clip` are elementwise. Norms
-    (`optax.clip_by_global_norm`), trust ratios, rules for matrices (Muon, Adafactor), masks by shape (if a
-    leaf is flattened), noise, and `optax.apply_if_finite` are not, and are refused: the check compares the
+    (`optax.clip_by_global_norm`), trust ratios, matrix optimizers (Muon, Adafactor), masks by shape (if a
+    leaf is flattened), noise, and `optax.apply_if_finite` are not, and are rejected: the check compares the
     jaxpr of `inner` for the parameters with that for a shard of them.
 
-    With `unit="leaf"` the rule may be any that looks at one leaf at a time: Muon, Shampoo, SOAP, LAMB. Whole
-    matrices are dealt to the workers, balanced by the cost r r (r + 2 c) for r rows and c >= r columns; each
-    updates its own, and all gather them. If the rule treats the positions along a leaf's leading axis
-    separately, as Muon the layers of a scan (`muon_weight_dimension_numbers`) and Adam the rows of an
-    embedding, these are dealt singly. Rules that look across leaves, such as `optax.clip_by_global_norm`, are
-    refused. If a worker has several devices, each computes all that the worker was dealt.
+    With `unit="leaf"`, any optimizer that looks at one leaf at a time works: Muon, Shampoo, SOAP, LAMB. Whole
+    matrices are assigned to the workers, balanced by the cost r r (r + 2 c) for r rows and c >= r columns.
+    Each worker updates its own matrices, and all gather them. If the optimizer treats the positions along a
+    leaf's leading axis separately, as Muon does with the layers of a scan (`muon_weight_dimension_numbers`)
+    and Adam with the rows of an embedding, these are assigned one by one. Optimizers that look across leaves,
+    such as `optax.clip_by_global_norm`, are rejected. If a worker has several devices, each of them computes
+    all matrices of the worker.
 
     Args:
-      inner: the optax rule for the mean gradient. Its state is sharded.
-      others: must be empty; the error for a topology names a method that takes one.
-      compressor: `jd.compress.cast(jnp.bfloat16, summed=True)` sends and sums the gradients in that dtype;
-        None: in at least float32. Parameters are sent as they are.
-      unit: what the rule has to see whole: `"element"` or `"leaf"`.
+      inner: the optax optimizer for the mean gradient. Its state is sharded.
+      others: must be empty. If you pass a topology, the error names an algorithm that takes one.
+      compressor: `jd.compress.cast(jnp.bfloat16, summed=True)` sends and sums the gradients in that dtype.
+        None means in at least float32. Parameters are sent as they are.
+      unit: what the optimizer has to see whole: `"element"` or `"leaf"`.
 
     Returns:
-      An `Algorithm`. shared: `ShardedAllReduceShared`. local: `ShardedAllReduceLocal`. For `"leaf"`:
-      `MatricesShared` and `MatricesLocal`.
+      An `Algorithm`. Shared state: `ShardedAllReduceShared`. State of each worker: `ShardedAllReduceLocal`.
+      For `"leaf"`: `MatricesShared` and `MatricesLocal`.
 
     Raises:
-      Refused: `compressor` is another one; `inner` is not an optax rule, or is not elementwise (raised here,
-        or by `trainer.init` if it depends on the shapes of the parameters); workers may be absent
-        (`jd.faulty`).
+      Refused: `compressor` is any other compressor; `inner` is not an optax optimizer, or is not elementwise
+        (raised here, or by `trainer.init` if it depends on the shapes of the parameters); workers may be
+        absent (`jd.faulty`).
 
     Communication:
       Per step one reduce-scatter of size(params) bytes, in at least float32 or the dtype of the compressor,
       and one all-gather of size(params) / W bytes from every worker, both with padding. The TPU compiler may
-      replace the reduce-scatter by an all-reduce (docs/measurements.md). Hands of matrices are padded to
-      the largest; if that would double them, as with more workers than matrices, two all-reduces send them.
+      replace the reduce-scatter by an all-reduce (docs/studies.md). The matrices of each worker are padded to
+      the size of the largest set; if that would double their size, as with more workers than matrices, two
+      all-reduces send them.
 
     Example:
       >>> import jaxdist as jd
@@ -147,7 +149,7 @@ def _by_elements(inner: optax.GradientTransformation, dtype: Any) -> dict[str, A
         check_elementwise,
         inner,
         where="jd.sharded_all_reduce",
-        instead='jd.sharded_all_reduce(rule, unit="leaf"), or jd.all_reduce(rule)',
+        instead='jd.sharded_all_reduce(optimizer, unit="leaf"), or jd.all_reduce(optimizer)',
         value=jnp.zeros(()),
     )
     check()
@@ -194,8 +196,8 @@ def _sum_dtype(compressor: Compressor) -> Any:
     """The dtype in which the network adds messages; refuses a compressor without one."""
     if getattr(compressor, "sum_dtype", None) is None:
         raise Refused(
-            f"jd.sharded_all_reduce was given compressor={compressor!r}, whose messages can not be added on "
-            "their way; write jd.compress.cast(jnp.bfloat16, summed=True), or jd.all_reduce"
+            f"jd.sharded_all_reduce was given compressor={compressor!r}, whose messages cannot be summed in "
+            "transit; write jd.compress.cast(jnp.bfloat16, summed=True), or jd.all_reduce"
         )
     return compressor.sum_dtype
 

@@ -88,7 +88,8 @@ def by_matrices(inner: optax.GradientTransformation, dtype: Any) -> dict[str, An
         "update": MeanUpdate(partial(_step, inner), sharded=True, dtype=dtype, scatter=scatter),
         "bytes_per_step": bytes_per_step,
         "resize": Resize(
-            partial(_resized, inner), "shared state is kept; matrices are dealt to the new workers"
+            partial(_resized, inner),
+            "shared state is kept; matrices are assigned to the new workers",
         ),
         "rooms": (MatricesShared, MatricesLocal),
     }

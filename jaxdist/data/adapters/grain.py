@@ -32,7 +32,7 @@ def from_grain(source: Any, *, workers: int | None = None) -> SourceStream:
       `.shuffle(seed=...)` before `.repeat()` for a new order in every epoch.
 
     Raises:
-      Refused: the source is not a Grain data set. Later, `batch(step)` refuses a data set that ends, and
+      Refused: the source is not a Grain data set. Later, `batch(step)` rejects a data set that ends, and
         batches whose shapes change.
 
     Example:

@@ -25,7 +25,7 @@ def from_iterable(source: Any, *, workers: int | None = None) -> SourceStream:
         any other iterator          can not be positioned: training starts at step 0, and resuming at a later
                                     step is refused before anything is compiled.
 
-    Shuffle a Hugging Face data set with a seed: without one, each process draws another order, which can not
+    Shuffle a Hugging Face data set with a seed: without one, each process draws another order, which cannot
     be detected. Its `state_dict` is not used, because it loses the content of the shuffle buffer. Its `skip`
     is not used after `set_epoch`, because `skip` forgets the epoch.
 
@@ -42,7 +42,7 @@ def from_iterable(source: Any, *, workers: int | None = None) -> SourceStream:
       A stream.
 
     Raises:
-      Refused: the source is not iterable. Later, `batch(step)` refuses a source that ends or can not be
+      Refused: the source is not iterable. Later, `batch(step)` rejects a source that ends or cannot be
         positioned, leaves that are not arrays, and shapes that change.
 
     Example:

@@ -99,7 +99,7 @@ class Reader:
             digest = fingerprint(batch, name=self.name)
             if self._first not in (None, digest):
                 raise Refused(
-                    f"{self.name}: iterated again, the source starts with another batch, so it can not be "
+                    f"{self.name}: iterated again, the source starts with another batch, so it cannot be "
                     "positioned: expected the same order each time; shuffle it with a seed, or write "
                     "from_iterable(lambda epoch: ...) with the epoch as the seed"
                 )

@@ -28,9 +28,9 @@ def from_torch(loader: Any, *, workers: int | None = None) -> SourceStream:
     `drop_last`, batches continue across epochs. `num_workers` is ignored: the prefetching thread loads the
     examples.
 
-    A loader that shuffles without a seeded generator, or whose data set is an IterableDataset, can not be
-    positioned. It is iterated over, epoch by epoch, and resuming at a later step than 0 is refused before
-    anything is compiled.
+    A loader that shuffles without a seeded generator, or whose data set is an IterableDataset, cannot be
+    positioned. It is iterated over, epoch by epoch, and resuming at a later step than 0 raises an error
+    before anything is compiled.
 
     `dataset[i]` should be deterministic, since random augmentations would differ in a resumed run. Augment in
     the loss instead, with its key.
@@ -47,7 +47,7 @@ def from_torch(loader: Any, *, workers: int | None = None) -> SourceStream:
       A stream. Tensors are converted to NumPy arrays, bfloat16 to JAX's bfloat16.
 
     Raises:
-      Refused: the loader does not form batches. Later, `batch(step)` refuses a loader that can not be
+      Refused: the loader does not form batches. Later, `batch(step)` rejects a loader that cannot be
         positioned, leaves that are not tensors, and shapes that change.
 
     Example:

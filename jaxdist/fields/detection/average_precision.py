@@ -15,7 +15,7 @@ def check_installed() -> None:
     """Refuses an environment without faster-coco-eval."""
     if importlib.util.find_spec("faster_coco_eval") is None:
         raise Refused(
-            "the average precision of boxes needs a package: write pip install faster-coco-eval"
+            "the average precision of boxes needs a package: run pip install faster-coco-eval"
         )
 
 

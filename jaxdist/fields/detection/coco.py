@@ -1,4 +1,4 @@
-"""Pictures on disk with the boxes of things in them, from a file in the format of COCO.
+"""Images on disk with the bounding boxes of their objects, from a file in COCO format.
 
 Lin et al., Microsoft COCO: Common Objects in Context, ECCV 2014. arXiv:1405.0312
 """
@@ -27,16 +27,17 @@ NEEDED = {
 
 @dataclass(frozen=True, eq=False)
 class BoxedFiles:
-    """Pictures on disk, which are read when a batch needs them, and their boxes, which are in memory.
+    """Images on disk, which are read when a batch needs them, and their boxes, which are in memory.
 
     Attributes:
-      folder: of the pictures.
-      files: the path of each picture in that folder.
-      sizes: width and height of each, int32 [pictures, 2].
-      ends: int64 [pictures]: the boxes of picture i end before `ends[i]`, and begin where others ended.
-      box: float32 [boxes, 4]: left, upper, right and lower side as parts of the picture.
+      folder: the folder of the images.
+      files: the path of each image in that folder.
+      sizes: width and height of each, int32 [images, 2].
+      ends: int64 [images]: the boxes of image i end before `ends[i]`, and begin where those of the previous
+        image end.
+      box: float32 [boxes, 4]: the left, top, right and bottom edge as fractions of the image size.
       label: int32 [boxes].
-      crowd: bool [boxes]: whether a box has many things that were not marked one by one.
+      crowd: bool [boxes]: whether a box contains many objects that were not marked one by one.
       classes: the name of each class.
     """
 
@@ -53,7 +54,7 @@ class BoxedFiles:
         return len(self.files)
 
     def rows_of(self, picture: int) -> slice:
-        """Where the boxes of a picture are."""
+        """The rows that hold the boxes of an image."""
         return slice(self.ends[picture - 1] if picture else 0, self.ends[picture])
 
     def __getitems__(self, pictures: Sequence[int]) -> list[dict[str, Any]]:
@@ -76,12 +77,12 @@ class BoxedFiles:
         return boxes.placed(examples, regions, most=max(most, 1))
 
     def kinds(self) -> np.ndarray:
-        """For each picture the class of most of its boxes, and the number of classes where it has none."""
+        """For each image, the class of most of its boxes; the number of classes if it has no box."""
         labels = [self.label[self.rows_of(i)] for i in range(len(self))]
         return np.array([np.bincount(x).argmax() if len(x) else len(self.classes) for x in labels])
 
     def take(self, pictures: np.ndarray) -> "BoxedFiles":
-        """Some of the pictures, by their indices."""
+        """Some of the images, by their indices."""
         spans = [np.arange(len(self.label))[self.rows_of(int(i))] for i in pictures]
         rows = np.concatenate([np.arange(0), *spans])
         return BoxedFiles(
@@ -102,21 +103,21 @@ def load(
     *,
     classes: Sequence[str] | None = None,
 ) -> BoxedFiles:
-    """Reads the boxes of pictures from a JSON file in the format of COCO.
+    """Reads the boxes of images from a JSON file in COCO format.
 
-    No picture is opened. What can not be used is named in a warning and left out: pictures that are not in
-    the folder, boxes without a picture or without an area in it. Sides that are outside of the picture are
-    moved to its edge. Ids may have gaps, and may be numbers in one list and text in another. Masks and key
-    points are not kept.
+    No image is opened. What cannot be used is named in a warning and left out: images that are not in the
+    folder, boxes without an image or without an area in it. Sides that are outside of the image are moved to
+    its edge. Ids may have gaps, and may be numbers in one list and text in another. Masks and key points are
+    not kept.
 
     Args:
-      folder: has the pictures, by the `file_name` in the file.
+      folder: the folder that contains the images, under the `file_name` given in the annotations.
       annotations: the file, for example `instances_train2017.json`.
-      classes: the names of the categories in the order of the labels; None: in the order of their ids.
+      classes: the names of the categories in the order of the labels. None means in the order of their ids.
 
     Raises:
-      Refused: a file or folder can not be read or is no such file, none of its pictures is in the folder, or
-        none of its boxes is in a picture.
+      Refused: a file or folder cannot be read or has another format, none of its images is in the folder, or
+        none of its boxes is in an image.
     """
     root, file = (home.expanded(os.fspath(path)) for path in (folder, annotations))
     content = _content(file)
@@ -141,7 +142,7 @@ def load(
     box = np.clip(sides / np.tile(sizes[owner], 2), 0, 1).astype(np.float32)
     kept = boxes.area(box) > 0
     if lost := len(marked) - int(kept.sum()):
-        why = "they have no area in their picture, or no category"
+        why = "they have no area in their image, or no category"
         if not kept.any():
             raise Refused(
                 f"{file}: no box can be used: {why}; write bbox as left, upper, width and height in pixels"
@@ -170,7 +171,7 @@ def _content(file: Path) -> dict[str, list[dict[str, Any]]]:
         with file.open(encoding="utf-8-sig") as text:
             content = json.load(text, object_hook=without_outline)
     except OSError as error:
-        raise Refused(f"{file} can not be read: {error.strerror}") from None
+        raise Refused(f"{file} cannot be read: {error.strerror}") from None
     except ValueError as error:
         raise Refused(f"{file} is not JSON: {error}") from None
     expected = "expected the format of COCO, with lists of images, annotations and categories"
@@ -222,7 +223,7 @@ def _id(value: Any) -> Any:
 def _present(root: Path, file: Path, images: list[dict[str, Any]]) -> list[dict[str, Any]]:
     """The images that are in the folder; it is listed once, for a disk of a network answers slowly."""
     if not root.is_dir():
-        raise Refused(f"{root} is no folder; write the one that has the pictures of {file.name}")
+        raise Refused(f"{root} is not a folder; pass the one that has the images of {file.name}")
     parents = {os.path.dirname(image["file_name"]) for image in images}
     files = {
         os.path.join(parent, name)
@@ -233,10 +234,10 @@ def _present(root: Path, file: Path, images: list[dict[str, Any]]) -> list[dict[
     present = [image for image in images if image["file_name"] in files]
     lost = next((image["file_name"] for image in images if image["file_name"] not in files), None)
     if not present:
-        raise Refused(f"{root} has none of the pictures of {file}: expected for example {lost}")
+        raise Refused(f"{root} has none of the images of {file}: expected for example {lost}")
     if lost is not None:
         count = f"{len(images) - len(present)} of {len(images)}"
-        _warn(f"{root} lacks {count} pictures of {file.name}, such as {lost}")
+        _warn(f"{root} lacks {count} images of {file.name}, such as {lost}")
     return present
 
 

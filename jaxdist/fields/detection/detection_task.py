@@ -62,39 +62,43 @@ def detection(
     test_batch_size: int = 50,
     test_pictures: int | None = None,
 ) -> Task:
-    """Finds things in pictures: a box and a class for each.
+    """Object detection: predicts a bounding box and a class for each object in an image.
 
-    Without data of your own these are handwritten digits on pages that are composed while it trains, see
-    `jd.data.scenes`: 1,437 digits for training, and 360 others on the test pages. Your own pictures are
+    Without data of your own, the objects are handwritten digits on pages that are composed during training,
+    see `jd.data.scenes`: 1,437 digits for training, and 360 others on the test pages. Your own images are
     decoded by all cores while the devices compute, so a set may be larger than the memory; each process reads
     those of its workers. They are resized to squares, and training takes random crops.
 
     Args:
-      folder: has your own pictures.
-      annotations: a JSON file in the format of COCO with their boxes, see `jd.data.coco.load`.
-      test_annotations: the same for test pictures; None: a fifth of the pictures is the test set.
-      name: of a data set that TFDS has prepared, in place of `folder`: `"tfds:voc/2007"`, `"tfds:coco/2017"`.
-      workers: the number of workers, which share the pictures, or the digits.
-      model: a Flax module from images to `jaxdist.models.detector.Maps`; None: a small `jd.models.Detector`.
-      pretrained: in its place the name of a ResNet, `"timm/resnet18.a1_in1k"`, to begin with, see
-        `jd.models.load_pretrained`.
-      side: to which pictures are resized, in pixels, a multiple of 32; None: 256, and 64 for pages of digits.
-      batch_size: pictures per worker and step.
-      split: how the workers share them: `"iid"`: at random; `"by_label"`: sorted by class, that of most
-        boxes in a picture, and cut; `"dirichlet"`: in between.
-      concentration: of the Dirichlet split; smaller values make the workers' data more different.
-      seed: of the split, the order, the crops and the pages. The test set does not depend on it.
-      mirror: whether to mirror half of your pictures. Digits are not mirrored.
-      smallest_crop: the smallest share of a picture's area that training sees.
-      test_batch_size: test pictures per batch.
-      test_pictures: test on so many; None: all, and 200 pages of digits.
+      folder: the folder of your own images.
+      annotations: a JSON file in COCO format with their boxes, see `jd.data.coco.load`.
+      test_annotations: the same for test images. None means a fifth of the images is the test set.
+      name: the name of a data set that TFDS has prepared, in place of `folder`: `"tfds:voc/2007"`,
+        `"tfds:coco/2017"`.
+      workers: the number of workers, which share the images or digits.
+      model: a Flax module from images to `jaxdist.models.detector.Maps`. None means a small
+        `jd.models.Detector`.
+      pretrained: instead of `model`, the name of a pretrained ResNet to start from, such as
+        `"timm/resnet18.a1_in1k"`; see `jd.models.load_pretrained`.
+      side: the side length in pixels to which images are resized, a multiple of 32. None means 256, and 64
+        for pages of digits.
+      batch_size: images per worker and step.
+      split: how the workers share the images: `"iid"`: at random; `"by_label"`: sorted by class, that of most
+        boxes in an image, and cut into shards; `"dirichlet"`: in between.
+      concentration: the concentration of the Dirichlet split; smaller values make the workers' data more
+        different.
+      seed: the seed of the split, the order, the crops and the pages. The test set does not depend on it.
+      mirror: whether to mirror half of your images. Digits are not mirrored.
+      smallest_crop: the smallest fraction of an image's area that training sees.
+      test_batch_size: the number of test images per batch.
+      test_pictures: the number of test images to use. None means all, and 200 pages of digits.
 
     Returns:
       A `Task`. Batches are `image`, uint8 [workers, batch_size, side, side, 3 or 1]; `box`, float32 [workers,
-      batch_size, boxes, 4]: left, upper, right and lower side as parts of the picture; `label`, int32, -1
-      where there is no box; and `crowd`, bool. Its evaluation `test` has the metrics `ap50` and `ap` of COCO.
-      `predict` returns a dict of `box`, `score` and `label`, the most certain first. `samples` are test
-      pictures with the true boxes to the left, and to the right those that were found.
+      batch_size, boxes, 4]: the left, top, right and bottom edge as fractions of the image size; `label`,
+      int32, -1 where there is no box; and `crowd`, bool. Its evaluation `test` has the metrics `ap50` and
+      `ap` of COCO. `predict` returns a dict of `box`, `score` and `label`, the most confident first.
+      `samples` are test images with the true boxes on the left and the predicted boxes on the right.
 
     Raises:
       Refused: a package, the data or the model is missing, or an argument is out of range.
@@ -103,13 +107,15 @@ def detection(
     if test_pictures is not None:
         check_count("test_pictures", test_pictures)
     if model is not None and pretrained is not None:
-        raise Refused(f"model and pretrained={str(pretrained)!r} are both given: write one of them")
+        raise Refused(
+            f"model and pretrained={str(pretrained)!r} are both given: pass only one of them"
+        )
     shares = partial(
         shards_of, workers=workers, split=split, concentration=concentration, seed=seed
     )
     files = (folder, annotations, test_annotations)
     if name is not None and files != (None, None, None):
-        raise Refused(f"name={name!r} and pictures of your own are both given: write one of them")
+        raise Refused(f"name={name!r} and images of your own are both given: pass only one of them")
     if name is None and files == (None, None, None):
         side = PAGE_SIDE if side is None else side
         pictures = _pages(
@@ -178,8 +184,8 @@ def own_pictures(
     """Your own pictures for training and tests."""
     if folder is None or annotations is None:
         raise Refused(
-            "name the folder of your pictures and the file of their boxes, in the format of COCO: "
-            "--folder pictures --annotations instances.json"
+            "name the folder of your images and the file of their boxes, in COCO format: --folder pictures "
+            "--annotations instances.json"
         )
     train = data.coco.load(folder, annotations)
     if test_annotations is not None:
@@ -187,7 +193,7 @@ def own_pictures(
     held_out = data.split.held_out(train.kinds(), one_in=5, seed=0)
     held_out = np.isin(train.files, np.array(train.files)[held_out])  # some are listed twice
     if held_out.all():
-        raise Refused(f"{annotations} has {len(train)} pictures: expected five or more")
+        raise Refused(f"{annotations} has {len(train)} images: expected five or more")
     return train.take(np.flatnonzero(~held_out)), train.take(np.flatnonzero(held_out))
 
 
@@ -195,7 +201,7 @@ def _prepared(name: str, split: Split) -> tuple[PreparedBoxes, PreparedBoxes]:
     """The pictures of a prepared data set for training and tests."""
     if split != "iid":
         raise Refused(
-            f'split={split!r} needs the boxes of all pictures, which {name} has on disk: write split="iid"'
+            f'split={split!r} needs the boxes of all images, which {name} has on disk: write split="iid"'
         )
     return data.prepared_boxes.load(name, "train"), data.prepared_boxes.load(name, "validation")
 
@@ -210,7 +216,7 @@ def _detector(
     if not isinstance(loaded.model, models.ResNet) or shape[-1] != 3:
         raise Refused(
             f"pretrained={str(pretrained)!r}: expected a ResNet such as timm/resnet18.a1_in1k, and your own "
-            "pictures"
+            "images"
         )
     model = models.Detector(loaded.model, classes=classes, width=PRETRAINED_WIDTH)
     backbone = {name: loaded.params[name] for name in loaded.body}

@@ -45,10 +45,10 @@ class Boxes(NamedTuple):
 
 
 class Detector(nn.Module):
-    """A `ResNet`, a path back to its finest maps, and two convolutions for centres and boxes.
+    """A `ResNet` backbone, a top-down path to its finest feature maps, and two heads for centers and boxes.
 
-    A cell has a quarter of the picture's resolution. The coarser maps of the ResNet are enlarged and added to
-    the finer ones, so that a cell sees large things too (Lin et al.).
+    A cell has a quarter of the image's resolution. The coarser maps of the ResNet are enlarged and added to
+    the finer ones, so that a cell sees large objects too (Lin et al.).
 
     Input: floating point, [batch, height, width, channels], with sides divisible by 4 * 2 ** (stages - 1): by
     32 for a ResNet-18, by 16 for the default.
@@ -57,9 +57,9 @@ class Detector(nn.Module):
     Attributes:
       backbone: a `ResNet` whose dense layer is not used. The default is a small one, for a CPU.
       classes: the number of classes.
-      width: the channels of the path back; must be divisible by `groups`.
+      width: the channels of the top-down path; must be divisible by `groups`.
       groups: the number of channel groups in GroupNorm.
-      dtype: the dtype of the computation; the parameters stay float32. None: inferred.
+      dtype: the dtype of the computation; the parameters stay float32. None means inferred.
 
     Example:
       >>> model = Detector(classes=10)

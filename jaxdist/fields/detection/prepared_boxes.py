@@ -1,4 +1,4 @@
-"""Pictures with the boxes of things in them, which TFDS has prepared, such as VOC and COCO.
+"""Object detection data sets that TFDS has prepared, such as VOC and COCO.
 
 Everingham et al., The Pascal Visual Object Classes (VOC) Challenge, IJCV 2010. doi:10.1007/s11263-009-0275-4
 """
@@ -23,11 +23,11 @@ NOT_COUNTED = ("is_crowd", "is_difficult")
 
 @dataclass(frozen=True, eq=False)
 class PreparedBoxes:
-    """Pictures that are read from the prepared files when a batch needs them, with their boxes.
+    """Images that are read from the prepared files when a batch needs them, with their boxes.
 
     Attributes:
       source: the examples of TFDS by index, with images that are not decoded.
-      rows: the indices of the pictures in it.
+      rows: the indices of the images in it.
       classes: the name of each class.
     """
 
@@ -58,17 +58,17 @@ class PreparedBoxes:
         return boxes.placed(examples, regions, most=MOST)
 
     def take(self, pictures: np.ndarray) -> "PreparedBoxes":
-        """Some of the pictures, by their indices."""
+        """Some of the images, by their indices."""
         return PreparedBoxes(self.source, self.rows[pictures], self.classes)
 
 
 def load(name: str, part: str, *, data_dir: str | os.PathLike[str] | None = None) -> PreparedBoxes:
-    """Opens a split without decoding its pictures.
+    """Opens a split without decoding its images.
 
     Args:
-      name: of the data set, `"tfds:voc/2007"` or `"tfds:coco/2017"`, see `jd.data.tfds.load`.
-      part: the split in the syntax of TFDS, for example `"train[:90%]"`.
-      data_dir: the folder of all data sets; None: `TFDS_DATA_DIR`, or `~/tensorflow_datasets`.
+      name: the name of the data set, `"tfds:voc/2007"` or `"tfds:coco/2017"`, see `jd.data.tfds.load`.
+      part: the split in TFDS syntax, for example `"train[:90%]"`.
+      data_dir: the folder of all data sets. None means `TFDS_DATA_DIR`, or `~/tensorflow_datasets`.
 
     Raises:
       Refused: it has no boxes, or see `jd.data.tfds.load`.

@@ -1,7 +1,7 @@
-"""Pages with several handwritten digits, composed when a batch needs them, for the detection of objects.
+"""Pages with several handwritten digits, composed on demand, for object detection.
 
-The digits are those of `jd.data.digits`, which were written by people. Where they stand, how large they are,
-the paper, the lines and the noise are drawn at random, so the pages are synthetic.
+The digits are those of `jd.data.digits`, which were written by people. Their positions and sizes, the paper,
+the lines and the noise are drawn at random, so the pages are synthetic.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -34,7 +34,7 @@ class SceneStream:
       labels: int32 [digits].
       shards: for each worker the indices of its digits, see `jd.data.split`.
       batch_size: pages per worker and step.
-      side: of a page in pixels.
+      side: the side length of a page in pixels.
       seed: the same seed gives the same pages.
 
     Example:
@@ -74,8 +74,8 @@ class SceneStream:
 
         Args:
           step: zero or more.
-          workers: the workers whose pages to compose; None: all.
-          examples: which pages of each worker to compose; None: all.
+          workers: the workers whose pages to compose. None means all.
+          examples: which pages of each worker to compose. None means all.
         """
         chosen = range(self.workers) if workers is None else workers
         places = range(self.batch_size)[examples or slice(None)]
@@ -119,8 +119,9 @@ def composed(
     """Writes digits on a page, none over another.
 
     Returns:
-      `image`, uint8 [side, side, 1]; `box`, float32 [6, 4]: left, upper, right and lower side of the ink of
-      each digit as parts of the page; `label`, int32 [6], -1 where there is none; `crowd`, bool [6], False.
+      `image`, uint8 [side, side, 1]; `box`, float32 [6, 4]: the left, top, right and bottom edge of the ink
+      of each digit as fractions of the page size; `label`, int32 [6], -1 where there is none; `crowd`, bool
+      [6], False.
     """
     from PIL import Image, ImageDraw  # most tasks do not need it
 
@@ -165,7 +166,7 @@ def trimmed(image: np.ndarray) -> np.ndarray:
 def free_place(
     boxes: Boxes, size: tuple[int, int], side: int, draw: np.random.Generator
 ) -> tuple[int, int, int, int] | None:
-    """A random place on the page that is no part of another box; None if none was free."""
+    """A random place on the page that overlaps no other box; None if none was free."""
     width, height = size
     if width > side or height > side:
         return None

@@ -29,8 +29,8 @@ class DiT(nn.Module):
       layers: the number of blocks.
       heads: the number of attention heads; must divide `width`.
       width: the size of the vector of a patch. The MLPs are four times as wide.
-      dtype: the dtype of the computation, for instance `jnp.bfloat16`; the parameters stay float32.
-        None: inferred from parameters and input.
+      dtype: the dtype of the computation, for instance `jnp.bfloat16`; the parameters stay float32. None
+        means inferred from parameters and input.
 
     Example:
       >>> import jax, jax.numpy as jnp

@@ -34,16 +34,16 @@ def halvings(side: int) -> int:
 
 
 class ImageGenerator(nn.Module):
-    """Makes images out of random numbers: dense layers for a small one, then convolutions that double it.
+    """A GAN generator: dense layers make a small image from noise, and convolutions double its size.
 
     Input: normal noise, [batch, numbers].
     Output: images from -1 to 1, [batch, side, side, channels].
 
     Attributes:
-      side: of the images in pixels.
-      channels: of the images.
-      width: of the dense layers; the convolutions have a quarter as many channels.
-      dtype: the dtype of the computation; the parameters stay float32. None: inferred.
+      side: the side length of the images in pixels.
+      channels: the number of channels of the images.
+      width: the width of the dense layers; the convolutions have a quarter as many channels.
+      dtype: the dtype of the computation; the parameters stay float32. None means inferred.
 
     Example:
       >>> import jax, jax.numpy as jnp
@@ -82,14 +82,14 @@ class ImageGenerator(nn.Module):
 
 
 class Critic(nn.Module):
-    """Says how real images look: convolutions that halve them until they are small, then dense layers.
+    """A GAN critic that scores how real images look: convolutions halve them, and dense layers follow.
 
     Input: floating point images, [batch, height, width, channels].
     Output: a number for each, [batch], in float32 or wider; only differences between images count.
 
     Attributes:
-      width: of the dense layers; the convolutions have a quarter as many channels.
-      dtype: the dtype of the computation; the parameters stay float32. None: inferred.
+      width: the width of the dense layers; the convolutions have a quarter as many channels.
+      dtype: the dtype of the computation; the parameters stay float32. None means inferred.
 
     Example:
       >>> import jax, jax.numpy as jnp

@@ -78,42 +78,45 @@ def generation(
     data_dir: str | os.PathLike[str] | None = None,
     model: Literal["diffusion", "gan"] = "diffusion",
 ) -> Task:
-    """Draws images like scikit-learn's handwritten digits, your own pictures, or a data set of TFDS.
+    """Image generation for scikit-learn's handwritten digits, your own images, or a TFDS data set.
 
-    Images are drawn by an average of the parameters over the last steps, which every worker keeps and nobody
-    sends.
+    Images are generated with a moving average of the parameters, which every worker keeps and never sends.
 
     Args:
       workers: the number of workers that share the training images.
-      folder: of your pictures, in any format and size, also in subfolders. They are read while training.
-      name: in its place a data set with photographs that TFDS has prepared: `"tfds:celeb_a"`.
-      side: the side in pixels to which pictures are resized. Digits have 8.
-      network: a Flax module like `jd.models.DiT`, which is the default, of images and times. For a GAN a pair
-        like `jd.models.ImageGenerator` and `jd.models.Critic`.
+      folder: the folder of your images, in any format and size, also in subfolders. They are read while
+        training.
+      name: instead of `folder`, an image data set that TFDS has prepared: `"tfds:celeb_a"`.
+      side: the side in pixels to which images are resized. Digits have 8.
+      network: a Flax module like `jd.models.DiT`, which is the default, that takes images and times. For a
+        GAN, a pair like `jd.models.ImageGenerator` and `jd.models.Critic`.
       batch_size: images per worker and step.
-      split: how the workers share the digits: `"iid"`: at random; `"by_label"`: sorted by digit and cut;
-        `"dirichlet"`: in between. Pictures are shared at random.
-      concentration: of the Dirichlet split; smaller values make the workers' data more different.
-      averaging: the share of the average that a step keeps; less at first, so that the start is forgotten.
-      seed: of the split and of the order of the images.
-      test_batch_size: test images per batch.
-      train: the training split of the data set, in the syntax of TFDS.
+      split: how the workers share the digits: `"iid"`: at random; `"by_label"`: sorted by digit and cut into
+        shards; `"dirichlet"`: in between. Images are shared at random.
+      concentration: the concentration of the Dirichlet split; smaller values make the workers' data more
+        different.
+      averaging: the decay of the moving average per step; it is lower at first, so that the initial
+        parameters are forgotten.
+      seed: the seed of the split and of the order of the images.
+      test_batch_size: the number of test images per batch.
+      train: the training split of the data set, in TFDS syntax.
       test: its test split.
-      data_dir: the folder of all data sets; None: `TFDS_DATA_DIR`, or `~/tensorflow_datasets`.
-      model: `"diffusion"`; or `"gan"`, whose entries `generator` and `critic` may have a rule each, by
-        `optax.partition`.
+      data_dir: the folder of all data sets. None means `TFDS_DATA_DIR`, or `~/tensorflow_datasets`.
+      model: `"diffusion"`; or `"gan"`, whose subtrees `generator` and `critic` can each have their own
+        optimizer with `optax.partition`.
 
     Returns:
       A `Task`. Batches have `image`, uint8 [workers, batch_size, side, side, channels], and `step`. Its
       evaluation `test` has the metric `frechet_distance`, see `jaxdist.tasks.frechet`, and its samples are a
-      sheet of images.
-      `predict` makes images from 0 to 1 out of normal noise of the same shape.
+      grid of images. `predict` makes images from 0 to 1 out of normal noise of the same shape.
 
     Raises:
-      Refused: the pictures can not be read, or a number is not positive.
+      Refused: the images cannot be read, or a number is not positive.
     """
     if folder is not None and name is not None:
-        raise Refused(f"folder={str(folder)!r} and name={name!r} are both given: write one of them")
+        raise Refused(
+            f"folder={str(folder)!r} and name={name!r} are both given: pass only one of them"
+        )
     if folder is None and name is None:
         images = _digits(workers, batch_size, split, concentration, seed)
     else:

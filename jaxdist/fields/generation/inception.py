@@ -54,7 +54,7 @@ class Inception(nn.Module):
     """A stem of convolutions, stages of inception modules, a mean over pixels, and a dense layer.
 
     A module concatenates the channels of four branches. A 3x3 pooling between two stages halves the sides of
-    the image. GroupNorm after each convolution replaces the local response normalisation and the two
+    the image. GroupNorm after each convolution replaces the local response normalization and the two
     auxiliary classifiers of the paper.
 
     Input: floating point, [batch, height, width, channels], any size.
@@ -67,8 +67,8 @@ class Inception(nn.Module):
       small_images: begin with one 3x3 convolution, for images of up to 64x64 pixels; otherwise with a stem
         that reduces the sides by 8.
       groups: the number of channel groups in GroupNorm; must divide every number of channels.
-      dtype: the dtype of the computation, for instance `jnp.bfloat16`; the parameters stay float32.
-        None: inferred from parameters and input.
+      dtype: the dtype of the computation, for instance `jnp.bfloat16`; the parameters stay float32. None
+        means inferred from parameters and input.
 
     Example:
       GoogLeNet has seven million parameters. `jax.eval_shape` does not allocate them.

@@ -1,4 +1,4 @@
-"""Random changes of training images that keep their label, on the device.
+"""Data augmentation: random changes of training images that keep their label, applied on the device.
 
 Krizhevsky et al., ImageNet Classification with Deep Convolutional Neural Networks, NeurIPS 2012.
 He et al., Deep Residual Learning for Image Recognition, CVPR 2016. arXiv:1512.03385
@@ -18,7 +18,7 @@ Augmentation = Callable[[jax.Array, jax.Array], jax.Array]
 def flip(images: jax.Array, key: jax.Array) -> jax.Array:
     """Mirrors each image left to right with probability one half.
 
-    Not for digits and letters, which have another meaning or none when mirrored.
+    Do not use it for digits and letters, which change or lose their meaning when mirrored.
 
     Args:
       images: [examples, height, width, channels].

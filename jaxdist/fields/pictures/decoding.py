@@ -75,7 +75,9 @@ def _loaded(picture: bytes | Path, least: int, size: tuple[int, int] | None) -> 
         image.draft(None, (least, least))
         image.load()
     except UnidentifiedImageError as error:
-        raise Unreadable("Pillow knows no such format" if data else "it is empty") from error
+        raise Unreadable(
+            "Pillow does not recognize its format" if data else "it is empty"
+        ) from error
     except Exception as error:  # the decoders of Pillow raise a dozen types for damaged files
         raise Unreadable(str(error) or type(error).__name__) from error
     with contextlib.suppress(Exception):  # a picture is of use without its EXIF data
@@ -97,13 +99,14 @@ def _interpolable(image: Image.Image) -> Image.Image:
         white, brightest = _white(image), float(pixels.max())
         if brightest > white * OVERSHOOT:
             raise Unreadable(
-                f"its floats reach {brightest:g}: expected 0 to 1; divide those of all pictures by the same "
+                f"its floats reach {brightest:g}: expected 0 to 1; divide those of all images by the same "
                 "number"
             )
         if 0 < brightest * DIM <= white:
             warnings.warn(
-                f"a grey picture is nearly black, for white is {white}: if all are, multiply all by the same "
-                f"number, {DIM} if the brightest pixel has {white // DIM or white / DIM}",
+                f"a grayscale image is nearly black, because white is {white}: if all images are like this, "
+                f"multiply them by the same number, {DIM} if the brightest pixel has "
+                f"{white // DIM or white / DIM}",
                 stacklevel=2,
             )
         return Image.fromarray(np.uint8(np.clip(pixels * (255 / white) + 0.5, 0, 255)))

@@ -29,9 +29,10 @@ def digits(
       model: `"mlp"`: one hidden layer of 64 units, 4,810 parameters; `"resnet"`: three residual blocks,
         77,754; `"vit"`: two transformer blocks on 16 patches, 58,138; `"inception"`: two modules, 19,210.
       batch_size: images per worker and step.
-      split: `"iid"`: at random; `"by_label"`: sorted by digit and cut; `"dirichlet"`: in between.
-      concentration: of the Dirichlet split; smaller values make the workers' data more different.
-      seed: of the split and of the order of the images.
+      split: `"iid"`: at random; `"by_label"`: sorted by digit and cut into shards; `"dirichlet"`: in between.
+      concentration: the concentration of the Dirichlet split; smaller values make the workers' data more
+        different.
+      seed: the seed of the split and of the order of the images.
       cohort: the result of `jd.cohort`, for more clients than workers: the images are split over the clients,
         and each worker uses the images of the client drawn for it.
       local_steps: steps per round; a new cohort is drawn in each round.

@@ -1,4 +1,4 @@
-"""Folders of pictures with one subfolder for each class."""
+"""Folders of images with one subfolder for each class."""
 
 import os
 import unicodedata
@@ -26,12 +26,12 @@ OF_SYSTEMS = frozenset(("__MACOSX", "@eaDir", "lost+found", "$RECYCLE.BIN"))
 
 @dataclass(frozen=True, eq=False)
 class ImageFiles:
-    """Pictures on disk, which are read when a batch needs them.
+    """Images on disk, which are read when a batch needs them.
 
     Attributes:
       folder: their folder.
-      files: the path of each picture in that folder.
-      labels: the class of each, int32 [pictures].
+      files: the path of each image in that folder.
+      labels: the class of each, int32 [images].
       classes: the name of each class.
     """
 
@@ -47,7 +47,7 @@ class ImageFiles:
         return [{"image": self.folder / self.files[row], "label": self.labels[row]} for row in rows]
 
     def take(self, rows: np.ndarray) -> "ImageFiles":
-        """Some of the pictures, by their indices."""
+        """Some of the images, by their indices."""
         files = [self.files[int(row)] for row in rows]
         return ImageFiles(self.folder, files, self.labels[rows], self.classes)
 
@@ -55,27 +55,29 @@ class ImageFiles:
 def load(
     folder: str | os.PathLike[str], *, classes: Sequence[str] | None = None
 ) -> Mapping[str, ImageFiles]:
-    """Lists the pictures of a folder: `cats/1.jpg`, `dogs/2.jpg`, or `train/cats/1.jpg`, `test/cats/3.jpg`.
+    """Lists the images of a folder: `cats/1.jpg`, `dogs/2.jpg`, or `train/cats/1.jpg`, `test/cats/3.jpg`.
 
-    No picture is opened. Hidden files, and those of other kinds, are left out.
+    No image is opened. Hidden files, and those of other kinds, are left out.
 
     Args:
-      folder: has a subfolder for each class; or `train`, and if you like `test` and `validation`, which have
-        them.
-      classes: their names in the order of the labels; None: those of the training pictures, sorted. Needed
-        where several computers have folders of their own, in which a class may be missing.
+      folder: a folder with a subfolder for each class; or with the subfolders `train` and optionally `test`
+        and `validation`, each of which has a subfolder for each class.
+      classes: the class names in the order of the labels. None means those of the training images, sorted.
+        Needed where several computers have folders of their own, in which a class may be missing.
 
     Returns:
-      `train` and `test`, and `validation` if there is one beside a test set. Without either, a fifth of the
-      pictures of each class is the test set, always the same.
+      The sets `train` and `test`, and `validation` if it exists in addition to a test set. If there is
+      neither, a fifth of the images of each class is the test set, the same in every run.
 
     Raises:
-      Refused: there is no such folder, it has fewer than two classes, or there are test pictures of a class
+      Refused: there is no such folder, it has fewer than two classes, or there are test images of a class
         that has none for training.
     """
     root = home.expanded(os.fspath(folder))
     if not root.is_dir():
-        raise Refused(f"{root} is no folder; write the folder that has a subfolder for each class")
+        raise Refused(
+            f"{root} is not a folder; pass the folder that has a subfolder for each class"
+        )
     parts = _parts(root)
     train = _listed(parts.pop("train", root), classes)
     others = {name: _listed(part, train.classes) for name, part in parts.items()}
@@ -84,7 +86,7 @@ def load(
         # A class needs a picture to learn.
         held_out &= np.isin(train.labels, train.labels[~held_out])
         if not held_out.any():
-            raise Refused(f"{train.folder} has {len(train)} pictures: expected five for each class")
+            raise Refused(f"{train.folder} has {len(train)} images: expected five for each class")
         train, others = (
             train.take(np.flatnonzero(~held_out)),
             {"test": train.take(np.flatnonzero(held_out))},
@@ -95,25 +97,25 @@ def load(
 
 
 def load_unlabelled(folder: str | os.PathLike[str]) -> Mapping[str, ImageFiles]:
-    """Lists all pictures of a folder and its subfolders; every label is 0. No picture is opened.
+    """Lists all images of a folder and its subfolders; every label is 0. No image is opened.
 
     Returns:
-      `train`, and `test` with a fifth of the pictures, always the same.
+      `train`, and `test` with a fifth of the images, always the same.
 
     Raises:
-      Refused: there is no such folder, or it has fewer than five pictures.
+      Refused: there is no such folder, or it has fewer than five images.
     """
     from jaxdist.fields.pictures import decoding
 
     root = home.expanded(os.fspath(folder))
     if not root.is_dir():
-        raise Refused(f"{root} is no folder; write the folder of your pictures")
+        raise Refused(f"{root} is not a folder; pass the folder of your images")
     files = [path[len(str(root)) + 1 :] for path in files_below(root) if decoding.is_picture(path)]
     _check_decoders(root, files)
     listed = ImageFiles(root, files, np.zeros(len(files), np.int32), ["picture"])
     held_out = split.held_out(listed.labels, one_in=5, seed=0)
     if not held_out.any():
-        raise Refused(f"{root} has {len(files)} pictures: expected five or more")
+        raise Refused(f"{root} has {len(files)} images: expected five or more")
     return {
         "train": listed.take(np.flatnonzero(~held_out)),
         "test": listed.take(np.flatnonzero(held_out)),
@@ -159,7 +161,7 @@ def _listed(folder: Path, classes: Sequence[str] | None) -> ImageFiles:
     _check_decoders(folder, files)
     if others := [*map(_text, others)]:
         more = f" and {len(others) - 3} more" if len(others) > 3 else ""
-        _warn(f"{folder}: what has no pictures is left out: {', '.join(others[:3])}{more}")
+        _warn(f"{folder}: items without images are left out: {', '.join(others[:3])}{more}")
     number = {name: i for i, name in enumerate(known)}
     return ImageFiles(folder, files, np.array([number[x] for x in names], np.int32), known)
 
@@ -169,7 +171,7 @@ def _check_decoders(folder: Path, files: Sequence[str]) -> None:
 
     if heic := [*filter(decoding.lacks_decoder, files)]:
         raise Refused(
-            f"{folder} has {len(heic)} pictures like {heic[0]}: pip install pillow-heif, and write in your "
+            f"{folder} has {len(heic)} images like {heic[0]}: pip install pillow-heif, and write in your "
             "config: import pillow_heif; pillow_heif.register_heif_opener()"
         )
 
@@ -179,16 +181,17 @@ def _check_classes(
 ) -> None:
     if unknown := [name for name in present if name not in known]:
         raise Refused(
-            f"{folder} has pictures of {unknown[0]!r}: expected the classes {', '.join(known)}; rename that "
+            f"{folder} has images of {unknown[0]!r}: expected the classes {', '.join(known)}; rename that "
             "folder or move it away"
         )
     if len({*known}) == len(known) > 1:
         return
     if known and subfolders and (deeper := _subfolders(subfolders[0])):
         raise Refused(
-            f"{folder} has the only class {known[0]!r}: if {deeper[0].name!r} is one, write {subfolders[0]}"
+            f"{folder} has only the class {known[0]!r}: if {deeper[0].name!r} is a class, pass "
+            f"{subfolders[0]}"
         )
-    names = f"the classes {', '.join(known)}" if known else "no subfolders with pictures"
+    names = f"the classes {', '.join(known)}" if known else "no subfolders with images"
     raise Refused(
         f"{folder} has {names}: expected a subfolder for each of two or more classes, as in "
         f"{folder}/cats/1.jpg and {folder}/dogs/2.jpg"
@@ -204,14 +207,14 @@ def _subfolders(folder: Path) -> list[Path]:
 
 
 def files_below(folder: Path) -> Iterator[str]:
-    """The files below a folder in a fixed order, also those behind links."""
+    """The files below a folder in a fixed order, including those behind symbolic links."""
     for place, inside, files in os.walk(folder, onerror=_refuse, followlinks=True):
         inside[:] = sorted(filter(_is_visible, inside))
         yield from (os.path.join(place, name) for name in sorted(files) if _is_visible(name))
 
 
 def _refuse(error: OSError) -> NoReturn:
-    raise Refused(f"{error.filename} can not be read: {error.strerror}") from None
+    raise Refused(f"{error.filename} cannot be read: {error.strerror}") from None
 
 
 def _is_visible(name: str) -> bool:

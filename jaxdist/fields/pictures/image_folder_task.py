@@ -39,49 +39,51 @@ def image_folder(
     local: bool = False,
     layers: Layers = "all",
 ) -> Task:
-    """Classifies pictures by the folder that they are in: `cats/1.jpg`, `dogs/2.jpg`.
+    """Classifies images by the folder that they are in: `cats/1.jpg`, `dogs/2.jpg`.
 
-    Any format and size that Pillow reads. They are decoded by all cores while the devices compute, so a set
-    may be larger than the memory. Training takes random crops and mirrors half of them; tests take the
-    central square.
+    The images can have any size, and any format that Pillow reads. They are decoded by all cores while the
+    devices compute, so a set may be larger than the memory. Training takes random crops and mirrors half of
+    them; tests take the central square.
 
     Args:
-      folder: has a subfolder for each class; or `train` and `test`, which have them. Without `test`, a fifth
-        of the pictures of each class is the test set. See `jd.data.image_files.load`.
-      workers: the number of workers, which share the training pictures.
+      folder: a folder with a subfolder for each class; or with the subfolders `train` and `test`, each of
+        which has a subfolder for each class. Without `test`, a fifth of the images of each class is the test
+        set. See `jd.data.image_files.load`.
+      workers: the number of workers, which share the training images.
       pretrained: the name of a model on Hugging Face, or its folder, see `jd.models.load_pretrained`:
         `"timm/resnet18.a1_in1k"`. It gets a new last layer.
-      model: in its place a Flax module from images [examples, side, side, 3] to logits. It may have
-        batch norms if it takes `train`. If both are None, a `jd.models.ResNet` learns from the beginning.
-      classes: the names of the classes in the order of the logits; None: those of the folders, sorted.
-      side: the side in pixels to which pictures are resized.
-      batch_size: pictures per worker and step.
-      split: how the workers share the pictures: `"iid"`: at random; `"by_label"`: sorted by class and cut;
-        `"dirichlet"`: in between.
-      concentration: of the Dirichlet split; smaller values make the workers' data more different.
-      seed: of the split, the order and the crops. The test set does not depend on it.
-      augment: random changes of the training images on the device, one after the other. `()` for pictures
-        that mean something else when mirrored, such as letters and arrows.
-      test_batch_size: test pictures per batch.
-      smallest_crop: the smallest share of a picture's area that training sees. 0.08 is usual for ImageNet,
+      model: instead of `pretrained`, a Flax module from images [examples, side, side, 3] to logits. It may
+        have batch norms if it takes `train`. If both are None, a `jd.models.ResNet` is trained from scratch.
+      classes: the names of the classes in the order of the logits. None means those of the folders, sorted.
+      side: the side in pixels to which images are resized.
+      batch_size: images per worker and step.
+      split: how the workers share the images: `"iid"`: at random; `"by_label"`: sorted by class and cut into
+        shards; `"dirichlet"`: in between.
+      concentration: the concentration of the Dirichlet split; smaller values make the workers' data more
+        different.
+      seed: the seed of the split, the order and the crops. The test set does not depend on it.
+      augment: random changes of the training images on the device, one after the other. `()` for images that
+        mean something else when mirrored, such as letters and arrows.
+      test_batch_size: the number of test images per batch.
+      smallest_crop: the smallest fraction of an image's area that training sees. 0.08 is usual for ImageNet,
         more for small sets.
       local: whether each process has a folder of its own that no other reads, as in hospitals, for its share
-        of the workers. It needs `classes`, for a site may lack some. The model is then tested on the pictures
-        of all sites, and each worker's on those of its own.
+        of the workers. It needs `classes`, because a site may lack some. The model is then tested on the
+        images of all sites, and each worker's model on those of its own site.
       layers: `"last"` trains only the new last layer of a pretrained model: a step is then several times
-        faster on CPU, and a worker sends a few kilobytes. `"all"` is more accurate for pictures unlike those
+        faster on CPU, and a worker sends a few kilobytes. `"all"` is more accurate for images unlike those
         that the model knows.
 
     Returns:
       A `Task`. Batches are `image`, uint8 [workers, batch_size, side, side, 3], and `label`, int32. Its
       evaluation `test` has the metric `accuracy`. Its `metadata` are the names of the `classes`, the `side`,
-      and the `mean` and `std` of the colours. `jd.data.photographs.read` makes inputs for `predict`.
+      and the `mean` and `std` of the colors. `jd.data.photographs.read` makes inputs for `predict`.
 
     Raises:
-      Refused: the folder or the model can not be read, or there are fewer than two classes.
+      Refused: the folder or the model cannot be read, or there are fewer than two classes.
     """
     if model is not None and pretrained is not None:
-        raise Refused(f"model and pretrained={str(pretrained)!r} are both given: write one of them")
+        raise Refused(f"model and pretrained={str(pretrained)!r} are both given: pass only one")
     if layers not in get_args(Layers):
         raise Refused(f'layers={layers!r}: write "all" or "last"')
     if layers == "last" and pretrained is None:

@@ -41,23 +41,24 @@ def images(
     """Classifies images, by default with an MLP of one hidden layer.
 
     Args:
-      train: `image`, uint8 [examples, height, width, channels], and `label`, int32 [examples], from 0 on.
+      train: `image`, uint8 [examples, height, width, channels], and `label`, int32 [examples], starting at 0.
       test: the same for the test set.
       workers: the number of workers that share the training images.
       batch_size: images per worker and step.
-      split: `"iid"`: at random; `"by_label"`: sorted by label and cut; `"dirichlet"`: in between.
-      concentration: of the Dirichlet split; smaller values make the workers' data more different.
-      seed: of the split and of the order of the images.
+      split: `"iid"`: at random; `"by_label"`: sorted by label and cut into shards; `"dirichlet"`: in between.
+      concentration: the concentration of the Dirichlet split; smaller values make the workers' data more
+        different.
+      seed: the seed of the split and of the order of the images.
       white: the largest pixel value; images are divided by it on the device.
-      model: a Flax module from images to logits; None: `models.MLP()`, 64 hidden units, 10 classes.
+      model: a Flax module from images to logits. None means `models.MLP()`, 64 hidden units, 10 classes.
       field: the key of the images, or of other inputs of the model, in `train` and `test`.
       classes: the number of classes; the labels of the first batch are checked.
-      mean: of each channel, from 0 to 1: subtracted on the device after the division by `white`.
-      std: of each channel: the result is divided by it.
+      mean: the mean of each channel, from 0 to 1: subtracted on the device after the division by `white`.
+      std: the standard deviation of each channel: the result is divided by it.
       augment: random changes of the training images, such as `jd.tasks.augment.flip`, one after the other.
-      top: also evaluate whether the label is among so many largest logits: 5 adds `top_5_accuracy`.
-      test_batch_size: test images per batch; None: all at once.
-      shares: the number of shards of the training images; None: one per worker.
+      top: also evaluate whether the label is among this many of the largest logits: 5 adds `top_5_accuracy`.
+      test_batch_size: test images per batch. None means all at once.
+      shares: the number of shards of the training images. None means one per worker.
       visit: see `jd.data.Stream`.
 
     Returns:

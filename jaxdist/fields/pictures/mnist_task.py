@@ -26,12 +26,13 @@ def mnist(
     Args:
       workers: the number of workers that share the training images.
       batch_size: images per worker and step.
-      split: `"iid"`: at random; `"by_label"`: sorted by digit and cut; `"dirichlet"`: in between.
-      concentration: of the Dirichlet split; smaller values make the workers' data more different.
-      seed: of the split and of the order of the images.
-      train: the training split in the syntax of TFDS, for example `"train[:90%]"`.
+      split: `"iid"`: at random; `"by_label"`: sorted by digit and cut into shards; `"dirichlet"`: in between.
+      concentration: the concentration of the Dirichlet split; smaller values make the workers' data more
+        different.
+      seed: the seed of the split and of the order of the images.
+      train: the training split in TFDS syntax, for example `"train[:90%]"`.
       test: the test split, for example `"train[90%:]"` while choosing a learning rate.
-      data_dir: the folder of all data sets; None: `TFDS_DATA_DIR`, or `~/tensorflow_datasets`.
+      data_dir: the folder of all data sets. None means `TFDS_DATA_DIR`, or `~/tensorflow_datasets`.
 
     Returns:
       A `Task`. Batches are `image`, uint8 [workers, batch_size, 28, 28, 1], and `label`, int32.

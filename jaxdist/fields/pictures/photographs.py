@@ -36,9 +36,9 @@ def load(
     """Opens a split without decoding its images.
 
     Args:
-      name: of the data set, see `jd.data.tfds.load`.
-      part: the split in the syntax of TFDS, for example `"train[:90%]"`.
-      data_dir: the folder of all data sets; None: `TFDS_DATA_DIR`, or `~/tensorflow_datasets`.
+      name: the name of the data set, see `jd.data.tfds.load`.
+      part: the split in TFDS syntax, for example `"train[:90%]"`.
+      data_dir: the folder of all data sets. None means `TFDS_DATA_DIR`, or `~/tensorflow_datasets`.
 
     Returns:
       A sequence of examples with `image`, the bytes of a JPEG or PNG file, and `label` if the set has one.
@@ -59,7 +59,7 @@ class PhotographStream:
 
     Each crop has 8 % of the area or more, and sides in a ratio of 3:4 to 4:3 (Szegedy et al.), and is resized
     to a square. The order of the photographs is that of `jd.data.Stream`. Photographs and crops depend only
-    on the seed and the step, so a run resumes from its step number. Where a photograph can not be decoded, a
+    on the seed and the step, so a run resumes from its step number. Where a photograph cannot be decoded, a
     warning names it, and another one of the same worker takes its place.
 
     Args:
@@ -67,9 +67,10 @@ class PhotographStream:
       workers: the number of workers.
       batch_size: photographs per worker and step.
       side: the side of the crops in pixels.
-      seed: of the split, the order and the crops.
-      shards: for each worker the indices of its photographs, see `jd.data.split`; None: evenly at random.
-      smallest_crop: the smallest share of the area that a crop may have.
+      seed: the seed of the split, the order and the crops.
+      shards: for each worker the indices of its photographs, see `jd.data.split`. None means evenly at
+        random.
+      smallest_crop: the smallest fraction of the area that a crop may have.
 
     Raises:
       Refused: a number is not positive, or there are fewer photographs than workers.
@@ -102,8 +103,8 @@ class PhotographStream:
 
         Args:
           step: zero or more.
-          workers: the workers whose photographs to load; None: all.
-          examples: which photographs of each worker to load; None: all.
+          workers: the workers whose photographs to load. None means all.
+          examples: which photographs of each worker to load. None means all.
 
         Raises:
           Refused: many photographs of a worker were tried, and none can be decoded.
@@ -128,7 +129,7 @@ class PhotographStream:
                 batch[name][missing] = leaf
             missing = missing[still]
         raise Refused(
-            f"{TRIES} photographs of worker {owners[missing[0]]} can not be decoded (see the warnings): "
+            f"{TRIES} photographs of worker {owners[missing[0]]} cannot be decoded (see the warnings): "
             "expected JPEG, PNG or another format that Pillow reads"
         )
 
@@ -142,13 +143,13 @@ def central_batches(
 ) -> Callable[[], Iterator[dict[str, np.ndarray]]]:
     """The central squares of all photographs in order, for `Evaluation.batches`.
 
-    Those that can not be decoded are named in a warning and left out.
+    Those that cannot be decoded are named in a warning and left out.
 
     Args:
       source: the photographs, from `load` or `jd.data.image_files.load`.
       side: the side in pixels to which the squares are resized.
       batch_size: photographs per batch; the last one may be smaller.
-      box: what to cut out in place of the central square, for example `whole_box`.
+      box: the region to crop in place of the central square, for example `whole_box`.
     """
     cut = box or central_box
     side = check_side(side)
@@ -180,15 +181,15 @@ def read(
     side: int,
     box: Callable[[int, int], Box] | None = None,
 ) -> np.ndarray:
-    """The central squares of some pictures, as tests of a model see them: uint8 [files, side, side, 3].
+    """The central squares of some images, as tests of a model see them: uint8 [files, side, side, 3].
 
     Args:
       files: their paths.
       side: `metadata["side"]` of the task.
-      box: what to cut out in place of the central square: `whole_box` for `jd.tasks.detection`.
+      box: the region to crop in place of the central square: `whole_box` for `jd.tasks.detection`.
 
     Raises:
-      Refused: one of them can not be decoded; the message says which, and why.
+      Refused: one of them cannot be decoded; the message says which, and why.
 
     Example:
       >>> import tempfile; from PIL import Image
@@ -203,7 +204,7 @@ def read(
         try:
             return decoding.square(Path(file), box or central_box, side=check_side(side))
         except decoding.Unreadable as error:
-            raise Refused(f"{os.fspath(file)} can not be decoded: {error}") from None
+            raise Refused(f"{os.fspath(file)} cannot be decoded: {error}") from None
 
     with ThreadPoolExecutor(len(os.sched_getaffinity(0))) as pool:
         return np.stack([*pool.map(square, files)])
@@ -217,18 +218,18 @@ def decoded(
     Args:
       source: the photographs, from `load` or `jd.data.image_files.load`.
       rows: their indices.
-      boxes: for each a function of its width and height that returns what to cut out of it.
+      boxes: for each photograph, a function of its width and height that returns the region to crop.
       side: the side in pixels to which the result is resized.
 
     Returns:
       `image`, uint8 [photographs, side, side, 3], and `label`, int32 [photographs].
 
     Raises:
-      Refused: one of them can not be decoded.
+      Refused: one of them cannot be decoded.
     """
     batch, missing = _decoded(source, rows, boxes, side)
     if len(missing):
-        raise Refused(f"{len(missing)} of {len(rows)} photographs can not be decoded")
+        raise Refused(f"{len(missing)} of {len(rows)} photographs cannot be decoded")
     return batch
 
 
@@ -275,7 +276,7 @@ def _labels(examples: Sequence[dict[str, Any]], regions: np.ndarray) -> dict[str
 def random_box(
     width: int, height: int, draw: np.random.Generator, *, smallest: float = AREA[0]
 ) -> Box:
-    """A random part of a photograph, at least a share of its area: left, upper, right and lower border.
+    """A random crop with at least a given fraction of the area: its left, top, right and bottom edge.
 
     Example:
       >>> left, upper, right, lower = random_box(400, 300, np.random.default_rng(0))
@@ -305,12 +306,12 @@ def central_box(width: int, height: int) -> Box:
 
 
 def whole_box(width: int, height: int) -> Box:
-    """All of a photograph, which becomes a square without regard to its proportions."""
+    """The whole photograph, which is resized to a square regardless of its aspect ratio."""
     return 0, 0, width, height
 
 
 def check_side(side: int) -> int:
-    """Refuses a side that is not a positive number of pixels; returns it as an int."""
+    """Checks that a side length is a positive number of pixels, and returns it as an int."""
     if not is_count(side):
         raise Refused(f"side={side!r}: expected one or more pixels; write side=224")
     return int(side)

@@ -39,21 +39,22 @@ def photographs(
 
     Args:
       workers: the number of workers.
-      name: of a data set that TFDS has prepared, with features `image` and `label`: `"tfds:imagenet2012"`.
+      name: the name of a data set that TFDS has prepared, with features `image` and `label`:
+        `"tfds:imagenet2012"`.
       model: a Flax module from images [examples, side, side, 3] to logits. If it takes `train`, it
         may have batch norms.
       classes: the number of classes.
       side: the side in pixels to which crops are resized.
       batch_size: photographs per worker and step.
-      seed: of the split, the order and the crops.
-      mean: of each channel, from 0 to 1; subtracted on the device. The default is that of ImageNet.
-      std: of each channel; the result is divided by it.
+      seed: the seed of the split, the order and the crops.
+      mean: the mean of each channel, from 0 to 1; subtracted on the device. The default is that of ImageNet.
+      std: the standard deviation of each channel; the result is divided by it.
       augment: random changes of the training images on the device, one after the other.
       top: 5 adds the metric `top_5_accuracy`; 1 adds nothing.
-      test_batch_size: test images per batch.
-      train: the training split in the syntax of TFDS, for example `"train[:99%]"`.
+      test_batch_size: the number of test images per batch.
+      train: the training split in TFDS syntax, for example `"train[:99%]"`.
       test: the test split.
-      data_dir: the folder of all data sets; None: `TFDS_DATA_DIR`, or `~/tensorflow_datasets`.
+      data_dir: the folder of all data sets. None means `TFDS_DATA_DIR`, or `~/tensorflow_datasets`.
 
     Returns:
       A `Task`. Batches are `image`, uint8 [workers, batch_size, side, side, 3], and `label`, int32.

@@ -51,7 +51,7 @@ def pretrained_classifier(
     loaded = models.load_pretrained(name)
     head = HEADS.get(type(loaded.model))
     if head is None:
-        raise Refused(f"{name} is a model of texts: write for example timm/resnet18.a1_in1k")
+        raise Refused(f"{name} is a text model: write for example timm/resnet18.a1_in1k")
     model: Any = loaded.model.clone(classes=classes)
     images = jax.ShapeDtypeStruct((1, side, side, 3), jnp.float32)
     shapes = jax.eval_shape(model.init, jax.random.key(0), images)["params"]

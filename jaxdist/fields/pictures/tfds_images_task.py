@@ -37,23 +37,24 @@ def tfds_images(
 
     Args:
       workers: the number of workers that share the training images.
-      name: of the data set, see `jd.data.tfds.load`.
+      name: the name of the data set, see `jd.data.tfds.load`.
       model: a Flax module from images [examples, height, width, channels] to logits, for example
         `jd.models.ResNet(classes=10, small_images=True)`. If it takes `train`, it may have batch norms.
       classes: the number of classes.
       batch_size: images per worker and step.
-      split: `"iid"`: at random; `"by_label"`: sorted by label and cut; `"dirichlet"`: in between.
-      concentration: of the Dirichlet split; smaller values make the workers' data more different.
-      seed: of the split and of the order of the images.
-      mean: of each channel, from 0 to 1; subtracted from images that are scaled to this range.
-      std: of each channel; the images are divided by it after that.
+      split: `"iid"`: at random; `"by_label"`: sorted by label and cut into shards; `"dirichlet"`: in between.
+      concentration: the concentration of the Dirichlet split; smaller values make the workers' data more
+        different.
+      seed: the seed of the split and of the order of the images.
+      mean: the mean of each channel, from 0 to 1; subtracted from images that are scaled to this range.
+      std: the standard deviation of each channel; the images are divided by it after that.
       augment: random changes of the training images, one after the other: `(jd.tasks.augment.flip,)`.
       top: 5 adds the metric `top_5_accuracy`.
-      test_batch_size: test images per batch; None: all at once.
-      train: the training split in the syntax of TFDS, for example `"train[:90%]"`.
+      test_batch_size: test images per batch. None means all at once.
+      train: the training split in TFDS syntax, for example `"train[:90%]"`.
       test: the test split, for example `"train[90%:]"` while choosing a learning rate.
       label: the feature that is predicted, for data sets with several.
-      data_dir: the folder of all data sets; None: `TFDS_DATA_DIR`, or `~/tensorflow_datasets`.
+      data_dir: the folder of all data sets. None means `TFDS_DATA_DIR`, or `~/tensorflow_datasets`.
 
     Returns:
       A `Task`. Batches are `image`, uint8 [workers, batch_size, height, width, channels], and `label`, int32.

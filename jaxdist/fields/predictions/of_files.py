@@ -21,7 +21,7 @@ def of_pictures(model: Any, path: Path, progress: Progress) -> Results:
     """The class of a picture, or of each below a folder; its true one is the name of a folder above it."""
     from jaxdist.fields.pictures import decoding, photographs
 
-    files = _files(path, decoding.is_picture, "pictures")
+    files = _files(path, decoding.is_picture, "images")
     label, side = Label("class", tuple(model.metadata["classes"])), model.metadata["side"]
     outputs, problems = _each(
         files,
@@ -45,7 +45,7 @@ def of_sounds(
     from jaxdist.fields.speech.sounds import folder, texts, transcribing, transcript_table
 
     files = _files(
-        path, lambda name: name.lower().endswith(folder.SOUNDS + folder.OTHERS), "sounds"
+        path, lambda name: name.lower().endswith(folder.SOUNDS + folder.OTHERS), "audio files"
     )
     outputs, problems = _each(
         files,

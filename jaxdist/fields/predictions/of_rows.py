@@ -48,7 +48,7 @@ def of_table(
     for feature in columns.described:
         _mark_unreadable(table, feature, columns)
     for row in np.array(table.readable(), int)[_missing(table, columns).all(0)]:
-        table.problems[row] = "all that the model takes is missing"
+        table.problems[row] = "all inputs of the model are missing"
     rows, count = table.readable(), len(table.numbers)
     if not rows:
         raise Refused(
@@ -66,7 +66,9 @@ def of_table(
             for i, output in zip(mine, outputs_of(head or model, inputs[mine]), strict=True):
                 outputs[rows[i]] = output
                 if not head:
-                    problems[rows[i]] = f"no head for its {by}: their mean"
+                    problems[rows[i]] = (
+                        f"there is no head for its {by}: predicted with the mean of all heads"
+                    )
     truth = _truth(table, label, columns.style, columns.missing) if judged else ()
     return Results(table.ids(without=names), problems, outputs, label, truth)
 
@@ -174,15 +176,18 @@ def _remarks(table: NewRows, columns: Columns, inputs: np.ndarray) -> Iterator[t
     for feature, missing in zip(columns.described, _missing(table, columns), strict=True):
         if feature.kind == "text":
             odd = ~inputs[:, begin : begin + len(feature.texts)].any(1) & ~missing
-            why = "is no category of the model: predicted without it"
+            why = "is not a category that the model knows: predicted without it"
         else:
             odd = np.abs(inputs[:, begin]) >= FARTHEST
-            why = f"is far from all of the training: predicted as {FARTHEST:g} deviations from the mean"
+            why = f"is far outside the training data: predicted as {FARTHEST:g} deviations from the mean"
         texts = table.column(feature.name)
         for i in np.flatnonzero(odd):
             yield rows[i], f"{feature.name} {table.written(texts[rows[i]])!r} {why}"
         for i in () if feature.missing else np.flatnonzero(missing):
-            yield rows[i], f"{feature.name} is missing, as never in training: predicted without it"
+            yield (
+                rows[i],
+                f"{feature.name} is missing, which it never was in training: predicted without it",
+            )
         begin += len(feature.inputs())
 
 
@@ -190,7 +195,7 @@ def _branches(table: NewRows, by: str, rows: list[int], workers: list[str]) -> l
     """The worker of each row; empty if it has none."""
     if finder(table.columns)(by) is None and by != "file":
         raise Refused(
-            f"each {by} has its head, and {table.name} has no such column; write --worker {workers[0]}"
+            f"each {by} has its own head, and {table.name} has no such column; write --worker {workers[0]}"
         )
     known = {spelling(name): name for name in workers}
     if finder(table.columns)(by) is None:

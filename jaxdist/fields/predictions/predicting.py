@@ -19,21 +19,22 @@ def predict_file(
     progress: of_files.Progress = lambda done, count: None,
     **options: Any,
 ) -> Results:
-    """What `jaxdist predict` writes: a prediction, or why there is none, for each row or file.
+    """What `jaxdist predict` writes: for each row or file a prediction, or the reason why there is none.
 
         rows = jd.tasks.predict_file(jd.load_model("runs/table"), "july.xlsx").table()
 
     Args:
-      model: of `jd.load_model`, trained on `jd.tasks.table`, `sentiment`, `translation`, `image_folder` or
-        `speech`.
-      file: a table; a text with a line for each; a picture, a sound, or a folder of these.
+      model: a model from `jd.load_model`, trained on `jd.tasks.table`, `sentiment`, `translation`,
+        `image_folder` or `speech`.
+      file: a table, a text file with one text per line, an image, an audio file, or a folder of images or
+        audio files.
       judged: whether the true labels are read too, for `judged()` of the result.
       head_of: `head_of(worker)` -> the model for the rows of a worker that has a head of its own.
       progress: `progress(done, count)`, called while files are read.
       options: those of `jaxdist predict`: `column`, `language`, `encoding`, `sheet`, `decimal`, `day_first`.
 
     Raises:
-      Refused: the model is of another task, or the file can not be read or lacks a column.
+      Refused: the model was trained on another task, or the file cannot be read or lacks a column.
     """
     known, path, given = model.metadata, home.expanded(str(Path(file))), of_rows.Options(**options)
     if "columns" in known:
@@ -45,6 +46,6 @@ def predict_file(
     if "letters" in known:
         return of_files.of_sounds(model, path, progress, encoding=given.encoding, judged=judged)
     raise Refused(
-        "the model does not say how files become its inputs, as those of the configs table, sentiment, "
-        "translation, image_folder and speech do; write jd.load_model(RUN).predict(inputs)"
+        "the model does not say how files become its inputs, unlike the models of the configs table, "
+        "sentiment, translation, image_folder and speech; write jd.load_model(RUN).predict(inputs)"
     )

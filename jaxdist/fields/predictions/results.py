@@ -86,7 +86,9 @@ def _error_rates(truth: Sequence[str], texts: Sequence[str]) -> str:
     try:
         import jiwer
     except ModuleNotFoundError:
-        raise Refused("errors of texts are counted by jiwer; write pip install jiwer") from None
+        raise Refused(
+            "error rates of transcripts need the package jiwer; run pip install jiwer"
+        ) from None
     letters, words = (rate([*truth], [*texts]) for rate in (jiwer.cer, jiwer.wer))
     return f"{len(truth):,} texts: character error rate {letters:.4g}, word error rate {words:.4g}"
 

@@ -28,7 +28,7 @@ def clicks(workers: int, *, model: DLRM = SMALL, batch_size: int = 128, seed: in
       model: a `DLRM` with 26 features. Larger tables than the default are possible: the examples use the
         first rows.
       batch_size: examples per worker and step.
-      seed: of the split over workers and of the order of the examples.
+      seed: the seed of the split over workers and of the order of the examples.
 
     Returns:
       A `Task`. Batches are `dense`, float32 [workers, batch_size, 13], `category`, int32

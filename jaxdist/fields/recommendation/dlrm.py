@@ -37,8 +37,8 @@ class DLRM(nn.Module):
       width: the size of the vectors.
       bottom: the widths of the hidden layers of the first MLP.
       top: the widths of the hidden layers of the second MLP.
-      dtype: the dtype of the computation, for instance `jnp.bfloat16`; the parameters stay float32.
-        None: inferred from the parameters.
+      dtype: the dtype of the computation, for instance `jnp.bfloat16`; the parameters stay float32. None
+        means inferred from the parameters.
 
     Example:
       >>> import jax, jax.numpy as jnp
@@ -102,7 +102,8 @@ def dlrm_sharding(
 
     Every device looks up its columns of the vectors of all examples. Then the devices exchange them, so that
     each has the whole vectors of its examples. A device sends less than the vectors of its examples, and as
-    much again for the gradient; the tables do not travel. The MLPs are small, and whole on every device.
+    much again for the gradient; the tables are never sent. The MLPs are small, and replicated on every
+    device.
 
     Args:
       fsdp: the size of the mesh axis "fsdp"; 1: the mesh has none.

@@ -26,7 +26,7 @@ def ratings(
     split: Split = "iid",
     seed: int = 0,
 ) -> Task:
-    """Predicts the ratings of 1,000 users for 400 items by matrix factorisation, or by a two-tower model.
+    """Predicts the ratings of 1,000 users for 400 items by matrix factorization, or by a two-tower model.
 
     The ratings are synthetic, see `jd.data.ratings.synthetic`: 30 of each user for training and 10 for
     testing. The loss of a rating is the squared error plus `penalty` times the squared norms of its user's
@@ -43,7 +43,7 @@ def ratings(
       batch_size: ratings per worker and step.
       penalty: the strength of the L2 penalty on vectors.
       split: `"iid"`: ratings at random; `"by_user"`: each worker has all ratings of some users.
-      seed: of the split over workers and of the order of the ratings.
+      seed: the seed of the split over workers and of the order of the ratings.
 
     Returns:
       A `Task`. Batches are `user` and `item`, int32 [workers, batch_size], and `rating`, float32.

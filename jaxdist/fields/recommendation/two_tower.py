@@ -19,7 +19,7 @@ from jaxdist.errors import Refused
 class TwoTower(nn.Module):
     """Scores items for users, each of which has a vector and a bias.
 
-    Without hidden layers this is a matrix factorisation.
+    Without hidden layers this is a matrix factorization.
 
     Input: the numbers of users and of items, integers that broadcast against each other: [users, 1] and
     [users, items] score several items for each user.
@@ -30,7 +30,8 @@ class TwoTower(nn.Module):
       items: the number of items.
       width: the size of the vectors.
       hidden: the widths of dense layers with ReLU, between the embedding and the vector of each tower.
-      dtype: the dtype of the computation; the parameters stay float32. None: inferred from the parameters.
+      dtype: the dtype of the computation; the parameters stay float32. None means inferred from the
+        parameters.
 
     Example:
       >>> import jax, jax.numpy as jnp

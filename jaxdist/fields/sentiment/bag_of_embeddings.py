@@ -12,7 +12,7 @@ from jaxdist.errors import Refused
 
 
 class BagOfEmbeddings(nn.Module):
-    """The sum of the embeddings of a text's words over the root of their number, and a dense layer.
+    """Sums the embeddings of a text's words, divides by the root of their number, and applies a dense layer.
 
     Input: integers [batch, length] below `buckets`, such as those of `jaxdist.data.text_hashes`; 0: no word.
     Output: [batch, outputs].
@@ -21,7 +21,7 @@ class BagOfEmbeddings(nn.Module):
       buckets: the number of embeddings.
       width: the size of an embedding.
       outputs: the number of outputs.
-      dropout: the share of words that are left out in training, if the caller gives a key named "dropout".
+      dropout: the fraction of words that are left out in training, if the caller gives a key named "dropout".
 
     Example:
       >>> words = jnp.zeros((32, 64), int)

@@ -42,13 +42,13 @@ class RatedTexts(NamedTuple):
 
     Attributes:
       texts: the texts.
-      label: what they are rated by: numbers, or classes such as "negative" and "positive".
+      label: the kind of label: numbers, or classes such as "negative" and "positive".
       targets: float32 [texts], ratings in their unit; or int32, the number of each text's class.
       neutral: the rating that is neither positive nor negative.
-      names: of the sources; empty: there is only one.
+      names: the names of the sources; empty: there is only one.
       source: int32 [texts], the number of each text's source.
-      test: bool [texts], which are held out.
-      read: how a table was read, a line a column.
+      test: bool [texts], whether each text is held out.
+      read: how a table was read, one line per column.
     """
 
     texts: Sequence[str]
@@ -71,14 +71,13 @@ def vader(file: str | os.PathLike[str] | None = None) -> RatedTexts:
     """Reads 23,703 sentences from tweets, film reviews, product reviews and news, rated from -4 to 4.
 
     Each rating is the mean of those of 14 to 95 people, mostly 20. A fifth of each source is held out, by
-    whole product reviews and newspaper articles. Sentences of others that are equal to one of these are left
-    out.
+    whole product reviews and newspaper articles. Other sentences that are equal to one of these are left out.
 
     The sentences are in the source distribution of the package vaderSentiment, which is read as an archive:
-    nothing in it runs. Licence: MIT.
+    nothing in it runs. License: MIT.
 
     Args:
-      file: the archive; None: that which `pip download` has written into the current folder.
+      file: the archive. None means the one that `pip download` has written into the current folder.
 
     Raises:
       Refused: there is no such archive, or the sentences are not in it.
@@ -94,7 +93,7 @@ def vader(file: str | os.PathLike[str] | None = None) -> RatedTexts:
     except (OSError, tarfile.TarError, StopIteration, KeyError):
         raise Refused(
             f"{path} is not the source distribution of vaderSentiment 3.3.2, which has the rated sentences: "
-            f"write {DOWNLOAD}"
+            f"run {DOWNLOAD}"
         ) from None
     lines = [[x for x in table.decode("utf-8-sig").splitlines() if x] for table in tables]
     rows = [line.split("\t", 2) for of_source in lines for line in of_source]
@@ -131,11 +130,11 @@ def table(
       source: CSV, Excel, Parquet or a data frame, see `jd.tasks.table`.
       text: the column of the texts.
       rating: the column of the labels: numbers such as stars, or names of classes.
-      by: the column that names each text's source, or "file"; None: there is only one.
-      encoding: of the files, where they do not tell.
-      sheet: of a workbook.
-      missing: further labels that mark a missing one.
-      decimal: the mark of decimals in ratings, where the files do not tell.
+      by: the column that names each text's source, or "file". None means there is only one.
+      encoding: the encoding of the files, if it cannot be detected.
+      sheet: the sheet to read from a workbook.
+      missing: further labels that mark a missing value.
+      decimal: the decimal separator of the ratings, if the files are ambiguous.
 
     Raises:
       Refused: a column does not exist, or all texts have the same label.
@@ -186,7 +185,7 @@ def table(
 
 
 def prepared(name: str, *, data_dir: str | os.PathLike[str] | None = None) -> RatedTexts:
-    """Reads a data set of TFDS that has texts with labels, such as `"tfds:imdb_reviews"`.
+    """Reads a TFDS data set that has texts with labels, such as `"tfds:imdb_reviews"`.
 
     Args:
       name: see `jd.data.tfds.load`. It has the splits `train` and `test`.
@@ -217,7 +216,7 @@ def held_out(groups: Sequence[str], source: np.ndarray) -> np.ndarray:
     """Selects a fifth of the groups of each source for testing, the same in every run.
 
     Args:
-      groups: for each text what it belongs together with: its document, or the text itself.
+      groups: for each text, the group that it belongs to: its document, or the text itself.
       source: int [texts].
 
     >>> held_out(["a", "b", "a", "c", "d", "e"], np.zeros(6, int)).tolist()
@@ -238,7 +237,7 @@ def _downloaded() -> Path:
     archives = sorted(Path().glob("[vV]ader[sS]entiment-*.tar.gz"))
     if not archives:
         raise Refused(
-            f"the rated sentences of vaderSentiment are not in {Path().absolute()}: write {DOWNLOAD}, or "
+            f"the rated sentences of vaderSentiment are not in {Path().absolute()}: run {DOWNLOAD}, or pass "
             "--file with a table of your own"
         )
     return archives[-1]

@@ -44,46 +44,46 @@ def sentiment(
     missing: Sequence[str] = (),
     decimal: str | None = None,
 ) -> Task:
-    """Predicts how people rate a text, or which of some classes they give it.
+    """Sentiment analysis and text classification: predicts the rating or the class of a text.
 
     Without a file of your own the texts are 23,703 sentences from tweets, film reviews, product reviews and
-    news, each rated by some twenty people, see `jd.data.rated_texts.vader`. Each source is a worker.
+    news, each rated by about twenty people, see `jd.data.rated_texts.vader`. Each source is a worker.
 
-    The evaluation `test` is on a fifth of the texts of each source. For ratings it has `correlation`, that of
-    Pearson with the people's, and `accuracy`: how often a text is on the right side of neutral, without those
-    that are neutral. For classes it has `accuracy`. With several sources there are also
-    `correlation_tweets`, `accuracy_tweets` and so on. At the end of a run `samples/text.txt` has held-out
-    texts with both ratings.
+    The evaluation `test` is on a fifth of the texts of each source. For ratings it has `correlation`, the
+    Pearson correlation with the human ratings, and `accuracy`: how often a text is on the right side of
+    neutral, without those that are neutral. For classes it has `accuracy`. With several sources there are
+    also `correlation_tweets`, `accuracy_tweets` and so on. At the end of a run `samples/text.txt` has
+    held-out texts with both ratings.
 
-    `jd.tasks.rate_texts(jd.load_model("runs/sentiment"), ["What a film!"])` judges new texts.
+    `jd.tasks.rate_texts(jd.load_model("runs/sentiment"), ["What a film!"])` rates new texts.
 
     Args:
       file: the source distribution of vaderSentiment; or a table of texts, see `jd.tasks.table`; or
-        `"tfds:imdb_reviews"`, or another set of TFDS with `text` and `label`. None: the first, from the
+        `"tfds:imdb_reviews"`, or another set of TFDS with `text` and `label`. None means the first, from the
         current folder.
       text: the column of the texts in a table.
       label: the column of the labels: numbers such as stars are ratings, and names are classes.
       by: the column that names the source of each text, or "file"; each source is a worker.
-      only: the names of the sources to train on; none: all.
-      workers: without sources, the number of workers, which get texts at random; None: 1.
-      pretrained: the name or the folder of a GPT-2, see `jd.models.load_pretrained`; None: a
-        `jd.models.BagOfEmbeddings`, which learns from the beginning.
-      layers: `"last"` trains only the new last layer of a pretrained model, `"all"` the whole.
+      only: the names of the sources to train on; if empty, all.
+      workers: without sources, the number of workers, which get texts at random. None means 1.
+      pretrained: the name or the folder of a GPT-2, see `jd.models.load_pretrained`. None means a
+        `jd.models.BagOfEmbeddings`, which is trained from scratch.
+      layers: `"last"` trains only the new last layer of a pretrained model, `"all"` trains the whole model.
       length: how many words and pairs of words, or tokens, of a text count.
       batch_size: texts per worker and step.
-      encoding: of a table, where it does not tell.
-      sheet: of a workbook.
-      data_dir: the folder of all data sets of TFDS.
-      seed: of the order of the texts.
-      missing: further labels that mark a missing one.
-      decimal: the mark of decimals in ratings, where a table does not tell.
+      encoding: the encoding of a table, if it cannot be detected.
+      sheet: the sheet to read from a workbook.
+      data_dir: the folder of all TFDS data sets.
+      seed: the seed of the order of the texts.
+      missing: further labels that mark a missing value.
+      decimal: the decimal separator of the ratings, if a table is ambiguous.
 
     Returns:
       A `Task`. Batches are `text`, int32 [workers, batch_size, length], and `label`, float32 or int32.
       `predict` returns ratings in their unit, log-odds of the second of two classes, or logits.
 
     Raises:
-      Refused: the texts or the model can not be read.
+      Refused: the texts or the model cannot be read.
     """
     if layers not in ("all", "last") or (layers == "last" and pretrained is None):
         raise Refused(f'layers={layers!r}: write "all", or "last" with a pretrained model')
@@ -146,12 +146,12 @@ def sentiment(
 
 
 def rate_texts(model: Model, texts: Sequence[str]) -> list[dict[str, Any]]:
-    """How people would rate some texts, or their most probable classes.
+    """Predicts the ratings of some texts, or their most probable classes.
 
         jd.tasks.rate_texts(jd.load_model("runs/sentiment"), ["What a film!"])
 
     Args:
-      model: trained on a task of `jd.tasks.sentiment`.
+      model: a model trained on a task of `jd.tasks.sentiment`.
       texts: the texts.
 
     Returns:

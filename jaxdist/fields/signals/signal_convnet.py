@@ -26,8 +26,8 @@ class SignalConvNet(nn.Module):
       features: the channels of each convolution.
       widths: the window of each convolution, in samples.
       classes: the number of logits.
-      dtype: the dtype of the computation, for instance `jnp.bfloat16`; the parameters stay float32.
-        None: inferred from parameters and input.
+      dtype: the dtype of the computation, for instance `jnp.bfloat16`; the parameters stay float32. None
+        means inferred from parameters and input.
 
     Example:
       5,210 parameters for 40 samples: 5 * 25 + 25, twice 3 * 25 * 25 + 25, and 5 * 25 * 10 + 10 for the five

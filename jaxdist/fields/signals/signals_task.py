@@ -30,9 +30,10 @@ def signals(
         `"cnn"`: three convolutions of 25 channels, 5,210; `"gru"`: a bidirectional GRU with 6 units, 5,110.
       shuffled: whether to apply one fixed permutation to the samples of every signal.
       batch_size: signals per worker and step.
-      split: `"iid"`: at random; `"by_label"`: sorted by class and cut; `"dirichlet"`: in between.
-      concentration: of the Dirichlet split; smaller values make the workers' data more different.
-      seed: of the split and of the order of the signals.
+      split: `"iid"`: at random; `"by_label"`: sorted by class and cut into shards; `"dirichlet"`: in between.
+      concentration: the concentration of the Dirichlet split; smaller values make the workers' data more
+        different.
+      seed: the seed of the split and of the order of the signals.
 
     Returns:
       A `Task`. Batches are `signal`, float32 [workers, batch_size, 40], and `label`, int32. Its evaluation

@@ -29,9 +29,9 @@ class SpeechConvNet(nn.Module):
       layers: the number of blocks.
       kernel: the frames that a convolution sees.
       attention_layers: how many of the blocks have attention.
-      heads: of the attention; must divide `width`.
-      dtype: the dtype of the computation, for instance `jnp.bfloat16`; the parameters stay float32.
-        None: inferred from parameters and input.
+      heads: the number of heads of the attention; must divide `width`.
+      dtype: the dtype of the computation, for instance `jnp.bfloat16`; the parameters stay float32. None
+        means inferred from parameters and input.
 
     Example:
       >>> import jax, jax.numpy as jnp

@@ -35,29 +35,29 @@ def speech(
     test_batch_size: int = 8,
     seed: int = 0,
 ) -> Task:
-    """Writes down what is said, with connectionist temporal classification over the letters of the texts.
+    """Speech recognition, with connectionist temporal classification (CTC) over the characters.
 
-    A tenth of the texts is the test set: none of them is in training, though phrases may be. Recordings are
-    packed into windows of one length, and read from disk while the devices compute; each process reads those
-    of its own workers. The network sees 40 bands of frequencies, and says 25 times a second which letter is
-    new. Training hides some bands and moments.
+    A tenth of the transcripts is the test set: none of them is in training, though phrases may be. Recordings
+    are packed into windows of one length, and read from disk while the devices compute; each process reads
+    those of its own workers. The network sees 40 bands of frequencies, and predicts a character 25 times per
+    second. Training masks some frequency bands and time spans.
 
     Args:
-      recordings: sounds with their texts, from `jd.data.sounds.load` or `jd.data.sounds.asterisk`.
-      workers: how many share the recordings at random; None: one for each voice.
+      recordings: audio files with their transcripts, from `jd.data.sounds.load` or `jd.data.sounds.asterisk`.
+      workers: how many workers share the recordings at random. None means one for each voice.
       model: a Flax module from features [examples, frames, 160] and segments [examples, frames] to logits
-        [examples, frames, letters + 2]; None: a `jd.models.SpeechConvNet`.
-      rate: the samples per second to which sounds are converted: 8000 for telephones, 16000 for others.
+        [examples, frames, letters + 2]. None means a `jd.models.SpeechConvNet`.
+      rate: the sample rate to which the audio is converted: 8000 for telephones, 16000 for others.
       seconds: the length of a window. Longer recordings are left out.
       batch_size: windows per worker and step.
       test_batch_size: windows per batch of the test.
-      seed: of the split over the workers and of the order. The test set does not depend on it.
+      seed: the seed of the split over the workers and of the order. The test set does not depend on it.
 
     Returns:
       A `Task`. Batches are `sound`, int16 [workers, batch_size, samples], `segment` and `text`, see
-      `jd.data.sounds.windows.assembled`. The loss is in nats for each second. The evaluation `test` has
+      `jd.data.sounds.windows.assembled`. The loss is in nats per second. The evaluation `test` has
       `character_error_rate` and `word_error_rate`, and the former for each voice if there are several.
-      `jd.data.sounds.transcripts` writes down new recordings with the trained model.
+      `jd.data.sounds.transcripts` transcribes new recordings with the trained model.
 
     Raises:
       Refused: jiwer or soundfile is not installed, there are too few recordings, or none can be read.
@@ -135,7 +135,9 @@ def error_rates(logits: Any, batches: Any, letters: str, names: Any) -> Evaluati
     try:
         import jiwer
     except ImportError:
-        raise Refused("errors are counted by jiwer: write pip install 'jaxdist[speech]'") from None
+        raise Refused(
+            "error rates need the package jiwer: run pip install 'jaxdist[speech]'"
+        ) from None
 
     def measure(params: Any, batch: Mapping[str, jax.Array], key: jax.Array) -> dict[str, Any]:
         frames = logits(params, batch).argmax(-1).astype(jnp.int32)

@@ -1,4 +1,4 @@
-"""Tables as people save them: read from any file, and turned into inputs of a model."""
+"""Tabular data: reads tables from files of many formats, and converts them to the inputs of a model."""
 
 from jaxdist.fields.tables.columns import Columns as Columns
 from jaxdist.fields.tables.columns import Feature as Feature

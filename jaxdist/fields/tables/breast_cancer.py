@@ -17,7 +17,7 @@ def load(*, seed: int = 0) -> Table:
     An example is a patient with 30 measurements of cell nuclei in an image of a breast mass. The label is 1
     if the mass is malignant (212 of 569 patients) and 0 if it is benign.
 
-    Licence: CC BY 4.0 (UCI).
+    License: CC BY 4.0 (UCI).
 
     Args:
       seed: selects the test patients; the same seed gives the same split.

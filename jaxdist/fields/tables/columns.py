@@ -20,13 +20,13 @@ class Feature(NamedTuple):
     """How the cells of a column become inputs of a model.
 
     Attributes:
-      name: of the column.
-      kind: of its cells.
-      mean: of the training rows; dates are days since 1970, and yes is 1.
+      name: the name of the column.
+      kind: the type of its cells.
+      mean: the mean of the training rows; dates are days since 1970, and yes is 1.
       deviation: the standard deviation of the training rows.
       texts: the categories, of which each has an input.
       missing: whether an input says that the cell is missing.
-      unit: of the numbers; empty: none.
+      unit: the unit of the numbers; empty: none.
     """
 
     name: str
@@ -48,13 +48,13 @@ class Feature(NamedTuple):
 class Columns(NamedTuple):
     """Turns the rows of a table into the inputs of a model, as its training rows were.
 
-    A number, a date, and yes or no become the distance from their mean in standard deviations, at most 10. Of
-    a text, the input of its category is 1, and the others are 0; all are 0 if it was not in training. So are
-    those of a missing value, for which another input is 1 if the column had missing values in training.
+    A number, a date or a yes/no value becomes its distance from the mean in standard deviations, at most 10.
+    A category is one-hot encoded; all its inputs are 0 if it did not occur in training. The inputs of a
+    missing value are 0 too, and an additional input is 1 if the column had missing values in training.
 
     Attributes:
       described: how each column becomes inputs.
-      style: how the training files were written, for new rows that do not tell.
+      style: how the training files were written, for new rows that are ambiguous.
       missing: further texts that mark a missing value.
 
     Example:
@@ -81,7 +81,7 @@ class Columns(NamedTuple):
         """The inputs of some rows: float32 [rows, inputs].
 
         Args:
-          rows: a row as a dict, a list of them, a data frame, or files of any kind on which one can train.
+          rows: a row as a dict, a list of them, a data frame, or files of any kind that training accepts.
           encoding: see `jd.tasks.table`.
           sheet: see `jd.tasks.table`.
 
@@ -125,7 +125,7 @@ class Columns(NamedTuple):
         return made
 
     def to_json(self) -> dict[str, Any]:
-        """The same as a dict that JSON can hold."""
+        """The same as a JSON-serializable dict."""
         return {
             "described": [feature._asdict() for feature in self.described],
             "style": self.style._asdict(),

@@ -22,12 +22,12 @@ def credit(
 
     Args:
       workers: the number of lenders that share the training loans.
-      batch_size: loans per lender and step; None: all of them at every step, for `jd.lbfgs`.
-      concentration: of a Dirichlet split; smaller values make the lenders' numbers of good and bad loans
-        more different. None: evenly at random.
+      batch_size: loans per lender and step. None means all of them at every step, for `jd.lbfgs`.
+      concentration: the concentration of a Dirichlet split; smaller values make the lenders' numbers of good
+        and bad loans more different. None means evenly at random.
       hidden: the widths of hidden layers, for an MLP.
       penalty: the strength of the L2 penalty on the weights, `1 / (800 C)` for the C of scikit-learn.
-      seed: of the split over lenders and of the order of the loans.
+      seed: the seed of the split over lenders and of the order of the loans.
 
     Returns:
       A `Task`, see `jaxdist.tasks.tabular`.

@@ -111,7 +111,7 @@ def load(
     sheets = with_names_of_first(sheets, drop=options.drop)
     name = finder(sheets[0].columns)(label)
     if name is None:
-        raise Refused(f"{label!r} is predicted: write another column for by or drop")
+        raise Refused(f"{label!r} is the label: choose another column for by or drop")
     joined, common = _joined(sheets, options, exchange, name)
     cells = joined.columns[name]
     if cells.missing().all():
@@ -164,7 +164,7 @@ def _as_known(
     cells = joined.columns[name]
     if finder([name])(label.name) is None or (cells.kind != "number" and not label.classes):
         raise Refused(
-            f"the trained model predicts {label.name}: expected that column as the label, as then"
+            f"the trained model predicts {label.name}: expected that column as the label, as in its training"
         )
     targets = labels.targets(cells, label)
     if label.classes and (unknown := (targets < 0) & ~cells.missing()).any():

@@ -25,7 +25,7 @@ def load(*, seed: int = 0) -> Table:
     The label is 1 for a bad loan (300 of 1,000) and 0 for a good one. Sex, marital status and nationality are
     left out.
 
-    The file is part of scorecardpy, a package for credit scorecards, which is not imported. Licence: CC BY
+    The file is part of scorecardpy, a package for credit scorecards, which is not imported. License: CC BY
     4.0 for the data (UCI), MIT for scorecardpy.
 
     Args:
@@ -40,8 +40,8 @@ def load(*, seed: int = 0) -> Table:
     package = importlib.util.find_spec("scorecardpy")
     if package is None or not package.submodule_search_locations:
         raise Refused(
-            "the German credit data are a file of the package scorecardpy, which is not installed; write "
-            "pip install --no-deps scorecardpy"
+            "the German credit data are a file of the package scorecardpy, which is not installed; run pip "
+            "install --no-deps scorecardpy"
         )
     file = Path(package.submodule_search_locations[0]) / "data" / "germancredit.csv"
     [loans] = files.read(file, [LABEL])

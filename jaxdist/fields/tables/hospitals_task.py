@@ -22,20 +22,21 @@ def hospitals(
     patients are split in the same proportions. The evaluation `test` has the metrics `auc`, `ks`,
     `calibration_error` (10 bins), `brier` and `log_loss` on the test patients of all hospitals, the AUC of
     each hospital (`auc_worker_0` and so on), and the worst of each metric. See `jd.data.breast_cancer.load`
-    for the data and their fixed split. They are standardised with the mean and the deviation over all
+    for the data and their fixed split. They are standardized with the mean and the deviation over all
     hospitals.
 
-    The loss of a hospital is weighted by its number of patients, so all patients count the same. Methods need
-    no further weights: leave out `client_weights` of `jd.federated`.
+    The loss of a hospital is weighted by its number of patients, so all patients count the same. Algorithms
+    need no further weights: leave out `client_weights` of `jd.federated`.
 
     Args:
       workers: the number of hospitals.
-      batch_size: patients per hospital and step; None: all of them at every step, for `jd.lbfgs`.
-      concentration: of the Dirichlet split; smaller values make the hospitals more different. If all test
-        patients of a hospital have the same diagnosis, its AUC is undefined, and so is the worst one.
+      batch_size: patients per hospital and step. None means all of them at every step, for `jd.lbfgs`.
+      concentration: the concentration of the Dirichlet split; smaller values make the hospitals more
+        different. If all test patients of a hospital have the same diagnosis, its AUC is undefined, and so is
+        the worst one.
       hidden: the widths of hidden layers, for an MLP.
       penalty: the strength of the L2 penalty on the weights, `1 / (379 C)` for the C of scikit-learn.
-      seed: of the split over hospitals and of the order of the patients.
+      seed: the seed of the split over hospitals and of the order of the patients.
 
     Returns:
       A `Task`, see `jaxdist.tasks.tabular`.

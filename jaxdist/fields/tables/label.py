@@ -15,11 +15,11 @@ class Label(NamedTuple):
     """The column that a model predicts.
 
     Attributes:
-      name: of the column.
-      classes: their texts; of yes and no, no is the first. Empty: the label is a number.
-      mean: of the numbers in the training rows.
+      name: the name of the column.
+      classes: the class names; for yes/no labels, no comes first. Empty: the label is a number.
+      mean: the mean of the numbers in the training rows.
       deviation: their standard deviation there.
-      unit: of the numbers; empty: none.
+      unit: the unit of the numbers; empty: none.
 
     Example:
       >>> Label("defaulted", ("no", "yes")).predictions(np.array([2.0, -1.0]))
@@ -33,7 +33,7 @@ class Label(NamedTuple):
     unit: str = ""
 
     def predictions(self, outputs: Any) -> list[dict[str, Any]]:
-        """What the outputs of the task's `predict` say of each row: its label, and how probable its class is.
+        """Converts the outputs of the task's `predict` to a label for each row, and its probability.
 
         Args:
           outputs: the log-odds of the second of two classes, or numbers, [rows]; or logits [rows, classes].
@@ -49,7 +49,7 @@ class Label(NamedTuple):
         ]
 
     def to_json(self) -> dict[str, Any]:
-        """The same as a dict that JSON can hold."""
+        """The same as a JSON-serializable dict."""
         return {**self._asdict(), "classes": [*self.classes]}
 
     @classmethod
@@ -111,8 +111,8 @@ def label(name: str, unit: str, sites: Sequence[dict[str, Any]]) -> Label:
     feature = fitting.feature(name, unit, sites)
     if feature is None:
         raise Refused(
-            f"{name} is the same number in all rows, or stands in fewer than five; write the name of another "
-            "column"
+            f"{name} is the same number in all rows, or is present in fewer than five; write the name of "
+            "another column"
         )
     return Label(name, (), feature.mean, feature.deviation, unit)
 

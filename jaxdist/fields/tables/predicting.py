@@ -35,12 +35,12 @@ def predictions(
         jd.data.tables.predictions(model, "new_loans.xlsx")
 
     Args:
-      model: trained on a task of `jd.tasks.table`.
+      model: a model trained on a task of `jd.tasks.table`.
       rows: a row as a dict, a list of them, a data frame, or files as for training.
       encoding: see `jd.tasks.table`.
       sheet: see `jd.tasks.table`.
-      decimal: the mark of decimals, where neither the rows nor the training files tell.
-      day_first: whether 01/02/2024 is in February, where neither of them tells.
+      decimal: the decimal separator, if both the rows and the training files are ambiguous.
+      day_first: whether 01/02/2024 is in February, if both are ambiguous.
 
     Raises:
       Refused: a column is missing, or a cell is not of the kind that it was in training.

@@ -63,7 +63,7 @@ class Quality(NamedTuple):
         draws = np.random.default_rng(0).integers(len(self.truth), size=(RESAMPLES, size))
         metric = next(iter(scores[MODEL]))
         if np.isnan(scores[MODEL][metric]):
-            return "these rows can not tell how good it is: all have the same label"
+            return "these rows cannot show how good the model is: all have the same label"
         resampled = {
             name: np.array([_first_score(x[rows], self.truth[rows]) for rows in draws])
             for name, x in self.predicted.items()

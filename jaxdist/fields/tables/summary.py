@@ -94,7 +94,7 @@ def _of(feature: Feature, sites: Sequence[Mapping[str, Any]]) -> str:
         different = max(site["different"] for site in sites)
         rare = different - len(feature.texts)
         return f"{len(feature.texts)} categories: {shown(feature.texts)}" + (
-            f"; {rare:,} rarer texts are none" if rare > 0 else ""
+            f"; {rare:,} rarer values count as no category" if rare > 0 else ""
         )
     if feature.kind == "date":
         return f"dates, mean {np.datetime64(int(feature.mean), 'D')}"
@@ -108,5 +108,5 @@ def _reason(sites: Sequence[Mapping[str, Any]]) -> str:
     if not sum(site["count"] for site in sites):
         return "it is empty in all rows but a few"
     if max(site.get("different", 0) for site in sites) > 1:
-        return "no text stands in five rows"
+        return "no value occurs in five or more rows"
     return "it is the same in all rows"

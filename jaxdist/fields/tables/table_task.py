@@ -58,22 +58,23 @@ def table(
     """Predicts a column of a table from the others: classes, or a number.
 
     The files may be CSV, TSV, Parquet, Excel or LibreOffice, with titles above the header, in any encoding,
-    and with the numbers, dates, yes and no of any country. What they leave open is refused with a line that
-    says what to write, and never guessed. `Task.read` says in a line for each column how it was read, and
+    and with the numbers, dates, yes and no of any country. Nothing ambiguous is guessed: it raises an error
+    that says which argument to pass. `Task.read` has one line for each column that says how it was read, and
     `jaxdist check` prints it. A warning names rows and columns that are left out.
 
-    The inputs are fitted to the training rows: numbers and dates are scaled, and every text in five or more
-    rows becomes a category. A missing number counts as the mean, which another input tells.
+    The inputs are fitted to the training rows: numbers and dates are scaled, and every text value in five or
+    more rows becomes a category. A missing number counts as the mean, and an additional input marks it as
+    missing.
 
-    The evaluation `test` has for two classes the metrics of `jd.tasks.evaluation.binary`, for more `accuracy`
-    and `log_loss`, and for a number `mean_absolute_error`, `rmse` and `r2`; with `by` the first of them for
-    each worker by its name, too. At its end a run compares the model with the most frequent class or the
-    mean, and with one pooled linear model, and says which columns count.
+    For two classes, the evaluation `test` has the metrics of `jd.tasks.evaluation.binary`. For more classes
+    it has `accuracy` and `log_loss`, and for a number `mean_absolute_error`, `rmse` and `r2`. With `by`, the
+    first of these metrics is also reported for each worker by name. At its end, a run compares the model with
+    the most frequent class or the mean, and with one pooled linear model, and reports which columns matter.
 
-    **What leaves a site.** With `files_of_process` every process reads its own files. It tells the others the
+    **What leaves a site.** With `files_of_process` every process reads its own files. It sends the others the
     names and units of its columns, their means, deviations and texts where five or more training rows have
     them, the numbers of rows, what the algorithm sends, and the score and the label of its test rows. No row
-    leaves it. Without, one process has all rows, and the workers are only separate in the algorithm.
+    leaves it. Without it, one process has all rows, and the workers are only separate in the algorithm.
 
     `Task.metadata` has what a new row needs to become a prediction, so that after a run this is enough:
 
@@ -84,26 +85,28 @@ def table(
       files: a path, also with `*`, a folder, a data frame of any library, a dict of columns, or a list of
         these.
       label: the column to predict. Texts, and up to 20 whole numbers, are classes.
-      by: the column that names the worker of each row, or "file" for a worker a file.
-      workers: the number of workers without `by`, which get rows at random; None: 1.
-      batch_size: rows per worker and step; None: all of them at every step, for `jd.lbfgs`.
-      hidden: the widths of hidden layers, for an MLP; none: a linear model.
+      by: the column that names the worker of each row, or "file" for one worker per file.
+      workers: the number of workers without `by`, which get rows at random. None means 1.
+      batch_size: rows per worker and step. None means all of them at every step, for `jd.lbfgs`.
+      hidden: the widths of hidden layers, for an MLP; if empty, a linear model.
       penalty: the strength of the L2 penalty on the weights.
       drop: columns to leave out.
-      categories: columns of numbers that are names, such as postal codes. If the label is one of them, NA and
-        null are classes, too.
+      categories: columns of numbers that are categories, such as postal codes. If the label is one of them,
+        NA and null are classes, too.
       missing: further texts that mark a missing value, besides NA, null, #N/A and the like.
-      decimal: the mark of decimals, "." or ",", where the files do not tell.
-      day_first: whether 01/02/2024 is in February, where the files do not tell.
-      encoding: of text, where the files do not tell: "cp1252", for example.
-      sheet: of a workbook that has the columns in several.
-      files_of_process: whether each process has files that the others can not read, as in hospitals.
-      test: files or a data frame with the test rows; None: a fifth of each worker's rows, or some 10,000.
-      seed: of the split and of the order of the rows.
-      personal: whether each worker of `by` has a head of its own: the last layer, or of a linear model the
-        intercept. Test rows are predicted by their worker's: `jd.load_model("runs/table", worker="north")`.
-      trained: a model of `jd.load_model`, for a new site: only a head is trained, from that of the model.
-        Inputs, classes and layers are those of the model.
+      decimal: the decimal separator, "." or ",", if the files are ambiguous.
+      day_first: whether 01/02/2024 is in February, if the files are ambiguous.
+      encoding: the text encoding, if it cannot be detected, for example "cp1252".
+      sheet: the sheet to read, if several sheets of a workbook have the columns.
+      files_of_process: whether each process has files that the others cannot read, as in hospitals.
+      test: files or a data frame with the test rows. None means a fifth of each worker's rows, or about
+        10,000.
+      seed: the seed of the split and of the order of the rows.
+      personal: whether each worker of `by` has a head of its own: the last layer, or the intercept of a
+        linear model. Test rows are predicted by their worker's head: `jd.load_model("runs/table",
+        worker="north")`.
+      trained: a model from `jd.load_model`, for a new site: only a head is trained, starting from the model's
+        head. Inputs, classes and layers are those of the model.
       class_weights: whether each class counts the same in the loss, however rare. Probabilities are then
         those of a world in which all classes are equally frequent.
 
@@ -221,7 +224,8 @@ def _class_weights(loaded: Dataset, exchange: dataset.Exchange) -> np.ndarray:
 def _check_workers(by: str | None, workers: int | None, *, heads: bool) -> None:
     if by is not None and workers is not None:
         raise Refused(
-            f"by={by!r} and workers={workers}: expected one of them, for by makes a worker of each name"
+            f"by={by!r} and workers={workers}: expected one of them, because by creates one worker for each "
+            "name"
         )
     if heads and by is None:
         raise Refused('personal=True needs workers with rows of their own; write by="branch"')
@@ -239,7 +243,7 @@ def _known(trained: Any) -> tuple[Columns, Label]:
     metadata = getattr(trained, "metadata", {})
     if not {"columns", "label"} <= {*metadata}:
         raise Refused(
-            f'trained={trained!r} is no model of a table; write jd.load_model("runs/table")'
+            f'trained={trained!r} is not a tabular model; write jd.load_model("runs/table")'
         )
     return Columns.from_json(metadata["columns"]), Label.from_json(metadata["label"])
 

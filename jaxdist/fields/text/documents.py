@@ -72,7 +72,7 @@ def pieces(file: Path, *, encoding: str | None = None) -> Iterator[Piece]:
             start = handle.read(1 << 16)
             known = encoding or marked_encoding(start) or "utf-8"
             if not encoding and known == "utf-8" and b"\0" in start:
-                raise Refused(f"{file} is no text: save it as plain text, in UTF-8")
+                raise Refused(f"{file} is not a text file: save it as plain text, in UTF-8")
             handle.seek(0)
             # `utf-8-sig` leaves a mark out; the others have their own.
             known = "utf-8-sig" if known == "utf-8" else known
@@ -89,7 +89,7 @@ def pieces(file: Path, *, encoding: str | None = None) -> Iterator[Piece]:
     except (OSError, EOFError, zlib.error) as error:
         reason = getattr(error, "strerror", None) or error
         raise Refused(
-            f"file={str(file)!r} can not be read ({reason}): write the path of a text file"
+            f"file={str(file)!r} cannot be read ({reason}): write the path of a text file"
         ) from error
 
 
@@ -138,8 +138,8 @@ def _in_another_encoding(file: Path) -> Refused:
                 near = line + handle.read(1 << 16)
                 if _mostly_utf8(near):
                     return Refused(
-                        f"{file} has broken letters, the first one in line {number}: write encoding='utf-8' "
-                        "to replace them"
+                        f"{file} has invalid characters, the first one in line {number}: write "
+                        "encoding='utf-8' to replace them"
                     )
                 return Refused(f"{file}, line {number} is not in UTF-8; write {readings(line)}")
     return Refused(f"{file} is damaged: save it as UTF-8")

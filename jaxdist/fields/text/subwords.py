@@ -1,4 +1,4 @@
-"""Texts as subwords of several languages, with marks for languages and placeholders.
+"""A multilingual subword tokenizer, with special tokens for languages and placeholders.
 
 Sennrich et al., Neural Machine Translation of Rare Words with Subword Units, ACL 2016. arXiv:1508.07909
 Johnson et al., Google's Multilingual Neural Machine Translation System, TACL 2017. arXiv:1611.04558
@@ -24,7 +24,7 @@ class Subwords(NamedTuple):
 
     Attributes:
       tokenizer: a `tokenizers.Tokenizer`.
-      languages: into which texts are translated.
+      languages: the target languages.
       length: the largest number of tokens of a text; a translation may have twice as many.
     """
 
@@ -89,7 +89,7 @@ class Subwords(NamedTuple):
         return show(text, placeholders).strip()
 
     def to_json(self) -> dict[str, Any]:
-        """The same as a dict that JSON can hold."""
+        """The same as a JSON-serializable dict."""
         return {**self._asdict(), "tokenizer": self.tokenizer.to_str()}
 
     def _tokens(self, texts: Sequence[str]) -> list[list[int]]:
@@ -109,7 +109,7 @@ def packed(pairs: Sequence[Pair], length: int) -> dict[str, np.ndarray]:
 
     Args:
       pairs: sources and targets as tokens.
-      length: of a row of sources, and half the length of a row of targets, which are longer.
+      length: the length of a row of sources, and half the length of a row of targets, which are longer.
 
     Returns:
       `source`, int32 [rows, length], and `target`, int32 [rows, 2 length + 1]; `source_parts` and
@@ -144,9 +144,9 @@ def learn(
     """Learns which sequences of letters are frequent in some texts, by byte-pair encoding.
 
     Args:
-      texts: of all languages.
-      languages: into which texts are translated.
-      vocabulary: the number of subwords, with 256 for all bytes, so that every text has some.
+      texts: the texts of all languages.
+      languages: the target languages.
+      vocabulary: the number of subwords, with 256 for all bytes, so that every text can be encoded.
       length: see `Subwords`.
 
     Raises:

@@ -1,4 +1,4 @@
-"""Windows of bytes or tokens of a text: the reference of the Python language, or files of the user."""
+"""Windows of bytes or tokens of a text: the Python language reference, or your own files."""
 
 import os
 from collections.abc import Iterator, Sequence
@@ -43,30 +43,31 @@ def load(
     reads only the windows that it uses. Each document is followed by the token that ends a text, and windows
     run through all documents: none is padded.
 
-    The default text is the reference of the Python language, which `help("for")` shows: the module
+    The default text is the Python language reference, which `help("for")` shows: the module
     `pydoc_data.topics` of CPython, in the order of its topics. Nothing is downloaded. Some topics contain
     others, so a paragraph that has come before is left out. Another version of Python has another text:
-    results are comparable only between equal versions. Size: 373 kB in Python 3.11.7. Licence: that of
-    Python (PSF-2.0).
+    results are comparable only between equal versions. Size: 373 kB in Python 3.11.7. License: that of Python
+    (PSF-2.0).
 
     Args:
-      file: the path of a text in any encoding, or several, which are joined. None: the default text. With a
-        tokenizer also patterns (`"novels/*.txt"`), texts that gzip has compressed, and `.jsonl` files with a
-        document `{"text": ...}` a line.
+      file: the path of a text in any encoding, or several, which are joined. None means the default text.
+        With a tokenizer also patterns (`"novels/*.txt"`), gzip files, and `.jsonl` files with one document
+        `{"text": ...}` per line.
       context: the number of bytes or tokens that are predicted in each window.
       paragraphs: cut at blank lines too. A paragraph then begins after a line break and ends with one, and
         its last window is filled up with zeros, which `jd.data.mask_weights(windows[:, 1:] != 0)` leaves out.
         Not with a tokenizer.
-      tokenizer: a `tokenizers.Tokenizer`, such as that of `jd.models.load_pretrained`; None: bytes.
-      encoding: of the files that are tokenized, for example `"cp1252"`. None: the one of their byte-order
-        mark, or UTF-8; a file in another one is refused, with its likely readings.
-      cache: the folder for the tokens, two or four bytes each; None: `~/.cache/jaxdist/tokens`.
+      tokenizer: a `tokenizers.Tokenizer`, such as that of `jd.models.load_pretrained`. None means bytes.
+      encoding: the encoding of the files that are tokenized, for example `"cp1252"`. None means the one of
+        their byte-order mark, or UTF-8; a file in another encoding raises an error that lists the likely
+        ones.
+      cache: the folder for the tokens, two or four bytes each. None means `~/.cache/jaxdist/tokens`.
 
     Returns:
       A `Text`.
 
     Raises:
-      Refused: a file can not be read, or the text is too short for a window in each set.
+      Refused: a file cannot be read, or the text is too short for a window in each set.
 
     Example:
       >>> text = load(context=128)
@@ -146,7 +147,7 @@ def _content(file: StrPath | Sequence[StrPath]) -> bytes | bytearray:
         return joined
     except OSError as error:
         raise Refused(
-            f"file={file!r} can not be read ({error.strerror}): write the path of a text file"
+            f"file={file!r} cannot be read ({error.strerror}): write the path of a text file"
         ) from error
 
 

@@ -82,7 +82,7 @@ def pretrained(name: str | os.PathLike[str], outputs: int, *, length: int) -> Te
     loaded = models.load_pretrained(name)
     model = loaded.model
     if not isinstance(model, models.GPT) or loaded.tokenizer is None:
-        raise Refused(f"{name} is no language model: write for example distilbert/distilgpt2")
+        raise Refused(f"{name} is not a language model: write for example distilbert/distilgpt2")
     if length > model.context:
         raise Refused(f"length={length}: expected at most {model.context}, the context of {name}")
     layer = {

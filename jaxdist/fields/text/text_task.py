@@ -41,34 +41,34 @@ def text(
     encoding: str | None = None,
     cache: StrPath | None = None,
 ) -> Task:
-    """Predicts the next byte or token of a text, by default the reference of the Python language.
+    """Predicts the next byte or token of a text, by default the Python language reference.
 
     The loss is the mean cross entropy in nats. The evaluation `test` is over the held-out tenth of the text.
     Its metric is `bits_per_byte`, the same in bits: a model that knows nothing needs 8. For tokens it is
-    `perplexity`, the exponential of the loss: as if the model chose among so many equally likely ones. With
+    `perplexity`, the exponential of the loss: as if the model chose among this many equally likely ones. With
     `params` there is also `perplexity_before`, that of the model before training. At the end of a run the
-    model writes a text, into `samples/` of the run's folder.
+    model generates a text and writes it to `samples/` of the run's folder.
 
-    To fine-tune a model, give what `jd.models.load_pretrained` returns: `model`, `params` and `tokenizer`.
+    To fine-tune a model, pass what `jd.models.load_pretrained` returns: `model`, `params` and `tokenizer`.
 
     Args:
       workers: the number of workers that share the windows of the training text, at random.
       model: a `GPT` of 256 tokens or more; its context is the length of a window. The default has 437,760
         parameters.
       batch_size: windows per worker and step.
-      file: the path of a text, or several; None: the reference of the Python language, which depends on the
+      file: the path of a text, or several. None means the Python language reference, which depends on the
         version of Python (see `jd.data.text.load`).
       paragraphs: train on single paragraphs, which are padded to whole windows, instead of windows that run
         through the text. Each byte has the same weight then, for any number of workers and microbatches
         (`jd.data.mask_weights`). These weights need four times the memory of the text.
-      seed: of the split and of the order of the windows.
-      tokenizer: a `tokenizers.Tokenizer`; None: bytes. The files may then be larger than memory.
-      params: the parameters to start from; None: random ones.
-      lora_rank: from 1 on only matrices of this rank are trained beside those of the model, see
-        `jd.models.lora`. The parameters are then `{"base": params, "lora": matrices}`.
+      seed: the seed of the split and of the order of the windows.
+      tokenizer: a `tokenizers.Tokenizer`. None means bytes. The files may then be larger than memory.
+      params: the parameters to start from. None means random ones.
+      lora_rank: if at least 1, only LoRA matrices of this rank are trained, and the model's own weights are
+        frozen; see `jd.models.lora`. The parameters are then `{"base": params, "lora": matrices}`.
       context: the length of a window, if it is to be shorter than the model's.
-      test_windows: how many windows of the held-out text to evaluate, evenly spread; None: all.
-      encoding: of files that are tokenized, see `jd.data.text.load`.
+      test_windows: how many windows of the held-out text to evaluate, evenly spread. None means all.
+      encoding: the encoding of files that are tokenized, see `jd.data.text.load`.
       cache: the folder for the tokens, see `jd.data.text.load`.
 
     Returns:
@@ -76,7 +76,7 @@ def text(
       with `paragraphs` there is `weight`, float32 [workers, batch_size, context].
 
     Raises:
-      Refused: the model has fewer tokens than the text, a file can not be read, or the text is too short.
+      Refused: the model has fewer tokens than the text, a file cannot be read, or the text is too short.
 
     Example:
       >>> task = text(4)

@@ -126,7 +126,7 @@ def _state(path: Path) -> list[int]:
             about = os.fstat(file.fileno())
     except OSError as error:
         raise Refused(
-            f"file={str(path)!r} can not be read ({error.strerror}): write the path of a text file"
+            f"file={str(path)!r} cannot be read ({error.strerror}): write the path of a text file"
         ) from error
     return [about.st_size, about.st_mtime_ns]
 

@@ -87,13 +87,13 @@ def _messages(catalogue: Catalogue, encoding: str | None) -> Iterator[tuple[str,
         try:
             yield from _of_jed(json.loads(catalogue.content))
         except (ValueError, AttributeError):
-            raise Refused(f"{catalogue.place} is no catalogue of translations") from None
+            raise Refused(f"{catalogue.place} is not a translation catalog") from None
         return
     try:
         import polib
     except ModuleNotFoundError:
         raise Refused(
-            f"{catalogue.place} needs a package: write pip install 'jaxdist[translation]'"
+            f"{catalogue.place} needs a package: run pip install 'jaxdist[translation]'"
         ) from None
     content: Any = catalogue.content  # polib takes bytes, and has no types
     try:
@@ -105,7 +105,7 @@ def _messages(catalogue: Catalogue, encoding: str | None) -> Iterator[tuple[str,
                 encoding = declared
             entries = polib.pofile(as_utf8(content, catalogue.place, encoding).decode())
     except (OSError, ValueError) as error:
-        raise Refused(f"{catalogue.place} can not be read: {error}") from None
+        raise Refused(f"{catalogue.place} cannot be read: {error}") from None
     for x in entries.translated_entries():
         forms = [x.msgstr_plural[i] for i in sorted(x.msgstr_plural)] or [x.msgstr]
         yield x.msgid, forms[0]

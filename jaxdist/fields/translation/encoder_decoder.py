@@ -98,20 +98,19 @@ class Layer(nn.Module):
 
 
 class EncoderDecoder(nn.Module):
-    """Predicts each next token of a text from another text and from the tokens up to there.
+    """Predicts each next token of a text from another text and from the preceding tokens.
 
-    Input: two texts, integers [batch, positions]; 0 stands where a text has no more tokens. A row may hold
-    several short texts one after another, which `parts` tell apart.
-    Output: logits [batch, positions of the second text, vocabulary].
+    Input: two texts, integers [batch, positions]; 0 is padding. A row may hold several short texts one after
+    another, which `parts` tell apart. Output: logits [batch, positions of the second text, vocabulary].
 
     Attributes:
       vocabulary: the number of different tokens of both texts.
       length: the largest number of tokens of a text.
       layers: the number of layers of the encoder.
-      decoder_layers: those of the decoder, which take most of the time.
+      decoder_layers: the number of layers of the decoder, which take most of the time.
       heads: the number of attention heads; must divide `width`.
       width: the size of the states.
-      dropout: the share of each layer's changes that is left out in training.
+      dropout: the dropout rate of each layer's output in training.
 
     Example:
       >>> model, text = EncoderDecoder(vocabulary=2000), jnp.zeros((8, 32), int)
@@ -176,7 +175,7 @@ class EncoderDecoder(nn.Module):
     def encode(
         self, source: jax.Array, *, parts: jax.Array | None = None, training: bool = False
     ) -> Memory:
-        """Reads texts."""
+        """Encodes the source texts."""
         parts = (source > 0).astype(jnp.int32) if parts is None else parts
         x = self._embed(source) + self.positions[0][_places(parts, self.length)]
         for layer in self.encoder:
@@ -191,8 +190,8 @@ class EncoderDecoder(nn.Module):
 
         Args:
           tokens: integers [batch].
-          place: the number of the tokens before them.
-          memory: of `encode`, with a text a row.
+          place: the number of tokens before them.
+          memory: the result of `encode`, with one text per row.
           past: keys and values of the earlier tokens in each layer, see `room`.
         """
         x = self._embed(tokens[:, None]) + self.positions[1, place][None, None]
@@ -205,7 +204,7 @@ class EncoderDecoder(nn.Module):
         return self._logits(x)[:, 0], tuple(kept)
 
     def room(self, memory: Memory) -> tuple[Pair, ...]:
-        """Empty keys and values for `next_logits`."""
+        """An empty key-value cache for `next_logits`."""
 
         def empty(x: jax.Array) -> jax.Array:
             # The zeros depend on the memory, so that they vary over workers as it does.

@@ -60,7 +60,7 @@ def evaluation_of(
         import sacrebleu
     except ModuleNotFoundError:
         raise Refused(
-            "sacrebleu, which judges translations, is missing: write pip install 'jaxdist[translation]'"
+            "sacrebleu, which scores translations, is missing: run pip install 'jaxdist[translation]'"
         ) from None
     names, count = [*held_out.references], len(held_out.texts)
     marks = np.array([known.language(name) for name in names], np.int32)

@@ -1,4 +1,4 @@
-"""Texts and their translations into several languages, from catalogues, tables, aligned files or TFDS."""
+"""Texts and their translations, from gettext catalogs, tables, aligned files or TFDS."""
 
 import os
 import re
@@ -48,21 +48,22 @@ def load(
 ) -> ParallelTexts:
     """Reads texts and their translations.
 
-    Without a file they are those of programs, translated by the people who use them: Django, Oscar and
-    Wagtail (BSD), and Indico (MIT), from their packages, which are only read.
+    Without a file the texts are the messages of programs, translated by the people who use them: Django,
+    Oscar and Wagtail (BSD), and Indico (MIT), from their packages, which are only read.
 
     Args:
-      file: a folder, wheels or catalogues (.po, .mo, .json) of programs; or a table with a column for each
+      file: a folder, wheels or catalogs (.po, .mo, .json) of programs; or a table with a column for each
         language; or text files that are aligned line by line and end in their language, `news.en` and
-        `news.de`; or a set of TFDS, `"tfds:ted_hrlr_translate/pt_to_en"`. None: the folder `catalogues`.
-      languages: to translate into, as the catalogues, columns or files name them.
+        `news.de`; or a TFDS data set, `"tfds:ted_hrlr_translate/pt_to_en"`. None means the folder
+        `catalogues`.
+      languages: the target languages, as the catalogs, columns or files name them.
       source: the language of the texts.
-      encoding: of tables, text files and `.po` files, where they do not tell.
-      data_dir: the folder of all data sets of TFDS.
-      sheet: of a workbook; None: the one that has these columns.
+      encoding: the encoding of tables, text files and `.po` files, if it cannot be detected.
+      data_dir: the folder of all TFDS data sets.
+      sheet: the sheet to read from a workbook. None means the one that has these columns.
 
     Raises:
-      Refused: a file can not be read, or has not these languages.
+      Refused: a file cannot be read, or does not have these languages.
     """
     if not languages or source in languages:
         raise Refused(f"languages={(*languages,)}: expected those to translate {source} into")
@@ -70,8 +71,8 @@ def load(
     if not paths:
         if not Path(FOLDER).is_dir():
             raise Refused(
-                f"there is no folder {Path(FOLDER).absolute()} with translated programs: write {DOWNLOAD}, "
-                "or --file with texts of your own"
+                f"there is no folder {Path(FOLDER).absolute()} with translated programs: run {DOWNLOAD}, or "
+                "pass --file with texts of your own"
             )
         paths = [FOLDER]
     texts = [os.fspath(path) for path in paths]
@@ -106,7 +107,7 @@ def held_out(translations: Mapping[str, Mapping[str, str]]) -> list[str]:
 
 
 def words(text: str) -> str:
-    """The words of a text, which "Save" and "save:" have in common.
+    """The words of a text without case and punctuation, so that "Save" and "save:" are equal.
 
     >>> words("Save: %d files…"), words("save d files")
     ('save d files', 'save d files')
@@ -133,7 +134,7 @@ def _programs(
                     made[language] = catalogues.translations(catalogue, encoding) | made[language]
     if missing := [language for language, texts in made.items() if not texts]:
         raise Refused(
-            f"{', '.join(paths)}: no catalogue in the language {missing[0]}; there are "
+            f"{', '.join(paths)}: no catalog in the language {missing[0]}; there are "
             f"{', '.join(sorted(present)) or 'none'}"
         )
     return made

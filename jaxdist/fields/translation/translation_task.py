@@ -52,10 +52,11 @@ def translation(
     """Translates short texts into several languages; each language is a worker, and all train one model.
 
     Without files of your own the texts are those of programs, see `jd.data.parallel_texts.load`: menus and
-    messages. Placeholders such as %s and {name}, tags and addresses are in the translation as in the text.
+    messages. Placeholders such as %s and {name}, tags and addresses are copied to the translation unchanged.
 
-    The evaluation `test` has the metric `chrf`, that of sacrebleu from 0 to 100, on texts that no worker has
-    seen in any language, and `chrf_de` and so on. At the end of a run `samples/text.txt` has some of them.
+    The evaluation `test` has the metric `chrf`, as computed by sacrebleu, from 0 to 100, on texts that no
+    worker has seen in any language, and `chrf_de` and so on. At the end of a run `samples/text.txt` has some
+    of them.
 
     `jd.tasks.translate(jd.load_model("runs/translation"), ["Save all"], to="de")` translates new texts.
 
@@ -63,29 +64,30 @@ def translation(
 
     Args:
       file: see `jd.data.parallel_texts.load`.
-      languages: to translate into. The first token of a translation is the mark of its language.
+      languages: the target languages. The first token of a translation marks its language.
       source: the language of the texts.
-      only: the languages to train on, with the same texts for testing as with all; none: all.
-      workers: with a single language, the number of workers, which get texts at random; None: 1.
+      only: the languages to train on, with the same texts for testing as with all; if empty, all.
+      workers: with a single language, the number of workers, which get texts at random. None means 1.
       vocabulary: the number of subwords.
       length: texts with more subwords are left out, and translations with more than twice as many.
-      layers: of the encoder; the decoder has one.
-      width: of the states of the model; a multiple of 32.
+      layers: the number of layers of the encoder; the decoder has one.
+      width: the width of the states of the model; a multiple of 32.
       dropout: see `jd.models.EncoderDecoder`.
-      smoothing: the share of the probability that is spread over all subwords in the loss.
-      batch_size: rows per worker and step; each has some six texts.
-      beams: see `jd.models.beam_search`.
-      encoding: of tables and text files, where they do not tell.
-      data_dir: the folder of all data sets of TFDS.
-      seed: of the order of the texts.
-      sheet: of a workbook; None: the one that has these columns.
+      smoothing: label smoothing: the fraction of the probability that is spread over all subwords in the
+        loss.
+      batch_size: rows per worker and step; each has about six texts.
+      beams: the number of beams of the beam search that produces translations.
+      encoding: the encoding of tables and text files, if it cannot be detected.
+      data_dir: the folder of all TFDS data sets.
+      seed: the seed of the order of the texts.
+      sheet: the sheet to read from a workbook. None means the one that has these columns.
 
     Returns:
       A `Task`. Batches are those of `subwords.packed`, and `weight`. `predict` returns the tokens of the
       translations, int32 [texts, length], for `{"source": ..., "language": ...}`.
 
     Raises:
-      Refused: the texts can not be read, or are too few.
+      Refused: the texts cannot be read, or are too few.
     """
     if unknown := [name for name in only if name not in languages]:
         raise Refused(f"only={unknown[0]!r}: expected some of {', '.join(languages)}")
@@ -152,7 +154,7 @@ def translate(model: Model, texts: Sequence[str], *, to: str) -> list[str]:
         jd.tasks.translate(jd.load_model("runs/translation"), ["Delete %s files"], to="de")
 
     Args:
-      model: trained on a task of `jd.tasks.translation`.
+      model: a model trained on a task of `jd.tasks.translation`.
       texts: the texts.
       to: one of the languages that the model has learned.
 

@@ -57,12 +57,12 @@ class Pretrained(NamedTuple):
     """A model with its weights.
 
     Attributes:
-      model: the Flax module: `model.apply({"params": params}, inputs)` has the logits.
+      model: the Flax module: `model.apply({"params": params}, inputs)` returns the logits.
       params: its parameters in float32.
-      tokenizer: a `tokenizers.Tokenizer`: `tokenizer.encode("a text").ids`; None for models of pictures.
-      pixels: mean and standard deviation of the red, green and blue in the pictures of training: the model
-        expects `(image / 255 - mean) / deviation`. None: not known.
-      classes: the names of the classes, in models of pictures. None: not known.
+      tokenizer: a `tokenizers.Tokenizer`: `tokenizer.encode("a text").ids`; None for image models.
+      pixels: mean and standard deviation of the red, green and blue in the training images: the model expects
+        `(image / 255 - mean) / deviation`. None means not known.
+      classes: the names of the classes, for image models. None means not known.
     """
 
     model: nn.Module
@@ -84,13 +84,14 @@ def load_pretrained(name: str | os.PathLike[str], *, mesh: Mesh | None = None) -
       name: the name, or a folder with `config.json` and `*.safetensors`, as `save_pretrained` writes it, here
         or in transformers.
       mesh: the devices of a worker that is spread over several, with axes "fsdp" and "model" as in
-        `jd.models.gpt_sharding`: each device then reads only its part of the weights. None: NumPy arrays.
+        `jd.models.gpt_sharding`: each device then reads only its part of the weights. None means NumPy
+        arrays.
 
     Raises:
       Refused: there is no such model, no network, a damaged file, or a model of another family.
 
     Example:
-      A model is its folder: what `save_pretrained` wrote comes back.
+      `load_pretrained` reads back what `save_pretrained` wrote:
 
       >>> import jax, jax.numpy as jnp, tempfile
       >>> model = GPT(vocabulary=11, context=8, layers=2, heads=2, width=4)
@@ -140,17 +141,17 @@ def save_pretrained(
 ) -> None:
     """Writes a model into a folder that transformers opens: `AutoModelForCausalLM.from_pretrained(folder)`.
 
-    The tensors of a ResNet have the names of timm, in which such a folder was not tried.
+    The tensors of a ResNet get timm's names, but loading such a folder in timm has not been tested.
 
     Args:
       folder: created if missing; files of an earlier model in it are replaced when the new ones are complete.
       model: a model of a family that `load_pretrained` knows. Or `jd.load_model(RUN)` of a run that has
-        fine-tuned a GPT-2 by `jd.tasks.text`: it has the parameters and the tokenizer, too. Or all that
-        `load_pretrained` returns, for example `loaded._replace(params=params)`.
+        fine-tuned a GPT-2 with `jd.tasks.text`: it has the parameters and the tokenizer, too. Or everything
+        that `load_pretrained` returns, for example `loaded._replace(params=params)`.
       params: its parameters, for example `trainer.readout(state)`; those of `jd.models.lora` are merged.
       tokenizer: that of `load_pretrained`, or None.
-      pixels: as in `Pretrained`, for models of pictures.
-      classes: the names of the classes, for models of pictures.
+      pixels: as in `Pretrained`, for image models.
+      classes: the names of the classes, for image models.
 
     Raises:
       Refused: the model is of another family, or has another number of classes.
@@ -162,7 +163,7 @@ def save_pretrained(
     if family is None:
         names = ", ".join(f"jd.models.{known.__name__}" for known in MODELS)
         raise Refused(
-            f"{type(model).__name__} can not be saved as a pretrained model: expected {names}"
+            f"{type(model).__name__} cannot be saved as a pretrained model: expected {names}"
         )
     if isinstance(model, GPT) and tokenizer is not None:
         model = gpt2.with_end(model, _plain(tokenizer))
@@ -258,7 +259,7 @@ def _read_json(file: Path) -> Mapping[str, Any]:
         return json.loads(file.read_text("utf-8"))
     except (OSError, ValueError):
         raise Refused(
-            f"{file} can not be read: expected a model that save_pretrained has written"
+            f"{file} cannot be read: expected a model that save_pretrained has written"
         ) from None
 
 

@@ -70,13 +70,15 @@ def download(name: str) -> Path:
     try:
         import huggingface_hub as hub
     except ModuleNotFoundError:
-        raise Refused(f"{name} is no folder, and its download needs a package: {INSTALL}") from None
+        raise Refused(
+            f"{name} is not a folder, and downloading it needs a package: {INSTALL}"
+        ) from None
     try:
         return Path(hub.snapshot_download(name, allow_patterns=FILES))
     except hub.errors.HFValidationError:
         reason = "it is neither a folder nor a name like openai-community/gpt2"
     except hub.errors.RepositoryNotFoundError:
-        reason = "Hugging Face has no model of this name, or shows it only to some"
+        reason = "Hugging Face has no model of this name, or access to it is restricted"
     except Exception as error:
         if getattr(error, "errno", None) in (errno.ENOSPC, errno.EDQUOT) or "No space left" in str(
             error
@@ -86,5 +88,5 @@ def download(name: str) -> Path:
                 "set HF_HUB_CACHE to another folder"
             ) from error
         kind = type(error).__name__
-        reason = f"it is not in the cache, and Hugging Face can not be reached ({kind})"
+        reason = f"it is not in the cache, and Hugging Face cannot be reached ({kind})"
     raise Refused(f"cannot load {name}: {reason}")

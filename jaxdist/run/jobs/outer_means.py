@@ -127,8 +127,8 @@ def contribute(
     message, finite, error = job.programs.message(state, error)
     if not bool(finite):
         raise NotFinite(
-            f"step {stamp.step}: the parameters of a worker are not finite; earlier "
-            "checkpoints are kept, and the other jobs go on; write a smaller learning rate"
+            f"step {stamp.step}: the parameters of a worker are not finite; earlier checkpoints are kept, "
+            "and the other jobs continue; use a smaller learning rate"
         )
     root, mine = job.root, job.joint.job
     saved = _saved(job) if job.joint.is_lockstep else number - 1  # which repeats no round

@@ -75,7 +75,7 @@ def job_locked(
             check = held.enter_context(folder_lock.locked(folder, say=say, now=now))
         except Refused as error:
             raise Refused(
-                f"job {joint.job} of {joint.jobs} can not begin: {str(error).removeprefix('--workdir ')}; "
+                f"job {joint.job} of {joint.jobs} cannot begin: {str(error).removeprefix('--workdir ')}; "
                 "every job needs its own number"
             ) from None
         yield check
@@ -204,7 +204,7 @@ class OuterSteps:
             share = sum(x.weight for x in chosen.delivered() if x.job == job.joint.job)
             line |= {"outer_local_steps": steps, "outer_share": round(share * is_member, 4)}
         if not is_same:
-            job.say(f"step {step}: this job has another model than the others")
+            job.say(f"step {step}: this job has a different model from the others")
             return self._rejoined(state, step, stop)
         if is_late:
             result = self._rejoined(state, step, stop)
@@ -221,7 +221,7 @@ class OuterSteps:
         try:
             total = total_of(job, number, chosen, given)
         except Refused as error:
-            job.say(f"step {step}: a message can not be read: {error}")
+            job.say(f"step {step}: a message cannot be read: {error}")
             return self._rejoined(state, step, stop, Unreadable(message=number))
         state = job.programs.take(state, total.sum, total.weight)
         members = chosen._replace(jobs=total.jobs).members()
@@ -324,7 +324,7 @@ class OuterSteps:
             # By the clock of another job: if that is wrong, this one is only early or late once more.
             self._timer.begin(step, spent=max(time.time() - newest.time, 0) + self._writing)
             job.say(
-                f"the other jobs are at step {later}: this one goes on from there, with their parameters"
+                f"the other jobs are at step {later}: this one continues from there, with their parameters"
             )
             return Taken(new, step)
         raise AssertionError("there is always another pause")

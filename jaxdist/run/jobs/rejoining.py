@@ -150,7 +150,7 @@ def followed(job: Job, state: State, way: Way, *, step: int) -> State | Unreadab
         try:
             stored, _ = messages.read(folder, way.begin, {"agreed": wanted}, moved=job.moved)
         except Refused as error:
-            job.say(f"an outer state can not be read: {error}")
+            job.say(f"an outer state cannot be read: {error}")
             return Unreadable(snapshots=((way.begin, way.stored_by),))
         agreed = stored["agreed"]
     nothing = Contribution(like._replace(schedules=[]), 0, {})  # all that counts is read
@@ -158,7 +158,7 @@ def followed(job: Job, state: State, way: Way, *, step: int) -> State | Unreadab
         try:
             total = total_of(job, number, Round(*chosen), nothing)
         except Refused as error:
-            job.say(f"a message can not be read: {error}")
+            job.say(f"a message cannot be read: {error}")
             return Unreadable(message=number)
         agreed = job.programs.follow(agreed, total.sum, total.weight)
     newest = way.begin + len(way.rounds)

@@ -215,24 +215,24 @@ def _notes(start: Start, initial: Any) -> Iterator[str]:
     yield redundant_reads(start.config.experiment.task.stream, start.trainer)
     yield _sizes(start)
     if why := getattr(start.config.experiment.task.stream, "not_resumable", ""):
-        yield f"this run can not be resumed if it is stopped: {why}"
+        yield f"this run cannot be resumed if it is stopped: {why}"
     task = start.config.experiment.task
     if task.personal and (
         names := [name for name, x in task.evaluations.items() if not x.per_worker]
     ):
         yield (
-            f"{', '.join(names)}: evaluated with the mean of the workers' personal entries; for each "
+            f"{', '.join(names)}: evaluated with the mean of the workers' personal parameters; for each "
             "worker's model on its examples write per_worker=True"
         )
     if start.sent([start.begin]) == [None]:
         yield (
-            "how many bytes a worker sends is not recorded, for the method sends them in a branch or a loop; "
-            "write Algorithm(..., bytes_per_step=lambda params, step: ...)"
+            "the bytes that a worker sends are not recorded, because the algorithm sends them in a branch "
+            "or a loop; write Algorithm(..., bytes_per_step=lambda params, step: ...)"
         )
     if state_sharding.model_axes(start.trainer.mesh) and exist(initial):
         yield (
-            "every process makes all initial parameters, for the task's init(key) does not draw them with "
-            "JAX; write it as for jax.jit, and each device makes only its own part"
+            "every process makes all initial parameters, because the task's init(key) does not draw them "
+            "with JAX; write it as for jax.jit, and each device makes only its own part"
         )
 
 
@@ -268,7 +268,10 @@ def _write_folder(
     compared = config.path is not None and jax.process_index() == 0
     data = handshake.data_fingerprint(experiment.task.stream) if compared else ""
     if record.get("data", data) != data:
-        say("the first batch is not that with which this run began: it may have seen test data")
+        say(
+            "the first batch differs from the one that this run began with: the model may have seen test "
+            "data"
+        )
     run_folder.write_record(
         folder,
         config=str(config.path or ""),

@@ -38,30 +38,31 @@ def train(
 ) -> Outcome:
     """Trains an experiment, or resumes it from the newest checkpoint in its folder. Ctrl-C saves and stops.
 
-    So does SIGTERM, with which schedulers end a job. Then the next `jd.train` or `jd.sweep` ends the script.
+    SIGTERM, with which schedulers preempt a job, also saves and stops. The next call of `jd.train` or
+    `jd.sweep` then ends the script.
 
     This is `jaxdist train CONFIG` for an `Experiment` built in a script or notebook. The folder has the same
     files: call `jd.train` again to resume a killed run, and compare runs with `jaxdist compare`. Two things
     differ: there is no watchdog, since it would end the process of a notebook, and `jaxdist eval` shows the
     recorded evaluation, unless it gets a config (`--config FILE`).
 
-    With more `steps` a run goes on in its folder; a schedule that depends on them jumps there.
-    A folder that holds another experiment is refused. The comparison covers the name of the algorithm, all
-    numbers and strings in the experiment, the shapes of the parameters, the first batch of worker 0, and the
-    names of the evaluations. It does not cover functions: a changed loss, or another learning rate in an
-    optax rule, goes unnoticed. Config files are compared by their text; use one if this matters.
+    With more `steps` a run continues in its folder; a schedule that depends on them jumps there. A folder
+    that holds another experiment is rejected. The comparison covers the name of the algorithm, all numbers
+    and strings in the experiment, the shapes of the parameters, the first batch of worker 0, and the names of
+    the evaluations. It does not cover functions: a changed loss, or another learning rate in an optax
+    optimizer, goes unnoticed. Config files are compared by their text; use one if this matters.
 
     With several processes, all call this function after `jd.processes.initialize()`.
 
     Args:
       experiment: the experiment to train.
       workdir: the run's folder, created if missing; or a URL, see `jaxdist train --workdir`.
-      resume: `"must"` refuses a folder without a checkpoint, `"never"` a folder with one.
+      resume: `"must"` rejects a folder without a checkpoint, `"never"` a folder with one.
       say: called with each line for the user, on the first process.
 
     Returns:
-      An `Outcome`: the last step, whether the run is finished, and the newest line with an evaluation. A
-        notebook shows it as a plot of the run's metrics.
+      An `Outcome`: the last step, whether the run is finished, and the newest record with an evaluation. A
+      notebook shows it as a plot of the run's metrics.
 
     Raises:
       Refused: the folder holds another experiment or is in use, or the first batch is not fit for training.

@@ -30,8 +30,8 @@ def followed(folders: Sequence[Path]) -> Callable[[], dict[str, tuple[Path, Line
         if not runs_below(folder):
             missing = "" if paths.is_folder(folder) else "does not exist, or "
             raise Refused(
-                f"{folder} {missing}holds no run: expected the folder of a run, or one that holds runs; "
-                "write jaxdist watch runs/NAME"
+                f"{folder} {missing}holds no run: expected the folder of a run, or one that holds runs; run "
+                "jaxdist watch runs/NAME"
             )
     followed_runs: dict[Path, Callable[[], Lines]] = {}
     pause = pause_seconds(folders)

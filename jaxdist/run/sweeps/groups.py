@@ -50,9 +50,9 @@ def why_not_grouped(experiment: Experiment) -> str:
     if experiment.execution.model_axes:
         return "a worker has several devices"
     if experiment.task.mutable or experiment.task.frozen:
-        return "some entries of the parameters are not trained"
+        return "some parameters are not trained"
     if experiment.task.personal:
-        return "some entries of the parameters are personal"
+        return "some parameters are personal"
     if experiment.profile is not None:
         return "the config sets profile"
     if tuple(experiment.writers) not in ((), (where_installed,)):

@@ -64,15 +64,16 @@ def sweep(
     """Trains an experiment with all combinations of some values, and compares the results.
 
     This is `jaxdist sweep CONFIG` for a function of a script or notebook. Runs that differ only in numbers,
-    as learning rates and seeds, are trained together in one program. Each run has a folder in `workdir`. A
-    run that is finished is not repeated, and a stopped one is resumed.
+    such as learning rates and seeds, are trained together in one program. Each run has a folder in `workdir`.
+    A run that is finished is not repeated, and a stopped one is resumed.
 
     Args:
       experiment: `experiment(**keywords)` -> an Experiment.
       workdir: the folder of all runs, created if missing.
-      values: the values of each keyword: `{"learning_rate": [0.05, 0.1]}`. The folder of a run is named by
-        them; in the name of a lambda or an optax rule is a digest of its code and numbers.
-      seeds: the number of seeds for each combination, from 0 on, for the keyword `seed`; 0: its default.
+      values: the values of each keyword: `{"learning_rate": [0.05, 0.1]}`. The folder of a run is named after
+        its values; a lambda or an optax optimizer is represented by a digest of its code and numbers.
+      seeds: the number of seeds for each combination, passed as `seed=0`, `seed=1` and so on. With 0, the
+        default seed is used.
       one_by_one: whether to train one run after another, which needs the memory of a single run.
       say: called with each line for the user.
 

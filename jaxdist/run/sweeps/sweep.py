@@ -218,8 +218,8 @@ def _complete(
     for change, names in changed.items():
         more = f" and {len(names) - 1} more" if len(names) > 1 else ""
         say(
-            f"{change} since {names[0]}{more} ended, and the results so far are those of then: to train "
-            "anew, choose another folder"
+            f"{change} since {names[0]}{more} ended, and the results so far date from before that: to train "
+            "from scratch, choose another folder"
         )
     return complete
 
@@ -233,7 +233,7 @@ def _checked(config: Config, folder: Path) -> dict[str, Any]:
             raise Refused(
                 f"{config.path} has changed since {folder} was trained "
                 f"({same_program.difference(then, config.source)}): to add runs to that sweep, write only "
-                "their values after --set; to train all anew, choose another folder"
+                "their values after --set; to train all from scratch, choose another folder"
             )
     return run_folder.check(folder, **record_fields(config))
 

@@ -1,4 +1,4 @@
-"""Writers for the metrics of a run, one file for each format."""
+"""Logging: writers that send the metrics of a run to TensorBoard, Weights & Biases or MLflow."""
 
 from jaxdist.run.writers.base import Open as Open
 from jaxdist.run.writers.base import Run as Run

@@ -25,8 +25,8 @@ class Run(NamedTuple):
 
     Attributes:
       folder: the run's folder; may be a URL, see `jaxdist/storage/paths.py`.
-      begin: the step that the run starts or resumes from. The writer gets the lines after this step;
-        `folder / "metrics.jsonl"` has the earlier ones.
+      begin: the step that the run starts or resumes from. The writer gets the metrics records after this
+        step; `folder / "metrics.jsonl"` has the earlier ones.
       steps: the total number of steps.
       keywords: the keywords of the config, as JSON.
       check: raises an OSError if this process has lost the lock of the folder; call it before writing there.
@@ -40,11 +40,11 @@ class Run(NamedTuple):
 
 
 class Writer(NamedTuple):
-    """A destination for the lines of a run.
+    """A destination for the metrics records of a run.
 
     Attributes:
       write: `write(step, line)` is called once for each step, in order.
-      sync: returns when all lines so far are stored; called before each checkpoint.
+      sync: returns when all records so far are stored; called before each checkpoint.
     """
 
     write: Callable[[int, Line], None]
@@ -70,7 +70,7 @@ def check_installed(package: str, *, extra: str) -> None:
 
 
 def backlog(run: Run, after: int) -> list[tuple[int, Line]]:
-    """The lines in metrics.jsonl that a writer has missed.
+    """The metrics records in metrics.jsonl that a writer has missed.
 
     Args:
       run: the argument of the writer.

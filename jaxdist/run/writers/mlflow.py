@@ -29,17 +29,17 @@ def mlflow(
     run_name: str | None = None,
     tags: Mapping[str, str] | None = None,
 ) -> Open:
-    """Sends every line to MLflow.
+    """Sends every metrics record to MLflow.
 
     The id of the MLflow run is stored in the run's folder. When the run resumes, the writer asks MLflow for
-    its newest step, and sends the missing lines from metrics.jsonl. If the experiment or the MLflow run was
-    deleted, a line says how to restore it, and the run goes on without this writer.
+    its newest step, and sends the missing records from metrics.jsonl. If the experiment or the MLflow run was
+    deleted, a message says how to restore it, and the run continues without this writer.
 
     Args:
       experiment: the name of the MLflow experiment; created if missing.
-      tracking_uri: of the server; None: `MLFLOW_TRACKING_URI`, or MLflow's default.
-      run_name: None: the name of the run's folder.
-      tags: of the MLflow run.
+      tracking_uri: the URI of the server. None means `MLFLOW_TRACKING_URI`, or MLflow's default.
+      run_name: the name of the MLflow run. None means the name of the run's folder.
+      tags: the tags of the MLflow run.
 
     Raises:
       Refused: mlflow is not installed.

@@ -20,10 +20,10 @@ EVENTS = 4000
 
 
 def tensorboard() -> Open:
-    """Writes metrics as TensorBoard events, unless the run's folder is behind a URL.
+    """Writes metrics as TensorBoard events, unless the run's folder is in object storage.
 
-    Runs of more than 4,000 steps write the lines of about so many steps, and those of all evaluations.
-    metrics.jsonl has every line.
+    Runs of more than 4,000 steps write the records of about 4,000 steps, and those of all evaluations.
+    metrics.jsonl has every record.
 
     This is the default of `Experiment.writers` if tensorboardX is installed.
 

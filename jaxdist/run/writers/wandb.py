@@ -30,14 +30,15 @@ OURS = ("id", "resume", "dir", "config")
 
 
 def wandb(**init: Any) -> Open:
-    """Sends every line to Weights & Biases.
+    """Sends every metrics record to Weights & Biases.
 
-    The id of the wandb run is stored in the run's folder. When the run resumes, the lines that the service
+    The id of the wandb run is stored in the run's folder. When the run resumes, the records that the service
     has not received are sent from metrics.jsonl.
 
     With `WANDB_MODE=offline`, each start of the run writes a new folder in `wandb/`, all with the same id;
-    upload them with `wandb sync` of wandb 0.28.1 or newer. If a start was killed, its folder may lack lines.
-    The next start then writes all of them again, and renames the old folder to `killed-offline-run-...`.
+    upload them with `wandb sync` of wandb 0.28.1 or newer. If a start was killed, its folder may lack
+    records. The next start then writes all of them again, and renames the old folder to
+    `killed-offline-run-...`.
 
     Args:
       **init: arguments of `wandb.init`: `project="digits"`, `entity=`, `name=`, `group=`, `tags=`,

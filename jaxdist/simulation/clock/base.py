@@ -18,7 +18,7 @@ class Times(NamedTuple):
     """The state of the simulation, which all workers share.
 
     Attributes:
-      now: shape (), the time of the latest delivery in simulated seconds.
+      now: shape (), the time of the latest arrival in simulated seconds.
       left: [W], seconds from `now` until worker i delivers its current gradient or, if it is held back, its
         next one. Relative to `now`, so that it stays exact in long runs.
       counts: int32 [W], number of gradients that worker i has delivered.
@@ -32,13 +32,13 @@ class Times(NamedTuple):
 
 
 class Tick(NamedTuple):
-    """The deliveries of one tick.
+    """The gradients that arrive in one tick.
 
     Attributes:
       active: bool [W], which workers deliver a gradient; each delivers at most one.
-      rank: int32 [W], the order of the deliveries: 0, 1, ...; W for workers that do not deliver.
-      at: [W], the time of the delivery in simulated seconds; 0 for workers that do not deliver.
-      begins: int32 [W], the rank of the delivery after which a worker begins its next gradient. This
+      rank: int32 [W], the order of the arrivals: 0, 1, ...; W for workers that do not deliver.
+      at: [W], the time of the arrival in simulated seconds; 0 for workers that do not deliver.
+      begins: int32 [W], the rank of the arrival after which a worker begins its next gradient. This
         determines the parameters that the worker sees. It is the worker's own `rank`, unless a bound holds
         the worker back; W for workers that begin no gradient in this tick.
     """
@@ -105,24 +105,25 @@ class Clock:
 
         Let f_i be the time at which worker i delivers, and d_i the duration of its next gradient. All workers
         with f_i < min_j (f_j + d_j) deliver, ordered by (f_i, i). So at least one worker delivers, and none
-        delivers twice. The deliveries of all ticks in sequence are exactly those of the discrete-event
+        delivers twice. The arrivals of all ticks in sequence are exactly those of the discrete-event
         simulation; times are not rounded to a grid.
 
         With a `bound`, a worker that has delivered c gradients begins the next one only after all workers
-        have delivered at least c - bound. The slowest workers are never held back, so their next delivery
-        is known, and with it the time at which the waiting workers begin.
+        have delivered at least c - bound. The slowest workers are never held back, so their next update is
+        known, and with it the time at which the waiting workers begin.
 
         Args:
           times: the state of the simulation.
           bound: number of gradients by which a worker may lead the slowest one; 0: no worker begins before
-            all have delivered; None: no worker waits.
-          alive: bool [W], which workers are present; None: all. Time stands still for absent workers, and
-            the others do not wait for them. With a bound, a returning worker counts as one of the slowest.
-          until: seconds from `times.now`; later deliveries are left to the next tick.
+            all have delivered. None means no worker waits.
+          alive: bool [W], which workers are present. None means all. Time stands still for absent workers,
+            and the others do not wait for them. With a bound, a returning worker counts as one of the
+            slowest.
+          until: seconds from `times.now`; later arrivals are left to the next tick.
 
         Returns:
-          The deliveries, and the next state. If all workers have stopped forever, none delivers and time
-          stands still.
+          The arrivals, and the next state. If all workers have stopped forever, none delivers and time stands
+          still.
         """
         now, kept, count, rest = times
         never = jnp.zeros(self.size, bool)

@@ -57,5 +57,5 @@ def _value(cell: str, decimal: bool, where: str) -> float:
             "decimals, and nothing between thousands"
         )
     if number.point is None or number.unit not in ("", "s"):
-        raise Refused(f"{where}: {cell!r} is no number of seconds; write numbers only")
+        raise Refused(f"{where}: {cell!r} is not a number of seconds; write numbers only")
     return number.point

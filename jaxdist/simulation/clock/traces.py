@@ -29,8 +29,8 @@ def recorded(file: str | Path, *, encoding: str | None = None, sheet: str | None
     Args:
       file: seconds [T, W]; row t holds the durations of gradient t of all workers. A `.json` list of T lists
         of W numbers, a `.npy`, or a table of T rows as any spreadsheet saves it. At most 16 MiB.
-      encoding: of a table that does not tell it: `"cp1252"`, for example.
-      sheet: of a workbook; None: the only one that ends with numbers.
+      encoding: the encoding of a table, if it cannot be detected, for example `"cp1252"`.
+      sheet: the sheet to read from a workbook. None means the only one that ends with numbers.
 
     Raises:
       Refused: the file does not exist, has another format, is too large or is not a table, or a duration is
@@ -146,8 +146,8 @@ def failures(clock: Clock, trace: Sequence[Window]) -> Clock:
 def with_messages(clock: Clock, seconds: float) -> Clock:
     """Adds the time of a worker's messages to each of its gradients.
 
-    For methods that take a clock themselves. A push and a pull, for example, take
-    `2 * jd.network.message(link, size_bytes)`. Workers do not wait for the messages of others.
+    For algorithms that take a clock themselves. A push and a pull, for example, take `2 *
+    jd.network.message(link, size_bytes)`. Workers do not wait for the messages of others.
 
     Args:
       clock: the clock without messages.

@@ -38,8 +38,8 @@ def text(command: Sequence[str], job: JobSpec) -> str:
     script = children.is_script(command)
     if job.time and _minutes(job.time) < LEAST_MINUTES:
         raise Refused(
-            f"--time {job.time} is {_minutes(job.time)} minutes: expected {LEAST_MINUTES} or more, for a run "
-            "stops two before the limit; write --time 4:00:00 for four hours"
+            f"--time {job.time} is {_minutes(job.time)} minutes: expected {LEAST_MINUTES} or more, because "
+            "a run stops two minutes before the limit; write --time 4:00:00 for four hours"
         )
     if job.max and "://" in folder(command):
         raise Refused(

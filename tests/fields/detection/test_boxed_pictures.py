@@ -111,7 +111,7 @@ def test_what_can_not_be_used_is_named_and_left_out(folder, tmp_path):
     rows = [("no.png", size, usable), ("plain.png", size, useless + usable), ("grey.jpg", size, [])]
     file = write(tmp_path, rows)
     with (
-        pytest.warns(UserWarning, match=r"lacks 1 of 3 pictures .* such as no\.png"),
+        pytest.warns(UserWarning, match=r"lacks 1 of 3 images .* such as no\.png"),
         pytest.warns(UserWarning, match="4 of 6 boxes are left out"),
     ):
         source = coco.load(folder, file)
@@ -132,7 +132,7 @@ def test_a_file_that_is_none_of_coco_is_refused(folder, tmp_path):
 
     size = (WIDTH, HEIGHT)
     refused("No such file", tmp_path / "none.json")
-    refused("is no folder", folder / "instances.json", tmp_path / "none")
+    refused("is not a folder", folder / "instances.json", tmp_path / "none")
     refused(r"expected for example plain\.png", folder / "instances.json", tmp_path)
     (tmp_path / "text.json").write_text("{")
     refused("is not JSON", tmp_path / "text.json")
@@ -165,7 +165,7 @@ def test_boxes_without_a_picture_are_named(folder, tmp_path):
         coco.load(folder, write(tmp_path, rows, annotations=[lost]))
     with pytest.warns(UserWarning, match="1 of 2 boxes are left out: no image has"):
         assert len(coco.load(folder, write(tmp_path, rows, annotations=[lost, known])).box) == 1
-    with pytest.raises(jd.Refused, match="no area in their picture, or no category; write bbox"):
+    with pytest.raises(jd.Refused, match="no area in their image, or no category; write bbox"):
         coco.load(folder, write(tmp_path, rows, annotations=[{**known, "category_id": 4}]))
     images = [{"id": 0, "file_name": x, "width": 9, "height": 9} for x in ("1.png", "2.png")]
     with pytest.raises(jd.Refused, match=r"1\.png and 2\.png have the same id, 0"):

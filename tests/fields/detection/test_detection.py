@@ -177,5 +177,5 @@ def test_a_pretrained_resnet_becomes_a_detector_of_photographs(tmp_path):
     assert (batch["label"] == -1).all()
     loss, _ = jax.jit(task.loss_fn)(made, batch, jax.random.key(0))
     assert np.isfinite(loss)
-    with pytest.raises(jd.Refused, match="and your own pictures"):
+    with pytest.raises(jd.Refused, match="and your own images"):
         jd.tasks.detection(**options)

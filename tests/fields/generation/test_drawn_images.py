@@ -164,9 +164,9 @@ def test_pictures_and_data_sets_are_drawn_too(source, tmp_path, standard_promoti
 
 
 def test_what_can_not_be_drawn_is_refused(tmp_path):
-    with pytest.raises(jd.Refused, match="write one of them"):
+    with pytest.raises(jd.Refused, match="pass only one of them"):
         jd.tasks.generation(2, folder=tmp_path, name="tfds:celeb_a")
     with pytest.raises(jd.Refused, match='expected "diffusion" or "gan"'):
         jd.tasks.generation(2, model="vae")
-    with pytest.raises(jd.Refused, match="0 pictures: expected five or more"):
+    with pytest.raises(jd.Refused, match="0 images: expected five or more"):
         jd.tasks.generation(2, folder=tmp_path)

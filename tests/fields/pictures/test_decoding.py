@@ -107,7 +107,7 @@ def test_the_reason_is_given_for_what_is_no_picture(tmp_path):
         return str(error.value)
 
     assert reason(b"") == "it is empty"
-    assert reason(b"<html>404</html>") == "Pillow knows no such format"
+    assert reason(b"<html>404</html>") == "Pillow does not recognize its format"
     photograph = FULL.resize((480, 320))
     assert "truncated" in reason(saved(photograph, "jpeg")[:-500])
     assert reason(saved(photograph, "png")[:-500])

@@ -81,21 +81,21 @@ def test_a_folder_that_can_not_be_learned_is_refused(tmp_path, monkeypatch):
         with warnings.catch_warnings(action="ignore"), pytest.raises(jd.Refused, match=message):
             image_files.load(folder, **options)
 
-    refused("none is no folder", tmp_path / "none")
-    refused("has no subfolders with pictures: expected a subfolder for each.*/cats/1.jpg")
+    refused("none is not a folder", tmp_path / "none")
+    refused("has no subfolders with images: expected a subfolder for each.*/cats/1.jpg")
     write(tmp_path / "zip", cats=1, dogs=1)
-    refused(f"the only class 'zip': if 'cats' is one, write {tmp_path}/zip")
-    refused("zip has 2 pictures: expected five", tmp_path / "zip")
+    refused(f"only the class 'zip': if 'cats' is a class, pass {tmp_path}/zip")
+    refused("zip has 2 images: expected five", tmp_path / "zip")
     refused(
-        "pictures of 'dogs': expected the classes cats, hens",
+        "images of 'dogs': expected the classes cats, hens",
         tmp_path / "zip",
         classes=["cats", "hens"],
     )
     write(tmp_path / "train", cats=2, dogs=2)
     write(tmp_path / "test", dog=1)
-    refused("test has pictures of 'dog': expected the classes cats, dogs")
+    refused("test has images of 'dog': expected the classes cats, dogs")
     (tmp_path / "train" / "cats" / "IMG_1.HEIC").write_bytes(b"")
-    refused("1 pictures like cats/IMG_1.HEIC: pip install pillow-heif")
+    refused("1 images like cats/IMG_1.HEIC: pip install pillow-heif")
     monkeypatch.setitem(Image.EXTENSION, ".heic", "HEIF")  # as that package does
     (tmp_path / "test" / "dog").rename(tmp_path / "test" / "dogs")
     assert len(image_files.load(tmp_path)["train"]) == 5

@@ -84,9 +84,11 @@ def test_a_worker_without_intact_pictures_is_refused(folder, tmp_path):
         for i in range(5):
             (tmp_path / name / f"{i}.jpg").write_text("<html>")
     with warnings.catch_warnings(action="ignore"):
-        with pytest.raises(jd.Refused, match="photographs of worker 0 can not be decoded"):
+        with pytest.raises(jd.Refused, match="photographs of worker 0 cannot be decoded"):
             task_of(tmp_path).stream.batch(0)
-        with pytest.raises(jd.Refused, match=r"0.jpg can not be decoded: Pillow knows no such"):
+        with pytest.raises(
+            jd.Refused, match=r"0.jpg cannot be decoded: Pillow does not recognize its"
+        ):
             jd.data.photographs.read([tmp_path / "dark" / "0.jpg"], side=8)
 
 
@@ -157,4 +159,4 @@ def test_a_pretrained_model_gets_a_new_last_layer(folder, tmp_path):
     shapes = jax.eval_shape(gpt.init, jax.random.key(0), np.zeros((1, 3), np.int32))["params"]
     params = jax.tree.map(lambda x: np.ones(x.shape, x.dtype), shapes)
     jd.models.save_pretrained(tmp_path / "gpt", gpt, params)
-    refused("gpt is a model of texts", model=None, pretrained=tmp_path / "gpt")
+    refused("gpt is a text model", model=None, pretrained=tmp_path / "gpt")

@@ -29,7 +29,7 @@ ROWS = [
     ["7", "n/a", "TV", "yes"],
     ["Total", 4.75],
 ]
-NO_INCOME = "income is missing, as never in training: predicted without it"
+NO_INCOME = "income is missing, which it never was in training: predicted without it"
 
 
 def stand_in(predict, **metadata):
@@ -78,7 +78,7 @@ def test_every_row_is_in_the_result_however_the_table_was_saved(tmp_path, name):
     assert [row[3] for row in rows] == ["yes", None, None, "no", "no", None]
     odds = np.exp([1.5, -0.75, -1])
     np.testing.assert_allclose([row[5] for row in rows if row[5]], odds / (1 + odds), atol=1e-6)
-    boat = "use 'boat\\nor ship' is no category of the model: predicted without it"
+    boat = "use 'boat\\nor ship' is not a category that the model knows: predicted without it"
     problems = [
         None,
         "blank",
@@ -106,12 +106,12 @@ def test_cells_unlike_those_of_the_training_are_named(tmp_path):
     ]
     made = jd.tasks.predict_file(loans(), saved(tmp_path / "cents.xlsx", rows))
     assert made.outputs == [10, 1.5, 0, None, None]
-    assert made.problems[0].startswith("income '350.5' is far from all of the training")
+    assert made.problems[0].startswith("income '350.5' is far outside the training")
     assert made.problems[1:] == [
         NO_INCOME.replace("income", "use"),
         NO_INCOME,
         "income holds 'much': expected numbers",
-        "all that the model takes is missing",
+        "all inputs of the model are missing",
     ]
 
 
@@ -164,11 +164,11 @@ def test_pictures_have_their_names_and_a_broken_one_its_problem(tmp_path):
     about = {"classes": ["dark", "light"], "side": 8, "mean": []}
     model = stand_in(lambda x: np.stack([np.full(len(x), 128), x.mean((1, 2, 3))], 1), **about)
     made = jd.tasks.predict_file(model, tmp_path, judged=True)
-    assert {row[0]: row[1] or row[-1][:18] for row in made.table()[1:]} == {
+    assert {row[0]: row[1] or row[-1][:17] for row in made.table()[1:]} == {
         "4.png": "dark",
         "dark/1.png": "dark",
         "dark/2.png": "light",
-        "dark/cut.jpg": "can not be decoded",
+        "dark/cut.jpg": "cannot be decoded",
         "light/a/3.png": "light",
     }
     assert [line.split() for line in made.judged()[-2:]] == [
@@ -192,7 +192,7 @@ def test_sounds_are_written_down(tmp_path):
     )
     first, second = made.table()[1:]
     assert (first, second[:2]) == (["1.wav", "a", None], ["2.wav", None])
-    assert second[2].startswith("can not be read")
+    assert second[2].startswith("cannot be read")
     assert made.judged()[-1] == "1 texts: character error rate 0.6667, word error rate 0.5"
 
 
@@ -260,4 +260,4 @@ def test_the_commands_predict_each_row_by_its_branch_s_head(tmp_path, standard_p
     assert main(["eval", run, "--file", july]) == 0
     assert capsys.readouterr().out.splitlines()[1].split()[:4] == ["this", "model", "1", "1"]
     assert main(["predict", run, july, "--to", july]) == 2
-    assert "would replace what is predicted" in capsys.readouterr().err
+    assert "would overwrite the input" in capsys.readouterr().err

@@ -181,7 +181,7 @@ TABLES = {
 def test_tables_of_texts_are_read_in_any_form(folder, tmp_path, form):
     table = tmp_path / "texts.csv"
     table.write_text(TABLES[form].format("000", "017"))
-    with pytest.warns(UserWarning, match="22 of 24 sounds are left out, such as .*001.wav"):
+    with pytest.warns(UserWarning, match="22 of 24 audio files are left out, such as .*001.wav"):
         recordings = jd.data.sounds.load(folder, table)
     assert [file.stem for file in recordings.files] == ["000", "017"]
     assert recordings.texts == ["hello you", "good bye"]
@@ -191,7 +191,7 @@ def test_a_workbook_is_read_with_a_header_and_without(folder, tmp_path):
     rows = [["000.wav", "Hello, you"], ["017.wav", "Good bye"]]
     for header in ([], [["Spoken in May", None], ["file", "text"]]):
         pd.DataFrame(header + rows).to_excel(tmp_path / "a.xlsx", header=False, index=False)
-        with pytest.warns(UserWarning, match="22 of 24 sounds are left out"):
+        with pytest.warns(UserWarning, match="22 of 24 audio files are left out"):
             recordings = jd.data.sounds.load(folder, tmp_path / "a.xlsx")
         assert recordings.texts == ["hello you", "good bye"]
 
@@ -201,7 +201,7 @@ def test_a_table_of_texts_may_be_packed_or_parquet(folder, tmp_path):
     frame.to_csv(tmp_path / "a.csv.gz")
     frame.to_parquet(tmp_path / "a.parquet")
     for name in "a.csv.gz", "a.parquet":
-        with pytest.warns(UserWarning, match="22 of 24 sounds are left out"):
+        with pytest.warns(UserWarning, match="22 of 24 audio files are left out"):
             assert jd.data.sounds.load(folder, tmp_path / name).texts == ["hello you", "good bye"]
 
 
@@ -211,7 +211,7 @@ def test_of_several_sheets_one_is_chosen(folder, tmp_path):
             pd.DataFrame({"file": ["000.wav"], "text": [text]}).to_excel(book, sheet_name=name)
     with pytest.raises(jd.Refused, match="write sheet='May'"):
         jd.data.sounds.load(folder, tmp_path / "a.xlsx")
-    with pytest.warns(UserWarning, match="23 of 24 sounds are left out"):
+    with pytest.warns(UserWarning, match="23 of 24 audio files are left out"):
         assert jd.data.sounds.load(folder, tmp_path / "a.xlsx", sheet="June").texts == ["good bye"]
 
 
@@ -237,7 +237,7 @@ def test_a_folder_of_common_voice_has_the_texts_that_were_judged_right(folder, t
     }
     for name, rows in tables.items():
         (tmp_path / f"{name}.tsv").write_text(rows)
-    with pytest.warns(UserWarning, match="2 of 4 sounds are left out"):
+    with pytest.warns(UserWarning, match="2 of 4 audio files are left out"):
         recordings = jd.data.sounds.load(tmp_path, by=by)
     assert recordings.texts == ["hello you", "good bye"]
     assert recordings.names == (["a1", "b2"] if by else [""])
@@ -263,14 +263,14 @@ def test_folders_without_sounds_or_texts_are_refused(folder, tmp_path):
         with pytest.raises(jd.Refused, match=message):
             jd.data.sounds.load(*arguments)
 
-    refused("is no folder", tmp_path / "none")
-    refused("has no sounds", tmp_path)
+    refused("is not a folder", tmp_path / "none")
+    refused("has no audio files", tmp_path)
     (tmp_path / "1.m4a").touch()
     refused("ffmpeg -i 1.m4a 1.flac", tmp_path)
     (tmp_path / "1.wav").touch()
-    refused("1 sounds and no texts", tmp_path)
+    refused("1 audio files and no transcripts", tmp_path)
     (tmp_path / "texts.csv").write_text("2.wav,hello\n")
-    refused("texts.csv names none of the 1 sounds", tmp_path)
+    refused("texts.csv names none of the 1 audio files", tmp_path)
 
 
 def test_announcements_of_asterisk_are_those_with_a_text(tmp_path):

@@ -77,7 +77,7 @@ def test_new_recordings_are_written_down_in_their_order(recordings):
         metadata={"letters": LETTERS, "rate": 8000, "seconds": 2}, predict=perfect
     )
     assert jd.data.sounds.transcripts(model, recordings.files) == recordings.texts
-    with pytest.raises(jd.Refused, match=r"none.wav can not be read: No such file"):
+    with pytest.raises(jd.Refused, match=r"none.wav cannot be read: No such file"):
         jd.data.sounds.transcripts(model, ["none.wav"])
 
 

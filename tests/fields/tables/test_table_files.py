@@ -303,7 +303,7 @@ INCOME = "age,income,bad\n" + "".join(f"{20 + i},{i % 9 + 1}00,{i % 2}\n" for i 
 REFUSED = {
     "decimals": (
         INCOME.replace(",", ";").replace("100;", "1.200;"),
-        r"loans.csv, line 2: income holds 1.200: its mark may .* write decimal='.' or decimal=','",
+        r"loans.csv, line 2: income holds 1.200: its separator may .* write decimal='.' or decimal=','",
     ),
     "day or month": (
         INCOME.replace("00,", "/02/2024,"),
@@ -311,7 +311,7 @@ REFUSED = {
     ),
     "short years": (
         "day,bad\n" + "".join(f"24-01-{i % 28 + 1:02d},{i % 2}\n" for i in range(40)),
-        "day holds dates such as 24-01-01: the year may stand first",
+        "day holds dates such as 24-01-01: the year may come first",
     ),
     "unknown": (
         INCOME.replace("\n21,", "\nunknown,"),
@@ -323,7 +323,7 @@ REFUSED = {
     ),
     "damaged": (
         (INCOME + "60,Köln,1\n61,Gen").encode() + b"\xe8ve,1\n",
-        "line 43 holds a damaged letter",
+        "line 43 holds a damaged character",
     ),
     "open quote": (INCOME.replace("\n25,", '\n"25,'), "line 7: a quote opens and does not close"),
     "comma twice": (INCOME.replace("00,", "00,5,"), "line 2 has 4 cells, and the header 3"),

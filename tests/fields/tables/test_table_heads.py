@@ -57,7 +57,7 @@ def test_each_branch_has_its_head_and_a_new_one_gets_one(tmp_path, standard_prom
     assert answers(east) == ["no", "no", "yes"]
     assert east.metadata["columns"] == south.metadata["columns"]
     np.testing.assert_array_equal(*(x.params["Dense_0"]["kernel"] for x in (east, south)))
-    with pytest.raises(jd.Refused, match="no run with personal entries"):
+    with pytest.raises(jd.Refused, match="not a run with personal parameters"):
         jd.load_model(tmp_path / "east", worker=0)
     other = written(tmp_path / "other.csv", {"west": 0}, words=("good", "poor"))
     with pytest.raises(

@@ -69,7 +69,7 @@ def test_a_code_page_is_never_guessed(tmp_path, load):
 
 def test_a_broken_letter_of_utf8_can_be_replaced(tmp_path, load):
     (tmp_path / "a.txt").write_bytes("\nGröße\n".encode() + "ß".encode()[:1] + "\näöü".encode())
-    with pytest.raises(jd.Refused, match="broken letters, the first one in line 3: .*='utf-8'"):
+    with pytest.raises(jd.Refused, match="invalid characters, the first one in line 3: .*='utf-8'"):
         load(tmp_path / "a.txt")
     assert load(tmp_path / "a.txt", encoding="utf-8").tolist() == of("\nGröße\n\ufffd\näöü")
 
@@ -83,11 +83,11 @@ def test_what_is_no_text_is_refused(tmp_path, load):
     (tmp_path / "a.jsonl").write_text('{"text": "one"}\n{"body": "two"}\n')
     (tmp_path / "a.txt").write_text("text")
     (tmp_path / "a.gz").write_bytes(gzip.compress(str([*range(99)]).encode())[:50])
-    refused("a.docx is no text", "a.docx")
+    refused("a.docx is not a text", "a.docx")
     refused('line 2 of .*a.jsonl has no "text"', "a.jsonl")
     refused("encoding='latin-17' is unknown", "a.txt", encoding="latin-17")
-    refused("a.gz' can not be read", "a.gz")
-    refused("nothing.txt' can not be read", "nothing.txt")
+    refused("a.gz' cannot be read", "a.gz")
+    refused("nothing.txt' cannot be read", "nothing.txt")
     refused("matches nothing", "*.md")
     refused(r"is a folder: write .*/\*.txt", ".")
     with pytest.raises(

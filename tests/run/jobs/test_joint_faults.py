@@ -93,7 +93,7 @@ def test_jobs_that_were_apart_end_with_one_model(tmp_path, job, steps):
     lines = []
     left, right = joint_jobs.together(job(0, lines=lines), job(1, lines=lines))
     np.testing.assert_array_equal(left, right)
-    assert any("this one goes on from there, with their parameters" in line for line in lines)
+    assert any("this one continues from there, with their parameters" in line for line in lines)
 
 
 @pytest.mark.slow
@@ -120,7 +120,9 @@ def test_of_jobs_that_began_apart_the_one_that_is_ahead_is_refused_or_leads(tmp_
     waiting = job(0, s11=joint_jobs.returning(root, 1, 4))
     left, right = joint_jobs.together(waiting, job(1, run="new", lines=lines, s0=leads))
     np.testing.assert_array_equal(left, right)
-    assert any(line.startswith("the other jobs are at step 9: this one goes on") for line in lines)
+    assert any(
+        line.startswith("the other jobs are at step 9: this one continues") for line in lines
+    )
 
 
 @pytest.mark.slow
@@ -136,7 +138,7 @@ def test_a_damaged_message_stops_nobody(tmp_path, job):
 
     left, right = joint_jobs.together(job(0, lines=lines, s5=damages), job(1))
     np.testing.assert_array_equal(left, right)
-    assert any("a message can not be read" in line for line in lines)
+    assert any("a message cannot be read" in line for line in lines)
 
 
 @pytest.mark.slow

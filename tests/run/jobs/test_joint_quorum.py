@@ -242,7 +242,7 @@ def test_a_round_ends_in_time_though_a_machine_becomes_slow_and_processes_agree_
         ({"quorum": 0}, "write quorum=1"),
         ({"round_seconds": 0}, "above 0; write round_seconds=60"),
         ({"compressor": jd.compress.ef21(jd.compress.sign())}, "expected plain error feedback"),
-        ({"quorum": 1}, r"sends parameters .* write jd.diloco\(rule, optax.sgd\(1.0\)"),
+        ({"quorum": 1}, r"sends parameters .* write jd.diloco\(optimizer, optax.sgd\(1.0\)"),
     ],
 )
 def test_what_can_not_work_is_refused(options, words):

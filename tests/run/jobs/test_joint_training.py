@@ -164,7 +164,8 @@ def test_a_job_goes_on_at_the_step_of_others_that_are_ahead(tmp_path, job):
     members = [(BOTH, BOTH), (BOTH, FIRST), (FIRST, FIRST), (FIRST, FIRST), (BOTH, BOTH)]
     np.testing.assert_allclose(left, expected(members), rtol=1e-12)
     assert (
-        "the other jobs are at step 12: this one goes on from there, with their parameters" in lines
+        "the other jobs are at step 12: this one continues from there, with their parameters"
+        in lines
     )
 
 

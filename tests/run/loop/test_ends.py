@@ -83,7 +83,10 @@ def test_no_intact_checkpoint_is_exit_code_3_and_never_a_fresh_start(tmp_path, s
         assert code == 3
         assert "step 14 refused: about/metadata has" in line
         assert "step 7 refused: about/metadata has" in line
-        assert "can be restored; all stay as they are. To start anew, choose another folder" in line
+        assert (
+            "can be restored; all stay as they are. To start from scratch, choose another folder"
+            in line
+        )
     assert {p: p.read_bytes() for p in before} == before
 
 
@@ -325,13 +328,13 @@ def test_memory_that_is_not_there_is_a_line_with_three_ways_out(tmp_path, shell)
     [
         (
             ["--learning-rate", "-0.1"],
-            "learning_rate=-0.1: expected more than 0 and finite; write learning_rate=0.1",
+            "--learning-rate -0.1: expected more than 0 and finite; write --learning-rate 0.1",
         ),
-        (["--learning-rate", "0"], "learning_rate=0.0: expected more than 0"),
-        (["--learning-rate", "inf"], "learning_rate=inf: expected more than 0"),
+        (["--learning-rate", "0"], "--learning-rate 0.0: expected more than 0"),
+        (["--learning-rate", "inf"], "--learning-rate inf: expected more than 0"),
         (
             ["--momentum", "1.5"],
-            "momentum=1.5: expected at least 0 and less than 1",
+            "--momentum 1.5: expected at least 0 and less than 1",
         ),
     ],
 )

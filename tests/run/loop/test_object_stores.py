@@ -154,7 +154,7 @@ def test_a_run_is_killed_goes_on_and_is_looked_at(tmp_path, capsys):
         output = capsys.readouterr().out
         assert "step                    40 of 40" in output
         assert "written to by           no process" in output
-        assert "behind a URL only process 0 is visible" in output
+        assert "for a run in object storage, only process 0 is visible" in output
 
 
 def write_run(folder, steps, *, seed=0):

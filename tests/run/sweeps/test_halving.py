@@ -202,7 +202,7 @@ def test_settings_that_can_not_be_compared_are_refused_before_training(
 @pytest.mark.parametrize(
     ("words", "message"),
     [
-        (["--halving", "--until", "test/distance=0.1"], "write only one"),
+        (["--halving", "--until", "test/distance=0.1"], "use only one"),
         (["--metric", "test/distance"], "write --halving --metric test/distance"),
     ],
 )

@@ -45,7 +45,7 @@ def test_a_run_that_is_stopped_stops_the_sweep(tmp_path, trained):
 
 def test_a_bad_value_is_refused_before_the_first_run(tmp_path, trained):
     chosen = sweep.members(["learning_rate=0.1,-1"], seeds=0)
-    with pytest.raises(Refused, match="learning_rate=-1"):
+    with pytest.raises(Refused, match="--learning-rate -1"):
         sweep.run_all(DIGITS, [], tmp_path, chosen)
     assert not trained
 

@@ -1,4 +1,4 @@
-"""Recordings of speech with their texts: read from disk, and packed into windows of one length."""
+"""Speech recordings with their transcripts: read from disk, and packed into windows of one length."""
 
 from jaxdist.fields.speech.sounds.asterisk import asterisk as asterisk
 from jaxdist.fields.speech.sounds.folder import load as load

@@ -24,7 +24,7 @@ SOUNDS = "usr/share/asterisk/sounds"
 
 
 def asterisk(languages: Sequence[str] = ("en",), *, root: Path = Path("/")) -> Recordings:
-    """Some 550 recordings and 25 minutes of a professional speaker for each language, at 8 kHz.
+    """About 550 recordings and 25 minutes of a professional speaker for each language, at 8 kHz.
 
     Numbers are spelled as in the recordings of single digits; recordings with other numbers or with tones
     or silence are left out.
@@ -37,8 +37,8 @@ def asterisk(languages: Sequence[str] = ("en",), *, root: Path = Path("/")) -> R
       Refused: there is no such language, or its package is not installed; the message has the command.
 
     Sources:
-      Debian's `asterisk-core-sounds-en-wav` and its sisters. Speakers: Allison Smith (en, es), June Wallack
-      (fr), all CC BY-SA 3.0; Carlo Flora (it) and Maxim Topal (ru), CC BY 3.0.
+      Debian's `asterisk-core-sounds-en-wav` and the packages for the other languages. Speakers: Allison Smith
+      (en, es), June Wallack (fr), all CC BY-SA 3.0; Carlo Flora (it) and Maxim Topal (ru), CC BY 3.0.
     """
     files: list[Path] = []
     texts: list[str] = []
@@ -61,12 +61,12 @@ def _of_language(language: str, root: Path) -> list[tuple[Path, str]]:
         for file in sorted(folder.rglob(f"*.{ending}"))
     }
     if not sounds:
-        raise Refused(f"{folder} has no sounds: write apt-get install {package}-wav")
+        raise Refused(f"{folder} has no audio files: run apt-get install {package}-wav")
     catalogue = root / TEXTS.format(language)
     if not catalogue.exists():
         raise Refused(
-            f"{catalogue} is missing, as in small images without documentation: write "
-            f"apt-get download {package} && dpkg -x {package}_*.deb /"
+            f"{catalogue} is missing, as it is in small container images without documentation: run apt-get "
+            f"download {package} && dpkg -x {package}_*.deb /"
         )
     texts = _texts(gzip.decompress(catalogue.read_bytes()).decode("utf-8-sig"))
     return [(file, texts[name]) for name, file in sounds.items() if texts.get(name)]

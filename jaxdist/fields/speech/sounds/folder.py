@@ -24,7 +24,9 @@ OTHERS = (".3gp", ".aac", ".amr", ".ape", ".m4a", ".mkv", ".mov", ".mp4", ".webm
 TEXTS, TABLES = (".txt", ".lab"), (".csv", ".tsv", ".txt")
 # How the table of Common Voice begins with sounds that say something else.
 JUDGED_WRONG = "invalidated"
-WRITE = "write texts='texts.csv', a table with a row for each sound, or put 1.txt beside 1.wav"
+WRITE = (
+    "write texts='texts.csv', a table with a row for each audio file, or put 1.txt next to 1.wav"
+)
 FOLDER = "folder"  # in place of a column
 
 
@@ -38,30 +40,34 @@ def load(
     part: str = "train",
     sheet: str | None = None,
 ) -> Recordings:
-    """Finds the sounds of a folder and of all folders in it, and what is said in each.
+    """Finds the audio files in a folder and its subfolders, and the transcript of each.
 
-    No sound is opened. Formats are those of libsndfile: WAV, FLAC, MP3, Ogg, Opus, AIFF, GSM and others.
+    No audio file is opened. The formats are those of libsndfile: WAV, FLAC, MP3, Ogg, Opus, AIFF, GSM and
+    others.
 
     Args:
-      folder: has the sounds; or the name of a data set that TFDS has prepared, such as `"tfds:librispeech"`.
-      texts: a table with a row for each sound: its name or path, and its text, in any order, with or without
-        a header, and with any separator; as those of Common Voice, LJ Speech and LibriSpeech. None: the file
-        with the same name that ends in `.txt` or `.lab`, or else the tables in the folder, without that of
-        the clips which Common Voice has judged wrong.
+      folder: the folder of the audio files, or the name of a data set that TFDS has prepared, such as
+        `"tfds:librispeech"`.
+      texts: a table with a row for each audio file: its name or path, and its transcript, in any order, with
+        or without a header, and with any separator, as in Common Voice, LJ Speech and LibriSpeech. None means
+        the file with the same name that ends in `.txt` or `.lab`, or else the tables in the folder, except
+        Common Voice's table of invalidated clips.
       by: the column that names the speaker or the language, or `"folder"` if each has a subfolder. Each is a
         voice of the result.
-      column: that of the texts; None: a column with a usual name, or the one with the most words.
-      encoding: of the texts, where they do not tell: `"cp1252"`, for example.
-      part: of a data set of TFDS: `"train_clean100"`, for example.
-      sheet: of a workbook; None: the only one, or that with a usual name above the texts.
+      column: the column of the transcripts. None means a column with a usual name, or the one with the most
+        words.
+      encoding: the encoding of the transcripts, if it cannot be detected, for example `"cp1252"`.
+      part: the split of a TFDS data set, for example `"train_clean100"`.
+      sheet: the sheet to read from a workbook. None means the only one, or the one with a usual header for
+        transcripts.
 
     Raises:
-      Refused: there are no sounds or no texts, or a column does not exist.
+      Refused: there are no audio files or no transcripts, or a column does not exist.
     """
     name = os.fspath(folder)
     root = unpacked(name, part) if name.startswith(tfds.PREFIX) else home.expanded(name)
     if not root.is_dir():
-        raise Refused(f"{root} is no folder; write the folder that has the sounds")
+        raise Refused(f"{root} is not a folder; pass the folder that has the audio files")
     files = [*_files(root)]
     sounds = [file for file in files if file.suffix.lower() in SOUNDS]
     if not sounds:
@@ -75,10 +81,11 @@ def load(
     }
     spoken = {i: text for i, each in sorted(transcripts.items()) if (text := normalized(each.text))}
     if not spoken:
-        raise Refused(f"the texts of {root} are empty; {WRITE}")
+        raise Refused(f"the transcripts of {root} are empty; {WRITE}")
     if silent := [file for i, file in enumerate(sounds) if i not in spoken]:
         warnings.warn(
-            f"{len(silent)} of {len(sounds)} sounds are left out, such as {silent[0]}: they have no text",
+            f"{len(silent)} of {len(sounds)} audio files are left out, such as {silent[0]}: they have no "
+            "transcript",
             stacklevel=2,
         )
     names = sorted({voices[i] for i in spoken})
@@ -117,7 +124,7 @@ def _transcripts(
             if file.suffix.lower() in TABLES and not file.stem.lower().startswith(JUDGED_WRONG)
         ]
     if not tables:
-        raise Refused(f"{root} has {len(sounds)} sounds and no texts; {WRITE}")
+        raise Refused(f"{root} has {len(sounds)} audio files and no transcripts; {WRITE}")
     names = names_of(root, sounds)
 
     def read(table: Path, **columns: str | None) -> dict[int, Transcript]:
@@ -135,7 +142,7 @@ def _transcripts(
         transcripts |= read(table, by=by, column=column) if by or column else named[table]
     if not transcripts:
         raise Refused(
-            f"{tables[0]} names none of the {len(sounds)} sounds of {root}: expected a row such as "
+            f"{tables[0]} names none of the {len(sounds)} audio files of {root}: expected a row such as "
             f"{sounds[0].name},what is said in it"
         )
     return transcripts
@@ -151,7 +158,7 @@ def _files(root: Path) -> Iterator[Path]:
 def _no_sounds(root: Path, files: Sequence[Path]) -> str:
     if others := [file for file in files if file.suffix.lower() in OTHERS]:
         return (
-            f"{root} has {len(others)} sounds such as {others[0].name}, which libsndfile does not read: "
-            f"write ffmpeg -i {others[0].name} {others[0].stem}.flac for each"
+            f"{root} has {len(others)} audio files such as {others[0].name}, which libsndfile does not "
+            f"read: run ffmpeg -i {others[0].name} {others[0].stem}.flac for each"
         )
-    return f"{root} has no sounds: expected files such as 1.wav, 1.flac or 1.mp3"
+    return f"{root} has no audio files: expected files such as 1.wav, 1.flac or 1.mp3"

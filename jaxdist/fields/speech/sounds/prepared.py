@@ -40,7 +40,7 @@ def unpacked(name: str, part: str, *, data_dir: str | os.PathLike[str] | None = 
         source = tfds.open_split(path, name, part)
     except ImportError:
         raise Refused(
-            f"TFDS reads the sounds of {name} with TensorFlow: write pip install 'jaxdist[prepare]'"
+            f"TFDS reads the audio files of {name} with TensorFlow: run pip install 'jaxdist[prepare]'"
         ) from None
     features: Any = source.dataset_info.features
     sound, text = (next((x for x in names if x in features), None) for names in (SOUNDS, TEXTS))

@@ -43,7 +43,7 @@ def library() -> Any:
         import soundfile
     except (ImportError, OSError):
         raise Refused(
-            "sounds are read with soundfile: write pip install 'jaxdist[speech]'"
+            "reading audio needs the package soundfile: run pip install 'jaxdist[speech]'"
         ) from None
     return soundfile
 

@@ -17,13 +17,13 @@ OFTEN = 10  # a text that a voice says so many times is a command
 
 @dataclass(frozen=True, eq=False)
 class Recordings:
-    """Sounds on disk with their texts; a sound is read when a batch needs it.
+    """Audio files on disk with their transcripts; a file is read when a batch needs it.
 
     Attributes:
       files: the path of each.
-      texts: what is said in each, see `texts.normalized`.
-      voices: who says it, or in which language: indices of `names`, int32 [recordings].
-      names: those of the voices.
+      texts: the transcript of each, see `texts.normalized`.
+      voices: the speaker or the language of each: indices of `names`, int32 [recordings].
+      names: the names of the voices.
     """
 
     files: Sequence[Path]
@@ -46,19 +46,19 @@ class Recordings:
 
     @property
     def letters(self) -> str:
-        """All letters of the texts, sorted."""
+        """All letters of the transcripts, sorted."""
         return "".join(sorted({*"".join(self.texts)}))
 
 
 def held_out(recordings: Recordings, *, one_in: int = 10) -> tuple[Recordings, Recordings]:
-    """Splits recordings into those for training and those for a test, which have other texts.
+    """Splits recordings into a training set and a test set, which have different transcripts.
 
-    Only commands, of which most are said ten times or more by each voice, are in both parts: then recordings
-    are chosen, not texts.
+    The exception is spoken commands, most of which each voice says ten times or more. They appear in both
+    sets, because recordings are chosen instead of transcripts.
 
     Args:
-      recordings: all of them.
-      one_in: 10 holds out a tenth of the texts, the same of all voices.
+      recordings: all recordings.
+      one_in: 10 holds out a tenth of the transcripts, the same for all voices.
 
     Raises:
       Refused: a voice has fewer than two texts.
@@ -86,9 +86,9 @@ def shards(recordings: Recordings, workers: int | None, *, seed: int) -> list[np
     """The recordings of each worker: at random, or those of a voice.
 
     Args:
-      recordings: those for training.
-      workers: how many share them at random; None: one for each voice.
-      seed: of the split.
+      recordings: the training recordings.
+      workers: how many workers share them at random. None means one for each voice.
+      seed: the seed of the split.
     """
     if workers is not None:
         return split.iid(len(recordings), workers, seed=seed)

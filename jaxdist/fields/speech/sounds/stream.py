@@ -95,15 +95,15 @@ class SoundStream:
     """Batches of windows, each full of recordings, which are read from disk when they are needed.
 
     The recordings of a worker are packed once, and its windows visited in the order of `jd.data.Stream`. A
-    process reads the sounds of its own workers alone, headers included.
+    process reads only the audio of its own workers, headers included.
 
     Args:
-      recordings: those of all workers.
+      recordings: the recordings of all workers.
       shards: for each worker the indices of its recordings.
-      letters: those that the model knows.
+      letters: the characters that the model knows.
       window: the shape of a window.
       batch_size: windows per worker and step.
-      seed: of the order.
+      seed: the seed of the order.
     """
 
     recordings: Recordings
@@ -128,8 +128,8 @@ class SoundStream:
 
         Args:
           step: zero or more.
-          workers: the workers whose sounds to read; None: all.
-          examples: which windows of each worker to read; None: all.
+          workers: the workers whose audio to read. None means all.
+          examples: which windows of each worker to read. None means all.
         """
         chosen = range(self.workers) if workers is None else workers
         self._pack([worker for worker in chosen if worker not in self._order])
@@ -160,8 +160,8 @@ def held_out_windows(
 ) -> Callable[[], Iterator[dict[str, np.ndarray]]]:
     """Batches of windows with all recordings, for `Evaluation.batches`.
 
-    Besides what `assembled` returns they have `voice`, int32 [windows], for a window has recordings of one
-    voice only. The last batch is filled with empty windows.
+    Besides what `assembled` returns they have `voice`, int32 [windows], because a window has recordings of
+    one voice only. The last batch is filled with empty windows.
     """
     present = np.unique(recordings.voices)
     shards = [np.flatnonzero(recordings.voices == voice) for voice in present]

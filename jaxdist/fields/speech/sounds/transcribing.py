@@ -32,16 +32,16 @@ class Model(Protocol):
 
 
 def transcripts(model: Model, files: Sequence[str | os.PathLike[str]]) -> list[str]:
-    """What is said in each file.
+    """The transcript of each audio file.
 
         jd.data.sounds.transcripts(jd.load_model("runs/speech"), ["new.wav"])
 
     Args:
-      model: trained on a task of `jd.tasks.speech`.
-      files: sounds of any length. Long ones are cut at quiet moments.
+      model: a model trained on a task of `jd.tasks.speech`.
+      files: audio files of any length. Long ones are cut at quiet moments.
 
     Raises:
-      Refused: a file can not be read; the message says why.
+      Refused: a file cannot be read; the message says why.
     """
     with ThreadPoolExecutor(THREADS) as pool:
         return of_sounds(model, [*pool.map(partial(read, rate=model.metadata["rate"]), files)])
@@ -96,4 +96,4 @@ def read(file: str | os.PathLike[str], *, rate: int) -> np.ndarray:
     try:
         return reading.read(Path(file), rate=rate)
     except reading.Unreadable as error:
-        raise Refused(f"{os.fspath(file)} can not be read: {error}") from None
+        raise Refused(f"{os.fspath(file)} cannot be read: {error}") from None

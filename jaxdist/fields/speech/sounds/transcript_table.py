@@ -109,7 +109,7 @@ def text_of(file: Path, encoding: str | None) -> str:
     try:
         return as_utf8(file.read_bytes(), str(file), encoding).decode()
     except OSError as error:
-        raise Refused(f"{file} can not be read: {error.strerror}") from None
+        raise Refused(f"{file} cannot be read: {error.strerror}") from None
 
 
 def _header(above: Sequence[Sequence[str]], wanted: Sequence[str], file: Path) -> list[str]:

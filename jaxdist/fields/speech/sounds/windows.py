@@ -31,11 +31,11 @@ class Window(NamedTuple):
 
     @property
     def letters(self) -> int:
-        """Room for letters: 16 a second, which few people reach on average."""
+        """The capacity for characters: 16 per second, a rate that few speakers reach on average."""
         return self.frames * 2 // 3
 
     def checked(self) -> "Window":
-        """Refuses what no model takes."""
+        """Rejects a shape that no model accepts."""
         check_count("seconds", self.seconds)
         if check_count("rate", self.rate) % 100:
             raise Refused(f"rate={self.rate}: expected a multiple of 100; write rate=16000")
