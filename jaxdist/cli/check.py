@@ -45,7 +45,7 @@ def run(
         run_folder.check(workdir, **{**config_file.record_fields(made), "modules": None})
     for name, value in made.keywords.items():
         printing.row(name, value)
-    for line in how_read.lines(planned.task):
+    for line in how_read.lines(planned.task, made.keywords):
         printing.row("data", line)
     printing.row("parameters", f"{sum(x.size for x in jax.tree.leaves(params)):,}")
     (sent,) = sent_bytes(trainer, params)([0])

@@ -175,7 +175,8 @@ def prepare(
     _write_folder(start, source, record, is_new, check=check, say=say, moved=watch.moved)
     if not paths.is_remote(folder):
         watch.follow(folder)
-    read = [] if compiled else [*how_read.lines(task), _extended(start, record)]
+    flags = config.keywords if config.path else ()
+    read = [] if compiled else [*how_read.lines(task, flags), _extended(start, record)]
     for line in filter(None, (origin, *read, *_notes(start, checked.initial))):
         say(line)
     on = "" if compiled else f" on {state_sharding.devices_of(trainer.mesh)}"

@@ -146,7 +146,7 @@ def test_a_line_for_each_column_says_how_it_was_read(tmp_path, capsys, standard_
     assert lines[:5] == [
         r"300 rows of loans\x1b[31m.csv",
         f"grade: predicted, classes {counts}; rows without it are left out: 7 (n/a); write "
-        "categories=['grade'] if that is a class",
+        "--categories grade if that is a class",
         "column 1: left out, numbers of rows",
         "name: left out, no value occurs in five or more rows",
         f"x: numbers, mean {lines[4].split()[-1]}",
