@@ -138,8 +138,8 @@ def check_elementwise(
 
 def _refused(reason: str, where: str, instead: str) -> Refused:
     return Refused(
-        f"{where} runs inner on each worker's shard of the parameters, and this rule needs all of "
-        f"them: {reason}; write an elementwise rule, for example optax.adam(0.1), with optax.clip "
+        f"{where} runs inner on each worker's shard of the parameters, and this optimizer needs all of "
+        f"them: {reason}; write an elementwise optimizer, for example optax.adam(0.1), with optax.clip "
         f"instead of clipping by a norm, or {instead}"
     )
 

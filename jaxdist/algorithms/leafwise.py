@@ -106,9 +106,10 @@ def taken_apart(inner: optax.GradientTransformation, like: PyTree) -> Parts:
             jax.tree_util.keystr(path) for path, _ in jax.tree_util.tree_leaves_with_path(like)
         ]
         raise Refused(
-            f'jd.sharded_all_reduce(unit="leaf") runs inner on one leaf at a time, and this rule combines '
-            f"params{paths[several[0]]} and params{paths[several[1]]}, as optax.clip_by_global_norm and "
-            "optax.apply_if_finite do; write optax.clip for a limit, or jd.all_reduce(rule)"
+            'jd.sharded_all_reduce(unit="leaf") runs inner on one leaf at a time, and this optimizer '
+            f"combines params{paths[several[0]]} and params{paths[several[1]]}, as "
+            "optax.clip_by_global_norm and optax.apply_if_finite do; write optax.clip for a limit, or "
+            "jd.all_reduce(optimizer)"
         )
 
     def part(leaf: set[int]) -> Part:

@@ -38,7 +38,7 @@ PACKAGES = {
 # With more, s3fs asks for the size of every file before it reads it; see also `transfers.PARTS_AT_ONCE`.
 OPTIONS: dict[str, dict[str, Any]] = {scheme: {"max_concurrency": 1} for scheme in ("s3", "s3a")}
 PRECONDITION_FAILED = 412  # of HTTP
-EXTRA = "write pip install 'jaxdist[stores]'"
+EXTRA = "run pip install 'jaxdist[stores]'"
 
 
 def folder(text: str | os.PathLike[str]) -> Path:
@@ -70,13 +70,16 @@ def folder(text: str | os.PathLike[str]) -> Path:
             path.fs.exists(path.path)
     except ImportError as error:
         package = PACKAGES.get(scheme)
-        cure = f"write pip install {package}" if package else str(error)
+        cure = f"run pip install {package}" if package else str(error)
         raise Refused(f"{text}: no package for {scheme}:// is installed; {cure}") from None
     except Exception as error:
         # Unknown scheme, missing bucket, no permission: each package raises its own errors.
-        cure = "see that the store answers, and that the bucket exists"
+        cure = "check that the object storage responds, and that the bucket exists"
         if retries.is_denied(error) or "credential" in f"{error!r}".lower():
-            cure = "the store does not accept your credentials: check the key, its secret and its permissions"
+            cure = (
+                "the object storage does not accept your credentials: check the key, its secret and its "
+                "permissions"
+            )
         cure = "write a path, or gs://, s3://, file://" if path is None else cure
         raise Refused(f"{text}: {' '.join(str(error).split())}; {cure}") from None
     return cast(Path, path)
@@ -396,11 +399,11 @@ def explain_os_errors(folder: Path, what: str) -> Iterator[None]:
 def remedy(folder: Path) -> str:
     """What to do if a folder can not be written to."""
     if is_remote(folder):
-        return "see that the store answers and that you may write there"
+        return "check that the object storage responds and that you may write there"
     try:
         flags = os.statvfs(folder).f_flag
     except OSError:
-        return "it was removed, or its disk: bring it back, or choose another folder"
+        return "it or its disk was removed: bring it back, or choose another folder"
     if flags & os.ST_RDONLY:
         return "its disk is read-only: mount it for writing, or choose another folder"
     if not os.access(folder, os.W_OK | os.X_OK):

@@ -400,15 +400,13 @@ def test_a_scheme_that_nothing_reads_is_refused_with_what_to_install(two_steps, 
     monkeypatch.setitem(sys.modules, "gcsfs", None)
     monkeypatch.delitem(_registry, "gs", raising=False)  # another test may have used it
     with pytest.raises(
-        ValueError, match="no package for gs:// is installed; write pip install gcsfs"
+        ValueError, match="no package for gs:// is installed; run pip install gcsfs"
     ):
         checkpoint.save("gs://bucket/run", 1, two_steps[1])
     with pytest.raises(ValueError, match="'nothing'; write a path, or gs://"):
         checkpoint.save("nothing://bucket/run", 1, two_steps[1])
     monkeypatch.setitem(sys.modules, "upath", None)
-    with pytest.raises(
-        ValueError, match=r"universal_pathlib; write pip install 'jaxdist\[stores\]'"
-    ):
+    with pytest.raises(ValueError, match=r"universal_pathlib; run pip install 'jaxdist\[stores\]'"):
         checkpoint.save("memory://bucket/run", 1, two_steps[1])
 
 
