@@ -41,67 +41,81 @@ TENSORFLOW = {
 # times, and the next step comes 3.85 s after a kill.
 KILLED = ((92, 130), (100, 146))
 
-INTRODUCTION = """# `jaxdist plan`: predictions and their errors
+INTRODUCTION = """# Predicting step times
+
+`jaxdist plan` predicts the step time, memory and goodput of a config on TPUs and GPUs that you do not have.
+The predictions come from a cost model, and are [rough](#how-accurate-the-predictions-are).
 
 ```bash
 jaxdist plan configs/digits_gossip.py --target v5e:16x16 --workers 64,256,1024,4096 --picture plan.png
 ```
 
-| `--target`, also of `jaxdist inspect` | is |
+| `--target` of `plan` and `inspect` | meaning |
 |---|---|
-| `v5e:16x16`, `v5p:2x2x4`, `v6e:4x4` | a TPU and the shape of a slice; `inspect` also has `v4` and `tpu7x` |
-| `v5litepod-8`, `v5p-32`, `v6e-16` | one slice, as Google names it |
+| `v5e:16x16`, `v5p:2x2x4`, `v6e:4x4` | a TPU and the shape of a slice; `inspect` also knows `v4` and `tpu7x` |
+| `v5litepod-8`, `v5p-32`, `v6e-16` | one slice, by Google's name |
 | `a100:4` | a host with four GPUs: `a100` (80 GB), `a100-40gb`, `l40s`, `h100`, `h200`, `b200` |
-| `'h100:8*4'` or `h100:32`, `'v5e:4x4*2'` | four hosts, two slices |
+| `'h100:8*4'` or `h100:32`, `'v5e:4x4*2'` | four hosts, or two slices |
 
-More workers use more slices or hosts. [chips.py](../jaxdist/plan/chips.py) has the figures and their sources;
-each GPU has a link of its own to other hosts, InfiniBand or for the L40S 100 Gb/s of Ethernet.
+More workers use more slices or hosts. [chips.py](../jaxdist/plan/chips.py) has the figures of each chip and
+their sources. Each GPU has its own link to other hosts: InfiniBand, or 100 Gb/s Ethernet for the L40S.
 
-The batch per worker
-is constant. Each operation of a worker's gradient takes the longer of two times: for its FLOPs at 40% of the
-chip's peak rate (`--utilisation`), which includes what the chips of a worker send, or for the bytes that it
-moves at the bandwidth of the memory. Communication time follows from the bytes that the method declares, the
-links between chips, and the workers that wait for each other.
+## The cost model
 
-- Attention has the chip's fastest kernel unless the model names another; elementwise operations are fused.
-- The optimizer, lookups in tables, stragglers, input, failed links and the fixed overhead of an operation are
-  left out, so do not trust predictions below about 1 ms.
-- Communication overlaps with computation only where the compiled program allows it
-  ([which methods](studies.md#overlap-of-communication-and-computation-on-tpus)). The all-reduce of a
-  gradient is assumed never to overlap, so predictions for synchronous methods are rather too slow.
-- `sharded_all_reduce` is charged for a reduce-scatter; the all-reduce of v5e and v5p sends 1.5 times as much.
-- A gossip ring leaves each slice through a single chip, whose share of the data-center network is then the
-  bottleneck. Methods that first average within slices are faster.
+The batch per worker is constant. Each operation of the gradient is bound either by computation or by memory
+bandwidth, whichever takes longer. Computation is assumed to reach 40% of the chip's peak rate
+(`--utilisation`), which includes the communication between the chips of one worker. The time for
+communication between workers follows from the bytes that the algorithm declares, the links between the chips,
+and which workers wait for each other.
 
-## Memory, reading and saving
+- Attention uses the chip's fastest kernel unless the model names another, and elementwise operations are
+  fused.
+- The model leaves out the optimizer, embedding lookups, stragglers, input, failed links and the fixed
+  overhead of an operation. Do not trust predictions below about 1 ms.
+- Communication overlaps with computation only
+  [where the compiled program allows it](studies.md#overlap-of-communication-and-computation-on-tpus). The
+  all-reduce of a gradient is assumed never to overlap, which makes synchronous algorithms look slower.
+- `sharded_all_reduce` is charged for a reduce-scatter. The all-reduce that v5e and v5p use in its place sends
+  1.5 times as much.
+- A gossip ring leaves each slice through a single chip, whose share of the data-center network becomes the
+  bottleneck. Algorithms that first average within each slice are faster.
 
-A second table has what the config needs, from the shapes of its state and batches: what a host reads each
-second, the memory of a device and of a host at the start, in a step and in a save, and the size of a
-checkpoint with its time at `--store-bandwidth` (1e9 bytes a second) for all hosts.
+## Memory, input and checkpoints
+
+A second table shows what the config needs, computed from the shapes of its state and batches. It has the
+bytes that a host reads per second, and the memory of a device and of a host at the start, during a step and
+during a save. It also has the size of a checkpoint, and the time to write it at `--store-bandwidth`, which is
+1e9 bytes per second for all hosts together by default.
 
 ```bash
 jaxdist plan configs/gpt_sharded.py --target v5e:4x4 --workers 16 --size 1B --check
 ```
 
-A third table has the share of its time in which the job trains when hosts fail, and how often to save. Give
-it `--failures-per-hour` (default: as Llama 3 had them), `--restart-seconds` and `--save-seconds`. A run
-that is shorter than a restart, or whose steps take less than 1 ms, has it only with `--failures-per-hour`.
+`--check` prints an error with a suggested fix for everything that does not fit the target, and exits with 2.
+If everything fits, it compiles a step for the target and checks its memory. That takes minutes, and needs the
+extra `aot`.
 
-`--check` prints a line, with a cure, for each thing that does not fit the target, and exits with 2. If
-all fit, it compiles a step for the target (`pip install 'jaxdist[aot]'`; minutes), and checks its memory.
-Without `--check` the memory in a step is that of a gradient compiled for CPU. A TPU can need more, for
-`configs/recommend_dlrm.py --target v5e:2x4 --workers 8` eleven times as much, or less, for
-`configs/gpt_sharded.py --size 124M --bfloat16` 0.6 times. Two processes on CPU needed 0.7 to 0.9 times the
-predicted memory (`python -m pytest -m slow tests/plan/test_job.py`).
+Without `--check`, the memory of a step is that of a gradient compiled for the CPU, and a TPU can differ
+widely. `configs/recommend_dlrm.py --target v5e:2x4 --workers 8` needs eleven times as much there, and
+`configs/gpt_sharded.py --size 124M --bfloat16` needs 0.6 times as much. Two CPU processes needed 0.7 to 0.9
+times the predicted memory (`python -m pytest -m slow tests/plan/test_job.py`).
 
-## Errors of predicted times
+## Goodput
 
-`python benchmarks/plan_against_published.py` prints this page; its docstring has the sources of the
-published numbers, none of which was used to fit the model. Efficiencies (compute time over step time)
-are published/predicted.
+A third table shows the share of its time that a job spends training when hosts fail, and how often it should
+save. Set `--restart-seconds`, `--save-seconds` and `--failures-per-hour`, which defaults to the rate in the
+training of Llama 3. If the run is shorter than a restart, or a step takes less than 1 ms, the table appears
+only with `--failures-per-hour`.
 
-**XLA's estimates for GPT-2 on v5e and v5p.** Predicted steps are 2 to 19% longer, without attention kernels,
-which XLA does not estimate (`python -m pytest -m slow tests/plan/test_roofline.py`).
+## How accurate the predictions are
+
+The model predicts between a tenth and all of the time that published runs lost to communication.
+`python benchmarks/plan_against_published.py` prints this page, and its docstring has the sources of
+the published numbers. None of them was used to fit the model. An efficiency is the computation time divided
+by the step time, and is given as published/predicted.
+
+**XLA's estimates for GPT-2 on v5e and v5p.** The predicted steps are 2 to 19% longer. This is without
+attention kernels, which XLA does not estimate (`python -m pytest -m slow tests/plan/test_roofline.py`).
 """
 
 
@@ -171,10 +185,10 @@ def main() -> None:
         f"**AllReduce-SGD against SGP on 32 nodes and 10 Gb/s.** Over {steps:,.0f} steps, a step of "
         f"AllReduce-SGD took at least {published:.2f} s longer than one of SGP. The model predicts "
         f"{predicted:.2f} s, {published / predicted:.0f} times too little: it "
-        "divides bytes by the line rate, of which TCP may reach a tenth, and knows no node that is slow.\n"
+        "divides bytes by the line rate, of which TCP may reach a tenth, and ignores stragglers.\n"
     )
     print(
-        "**Killed processes.** Predicted are {:.0f} and {:.0f} s for ".format(*killed())
+        "**Killed processes.** The model predicts {:.0f} and {:.0f} s for ".format(*killed())
         + "[runs](studies.md#killed-processes) that took {} and {} s.".format(
             *(wall for _, wall in KILLED)
         )
