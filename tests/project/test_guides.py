@@ -65,9 +65,15 @@ def text_of(page: str) -> str:
     return (ROOT / f"{page}.md").read_text("utf-8")
 
 
+def case_of(page: str):
+    """A page with blocks for other frameworks also runs where the extra `interop` has installed them."""
+    needs = {*re.findall(r"test: needs (\w+)", text_of(page))} - {"tensorboardX"}
+    return pytest.param(page, marks=[pytest.mark.interop] if needs else [])
+
+
 @pytest.mark.slow
 # tests/processes/test_two_sites.py runs the config of that page, in two processes.
-@pytest.mark.parametrize("page", [page for page in GUIDES if page != "docs/two_sites"])
+@pytest.mark.parametrize("page", [case_of(page) for page in GUIDES if page != "docs/two_sites"])
 def test_a_guide_prints_what_it_shows(page, tmp_path):
     checked = [(block, output) for block, output in outputs(text_of(page), tmp_path) if block.shown]
     assert checked, "show what the program prints"

@@ -133,7 +133,9 @@ def test_whoever_is_killed_all_start_again_at_once_and_compile_nothing(tmp_path)
         assert 0 <= failed <= again < failed + 0.5
         if not attempt:
             compiled = programs(folder)
-    assert {file.parent.name for file in compiled} == {"compiled", "process_1", "process_2"}
+    # From JAX 0.11 on, several CPU processes must not use a cache (see compiled_programs.py).
+    folders = {"compiled", "process_1", "process_2"} if jax.__version_info__ < (0, 11) else set()
+    assert {file.parent.name for file in compiled} == folders
     assert programs(folder) == compiled
     code, _, err = runs.ended(process)
     assert code == 0, err

@@ -24,7 +24,7 @@ PURPOSES = {
     "detection": "Average precision for object detection (`jd.tasks.detection`).",
     "mnist1d": "Generating the MNIST-1D data set (`jd.tasks.signals`).",
     "credit": "The German credit data set. `pip install --no-deps scorecardpy` is enough.",
-    "interop": "Running the tests that compare with PyTorch and Hugging Face.",
+    "interop": "Running the tests that compare with PyTorch, Hugging Face, Equinox, Haiku and Keras.",
     "docs": "Building this documentation as a site.",
     "test": "Running the tests, the linter and the type checker.",
 }

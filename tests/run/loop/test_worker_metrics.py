@@ -95,6 +95,7 @@ def test_integers_are_recorded_exactly(processes, monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.optimized
 def test_a_run_records_the_same_however_seldom_it_gathers(tmp_path):
     recorded = {}
     for every in (1, 7, 1000):
