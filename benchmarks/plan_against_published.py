@@ -52,7 +52,7 @@ jaxdist plan configs/digits_gossip.py --target v5e:16x16 --workers 64,256,1024,4
 
 | `--target` of `plan` and `inspect` | meaning |
 |---|---|
-| `v5e:16x16`, `v5p:2x2x4`, `v6e:4x4` | a TPU and the shape of a slice; `inspect` also knows `v4` and `tpu7x` |
+| `v5e:16x16`, `v5p:2x2x4`, `v6e:4x4` | a TPU and the shape of a slice; `inspect` also has `v4` and `tpu7x` |
 | `v5litepod-8`, `v5p-32`, `v6e-16` | one slice, by Google's name |
 | `a100:4` | a host with four GPUs: `a100` (80 GB), `a100-40gb`, `l40s`, `h100`, `h200`, `b200` |
 | `'h100:8*4'` or `h100:32`, `'v5e:4x4*2'` | four hosts, or two slices |

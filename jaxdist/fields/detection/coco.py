@@ -72,7 +72,7 @@ class BoxedFiles:
     def targets(
         self, examples: Sequence[Mapping[str, Any]], regions: np.ndarray
     ) -> dict[str, np.ndarray]:
-        """The boxes of a batch, see `jaxdist.data.boxes.placed`."""
+        """The boxes of a batch, see `jaxdist.fields.detection.boxes.placed`."""
         most = int(np.diff(self.ends, prepend=0).max())
         return boxes.placed(examples, regions, most=max(most, 1))
 

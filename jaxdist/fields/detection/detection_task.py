@@ -76,7 +76,7 @@ def detection(
       name: the name of a data set that TFDS has prepared, in place of `folder`: `"tfds:voc/2007"`,
         `"tfds:coco/2017"`.
       workers: the number of workers, which share the images or digits.
-      model: a Flax module from images to `jaxdist.models.detector.Maps`. None means a small
+      model: a Flax module from images to the `Maps` of `jd.models.Detector`. None means a small
         `jd.models.Detector`.
       pretrained: instead of `model`, the name of a pretrained ResNet to start from, such as
         `"timm/resnet18.a1_in1k"`; see `jd.models.load_pretrained`.

@@ -54,7 +54,7 @@ class PreparedBoxes:
     def targets(
         self, examples: Sequence[Mapping[str, Any]], regions: np.ndarray
     ) -> dict[str, np.ndarray]:
-        """The boxes of a batch, see `jaxdist.data.boxes.placed`."""
+        """The boxes of a batch, see `jaxdist.fields.detection.boxes.placed`."""
         return boxes.placed(examples, regions, most=MOST)
 
     def take(self, pictures: np.ndarray) -> "PreparedBoxes":

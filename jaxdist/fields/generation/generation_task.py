@@ -107,7 +107,7 @@ def generation(
 
     Returns:
       A `Task`. Batches have `image`, uint8 [workers, batch_size, side, side, channels], and `step`. Its
-      evaluation `test` has the metric `frechet_distance`, see `jaxdist.tasks.frechet`, and its samples are a
+      evaluation `test` has the metric `frechet_distance` to the test images, and its samples are a
       grid of images. `predict` makes images from 0 to 1 out of normal noise of the same shape.
 
     Raises:

@@ -14,7 +14,7 @@ from jaxdist.errors import Refused
 class BagOfEmbeddings(nn.Module):
     """Sums the embeddings of a text's words, divides by the root of their number, and applies a dense layer.
 
-    Input: integers [batch, length] below `buckets`, such as those of `jaxdist.data.text_hashes`; 0: no word.
+    Input: integers [batch, length] below `buckets`, such as hashes of words. 0 marks padding.
     Output: [batch, outputs].
 
     Attributes:

@@ -30,7 +30,7 @@ def credit(
       seed: the seed of the split over lenders and of the order of the loans.
 
     Returns:
-      A `Task`, see `jaxdist.tasks.tabular`.
+      A `Task`, as `jaxdist.fields.tables.tabular` describes it.
 
     Raises:
       Refused: scorecardpy is not installed (the message shows the command), or `workers`, `batch_size` or
