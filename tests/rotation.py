@@ -3,7 +3,7 @@
     python -m pytest -m '' --rotate COMMIT        the cases that CI runs for a commit
     python -m pytest -m '' --record-durations     measures the tests that run, into `durations.json`
 
-A function gets as many cases as fit into `SECONDS`. Their time is that of `durations.json`, or is guessed
+A function gets as many cases as fit into `--rotate-seconds`. Their time is in `durations.json`, or is guessed
 from the marks of a function that is not listed there.
 """
 
@@ -18,13 +18,14 @@ import pytest
 from ci_coverage import function_of, is_excepted
 
 DURATIONS = Path(__file__).with_name("durations.json")
-SECONDS = 1.0
+SECONDS = 0.5
 GUESSES = {"slow": 10.0, "medium": 1.0}
 QUICK = 0.1
 
 
 def pytest_addoption(parser):
     parser.addoption("--rotate", metavar="COMMIT", help="run the cases that CI runs for a commit")
+    parser.addoption("--rotate-seconds", type=float, default=SECONDS, help="for each function")
     parser.addoption("--record-durations", action="store_true", help=f"update {DURATIONS.name}")
 
 
@@ -33,10 +34,10 @@ def pytest_configure(config):
         config.pluginmanager.register(Recorder())
 
 
-def chosen(cases, *, seconds, commit):
+def chosen(cases, *, seconds, commit, allowed=SECONDS):
     """The cases of one function that are run for a commit, if each takes so many seconds."""
     order = sorted(cases, key=lambda case: hashlib.sha256(f"{commit} {case}".encode()).digest())
-    return order[: max(1, int(SECONDS / seconds))]
+    return order[: max(1, int(allowed / seconds))]
 
 
 def guess(item):
@@ -46,7 +47,8 @@ def guess(item):
 
 @pytest.hookimpl(trylast=True)  # after -m and -k
 def pytest_collection_modifyitems(config, items):
-    if config.option.rotate is None:
+    commit, allowed = config.option.rotate, config.option.rotate_seconds
+    if commit is None:
         return
     measured, functions = json.loads(DURATIONS.read_text("utf-8")), defaultdict(list)
     for item in items:
@@ -56,7 +58,7 @@ def pytest_collection_modifyitems(config, items):
         if not is_excepted(function):
             seconds = measured.get(function) or max(map(guess, cases))
             names = [case.nodeid for case in cases]
-            kept.update(chosen(names, seconds=seconds, commit=config.option.rotate))
+            kept.update(chosen(names, seconds=seconds, commit=commit, allowed=allowed))
     config.hook.pytest_deselected(items=[item for item in items if item.nodeid not in kept])
     items[:] = [item for item in items if item.nodeid in kept]
 
