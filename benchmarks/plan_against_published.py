@@ -75,8 +75,8 @@ and which workers wait for each other.
 - Communication overlaps with computation only
   [where the compiled program allows it](studies.md#overlap-of-communication-and-computation-on-tpus). The
   all-reduce of a gradient is assumed never to overlap, which makes synchronous algorithms look slower.
-- `sharded_all_reduce` is charged for a reduce-scatter. The all-reduce that v5e and v5p use in its place sends
-  1.5 times as much.
+- `sharded_all_reduce` is charged for a reduce-scatter. The all-reduce that v5e and v5p use in its place makes
+  a step send 1.5 times as much.
 - A gossip ring leaves each slice through a single chip, whose share of the data-center network becomes the
   bottleneck. Algorithms that first average within each slice are faster.
 

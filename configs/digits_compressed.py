@@ -1,4 +1,4 @@
-"""Eight workers learn handwritten digits by DiLoCo, with outer gradients compressed to int4.
+"""Eight workers learn handwritten digits by DiLoCo, with pseudo-gradients compressed to int4.
 
     jaxdist train configs/digits_compressed.py
 

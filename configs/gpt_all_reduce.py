@@ -1,4 +1,4 @@
-"""Four workers learn to write like Python's reference by averaging their gradients: the baseline.
+"""Four workers train a small language model by averaging their gradients: the baseline.
 
     jaxdist train configs/gpt_all_reduce.py
 

@@ -1,4 +1,4 @@
-"""Four workers learn to write like Python's reference by DiLoCo, with outer gradients in int4.
+"""Four workers train a small language model by DiLoCo, with pseudo-gradients in int4.
 
     jaxdist train configs/gpt_compressed.py
 

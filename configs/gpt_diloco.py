@@ -1,4 +1,4 @@
-"""Four workers learn to write like Python's reference by DiLoCo, with an outer step every 20 steps.
+"""Four workers train a small language model by DiLoCo, with an outer step every 20 steps.
 
     jaxdist train configs/gpt_diloco.py
 

@@ -1,4 +1,4 @@
-"""Four workers learn to write like Python's reference by gossip: one neighbor per step, no server.
+"""Four workers train a small language model by gossip: one neighbor per step, no server.
 
     jaxdist train configs/gpt_gossip.py
 

@@ -1,4 +1,4 @@
-"""Four workers learn to write like Python's reference by MuLoCo: DiLoCo with Muon as the inner optimizer.
+"""Four workers train a small language model by MuLoCo: DiLoCo with Muon as the inner optimizer.
 
     jaxdist train configs/gpt_muloco.py
     jaxdist train configs/gpt_muloco.py --inner adamw --learning-rate 0.001

@@ -1,4 +1,4 @@
-"""Four workers learn to write from single paragraphs, short and long: every byte has the same weight.
+"""Four workers train a language model on paragraphs of varying length; every byte has the same weight.
 
     jaxdist train configs/gpt_paragraphs.py
 

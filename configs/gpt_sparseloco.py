@@ -1,4 +1,4 @@
-"""Four workers learn to write like Python's reference by SparseLoCo: DiLoCo with a 130th of the bytes.
+"""Four workers train a small language model by SparseLoCo: DiLoCo with a 130th of the bytes.
 
     jaxdist train configs/gpt_sparseloco.py
 

@@ -1,4 +1,4 @@
-"""Eight workers learn the tastes of 1,000 users by averaging their gradients: the baseline.
+"""Eight workers train a recommender for 1,000 users by averaging their gradients: the baseline.
 
     jaxdist train configs/recommend_all_reduce.py
 

@@ -1,4 +1,4 @@
-"""Eight workers learn the tastes of 1,000 users by DiLoCo: one message in 20 steps.
+"""Eight workers train a recommender for 1,000 users by DiLoCo: one message in 20 steps.
 
     jaxdist train configs/recommend_diloco.py
 

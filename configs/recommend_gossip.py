@@ -1,4 +1,4 @@
-"""Eight workers learn the tastes of 1,000 users by gossip: one neighbor per step, no server.
+"""Eight workers train a recommender for 1,000 users by gossip: one neighbor per step, no server.
 
     jaxdist train configs/recommend_gossip.py
 

@@ -1,4 +1,4 @@
-"""Eight workers learn to classify signals by DiLoCo, with outer gradients compressed to int4.
+"""Eight workers learn to classify signals by DiLoCo, with pseudo-gradients compressed to int4.
 
     jaxdist train configs/signals_compressed.py
     jaxdist train configs/signals_compressed.py --split by_label

@@ -18,7 +18,7 @@ def _check(python: tuple[int, ...], jax: str) -> None:
     (None, None)
     >>> _check((3, 11), "0.9.2")
     Traceback (most recent call last):
-    ImportError: this is JAX 0.9.2, and jaxdist ... needs 0.10.2 or newer; write pip install -U jax
+    ImportError: this is JAX 0.9.2, and jaxdist ... needs 0.10.2 or newer; run pip install -U jax
     """
     if python < PYTHON:
         raise ImportError(f"this is Python {_dotted(python)}, and jaxdist needs {_dotted(PYTHON)}")

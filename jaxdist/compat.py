@@ -105,7 +105,7 @@ def subchunking() -> Any:
 
     arguments = [*inspect.signature(subchunking.choose_chunk_shape).parameters]
     if arguments[:4] != ["global_shape", "write_shape", "dtype", "target_byte_size"]:
-        raise TypeError(f"its arguments are {', '.join(arguments)}")
+        raise ImportError(f"its arguments are {', '.join(arguments)}")
     return subchunking
 
 

@@ -22,5 +22,5 @@ ALIKE = {**compensated.METHODS, "one_bit_adam": compressed.one_bit_adam_in_bytes
 # By name of the catalogue, why a method has no hand-written form.
 NOT_MEASURED = {
     "lbfgs": "its line search evaluates the loss as often as rounding decides",
-    "asynchronous_local": "by hand it is a loop over events on the host, and no program of all workers",
+    "asynchronous_local": "in plain JAX it would be a loop over events on the host",
 }

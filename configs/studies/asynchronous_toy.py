@@ -1,4 +1,4 @@
-"""Repeats the toy of Liu et al., Asynchronous Local-SGD Training for Language Modeling (arXiv:2401.09135).
+"""Repeats a toy run of Liu et al., Asynchronous Local-SGD Training for Language Modeling (arXiv:2401.09135).
 
     python configs/studies/asynchronous_toy.py
 

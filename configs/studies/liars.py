@@ -1,4 +1,4 @@
-"""Compares robust means when two of eight workers are Byzantine.
+"""Compares robust aggregators when two of eight workers are Byzantine.
 
     python configs/studies/liars.py
 

@@ -4,6 +4,7 @@ import ast
 import functools
 import inspect
 import itertools
+import re
 import sys
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -88,7 +89,7 @@ def _of_class(node: ast.ClassDef) -> list[Parameter]:
         if _text(member.annotation).endswith("KW_ONLY")
         else Parameter(_text(member.target), _text(member.annotation), _text(member.value))
         for member in node.body
-        if isinstance(member, ast.AnnAssign)
+        if isinstance(member, ast.AnnAssign) and not re.match(r"_\w", _text(member.target))
     ]
     is_keyword_only = any("kw_only=True" in _text(x) for x in node.decorator_list)
     return [Parameter("*"), *fields] if is_keyword_only else fields

@@ -1,4 +1,4 @@
-"""Published methods, one file each."""
+"""The distributed training algorithms, one file each."""
 
 from jaxdist.algorithms import learning_rates as learning_rates
 from jaxdist.algorithms import privacy as privacy

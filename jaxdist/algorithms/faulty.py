@@ -25,10 +25,10 @@ def faulty(algorithm: Algorithm, happens: faults.Faults) -> Algorithm:
     it would with the others alone. If all workers are absent, the state does not change. `jd.faulty` can be
     nested: all faults apply.
 
-    Algorithms in which one worker stores state for all others cannot continue without it, and are rejected:
+    Some algorithms let one worker store state for all others, and are rejected if workers can drop out:
     sharded_all_reduce, lbfgs, sharded servers, compressors whose second compression is split over the workers
-    (all but `random_k` and the kinds of `top_k`), `ef21`, one_bit_adam, relay. Compressed exchanges with
-    neighbors and a delayed push_sum do not support lost messages either.
+    (all but `random_k` and the kinds of `top_k`), `ef21`, one_bit_adam and relay. Compressed exchanges with
+    neighbors and a delayed push_sum also reject lost messages.
 
     Args:
       algorithm: any algorithm, for example `jd.gossip(optax.sgd(0.1), jd.topology.ring(8))`.

@@ -38,7 +38,7 @@ class Execution(NamedTuple):
       sharding: how parameters are split over these axes: a function `(path, shape) -> PartitionSpec`, or a
         pytree of `PartitionSpec` shaped like the parameters. None means the model's own annotations, else the
         largest dimension over an axis named "fsdp".
-      overlap: compile a separate program for each variant of a step, where the algorithm sends something
+      overlap: compile a separate branch for each variant of a step, where the algorithm sends something
         different from step to step (a fragment in turn, a time-varying graph). An accelerator then computes
         the gradient while the message is in flight. The results are the same; compile time grows with the
         number of variants. No effect if the message depends on the gradient, or if all steps are alike (XLA

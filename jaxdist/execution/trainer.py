@@ -170,7 +170,7 @@ class Trainer:
     def abstract_state(self, params: Params | Callable[[], Params]) -> State:
         """The shapes and shardings of the state that `init` returns; makes no array.
 
-        `jd.checkpoint.restore(folder, trainer.abstract_state(params))` restores a statewithout allocating
+        `jd.checkpoint.restore(folder, trainer.abstract_state(params))` restores a state without allocating
         another one first, as `trainer.init(params)` in its place would.
 
         Args:

@@ -1,1 +1,1 @@
-"""What single fields add: their data, models and tasks. How workers agree on a model stands elsewhere."""
+"""The application areas, each with its data, models and tasks."""

@@ -1,1 +1,1 @@
-"""Several jobs train one model: who takes part in an outer step, and what they exchange in a folder."""
+"""Cross-site training: which sites take part in an outer step, and what they exchange in a folder."""

@@ -45,7 +45,7 @@ class Joint:
         Choose it longer than the slowest site lags behind the fastest one, and longer than a restart that is
         worth waiting for.
       compressor: compresses what a site writes, for a slow network: `jd.compress.int8()` needs a quarter of
-        the bytes, `jd.compress.int4()` an eighth. Without one the sites exchange float32. With
+        the bytes, `jd.compress.int4()` a seventh. Without one the sites exchange float32. With
         `jd.compress.error_feedback(...)` a site keeps its residual in memory, and loses it when it is
         restarted or left out.
       workers: the number of workers of all sites; set by the run.

@@ -1,1 +1,1 @@
-"""Texts, tables and workbooks as people save them, read alike for all."""
+"""Reads text files, tables and workbooks in the formats and encodings that people use."""

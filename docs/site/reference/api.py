@@ -146,10 +146,14 @@ def family_page(family: Family) -> str:
         ]
         source = inspect.getmodule(row.make)
         assert source is not None
+        # A state class that only another algorithm of the same module names belongs to that one.
+        others = [x.make for x in family.entries.values() if inspect.getmodule(x.make) is source]
+        foreign = {word for make in others for word in re.findall(r"\w+", inspect.getsource(make))}
+        foreign -= {*re.findall(r"\w+", inspect.getsource(row.make))}
         states = [
             f"**State class `{label}`**\n\n{markdown(value.__doc__)}"
             for label, value in members(source).items()
-            if hasattr(value, "_fields")
+            if hasattr(value, "_fields") and label not in foreign
         ]
         text = entry(f"jd.{name}", row.make, overview=bullets(overview))
         described[f"jd.{name}"] = "\n\n".join([text, *states])

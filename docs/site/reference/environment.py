@@ -29,6 +29,8 @@ VARIABLES: dict[str, dict[str, str]] = {
         "under SLURM and MPI.",
         "NPROC": "The number of XLA threads on the CPU. Unless it is set, jaxdist divides the cores among "
         "the processes of a host, with at least two threads per device if a process simulates several.",
+        "JAX_COMPILATION_CACHE_DIR JAX_ENABLE_COMPILATION_CACHE": "A run keeps its compiled programs in its "
+        "folder, unless the first names a cache of your own or the second is `0`.",
         "XLA_FLAGS": "Options of the XLA compiler. `jaxdist doctor` shows them.",
         "GLIBC_TUNABLES": "`train`, `launch`, `sweep` and `eval` add `glibc.malloc.hugetlb=1` where huge "
         "pages need it. Set `glibc.malloc.hugetlb=0` to prevent that.",

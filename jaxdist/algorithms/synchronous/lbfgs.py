@@ -120,10 +120,10 @@ def lbfgs(
       [3. 4.]
 
     References:
-      Dean et al., Large Scale Distributed Deep Networks, NIPS 2012 (Sandblaster).
+      Dean et al., Large Scale Distributed Deep Networks, NeurIPS 2012 (Sandblaster).
       Hager and Zhang, A New Conjugate Gradient Method with Guaranteed Descent and an Efficient Line
       Search, SIAM J. Optim. 2005 (the rounding of F).
-      Chen, Wang and Zhou, Large-scale L-BFGS using MapReduce, NIPS 2014 (the recursion on
+      Chen, Wang and Zhou, Large-scale L-BFGS using MapReduce, NeurIPS 2014 (the recursion on
       coefficients).
       Nocedal and Wright, Numerical Optimization, 2006, chapters 3 and 7.
     """

@@ -78,10 +78,10 @@ def sharded_all_reduce(
     longest axis that W divides; without one it is flattened and padded with zeros. If the model scans over
     its layers, as `jd.models.GPT` does, each layer's gradient is sent while that of the next is computed.
 
-    The optimizer has to be *elementwise*: the update of an element may depend only on the gradients of that
-    element. Adam, Lion, Adagrad, momentum, weight decay, schedules and `optax.clip` are elementwise. Norms
-    (`optax.clip_by_global_norm`), trust ratios, matrix optimizers (Muon, Adafactor), masks by shape (if a
-    leaf is flattened), noise, and `optax.apply_if_finite` are not, and are rejected: the check compares the
+    The optimizer has to be *elementwise*: the update of an element may depend only on its own gradients,
+    value and state. Adam, Lion, Adagrad, momentum, weight decay, schedules and `optax.clip` are elementwise.
+    Norms (`optax.clip_by_global_norm`), trust ratios, matrix optimizers (Muon, Adafactor), masks by shape (if
+    a leaf is flattened), noise, and `optax.apply_if_finite` are not, and are rejected: the check compares the
     jaxpr of `inner` for the parameters with that for a shard of them.
 
     With `unit="leaf"`, any optimizer that looks at one leaf at a time works: Muon, Shampoo, SOAP, LAMB. Whole
@@ -111,7 +111,7 @@ def sharded_all_reduce(
     Communication:
       Per step one reduce-scatter of size(params) bytes, in at least float32 or the dtype of the compressor,
       and one all-gather of size(params) / W bytes from every worker, both with padding. The TPU compiler may
-      replace the reduce-scatter by an all-reduce (docs/studies.md). The matrices of each worker are padded to
+      replace the reduce-scatter by an all-reduce (docs/benchmarks.md). Each worker's matrices are padded to
       the size of the largest set; if that would double their size, as with more workers than matrices, two
       all-reduces send them.
 

@@ -1,1 +1,1 @@
-"""Things in pictures, with boxes and classes."""
+"""Object detection."""

@@ -1,1 +1,1 @@
-"""Images that a model draws."""
+"""Image generation."""

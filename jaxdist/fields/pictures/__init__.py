@@ -1,1 +1,1 @@
-"""Pictures and their classes."""
+"""Image classification."""

@@ -1,1 +1,1 @@
-"""Predictions of a trained model for new files, and how good they are."""
+"""Prediction and evaluation on new files with a trained model."""

@@ -1,1 +1,1 @@
-"""Ratings and clicks of people."""
+"""Recommendation from ratings and clicks."""

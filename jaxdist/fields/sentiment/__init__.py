@@ -1,1 +1,1 @@
-"""How much people like what they write about."""
+"""Sentiment analysis."""

@@ -1,1 +1,1 @@
-"""Recordings of speech, and what is said in them."""
+"""Speech recognition."""

@@ -1,1 +1,1 @@
-"""Texts, letter by letter or in pieces of words."""
+"""Language modeling, with bytes or subword tokens."""

@@ -1,1 +1,1 @@
-"""Texts in several languages."""
+"""Machine translation."""

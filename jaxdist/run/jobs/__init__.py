@@ -1,1 +1,1 @@
-"""What a run does as one of several jobs that train one model; `jaxdist.joint` has their folder."""
+"""The part of a run that is specific to a site of `jd.Joint`."""

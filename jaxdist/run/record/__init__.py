@@ -1,1 +1,1 @@
-"""What a run's folder tells of it: its config, who made it, and what has changed since."""
+"""The record of a run: its config, its provenance, and what has changed since it started."""

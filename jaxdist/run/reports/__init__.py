@@ -1,1 +1,1 @@
-"""Tables, plots and pages of runs, made from their recorded lines alone."""
+"""Tables, plots and HTML reports, made from the metrics records of runs."""
