@@ -172,7 +172,7 @@ def _follow(program: Any, given: list[set[int]], wrapped: set[int]) -> list[set[
         if name == "random_wrap":
             wrapped |= args[0]
         elif name in PARTS:
-            made = [args[0]]
+            made = [args[0] for _ in eqn.outvars]
         elif name in CALLS or name == "scan":
             made = _follow(next(eqn.params[x] for x in CALLED if x in eqn.params), args, wrapped)
         elif name == "cond":
