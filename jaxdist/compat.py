@@ -23,7 +23,7 @@ def _optional(name: str, *, consequence: str) -> Callable[[Callable[[], Any]], C
     def decorate(find: Callable[[], Any]) -> Callable[[], Any]:
         @functools.cache
         @functools.wraps(find)
-        def found() -> Any:
+        def cached() -> Any:
             try:
                 return find()
             except (ImportError, AttributeError, TypeError) as error:
@@ -35,7 +35,7 @@ def _optional(name: str, *, consequence: str) -> Callable[[Callable[[], Any]], C
                 )
                 return None
 
-        return found
+        return cached
 
     return decorate
 

@@ -18,7 +18,7 @@ import pytest
 from ci_coverage import function_of, is_excepted
 
 DURATIONS = Path(__file__).with_name("durations.json")
-SECONDS = 0.5
+SECONDS = 0.1
 GUESSES = {"slow": 10.0, "medium": 1.0}
 QUICK = 0.1
 

@@ -56,7 +56,7 @@ def test_the_primitives_of_calls_are_listed():
 
 def equations_of_lax():
     """An equation for each primitive that a function of `jax.lax` binds when given only arrays."""
-    found = {}
+    by_name = {}
     for name, primitive in vars(lax).items():
         function = getattr(lax, name.removesuffix("_p"), None)
         if not isinstance(primitive, Primitive) or not callable(function) or name == "empty2_p":
@@ -68,9 +68,9 @@ def equations_of_lax():
                 traced = jax.make_jaxpr(function)(*[jax.ShapeDtypeStruct((3, 3), dtype)] * count)
             except Exception:  # it takes other types, or more than arrays
                 continue
-            found |= {x.primitive.name: x for x in traced.eqns if x.primitive is primitive}
+            by_name |= {x.primitive.name: x for x in traced.eqns if x.primitive is primitive}
             break
-    return found
+    return by_name
 
 
 def has_elementwise_batching_rule(primitive):
@@ -83,11 +83,11 @@ def has_elementwise_batching_rule(primitive):
 
 @pytest.mark.filterwarnings("ignore")
 def test_the_elementwise_primitives_are_those_that_jax_maps_elementwise():
-    found = equations_of_lax()
-    of_jax = {name for name, x in found.items() if has_elementwise_batching_rule(x.primitive)}
-    ours = {name for name, x in found.items() if elementwise.is_elementwise(x)}
+    by_name = equations_of_lax()
+    of_jax = {name for name, x in by_name.items() if has_elementwise_batching_rule(x.primitive)}
+    ours = {name for name, x in by_name.items() if elementwise.is_elementwise(x)}
     assert len(of_jax) > 60
-    assert {"cumsum", "cummax", "sort"} <= found.keys()
+    assert {"cumsum", "cummax", "sort"} <= by_name.keys()
     # These are elementwise too, and have batching rules of their own.
     assert of_jax <= ours <= of_jax | {"clamp", "select_n", "stop_gradient", "optimization_barrier"}
 

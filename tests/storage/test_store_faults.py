@@ -28,6 +28,8 @@ def bucket():
             if environ["REQUEST_METHOD"] not in traffic.denied:
                 return around(application)(environ, start_response)
             start_response("403 Forbidden", [])
+            if environ["REQUEST_METHOD"] == "HEAD":  # its answer must have no body
+                return []
             return [b"<Error><Code>AccessDenied</Code><Message>Access Denied</Message></Error>"]
 
         return served

@@ -244,7 +244,7 @@ def test_the_commands_predict_each_row_by_its_branch_s_head(tmp_path, standard_p
     july = str(saved(tmp_path / "july.xlsx", rows))
     for name in ("a.xlsx", "a.csv", "a.parquet"):
         assert main(["predict", run, july, "--to", str(tmp_path / name)]) == 0
-    assert "1, as row 4: no head for its branch" in capsys.readouterr().out
+    assert "1, as row 4: there is no head for its branch" in capsys.readouterr().out
     sheet = openpyxl.load_workbook(tmp_path / "a.xlsx").active
     assert [(cell.value, cell.data_type) for cell in (sheet["B2"], sheet["A2"])] == [
         ("=A1", "s"),

@@ -109,8 +109,7 @@ def test_what_a_message_says_is_an_option_of_the_config(tmp_path, capsys, standa
     for _ in range(3):
         if main.main(given) == 0:
             break
-        name, value = re.search(r"write (\w+)=\[?'(.+?)'", capsys.readouterr().err).groups()
-        given += [f"--{name}", value]
+        given += re.search(r"write (--[\w-]+) ([\w-]+)", capsys.readouterr().err).groups()
     assert given[-4:] == ["--encoding", "cp1252", "--missing", "unrated"]
     printed = capsys.readouterr().out
     assert "label: predicted, numbers, mean" in printed
