@@ -85,7 +85,7 @@ def compiler() -> Any:
 
 @_optional(
     "jax.interpreters.partial_eval.dce_jaxpr",
-    consequence="Dead code is not removed inside of calls and loops, which can take more time and memory.",
+    consequence="Dead code is not removed inside of loops and branches, which can take more time and memory.",
 )
 def dce_jaxpr() -> Any:
     """JAX's dead code elimination: `(jaxpr, used_outputs)` -> the smaller jaxpr and its used inputs."""

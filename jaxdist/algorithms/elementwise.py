@@ -261,6 +261,8 @@ def _made(
         inside = next(eqn.params[param] for param in CALLED if param in eqn.params)
         closed = inside if isinstance(inside, ClosedJaxpr) else ClosedJaxpr(inside, ())
         return _read(closed, given, shapes, named)
+    if name == "reshard":  # it changes no value; `jnp.where` applies it to a Python number
+        return given
     if name == "convert_element_type" and outs[0].dtype == eqn.invars[0].aval.dtype:
         return given
     if any(_is_key(x.dtype) for x in outs):

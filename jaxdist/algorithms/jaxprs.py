@@ -19,17 +19,19 @@ def pruned(program: ClosedJaxpr, wanted: Sequence[bool]) -> tuple[ClosedJaxpr, l
     >>> len(program.eqns), len(smaller.eqns), needed
     (2, 1, [True, False])
     """
-    dce = compat.dce_jaxpr() or _shallow_dce
+    dce = compat.dce_jaxpr() or _simple_dce
     jaxpr, needed = dce(program.jaxpr, [*wanted])
     return ClosedJaxpr(jaxpr, program.consts), needed
 
 
-def _shallow_dce(jaxpr: Any, wanted: Sequence[bool]) -> tuple[Any, list[bool]]:
-    """Dead code elimination that keeps or drops whole equations, and does not look inside of them."""
+def _simple_dce(jaxpr: Any, wanted: Sequence[bool]) -> tuple[Any, list[bool]]:
+    """Dead code elimination that looks inside of `jax.jit`, and keeps or drops other equations whole."""
     results = [*compress(jaxpr.outvars, wanted)]
     live, kept = {x for x in results if not isinstance(x, Literal)}, []
     for equation in reversed(jaxpr.eqns):
         if equation.effects or live.intersection(equation.outvars):
+            if equation.primitive.name == "jit":
+                equation = _pruned_jit(equation, [x in live for x in equation.outvars])
             kept.append(equation)
             live.update(x for x in equation.invars if not isinstance(x, Literal))
     needed = [x in live for x in jaxpr.invars]
@@ -40,6 +42,16 @@ def _shallow_dce(jaxpr: Any, wanted: Sequence[bool]) -> tuple[Any, list[bool]]:
         debug_info=jaxpr.debug_info.with_unknown_names(),
     )
     return smaller, needed
+
+
+def _pruned_jit(equation: Any, wanted: Sequence[bool]) -> Any:
+    """A call of `jax.jit` with only these results. optax has calls that span all leaves of a tree."""
+    inner, needed = pruned(equation.params["jaxpr"], wanted)
+    params = {**equation.params, "jaxpr": inner}
+    for name in ("in_shardings", "in_layouts", "donated_invars", "out_shardings", "out_layouts"):
+        params[name] = tuple(compress(params[name], wanted if name.startswith("out") else needed))
+    operands, results = [*compress(equation.invars, needed)], [*compress(equation.outvars, wanted)]
+    return equation.replace(invars=operands, outvars=results, params=params)
 
 
 def with_equations(program: Any, change: Callable[[Sequence[Any]], list[Any]]) -> Any:

@@ -108,7 +108,11 @@ def test_a_primitive_of_a_later_jax_is_judged_by_how_it_is_mapped():
 
 
 def scale(g):
-    return jnp.log2(2 + g * g) + jnp.tanh(g) + jax.checkpoint(jnp.arctan)(lax.stop_gradient(g))
+    return (
+        jnp.log2(2 + g * g)
+        + jnp.where(g > 0, g, 0.0)
+        + jax.checkpoint(jnp.arctan)(lax.stop_gradient(g))
+    )
 
 
 @pytest.mark.parametrize("unit", ["element", "leaf"])
@@ -122,5 +126,5 @@ def test_an_optimizer_with_rare_elementwise_primitives_is_sharded(unit):
     targets = np.random.default_rng(0).normal(size=(4, 4, 3))
     state, _ = trainer.step(trainer.init(jnp.zeros((4, 3))), targets.astype(np.float32))
     g = -targets.mean(0)
-    expected = -0.1 * (np.log2(2 + g * g) + np.tanh(g) + np.arctan(g))
+    expected = -0.1 * (np.log2(2 + g * g) + np.maximum(g, 0) + np.arctan(g))
     np.testing.assert_allclose(trainer.readout(state), expected, rtol=1e-5, atol=1e-7)

@@ -9,9 +9,11 @@ import sys
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 import pytest
 import runs
 
+import jaxdist as jd
 from jaxdist import compat
 from jaxdist.algorithms.jaxprs import pruned
 from jaxdist.testing import laws
@@ -161,3 +163,14 @@ def test_the_fallback_removes_dead_code_and_keeps_the_results(monkeypatch):
     assert (len(smaller.eqns), needed) == (2, [True, False, True])
     results = jax.jit(jax.extend.core.jaxpr_as_fun(smaller))(0.5, 3.0)
     np.testing.assert_allclose(results, [2 * np.sin(0.5), 3.0, 1.0], rtol=1e-6)
+
+
+@pytest.mark.medium
+def test_the_fallback_separates_leaves_inside_of_one_jit(monkeypatch):
+    monkeypatch.setattr(compat, "dce_jaxpr", lambda: None)
+    halved = jax.jit(lambda g: jax.tree.map(lambda x: -0.5 * x, g))
+    algorithm = jd.sharded_all_reduce(optax.stateless(lambda g, _: halved(g)), unit="leaf")
+    trainer = jd.execute(algorithm, lambda p, x, key: (x @ p["a"] + 2 * x @ p["b"], {}), workers=2)
+    start, batch = {"a": jnp.zeros(2), "b": jnp.zeros(2)}, np.float32([[1, 2], [3, 6]])
+    params = trainer.readout(trainer.step(trainer.init(start), batch)[0])
+    np.testing.assert_allclose([params["a"], params["b"]], [[-1, -2], [-2, -4]])
