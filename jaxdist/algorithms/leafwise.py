@@ -186,6 +186,9 @@ def by_layer(inner: optax.GradientTransformation, like: PyTree, whole: Parts) ->
         parts = taken_apart(inner, marked)
     except UNFIT:  # it is made for certain shapes
         return [False] * n
+    # State that is computed from a shape alone, such as 1 / fan_in, would be that of a block of layers.
+    if _scalar_constants(parts.common.init) != _scalar_constants(whole.common.init):
+        return [False] * n
 
     def is_by_layer(i: int, part: Part) -> bool:
         mine = {i, n + i, *(2 * n + 1 + k for k in part.state)}
@@ -202,6 +205,14 @@ def by_layer(inner: optax.GradientTransformation, like: PyTree, whole: Parts) ->
         return part.state == whole.leaves[i].state and numbers(part) == numbers(whole.leaves[i])
 
     return [bool(leaves[i].size) and is_by_layer(i, part) for i, part in enumerate(parts.leaves)]
+
+
+def _scalar_constants(cut: Cut) -> list[bytes]:
+    """The single numbers that a program holds as constants, also in its operations and results."""
+    jaxpr = cut.program.jaxpr
+    atoms = [*jaxpr.outvars, *(x for equation in _equations(jaxpr) for x in equation.invars)]
+    values = [x.val for x in atoms if isinstance(x, Literal)]
+    return [np.asarray(x).tobytes() for x in values if not np.ndim(x)]
 
 
 def _keeps(equation: Any, mark: int) -> bool:

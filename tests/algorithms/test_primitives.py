@@ -128,3 +128,17 @@ def test_an_optimizer_with_rare_elementwise_primitives_is_sharded(unit):
     g = -targets.mean(0)
     expected = -0.1 * (np.log2(2 + g * g) + np.maximum(g, 0) + np.arctan(g))
     np.testing.assert_allclose(trainer.readout(state), expected, rtol=1e-5, atol=1e-7)
+
+
+def test_state_that_depends_on_the_shape_of_a_leaf_sees_the_whole_leaf():
+    optimizer = optax.GradientTransformation(
+        lambda params: jax.tree.map(lambda x: jnp.asarray(1 / len(x), jnp.float32), params),
+        lambda g, rates, params=None: (jax.tree.map(lambda g, r: -g * r, g, rates), rates),
+    )
+    algorithm = jd.sharded_all_reduce(optimizer, unit="leaf")
+    trainer = jd.execute(
+        algorithm, lambda p, x, key: (x * (p[0].sum() + p[1].sum()), {}), workers=4
+    )
+    start = [jnp.zeros((8, 8)), jnp.zeros((16, 4))]
+    params = trainer.readout(trainer.step(trainer.init(start), np.float32([1, 2, 3, 6]))[0])
+    assert [np.unique(x).tolist() for x in params] == [[-3 / 8], [-3 / 16]]
