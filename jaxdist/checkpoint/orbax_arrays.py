@@ -96,22 +96,22 @@ def _concurrent_gigabytes(sizes: list[int]) -> Any:
     return (max(sizes) + 1) / 1e9
 
 
-def read(root: Path, step: int, leaves: Mapping[int, Any]) -> dict[int, jax.Array]:
-    """Reads leaves of a step with the shardings of `leaves`; refuses other shapes and dtypes.
+def read(root: Path, step: int, targets: dict[str, jax.ShapeDtypeStruct]) -> dict[str, jax.Array]:
+    """Reads the data of leaves; refuses other shapes and dtypes. No process waits for another.
 
     Args:
       root: the directory of all steps.
       step: the step number.
-      leaves: all leaves of the step, by their position in the stored tree.
+      targets: the result of `targets_of`.
     """
-    targets = targets_of(leaves)
     with (
         orbax_folders.merged(root, step) as view,
         orbax_folders.without_patterns(view) as folder,
+        orbax_errors.raised_only(),
     ):
         state = epath.Path(folder / str(step) / "state")
         largest = _check_stored(state, targets)
-        arrays = ocp.PyTreeCheckpointHandler(
+        return ocp.PyTreeCheckpointHandler(
             restore_concurrent_gb=_concurrent_gigabytes([CONCURRENT_BYTES, largest])
         ).restore(
             state,
@@ -121,7 +121,11 @@ def read(root: Path, step: int, leaves: Mapping[int, Any]) -> dict[int, jax.Arra
                 partial_restore=True,  # the step may have more arrays
             ),
         )
-    return {i: _finished(arrays.get(str(i)), x) for i, x in leaves.items()}
+
+
+def leaves_of(data: Mapping[str, jax.Array], leaves: Mapping[int, Any]) -> dict[int, jax.Array]:
+    """The leaves whose data `read` has returned, by their position; all processes call this function."""
+    return {i: _finished(data[str(i)] if x.size else None, x) for i, x in leaves.items()}
 
 
 def _check_stored(state: epath.Path, targets: dict[str, jax.ShapeDtypeStruct]) -> int:

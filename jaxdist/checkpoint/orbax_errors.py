@@ -1,4 +1,4 @@
-"""Leaves out what Orbax and TensorStore print of a save that fails, beside the error that they raise."""
+"""Leaves out what Orbax and TensorStore print of a failed save or read, beside the error that they raise."""
 
 import contextlib
 import logging
@@ -22,7 +22,7 @@ STATUS = re.compile(r"[A-Z]+(_[A-Z]+)*: ")
 
 
 def _is_news(record: logging.LogRecord) -> bool:
-    """False for an error that Orbax met while it saved.
+    """False for an error that Orbax met while it saved or read.
 
     One that nobody waited for comes from TensorStore as it was made there, without any frame of Python.
     """
@@ -46,7 +46,7 @@ class _Hook(NamedTuple):
 
 @contextlib.contextmanager
 def raised_only() -> Iterator[None]:
-    """For a block that saves. The hook stays after an error, because other writes may end later."""
+    """For a block that saves or reads. The hook stays after an error, because other writes may end later."""
     for name in LOGGERS:
         logging.getLogger(name).addFilter(_is_news)
     warnings.filterwarnings("ignore", NOT_BEGUN, RuntimeWarning)

@@ -16,6 +16,9 @@ from jaxdist.storage import manifest
 
 PyTree = Any
 
+# A run that goes on may replace its checkpoints faster than they are read. A reader gives up after so many.
+MOST_REMOVED = 10
+
 
 @keep_arguments
 class Restored(NamedTuple):
@@ -85,13 +88,20 @@ def read_arrays(
     if not present:
         return None
     refused: list[str] = []
-    for number in reversed(present):
+    removed = 0
+    while present:
+        number = present.pop()
         with step_folders.local_folder(root) as local:
             restored = _restored(root, local, number, leaves, others, partial=partial)
         if isinstance(restored, Restored):
             return restored._replace(refused=tuple(refused))
         if manifest.NEWER in restored:
             raise Refused(f"step {number} in {root} cannot be read: {restored}")
+        if step is None and removed < MOST_REMOVED:
+            now = others.announce(step_folders.steps(root) if first else None)
+            if now and number not in now:  # a run that goes on has saved a newer step
+                present, refused, removed = now, [], removed + 1
+                continue
         refused.append(f"step {number} refused: {restored}")
     raise NothingIntact(
         f"no step in {root} can be restored; all stay as they are. To start from scratch, choose another "
@@ -121,14 +131,27 @@ def _restored(
         return others.announce(next(filter(None, others.collect(fault)), ""))
 
     stored, fetched = root / str(step), local / str(step)
-    about, fault = verified_files.read_about(stored, fetched)
+    about, listed, fault = verified_files.read_about(stored, fetched)
     if fault := of_any(fault):
         return fault
     plan = stored_leaves.plan(step, about, leaves, partial=partial)
     targets = orbax_arrays.targets_of(plan.needed)
-    if fault := of_any(verified_files.read_arrays(stored, fetched, targets, moved=others.tell)):
+    fault = verified_files.read_arrays(stored, fetched, listed, targets, moved=others.tell)
+    if fault := of_any(fault):
         return fault
-    arrays = stored_leaves.read(local, step, plan, leaves)
+    # The run or the site that has saved the step may remove it at any time. Orbax then raises errors of many
+    # types, or takes what is missing for zeros. So the files decide whether the result or the error counts.
+    data: dict[str, jax.Array] = {}
+    try:
+        data = orbax_arrays.read(local, step, targets)
+    except Exception:
+        if not (fault := verified_files.change(stored, fetched, listed)):
+            raise
+    if faults := others.collect(fault):  # in the first process, when all have read
+        fault = next(filter(None, faults), "") or verified_files.change(stored, fetched, listed)
+    if fault := others.announce(fault):
+        return fault
+    arrays = stored_leaves.made_from(data, plan, leaves)
     read = [(name, x) for (name, _), x in zip(leaves, arrays, strict=True)]
     checks.check_fits(step, orbax_arrays.signature(read), orbax_arrays.signature([*leaves]))
     return Restored(arrays, step, about["extra"], ())

@@ -4,7 +4,6 @@ import math
 import re
 from collections.abc import Mapping, Sequence
 from functools import partial
-from pathlib import Path
 from typing import Any, NamedTuple
 
 import jax
@@ -75,16 +74,15 @@ def plan(
     return Plan(needed, origins, places)
 
 
-def read(root: Path, step: int, plan: Plan, leaves: Leaves) -> list[jax.Array]:
-    """Reads the leaves of a state; each process reads only what its devices hold.
+def made_from(data: Mapping[str, jax.Array], plan: Plan, leaves: Leaves) -> list[jax.Array]:
+    """Makes the leaves of a state from the stored arrays; all processes call this function.
 
     Args:
-      root: the local directory of all steps.
-      step: the step number.
+      data: what `orbax_arrays.read` has returned for `plan.needed`.
       plan: the result of `plan` for these leaves.
       leaves: see `plan`.
     """
-    arrays = orbax_arrays.read(root, step, plan.needed)
+    arrays = orbax_arrays.leaves_of(data, plan.needed)
     return [
         _made(origin, [arrays[place] for place in of_leaf], like)
         for (_, like), origin, of_leaf in zip(leaves, plan.origins, plan.places, strict=True)

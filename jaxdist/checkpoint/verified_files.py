@@ -19,8 +19,8 @@ STATE = "state"
 PARTS = f"{STATE}/{orbax_folders.PARTS}"
 
 
-def read_about(stored: Path, local: Path) -> tuple[dict[str, Any], str]:
-    """The metadata of a step, or what is wrong with it.
+def read_about(stored: Path, local: Path) -> tuple[dict[str, Any], manifest.Listing, str]:
+    """The metadata of a step and the files in its manifest, or what is wrong with it.
 
     Args:
       stored: the step's folder.
@@ -29,7 +29,7 @@ def read_about(stored: Path, local: Path) -> tuple[dict[str, Any], str]:
     try:
         # One process lists the files of the step for all.
         if coordinator.place()[0] == 0 and (fault := manifest.fault(stored, sums=False)):
-            return {}, fault
+            return {}, {}, fault
         listed = manifest.read(stored)
         for name, (size, _) in listed.items():
             # Orbax reads its metadata files whole. The array files are bounded by the shapes of `like`.
@@ -40,15 +40,16 @@ def read_about(stored: Path, local: Path) -> tuple[dict[str, Any], str]:
             names = [name for name in listed if not name.startswith(PARTS)]
             transfers.download(stored, local, names)
         if fault := manifest.damage(local, listed, names):
-            return {}, fault
-        return checks.read_about(local), ""
+            return {}, {}, fault
+        return checks.read_about(local), listed, ""
     except (OSError, ValueError, KeyError) as error:
-        return {}, manifest.line(error)
+        return {}, {}, manifest.line(error)
 
 
 def read_arrays(
     stored: Path,
     local: Path,
+    listed: manifest.Listing,
     targets: Mapping[str, jax.ShapeDtypeStruct],
     *,
     moved: Callable[[], None],
@@ -58,12 +59,12 @@ def read_arrays(
     Args:
       stored: see `read_about`.
       local: see `read_about`; for a URL it gets the arrays that the devices of this process need.
+      listed: the files that `read_about` has returned.
       targets: see `chunk_files.needed`.
       moved: called whenever the work gets on.
     """
     mine, count = coordinator.place()
     try:
-        listed = manifest.read(stored)
         if stored == local:
             return manifest.damage(local, listed, sorted(listed)[mine::count], moved=moved)
         parts = {name for name in listed if name.startswith(PARTS)}
@@ -81,3 +82,22 @@ def read_arrays(
         return manifest.damage(local, listed, names, moved=moved)
     except (OSError, ValueError, KeyError) as error:
         return manifest.line(error)
+
+
+def change(stored: Path, local: Path, listed: manifest.Listing) -> str:
+    """How the files of a step have changed since they were verified; empty if they are the same.
+
+    Args:
+      stored: see `read_about`.
+      local: see `read_about`. Nobody else changes the copy of a step behind a URL.
+      listed: the files that `read_about` has returned.
+    """
+    if stored != local:
+        return ""
+    try:
+        if manifest.read(stored) != listed:
+            return "it was replaced while it was read"
+        fault = manifest.fault(stored, sums=False)
+    except (OSError, Refused) as error:
+        fault = manifest.line(error)
+    return fault and f"it was removed or changed while it was read: {fault}"

@@ -14,7 +14,6 @@ import jax
 from jaxdist.checkpoint import checkpoint, checks, orbax_arrays, step_folders
 from jaxdist.checkpoint.reading import read_arrays
 from jaxdist.checkpoint.writing import Ready
-from jaxdist.errors import NoRoom, Refused
 from jaxdist.joint import rounds, stamps
 from jaxdist.joint.stamps import Stamp, stamp_of
 from jaxdist.storage import manifest, paths
@@ -91,15 +90,7 @@ def read(
       Refused: it is damaged or gone, or lacks this part.
     """
     leaves = orbax_arrays.named(like)
-    try:
-        restored = read_arrays(folder, leaves, step=number, moved=moved, partial=manifest.FORMAT)
-    except (Refused, NoRoom):
-        raise
-    except (OSError, ValueError) as error:
-        if jax.process_count() > 1:  # the others may have read it: all end, and start again
-            raise
-        reason = manifest.line(error)
-        raise Refused(f"{folder / str(number)} was removed while it was read: {reason}") from error
+    restored = read_arrays(folder, leaves, step=number, moved=moved, partial=manifest.FORMAT)
     assert restored is not None, "a named round is read or refused"
     return jax.tree.unflatten(jax.tree.structure(like), restored.state), stamp_of(restored.extra)
 
@@ -112,7 +103,7 @@ def snapshots(root: Path, *, most: int) -> list[tuple[int, int]]:
 
 
 def version_of(root: Path, job: int, number: int) -> str:
-    """The version of the outer state that a job has stored after a round."""
+    """The version of the outer state that a job has stored after a round; empty if that is gone."""
     return stamp_of(manifest.read_extra(snapshot_folder(root, job) / str(number))).version
 
 

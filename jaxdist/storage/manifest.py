@@ -1,5 +1,6 @@
 """The manifest of a checkpoint: size and SHA-256 of every file, written last and verified first."""
 
+import errno
 import hashlib
 import json
 from collections.abc import Callable, Iterable
@@ -169,7 +170,7 @@ def line(error: BaseException) -> str:
 
 
 def read_extra(path: Path) -> dict[str, Any]:
-    """Reads the `extra` of a step without its arrays; empty if the metadata is damaged.
+    """Reads the `extra` of a step without its arrays; empty if the metadata is damaged or gone.
 
     Args:
       path: the step's folder.
@@ -180,5 +181,9 @@ def read_extra(path: Path) -> dict[str, Any]:
     try:
         about = json.loads(read_listed(path, "about/metadata"))
     except (FileNotFoundError, ValueError):
+        return {}
+    except OSError as error:
+        if error.errno != errno.ESTALE:  # NFS reports this if another host removes an open file
+            raise
         return {}
     return about["extra"]

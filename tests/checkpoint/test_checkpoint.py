@@ -214,7 +214,7 @@ def test_all_corrupt_is_an_error_that_lists_them(two_steps, tmp_path):
 
 
 def test_a_step_that_one_process_can_not_read_is_taken_by_none(two_steps, monkeypatch):
-    faults = iter(["its disk", "", ""])
+    faults = iter(["its disk", "", "", ""])
 
     def exchange(name, moved):
         return keepalive.Exchange(moved, lambda fault: [fault, next(faults)], lambda value: value)

@@ -92,6 +92,8 @@ def way(job: Job, taken: int, version: str, unreadable: Unreadable) -> Way | Non
     """
     job.check()
     root, mine, line = job.root, job.joint.job, _line(job.root)
+    if not line:  # the others have gone on, and have removed the round that was the newest
+        return None
     newest = max(line)
     begins: list[Place] = [(taken, -1)] if _leads_on(line, taken, version) else []
     if job.joint.topology is not None and newest < job.counted.last:
