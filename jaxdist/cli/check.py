@@ -35,14 +35,15 @@ def run(
 
     made = config_file.read(config, arguments)
     planned = made.experiment
-    trainer = experiment.trainer_of(planned)
-    checked = check_start(planned.task, trainer, seed=planned.seed)
-    params, batch = checked.params, checked.batch
-    state = trainer.abstract_state(checked.initial)
-    check_next_step(batch, trainer, state)
-    trainer.compiled.lower(state, trainer.put_batch(batch))
-    if workdir:
-        run_folder.check(workdir, **{**config_file.record_fields(made), "modules": None})
+    with config_file.naming_flags(made):
+        trainer = experiment.trainer_of(planned)
+        checked = check_start(planned.task, trainer, seed=planned.seed)
+        params, batch = checked.params, checked.batch
+        state = trainer.abstract_state(checked.initial)
+        check_next_step(batch, trainer, state)
+        trainer.compiled.lower(state, trainer.put_batch(batch))
+        if workdir:
+            run_folder.check(workdir, **{**config_file.record_fields(made), "modules": None})
     for name, value in made.keywords.items():
         printing.row(name, value)
     for line in how_read.lines(planned.task, made.keywords):

@@ -39,12 +39,14 @@ def run(
 
     # Simulated devices must be configured before JAX creates its first array.
     devices = targets.devices(target)
-    made = config_file.read(config, arguments).experiment
+    loaded = config_file.read(config, arguments)
+    made = loaded.experiment
     axes = made.execution.model_axes
-    mesh = state_sharding.default_mesh(made.workers, devices, model_axes=axes)
-    trainer = experiment.trainer_of(made, mesh=mesh)
-    params = jax.eval_shape(made.task.init, jax.random.key(made.seed))
-    inspection = audit.inspect(trainer.lower(params, made.task.stream.batch(0)))
+    with config_file.naming_flags(loaded):
+        mesh = state_sharding.default_mesh(made.workers, devices, model_axes=axes)
+        trainer = experiment.trainer_of(made, mesh=mesh)
+        params = jax.eval_shape(made.task.init, jax.random.key(made.seed))
+        inspection = audit.inspect(trainer.lower(params, made.task.stream.batch(0)))
     kind = mesh.devices.flat[0].device_kind
     print(f"{config}: {made.workers} workers on {mesh.size} x {kind}, one step\n")
     print(audit.table(inspection))

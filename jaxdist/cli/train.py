@@ -113,7 +113,7 @@ def _train_joined(
         sizes.report(sizes.Layout(config.experiment.workers, spread, jax.local_device_count()))
     say = (lambda line: terminal.say(line, sys.stdout)) if first else lambda line: None
     resume = for_this_attempt(resume)
-    with printing.memory_explained():
+    with printing.memory_explained(), config_file.naming_flags(config):
         outcome = train(
             config,
             folder,

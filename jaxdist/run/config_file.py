@@ -34,6 +34,7 @@ class Config(NamedTuple):
       modules: checksums of imported modules (`provenance.modules`) and of the files that the config reads.
       arguments: the command line of the keywords, from which they can be parsed again with their types.
       renewed: converts the recorded keywords of an earlier release.
+      function: the function of the file, whose parameters are the flags; None if there is no file.
     """
 
     experiment: Experiment
@@ -43,6 +44,12 @@ class Config(NamedTuple):
     modules: dict[str, str]
     arguments: tuple[str, ...] = ()
     renewed: Callable[[dict[str, Any]], dict[str, Any]] = dict
+    function: Callable[..., Any] | None = None
+
+
+def naming_flags(config: Config) -> contextlib.AbstractContextManager[None]:
+    """A context in which a `Refused` names the options of the config as flags."""
+    return flag_names.of(config.function) if config.function else contextlib.nullcontext()
 
 
 def record_fields(config: Config) -> dict[str, Any]:
@@ -126,9 +133,8 @@ def read(
         )
     modules = {**provenance.modules(file), **files_read.checksums(opened, file)}
     source = source_of(file)
-    return Config(
-        share_of_job(experiment), as_json(called), source, file, modules, tuple(arguments)
-    )
+    share = share_of_job(experiment)
+    return Config(share, as_json(called), source, file, modules, tuple(arguments), function=build)
 
 
 def _as_recorded(called: Mapping[str, Any], keywords: Mapping[str, Any]) -> dict[str, Any]:

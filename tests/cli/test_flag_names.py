@@ -3,10 +3,12 @@
 import re
 
 import pytest
+import runs
 from source_tree import ROOT
 
 from jaxdist.cli.main import COMMANDS, main
-from jaxdist.run import flag_names
+from jaxdist.errors import Refused
+from jaxdist.run import experiment, flag_names
 
 NAMES = {"day_first", "decimal", "missing", "personal", "seed", "workers", "learning_rate"}
 
@@ -59,6 +61,17 @@ def test_the_error_of_a_config_names_its_flag(tmp_path, capsys):
     config = ROOT / "configs" / "table.py"
     assert main(["check", str(config), "--file", str(file), "--label", "bad"]) == 2
     assert "write --day-first True or --day-first False" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("command", ["train", "check", "inspect"])
+def test_an_error_after_the_config_is_built_names_its_flag(command, tmp_path, monkeypatch, capsys):
+    def refuse(*_, **__):
+        raise Refused("workers=4 is too few; write workers=6 or other=1")
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(experiment, "run_with", refuse)
+    assert main([command, runs.small(tmp_path)]) == 2
+    assert "--workers 4 is too few; write --workers 6 or other=1" in capsys.readouterr().err
 
 
 def test_the_error_of_a_command_names_its_flag(capsys):

@@ -258,7 +258,7 @@ def test_a_folder_with_another_experiment_stays_as_it_is(finished, shell):
     before = {p: p.read_bytes() for p in folder.rglob("*") if p.is_file()}
     code, _, err = shell("train", config, "--rate", 0.01, "--workdir", folder)
     assert code == 2
-    assert "rate=0.05 there and 0.01 here" in err
+    assert "--rate is 0.05 there and 0.01 here" in err
     code, _, err = shell("train", config, "--resume", "never", "--workdir", folder)
     assert code == 2
     assert "has a checkpoint of step 40" in err
@@ -276,7 +276,7 @@ def test_eval_and_check_take_the_folder_by_name(finished, shell):
     assert shell("check", config, "--workdir", folder)[0] == 0
     code, _, err = shell("check", config, "--rate", 0.01, "--workdir", folder)
     assert code == 2
-    assert "rate=0.05 there and 0.01 here" in err
+    assert "--rate is 0.05 there and 0.01 here" in err
 
 
 def test_a_folder_that_is_none_or_has_no_room_is_refused(tmp_path, monkeypatch, shell):

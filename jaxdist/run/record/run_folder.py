@@ -127,7 +127,10 @@ def _record_of(
         )
     if changed := changes(complete(before["keywords"]), keywords):
         difference = ", ".join(
-            f"{name}={then!r} there and {now!r} here" for name, (then, now) in changed.items()
+            # The keywords of a config file are flags; those of `jd.train` describe an experiment.
+            (f"--{name.replace('_', '-')} is " if source else f"{name}=")
+            + f"{then!r} there and {now!r} here"
+            for name, (then, now) in changed.items()
         )
         if [*changed] == ["steps"] and more_steps.earlier(
             {"keywords": keywords}, before["keywords"]
