@@ -118,7 +118,7 @@ def _check(algorithm: Any, decay: Any) -> None:
         raise Refused(f"decay={decay!r}: the EMA needs a number from 0 up to 1; write {example}")
     if algorithm.alive is not None:
         raise Refused(
-            f"the EMA would not know which workers are absent; write jd.faulty({example}, happens)"
+            f"the EMA would not know which workers have dropped out; write jd.faulty({example}, happens)"
         )
 
 

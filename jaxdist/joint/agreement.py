@@ -42,7 +42,7 @@ def check(root: Path, facts: dict[str, Any]) -> dict[str, Any]:
       The record of the first job; empty if there is none.
 
     Raises:
-      Refused: the other jobs train another experiment; the message names the differences.
+      Refused: the other sites train another experiment; the message names the differences.
 
     Example:
       >>> import tempfile
@@ -50,7 +50,7 @@ def check(root: Path, facts: dict[str, Any]) -> dict[str, Any]:
       >>> _ = record(Path(folder.name), {"steps": 100})
       >>> check(Path(folder.name), {"steps": 200})
       Traceback (most recent call last):
-      jaxdist.Refused: the other jobs in ... train another experiment (steps=100 there and 200 here): ...
+      jaxdist.Refused: the other sites in ... train another experiment (steps=100 there and 200 here): ...
       >>> folder.cleanup()
     """
     known = read(root)
@@ -61,8 +61,8 @@ def check(root: Path, facts: dict[str, Any]) -> dict[str, Any]:
     )
     if differing:
         raise Refused(
-            f"the other jobs in {root} train another experiment ({differing}): start all jobs from the same "
-            "config, or choose another folder"
+            f"the other sites in {root} train another experiment ({differing}): start all sites from the "
+            "same config, or choose another folder"
         )
     return known
 
@@ -100,7 +100,7 @@ def check_training(root: Path, run: Path, job: int, *, is_new: bool) -> None:
     is_another = known.get(TRAINING) != mine.get(TRAINING) if mine else is_new
     if known and is_another and paths.children(rounds.message_folder(root, job)):
         raise Refused(
-            f"job {job} of the training in {root} was another run than {run}: resume that one, or choose "
+            f"site {job} of the training in {root} was another run than {run}: resume that one, or choose "
             f"another folder for a new training; if that run is lost, copy {root / RECORD} to {run}"
         )
 
@@ -124,7 +124,7 @@ def join(root: Path, run: Path, *, taken: int, version: str) -> None:
         if taken > newest or (taken and not version):
             raise Refused(
                 f"{run} has taken {taken} outer steps in another training than that in {root}, which has "
-                f"{newest}: to take over the model there, start this job with a new --workdir; to keep this "
+                f"{newest}: to take over the model there, start this site with a new --workdir; to keep this "
                 f"one, empty {root}, copy {run / RECORD} to it, and start the others with a new --workdir"
             )
     if mine != known:

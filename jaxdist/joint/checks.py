@@ -20,7 +20,7 @@ def check_joint(
     """
     if not isinstance(joint, Joint):
         raise Refused(
-            f"joint={joint!r}: expected the place of this job among others; write "
+            f"joint={joint!r}: expected the place of this site among others; write "
             'joint=jd.Joint("gs://BUCKET/model", job=0, jobs=2)'
         )
     outer = algorithm.outer_step
@@ -28,7 +28,7 @@ def check_joint(
         raise Refused(
             f"joint and {algorithm!r}: expected an algorithm whose workers meet only at outer steps; write "
             "jd.diloco, jd.local_sgd or jd.federated, without compressor, start, clients, jd.faulty, "
-            "jd.byzantine or an EMA; jobs gossip by jd.local_sgd and jd.Joint(..., "
+            "jd.byzantine or an EMA; sites gossip by jd.local_sgd and jd.Joint(..., "
             "topology=jd.topology.ring(jobs)), and compress by jd.Joint(..., compressor=...)"
         )
     if not outer.compressible and (joint.compressor is not None or not joint.is_lockstep):
@@ -39,7 +39,7 @@ def check_joint(
             f"no {what}; write jd.diloco(optimizer, optax.sgd(1.0), period=...)"
         )
     if outer.reducer is not None:
-        outer.reducer.check(joint.jobs, "jobs")
+        outer.reducer.check(joint.jobs, "sites")
     if joint.topology is not None:
         _check_topology(joint, joint.topology, algorithm)
     if joint.workers is None and workers % joint.jobs:
@@ -50,14 +50,14 @@ def check_joint(
     if steps % outer.period:
         up = -(-steps // outer.period) * outer.period
         raise Refused(
-            f"steps={steps} is not a multiple of period={outer.period}: the jobs would end with different "
+            f"steps={steps} is not a multiple of period={outer.period}: the sites would end with different "
             f"models; write steps={up}"
         )
     if clock is not None:
-        raise Refused("joint and a simulated clock: jobs take real time; leave out clock")
+        raise Refused("joint and a simulated clock: sites take real time; leave out clock")
     if averages:
         raise Refused(
-            "joint and average_mutable=True: the jobs meet only at outer steps; write average_mutable=False"
+            "joint and average_mutable=True: the sites meet only at outer steps; write average_mutable=False"
         )
 
 
@@ -67,11 +67,11 @@ def _check_topology(joint: Joint, topology: Any, algorithm: Algorithm) -> None:
     if topology.size != joint.jobs:
         raise Refused(
             f"topology={topology.name} has {topology.size} nodes and jobs={joint.jobs}: expected a node for "
-            f"each job; write topology=jd.topology.ring({joint.jobs})"
+            f"each site; write topology=jd.topology.ring({joint.jobs})"
         )
     if algorithm.outer_step is not None and algorithm.outer_step.compressible:
         raise Refused(
-            f"joint with topology={topology.name} and {algorithm!r}, whose jobs have outer parameters in "
+            f"joint with topology={topology.name} and {algorithm!r}, whose sites have outer parameters in "
             "common: expected an algorithm that averages parameters; write jd.local_sgd(optimizer, "
             "period=...)"
         )

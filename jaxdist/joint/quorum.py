@@ -53,7 +53,7 @@ def deciding(
             if reached is None and now - begin >= rounds.QUIET_SECONDS and not is_reported:
                 is_reported = True
                 jobs = ", ".join(map(str, missing))
-                say(f"waiting for job {jobs}, up to {joint.deadline_seconds:g} s")
+                say(f"waiting for site {jobs}, up to {joint.deadline_seconds:g} s")
             return None
         chosen = _round(root, number, pending, counted, version=version, job=joint.job)
         check()

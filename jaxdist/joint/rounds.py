@@ -114,7 +114,7 @@ def read(root: Path, number: int) -> Round | None:
     fields: dict[str, Any] = value if isinstance(value, dict) else {"jobs": value}
     jobs = fields.get("jobs")  # all that the first releases wrote
     if not isinstance(jobs, list) or not jobs or not all(type(job) is int for job in jobs):
-        raise Refused(f"{file} was not written by jaxdist: remove it, and resume all jobs")
+        raise Refused(f"{file} was not written by jaxdist: remove it, and resume all sites")
     return Round(**{name: fields[name] for name in Round._fields if name in fields})
 
 
@@ -204,7 +204,7 @@ def deciding(
             if waited >= QUIET_SECONDS and not is_reported:
                 is_reported = True
                 missing = ", ".join(str(x) for x in awaited if not is_present(x))
-                say(f"waiting for job {missing}, up to {deadline_seconds:g} s")
+                say(f"waiting for site {missing}, up to {deadline_seconds:g} s")
             return None
         members = [x for x in range(jobs) if is_present(x)]
         check()

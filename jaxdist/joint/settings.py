@@ -85,17 +85,17 @@ class Joint:
     def __post_init__(self) -> None:
         if not isinstance(self.folder, str | os.PathLike) or not str(self.folder):
             raise Refused(
-                f"folder={self.folder!r}: expected a folder that all jobs reach; write "
+                f"folder={self.folder!r}: expected a folder that all sites reach; write "
                 'jd.Joint("gs://BUCKET/model", job=0, jobs=2)'
             )
         object.__setattr__(self, "jobs", check_count("jobs", self.jobs))
         if not is_whole(self.job) or not 0 <= self.job < self.jobs:
             raise Refused(
                 f"job={self.job!r} of jobs={self.jobs}: expected a number from 0 to {self.jobs - 1}; write "
-                f"job=0 for the first job and job={self.jobs - 1} for the last"
+                f"job=0 for the first site and job={self.jobs - 1} for the last"
             )
         object.__setattr__(self, "job", check_period("job", self.job, least=0))
-        seconds, what = self.deadline_seconds, "how long to wait for another job"
+        seconds, what = self.deadline_seconds, "how long to wait for another site"
         check_number("deadline_seconds", seconds, write="deadline_seconds=600", what=what)
         if self.round_seconds is not None:
             check_number("round_seconds", self.round_seconds, write="round_seconds=60", zero=False)

@@ -93,7 +93,7 @@ def _remembering(how: Feedback) -> Reducer:
         known, (kept, second) = residual
         if how.rule == "ef21":
             faults.refuse_away(
-                "the shared mean includes the estimates of absent workers",
+                "the shared mean includes the estimates of workers that have dropped out",
                 "write jd.compress.error_feedback instead of jd.compress.ef21",
             )
             target = jax.tree.map(lambda x, h: x.astype(h.dtype) - h, tree, kept)

@@ -121,6 +121,15 @@ def goodput(lives: Sequence[Mapping[str, Any]]) -> Goodput | None:
     return Goodput(total, {name: value / total for name, value in seconds.items() if value})
 
 
+def label(activity: str) -> str:
+    """The name of an activity as it is printed; the keys of `jaxdist status --json` cannot change.
+
+    >>> label(KINDS["outer"])
+    'waiting for other sites'
+    """
+    return activity.replace("jobs", "sites")
+
+
 def text(total: Goodput) -> str:
     """One line for people.
 
@@ -128,7 +137,7 @@ def text(total: Goodput) -> str:
     '90.5 % of 2.0 h; saving 9.0 %, down 0.3 %, starting 0.2 %'
     """
     rest = sorted((share, name) for name, share in total.shares.items() if name != TRAINING)
-    others = ", ".join(f"{name} {100 * share:.1f} %" for share, name in reversed(rest))
+    others = ", ".join(f"{label(name)} {100 * share:.1f} %" for share, name in reversed(rest))
     share = 100 * total.shares.get(TRAINING, 0.0)
     return f"{share:.1f} % of {duration(total.seconds)}{others and f'; {others}'}"
 

@@ -29,7 +29,7 @@ DOES = {
     "data": "waiting for data",
     "step": "in the step",
     "report": "recording metrics",
-    "outer": "waiting for the other jobs",
+    "outer": "waiting for the other sites",
     "evaluate": "evaluating",
     "save": "saving the checkpoint",
     "end": "finishing",

@@ -60,7 +60,7 @@ def test_the_user_hears_once_for_whom_a_job_waits(root):
         root, 1, job=0, jobs=4, deadline_seconds=600, say=lines.append, clock=seconds.__next__
     )
     assert [look(), look(), look()] == [None] * 3
-    assert lines == ["waiting for job 2, 3, up to 600 s"]
+    assert lines == ["waiting for site 2, 3, up to 600 s"]
 
 
 @pytest.mark.parametrize("number", [3, 5])
@@ -175,7 +175,7 @@ def test_another_experiment_is_refused_and_changes_nothing(root):
         ({"job": 2, "jobs": 2}, "job=2 of jobs=2: expected a number from 0 to 1"),
         ({"job": -1, "jobs": 2}, "expected a number from 0 to 1"),
         ({"job": True, "jobs": 2}, "expected a number from 0 to 1"),
-        ({"job": 0, "jobs": 2, "folder": None}, "folder=None: expected a folder that all jobs"),
+        ({"job": 0, "jobs": 2, "folder": None}, "folder=None: expected a folder that all sites"),
         ({"job": 0, "jobs": 0}, "jobs=0 is not a positive integer"),
         ({"job": 0, "jobs": 2, "deadline_seconds": -1}, "deadline_seconds=-1: expected how long"),
         ({"job": 0, "jobs": 2, "deadline_seconds": float("nan")}, "deadline_seconds=nan"),

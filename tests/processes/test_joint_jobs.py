@@ -67,7 +67,7 @@ def test_a_job_that_is_stopped_while_it_waits_takes_the_outer_step_when_it_is_re
     runs.until(lambda: rounds.has_message(tmp_path / "joint", 0, 1) or waiting.poll() is not None)
     code, _, err = runs.ended(start(0, tmp_path / "other"))
     assert code == 2
-    assert "job 0 of 2 cannot begin" in err
+    assert "site 0 of 2 cannot begin" in err
     assert not (tmp_path / "other").exists()
     os.kill(waiting.pid, signal.SIGTERM)
     _, out, err = runs.ended(waiting)

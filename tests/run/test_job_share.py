@@ -131,7 +131,7 @@ def test_each_worker_keeps_its_examples_for_evaluation(tmp_path):
         (DILOCO, {"jobs": 3}, "workers=4 cannot be divided evenly among jobs=3; write workers=6"),
         (DILOCO, {"steps_per_call": 2, "save_every": 6}, "write steps_per_call=1"),
         (DILOCO, {"execution": jd.Execution(clock=jd.clock.constant(4))}, "leave out clock"),
-        (DILOCO, {"joint": "gs://bucket"}, "joint='gs://bucket': expected the place of this job"),
+        (DILOCO, {"joint": "gs://bucket"}, "joint='gs://bucket': expected the place of this site"),
     ],
 )
 def test_what_jobs_can_not_train_together_is_refused(tmp_path, algorithm, more, message):

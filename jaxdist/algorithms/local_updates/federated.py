@@ -306,7 +306,7 @@ def _outer_step(
     def of_job(state: State) -> PyTree:
         if bounds(state.local.inner, state.shared.outer):
             raise Refused(
-                "joint and jd.privacy cannot be combined: while a job is absent, each remaining client has "
+                "joint and jd.privacy cannot be combined: while a site is missing, each remaining client has "
                 "a larger weight in the mean than the noise is calibrated for; leave out joint or "
                 "jd.privacy"
             )

@@ -98,7 +98,7 @@ def bounded(d: PyTree, inner: Rule, server: Rule, z: Params) -> PyTree:
     faults.refuse_away(
         "each remaining private client would have a larger weight in the mean than the noise is calibrated "
         "for",
-        "leave out jd.privacy or the absent workers",
+        "leave out jd.privacy or the dropouts",
     )
     # Several clipped rules have different parameters each.
     norms = [math.hypot(*(bound.norm for bound in clipped))] if clipped else []

@@ -85,8 +85,8 @@ def write(
         known = agreement.record(joint.root, facts, more={NORM: norm} if begins else {}).get(NORM)
         if begins and known is not None and not math.isclose(norm, known, rel_tol=SAME):
             raise Refused(
-                f"this job begins with other parameters than the first job in {joint.root} (of norm "
-                f"{norm:.4g} and {known:.4g}): start all jobs with the same seed, the same files and the "
+                f"this site begins with other parameters than the first site in {joint.root} (of norm "
+                f"{norm:.4g} and {known:.4g}): start all sites with the same seed, the same files and the "
                 "same --init-from"
             )
         taken = position.with_round(int(state.step), outer.period).round[0] + position.is_due

@@ -128,7 +128,7 @@ def contribute(
     if not bool(finite):
         raise NotFinite(
             f"step {stamp.step}: the parameters of a worker are not finite; earlier checkpoints are kept, "
-            "and the other jobs continue; use a smaller learning rate"
+            "and the other sites continue; use a smaller learning rate"
         )
     root, mine = job.root, job.joint.job
     saved = _saved(job) if job.joint.is_lockstep else number - 1  # which repeats no round

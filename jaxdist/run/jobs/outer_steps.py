@@ -75,8 +75,8 @@ def job_locked(
             check = held.enter_context(folder_lock.locked(folder, say=say, now=now))
         except Refused as error:
             raise Refused(
-                f"job {joint.job} of {joint.jobs} cannot begin: {str(error).removeprefix('--workdir ')}; "
-                "every job needs its own number"
+                f"site {joint.job} of {joint.jobs} cannot begin: {str(error).removeprefix('--workdir ')}; "
+                "every site needs its own number"
             ) from None
         yield check
 
@@ -204,7 +204,7 @@ class OuterSteps:
             share = sum(x.weight for x in chosen.delivered() if x.job == job.joint.job)
             line |= {"outer_local_steps": steps, "outer_share": round(share * is_member, 4)}
         if not is_same:
-            job.say(f"step {step}: this job has a different model from the others")
+            job.say(f"step {step}: this site has a different model from the others")
             return self._rejoined(state, step, stop)
         if is_late:
             result = self._rejoined(state, step, stop)
@@ -302,7 +302,7 @@ class OuterSteps:
                 if not is_reported:
                     is_reported = True
                     job.say(
-                        f"step {step}: waiting until another job has stored its outer state; if all wait, "
+                        f"step {step}: waiting until another site has stored its outer state; if all wait, "
                         f"stop them, remove all but {agreement.RECORD} from {job.root}, and start them again"
                     )
                 job.moved()
@@ -324,7 +324,7 @@ class OuterSteps:
             # By the clock of another job: if that is wrong, this one is only early or late once more.
             self._timer.begin(step, spent=max(time.time() - newest.time, 0) + self._writing)
             job.say(
-                f"the other jobs are at step {later}: this one continues from there, with their parameters"
+                f"the other sites are at step {later}: this one continues from there, with their parameters"
             )
             return Taken(new, step)
         raise AssertionError("there is always another pause")
@@ -357,11 +357,11 @@ class OuterSteps:
         joint, say = self._job.joint, self._job.say
         if joint.job not in members:
             say(
-                f"step {step}: the other jobs did not wait for this one, which takes their outer step"
+                f"step {step}: the other sites did not wait for this one, which takes their outer step"
             )
         for absent in sorted(self._present - {*members, joint.job}):
             why = f"within {joint.deadline_seconds:g} s" if joint.is_lockstep else "in time"
-            say(f"step {step}: job {absent} is left out until it is back: it did not come {why}")
+            say(f"step {step}: site {absent} is left out until it is back: it did not come {why}")
         for back in sorted(members - self._present - {joint.job}):
-            say(f"step {step}: job {back} takes part again")
+            say(f"step {step}: site {back} takes part again")
         self._present = members

@@ -26,7 +26,7 @@ PHASES = {
     "step": "steps",
     "data": "waiting for data",
     "report": "recording metrics",
-    "outer": "outer steps with other jobs",
+    "outer": "outer steps with other sites",
     "evaluate": "evaluations",
     "save": "checkpoints",
 }

@@ -1,4 +1,4 @@
-"""A table of all jobs that train one model: who is in the mean, who is behind, bytes and waiting."""
+"""A table of the sites that train one model: their weights in the mean, delays, bytes and waiting times."""
 
 import time
 from collections.abc import Callable, Iterable, Sequence
@@ -15,7 +15,7 @@ from jaxdist.supervise.terminal import printable
 from jaxdist.text_tables import aligned
 
 STORE_SECONDS = 30.0  # between two looks at a store, whose requests cost money
-HEADS = "job", "in the mean", "weight", "rounds behind", "steps", "written", "waited", "delivered"
+HEADS = "site", "included in", "weight", "rounds behind", "steps", "sent", "waited", "last update"
 
 
 def look(folder: Path) -> dict[str, Any] | None:
@@ -50,16 +50,16 @@ def following() -> Callable[[Iterable[Path]], list[dict[str, Any]]]:
 
 
 def text(seen: dict[str, Any]) -> str:
-    """The result of `look` as a table; steps, bytes and waiting are those of each job's last delivery.
+    """The result of `look` as a table; steps, bytes and waiting are those of each site's last update.
 
     >>> parts = [Part(0, 9, 10, 0.75, 0, 60, 19_000, 0.04, 2.0), Part(1, 0, 10, 0.0)]
     >>> print(text({"folder": "gs://b/m", "parts": [part._asdict() for part in parts]}))
-    jobs in gs://b/m
-    job     in the mean  weight  rounds behind  steps  written  waited  delivered
-    0    9 of 10 rounds    75 %              0     60  19.0 kB   0.0 s    2 s ago
-    1    0 of 10 rounds     0 %              -      -        -       -          -
+    sites in gs://b/m
+    site     included in  weight  rounds behind  steps     sent  waited  last update
+    0     9 of 10 rounds    75 %              0     60  19.0 kB   0.0 s      2 s ago
+    1     0 of 10 rounds     0 %              -      -        -       -            -
     """
-    title = printable(f"jobs in {seen['folder']}")
+    title = printable(f"sites in {seen['folder']}")
     if not seen.get("parts"):
         return printable(f"{title}: {seen.get('error', 'the folder has no training')}")
     rows = [_cells(Part(**part)) for part in seen["parts"]]

@@ -5,7 +5,7 @@ from collections import Counter
 from collections.abc import Sequence
 
 from jaxdist.run.reports.seeds import Group
-from jaxdist.supervise.goodput import TRAINING, duration
+from jaxdist.supervise.goodput import TRAINING, duration, label
 
 
 def section(groups: Sequence[Group]) -> str:
@@ -18,7 +18,7 @@ def section(groups: Sequence[Group]) -> str:
         return ""
     total = sum(seconds.values(), Counter())
     names = sorted(total, key=lambda name: (name != TRAINING, -total[name]))
-    heads = "".join(f"<th>{html.escape(name)}</th>" for name in ["run", "time", *names])
+    heads = "".join(f"<th>{html.escape(label(name))}</th>" for name in ["run", "time", *names])
     rows = []
     for i, spent in seconds.items():
         whole = sum(spent.values())

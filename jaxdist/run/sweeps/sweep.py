@@ -67,7 +67,7 @@ def members(values: Sequence[str], seeds: int) -> list[Member]:
         given = [value.strip() for value in listed.split(",")]
         if not name.isidentifier() or not all(given) or len({*given}) < len(given):
             raise Refused(
-                f"--set {text}: expected a keyword of the config and different values for it; write --set "
+                f"--set {text}: expected an option of the config and different values for it; write --set "
                 "learning_rate=0.05,0.1"
             )
         if name in choices or (name == SEED and seeds):

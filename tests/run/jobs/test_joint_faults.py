@@ -50,7 +50,7 @@ def test_a_job_that_comes_when_the_others_have_ended_gets_their_model(job):
 def test_a_new_run_takes_no_steps_of_an_earlier_one(tmp_path, job):
     job(0, jobs=1)()
     with pytest.raises(
-        Refused, match="job 0 of the training in .*joint was another run than .*new0"
+        Refused, match="site 0 of the training in .*joint was another run than .*new0"
     ):
         job(0, jobs=1, run="new")()
     (tmp_path / "new0").mkdir(exist_ok=True)
@@ -68,7 +68,7 @@ def test_a_resumed_job_may_wait_for_another_time_in_another_folder(tmp_path):
     record = {"config": "", "keywords": made.keywords, "source": made.source}
     run_folder.write_record(tmp_path, **record)
     compared("--folder", "b", "--deadline-seconds", "5")
-    with pytest.raises(Refused, match="learning_rate=0.1 there and 0.2 here"):
+    with pytest.raises(Refused, match="--learning-rate is 0.1 there and 0.2 here"):
         compared("--folder", "a", "--learning-rate", "0.2")
 
 
@@ -121,7 +121,7 @@ def test_of_jobs_that_began_apart_the_one_that_is_ahead_is_refused_or_leads(tmp_
     left, right = joint_jobs.together(waiting, job(1, run="new", lines=lines, s0=leads))
     np.testing.assert_array_equal(left, right)
     assert any(
-        line.startswith("the other jobs are at step 9: this one continues") for line in lines
+        line.startswith("the other sites are at step 9: this one continues") for line in lines
     )
 
 

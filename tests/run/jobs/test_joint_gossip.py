@@ -130,4 +130,4 @@ def test_a_graph_over_which_jobs_can_not_average_is_refused():
     diloco = jd.diloco(optax.sgd(0.1), optax.sgd(0.7), period=PERIOD)
     refused("averages parameters; write jd.local_sgd", jd.topology.ring(4), diloco)
     gossip = jd.gossip(optax.sgd(0.1), jd.topology.ring(4))
-    refused("jobs gossip by jd.local_sgd and jd.Joint", None, gossip)
+    refused("sites gossip by jd.local_sgd and jd.Joint", None, gossip)

@@ -81,7 +81,7 @@ def test_a_late_delivery_counts_in_the_next_round_by_its_staleness(tmp_path, job
         "1 0 of 3 rounds 0 % 2 3",
     ]
     watch.run((tmp_path / "0", tmp_path / "1"))
-    assert capsys.readouterr().out.count("in the mean") == 1
+    assert capsys.readouterr().out.count("included in") == 1
 
 
 def recorded(folder):

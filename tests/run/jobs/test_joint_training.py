@@ -118,9 +118,9 @@ def test_a_trace_of_absences_equals_a_recursion(tmp_path, job):
     members = [(x, x) for x in (BOTH, BOTH, FIRST, FIRST, BOTH, SECOND)]
     np.testing.assert_allclose(left, expected([*members, (BOTH, SECOND), (BOTH, BOTH)]), rtol=1e-12)
     np.testing.assert_array_equal(left, right)
-    assert [line for line in lines if "job 1" in line] == [
-        "step 9: job 1 is left out until it is back: it did not come within 0 s",
-        "step 15: job 1 takes part again",
+    assert [line for line in lines if "site 1" in line] == [
+        "step 9: site 1 is left out until it is back: it did not come within 0 s",
+        "step 15: site 1 takes part again",
     ]
 
 
@@ -164,7 +164,7 @@ def test_a_job_goes_on_at_the_step_of_others_that_are_ahead(tmp_path, job):
     members = [(BOTH, BOTH), (BOTH, FIRST), (FIRST, FIRST), (FIRST, FIRST), (BOTH, BOTH)]
     np.testing.assert_allclose(left, expected(members), rtol=1e-12)
     assert (
-        "the other jobs are at step 12: this one continues from there, with their parameters"
+        "the other sites are at step 12: this one continues from there, with their parameters"
         in lines
     )
 
