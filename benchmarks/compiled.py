@@ -33,7 +33,9 @@ TARGETS = "v5e:4x4", "v5p:2x2x4", "h100:8"
 WORSE = 0.03
 
 
-HEAD = "| job | chips | peak memory | sent | sent during products | cycles |\n|---|---|---|---|---|---|"
+HEAD = (
+    "| workload | chips | peak memory | sent | sent during products | cycles |\n" + "|---" * 6 + "|"
+)
 
 
 class Size(NamedTuple):

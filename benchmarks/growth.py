@@ -25,6 +25,7 @@ from benchmarks import alternating
 # Readable on white and on black.
 INK, COLORS = "#7d8590", ("#2f81f7", "#db6d28")
 PICTURE = Path(__file__).resolve().parents[1] / "docs" / "growth.svg"
+BASELINE = "hand-written JAX"
 RULE = optax.sgd(0.1, momentum=0.9)
 # Each measurement takes so many steps that it lasts about this long.
 LEAST_SECONDS = 0.05
@@ -183,7 +184,7 @@ def beside_hand(
     """The growth of the steps of jaxdist, and of the same steps in plain JAX."""
     return [
         Growth(what, [*programs], step_seconds(programs, rounds), of=of)
-        for of, programs in (("jaxdist", ours), ("by hand", hand))
+        for of, programs in (("jaxdist", ours), (BASELINE, hand))
     ]
 
 
@@ -215,7 +216,7 @@ def of_devices(rounds: int) -> list[Growth]:
         costs.append(json.loads(done.stdout))
     what = "simulated devices, a worker on each"
     ours, hand = zip(*costs, strict=True)
-    return [Growth(what, sizes, ours, of="jaxdist"), Growth(what, sizes, hand, of="by hand")]
+    return [Growth(what, sizes, ours, of="jaxdist"), Growth(what, sizes, hand, of=BASELINE)]
 
 
 def on_devices(count: int, rounds: int) -> list[float]:
@@ -224,7 +225,7 @@ def on_devices(count: int, rounds: int) -> list[float]:
     batch = np.ones((count, 64, 256), np.float32)
     programs = {
         "jaxdist": stepping(trainer, parameters(2, 256), batch),
-        "by hand": spread_by_hand(parameters(2, 256), batch.reshape(-1, 256)),  # donates them
+        BASELINE: spread_by_hand(parameters(2, 256), batch.reshape(-1, 256)),  # donates them
     }
     return step_seconds(programs, rounds)
 
@@ -264,8 +265,8 @@ def of_leaves(rounds: int) -> list[Growth]:
         plain[leaves] = by_hand(params, batch.reshape(8, 8))
     return [
         *beside_hand("leaves", programs, plain, rounds),
-        Growth("leaves: until the first step is done", sizes, ours, of="jaxdist"),
-        Growth("leaves: until the first step is done", sizes, hand, of="by hand"),
+        Growth("leaves (time to the first step)", sizes, ours, of="jaxdist"),
+        Growth("leaves (time to the first step)", sizes, hand, of=BASELINE),
     ]
 
 
@@ -298,7 +299,7 @@ def of_rounds(rounds: int) -> list[Growth]:
     return [
         Growth("rounds of the graph", sizes, step_seconds(programs, rounds)),
         *(
-            Growth("rounds: text of the program", sizes, lengths, "kB", f"{leaves} leaves")
+            Growth("rounds (size of the program)", sizes, lengths, "kB", f"{leaves} leaves")
             for leaves, lengths in texts.items()
         ),
     ]
@@ -322,15 +323,28 @@ def panels(growths: Sequence[Growth]) -> dict[str, list[Growth]]:
     return lines
 
 
-def row(what: str, lines: Sequence[Growth]) -> str:
-    """A row of the table.
+def rows_of(what: str, lines: Sequence[Growth]) -> list[str]:
+    """The rows of the table for one panel; hand-written JAX stands next to jaxdist.
 
-    >>> hand = Growth("leaves", (1, 10, 100), (1, 2, 20), of="by hand")
-    >>> row("leaves", [hand._replace(costs=(1, 3, 30), of="jaxdist"), hand])
-    '| leaves | 100 | jaxdist 30 s (1.00), by hand 20 s (1.00) |'
+    >>> hand = Growth("leaves", (1, 10, 100), (1, 2, 20), of=BASELINE)
+    >>> rows_of("leaves", [hand._replace(costs=(1, 3, 30), of="jaxdist"), hand])
+    ['| leaves | 100 | 30 s | 1.00 | 20 s | 1.00 |']
+    >>> rows_of("rounds", [hand._replace(costs=(1, 1e-3, 1e-3), of="2 leaves")])
+    ['| rounds, 2 leaves | 100 | 1 ms | 0.00 |  |  |']
     """
-    costs = (f"{x.of} {x.costs[-1]:,.3g} {x.unit} ({x.slope():.2f})".strip() for x in lines)
-    return f"| {what} | {lines[0].sizes[-1]:,} | {', '.join(costs)} |"
+
+    def cells(growth: Growth) -> str:
+        cost, unit = growth.costs[-1], growth.unit
+        shown = f"{1000 * cost:.3g} ms" if unit == "s" and cost < 1 else f"{cost:,.3g} {unit}"
+        return f"{shown} | {growth.slope():z.2f}"
+
+    baseline = next((cells(x) for x in lines if x.of == BASELINE), " | ")
+    return [
+        f"| {what}{'' if x.of in ('', 'jaxdist') else f', {x.of}'} | {x.sizes[-1]:,} | {cells(x)} | "
+        f"{baseline} |"
+        for x in lines
+        if x.of != BASELINE
+    ]
 
 
 def draw(growths: Sequence[Growth], file: Path) -> None:
@@ -387,10 +401,10 @@ def section(growths: Sequence[Growth], *, picture: bool) -> str:
     """The text of the section; with `picture` it also draws and shows docs/growth.svg."""
     if picture:
         draw(growths, PICTURE)
-    shown = f"![Costs over sizes]({PICTURE.name})\n\n" if picture else ""
-    head = "| what grows | up to | cost there (slope) |"
-    rows = (row(what, lines) for what, lines in panels(growths).items())
-    table = "\n".join([head, "|---" * 3 + "|", *rows])
+    shown = f"![The cost of a step against each size]({PICTURE.name})\n\n" if picture else ""
+    head = f"| what grows | largest size | jaxdist | slope | {BASELINE} | slope |"
+    rows = (row for what, lines in panels(growths).items() for row in rows_of(what, lines))
+    table = "\n".join([head, "|---" + "|--:" * 5 + "|", *rows])
     return f"{shown}{table}"
 
 

@@ -109,14 +109,15 @@ only with `--failures-per-hour`.
 
 ## How accurate the predictions are
 
-The model predicts between a tenth and all of the time that published runs lost to communication.
-`python benchmarks/plan_against_published.py` prints this page, and its docstring has the sources of
-the published numbers. None of them was used to fit the model. An efficiency is the computation time divided
-by the step time, and is given as published/predicted.
+The predictions tend to be optimistic about communication. Of the time that published runs lost to it, the
+model predicts between a tenth and all. None of these runs was used to fit the model.
+`python benchmarks/plan_against_published.py` prints this page, and its docstring has the sources.
 
-**XLA's estimates for GPT-2 on v5e and v5p.** The predicted steps are 2 to 19% longer. This is without
-attention kernels, which XLA does not estimate (`python -m pytest -m slow tests/plan/test_roofline.py`).
-"""
+The first table compares scaling efficiencies, which are the speed per chip relative to a single pod or
+machine. A value of 1 means that no time is lost to communication.
+
+| published run | model | size | published efficiency | predicted efficiency |
+|---|---|---|--:|--:|"""
 
 
 def maxtext() -> list[tuple[str, int, float, float]]:
@@ -143,17 +144,27 @@ def tensorflow() -> list[tuple[str, int, float, float]]:
     return rows
 
 
-def show(title: str, unit: str, rows: list[tuple[str, int, float, float]]) -> None:
-    """Prints the efficiencies at the largest size, and the error at all sizes."""
+def table_rows(title: str, unit: str, rows: list[tuple[str, int, float, float]]) -> str:
+    """The efficiencies at the largest size, as rows of the table."""
     most = max(count for _, count, _, _ in rows)
-    largest = [(name, a, b) for name, count, a, b in rows if count == most]
+    return "\n".join(
+        f"| {title} | {name} | {count} {unit} | {published:.2f} | {predicted:.2f} |"
+        for name, count, published, predicted in rows
+        if count == most
+    )
+
+
+def errors_of(title: str, rows: list[tuple[str, int, float, float]]) -> str:
+    """Two sentences about the time that is lost at the largest size, and the error at all sizes."""
+    most = max(count for _, count, _, _ in rows)
+    largest = [(a, b) for _, count, a, b in rows if count == most]
     errors = np.array([b - a for _, count, a, b in rows if count > 1])
-    share = sum(1 - b for _, _, b in largest) / sum(1 - a for _, a, _ in largest)
-    print(
-        f"**{title}.** With {most} {unit}: "
-        + ", ".join(f"{name} {a:.2f}/{b:.2f}" for name, a, b in largest)
-        + f". Over all sizes the mean error is {errors.mean():+.3f}, the largest "
-        f"{max(errors, key=abs):+.3f}. The model predicts {share:.0%} of the time that is lost.\n"
+    share = sum(1 - b for _, b in largest) / sum(1 - a for a, _ in largest)
+    direction = "high" if errors.mean() > 0 else "low"
+    return (
+        f"For {title} the model predicts {share:.0%} of the lost time. Over all published sizes, its "
+        f"efficiencies are too {direction} by {abs(errors.mean()):.2f} on average, and off by at most "
+        f"{np.abs(errors).max():.2f}."
     )
 
 
@@ -168,31 +179,36 @@ def killed() -> list[float]:
 
 def main() -> None:
     """Prints the comparison as a page."""
-    print(INTRODUCTION)
-    show("MaxText on pods of 256 TPU v5e", "pods", maxtext())
     assumed = predict.UTILISATION * chips.CHIPS["v5e"].peak / 1e12
-    print(
-        f"Absolute speeds differ more: the model assumes {predict.UTILISATION:.0%} of the peak rate, "
-        f"{assumed:.0f} TFLOP/s per chip, but MaxText reaches 99 to 120 ({assumed / 120 - 1:+.0%} compared "
-        "with its 16B model on one pod). Set `--utilisation` to the value of your model.\n"
-    )
-    show("TensorFlow on machines of 8 K80 and 10 Gb/s", "machines", tensorflow())
     steps = 90 * 1_281_167 / (32 * 256)
     size = 4 * 25.6e6
     predicted = network.all_reduce(ETHERNET, size, 32) - network.message(ETHERNET, size)
     published = (5 - 1.6) * 3600 / steps
-    print(
-        f"**AllReduce-SGD against SGP on 32 nodes and 10 Gb/s.** Over {steps:,.0f} steps, a step of "
-        f"AllReduce-SGD took at least {published:.2f} s longer than one of SGP. The model predicts "
-        f"{predicted:.2f} s, {published / predicted:.0f} times too little: it "
-        "divides bytes by the line rate, of which TCP may reach a tenth, and ignores stragglers.\n"
-    )
-    print(
-        "**Killed processes.** The model predicts {:.0f} and {:.0f} s for ".format(*killed())
-        + "[runs](studies.md#killed-processes) that took {} and {} s.".format(
-            *(wall for _, wall in KILLED)
-        )
-    )
+    walls = " and ".join(str(wall) for _, wall in KILLED)
+    expected = " and ".join(f"{seconds:.0f}" for seconds in killed())
+    print(f"""{INTRODUCTION}
+{table_rows("MaxText on pods of 256 TPU v5e", "pods", maxtext())}
+{table_rows("TensorFlow on machines with 8 K80 GPUs, at 10 Gb/s", "machines", tensorflow())}
+
+{errors_of("MaxText", maxtext())}
+{errors_of("TensorFlow", tensorflow())}
+
+The second table compares absolute figures.
+
+| quantity | published or measured | predicted |
+|---|--:|--:|
+| TFLOP/s of a v5e chip in MaxText | 99 to 120 | {assumed:.0f} |
+| how much longer a step of all-reduce SGD takes than one of stochastic gradient push, on 32 nodes at \
+10 Gb/s | at least {published:.2f} s | {predicted:.2f} s |
+| the duration of two [runs with killed processes](studies.md#killed-processes) | {walls} s | {expected} s |
+
+- The predicted speed of a chip is {predict.UTILISATION:.0%} of its peak rate. Set `--utilisation` to the \
+value of your model.
+- The prediction for 32 nodes is {published / predicted:.0f} times too small. The model divides bytes by the \
+line rate, of which
+  TCP may reach only a tenth, and it ignores stragglers.
+- Predicted steps of GPT-2 on v5e and v5p are 2 to 19% longer than XLA's own estimates. This leaves out
+  attention kernels, which XLA does not estimate (`python -m pytest -m slow tests/plan/test_roofline.py`).""")
 
 
 if __name__ == "__main__":

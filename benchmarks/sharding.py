@@ -97,7 +97,7 @@ def main() -> None:
         "in the most expensive step. Steps are compiled for CPU; other compilers have other peaks (`jaxdist\n"
         "inspect --target`).\n"
     )
-    print("| method | workers | fsdp | parameters | optimizer | peak | sent |")
+    print("| algorithm | workers | fsdp | parameters | optimizer | peak | sent |")
     print("|---|---|---|---|---|---|---|")
     for setup in SETUPS:
         state, peak, sent = (size / PARAMETERS for size in inspect(setup, optax.adam(1e-3)))

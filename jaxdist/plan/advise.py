@@ -299,11 +299,11 @@ def table(rows: Sequence[Row]) -> str:
 
     >>> cost = Prediction(0.1, 0.02, 0.12, 4e6)
     >>> print(table([Row("all_reduce", cost, Factor(1.0, 0.9, 1.2)), Row("gossip, ring", cost, None)]))
-    method        time  step s  compute  exchange  steps             reason                         start...
+    algorithm     time  step s  compute  exchange  steps             reason                         start...
     all_reduce    1.0x    0.12      0.1      0.02  1.0 (0.9 to 1.2)  every step uses all gradients  jd.al...
     gossip, ring     -    0.12      0.1      0.02  not measured      waits for two neighbors only   jd.go...
     """
-    head = ("method", "time", "step s", "compute", "exchange", "steps", "reason", "start from")
+    head = ("algorithm", "time", "step s", "compute", "exchange", "steps", "reason", "start from")
     lines: list[tuple[str, ...]] = [head]
     for row in rows:
         relative = row.seconds / rows[0].seconds if row.seconds < math.inf else math.inf

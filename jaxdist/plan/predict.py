@@ -259,10 +259,10 @@ def table(rows: Sequence[Row]) -> str:
 
     >>> row = Row("all_reduce", 64, Prediction(0.010, 0.001, 0.011, 4e6))
     >>> print(table([row]))
-    method      workers  step        exchange    bytes out  efficiency
+    algorithm   workers  step        exchange    bytes out  efficiency
     all_reduce       64  11.0000 ms  1.0000 ms   4,000,000         91%
     """
-    head = ("method", "workers", "step", "exchange", "bytes out", "efficiency")
+    head = ("algorithm", "workers", "step", "exchange", "bytes out", "efficiency")
     lines: list[tuple[str, ...]] = [head]
     for method, workers, prediction in rows:
         times = (
