@@ -7,12 +7,10 @@ class Refused(ValueError):
     jaxdist raises it before it compiles or writes anything, so nothing is lost. A command prints the message
     as one line and exits with code 2. `Refused` is a `ValueError`, so `except ValueError` catches it.
 
-    >>> import optax, jaxdist as jd
-    >>> try:
-    ...     jd.execute(optax.sgd(0.1), lambda params, batch, key: (0.0, {}), workers=2)
-    ... except jd.Refused as error:
-    ...     print(str(error).split(",")[0])
-    jd.execute was given an optax rule
+    >>> import jaxdist as jd
+    >>> jd.data.split.iid([0, 1, 1], workers=4, seed=0)
+    Traceback (most recent call last):
+    jaxdist.Refused: workers=4 with 3 examples: expected at least one example for each worker; ...
     """
 
 

@@ -34,7 +34,11 @@ def items(text: str) -> dict[str, str]:
 
 def references(docstring: str | None) -> list[str]:
     """The publications that a docstring cites, one string each."""
-    text = dict(sections(docstring)).get("References", "")
+    return publications(dict(sections(docstring)).get("References", ""))
+
+
+def publications(text: str) -> list[str]:
+    """The publications in a paragraph of citations."""
     # A publication starts on a new line, after the year, the arXiv number or a remark of the previous one.
     starts = r"(?:(?<=\d{4})|(?<=\d{4}\.)|(?<=\))|(?<=\)\.))\n(?=[A-Z])"
     return [" ".join(paper.split()) for paper in re.split(starts, text) if paper]

@@ -43,8 +43,8 @@ def byzantine(algorithm: Algorithm, workers: int | Sequence[int], attack: Attack
       >>> import jaxdist as jd, optax
       >>> loss = lambda x, target, key: (jnp.sum((x - target) ** 2), {})
       >>> for reducer in (None, jd.robust.trimmed_mean(1)):
-      ...     method = jd.all_reduce(optax.sgd(0.25), reducer=reducer)
-      ...     trainer = jd.execute(jd.byzantine(method, [3], jd.attacks.sign_flip(7.0)), loss, workers=4)
+      ...     algorithm = jd.all_reduce(optax.sgd(0.25), reducer=reducer)
+      ...     trainer = jd.execute(jd.byzantine(algorithm, [3], jd.attacks.sign_flip(7.0)), loss, workers=4)
       ...     state = trainer.init(jnp.zeros(()))
       ...     for _ in range(10):
       ...         state, metrics = trainer.step(state, jnp.ones(4))

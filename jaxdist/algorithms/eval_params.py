@@ -38,9 +38,9 @@ def with_eval_params(
 
     Example:
       >>> import jax.numpy as jnp, optax, jaxdist as jd
-      >>> rule = optax.contrib.schedule_free_sgd(0.3)
+      >>> optimizer = optax.contrib.schedule_free_sgd(0.3)
       >>> algorithm = jd.with_eval_params(
-      ...     jd.all_reduce(rule), optax.contrib.schedule_free_eval_params
+      ...     jd.all_reduce(optimizer), optax.contrib.schedule_free_eval_params
       ... )
       >>> loss = lambda x, target, key: (jnp.sum((x - target) ** 2), {})
       >>> trainer = jd.execute(algorithm, loss, workers=4)

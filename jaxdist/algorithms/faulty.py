@@ -1,4 +1,4 @@
-"""Any method under simulated faults: lost messages and absent workers."""
+"""Any algorithm under simulated faults: lost messages and workers that drop out."""
 
 from contextlib import AbstractContextManager
 from typing import Any
@@ -14,16 +14,16 @@ from jaxdist.simulation import faults
 def faulty(algorithm: Algorithm, happens: faults.Faults) -> Algorithm:
     """Runs an algorithm on a simulated network in which messages are lost and workers drop out.
 
-    `happens` decides at every step which messages are lost and which workers are absent. With weights whose
+    `happens` decides at every step which messages are lost and which workers drop out. With weights whose
     rows sum to one, the receiver gives the weight of a lost message to its own value; under push-sum the
     sender keeps the message (see `jd.mix`). On undirected graphs, where a link fails in both directions, the
     mean of the workers is preserved. On directed graphs only push-sum preserves it.
 
-    An absent worker takes no step: it computes and receives nothing, and its local state does not change.
-    Means, votes, draws of clients and worker counts include only the workers that are present. The clock of
-    an absent worker stops, and no worker waits for it. If some workers never come back, the algorithm runs as
-    it would with the others alone. If all workers are absent, the state does not change. `jd.faulty` can be
-    nested: all faults apply.
+    A worker that has dropped out takes no step: it computes and receives nothing, and its local state does
+    not change. Its clock stops, and no worker waits for it. Means, votes, draws of clients and worker counts
+    include only the workers that are present. If some workers never come back, the algorithm runs as it would
+    with the others alone. If all workers drop out, the state does not change. `jd.faulty` can be nested: all
+    faults apply.
 
     Some algorithms let one worker store state for all others, and are rejected if workers can drop out:
     sharded_all_reduce, lbfgs, sharded servers, compressors whose second compression is split over the workers
@@ -59,8 +59,8 @@ def faulty(algorithm: Algorithm, happens: faults.Faults) -> Algorithm:
 
     References:
       Xiao, Boyd, Lall, A Scheme for Robust Distributed Sensor Fusion Based on Average Consensus,
-      IPSN 2005 (weights on links that come and go). Vogels et al., RelaySum, NeurIPS 2021, section
-      5.4 (training on unreliable networks). arXiv:2110.04175
+      IPSN 2005 (weights on links that come and go).
+      Vogels et al., RelaySum, NeurIPS 2021, section 5.4 (training on unreliable networks). arXiv:2110.04175
     """
 
     def strike(state: State) -> AbstractContextManager[None]:

@@ -81,8 +81,8 @@ def clipped(inner: optax.GradientTransformation, *, norm: float) -> optax.Gradie
 
     where |.| is the Euclidean norm over all parameters. A client whose model delta is not finite stays at z.
     `jd.federated` applies the same bound again, in at least float32, to what it averages. It rejects
-    everything that would give a client more influence: `jd.scaffold`, `client_weights`, absent workers
-    (`jd.faulty`).
+    everything that would give a client more influence: `jd.scaffold`, `client_weights`, and workers that
+    drop out (`jd.faulty`).
 
     Args:
       inner: the local optimizer.
@@ -95,9 +95,9 @@ def clipped(inner: optax.GradientTransformation, *, norm: float) -> optax.Gradie
       Refused: `inner` is not an optax optimizer, or the norm is not positive.
 
     Example:
-      >>> rule = clipped(optax.sgd(1.0), norm=0.5)
+      >>> optimizer = clipped(optax.sgd(1.0), norm=0.5)
       >>> x = jnp.zeros(2)
-      >>> updates, state = rule.update(jnp.array([-3.0, -4.0]), rule.init(x), x)
+      >>> updates, state = optimizer.update(jnp.array([-3.0, -4.0]), optimizer.init(x), x)
       >>> print(updates)
       [0.3 0.4]
     """

@@ -61,9 +61,9 @@ def magnitude(
       Refused: `inner` is not an optax optimizer, `every` is not positive, or a number is out of range.
 
     Example:
-      >>> rule = magnitude(optax.sgd(0.1), 0.5)
+      >>> optimizer = magnitude(optax.sgd(0.1), 0.5)
       >>> x = jnp.array([[1.0, -3.0], [0.5, 2.0]])
-      >>> updates, state = rule.update(jnp.zeros((2, 2)), rule.init(x), x)
+      >>> updates, state = optimizer.update(jnp.zeros((2, 2)), optimizer.init(x), x)
       >>> print(x + updates)
       [[ 0. -3.]
        [ 0.  2.]]
@@ -108,9 +108,9 @@ def structured(
       Refused: `inner` is not an optax optimizer, or the numbers are not `0 < keep < of`.
 
     Example:
-      >>> rule = structured(optax.sgd(0.1), keep=1, of=2)
+      >>> optimizer = structured(optax.sgd(0.1), keep=1, of=2)
       >>> x = jnp.array([[1.0, -3.0], [0.5, 4.0]])
-      >>> updates, state = rule.update(jnp.zeros((2, 2)), rule.init(x), x)
+      >>> updates, state = optimizer.update(jnp.zeros((2, 2)), optimizer.init(x), x)
       >>> print(x + updates)
       [[1. 0.]
        [0. 4.]]

@@ -57,9 +57,9 @@ def timed(algorithm: Algorithm, clock: Clock, network: Network | None = None) ->
     and `simulated_seconds` is the time of the last worker. Of these seconds a worker spends in this step, on
     average, `waiting_seconds` waiting for others and `exchange_seconds` on the exchange beyond its gradient.
 
-    This sends nothing and does not change what the algorithm computes. No worker waits for an absent one
-    (`jd.faulty`); a worker that comes back begins with the first of the others. An exchange takes as long as
-    with all workers present.
+    This sends nothing and does not change what the algorithm computes. No worker waits for one that has
+    dropped out (`jd.faulty`); a worker that comes back begins with the first of the others. An exchange takes
+    as long as with all workers present.
 
     Args:
       algorithm: an algorithm that declares its `synchronization`. Algorithms that take a clock report

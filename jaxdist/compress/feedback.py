@@ -1,11 +1,4 @@
-"""Settings of compressors with error feedback, and of low-rank reduction.
-
-Seide et al., 1-Bit Stochastic Gradient Descent, Interspeech 2014 (error feedback). Karimireddy et al.,
-Error Feedback Fixes SignSGD and other Gradient Compression Schemes, ICML 2019. arXiv:1901.09847 Richtarik,
-Sokolov, Fatkhullin, EF21: A New, Simpler, Theoretically Better, and Practically Faster Error Feedback,
-NeurIPS 2021. arXiv:2106.05203 Vogels, Karimireddy, Jaggi, PowerSGD: Practical Low-Rank Gradient
-Compression, NeurIPS 2019. arXiv:1905.13727
-"""
+"""Settings of compressors with error feedback, and of low-rank reduction."""
 
 from collections.abc import Callable
 from typing import Any, Literal, NamedTuple
@@ -72,6 +65,11 @@ def error_feedback(
       >>> from jaxdist import compress
       >>> error_feedback(compress.top_k(0.01))
       error_feedback(top_k(0.01))
+
+    References:
+      Seide et al., 1-Bit Stochastic Gradient Descent, Interspeech 2014.
+      Karimireddy et al., Error Feedback Fixes SignSGD and other Gradient Compression Schemes, ICML 2019.
+      arXiv:1901.09847
     """
     check_compressor("jd.compress.error_feedback", compressor)
     _check_schedule("error_feedback", learning_rate)
@@ -97,6 +95,10 @@ def ef21(compressor: Compressor) -> Feedback:
       >>> from jaxdist import compress
       >>> ef21(compress.top_k(0.01))
       ef21(top_k(0.01))
+
+    References:
+      Richtarik, Sokolov, Fatkhullin, EF21: A New, Simpler, Theoretically Better, and Practically Faster Error
+      Feedback, NeurIPS 2021. arXiv:2106.05203
     """
     check_compressor("jd.compress.ef21", compressor)
     if compressor.sum_dtype is not None:
@@ -146,6 +148,10 @@ def power_sgd(rank: int, *, start: int = 0, learning_rate: Schedule | None = Non
     Example:
       >>> import jaxdist as jd, optax
       >>> algorithm = jd.all_reduce(optax.sgd(0.1), reducer=jd.compress.power_sgd(2))
+
+    References:
+      Vogels, Karimireddy, Jaggi, PowerSGD: Practical Low-Rank Gradient Compression, NeurIPS 2019.
+      arXiv:1905.13727
     """
     rank = check_integer("compress.power_sgd(4)", rank)
     start = check_integer("compress.power_sgd(4, start=100)", start, least=0)

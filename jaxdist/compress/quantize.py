@@ -1,9 +1,4 @@
-"""Quantizers: casts to smaller dtypes, and stochastic rounding to a few levels.
-
-Alistarh et al., QSGD: Communication-Efficient SGD via Gradient Quantization and Encoding, NeurIPS 2017.
-arXiv:1610.02132 Wen et al., TernGrad: Ternary Gradients to Reduce Communication in Distributed Deep
-Learning, NeurIPS 2017. arXiv:1705.07878
-"""
+"""Quantizers: casts to smaller dtypes, and stochastic rounding to a few levels."""
 
 import math
 from typing import Any
@@ -157,6 +152,10 @@ def qsgd(levels: int) -> Compressor:
     Example:
       >>> qsgd(16).bytes(jax.ShapeDtypeStruct((1000,), jnp.float32))
       1004
+
+    References:
+      Alistarh et al., QSGD: Communication-Efficient SGD via Gradient Quantization and Encoding, NeurIPS 2017.
+      arXiv:1610.02132
     """
     levels = check_integer("compress.qsgd(16)", levels, most=32767)
     dtype = jnp.int8 if levels <= 127 else jnp.int16
@@ -190,6 +189,10 @@ def ternary() -> Compressor:
     Example:
       >>> ternary().bytes(jax.ShapeDtypeStruct((1000,), jnp.float32))
       254
+
+    References:
+      Wen et al., TernGrad: Ternary Gradients to Reduce Communication in Distributed Deep Learning,
+      NeurIPS 2017. arXiv:1705.07878
     """
 
     def encode(key: jax.Array, x: jax.Array) -> PyTree:

@@ -43,7 +43,7 @@ def mix(
     If a message is lost, its weight is added to the own value of either the receiver, so that its weights
     still sum to one, or the sender, so that the sum over all workers is preserved. Under a symmetric matrix a
     link fails in both directions, both choices are equivalent, and the mean over the present workers is
-    preserved. An absent worker keeps its arrays.
+    preserved. A worker that has dropped out keeps its arrays.
 
     Args:
       tree: this worker's arrays, floating point.

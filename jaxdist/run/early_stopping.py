@@ -15,7 +15,7 @@ def early_stopping(metric: str, *, patience: int, min_delta: float = 0.0) -> Sto
     """Ends a run when a metric has stopped improving; pass it as `Experiment(stop=...)`.
 
     The run is saved at that step and counts as finished. For another stopping criterion, write a function
-    `stop(lines, better)` -> bool. It is called after each evaluation with the metrics records of all
+    `stop(records, better)` -> bool. It is called after each evaluation with the metrics records of all
     evaluations so far, each with its `step`, and must depend only on its arguments.
 
     Args:
@@ -28,8 +28,8 @@ def early_stopping(metric: str, *, patience: int, min_delta: float = 0.0) -> Sto
 
     Example:
       >>> stop = early_stopping("test/loss", patience=2)
-      >>> lines = [{"step": n, "test/loss": loss} for n, loss in enumerate([3.0, 1.0, 2.0, 1.5])]
-      >>> [stop(lines[:n], lambda name: "lower") for n in range(1, 5)]
+      >>> records = [{"step": n, "test/loss": loss} for n, loss in enumerate([3.0, 1.0, 2.0, 1.5])]
+      >>> [stop(records[:n], lambda name: "lower") for n in range(1, 5)]
       [False, False, False, True]
     """
     patience = check_count("patience", patience)

@@ -119,7 +119,7 @@ def happening(*these: Masks) -> Iterator[None]:
     """Applies these faults, in addition to the current ones, to everything that is traced inside.
 
     Raises:
-      Refused: all workers would be absent forever.
+      Refused: all workers would drop out forever.
     """
     both = reduce(_both, these, current())
     if both.alive is not None and len(both.gone) == len(both.alive):

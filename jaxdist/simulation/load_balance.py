@@ -106,8 +106,8 @@ def portions(clock: Clock, count: int, *, backups: bool = True) -> Portions:
 
       >>> import jaxdist as jd
       >>> clock = jd.clock.speeds([1.0, 1.0, 1.0, 0.1])
-      >>> dealt = jd.portions(clock, 36)
-      >>> dealt.seconds, dealt.equal_seconds, np.bincount(dealt.worker).tolist()
+      >>> shares = jd.portions(clock, 36)
+      >>> shares.seconds, shares.equal_seconds, np.bincount(shares.worker).tolist()
       (12.0, 90.0, [12, 12, 11, 1])
       >>> jd.portions(clock, 36, backups=False).seconds
       20.0

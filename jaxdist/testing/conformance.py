@@ -43,11 +43,16 @@ def check(
     """Checks that an algorithm has the invariants that all algorithms of this package have.
 
     Every worker minimizes its own noisy convex quadratic with a curvature of at most 1, so learning rates
-    below 1 are safe. The checks, which the results call laws, are in order: `jd.execute` accepts the
-    algorithm; all numbers stay finite; the state keeps its shapes and dtypes; all steps use one compiled
-    program; the result does not depend on how many workers share a device; changing the data of any worker
-    changes the readout, and the parameters of another worker; the declared bytes are those of the lowered
-    program; training from a restored checkpoint is bitwise identical.
+    below 1 are safe. The checks run in this order, and `Report.laws` has their results:
+
+    - `jd.execute` accepts the algorithm.
+    - All numbers stay finite.
+    - The state keeps its shapes and dtypes.
+    - All steps use one compiled program.
+    - The result does not depend on how many workers share a device.
+    - Changing the data of any worker changes the readout, and the parameters of another worker.
+    - The declared bytes are those of the lowered program.
+    - Training from a restored checkpoint is bitwise identical.
 
     Args:
       algorithm: the algorithm, for this number of workers.

@@ -43,8 +43,8 @@ def one_peer_exponential(n: int) -> Topology:
 
     References:
       Ying et al., Exponential Graph is Provably Efficient for Decentralized Deep Training, NeurIPS
-      2021. arXiv:2110.13363. Assran et al., Stochastic Gradient Push for Distributed Deep Learning,
-      ICML 2019. arXiv:1811.10792
+      2021. arXiv:2110.13363
+      Assran et al., Stochastic Gradient Push for Distributed Deep Learning, ICML 2019. arXiv:1811.10792
     """
     n = check_count("one_peer_exponential(8)", n)
     rounds = [shifts([hop], size=n) for hop in hops_below(n)]

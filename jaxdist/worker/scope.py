@@ -25,7 +25,7 @@ class Masks(NamedTuple):
     Attributes:
       alive: which workers take part, bool `[workers]`, the same for every worker. None means all.
       dropped: which messages are lost, bool `[workers, workers]`, row = receiver. None means none.
-      gone: the workers that are absent from some step on and never come back.
+      gone: the workers that drop out at some step and never come back.
       method: the name of the algorithm that runs under these faults.
     """
 
@@ -187,7 +187,7 @@ def bucket_bytes() -> int:
 
 
 def count() -> int:
-    """The number of workers, present or absent, as a Python integer."""
+    """The number of workers, including those that have dropped out, as a Python integer."""
     now = current()
     if now.workers and now.me is None:  # with_worker_count: nothing is traced
         return now.workers
@@ -211,7 +211,7 @@ def alive() -> jax.Array | None:
     """Which workers take part in this step: bool `[count()]`, the same for every worker. None means all.
 
     `worker.mean`, `sum` and `reduce_scatter` include only these. `all_gather`, `all_to_all`, `shift` and
-    `permute` also return values of absent workers, which have to be masked with this.
+    `permute` also return values of workers that have dropped out, which have to be masked with this.
     """
     return current().faults.alive
 
@@ -223,7 +223,7 @@ def present() -> jax.Array:
 
 
 def present_count() -> int | jax.Array:
-    """The number of workers that take part in this step: `count()`, or an int32 scalar if some may be absent.
+    """The number of workers that take part in this step: `count()`, or an int32 scalar if some can drop out.
 
     Use it in formulas, and `count` for shapes.
     """

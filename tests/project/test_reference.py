@@ -68,6 +68,19 @@ def test_every_config_and_every_algorithm_is_listed(pages):
     assert all(f"[`jd.{name}`]" in papers for name in CATALOGUE)
 
 
+def test_a_paper_is_listed_once(pages):
+    _, papers = pages["algorithms.md"].split("## Papers")
+    numbers = re.findall(r"\[arXiv:([\d.]+)\]", papers)
+    assert "2106.09685" in numbers, "LoRA is cited in the docstring of its file"
+    assert sorted(numbers) == sorted({*numbers})
+
+
+def test_two_names_never_share_an_anchor(pages):
+    for name, text in pages.items():
+        titles = re.findall(r"^## (.*)", text.lower(), re.MULTILINE)
+        assert sorted(titles) == sorted({*titles}), name
+
+
 @pytest.mark.parametrize("name", COMMANDS)
 def test_the_page_of_commands_has_the_options_of_help(name, pages, capsys, monkeypatch):
     monkeypatch.setenv("COLUMNS", "1000")

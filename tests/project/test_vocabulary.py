@@ -21,17 +21,19 @@ AVOIDED = {
     r"displacements?": "model delta",
     r"(?:personal|mutable) entries": "personal parameters, or mutable collections",
     r"(?:are|is|was) dealt": "assigned, or sharded",
+    r"absent workers?|(?:is|are|be) absent": "dropped out",
+    r"(?:the other|another|all) jobs?": "site",
     r"behind a URL": "in object storage",
     r"(?<!there )is no (?:folder|file|program|number|text)\b(?=[;,:]|$)": "is not a ...",
     r"write (?:jaxdist|pip|python|apt-get)": "run, for a command",
 }
 PATTERNS = {re.compile(rf"\b(?:{pattern})\b"): cure for pattern, cure in AVOIDED.items()}
-# The docstring example of `jd.Refused` prints this text, and the examples of releases keep their output.
-RELEASED = "jd.execute was given an optax rule"
+# The one message that is still to be reworded.
+KNOWN = "jd.execute was given an optax rule"
 
 
 def complaints(place: str, text: str) -> list[str]:
-    prose = " ".join(text.split()).replace(RELEASED, "")
+    prose = " ".join(text.split()).replace(KNOWN, "")
     return [
         f"{place}: '{match[0]}': write {cure}"
         for pattern, cure in PATTERNS.items()

@@ -1,12 +1,19 @@
 """The page of algorithms: what each is for, a comparison on one task, and the papers."""
 
+import inspect
+import re
+from collections.abc import Iterator
+from typing import Any
+
 from catalogue import CATALOGUE, FAMILIES, comparison
-from docstrings import bullets, prose, references, table
+from docstrings import bullets, prose, publications, references, table
 
 import jaxdist as jd
 from reference import api
 
 STUDIES = "../studies.md"
+# Authors and a year, which tell a citation from other text.
+CITATION = re.compile(r"[A-Z][\w-]+(?: et al\.| and \w+)?, [A-Z\d].*\b(?:19|20)\d\d\b")
 
 
 def page() -> str:
@@ -84,13 +91,33 @@ The comparison has these limits:
   memory use, directed links, or tolerance of clients that drop out."""
 
 
-def _papers() -> str:
-    cited: dict[str, list[str]] = {}
+def _citations() -> Iterator[tuple[str, str]]:
+    """Each citation in a public docstring, with a link to what cites it."""
     for path, module in api.public_modules("jd", jd):
+        uncited: dict[Any, list[str]] = {}
         for name, value in api.members(module).items():
-            for paper in references(value.__doc__):
-                cited.setdefault(paper, []).append(api.link(f"{path}.{name}"))
-    papers = bullets(f"{prose(paper)} — {', '.join(cited[paper])}" for paper in sorted(cited))
+            link, papers = api.link(f"{path}.{name}"), references(value.__doc__)
+            yield from ((paper, link) for paper in papers)
+            if not papers and module is not jd:
+                uncited.setdefault(inspect.getmodule(value), []).append(link)
+        # The docstring of a file does not say which of its functions a paper belongs to.
+        for source, links in uncited.items():
+            link = links[0] if len(links) == 1 else f"[`{path}`]({api.page_of(path)})"
+            for paragraph in inspect.cleandoc(source.__doc__).split("\n\n")[1:]:
+                yield from ((x, link) for x in publications(paragraph) if CITATION.match(x))
+
+
+def _papers() -> str:
+    texts: dict[str, str] = {}
+    cited: dict[str, dict[str, None]] = {}
+    for paper, link in _citations():
+        number = re.search(r"arXiv:[\d.]*\d", paper)
+        key = number[0] if number else re.sub(r" \(.*", "", paper).rstrip(".")
+        # Of several citations of a paper, that without a remark and with the whole title is shown.
+        texts[key] = max(texts.get(key, paper), paper, key=lambda x: ("(" not in x, len(x)))
+        cited.setdefault(key, {})[link] = None
+    ordered = sorted(cited, key=texts.__getitem__)
+    papers = bullets(f"{prose(texts[key])} — {', '.join(cited[key])}" for key in ordered)
     return f"""## Papers
 
 Please cite the papers of the algorithms, compressors, topologies and models that you use.

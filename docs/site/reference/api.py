@@ -1,6 +1,7 @@
 """The API reference: an index, a page for each public module, and one for each family of algorithms."""
 
 import ast
+import functools
 import inspect
 import re
 from collections.abc import Iterator
@@ -15,6 +16,15 @@ from docstrings import bullets, markdown, prose, summary, table
 import jaxdist as jd
 
 FIRST = ("execute", "train")  # These lead their page.
+# Names that only jaxdist itself calls, by module. Releases have offered them, so they keep working.
+INTERNAL = {
+    "faults": "current happening masks refuse_any refuse_away",
+    "image_files": "files_below",
+    "photographs": "central_batches check_side decoded",
+    "privacy": "bounds refuse_private shortened Bound",
+    "scenes": "composed free_place stacked trimmed",
+    "worker": "bucket_bytes forbid_communication in_scope is_unbound with_faults Masks Scope",
+}
 
 
 def pages() -> dict[str, str]:
@@ -46,7 +56,9 @@ def exported(module: ModuleType) -> list[str]:
 def members(module: ModuleType) -> dict[str, Any]:
     """The public functions of a module, followed by its public classes."""
     defined = [x for x, value in vars(module).items() if _module_of(value) == module.__name__]
-    values = {name: getattr(module, name) for name in sorted({*exported(module), *defined})}
+    internal = INTERNAL.get(module.__name__.rpartition(".")[2], "").split()
+    names = sorted({*exported(module), *defined} - {*internal})
+    values = {name: getattr(module, name) for name in names}
     public = [
         (name, value)
         for name, value in values.items()
@@ -64,9 +76,17 @@ def page_of(path: str) -> str:
     return f"api/{path.partition('.')[2] or 'jaxdist'}.md"
 
 
+def heading(path: str) -> str:
+    """The heading of a name. Anchors ignore case, so a class is told apart from a function of its name."""
+    module, _, name = path.rpartition(".")
+    parent = functools.reduce(getattr, module.split(".")[1:], jd)
+    is_ambiguous = name != name.lower() and name.lower() in members(parent)
+    return f"{path} class" if is_ambiguous else path
+
+
 def anchor(path: str) -> str:
     """The anchor of the heading of a name such as `jd.topology.ring`."""
-    return "#" + path.replace(".", "").lower()
+    return "#" + heading(path).replace(".", "").replace(" ", "-").lower()
 
 
 def link(path: str) -> str:
@@ -169,7 +189,7 @@ def _page(title: str, introduction: list[str], described: dict[str, str]) -> str
 def entry(path: str, value: Any, *, overview: str = "") -> str:
     """The section of a function or a class: its signature, its docstring and its public methods."""
     node = signatures.definition(value)
-    parts = [f"## {path}", _signature(path, node), overview, markdown(value.__doc__)]
+    parts = [f"## {heading(path)}", _signature(path, node), overview, markdown(value.__doc__)]
     for method in node.body if isinstance(node, ast.ClassDef) else ():
         if not isinstance(method, ast.FunctionDef) or method.name.startswith("_"):
             continue

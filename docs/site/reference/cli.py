@@ -8,7 +8,12 @@ from typing import Any
 import signatures
 from docstrings import items, paragraphs, prose, sections, summary, table
 
+from jaxdist.cli import new
 from jaxdist.cli.main import COMMANDS
+from jaxdist.supervise import sites
+
+# The choices that a command computes, by command and parameter.
+LISTED = {("launch", "on"): sites.SITES, ("new", "field"): new.FIELDS}
 
 
 def page() -> str:
@@ -49,7 +54,7 @@ def section(name: str, command: Callable[..., Any]) -> str:
             text += f" (default: `{default}`)"
         if re.search(r"Several|UseAppendAction", parameter.annotation):
             text += " (repeatable)"
-        rows.append([f"`{shown}{choices(parameter)}`", prose(text)])
+        rows.append([f"`{shown}{choices(parameter, name)}`", prose(text)])
     usage += ["[OPTIONS]", *(["[CONFIG OPTIONS]"] if "arguments" in runtime else [])]
     return "\n\n".join(
         [
@@ -68,10 +73,12 @@ def flags(parameter: signatures.Parameter) -> str:
     return ", ".join([flag, *re.findall(r'"(--[\w-]+)"', parameter.annotation)])
 
 
-def choices(parameter: signatures.Parameter) -> str:
-    """The values that a parameter accepts, as ` {a,b}`; empty unless its annotation lists them."""
+def choices(parameter: signatures.Parameter, command: str = "") -> str:
+    """The values that a parameter accepts, as ` {a,b}`; empty if it accepts any."""
     if parameter.annotation == "bool | None":
         return " {True,False}"
+    if listed := LISTED.get((command, parameter.name)):
+        return " {" + ",".join(listed) + "}"
     literal = re.match(r"Literal\[(.*?)\]", parameter.annotation)
     values = [x.strip('"') for x in re.findall(r'"[^"]*"|[\w.]+', literal[1])] if literal else []
     return " {" + ("|" if "," in values else ",").join(values) + "}" if values else ""

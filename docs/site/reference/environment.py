@@ -46,6 +46,8 @@ VARIABLES: dict[str, dict[str, str]] = {
         "XDG_CACHE_HOME": "jaxdist caches tokenized text below this folder (default: `~/.cache`).",
         "XDG_STATE_HOME": "jaxdist keeps the key that signs your runs, and the status of runs in object "
         "storage, below this folder (default: `~/.local/state`).",
+        "AWS_ENDPOINT_URL": "The server for `s3://` folders, if it is not Amazon's. `s3fs` reads it, along "
+        "with the usual variables for credentials.",
         "HF_HUB_CACHE": "The folder into which pretrained models are downloaded.",
         "WANDB_MODE": "`offline` makes `jd.writers.wandb` write to `wandb/` in the run folder.",
         "MLFLOW_TRACKING_URI": "The server of `jd.writers.mlflow`, unless you pass `tracking_uri`.",

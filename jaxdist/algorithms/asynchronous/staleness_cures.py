@@ -88,10 +88,10 @@ def delayed_nesterov(
       every: N, usually the number of workers.
 
     Example:
-      >>> rule, z = delayed_nesterov(1.0, 0.9, every=3), jnp.zeros(())
-      >>> state = rule.init(z)
+      >>> optimizer, z = delayed_nesterov(1.0, 0.9, every=3), jnp.zeros(())
+      >>> state = optimizer.init(z)
       >>> for _ in range(3):
-      ...     update, state = rule.update(jnp.ones(()), state)
+      ...     update, state = optimizer.update(jnp.ones(()), state)
       ...     print(f"{(z := z + update):.3f}")
       -0.333
       -0.667

@@ -81,7 +81,7 @@ def one_bit_adam(
 
     Raises:
       Refused: the learning rate is neither a number nor a schedule, the warm-up is shorter than one step, or
-        workers may be absent (`jd.faulty`).
+        workers can drop out (`jd.faulty`).
 
     Communication:
       During the warm-up, an all-reduce of size(params) bytes per step, in at least float32 (twice that for

@@ -101,8 +101,8 @@ def event_triggered(
     Example:
       >>> import jaxdist as jd
       >>> loss = lambda x, target, key: (jnp.sum((x - target) ** 2), {})
-      >>> rule, ring = optax.sgd(0.05), jd.topology.ring(4)
-      >>> algorithm = jd.event_triggered(rule, ring, threshold=0.2, decay=0.97)
+      >>> optimizer, ring = optax.sgd(0.05), jd.topology.ring(4)
+      >>> algorithm = jd.event_triggered(optimizer, ring, threshold=0.2, decay=0.97)
       >>> trainer = jd.execute(algorithm, loss, workers=4)
       >>> state, sent = trainer.init(jnp.zeros(())), 0.0
       >>> for _ in range(100):

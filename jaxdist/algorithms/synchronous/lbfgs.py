@@ -100,7 +100,7 @@ def lbfgs(
 
     Raises:
       Refused: `memory` or `trials` is below 1, the line search is unknown, the bounds are out of order, or
-        workers may be absent (`jd.faulty`), whose shards of the history would be missing.
+        workers can drop out (`jd.faulty`), whose shards of the history would be missing.
 
     Communication:
       With P = size(params) in at least float32 bytes, padded to a multiple of W, per step: one

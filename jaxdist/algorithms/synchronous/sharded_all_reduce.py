@@ -105,8 +105,8 @@ def sharded_all_reduce(
 
     Raises:
       Refused: `compressor` is any other compressor; `inner` is not an optax optimizer, or is not elementwise
-        (raised here, or by `trainer.init` if it depends on the shapes of the parameters); workers may be
-        absent (`jd.faulty`).
+        (raised here, or by `trainer.init` if it depends on the shapes of the parameters); workers can
+        drop out (`jd.faulty`).
 
     Communication:
       Per step one reduce-scatter of size(params) bytes, in at least float32 or the dtype of the compressor,

@@ -16,14 +16,14 @@ def from_iterable(source: Any, *, workers: int | None = None) -> SourceStream:
 
     How a run resumes at a later step depends on the source:
 
-        lambda epoch: iterable      called for each epoch, without end; best with a shuffle seeded by the
-                                    epoch. Read again from epoch 0 up to the step.
-        a list, a Hugging Face      iterated again up to the step, with `skip` if it has that method. Its
-        data set, any iterable      order must be the same each time: the first batch is compared.
-        an iterator with            restored to an earlier state of this process, or read up to the step.
-        state_dict, load_state_dict
-        any other iterator          can not be positioned: training starts at step 0, and resuming at a later
-                                    step is refused before anything is compiled.
+    - A function `lambda epoch: iterable` is called for each epoch, without end. It is read again from epoch 0
+      up to the step, so seed its shuffle with the epoch.
+    - A list, a Hugging Face data set or any other iterable is iterated again up to the step, with `skip` if
+      it has that method. Its order must be the same each time, which is checked on the first batch.
+    - An iterator with `state_dict` and `load_state_dict` is restored to an earlier state of this process, or
+      read up to the step.
+    - Any other iterator cannot resume. Training starts at step 0, and resuming at a later step is rejected
+      before anything is compiled.
 
     Shuffle a Hugging Face data set with a seed: without one, each process draws another order, which cannot
     be detected. Its `state_dict` is not used, because it loses the content of the shuffle buffer. Its `skip`

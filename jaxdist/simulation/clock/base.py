@@ -116,9 +116,9 @@ class Clock:
           times: the state of the simulation.
           bound: number of gradients by which a worker may lead the slowest one; 0: no worker begins before
             all have delivered. None means no worker waits.
-          alive: bool [W], which workers are present. None means all. Time stands still for absent workers,
-            and the others do not wait for them. With a bound, a returning worker counts as one of the
-            slowest.
+          alive: bool [W], which workers are present. None means all. Time stands still for workers that
+            have dropped out, and the others do not wait for them. With a bound, a returning worker counts as
+            one of the slowest.
           until: seconds from `times.now`; later arrivals are left to the next tick.
 
         Returns:
