@@ -37,13 +37,13 @@ PICTURES = CONFIGS.parent / "docs" / "results"
 # with the keyword `method`.
 FIELDS = {
     "digits": "Handwritten digits",
-    "vision": "Image recognition",
+    "vision": "Image classification",
     "signals": "1-D signals (MNIST-1D)",
-    "gpt": "Language modelling",
+    "gpt": "Language modeling",
     "recommend": "Recommendation",
     "credit": "Credit risk",
     "medicine": "Medicine",
-    "generation": "Generation of images",
+    "generation": "Image generation",
     "speech": "Speech recognition",
     "detection": "Detection of handwritten digits",
     "sentiment": "Sentiment",
@@ -67,13 +67,17 @@ NETWORK, COMPUTE_SECONDS = "ethernet_1g", 0.01
 
 INTRODUCTION = f"""# Results of the configs
 
-`python -m benchmarks.results` writes this page; `--fields NAME` writes one section. Metrics are means over
-the seeds, with the standard deviation. The simulated time is that of a cluster where each step computes for
-{1000 * COMPUTE_SECONDS:.0f} ms and the network is `{NETWORK}` of `jd.network.PRESETS`.
-The docstring of a config says what it does, and [the reference](../docs/reference/configs.md) lists them all.
-Curves are means over the seeds, and the bands reach from the lowest to the highest seed.
-Processors round differently, so a single run can end elsewhere on another machine: `digits_diloco` has
-reached 0.961 on one and 0.972 on another.
+Each section compares algorithms on one task, and begins with its conclusion. Metrics are means over the
+seeds, with the standard deviation. In the plots, the bands reach from the lowest to the highest seed.
+The simulated time is that of a cluster where each step computes for {1000 * COMPUTE_SECONDS:.0f} ms and the
+network is `{NETWORK}` of `jd.network.PRESETS`.
+
+`all_reduce` is equivalent to training on the pooled data, so it is the baseline. Processors round
+differently, so a single run can end elsewhere on another machine: `digits_diloco` has reached 0.961 on one
+and 0.972 on another.
+
+[The reference](../docs/reference/configs.md) lists all configs, and the docstring of each says what it does.
+`python -m benchmarks.results` writes this page, and `--fields NAME` writes one section.
 """
 
 
@@ -144,13 +148,13 @@ def _say(line: str) -> None:
 
 
 def section(title: str, results: Sequence[Result]) -> str:
-    """The table of a field, and a sentence on which config is best and which sends least.
+    """Which config of a task is best and which sends least, followed by their table.
 
     >>> def made(name, auc, size):
     ...     run = [{"test/auc": auc, "bytes_sent": size}]
     ...     return Result(name, [run, run], {"test/auc": "higher"})
-    >>> print(section("Loans", [made("a", 0.75, 8e6), made("b", 0.5, 2e6)]).splitlines()[-1])
-    Best is `a`, with a test/auc of 0.7500. `b` sends 4 times fewer bytes and reaches 0.5000.
+    >>> print(section("Loans", [made("a", 0.75, 8e6), made("b", 0.5, 2e6)]).splitlines()[2])
+    `a` has the best test/auc, 0.7500. `b` sends the least, 2 MB instead of 8 MB, and reaches 0.5000.
     """
     metrics = [*results[0].better][:SHOWN]
     costs = {
@@ -168,8 +172,7 @@ def section(title: str, results: Sequence[Result]) -> str:
             cells.append(format(scale * mean, form) if np.isfinite(mean) else "-")
         rows.append([f"[{made.name}]({made.name.split()[0]}.py)", *cells])
     table = "\n".join(f"| {' | '.join(row)} |" for row in rows)
-    words = " ".join(filter(None, [verdict(results), cost_of_silence(results)]))
-    return f"## {title}\n\n{table}\n\n{words}\n"
+    return f"## {title}\n\n{verdict(results)}\n\n{table}\n"
 
 
 def verdict(results: Sequence[Result]) -> str:
@@ -191,46 +194,26 @@ def verdict(results: Sequence[Result]) -> str:
         for made in results
         if abs(mean(made) - mean(best)) <= max(deviation(made), deviation(best))
     ]
-    *others, last = (f"`{made.name}`" for made in alike)
-    names = " and ".join([", ".join(others), last] if others else [last])
-    text = f"Best is {names}, with a {metric} of {as_text(mean(best))}."
+    text = f"`{best.name}` has the best {metric}, {as_text(mean(best))}."
     if len(best.runs) == 1:
         text += " A single seed does not tell close results apart."
-    if len(alike) > 1:
-        text = (
-            f"Best are {names}, which differ less than the seeds: {metric} {as_text(mean(best))}."
-        )
+    if close := [f"`{made.name}`" for made in alike if made is not best]:
+        *others, last = close
+        names = f"{', '.join(others)} and {last} are" if others else f"{last} is"
+        text += f" {names} within a standard deviation of it."
     least = min(results, key=lambda made: mean(made, "bytes_sent"))
-    times = mean(best, "bytes_sent") / max(mean(least, "bytes_sent"), 1)
-    if times <= 1:
-        return f"{text} It also sends the fewest bytes."
-    return f"{text} `{least.name}` sends {times:.3g} times fewer bytes and reaches {as_text(mean(least))}."
+    most, fewest = mean(best, "bytes_sent"), mean(least, "bytes_sent")
+    if fewest >= most:
+        return f"{text} No other config sends fewer bytes."
+    return (
+        f"{text} `{least.name}` sends the least, {figure(fewest / 1e6)} MB instead of "
+        f"{figure(most / 1e6)} MB, and reaches {as_text(mean(least))}."
+    )
 
 
-def cost_of_silence(results: Sequence[Result]) -> str:
-    """What it costs to exchange seldom, for a field whose config has a method `all_reduce`.
-
-    >>> def made(name, auc, size):
-    ...     return Result(f"loans --method {name}", [[{"auc": auc, "bytes_sent": size}]], {"auc": "higher"})
-    >>> print(cost_of_silence([made("all_reduce", 0.75, 8e6), made("diloco", 0.5, 2e6)]))
-    `all_reduce` equals training on the pooled data. 4 times fewer bytes cost `diloco` 0.2500.
-    """
-    metric, end = next(iter(results[0].better.items()))
-    every = {made.name.rpartition(" --method ")[2]: made for made in results}
-    if "all_reduce" not in every:
-        return ""
-    base = every["all_reduce"]
-    costs: dict[str, list[str]] = {}
-    for name, made in every.items():
-        times = np.mean(base.values("bytes_sent")) / np.mean(made.values("bytes_sent"))
-        worse = np.mean(made.values(metric)) - np.mean(base.values(metric))
-        worse = -worse if end == "higher" else worse
-        if times > 1:
-            costs.setdefault(f"{times:.3g}", []).append(f"`{name}` {as_text(float(worse))}")
-    texts = [
-        f"{times} times fewer bytes cost {' and '.join(names)}." for times, names in costs.items()
-    ]
-    return " ".join(["`all_reduce` equals training on the pooled data.", *texts])
+def figure(value: float) -> str:
+    """A number with three significant digits, or with all digits before the point."""
+    return format(value, ",.0f" if value >= 1000 else ",.3g")
 
 
 def picture(field: str, results: Sequence[Result]) -> str:
