@@ -115,7 +115,7 @@ def run(
         _print_job(on, command, written)
         return 0
     if dry_run:
-        printing.refuse("--dry-run is only for other sites: write --on slurm --dry-run")
+        printing.refuse("--dry-run needs --on: write --on slurm --dry-run")
     sites.check_used(sites.HERE, written)
     with _set(log_dir, on_event):
         return _launch(command, written, http)

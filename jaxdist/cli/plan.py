@@ -141,7 +141,7 @@ def _show(config: str, scaling: "Scaling", jobs: "Sequence[Job]", store_bandwidt
             "\nA gradient takes less than 1 ms: low efficiencies only mean that fewer chips would do."
         )
     if jobs:
-        print(f"\nWhat this config needs on each device and host:\n\n{job.table(jobs)}")
+        print(f"\nThe input, memory and checkpoints of this config:\n\n{job.table(jobs)}")
     print("\n".join(["", *scaling.missing]))
     printing.row("parameters", f"{scaling.parameters:,}")
     printing.row("FLOPs of a gradient", f"{scaling.flops:,}, {compute_seconds * 1e3:.4f} ms")
@@ -158,8 +158,8 @@ def _show(config: str, scaling: "Scaling", jobs: "Sequence[Job]", store_bandwidt
     printing.row(
         "memory of a host", f"{job.size(host.memory_bytes)}, {host.chips} chips ({host.source})"
     )
-    printing.row("store", f"{job.size(store_bandwidth)}/s for all hosts (--store-bandwidth)")
-    printing.row("model, and its errors", "docs/plan.md")
+    printing.row("storage", f"{job.size(store_bandwidth)}/s for all hosts (--store-bandwidth)")
+    printing.row("cost model", "see docs/plan.md for its assumptions and errors")
 
 
 def _show_goodput(

@@ -89,7 +89,8 @@ def rows(seen: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     """The rows to print, names and values, from the result of `progress.look`."""
     yield "run folder", seen["run_folder"]
     if (last := seen.get("supervisor")) and last["event"] != "start":
-        yield "supervisor", f"{last['event']}: {last.get('cause', '')}"
+        event, cause = last["event"], last.get("cause")
+        yield "supervisor", f"{event}: {cause}" if cause and cause != event else event
     if seen["phase"] is not None:
         yield "phase", seen["phase"]
     if seen["step"] is not None:

@@ -36,7 +36,7 @@ def run(
     Args:
       config: a config file, such as one created by jaxdist new
       values: an option of the config and its values, for example learning_rate=0.05,0.1
-      seeds: the number of seeds for each combination of values
+      seeds: the number of seeds for each combination of values; 0 trains once, with the config's seed
       halving: use successive halving: train all settings for a few steps, the better half for twice as many,
         and so on until the last step
       metric: the metric that --halving compares, for example test/accuracy (default: the first one that is

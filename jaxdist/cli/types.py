@@ -56,7 +56,7 @@ def _rate(text: str) -> float:
     >>> _rate("2.5e9")
     2500000000.0
     """
-    expected = "a number of bytes a second above 0; write 1e9"
+    expected = "a number of bytes per second above 0; write 1e9"
     return _positive(text, most=sys.float_info.max, expected=expected)
 
 
@@ -75,7 +75,7 @@ def _failures(text: str) -> float:
     >>> _failures("0.5")
     0.5
     """
-    expected = "a number of failures an hour above 0; write 0.5"
+    expected = "a number of failures per hour above 0; write 0.5"
     return _positive(text, most=sys.float_info.max, expected=expected)
 
 

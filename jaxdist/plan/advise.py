@@ -46,7 +46,7 @@ class Start(NamedTuple):
 STARTS = {
     "all_reduce": Start("every step uses all gradients", "jd.all_reduce(optax.sgd(0.1))"),
     "sharded_all_reduce": Start(
-        "the same; shards the optimizer's state", "jd.sharded_all_reduce(optax.sgd(0.1))"
+        "all_reduce with a sharded optimizer state", "jd.sharded_all_reduce(optax.sgd(0.1))"
     ),
     "gossip, ring": Start(
         "waits for two neighbors only", "jd.gossip(optax.sgd(0.1), jd.topology.ring(workers))"
@@ -92,12 +92,12 @@ BY_SPEED = {
         Start("slow workers get fewer examples", "jd.balance(clock, total) for jd.data.deal"),
     ),
     "diloco, period 100": (
-        "diloco, rounds of a time",
+        "diloco, timed rounds",
         Start("sites do not wait for a slow site", _TIMED.format("")),
     ),
     "diloco, period 30, sparse": (
-        "diloco, rounds of a time, sparse",
-        Start("the same; sends 1/141 of the bytes", _TIMED.format(", compressor=...")),
+        "diloco, timed rounds, sparse",
+        Start("sites do not wait, and send 1/141 of the bytes", _TIMED.format(", compressor=...")),
     ),
 }
 
@@ -245,7 +245,7 @@ def nearest(workers: int) -> int:
     """
     counts = sorted({row["workers"] for row in study()["rows"]})
     if workers < 2:
-        raise Refused(f"workers={workers}: algorithms differ from 2 workers on; write 8")
+        raise Refused(f"workers={workers}: expected at least 2 workers; write workers=8")
     if workers > FARTHEST * counts[-1]:
         raise Refused(
             f"workers={workers}: the numbers of steps were measured with up to {counts[-1]} workers; write "

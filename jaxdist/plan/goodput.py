@@ -168,10 +168,10 @@ def table(rows: Iterable[Goodput]) -> str:
     """Formats predicted goodputs.
 
     >>> print(table([Goodput(64, 0.0025, 200, 0.9412, 1500, 0.9981, 720.0)]))
-    workers  failures an hour  save_every  goodput  best save_every  in minutes  goodput
-         64            0.0025         200   94.1 %            1,500          12   99.8 %
+    workers  failures per hour  save_every  goodput  best save_every  in minutes  goodput
+         64             0.0025         200   94.1 %            1,500          12   99.8 %
     """
-    words = "failures an hour", "save_every", "goodput", "best save_every", "in minutes", "goodput"
+    words = "failures per hour", "save_every", "goodput", "best save_every", "in minutes", "goodput"
     lines: list[tuple[str, ...]] = [("workers", *words)]
     for row in rows:
         minutes = row.best_save_seconds / 60

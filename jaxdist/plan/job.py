@@ -203,20 +203,12 @@ def table(jobs: Sequence[Job]) -> str:
     """Formats what jobs need; the memory is that of a device or of a host.
 
     >>> print(table([Job(8, 2, 3e6, 1e9, 2e9, 3e9, 4e9, 5e9, 6e9, 6.0)]))
-    workers  hosts  read a host    device: start  step     save     host: start  save     checkpoint  save
-          8      2     3.00 MB/s        1.00 GB  2.00 GB  3.00 GB      4.00 GB  5.00 GB     6.00 GB  6.0 s
+    workers hosts input per host device: at start in a step in a save host: at start in a save checkpoint...
+          8     2      3.00 MB/s          1.00 GB   2.00 GB   3.00 GB        4.00 GB   5.00 GB    6.00 GB...
     """
-    head = (
-        "workers",
-        "hosts",
-        "read a host",
-        "device: start",
-        "step",
-        "save",
-        "host: start",
-        "save",
-    )
-    lines: list[tuple[str, ...]] = [(*head, "checkpoint", "save")]
+    memory = "device: at start", "in a step", "in a save", "host: at start", "in a save"
+    head = "workers", "hosts", "input per host", *memory, "checkpoint", "time to save"
+    lines: list[tuple[str, ...]] = [head]
     lines += [tuple(_cells(needed)) for needed in jobs]
     return aligned(lines, numbers=range(len(lines[0])))
 

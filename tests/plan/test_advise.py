@@ -100,7 +100,7 @@ def test_seconds_of_a_step_are_those_of_the_simulation(name):
     [
         ({"step_seconds": -1.0}, "step_seconds=-1"),
         ({"step_seconds": math.nan}, "above 0"),
-        ({"workers": 1}, "from 2 workers on"),
+        ({"workers": 1}, "expected at least 2 workers"),
         ({"workers": 1000}, "write at most"),
         ({"split": "dirichlet"}, "was not measured"),
     ],
@@ -167,7 +167,7 @@ def test_sites_that_differ_in_speed_on_a_slow_link_are_advised_not_to_wait(capsy
     given = ["advise", "--model-bytes", "500e6", "--step-seconds", "0.2", "--workers", "2"]
     assert main.main([*given, "--network", "100Mbit/s", "--slower", "3"]) == 0
     (advice,) = (line for line in capsys.readouterr().out.splitlines() if line.startswith("advice"))
-    assert "rounds of a time, sparse: jd.Joint(" in advice
+    assert "timed rounds, sparse: jd.Joint(" in advice
     rows = {
         row.method: row.prediction
         for row in advised("nvlink4", workers=2, step_seconds=0.2, slower=3)

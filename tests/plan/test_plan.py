@@ -161,7 +161,7 @@ def test_the_command_says_that_it_predicts(tmp_path, capsys):
     output = capsys.readouterr().out
     assert "a PREDICTION by a model, not a measurement" in output
     assert "this config with 2048 workers" in output
-    assert "What this config needs on each device and host" in output
+    assert "The input, memory and checkpoints of this config" in output
     assert "or 2765 GB/s of memory" in output
     (needed,) = json.loads(file.read_text())["jobs"]
     assert (needed["workers"], needed["hosts"]) == (16, 4)

@@ -88,7 +88,7 @@ def test_a_plain_run_shows_nothing_of_the_supervised_one_before_it(tmp_path, cap
         ],
     )
     before = runs.status_rows(folder)
-    assert (before["processes"], before["supervisor"]) == ("4 of 4", "done: done")
+    assert (before["processes"], before["supervisor"]) == ("4 of 4", "done")
     config = runs.small(tmp_path)
     assert main.main(["train", config, "--steps", "2", "--workdir", str(folder)]) == 0
     shown = runs.status_rows(folder)

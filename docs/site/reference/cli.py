@@ -3,17 +3,21 @@
 import inspect
 import re
 from collections.abc import Callable
-from typing import Any
+from typing import Any, get_args
 
 import signatures
 from docstrings import items, paragraphs, prose, sections, summary, table
 
-from jaxdist.cli import new
+from jaxdist.cli import new, train
 from jaxdist.cli.main import COMMANDS
 from jaxdist.supervise import sites
 
 # The choices that a command computes, by command and parameter.
-LISTED = {("launch", "on"): sites.SITES, ("new", "field"): new.FIELDS}
+LISTED = {
+    ("launch", "on"): sites.SITES,
+    ("new", "field"): new.FIELDS,
+    ("train", "resume"): get_args(train.Resume),
+}
 
 
 def page() -> str:

@@ -99,7 +99,7 @@ def remarks(site: str, command: Sequence[str], given: Mapping[str, Any]) -> Iter
     if "gpus_per_node" in uses and not {"gpus_per_node", "topology"} & {*given}:
         yield "the job asks for no GPU: write --gpus-per-node 4, or 0 to train on CPUs"
     if site == "slurm" and "cpus_per_task" not in given:
-        yield "the job takes whole nodes: for a part of each write --cpus-per-task 8 --mem 64G"
+        yield "the job takes whole nodes: to use a part of each, write --cpus-per-task 8 --mem 64G"
     if "image" in uses and "image" not in given:
         yield "the pods have no image: write --image with one that has jaxdist and your files"
     script = children.is_script(command)
