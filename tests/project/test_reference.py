@@ -99,6 +99,7 @@ def test_public_modules_and_their_names_are_found(pages):
     assert {"jd.topology", "jd.data.split", "jd.clock"} <= modules.keys()
     assert "jd.algorithms" not in modules
     assert "ring" in api.members(jd.topology)
+    assert "load" in api.members(jd.data.digits), "a function with a cache"
     assert "Callable" not in api.members(jd.topology)
     assert re.findall(r"^## jd\.(\w+)", pages["api/jaxdist.md"], re.M)[:2] == ["execute", "train"]
 

@@ -68,6 +68,7 @@ def members(module: ModuleType) -> dict[str, Any]:
 
 
 def _module_of(value: Any) -> str:
+    value = inspect.unwrap(value) if callable(value) else value  # such as a cached function
     return value.__module__ if inspect.isfunction(value) or inspect.isclass(value) else ""
 
 
