@@ -47,7 +47,7 @@ INTRODUCTION = """# Predicting step times
 The predictions come from a cost model, and are [rough](#how-accurate-the-predictions-are).
 
 ```bash
-jaxdist plan configs/digits_gossip.py --target v5e:16x16 --workers 64,256,1024,4096 --picture plan.png
+jaxdist plan configs/gpt_sharded.py --size 1B --fsdp 8 --target v5e:16x16 --workers 8,32,128 --picture 1B.png
 ```
 
 | `--target` of `plan` and `inspect` | meaning |
