@@ -51,7 +51,7 @@ def epsilon(*, noise_multiplier: float = 4.0, rounds: int = 10, delta: float = 1
     import dp_accounting
     from dp_accounting import pld
 
-    # The removed hospital still counts in the mean, with a displacement of zero.
+    # The removed hospital still counts in the mean, with a model delta of zero.
     relation = dp_accounting.NeighboringRelation.REPLACE_SPECIAL
     accountant = pld.PLDAccountant(neighboring_relation=relation)
     accountant.compose(dp_accounting.GaussianDpEvent(noise_multiplier), rounds)
