@@ -12,6 +12,7 @@ from . import tasks as tasks
 from . import testing as testing
 from . import topology as topology
 from . import worker as worker
+from .adapter.masks import select as select
 from .algorithms import learning_rates as learning_rates
 from .algorithms import privacy as privacy
 from .algorithms import pruning as pruning

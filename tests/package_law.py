@@ -16,6 +16,7 @@ PACKAGES: dict[str, str] = {
     "text_tables": "",
     "lazy_names": "",
     "keys": "errors arguments",
+    "adapter": "errors keys",
     "storage": "errors compat",
     "reading": "errors storage",
     "topology": "errors arguments",
@@ -32,15 +33,17 @@ PACKAGES: dict[str, str] = {
     "processes": "errors compat supervise",
     "checkpoint": "errors compat any_mesh arguments storage supervise processes",
     "joint": "errors arguments compress topology algorithms storage checkpoint",
-    "execution": "errors any_mesh keys arguments worker simulation reduction algorithms data processes",
+    "execution": "errors any_mesh keys adapter arguments worker simulation reduction algorithms data "
+    "processes",
     "testing": "errors compat any_mesh text_tables arguments worker algorithms audit checkpoint execution",
     "plan": "errors text_tables topology simulation compress algorithms audit",
-    "tasks": "errors lazy_names arguments execution",
+    "tasks": "errors lazy_names arguments adapter execution",
     "run": "errors compat any_mesh text_tables keys arguments reading topology worker simulation compress "
-    "reduction algorithms execution audit plan data tasks storage supervise processes checkpoint joint",
+    "adapter reduction algorithms "
+    "execution audit plan data tasks storage supervise processes checkpoint joint",
     "fields": "errors text_tables arguments storage reading algorithms models data processes tasks",
     "templates": "",
-    "cli": "errors compat topology execution audit plan data tasks storage supervise processes run",
+    "cli": "errors compat adapter topology execution audit plan data tasks storage supervise processes run",
     "__main__": "cli",
 }
 

@@ -54,6 +54,11 @@ def plan(
     )
     stored = {name: what for name, *what in saved}
     shapes = {name: shape for name, shape, _ in wanted}
+    # Earlier releases did not advance the random keys of a model, so no bit of them has changed.
+    origins = [
+        Origin(()) if name.startswith("local.key_changes") and name not in stored else origin
+        for origin, (name, *_) in zip(origins, wanted, strict=True)
+    ]
     origins = [
         _of_flat_shards(_of_lora(origin, stored, leaf), stored, leaf, shapes)
         for origin, leaf in zip(origins, wanted, strict=True)

@@ -73,7 +73,10 @@ def _export_by_config(
 
     saved = restored.restore(folder, config=config, step=step, say=print)
     made, readout = saved.experiment, saved.trainer.programs.readout(saved.state)
-    model = model_programs.model_of(made.task, readout, step=saved.step, method=made.algorithm.name)
+    axes = saved.trainer.spec.axes.names
+    model = model_programs.model_of(
+        made.task, readout, step=saved.step, method=made.algorithm.name, axes=axes
+    )
     if not int8:
         _export(model, to, steps=made.steps)
         return
@@ -83,7 +86,7 @@ def _export_by_config(
         with_scales = {f"{name}.scale": x for name, x in named(scales).items()}
         data = weights({**named(values), **with_scales}, _about(model))
     else:
-        data = program(made.task.predict, made.task.example, params)
+        data = program(made.task.predict, made.task.example, params, axes)
     _write(to, data)
     _report(model, to, len(data), steps=made.steps)
     for name, (exact, rounded) in int8_weights.metrics(saved).items():
@@ -139,11 +142,12 @@ def named(params: Any) -> "dict[str, np.ndarray]":
     import jax
     import numpy as np
 
+    from jaxdist.run.exported_model import names_of, without_keys
+
     leaves, places = {}, {}
-    for path, x in jax.tree_util.tree_flatten_with_path(params)[0]:
-        boxed = bool(path) and path[-1] == jax.tree_util.GetAttrKey("value")
-        inside = path[:-1] if boxed else path
-        name = jax.tree_util.keystr(inside, simple=True, separator="/") or "params"
+    flat = without_keys(params)
+    for (path, x), parts in zip(flat, names_of(flat), strict=True):
+        name = "/".join(map(str, parts)) or "params"
         place = f"params{jax.tree_util.keystr(path)}"
         if name in leaves:
             raise Refused(
@@ -175,10 +179,13 @@ def weights(leaves: "Mapping[str, np.ndarray]", about: Mapping[str, str]) -> byt
     return len(text).to_bytes(8, "little") + text + data[end:]
 
 
-def program(predict: Callable[[Any, Any], Any] | None, example: Any, params: Any) -> bytes:
+def program(
+    predict: Callable[[Any, Any], Any] | None, example: Any, params: Any, axes: tuple[str, ...] = ()
+) -> bytes:
     """Exports a task's `predict`, with the parameters as constants, in the portable format of `jax.export`.
 
-    Parameters that are an `Int8` stay so in the file, and are multiplied out when the program runs.
+    Parameters that are an `Int8` stay so in the file, and are multiplied out when the program runs. `axes`
+    are those over which a worker is spread.
 
     Raises:
       Refused: the task has no `predict` or no `example`.
@@ -186,7 +193,8 @@ def program(predict: Callable[[Any, Any], Any] | None, example: Any, params: Any
     import jax
 
     from jaxdist.cli import int8_weights
-    from jaxdist.execution.nnx_modules import of_model
+    from jaxdist.execution.model_calls import of_model
+    from jaxdist.execution.worker_axes import WorkerAxes
     from jaxdist.run.model_programs import for_any_number
 
     if predict is None or example is None:
@@ -198,6 +206,6 @@ def program(predict: Callable[[Any, Any], Any] | None, example: Any, params: Any
     constants = jax.device_get(params)  # removes the shardings: the program is for one device
 
     def model(x: Any) -> Any:
-        return of_model(predict)(int8_weights.from_int8(constants), x)
+        return of_model(predict, WorkerAxes(axes))(int8_weights.from_int8(constants), x)
 
     return for_any_number(model, example)

@@ -30,7 +30,6 @@ def run(
       arguments: the options of the config
     """
     accelerators.leave_accelerators_alone()
-    import jax
 
     from jaxdist import audit
     from jaxdist.execution import state_sharding
@@ -45,7 +44,7 @@ def run(
     with config_file.naming_flags(loaded):
         mesh = state_sharding.default_mesh(made.workers, devices, model_axes=axes)
         trainer = experiment.trainer_of(made, mesh=mesh)
-        params = jax.eval_shape(made.task.init, jax.random.key(made.seed))
+        params = experiment.model_shapes(made)
         inspection = audit.inspect(trainer.lower(params, made.task.stream.batch(0)))
     kind = mesh.devices.flat[0].device_kind
     print(f"{config}: {made.workers} workers on {mesh.size} x {kind}, one step\n")

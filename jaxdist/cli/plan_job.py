@@ -14,7 +14,7 @@ from jaxdist.execution.trainer import Trainer
 from jaxdist.plan.costs import lay_out
 from jaxdist.plan.job import Contents, Job, bytes_of, job
 from jaxdist.run import batch_loading
-from jaxdist.run.experiment import Experiment, trainer_of
+from jaxdist.run.experiment import Experiment, model_shapes, trainer_of
 from jaxdist.run.predict_scaling import Scaling
 
 MOST_DEVICES = 512  # of one worker; simulating them takes 0.1 s
@@ -94,7 +94,7 @@ def shapes_of(experiment: Experiment) -> Shapes:
     axes = experiment.execution.model_axes
     mesh = state_sharding.default_mesh(experiment.workers, simulated, model_axes=axes)
     trainer = trainer_of(experiment, mesh=mesh)
-    params = jax.eval_shape(experiment.task.init, jax.random.key(experiment.seed))
+    params = model_shapes(experiment)
     return Shapes(trainer, params, _batch(experiment))
 
 

@@ -1,11 +1,16 @@
 """Sharding annotations of parameters, from the user or the model."""
 
+from collections.abc import Collection
 from typing import Any, NamedTuple
 
-import jax
 import numpy as np
+from jax.core import Tracer
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
+from jaxdist.adapter.annotations import axes_in, restricted
+from jaxdist.adapter.leaves import Name, leaves_of, name_of, text_of
+from jaxdist.adapter.selectors import PARAMS
+from jaxdist.adapter.split_model import entries_of
 from jaxdist.errors import Refused
 from jaxdist.worker import AXIS
 
@@ -19,74 +24,82 @@ class Annotation(NamedTuple):
     """The sharding annotation of one parameter.
 
     Attributes:
-      path: path of the parameter, as `jax.tree_util.keystr` writes it.
+      path: path of the parameter in the model.
       shape: shape of the parameter.
       spec: how the parameter is split; None: not annotated.
+      lacking: the axes that the model names for it and the mesh does not have.
     """
 
-    path: str
+    path: Name
     shape: tuple[int, ...]
     spec: PartitionSpec | None
+    lacking: frozenset[str] = frozenset()
 
 
 # One entry per parameter, the longest path first, so that the first match of a suffix is the longest.
 Annotations = tuple[Annotation, ...]
 
 
-def annotations(params: PyTree, given: PyTree | None) -> Annotations:
-    """The annotation of every parameter.
+def annotations(params: PyTree, given: PyTree | None, axes: Collection[str]) -> Annotations:
+    """The annotation of every array of a split model.
 
-    The source is the pytree of `PartitionSpec` given to `execute`, else Flax's boxes
-    (`nn.with_partitioning`), else the shardings of arrays or shapes that are split over model axes.
+    The source is the pytree of `PartitionSpec` given to `execute`, else the metadata of Flax, else the
+    shardings of arrays or shapes. What the model says of other axes than `axes` means "replicated".
 
     Raises:
       Refused: `given` names a parameter that does not exist.
     """
-
-    def boxed(x: Any) -> bool:
-        return hasattr(x, "get_partition_spec")
-
-    annotated = {}
-    for path, box in jax.tree_util.tree_flatten_with_path(params, is_leaf=boxed)[0]:
-        for inner, leaf in jax.tree_util.tree_flatten_with_path(box)[0]:
-            name = jax.tree_util.keystr(path) + jax.tree_util.keystr(inner)
-            spec = box.get_partition_spec() if boxed(box) else _sharded(leaf)
-            annotated[name] = Annotation(name, np.shape(leaf), spec if given is None else None)
-    specs = jax.tree_util.tree_flatten_with_path(
-        given, is_leaf=lambda x: isinstance(x, PartitionSpec)
-    )
-    for path, spec in specs[0]:
-        name = jax.tree_util.keystr(path)
-        if name not in annotated:
-            raise Refused(
-                f"sharding names the parameter {name}, which is not among {sorted(annotated)}; "
-                "give a pytree of PartitionSpec like the parameters"
+    annotated, canonical = {}, {}
+    for entry, x in entries_of(params):
+        name, spec = name_of(entry.path), _sharded(x) if entry.spec is None else entry.spec
+        canonical |= dict.fromkeys(map(name_of, entry.paths), name)
+        annotated[name] = Annotation(name, np.shape(x), None)
+        if given is None and spec is not None:
+            lacking = frozenset(axes_in(spec) - {*axes, AXIS})
+            annotated[name] = Annotation(
+                name, np.shape(x), restricted(spec, {*axes, AXIS}), lacking
             )
-        annotated[name] = annotated[name]._replace(spec=spec)
+    for leaf in leaves_of(given, lambda x: isinstance(x, PartitionSpec)):
+        name = name_of(leaf.path)
+        if name not in canonical and name[:1] == (PARAMS,) and name[1:] in canonical:
+            name = name[1:]  # as the optimizer sees an NNX module
+        if name not in canonical:
+            raise Refused(
+                f"sharding names the parameter {text_of(name)!r}, which is not among "
+                f"{sorted(map(text_of, annotated))}; give a pytree of PartitionSpec like the parameters"
+            )
+        annotated[canonical[name]] = annotated[canonical[name]]._replace(spec=leaf.value)
     return tuple(sorted(annotated.values(), key=lambda annotation: -len(annotation.path)))
+
+
+def replicated_note(annotated: Annotations) -> str:
+    """A line for the user if the model names axes that the mesh lacks; else empty."""
+    lacking = sorted({axis for annotation in annotated for axis in annotation.lacking})
+    if not lacking:
+        return ""
+    return (
+        f"the model's sharding annotations name the axes {lacking}, which the mesh does not have: its "
+        "arrays are replicated along them"
+    )
 
 
 def check_axes(name: str, spec: PartitionSpec, mesh: Mesh) -> None:
     """Refuses a leaf that is split over an axis that the mesh does not have."""
     axes = [axis for axis in mesh.axis_names if axis != AXIS]
-    if unknown := sorted(_named(spec) - {*axes}):
+    if unknown := sorted(axes_in(spec) - {*axes}):
         raise Refused(
             f"the parameter {name} is to be split over {unknown}, but the mesh spreads a worker over {axes}; "
-            f'add the axis, jax.make_mesh((4, 2), ("{AXIS}", "{unknown[0]}")), or keep the parameter whole: '
-            "with nn.meta.unbox(params) if the model annotates it, else with PartitionSpec() in sharding="
+            f'add the axis, jax.make_mesh((4, 2), ("{AXIS}", "{unknown[0]}")), or keep the parameter whole '
+            "with PartitionSpec() in sharding="
         )
 
 
-def _named(spec: PartitionSpec) -> set[str]:
-    return {str(axis) for part in spec if part for axis in np.atleast_1d(part)}
-
-
 def _sharded(x: Any) -> PartitionSpec | None:
-    where = getattr(x, "sharding", None)
+    where = None if isinstance(x, Tracer) else getattr(x, "sharding", None)
     if not isinstance(where, NamedSharding):
         return None
     spec = PartitionSpec(*map(_without_spare, where.spec))
-    return spec if _named(spec) - {AXIS} else None
+    return spec if axes_in(spec) - {AXIS} else None
 
 
 def _without_spare(part: Any) -> Any:

@@ -1,7 +1,9 @@
 """Checks of parameters, states, batches and losses, before anything is compiled."""
 
+import contextlib
+import os
 import warnings
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
 from typing import Any
 
 import jax
@@ -11,12 +13,16 @@ from jax.core import Tracer
 from jax.extend.core import Literal, jaxprs_in_params
 
 from jaxdist import keys, worker
+from jaxdist.adapter.roles import NOTHING, Untrained
+from jaxdist.adapter.split_model import SplitModel, split
 from jaxdist.algorithms.base import Algorithm, Params, State, check_real
+from jaxdist.algorithms.jaxprs import pruned
 from jaxdist.errors import Refused
 from jaxdist.execution.dropped_statistics import STATISTICS, check_returned, written_statistics
-from jaxdist.execution.untrained import NOTHING, Inputs, Untrained, Weights, merged, split
+from jaxdist.execution.model_calls import UPDATED, Inputs, Weights
 
 PyTree = Any
+JAX_FOLDER = os.path.dirname(jax.__file__) + os.sep
 
 
 def check_metrics(metrics: Any) -> None:
@@ -29,7 +35,7 @@ def check_metrics(metrics: Any) -> None:
 
 
 def check_algorithm(algorithm: Any) -> None:
-    """Refuses anything but an `Algorithm`; the message explains how to wrap an optax rule."""
+    """Refuses anything but an `Algorithm`; the message explains how to wrap an optax optimizer."""
     if isinstance(algorithm, Algorithm):
         if not isinstance(algorithm.name, str) or not algorithm.name:
             raise Refused(
@@ -39,7 +45,7 @@ def check_algorithm(algorithm: Any) -> None:
         return
     if hasattr(algorithm, "init") and hasattr(algorithm, "update"):
         raise Refused(
-            "jd.execute was given an optax rule, which does not say how workers agree; "
+            "jd.execute was given an optax optimizer, which does not say how workers agree; "
             "write jd.execute(jd.all_reduce(optimizer), loss_fn, workers=...)"
         )
     raise Refused(
@@ -63,9 +69,9 @@ def check_clock(clock: Any, network: Any, workers: Any) -> None:
 
 
 def as_params(params: Params, untrained: Untrained = NOTHING) -> Params:
-    """Converts parameters to JAX arrays; refuses a state, an empty pytree, and leaves without a gradient.
+    """Splits a model into JAX arrays; refuses a state, an empty pytree, and weights without a gradient.
 
-    Entries that are not trained may have arrays of any dtype.
+    Arrays that are not trained may have any dtype.
     """
     if isinstance(params, State):
         raise Refused(
@@ -89,14 +95,17 @@ def as_params(params: Params, untrained: Untrained = NOTHING) -> Params:
             )
         return _without_weak_type(array)
 
-    if not jax.tree.leaves(params):
+    model = split(params, untrained)
+    if not jax.tree.leaves(model):
         raise Refused(
             f"params={params!r} holds no arrays; pass the parameters of the model to trainer.init"
         )
-    parts = split(params, untrained)
-    arrays = jax.tree_util.tree_map_with_path(of, parts.trained)
+    trained, *others = model.parts() if isinstance(model, SplitModel) else (model,)
+    arrays = jax.tree_util.tree_map_with_path(of, trained)
     check_real(arrays)
-    return merged(arrays, *jax.tree.map(_without_weak_type, parts[1:]))
+    return (
+        model.layout.join(arrays, *jax.tree.map(_without_weak_type, others)) if others else arrays
+    )
 
 
 def _without_weak_type(x: Any) -> jax.Array:
@@ -198,6 +207,7 @@ def check_loss(
     inputs: Inputs,
     *,
     taken: Collection[str] = (),
+    is_private: bool = False,
 ) -> dict[str, Any]:
     """Traces the loss of one worker outside any mapped axis, and refuses an invalid result.
 
@@ -206,6 +216,7 @@ def check_loss(
       weights: shapes of the parameters.
       inputs: shapes of one worker's batch, and of the model's state.
       taken: names that the step's metrics already use, and aux must not.
+      is_private: whether the algorithm promises differential privacy.
 
     Returns:
       The shapes of aux.
@@ -216,19 +227,11 @@ def check_loss(
     def checked_loss(*arguments: Any) -> Any:
         result = loss_fn(*arguments)
         if isinstance(result, tuple) and len(result) == 2 and isinstance(result[1], dict):
-            _check_aux(name, result[1], taken)
+            _check_aux(name, {k: x for k, x in result[1].items() if k != UPDATED}, taken)
         return result
 
-    try:
-        with worker.forbid_communication(), written_statistics() as written:
-            program, result = jax.make_jaxpr(checked_loss, return_shape=True)(weights, inputs, key)
-    except NameError as error:
-        if not worker.is_unbound(error):
-            raise
-        raise Refused(
-            f"{name} communicates over the axis {worker.AXIS!r}: expected the loss of one worker; leave "
-            "averaging to the algorithm, and return values to report in aux"
-        ) from error
+    with _without_communication(name), written_statistics() as written:
+        program, result = jax.make_jaxpr(checked_loss, return_shape=True)(weights, inputs, key)
     pair = isinstance(result, tuple) and len(result) == 2
     if not pair or not isinstance(result[1], dict):
         raise Refused(
@@ -237,14 +240,75 @@ def check_loss(
         )
     _warn_of_one_draw(name, program)
     loss, aux = result
-    kept = aux, weights.frozen.get(STATISTICS)
-    check_returned(name, written, kept, weights.trained)
+    check_returned(name, written, (aux, _frozen_state(weights, inputs)), weights.trained)
     if loss is None or getattr(loss, "shape", None) != () or not _floating(loss):
         raise Refused(
             f"{name} returned a loss of {_shapes(loss)}, expected one floating-point number, shape (); "
             "write for example return jnp.mean(losses), {}"
         )
-    return aux
+    if is_private and UPDATED in aux:
+        _check_private(name, program, aux, weights, inputs)
+    if _has_custom_derivative(program):
+        with _without_communication(f"a custom derivative in {name}"):
+            gradient = jax.grad(lambda x, rest, *given: loss_fn(Weights(x, rest), *given)[0])
+            jax.eval_shape(gradient, *weights, inputs, key)
+    return {key: x for key, x in aux.items() if key != UPDATED}
+
+
+def _check_private(name: str, program: Any, aux: Any, weights: Weights, inputs: Inputs) -> None:
+    """Refuses model state that follows a client's examples, or the weights that it has trained on them."""
+    wanted = {key: jax.tree.map(lambda _, k=key: k == UPDATED, x) for key, x in aux.items()}
+    _, needed = pruned(program, [False, *jax.tree.leaves(wanted)])
+    trained, _, batch = (len(jax.tree.leaves(x)) for x in (*weights, inputs.batch))
+    if any(needed[:trained]) or any(needed[len(jax.tree.leaves(weights)) :][:batch]):
+        raise Refused(
+            f"jd.privacy cannot be combined with model state that {name} computes from the examples, such as "
+            "the statistics of a BatchNorm: it would reach the readout without clipping or noise; use "
+            "LayerNorm or GroupNorm, or freeze the statistics"
+        )
+
+
+@contextlib.contextmanager
+def _without_communication(name: str) -> Iterator[None]:
+    """Refuses a function that is traced in the block and uses the axis of the workers."""
+    try:
+        with worker.forbid_communication():
+            yield
+    except (NameError, AssertionError) as error:
+        if not worker.is_unbound(error):
+            raise
+        raise Refused(
+            f"{name} communicates over the axis {worker.AXIS!r}: expected the loss of one worker; leave "
+            "averaging to the algorithm. For a loss over the examples of all devices (CLIP, synchronized "
+            "BatchNorm), write it without collectives, and spread one worker over them: workers=1, "
+            f'mesh=jax.make_mesh((1, n), ("{worker.AXIS}", "fsdp"))'
+        ) from error
+
+
+def _has_custom_derivative(program: Any) -> bool:
+    """Whether a program has a derivative that somebody other than JAX has written; it is traced later."""
+    for equation in program.eqns:
+        inner = [*jaxprs_in_params(equation.params)]
+        if equation.primitive.name.startswith(("custom_vjp", "custom_jvp")) and not all(
+            str(x.debug_info.func_filename).startswith(JAX_FOLDER) for x in inner
+        ):
+            return True
+        if any(map(_has_custom_derivative, inner)):
+            return True
+    return False
+
+
+def _frozen_state(weights: Weights, inputs: Inputs) -> list[Any]:
+    """The frozen arrays that are statistics or other variables, whose updates are dropped on purpose."""
+    if (layout := inputs.layout) is None:
+        return []
+    arrays = layout.frozen.arrays(weights.frozen).items()
+    entries = [(layout.entries[i], x) for i, x in arrays]
+    return [
+        x
+        for at, x in entries
+        if STATISTICS in at.path or (at.module is not None and not at.is_param)
+    ]
 
 
 def _warn_of_one_draw(name: str, program: Any) -> None:

@@ -71,9 +71,19 @@ def check_returned(name: str, written: list[Any], kept: PyTree, trained: PyTree)
             f'as weights; write mutable=["{STATISTICS}"], and return the updates in aux under this name'
         )
     returned = {jnp.shape(x) for x in jax.tree.leaves(kept)}
-    if any(jnp.shape(x) not in returned for x in written):
+    if not all(any(_is_slice(jnp.shape(x), shape) for shape in returned) for x in written):
         raise Refused(
             f"{name} updates the running statistics of a BatchNorm, and drops them, so that evaluations "
             f'would use those of the start; write mutable=["{STATISTICS}"], and return the updates in aux '
             "under this name (docs/models.md)"
         )
+
+
+def _is_slice(shape: tuple[int, ...], stacked: tuple[int, ...]) -> bool:
+    """Whether a shape is another without some axes, as that of one layer under `scan` or `vmap`.
+
+    >>> _is_slice((8,), (2, 8)), _is_slice((8,), (8,)), _is_slice((8,), ())
+    (True, True, False)
+    """
+    sizes = iter(stacked)
+    return all(size in sizes for size in shape)

@@ -1,12 +1,13 @@
 """`jd.execute`: builds a `Trainer` from an algorithm, a loss and a mesh."""
 
-from collections.abc import Collection
 from functools import partial
 from typing import Any, Literal
 
 from jax.sharding import Mesh
 
 from jaxdist import any_mesh, keys, worker
+from jaxdist.adapter.roles import NOTHING, Untrained, checked
+from jaxdist.adapter.selectors import Selector
 from jaxdist.algorithms.base import Algorithm
 from jaxdist.algorithms.simulated_time import timed
 from jaxdist.arguments import check_count, check_function, is_count
@@ -16,8 +17,8 @@ from jaxdist.execution.gradient import Loss, local_loss
 from jaxdist.execution.personal import with_personal
 from jaxdist.execution.step import Execution, StepSpec
 from jaxdist.execution.trainer import Trainer
-from jaxdist.execution.untrained import NOTHING, Untrained, checked
 from jaxdist.execution.untrained_state import with_untrained
+from jaxdist.execution.worker_axes import WorkerAxes
 from jaxdist.processes import script, threads
 from jaxdist.simulation.clock import Clock
 from jaxdist.simulation.network import Network
@@ -43,18 +44,18 @@ def execute(
     clock: Clock | None = None,
     network: Network | None = None,
     overlap: bool = False,
-    mutable: Collection[str] = (),
-    frozen: Collection[str] = (),
+    mutable: Selector = (),
+    frozen: Selector = (),
     average_mutable: bool = False,
-    personal: Collection[str] = (),
+    personal: Selector = (),
 ) -> Trainer:
     """Builds a `Trainer` that runs an algorithm with any number of workers on any number of devices.
 
     Args:
       algorithm: the distributed optimizer, for example `jd.gossip(optax.sgd(0.1), jd.topology.ring(8))`.
       loss_fn: `loss_fn(params, batch, key) -> (loss, aux)` of *one* worker on its own batch. `loss` is a
-        scalar; `aux` is a dict of arrays that are averaged over workers and reported. If `trainer.init` was
-        given a Flax NNX module, `params` is a module. The loss must not communicate between workers; it may
+        scalar; `aux` is a dict of arrays that are averaged over workers and reported. `params` has the type
+        of the model that `trainer.init` was given. The loss must not communicate between workers; it may
         call `jax.shard_map` over further axes of the mesh. The means of integers are float32, which is exact
         up to 2^24.
       workers: number of workers, W.
@@ -77,17 +78,19 @@ def execute(
       clock: simulated compute times, reported in `metrics["simulated_seconds"]`.
       network: simulated links; needs a clock.
       overlap: overlap communication with the gradient computation, where the algorithm allows it.
-      mutable: the top-level keys of the parameters (a dict) that hold model state instead of weights: running
-        statistics, counters, moving averages. The loss returns their updated values in `aux` under the same
-        name. Evaluations and the readout use the mean over all workers. With `accumulate`, every microbatch
-        starts from the same state, and their mean is the next state.
-      frozen: the parameter subtrees that never change, such as a pretrained backbone. All workers share one
-        copy, and no optimizer keeps a state for it. A path such as "params/backbone" names a nested subtree.
+      mutable: the arrays that hold model state instead of weights: running statistics, counters, random keys.
+        The loss returns their updated values in `aux` under their paths, as in `{"batch_stats": ...}`; an NNX
+        module is updated in place. Evaluations and the readout use the mean over all workers. With
+        `accumulate`, every microbatch starts from the same state, and their mean is the next state.
+      frozen: the arrays that never change, such as a pretrained backbone. All workers share one copy, and no
+        optimizer keeps a state for it. Like `mutable` and `personal`, it takes a path (`"params/backbone"`),
+        a glob (`"layers/*/kernel"`), an NNX filter (`nnx.Not(nnx.LoRAParam)`), a predicate of an array or of
+        a path and an array, a tree of booleans, or a list of these.
       average_mutable: whether all workers continue with the mean of the mutable collections after each step,
         which costs one more message. If not, each worker has its own, as in the code of most papers:
         PyTorch's DDP keeps the running statistics of the first worker, gossip (arXiv:1811.10792) those of
         each, FedAvg their mean after a round, FedBN (arXiv:2102.07623) those of each site.
-      personal: the parameter subtrees that each worker trains for itself, such as "params/head" (FedPer,
+      personal: the arrays that each worker trains for itself, such as "params/head" (FedPer,
         arXiv:1912.00818). The algorithm's `inner` optimizer trains them with a separate state, and they are
         never sent. With a client pool, each client has its own. `trainer.evaluated_at` returns each worker's
         own, and the readout has their mean.
@@ -184,12 +187,14 @@ def run_with(
     execution = execution._replace(accumulate=check_count("accumulate", execution.accumulate))
     checks.check_metrics(execution.metrics)
     mesh = any_mesh.automatic(mesh)
+    axes = WorkerAxes.of_mesh(mesh)
     local = local_loss(
         loss_fn,
         parts=execution.accumulate,
         dtype=execution.compute_dtype,
         examples=partial(axes_of_batch.examples, execution.batch_axes),
+        axes=axes,
     )
     alone = workers == mesh.shape[worker.AXIS]
-    spec = StepSpec(algorithm, local, workers, alone, seed, execution, untrained, first)
+    spec = StepSpec(algorithm, local, workers, alone, seed, execution, axes, untrained, first)
     return Trainer(loss_fn, spec, mesh, program.build(spec, mesh))

@@ -12,7 +12,8 @@ from jax.extend.core.primitives import custom_vjp_call_p
 
 from jaxdist import worker
 from jaxdist.execution import counters
-from jaxdist.execution.untrained import Inputs, Weights, loss_of
+from jaxdist.execution.model_calls import UPDATED, Inputs, Weights, loss_of
+from jaxdist.execution.worker_axes import WorkerAxes
 from jaxdist.worker.isolated import isolated
 from jaxdist.worker.precision import widened
 
@@ -48,6 +49,7 @@ def local_loss(
     parts: int,
     dtype: Any,
     examples: Callable[[PyTree], list[bool]],
+    axes: WorkerAxes,
 ) -> LocalLoss:
     """The loss and gradient of one worker, over the whole batch or accumulated over microbatches.
 
@@ -57,8 +59,9 @@ def local_loss(
       dtype: dtype to which floating parameters and examples are cast; None: no cast.
       examples: `examples(batch)` -> for each leaf whether it holds examples. Leaves without examples are
         passed whole to every microbatch.
+      axes: those over which the worker is spread.
     """
-    loss_of_inputs = loss_of(loss_fn)
+    loss_of_inputs = loss_of(loss_fn, axes)
 
     def held(inputs: Inputs) -> list[bool]:
         return [*examples(inputs.batch), *[False] * len(jax.tree.leaves(inputs.mutable))]
@@ -70,7 +73,7 @@ def local_loss(
         with worker.forbid_communication():
             loss, aux = loss_of_inputs(jax.tree.map(cast, weights), inputs, key)
         if parts > 1:
-            aux = counters.others_as_floats(inputs.by_name, jax.tree.map(jnp.asarray, aux))
+            aux = _to_average(inputs.batch, aux)
         return widened(loss), aux
 
     def of_workers(weights: Weights, inputs: Inputs, keys: jax.Array):
@@ -105,6 +108,16 @@ def local_loss(
         return each, grads
 
     return LocalLoss(value, of_one, _mean_gradient(of_one, gradient_of_workers))
+
+
+def _to_average(batch: PyTree, aux: dict[str, Any]) -> dict[str, Any]:
+    """The aux of a microbatch in the dtypes of its mean; integers among the mutable arrays stay integers."""
+    metrics = jax.tree.map(jnp.asarray, {name: x for name, x in aux.items() if name != UPDATED})
+    metrics = counters.others_as_floats(batch, metrics)
+    if UPDATED not in aux:
+        return metrics
+    updated = {i: x.astype(jnp.float32) if x.dtype == bool else x for i, x in aux[UPDATED].items()}
+    return {**metrics, UPDATED: updated}
 
 
 def _has_gradient_of_mean(program: Any) -> bool:

@@ -10,7 +10,6 @@ from jaxdist import keys, worker
 from jaxdist.algorithms.base import Params, State
 from jaxdist.execution import untrained_state, worker_map
 from jaxdist.execution.trainer import Trainer
-from jaxdist.execution.untrained import without_keys
 
 
 def lowered_update(trainer: Trainer, params: Params) -> Any:
@@ -29,8 +28,7 @@ def lowered_update(trainer: Trainer, params: Params) -> Any:
         objective = jax.tree_util.Partial(lambda value, params: value, value)
         given = {"key": keys.key(0), "value": value, "objective": objective}
         new = algorithm.update(grads, state, **given)
-        mutable = without_keys(untrained_state.mutable_entries(state))
-        new = untrained_state.with_updated(new, mutable, active=active)
+        new = untrained_state.with_updated(new, untrained_state.unchanged(state), active=active)
         return State(new.step, new.shared, worker.vary(new.local))
 
     mesh = AbstractMesh((trainer.workers,), (worker.AXIS,), axis_types=(AxisType.Auto,))

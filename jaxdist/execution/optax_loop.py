@@ -39,13 +39,13 @@ def as_optax(algorithm: Algorithm, *, seed: int = 0) -> optax.GradientTransforma
 
     Example:
       >>> import jaxdist as jd
-      >>> rule = jd.as_optax(jd.gossip(optax.sgd(0.1), jd.topology.complete(4)))
+      >>> optimizer = jd.as_optax(jd.gossip(optax.sgd(0.1), jd.topology.complete(4)))
       >>> def step(params, state, target):
-      ...     updates, state = rule.update(params - target, state, params)
+      ...     updates, state = optimizer.update(params - target, state, params)
       ...     return optax.apply_updates(params, updates), state
       >>> params = jnp.zeros(4)
       >>> mapped = jax.pmap(step, axis_name="worker", devices=jax.devices()[:4])
-      >>> state = jax.pmap(rule.init, axis_name="worker", devices=jax.devices()[:4])(params)
+      >>> state = jax.pmap(optimizer.init, axis_name="worker", devices=jax.devices()[:4])(params)
       >>> params, state = mapped(params, state, jnp.arange(4.0))
       >>> [round(float(x), 3) for x in params]
       [0.15, 0.15, 0.15, 0.15]

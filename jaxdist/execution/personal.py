@@ -3,7 +3,7 @@
 Arivazhagan et al., Federated Learning with Personalization Layers, 2019. arXiv:1912.00818
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -13,6 +13,8 @@ import optax
 from jax import lax
 
 from jaxdist import reduction, worker
+from jaxdist.adapter.selectors import Selector
+from jaxdist.adapter.split_model import Layout, SplitModel, trained_part
 from jaxdist.algorithms import privacy, resize_rules
 from jaxdist.algorithms.base import Algorithm, OuterStep, Params, State, apply, local_init
 from jaxdist.algorithms.local_updates.schedule_numbers import (
@@ -21,27 +23,30 @@ from jaxdist.algorithms.local_updates.schedule_numbers import (
 )
 from jaxdist.algorithms.wrapping import wrapped
 from jaxdist.errors import Refused
-from jaxdist.execution.untrained import merged, personal_split
 
 PyTree = Any
 
 
 class WithPersonal(NamedTuple):
-    """The state of one worker; with a bank the last two have a leading axis over its clients.
+    """The state of one worker; with a bank it has personal arrays for each of its clients, stacked.
 
     Attributes:
       algorithm: that of the algorithm itself.
       personal: its personal entries.
-      personal_inner: the state of the optax rule for them.
+      personal_inner: the state of the optimizer for them.
+      layout: which arrays of the model are personal.
     """
 
     algorithm: Any
     personal: Params
     personal_inner: PyTree
+    layout: Layout
 
 
-def with_personal(algorithm: Algorithm, names: Sequence[str]) -> Algorithm:
+def with_personal(algorithm: Algorithm, names: Sequence[Selector]) -> Algorithm:
     """The same algorithm for all other entries; the readout has the mean of the personal ones.
+
+    Its `init` and `bytes_per_step` take the split model.
 
     Raises:
       Refused: the algorithm has no rule by which they could be trained.
@@ -56,8 +61,8 @@ def with_personal(algorithm: Algorithm, names: Sequence[str]) -> Algorithm:
         )
     bank, declared = algorithm.bank, algorithm.bytes_per_step
 
-    def init(params: Params) -> State:
-        mine, rest = _apart(params, names)
+    def init(model: SplitModel) -> State:
+        mine, rest = _apart(model.layout, trained_part(model))
         state, kept = algorithm.init(rest), (worker.vary(mine), local_init(inner, mine))
         if privacy.bounds(state.shared, kept):
             raise Refused(
@@ -67,23 +72,31 @@ def with_personal(algorithm: Algorithm, names: Sequence[str]) -> Algorithm:
         if bank is not None:
             each = bank.clients // worker.count()
             kept = jax.tree.map(lambda x: jnp.broadcast_to(x, (each, *x.shape)), kept)
-        return state._replace(local=WithPersonal(state.local, *kept))
+        return state._replace(local=WithPersonal(state.local, kept[0], kept[1], model.layout))
 
     def with_mine(function: Callable[[State], Params]) -> Callable[[State], Params]:
-        return lambda state: _joined(function(_inside(state)), _current(algorithm, state)[0])
+        def both(state: State) -> Params:
+            mine = _current(algorithm, state)[0]
+            return _joined(state.local.layout, mine, function(_inside(state)))
+
+        return both
 
     def with_mean(function: Callable[[State], Params]) -> Callable[[State], Params]:
         def both(state: State) -> Params:
             mine = state.local.personal
             if bank is not None:
                 mine = jax.tree.map(lambda x: worker.ordered_sum(x / len(x)), mine)
-            return _joined(function(_inside(state)), reduction.mean(mine))
+            return _joined(state.local.layout, reduction.mean(mine), function(_inside(state)))
 
         return both
 
     def resized(state: State, fresh: State, new: State) -> State:
         kept = jax.tree.map(partial(_handed_on, bank is not None), _kept(state), _kept(fresh))
-        return new._replace(local=WithPersonal(new.local, *kept))
+        return new._replace(local=WithPersonal(new.local, kept[0], kept[1], fresh.local.layout))
+
+    def bytes_per_step(model: SplitModel, step: int) -> int:
+        assert declared is not None
+        return declared(_apart(model.layout, trained_part(model))[1], step)
 
     result = wrapped(algorithm, _inside, stepped=_around, resized=resized)
     more = "; personal parameters " + (
@@ -93,13 +106,13 @@ def with_personal(algorithm: Algorithm, names: Sequence[str]) -> Algorithm:
         init=init,
         gradient_at=with_mine(algorithm.gradient_at),
         evaluated_at=with_mine(algorithm.evaluated_at or algorithm.gradient_at),
-        update=partial(_update, algorithm, names, algorithm.update),
+        update=partial(_update, algorithm, algorithm.update),
         readout=with_mean(algorithm.readout),
         restart_at=algorithm.restart_at and with_mean(algorithm.restart_at),
-        bytes_per_step=declared and (lambda x, step: declared(_apart(x, names)[1], step)),
+        bytes_per_step=declared and bytes_per_step,
         resize=result.resize and result.resize._replace(summary=result.resize.summary + more),
         rooms=algorithm.rooms and (algorithm.rooms[0], WithPersonal),
-        outer_step=algorithm.outer_step and _outer_step(algorithm, names, algorithm.outer_step),
+        outer_step=algorithm.outer_step and _outer_step(algorithm, algorithm.outer_step),
     )
 
 
@@ -109,15 +122,18 @@ def personal_entries(local: PyTree) -> Params:
     return next((room.personal for room in rooms if isinstance(room, WithPersonal)), {})
 
 
-def _apart(trained: Params, names: Sequence[str]) -> tuple[Params, Params]:
-    """The personal entries, and the others; if there are none an empty array, which every method takes."""
-    mine, others = personal_split(trained, names)
-    return mine, others or jnp.zeros(0, jax.tree.leaves(mine)[0].dtype)
+def _apart(layout: Layout, trained: Params) -> tuple[Params, Params]:
+    """The personal arrays, and the others; if there are none an empty array, which every algorithm takes."""
+    arrays = layout.trained.arrays(trained)
+    if not layout.common.indices:
+        return layout.personal.of(arrays), jnp.zeros(0, jax.tree.leaves(trained)[0].dtype)
+    return layout.personal.of(arrays), layout.common.of(arrays)
 
 
-def _joined(*parts: Params) -> Params:
+def _joined(layout: Layout, mine: Params, others: Params) -> Params:
     """The opposite of `_apart`."""
-    return merged({}, *(part for part in parts if isinstance(part, Mapping)))
+    common = layout.common.arrays(others) if layout.common.indices else {}
+    return layout.trained.of(layout.personal.arrays(mine) | common)
 
 
 def _kept(state: State) -> tuple[Params, PyTree]:
@@ -143,7 +159,6 @@ def _current(algorithm: Algorithm, state: State) -> tuple[Params, PyTree]:
 
 def _update(
     algorithm: Algorithm,
-    names: Sequence[str],
     update: Callable[..., State],
     grads: Params,
     state: State,
@@ -153,16 +168,19 @@ def _update(
 ) -> State:
     """A step of the algorithm by `update`, and one of its rule on the personal entries."""
     assert algorithm.inner is not None
-    inside, (slope, others) = _inside(state), _apart(grads, names)
+    layout = state.local.layout
+    inside, (slope, others) = _inside(state), _apart(layout, grads)
     old = mine, memory = _current(algorithm, state)
     loss = (
         objective
         if isinstance(objective, jax.tree_util.Partial)
         else jax.tree_util.Partial(objective)
     )
-    beside = partial(jax.tree_util.Partial, _loss_of_part, loss)
-    new = update(others, inside, objective=beside(mine), **given)
-    of_mine = beside(worker.vary(algorithm.gradient_at(inside)))
+    of_others = jax.tree_util.Partial(_loss_of_others, loss, layout, mine)
+    new = update(others, inside, objective=of_others, **given)
+    of_mine = jax.tree_util.Partial(
+        _loss_of_mine, loss, layout, worker.vary(algorithm.gradient_at(inside))
+    )
     kept = apply(algorithm.inner, slope, memory, mine, value=given["value"], objective=of_mine)
     if algorithm.active is not None:
         kept = optax.tree.where(algorithm.active(inside), kept, old)
@@ -173,11 +191,15 @@ def _update(
             lax.dynamic_update_index_in_dim, index=algorithm.bank.slot(state.step), axis=0
         )
         kept = jax.tree.map(write, _kept(state), kept)
-    return new._replace(local=WithPersonal(new.local, *kept))
+    return new._replace(local=WithPersonal(new.local, kept[0], kept[1], layout))
 
 
-def _loss_of_part(loss: Callable[[Params], jax.Array], fixed: Params, part: Params) -> jax.Array:
-    return loss(_joined(part, fixed))
+def _loss_of_others(loss: Callable[..., Any], layout: Layout, mine: Params, others: Params) -> Any:
+    return loss(_joined(layout, mine, others))
+
+
+def _loss_of_mine(loss: Callable[..., Any], layout: Layout, others: Params, mine: Params) -> Any:
+    return loss(_joined(layout, mine, others))
 
 
 def _handed_on(is_bank: bool, old: Any, fresh: Any) -> Any:
@@ -187,7 +209,7 @@ def _handed_on(is_bank: bool, old: Any, fresh: Any) -> Any:
     return resize_rules.averaged(old, fresh)
 
 
-def _outer_step(algorithm: Algorithm, names: Sequence[str], outer: OuterStep) -> OuterStep:
+def _outer_step(algorithm: Algorithm, outer: OuterStep) -> OuterStep:
     """The outer step of the algorithm, which knows nothing of the personal entries but their schedules."""
     inner = algorithm.inner
     assert inner is not None
@@ -202,7 +224,7 @@ def _outer_step(algorithm: Algorithm, names: Sequence[str], outer: OuterStep) ->
         return new._replace(local=new.local._replace(personal_inner=memory))
 
     return outer._replace(
-        update=partial(_update, algorithm, names, outer.update),
+        update=partial(_update, algorithm, outer.update),
         displacement=lambda state: outer.displacement(_inside(state)),
         agreed=lambda state: outer.agreed(_inside(state)),
         restart=lambda agreed, state: _around(state, outer.restart(agreed, _inside(state))),

@@ -12,6 +12,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jaxdist.data import aligned_arrays
 from jaxdist.errors import Refused
+from jaxdist.keys import is_key
 from jaxdist.worker import AXIS
 
 PyTree = Any
@@ -192,6 +193,9 @@ def put_whole(x: Any, where: Any) -> jax.Array:
     """Puts a value on the devices of all processes; each process reads only the part of its own devices."""
     if where.is_fully_addressable or not getattr(x, "is_fully_addressable", True):
         return jax.device_put(x, where)
+    if is_key(x):
+        data = put_whole(np.asarray(jax.random.key_data(x)), where)
+        return jax.random.wrap_key_data(data, impl=jax.random.key_impl(x))
     # device_put would first broadcast the value, to compare the copies of all processes.
     return jax.make_array_from_callback(np.shape(x), where, lambda rows: np.asarray(x)[rows])
 

@@ -2,15 +2,16 @@
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 
 import jax
 from jax import lax
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
+from jaxdist.adapter.abstract import is_function
 from jaxdist.algorithms.base import Params, State
 from jaxdist.execution import annotations as annotations_of
-from jaxdist.execution import nnx_modules, state_sharding, worker_map
+from jaxdist.execution import state_sharding, worker_map
 from jaxdist.execution.annotations import Annotations
 from jaxdist.execution.room_checks import check_rooms
 from jaxdist.execution.step import (
@@ -100,15 +101,15 @@ def _link(mesh: Mesh) -> Link:
 def sharding_rule(spec: StepSpec, mesh: Mesh) -> state_sharding.Rule:
     """The sharding rule for leaves without annotation."""
     given = spec.execution.sharding
-    return (
-        cast(state_sharding.Rule, given) if callable(given) else state_sharding.default_rule(mesh)
-    )
+    return given if is_function(given) else state_sharding.default_rule(mesh)
 
 
 def annotations(spec: StepSpec, params: Params) -> Annotations:
-    """The annotations of the parameters, from the user or the model."""
+    """The annotations of a split model, from the user or the model itself."""
     given = spec.execution.sharding
-    return annotations_of.annotations(params, None if callable(given) else given)
+    return annotations_of.annotations(
+        params, None if is_function(given) else given, spec.axes.names
+    )
 
 
 def state_shardings(spec: StepSpec, mesh: Mesh, state: State, annotated: Annotations) -> State:
@@ -166,7 +167,7 @@ def build(spec: StepSpec, mesh: Mesh) -> Programs:
     @partial(jax.jit, static_argnums=0)
     def metric_of_workers(metric: Callable[..., Any], state: State, batch: PyTree) -> PyTree:
         def of_worker(state: State, batch: PyTree) -> PyTree:
-            return isolated(nnx_modules.of_model(metric))(evaluation_point(spec, state), batch)
+            return isolated(metric)(evaluation_point(spec, state), batch)
 
         return over_workers(of_worker, (ROOMS, None), 0)(state, batch)
 

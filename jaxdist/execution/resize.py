@@ -5,18 +5,18 @@ from functools import partial
 from typing import Any, NamedTuple
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 
+from jaxdist.adapter.split_model import merge
 from jaxdist.algorithms.base import State
 from jaxdist.any_mesh import under_any_mesh
 from jaxdist.deprecated import keep_arguments
 from jaxdist.errors import Refused
-from jaxdist.execution.nnx_modules import module_of
+from jaxdist.execution.placement import put_whole
 from jaxdist.execution.resize_in_place import resized_in_place
 from jaxdist.execution.trainer import Trainer
 from jaxdist.keys import is_key
-from jaxdist.processes.global_arrays import whole_array
+from jaxdist.processes.global_arrays import on_host
 
 PyTree = Any
 
@@ -69,8 +69,8 @@ def resize(state: State, before: Trainer, after: Trainer, *, donate: bool = Fals
       >>> import jaxdist as jd, jax.numpy as jnp, optax
       >>> loss = lambda x, target, key: (jnp.sum((x - target) ** 2), {})
       >>> def ring(workers):
-      ...     rule = jd.gossip(optax.sgd(0.1), jd.topology.ring(workers))
-      ...     return jd.execute(rule, loss, workers=workers)
+      ...     algorithm = jd.gossip(optax.sgd(0.1), jd.topology.ring(workers))
+      ...     return jd.execute(algorithm, loss, workers=workers)
       >>> eight, six = ring(8), ring(6)
       >>> state, _ = eight.step(eight.init(jnp.zeros(())), jnp.arange(8.0))
       >>> before = eight.readout(state).item()
@@ -96,10 +96,10 @@ def _resized(state: State, before: Trainer, after: Trainer, *, donate: bool) -> 
     rule = after.algorithm.resize
     if old == new and rule is not None:
         checked = partial(_checked, rule.rule, new)
-        made = resized_in_place(state, before, after, checked, _on_host, donate=donate)
+        made = resized_in_place(state, before, after, checked, on_host, donate=donate)
         if made is not None:
             return Resized(made, rule.summary)
-    fresh = after.init(module_of(before.programs.restart_at(state)))
+    fresh = after.init(merge(before.programs.restart_at(state)))
     if old != new:
         raise Refused(
             f"before runs {old} and after runs {new}: expected the same algorithm; write "
@@ -107,7 +107,7 @@ def _resized(state: State, before: Trainer, after: Trainer, *, donate: bool) -> 
         )
     if rule is None:
         return Resized(fresh, PARAMETERS_ONLY)
-    made = _checked(rule.rule, new, jax.tree.map(_on_host, state), jax.tree.map(_on_host, fresh))
+    made = _checked(rule.rule, new, jax.tree.map(on_host, state), jax.tree.map(on_host, fresh))
     return Resized(jax.tree.map(_placed, made, fresh), rule.summary)
 
 
@@ -126,17 +126,9 @@ def _signature(state: State) -> Any:
     return jax.tree.structure(state), [(x.shape, x.dtype) for x in jax.tree.leaves(state)]
 
 
-def _on_host(x: jax.Array) -> Any:
-    """The whole array as NumPy, in every process; random keys stay keys."""
-    if is_key(x):
-        data = jax.random.key_data(x)
-        return jax.random.wrap_key_data(jnp.asarray(_on_host(data)), impl=jax.random.key_impl(x))
-    return whole_array(x)
-
-
 def _placed(made: Any, like: jax.Array) -> jax.Array:
     if is_key(like):
-        return jax.device_put(made, like.sharding)
+        return put_whole(made, like.sharding)
     host = np.asarray(made)
     # Copied, never aliased: the next step donates the array.
     return jax.make_array_from_callback(host.shape, like.sharding, lambda i: np.array(host[i]))

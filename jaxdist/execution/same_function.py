@@ -16,6 +16,9 @@ import jax
 import numpy as np
 from jax.extend.core import ClosedJaxpr, Jaxpr, Literal
 
+from jaxdist.execution.model_calls import of_model
+from jaxdist.execution.worker_axes import WorkerAxes
+
 
 @dataclass(frozen=True)
 class SameFunction:
@@ -36,12 +39,15 @@ class SameFunction:
         return self.function(*arguments)
 
 
-def same(function: Callable[..., Any], *args: Any) -> Callable[..., Any]:
+def same(
+    function: Callable[..., Any], *args: Any, axes: WorkerAxes | None = None
+) -> Callable[..., Any]:
     """Wraps a function as a static argument of `jax.jit`, which then compiles once for equal functions.
 
     Args:
       function: of pytrees of arrays.
       args: its arguments, or their shapes.
+      axes: if given, the function takes a model, and the first argument is the split model; see `of_model`.
 
     >>> halves = [same(lambda x: x / 2, 1.0) for _ in range(2)]
     >>> halves[0] == halves[1], same(lambda x: x / 2, 1.0) == same(lambda x: x / 3, 1.0)
@@ -53,17 +59,21 @@ def same(function: Callable[..., Any], *args: Any) -> Callable[..., Any]:
     False
     """
     if not isinstance(function, jax.stages.Wrapped):
-        return _traced(function, *args)
+        return _traced(of_model(function, axes) if axes else function, *args)
     leaves, structure = jax.tree.flatten(args)
-    return _traced_once(
-        function, structure, tuple((np.shape(x), jax.numpy.result_type(x)) for x in leaves)
-    )
+    return _traced_once(function, axes, structure, tuple(map(_kind, leaves)))
+
+
+def _kind(x: Any) -> tuple[Any, Any]:
+    return np.shape(x), jax.numpy.result_type(x)
 
 
 @functools.lru_cache(maxsize=64)
-def _traced_once(function: Callable[..., Any], structure: Any, kinds: Any) -> SameFunction:
-    shapes = [jax.ShapeDtypeStruct(*kind) for kind in kinds]
-    return _traced(function, *jax.tree.unflatten(structure, shapes))
+def _traced_once(
+    function: Callable[..., Any], axes: WorkerAxes | None, structure: Any, kinds: Any
+) -> SameFunction:
+    shapes = jax.tree.unflatten(structure, [jax.ShapeDtypeStruct(*kind) for kind in kinds])
+    return _traced(of_model(function, axes) if axes else function, *shapes)
 
 
 def _traced(function: Callable[..., Any], *args: Any) -> SameFunction:

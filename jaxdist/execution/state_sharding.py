@@ -9,6 +9,7 @@ import numpy as np
 from jax.core import Tracer
 from jax.sharding import AbstractMesh, AxisType, Mesh, NamedSharding, PartitionSpec
 
+from jaxdist.adapter.leaves import Leaf, leaves_of, name_of
 from jaxdist.arguments import is_count
 from jaxdist.errors import Refused
 from jaxdist.execution.annotations import Annotations, check_axes
@@ -117,7 +118,7 @@ def check_mesh(mesh: Mesh, workers: Any) -> None:
     if lost and count > 1:
         up = -(-workers // count) * count
         raise Refused(
-            f"workers={workers} leave process {min(lost)} of {count} without a worker; "
+            f"workers={workers} leaves process {min(lost)} of {count} without a worker; "
             f"write workers={up}, or start fewer processes"
         )
 
@@ -205,15 +206,19 @@ def shardings(
       A pytree of `NamedSharding`.
     """
 
-    def place(path: Any, x: Any) -> NamedSharding:
-        shape = tuple(x.shape[1:] if local else x.shape)
-        name = jax.tree_util.keystr(path)
-        match = next((a for a in annotated if a.shape == shape and name.endswith(a.path)), None)
+    by_path = {annotation.path: annotation for annotation in annotated}
+
+    def place(keys: Any, leaf: Leaf) -> NamedSharding:
+        shape, path = tuple(leaf.value.shape[1:] if local else leaf.value.shape), name_of(leaf.path)
+        name = jax.tree_util.keystr(keys)
+        matches = (by_path.get(path[start:]) for start in range(len(path) + 1))
+        match = next((x for x in matches if x and x.shape == shape), None)
         spec = match.spec if match and match.spec is not None else rule(name, shape)
         check_axes(name, spec, mesh)
         return NamedSharding(mesh, PartitionSpec(AXIS, *spec) if local else PartitionSpec(*spec))
 
-    return jax.tree_util.tree_map_with_path(place, tree)
+    paths, structure = jax.tree.flatten_with_path(tree)
+    return structure.unflatten(map(place, [keys for keys, _ in paths], leaves_of(tree)))
 
 
 def lies(state: PyTree, otherwise: Callable[[], PyTree], mesh: Mesh) -> tuple[NamedSharding, ...]:

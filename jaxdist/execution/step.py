@@ -9,10 +9,12 @@ import jax.numpy as jnp
 from jax import lax
 
 from jaxdist import keys, reduction, worker
+from jaxdist.adapter.roles import NOTHING, Untrained
 from jaxdist.algorithms.base import UPDATE, Algorithm, MeanUpdate, Params, State
 from jaxdist.execution import counters, gradient_report, untrained_state
 from jaxdist.execution.gradient import LocalLoss, where_active
-from jaxdist.execution.untrained import NOTHING, Inputs, Untrained, Weights
+from jaxdist.execution.model_calls import UPDATED, Inputs, Weights
+from jaxdist.execution.worker_axes import WorkerAxes
 from jaxdist.simulation.clock import Clock
 from jaxdist.simulation.network import Network
 
@@ -87,7 +89,8 @@ class StepSpec(NamedTuple):
       alone: whether no two workers share a device.
       seed: seed of the random keys.
       execution: the options of the run.
-      untrained: the entries of the parameters that are not trained; they are part of the algorithm's state.
+      axes: the mesh axes over which a worker is spread.
+      untrained: the arrays of the model that are not trained; they are part of the algorithm's state.
       first: the index of worker 0 among the workers of all jobs that train one model.
     """
 
@@ -97,6 +100,7 @@ class StepSpec(NamedTuple):
     alone: bool
     seed: int
     execution: Execution
+    axes: WorkerAxes
     untrained: Untrained = NOTHING
     first: int = 0
 
@@ -155,7 +159,7 @@ def worker_step(
     key = jax.random.fold_in(keys.key(spec.seed), state.step)
     loss_key = jax.random.fold_in(key, worker.global_index())
     weights = Weights(gradient_point(spec, state), untrained_state.frozen_entries(state))
-    inputs = Inputs(batch, untrained_state.mutable_entries(state))
+    inputs = Inputs(batch, untrained_state.mutable_entries(state), untrained_state.layout_of(state))
     active = None if algorithm.active is None else worker.vary(algorithm.active(state))
     by_mean = algorithm.update if isinstance(algorithm.update, MeanUpdate) else None
     # One gradient for all workers of a device sums their examples in an order that depends on the layout.
@@ -168,13 +172,13 @@ def worker_step(
         return values, (grads, values)
 
     (value, aux), (grads, values) = where_active(compute, weights, active=active, alone=spec.alone)
-    updated, aux = _taken(aux, inputs.mutable)
+    updated, aux = aux.get(UPDATED, {}), _metrics(aux)
     sharded = by_mean is not None and by_mean.sharded
     # Between processes every message costs a round trip, so that loss and aux travel with the gradient.
     joined = by_mean is not None and not sharded and active is None
     joined = joined and spec.execution.metrics == "mean"
     if joined:
-        values = values[0], _taken(values[1], inputs.mutable)[1]
+        values = values[0], _metrics(values[1])
         used, (mean_loss, mean_aux) = reduction.mean((grads, values))
         mean_aux = counters.exact(counters.names(batch, aux), aux, mean_aux)
     else:
@@ -212,7 +216,7 @@ def worker_step(
 def _objective(spec: StepSpec, *given: Any) -> jax.tree_util.Partial:
     """The loss of one worker as a function of the trained parameters; `given` are arrays that it reads."""
 
-    def value(frozen: dict[str, Any], inputs: Inputs, key: jax.Array, params: Params) -> jax.Array:
+    def value(frozen: PyTree, inputs: Inputs, key: jax.Array, params: Params) -> jax.Array:
         return spec.loss.value(Weights(params, frozen), inputs, key)
 
     return jax.tree_util.Partial(value, *given)
@@ -230,10 +234,8 @@ def _observed(
     return observed
 
 
-def _taken(aux: dict[str, Any], names: Collection[str]) -> tuple[dict[str, Any], dict[str, Any]]:
-    """The entries of these names, and all others."""
-    rest = {name: x for name, x in aux.items() if name not in names}
-    return {name: aux[name] for name in names}, rest
+def _metrics(aux: dict[str, Any]) -> dict[str, Any]:
+    return {name: x for name, x in aux.items() if name != UPDATED}
 
 
 def step_of_any_variant(spec: StepSpec, state: State, batch: PyTree) -> Stepped:

@@ -13,12 +13,16 @@ import numpy as np
 from jax.extend.core import ClosedJaxpr, Literal, jaxpr_as_fun
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
+from jaxdist.adapter.abstract import made_by
+from jaxdist.adapter.roles import NOTHING, Untrained
+from jaxdist.adapter.split_model import split
+from jaxdist.algorithms.base import State
 from jaxdist.arguments import check_function
 from jaxdist.errors import Refused
 from jaxdist.execution import checks
 from jaxdist.execution.placement import put_whole
 from jaxdist.execution.state_sharding import largest_axis, model_axes
-from jaxdist.execution.untrained import NOTHING, Untrained
+from jaxdist.execution.worker_axes import NO_AXES, NO_MESH, WorkerAxes
 from jaxdist.keys import is_key
 
 PyTree = Any
@@ -29,7 +33,7 @@ class TracedParams:
     """Parameters that do not exist yet.
 
     Attributes:
-      shapes: the parameters as `jax.ShapeDtypeStruct`, in Flax's boxes if the model has them.
+      shapes: the split model, with `jax.ShapeDtypeStruct` for arrays.
       program: the traced function that makes them.
     """
 
@@ -53,12 +57,25 @@ class TracedParams:
         return jax.tree.unflatten(jax.tree.structure(self.shapes), jaxpr_as_fun(program)())
 
 
-def is_function(params: Any) -> bool:
-    """Whether this is a function instead of parameters; some pytrees of arrays can be called too."""
-    return callable(params) and jax.tree_util.all_leaves([params])
+def initial(function: Callable[[], Any], untrained: Untrained, axes: WorkerAxes) -> Any:
+    """The model of a function; it is only traced if a worker is spread over several devices.
+
+    Compiled, its numbers would differ from those of earlier releases in the last bit.
+    """
+    assert axes.mesh is not None
+    if not model_axes(axes.mesh):
+        try:
+            return made_by(function)
+        except (ValueError, RuntimeError) as error:
+            if not any(text in str(error) for text in NO_MESH):
+                raise
+    with jax.set_mesh(axes.mesh):
+        return traced(function, untrained, axes)
 
 
-def traced(function: Callable[[], PyTree], untrained: Untrained = NOTHING) -> PyTree | TracedParams:
+def traced(
+    function: Callable[[], PyTree], untrained: Untrained = NOTHING, axes: WorkerAxes = NO_AXES
+) -> PyTree | TracedParams:
     """Traces a function that makes parameters; the parameters themselves if it can not be traced.
 
     A function that can be traced is called once, so that its side effects happen once.
@@ -69,18 +86,25 @@ def traced(function: Callable[[], PyTree], untrained: Untrained = NOTHING) -> Py
     {'w': array([1., 1., 1.])}
     """
     check_function("params", function)
+    types = []
+
+    def make(_: None) -> PyTree:
+        params = checks.as_params(made_by(function), untrained)
+        types[:] = [jax.typeof(x).sharding.spec for x in jax.tree.leaves(params)]
+        return params
+
     try:
-        program, shapes = jax.make_jaxpr(
-            lambda: checks.as_params(function(), untrained), return_shape=True
-        )()
+        program, shapes = jax.make_jaxpr(lambda: axes.call(make, None), return_shape=True)()
     except Refused:
         raise
     except Exception:  # Any library may raise it that gets a tracer.
-        return function()
-    return TracedParams(_with_given_shardings(shapes, program), program)
+        return made_by(function)
+    # On explicit axes the type of an array says how it is split.
+    typed = [NamedSharding(axes.mesh, x) if axes.mesh and any(x) else None for x in types]
+    return TracedParams(_with_given_shardings(shapes, program, typed), program)
 
 
-def _with_given_shardings(shapes: PyTree, program: ClosedJaxpr) -> PyTree:
+def _with_given_shardings(shapes: PyTree, program: ClosedJaxpr, typed: list[Any]) -> PyTree:
     """Adds the shardings of parameters that the function makes by `jax.jit(..., out_shardings=...)`."""
     given = {
         id(result): where
@@ -92,23 +116,20 @@ def _with_given_shardings(shapes: PyTree, program: ClosedJaxpr) -> PyTree:
     }
     leaves, structure = jax.tree.flatten(shapes)
     placed = [
-        jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=given.get(id(result)))
-        for x, result in zip(leaves, program.jaxpr.outvars, strict=True)
+        jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=given.get(id(result), where))
+        for x, result, where in zip(leaves, program.jaxpr.outvars, typed, strict=True)
     ]
     return jax.tree.unflatten(structure, placed)
 
 
 def put_constants(params: TracedParams, mesh: Mesh) -> list[Any]:
     """Puts the constants of a traced function on the devices; large ones are split over those of a worker."""
-    axis = model_axes(mesh)[0]
-    rule = largest_axis(axis, mesh.shape[axis])
+    rules = [largest_axis(axis, mesh.shape[axis]) for axis in model_axes(mesh)]
 
     def put(x: Any) -> Any:
-        if not is_key(x):
-            return put_whole(np.asarray(x), NamedSharding(mesh, rule("", x.shape)))
-        whole = NamedSharding(mesh, PartitionSpec())
-        data = put_whole(np.asarray(jax.random.key_data(x)), whole)
-        return jax.random.wrap_key_data(data, impl=jax.random.key_impl(x))
+        if is_key(x) or not rules:
+            return put_whole(x, NamedSharding(mesh, PartitionSpec()))
+        return put_whole(np.asarray(x), NamedSharding(mesh, rules[0]("", x.shape)))
 
     return [put(x) for x in params.constants]
 
@@ -122,7 +143,19 @@ def exist(params: PyTree | TracedParams) -> bool:
 
 
 def shapes_of(params: PyTree | TracedParams, untrained: Untrained = NOTHING) -> PyTree:
-    """The shapes and dtypes of parameters, which need not exist."""
+    """The split model with the shapes and dtypes of its arrays, which need not exist."""
     if isinstance(params, TracedParams):
         return params.shapes
-    return jax.eval_shape(lambda: checks.as_params(params, untrained))
+    if isinstance(params, State):
+        return checks.as_params(params)  # refuses it
+    leaves, structure = jax.tree.flatten(split(params, untrained))
+    shapes = {
+        i: jax.ShapeDtypeStruct(x.shape, x.dtype)
+        for i, x in enumerate(leaves)
+        if isinstance(x, jax.Array | jax.ShapeDtypeStruct)
+    }
+
+    def converted(arrays: dict[int, jax.Array]) -> PyTree:
+        return checks.as_params(structure.unflatten(arrays.get(i, x) for i, x in enumerate(leaves)))
+
+    return jax.eval_shape(converted, shapes)

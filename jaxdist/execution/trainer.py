@@ -8,16 +8,21 @@ from typing import Any, NamedTuple
 
 import jax
 import numpy as np
-from jax.sharding import Mesh, NamedSharding, PartitionSpec
+from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec
 
+from jaxdist.adapter.abstract import is_function
+from jaxdist.adapter.split_model import merge, split
+from jaxdist.algorithms import privacy
 from jaxdist.algorithms.base import Algorithm, Params, State
 from jaxdist.any_mesh import under_any_mesh
 from jaxdist.arguments import check_function
 from jaxdist.deprecated import keep_arguments
 from jaxdist.execution import batch_axes as axes_of_batch
-from jaxdist.execution import checks, nnx_modules, program, state_sharding, traced_params
-from jaxdist.execution.annotations import Annotations
+from jaxdist.execution import checks, program, state_sharding, traced_params
+from jaxdist.execution.annotations import Annotations, replicated_note
 from jaxdist.execution.gradient import Loss
+from jaxdist.execution.mask_checks import warn_of_missed_names
+from jaxdist.execution.model_calls import Inputs, loss_arguments, loss_of
 from jaxdist.execution.placement import (
     call_from_host,
     examples_sharding,
@@ -31,7 +36,6 @@ from jaxdist.execution.placement import (
 from jaxdist.execution.same_function import same
 from jaxdist.execution.step import StepSpec
 from jaxdist.execution.traced_params import TracedParams
-from jaxdist.execution.untrained import Inputs, Weights, loss_of, split
 from jaxdist.processes import equal_values
 
 PyTree = Any
@@ -115,19 +119,19 @@ class Trainer:
         """The initial state for these parameters, which are copied.
 
         Args:
-          params: the parameters of one model, a Flax NNX module, or a function that makes them:
-            `trainer.init(lambda: model.init(key, x)["params"])`. If a worker is spread over several devices,
-            the function is compiled, and each device makes only its own part of every parameter. A function
-            that cannot be traced is called in every process.
+          params: one model, which is any pytree and may be or contain modules of Flax NNX or Equinox, or a
+            function that makes it: `trainer.init(lambda: model.init(key, x)["params"])`. If a worker is
+            spread over several devices, the function is compiled, and each device makes only its own part of
+            every parameter. A function that cannot be traced is called in every process.
         """
-        if traced_params.is_function(params):
-            params = self._traced(params) if self._spread else params()
+        if is_function(params):
+            params = traced_params.initial(params, self.spec.untrained, self.spec.axes)
         if isinstance(params, TracedParams):
             return self._init_in_place(params)
         params = checks.as_params(params, self.spec.untrained)
         self._check_rooms(params)
         self._check_close("params", params)
-        annotated = program.annotations(self.spec, params)
+        annotated = self._annotations(params)
         where = self._param_shardings(params, annotated)
         pinned = ()
         if self._spread:  # else no sharding is pinned, which saves tracing the state
@@ -137,16 +141,21 @@ class Trainer:
         # Until then it may read the arrays of `params` themselves, which the caller may write to.
         return jax.block_until_ready(made)
 
-    def _traced(self, function: Callable[[], Params]) -> Params | TracedParams:
-        # Modules of Flax NNX whose arrays are to be split are made where a mesh is set.
-        with jax.set_mesh(self.mesh):
-            return traced_params.traced(function, self.spec.untrained)
+    def _annotations(self, params: Params) -> Annotations:
+        """The annotations of a split model; says once if they name axes that the mesh lacks."""
+        annotated = program.annotations(self.spec, params)
+        if any(x.spec is not None for x in annotated):
+            self.spec.axes.specs = {x.path: x.spec for x in annotated if x.spec is not None}
+        if (note := replicated_note(annotated)) and note not in self._started:
+            self._started.add(note)
+            warnings.warn(note, stacklevel=4)
+        return annotated
 
     def _init_in_place(self, params: TracedParams) -> State:
         """The initial state, made by one program together with the parameters."""
         self._check_close("the function that makes params: number", params.numbers)
         pinned = tuple(x.sharding for x in jax.tree.leaves(self.abstract_state(params)))
-        where = self._param_shardings(params.shapes, program.annotations(self.spec, params.shapes))
+        where = self._param_shardings(params.shapes, self._annotations(params.shapes))
 
         def start(*constants: Any) -> State:
             made = jax.lax.with_sharding_constraint(params.make(*constants), where)
@@ -176,13 +185,16 @@ class Trainer:
         Args:
           params: as for `init`, or `jax.ShapeDtypeStruct`.
         """
-        if traced_params.is_function(params):
-            params = self._traced(params)
+        if is_function(params):
+            with jax.set_mesh(self.mesh):
+                params = traced_params.traced(params, self.spec.untrained, self.spec.axes)
         if isinstance(params, TracedParams):
             params = params.shapes
-        shapes = jax.eval_shape(partial(checks.as_params, untrained=self.spec.untrained), params)
+        if not isinstance(params, State):
+            params = split(params, self.spec.untrained)
+        shapes = traced_params.shapes_of(params)
         self._check_rooms(shapes)
-        annotated = program.annotations(self.spec, params)
+        annotated = self._annotations(params)
         return program.abstract_state(self.spec, self.mesh, shapes, annotated)
 
     @under_any_mesh
@@ -247,13 +259,13 @@ class Trainer:
     def evaluated_at(self, state: State) -> Params:
         """The parameters at which each worker's model is evaluated: leaves `[workers, ...]`."""
         checks.check_state(state)
-        return nnx_modules.module_of(self.programs.evaluated_at(state))
+        return merge(self.programs.evaluated_at(state))
 
     @under_any_mesh
     def readout(self, state: State) -> Params:
         """The readout: the global or averaged model, whose parameters you evaluate and deploy."""
         checks.check_state(state)
-        return nnx_modules.module_of(self.programs.readout(state))
+        return merge(self.programs.readout(state))
 
     @under_any_mesh
     def evaluate(
@@ -278,8 +290,9 @@ class Trainer:
             self._started.add(known)
         replicated = NamedSharding(self.mesh, PartitionSpec())
         batch = put_batch(batch, jax.tree.map(lambda _: replicated, batch))
-        params = nnx_modules.to_evaluate(self.readout(state))
-        metric = same(metric, params, batch)
+        checks.check_state(state)
+        params = self.programs.readout(state)
+        metric = same(metric, params, batch, axes=self.spec.axes)
         return EvaluationResult(
             self.programs.metric_of_readout(metric, params, batch),
             self.programs.metric_of_workers(metric, state, batch),
@@ -373,6 +386,7 @@ class Trainer:
     def _check_rooms(self, params: Params) -> None:
         if (signature := signature_of(params)) not in self._started:
             program.check_state_rooms(self.spec, self.mesh, params)
+            warn_of_missed_names(self.algorithm.inner, params)
             self._started.add(signature)
 
     def _check_batch(self, batch: PyTree, *, leading: int) -> None:
@@ -410,25 +424,25 @@ class Trainer:
 
     def _check_loss(self, state: State, batch: PyTree, *, leading: int) -> None:
         how = self.spec.execution
-        point = _without_axes(jax.eval_shape(self.programs.evaluated_at, state), 1)
-        trained, frozen, mutable = split(point, self.spec.untrained)
-        rows = _without_axes(jax.eval_shape(lambda tree: tree, batch), leading + 1)
-        taken = self._reported(state)
+        mesh = state_sharding.mesh_of_worker(self.mesh)
+        point = _without_axes(jax.eval_shape(self.programs.evaluated_at, state), 1, mesh)
+        rows = _without_axes(jax.eval_shape(lambda tree: tree, batch), leading + 1, mesh)
+        weights, inputs = loss_arguments(point, rows)
+        taken, is_private = self._reported(state), bool(privacy.bounds(state.shared, state.local))
 
         def check(inputs: Inputs) -> dict[str, Any]:
             # A loss may use the axes over which its worker is spread, as in the step.
-            with jax.sharding.use_abstract_mesh(state_sharding.mesh_of_worker(self.mesh)):
-                return checks.check_loss(
-                    loss_of(self.loss_fn), Weights(trained, frozen), inputs, taken=taken
-                )
+            with jax.sharding.use_abstract_mesh(mesh):
+                loss = loss_of(self.loss_fn, self.spec.axes)
+                return checks.check_loss(loss, weights, inputs, taken=taken, is_private=is_private)
 
-        aux = check(Inputs(rows, mutable))
+        aux = check(inputs)
         if how.accumulate > 1 or how.compute_dtype is not None:
             axes_of_batch.check_returned(how.batch_axes, rows, aux)
         if how.accumulate > 1:
             held = axes_of_batch.examples(how.batch_axes, rows)
             part = axes_of_batch.part(rows, parts=how.accumulate, held=held)
-            check(Inputs(part, mutable))
+            check(inputs._replace(batch=part))
 
 
 def _of_one_worker(signature: Any) -> Any:
@@ -437,5 +451,9 @@ def _of_one_worker(signature: Any) -> Any:
     return structure, [(shape[leading + 1 :], dtype) for shape, dtype in leaves]
 
 
-def _without_axes(shapes: PyTree, drop: int) -> PyTree:
-    return jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape[drop:], x.dtype), shapes)
+def _without_axes(shapes: PyTree, drop: int, mesh: AbstractMesh) -> PyTree:
+    """Shapes as a worker sees them. Equinox compares the mesh of an array with that of its update."""
+    whole = NamedSharding(mesh, PartitionSpec())
+    return jax.tree.map(
+        lambda x: jax.ShapeDtypeStruct(x.shape[drop:], x.dtype, sharding=whole), shapes
+    )

@@ -1,9 +1,10 @@
-"""Keeps the entries of a model that are not trained in the state of any algorithm.
+"""Keeps the arrays of a model that are not trained in the state of any algorithm.
 
-Frozen entries are shared by all workers. A mutable entry is each worker's own, or the mean over all of them.
+Frozen arrays are shared by all workers. A mutable array is each worker's own, or the mean over all of them.
 """
 
-from collections.abc import Callable
+import contextlib
+from collections.abc import Callable, Collection, Mapping
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -11,10 +12,21 @@ import jax
 import jax.numpy as jnp
 
 from jaxdist import reduction, worker
+from jaxdist.adapter.leaves import text_of
+from jaxdist.adapter.roles import Untrained
+from jaxdist.adapter.split_model import (
+    Layout,
+    SplitModel,
+    entries_of,
+    other_views,
+    split,
+    trained_part,
+)
 from jaxdist.algorithms.base import Algorithm, OuterStep, Params, State
 from jaxdist.algorithms.wrapping import wrapped
 from jaxdist.errors import Refused
-from jaxdist.execution.untrained import Untrained, merged, split
+from jaxdist.execution.model_calls import folded
+from jaxdist.execution.personal import WithPersonal
 from jaxdist.keys import is_key
 from jaxdist.worker.precision import widened
 
@@ -26,69 +38,92 @@ class SharedEntries(NamedTuple):
 
     Attributes:
       algorithm: the shared state of the algorithm itself.
-      frozen: the frozen entries.
-      mutable: the mutable entries that are averaged, and random keys in them; None where each worker has its
-        own.
+      frozen: the frozen arrays.
+      mutable: the mutable arrays that are averaged, and the first value of random keys; None where each
+        worker has its own.
+      layout: how all arrays make the model.
     """
 
     algorithm: Any
-    frozen: dict[str, Any]
-    mutable: dict[str, Any]
+    frozen: PyTree
+    mutable: PyTree
+    layout: Layout
 
 
 class LocalEntries(NamedTuple):
-    """The local state of an algorithm, and this worker's mutable entries; None where they are shared."""
+    """The local state of an algorithm, and what each worker has for itself.
+
+    Attributes:
+      algorithm: the local state of the algorithm itself.
+      mutable: this worker's mutable arrays; None where they are shared.
+      key_changes: for each random key that the loss carries, the bits in which it differs from this worker's
+        first key. Zero is right for any worker that has just begun.
+    """
 
     algorithm: Any
-    mutable: dict[str, Any]
+    mutable: PyTree
+    key_changes: dict[str, jax.Array]
 
 
 def with_untrained(algorithm: Algorithm, untrained: Untrained) -> Algorithm:
-    """The same algorithm for parameters of which some are not trained.
+    """The same algorithm for a model of which some arrays are not trained.
 
-    Its `init` takes all parameters, `gradient_at` returns the trained ones, and `readout` and `evaluated_at`
-    return all: the readout has the mean of the mutable entries over all workers. Where all parameters are
-    trained, states are those of the algorithm itself.
+    Its `init` takes the model, `gradient_at` returns the trained arrays, and `readout` and `evaluated_at`
+    return the split model: the readout has the mean of the mutable arrays over all workers. Where the model
+    is a pytree of trained arrays, states are those of the algorithm itself.
     """
 
-    def init(params: Params) -> State:
-        parts = split(params, untrained)
-        if not (parts.frozen or parts.mutable):
-            return algorithm.init(parts.trained)
-        state = _initial(algorithm, parts.trained, params)
-        common, each = _by_room(parts.mutable, untrained.average)
-        return State(
-            state.step,
-            SharedEntries(state.shared, parts.frozen, common),
-            LocalEntries(state.local, worker.vary(each)),
-        )
+    def for_algorithm(model: Params) -> Params:
+        """`with_personal` needs to know which of the trained arrays are personal."""
+        return model if untrained.personal else trained_part(model)
+
+    def start(model: Params) -> State:
+        state = algorithm.init(for_algorithm(model))
+        if not isinstance(model, SplitModel) or model.layout.is_whole:
+            return state
+        _, frozen, mutable = model.parts()
+        common, each = _by_room(mutable, untrained.average)
+        changes = {
+            name: jnp.zeros_like(jax.random.key_data(model.arrays[i]))
+            for i, name in _carried_keys(model.layout, model.layout.mutable.arrays(common)).items()
+        }
+        shared = SharedEntries(state.shared, frozen, common, model.layout)
+        return State(state.step, shared, LocalEntries(state.local, *worker.vary((each, changes))))
 
     def with_all(readout: Callable[[State], Params], state: State) -> Params:
+        trained = readout(_inside(state))
         if not isinstance(state.shared, SharedEntries):
-            return readout(state)
-        mutable = _joined(state.shared.mutable, _means(state.local.mutable))
-        return merged(readout(_inside(state)), state.shared.frozen, mutable)
+            return _model(state, trained, {})
+        arrays = _mutable(state, _means(state.local.mutable))
+        # Keys have no mean. Whoever starts from the readout must not draw the same numbers again.
+        for i, name in _carried_keys(state.shared.layout, arrays).items():
+            arrays[i] = _changed(arrays[i], worker.sum(state.local.key_changes[name]))
+        return _model(state, trained, arrays)
 
     def evaluated_at(state: State) -> Params:
-        params = (algorithm.evaluated_at or algorithm.gradient_at)(_inside(state))
+        trained = (algorithm.evaluated_at or algorithm.gradient_at)(_inside(state))
         if not isinstance(state.shared, SharedEntries):
-            return params
-        mutable = _joined(state.shared.mutable, state.local.mutable)
-        return merged(params, state.shared.frozen, mutable)
+            return _model(state, trained, {})
+        arrays = _mutable(state, state.local.mutable)
+        mine = _of_worker(state, only=_carried_keys(state.shared.layout, arrays))
+        return _model(state, trained, arrays | mine)
 
     def bytes_per_step(params: Params, step: int) -> int:
         assert declared is not None
-        parts = split(params, untrained)
-        common, _ = _by_room(parts.mutable, untrained.average)
-        return declared(parts.trained, step) + _bytes_of_means(common, idle=bool(algorithm.active))
+        model = split(params, untrained)
+        mutable = model.parts()[2] if isinstance(model, SplitModel) else {}
+        means = _bytes_of_means(
+            _by_room(mutable, untrained.average)[0], idle=bool(algorithm.active)
+        )
+        return declared(for_algorithm(model), step) + means
 
     def resized(state: State, fresh: State, new: State) -> State:
-        # Every new worker begins with the mean of the mutable entries, as in the readout.
+        # Every new worker begins with the mean of the mutable arrays, as in the readout.
         return _around(fresh, new)
 
     declared, named = algorithm.bytes_per_step, bool(untrained.mutable or untrained.frozen)
     return wrapped(algorithm, _inside, stepped=_around, resized=resized)._replace(
-        init=init,
+        init=lambda params: _initial(start, split(params, untrained), algorithm),
         readout=partial(with_all, algorithm.readout),
         restart_at=algorithm.restart_at and partial(with_all, algorithm.restart_at),
         evaluated_at=evaluated_at,
@@ -98,17 +133,25 @@ def with_untrained(algorithm: Algorithm, untrained: Untrained) -> Algorithm:
     )
 
 
-def _initial(algorithm: Algorithm, trained: Params, params: Params) -> State:
-    """The initial state of the algorithm; refuses a rule with a tree of all parameters, as a mask."""
+def _initial(start: Callable[[Params], State], model: Params, algorithm: Algorithm) -> State:
+    """The initial state, with the trained arrays in a pytree that the masks of the optimizer fit."""
     try:
-        return algorithm.init(trained)
-    except ValueError as error:
-        if isinstance(error, Refused) or not _takes(algorithm, params):
+        return start(model)
+    except Refused:
+        raise
+    except (ValueError, TypeError, AttributeError, LookupError) as error:
+        for other in other_views(model):
+            with contextlib.suppress(ValueError, TypeError, AttributeError, LookupError):
+                return start(other)
+        if not isinstance(model, SplitModel):
+            raise
+        cure = "write optax.adamw(0.001, mask=jd.select(model, mask)), or jd.select(model, '**/kernel')"
+        if not isinstance(error, ValueError) or not _takes(algorithm, model.tree):
+            error.add_note(f"If a mask of the optimizer does not fit the trained arrays, {cure}")
             raise
         raise Refused(
             "the optimizer has a mask or labels for all parameters, but gets only those that are trained: "
-            "expected a function, which is called with these; write optax.adamw(0.001, mask=lambda params: "
-            "jax.tree.map(lambda x: x.ndim > 1, params))"
+            f"expected a function, which is called with these; {cure}"
         ) from error
 
 
@@ -119,6 +162,26 @@ def _takes(algorithm: Algorithm, params: Params) -> bool:
     except Exception:
         return False
     return True
+
+
+def layout_of(state: State) -> Layout | None:
+    """How the arrays of a state make the model; None if the trained ones are the model."""
+    if isinstance(state.shared, SharedEntries):
+        return state.shared.layout
+    return state.local.layout if isinstance(state.local, WithPersonal) else None
+
+
+def trained_shapes(params: Params, state: State) -> Params:
+    """The trained arrays of a split model, in the pytree in which the optimizer of a state has them."""
+    layout = layout_of(state)
+    return params if layout is None else layout.trained.of([x for _, x in entries_of(params)])
+
+
+def _model(state: State, trained: Params, mutable: Mapping[int, Any]) -> Params:
+    """The split model with the frozen arrays of a state."""
+    if (layout := layout_of(state)) is None:
+        return trained
+    return layout.join(trained, frozen_entries(state), layout.mutable.of(mutable))
 
 
 def _changing(function: Callable[..., State]) -> Callable[..., State]:
@@ -210,76 +273,98 @@ def _inside(state: State) -> State:
     return State(state.step, state.shared.algorithm, state.local.algorithm)
 
 
-def frozen_entries(state: State) -> dict[str, Any]:
+def frozen_entries(state: State) -> PyTree:
     """The frozen entries in a state; none if its algorithm is not `with_untrained`."""
     return state.shared.frozen if isinstance(state.shared, SharedEntries) else {}
 
 
-def with_frozen(state: State, frozen: dict[str, Any]) -> State:
+def with_frozen(state: State, frozen: PyTree) -> State:
     """The same state with other frozen entries; {} leaves them out, to save only what changes."""
     if not isinstance(state.shared, SharedEntries):
         return state
     return state._replace(shared=state.shared._replace(frozen=frozen))
 
 
-def mutable_entries(state: State) -> dict[str, Any]:
-    """This worker's mutable entries; each worker has random keys of its own."""
+def mutable_entries(state: State) -> PyTree:
+    """This worker's mutable arrays; each worker has random keys of its own."""
     if not isinstance(state.shared, SharedEntries):
         return {}
-
-    def of_worker(x: jax.Array) -> jax.Array:
-        if not is_key(x):
-            return x
-        folded = jax.vmap(lambda key: jax.random.fold_in(key, worker.global_index()))(x.ravel())
-        return folded.reshape(x.shape)
-
-    return jax.tree.map(of_worker, _joined(state.shared.mutable, state.local.mutable))
+    arrays = _mutable(state, state.local.mutable)
+    keys = [i for i, x in arrays.items() if is_key(x)]
+    return state.shared.layout.mutable.of(arrays | _of_worker(state, only=keys))
 
 
-def with_updated(state: State, updated: dict[str, Any], *, active: jax.Array | None) -> State:
-    """The state after a step, with the mutable entries that the loss has returned.
+def _mutable(state: State, each: PyTree) -> dict[int, jax.Array]:
+    """The mutable arrays by their index in the model: the shared ones of a state, and these."""
+    view = state.shared.layout.mutable
+    both = (*view.arrays(state.shared.mutable).items(), *view.arrays(each).items())
+    return {i: x for i, x in both if x is not None}
+
+
+def _carried_keys(layout: Layout, arrays: Mapping[int, Any]) -> dict[int, str]:
+    """The names of the random keys that the loss returns, by their index in the model."""
+    keys = [i for i, x in arrays.items() if x is not None and is_key(x)]
+    return {i: text_of(layout.entries[i].path) for i in keys if layout.entries[i].module is None}
+
+
+def _first_keys(state: State, only: Collection[int]) -> dict[int, jax.Array]:
+    """Some of the random keys with which this worker has begun."""
+    shared = state.shared.layout.mutable.arrays(state.shared.mutable)
+    return {i: folded(shared[i], worker.global_index()) for i in only}
+
+
+def _of_worker(state: State, *, only: Collection[int]) -> dict[int, jax.Array]:
+    """Some of the random keys that this worker has now."""
+    keys = _first_keys(state, only)
+    for i, name in _carried_keys(state.shared.layout, keys).items():
+        keys[i] = _changed(keys[i], state.local.key_changes[name])
+    return keys
+
+
+def _changed(keys: jax.Array, bits: jax.Array) -> jax.Array:
+    data = jax.random.key_data(keys) ^ bits
+    return jax.random.wrap_key_data(data, impl=jax.random.key_impl(keys))
+
+
+def with_updated(state: State, updated: Mapping[int, Any], *, active: jax.Array | None) -> State:
+    """The state after a step, with the mutable arrays that the loss has updated.
 
     Args:
       state: after the update of the algorithm.
-      updated: the entries by name, without random keys, which stay as they are.
+      updated: the arrays by their index in the model; of a random key, its data.
       active: whether this worker took part; if not, `updated` is zeros. None: all did.
     """
     if not updated:
         return state
+    shared, local = state.shared, state.local
+    view = shared.layout.mutable
 
-    def newer(old: jax.Array, new: Any) -> jax.Array:
-        return old if new is None else _as(old, new)
+    def newer(tree: PyTree) -> PyTree:
+        arrays = view.arrays(tree).items()
+        return view.of({i: x if x is None or is_key(x) else _as(x, updated[i]) for i, x in arrays})
 
-    common = _where_present(newer, state.shared.mutable, updated)
-    each = _where_present(newer, state.local.mutable, updated)
-    common = _means(common, active=active, otherwise=state.shared.mutable)
+    carried = _carried_keys(shared.layout, view.arrays(shared.mutable))
+    first = _first_keys(state, carried)
+    changes = {name: updated[i] ^ jax.random.key_data(first[i]) for i, name in carried.items()}
+    common = _means(newer(shared.mutable), active=active, otherwise=shared.mutable)
+    each = newer(local.mutable), changes
     if active is not None:
-        each = jax.tree.map(partial(jnp.where, active), each, state.local.mutable)
-    return State(
-        state.step, state.shared._replace(mutable=common), state.local._replace(mutable=each)
-    )
+        each = jax.tree.map(partial(jnp.where, active), each, (local.mutable, local.key_changes))
+    return State(state.step, shared._replace(mutable=common), LocalEntries(local.algorithm, *each))
+
+
+def unchanged(state: State) -> dict[int, jax.Array]:
+    """The argument of `with_updated` for a loss that changes nothing."""
+    if not isinstance(state.shared, SharedEntries):
+        return {}
+    arrays = state.shared.layout.mutable.arrays(mutable_entries(state))
+    return {i: jax.random.key_data(x) if is_key(x) else x for i, x in arrays.items()}
 
 
 def _by_room(tree: PyTree, average: bool) -> tuple[PyTree, PyTree]:
     """The leaves that all workers share, and those that each has for itself; None in the other places."""
     common = jax.tree.map(lambda x: x if average or is_key(x) else None, tree)
     return common, jax.tree.map(lambda x: None if average or is_key(x) else x, tree)
-
-
-def _joined(common: PyTree, each: PyTree) -> PyTree:
-    """The opposite of `_by_room`."""
-    return _where_present(lambda x, y: x if y is None else y, common, each, both=True)
-
-
-def _where_present(
-    function: Callable[[Any, Any], Any], tree: PyTree, other: PyTree, *, both: bool = False
-) -> PyTree:
-    """Maps over two pytrees that have None in places; where `tree` has None it stays, unless `both`."""
-
-    def of(x: Any, y: Any) -> Any:
-        return None if x is None and not both else function(x, y)
-
-    return jax.tree.map(of, tree, other, is_leaf=lambda x: x is None)
 
 
 def _as(old: jax.Array, new: jax.Array) -> jax.Array:

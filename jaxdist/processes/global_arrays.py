@@ -3,6 +3,7 @@
 from typing import Any
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 from jax.experimental import multihost_utils
 from jax.sharding import Sharding
@@ -15,6 +16,14 @@ def whole_array(x: Any) -> np.ndarray:
     if x.is_fully_replicated:
         return np.asarray(x.addressable_data(0))
     return multihost_utils.process_allgather(x, tiled=True)
+
+
+def on_host(x: Any) -> Any:
+    """`whole_array` for any leaf of a model or a state: random keys stay keys, on a local device."""
+    if not jnp.issubdtype(x.dtype, jax.dtypes.prng_key):
+        return whole_array(x)
+    data = whole_array(jax.random.key_data(x))
+    return jax.random.wrap_key_data(jnp.asarray(data), impl=jax.random.key_impl(x))
 
 
 def local_rows(x: jax.Array) -> np.ndarray:

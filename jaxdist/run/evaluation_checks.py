@@ -9,6 +9,7 @@ import numpy as np
 from jaxdist.arguments import check_function, check_period
 from jaxdist.errors import Refused
 from jaxdist.execution.checks import check_numbers
+from jaxdist.execution.worker_axes import NO_AXES, WorkerAxes
 from jaxdist.run.measure import shapes_of
 from jaxdist.storage.metric_lines import WORST
 from jaxdist.tasks.base import Direction, Evaluation
@@ -57,7 +58,12 @@ def check_evaluations(evaluations: Any) -> None:
 
 
 def check_first_batches(
-    evaluations: Mapping[str, Evaluation], params: PyTree, *, workers: int, held: int = 0
+    evaluations: Mapping[str, Evaluation],
+    params: PyTree,
+    *,
+    workers: int,
+    held: int = 0,
+    axes: WorkerAxes = NO_AXES,
 ) -> None:
     """Checks each evaluation with its first batch, from shapes alone.
 
@@ -66,6 +72,7 @@ def check_first_batches(
       params: parameters, or their shapes.
       workers: the number of workers.
       held: the number of workers of this process, if an evaluation with `per_worker` may have only theirs.
+      axes: those over which a worker is spread.
 
     Raises:
       Refused: there are no batches, they can be read only once, they have the wrong number of workers, or
@@ -77,7 +84,9 @@ def check_first_batches(
             _check_leaf(
                 f"{name!r}: batch{jax.tree_util.keystr(path)}", leaf, evaluation, workers, held
             )
-        measured = shapes_of(evaluation.measure, params, batch, per_worker=evaluation.per_worker)
+        measured = shapes_of(
+            evaluation.measure, params, batch, per_worker=evaluation.per_worker, axes=axes
+        )
         leaves = jax.tree.leaves(measured)
         if not leaves:
             raise Refused(

@@ -1,7 +1,7 @@
 """The definition of an experiment, and the trainer made from it."""
 
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Literal
@@ -18,7 +18,9 @@ from jaxdist.errors import Refused
 from jaxdist.execution.execute import run_with
 from jaxdist.execution.placement import check_integers
 from jaxdist.execution.step import Execution
+from jaxdist.execution.traced_params import shapes_of, traced
 from jaxdist.execution.trainer import Trainer
+from jaxdist.execution.worker_axes import WorkerAxes
 from jaxdist.joint.checks import check_joint
 from jaxdist.joint.settings import Joint
 from jaxdist.run.early_stopping import Stop
@@ -123,7 +125,7 @@ class Experiment:
                 steps=self.steps,
                 workers=self.workers,
                 clock=self.execution.clock,
-                averages=bool(self.task.average_mutable and self.task.mutable),
+                averages=bool(self.task.average_mutable and self.task.untrained.mutable),
             )
         if self.steps_per_call is not None:
             _check_steps_per_call(self.steps_per_call, intervals(self))
@@ -255,3 +257,19 @@ def _check_profile(steps: object, last: int) -> None:
             f"profile={steps!r} in a run of {last} steps: expected a first step of at most {last}, and "
             "a last step that is not before it; write profile=(10, 13)"
         )
+
+
+def initializer(experiment: Experiment) -> Callable[[], Any]:
+    """The function that makes the initial model of an experiment."""
+    return partial(experiment.task.init, jax.random.key(experiment.seed))
+
+
+def axes_of(experiment: Experiment) -> WorkerAxes:
+    """The axes over which a worker is spread, for functions that are only traced."""
+    return WorkerAxes(tuple(name for name, _ in experiment.execution.model_axes))
+
+
+def model_shapes(experiment: Experiment) -> Any:
+    """The split model of an experiment with the shapes of its arrays; it is not made if it can be traced."""
+    untrained = experiment.task.untrained
+    return shapes_of(traced(initializer(experiment), untrained, axes_of(experiment)), untrained)

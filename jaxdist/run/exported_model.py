@@ -12,6 +12,7 @@ A run writes at each start into model/ of its folder:
 import json
 import os
 import re
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
@@ -22,9 +23,13 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax.sharding import make_single_device_sharding
+from jax.tree_util import GetAttrKey
 from safetensors import deserialize
 from safetensors import numpy as safetensors
 
+from jaxdist.adapter.abstract import abstract_model
+from jaxdist.adapter.filling import filled
+from jaxdist.adapter.leaves import name_of, path_of
 from jaxdist.any_mesh import under_any_mesh
 from jaxdist.checkpoint import orbax_arrays
 from jaxdist.checkpoint.reading import read_arrays
@@ -69,6 +74,7 @@ class Model:
       names: the path of each parameter.
       data: the parameters in this order.
       program: the serialized function of `predict`; empty if there is none.
+      merged: the parameters in a model of the type of `like`; None if `jd.load_model` was given none.
     """
 
     step: int
@@ -77,6 +83,7 @@ class Model:
     names: Sequence[Name]
     data: Sequence[Any]
     program: bytes
+    merged: Any = None
 
     def __repr__(self) -> str:
         count = sum(x.size for x in self.data)
@@ -84,8 +91,8 @@ class Model:
 
     @cached_property
     def params(self) -> PyTree:
-        """The parameters, in nested dicts as those of Flax."""
-        return tree_of(self.names, self.data)
+        """The parameters: a model of the type of `like`, or without it nested dicts as those of Flax."""
+        return tree_of(self.names, self.data) if self.merged is None else self.merged
 
     @under_any_mesh
     def predict(self, inputs: PyTree) -> PyTree:
@@ -125,7 +132,11 @@ class Model:
 
 @under_any_mesh
 def load_model(
-    folder: str | os.PathLike[str], *, step: int | None = None, worker: int | str | None = None
+    folder: str | os.PathLike[str],
+    *,
+    step: int | None = None,
+    worker: int | str | None = None,
+    like: Any = None,
 ) -> Model:
     """Loads a trained model, without the program that trained it.
 
@@ -134,9 +145,13 @@ def load_model(
       step: the step of the checkpoint. None means the newest intact one.
       worker: whose personal parameters the model has (`Task.personal`): the index of a worker of this run or
         of a client, or a name in `metadata["workers"]`. None means their mean.
+      like: a model of the type that `params` is to have, such as an NNX or Equinox module; it is not changed.
+        It may have shapes for arrays, or be a function that makes the model from no argument or from a key,
+        which is only traced. Arrays are matched by path. Random keys are not stored, and are those of `like`.
 
     Raises:
-      Refused: the folder has no model, no checkpoint yet, or no personal parameters of this worker.
+      Refused: the folder has no model, no checkpoint yet, or no personal parameters of this worker; or `like`
+        has other paths, shapes or dtypes.
 
     Example:
       >>> import tempfile, optax, jaxdist as jd
@@ -171,7 +186,10 @@ def load_model(
     if worker is not None:
         data = _of_worker(root, about, data, worker, step=at)
     method, metadata, names = about["method"], about["metadata"], about["parameters"]
-    return Model(at, method, metadata, names, data, paths.read(program_in(source, PREDICT, about)))
+    program = paths.read(program_in(source, PREDICT, about))
+    stored = dict(zip(map(name_of, names), data, strict=True))
+    merged = None if like is None else filled(abstract_model(like), stored)
+    return Model(at, method, metadata, names, data, program, merged)
 
 
 @coordinator.alone()
@@ -272,7 +290,7 @@ def _read_data(
         raise Refused(f"{root} has no checkpoint yet; run jaxdist train first")
     arrays = {name: x for (name, _), x in zip(changing, restored.state, strict=True)}
     if frozen:
-        stored = [(name.removeprefix(ONCE), x) for name, x in frozen.items()]
+        stored = [(name.removeprefix(ONCE).lstrip("."), x) for name, x in frozen.items()]
         entries = read_arrays(root / FROZEN, stored, partial=form)
         if entries is None:
             raise Refused(f"{root / FROZEN} is gone, which holds parameters of this run")
@@ -329,15 +347,18 @@ def shape_of(x: Any) -> jax.ShapeDtypeStruct:
 def without_keys(params: PyTree) -> list[tuple[Any, Any]]:
     """The parameters with their paths, without random keys."""
     flat = jax.tree_util.tree_leaves_with_path(params)
-    return [(path, x) for path, x in flat if not orbax_arrays.is_key(x)]
+    return [(path, x) for path, x in flat if not (hasattr(x, "dtype") and orbax_arrays.is_key(x))]
 
 
-def name_of(path: Sequence[Any]) -> Name:
-    """Keys, fields and positions of a path, without those inside boxes of Flax, such as `nnx.Param`."""
-    boxed = bool(path) and path[-1] == jax.tree_util.GetAttrKey("value")
+def names_of(flat: Sequence[tuple[Any, Any]]) -> list[Name]:
+    """Keys, fields and positions of each path, without those inside boxes of Flax, such as `nnx.Param`."""
+    names = [path_of(path) for path, _ in flat]
+    below = Counter(name[:n] for name in names for n in range(len(name)))
+    # A field "value" beside others is no box.
+    boxed = [path[-1:] == (GetAttrKey("value"),) for path, _ in flat]
     return [
-        next(getattr(entry, kind) for kind in ("key", "name", "idx") if hasattr(entry, kind))
-        for entry in (path[:-1] if boxed else path)
+        [*(name[:-1] if is_boxed and below[name[:-1]] == 1 else name)]
+        for name, is_boxed in zip(names, boxed, strict=True)
     ]
 
 

@@ -10,8 +10,9 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec, make_single_device_
 
 from jaxdist import keys, worker
 from jaxdist.execution import worker_map
-from jaxdist.execution.nnx_modules import of_model
+from jaxdist.execution.model_calls import of_model
 from jaxdist.execution.placement import local_workers, put_batch, rows_in
+from jaxdist.execution.worker_axes import NO_AXES, WorkerAxes
 
 PyTree = Any
 Params = Any
@@ -26,6 +27,7 @@ def shapes_of(
     batch: PyTree,
     *,
     per_worker: bool = False,
+    axes: WorkerAxes = NO_AXES,
 ) -> PyTree:
     """The shapes that a measure returns for one model. Traces the measure without running it.
 
@@ -34,6 +36,7 @@ def shapes_of(
       params: parameters of one model, as arrays or shapes.
       batch: arrays or shapes.
       per_worker: whether the first axis of the batch is the worker axis.
+      axes: those over which a worker is spread.
 
     Example:
       >>> shapes_of(lambda params, batch, key: batch.sum(), np.ones(3), np.ones((4, 3))).shape
@@ -46,7 +49,7 @@ def shapes_of(
         return jax.ShapeDtypeStruct(whole.shape[per_worker:], dtype)
 
     key = jax.eval_shape(lambda: keys.key(0))
-    return jax.eval_shape(of_model(measure), params, jax.tree.map(shape, batch), key)
+    return jax.eval_shape(of_model(measure, axes), params, jax.tree.map(shape, batch), key)
 
 
 class Measure(NamedTuple):
@@ -79,6 +82,7 @@ def measure_on(
     workers: int,
     seed: int,
     per_worker: bool = False,
+    axes: WorkerAxes = NO_AXES,
 ) -> Measure:
     """Compiles a measure for a mesh, once for each shape of a batch.
 
@@ -88,6 +92,7 @@ def measure_on(
       workers: number of workers.
       seed: seed of the keys. Batch number `index` gets the same key at every evaluation and for every worker.
       per_worker: whether each worker has its own examples: leaves `[workers, examples, ...]`.
+      axes: those over which a worker is spread.
 
     Example:
       >>> import jax.numpy as jnp, jaxdist as jd
@@ -105,11 +110,11 @@ def measure_on(
 
     def keyed(params: Params, batch: PyTree, index: jax.Array) -> PyTree:
         key = jax.random.fold_in(jax.random.fold_in(keys.key(seed), MEASURE), index)
-        return of_model(measure)(params, batch, key)
+        return of_model(measure, axes)(params, batch, key)
 
     def over_workers(axis_of_params: int | None) -> Callable[..., PyTree]:
-        axes = (axis_of_params, 0 if per_worker else None, None)
-        return worker_map.over_workers(keyed, axes, 0, workers=workers, mesh=mesh)
+        in_axes = (axis_of_params, 0 if per_worker else None, None)
+        return worker_map.over_workers(keyed, in_axes, 0, workers=workers, mesh=mesh)
 
     def jitted(function: Callable[..., PyTree], result: NamedSharding) -> Callable[..., PyTree]:
         return jax.jit(lambda *args: lax.with_sharding_constraint(function(*args), result))

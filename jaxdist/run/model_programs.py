@@ -11,14 +11,17 @@ import jax
 import jax.numpy as jnp
 from jax.extend.core import jaxpr_as_fun
 
+from jaxdist.adapter.filling import new_key
+from jaxdist.adapter.split_model import SplitModel
 from jaxdist.algorithms.base import State
 from jaxdist.algorithms.jaxprs import pruned
 from jaxdist.checkpoint import orbax_arrays
 from jaxdist.execution import program
-from jaxdist.execution.nnx_modules import of_model
+from jaxdist.execution.model_calls import of_model
 from jaxdist.execution.personal import personal_entries
 from jaxdist.execution.state_sharding import default_mesh
 from jaxdist.execution.trainer import Trainer
+from jaxdist.execution.worker_axes import WorkerAxes
 from jaxdist.run import readout_steps
 from jaxdist.run.exported_model import (
     ABOUT,
@@ -26,8 +29,7 @@ from jaxdist.run.exported_model import (
     PREDICT,
     READOUT,
     Model,
-    Name,
-    name_of,
+    names_of,
     portable,
     program_in,
     shape_of,
@@ -66,14 +68,14 @@ def write_programs(folder: Path, task: Task, trainer: Trainer, state: State) -> 
         "method": trainer.algorithm.name,
         "metadata": dict(task.metadata),
         "read": [*task.read],
-        "parameters": [name_of(path) for path, _ in without_keys(params)],
+        "parameters": names_of(without_keys(params)),
         "arrays": arrays,
         "format": manifest.FORMAT,
         "readout": None if isinstance(readout, bytes) else readout,
     }
-    if task.personal:
-        about |= {"personal": _personal(state, about["parameters"]), "first": trainer.spec.first}
-    programs = {PREDICT: _predict(task, params)}
+    if task.untrained.personal:
+        about |= {"personal": _personal(state, params), "first": trainer.spec.first}
+    programs = {PREDICT: _predict(task, params, trainer.spec.axes.names)}
     if isinstance(readout, bytes):
         programs[READOUT] = readout
     with paths.explain_os_errors(folder, FOLDER):
@@ -81,12 +83,14 @@ def write_programs(folder: Path, task: Task, trainer: Trainer, state: State) -> 
     written.add(folder)
 
 
-def _personal(state: State, parameters: list[Name]) -> list[Any]:
+def _personal(state: State, params: SplitModel) -> list[Any]:
     """For each personal parameter its index, and the array of a state that has those of all workers."""
     named = {id(x): (name, x) for name, x in orbax_arrays.named(state)}
+    arrays, layout = params.arrays, params.layout
+    stored = [i for i in layout.whole.indices if not orbax_arrays.is_key(arrays[i])]
     return [
-        [parameters.index(name_of(path)), *orbax_arrays.signature([named[id(x)]])]
-        for path, x in without_keys(personal_entries(state.local))
+        [stored.index(i), *orbax_arrays.signature([named[id(x)]])]
+        for i, x in layout.personal.arrays(personal_entries(state.local)).items()
     ]
 
 
@@ -131,24 +135,26 @@ def _readout(trainer: Trainer, params: PyTree) -> tuple[bytes | dict[str, Any], 
     return made, [*compress(signature, used)]
 
 
-def model_of(task: Task, params: PyTree, *, step: int, method: str) -> Model:
-    """The model of a run whose program is known."""
+def model_of(
+    task: Task, params: PyTree, *, step: int, method: str, axes: tuple[str, ...] = ()
+) -> Model:
+    """The model of a run whose program is known, and whose workers are spread over these axes."""
     flat = without_keys(params)
-    names = [name_of(path) for path, _ in flat]
+    names = names_of(flat)
     data = [x for _, x in flat]
-    return Model(step, method, dict(task.metadata), names, data, _predict(task, params))
+    return Model(step, method, dict(task.metadata), names, data, _predict(task, params, axes))
 
 
-def _predict(task: Task, params: PyTree) -> bytes:
+def _predict(task: Task, params: PyTree, axes: tuple[str, ...]) -> bytes:
     """The model as a program of its parameters and inputs; empty if the task does not say what it is."""
     if task.predict is None or task.example is None:
         return b""
     leaves, structure = jax.tree.flatten(params)
-    predict = of_model(task.predict)
+    predict = of_model(task.predict, WorkerAxes(axes))
 
     def model(data: list[jax.Array], inputs: PyTree) -> PyTree:
         given = iter(data)
-        whole = [jax.random.key(0) if orbax_arrays.is_key(x) else next(given) for x in leaves]
+        whole = [new_key(x, 0) if orbax_arrays.is_key(x) else next(given) for x in leaves]
         return predict(jax.tree.unflatten(structure, whole), inputs)
 
     data = [shape_of(x) for x in leaves if not orbax_arrays.is_key(x)]

@@ -8,10 +8,10 @@ import jax
 import optax
 
 from jaxdist.any_mesh import under_any_mesh
-from jaxdist.execution.untrained import of_trained
+from jaxdist.execution.model_calls import of_trained
 from jaxdist.plan import costs, predict
 from jaxdist.plan.chips import Chip
-from jaxdist.run.experiment import Experiment
+from jaxdist.run.experiment import Experiment, axes_of, model_shapes
 
 
 class Scaling(NamedTuple):
@@ -86,11 +86,9 @@ def predict_scaling(
     """
     layouts = {count: costs.lay_out(target, count, chips=chips_per_worker) for count in workers}
     made = experiment()
-    everything = jax.eval_shape(made.task.init, jax.random.key(made.seed))
+    everything = model_shapes(made)
     examples = jax.tree.map(lambda x: x[0], made.task.stream.batch(0))
-    loss_fn, params, given = of_trained(
-        made.task.loss_fn, everything, examples, made.task.untrained
-    )
+    loss_fn, params, given = of_trained(made.task.loss_fn, everything, examples, axes_of(made))
     cost = predict.gradient_cost(loss_fn, params, given)
     rows, missing = [], []
     for count, layout in layouts.items():

@@ -1,17 +1,14 @@
 """Restores a run for evaluation and export: its experiment, and the state of a checkpoint."""
 
 from collections.abc import Callable
-from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
-
-import jax
 
 from jaxdist.checkpoint import step_folders
 from jaxdist.errors import Refused
 from jaxdist.execution.trainer import Trainer
 from jaxdist.run import config_file, experiment, saved_state
-from jaxdist.run.experiment import Experiment
+from jaxdist.run.experiment import Experiment, initializer
 from jaxdist.run.record import run_folder
 from jaxdist.storage.metric_lines import may_be_evaluated, stream_metrics
 
@@ -50,7 +47,7 @@ def restore(
     if not step_folders.steps(folder / saved_state.CHECKPOINTS):
         raise Refused(f"{folder} has no checkpoint yet; run jaxdist train first")
     trainer = experiment.trainer_of(made)
-    like = trainer.abstract_state(partial(made.task.init, jax.random.key(made.seed)))
+    like = trainer.abstract_state(initializer(made))
     restored = saved_state.read(folder, like, step=step)
     assert restored is not None, "the checkpoints were removed while they were read"
     for line in restored.refused:

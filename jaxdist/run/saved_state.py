@@ -4,6 +4,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import jax
+
 from jaxdist.algorithms.base import State
 from jaxdist.checkpoint import checkpoint, step_folders
 from jaxdist.checkpoint.reading import Restored
@@ -19,7 +21,7 @@ def write_frozen(
 ) -> None:
     """Saves the frozen entries of a state, unless the run has them already."""
     frozen = frozen_entries(state)
-    if frozen and not step_folders.steps(folder / FROZEN):
+    if jax.tree.leaves(frozen) and not step_folders.steps(folder / FROZEN):
         ready = checkpoint.ready(frozen)
         checkpoint.write(folder / FROZEN, 0, ready, check=check, moved=moved)
 
@@ -41,9 +43,9 @@ def read(
     frozen = frozen_entries(like)
     changing = with_frozen(like, {})
     restored = checkpoint.read(folder / CHECKPOINTS, changing, step=step, moved=moved)
-    if restored is None or not frozen:
+    if restored is None or not jax.tree.leaves(frozen):
         return restored
     stored: Any = checkpoint.read(folder / FROZEN, frozen, moved=moved)
     if stored is None:
-        raise Refused(f"{folder / FROZEN} is gone, which holds {', '.join(frozen)} of this run")
+        raise Refused(f"{folder / FROZEN} is gone, which holds the frozen parameters of this run")
     return restored._replace(state=with_frozen(restored.state, stored.state))

@@ -9,7 +9,7 @@ from jaxdist import audit
 from jaxdist.algorithms.base import Params, bytes_at_steps
 from jaxdist.execution.lowered_update import lowered_update
 from jaxdist.execution.trainer import Trainer
-from jaxdist.execution.untrained import without_keys
+from jaxdist.keys import is_key
 
 Sent = Callable[[Sequence[int]], Sequence[int | None]]
 
@@ -27,7 +27,7 @@ def sent_bytes(trainer: Trainer, params: Params) -> Sent:
         return lambda steps: [size] * len(steps)
     # Arrays of NumPy without memory: their sizes are found ten times faster than those of JAX's arrays.
     shapes = jax.tree.map(
-        lambda x: np.broadcast_to(np.zeros((), x.dtype), x.shape), without_keys(params)
+        lambda x: x if is_key(x) else np.broadcast_to(np.zeros((), x.dtype), x.shape), params
     )
     return lambda steps: bytes_at_steps(algorithm, shapes, steps, workers=workers)
 

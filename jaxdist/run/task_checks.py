@@ -9,15 +9,14 @@ from typing import Any, NamedTuple
 
 import jax
 
+from jaxdist.adapter.split_model import trained_part
 from jaxdist.arguments import check_function
 from jaxdist.data import check_batch
 from jaxdist.errors import Refused
-from jaxdist.execution import checks
-from jaxdist.execution.nnx_modules import of_model
-from jaxdist.execution.state_sharding import model_axes
-from jaxdist.execution.traced_params import TracedParams, shapes_of, traced
+from jaxdist.execution import checks, traced_params
+from jaxdist.execution.model_calls import of_model
+from jaxdist.execution.traced_params import TracedParams, shapes_of
 from jaxdist.execution.trainer import Trainer
-from jaxdist.execution.untrained import split
 from jaxdist.run.batch_loading import local_only
 from jaxdist.run.evaluation_checks import check_first_batches
 from jaxdist.tasks.base import Task
@@ -31,7 +30,7 @@ class Checked(NamedTuple):
     """The values that were created to check a task.
 
     Attributes:
-      params: the shapes of the initial parameters.
+      params: the split model, with the shapes of its arrays.
       trained: of those that are trained.
       loaded: the batch of step 0, as far as this process loads it.
       batch: the same with the rows of all workers.
@@ -88,29 +87,22 @@ def check_start(task: Task, trainer: Trainer, *, seed: int) -> Checked:
       Refused: the first batch is not fit for training, or an evaluation returns the wrong type. Exceptions in
         the task's functions propagate.
     """
+    axes = trainer.spec.axes
     # Restores the working directory: a function that changes it must not move the run's folder.
     with contextlib.chdir("."):
         only = local_only(task.stream, trainer)
         loaded = task.stream.batch(0, **only)
         (task.check or check_batch)(loaded)
         batch = trainer.put_batch(loaded) if only else loaded
-        initial = initial_params(task, trainer, seed=seed)
+        initial = traced_params.initial(
+            partial(task.init, jax.random.key(seed)), task.untrained, axes
+        )
         params = shapes_of(initial, task.untrained)
         held = len(trainer.local_workers)
-        check_first_batches(task.evaluations, params, workers=trainer.workers, held=held)
+        check_first_batches(task.evaluations, params, workers=trainer.workers, held=held, axes=axes)
         if task.predict is not None and task.example is not None:
-            jax.eval_shape(of_model(task.predict), params, task.example)
-    trained = split(params, task.untrained).trained
-    return Checked(params, trained, loaded, batch, initial)
-
-
-def initial_params(task: Task, trainer: Trainer, *, seed: int) -> PyTree | TracedParams:
-    """The initial parameters; only traced if a worker is spread over several devices.
-
-    Compiled, they would differ from those of earlier releases in the last bit.
-    """
-    make = partial(task.init, jax.random.key(seed))
-    return traced(make, task.untrained) if model_axes(trainer.mesh) else make()
+            jax.eval_shape(of_model(task.predict, axes), params, task.example)
+    return Checked(params, trained_part(params), loaded, batch, initial)
 
 
 def check_next_step(batch: Any, trainer: Trainer, state: Any) -> None:

@@ -1,21 +1,20 @@
 """Starts a run from the checkpoint of another: with other workers, more steps, or another algorithm."""
 
 from collections.abc import Callable
-from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import jax
-
+from jaxdist.adapter.leaves import text_of
+from jaxdist.adapter.split_model import SplitModel, entries_of
+from jaxdist.adapter.structure import flatten
 from jaxdist.algorithms.base import State
 from jaxdist.checkpoint import step_folders
 from jaxdist.errors import Refused
 from jaxdist.execution.resize import resize
-from jaxdist.execution.traced_params import shapes_of, traced
 from jaxdist.execution.trainer import Trainer
 from jaxdist.run import saved_state, spare_devices
 from jaxdist.run.config_file import Config, read_recorded
-from jaxdist.run.experiment import trainer_of
+from jaxdist.run.experiment import initializer, model_shapes, trainer_of
 from jaxdist.run.record import run_folder, same_program
 from jaxdist.storage import paths
 
@@ -97,12 +96,12 @@ def inherited(
     differs = run_folder.changes(other.keywords, config.keywords).keys()
     goes_on = same_program.same_program(other.source, config.source) and not differs - MEMBERSHIP
     if goes_on and "workers" not in differs:
-        old, like = trainer, trainer.abstract_state(_init(config))
+        old, like = trainer, trainer.abstract_state(initializer(config.experiment))
     else:
         axes = other.experiment.execution.model_axes
         mesh = spare_devices.mesh_for(other.experiment.workers, trainer.mesh, model_axes=axes)
         old = trainer_of(other.experiment, mesh=mesh)
-        like = spare_devices.split_further(old.abstract_state(_init(other)), mesh)
+        like = spare_devices.split_further(old.abstract_state(initializer(other.experiment)), mesh)
     restored = saved_state.read(folder, like, moved=moved)
     if restored is None:
         raise Refused(f"--init-from {folder} has no checkpoint; run jaxdist train there first")
@@ -111,10 +110,7 @@ def inherited(
     if not goes_on:
         params = old.programs.readout(restored.state)
         del restored  # a large model has no room for both states
-        untrained = config.experiment.task.untrained
-        new = shapes_of(traced(_init(config), untrained), untrained)
-        if difference := _difference(params, new):
-            raise Refused(f"--init-from: the parameters do not fit {config.path}: {difference}")
+        params = _with_arrays(model_shapes(config.experiment), params, config)
         return trainer.init(params), f"{where}: copied the parameters only, starting at step 0"
     if restored.step >= config.experiment.steps:
         raise Refused(
@@ -141,22 +137,23 @@ def _read_other(
         raise Refused(str(error).replace("--config", "--init-config")) from None
 
 
-def _init(config: Config) -> Callable[[], Any]:
-    """The function that makes the initial parameters of a run."""
-    return partial(config.experiment.task.init, jax.random.key(config.experiment.seed))
-
-
-def _difference(saved: Any, wanted: Any) -> str:
-    """The first leaf whose shape or dtype differs between two pytrees; empty if none does."""
+def _with_arrays(new: Any, saved: Any, config: Config) -> Any:
+    """The model of the new run, with its own settings and frozen parts, and the arrays of the other."""
     then, now = (
-        {
-            jax.tree_util.keystr(path): f"{leaf.dtype}{list(leaf.shape)}"
-            for path, leaf in jax.tree_util.tree_leaves_with_path(tree)
-        }
-        for tree in (saved, wanted)
+        {text_of(entry.path): x for entry, x in entries_of(model)} for model in (saved, new)
     )
     for name in sorted({*then, *now}):
-        if then.get(name) != now.get(name):
-            has, wants = (leaves.get(name, "missing") for leaves in (then, now))
-            return f"{name or 'the one array'} is {has} there and {wants} here"
-    return ""
+        has, wants = (
+            f"{x[name].dtype}{list(x[name].shape)}" if name in x else "missing" for x in (then, now)
+        )
+        if has != wants:
+            raise Refused(
+                f"--init-from: the parameters do not fit {config.path}: {name or 'the one array'} is "
+                f"{has} there and {wants} here"
+            )
+    arrays = [then[text_of(entry.path)] for entry, _ in entries_of(new)]
+    return (
+        new.layout.of(arrays)
+        if isinstance(new, SplitModel)
+        else flatten(new).structure.merge(arrays)
+    )

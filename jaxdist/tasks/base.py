@@ -1,14 +1,15 @@
 """A task: the parts of an experiment that do not depend on the distributed algorithm."""
 
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, Literal, NamedTuple, Protocol
 
 import jax
 
+from jaxdist.adapter.roles import Untrained, checked
+from jaxdist.adapter.selectors import Selector
 from jaxdist.deprecated import keep_arguments
 from jaxdist.execution.gradient import Loss
-from jaxdist.execution.untrained import Untrained, checked
 
 PyTree = Any
 Params = Any
@@ -98,7 +99,8 @@ class Task(NamedTuple):
     """Data, model, loss and evaluations of an experiment.
 
     Attributes:
-      init: `init(key)` -> the initial parameters, or a Flax NNX module.
+      init: `init(key)` -> the initial model: any pytree, which may be or contain modules of Flax NNX or
+        Equinox.
       loss_fn: `loss_fn(params, batch, key) -> (loss, aux)`, see `jd.execute`. Every number in aux is recorded
         under its name, nested ones as `heads.left`. A name that is already taken (`step`, `seconds`, a metric
         of an evaluation) is recorded as `aux.NAME`.
@@ -116,12 +118,12 @@ class Task(NamedTuple):
       example: inputs for `predict`, leaves `[examples, ...]`, or their shapes.
       metadata: a JSON-serializable dict of what is needed to use the trained model in addition to its
         parameters, such as the names of the classes.
-      mutable: the variable collections that the loss updates, such as `batch_stats`; see `jd.execute`.
-      frozen: the parameter subtrees that are not trained; see `jd.execute`. A run saves them once.
+      mutable: the arrays that the loss updates, such as `batch_stats`; see `jd.execute`.
+      frozen: the arrays that are not trained; see `jd.execute`. A run saves them once.
       average_mutable: whether all workers share the mean of the mutable collections.
       read: lines that say how the data were read. `jaxdist train` and `jaxdist check` print the first ones,
         and `model/model.json` of the run has them all.
-      personal: the parameter subtrees that each worker trains for itself; see `jd.execute`. Evaluations
+      personal: the arrays that each worker trains for itself; see `jd.execute`. Evaluations
         `per_worker` use each worker's own model, all others the mean. `jd.load_model(folder, worker=...)`
         loads the model of one worker.
       report: `report(params_of)` -> the first process's report on the model at the end of a run: a dict with
@@ -154,16 +156,16 @@ class Task(NamedTuple):
     predict: Callable[[Params, PyTree], PyTree] | None = None
     example: PyTree = None
     metadata: Mapping[str, Any] = MappingProxyType({})
-    mutable: Collection[str] = ()
-    frozen: Collection[str] = ()
+    mutable: Selector = ()
+    frozen: Selector = ()
     average_mutable: bool = False
     read: Sequence[str] = ()
-    personal: Collection[str] = ()
+    personal: Selector = ()
     report: Callable[[Callable[[int], Params]], Mapping[str, Any]] | None = None
 
     @property
     def untrained(self) -> Untrained:
-        """The parameter subtrees and variable collections that are not trained."""
+        """The selectors of the arrays that are mutable, frozen or personal."""
         return checked(
             self.mutable, self.frozen, average=self.average_mutable, personal=self.personal
         )

@@ -126,8 +126,6 @@ def test_frozen_parts_have_the_names_of_their_attributes():
     np.testing.assert_array_equal(model.encoder.kernel[...], start.encoder.kernel[...])
     np.testing.assert_array_equal(model.decoder.bias[...], start.decoder.bias[...])
     assert (model.decoder.kernel[...] != start.decoder.kernel[...]).all()
-    with pytest.raises(jd.Refused, match="leave it out"):
-        trained(start, mutable=["norm"])
     with pytest.raises(jd.Refused, match=r"no such key; expected one of \['decoder'"):
         trained(start, frozen=["encodr"])
 

@@ -110,10 +110,7 @@ def test_axes_that_can_not_be_are_refused(axes, reason):
         default_mesh(2, model_axes=axes)
 
 
-@pytest.mark.parametrize("given_by", ["sharding", "the model"])
-def test_an_axis_that_the_mesh_lacks_is_refused_by_name(given_by):
-    sharding = GIVEN if given_by == "sharding" else None
-    trainer = jd.execute(jd.all_reduce(optax.sgd(0.1)), loss, workers=W, sharding=sharding)
-    start = boxed(params()) if given_by == "the model" else params()
-    with pytest.raises(jd.Refused, match=r"\['w'\].* over \['fsdp'\].*nn\.meta\.unbox\(params\)"):
-        trainer.init(start)
+def test_an_axis_that_the_mesh_lacks_is_refused_by_name():
+    trainer = jd.execute(jd.all_reduce(optax.sgd(0.1)), loss, workers=W, sharding=GIVEN)
+    with pytest.raises(jd.Refused, match=r"\['w'\].* over \['fsdp'\].*add the axis"):
+        trainer.init(params())

@@ -253,10 +253,10 @@ def test_a_state_is_resized_with_its_entries():
             r"mutable='stat': the parameters have no such key; expected one of",
         ),
         ({"frozen": ["x/y"]}, "frozen='x/y': the parameters have no such key"),
-        ({"mutable": ["stats/mean"]}, r"write mutable=\('stats',\)"),
+        ({"frozen": ["mean"]}, r"to match at any depth write '\*\*/mean'"),
         ({"mutable": "stats", "frozen": ["stats"]}, "'stats' is mutable and frozen"),
         ({"mutable": ["stats", "x", "b", "shift"]}, "nothing is left to train"),
-        ({"mutable": 3}, "mutable=3: expected names"),
+        ({"mutable": 3}, "mutable=3: expected paths, globs"),
         ({"average_mutable": "yes"}, "average_mutable='yes': expected True or False"),
     ],
 )
@@ -272,7 +272,7 @@ def test_a_loss_that_returns_other_arrays_is_refused():
     algorithm = jd.all_reduce(optax.sgd(0.1))
     trainer = jd.execute(algorithm, wrong, workers=W, mutable="stats", frozen="shift")
     with pytest.raises(
-        jd.Refused, match=r"wrong returns 'stats' with other arrays .* \['mean'\] \[2\]"
+        jd.Refused, match=r"wrong updates 'stats/mean' to float32\[2\]: expected float32\[3\]"
     ):
         trainer.step(trainer.init(start()), ROWS[0])
 
@@ -287,9 +287,7 @@ def test_a_loss_that_returns_other_arrays_is_refused():
 def test_a_rule_with_a_tree_of_all_parameters_is_refused_by_name(rule, standard_promotion):
     every = jax.tree.map(lambda x: x.ndim > 0, start())
     options = {"workers": W, "mutable": "stats", "frozen": "shift"}
-    with pytest.raises(
-        jd.Refused, match=r"gets only those that are trained: .* mask=lambda params"
-    ):
+    with pytest.raises(jd.Refused, match=r"gets only those that are trained: .* mask=jd.select"):
         jd.execute(jd.all_reduce(rule(every)), loss, **options).init(start())
     some = {name: every[name] for name in ("x", "b")}
     jd.execute(jd.all_reduce(rule(some)), loss, **options).init(start())

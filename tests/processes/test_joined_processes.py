@@ -225,7 +225,7 @@ def test_workers_that_leave_a_process_without_any_are_refused(tmp_path):
     together = [start(i, 3, port, "train", config, "--workdir", tmp_path / "run") for i in range(3)]
     for process, (_, err) in zip(together, finished(together), strict=True):
         assert process.returncode == 2, err
-        assert "--workers 4 leave process 2 of 3 without a worker" in err
+        assert "--workers 4 leaves process 2 of 3 without a worker" in err
 
 
 def test_nan_of_one_worker_ends_both_processes_at_its_step(tmp_path):

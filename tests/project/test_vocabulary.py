@@ -28,12 +28,10 @@ AVOIDED = {
     r"write (?:jaxdist|pip|python|apt-get)": "run, for a command",
 }
 PATTERNS = {re.compile(rf"\b(?:{pattern})\b"): cure for pattern, cure in AVOIDED.items()}
-# The one message that is still to be reworded.
-KNOWN = "jd.execute was given an optax rule"
 
 
 def complaints(place: str, text: str) -> list[str]:
-    prose = " ".join(text.split()).replace(KNOWN, "")
+    prose = " ".join(text.split())
     return [
         f"{place}: '{match[0]}': write {cure}"
         for pattern, cure in PATTERNS.items()

@@ -123,7 +123,9 @@ def _by_first(
             "parameters": shapes_text(params),
             "compressor": repr(joint.compressor),
             "reducer": repr(outer.reducer),
-            "personal": sorted(experiment.task.untrained.personal),
+            "personal": sorted(
+                x if isinstance(x, str) else "a filter" for x in experiment.task.untrained.personal
+            ),
             "topology": repr(joint.topology),
             "quorum below jobs or round_seconds": not joint.is_lockstep,
             "round_seconds given": joint.round_seconds is not None,

@@ -9,10 +9,10 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from jaxdist.adapter.split_model import common_part
 from jaxdist.errors import Refused
 from jaxdist.execution.state_sharding import model_axes
 from jaxdist.execution.trainer import Trainer
-from jaxdist.execution.untrained import personal_split, split
 from jaxdist.processes import coordinator
 from jaxdist.processes.equal_values import digest
 from jaxdist.processes.global_arrays import gather_rows, local_rows
@@ -68,7 +68,7 @@ def evaluator(
       measures: compiled measures by name, which a sweep shares between runs; None: `measures_of`.
     """
     measures = measures or measures_of(evaluations, trainer, seed=seed)
-    points_of, distance = trainer.evaluated_at, _distance_of(trainer)
+    points_of, distance = trainer.programs.evaluated_at, _distance_of_common
     if model_axes(trainer.mesh):
         # A large model has no room for a copy: each program takes the points from the state.
         points_of, distance = _identity, _from_state(distance, trainer)
@@ -90,7 +90,7 @@ def evaluator(
         return names if names or last or step % every == 0 else None
 
     def measure(state: PyTree, names: Sequence[str]) -> dict[str, float]:
-        readout, points = trainer.readout(state), points_of(state)
+        readout, points = trainer.programs.readout(state), points_of(state)
         line: dict[str, float] = {}
         for name in names:
             line |= passes[name](readout, points)
@@ -109,18 +109,8 @@ def evaluator_of(experiment: Experiment, trainer: Trainer) -> Evaluator:
     )
 
 
-def _distance_of(trainer: Trainer) -> Callable[[Params, Params], jax.Array]:
-    untrained = trainer.spec.untrained
-
-    def common(params: Params) -> Params:
-        trained = split(params, untrained).trained
-        return (
-            (personal_split(trained, untrained.personal)[1] or trained)
-            if untrained.personal
-            else trained
-        )
-
-    return lambda *both: _distance(*map(common, both))
+def _distance_of_common(points: Params, readout: Params) -> jax.Array:
+    return _distance(common_part(points), common_part(readout))
 
 
 def _identity(state: PyTree) -> PyTree:
@@ -169,6 +159,7 @@ def measures_of(
             workers=trainer.workers,
             seed=seed,
             per_worker=evaluation.per_worker,
+            axes=trainer.spec.axes,
         )
         for name, evaluation in evaluations.items()
     }

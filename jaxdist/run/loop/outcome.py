@@ -8,9 +8,12 @@ from typing import Any, NamedTuple
 
 import jax
 
+from jaxdist.adapter.leaves import is_module
+from jaxdist.adapter.split_model import SplitModel
 from jaxdist.errors import Refused
-from jaxdist.execution.nnx_modules import Structure, of_model, structure_of
-from jaxdist.processes.global_arrays import whole_array
+from jaxdist.execution.model_calls import of_model, to_evaluate
+from jaxdist.execution.traced_params import shapes_of
+from jaxdist.processes.global_arrays import on_host
 from jaxdist.run.evaluation_checks import directions
 from jaxdist.run.exported_model import load_model
 from jaxdist.run.loop import samples
@@ -24,6 +27,18 @@ from jaxdist.supervise.terminal import printable
 PLOT = "run.png"  # in the run's folder
 
 
+class Shapes:
+    """A split model with the shapes of its arrays, which does not fill the text of an `Outcome`."""
+
+    def __init__(self, model: Any) -> None:
+        self.model = model
+        is_split = isinstance(model, SplitModel)
+        self.is_module = model.layout.structure.is_module if is_split else is_module(model)
+
+    def __repr__(self) -> str:
+        return f"<{len(jax.tree.leaves(self.model))} arrays>"
+
+
 class Outcome(NamedTuple):
     """The result of a run. A notebook shows it as the plot in the run's folder.
 
@@ -32,31 +47,38 @@ class Outcome(NamedTuple):
       finished: whether the run is complete.
       last: the newest line of the metrics with an evaluation; empty if there is none.
       folder: the run's folder; None: there is no plot.
-      module: how a module of Flax NNX is built from its parameters; None: the model is none.
+      module: the structure of the model, for `params` and `model`.
     """
 
     step: int
     finished: bool
     last: dict[str, Any]
     folder: Path | None = None
-    module: Structure | None = None
+    module: Shapes | None = None
 
     @property
-    def params(self) -> Any:
-        """The trained parameters, or module, read from the run's folder in any process; see `jd.load_model`.
+    def model(self) -> Any:
+        """The trained model, of the type that `Task.init` returns; read from the run's folder in any process.
 
         Warns if the run was stopped before its end.
         """
+        return self._loaded(self.module and self.module.model)
+
+    @property
+    def params(self) -> Any:
+        """The trained parameters in nested dicts, as from `jd.load_model`; for an NNX module, `model`."""
+        return self._loaded(self.module.model if self.module and self.module.is_module else None)
+
+    def _loaded(self, like: Any) -> Any:
         if self.folder is None:
             raise Refused("the run has no folder from which its parameters could be read")
         if not self.finished:
             warnings.warn(
                 f"the run in {self.folder} was stopped after step {self.step}: its parameters are not those "
                 "of its end; resume it by the same call of jd.train",
-                stacklevel=2,
+                stacklevel=3,
             )
-        params = load_model(self.folder, step=self.step).params
-        return params if self.module is None else self.module.module_of(params)
+        return load_model(self.folder, step=self.step, like=like).params
 
     def _repr_png_(self) -> bytes | None:
         """The picture that notebooks show; they show the text if it is None."""
@@ -92,8 +114,8 @@ def finish_run(
             say(f"{PLOT} was not drawn: {error}")
     if finished and experiment.task.samples is not None:
         # In every process, because the readout may be sharded over the devices of all.
-        made = of_model(experiment.task.samples)(
-            start.trainer.readout(state), jax.random.key(experiment.seed)
+        made = of_model(experiment.task.samples, start.trainer.spec.axes)(
+            start.trainer.programs.readout(state), jax.random.key(experiment.seed)
         )
         if first:
             try:
@@ -104,7 +126,7 @@ def finish_run(
         _report(start, state, say)
     evaluated = deque(stream_metrics(folder, wanted=may_be_evaluated), maxlen=1)
     last = evaluated.pop() if evaluated else {}
-    module = structure_of(jax.eval_shape(start.trainer.programs.readout, state))
+    module = Shapes(shapes_of(jax.eval_shape(start.trainer.programs.readout, state)))
     return Outcome(step, finished, last, folder, module)
 
 
@@ -112,13 +134,14 @@ def _report(start: Start, state: Any, say: Say) -> None:
     """Says and saves what the task says of the trained model; all processes gather it."""
     task, trainer = start.config.experiment.task, start.trainer
     assert task.report is not None
-    read = trainer.evaluated_at if task.personal else trainer.readout
-    params = jax.tree.map(whole_array, read(state))
+    is_personal = bool(task.untrained.personal)
+    read = trainer.programs.evaluated_at if is_personal else trainer.programs.readout
+    params = jax.tree.map(on_host, read(state))
 
     def params_of(worker: int) -> Any:
         if not 0 <= (row := worker - trainer.spec.first) < trainer.workers:
             return None
-        return jax.tree.map(lambda x: x[row], params) if task.personal else params
+        return to_evaluate(jax.tree.map(lambda x: x[row], params) if is_personal else params)
 
     if jax.process_index() == 0 and (made := task.report(params_of)):
         for line in made["text"].splitlines():

@@ -1,5 +1,6 @@
 """Prepares a run before its loop: checks shapes, creates shardings, restores the state."""
 
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
@@ -7,11 +8,13 @@ from typing import Any, NamedTuple
 
 import jax
 
+from jaxdist.adapter.split_model import entries_of
+from jaxdist.adapter.structure import Role
 from jaxdist.checkpoint import checkpoint, step_folders
 from jaxdist.execution import state_sharding
 from jaxdist.execution.traced_params import exist
 from jaxdist.execution.trainer import Trainer
-from jaxdist.execution.untrained_state import with_frozen
+from jaxdist.execution.untrained_state import trained_shapes, with_frozen
 from jaxdist.processes import barriers
 from jaxdist.run import handshake, how_read, saved_state, warm_start
 from jaxdist.run.batch_loading import local_only, redundant_reads
@@ -33,7 +36,7 @@ from jaxdist.run.loop.profiling import check_folder
 from jaxdist.run.loop.throughput import Meter, meter_of
 from jaxdist.run.record import more_steps, run_folder
 from jaxdist.run.sent_bytes import Sent, sent_bytes
-from jaxdist.run.task_checks import check_next_step, check_start
+from jaxdist.run.task_checks import Checked, check_next_step, check_start
 from jaxdist.run.warm_start import NOTHING, InitFrom
 from jaxdist.storage import paths
 from jaxdist.storage.metric_lines import Sums
@@ -166,7 +169,8 @@ def prepare(
     run_folder.check_disk_space(folder, changing, kept=experiment.keep.newest)
     sent = sent_bytes(trainer, params)
     so_far = sent, _sums(first, trainer, sent), history, over, first.position
-    start = Start(config, folder, trainer, shapes, evaluations, meter, state, begin, pace, *so_far)
+    named = trained_shapes(params, state)
+    start = Start(config, folder, trainer, named, evaluations, meter, state, begin, pace, *so_far)
 
     # The folder. It is written from here on, so all checks that may refuse the run must come before.
     begins, position = first.origin != "checkpoint", first.position
@@ -175,14 +179,25 @@ def prepare(
     _write_folder(start, source, record, is_new, check=check, say=say, moved=watch.moved)
     if not paths.is_remote(folder):
         watch.follow(folder)
-    flags = config.keywords if config.path else ()
-    read = [] if compiled else [*how_read.lines(task, flags), _extended(start, record)]
-    for line in filter(None, (origin, *read, *_notes(start, checked.initial))):
-        say(line)
-    on = "" if compiled else f" on {state_sharding.devices_of(trainer.mesh)}"
-    where = f"{experiment.workers} workers{on}, in {folder}"
-    say(f"{_kind(begin, over)}: step {begin} of {experiment.steps}, {where}")
+    _say_first_lines(start, checked, record, origin, is_swept=bool(compiled), say=say)
     return start
+
+
+def _say_first_lines(
+    start: Start, checked: Checked, record: dict[str, Any], origin: str, *, is_swept: bool, say: Say
+) -> None:
+    """Says what a run is about to do; a sweep says once for all its runs what they have in common."""
+    config, experiment = start.config, start.config.experiment
+    flags = config.keywords if config.path else ()
+    common, on = [], ""
+    if not is_swept:
+        common = [*how_read.lines(experiment.task, flags), _extended(start, record)]
+        common.append("" if start.ended else parameter_counts(checked.params))
+        on = f" on {state_sharding.devices_of(start.trainer.mesh)}"
+    for line in filter(None, (origin, *common, *_notes(start, checked.initial))):
+        say(line)
+    where = f"{experiment.workers} workers{on}, in {start.folder}"
+    say(f"{_kind(start.begin, start.ended)}: step {start.begin} of {experiment.steps}, {where}")
 
 
 def with_other_jobs(
@@ -218,7 +233,7 @@ def _notes(start: Start, initial: Any) -> Iterator[str]:
     if why := getattr(start.config.experiment.task.stream, "not_resumable", ""):
         yield f"this run cannot be resumed if it is stopped: {why}"
     task = start.config.experiment.task
-    if task.personal and (
+    if task.untrained.personal and (
         names := [name for name, x in task.evaluations.items() if not x.per_worker]
     ):
         yield (
@@ -235,6 +250,25 @@ def _notes(start: Start, initial: Any) -> Iterator[str]:
             "every process makes all initial parameters, because the task's init(key) does not draw them "
             "with JAX; write it as for jax.jit, and each device makes only its own part"
         )
+
+
+def parameter_counts(params: Any) -> str:
+    """How many numbers of a split model are trained, frozen and state; a tied array counts once.
+
+    >>> import numpy as np
+    >>> from jaxdist.adapter.roles import Untrained
+    >>> from jaxdist.adapter.split_model import split
+    >>> model = {"base": np.ones((30, 40)), "lora": np.ones(70), "mean": np.ones(40)}
+    >>> parameter_counts(split(model, Untrained(mutable=("mean",), frozen=("base",))))
+    'parameters: 70 trained, 1,200 frozen, 40 of model state'
+    """
+    counts: Counter[Role] = Counter()
+    for entry, x in entries_of(params):
+        counts[entry.role] += x.size
+    personal = counts[Role.PERSONAL]
+    trained = f"{counts[Role.TRAINED] + personal:,} trained"
+    trained += f" ({personal:,} of them personal)" if personal else ""
+    return f"parameters: {trained}, {counts[Role.FROZEN]:,} frozen, {counts[Role.MUTABLE]:,} of model state"
 
 
 def _sizes(start: Start) -> str:

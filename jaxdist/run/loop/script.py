@@ -4,19 +4,16 @@ import contextlib
 import dataclasses
 import os
 from collections.abc import Callable
-from functools import partial
 from typing import Any
 
-import jax
-
+from jaxdist.adapter.split_model import SplitModel
 from jaxdist.any_mesh import under_any_mesh
 from jaxdist.data import ProcessLocal
 from jaxdist.errors import Refused
-from jaxdist.execution.traced_params import shapes_of, traced
-from jaxdist.processes import coordinator, signals
+from jaxdist.processes import barriers, coordinator, signals
 from jaxdist.run import handshake
 from jaxdist.run.config_file import Config
-from jaxdist.run.experiment import Experiment
+from jaxdist.run.experiment import Experiment, model_shapes
 from jaxdist.run.job_share import share_of_job
 from jaxdist.run.loop import train as loop
 from jaxdist.run.loop.outcome import Outcome
@@ -93,6 +90,8 @@ def train(
         config = as_config(share_of_job(experiment))
         handshake.compare_processes("run", lambda: handshake.facts_of_run(config))
     outcome = loop.train(config, paths.folder(workdir), resume=resume, say=say)
+    # The first process writes last, and the others may read `outcome.model` next.
+    barriers.wait_for_all("end", outcome.step, folder=paths.folder(workdir))
     if not outcome.finished:
         say(
             f"stopped after step {outcome.step} of {experiment.steps}: the same call resumes the run"
@@ -105,7 +104,17 @@ def as_config(experiment: Experiment) -> Config:
     facts = signature(experiment)
 
     def renewed(then: dict[str, Any]) -> dict[str, Any]:
-        """Replaces the hash of the whole first batch, which earlier releases recorded, if it is right."""
+        """Replaces what earlier releases recorded in another way, if it is right.
+
+        They recorded the hash of the whole first batch, and overlooked plain arrays in NNX modules.
+        """
+        if then.get("parameters", facts["parameters"]) != facts["parameters"]:
+            without = shapes_text(_without_plain_arrays(model_shapes(experiment)))
+            then = (
+                {**then, "parameters": facts["parameters"]}
+                if then["parameters"] == without
+                else then
+            )
         stream = experiment.task.stream
         known = then.get("data") == facts["data"] or isinstance(stream, ProcessLocal)
         if known or then.get("data") != handshake.fingerprint(stream.batch(0)):
@@ -113,6 +122,13 @@ def as_config(experiment: Experiment) -> Config:
         return {**then, "data": facts["data"]}
 
     return Config(experiment, facts, source="", path=None, modules={}, renewed=renewed)
+
+
+def _without_plain_arrays(params: Any) -> Any:
+    if not isinstance(params, SplitModel):
+        return params
+    pairs = zip(params.layout.entries, params.arrays, strict=True)
+    return params.layout.of([x if at.module is None or at.is_boxed else None for at, x in pairs])
 
 
 def signature(experiment: Experiment) -> dict[str, Any]:
@@ -129,11 +145,10 @@ def signature(experiment: Experiment) -> dict[str, Any]:
     names = [field.name for field in dataclasses.fields(experiment)]
     left = [name for name in names if name not in ("algorithm", "task", "joint", *MONITORING)]
     joint = experiment.joint
-    init = partial(task.init, jax.random.key(experiment.seed))
     return {
         "algorithm": experiment.algorithm.name,
         **{name: as_json(getattr(experiment, name)) for name in left},
-        "parameters": shapes_text(shapes_of(traced(init, task.untrained), task.untrained)),
+        "parameters": shapes_text(model_shapes(experiment)),
         "data": handshake.data_fingerprint(task.stream),
         "evaluations": [*task.evaluations],
         # The folder may move, and the deadline may change.

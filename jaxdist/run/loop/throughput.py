@@ -11,8 +11,8 @@ import numpy as np
 
 from jaxdist.audit.jaxpr_flops import flops
 from jaxdist.execution import batch_axes
+from jaxdist.execution.model_calls import of_trained
 from jaxdist.execution.trainer import Trainer
-from jaxdist.execution.untrained import of_trained
 from jaxdist.plan.chips import peak_of
 from jaxdist.supervise.rates import MEAN_SECONDS
 from jaxdist.supervise.watchdog import Watch
@@ -130,7 +130,7 @@ def traced_gradient(trainer: Trainer, params: PyTree, batch: PyTree) -> Any:
     """The jaxpr of one worker's gradient."""
 
     examples = jax.eval_shape(lambda batch: jax.tree.map(lambda x: x[0], batch), batch)
-    loss_fn, trained, given = of_trained(trainer.loss_fn, params, examples, trainer.spec.untrained)
+    loss_fn, trained, given = of_trained(trainer.loss_fn, params, examples, trainer.spec.axes)
 
     def loss(trained: PyTree, given: PyTree) -> Any:
         return loss_fn(trained, given, jax.random.key(0))

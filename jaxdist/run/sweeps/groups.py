@@ -7,10 +7,11 @@ from typing import Any, NamedTuple
 
 import jax
 
+from jaxdist.adapter.abstract import made_by
 from jaxdist.execution import checks, program, state_sharding
 from jaxdist.execution.trainer import Trainer
 from jaxdist.run.config_file import Config
-from jaxdist.run.experiment import Experiment, intervals, trainer_of
+from jaxdist.run.experiment import Experiment, initializer, intervals, model_shapes, trainer_of
 from jaxdist.run.loop.evaluate import evaluator, measures_of
 from jaxdist.run.loop.preparing import Compiled
 from jaxdist.run.sweeps import hoisted_constants, run_axis
@@ -49,9 +50,9 @@ def why_not_grouped(experiment: Experiment) -> str:
         return "there are several processes"
     if experiment.execution.model_axes:
         return "a worker has several devices"
-    if experiment.task.mutable or experiment.task.frozen:
+    if experiment.task.untrained.mutable or experiment.task.untrained.frozen:
         return "some parameters are not trained"
-    if experiment.task.personal:
+    if experiment.task.untrained.personal:
         return "some parameters are personal"
     if experiment.profile is not None:
         return "the config sets profile"
@@ -103,7 +104,7 @@ def _group(
 def _can_be_mapped(group: Group, configs: Sequence[Config]) -> bool:
     """Whether JAX can map the step over runs: some of its functions have no rule for it."""
     experiment = configs[group.places[0]].experiment
-    params = jax.eval_shape(experiment.task.init, jax.random.key(0))
+    params = model_shapes(experiment)
     state = jax.eval_shape(group.compiled[0].init, params)
     step = jax.vmap(group.step, (0, run_axis.AXES, None), (run_axis.AXES, 0))
     state = state._replace(
@@ -126,7 +127,7 @@ def _traced(experiment: Experiment) -> tuple[Trainer, hoisted_constants.Traced]:
     """The trainer of an experiment on one device, and its step."""
     mesh = state_sharding.default_mesh(experiment.workers, jax.devices()[:1])
     trainer = trainer_of(experiment, mesh=mesh)
-    params = checks.as_params(experiment.task.init(jax.random.key(experiment.seed)))
+    params = checks.as_params(made_by(initializer(experiment)))
     state = jax.eval_shape(partial(trainer.programs.start, ()), params)
     return trainer, hoisted_constants.trace(
         trainer.compiled, state, experiment.task.stream.batch(0)
@@ -138,10 +139,7 @@ def _compiled(
 ) -> tuple[Compiled, ...]:
     """The trainers and evaluators of the runs, whose programs are compiled once for all runs."""
     # The checks of `trainer.init`: once, because the runs have the same program.
-    params = jax.eval_shape(experiments[0].task.init, jax.random.key(0))
-    program.check_state_rooms(
-        trainers[0].spec, trainers[0].mesh, jax.eval_shape(checks.as_params, params)
-    )
+    program.check_state_rooms(trainers[0].spec, trainers[0].mesh, model_shapes(experiments[0]))
     programs = [trainer.programs for trainer in trainers]
     starts = hoisted_constants.compiled_once([partial(each.start, ()) for each in programs])
     shared = {

@@ -53,7 +53,7 @@ def test_a_bad_value_is_refused_before_the_first_run(tmp_path, trained):
 @pytest.mark.parametrize(
     ("values", "seeds", "message"),
     [
-        (["learning_rate"], 0, "expected a keyword"),
+        (["learning_rate"], 0, "expected an option of the config"),
         (["learning_rate=0.1,0.1"], 0, "different values"),
         (["steps=1,2", "steps=3"], 0, "steps is given twice"),
         (["seed=1,2"], 3, "seed is given twice"),

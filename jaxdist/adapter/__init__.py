@@ -1,0 +1,1 @@
+"""The model adapter: splits any model into arrays, selects among them, and merges them back by path."""

@@ -1,0 +1,60 @@
+"""Models that are given as a function that makes them, and their shapes."""
+
+import inspect
+from collections.abc import Callable
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+
+from jaxdist.adapter.leaves import is_module
+from jaxdist.adapter.structure import flatten
+
+
+def is_function(model: Any) -> bool:
+    """Whether this is a function instead of a model; most models can be called too."""
+    return callable(model) and not is_module(model) and jax.tree_util.all_leaves([model])
+
+
+def made_by(function: Callable[[], Any]) -> Any:
+    """The model that a function makes.
+
+    An annotated variable of NNX places itself, and fails if there is no mesh with all its axes. The trainer
+    places it later, so it is then made without that.
+    """
+    try:
+        return function()
+    except ValueError as error:
+        if not any(text in str(error) for text in ("An auto mesh context", "is not found in mesh")):
+            raise
+        from flax import nnx
+
+        with nnx.use_eager_sharding(False):
+            return function()
+
+
+def abstract_model(model: Any) -> Any:
+    """A model as it is, or with shapes for arrays if it is given as a function of nothing or of a key."""
+    if not is_function(model):
+        return model
+    given = (jax.random.key(0),) if _takes_key(model) else ()
+    structures = []
+
+    def arrays() -> list[Any]:
+        flat = flatten(made_by(lambda: model(*given)))
+        structures.append(flat.structure)
+        return [jnp.asarray(leaf.value) for leaf in flat.leaves]
+
+    try:
+        shapes = jax.eval_shape(arrays)
+    except Exception:  # Any library may raise it that gets a tracer.
+        return made_by(lambda: model(*given))
+    return structures[-1].merge(shapes)
+
+
+def _takes_key(function: Callable[..., Any]) -> bool:
+    """Whether a function has a positional argument without a default, or takes any number of them."""
+    return any(
+        x.default is x.empty and x.kind not in (x.KEYWORD_ONLY, x.VAR_KEYWORD)
+        for x in inspect.signature(function).parameters.values()
+    )

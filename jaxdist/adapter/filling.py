@@ -1,0 +1,109 @@
+"""Puts stored arrays into a model, by their paths."""
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax.core import Tracer
+from jax.sharding import Mesh, NamedSharding
+
+from jaxdist import keys
+from jaxdist.adapter import views
+from jaxdist.adapter.leaves import Name, name_of, text_of
+from jaxdist.adapter.split_model import SplitModel
+from jaxdist.adapter.structure import Entry, Structure, flatten
+from jaxdist.errors import Refused
+
+
+def filled(like: Any, stored: Mapping[Name, Any], *, what: str = "like") -> Any:
+    """A new model of the type of `like`, with the stored arrays.
+
+    Random keys are not stored with a model. They are those of `like`, or new ones if it has only shapes.
+
+    Args:
+      like: a model, split or not, with arrays or their shapes.
+      stored: the arrays by their paths in the model, or in the pytree that the engine makes of it.
+      what: the name of `like` in a message.
+
+    Raises:
+      Refused: an array is missing, is left over, or has another shape or dtype.
+
+    >>> filled([np.zeros(1), {"b": np.zeros(2)}], {("1", "b"): np.ones(2), ("0",): np.ones(1)})
+    [array([1.]), {'b': array([1., 1.])}]
+    """
+    if isinstance(like, SplitModel):
+        structure, entries, wanted = like.layout.structure, like.layout.entries, like.arrays
+    else:
+        structure, entries, leaves = flatten(like)
+        wanted = [leaf.value for leaf in leaves]
+    names = max(_namings(structure, entries, stored), key=lambda x: len({*x} & stored.keys()))
+    arrays = []
+    for i, (entry, name, x) in enumerate(zip(entries, names, wanted, strict=True)):
+        if name in stored:
+            arrays.append(_checked(stored[name], x, text_of(entry.path), what))
+        elif hasattr(x, "dtype") and keys.is_key(x):
+            arrays.append(
+                x if isinstance(x, jax.Array) and not isinstance(x, Tracer) else new_key(x, i)
+            )
+        else:
+            others = [text_of(x) for x in stored if x not in {*names}]
+            instead = f"; it has {', '.join(others[:3])} instead" if others else ""
+            raise Refused(
+                f"{what} has the array {text_of(entry.path)!r}, which the stored model lacks{instead}"
+            )
+    tied = {name_of(path) for entry in entries for path in entry.paths}
+    if left := sorted(stored.keys() - {*names} - tied):
+        raise Refused(f"the stored model has the array {text_of(left[0])!r}, which {what} lacks")
+    _check_ties(entries, names, stored, what)
+    return structure.merge(arrays)
+
+
+def _namings(
+    structure: Structure, entries: Sequence[Entry], stored: Mapping[Name, Any]
+) -> list[list[Name]]:
+    """The lists of names under which the arrays of a model may be stored."""
+
+    def plain(entry: Entry) -> Name:
+        name = name_of(entry.path)
+        # A stored name may lack a last field that is called like that of a box.
+        return name[:-1] if name[-1:] == ("value",) and name not in stored else name
+
+    return [[*map(plain, entries)], *([views.module_names(entries)] if structure.is_module else [])]
+
+
+def _check_ties(
+    entries: Sequence[Entry], names: Sequence[Name], stored: Mapping[Name, Any], what: str
+) -> None:
+    """Refuses to tie arrays that were stored apart, and differ."""
+    for entry, name in zip(entries, names, strict=True):
+        for other in map(name_of, entry.paths[1:]):
+            if other in stored and not np.array_equal(stored[other], stored[name]):
+                raise Refused(
+                    f"{what} ties {text_of(entry.path)!r} to {text_of(other)!r}, which differ in the "
+                    "stored model"
+                )
+
+
+def _checked(x: Any, like: Any, path: str, what: str) -> Any:
+    """A stored array, on the devices of `like` if that is sharded."""
+    has, wants = _kind(x), _kind(like)
+    if has != wants:
+        raise Refused(f"the array {path!r} is {has} in the stored model and {wants} in {what}")
+    where = None if isinstance(like, Tracer) else getattr(like, "sharding", None)
+    if isinstance(where, NamedSharding) and isinstance(where.mesh, Mesh) and not keys.is_key(x):
+        whole = np.asarray(x)
+        return jax.make_array_from_callback(whole.shape, where, whole.__getitem__)
+    return x
+
+
+def _kind(x: Any) -> str:
+    dtype = x.dtype if hasattr(x, "dtype") else jnp.result_type(x)
+    return f"{jax.dtypes.canonicalize_dtype(dtype, allow_extended_dtype=True)}{[*np.shape(x)]}"
+
+
+def new_key(like: Any, number: int) -> jax.Array:
+    """Random keys of the shape and type of others."""
+    key = jax.random.key(number, dtype=like.dtype)
+    return jax.random.split(key, like.shape) if like.shape else key

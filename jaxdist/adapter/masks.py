@@ -1,0 +1,99 @@
+"""`jd.select`: optax masks and label functions from the selectors that `frozen=` takes."""
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import jax
+
+from jaxdist.adapter import selectors
+from jaxdist.adapter.abstract import abstract_model
+from jaxdist.adapter.leaves import Name, leaves_of, name_of, text_of
+from jaxdist.adapter.selectors import PARAMS, Selector
+from jaxdist.adapter.structure import Flat, flatten
+from jaxdist.errors import Refused
+
+PyTree = Any
+
+
+def select(
+    model: Any, selector: Selector = None, /, **labels: Selector
+) -> Callable[[PyTree], PyTree]:
+    """Makes an optax mask or label function that picks arrays of a model by their paths or types.
+
+    The function picks the same arrays in whatever pytree the optimizer gets, which depends on what else the
+    model contains and on what is frozen or personal.
+
+    Args:
+      model: the model, its shapes, or a function that makes it from no argument or from a key, such as
+        `Task.init`. A function is only traced.
+      selector: the arrays for which the mask is true, as for `frozen=` of `jd.execute`: a path, a glob, an
+        NNX filter, a predicate, a tree of booleans, or a list of these.
+      **labels: instead of `selector`, the arrays of each label for `optax.partition`. The first label that
+        matches an array counts, and `...` matches all arrays.
+
+    Returns:
+      A function from parameters to a pytree of booleans, or of labels.
+
+    Raises:
+      Refused: a selector matches nothing, or a trained array has no label.
+
+    Example:
+      >>> import jax.numpy as jnp, optax, jaxdist as jd
+      >>> params = {"dense": {"kernel": jnp.ones((3, 2)), "bias": jnp.zeros(2)}}
+      >>> decayed = jd.select(params, "**/kernel")
+      >>> decayed(params)
+      {'dense': {'bias': False, 'kernel': True}}
+      >>> optimizer = optax.adamw(0.001, mask=decayed)
+      >>> labels = jd.select(params, muon="**/kernel", adam=...)
+      >>> labels(params)
+      {'dense': {'bias': 'adam', 'kernel': 'muon'}}
+    """
+    if (selector is None) == (not labels):
+        raise Refused(
+            "jd.select needs either a selector or labels; write jd.select(model, '**/kernel') for a mask, "
+            "or jd.select(model, muon='**/kernel', adam=...) for labels"
+        )
+    flat = flatten(abstract_model(model))
+    values: dict[int, Any] = {}
+    if labels:
+        for label, given in labels.items():
+            values = dict.fromkeys(_selected(label, given, flat), label) | values
+    else:
+        chosen = _selected("selector", selector, flat)
+        values = {i: i in chosen for i in range(len(flat.entries))}
+    indices = {name_of(path): i for i, entry in enumerate(flat.entries) for path in entry.paths}
+
+    def value_of(name: Name, x: Any) -> Any:
+        if name not in indices and getattr(x, "size", 1) == 0:  # all arrays are personal
+            return next(iter(labels), False)
+        if name not in indices:
+            raise Refused(
+                f"the optimizer got the array {text_of(name)!r}, which the model of jd.select does not "
+                "have; give jd.select the model that is trained"
+            )
+        if indices[name] not in values:
+            raise Refused(
+                f"the array {text_of(name)!r} has no label; end the labels of jd.select with one for all "
+                "other arrays: adam=..."
+            )
+        return values[indices[name]]
+
+    def of(params: PyTree) -> PyTree:
+        leaves = leaves_of(params)
+        names = _in_model([name_of(leaf.path) for leaf in leaves], indices, flat)
+        made = [value_of(name, leaf.value) for name, leaf in zip(names, leaves, strict=True)]
+        return jax.tree.structure(params).unflatten(made)
+
+    return of
+
+
+def _selected(argument: str, given: Selector, flat: Flat) -> set[int]:
+    each = selectors.as_tuple(argument, given)
+    return {i for selector in each for i in selectors.select(argument, selector, flat)}
+
+
+def _in_model(names: list[Name], known: Mapping[Name, int], flat: Flat) -> list[Name]:
+    """The paths in the model, from those in the pytree of an optimizer."""
+    below = [name[1:] for name in names if name[:1] == (PARAMS,)]
+    is_split = flat.structure.is_module and len(below) == len(names)
+    return below if is_split and all(name in known for name in below) else names

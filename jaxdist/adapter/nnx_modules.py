@@ -1,0 +1,96 @@
+"""What the adapter needs from Flax NNX: the graph of modules, all paths of tied arrays, and modes."""
+
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import jax
+from jax.core import Tracer
+
+from jaxdist.adapter.leaves import Leaf, Path, is_instance, is_module, leaves_of
+
+PyTree = Any
+
+
+def split(modules: Sequence[Any]) -> tuple[Any, PyTree, list[list[Path]]]:
+    """The graph and the state of modules, which may share parts, and the groups of paths that are tied.
+
+    Every path begins with the index of its module.
+    """
+    from flax import nnx
+
+    modules = _with_traced_arrays([*modules])
+    graph, state = nnx.split(modules)
+    # NNX gives each attribute its own array, also if two of them hold the same one.
+    ties = nnx.find_duplicates(modules, only=(nnx.Variable, nnx.Pytree))
+    return graph, state, ties
+
+
+def merge(graph: Any, state: PyTree) -> list[Any]:
+    """The opposite of `split`: new modules."""
+    from flax import nnx
+
+    return nnx.merge(graph, state)
+
+
+def arrays_of(modules: Sequence[Any]) -> list[Leaf]:
+    """The arrays that modules have now."""
+    return leaves_of(split(modules)[1])
+
+
+def is_param(x: Any) -> bool:
+    """Whether this is a variable that is trained."""
+    return is_instance(x, "flax.nnx", "Param")
+
+
+def _with_traced_arrays(modules: list[Any]) -> list[Any]:
+    """Modules in which every plain array is data.
+
+    NNX takes an array for a static attribute if the module is made under a trace, as by `nnx.eval_shape`.
+    """
+    from flax import nnx
+
+    def traced(modules: list[Any]) -> Iterator[tuple[Any, str, Any]]:
+        for _, node in nnx.iter_graph(modules):
+            for name, x in vars(node).items() if is_module(node) else ():
+                if isinstance(x, Tracer | jax.ShapeDtypeStruct):
+                    yield node, name, x
+
+    if not any(traced(modules)):
+        return modules
+    modules = nnx.clone(modules)
+    for node, name, x in [*traced(modules)]:
+        setattr(node, name, nnx.data(x))
+    return modules
+
+
+def all_paths(path: Path, ties: Sequence[Sequence[Path]]) -> list[Path]:
+    """Every path of an array, beginning with the given one.
+
+    >>> all_paths(("a", "w"), [[("a",), ("b",)], [("a", "w"), ("c", "w")]])
+    [('a', 'w'), ('b', 'w'), ('c', 'w')]
+    """
+    paths, unused = [path], {path: [*ties]}
+    for known in paths:
+        for tie in unused[known]:
+            first, *others = tie
+            for other in others if known[: len(first)] == first else ():
+                new = (*other, *known[len(first) :])
+                if new not in unused and not _is_cycle(first, other):
+                    paths.append(new)
+                    # Parts that refer to each other would give paths without end.
+                    unused[new] = [x for x in unused[known] if x is not tie]
+    return paths
+
+
+def has_cycle(ties: Sequence[Sequence[Path]]) -> bool:
+    """Whether a part refers back to one that holds it, so that JAX cannot flatten the module."""
+    return any(a != b and _is_cycle(a, b) for tie in ties for a in tie for b in tie)
+
+
+def _is_cycle(a: Path, b: Path) -> bool:
+    return a[: len(b)] == b[: len(a)]
+
+
+def set_evaluation_mode(module: Any) -> None:
+    """Turns dropout off, and lets batch normalization use its running statistics."""
+    module.set_attributes(raise_if_not_found=False, deterministic=True, use_running_average=True)

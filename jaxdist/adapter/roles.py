@@ -1,0 +1,101 @@
+"""Gives each array of a model its role, from `frozen=`, `mutable=` and `personal=`."""
+
+from typing import Any, NamedTuple
+
+from jaxdist.adapter import selectors
+from jaxdist.adapter.leaves import name_of, text_of
+from jaxdist.adapter.selectors import Selector
+from jaxdist.adapter.structure import Entry, Flat, Role
+from jaxdist.errors import Refused
+
+
+class Untrained(NamedTuple):
+    """The selectors of the arrays that the algorithm does not train.
+
+    Attributes:
+      mutable: updated by the loss, as Flax's `mutable`.
+      frozen: never changed.
+      average: whether all workers share the mean of the mutable arrays; else each has its own.
+      personal: trained by each worker for itself.
+    """
+
+    mutable: tuple[Selector, ...] = ()
+    frozen: tuple[Selector, ...] = ()
+    average: bool = False
+    personal: tuple[Selector, ...] = ()
+
+
+NOTHING = Untrained()
+
+
+def paths_in(given: tuple[Selector, ...]) -> frozenset[str]:
+    """The paths and globs among some selectors."""
+    return frozenset(x for x in given if isinstance(x, str))
+
+
+def checked(mutable: Any, frozen: Any, *, average: Any, personal: Any = ()) -> Untrained:
+    """An `Untrained` from the arguments of the user."""
+    if not isinstance(average, bool):
+        raise Refused(f"average_mutable={average!r}: expected True or False")
+    untrained = Untrained(
+        selectors.as_tuple("mutable", mutable),
+        selectors.as_tuple("frozen", frozen),
+        average,
+        selectors.as_tuple("personal", personal),
+    )
+    mutable, frozen = paths_in(untrained.mutable), paths_in(untrained.frozen)
+    if twice := mutable & frozen:
+        raise Refused(f"{min(twice)!r} is mutable and frozen: expected one of them")
+    for name in sorted(paths_in(untrained.personal)):
+        if others := sorted(x for x in mutable | frozen if f"{name}/".startswith(f"{x}/")):
+            raise Refused(
+                f"{name!r} is personal, but {others[0]!r} is not trained: expected one of them"
+            )
+    return untrained
+
+
+def assigned(flat: Flat, untrained: Untrained) -> tuple[Entry, ...]:
+    """The entries of a model with their roles. Frozen goes before mutable, and both before personal.
+
+    Raises:
+      Refused: a selector matches nothing, or nothing is left to train.
+    """
+    roles = [entry.role for entry in flat.entries]
+    for selector in untrained.mutable:
+        for i in selectors.select("mutable", selector, flat):
+            roles[i] = Role.MUTABLE
+    for selector in untrained.frozen:
+        for i in _frozen_by(selector, flat):
+            roles[i] = Role.FROZEN
+    for selector in untrained.personal:
+        chosen = sorted(selectors.select("personal", selector, flat))
+        trained = [i for i in chosen if roles[i] in (Role.TRAINED, Role.PERSONAL)]
+        if chosen and not trained:
+            raise Refused(
+                f"{text_of(flat.entries[chosen[0]].path)!r} is personal, but also "
+                f"{roles[chosen[0]].value}: expected one of them"
+            )
+        for i in trained:
+            roles[i] = Role.PERSONAL
+    if not {*roles} & {Role.TRAINED, Role.PERSONAL}:
+        names = sorted({text_of(entry.path[:1]) for entry in flat.entries})
+        raise Refused(f"nothing is left to train: all of {names} are mutable or frozen")
+    return tuple(x._replace(role=role) for x, role in zip(flat.entries, roles, strict=True))
+
+
+def _frozen_by(selector: Selector, flat: Flat) -> set[int]:
+    """The arrays that a selector freezes.
+
+    As with `wrt=` in NNX, a layer whose weights are frozen still updates its statistics and its random
+    streams. These are frozen by a selector that matches no weight, or by the path of a whole module.
+    """
+    chosen = selectors.select("frozen", selector, flat)
+    modules = flat.structure.modules
+    parts = (*selector.split("/"),) if isinstance(selector, str) else None
+
+    def goes_on(entry: Entry) -> bool:
+        if entry.module is None or entry.is_param:
+            return False
+        return parts is None or name_of(modules[entry.module])[: len(parts)] != parts
+
+    return {i for i in chosen if not goes_on(flat.entries[i])} or chosen

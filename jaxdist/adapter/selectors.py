@@ -1,0 +1,185 @@
+"""Selects arrays of a model by paths, globs, NNX filters, boolean trees and predicates."""
+
+import inspect
+from collections.abc import Callable, Iterable, Iterator, Sequence, Set, ValuesView
+from fnmatch import fnmatchcase
+from typing import Any
+
+import jax
+import numpy as np
+
+from jaxdist.adapter.leaves import Name, is_box, leaves_of, name_of, path_of, text_of
+from jaxdist.adapter.structure import Flat
+from jaxdist.errors import Refused
+
+# A path or a glob, a type, a predicate, a boolean tree, or a collection of these.
+Selector = Any
+
+# The keys under which an algorithm sees the arrays of an NNX module that is split.
+PARAMS, VARIABLES = "params", "nnx_variables"
+
+
+def as_tuple(argument: str, given: Selector) -> tuple[Selector, ...]:
+    """The single selectors of an argument.
+
+    >>> as_tuple("frozen", "head"), as_tuple("frozen", ["a", ("b", "c")]), as_tuple("frozen", [True, False])
+    (('head',), ('a', 'b', 'c'), ([True, False],))
+    """
+    if given is None or given is False:
+        return ()
+    if isinstance(given, Set | ValuesView | Iterator):
+        given = [*given]
+    if given is ... or isinstance(given, str) or _is_boolean_tree(given):
+        return (given,)
+    if callable(given) and jax.tree_util.all_leaves([given]):
+        return (given,)
+    if isinstance(given, Iterable) and not hasattr(given, "shape") and not isinstance(given, bytes):
+        return tuple(x for each in given for x in as_tuple(argument, each))
+    raise Refused(
+        f"{argument}={_shown(given)}: expected paths, globs, NNX filters, predicates or a tree of booleans; "
+        f"write {argument}=['params/encoder']"
+    )
+
+
+def _is_boolean_tree(x: Any) -> bool:
+    leaves = jax.tree.leaves(x)
+    return bool(leaves) and all(
+        isinstance(leaf, bool) or (getattr(leaf, "dtype", None) == np.bool_ and not leaf.shape)
+        for leaf in leaves
+    )
+
+
+def select(argument: str, selector: Selector, flat: Flat) -> set[int]:
+    """The indices of the arrays that one selector matches by any of their paths.
+
+    Args:
+      argument: the name under which the user has given it.
+      selector: an element of the result of `as_tuple`.
+      flat: the model.
+
+    Raises:
+      Refused: it matches nothing.
+    """
+    if isinstance(selector, str):
+        return _by_path(argument, selector, flat)
+    if selector is ...:
+        return {*range(len(flat.entries))}
+    if _is_boolean_tree(selector):
+        chosen = _by_tree(argument, selector, flat)
+    else:
+        matches = _predicate(selector)
+        chosen = {
+            i
+            for i, (entry, leaf) in enumerate(zip(flat.entries, flat.leaves, strict=True))
+            if any(matches(path, leaf) for path in entry.paths)
+        }
+    if not chosen:
+        raise Refused(
+            f"{argument}={_shown(selector)} matches no array of the model; its arrays are {_listed(flat)}"
+        )
+    return chosen
+
+
+def _by_path(argument: str, pattern: str, flat: Flat) -> set[int]:
+    """The arrays at or below a path. A key that reads like a glob, or like a path, counts as the key."""
+    parts = (*pattern.split("/"),)
+    searches = [(_begins_with, parts), (_matches, parts)]
+    if flat.structure.is_module and parts[0] == PARAMS:
+        searches.append((_matches, parts[1:]))
+    for matches, wanted in searches:
+        if chosen := _where(flat, lambda name, m=matches, w=wanted: m(name, w)):
+            return chosen
+    children = _children(flat.structure.outer.unflatten([0] * len(flat.structure.slots)))
+    if parts in children:  # as the statistics of a model without batch normalization
+        return set()
+    names = [name_of(path) for entry in flat.entries for path in entry.paths]
+    depth = max(n for n in range(len(parts)) for x in [(), *names] if x[:n] == parts[:n])
+    known = sorted({x[depth] for x in names if x[:depth] == parts[:depth] and len(x) > depth})
+    hint = f"; to match at any depth write '**/{pattern}'"
+    if not _where(flat, lambda name: _matches(name, ("**", *parts))):
+        hint = ""
+    below = f" below {text_of(parts[:depth])!r}" if depth else ""
+    raise Refused(
+        f"{argument}={pattern!r}: the parameters have no such key; expected one of {known}{below}{hint}"
+    )
+
+
+def _children(tree: Any) -> set[Name]:
+    """The paths of the parts of a pytree that have no leaves."""
+    empty = jax.tree.leaves_with_path(tree, is_leaf=lambda x: not jax.tree.leaves(x))
+    return {name_of(path_of(keys)) for keys, x in empty if not jax.tree.leaves(x)}
+
+
+def _where(flat: Flat, matches: Callable[[Name], bool]) -> set[int]:
+    entries = enumerate(flat.entries)
+    return {i for i, entry in entries if any(matches(name_of(path)) for path in entry.paths)}
+
+
+def _begins_with(name: Name, parts: Sequence[str]) -> bool:
+    return name[: len(parts)] == (*parts,)
+
+
+def _matches(name: Name, parts: Sequence[str]) -> bool:
+    """Whether a glob matches a path or one of its beginnings; the keys of Haiku contain "/".
+
+    >>> _matches(("layers", "0", "kernel"), ["layers", "*"]), _matches(("a", "b", "w"), ["*", "w"])
+    (True, False)
+    >>> _matches(("mlp/~/linear_0", "w"), ["**", "linear_?", "w"])
+    True
+    """
+    left = [text_of(name).split("/")]
+    for part in parts:
+        if part == "**":
+            left = [rest[i:] for rest in left[:1] for i in range(len(rest) + 1)]
+        else:
+            left = [
+                rest[1:]
+                for rest in left
+                if rest and (rest[0] == part or fnmatchcase(rest[0], part))
+            ]
+    return bool(left)
+
+
+def _by_tree(argument: str, tree: Any, flat: Flat) -> set[int]:
+    """The arrays at or below the leaves of a boolean tree that are true."""
+    below: dict[Name, set[int]] = {name_of(slot.path): set() for slot in flat.structure.slots}
+    for i, entry in enumerate(flat.entries):
+        for name in map(name_of, entry.paths):
+            for n in range(len(name) + 1):
+                below.setdefault(name[:n], set()).add(i)
+    chosen: set[int] = set()
+    for leaf in leaves_of(tree):
+        name = name_of(leaf.path)
+        if leaf.value and name not in below:
+            raise Refused(
+                f"{argument} is true at {text_of(name)!r}, which the model does not have; its arrays are "
+                f"{_listed(flat)}"
+            )
+        chosen |= below[name] if leaf.value else set()
+    return chosen
+
+
+def _predicate(selector: Any) -> Callable[[Any, Any], bool]:
+    """A filter of NNX takes a path and a variable; one of Equinox takes an array."""
+
+    def variable(leaf: Any) -> Any:
+        return leaf.box if is_box(leaf.box) and hasattr(leaf.box, "get_metadata") else leaf.value
+
+    if isinstance(selector, type):
+        return lambda path, leaf: isinstance(leaf.box, selector) or isinstance(leaf.value, selector)
+    try:
+        inspect.signature(selector).bind(None, None)
+    except TypeError:
+        return lambda path, leaf: selector(leaf.value)
+    return lambda path, leaf: selector(path, variable(leaf))
+
+
+def _shown(selector: Any) -> str:
+    if _is_boolean_tree(selector):
+        return "<a tree of booleans>"
+    return getattr(selector, "__name__", None) or " ".join(repr(selector).split())[:80]
+
+
+def _listed(flat: Flat) -> str:
+    texts = [text_of(entry.path) for entry in flat.entries]
+    return ", ".join(texts[:6]) + (f" and {len(texts) - 6} more" if len(texts) > 6 else "")

@@ -1,0 +1,218 @@
+"""A model as the engine holds it: a pytree of its arrays that knows their roles and how to merge them."""
+
+import dataclasses
+import functools
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+import jax
+
+from jaxdist.adapter import roles, views
+from jaxdist.adapter.leaves import text_of
+from jaxdist.adapter.roles import NOTHING, Untrained
+from jaxdist.adapter.selectors import PARAMS
+from jaxdist.adapter.structure import Entry, Flat, Role, Structure, flatten
+from jaxdist.adapter.views import View
+
+PyTree = Any
+_LEARNING = Role.TRAINED, Role.PERSONAL
+
+
+@jax.tree_util.register_static
+@dataclasses.dataclass(frozen=True, eq=False, repr=False)
+class Layout:
+    """All that is static about a split model.
+
+    Attributes:
+      structure: how the model is merged.
+      entries: the paths, the role and the annotation of each array.
+      whole: all arrays.
+      trained: those that have a gradient, including the personal ones.
+      frozen: those that never change.
+      mutable: those that the loss updates.
+      named: the paths that the user has given as mutable.
+      is_whole: whether `trained` is the model itself, and only some of its arrays are personal.
+    """
+
+    structure: Structure
+    entries: tuple[Entry, ...]
+    whole: View
+    trained: View
+    frozen: View
+    mutable: View
+    named: frozenset[str]
+    is_whole: bool
+
+    def __repr__(self) -> str:
+        return f"Layout({len(self.entries)} arrays)"
+
+    @functools.cached_property
+    def _hash(self) -> int:
+        return hash(self.entries)
+
+    def __hash__(self) -> int:
+        return self._hash
+
+    def __eq__(self, other: object) -> bool:
+        # JAX compares it at each call of a step. It is the same object then, and has many parts.
+        if self is other:
+            return True
+        names = [field.name for field in dataclasses.fields(self)]
+        return isinstance(other, Layout) and all(
+            getattr(self, name) == getattr(other, name) for name in names
+        )
+
+    def indices(self, *wanted: Role) -> set[int]:
+        """The indices of the arrays that have one of these roles."""
+        return {i for i, entry in enumerate(self.entries) if entry.role in wanted}
+
+    @functools.cached_property
+    def personal(self) -> View:
+        """The arrays that each worker trains for itself."""
+        return views.part(self.trained, self.indices(Role.PERSONAL))
+
+    @functools.cached_property
+    def common(self) -> View:
+        """The arrays that the algorithm trains."""
+        return views.part(self.trained, self.indices(Role.TRAINED), empty=())
+
+    @functools.cached_property
+    def returned(self) -> frozenset[str]:
+        """The first keys of the paths under which the loss may return mutable arrays.
+
+        An NNX module is updated in place, so a metric may have the name of one of its parts.
+        """
+        outside = [x for x in self.entries if x.role == Role.MUTABLE and x.module is None]
+        paths = [*(text_of(entry.path) for entry in outside), *self.named]
+        return frozenset(() if self.structure.is_module else (x.split("/")[0] for x in paths))
+
+    def join(self, trained: PyTree, frozen: PyTree, mutable: PyTree) -> "SplitModel":
+        """The model with these parts."""
+        arrays = self.trained.arrays(trained) | self.frozen.arrays(frozen)
+        return self.of(arrays | self.mutable.arrays(mutable))
+
+    def of(self, arrays: Sequence[Any] | Mapping[int, Any]) -> "SplitModel":
+        """The model with these arrays."""
+        return SplitModel(self.whole.of(arrays), self)
+
+
+@jax.tree_util.register_pytree_with_keys_class
+@dataclasses.dataclass(frozen=True, eq=False)
+class SplitModel:
+    """The arrays of a model and its layout; as a pytree it has the key paths of `tree`.
+
+    Attributes:
+      tree: the arrays, as `layout.whole` has them.
+      layout: all that is static.
+    """
+
+    tree: PyTree
+    layout: Layout
+
+    def tree_flatten_with_keys(self) -> tuple[list[Any], Any]:
+        """The children of `tree` as those of this node."""
+        children, node = jax.tree.flatten_with_path(self.tree, lambda x: x is not self.tree)
+        return [(keys[0], x) for keys, x in children], (self.layout, node)
+
+    @classmethod
+    def tree_unflatten(cls, static: Any, children: Any) -> "SplitModel":
+        """The opposite of `tree_flatten_with_keys`."""
+        layout, node = static
+        return cls(node.unflatten(children), layout)
+
+    @property
+    def arrays(self) -> list[Any]:
+        """The arrays in the order of `layout.entries`."""
+        by_index = self.layout.whole.arrays(self.tree)
+        return [by_index[i] for i in range(len(by_index))]
+
+    def parts(self) -> tuple[PyTree, PyTree, PyTree]:
+        """The trained, the frozen and the mutable arrays."""
+        arrays, layout = self.arrays, self.layout
+        return layout.trained.of(arrays), layout.frozen.of(arrays), layout.mutable.of(arrays)
+
+
+def split(model: Any, untrained: Untrained = NOTHING) -> Any:
+    """A model as the engine holds it.
+
+    Returns:
+      The model itself if it is a pytree of arrays that are all trained, or is split already; else a
+      `SplitModel`.
+
+    Raises:
+      Refused: a selector matches nothing, or nothing is left to train.
+
+    >>> model = {"params": {"body": 1.0, "head": 2.0}, "stats": 3.0}
+    >>> split(model, Untrained(("stats",), ("params/body",))).parts()
+    ({'params': {'head': 2.0}}, {'params': {'body': 1.0}}, {'stats': 3.0})
+    """
+    if isinstance(model, SplitModel):
+        return model
+    flat = flatten(model)
+    if not flat.entries:
+        return model
+    entries = roles.assigned(flat, untrained)
+    is_whole = not (untrained.mutable or untrained.frozen)
+    is_whole = is_whole and all(entry.role in _LEARNING for entry in entries)
+    is_whole = is_whole and views.is_pytree(flat.structure, entries, model)
+    if is_whole and not untrained.personal:
+        return model
+    return _split(flat._replace(entries=entries), model, untrained, is_whole=is_whole)
+
+
+def _split(flat: Flat, model: Any, untrained: Untrained, *, is_whole: bool) -> SplitModel:
+    structure, entries, leaves = flat
+    whole = views.whole(structure, entries, model)
+
+    def part(*wanted: Role, **options: Any) -> View:
+        kept = {i for i, entry in enumerate(entries) if entry.role in wanted}
+        return views.part(whole, kept, **options)
+
+    named, frozen = (roles.paths_in(x) for x in (untrained.mutable, untrained.frozen))
+    parts = part(*_LEARNING, empty=named | frozen), part(Role.FROZEN), part(Role.MUTABLE)
+    if jax.tree_util.all_leaves([whole.numbered]):  # a single array has no children
+        whole = views.view_of({PARAMS: 0})
+    is_whole = is_whole and not structure.is_module
+    layout = Layout(structure, entries, whole, *parts, named, is_whole)
+    return layout.of([leaf.value for leaf in leaves])
+
+
+def merge(params: Any) -> Any:
+    """The opposite of `split`: a model of the type that the user has given."""
+    if not isinstance(params, SplitModel):
+        return params
+    return params.layout.structure.merge(params.arrays)
+
+
+def trained_part(params: Any) -> PyTree:
+    """The arrays of a result of `split` that have a gradient."""
+    return params.parts()[0] if isinstance(params, SplitModel) else params
+
+
+def common_part(params: Any) -> PyTree:
+    """The arrays of a result of `split` that the algorithm trains; the personal ones if it trains none."""
+    if not isinstance(params, SplitModel):
+        return params
+    layout = params.layout
+    return (layout.common if layout.common.indices else layout.trained).of(params.arrays)
+
+
+def entries_of(params: Any) -> list[tuple[Entry, Any]]:
+    """Each array of a model, split or not, with what is known of it."""
+    if isinstance(params, SplitModel):
+        return [*zip(params.layout.entries, params.arrays, strict=True)]
+    flat = flatten(params)
+    return [(entry, leaf.value) for entry, leaf in zip(flat.entries, flat.leaves, strict=True)]
+
+
+def other_views(params: Any) -> Iterator[SplitModel]:
+    """The same NNX module, with its trained arrays in the other pytrees for which users write masks."""
+    if not isinstance(params, SplitModel):
+        flat = flatten(params)
+        if not flat.structure.is_module:
+            return
+        yield (params := _split(flat, params, NOTHING, is_whole=False))
+    layout = params.layout
+    if layout.structure.is_module:
+        for view in views.states_of_module(layout.structure, layout.trained.indices):
+            yield SplitModel(params.tree, dataclasses.replace(layout, trained=view))

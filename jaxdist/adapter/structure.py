@@ -1,0 +1,164 @@
+"""Splits any model into its static structure and its arrays, each with its paths and its role."""
+
+import enum
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+from jax.sharding import PartitionSpec
+
+from jaxdist.adapter import nnx_modules
+from jaxdist.adapter.annotations import spec_of
+from jaxdist.adapter.leaves import Leaf, Path, is_equinox_state, is_module, is_static, leaves_of
+
+PyTree = Any
+
+
+class Role(enum.Enum):
+    """What happens to an array in training."""
+
+    TRAINED = "trained"
+    FROZEN = "frozen"
+    MUTABLE = "mutable"
+    PERSONAL = "personal"
+
+
+class Entry(NamedTuple):
+    """What is known of one array of a model.
+
+    Attributes:
+      paths: all paths of the array; it has several if it is tied.
+      role: what happens to it in training.
+      spec: its sharding annotation, or None.
+      module: the index of the NNX module that holds it, or None.
+      is_param: whether it is an `nnx.Param` of such a module.
+      is_boxed: whether it is in an `nnx.Variable` or a box of Linen.
+    """
+
+    paths: tuple[Path, ...]
+    role: Role
+    spec: PartitionSpec | None = None
+    module: int | None = None
+    is_param: bool = False
+    is_boxed: bool = False
+
+    @property
+    def path(self) -> Path:
+        """The first path."""
+        return self.paths[0]
+
+
+class Slot(NamedTuple):
+    """A leaf of a model in which NNX modules count as leaves.
+
+    Attributes:
+      kind: `"array"`, `"module"` or `"static"`.
+      path: where it is.
+      value: the leaf itself, if it is static.
+    """
+
+    kind: str
+    path: Path
+    value: Any = None
+
+
+class Structure(NamedTuple):
+    """A model without its arrays. Those outside of NNX modules come first.
+
+    Attributes:
+      outer: the pytree structure of the model, down to its NNX modules.
+      slots: the leaves of that structure.
+      graph: the graph of all NNX modules, as `nnx.split` returns it; None if there is no module.
+      state: the pytree structure of their state.
+      has_cycle: whether a module refers back to one that holds it.
+    """
+
+    outer: Any
+    slots: tuple[Slot, ...]
+    graph: Any = None
+    state: Any = None
+    has_cycle: bool = False
+
+    @property
+    def is_module(self) -> bool:
+        """Whether the model itself is an NNX module."""
+        return self.graph is not None and self.slots[0].path == ()
+
+    @property
+    def modules(self) -> list[Path]:
+        """The paths of the outermost NNX modules."""
+        return [slot.path for slot in self.slots if slot.kind == "module"]
+
+    def merge(self, arrays: Sequence[Any]) -> Any:
+        """A new model with these arrays."""
+        count = sum(slot.kind == "array" for slot in self.slots)
+        modules = []
+        if self.graph is not None:
+            modules = nnx_modules.merge(self.graph, self.state.unflatten(arrays[count:]))
+        given = {"array": iter(arrays), "module": iter(modules)}
+        return self.outer.unflatten(
+            [slot.value if slot.kind == "static" else next(given[slot.kind]) for slot in self.slots]
+        )
+
+
+class Flat(NamedTuple):
+    """A model taken apart.
+
+    Attributes:
+      structure: all but its arrays.
+      entries: what is known of each array. The roles are those that the model's own library gives them.
+      leaves: each array with its box.
+    """
+
+    structure: Structure
+    entries: tuple[Entry, ...]
+    leaves: list[Leaf]
+
+
+def flatten(model: Any) -> Flat:
+    """Takes a model apart: any pytree, which may be or contain modules of Flax NNX or Equinox.
+
+    >>> flat = flatten({"layers": [jnp.ones(2)], "activation": jnp.tanh})
+    >>> [entry.path for entry in flat.entries]
+    [('layers', 0)]
+    >>> flat.structure.merge([3.0])["layers"]
+    [3.0]
+    """
+    outer = leaves_of(model, is_module)
+    slots = tuple(map(_slot, outer))
+    structure = Structure(jax.tree.structure(model, is_module), slots)
+    leaves = [leaf for leaf, slot in zip(outer, slots, strict=True) if slot.kind == "array"]
+    entries = [
+        Entry((leaf.path,), _role(leaf), spec_of(leaf), is_boxed=leaf.box is not None)
+        for leaf in leaves
+    ]
+    if modules := [leaf.value for leaf in outer if is_module(leaf.value)]:
+        graph, state, ties = nnx_modules.split(modules)
+        places, inner = structure.modules, leaves_of(state)
+        for leaf in inner:
+            paths = [(*places[x[0]], *x[1:]) for x in nnx_modules.all_paths(leaf.path, ties)]
+            is_param = nnx_modules.is_param(leaf.box)
+            role = Role.TRAINED if is_param else Role.MUTABLE
+            about = leaf.path[0], is_param, leaf.box is not None
+            entries.append(Entry((*paths,), role, spec_of(leaf), *about))
+            leaves.append(leaf._replace(path=paths[0]))
+        structure = structure._replace(
+            graph=graph, state=jax.tree.structure(state), has_cycle=nnx_modules.has_cycle(ties)
+        )
+    return Flat(structure, (*entries,), leaves)
+
+
+def _slot(leaf: Leaf) -> Slot:
+    if is_module(leaf.value):
+        return Slot("module", leaf.path)
+    return Slot("static", leaf.path, leaf.value) if is_static(leaf) else Slot("array", leaf.path)
+
+
+def _role(leaf: Leaf) -> Role:
+    """Equinox trains only floating-point arrays, and keeps what changes in an `eqx.nn.State`."""
+    if leaf.owner is None:
+        return Role.TRAINED
+    if is_equinox_state(leaf.owner):
+        return Role.MUTABLE
+    return Role.TRAINED if jnp.issubdtype(leaf.value.dtype, jnp.inexact) else Role.FROZEN

@@ -1,0 +1,166 @@
+"""The pytrees in which algorithms, optimizers and checkpoints see some or all arrays of a model.
+
+Their key paths are the names of arrays in stored runs, and are what the masks of users read. They do not
+change.
+"""
+
+from collections import Counter
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import jax
+
+from jaxdist.adapter.leaves import Name, is_module, leaves_of, name_of, text_of
+from jaxdist.adapter.selectors import PARAMS, VARIABLES
+from jaxdist.adapter.structure import Entry, Structure
+
+PyTree = Any
+_ABSENT = object()
+
+
+class View(NamedTuple):
+    """A pytree of arrays of a model.
+
+    Attributes:
+      treedef: its structure.
+      indices: for each of its leaves, which array of the model it is.
+    """
+
+    treedef: Any
+    indices: tuple[int, ...]
+
+    def of(self, arrays: Sequence[Any] | Mapping[int, Any]) -> PyTree:
+        """The pytree with its arrays, from all those of the model."""
+        return self.treedef.unflatten([arrays[i] for i in self.indices])
+
+    def arrays(self, tree: PyTree) -> dict[int, Any]:
+        """The opposite of `of`: the arrays of such a pytree by their index in the model."""
+        return dict(zip(self.indices, self.treedef.flatten_up_to(tree), strict=True))
+
+    @property
+    def numbered(self) -> PyTree:
+        """The pytree with the index of each array in its place."""
+        return self.treedef.unflatten(self.indices)
+
+
+def view_of(numbered: PyTree) -> View:
+    """The view whose `numbered` is this pytree."""
+    indices, treedef = jax.tree.flatten(numbered)
+    return View(treedef, (*indices,))
+
+
+def whole(structure: Structure, entries: Sequence[Entry], model: Any) -> View:
+    """All arrays: the model itself with None for static leaves and for the further paths of tied arrays.
+
+    An NNX module becomes nested dicts instead, with its `Param`s under one key and the rest under another.
+    """
+    if structure.is_module:
+        return view_of(_of_module(entries))
+    modules = iter(enumerate(x for x in jax.tree.leaves(model, is_module) if is_module(x)))
+    arrays, leaves = iter(range(len(entries))), []
+    for slot in structure.slots:
+        if slot.kind == "module":
+            number, module = next(modules)
+            mine = {
+                name_of(entry.path[len(slot.path) :]): i
+                for i, entry in enumerate(entries)
+                if entry.module == number
+            }
+            leaves.append(_nested(mine) if structure.has_cycle else _as_pytree(module, mine))
+        else:
+            leaves.append(next(arrays) if slot.kind == "array" else None)
+    return view_of(structure.outer.unflatten(leaves))
+
+
+def is_pytree(structure: Structure, entries: Sequence[Entry], model: Any) -> bool:
+    """Whether the leaves that JAX sees in a model are its arrays, each once."""
+    if structure.has_cycle or any(len(entry.paths) > 1 for entry in entries):
+        return False
+    if structure.graph is None:
+        return len(structure.slots) == len(entries)
+    names = Counter(name_of(leaf.path) for leaf in leaves_of(model))
+    return names == Counter(name_of(entry.path) for entry in entries)
+
+
+def _as_pytree(module: Any, indices: Mapping[Name, int]) -> PyTree:
+    """A module with indices for its arrays; nested dicts if JAX does not see all of them."""
+    numbers = [indices.get(name_of(leaf.path)) for leaf in leaves_of(module)]
+    if {*numbers} - {None} != {*indices.values()}:
+        return _nested(indices)
+    return jax.tree.structure(module).unflatten(numbers)
+
+
+def _of_module(entries: Sequence[Entry]) -> dict[str, Any]:
+    from flax.core import meta
+
+    def leaf(i: int) -> Any:
+        spec = entries[i].spec
+        is_split = entries[i].is_param and spec is not None and any(spec)
+        return meta.Partitioned(i, names=(*(spec or ()),)) if is_split else i
+
+    return _nested({name: leaf(i) for i, name in enumerate(module_names(entries))})
+
+
+def module_names(entries: Sequence[Entry]) -> list[Name]:
+    """The paths of the arrays of an NNX module in its nested dicts.
+
+    A plain array has the path of its module, if that has no other state.
+    """
+    names = [(PARAMS if x.is_param else VARIABLES, *name_of(x.path)) for x in entries]
+    below = Counter(name[:n] for name in names for n in range(len(name)))
+    return [
+        name[:-1] if not entry.is_boxed and len(name) > 2 and below[name[:-1]] == 1 else name
+        for name, entry in zip(names, entries, strict=True)
+    ]
+
+
+def _nested(leaves: Mapping[Any, Any]) -> dict[Any, Any]:
+    tree: dict[Any, Any] = {}
+    for (*path, last), leaf in leaves.items():
+        inside = tree
+        for key in path:
+            inside = inside.setdefault(key, {})
+        inside[last] = leaf
+    return tree
+
+
+def part(view: View, kept: Collection[int], *, empty: Collection[str] | None = None) -> View:
+    """Some arrays of a view. A dict loses the keys of the others, and other nodes have None in their place.
+
+    Args:
+      view: of more arrays.
+      kept: the indices of the arrays.
+      empty: if given, parts without any array stay, except those at these paths.
+
+    >>> part(view_of({"a": [0, 1], "b": {"c": 2}}), {1}).numbered
+    {'a': [None, 1]}
+    """
+
+    def pruned(node: PyTree, path: tuple[Any, ...]) -> PyTree:
+        inside = [i in kept for i in jax.tree.leaves(node)]
+        if not inside:
+            return _ABSENT if empty is None or text_of(path) in empty else node
+        if not any(inside):
+            return _ABSENT
+        is_named = any(f"/{name}".startswith(text_of(("", *path, ""))) for name in empty or ())
+        if all(inside) and not (is_named and isinstance(node, Mapping)):
+            return node
+        if isinstance(node, Mapping):
+            items = ((key, pruned(x, (*path, key))) for key, x in node.items())
+            return {key: x for key, x in items if x is not _ABSENT}
+        children, treedef = jax.tree.flatten(node, lambda x: x is not node)
+        made = [pruned(x, (*path, None)) if jax.tree.leaves(x) else x for x in children]
+        return treedef.unflatten([None if x is _ABSENT else x for x in made])
+
+    tree = pruned(view.numbered, ())
+    return view_of({} if tree is _ABSENT else tree)
+
+
+def states_of_module(structure: Structure, kept: Collection[int]) -> Iterator[View]:
+    """Some arrays of an NNX module as `nnx.state` and as `nnx.to_pure_dict` would return them."""
+    from flax import nnx
+
+    state = structure.state.unflatten(range(structure.state.num_leaves))[0]
+    state = nnx.filter_state(state, lambda path, x: any(i in kept for i in jax.tree.leaves(x)))
+    yield view_of(state)
+    yield view_of(nnx.to_pure_dict(state))

@@ -1,0 +1,253 @@
+"""Calls the user's loss and metrics with the model that the user has given, and collects its updates."""
+
+from collections.abc import Callable, Mapping
+from functools import wraps
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+
+from jaxdist.adapter import annotations, nnx_modules
+from jaxdist.adapter.leaves import is_module, leaves_of, name_of, text_of
+from jaxdist.adapter.split_model import Layout, SplitModel
+from jaxdist.errors import Refused
+from jaxdist.execution.worker_axes import NO_AXES, WorkerAxes
+from jaxdist.keys import is_key
+
+PyTree = Any
+Params = Any
+
+# The entry of aux with the updated mutable arrays, by their index in the model.
+UPDATED = "the updated state of the model"
+
+
+class Weights(NamedTuple):
+    """The weights at which a gradient is taken.
+
+    Attributes:
+      trained: the gradient is with respect to these.
+      frozen: the frozen arrays.
+    """
+
+    trained: Params
+    frozen: PyTree
+
+
+class Inputs(NamedTuple):
+    """What the loss of one worker reads besides its weights.
+
+    Attributes:
+      batch: of this worker.
+      mutable: the mutable arrays.
+      layout: how all arrays make the model; None: the trained ones are the model.
+    """
+
+    batch: PyTree
+    mutable: PyTree
+    layout: Layout | None = None
+
+
+def loss_arguments(params: Params, batch: PyTree) -> tuple[Weights, Inputs]:
+    """The arguments of `loss_of` for a split model."""
+    if not isinstance(params, SplitModel):
+        return Weights(params, {}), Inputs(batch, {})
+    trained, frozen, mutable = params.parts()
+    return Weights(trained, frozen), Inputs(batch, mutable, params.layout)
+
+
+def loss_of(
+    loss_fn: Callable[..., Any], axes: WorkerAxes
+) -> Callable[[Weights, Inputs, jax.Array], Any]:
+    """The loss as a function of `Weights` and `Inputs`; `aux[UPDATED]` has the new mutable arrays."""
+    name = getattr(loss_fn, "__name__", "the loss")
+
+    def of_params(params: Params, batch: PyTree, key: jax.Array) -> Any:
+        if not isinstance(params, SplitModel):
+            return _call(loss_fn, params, batch, key)
+        layout, arrays = params.layout, params.arrays
+        model = layout.structure.merge(_with_new_streams(layout, arrays, key))
+        modules = [x for x in jax.tree.leaves(model, is_module) if is_module(x)]
+        result = _call(loss_fn, model, batch, key)
+        if not (isinstance(result, tuple) and result and isinstance(result[-1], Mapping)):
+            return result
+        *value, aux = result
+        updates = {x: aux[x] for x in aux if _is_update(layout, x)}
+        metrics = {x: aux[x] for x in aux if x not in updates}
+        if updated := _updated(name, layout, arrays, updates, modules):
+            metrics[UPDATED] = updated
+        return *value, metrics
+
+    @wraps(loss_fn)
+    def loss(weights: Weights, inputs: Inputs, key: jax.Array) -> Any:
+        explicit = _on_explicit_axes(of_params, axes)
+        return axes.call(of_params, _joined(weights, inputs), inputs.batch, key, explicit=explicit)
+
+    return loss
+
+
+def _joined(weights: Weights, inputs: Inputs) -> Params:
+    """The opposite of `loss_arguments`."""
+    layout = inputs.layout
+    return weights.trained if layout is None else layout.join(*weights, inputs.mutable)
+
+
+def _on_explicit_axes(loss: Callable[..., Any], axes: WorkerAxes) -> Callable[..., Any]:
+    """A loss whose gradient is also taken on explicit axes: JAX cannot carry residuals out of them."""
+
+    def with_gradient(params: Params, batch: PyTree, key: jax.Array) -> Any:
+        (trained, frozen), inputs = loss_arguments(params, batch)
+
+        def of_weights(trained: Params) -> Any:
+            return loss(_joined(Weights(trained, frozen), inputs), batch, key)
+
+        return jax.value_and_grad(of_weights, has_aux=True)(trained)
+
+    @jax.custom_vjp
+    def of_parts(weights: Weights, inputs: Inputs, key: jax.Array) -> Any:
+        return axes.explicit(loss)(_joined(weights, inputs), inputs.batch, key)
+
+    def forward(weights: Weights, inputs: Inputs, key: jax.Array) -> Any:
+        return axes.explicit(with_gradient)(_joined(weights, inputs), inputs.batch, key)
+
+    def backward(grads: Params, slopes: Any) -> Any:
+        trained = jax.tree.map(lambda g: g * slopes[0].astype(g.dtype), grads)
+        return Weights(trained, None), None, None
+
+    of_parts.defvjp(forward, backward)
+    return lambda params, batch, key: of_parts(*loss_arguments(params, batch), key)
+
+
+def of_trained(
+    loss_fn: Callable[..., Any], params: Params, batch: PyTree, axes: WorkerAxes
+) -> tuple[Callable[..., Any], Params, PyTree]:
+    """A loss, its parameters and its batch, for a gradient of a split model outside of a trainer.
+
+    Returns:
+      The loss as a function of the trained parameters, these, and a batch with all that is not trained.
+    """
+    weights, inputs = loss_arguments(params, batch)
+
+    def loss(trained: Params, given: tuple[PyTree, Inputs], key: jax.Array) -> Any:
+        frozen, inputs = given
+        return loss_of(loss_fn, axes)(Weights(trained, frozen), inputs, key)
+
+    return loss, weights.trained, (weights.frozen, inputs)
+
+
+def of_model(function: Callable[..., Any], axes: WorkerAxes = NO_AXES) -> Callable[..., Any]:
+    """A function of a model that is evaluated, as a function of the split model."""
+
+    def of_params(params: Params, *args: Any) -> Any:
+        return _call(function, to_evaluate(params), *args)
+
+    @wraps(function)
+    def call(params: Params, *args: Any) -> Any:
+        return axes.call(of_params, params, *args)
+
+    return call
+
+
+def to_evaluate(params: Params) -> Any:
+    """A new model from a split one, without dropout, and with the running statistics of its norms."""
+    if isinstance(params, SplitModel):
+        structure = params.layout.structure
+        slots = [  # as `eqx.nn.inference_mode`
+            x._replace(value=True) if x.kind == "static" and x.path[-1:] == ("inference",) else x
+            for x in structure.slots
+        ]
+        model = structure._replace(slots=(*slots,)).merge(params.arrays)
+    else:
+        model = jax.tree.map(lambda x: x, params)
+    for module in filter(is_module, jax.tree.leaves(model, is_module)):
+        nnx_modules.set_evaluation_mode(module)
+    return model
+
+
+def _call(function: Callable[..., Any], model: Any, *args: Any) -> Any:
+    with annotations.rules_of_this_mesh():
+        return function(annotations.without_foreign_constraints(model), *args)
+
+
+def _with_new_streams(layout: Layout, arrays: list[Any], key: jax.Array) -> list[Any]:
+    """What an NNX module draws depends on the key of the loss: on the step, worker and microbatch."""
+    streams = [
+        x.module is not None and is_key(a) for x, a in zip(layout.entries, arrays, strict=True)
+    ]
+    if not any(streams):
+        return arrays
+    number = jax.random.bits(key)
+    return [folded(x, number) if of else x for x, of in zip(arrays, streams, strict=True)]
+
+
+def folded(keys: jax.Array, number: jax.Array) -> jax.Array:
+    """`jax.random.fold_in` for each of an array of keys."""
+    return jax.vmap(lambda key: jax.random.fold_in(key, number))(keys.ravel()).reshape(keys.shape)
+
+
+def _is_update(layout: Layout, key: Any) -> bool:
+    """Whether an entry of aux has mutable arrays, and is no metric."""
+    return str(key).split("/")[0] in layout.returned
+
+
+def _updated(
+    loss: str, layout: Layout, arrays: list[Any], updates: Mapping[Any, Any], modules: list[Any]
+) -> dict[int, jax.Array]:
+    """The mutable arrays after the loss: from aux, or from the NNX module that holds them.
+
+    A key that the loss carries is returned as its data. Those of modules stay as they are.
+
+    Raises:
+      Refused: an array is missing, unknown, or has another shape.
+    """
+    returned = {
+        text_of((key, *leaf.path)): leaf.value
+        for key in updates
+        for leaf in leaves_of(updates[key])
+    }
+    places = layout.structure.modules
+    wanted = any(layout.entries[i].module is not None for i in layout.mutable.indices)
+    # What the loss has added to a module, such as intermediate values, is no state.
+    held = {
+        name_of((*places[leaf.path[0]], *leaf.path[1:])): leaf.value
+        for leaf in (nnx_modules.arrays_of(modules) if wanted else ())
+    }
+    known = {text_of(path) for entry in layout.entries for path in entry.paths}
+    known |= {text_of(slot.path) for slot in layout.structure.slots}
+    if unknown := sorted(returned.keys() - known):
+        raise Refused(
+            f"{loss} returns {unknown[0]!r} among the updates of mutable arrays, but the model has no such "
+            "array; return the arrays that it was given, and metrics under other names"
+        )
+    updated = {}
+    for i in layout.mutable.indices:
+        entry, old = layout.entries[i], arrays[i]
+        path = text_of(entry.path)
+        new = [returned[x] for x in map(text_of, entry.paths) if x in returned]
+        new += [held[x] for x in map(name_of, entry.paths) if x in held]
+        if not new:
+            raise Refused(_missing(loss, entry.path, updates, in_module=entry.module is not None))
+        new = jnp.asarray(new[0])
+        if new.shape != old.shape or is_key(new) != is_key(old):
+            raise Refused(
+                f"{loss} updates {path!r} to {new.dtype}{[*new.shape]}: expected {old.dtype}{[*old.shape]}, "
+                "as it was given"
+            )
+        if not is_key(old):
+            updated[i] = new
+        elif entry.module is None:
+            updated[i] = jax.random.key_data(new)
+    return updated
+
+
+def _missing(loss: str, path: tuple[Any, ...], updates: Mapping[Any, Any], in_module: bool) -> str:
+    if in_module:
+        return (
+            f"{loss} removes the variable {text_of(path)!r} of its module: expected those that it was "
+            "given; keep the variable"
+        )
+    first = str(path[0])
+    name = text_of(path) if first in map(str, updates) else first
+    return (
+        f"{loss} does not return {name!r}, which is mutable: its updates would be lost; write "
+        f"return loss, {{{first!r}: updates[{first!r}]}}, with the updates that the model returns"
+    )

@@ -1,0 +1,137 @@
+"""Gives a user's function the mesh axes of its worker in the form that it is written for.
+
+The engine spreads a worker over automatic axes. A model that passes `out_sharding=` needs explicit ones, and
+a model that constrains its activations needs a mesh also where it is only exported or checked. JAX says so
+when it traces the function, which is then traced again in that context.
+"""
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import jax
+from jax.core import Tracer
+from jax.sharding import (
+    AbstractMesh,
+    AxisType,
+    Mesh,
+    NamedSharding,
+    PartitionSpec,
+    get_abstract_mesh,
+)
+
+from jaxdist.adapter.leaves import Name, leaves_of, name_of
+from jaxdist.adapter.split_model import SplitModel
+from jaxdist.errors import Refused
+from jaxdist.worker import AXIS
+
+PyTree = Any
+
+# Parts of JAX's messages.
+NO_MESH = "not under a mesh context", "requires a non-empty mesh"
+NOT_EXPLICIT = "of type Auto or Manual"
+NO_AXIS = "is not found in mesh"
+
+
+class WorkerAxes:
+    """The mesh axes over which one worker is spread.
+
+    Attributes:
+      names: of the axes.
+      mesh: the mesh that has them; None if functions are only traced.
+      specs: how the model of the trainer annotates its arrays, by path. Explicit axes have it in the types.
+    """
+
+    def __init__(self, names: tuple[str, ...] = (), mesh: Mesh | None = None) -> None:
+        self.names, self.mesh = names, mesh
+        self.specs: Mapping[Name, PartitionSpec] = {}
+
+    @classmethod
+    def of_mesh(cls, mesh: Mesh) -> "WorkerAxes":
+        """All axes of a mesh but that of the workers."""
+        return cls(tuple(name for name in mesh.axis_names if name != AXIS), mesh)
+
+    def call(
+        self,
+        function: Callable[..., Any],
+        params: PyTree,
+        *args: Any,
+        explicit: Callable[..., Any] | None = None,
+    ) -> Any:
+        """`function(params, *args)`, in the context that it needs.
+
+        Args:
+          function: of a split model and other pytrees of arrays.
+          params: the split model.
+          *args: the other arguments.
+          explicit: what to call if the function needs explicit axes; None: `self.explicit(function)`.
+
+        Raises:
+          Refused: it names an axis that the mesh lacks.
+        """
+        try:
+            return function(params, *args)
+        except (ValueError, RuntimeError) as error:
+            text, has_mesh = str(error), not get_abstract_mesh().empty
+            lacks_mesh = not has_mesh and any(x in text for x in NO_MESH)
+            if isinstance(error, Refused) or not (
+                lacks_mesh or NOT_EXPLICIT in text or NO_AXIS in text
+            ):
+                raise
+            if NO_AXIS in text or not self.names:
+                raise Refused(
+                    f"the model names a mesh axis, but a worker is spread over {[*self.names]} "
+                    f"({text.splitlines()[0].split('. ')[0].rstrip('.')}); add each axis that it names, if "
+                    f'need be with size 1: jax.make_mesh((4, 1), ("{AXIS}", "fsdp")), or in a run '
+                    'jd.Execution(model_axes=(("fsdp", 1),))'
+                ) from error
+        leaves = jax.tree.leaves((params, args))
+        if self.mesh is not None and leaves and not any(isinstance(x, Tracer) for x in leaves):
+            return self._eagerly(function, params, args, explicit=has_mesh)
+        if lacks_mesh:
+            with jax.sharding.use_abstract_mesh(self._mesh_of(leaves)):
+                return self.call(function, params, *args, explicit=explicit)
+        return (explicit or self.explicit(function))(params, *args)
+
+    def explicit(self, function: Callable[..., Any]) -> Callable[..., Any]:
+        """A function of a split model for which the automatic axes of the current mesh are explicit.
+
+        The arrays of the model have the types of their annotations, and all other arguments are replicated.
+        """
+
+        def call(params: PyTree, *args: Any) -> Any:
+            specs = self._specs_of(params), *(PartitionSpec() for _ in args)
+            axes = (*get_abstract_mesh().auto_axes,)
+            return jax.sharding.explicit_axes(function, axes=axes, in_sharding=specs)(params, *args)
+
+        return call
+
+    def _mesh_of(self, leaves: list[Any]) -> AbstractMesh:
+        """The mesh on which these arrays are; else one device with all axes."""
+        meshes = [jax.typeof(x).sharding.mesh for x in leaves if isinstance(x, Tracer)]
+        count = len(self.names)
+        alone = AbstractMesh((1,) * count, self.names, axis_types=(AxisType.Auto,) * count)
+        return next((mesh for mesh in meshes if not mesh.empty), alone)
+
+    def _eagerly(
+        self, function: Callable[..., Any], params: PyTree, args: Any, *, explicit: bool
+    ) -> Any:
+        assert self.mesh is not None
+        if not explicit:
+            with jax.set_mesh(self.mesh):
+                return self.call(function, params, *args)
+        kinds = (AxisType.Explicit,) * len(self.mesh.axis_names)
+        mesh = Mesh(self.mesh.devices, self.mesh.axis_names, axis_types=kinds)
+        where = jax.tree.map(lambda spec: NamedSharding(mesh, spec), self._specs_of(params))
+        with jax.set_mesh(mesh):
+            return function(jax.device_put(params, where), *args)
+
+    def _specs_of(self, params: PyTree) -> PyTree:
+        def spec(path: Any) -> PartitionSpec:
+            return self.specs.get(name_of(path), PartitionSpec())
+
+        if isinstance(params, SplitModel):
+            return params.layout.of([spec(entry.path) for entry in params.layout.entries])
+        return jax.tree.structure(params).unflatten([spec(x.path) for x in leaves_of(params)])
+
+
+NO_AXES = WorkerAxes()

@@ -1,0 +1,170 @@
+"""`frozen=`, `mutable=`, `personal=` and `jd.select` pick the same arrays of any model."""
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+from flax import nnx
+
+import jaxdist as jd
+from jaxdist.adapter.leaves import text_of
+from jaxdist.adapter.roles import checked
+from jaxdist.adapter.split_model import entries_of, split
+
+pytestmark = pytest.mark.usefixtures("standard_promotion")
+
+
+class Net(nnx.Module):
+    def __init__(self, *, stateful=False, tied=False):
+        rngs, ones = nnx.Rngs(0), nnx.initializers.ones
+        self.layers = nnx.List([nnx.Linear(2, 2, kernel_init=ones, bias_init=ones, rngs=rngs)])
+        self.layers.append(nnx.LoRA(2, 1, 2, a_initializer=ones, b_initializer=ones, rngs=rngs))
+        self.out = nnx.Linear(2, 2, kernel_init=ones, use_bias=False, rngs=rngs)
+        if stateful:
+            self.norm = nnx.BatchNorm(2, use_bias=False, rngs=rngs)
+        if tied:
+            self.out.kernel = self.layers[0].kernel
+
+
+def having(role, model, **selectors):
+    """The first paths of the arrays that have a role."""
+    given = {"mutable": (), "frozen": (), "average": False} | selectors
+    entries = entries_of(split(model, checked(**given)))
+    return sorted(text_of(entry.path) for entry, _ in entries if entry.role.value == role)
+
+
+KERNELS = ["layers/0/kernel", "out/kernel"]
+
+
+@pytest.mark.parametrize("role", ["frozen", "mutable", "personal"])
+@pytest.mark.parametrize(
+    ("selector", "expected"),
+    [
+        ("layers/0", ["layers/0/bias", "layers/0/kernel"]),
+        ("params/out", ["out/kernel"]),
+        ("layers/*/kernel", KERNELS[:1]),
+        ("**/kernel", KERNELS),
+        ({"out", "layers/?/ker*"}, KERNELS),
+        (nnx.LoRAParam, ["layers/1/lora_a", "layers/1/lora_b"]),
+        (nnx.Not(nnx.LoRAParam), ["layers/0/bias", *KERNELS]),
+        (nnx.PathContains("kernel"), KERNELS),
+        (lambda x: x.ndim == 1, ["layers/0/bias"]),
+        (lambda path, x: path[-1] == "kernel" and x.ndim == 2, KERNELS),
+        ({"out": True, "layers": False}, ["out/kernel"]),
+        ("a module of booleans", KERNELS),
+        ("a state of booleans", KERNELS),
+    ],
+)
+def test_every_kind_of_selector_picks_its_arrays(role, selector, expected):
+    if isinstance(selector, str) and selector.endswith("of booleans"):
+        tree = Net() if "module" in selector else nnx.state(Net())
+        selector = jax.tree.map(lambda x: x.shape == (2, 2), tree)
+    assert having(role, Net(), **{role: selector}) == expected
+
+
+def test_a_tied_array_is_picked_by_any_of_its_paths():
+    for path in ("out", "layers/0/kernel"):
+        assert having("frozen", Net(tied=True), frozen=path) == ["layers/0/kernel"]
+
+
+def test_a_frozen_layer_keeps_updating_its_statistics_unless_they_are_named():
+    model, statistics = Net(stateful=True), ["norm/mean", "norm/var"]
+    assert having("mutable", model, frozen=nnx.Not(nnx.LoRAParam)) == statistics
+    assert having("mutable", model, frozen="norm") == statistics
+    assert having("mutable", model, frozen=["norm", nnx.BatchStat]) == []
+    assert having("mutable", {"teacher": model, "student": Net()}, frozen="teacher") == []
+
+
+def test_a_key_that_reads_like_a_path_or_a_glob_counts_as_the_key():
+    model = {"a": {"w": 1.0}, "a/b": {"w": 1.0}, "c[0]": 1.0, "c0": 1.0}
+    assert having("frozen", model, frozen="a") == ["a/w"]
+    assert having("frozen", model, frozen="a/b") == ["a/b/w"]
+    assert having("frozen", model, frozen="c[0]") == ["c[0]"]
+
+
+def test_a_collection_without_arrays_may_be_named():
+    assert having("mutable", {"params": 1.0, "batch_stats": {}}, mutable="batch_stats") == []
+
+
+@pytest.mark.parametrize(
+    ("selector", "message"),
+    [
+        ("layers/2", r"no such key; expected one of \['0', '1'\] below 'layers'"),
+        (nnx.BatchStat, "frozen=BatchStat matches no array of the model; its arrays are layers/0"),
+        (lambda x: False, "matches no array"),
+        ({"output": True}, "true at 'output', which the model does not have"),
+    ],
+)
+def test_a_selector_that_matches_nothing_is_refused(selector, message):
+    with pytest.raises(jd.Refused, match=message):
+        having("frozen", Net(), frozen=selector)
+
+
+def decayed(optimizer, model, algorithm=jd.all_reduce, **options):
+    """The weights that a step without a gradient has moved."""
+    trainer = jd.execute(algorithm(optimizer), lambda *_: (jnp.zeros(()), {}), workers=2, **options)
+    state, _ = trainer.step(trainer.init(model), np.zeros((2, 1), np.float32))
+    weights = nnx.to_flat_state(nnx.state(trainer.readout(state), nnx.Param))
+    return sorted(text_of(path) for path, x in weights if (x[...] != 1).any())
+
+
+def decay(mask):
+    return optax.chain(optax.add_decayed_weights(0.5, mask), optax.sgd(1.0))
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("stateful", [False, True])
+@pytest.mark.parametrize(
+    "options",
+    [{}, {"frozen": nnx.LoRAParam}, {"personal": "out"}, {"algorithm": jd.sharded_all_reduce}],
+)
+def test_select_picks_the_same_arrays_whatever_else_the_model_has(stateful, options):
+    def make():
+        return Net(stateful=stateful)
+
+    assert decayed(decay(jd.select(make, "**/kernel")), make(), **options) == KERNELS
+    labels = jd.select(make(), decayed=["out", "**/bias"], kept=...)
+    optimizer = optax.partition({"decayed": decay(None), "kept": optax.sgd(1.0)}, labels)
+    assert decayed(optimizer, make(), **options) == ["layers/0/bias", "out/kernel"]
+
+
+MASKS = {
+    "by key": lambda _: lambda p: jax.tree.map_with_path(lambda at, _: at[-1].key == "kernel", p),
+    "from the state": lambda state: jax.tree.map(lambda x: x.shape == (2, 2), state),
+    "from a dict": lambda state: jax.tree.map(lambda x: x.shape == (2, 2), nnx.to_pure_dict(state)),
+}
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("stateful", [False, True])
+@pytest.mark.parametrize("mask", MASKS)
+def test_the_masks_that_users_of_nnx_write_fit(mask, stateful):
+    model = Net(stateful=stateful)
+    assert decayed(decay(MASKS[mask](nnx.state(model, nnx.Param))), model) == KERNELS
+
+
+def test_select_refuses_an_array_without_a_label_and_another_model():
+    model = {"a": jnp.ones(1), "b": jnp.ones(1)}
+    with pytest.raises(jd.Refused, match="the array 'b' has no label"):
+        jd.select(model, first="a")(model)
+    with pytest.raises(jd.Refused, match=r"'c', which the model of jd\.select does not have"):
+        jd.select(model, "a")({"c": jnp.ones(1)})
+    with pytest.raises(jd.Refused, match="either a selector or labels"):
+        jd.select(model)
+
+
+@pytest.mark.parametrize(
+    ("stateful", "is_kernel"),
+    [
+        (False, lambda path: "kernel" in str(path[-1])),
+        (True, lambda path: jax.tree_util.keystr(path, simple=True, separator="/") == "out/kernel"),
+    ],
+)
+def test_a_mask_that_misses_its_names_for_their_spelling_is_named(stateful, is_kernel):
+    def mask(params):
+        return jax.tree.map_with_path(lambda path, _: is_kernel(path), params)
+
+    trainer = jd.execute(jd.all_reduce(decay(mask)), lambda *given: None, workers=2)
+    with pytest.warns(UserWarning, match=r"finds none in this module, .* jd\.select"):
+        trainer.abstract_state(Net(stateful=stateful))
