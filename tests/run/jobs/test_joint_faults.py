@@ -5,6 +5,7 @@ import random
 import shutil
 import time
 from functools import partial
+from types import SimpleNamespace
 
 import jax.numpy as jnp
 import joint_jobs
@@ -18,6 +19,7 @@ import jaxdist as jd
 from jaxdist.errors import NoRoom, Refused
 from jaxdist.joint import agreement, messages, rounds
 from jaxdist.run import config_file
+from jaxdist.run.jobs import rejoining
 from jaxdist.run.record import run_folder
 from jaxdist.storage import manifest
 
@@ -218,3 +220,11 @@ def test_jobs_end_with_one_model_whatever_happens(tmp_path, job, seed):
     first, *others = joint_jobs.together(*(partial(lives, number) for number in range(4)))
     for other in others:
         np.testing.assert_array_equal(first, other)
+
+
+def test_a_site_looks_again_if_the_newest_round_is_removed_before_it_is_read(tmp_path, monkeypatch):
+    monkeypatch.setattr(rounds, "decided", lambda root: [3])
+    site = SimpleNamespace(
+        root=tmp_path, joint=jd.Joint(tmp_path, job=0, jobs=2), check=lambda: None
+    )
+    assert rejoining.way(site, 1, "a", rejoining.NOTHING) is None
