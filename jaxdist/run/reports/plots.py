@@ -42,8 +42,7 @@ def draw_run(
     count = 1 + len(panels)
     columns = 2 if count == 4 else min(count, 3)
     rows = -(-count // columns)
-    figure = Figure(figsize=(4.5 * columns, 3.3 * rows + 0.3), layout="constrained")
-    first, *others = figure.subplots(rows, columns, squeeze=False).ravel()
+    figure, (first, *others) = _panels(rows, columns)
     _draw_loss(first, lines)
     for axes, metric in zip(others, panels, strict=False):
         of_metric = [name for name in names if name.split("/", 1)[1] == metric]
@@ -61,6 +60,26 @@ def draw_run(
     picture = io.BytesIO()
     figure.savefig(picture, dpi=120, format=file.suffix[1:])
     paths.write(file, picture.getvalue())
+
+
+def _panels(rows: int, columns: int) -> tuple[Figure, list[Any]]:
+    """A figure with a grid of axes, and with room for a title.
+
+    The margins are fixed, because an automatic layout doubles the time of the plot that ends every run.
+    """
+    width, height = 3.5, 2.6  # of the axes; all lengths are in inches
+    left, right, below, above, title = 1.2, 0.2, 0.55, 0.2, 0.3
+    size = columns * (left + width + right), rows * (below + height + above) + title
+    margins = {
+        "left": left / size[0],
+        "right": 1 - right / size[0],
+        "bottom": below / size[1],
+        "top": 1 - (above + title) / size[1],
+        "wspace": (left + right) / width,
+        "hspace": (below + above) / height,
+    }
+    figure = Figure(figsize=size)
+    return figure, [*figure.subplots(rows, columns, squeeze=False, gridspec_kw=margins).ravel()]
 
 
 def _draw_metric(axes: Any, lines: Sequence[Mapping[str, Any]], name: str) -> None:
