@@ -28,9 +28,15 @@ def check_values(leaves: list[tuple[str, Any]]) -> None:
             )
         if jnp.issubdtype(x.dtype, jnp.inexact):
             # Infinity is allowed: optax rules use it as an initial value (the best loss so far).
-            checks.append((name, x, jnp.isnan(x).any()))
+            checks.append((name, x, _has_nan(x)))
     if bad := [f"{name}{_whose(name, x)}" for name, x, nan in checks if bool(nan)]:
         raise NotFinite(f"the state contains NaN and is not saved: {', '.join(bad)}")
+
+
+@jax.jit
+def _has_nan(x: jax.Array) -> jax.Array:
+    """One program for each shape instead of two, and no mask of the size of the array."""
+    return jnp.isnan(x).any()
 
 
 def _whose(name: str, x: jax.Array) -> str:
