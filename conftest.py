@@ -33,6 +33,9 @@ from hypothesis import settings
 
 pytest_plugins = ["ci_coverage", "rotation"]
 
+# With the thresholds of Python, collecting garbage took 7 % of the time of all tests: JAX keeps many objects.
+gc.set_threshold(20_000, 10, 50)
+
 jax.config.update("jax_num_cpu_devices", 8)
 jax.config.update("jax_numpy_rank_promotion", "raise")
 jax.config.update("jax_numpy_dtype_promotion", "strict")
@@ -87,17 +90,15 @@ def pytest_itemcollected(item):
 
 def pytest_collection_finish():
     """Spares the collector of garbage what stays anyway: modules and tests."""
-    # With the thresholds of Python it took 7 % of the time of all tests: JAX keeps many objects.
     gc.collect()
     gc.freeze()
-    gc.set_threshold(20_000, 10, 50)
 
 
 @pytest.hookimpl(tryfirst=True)  # before the fixtures
 def pytest_runtest_setup(item):
     """Chooses by the marks of a test how it compiles, and how it starts Python processes.
 
-    Compiling is faster without LLVM's optimizations. Processes that a test starts compile as for users.
+    Compiling is faster without LLVM's optimizations. `runs.environment` passes the choice on to processes.
     """
     marks = {mark.name for mark in item.iter_markers()}
     jax.config.update("jax_disable_most_optimizations", "optimized" not in marks)

@@ -79,6 +79,8 @@ def become(request, descriptors, channel):
     sys.modules["numpy"].random.seed()
     if devices := os.environ.get("JAX_NUM_CPU_DEVICES"):  # JAX has read it when it was imported
         sys.modules["jax"].config.update("jax_num_cpu_devices", int(devices))
+    if os.environ.get("JAX_DISABLE_MOST_OPTIMIZATIONS") == "1":
+        sys.modules["jax"].config.update("jax_disable_most_optimizations", True)
 
 
 def reopen_streams():

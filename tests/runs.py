@@ -8,6 +8,8 @@ import sys
 import time
 from pathlib import Path
 
+import jax
+
 from jaxdist.cli import status as status_command
 from jaxdist.storage.metric_lines import MEASURED
 from jaxdist.supervise import status
@@ -97,9 +99,14 @@ def small(folder: Path, *, writers: bool = False) -> str:
 
 
 def environment(**more: str) -> dict[str, str]:
-    """The environment of a process that a test starts: a user's, without the settings of pytest."""
+    """The environment of a process that a test starts: a user's, without the settings of pytest.
+
+    Like the test itself, the process compiles without LLVM's optimizations unless the test is `optimized`.
+    """
     kept = {x: os.environ[x] for x in ("PATH", "HOME", "XDG_STATE_HOME") if x in os.environ}
     ours = {"PYTHONPATH": str(ROOT), "JAX_PLATFORMS": "cpu", "NO_GCE_CHECK": "true"}
+    if jax.config.values["jax_disable_most_optimizations"]:
+        ours["JAX_DISABLE_MOST_OPTIMIZATIONS"] = "1"
     return {**kept, **ours, **more}
 
 

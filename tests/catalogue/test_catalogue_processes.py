@@ -24,7 +24,7 @@ def started(out, processes, layout):
         "JAX_COORDINATOR_ADDRESS": f"127.0.0.1:{port}",
         "JAX_NUM_PROCESSES": str(processes),
         "JAX_NUM_CPU_DEVICES": str(DEVICES // processes),
-        "PYTHONPATH": f"{runs.ROOT}:{runs.ROOT / 'tests'}",
+        "PYTHONPATH": str(runs.ROOT),
         "JAX_PLATFORMS": "cpu",
         "NPROC": "8",
     }

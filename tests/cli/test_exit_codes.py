@@ -296,6 +296,7 @@ def test_alone_a_host_callback_that_raises_keeps_its_traceback(tmp_path, capsys)
 
 @pytest.mark.slow
 @pytest.mark.processes
+@pytest.mark.optimized
 @pytest.mark.parametrize("callback", CALLBACKS)
 def test_a_host_callback_that_raises_in_one_process_is_a_restart_with_the_same_bits(
     tmp_path, callback

@@ -116,6 +116,7 @@ def peaks(folder):
     return [peak for _, peak in notes]
 
 
+@pytest.mark.optimized
 @pytest.mark.fresh_interpreter  # it measures their memory
 def test_no_process_ever_holds_a_model_that_is_split_over_four(tmp_path):
     rows = 1 << 17

@@ -9,6 +9,7 @@ import pytest
 import runs
 
 pytestmark = [
+    pytest.mark.optimized,
     pytest.mark.processes,
     pytest.mark.slow,
     pytest.mark.skipif(

@@ -18,6 +18,7 @@ print(json.dumps({
     "preloaded": preloaded, "hash": hash("text"), "parent": os.getppid(), "cwd": os.getcwd(),
     "leads": os.getpgrp() == os.getpid(), "argv": sys.argv, "path": sys.path, "input": sys.stdin.read(),
     "variable": os.environ.get("SOME"), "devices": jax.device_count(), "name": __name__,
+    "unoptimized": jax.config.values["jax_disable_most_optimizations"],
     "signals": [str(signal.getsignal(number)) for number in range(1, 32)],
 }))
 print("an error", file=sys.stderr)

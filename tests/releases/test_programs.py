@@ -56,5 +56,6 @@ def test_examples_of_docstrings_print_what_they_printed(release, tmp_path):
     assert "\n0 of " in f"\n{text}", text
 
 
-def test_every_command_takes_the_options_that_it_took(tmp_path):
+def test_every_command_takes_the_options_that_it_took(tmp_path, monkeypatch):
+    monkeypatch.setenv("JAX_DISABLE_MOST_OPTIMIZATIONS", "1")  # no number is compared
     assert output(HERE / "commands.sh", program="bash", folder=tmp_path).startswith("OK ")
