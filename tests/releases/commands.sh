@@ -31,7 +31,7 @@ expect 2 '^jaxdist: '                 -                   nonsense
 expect 0 ''                           -                   check $C --workdir new --steps 8
 expect 0 'run folder +a'              a/metrics.jsonl     train $C --workdir a --resume never --steps 8 --method-name gossip
 expect 0 'all error'                  a/run.png           train $C --workdir a --resume must --steps 8 --method-name gossip
-expect 2 '^jaxdist: .*learning_rate'  -                   train $C --workdir a --steps 8 --method-name gossip --learning-rate 0.1
+expect 2 '^jaxdist: .*learning-rate'  -                   train $C --workdir a --steps 8 --method-name gossip --learning-rate 0.1
 expect 0 'run folder +b'              b/metrics.jsonl     train $C --workdir=b --resume auto --steps 4 --workers 2 --init-from a --init-config $C
 expect 0 'all error'                  -                   eval a
 expect 0 'all error'                  -                   eval --workdir a --config $C
