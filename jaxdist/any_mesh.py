@@ -5,6 +5,7 @@ from collections.abc import Callable
 from typing import Any, ParamSpec, TypeVar
 
 import jax
+import numpy as np
 from jax.core import Tracer
 from jax.sharding import (
     AbstractMesh,
@@ -24,7 +25,8 @@ def under_any_mesh(function: Callable[P, R]) -> Callable[P, R]:
 
     A trainer has a mesh of its own, which need not be the one that the user has set. JAX refuses to compute
     with its arrays on another mesh, so results go to that of the user if every device has them whole, or if
-    the meshes differ only in the types of their axes. A value with `stays_on_its_mesh` stays.
+    that mesh has the same devices and the axes over which they are split. A value with
+    `stays_on_its_mesh` stays.
 
     >>> mesh = jax.make_mesh((8,), ("data",), axis_types=(AxisType.Explicit,))
     >>> with jax.set_mesh(mesh):
@@ -64,11 +66,24 @@ def _usable(x: Any) -> Any:
         return x
     if x.is_fully_replicated:
         return jax.device_put(x, NamedSharding(mesh, PartitionSpec()))
-    if isinstance(where, NamedSharding) and where.mesh == automatic(mesh):
+    if isinstance(where, NamedSharding) and _has_axes(mesh, where):
         return jax.device_put(x, NamedSharding(mesh, where.spec))
     return x
+
+
+def _has_axes(mesh: Mesh, where: NamedSharding) -> bool:
+    """Whether a mesh has the devices of a sharding, and the axes that it uses."""
+    axes = jax.tree.leaves([*where.spec])
+    same = all(mesh.shape.get(axis) == where.mesh.shape[axis] for axis in axes)
+    return same and np.ravel(getattr(where.mesh, "devices", ())).tolist() == [*mesh.devices.flat]
 
 
 def automatic(mesh: Mesh) -> Mesh:
     """The same mesh with automatic axes: `shard_map` refuses ordinary arrays on explicit ones."""
     return Mesh(mesh.devices, mesh.axis_names, axis_types=(AxisType.Auto,) * len(mesh.axis_names))
+
+
+def explicit(mesh: Mesh) -> Mesh:
+    """The same mesh with explicit axes."""
+    kinds = (AxisType.Explicit,) * len(mesh.axis_names)
+    return Mesh(mesh.devices, mesh.axis_names, axis_types=kinds)

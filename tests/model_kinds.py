@@ -167,18 +167,22 @@ def equinox():
 
     class Model(eqx.Module):
         mlp: Any
-        norm: Any
+        norms: Any
         dropout: Any
         order: jax.Array
         scale: float
 
         def __init__(self, key):
             self.mlp = eqx.nn.MLP(D, D, D, depth=1, activation=jnp.tanh, key=key)
-            self.norm = eqx.nn.BatchNorm(D, axis_name="rows", momentum=0.5, mode="batch")
+            self.norms = [
+                eqx.nn.BatchNorm(D, "rows", momentum=0.5, mode=x) for x in ("batch", "ema")
+            ]
             self.dropout, self.order, self.scale = eqx.nn.Dropout(0.5), jnp.arange(D)[::-1], 0.5
 
         def __call__(self, x, state):
-            y, state = self.norm(self.mlp(x)[self.order], state)
+            y = self.mlp(x)[self.order]
+            for norm in self.norms:
+                y, state = norm(y, state)
             return self.scale * y, state
 
     def forward(pair, x):

@@ -1,7 +1,7 @@
 """Models that are given as a function that makes them, and their shapes."""
 
-import inspect
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import jax
@@ -37,24 +37,25 @@ def abstract_model(model: Any) -> Any:
     """A model as it is, or with shapes for arrays if it is given as a function of nothing or of a key."""
     if not is_function(model):
         return model
-    given = (jax.random.key(0),) if _takes_key(model) else ()
     structures = []
 
     def arrays() -> list[Any]:
-        flat = flatten(made_by(lambda: model(*given)))
+        flat = flatten(made_by(partial(_called, model)))
         structures.append(flat.structure)
         return [jnp.asarray(leaf.value) for leaf in flat.leaves]
 
     try:
         shapes = jax.eval_shape(arrays)
     except Exception:  # Any library may raise it that gets a tracer.
-        return made_by(lambda: model(*given))
+        return made_by(partial(_called, model))
     return structures[-1].merge(shapes)
 
 
-def _takes_key(function: Callable[..., Any]) -> bool:
-    """Whether a function has a positional argument without a default, or takes any number of them."""
-    return any(
-        x.default is x.empty and x.kind not in (x.KEYWORD_ONLY, x.VAR_KEYWORD)
-        for x in inspect.signature(function).parameters.values()
-    )
+def _called(function: Callable[..., Any]) -> Any:
+    """Calls a function with a key if it needs an argument; the signature of a wrapper does not say so."""
+    try:
+        return function()
+    except TypeError as error:
+        if "required positional argument" not in str(error):
+            raise
+    return function(jax.random.key(0))

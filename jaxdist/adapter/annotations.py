@@ -31,9 +31,10 @@ def _is_partitioned(x: Any) -> bool:
 
 
 def _of_linen(box: Any) -> PartitionSpec:
+    from flax.core.spmd import get_logical_axis_rules
     from flax.linen import spmd
 
-    rules = getattr(box, "rules", None) or spmd.get_logical_axis_rules()
+    rules = getattr(box, "rules", None) or get_logical_axis_rules()
     if not rules:
         return PartitionSpec(*box.names)
     logical = {name for name, _ in rules}
@@ -45,8 +46,8 @@ def _of_nnx(variable: Any) -> PartitionSpec | None:
     from flax import nnx
 
     metadata = variable.get_metadata()
-    given = metadata.get("out_sharding") or metadata.get("sharding_names")
-    if not given:
+    given = metadata.get("out_sharding", metadata.get("sharding_names"))
+    if given is None:
         return None
     if hasattr(given, "spec"):
         return given.spec

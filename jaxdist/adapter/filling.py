@@ -11,13 +11,14 @@ from jax.sharding import Mesh, NamedSharding
 
 from jaxdist import keys
 from jaxdist.adapter import views
+from jaxdist.adapter.annotations import restricted
 from jaxdist.adapter.leaves import Name, name_of, text_of
 from jaxdist.adapter.split_model import SplitModel
 from jaxdist.adapter.structure import Entry, Structure, flatten
 from jaxdist.errors import Refused
 
 
-def filled(like: Any, stored: Mapping[Name, Any], *, what: str = "like") -> Any:
+def filled(like: Any, stored: Mapping[Name, Any], *, ties: Sequence[Sequence[Name]] = ()) -> Any:
     """A new model of the type of `like`, with the stored arrays.
 
     Random keys are not stored with a model. They are those of `like`, or new ones if it has only shapes.
@@ -25,7 +26,7 @@ def filled(like: Any, stored: Mapping[Name, Any], *, what: str = "like") -> Any:
     Args:
       like: a model, split or not, with arrays or their shapes.
       stored: the arrays by their paths in the model, or in the pytree that the engine makes of it.
-      what: the name of `like` in a message.
+      ties: the `ties_of` the stored model, which `like` need not have.
 
     Raises:
       Refused: an array is missing, is left over, or has another shape or dtype.
@@ -38,11 +39,15 @@ def filled(like: Any, stored: Mapping[Name, Any], *, what: str = "like") -> Any:
     else:
         structure, entries, leaves = flatten(like)
         wanted = [leaf.value for leaf in leaves]
+    aliases = {
+        name_of(other): stored[name_of(first)] for first, other in ties if name_of(first) in stored
+    }
+    unused, stored = stored.keys(), {**aliases, **stored}
     names = max(_namings(structure, entries, stored), key=lambda x: len({*x} & stored.keys()))
     arrays = []
     for i, (entry, name, x) in enumerate(zip(entries, names, wanted, strict=True)):
         if name in stored:
-            arrays.append(_checked(stored[name], x, text_of(entry.path), what))
+            arrays.append(_placed(_checked(stored[name], x, text_of(entry.path)), x, entry))
         elif hasattr(x, "dtype") and keys.is_key(x):
             arrays.append(
                 x if isinstance(x, jax.Array) and not isinstance(x, Tracer) else new_key(x, i)
@@ -51,12 +56,12 @@ def filled(like: Any, stored: Mapping[Name, Any], *, what: str = "like") -> Any:
             others = [text_of(x) for x in stored if x not in {*names}]
             instead = f"; it has {', '.join(others[:3])} instead" if others else ""
             raise Refused(
-                f"{what} has the array {text_of(entry.path)!r}, which the stored model lacks{instead}"
+                f"like has the array {text_of(entry.path)!r}, which the stored model lacks{instead}"
             )
     tied = {name_of(path) for entry in entries for path in entry.paths}
-    if left := sorted(stored.keys() - {*names} - tied):
-        raise Refused(f"the stored model has the array {text_of(left[0])!r}, which {what} lacks")
-    _check_ties(entries, names, stored, what)
+    if left := sorted(unused - {*names} - tied):
+        raise Refused(f"the stored model has the array {text_of(left[0])!r}, which like lacks")
+    _check_ties(entries, names, stored)
     return structure.merge(arrays)
 
 
@@ -74,28 +79,49 @@ def _namings(
 
 
 def _check_ties(
-    entries: Sequence[Entry], names: Sequence[Name], stored: Mapping[Name, Any], what: str
+    entries: Sequence[Entry], names: Sequence[Name], stored: Mapping[Name, Any]
 ) -> None:
     """Refuses to tie arrays that were stored apart, and differ."""
     for entry, name in zip(entries, names, strict=True):
         for other in map(name_of, entry.paths[1:]):
             if other in stored and not np.array_equal(stored[other], stored[name]):
                 raise Refused(
-                    f"{what} ties {text_of(entry.path)!r} to {text_of(other)!r}, which differ in the "
+                    f"like ties {text_of(entry.path)!r} to {text_of(other)!r}, which differ in the "
                     "stored model"
                 )
 
 
-def _checked(x: Any, like: Any, path: str, what: str) -> Any:
-    """A stored array, on the devices of `like` if that is sharded."""
+def _checked(x: Any, like: Any, path: str) -> Any:
     has, wants = _kind(x), _kind(like)
     if has != wants:
-        raise Refused(f"the array {path!r} is {has} in the stored model and {wants} in {what}")
-    where = None if isinstance(like, Tracer) else getattr(like, "sharding", None)
-    if isinstance(where, NamedSharding) and isinstance(where.mesh, Mesh) and not keys.is_key(x):
-        whole = np.asarray(x)
-        return jax.make_array_from_callback(whole.shape, where, whole.__getitem__)
+        raise Refused(f"the array {path!r} is {has} in the stored model and {wants} in like")
     return x
+
+
+def _placed(x: Any, like: Any, entry: Entry) -> Any:
+    """An array with the sharding of `like`; for shapes, on the mesh that is set, as they are annotated."""
+    where = None if isinstance(like, Tracer) else getattr(like, "sharding", None)
+    if not (isinstance(where, NamedSharding) and isinstance(where.mesh, Mesh)):
+        mesh = jax.sharding.get_mesh()
+        if mesh.empty:
+            return x
+        spec = getattr(where, "spec", ()) if entry.spec is None else entry.spec
+        where = NamedSharding(mesh, restricted(spec, mesh.axis_names))
+    whole = np.asarray(x)
+    return jax.make_array_from_callback(whole.shape, where, whole.__getitem__)
+
+
+def ties_of(params: Any) -> list[list[Name]]:
+    """For each further path of a tied array of a split model, its stored name and the name of that path."""
+    if not isinstance(params, SplitModel):
+        return []
+    entries, is_module = params.layout.entries, params.layout.structure.is_module
+    names = views.module_names(entries) if is_module else [name_of(x.path) for x in entries]
+    return [
+        [name, (*name[:is_module], *name_of(path))]
+        for name, entry in zip(names, entries, strict=True)
+        for path in entry.paths[1:]
+    ]
 
 
 def _kind(x: Any) -> str:

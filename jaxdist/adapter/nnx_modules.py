@@ -1,12 +1,13 @@
 """What the adapter needs from Flax NNX: the graph of modules, all paths of tied arrays, and modes."""
 
+import sys
 from collections.abc import Iterator, Sequence
 from typing import Any
 
 import jax
 from jax.core import Tracer
 
-from jaxdist.adapter.leaves import Leaf, Path, is_instance, is_module, leaves_of
+from jaxdist.adapter.leaves import Leaf, Path, is_module, leaves_of
 
 PyTree = Any
 
@@ -37,9 +38,9 @@ def arrays_of(modules: Sequence[Any]) -> list[Leaf]:
     return leaves_of(split(modules)[1])
 
 
-def is_param(x: Any) -> bool:
-    """Whether this is a variable that is trained."""
-    return is_instance(x, "flax.nnx", "Param")
+def is_kind(variable: type | None, name: str) -> bool:
+    """Whether a type of variable is the one of NNX with this name, or derives from it."""
+    return variable is not None and issubclass(variable, getattr(sys.modules["flax.nnx"], name))
 
 
 def _with_traced_arrays(modules: list[Any]) -> list[Any]:

@@ -32,21 +32,42 @@ class Entry(NamedTuple):
       role: what happens to it in training.
       spec: its sharding annotation, or None.
       module: the index of the NNX module that holds it, or None.
-      is_param: whether it is an `nnx.Param` of such a module.
-      is_boxed: whether it is in an `nnx.Variable` or a box of Linen.
+      variable: the type of the `nnx.Variable` that holds it in such a module, or None.
     """
 
     paths: tuple[Path, ...]
     role: Role
     spec: PartitionSpec | None = None
     module: int | None = None
-    is_param: bool = False
-    is_boxed: bool = False
+    variable: type | None = None
 
     @property
     def path(self) -> Path:
         """The first path."""
         return self.paths[0]
+
+    @property
+    def is_param(self) -> bool:
+        """Whether it is an `nnx.Param` of a module."""
+        return nnx_modules.is_kind(self.variable, "Param")
+
+    @property
+    def is_stream(self) -> bool:
+        """Whether it is the key of a stream of `nnx.Rngs`."""
+        return nnx_modules.is_kind(self.variable, "RngKey")
+
+    @property
+    def is_plain(self) -> bool:
+        """Whether it is an attribute of an NNX module without a variable around it."""
+        return self.module is not None and self.variable is None
+
+    @property
+    def may_be_constant(self) -> bool:
+        """Whether it is state of an NNX module only for not being a weight, as a table or a mask is."""
+        kinds = "Param", "BatchStat"
+        return self.module is not None and not any(
+            nnx_modules.is_kind(self.variable, x) for x in kinds
+        )
 
 
 class Slot(NamedTuple):
@@ -129,19 +150,15 @@ def flatten(model: Any) -> Flat:
     slots = tuple(map(_slot, outer))
     structure = Structure(jax.tree.structure(model, is_module), slots)
     leaves = [leaf for leaf, slot in zip(outer, slots, strict=True) if slot.kind == "array"]
-    entries = [
-        Entry((leaf.path,), _role(leaf), spec_of(leaf), is_boxed=leaf.box is not None)
-        for leaf in leaves
-    ]
+    entries = [Entry((leaf.path,), _role(leaf), spec_of(leaf)) for leaf in leaves]
     if modules := [leaf.value for leaf in outer if is_module(leaf.value)]:
         graph, state, ties = nnx_modules.split(modules)
         places, inner = structure.modules, leaves_of(state)
         for leaf in inner:
             paths = [(*places[x[0]], *x[1:]) for x in nnx_modules.all_paths(leaf.path, ties)]
-            is_param = nnx_modules.is_param(leaf.box)
-            role = Role.TRAINED if is_param else Role.MUTABLE
-            about = leaf.path[0], is_param, leaf.box is not None
-            entries.append(Entry((*paths,), role, spec_of(leaf), *about))
+            variable = None if leaf.box is None else type(leaf.box)
+            role = Role.TRAINED if nnx_modules.is_kind(variable, "Param") else Role.MUTABLE
+            entries.append(Entry((*paths,), role, spec_of(leaf), leaf.path[0], variable))
             leaves.append(leaf._replace(path=paths[0]))
         structure = structure._replace(
             graph=graph, state=jax.tree.structure(state), has_cycle=nnx_modules.has_cycle(ties)

@@ -12,7 +12,7 @@ import jax
 
 from jaxdist.adapter.leaves import Name, is_module, leaves_of, name_of, text_of
 from jaxdist.adapter.selectors import PARAMS, VARIABLES
-from jaxdist.adapter.structure import Entry, Structure
+from jaxdist.adapter.structure import Entry, Role, Structure
 
 PyTree = Any
 _ABSENT = object()
@@ -61,12 +61,7 @@ def whole(structure: Structure, entries: Sequence[Entry], model: Any) -> View:
     for slot in structure.slots:
         if slot.kind == "module":
             number, module = next(modules)
-            mine = {
-                name_of(entry.path[len(slot.path) :]): i
-                for i, entry in enumerate(entries)
-                if entry.module == number
-            }
-            leaves.append(_nested(mine) if structure.has_cycle else _as_pytree(module, mine))
+            leaves.append(_of_part(structure, entries, module, number))
         else:
             leaves.append(next(arrays) if slot.kind == "array" else None)
     return view_of(structure.outer.unflatten(leaves))
@@ -82,9 +77,19 @@ def is_pytree(structure: Structure, entries: Sequence[Entry], model: Any) -> boo
     return names == Counter(name_of(entry.path) for entry in entries)
 
 
-def _as_pytree(module: Any, indices: Mapping[Name, int]) -> PyTree:
-    """A module with indices for its arrays; nested dicts if JAX does not see all of them."""
-    numbers = [indices.get(name_of(leaf.path)) for leaf in leaves_of(module)]
+def _of_part(structure: Structure, entries: Sequence[Entry], module: Any, number: int) -> PyTree:
+    """A module inside a model with indices for its arrays; nested dicts if JAX does not see all of them."""
+    depth = len(structure.modules[number])
+    mine = {i: entry for i, entry in enumerate(entries) if entry.module == number}
+    indices = {name_of(entry.path[depth:]): i for i, entry in mine.items()}
+    if structure.has_cycle:
+        return _nested(indices)
+    # A module that is frozen as a whole is stored with a copy at each path of a tied array.
+    is_frozen = all(entry.role == Role.FROZEN for entry in mine.values())
+    paths = [(path, i) for i, entry in mine.items() for path in entry.paths if is_frozen]
+    copies = {name_of(x[depth:]): i for x, i in paths if x[:depth] == structure.modules[number]}
+    known = indices | copies
+    numbers = [known.get(name_of(leaf.path)) for leaf in leaves_of(module)]
     if {*numbers} - {None} != {*indices.values()}:
         return _nested(indices)
     return jax.tree.structure(module).unflatten(numbers)
@@ -109,7 +114,7 @@ def module_names(entries: Sequence[Entry]) -> list[Name]:
     names = [(PARAMS if x.is_param else VARIABLES, *name_of(x.path)) for x in entries]
     below = Counter(name[:n] for name in names for n in range(len(name)))
     return [
-        name[:-1] if not entry.is_boxed and len(name) > 2 and below[name[:-1]] == 1 else name
+        name[:-1] if entry.is_plain and len(name) > 2 and below[name[:-1]] == 1 else name
         for name, entry in zip(names, entries, strict=True)
     ]
 

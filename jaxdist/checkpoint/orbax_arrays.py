@@ -17,6 +17,8 @@ from jaxdist.errors import Refused
 PyTree = Any
 # What Orbax may hold beside a state: enough to use all cores of a host, and at most an eighth of the state.
 CONCURRENT_BYTES, LEAST_BYTES = 200_000_000, 16_000_000
+# The dtypes of quantized weights that TensorStore lacks, and those in which their numbers are stored.
+WIDER = {"uint2": "uint8", "uint4": "uint8", "float8_e4m3": "float16"}
 
 
 def named(tree: PyTree) -> list[tuple[str, Any]]:
@@ -32,7 +34,9 @@ def is_key(x: Any) -> bool:
 
 def data_of(x: Any) -> jax.Array:
     """The data of a leaf; for random keys, their key data."""
-    return jax.random.key_data(x) if is_key(x) else x
+    if is_key(x):
+        return jax.random.key_data(x)
+    return x.astype(WIDER[str(x.dtype)]) if str(x.dtype) in WIDER else x
 
 
 def signature(leaves: list[tuple[str, Any]]) -> list[Any]:
@@ -160,7 +164,7 @@ def _finished(read: jax.Array | None, like: Any) -> jax.Array:
         return (
             jax.device_put(jnp.zeros(like.shape, like.dtype), sharding_of(like))
             if read is None
-            else read
+            else (read.astype(like.dtype) if str(like.dtype) in WIDER else read)
         )
     impl: list[Any] = []
     shape = jax.ShapeDtypeStruct(like.shape, like.dtype)

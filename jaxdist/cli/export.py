@@ -99,7 +99,8 @@ def _export(model: "Model", to: Path, *, steps: int) -> None:
     if not to.suffix:
         size = exported_model.write_model(to, model)
     else:
-        is_program = to.suffix == PROGRAM
+        if not (is_program := to.suffix == PROGRAM):
+            exported_model.check_dtypes(model)
         data = model.bound_program() if is_program else weights(named(model.params), _about(model))
         _write(to, data)
         size = len(data)

@@ -7,6 +7,8 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
+from jaxdist.adapter.split_model import SplitModel
+from jaxdist.adapter.structure import Role
 from jaxdist.run.experiment import trainer_of
 from jaxdist.run.loop.evaluate import evaluator_of
 from jaxdist.run.restored import RestoredRun
@@ -34,7 +36,8 @@ def to_int8(params: PyTree) -> PyTree:
     """Replaces every floating leaf with two or more axes by an `Int8`; biases and norms stay as they are.
 
     The last axis of a kernel counts the outputs of its layer. An error is at most half a scale, which is the
-    largest magnitude of an output's weights over 127.
+    largest magnitude of an output's weights over 127. The state of a split model, and the tables and masks of
+    an NNX module, are no weights; they stay as they are, like any array with an infinite number.
 
     >>> narrow = to_int8({"kernel": jnp.array([[1.27, -2.0], [0.5, 2.54]]), "bias": jnp.ones(2)})
     >>> narrow["kernel"].values.tolist(), narrow["bias"].tolist()
@@ -42,14 +45,20 @@ def to_int8(params: PyTree) -> PyTree:
     """
 
     def leaf(x: jax.Array) -> Any:
-        if x.ndim < 2 or not jnp.issubdtype(x.dtype, jnp.floating):
+        if x.ndim < 2 or not jnp.issubdtype(x.dtype, jnp.floating) or not jnp.isfinite(x).all():
             return x
         wide = x.astype(jnp.float32)
         largest = jnp.abs(wide).max(tuple(range(x.ndim - 1)), keepdims=True, initial=0)
         scales = jnp.where(largest == 0, 1, largest / LEVELS)
         return Int8(jnp.rint(wide / scales).astype(jnp.int8), scales, x.dtype)
 
-    return jax.tree.map(leaf, params)
+    if not isinstance(params, SplitModel):
+        return jax.tree.map(leaf, params)
+    is_weight = [
+        x.role != Role.MUTABLE if x.module is None else x.is_param for x in params.layout.entries
+    ]
+    pairs = zip(params.arrays, is_weight, strict=True)
+    return params.layout.of([leaf(x) if weight else x for x, weight in pairs])
 
 
 def from_int8(params: PyTree) -> PyTree:
@@ -79,15 +88,14 @@ def split(params: PyTree) -> tuple[PyTree, PyTree]:
 def metrics(saved: RestoredRun) -> Mapping[str, tuple[float, float]]:
     """The metrics of all evaluations, with the parameters as they are and as int8."""
     made = saved.experiment
-    algorithm = made.algorithm
+    trainer = trainer_of(made)
 
     def narrow(state: Any) -> PyTree:
-        return from_int8(to_int8(algorithm.readout(state)))
+        return from_int8(to_int8(trainer.programs.readout(state)))
 
     numbers = []
-    for readout in (algorithm.readout, narrow):
-        changed = dataclasses.replace(made, algorithm=algorithm._replace(readout=readout))
-        evaluator = evaluator_of(changed, trainer_of(changed))
-        numbers.append(evaluator.measure(saved.state, [*made.task.evaluations]))
+    for readout in (trainer.programs.readout, narrow):
+        changed = dataclasses.replace(trainer, programs=trainer.programs._replace(readout=readout))
+        numbers.append(evaluator_of(made, changed).measure(saved.state, [*made.task.evaluations]))
     exact, rounded = numbers
     return {name: (exact[name], rounded[name]) for name in metric_names(numbers)}

@@ -28,12 +28,14 @@ class Annotation(NamedTuple):
       shape: shape of the parameter.
       spec: how the parameter is split; None: not annotated.
       lacking: the axes that the model names for it and the mesh does not have.
+      is_type: whether it is part of the type on explicit axes; where XLA has put an array is not.
     """
 
     path: Name
     shape: tuple[int, ...]
     spec: PartitionSpec | None
     lacking: frozenset[str] = frozenset()
+    is_type: bool = True
 
 
 # One entry per parameter, the longest path first, so that the first match of a suffix is the longest.
@@ -55,10 +57,10 @@ def annotations(params: PyTree, given: PyTree | None, axes: Collection[str]) -> 
         canonical |= dict.fromkeys(map(name_of, entry.paths), name)
         annotated[name] = Annotation(name, np.shape(x), None)
         if given is None and spec is not None:
-            lacking = frozenset(axes_in(spec) - {*axes, AXIS})
-            annotated[name] = Annotation(
-                name, np.shape(x), restricted(spec, {*axes, AXIS}), lacking
-            )
+            known = {*axes, AXIS}
+            is_type = entry.spec is not None or bool(x.sharding.mesh.explicit_axes)
+            kept, lacking = restricted(spec, known), frozenset(axes_in(spec) - known)
+            annotated[name] = Annotation(name, np.shape(x), kept, lacking, is_type)
     for leaf in leaves_of(given, lambda x: isinstance(x, PartitionSpec)):
         name = name_of(leaf.path)
         if name not in canonical and name[:1] == (PARAMS,) and name[1:] in canonical:

@@ -1,17 +1,22 @@
-"""Refuses a loss that updates the running statistics of a Flax model, and loses them.
+"""Refuses a loss that updates the running statistics of a Flax model and loses them; warns of lost weights.
 
 `nnx.merge(..., copy=True)` makes new variables at each call, and `nnx.BatchNorm` writes its statistics into
 these, which nobody keeps. A Linen model that is applied with `mutable=` returns them beside its output.
 """
 
 import contextlib
+import functools
 import sys
+import warnings
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import jax
 import jax.numpy as jnp
 
+from jaxdist.adapter.leaves import is_module, text_of
+from jaxdist.adapter.split_model import Layout
+from jaxdist.adapter.structure import Role, flatten
 from jaxdist.errors import Refused
 
 PyTree = Any
@@ -56,6 +61,34 @@ def _heard(kind: Any, method: str, listener: Callable[..., None]) -> Iterator[No
         setattr(kind, method, original)
 
 
+def warning_of_writes(loss_fn: Callable[..., Any], layout: Layout | None) -> Callable[..., Any]:
+    """The same loss, which warns if it writes to a trained `nnx.Param` of its model; NNX would keep that."""
+    if (nnx := sys.modules.get("flax.nnx")) is None:
+        return loss_fn
+
+    @functools.wraps(loss_fn)
+    def loss(model: Any, *args: Any) -> Any:
+        if not any(map(is_module, jax.tree.leaves(model, is_module))):
+            return loss_fn(model, *args)
+        flat, written = flatten(model), set()
+        with _heard(nnx.Param, "set_value", lambda variable, *_, **__: written.add(id(variable))):
+            result = loss_fn(model, *args)
+        for entry, leaf in zip(
+            layout.entries if layout else flat.entries, flat.leaves, strict=True
+        ):
+            if id(leaf.box) in written and entry.role in (Role.TRAINED, Role.PERSONAL):
+                path = text_of(entry.path)
+                warnings.warn(
+                    f"the loss writes to the weight {path!r}: only the optimizer changes weights, so the "
+                    f"next step does not see it; if the array is not to be trained, write mutable={path!r}",
+                    stacklevel=2,
+                )
+                break
+        return result
+
+    return loss
+
+
 def check_returned(name: str, written: list[Any], kept: PyTree, trained: PyTree) -> None:
     """Refuses statistics that the loss `name` has written, unless they are kept.
 
@@ -71,7 +104,9 @@ def check_returned(name: str, written: list[Any], kept: PyTree, trained: PyTree)
             f'as weights; write mutable=["{STATISTICS}"], and return the updates in aux under this name'
         )
     returned = {jnp.shape(x) for x in jax.tree.leaves(kept)}
-    if not all(any(_is_slice(jnp.shape(x), shape) for shape in returned) for x in written):
+    if not all(
+        any(_is_slice(jnp.shape(x), shape) for shape in returned) for x in jax.tree.leaves(written)
+    ):
         raise Refused(
             f"{name} updates the running statistics of a BatchNorm, and drops them, so that evaluations "
             f'would use those of the start; write mutable=["{STATISTICS}"], and return the updates in aux '

@@ -17,7 +17,7 @@ from jaxdist.execution.gradient import Loss, local_loss
 from jaxdist.execution.personal import with_personal
 from jaxdist.execution.step import Execution, StepSpec
 from jaxdist.execution.trainer import Trainer
-from jaxdist.execution.untrained_state import with_untrained
+from jaxdist.execution.untrained import with_untrained
 from jaxdist.execution.worker_axes import WorkerAxes
 from jaxdist.processes import script, threads
 from jaxdist.simulation.clock import Clock

@@ -12,7 +12,7 @@ from jax.extend.core.primitives import custom_vjp_call_p
 
 from jaxdist import worker
 from jaxdist.execution import counters
-from jaxdist.execution.model_calls import UPDATED, Inputs, Weights, loss_of
+from jaxdist.execution.model_calls import UPDATED, Inputs, Weights, cast_weights, loss_of
 from jaxdist.execution.worker_axes import WorkerAxes
 from jaxdist.worker.isolated import isolated
 from jaxdist.worker.precision import widened
@@ -71,7 +71,7 @@ def local_loss(
         cast = partial(_cast, dtype=dtype)
         inputs = _where(held(inputs), cast, inputs)
         with worker.forbid_communication():
-            loss, aux = loss_of_inputs(jax.tree.map(cast, weights), inputs, key)
+            loss, aux = loss_of_inputs(cast_weights(cast, weights, inputs.layout), inputs, key)
         if parts > 1:
             aux = _to_average(inputs.batch, aux)
         return widened(loss), aux

@@ -45,8 +45,12 @@ def warn_of_missed_names(optimizer: optax.GradientTransformation | None, shapes:
     ):
         return
     asked: set[bool] = set()
+
+    def probe() -> Any:
+        return {"_": _Probe(jnp.zeros((2, 2)), asked)}
+
     with contextlib.suppress(Exception):  # a mask may fail on other parameters in any way
-        jax.eval_shape(lambda: optimizer.init({"_": _Probe(jnp.zeros((2, 2)), asked)}) and None)
+        jax.make_jaxpr(lambda: optimizer.init(probe()))()
     if not asked:  # as for most optimizers; the rest of this check traces the update several times
         return
     trees = map(trained_part, (shapes, *other_views(shapes)))

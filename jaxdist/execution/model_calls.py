@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jaxdist.adapter import annotations, nnx_modules
+from jaxdist.adapter import annotations, manual_axes, nnx_modules
 from jaxdist.adapter.leaves import is_module, leaves_of, name_of, text_of
 from jaxdist.adapter.split_model import Layout, SplitModel
 from jaxdist.errors import Refused
@@ -53,6 +53,17 @@ def loss_arguments(params: Params, batch: PyTree) -> tuple[Weights, Inputs]:
         return Weights(params, {}), Inputs(batch, {})
     trained, frozen, mutable = params.parts()
     return Weights(trained, frozen), Inputs(batch, mutable, params.layout)
+
+
+def cast_weights(cast: Callable[[Any], Any], weights: Weights, layout: Layout | None) -> Weights:
+    """Casts the weights. The tables and statistics of an NNX module keep their dtype, also if frozen."""
+    if layout is None:
+        return jax.tree.map(cast, weights)
+    frozen = {
+        i: cast(x) if layout.entries[i].module is None or layout.entries[i].is_param else x
+        for i, x in layout.frozen.arrays(weights.frozen).items()
+    }
+    return Weights(jax.tree.map(cast, weights.trained), layout.frozen.of(frozen))
 
 
 def loss_of(
@@ -164,15 +175,13 @@ def to_evaluate(params: Params) -> Any:
 
 
 def _call(function: Callable[..., Any], model: Any, *args: Any) -> Any:
-    with annotations.rules_of_this_mesh():
+    with annotations.rules_of_this_mesh(), manual_axes.tolerated():
         return function(annotations.without_foreign_constraints(model), *args)
 
 
 def _with_new_streams(layout: Layout, arrays: list[Any], key: jax.Array) -> list[Any]:
     """What an NNX module draws depends on the key of the loss: on the step, worker and microbatch."""
-    streams = [
-        x.module is not None and is_key(a) for x, a in zip(layout.entries, arrays, strict=True)
-    ]
+    streams = [x.is_stream and is_key(a) for x, a in zip(layout.entries, arrays, strict=True)]
     if not any(streams):
         return arrays
     number = jax.random.bits(key)
@@ -194,7 +203,8 @@ def _updated(
 ) -> dict[int, jax.Array]:
     """The mutable arrays after the loss: from aux, or from the NNX module that holds them.
 
-    A key that the loss carries is returned as its data. Those of modules stay as they are.
+    A key that the loss carries is returned as its data. The streams of `nnx.Rngs` and the constants of
+    modules stay as they are, and are left out.
 
     Raises:
       Refused: an array is missing, unknown, or has another shape.
@@ -226,6 +236,9 @@ def _updated(
         new += [held[x] for x in map(name_of, entry.paths) if x in held]
         if not new:
             raise Refused(_missing(loss, entry.path, updates, in_module=entry.module is not None))
+        # A mean of equal numbers may round or overflow.
+        if new[0] is old and entry.may_be_constant and not is_key(old):
+            continue
         new = jnp.asarray(new[0])
         if new.shape != old.shape or is_key(new) != is_key(old):
             raise Refused(
@@ -234,7 +247,7 @@ def _updated(
             )
         if not is_key(old):
             updated[i] = new
-        elif entry.module is None:
+        elif not entry.is_stream:
             updated[i] = jax.random.key_data(new)
     return updated
 

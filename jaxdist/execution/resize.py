@@ -85,6 +85,7 @@ def resize(state: State, before: Trainer, after: Trainer, *, donate: bool = Fals
             f"the state has {wrong.pop()} workers and before has {before.workers}: expected the trainer that "
             "made the state; write jd.resize(state, before, after)"
         )
+    after.spec.axes.specs = {**before.spec.axes.specs, **after.spec.axes.specs}
     resized = _resized(state, before, after, donate=donate)
     if donate:
         jax.tree.map(lambda x: x.delete(), state)

@@ -17,6 +17,7 @@ from jaxdist.adapter.abstract import made_by
 from jaxdist.adapter.roles import NOTHING, Untrained
 from jaxdist.adapter.split_model import split
 from jaxdist.algorithms.base import State
+from jaxdist.any_mesh import explicit
 from jaxdist.arguments import check_function
 from jaxdist.errors import Refused
 from jaxdist.execution import checks
@@ -100,7 +101,7 @@ def traced(
     except Exception:  # Any library may raise it that gets a tracer.
         return made_by(function)
     # On explicit axes the type of an array says how it is split.
-    typed = [NamedSharding(axes.mesh, x) if axes.mesh and any(x) else None for x in types]
+    typed = [NamedSharding(explicit(axes.mesh), x) if axes.mesh and any(x) else None for x in types]
     return TracedParams(_with_given_shardings(shapes, program, typed), program)
 
 

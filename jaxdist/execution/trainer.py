@@ -20,7 +20,9 @@ from jaxdist.deprecated import keep_arguments
 from jaxdist.execution import batch_axes as axes_of_batch
 from jaxdist.execution import checks, program, state_sharding, traced_params
 from jaxdist.execution.annotations import Annotations, replicated_note
+from jaxdist.execution.dropped_statistics import warning_of_writes
 from jaxdist.execution.gradient import Loss
+from jaxdist.execution.loss_checks import check_loss
 from jaxdist.execution.mask_checks import warn_of_missed_names
 from jaxdist.execution.model_calls import Inputs, loss_arguments, loss_of
 from jaxdist.execution.placement import (
@@ -144,8 +146,8 @@ class Trainer:
     def _annotations(self, params: Params) -> Annotations:
         """The annotations of a split model; says once if they name axes that the mesh lacks."""
         annotated = program.annotations(self.spec, params)
-        if any(x.spec is not None for x in annotated):
-            self.spec.axes.specs = {x.path: x.spec for x in annotated if x.spec is not None}
+        types = {x.path: x.spec for x in annotated if x.spec is not None and x.is_type}
+        self.spec.axes.specs = {**self.spec.axes.specs, **types}
         if (note := replicated_note(annotated)) and note not in self._started:
             self._started.add(note)
             warnings.warn(note, stacklevel=4)
@@ -433,8 +435,8 @@ class Trainer:
         def check(inputs: Inputs) -> dict[str, Any]:
             # A loss may use the axes over which its worker is spread, as in the step.
             with jax.sharding.use_abstract_mesh(mesh):
-                loss = loss_of(self.loss_fn, self.spec.axes)
-                return checks.check_loss(loss, weights, inputs, taken=taken, is_private=is_private)
+                loss = loss_of(warning_of_writes(self.loss_fn, inputs.layout), self.spec.axes)
+                return check_loss(loss, weights, inputs, taken=taken, is_private=is_private)
 
         aux = check(inputs)
         if how.accumulate > 1 or how.compute_dtype is not None:

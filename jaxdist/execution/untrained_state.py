@@ -1,10 +1,9 @@
-"""Keeps the arrays of a model that are not trained in the state of any algorithm.
+"""The part of a state that holds the frozen and the mutable arrays of a model, and its update.
 
 Frozen arrays are shared by all workers. A mutable array is each worker's own, or the mean over all of them.
 """
 
-import contextlib
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection, Mapping
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -13,22 +12,14 @@ import jax.numpy as jnp
 
 from jaxdist import reduction, worker
 from jaxdist.adapter.leaves import text_of
-from jaxdist.adapter.roles import Untrained
 from jaxdist.adapter.split_model import (
     Layout,
-    SplitModel,
     entries_of,
-    other_views,
-    split,
-    trained_part,
 )
-from jaxdist.algorithms.base import Algorithm, OuterStep, Params, State
-from jaxdist.algorithms.wrapping import wrapped
-from jaxdist.errors import Refused
+from jaxdist.algorithms.base import Params, State
 from jaxdist.execution.model_calls import folded
 from jaxdist.execution.personal import WithPersonal
 from jaxdist.keys import is_key
-from jaxdist.worker.precision import widened
 
 PyTree = Any
 
@@ -65,105 +56,6 @@ class LocalEntries(NamedTuple):
     key_changes: dict[str, jax.Array]
 
 
-def with_untrained(algorithm: Algorithm, untrained: Untrained) -> Algorithm:
-    """The same algorithm for a model of which some arrays are not trained.
-
-    Its `init` takes the model, `gradient_at` returns the trained arrays, and `readout` and `evaluated_at`
-    return the split model: the readout has the mean of the mutable arrays over all workers. Where the model
-    is a pytree of trained arrays, states are those of the algorithm itself.
-    """
-
-    def for_algorithm(model: Params) -> Params:
-        """`with_personal` needs to know which of the trained arrays are personal."""
-        return model if untrained.personal else trained_part(model)
-
-    def start(model: Params) -> State:
-        state = algorithm.init(for_algorithm(model))
-        if not isinstance(model, SplitModel) or model.layout.is_whole:
-            return state
-        _, frozen, mutable = model.parts()
-        common, each = _by_room(mutable, untrained.average)
-        changes = {
-            name: jnp.zeros_like(jax.random.key_data(model.arrays[i]))
-            for i, name in _carried_keys(model.layout, model.layout.mutable.arrays(common)).items()
-        }
-        shared = SharedEntries(state.shared, frozen, common, model.layout)
-        return State(state.step, shared, LocalEntries(state.local, *worker.vary((each, changes))))
-
-    def with_all(readout: Callable[[State], Params], state: State) -> Params:
-        trained = readout(_inside(state))
-        if not isinstance(state.shared, SharedEntries):
-            return _model(state, trained, {})
-        arrays = _mutable(state, _means(state.local.mutable))
-        # Keys have no mean. Whoever starts from the readout must not draw the same numbers again.
-        for i, name in _carried_keys(state.shared.layout, arrays).items():
-            arrays[i] = _changed(arrays[i], worker.sum(state.local.key_changes[name]))
-        return _model(state, trained, arrays)
-
-    def evaluated_at(state: State) -> Params:
-        trained = (algorithm.evaluated_at or algorithm.gradient_at)(_inside(state))
-        if not isinstance(state.shared, SharedEntries):
-            return _model(state, trained, {})
-        arrays = _mutable(state, state.local.mutable)
-        mine = _of_worker(state, only=_carried_keys(state.shared.layout, arrays))
-        return _model(state, trained, arrays | mine)
-
-    def bytes_per_step(params: Params, step: int) -> int:
-        assert declared is not None
-        model = split(params, untrained)
-        mutable = model.parts()[2] if isinstance(model, SplitModel) else {}
-        means = _bytes_of_means(
-            _by_room(mutable, untrained.average)[0], idle=bool(algorithm.active)
-        )
-        return declared(for_algorithm(model), step) + means
-
-    def resized(state: State, fresh: State, new: State) -> State:
-        # Every new worker begins with the mean of the mutable arrays, as in the readout.
-        return _around(fresh, new)
-
-    declared, named = algorithm.bytes_per_step, bool(untrained.mutable or untrained.frozen)
-    return wrapped(algorithm, _inside, stepped=_around, resized=resized)._replace(
-        init=lambda params: _initial(start, split(params, untrained), algorithm),
-        readout=partial(with_all, algorithm.readout),
-        restart_at=algorithm.restart_at and partial(with_all, algorithm.restart_at),
-        evaluated_at=evaluated_at,
-        bytes_per_step=None if declared is None else bytes_per_step,
-        rooms=(SharedEntries, LocalEntries) if algorithm.rooms and named else algorithm.rooms,
-        outer_step=algorithm.outer_step and _outer_step(algorithm.outer_step),
-    )
-
-
-def _initial(start: Callable[[Params], State], model: Params, algorithm: Algorithm) -> State:
-    """The initial state, with the trained arrays in a pytree that the masks of the optimizer fit."""
-    try:
-        return start(model)
-    except Refused:
-        raise
-    except (ValueError, TypeError, AttributeError, LookupError) as error:
-        for other in other_views(model):
-            with contextlib.suppress(ValueError, TypeError, AttributeError, LookupError):
-                return start(other)
-        if not isinstance(model, SplitModel):
-            raise
-        cure = "write optax.adamw(0.001, mask=jd.select(model, mask)), or jd.select(model, '**/kernel')"
-        if not isinstance(error, ValueError) or not _takes(algorithm, model.tree):
-            error.add_note(f"If a mask of the optimizer does not fit the trained arrays, {cure}")
-            raise
-        raise Refused(
-            "the optimizer has a mask or labels for all parameters, but gets only those that are trained: "
-            f"expected a function, which is called with these; {cure}"
-        ) from error
-
-
-def _takes(algorithm: Algorithm, params: Params) -> bool:
-    """Whether the algorithm could train all parameters."""
-    try:
-        algorithm.init(jax.tree.map(lambda x: jnp.zeros(jnp.shape(x)), params))
-    except Exception:
-        return False
-    return True
-
-
 def layout_of(state: State) -> Layout | None:
     """How the arrays of a state make the model; None if the trained ones are the model."""
     if isinstance(state.shared, SharedEntries):
@@ -177,23 +69,7 @@ def trained_shapes(params: Params, state: State) -> Params:
     return params if layout is None else layout.trained.of([x for _, x in entries_of(params)])
 
 
-def _model(state: State, trained: Params, mutable: Mapping[int, Any]) -> Params:
-    """The split model with the frozen arrays of a state."""
-    if (layout := layout_of(state)) is None:
-        return trained
-    return layout.join(trained, frozen_entries(state), layout.mutable.of(mutable))
-
-
-def _changing(function: Callable[..., State]) -> Callable[..., State]:
-    """A function `(anything, state) -> State` of an algorithm, for states with untrained entries."""
-
-    def changed(first: PyTree, state: State, **given: Any) -> State:
-        return _around(state, function(first, _inside(state), **given))
-
-    return changed
-
-
-def _around(state: State, new: State) -> State:
+def with_inner_state(state: State, new: State) -> State:
     """A new state of the algorithm itself, with the untrained entries of another state."""
     if not isinstance(state.shared, SharedEntries):
         return new
@@ -201,72 +77,7 @@ def _around(state: State, new: State) -> State:
     return State(new.step, shared, state.local._replace(algorithm=new.local))
 
 
-class WithStatistics(NamedTuple):
-    """What jobs exchange or have in common after an outer step, if their workers have mutable entries.
-
-    Attributes:
-      algorithm: that of the algorithm itself.
-      statistics: the floating-point leaves of the mutable entries.
-    """
-
-    algorithm: PyTree
-    statistics: list[jax.Array]
-
-
-def _outer_step(outer: OuterStep) -> OuterStep:
-    """The outer step of an algorithm, for states with untrained entries.
-
-    A mutable entry is each worker's own, and the readout has the mean over all workers. A job knows only its
-    own workers, so at an outer step they all go on from the mean over the workers of all jobs.
-    """
-
-    def beside(function: Callable[[State], PyTree], *, mean: bool) -> Callable[[State], PyTree]:
-        def both(state: State) -> PyTree:
-            result, statistics = function(_inside(state)), _statistics(state)
-            if not statistics:
-                return result
-            return WithStatistics(result, (reduction.mean if mean else widened)(statistics))
-
-        return both
-
-    def step(mean: PyTree, agreed: PyTree) -> PyTree:
-        if not isinstance(mean, WithStatistics):
-            return outer.step(mean, agreed)
-        pairs = zip(mean.statistics, agreed.statistics, strict=True)
-        new = [x.astype(before.dtype) for x, before in pairs]
-        return WithStatistics(outer.step(mean.algorithm, agreed.algorithm), new)
-
-    def restart(agreed: PyTree, state: State) -> State:
-        if not isinstance(agreed, WithStatistics):
-            return _changing(outer.restart)(agreed, state)
-        state = _changing(outer.restart)(agreed.algorithm, state)
-        new = iter(worker.vary(agreed.statistics))
-        mutable = jax.tree.map(lambda x: next(new) if _is_float(x) else x, state.local.mutable)
-        return state._replace(local=state.local._replace(mutable=mutable))
-
-    return outer._replace(
-        update=_changing(outer.update),
-        displacement=beside(outer.displacement, mean=False),
-        agreed=beside(outer.agreed, mean=True),
-        step=step,
-        restart=restart,
-        schedules=lambda state: outer.schedules(_inside(state)),
-        with_schedules=_changing(outer.with_schedules),
-    )
-
-
-def _is_float(x: jax.Array) -> bool:
-    return jnp.issubdtype(x.dtype, jnp.floating)
-
-
-def _statistics(state: State) -> list[jax.Array]:
-    """The floating-point leaves of this worker's mutable entries."""
-    if not isinstance(state.shared, SharedEntries):
-        return []
-    return [x for x in jax.tree.leaves(state.local.mutable) if _is_float(x)]
-
-
-def _inside(state: State) -> State:
+def inner_state(state: State) -> State:
     """The state of the algorithm itself."""
     if not isinstance(state.shared, SharedEntries):
         return state
@@ -289,22 +100,22 @@ def mutable_entries(state: State) -> PyTree:
     """This worker's mutable arrays; each worker has random keys of its own."""
     if not isinstance(state.shared, SharedEntries):
         return {}
-    arrays = _mutable(state, state.local.mutable)
+    arrays = mutable_arrays(state, state.local.mutable)
     keys = [i for i, x in arrays.items() if is_key(x)]
-    return state.shared.layout.mutable.of(arrays | _of_worker(state, only=keys))
+    return state.shared.layout.mutable.of(arrays | keys_of_worker(state, only=keys))
 
 
-def _mutable(state: State, each: PyTree) -> dict[int, jax.Array]:
+def mutable_arrays(state: State, each: PyTree) -> dict[int, jax.Array]:
     """The mutable arrays by their index in the model: the shared ones of a state, and these."""
     view = state.shared.layout.mutable
     both = (*view.arrays(state.shared.mutable).items(), *view.arrays(each).items())
     return {i: x for i, x in both if x is not None}
 
 
-def _carried_keys(layout: Layout, arrays: Mapping[int, Any]) -> dict[int, str]:
+def carried_keys(layout: Layout, arrays: Mapping[int, Any]) -> dict[int, str]:
     """The names of the random keys that the loss returns, by their index in the model."""
     keys = [i for i, x in arrays.items() if x is not None and is_key(x)]
-    return {i: text_of(layout.entries[i].path) for i in keys if layout.entries[i].module is None}
+    return {i: text_of(layout.entries[i].path) for i in keys if not layout.entries[i].is_stream}
 
 
 def _first_keys(state: State, only: Collection[int]) -> dict[int, jax.Array]:
@@ -313,15 +124,16 @@ def _first_keys(state: State, only: Collection[int]) -> dict[int, jax.Array]:
     return {i: folded(shared[i], worker.global_index()) for i in only}
 
 
-def _of_worker(state: State, *, only: Collection[int]) -> dict[int, jax.Array]:
+def keys_of_worker(state: State, *, only: Collection[int]) -> dict[int, jax.Array]:
     """Some of the random keys that this worker has now."""
     keys = _first_keys(state, only)
-    for i, name in _carried_keys(state.shared.layout, keys).items():
-        keys[i] = _changed(keys[i], state.local.key_changes[name])
+    for i, name in carried_keys(state.shared.layout, keys).items():
+        keys[i] = changed_keys(keys[i], state.local.key_changes[name])
     return keys
 
 
-def _changed(keys: jax.Array, bits: jax.Array) -> jax.Array:
+def changed_keys(keys: jax.Array, bits: jax.Array) -> jax.Array:
+    """The random keys that differ from these in some bits."""
     data = jax.random.key_data(keys) ^ bits
     return jax.random.wrap_key_data(data, impl=jax.random.key_impl(keys))
 
@@ -339,18 +151,22 @@ def with_updated(state: State, updated: Mapping[int, Any], *, active: jax.Array 
     shared, local = state.shared, state.local
     view = shared.layout.mutable
 
-    def newer(tree: PyTree) -> PyTree:
-        arrays = view.arrays(tree).items()
-        return view.of({i: x if x is None or is_key(x) else _as(x, updated[i]) for i, x in arrays})
-
-    carried = _carried_keys(shared.layout, view.arrays(shared.mutable))
+    common, each = view.arrays(shared.mutable), view.arrays(local.mutable)
+    carried = carried_keys(shared.layout, common)
     first = _first_keys(state, carried)
     changes = {name: updated[i] ^ jax.random.key_data(first[i]) for i, name in carried.items()}
-    common = _means(newer(shared.mutable), active=active, otherwise=shared.mutable)
-    each = newer(local.mutable), changes
+    # In the order of the pytree, in which their means are sent.
+    averaged = [i for i in common if i in updated and common[i] is not None and i not in carried]
+    old = [common[i] for i in averaged]
+    means = mean_over_workers(
+        [_as(common[i], updated[i]) for i in averaged], active=active, otherwise=old
+    )
+    mine = {i: _as(x, updated[i]) for i, x in each.items() if i in updated and x is not None}
     if active is not None:
-        each = jax.tree.map(partial(jnp.where, active), each, (local.mutable, local.key_changes))
-    return State(state.step, shared._replace(mutable=common), LocalEntries(local.algorithm, *each))
+        mine = {i: jnp.where(active, x, each[i]) for i, x in mine.items()}
+        changes = jax.tree.map(partial(jnp.where, active), changes, local.key_changes)
+    shared = shared._replace(mutable=view.of(common | dict(zip(averaged, means, strict=True))))
+    return State(state.step, shared, LocalEntries(local.algorithm, view.of(each | mine), changes))
 
 
 def unchanged(state: State) -> dict[int, jax.Array]:
@@ -361,7 +177,7 @@ def unchanged(state: State) -> dict[int, jax.Array]:
     return {i: jax.random.key_data(x) if is_key(x) else x for i, x in arrays.items()}
 
 
-def _by_room(tree: PyTree, average: bool) -> tuple[PyTree, PyTree]:
+def shared_and_local(tree: PyTree, average: bool) -> tuple[PyTree, PyTree]:
     """The leaves that all workers share, and those that each has for itself; None in the other places."""
     common = jax.tree.map(lambda x: x if average or is_key(x) else None, tree)
     return common, jax.tree.map(lambda x: None if average or is_key(x) else x, tree)
@@ -374,7 +190,9 @@ def _as(old: jax.Array, new: jax.Array) -> jax.Array:
     return new.astype(old.dtype)
 
 
-def _means(tree: PyTree, *, active: jax.Array | None = None, otherwise: PyTree = None) -> PyTree:
+def mean_over_workers(
+    tree: PyTree, *, active: jax.Array | None = None, otherwise: PyTree = None
+) -> PyTree:
     """The means over the active workers, without those of random keys; `otherwise` if no worker is active."""
     leaves, structure = jax.tree.flatten(tree)
     if all(map(is_key, leaves)):
@@ -401,8 +219,8 @@ def _means(tree: PyTree, *, active: jax.Array | None = None, otherwise: PyTree =
     return jax.tree.unflatten(structure, means)
 
 
-def _bytes_of_means(tree: PyTree, *, idle: bool) -> int:
-    """The bytes that one worker sends in `_means`; `idle`: whether workers may be idle."""
+def bytes_of_means(tree: PyTree, *, idle: bool) -> int:
+    """The bytes that one worker sends in `mean_over_workers`; `idle`: whether workers may be idle."""
     leaves = [x for x in jax.tree.leaves(tree) if not is_key(x)]
     fractions = [x for x in leaves if jnp.issubdtype(x.dtype, jnp.inexact)]
     # The quotient and the remainder of each integer, of 32 bits at least.

@@ -19,6 +19,7 @@ from jax.sharding import (
     get_abstract_mesh,
 )
 
+from jaxdist import any_mesh
 from jaxdist.adapter.leaves import Name, leaves_of, name_of
 from jaxdist.adapter.split_model import SplitModel
 from jaxdist.errors import Refused
@@ -119,8 +120,7 @@ class WorkerAxes:
         if not explicit:
             with jax.set_mesh(self.mesh):
                 return self.call(function, params, *args)
-        kinds = (AxisType.Explicit,) * len(self.mesh.axis_names)
-        mesh = Mesh(self.mesh.devices, self.mesh.axis_names, axis_types=kinds)
+        mesh = any_mesh.explicit(self.mesh)
         where = jax.tree.map(lambda spec: NamedSharding(mesh, spec), self._specs_of(params))
         with jax.set_mesh(mesh):
             return function(jax.device_put(params, where), *args)

@@ -226,13 +226,16 @@ class GradientCost(NamedTuple):
     operations: tuple[Operation, ...] = ()
 
 
-def gradient_cost(loss_fn: Callable[..., Any], params: Params, examples: Any) -> GradientCost:
+def gradient_cost(
+    loss_fn: Callable[..., Any], params: Params, examples: Any, axes: tuple[str, ...] = ()
+) -> GradientCost:
     """The cost of one worker's gradient, read from the compiled program.
 
     Args:
       loss_fn: `(params, batch, key) -> (loss, aux)`.
       params: arrays or shapes.
       examples: one worker's batch, arrays or shapes.
+      axes: the mesh axes over which a worker is spread, which the loss may name.
     """
 
     def loss(params: Params, examples: Any) -> Any:
@@ -240,7 +243,7 @@ def gradient_cost(loss_fn: Callable[..., Any], params: Params, examples: Any) ->
 
     gradient = jax.value_and_grad(loss, has_aux=True)
     cost = audit.inspect(jax.jit(gradient).lower(params, examples))
-    operations = roofline.operations_of(gradient, params, examples)
+    operations = roofline.operations_of(gradient, params, examples, axes=axes)
     # The program for a CPU has no kernels, and so shows what they compute.
     kernels = Operation(max(0, cost.flops - sum(flops for flops, _ in operations)), 0)
     return GradientCost(cost.flops, cost.temporary_bytes + bytes_of(params), (*operations, kernels))

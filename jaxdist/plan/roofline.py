@@ -42,12 +42,14 @@ def seconds(operations: Iterable[Operation], chip: Chip, *, utilisation: float) 
     return sum(max(flops / rate, size / bandwidth) for flops, size in operations)
 
 
-def operations_of(function: Any, *args: Any) -> tuple[Operation, ...]:
+def operations_of(function: Any, *args: Any, axes: tuple[str, ...] = ()) -> tuple[Operation, ...]:
     """The operations of a function. It is traced as in a trainer, whose mesh lets attention choose a kernel.
 
-    The operations inside of a kernel do not count, only its bytes.
+    The operations inside of a kernel do not count, only its bytes. `axes` are further axes of that mesh.
     """
-    with jax.sharding.use_abstract_mesh(AbstractMesh((1,), ("worker",), (AxisType.Auto,))):
+    names = "worker", *axes
+    mesh = AbstractMesh((1,) * len(names), names, (AxisType.Auto,) * len(names))
+    with jax.sharding.use_abstract_mesh(mesh):
         return tuple(_operations(jax.make_jaxpr(function)(*args), 1))
 
 
@@ -79,7 +81,9 @@ def _operations(jaxpr: Any, times: int) -> Iterator[Operation]:
 
 def _flops(equation: Any) -> int:
     """Those of a product, also of one that `jax.checkpoint` computes again."""
-    alone = jax.make_jaxpr(partial(equation.primitive.bind, **equation.params))
+    alone = jax.make_jaxpr(
+        partial(equation.primitive.bind, **equation.params | {"out_sharding": None})
+    )
     shapes = (jax.ShapeDtypeStruct(x.aval.shape, x.aval.dtype) for x in equation.invars)
     return jaxpr_flops.flops(alone(*shapes))
 

@@ -14,7 +14,7 @@ import os
 import re
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -29,7 +29,7 @@ from safetensors import numpy as safetensors
 
 from jaxdist.adapter.abstract import abstract_model
 from jaxdist.adapter.filling import filled
-from jaxdist.adapter.leaves import name_of, path_of
+from jaxdist.adapter.leaves import name_of, path_of, text_of
 from jaxdist.any_mesh import under_any_mesh
 from jaxdist.checkpoint import orbax_arrays
 from jaxdist.checkpoint.reading import read_arrays
@@ -75,6 +75,7 @@ class Model:
       data: the parameters in this order.
       program: the serialized function of `predict`; empty if there is none.
       merged: the parameters in a model of the type of `like`; None if `jd.load_model` was given none.
+      ties: for each further path of a tied parameter, its name in `names` and the name of that path.
     """
 
     step: int
@@ -84,6 +85,7 @@ class Model:
     data: Sequence[Any]
     program: bytes
     merged: Any = None
+    ties: Sequence[Any] = ()
 
     def __repr__(self) -> str:
         count = sum(x.size for x in self.data)
@@ -130,7 +132,6 @@ class Model:
         return portable(bound, inputs)
 
 
-@under_any_mesh
 def load_model(
     folder: str | os.PathLike[str],
     *,
@@ -147,7 +148,8 @@ def load_model(
         of a client, or a name in `metadata["workers"]`. None means their mean.
       like: a model of the type that `params` is to have, such as an NNX or Equinox module; it is not changed.
         It may have shapes for arrays, or be a function that makes the model from no argument or from a key,
-        which is only traced. Arrays are matched by path. Random keys are not stored, and are those of `like`.
+        which is only traced. Arrays are matched by path, and are sharded like its own, or as it annotates
+        them if a mesh is set. Random keys are not stored: they are those of `like`, or else new ones.
 
     Raises:
       Refused: the folder has no model, no checkpoint yet, or no personal parameters of this worker; or `like`
@@ -165,7 +167,15 @@ def load_model(
       >>> model.predict(task.example).shape, sorted(model.params)
       ((1, 10), ['Dense_0', 'Dense_1'])
     """
-    root = paths.folder(folder)
+    model = _stored(paths.folder(folder), step, worker)
+    if like is None:
+        return model
+    stored = dict(zip(map(name_of, model.names), model.data, strict=True))
+    return replace(model, merged=filled(abstract_model(like), stored, ties=model.ties))
+
+
+@under_any_mesh
+def _stored(root: Path, step: int | None, worker: int | str | None) -> Model:
     exported = paths.exists(root / ABOUT)
     source = root if exported else root / FOLDER
     try:
@@ -187,9 +197,7 @@ def load_model(
         data = _of_worker(root, about, data, worker, step=at)
     method, metadata, names = about["method"], about["metadata"], about["parameters"]
     program = paths.read(program_in(source, PREDICT, about))
-    stored = dict(zip(map(name_of, names), data, strict=True))
-    merged = None if like is None else filled(abstract_model(like), stored)
-    return Model(at, method, metadata, names, data, program, merged)
+    return Model(at, method, metadata, names, data, program, ties=about.get("ties", ()))
 
 
 @coordinator.alone()
@@ -242,7 +250,9 @@ def write_model(folder: Path, model: Model) -> int:
         "method": model.method,
         "metadata": model.metadata,
         "parameters": [*model.names],
+        "ties": [*model.ties],
     }
+    check_dtypes(model)
     arrays = {str(i): np.asarray(x, order="C") for i, x in enumerate(model.data)}
     files = {
         PARAMS: safetensors.save(arrays),
@@ -254,6 +264,16 @@ def write_model(folder: Path, model: Model) -> int:
         for name, data in files.items():
             paths.write(folder / name, data)
     return sum(map(len, files.values()))
+
+
+def check_dtypes(model: Model) -> None:
+    """Refuses a model that a safetensors file cannot hold."""
+    for name, x in zip(model.names, model.data, strict=True):
+        if str(x.dtype) not in TYPES.values():
+            raise Refused(
+                f"the parameter {text_of(name)} is {x.dtype}, which safetensors cannot store; use the model "
+                "with jd.load_model(RUN), or export a program: --to model.stablehlo"
+            )
 
 
 def _arrays_of(file: bytes) -> dict[str, np.ndarray]:

@@ -11,7 +11,7 @@ import jax
 import jax.numpy as jnp
 from jax.extend.core import jaxpr_as_fun
 
-from jaxdist.adapter.filling import new_key
+from jaxdist.adapter.filling import new_key, ties_of
 from jaxdist.adapter.split_model import SplitModel
 from jaxdist.algorithms.base import State
 from jaxdist.algorithms.jaxprs import pruned
@@ -69,6 +69,7 @@ def write_programs(folder: Path, task: Task, trainer: Trainer, state: State) -> 
         "metadata": dict(task.metadata),
         "read": [*task.read],
         "parameters": names_of(without_keys(params)),
+        "ties": ties_of(params),
         "arrays": arrays,
         "format": manifest.FORMAT,
         "readout": None if isinstance(readout, bytes) else readout,
@@ -125,7 +126,7 @@ def _readout(trainer: Trainer, params: PyTree) -> tuple[bytes | dict[str, Any], 
         made = jax.tree.unflatten(structure, map(_as_before, leaves, data))
         return [x for _, x in without_keys(program.build(spec, mesh).readout(made))]
 
-    data = [jax.eval_shape(orbax_arrays.data_of, x) for x in leaves]
+    data = [jax.eval_shape(jax.random.key_data, x) if orbax_arrays.is_key(x) else x for x in leaves]
     closed = jax.make_jaxpr(readout)(*data)
     closed, used = pruned(closed, [True] * len(closed.jaxpr.outvars))
     signature = orbax_arrays.signature(orbax_arrays.named(state))
@@ -142,7 +143,15 @@ def model_of(
     flat = without_keys(params)
     names = names_of(flat)
     data = [x for _, x in flat]
-    return Model(step, method, dict(task.metadata), names, data, _predict(task, params, axes))
+    return Model(
+        step,
+        method,
+        dict(task.metadata),
+        names,
+        data,
+        _predict(task, params, axes),
+        ties=ties_of(params),
+    )
 
 
 def _predict(task: Task, params: PyTree, axes: tuple[str, ...]) -> bytes:

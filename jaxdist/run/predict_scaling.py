@@ -89,7 +89,7 @@ def predict_scaling(
     everything = model_shapes(made)
     examples = jax.tree.map(lambda x: x[0], made.task.stream.batch(0))
     loss_fn, params, given = of_trained(made.task.loss_fn, everything, examples, axes_of(made))
-    cost = predict.gradient_cost(loss_fn, params, given)
+    cost = predict.gradient_cost(loss_fn, params, given, axes_of(made).names)
     rows, missing = [], []
     for count, layout in layouts.items():
         methods = {

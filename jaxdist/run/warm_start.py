@@ -111,6 +111,9 @@ def inherited(
         params = old.programs.readout(restored.state)
         del restored  # a large model has no room for both states
         params = _with_arrays(model_shapes(config.experiment), params, config)
+        trainer.abstract_state(
+            initializer(config.experiment)
+        )  # tells it the types on explicit axes
         return trainer.init(params), f"{where}: copied the parameters only, starting at step 0"
     if restored.step >= config.experiment.steps:
         raise Refused(

@@ -73,8 +73,8 @@ def test_a_run_is_resumed_loaded_and_exported(name, frozen, tmp_path):
     jd.train(model_kinds.experiment(name, frozen=frozen, steps=STEPS // 2), run, say=str)
     outcome = jd.train(model_kinds.experiment(name, frozen=frozen), run, say=lines.append)
     assert any(line.startswith(f"resuming: step {STEPS // 2}") for line in lines)
-    assert lines[0].startswith("parameters: ")
-    assert frozen is not (" 0 frozen" in lines[0]) or name == "equinox"  # which has integers
+    (counts,) = (line for line in lines if line.startswith("parameters: "))
+    assert frozen is not (" 0 frozen" in counts) or name == "equinox"  # which has integers
     expected = predictions(name, frozen=frozen)
     (reported,) = (float(line.split()[1]) for line in lines if line.startswith("output "))
     for output in (reported, outcome.last["test/output"]):

@@ -7,7 +7,9 @@ import pytest
 from flax import nnx
 
 import jaxdist as jd
-from jaxdist.adapter.filling import filled
+from jaxdist.adapter.abstract import abstract_model
+from jaxdist.adapter.filling import filled, ties_of
+from jaxdist.adapter.split_model import split
 
 
 class Net(nnx.Module):
@@ -49,3 +51,19 @@ def test_arrays_that_were_trained_apart_are_not_tied():
     rest = {name[1:]: x for name, x in STORED.items()}
     with pytest.raises(jd.Refused, match="ties 'scale' to 'tied', which differ"):
         filled(Net(), rest | {("tied",): np.float32([0, 0])})
+
+
+def test_a_model_without_the_ties_gets_the_array_at_each_path():
+    model = filled(jax.tree.map(lambda x: x, Net()), STORED, ties=ties_of(split(Net())))
+    assert model.tied is not model.scale
+    assert model.tied[...].tolist() == model.scale[...].tolist() == [1, 2]
+
+
+def test_shapes_are_placed_on_the_mesh_that_is_set_as_they_are_annotated():
+    class Annotated(nnx.Module):
+        def __init__(self, size=2):
+            self.w = nnx.Param(jnp.zeros(size), out_sharding=("tp",))
+
+    with jax.set_mesh(jax.make_mesh((2,), ("tp",))):
+        model = filled(abstract_model(Annotated), {("w",): np.float32([1, 2])})
+    assert [shard.data.tolist() for shard in model.w[...].addressable_shards] == [[1], [2]]

@@ -205,3 +205,33 @@ def test_int8_is_a_quarter_of_the_size_and_keeps_the_accuracy(tmp_path, capsys):
     answers = jax.export.deserialize(bytearray(program.read_bytes())).call(digits.test_images)
     right = np.mean(answers.argmax(-1) == digits.test_labels)
     assert right == pytest.approx(after, abs=1e-4)
+
+
+FROZEN = """
+import jax.numpy as jnp, numpy as np, optax, jaxdist as jd
+from flax import nnx
+
+class Model(nnx.Module):
+    def __init__(self, key):
+        self.base, self.head = nnx.Param(jnp.array([[127.0], [0.4]])), nnx.Param(jnp.zeros(()))
+        self.mask = jnp.array([[-1e9], [0.5]])
+
+def experiment():
+    x = np.ones((2, 1), np.float32)
+    small = jd.tasks.evaluation.mean(lambda m, x: {"small": x[:, 0] * m.base[1, 0]}, x, better="lower")
+    stream = jd.data.Stream(x, [np.arange(2)], batch_size=1, seed=0)
+    task = jd.tasks.Task(Model, lambda m, x, key: (m.head[...], {}), stream, {"test": small}, frozen="base")
+    return jd.Experiment(algorithm=jd.all_reduce(optax.sgd(0.1)), task=task, steps=1, workers=1, writers=())
+"""
+
+
+@pytest.mark.slow
+def test_int8_evaluates_the_frozen_weights_that_it_writes_and_keeps_masks(tmp_path, capsys):
+    (config := tmp_path / "frozen.py").write_text(FROZEN)
+    run, file = str(tmp_path / "run"), tmp_path / "model.safetensors"
+    assert main.main(["train", str(config), "--workdir", run]) == 0
+    assert main.main(["export", run, "--to", str(file), "--int8"]) == 0
+    assert re.search(r"0\.40*, and 0\.0\S* as int8", capsys.readouterr().out)
+    stored = safetensors.load_file(file)
+    assert stored["params/base"].tolist() == [[127], [0]]
+    assert stored["nnx_variables/mask"].tolist() == [[-1e9], [0.5]]

@@ -137,9 +137,7 @@ def explicit_predict(params, x):
 
 
 def explicit_loss(params, x, key):
-    y = explicit_predict(params, x)
-    assert jax.typeof(params["up"]).sharding.spec == P(None, "tp")
-    return jnp.mean((y - x) ** 2), {}
+    return jnp.mean((explicit_predict(params, x) - x) ** 2), {}
 
 
 def by_hand():
@@ -158,8 +156,14 @@ def by_hand():
 def test_a_model_for_explicit_axes_trains_with_its_own_layout(devices, options):
     mesh = jax.make_mesh((devices, 2), ("worker", "tp"), axis_types=(AxisType.Explicit,) * 2)
     expected, output = by_hand()
+
+    def loss(params, x, key):
+        result = explicit_loss(params, x, key)
+        assert jax.typeof(params["up"]).sharding.spec == P(None, "tp")
+        return result
+
     with jax.set_mesh(mesh):
-        trainer = jd.execute(SGD, explicit_loss, workers=W, mesh=mesh, **options)
+        trainer = jd.execute(SGD, loss, workers=W, mesh=mesh, **options)
         start = explicit_init(jax.random.key(0))
         state, _ = trainer.step(trainer.init(start), X)
         result, params = trainer.evaluate(state, explicit_predict, X[0]), trainer.readout(state)
@@ -200,6 +204,7 @@ def test_a_run_of_such_a_model_is_evaluated_sampled_and_exported(size, tmp_path)
     np.testing.assert_allclose(outcome.last["test/output"], output.sum(-1).mean(), rtol=1e-4)
     sampled = float((tmp_path / "samples" / "sum.txt").read_text())
     np.testing.assert_allclose(sampled, output.sum(), rtol=1e-4)
+    assert jd.predict_scaling(lambda workers=W: made, workers=[W]).flops >= 2 * 2 * 4 * 8 * 16
     np.testing.assert_allclose(jd.load_model(tmp_path).predict(X[0]), output, rtol=1e-4, atol=1e-6)
 
 
@@ -226,3 +231,92 @@ def test_privacy_refuses_statistics_of_the_examples_but_not_dropout(standard_pro
     check(nnx.BatchNorm(8, use_running_average=True, rngs=nnx.Rngs(0)))
     with pytest.raises(jd.Refused, match="would reach the readout without clipping or noise"):
         check(nnx.BatchNorm(8, rngs=nnx.Rngs(0)))
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("options", [{}, {"accumulate": 2, "average_mutable": True}])
+def test_constants_of_a_module_keep_their_bits(options):
+    table = np.float32([np.finfo(np.float32).min, -np.inf, 0.1, 0.7, 1 / 3])
+
+    class Masked(nnx.Module):
+        def __init__(self):
+            self.w, self.plain = nnx.Param(jnp.ones(())), jnp.asarray(table)
+            self.variable, self.sum = nnx.Variable(jnp.asarray(table)), jnp.zeros(())
+
+    def loss(model, x, key):
+        model.sum += x.mean()
+        return model.w[...], {}
+
+    x = np.float32([[1, 1], [2, 2], [6, 6]])
+    trainer = jd.execute(SGD, loss, workers=3, **options)
+    model = trainer.readout(trainer.step(trainer.init(Masked()), x)[0])
+    np.testing.assert_array_equal([model.plain, model.variable[...]], [table, table])
+    assert model.sum == 3
+
+
+def test_a_write_to_a_trained_weight_is_named():
+    def loss(model, x, key):
+        model.bias[...] = model.bias[...] / 2
+        return model.bias.sum(), {}
+
+    trainer = jd.execute(SGD, loss, workers=W)
+    with pytest.warns(UserWarning, match="the loss writes to the weight 'bias'"):
+        trainer.check(trainer.abstract_state(nnx.Linear(1, 1, rngs=nnx.Rngs(0))), X)
+
+
+@pytest.mark.medium
+def test_the_readout_moves_to_an_explicit_mesh_without_the_axis_of_workers():
+    kinds, devices = (AxisType.Explicit,) * 2, jax.devices()[:4]
+    mesh = jax.make_mesh((W, 2), ("worker", "tp"), devices=devices)
+    with jax.set_mesh(jax.make_mesh((2, 2), ("data", "tp"), axis_types=kinds, devices=devices)):
+        trainer, start = (
+            jd.execute(SGD, explicit_loss, workers=W, mesh=mesh),
+            explicit_init(jax.random.key(0)),
+        )
+        params = trainer.readout(trainer.init(start))
+        np.testing.assert_array_equal(explicit_predict(params, X[0]), explicit_predict(start, X[0]))
+
+
+@pytest.mark.medium
+def test_quantized_weights_go_through_a_checkpoint(tmp_path):
+    numbers = np.arange(4)
+    frozen = {
+        name: numbers.astype(getattr(jnp, name)) for name in ("uint2", "uint4", "float8_e4m3")
+    }
+    trainer = jd.execute(SGD, noisy, workers=W, frozen="base")
+    jd.checkpoint.save(tmp_path, 0, state := trainer.init({"w": jnp.ones(()), "base": frozen}))
+    for name, x in jd.checkpoint.restore(tmp_path, state).state.shared.frozen["base"].items():
+        assert (str(x.dtype), np.asarray(x).astype(int).tolist()) == (name, [*numbers])
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("frozen", [(), ("key", "table")])
+def test_keys_and_tables_of_a_module_are_carried_or_frozen_as_they_are(frozen, standard_promotion):
+    class Features(nnx.Module):
+        def __init__(self):
+            self.w, self.key = nnx.Param(jnp.ones(())), nnx.Variable(jax.random.key(4))
+            self.table = jnp.float32(1 / 3)
+
+    def loss(model, x, key):
+        model.key[...], now = jax.random.split(model.key[...])
+        return model.w[...], {"drawn": jax.random.uniform(now), "table": model.table}
+
+    options = {"frozen": frozen, "compute_dtype": jnp.bfloat16, "metrics": "workers"}
+    trainer = jd.execute(SGD, loss, workers=W, **options)
+    metrics = trainer.steps(trainer.init(Features()), np.stack([X, X]))[1]["workers"]
+    key = jax.random.key(4)
+    key = key if frozen else jax.random.split(jax.random.fold_in(key, 1))[0]
+    assert metrics["drawn"][1, 1] == jax.random.uniform(jax.random.split(key)[1])
+    assert (metrics["table"] == np.float32(1 / 3)).all()
+
+
+@pytest.mark.medium
+def test_an_embedding_of_flax_takes_explicit_axes():
+    def loss(embed, tokens, key):
+        rows = embed(tokens, out_sharding=P(None, "tp"))
+        return jax.sharding.reshard(rows, P("tp")).sum(), {}
+
+    start = nnx.Embed(3, 2, embedding_init=nnx.initializers.zeros, rngs=nnx.Rngs(0))
+    trainer = jd.execute(SGD, loss, workers=W, mesh=jax.make_mesh((W, 2), ("worker", "tp")))
+    state, _ = trainer.step(trainer.init(start), np.int32([[0, 0], [0, 2]]))
+    np.testing.assert_allclose(trainer.readout(state).embedding[...][:, 0], [-0.15, 0, -0.05])

@@ -230,3 +230,27 @@ def test_a_loss_that_draws_without_its_key_is_named():
     trainer = jd.execute(METHODS["all_reduce"], by_hand, workers=W)
     with pytest.warns(UserWarning, match=re.escape("by_hand draws random numbers without its key")):
         trainer.step(trainer.init(params), X[0])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("with_function", [False, True])
+def test_a_sweep_over_a_setting_of_the_module_trains_each_with_its_own(with_function, tmp_path):
+    class Scaled(nnx.Module):
+        def __init__(self, scale):
+            self.w, self.scale, self.rngs = nnx.Param(jnp.ones(())), scale, nnx.Rngs(0)
+            self.activation = (lambda x: x) if with_function else jnp.abs
+
+    def experiment(*, scale: float = 1.0):
+        task = jd.tasks.Task(
+            lambda key: Scaled(scale),
+            lambda model, x, key: (model.scale * model.activation(model.w[...]), {}),
+            jd.data.Stream(X[0, 0], [np.arange(8)], batch_size=1, seed=0),
+        )
+        return jd.Experiment(
+            algorithm=METHODS["all_reduce"], task=task, steps=2, workers=1, writers=()
+        )
+
+    jd.sweep(experiment, tmp_path, values={"scale": [1.5, 2.5]}, say=str)
+    for scale in (1.5, 2.5):
+        trained = jd.load_model(tmp_path / f"scale={scale}", like=Scaled(scale)).params
+        np.testing.assert_allclose(trained.w[...], 1 - 0.2 * scale, rtol=1e-6)

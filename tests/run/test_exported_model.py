@@ -128,7 +128,7 @@ def test_what_is_frozen_is_saved_once_and_a_run_goes_on_with_it(
     assert again.step == 6
     jax.tree.map(np.testing.assert_array_equal, again.params, finished.params)
     shutil.rmtree(copy / saved_state.FROZEN)
-    with pytest.raises(jd.Refused, match="frozen is gone, which holds base of this run"):
+    with pytest.raises(jd.Refused, match="frozen is gone, which holds the frozen parameters"):
         train(copy)
 
 

@@ -129,7 +129,7 @@ def test_what_can_not_be_inherited_is_one_line(finished, tmp_path, capsys):
     to = ["--workdir", tmp_path / "run", "--steps", 20]
     for arguments, message in (
         ([config, "--init-from", tmp_path], "is not a run"),
-        ([other, "--init-from", source], "['w'] is float32[3] there and float32[3, 1] here"),
+        ([other, "--init-from", source], ": w is float32[3] there and float32[3, 1] here"),
         ([config, "--init-from", source, "--resume", "must"], "expected --resume auto"),
         ([config, "--init-from", "nothing://a/b"], "write a path, or gs://"),
     ):

@@ -3,6 +3,7 @@
 import contextlib
 import warnings
 from collections import deque
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -27,16 +28,19 @@ from jaxdist.supervise.terminal import printable
 PLOT = "run.png"  # in the run's folder
 
 
+@dataclass(frozen=True)
 class Shapes:
-    """A split model with the shapes of its arrays, which does not fill the text of an `Outcome`."""
+    """A split model with the shapes of its arrays, which is neither printed nor compared."""
 
-    def __init__(self, model: Any) -> None:
-        self.model = model
-        is_split = isinstance(model, SplitModel)
-        self.is_module = model.layout.structure.is_module if is_split else is_module(model)
+    model: Any = field(repr=False, compare=False)
 
-    def __repr__(self) -> str:
-        return f"<{len(jax.tree.leaves(self.model))} arrays>"
+    @property
+    def is_module(self) -> bool:
+        """Whether the model is a module of Flax NNX."""
+        model = self.model
+        return (
+            model.layout.structure.is_module if isinstance(model, SplitModel) else is_module(model)
+        )
 
 
 class Outcome(NamedTuple):

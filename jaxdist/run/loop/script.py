@@ -6,7 +6,7 @@ import os
 from collections.abc import Callable
 from typing import Any
 
-from jaxdist.adapter.split_model import SplitModel
+from jaxdist.adapter.split_model import SplitModel, merge
 from jaxdist.any_mesh import under_any_mesh
 from jaxdist.data import ProcessLocal
 from jaxdist.errors import Refused
@@ -108,13 +108,9 @@ def as_config(experiment: Experiment) -> Config:
 
         They recorded the hash of the whole first batch, and overlooked plain arrays in NNX modules.
         """
-        if then.get("parameters", facts["parameters"]) != facts["parameters"]:
-            without = shapes_text(_without_plain_arrays(model_shapes(experiment)))
-            then = (
-                {**then, "parameters": facts["parameters"]}
-                if then["parameters"] == without
-                else then
-            )
+        recorded = then.get("parameters", facts["parameters"])
+        if recorded != facts["parameters"] and recorded in _without_plain_arrays(experiment):
+            then = {**then, "parameters": facts["parameters"]}
         stream = experiment.task.stream
         known = then.get("data") == facts["data"] or isinstance(stream, ProcessLocal)
         if known or then.get("data") != handshake.fingerprint(stream.batch(0)):
@@ -124,11 +120,17 @@ def as_config(experiment: Experiment) -> Config:
     return Config(experiment, facts, source="", path=None, modules={}, renewed=renewed)
 
 
-def _without_plain_arrays(params: Any) -> Any:
-    if not isinstance(params, SplitModel):
-        return params
+def _without_plain_arrays(experiment: Experiment) -> list[str]:
+    """The texts of the shapes of a model without the plain arrays of its NNX modules, split and merged."""
+    params = model_shapes(experiment)
+    if not isinstance(params, SplitModel) or not any(x.is_plain for x in params.layout.entries):
+        return []
     pairs = zip(params.layout.entries, params.arrays, strict=True)
-    return params.layout.of([x if at.module is None or at.is_boxed else None for at, x in pairs])
+    rest = params.layout.of([None if entry.is_plain else x for entry, x in pairs])
+    return [
+        shapes_text(rest),
+        *([] if params.layout.structure.has_cycle else [shapes_text(merge(rest))]),
+    ]
 
 
 def signature(experiment: Experiment) -> dict[str, Any]:

@@ -81,7 +81,8 @@ def group_by_program(
             experiment.steps_per_call,
             tuple(intervals(experiment).items()),
         )
-        by_program.setdefault((step.text, rhythm), []).append((place, step))
+        # The settings of a module, such as its dropout rate, are part of the structure of a state.
+        by_program.setdefault((step.text, step.structure, rhythm), []).append((place, step))
     groups = []
     for members in by_program.values():
         shared = _group(members, trainers, configs)
@@ -98,7 +99,14 @@ def _group(
     places = tuple(place for place, _ in members)
     experiments = [configs[place].experiment for place in places]
     compiled = _compiled([trainers[place] for place in places], experiments)
-    return Group(places, compiled, *hoisted_constants.joined([step for _, step in members]))
+    joined, constants = hoisted_constants.joined([step for _, step in members])
+
+    def step(constants: Any, state: Any, batch: Any) -> Any:
+        # A module may hold functions, which are other objects each time that it is made.
+        new, metrics = joined(constants, state, batch)
+        return jax.tree.structure(state).unflatten(jax.tree.leaves(new)), metrics
+
+    return Group(places, compiled, step, constants)
 
 
 def _can_be_mapped(group: Group, configs: Sequence[Config]) -> bool:

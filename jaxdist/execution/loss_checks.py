@@ -1,0 +1,196 @@
+"""Checks the user's loss by tracing it, before anything is compiled."""
+
+import contextlib
+import os
+import warnings
+from collections.abc import Callable, Collection, Iterator
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax.extend.core import Literal, jaxprs_in_params
+
+from jaxdist import keys, worker
+from jaxdist.algorithms.jaxprs import pruned
+from jaxdist.errors import Refused
+from jaxdist.execution.dropped_statistics import STATISTICS, check_returned, written_statistics
+from jaxdist.execution.model_calls import UPDATED, Inputs, Weights
+
+PyTree = Any
+JAX_FOLDER = os.path.dirname(jax.__file__) + os.sep
+
+
+def check_loss(
+    loss_fn: Callable[..., Any],
+    weights: Weights,
+    inputs: Inputs,
+    *,
+    taken: Collection[str] = (),
+    is_private: bool = False,
+) -> dict[str, Any]:
+    """Traces the loss of one worker outside any mapped axis, and refuses an invalid result.
+
+    Args:
+      loss_fn: the user's loss, as a function of weights and inputs.
+      weights: shapes of the parameters.
+      inputs: shapes of one worker's batch, and of the model's state.
+      taken: names that the step's metrics already use, and aux must not.
+      is_private: whether the algorithm promises differential privacy.
+
+    Returns:
+      The shapes of aux.
+    """
+    name = getattr(loss_fn, "__name__", "loss_fn")
+    key = jax.eval_shape(lambda: keys.key(0))
+
+    def checked_loss(*arguments: Any) -> Any:
+        result = loss_fn(*arguments)
+        if isinstance(result, tuple) and len(result) == 2 and isinstance(result[1], dict):
+            _check_aux(name, {k: x for k, x in result[1].items() if k != UPDATED}, taken)
+        return result
+
+    with _without_communication(name), written_statistics() as written:
+        program, result = jax.make_jaxpr(checked_loss, return_shape=True)(weights, inputs, key)
+    pair = isinstance(result, tuple) and len(result) == 2
+    if not pair or not isinstance(result[1], dict):
+        raise Refused(
+            f"{name} returned {_shapes(result)}, expected a scalar loss and a dict; "
+            "write return loss, {}"
+        )
+    # Keras, and JAX's older keys, keep the state of a generator in such integers.
+    if not any(x.dtype == jnp.uint32 for x in jax.tree.leaves(inputs.mutable)):
+        _warn_of_one_draw(name, program)
+    loss, aux = result
+    check_returned(name, written, (aux, _frozen_state(weights, inputs)), weights.trained)
+    if loss is None or getattr(loss, "shape", None) != () or not _floating(loss):
+        raise Refused(
+            f"{name} returned a loss of {_shapes(loss)}, expected one floating-point number, shape (); "
+            "write for example return jnp.mean(losses), {}"
+        )
+    if is_private and UPDATED in aux:
+        _check_private(name, program, aux, weights, inputs)
+    if _has_custom_derivative(program):
+        with _without_communication(f"a custom derivative in {name}"):
+            gradient = jax.grad(lambda x, rest, *given: loss_fn(Weights(x, rest), *given)[0])
+            jax.eval_shape(gradient, *weights, inputs, key)
+    return {key: x for key, x in aux.items() if key != UPDATED}
+
+
+def _check_private(name: str, program: Any, aux: Any, weights: Weights, inputs: Inputs) -> None:
+    """Refuses model state that follows a client's examples, or the weights that it has trained on them."""
+    wanted = {key: jax.tree.map(lambda _, k=key: k == UPDATED, x) for key, x in aux.items()}
+    _, needed = pruned(program, [False, *jax.tree.leaves(wanted)])
+    trained, _, batch = (len(jax.tree.leaves(x)) for x in (*weights, inputs.batch))
+    if any(needed[:trained]) or any(needed[len(jax.tree.leaves(weights)) :][:batch]):
+        raise Refused(
+            f"jd.privacy cannot be combined with model state that {name} computes from the examples, such as "
+            "the statistics of a BatchNorm: it would reach the readout without clipping or noise; use "
+            "LayerNorm or GroupNorm, or freeze the statistics"
+        )
+
+
+@contextlib.contextmanager
+def _without_communication(name: str) -> Iterator[None]:
+    """Refuses a function that is traced in the block and uses the axis of the workers."""
+    try:
+        with worker.forbid_communication():
+            yield
+    except (NameError, AssertionError) as error:
+        if not worker.is_unbound(error):
+            raise
+        raise Refused(
+            f"{name} communicates over the axis {worker.AXIS!r}: expected the loss of one worker; leave "
+            "averaging to the algorithm. For a loss over the examples of all devices (CLIP, synchronized "
+            "BatchNorm), write it without collectives, and spread one worker over them: workers=1, "
+            f'mesh=jax.make_mesh((1, n), ("{worker.AXIS}", "fsdp"))'
+        ) from error
+
+
+def _has_custom_derivative(program: Any) -> bool:
+    """Whether a program has a derivative that somebody other than JAX has written; it is traced later."""
+    for equation in program.eqns:
+        inner = [*jaxprs_in_params(equation.params)]
+        if equation.primitive.name.startswith(("custom_vjp", "custom_jvp")) and not all(
+            str(x.debug_info.func_filename).startswith(JAX_FOLDER) for x in inner
+        ):
+            return True
+        if any(map(_has_custom_derivative, inner)):
+            return True
+    return False
+
+
+def _frozen_state(weights: Weights, inputs: Inputs) -> list[Any]:
+    """The frozen arrays that are statistics or other variables, whose updates are dropped on purpose."""
+    if (layout := inputs.layout) is None:
+        return []
+    arrays = layout.frozen.arrays(weights.frozen).items()
+    entries = [(layout.entries[i], x) for i, x in arrays]
+    return [
+        x
+        for at, x in entries
+        if STATISTICS in at.path or (at.module is not None and not at.is_param)
+    ]
+
+
+def _warn_of_one_draw(name: str, program: Any) -> None:
+    """Warns of a loss that draws the same random numbers at each step."""
+    *others, key = program.jaxpr.invars
+    read = {x for equation in program.eqns for x in equation.invars if not isinstance(x, Literal)}
+    if key not in read and not any(map(_is_key, others)) and _draws(program):
+        warnings.warn(
+            f"{name} draws random numbers without its key: every worker draws the same at every step, and "
+            'dropout has one mask forever; write model.apply(params, x, rngs={"dropout": key}), or give '
+            "the module of Flax NNX itself to trainer.init",
+            stacklevel=9,
+        )
+
+
+def _is_key(x: Any) -> bool:
+    return keys.is_key(x.aval)
+
+
+def _draws(program: Any) -> bool:
+    """Whether a program draws random numbers."""
+    return any(
+        equation.primitive.name == "random_bits"
+        or any(map(_draws, jaxprs_in_params(equation.params)))
+        for equation in program.eqns
+    )
+
+
+def _check_aux(name: str, aux: dict[Any, Any], taken: Collection[str]) -> None:
+    """Refuses entries of aux that have no mean, or whose name the metrics already use."""
+    for key in aux:
+        if not isinstance(key, str):
+            raise Refused(
+                f"the aux of {name} has the key {key!r}: expected strings; write {{'accuracy': value}}"
+            )
+        if key == "loss" or key in taken:
+            whose = "the loss itself" if key == "loss" else "what the step reports"
+            raise Refused(
+                f"the aux of {name} has the key {key!r}, which is taken by {whose}; rename it: "
+                f"{{'my_{key}': value}}"
+            )
+    for path, x in jax.tree_util.tree_leaves_with_path(aux):
+        array = isinstance(x, jax.Array | np.ndarray | np.generic)
+        plain = isinstance(x, bool | int | float | complex)
+        if not plain and not (array and _has_mean(x.dtype)):
+            what = x.dtype if array else type(x).__name__
+            raise Refused(
+                f"aux{jax.tree_util.keystr(path)} of {name} is {what}, which has no mean over workers: "
+                "expected arrays of numbers; leave it out"
+            )
+
+
+def _has_mean(dtype: Any) -> bool:
+    return jnp.issubdtype(dtype, jnp.number) or dtype == jnp.bool_
+
+
+def _floating(x: Any) -> bool:
+    return jnp.issubdtype(x.dtype, jnp.floating)
+
+
+def _shapes(tree: Any) -> str:
+    shown = jax.tree.map(lambda x: f"{x.dtype}{list(x.shape)}", tree)
+    return str(shown).replace("'", "")
