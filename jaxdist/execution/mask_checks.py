@@ -46,11 +46,12 @@ def warn_of_missed_names(optimizer: optax.GradientTransformation | None, shapes:
         return
     asked: set[bool] = set()
 
-    def probe() -> Any:
-        return {"_": _Probe(jnp.zeros((2, 2)), asked)}
+    def probe() -> None:  # JAX itself would ask for the paths of a result
+        params: Any = {"_": _Probe(jnp.zeros((2, 2)), asked)}
+        optimizer.init(params)
 
     with contextlib.suppress(Exception):  # a mask may fail on other parameters in any way
-        jax.make_jaxpr(lambda: optimizer.init(probe()))()
+        jax.eval_shape(probe)
     if not asked:  # as for most optimizers; the rest of this check traces the update several times
         return
     trees = map(trained_part, (shapes, *other_views(shapes)))

@@ -11,6 +11,7 @@ import jaxdist as jd
 from jaxdist.adapter.leaves import text_of
 from jaxdist.adapter.roles import checked
 from jaxdist.adapter.split_model import entries_of, split
+from jaxdist.execution.mask_checks import warn_of_missed_names
 
 pytestmark = pytest.mark.usefixtures("standard_promotion")
 
@@ -168,3 +169,10 @@ def test_a_mask_that_misses_its_names_for_their_spelling_is_named(stateful, is_k
     trainer = jd.execute(jd.all_reduce(decay(mask)), lambda *given: None, workers=2)
     with pytest.warns(UserWarning, match=r"finds none in this module, .* jd\.select"):
         trainer.abstract_state(Net(stateful=stateful))
+
+
+def test_an_optimizer_that_reads_no_paths_is_not_traced_for_that_check():
+    adamw, updates = optax.adamw(0.1), []
+    counted = adamw._replace(update=lambda *given: updates.append(given) or adamw.update(*given))
+    warn_of_missed_names(counted, nnx.eval_shape(Net))
+    assert not updates
