@@ -150,7 +150,8 @@ def haiku():
 
     @hk.transform_with_state
     def network(x, train):
-        return hk.BatchNorm(True, True, 0.5)(hk.nets.MLP([D, D])(x), train)
+        # Behind a ReLU a variance is nearly zero, and dividing by it would magnify rounding errors.
+        return hk.BatchNorm(True, True, 0.5)(hk.nets.MLP([D, D], activation=jnp.tanh)(x), train)
 
     def init(key):
         params, state = network.init(key, X[0, 0], True)

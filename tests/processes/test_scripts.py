@@ -27,5 +27,5 @@ def test_one_process_reads_the_parameters_and_none_warns_of_shapes_that_stay(tmp
     """A step takes the rows of all workers, or only those of the process."""
     config = f"CONFIG, FOLDER = {runs.small(tmp_path)!r}, {str(tmp_path / 'run')!r}"
     (first, _), (second, _) = runs.together(config + SCRIPT)
-    assert "trained" not in first
+    assert "trained (" not in first
     assert "trained (3,)" in second

@@ -103,7 +103,9 @@ def test_rules_of_several_formats_follow_one_another(wrapped, tmp_path, monkeypa
 
     def state(step, local):
         if wrapped:
-            return State(step, SharedEntries((), {}, {}), LocalEntries(local, {"mean": x}))
+            return State(
+                step, SharedEntries((), {}, {}, None), LocalEntries(local, {"mean": x}, {})
+            )
         return State(step, (), local)
 
     checkpoint.save(tmp_path, 1, state(jnp.int32(1), First({"w": x})))

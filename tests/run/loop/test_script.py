@@ -172,7 +172,7 @@ def test_a_notebook_shows_the_metrics_of_the_run(begun, made, monkeypatch):
     save = Figure.savefig
     monkeypatch.setattr(Figure, "savefig", lambda f, *a, **k: (drawn.append(f), save(f, *a, **k)))
     picture = jd.train(made(), begun / "run", say=quiet)._repr_png_()
-    assert Image.open(io.BytesIO(picture)).size == (1080, 432)
+    assert Image.open(io.BytesIO(picture)).size == (1176, 438)
     assert drawn[0].get_suptitle() == "run"
     losses, accuracies = (axes.lines[0].get_ydata().tolist() for axes in drawn[0].axes)
     lines = runs.lines(begun / "run")

@@ -46,7 +46,9 @@ def test_more_steps_give_the_curve_of_a_run_that_had_them_from_the_start(shell, 
     assert "20 of 20" in shell("eval grown")
     assert "extended" not in shell("train small.py --steps 20 --workdir grown")
     assert "as by --steps 20" in shell("train small.py --steps 10 --workdir grown", 2)
-    assert "rate=0.05 there" in shell("train small.py --steps 30 --rate 0.1 --workdir grown", 2)
+    assert "--rate is 0.05 there" in shell(
+        "train small.py --steps 30 --rate 0.1 --workdir grown", 2
+    )
 
 
 def test_a_schedule_that_depends_on_the_steps_is_named(shell, tmp_path, standard_promotion):
