@@ -13,10 +13,9 @@ from jaxdist.adapter.leaves import is_module
 from jaxdist.adapter.split_model import SplitModel
 from jaxdist.errors import Refused
 from jaxdist.execution.model_calls import of_model, to_evaluate
-from jaxdist.execution.traced_params import shapes_of
 from jaxdist.processes.global_arrays import on_host
 from jaxdist.run.evaluation_checks import directions
-from jaxdist.run.exported_model import load_model
+from jaxdist.run.exported_model import load_model, shape_of
 from jaxdist.run.loop import samples
 from jaxdist.run.loop.preparing import Say, Start
 from jaxdist.run.reports.quality_section import QUALITY
@@ -130,7 +129,7 @@ def finish_run(
         _report(start, state, say)
     evaluated = deque(stream_metrics(folder, wanted=may_be_evaluated), maxlen=1)
     last = evaluated.pop() if evaluated else {}
-    module = Shapes(shapes_of(jax.eval_shape(start.trainer.programs.readout, state)))
+    module = Shapes(jax.tree.map(shape_of, jax.eval_shape(start.trainer.programs.readout, state)))
     return Outcome(step, finished, last, folder, module)
 
 
