@@ -98,6 +98,11 @@ def _export(model: "Model", to: Path, *, steps: int) -> None:
 
     if not to.suffix:
         size = exported_model.write_model(to, model)
+        if not exported_model.is_readable(model.program):
+            printing.row(
+                "cannot predict",
+                "this JAX cannot read its program; repeat jaxdist train to renew it",
+            )
     else:
         if not (is_program := to.suffix == PROGRAM):
             exported_model.check_dtypes(model)

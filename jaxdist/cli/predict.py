@@ -35,7 +35,7 @@ def run(
       to: the output file: .csv, .xlsx or .parquet (default: FILE_predicted.csv in the current folder)
       threshold: for two classes, the probability from which the second one is predicted
       worker: the worker whose personal head predicts all rows (default: the worker that each row names)
-      column: the column that holds the texts (default: the one with the most characters)
+      column: the column that holds the texts (default: the one that the model was trained on)
       language: the language to translate into
       encoding: the text encoding, if it cannot be detected
       sheet: the sheet to read from a workbook that has several
@@ -54,14 +54,11 @@ def run(
         run_folder, file, threshold, worker, decimal=decimal, day_first=day_first, **options
     )
     with paths.explain_os_errors(to.parent, to.name):
-        paths.write(to, write(made.table(threshold)))
+        paths.write(to, write(made.table(threshold), made.stored))
     count = sum(output is not None for output in made.outputs)
     printing.row("predicted", f"{count:,} of {len(made.outputs):,}, in {to}")
-    if odd := [i for i, problem in enumerate(made.problems) if problem]:
-        name, ids = next(iter(made.ids.items()))
-        printing.row(
-            "with a problem", f"{len(odd):,}, as {name} {ids[odd[0]]}: {made.problems[odd[0]]}"
-        )
+    for line in made.remarks():
+        printing.row("with a problem", line)
 
 
 def results(folder: Path, file: Path, threshold: float, worker: str | None, **options: Any) -> Any:
@@ -71,20 +68,12 @@ def results(folder: Path, file: Path, threshold: float, worker: str | None, **op
     from jaxdist import tasks
     from jaxdist.run.exported_model import load_model
 
-    def head_of(name: str) -> Any:
-        try:
-            return load_model(folder, step=model.step, worker=name)
-        except Refused:  # that of another job, or of an exported model: each row says so
-            return None
-
     def progress(done: int, count: int) -> None:
         if done % 1024 == 0:
             terminal.say(f"{done:,} of {count:,} files", sys.stderr)
 
     model = load_model(folder, worker=worker)
-    made = tasks.predict_file(
-        model, file, head_of=None if worker else head_of, progress=progress, **options
-    )
+    made = tasks.predict_file(model, file, progress=progress, **options)
     if threshold != 0.5 and len(made.label.classes) != 2:
         raise Refused(f"--threshold {threshold:g} is for models of two classes; leave it out")
     return made

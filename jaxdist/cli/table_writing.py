@@ -1,9 +1,12 @@
-"""Writes a table as CSV, Excel or Parquet, in which texts stay texts."""
+"""Writes a table as CSV, Excel or Parquet, in which texts stay texts and numbers keep their digits."""
 
 import csv
 import io
+import math
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -11,11 +14,13 @@ from typing import Any
 from jaxdist.errors import Refused
 
 Table = list[list[Any]]  # the header, and the rows
+Stored = Mapping[str, Any]  # some of the columns as arrays of Arrow, whose types Parquet keeps
+EXCEL_DIGITS, EXCEL_LETTERS = 15, 32_767
 EXCEL_ROWS = 1 << 20
-FORMULA = re.compile(r"\s*([=@]|[+-](?![\d.,]*$))")
+FORMULA = re.compile(r"\s*([=@]|[+-](?![\d.,]*([eE][+-]?\d+)?$))")
 
 
-def writer(file: Path) -> Callable[[Table], bytes]:
+def writer(file: Path) -> Callable[[Table, Stored], bytes]:
     """The function that makes the content of a file; refuses another kind than these three."""
     suffix = file.suffix.lower()
     if suffix == ".xlsx" and find_spec("openpyxl") is None:
@@ -25,7 +30,7 @@ def writer(file: Path) -> Callable[[Table], bytes]:
     return {".csv": _csv, ".xlsx": _excel, ".parquet": _parquet}[suffix]
 
 
-def _csv(table: Table) -> bytes:
+def _csv(table: Table, stored: Stored) -> bytes:
     """With a byte-order mark, by which Excel knows UTF-8, and an apostrophe before what it would compute."""
     file = io.StringIO()
     rows = (
@@ -35,7 +40,7 @@ def _csv(table: Table) -> bytes:
     return file.getvalue().encode("utf-8-sig", "replace")
 
 
-def _excel(table: Table) -> bytes:
+def _excel(table: Table, stored: Stored) -> bytes:
     from openpyxl import Workbook
     from openpyxl.cell.cell import ILLEGAL_CHARACTERS_RE, WriteOnlyCell
 
@@ -46,20 +51,62 @@ def _excel(table: Table) -> bytes:
     sheet.freeze_panes = "A2"
 
     def text(value: str) -> Any:
+        if len(value) > EXCEL_LETTERS:
+            raise Refused(
+                f"a text of {len(value):,} characters does not fit into a cell of Excel; write a .csv file"
+            )
         cell = WriteOnlyCell(sheet, ILLEGAL_CHARACTERS_RE.sub(" ", value))
         cell.data_type = "s"
         return cell
 
+    def typed(value: Any) -> Any:
+        if value is None or value == "" or (isinstance(value, float) and math.isnan(value)):
+            return None
+        if not _fits_excel(value):
+            return text(str(value))
+        if not isinstance(value, float):
+            return value
+        cell = WriteOnlyCell(sheet, repr(value))  # openpyxl would write one digit fewer
+        cell.data_type = "n"
+        return cell
+
     for row in table:
-        sheet.append([text(x) if isinstance(x, str) else x for x in row])
+        sheet.append([*map(typed, row)])
     book.save(file)
     return file.getvalue()
 
 
-def _parquet(table: Table) -> bytes:
+def _fits_excel(value: Any) -> bool:
+    """Whether Excel has a type other than text that holds a value exactly.
+
+    >>> [*map(_fits_excel, (12, 1_790_000_000_000_000_001, 0.1, math.inf, date(1850, 1, 1), [1]))]
+    [True, False, True, False, False, False]
+    """
+    if isinstance(value, int | Decimal):
+        return len(Decimal(value).as_tuple().digits) <= EXCEL_DIGITS
+    if isinstance(value, datetime | time) and (value.tzinfo or value.microsecond % 1000):
+        return False
+    if isinstance(value, date):
+        return value.year >= 1900
+    return math.isfinite(value) if isinstance(value, float) else isinstance(value, time | timedelta)
+
+
+def _parquet(table: Table, stored: Stored) -> bytes:
     import pyarrow as pa
     from pyarrow import parquet
 
+    def array(cells: list[Any]) -> Any:
+        kinds = {type(x) for x in cells if x is not None and x != ""}
+        if kinds == {date, datetime}:  # a workbook has dates for the times at midnight
+            cells = [datetime.combine(x, time()) if type(x) is date else x for x in cells]
+        elif str in kinds or (len(kinds) > 1 and kinds != {int, float}):
+            return pa.array([None if x is None else str(x) for x in cells])
+        return pa.array([None if x == "" else x for x in cells], None if kinds else pa.string())
+
+    columns = {
+        name: stored[name] if name in stored else array(cells)
+        for name, *cells in zip(*table, strict=True)
+    }
     file = io.BytesIO()
-    parquet.write_table(pa.table({name: cells for name, *cells in zip(*table, strict=True)}), file)
+    parquet.write_table(pa.table(columns), file)
     return file.getvalue()

@@ -244,8 +244,17 @@ def _cell(value: Any, where: str) -> tuple[Kind | None, Any]:
     )
 
 
+def is_cell(value: Any) -> bool:
+    """Whether a value is missing, or a text, a number or a time, and no list or other object."""
+    return value is None or isinstance(
+        value, str | numbers.Real | Decimal | date | time | timedelta
+    )
+
+
 def cell_text(value: Any, where: str) -> str:
     """A value of a spreadsheet as text; empty if it is missing."""
+    if not is_cell(value) or value in (math.inf, -math.inf):
+        return str(value)
     kind, value = _cell(value, where)
     return "" if kind is None else _as_text(kind, value)
 

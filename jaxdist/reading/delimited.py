@@ -80,8 +80,8 @@ def read(
 def rows(content: bytes, name: str, fit: Fit, *, encoding: str | None, words: int) -> Rows:
     """The rows by the separator that fits best; see `table_files.rows`.
 
-    >>> rows(b'a;1,5\\n\\n"b;c";2', "a.csv", lambda x: len(x.cells[-1]), encoding=None, words=1)
-    Rows(cells=[['a', '1,5'], ['b;c', '2']], numbers=[1, 3], separator=';')
+    >>> rows(b'a;1,5\\n\\n"b;c";2', "a.csv", lambda x: len(x.cells[-1]), encoding=None, words=1)[:3]
+    ([['a', '1,5'], ['b;c', '2']], [1, 3], ';')
     """
     encoded, declared = _text(content, name, encoding)
     text = encoded.decode()
@@ -108,18 +108,28 @@ def _split(text: str, separator: str, words: int) -> Rows:
         reader = csv.reader(io.StringIO(text, newline=""), delimiter=separator, **options)
         return [*_numbered(reader, 0)]
 
-    if separator == " ":
+    last = text.rstrip().rpartition("\n")[2]
+    if separator == " " and (words or not last.startswith('"')):
         lines = enumerate(text.split("\n"), 1)
         made = [(number, row) for number, line in lines if (row := line.split(None, words - 1))]
     else:
         # Where a row begins with a quote, one after a space opens a cell too.
-        quoted = text.rstrip().rpartition("\n")[2].startswith('"')
+        quoted = last.startswith('"')
         try:
             made = numbered(strict=True, skipinitialspace=quoted)
         except csv.Error:
             plainly = numbered(quoting=csv.QUOTE_NONE)
             made = [(number, [cell.strip('"') for cell in row]) for number, row in plainly]
-    return Rows([row for _, row in made], [number for number, _ in made], separator)
+    cells, numbers = [row for _, row in made], [number for number, _ in made]
+    return Rows(cells, numbers, separator, may_name_rows=_may_name_rows(last, separator))
+
+
+def _may_name_rows(row: str, separator: str) -> bool:
+    """Whether a row may begin with its name, as R writes it: in quotes, or before a tab, `;` or `|`.
+
+    Otherwise a cell more than in the header may come from a decimal comma, or from a text with a space.
+    """
+    return row.startswith('"') or separator in "\t;|"
 
 
 def _head(
@@ -146,7 +156,8 @@ def _head(
     start = 0
     for _ in range(lines[header]):
         start = text.find(b"\n", start) + 1 or len(text)
-    names = column_names(rows, header, f"{name}, line {lines[header]}")
+    named = _may_name_rows(text[start : start + 1].decode("latin-1"), separator)
+    names = column_names(rows, header, f"{name}, line {lines[header]}", may_name_rows=named)
     return Head(separator, names, start, lines[header]), widest
 
 

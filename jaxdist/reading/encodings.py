@@ -9,14 +9,20 @@ from jaxdist.reading import text_files
 
 # In which spreadsheets save, from the most common one on.
 CODE_PAGES = (
-    *("cp1252", "cp1250", "cp1251", "cp1254", "gb18030", "cp932", "cp949", "cp950"),
+    *("cp1252", "cp1250", "cp1251", "cp1254", "cp1257", "gb18030", "cp932", "cp949", "cp950"),
     *("mac_roman", "cp850", "cp1253", "cp1255", "cp1256", "cp874"),
 )
-SHOWN = 6  # in a message
+SHOWN = 7  # in a message
 # Of Western, Central and Northern Europe, and Turkey. They agree on most letters of German, for example.
 EUROPEAN = ("cp1252", "cp1250", "cp1254", "cp1257")
 ASCII = {*map(chr, range(128))}
 HIGH = re.compile(rb"[\x80-\xff]+")
+TELLING = re.compile(
+    b"[%s]"
+    % bytes(
+        x for x in range(128, 256) if len({bytes([x]).decode(e, "replace") for e in EUROPEAN}) > 1
+    )
+)
 SIGNS = "€\u00a0°§µ"
 IN_WORD = re.compile(rb"[A-Za-z][\x80\xa0]|(?<!\d)[\x80\xa0][A-Za-z]")
 
@@ -82,7 +88,12 @@ def _european(content: bytes) -> str | None:
 
 
 def _readings(content: bytes, start: int, name: str) -> str:
-    """Which line is not in UTF-8, and what it would be in the common code pages."""
+    """Which line is not in UTF-8, and what it would be in the common code pages.
+
+    It is the first line whose letters tell the European code pages apart, or else the one at `start`.
+    """
+    telling = TELLING.search(content, start)
+    start = telling.start() if telling else start
     begin = content.rfind(b"\n", 0, start) + 1
     line = content[begin : content.find(b"\n", start) % (len(content) + 1)]
     number = content.count(b"\n", 0, start) + 1
@@ -102,7 +113,9 @@ def readings(line: bytes) -> str:
         except UnicodeDecodeError:
             continue
         place = next((i for i, letter in enumerate(text) if not letter.isascii()), 0)
-        part = text[max(0, place - 12) : place + 12]
+        part = (
+            text[max(0, place - 12) : place + 12].replace("\u00a0", " ").replace("\t", " ").strip()
+        )
         if part.isprintable():
             shown.setdefault(part, encoding)
     likely = sorted(shown, key=_oddities)

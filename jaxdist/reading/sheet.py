@@ -4,7 +4,7 @@ import difflib
 import re
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from types import MappingProxyType
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -15,12 +15,6 @@ from jaxdist.reading.numerals import numeral
 
 # What pandas calls a column without a name.
 UNNAMED = re.compile(r"|Unnamed: \d+|__index_level_\d+__")
-# What spreadsheets and people write beside a sum.
-TOTAL = re.compile(
-    r"\s*((.{1,40} |grand |sub[- ]?)?totals?|(gesamt|zwischen)?summe|(.{1,40} |gesamt)ergebnis"
-    r"|(ins)?gesamt|sum|somme|totale?|suma|totaal|razem|итого|合计|合計|小计|小計)\s*:?\s*",
-    re.IGNORECASE,
-)
 
 
 class Sheet(NamedTuple):
@@ -51,11 +45,17 @@ class Rows(NamedTuple):
       cells: of each row.
       numbers: of the line in which each row begins.
       separator: of the columns; empty if the file is no text.
+      values: the cells of each row with their types; empty if the file is a text.
+      stored: the columns of a Parquet file, as arrays of Arrow.
+      may_name_rows: see `column_names`.
     """
 
     cells: list[list[str]]
     numbers: Sequence[int]
     separator: str = ""
+    values: Sequence[Sequence[Any]] = ()
+    stored: Sequence[Any] = ()
+    may_name_rows: bool = False
 
 
 # How well a reading of a file has what is looked for; 0: not at all.
@@ -74,36 +74,11 @@ def without_empty_rows(sheet: Sheet) -> Sheet:
             empty &= cells.missing() | _names(name, cells)
     if empty.all():
         raise Refused(f"{sheet.name} has no rows below its header")
-    return _without_rows(sheet, empty)
+    return without_rows(sheet, empty)
 
 
-def without_totals(sheet: Sheet, label: str) -> Sheet:
-    """The table without rows that sum up others, as spreadsheets have them; `left_out` says how many.
-
-    A total is named so, and has empty cells where other rows have none, or is the last row.
-
-    Args:
-      sheet: the table.
-      label: a column in which "total" may be a class.
-    """
-    empty = np.sum([cells.missing() for cells in sheet.columns.values()], axis=0)
-    like_total = empty > np.median(empty)
-    like_total[-1:] = True
-    totals = np.zeros(sheet.rows, bool)
-    for name, cells in sheet.columns.items():
-        if name == label or cells.kind != "text":
-            continue
-        for code in np.unique(cells.values[like_total & ~cells.missing()]):
-            if TOTAL.fullmatch(cells.texts[int(code)]) and like_total[cells.values == code].all():
-                totals |= cells.values == code
-    if not totals.any() or totals.all():
-        return sheet
-    why = "a total" if totals.sum() == 1 else f"the first of {totals.sum():,} totals"
-    left_out = {**sheet.left_out, sheet.place(int(totals.argmax())): why}
-    return _without_rows(sheet, totals)._replace(left_out=left_out)
-
-
-def _without_rows(sheet: Sheet, left_out: np.ndarray) -> Sheet:
+def without_rows(sheet: Sheet, left_out: np.ndarray) -> Sheet:
+    """The table without some rows, given as bool [rows]."""
     if not left_out.any():
         return sheet
     rows = np.flatnonzero(~left_out)
@@ -173,10 +148,13 @@ def header_row(rows: Iterable[Sequence[str]], wanted: Collection[str]) -> int | 
     return header
 
 
-def column_names(rows: Sequence[Sequence[str]], header: int, where: str) -> list[str]:
+def column_names(
+    rows: Sequence[Sequence[str]], header: int, where: str, *, may_name_rows: bool = False
+) -> list[str]:
     """The names of all columns, empty for one without.
 
-    R writes no name above the numbers of rows, which then begin every row.
+    R writes no name above the names of rows, which then begin every row. These are the numbers from 1 on, or
+    with `may_name_rows` any texts that all differ.
 
     Raises:
       Refused: the row names so few columns that it is a title; `where` names it.
@@ -185,10 +163,12 @@ def column_names(rows: Sequence[Sequence[str]], header: int, where: str) -> list
     ['', 'age', 'income']
     """
     names, below = [*rows[header]], [row for row in rows[header + 1 :] if any(row)]
-    if all(len(row) == len(names) + 1 for row in below) and _are_numbers_of_rows(
-        [row[0] for row in below]
-    ):
-        return ["", *names]
+    if below and all(len(row) == len(names) + 1 for row in below):
+        firsts = [row[0] for row in below]
+        # A separator at the end of each row also gives one more cell.
+        are_names = len({*firsts} - {""}) == len(firsts) and any(row[-1] for row in below)
+        if (may_name_rows and are_names) or firsts == [str(i + 1) for i in range(len(firsts))]:
+            return ["", *names]
     named = sum(map(bool, names))
     widths = sorted(sum(map(bool, row)) for row in below) or [0]
     width = widths[len(widths) // 2]
@@ -200,10 +180,6 @@ def column_names(rows: Sequence[Sequence[str]], header: int, where: str) -> list
     if any(cell for row in below for cell in row[len(names) :]):
         return names  # the row with further cells is refused
     return [*names, *[""] * (max(map(len, below), default=0) - len(names))]
-
-
-def _are_numbers_of_rows(cells: Sequence[str]) -> bool:
-    return bool(cells) and [*cells] == [str(number) for number in range(1, len(cells) + 1)]
 
 
 def titles(names: Iterable[str]) -> list[str]:

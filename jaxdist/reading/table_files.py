@@ -89,12 +89,22 @@ def rows(
     """
     content = _content(path)
     if not isinstance(content, bytes):
-        columns = ([cell_text(x, path.name) for x in column.to_pylist()] for column in content)
-        cells = [content.column_names, *map(list, zip(*columns, strict=True))]
-        return Rows(cells, range(len(cells)))
+        values = [content.column_names, *zip(*map(_python_values, content), strict=True)]
+        cells = [[cell_text(x, path.name) for x in row] for row in values]
+        return Rows(cells, range(len(cells)), values=values, stored=content.columns)
     if content.startswith((ZIP, OLD_EXCEL)):
         return workbook.rows(content, path.name, fit, sheet=sheet)
     return delimited.rows(content, str(path), fit, encoding=encoding, words=words)
+
+
+def _python_values(column: Any) -> list[Any]:
+    """The values in a column of Arrow."""
+    if column.type == "float":  # with the digits of 32 bits: 0.1, and not 0.10000000149
+        column = column.cast("string").cast("double")
+    try:
+        return column.to_pylist()
+    except (ValueError, OverflowError):  # Python has no nanoseconds, and no years after 9999
+        return column.cast("string").to_pylist()
 
 
 def _read(

@@ -58,12 +58,23 @@ def rows(content: bytes, name: str, fit: Fit, *, sheet: str | None = None) -> Ro
     """The rows of the only sheet that fits, or of the first if none does; see `read`."""
     grids, titles = _grids(content, name, sheet)
     tables = {
-        title: Rows([[cell_text(x, name) for x in row] for row in grid], range(1, len(grid) + 1))
+        title: Rows(
+            [[cell_text(x, name) for x in row] for row in grid],
+            range(1, len(grid) + 1),
+            values=[[*map(_typed, row)] for row in grid],
+        )
         for title, grid in grids.items()
     }
     fitting = [title for title, table in tables.items() if fit(table)]
     title, _ = _only(fitting or [*tables][:1], titles, content, name)
     return tables[title]
+
+
+def _typed(cell: Any) -> Any:
+    """A cell as a spreadsheet shows it, which stores whole numbers as floats."""
+    return (
+        int(cell) if isinstance(cell, float) and cell.is_integer() and abs(cell) < 2**63 else cell
+    )
 
 
 def _grids(

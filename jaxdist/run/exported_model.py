@@ -15,7 +15,7 @@ import re
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cache, cached_property
 from pathlib import Path
 from typing import Any
 
@@ -76,6 +76,9 @@ class Model:
       program: the serialized function of `predict`; empty if there is none.
       merged: the parameters in a model of the type of `like`; None if `jd.load_model` was given none.
       ties: for each further path of a tied parameter, its name in `names` and the name of that path.
+      worker: whose personal parameters these are; None means their mean, or that the model has none.
+      head_of: with the mean of personal parameters, `head_of(worker)` -> that worker's model, or None if the
+        folder does not have it.
     """
 
     step: int
@@ -86,6 +89,8 @@ class Model:
     program: bytes
     merged: Any = None
     ties: Sequence[Any] = ()
+    worker: int | str | None = None
+    head_of: "Callable[[str], Model | None] | None" = None
 
     def __repr__(self) -> str:
         count = sum(x.size for x in self.data)
@@ -197,7 +202,24 @@ def _stored(root: Path, step: int | None, worker: int | str | None) -> Model:
         data = _of_worker(root, about, data, worker, step=at)
     method, metadata, names = about["method"], about["metadata"], about["parameters"]
     program = paths.read(program_in(source, PREDICT, about))
-    return Model(at, method, metadata, names, data, program, ties=about.get("ties", ()))
+    whose = about.get("worker") if worker is None else worker
+    model = Model(
+        at, method, metadata, names, data, program, ties=about.get("ties", ()), worker=whose
+    )
+    if worker is not None or not about.get("personal"):
+        return model
+
+    @cache
+    @under_any_mesh
+    def head_of(name: str) -> Model | None:
+        if name not in metadata.get("workers", ()):
+            return None
+        try:
+            return replace(model, data=_of_worker(root, about, data, name, step=at), worker=name)
+        except Refused:  # that of another job
+            return None
+
+    return replace(model, head_of=head_of)
 
 
 @coordinator.alone()
@@ -251,6 +273,7 @@ def write_model(folder: Path, model: Model) -> int:
         "metadata": model.metadata,
         "parameters": [*model.names],
         "ties": [*model.ties],
+        "worker": model.worker if model.worker is None else str(model.worker),
     }
     check_dtypes(model)
     arrays = {str(i): np.asarray(x, order="C") for i, x in enumerate(model.data)}
@@ -338,19 +361,34 @@ def portable(
         jax.config.update(SOURCES, before)
 
 
+def is_readable(program: bytes) -> bool:
+    """Whether this JAX can read a stored program; true if there is none."""
+    try:
+        return not program or bool(_deserialized(program))
+    except Refused:
+        return False
+
+
 def _deserialized(program: bytes) -> Any:
     """A program from a file, which somebody else may have written: it may compute, but not call Python.
 
     Raises:
-      Refused: it calls a function of the host, or a newer JAX has written it.
+      Refused: it calls a function of the host, or this JAX cannot read it.
     """
     try:
         exported = jax.export.deserialize(bytearray(program))
         text = exported.mlir_module()
-    except (ValueError, jax.errors.JaxRuntimeError) as error:
+    except Exception as error:  # Flatbuffers raises several types for a damaged file.
+        why = (
+            "reads programs for six months, and that of this model is older"
+            if "older than" in str(error)
+            else "cannot read the model's program, which is damaged, or of an older JAX, or of a newer one "
+            "(then run pip install -U jax)"
+        )
         raise Refused(
-            f"JAX {jax.__version__} cannot read the model's program, which another JAX has written: "
-            "expected one that is as new, and at most six months newer; run pip install -U jax"
+            f"JAX {jax.__version__} {why}. To renew it, repeat the jaxdist train or jd.train that made the "
+            "run, which trains nothing again, and export it again if this is an export. The parameters need "
+            "no program: jaxdist export RUN --to model.safetensors"
         ) from error
     if calls := sorted({*re.findall(r"custom_call @(\w*callback\w*)", text)}):
         raise Refused(

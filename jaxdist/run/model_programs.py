@@ -29,6 +29,7 @@ from jaxdist.run.exported_model import (
     PREDICT,
     READOUT,
     Model,
+    is_readable,
     names_of,
     portable,
     program_in,
@@ -82,6 +83,18 @@ def write_programs(folder: Path, task: Task, trainer: Trainer, state: State) -> 
     with paths.explain_os_errors(folder, FOLDER):
         _replace(folder / FOLDER, about, programs)
     written.add(folder)
+
+
+def renew_programs(folder: Path, task: Task, trainer: Trainer, state: State) -> bool:
+    """Writes the model of a complete run again if this JAX cannot read its programs; returns whether."""
+    if not paths.exists(folder / FOLDER / ABOUT):
+        return False
+    about = json.loads(paths.read(folder / FOLDER / ABOUT))
+    names = [PREDICT] if about.get("readout") else [PREDICT, READOUT]
+    if all(is_readable(paths.read(program_in(folder / FOLDER, x, about))) for x in names):
+        return False
+    write_programs(folder, task, trainer, state)
+    return True
 
 
 def _personal(state: State, params: SplitModel) -> list[Any]:

@@ -1,13 +1,14 @@
 """The rows of a new table as they are written, each with its number: also blank and unreadable ones."""
 
 import re
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
+from types import MappingProxyType
 from typing import Any, NamedTuple
 
 from jaxdist.errors import Refused
 from jaxdist.reading import table_files
-from jaxdist.reading.cells import Cells, from_objects, plain
+from jaxdist.reading.cells import Cells, from_objects, is_cell, plain
 from jaxdist.reading.encodings import as_utf8
 from jaxdist.reading.sheet import (
     Rows,
@@ -17,12 +18,11 @@ from jaxdist.reading.sheet import (
     header_row,
     no_column,
     titles,
-    without_totals,
 )
+from jaxdist.reading.totals import without_totals
 
 FIRST = 100  # the rows in which a header is looked for
-# How `cell_text` writes a number.
-NUMBER, FRACTION = re.compile(r"-?\d+(e[+-]?\d+)?"), re.compile(r"-?\d+e[+-]?\d+")
+NAMELESS = re.compile(r"column \d+")
 
 
 class NewRows(NamedTuple):
@@ -33,14 +33,16 @@ class NewRows(NamedTuple):
       numbers: of each row, as the program shows it in which the file was made.
       columns: the texts by the name of the column.
       problems: why a row can not be predicted; empty: it can.
-      is_typed: whether the file tells numbers from texts, as a workbook does.
+      values: the cells with their types, if the file has types, as a workbook does; else empty.
+      stored: the columns of a Parquet file, as arrays of Arrow; else empty.
     """
 
     name: str
     numbers: list[int]
     columns: dict[str, list[str]]
     problems: list[str]
-    is_typed: bool = False
+    values: Mapping[str, list[Any]] = MappingProxyType({})
+    stored: Mapping[str, Any] = MappingProxyType({})
 
     def readable(self) -> list[int]:
         """The indices of the rows without a problem."""
@@ -54,54 +56,59 @@ class NewRows(NamedTuple):
 
     def cells(self, name: str, rows: Sequence[int]) -> Cells:
         """Some cells of a column."""
-        column = self.column(name)
-        values: list[Any] = [column[i] for i in rows]
-        if self.is_typed and all(NUMBER.fullmatch(x) and x[:2] != "00" for x in values if x):
-            values = [float(x) if x else None for x in values]
-        return from_objects(values, name)
+        texts = self.column(name)
+        values = self.values[finder(self.columns)(name) or ""] if self.values else texts
+        return from_objects([values[i] if is_cell(values[i]) else texts[i] for i in rows], name)
 
     def sheet(self, names: Collection[str], rows: Sequence[int]) -> Sheet:
         """Some columns and rows, for the readers of tables."""
         columns = {name: self.cells(name, rows) for name in names}
         return Sheet(self.name, columns, lambda i: f"{self.name}, row {self.numbers[rows[i]]}")
 
-    def written(self, text: str) -> str:
-        """A cell as people write it."""
-        return repr(float(text)) if self.is_typed and FRACTION.fullmatch(text) else text
-
-    def ids(self, *, without: Collection[str]) -> dict[str, list[Any]]:
-        """The numbers of the rows, and all columns but some."""
+    def ids(self, *, without: Collection[str]) -> tuple[dict[str, list[Any]], dict[str, Any]]:
+        """The numbers of the rows and all columns but some, as they are in the file; and those of Arrow."""
         left_out = {*map(finder(self.columns), without)}
         kept = {
-            name: [*map(self.written, texts)]
+            name: (self.values or self.columns)[name]
             for name, texts in self.columns.items()
-            if name not in left_out and any(texts)
+            if name not in left_out and (any(texts) or not NAMELESS.fullmatch(name))
         }
-        return dict(zip(titles(["row", *kept]), [self.numbers, *kept.values()], strict=True))
+        stored = {name: self.stored[name] for name in kept if name in self.stored}
+        return {titles([*kept, "row"])[-1]: self.numbers, **kept}, stored
 
 
 def read(
-    path: Path, wanted: Collection[str], *, encoding: str | None, sheet: str | None
+    path: Path,
+    wanted: Collection[str],
+    *,
+    encoding: str | None,
+    sheet: str | None,
+    liked: str | None = None,
 ) -> NewRows:
-    """Reads a table that has some columns.
+    """Reads a table that has some columns, and if possible the one that is `liked`.
 
     Raises:
       Refused: the file can not be read, lacks a column, or has no rows.
     """
 
+    def header_of(first: list[list[str]]) -> tuple[int | None, bool]:
+        best = header_row(first, [*wanted, liked]) if liked else None
+        return (header_row(first, wanted), False) if best is None else (best, True)
+
     def fit(table: Rows) -> float:
         first = _first(table)
-        header = header_row(first, wanted)
+        header, is_liked = header_of(first)
         if header is None:
             return 0.0 if not table.separator else 1 - 1 / (1 + max(map(len, first), default=0))
         # Spaces part the words of any line.
-        return 1.0 if table.separator == " " else 1.0 + len(first[header])
+        return 1.0 if table.separator == " " else 1.0 + len(first[header]) + FIRST * is_liked
 
     table = table_files.rows(path, fit, encoding=encoding, sheet=sheet)
     first = _first(table)
-    if (header := header_row(first, wanted)) is None:
+    if (header := header_of(first)[0]) is None:
         raise Refused(no_column(path.name, wanted, max(first, key=len, default=[])))
-    names = titles(column_names(first, header, f"{path.name}, row {table.numbers[header]}"))
+    where, named = f"{path.name}, row {table.numbers[header]}", table.may_name_rows
+    names = titles(column_names(first, header, where, may_name_rows=named))
     numbers, rows = _with_blanks(table, header)
     if not rows:
         raise Refused(f"{path.name} has no rows below its header")
@@ -115,7 +122,11 @@ def read(
     columns = {
         name: [row[i] if i < len(row) else "" for row in rows] for i, name in enumerate(names)
     }
-    return _without_totals(NewRows(path.name, numbers, columns, problems, not table.separator))
+    typed = table.values[header + 1 :][: len(rows)]
+    values = {name: [row[i] for row in typed] for i, name in enumerate(names) if typed}
+    arrays = zip(names, table.stored, strict=False)
+    stored = {name: array.slice(header, len(rows)) for name, array in arrays}
+    return _without_totals(NewRows(path.name, numbers, columns, problems, values, stored))
 
 
 def lines(path: Path, name: str, *, encoding: str | None) -> NewRows:

@@ -9,8 +9,9 @@ from typing import Any
 import numpy as np
 
 from jaxdist.errors import Refused
-from jaxdist.fields.predictions.results import Results, outputs_of, spread
+from jaxdist.fields.predictions.results import Results, spread
 from jaxdist.fields.tables.label import Label
+from jaxdist.fields.tables.predicting import outputs_of
 from jaxdist.reading.cells import spelling
 
 BATCH = 64  # files in memory at a time
@@ -35,7 +36,13 @@ def of_pictures(model: Any, path: Path, progress: Progress) -> Results:
         for file in files
     )
     truth = [next((classes[x] for x in reversed(names) if x in classes), None) for names in above]
-    return Results(_ids(files, path), problems, outputs, label, truth)
+    pairs = zip(files, truth, strict=True)
+    unknown = [
+        x.relative_to(path).parts[0]
+        for x, known in pairs
+        if known is None and path in x.parent.parents
+    ]
+    return Results(_ids(files, path), problems, outputs, label, truth, unknown)
 
 
 def of_sounds(

@@ -1,6 +1,7 @@
 """Predictions for the rows of a table: from their columns, or from a text in each."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -9,15 +10,17 @@ import numpy as np
 from jaxdist.errors import Refused
 from jaxdist.fields.predictions import new_rows
 from jaxdist.fields.predictions.new_rows import NewRows
-from jaxdist.fields.predictions.results import BATCH, Results, outputs_of, spread
+from jaxdist.fields.predictions.results import Results, spread
 from jaxdist.fields.tables import label as labels
-from jaxdist.fields.tables.columns import FARTHEST, Columns, Feature
+from jaxdist.fields.tables import predicting
+from jaxdist.fields.tables.columns import Columns, Feature
 from jaxdist.fields.tables.joined import WORDS, same_unit
 from jaxdist.fields.tables.label import Label
+from jaxdist.fields.tables.predicting import BATCH, outputs_of
 from jaxdist.fields.text import text_models
-from jaxdist.reading.cells import Cells, plain, spelling
+from jaxdist.reading.cells import Cells
 from jaxdist.reading.dates import day
-from jaxdist.reading.meaning import CODE, TRUTH, Style, as_names, meanings, value_of, without_marks
+from jaxdist.reading.meaning import CODE, TRUTH, Style, meanings, value_of, without_marks
 from jaxdist.reading.numerals import numeral
 from jaxdist.reading.sheet import finder
 
@@ -37,12 +40,8 @@ def of_table(
     model: Any, path: Path, options: Options, *, head_of: Callable[[str], Any] | None, judged: bool
 ) -> Results:
     """The predictions of a model of `jd.tasks.table`; see `predicted`."""
-    columns, label = (
-        Columns.from_json(model.metadata["columns"]),
-        Label.from_json(model.metadata["label"]),
-    )
-    day_first = columns.style.day_first if options.day_first is None else options.day_first
-    columns = columns._replace(style=Style(options.decimal or columns.style.decimal, day_first))
+    columns = predicting.columns_of(model, decimal=options.decimal, day_first=options.day_first)
+    label = Label.from_json(model.metadata["label"])
     names = [x.name for x in columns.described]
     table = new_rows.read(path, names, encoding=options.encoding, sheet=options.sheet)
     for feature in columns.described:
@@ -54,23 +53,17 @@ def of_table(
         raise Refused(
             f"no row of {table.name} can be read; row {table.numbers[0]}: {table.problems[0]}"
         )
-    inputs = columns.of_sheets([table.sheet(names, rows)])
-    outputs, problems = spread(outputs_of(model, inputs), rows, count), [*table.problems]
-    for row, remark in _remarks(table, columns, inputs):
-        problems[row] = problems[row] or remark
-    if head_of is not None and (by := model.metadata.get("heads_by")):
-        branches = _branches(table, by, rows, model.metadata["workers"])
-        for branch in dict.fromkeys(branches):
-            mine = [i for i, name in enumerate(branches) if name == branch]
-            head = head_of(branch) if branch else None
-            for i, output in zip(mine, outputs_of(head or model, inputs[mine]), strict=True):
-                outputs[rows[i]] = output
-                if not head:
-                    problems[rows[i]] = (
-                        f"there is no head for its {by}: predicted with the mean of all heads"
-                    )
-    truth = _truth(table, label, columns.style, columns.missing) if judged else ()
-    return Results(table.ids(without=names), problems, outputs, label, truth)
+    if missing := predicting.missing_branches(model, table.name, table.columns):
+        raise Refused(f"{missing}; write --worker {model.metadata['workers'][0]}")
+    by = finder(table.columns)(predicting.heads_by(model)) if predicting.heads_by(model) else None
+    sheet = table.sheet([*names, by] if by and not finder(names)(by) else names, rows)
+    outputs, remarks = predicting.predicted(model, columns, sheet, head_of)
+    problems = [*table.problems]
+    for row, remark in zip(rows, remarks, strict=True):
+        problems[row] = remark
+    truth, unknown = _truth(table, label, columns.style, columns.missing) if judged else ((), ())
+    ids, stored = table.ids(without=names)
+    return Results(ids, problems, spread(outputs, rows, count), label, truth, unknown, stored)
 
 
 def of_texts(model: Any, path: Path, options: Options, *, judged: bool) -> Results:
@@ -79,17 +72,14 @@ def of_texts(model: Any, path: Path, options: Options, *, judged: bool) -> Resul
     label = (
         Label.from_json(model.metadata["label"]) if is_rating else Label(_language(model, options))
     )
+    trained = model.metadata.get("text")
     if path.suffix.lower() == ".txt" and options.column is None:
-        table = new_rows.lines(path, "text", encoding=options.encoding)
+        table, column, remark = new_rows.lines(path, "text", encoding=options.encoding), "text", ""
     else:
-        wanted = [options.column] if options.column else []
-        table = new_rows.read(path, wanted, encoding=options.encoding, sheet=options.sheet)
-    others = [name for name in table.columns if name != finder(table.columns)(label.name)] or [
-        *table.columns
-    ]
-    texts = table.column(
-        options.column or max(others, key=lambda x: sum(map(len, table.columns[x])))
-    )
+        read = partial(new_rows.read, path, encoding=options.encoding, sheet=options.sheet)
+        table = read([options.column]) if options.column else read([], liked=trained)
+        column, remark = (options.column, "") if options.column else _column(table, trained, label)
+    texts, unknown = table.column(column), ()
     for i in table.readable():
         table.problems[i] = "" if texts[i].strip() else "it has no text"
     if is_rating:
@@ -100,11 +90,39 @@ def of_texts(model: Any, path: Path, options: Options, *, judged: bool) -> Resul
             else np.zeros(0)
         )
         outputs = spread(outputs_of(model, inputs), rows, len(texts))
-        truth = _truth(table, label, Style(options.decimal), ()) if judged else ()
+        truth, unknown = _truth(table, label, Style(options.decimal), ()) if judged else ((), ())
     else:
         outputs = _translated(model, table, texts, label.name)
         truth = [text.strip() or None for text in table.column(label.name)] if judged else ()
-    return Results(table.ids(without=()), table.problems, outputs, label, truth)
+    ids, stored = table.ids(without=())
+    problems = [problem or remark for problem in table.problems]
+    return Results(ids, problems, outputs, label, truth, unknown, stored)
+
+
+def _column(table: NewRows, trained: str | None, label: Label) -> tuple[str, str]:
+    """The column with the texts, and a remark if that is not certain.
+
+    Raises:
+      Refused: the table lacks the column of the training, and has several others with words.
+    """
+    find = finder(table.columns)
+    if trained and (name := find(trained)):
+        return name, ""
+    others = [name for name in table.columns if name != find(label.name)] or [*table.columns]
+    worded = [x for x in others if any(map(str.isalpha, "".join(table.columns[x])))] or others
+    longest = max(worded, key=lambda x: sum(map(len, table.columns[x])))
+    if len(worded) == 1:
+        return longest, ""
+    if trained:
+        raise Refused(
+            f"the model was trained on the column {trained!r}, and {table.name} has "
+            f"{', '.join(worded[:10])}: name the one with the texts, as by --column {longest!r}"
+        )
+    # Earlier releases did not record the column.
+    return (
+        longest,
+        f"predicted from the column {longest}, which has the most characters: see --column",
+    )
 
 
 def _language(model: Any, options: Options) -> str:
@@ -142,7 +160,7 @@ def _mark_unreadable(table: NewRows, feature: Feature, columns: Columns) -> None
             number = None if CODE.fullmatch(text) else numeral(text)
             return number is not None and (
                 number.point == 0
-                or same_unit(feature.unit, number.unit or (None if table.is_typed else ""))
+                or same_unit(feature.unit, number.unit or (None if table.values else ""))
             )
         return (
             day(text) is not None
@@ -170,43 +188,10 @@ def _missing(table: NewRows, columns: Columns) -> np.ndarray:
     return np.array([cells.missing() for cells in each], bool)
 
 
-def _remarks(table: NewRows, columns: Columns, inputs: np.ndarray) -> Iterator[tuple[int, str]]:
-    """The readable rows with a cell unlike those of the training, and what the model takes for it."""
-    begin, rows = 0, table.readable()
-    for feature, missing in zip(columns.described, _missing(table, columns), strict=True):
-        if feature.kind == "text":
-            odd = ~inputs[:, begin : begin + len(feature.texts)].any(1) & ~missing
-            why = "is not a category that the model knows: predicted without it"
-        else:
-            odd = np.abs(inputs[:, begin]) >= FARTHEST
-            why = f"is far outside the training data: predicted as {FARTHEST:g} deviations from the mean"
-        texts = table.column(feature.name)
-        for i in np.flatnonzero(odd):
-            yield rows[i], f"{feature.name} {table.written(texts[rows[i]])!r} {why}"
-        for i in () if feature.missing else np.flatnonzero(missing):
-            yield (
-                rows[i],
-                f"{feature.name} is missing, which it never was in training: predicted without it",
-            )
-        begin += len(feature.inputs())
-
-
-def _branches(table: NewRows, by: str, rows: list[int], workers: list[str]) -> list[str]:
-    """The worker of each row; empty if it has none."""
-    if finder(table.columns)(by) is None and by != "file":
-        raise Refused(
-            f"each {by} has its own head, and {table.name} has no such column; write --worker {workers[0]}"
-        )
-    known = {spelling(name): name for name in workers}
-    if finder(table.columns)(by) is None:
-        return [known.get(spelling(Path(table.name).stem), "")] * len(rows)
-    cells = as_names(table.cells(by, rows))
-    names = [*(known.get(spelling(plain(x).replace("/", "-")), "") for x in cells.texts), ""]
-    return [names[code] for code in cells.values]
-
-
-def _truth(table: NewRows, label: Label, style: Style, missing: tuple[str, ...]) -> list[Any]:
-    """The label of each row; None if it has none that the model knows."""
+def _truth(
+    table: NewRows, label: Label, style: Style, missing: tuple[str, ...]
+) -> tuple[list[Any], list[str]]:
+    """The label of each row, None if it has none that the model knows; and each label that it does not."""
     rows = table.readable()
     sheet = table.sheet([label.name], rows)
     column = meanings(sheet.columns, sheet.place, style=style, missing=missing, label=label.name)[
@@ -221,8 +206,9 @@ def _truth(table: NewRows, label: Label, style: Style, missing: tuple[str, ...])
                 or column.not_text
                 or Refused(f"{label.name} of {table.name} holds no numbers")
             )
-        return spread([None if np.isnan(x) else x for x in values], rows, len(table.numbers))
+        return spread([None if np.isnan(x) else x for x in values], rows, len(table.numbers)), []
     cells = Cells(kind, values) if isinstance(values, np.ndarray) else column.cells
-    return spread(
-        [None if x < 0 else x for x in labels.targets(cells, label)], rows, len(table.numbers)
-    )
+    targets = labels.targets(cells, label)
+    odd = np.flatnonzero((targets < 0) & ~cells.missing()).tolist()
+    truth = spread([None if x < 0 else x for x in targets], rows, len(table.numbers))
+    return truth, [predicting.shown(cells, row) for row in odd]

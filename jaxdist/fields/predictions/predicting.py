@@ -29,7 +29,8 @@ def predict_file(
       file: a table, a text file with one text per line, an image, an audio file, or a folder of images or
         audio files.
       judged: whether the true labels are read too, for `judged()` of the result.
-      head_of: `head_of(worker)` -> the model for the rows of a worker that has a head of its own.
+      head_of: `head_of(worker)` -> the model for the rows of a worker that has a head of its own. None
+        means those of the run from which `jd.load_model` has loaded the model.
       progress: `progress(done, count)`, called while files are read.
       options: those of `jaxdist predict`: `column`, `language`, `encoding`, `sheet`, `decimal`, `day_first`.
 

@@ -1,6 +1,9 @@
 """What a model has said of each new row or file, as a table, and how good that was."""
 
-from collections.abc import Sequence
+import re
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from types import MappingProxyType
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -10,7 +13,8 @@ from jaxdist.fields.tables import quality
 from jaxdist.fields.tables.label import Label, probabilities
 from jaxdist.reading.sheet import titles
 
-BATCH = 256
+SHOWN = 8  # kinds of problems, and unknown labels
+QUOTED = re.compile(r""" ('(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*")""")
 
 
 class Results(NamedTuple):
@@ -22,6 +26,8 @@ class Results(NamedTuple):
       outputs: for each, that of the model, or a text; None: there is none.
       label: what is predicted.
       truth: for each, the number of its class, a number in its unit, or a text; None: not known.
+      unknown: the true label of each one whose class the model does not know.
+      stored: the columns of `ids` that a Parquet file has, as arrays of Arrow with their types.
     """
 
     ids: dict[str, list[Any]]
@@ -29,6 +35,8 @@ class Results(NamedTuple):
     outputs: list[Any]
     label: Label
     truth: Sequence[Any] = ()
+    unknown: Sequence[str] = ()
+    stored: Mapping[str, Any] = MappingProxyType({})
 
     def table(self, threshold: float = 0.5) -> list[list[Any]]:
         """A header, and a row for each: its ids, the prediction, the probability of each class, its problem.
@@ -52,8 +60,22 @@ class Results(NamedTuple):
             *([*ids, *(empty if x is None else next(made)), why or None] for x, why, *ids in rows),
         ]
 
+    def remarks(self) -> list[str]:
+        """A line for each kind of problem, with how many have it, and the first of them."""
+        kinds: dict[str, list[int]] = {}
+        for i, problem in enumerate(self.problems):
+            if problem:
+                kinds.setdefault(QUOTED.sub("", problem), []).append(i)
+        name, ids = next(iter(self.ids.items()))
+        frequent = sorted(kinds.values(), key=len, reverse=True)
+        lines = [
+            f"{len(x):,}, as {name} {ids[x[0]]}: {self.problems[x[0]]}" for x in frequent[:SHOWN]
+        ]
+        rest = sum(map(len, frequent[SHOWN:]))
+        return lines + [f"{rest:,} with other problems"] * bool(rest)
+
     def judged(self, threshold: float = 0.5) -> list[str]:
-        """Lines that say how good the predictions are whose truth is known.
+        """Lines that say how good the predictions are whose truth is known, after those of `remarks`.
 
         Raises:
           Refused: there is none.
@@ -63,15 +85,24 @@ class Results(NamedTuple):
             for pair in zip(self.outputs, self.truth, strict=False)
             if all(x is not None for x in pair)
         ]
+        counts = Counter(self.unknown)
+        shown = ", ".join(f"{name!r} ({count:,})" for name, count in counts.most_common(SHOWN))
+        more = f" and {len(counts) - SHOWN:,} more" if len(counts) > SHOWN else ""
+        known = ", ".join(self.label.classes[:SHOWN]) + ", ..." * (len(self.label.classes) > SHOWN)
+        unknown = [
+            f"the model does not know the {self.label.name} {shown}{more}: it knows {known}"
+        ] * bool(counts)
         if not pairs:
             raise Refused(
                 f"none of {len(self.outputs):,} has a {self.label.name} to compare its prediction with"
+                + "".join(f"; {line}" for line in unknown)
             )
         outputs, truth = zip(*pairs, strict=True)
         left = len(self.outputs) - len(pairs)
-        lines = [f"{left:,} without a prediction or a known {self.label.name} are left out"] * bool(
-            left
-        )
+        lines = [*(f"with a problem: {line}" for line in self.remarks()), *unknown]
+        lines += [
+            f"{left:,} without a prediction or a known {self.label.name} are left out"
+        ] * bool(left)
         if isinstance(outputs[0], str):
             return [*lines, _error_rates(truth, outputs)]
         predicted = probabilities(outputs) if self.label.classes else np.array(outputs, np.float64)
@@ -91,15 +122,6 @@ def _error_rates(truth: Sequence[str], texts: Sequence[str]) -> str:
         ) from None
     letters, words = (rate([*truth], [*texts]) for rate in (jiwer.cer, jiwer.wer))
     return f"{len(truth):,} texts: character error rate {letters:.4g}, word error rate {words:.4g}"
-
-
-def outputs_of(model: Any, inputs: np.ndarray) -> list[Any]:
-    """The output of a model for each input; one size of batches is compiled."""
-    size, outputs = min(BATCH, len(inputs)), []
-    for begin in range(0, len(inputs), max(size, 1)):
-        rows = np.arange(begin, begin + size).clip(max=len(inputs) - 1)
-        outputs += [*np.asarray(model.predict(inputs[rows]), np.float64)]
-    return outputs[: len(inputs)]
 
 
 def spread(values: Sequence[Any], rows: Sequence[int], count: int) -> list[Any]:

@@ -138,6 +138,7 @@ def sentiment(
         metadata={
             "label": texts.label.to_json(),
             "inputs": model.inputs,
+            "text": text,
             "workers": [*texts.names],
         },
         frozen=model.body if layers == "last" else (),

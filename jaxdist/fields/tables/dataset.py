@@ -22,7 +22,8 @@ from jaxdist.fields.tables.workers import Shares, shares, strata_of, without_bra
 from jaxdist.reading import table_files as files
 from jaxdist.reading.cells import Kind, from_texts
 from jaxdist.reading.meaning import MANY, Column, Style, common_style, meanings
-from jaxdist.reading.sheet import Sheet, finder, no_column, without_totals
+from jaxdist.reading.sheet import Sheet, finder, no_column
+from jaxdist.reading.totals import without_totals
 
 # `exchange(name, value)` -> the values, as JSON, of all processes that read files of their own.
 Exchange = Callable[[str, Any], list[Any]]

@@ -132,5 +132,5 @@ def targets(cells: Cells, label: Label) -> np.ndarray:
             cells.values
         ]
     different, codes = np.unique(cells.values, return_inverse=True)
-    known = [-1 if np.isnan(x) else places.get(str(int(x)), -1) for x in different]
+    known = [places.get(str(int(x)), -1) if x.is_integer() else -1 for x in different]
     return np.array(known, np.int32)[codes]

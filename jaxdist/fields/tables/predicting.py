@@ -1,10 +1,25 @@
-"""Predicts the label of new rows with a trained model."""
+"""Predicts the label of new rows with a trained model; the commands and the library share this code."""
 
+import re
+import warnings
+from collections.abc import Callable, Iterable, Iterator
+from datetime import datetime, timedelta
+from pathlib import PurePath
 from typing import Any, Protocol
 
-from jaxdist.fields.tables.columns import Columns
+import numpy as np
+
+from jaxdist.fields.tables.columns import FARTHEST, Columns
 from jaxdist.fields.tables.label import Label
-from jaxdist.reading.meaning import Style
+from jaxdist.fields.tables.workers import FILE
+from jaxdist.reading import table_files
+from jaxdist.reading.cells import Cells, plain, spelling
+from jaxdist.reading.meaning import Style, as_names, without_marks
+from jaxdist.reading.sheet import Sheet, finder
+
+BATCH = 256
+FRACTION = re.compile(r"-?\d+e-\d+")
+HeadOf = Callable[[str], Any]
 
 
 class Model(Protocol):
@@ -34,6 +49,9 @@ def predictions(
         model = jd.load_model("runs/table")
         jd.data.tables.predictions(model, "new_loans.xlsx")
 
+    With personal heads, each row is predicted by the head of the worker that it names, as in `jaxdist
+    predict`. A row with an unknown category, an unusual value or no head has the entry `"problem"`, too.
+
     Args:
       model: a model trained on a task of `jd.tasks.table`.
       rows: a row as a dict, a list of them, a data frame, or files as for training.
@@ -45,10 +63,123 @@ def predictions(
     Raises:
       Refused: a column is missing, or a cell is not of the kind that it was in training.
     """
-    columns, label = model.metadata["columns"], model.metadata["label"]
-    made = Columns.from_json(columns)
-    style = Style(
-        decimal or made.style.decimal, made.style.day_first if day_first is None else day_first
+    columns = columns_of(model, decimal=decimal, day_first=day_first)
+    label, names = Label.from_json(model.metadata["label"]), [x.name for x in columns.described]
+    made = []
+    for read in table_files.read(rows, names, encoding=encoding, sheet=sheet):
+        if missing := missing_branches(model, read.name, read.columns):
+            warnings.warn(
+                f"{missing}; write jd.load_model(RUN, worker=...) for one head", stacklevel=2
+            )
+        outputs, remarks = predicted(model, columns, read)
+        pairs = zip(label.predictions(outputs), remarks, strict=True)
+        made += [row | ({"problem": remark} if remark else {}) for row, remark in pairs]
+    return made
+
+
+def columns_of(model: Model, *, decimal: str | None, day_first: bool | None) -> Columns:
+    """The columns of a model, with the user's word on how new files are written."""
+    made = Columns.from_json(model.metadata["columns"])
+    day_first = made.style.day_first if day_first is None else day_first
+    return made._replace(style=Style(decimal or made.style.decimal, day_first))
+
+
+def heads_by(model: Model) -> str:
+    """The column that selects the head of a row; empty if the model has one head for all rows."""
+    is_chosen = getattr(model, "worker", None) is not None
+    return "" if is_chosen else model.metadata.get("heads_by") or ""
+
+
+def missing_branches(model: Model, table: str, names: Iterable[str]) -> str:
+    """Says that a table with these columns does not select the heads of its rows; empty if it does."""
+    by = heads_by(model)
+    is_fine = by in ("", FILE) or finder(names)(by)
+    return "" if is_fine else f"each {by} has its own head, and {table} has no such column"
+
+
+def predicted(
+    model: Model, columns: Columns, sheet: Sheet, head_of: HeadOf | None = None
+) -> tuple[list[Any], list[str]]:
+    """The output for each row of a table, and what the user should know about it.
+
+    Args:
+      model: trained on a task of `jd.tasks.table`.
+      columns: of the model.
+      sheet: has these columns, and that of `heads_by`.
+      head_of: `head_of(worker)` -> its model, or None. By default that of a model of `jd.load_model`.
+
+    Raises:
+      Refused: a column is missing, or a cell is not of the kind that it was in training.
+    """
+    inputs = columns.of_sheets([sheet])
+    remarks: list[list[str]] = [[] for _ in inputs]
+    for row, remark in _remarks(sheet, columns, inputs):
+        remarks[row].append(remark)
+    by, head_of = heads_by(model), head_of or getattr(model, "head_of", None)
+    branches = np.array(
+        _branches(sheet, by, model.metadata["workers"]) if by else [""] * len(inputs)
     )
-    inputs = made._replace(style=style).features(rows, encoding=encoding, sheet=sheet)
-    return Label.from_json(label).predictions(model.predict(inputs))
+    outputs: list[Any] = [None] * len(inputs)
+    for branch in np.unique(branches).tolist():
+        rows = np.flatnonzero(branches == branch)
+        head = head_of(branch) if branch and head_of else None
+        for row, output in zip(rows, outputs_of(head or model, inputs[rows]), strict=True):
+            outputs[row] = output
+            if by and not head:
+                remarks[row].append(
+                    f"there is no head for its {by}: predicted with the mean of all heads"
+                )
+    return outputs, ["; ".join(each) for each in remarks]
+
+
+def outputs_of(model: Any, inputs: np.ndarray) -> list[Any]:
+    """The output of a model for each input; one size of batches is compiled."""
+    size, outputs = min(BATCH, len(inputs)), []
+    for begin in range(0, len(inputs), max(size, 1)):
+        rows = np.arange(begin, begin + size).clip(max=len(inputs) - 1)
+        outputs += [*np.asarray(model.predict(inputs[rows]), np.float64)]
+    return outputs[: len(inputs)]
+
+
+def shown(cells: Cells, row: int) -> str:
+    """A cell that is not missing, for a message."""
+    value = cells.values[row].item()
+    if cells.kind == "text":
+        # A number among the texts of a workbook is held as 25e-1.
+        return repr(float(text)) if FRACTION.fullmatch(text := cells.texts[int(value)]) else text
+    if cells.kind == "date":
+        return f"{datetime(1970, 1, 1) + timedelta(days=value):%Y-%m-%d}"
+    return f"{value:.15g}"
+
+
+def _remarks(sheet: Sheet, columns: Columns, inputs: np.ndarray) -> Iterator[tuple[int, str]]:
+    """The rows with a cell unlike those of the training, and what the model takes for it."""
+    begin, find = 0, finder(sheet.columns)
+    for feature in columns.described:
+        cells = sheet.columns[find(feature.name) or ""]
+        missing = without_marks(cells, columns.missing).missing()
+        if feature.kind == "text":
+            odd = ~inputs[:, begin : begin + len(feature.texts)].any(1)
+            why = "is not a category that the model knows: predicted without it"
+        else:
+            odd = np.abs(inputs[:, begin]) >= FARTHEST
+            why = f"is far outside the training data: predicted as {FARTHEST:g} deviations from the mean"
+        for row in np.flatnonzero(odd & ~missing).tolist():
+            yield row, f"{feature.name} {shown(cells, row)!r} {why}"
+        for row in () if feature.missing else np.flatnonzero(missing).tolist():
+            yield (
+                row,
+                f"{feature.name} is missing, which it never was in training: predicted without it",
+            )
+        begin += len(feature.inputs())
+
+
+def _branches(sheet: Sheet, by: str, workers: list[str]) -> list[str]:
+    """The worker of each row; empty if it has none."""
+    known, name = {spelling(name): name for name in workers}, finder(sheet.columns)(by)
+    if name is None:
+        stem = PurePath(sheet.name).stem if by == FILE else ""
+        return [known.get(spelling(stem), "")] * sheet.rows
+    cells = as_names(sheet.columns[name])
+    names = [*(known.get(spelling(plain(x).replace("/", "-")), "") for x in cells.texts), ""]
+    return [names[code] for code in cells.values]

@@ -144,7 +144,7 @@ def translation(
         samples=partial(held_out_translations.samples, predict, known, held_out),
         predict=predict,
         example={"source": held_out.tokens[:1], "language": examples["target"][:1, 0]},
-        metadata={"subwords": known.to_json(), "workers": chosen},
+        metadata={"subwords": known.to_json(), "workers": chosen, "text": source},
     )
 
 

@@ -2,17 +2,21 @@
 
 import csv
 import datetime
+import decimal
 import types
 
+import jax
 import numpy as np
 import openpyxl
 import optax
+import pyarrow as pa
 import pytest
 import soundfile
 from PIL import Image
 from pyarrow import parquet
 
 import jaxdist as jd
+from jaxdist.cli import table_writing
 from jaxdist.cli.main import main
 from jaxdist.fields.tables import Columns, Feature, Label
 
@@ -89,7 +93,10 @@ def test_every_row_is_in_the_result_however_the_table_was_saved(tmp_path, name):
     ]
     assert [row[6] for row in rows] == problems
     assert [row[3] for row in made.table(0.3)[1:]] == ["yes", None, None, "yes", "no", None]
-    left_out, _, ours, constant, *_, no, yes = made.judged()
+    assert made.judged()[:5] == [
+        f"with a problem: 1, as row {row[0]}: {row[6]}" for row in rows if row[6]
+    ]
+    left_out, _, ours, constant, *_, no, yes = made.judged()[5:]
     assert left_out == "3 without a prediction or a known bad are left out"
     assert [ours.split()[2:4], constant.split()[4:6]] == [["0.5", "0.6667"]] * 2
     assert [no.split(), yes.split()] == [["no", "1", "0"], ["yes", "1", "1"]]
@@ -113,6 +120,66 @@ def test_cells_unlike_those_of_the_training_are_named(tmp_path):
         "income holds 'much': expected numbers",
         "all inputs of the model are missing",
     ]
+
+
+def test_an_evaluation_names_unknown_categories_and_labels(tmp_path):
+    rows = [["income", "use", "bad"], [1, "boat", "no"], [3, "ship", "yes"], [2, "car", "maybe"]]
+    lines = jd.tasks.predict_file(loans(), saved(tmp_path / "a.csv", rows), judged=True).judged()
+    assert lines[0].startswith("with a problem: 2, as row 2: use 'boat' is not a category")
+    assert lines[1] == "the model does not know the bad 'maybe' (1): it knows no, yes"
+
+
+def written(made, file):
+    file.write_bytes(table_writing.writer(file)(made.table(), made.stored))
+    return file
+
+
+def test_other_columns_of_parquet_keep_their_values_and_types(tmp_path):
+    keys = [1_790_000_000_000_000_001, 7]
+    others = pa.table(
+        {
+            "key": keys,
+            "code": ["1e5", None],
+            "share": [0.1 + 0.2, -1e-20],
+            "small": pa.array([0.1, None], pa.float32()),
+            "money": [decimal.Decimal("1234567890123456.70"), None],
+            "at": pa.array([1, 2], pa.timestamp("ns", "UTC")),
+            "tags": [["a"], []],
+            "row": [True, False],
+            "empty": pa.array([None, None], pa.int8()),
+        }
+    )
+    whole = others.append_column("income", [[1.0, 3.0]]).append_column("use", [["car", "TV"]])
+    parquet.write_table(whole, tmp_path / "new.parquet")
+    made = jd.tasks.predict_file(loans(), tmp_path / "new.parquet")
+    again = parquet.read_table(written(made, tmp_path / "a.parquet"), columns=others.column_names)
+    assert again.equals(parquet.read_table(tmp_path / "new.parquet", columns=others.column_names))
+    first = written(made, tmp_path / "a.csv").read_text("utf-8-sig").splitlines()[1]
+    assert first.startswith(f"1,{keys[0]},1e5,0.30000000000000004,0.1,1234567890123456.70,")
+    _, *rows = openpyxl.load_workbook(written(made, tmp_path / "a.xlsx")).active.values
+    assert [row[1:4] for row in rows] == [(str(keys[0]), "1e5", 0.1 + 0.2), (7, None, -1e-20)]
+
+
+def test_other_columns_of_a_workbook_keep_their_values_and_types(tmp_path):
+    day = datetime.datetime(2024, 7, 1)
+    rows = [
+        ["n", "code", "day", "ok", "income", "use"],
+        [12, "1e5", day, True, 1, "car"],
+        [None, "007", day, False, 2, "TV"],
+    ]
+    made = jd.tasks.predict_file(loans(), saved(tmp_path / "new.xlsx", rows))
+    again = openpyxl.load_workbook(written(made, tmp_path / "a.xlsx")).active.values
+    assert [[*row[1:5]] for row in again] == [row[:4] for row in rows]
+    types = parquet.read_schema(written(made, tmp_path / "a.parquet")).types[1:5]
+    assert types == [pa.int64(), pa.string(), pa.date32(), pa.bool_()]
+
+
+@pytest.mark.parametrize("separator", [" ", ",", "\t"])
+def test_new_rows_may_have_names_as_r_writes_them(tmp_path, separator):
+    text = '"income"|"use"\n"Ann Lee"|3.5|"car"\n"Bo"|1|"TV"\n'
+    (tmp_path / "a.txt").write_text(text.replace("|", separator))
+    rows = jd.tasks.predict_file(loans(), tmp_path / "a.txt").table()[1:]
+    assert [row[1:3] for row in rows] == [["Ann Lee", "yes"], ["Bo", "no"]]
 
 
 def test_dates_yes_and_percents_of_a_workbook_are_read_as_in_training(tmp_path):
@@ -229,6 +296,43 @@ def test_texts_are_rated_from_lines_and_from_a_column(tmp_path, standard_promoti
     assert made.problems == ["", "it has no text", ""]
     assert [line.split() for line in made.judged()[-2:]] == [["no", "1", "0"], ["yes", "0", "1"]]
 
+    rows = [["link", "Review"], ["https://example.org/good/good/good", "bad"]]
+    assert jd.tasks.predict_file(model, saved(tmp_path / "b.csv", rows)).table()[1][3] == "no"
+    file = saved(tmp_path / "c.csv", [["link", "said"], rows[1]])
+    with pytest.raises(
+        jd.Refused, match="trained on the column 'review', and c.csv has link, said"
+    ):
+        jd.tasks.predict_file(model, file)
+    del model.metadata["text"]  # as in earlier releases
+    assert "from the column link" in jd.tasks.predict_file(model, file).problems[0]
+
+
+@pytest.mark.medium
+def test_an_expired_program_is_renewed_and_the_parameters_open_meanwhile(
+    tmp_path, monkeypatch, standard_promotion
+):
+    task = jd.tasks.table({"x": [*range(40)], "bad": [0] * 20 + [1] * 20}, label="bad")._replace(
+        report=None
+    )
+    run, deserialize = trained(task, tmp_path / "run", steps=2), jax.export.deserialize
+    before = jd.load_model(run)
+
+    def expiring(program):
+        if program == b"expired":
+            raise ValueError(
+                "Exported being deserialized seems to be older than the 6-month window"
+            )
+        return deserialize(program)
+
+    monkeypatch.setattr(jax.export, "deserialize", expiring)
+    (tmp_path / "run/model/predict.stablehlo").write_bytes(b"expired")
+    with pytest.raises(jd.Refused, match="for six months.*repeat the jaxdist train"):
+        jd.load_model(run).predict(task.example)
+    jax.tree.map(np.testing.assert_array_equal, jd.load_model(run).params, before.params)
+    assert main(["export", run, "--to", str(tmp_path / "a.safetensors")]) == 0
+    trained(task, run, steps=2)
+    assert jd.load_model(run).predict(task.example) == before.predict(task.example)
+
 
 @pytest.mark.medium
 def test_the_commands_predict_each_row_by_its_branch_s_head(tmp_path, standard_promotion, capsys):
@@ -258,6 +362,27 @@ def test_the_commands_predict_each_row_by_its_branch_s_head(tmp_path, standard_p
     ]
     assert (tmp_path / "a.csv").read_text("utf-8-sig").splitlines()[1].startswith("2,'=A1,North")
     assert main(["eval", run, "--file", july]) == 0
-    assert capsys.readouterr().out.splitlines()[1].split()[:4] == ["this", "model", "1", "1"]
+    remark, _, ours, *_ = capsys.readouterr().out.splitlines()
+    assert remark.startswith("with a problem: 1, as row 4: there is no head for its branch")
+    assert ours.split()[:4] == ["this", "model", "1", "1"]
+
+    model = jd.load_model(run)
+    assert [row[4] for row in jd.tasks.predict_file(model, july).table()[1:]] == [
+        "yes",
+        "no",
+        "yes",
+    ]
+    made = jd.data.tables.predictions(model, july)
+    assert [(row["bad"], "problem" in row) for row in made] == [
+        ("yes", False),
+        ("no", False),
+        ("yes", True),
+    ]
+    with pytest.warns(UserWarning, match="each branch has its own head"):
+        jd.data.tables.predictions(model, {"x": 0})
+    assert main(["export", run, "--worker", "south", "--to", str(tmp_path / "south")]) == 0
+    south = jd.tasks.predict_file(jd.load_model(tmp_path / "south"), july)
+    assert ([row[4] for row in south.table()[1:]], south.remarks()) == (["no", "no", "yes"], [])
+
     assert main(["predict", run, july, "--to", july]) == 2
     assert "would overwrite the input" in capsys.readouterr().err

@@ -260,6 +260,58 @@ def test_totals_are_no_rows_and_brands_are(tmp_path):
     assert jd.tasks.table(brands, label="sales").read[0].startswith("40 rows")
 
 
+@pytest.mark.parametrize(
+    "name", ["Total {}", "{} Total", "Subtotal", "Summe: {}", "Sous-total ({})"]
+)
+@pytest.mark.parametrize("above", [False, True])
+def test_subtotals_between_the_rows_are_left_out(tmp_path, name, above):
+    lines = ["town;staff;sales"]
+    for start, town in enumerate(("Gent", "Lyon", "Leeds")):
+        sales = [start + i + 0.5 for i in range(12)]
+        rows, total = (
+            [f"{town};{i % 5};{x}" for i, x in enumerate(sales)],
+            [f"{name.format(town)};21;{sum(sales)}"],
+        )
+        lines += total + rows if above else rows + total
+    made = jd.tasks.table(saved(tmp_path, "\n".join(lines).replace(".", ",")), label="sales")
+    assert made.read[0].startswith("36 rows")
+
+
+def test_names_that_begin_with_total_are_no_totals():
+    films = {"film": ["Up", "Total Recall", "Heat", "Sum of All Fears"] * 10, "stars": range(40)}
+    assert jd.tasks.table(films, label="stars").read[0].startswith("40 rows")
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        '"age","rating"\n"7",31,5\n"3",45,4',
+        '"age" "rating"\n"Ann Lee" 31 5\n"Bo" 45 4',
+        "age\trating\nAnn\t31\t5\nBo\t45\t4",
+    ],
+)
+def test_r_writes_no_name_above_the_names_of_rows(tmp_path, text):
+    read = columns(saved(tmp_path, text))
+    assert (read["age"], read["rating"]) == (["31", "45"], ["5", "4"])
+
+
+def test_a_decimal_comma_is_not_taken_for_names_of_rows(tmp_path):
+    with pytest.raises(jd.Refused, match="has 3 cells, and the header 2"):
+        columns(saved(tmp_path, "shop,rating\nnorth,4,5\nsouth,3,5"))
+
+
+@pytest.mark.parametrize(
+    ("encoding", "town"),
+    [("cp1257", "Rīga"), ("cp1252", "New\u00a0York"), ("cp1250", "Köln\n5,Łódź")],
+)
+def test_the_right_code_page_is_among_the_first(tmp_path, encoding, town):
+    (tmp_path / "a.csv").write_text(f"rating,town\n5,{town}\n", encoding)
+    with pytest.raises(jd.Refused) as error:
+        files.read(tmp_path / "a.csv", ["rating"])
+    first = str(error.value).split("encoding=")[1:4]
+    assert any(x.startswith(repr(encoding)) and town[-4:] in x for x in first)
+
+
 def test_files_that_systems_put_beside_tables_are_none(tmp_path):
     for name in ("Thumbs.db", "desktop.ini", "_SUCCESS", ".DS_Store", "~$table.xlsx"):
         (tmp_path / name).write_bytes(b"\0\1\2")
