@@ -21,6 +21,7 @@ from jaxdist.checkpoint.writing import Ready as Ready
 from jaxdist.checkpoint.writing import ready as ready
 from jaxdist.checkpoint.writing import write as write
 from jaxdist.errors import NothingIntact as NothingIntact
+from jaxdist.storage import paths
 
 PyTree = Any
 
@@ -65,6 +66,7 @@ def save(
     step = check_period("step", step, least=0)
     if keep is not None:
         keep = check_period("keep", keep)
+    paths.check_for_checkpoints(paths.folder(directory))
     write(directory, step, ready(state, extra=extra), keep=keep)
 
 

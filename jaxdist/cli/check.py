@@ -28,7 +28,7 @@ def run(
 
     from jaxdist.data.checks import unscaled_columns
     from jaxdist.execution import state_sharding
-    from jaxdist.run import config_file, experiment, how_read
+    from jaxdist.run import changed_runs, config_file, experiment, how_read
     from jaxdist.run.record import run_folder
     from jaxdist.run.sent_bytes import sent_bytes
     from jaxdist.run.task_checks import check_next_step, check_start
@@ -43,7 +43,10 @@ def run(
         check_next_step(batch, trainer, state)
         trainer.compiled.lower(state, trainer.put_batch(batch))
         if workdir:
-            run_folder.check(workdir, **{**config_file.record_fields(made), "modules": None})
+            record = run_folder.check(
+                workdir, **{**config_file.record_fields(made), "modules": None}
+            )
+            changed_runs.checked_everywhere(made, workdir, record, checked, has_begun=True)
     for name, value in made.keywords.items():
         printing.row(name, value)
     for line in how_read.lines(planned.task, made.keywords):

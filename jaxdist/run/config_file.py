@@ -35,6 +35,7 @@ class Config(NamedTuple):
       arguments: the command line of the keywords, from which they can be parsed again with their types.
       renewed: converts the recorded keywords of an earlier release.
       function: the function of the file, whose parameters are the flags; None if there is no file.
+      stop: the stopping criterion as the user wrote it; a sweep may add to that of `experiment`.
     """
 
     experiment: Experiment
@@ -45,6 +46,7 @@ class Config(NamedTuple):
     arguments: tuple[str, ...] = ()
     renewed: Callable[[dict[str, Any]], dict[str, Any]] = dict
     function: Callable[..., Any] | None = None
+    stop: Any = None
 
 
 def naming_flags(config: Config) -> contextlib.AbstractContextManager[None]:
@@ -59,6 +61,8 @@ def record_fields(config: Config) -> dict[str, Any]:
         "source": config.source,
         "modules": config.modules,
         "config": config.path,
+        # The outer step between jobs is not part of a fingerprint.
+        "may_be_edited": config.experiment.joint is None,
         "complete": lambda then: with_defaults(
             config.renewed(then) | _meeting(config) | _longer(config, then),
             config.experiment,
@@ -134,7 +138,8 @@ def read(
     modules = {**provenance.modules(file), **files_read.checksums(opened, file)}
     source = source_of(file)
     share = share_of_job(experiment)
-    return Config(share, as_json(called), source, file, modules, tuple(arguments), function=build)
+    given = as_json(called), source, file, modules, tuple(arguments)
+    return Config(share, *given, function=build, stop=share.stop)
 
 
 def _as_recorded(called: Mapping[str, Any], keywords: Mapping[str, Any]) -> dict[str, Any]:

@@ -1,7 +1,7 @@
 """Checks of evaluations, before the first step and on the metrics that they compute."""
 
 from collections.abc import Mapping
-from typing import Any, get_args
+from typing import Any, NamedTuple, get_args
 
 import jax
 import numpy as np
@@ -10,13 +10,20 @@ from jaxdist.arguments import check_function, check_period
 from jaxdist.errors import Refused
 from jaxdist.execution.checks import check_numbers
 from jaxdist.execution.worker_axes import NO_AXES, WorkerAxes
-from jaxdist.run.measure import shapes_of
+from jaxdist.run.measure import traced_measure
 from jaxdist.storage.metric_lines import WORST
 from jaxdist.tasks.base import Direction, Evaluation
 
 PyTree = Any
 
 DIRECTIONS = get_args(Direction)
+
+
+class Traced(NamedTuple):
+    """The first batch of an evaluation, and the jaxpr of its measure."""
+
+    batch: PyTree
+    program: Any
 
 
 def check_evaluations(evaluations: Any) -> None:
@@ -64,7 +71,7 @@ def check_first_batches(
     workers: int,
     held: int = 0,
     axes: WorkerAxes = NO_AXES,
-) -> None:
+) -> dict[str, Traced]:
     """Checks each evaluation with its first batch, from shapes alone.
 
     Args:
@@ -78,16 +85,17 @@ def check_first_batches(
       Refused: there are no batches, they can be read only once, they have the wrong number of workers, or
         `measure` returns something that can not be merged. Exceptions in `batches` and `measure` propagate.
     """
+    traced = {}
     for name, evaluation in evaluations.items():
         batch = _first(name, evaluation)
         for path, leaf in jax.tree_util.tree_leaves_with_path(batch):
             _check_leaf(
                 f"{name!r}: batch{jax.tree_util.keystr(path)}", leaf, evaluation, workers, held
             )
-        measured = shapes_of(
+        program = traced_measure(
             evaluation.measure, params, batch, per_worker=evaluation.per_worker, axes=axes
         )
-        leaves = jax.tree.leaves(measured)
+        leaves, traced[name] = program.out_avals, Traced(batch, program)
         if not leaves:
             raise Refused(
                 f"measure of the evaluation {name!r} returns no array: expected sums, or rows with "
@@ -98,6 +106,7 @@ def check_first_batches(
                 f'measure of the evaluation {name!r} returns a scalar: with merge="stack" expected arrays '
                 '[examples, ...]; write merge="sum", or leave out the sum over the examples'
             )
+    return traced
 
 
 def checked_metrics(name: str, evaluation: Evaluation, computed: Any) -> dict[str, float]:

@@ -163,12 +163,15 @@ def better_of(experiment: Experiment, metric: str) -> Literal["higher", "lower",
     return metric_lines.better_of({"better": ends}, metric)
 
 
-def trainer_of(experiment: Experiment, *, mesh: Mesh | None = None) -> Trainer:
+def trainer_of(
+    experiment: Experiment, *, mesh: Mesh | None = None, observed: bool = True
+) -> Trainer:
     """The trainer of an experiment. It returns the metrics of each worker, for `worker_metrics.lines`.
 
     Args:
       experiment: the experiment.
       mesh: the devices; None: as many of all devices as divide the number of workers.
+      observed: whether a step also reports its gradient norm, its learning rate, and what is not finite.
     """
     return run_with(
         experiment.algorithm,
@@ -177,7 +180,10 @@ def trainer_of(experiment: Experiment, *, mesh: Mesh | None = None) -> Trainer:
         mesh=mesh,
         seed=experiment.seed,
         execution=experiment.execution._replace(
-            finite="or skipped", gradient_norm=True, learning_rate=True, metrics="workers"
+            finite="or skipped" if observed else False,
+            gradient_norm=observed,
+            learning_rate=observed,
+            metrics="workers",
         ),
         untrained=experiment.task.untrained,
         first=first_worker(experiment),

@@ -21,15 +21,15 @@ Params = Any
 MEASURE = np.uint32(2**32 - 1)
 
 
-def shapes_of(
+def traced_measure(
     measure: Callable[[Params, PyTree, jax.Array], PyTree],
     params: Params,
     batch: PyTree,
     *,
     per_worker: bool = False,
     axes: WorkerAxes = NO_AXES,
-) -> PyTree:
-    """The shapes that a measure returns for one model. Traces the measure without running it.
+) -> Any:
+    """The jaxpr of a measure for one model.
 
     Args:
       measure: as for `measure_on`.
@@ -39,8 +39,8 @@ def shapes_of(
       axes: those over which a worker is spread.
 
     Example:
-      >>> shapes_of(lambda params, batch, key: batch.sum(), np.ones(3), np.ones((4, 3))).shape
-      ()
+      >>> traced_measure(lambda params, batch, key: batch.sum(), np.ones(3), np.ones((4, 3))).out_avals
+      [ShapedArray(float32[])]
     """
 
     def shape(x: Any) -> jax.ShapeDtypeStruct:
@@ -49,7 +49,7 @@ def shapes_of(
         return jax.ShapeDtypeStruct(whole.shape[per_worker:], dtype)
 
     key = jax.eval_shape(lambda: keys.key(0))
-    return jax.eval_shape(of_model(measure, axes), params, jax.tree.map(shape, batch), key)
+    return jax.make_jaxpr(of_model(measure, axes))(params, jax.tree.map(shape, batch), key)
 
 
 class Measure(NamedTuple):

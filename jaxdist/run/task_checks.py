@@ -18,7 +18,7 @@ from jaxdist.execution.model_calls import of_model
 from jaxdist.execution.traced_params import TracedParams, shapes_of
 from jaxdist.execution.trainer import Trainer
 from jaxdist.run.batch_loading import local_only
-from jaxdist.run.evaluation_checks import check_first_batches
+from jaxdist.run.evaluation_checks import Traced, check_first_batches
 from jaxdist.tasks.base import Task
 
 PyTree = Any
@@ -36,6 +36,9 @@ class Checked(NamedTuple):
       batch: the same with the rows of all workers.
       initial: the initial parameters for `trainer.init`; if a worker has several devices, they are only
         traced.
+      evaluations: the first batch and the program of each.
+      has_all: whether `loaded` has the rows of all workers.
+      has_first: whether it begins with those of worker 0.
     """
 
     params: PyTree
@@ -43,6 +46,9 @@ class Checked(NamedTuple):
     loaded: PyTree
     batch: PyTree
     initial: PyTree | TracedParams
+    evaluations: dict[str, Traced]
+    has_all: bool
+    has_first: bool
 
 
 def check_task(task: Any) -> None:
@@ -99,10 +105,13 @@ def check_start(task: Task, trainer: Trainer, *, seed: int) -> Checked:
         )
         params = shapes_of(initial, task.untrained)
         held = len(trainer.local_workers)
-        check_first_batches(task.evaluations, params, workers=trainer.workers, held=held, axes=axes)
+        traced = check_first_batches(
+            task.evaluations, params, workers=trainer.workers, held=held, axes=axes
+        )
         if task.predict is not None and task.example is not None:
             jax.eval_shape(of_model(task.predict, axes), params, task.example)
-    return Checked(params, trained_part(params), loaded, batch, initial)
+    rows = held == trainer.workers, 0 in trainer.local_workers
+    return Checked(params, trained_part(params), loaded, batch, initial, traced, *rows)
 
 
 def check_next_step(batch: Any, trainer: Trainer, state: Any) -> None:

@@ -37,6 +37,11 @@ PACKAGES = {
 }
 # With more, s3fs asks for the size of every file before it reads it; see also `transfers.PARTS_AT_ONCE`.
 OPTIONS: dict[str, dict[str, Any]] = {scheme: {"max_concurrency": 1} for scheme in ("s3", "s3a")}
+MISREAD = {
+    "\\": "a backslash, which the writer of checkpoints takes for a slash",
+    ".__lock/": "a name that ends in .__lock, which the writer of checkpoints reserves",
+    "gs:/": "a name that ends in gs:, which the writer of checkpoints takes for a bucket",
+}
 PRECONDITION_FAILED = 412  # of HTTP
 EXTRA = "run pip install 'jaxdist[stores]'"
 
@@ -112,6 +117,21 @@ def check_store(folder: Path) -> None:
             f"{folder}: you may not delete objects there, as a run does with old checkpoints and its lock; "
             "allow s3:DeleteObject or storage.objects.delete"
         ) from None
+
+
+def check_for_checkpoints(folder: Path) -> None:
+    """Refuses a local folder whose path TensorStore or Orbax would take for another one.
+
+    >>> check_for_checkpoints(Path("runs\\\\first"))
+    Traceback (most recent call last):
+    jaxdist.Refused: ... has a backslash, which the writer of checkpoints takes for a slash: ...
+    """
+    if is_remote(folder):  # its checkpoints are written to a temporary folder first
+        return
+    path = f"{folder.resolve() if '..' in folder.parts else folder.absolute()}/"
+    for part, what in MISREAD.items():
+        if part in path:
+            raise Refused(f"{path[:-1]} has {what}: choose a folder without it, such as runs/first")
 
 
 def _check_path(text: str) -> None:

@@ -4,11 +4,14 @@ from docstrings import table
 
 FILES = {
     "experiment.json": "The record of the run: the options, text and imports of the config, package "
-    "versions, devices, and whether each metric is better high or low. It is signed, and it has digests in "
+    "versions, devices, and whether each metric is better high or low. It also has the "
+    "[fingerprint](../checkpointing.md#changing-an-experiment) of what the run computes, and the steps at "
+    "which that has changed. It is signed, and it has digests in "
     "place of your home folder and working directory.",
     "experiment.first-release.json": "The record as the first release wrote it, if a later release has "
     "resumed the run.",
     "config.py.txt": "A copy of the config, for reading. It is never executed.",
+    "config.N.py.txt": "The earlier texts of a config that was edited without affecting the run.",
     "metrics.jsonl": "The [metrics](#metrics), as one JSON object per step.",
     "checkpoints/": "The newest two checkpoints (see `keep` in `jd.Experiment`), each in a folder named by "
     "its step, with checksums and the running totals of the metrics.",

@@ -16,7 +16,7 @@ from jaxdist.execution.traced_params import exist
 from jaxdist.execution.trainer import Trainer
 from jaxdist.execution.untrained_state import trained_shapes, with_frozen
 from jaxdist.processes import barriers
-from jaxdist.run import handshake, how_read, saved_state, warm_start
+from jaxdist.run import changed_runs, handshake, how_read, saved_state, warm_start
 from jaxdist.run.batch_loading import local_only, redundant_reads
 from jaxdist.run.config_file import Config, record_fields
 from jaxdist.run.evaluation_checks import directions
@@ -139,6 +139,8 @@ def prepare(
         )
     checked = check_start(task, trainer, seed=experiment.seed)
     params, shapes, batch = checked.params, checked.trained, checked.batch
+    has_begun = bool(record and step_folders.steps(folder / saved_state.CHECKPOINTS))
+    verdict = changed_runs.checked_everywhere(config, folder, record, checked, has_begun=has_begun)
     check_first_data(task.evaluations)
     joint_record.check(experiment, shapes, folder, is_new=not record)
     evaluations = compiled.evaluations if compiled else evaluator_of(experiment, trainer)
@@ -176,9 +178,12 @@ def prepare(
     begins, position = first.origin != "checkpoint", first.position
     joint_record.write(experiment, shapes, trainer, state, folder, begins=begins, position=position)
     is_new = first.origin == "other run"
-    _write_folder(start, source, record, is_new, check=check, say=say, moved=watch.moved)
+    renewed = changed_runs.fields(verdict, config, record, begin=begin, is_over=over)
+    _write_folder(start, source, record, renewed, is_new, check=check, say=say, moved=watch.moved)
     if not paths.is_remote(folder):
         watch.follow(folder)
+    if line := changed_runs.announcement(verdict, begin=begin, is_over=over):
+        say(line)
     _say_first_lines(start, checked, record, origin, is_swept=bool(compiled), say=say)
     return start
 
@@ -290,6 +295,7 @@ def _write_folder(
     start: Start,
     source: Path | None,
     record: dict[str, Any],
+    renewed: dict[str, Any],
     new_state: bool,
     *,
     check: Callable[[], None],
@@ -319,6 +325,7 @@ def _write_folder(
         arguments=config.arguments,
         steps=experiment.steps,
         before=record,
+        renewed=renewed,
     )
     saved_state.write_frozen(folder, start.state, check=check, moved=moved)
     if new_state:

@@ -46,8 +46,8 @@ def train(
     With more `steps` a run continues in its folder; a schedule that depends on them jumps there. A folder
     that holds another experiment is rejected. The comparison covers the name of the algorithm, all numbers
     and strings in the experiment, the shapes of the parameters, the first batch of worker 0, and the names of
-    the evaluations. It does not cover functions: a changed loss, or another learning rate in an optax
-    optimizer, goes unnoticed. Config files are compared by their text; use one if this matters.
+    the evaluations. A run resumes with another loss or another learning rate, but it announces the change,
+    and records it with its step in `experiment.json`.
 
     With several processes, all call this function after `jd.processes.initialize()`.
 
@@ -117,7 +117,9 @@ def as_config(experiment: Experiment) -> Config:
             return then
         return {**then, "data": facts["data"]}
 
-    return Config(experiment, facts, source="", path=None, modules={}, renewed=renewed)
+    return Config(
+        experiment, facts, source="", path=None, modules={}, renewed=renewed, stop=experiment.stop
+    )
 
 
 def _without_plain_arrays(experiment: Experiment) -> list[str]:

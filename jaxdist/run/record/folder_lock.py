@@ -37,6 +37,7 @@ def locked(
       Refused: another process holds the lock, the folder is not writable, or some hosts do not see it. All
         processes raise the same error.
     """
+    paths.check_for_checkpoints(folder)
     with contextlib.ExitStack() as held:
         refused, check = None, _nothing
         if coordinator.place()[0] == 0:

@@ -117,6 +117,23 @@ def changed(then: Mapping[str, Any], now: Mapping[str, Any]) -> list[str]:
     return lines
 
 
+def edits(then: Mapping[str, Any], now: Mapping[str, Any]) -> list[str]:
+    """What `changed` lists of the config, its modules and the files that it reads, except for comments.
+
+    A module or a file that only one of the two has is no edit by itself: runs with other options read others.
+
+    >>> edits({"source": "x = 1", "modules": {"a": "1"}}, {"source": "x = 1  # one", "modules": {"a": "2"}})
+    ['module a has changed']
+    """
+    is_same = same_program.same_program(then["source"], now["source"])
+    lines = [] if is_same else changed(then, {"source": now["source"]})
+    old, new = then.get("modules"), now.get("modules")
+    if isinstance(old, Mapping) and isinstance(new, Mapping):
+        both = [{name: each[name] for name in old if name in new} for each in (old, new)]
+        lines += changed({"modules": both[0]}, {"modules": both[1]})
+    return lines
+
+
 def _short(value: Any) -> str:
     return "missing" if value is None else str(value)[:12]
 

@@ -6,6 +6,7 @@ experiment.first-release.json   the record as the first release wrote it, if a l
 joint.json        of one of several jobs: the training to which it belongs, see `jaxdist/joint/agreement.py`
 joint_folder.txt  where these jobs meet, for `jaxdist status`
 config.py.txt     the text of the config, for reading; it is never executed
+config.N.py.txt   its earlier texts, from 1 on, if it was edited and the run still computed the same
 metrics.jsonl     one JSON object per step: step, loss, bytes_sent, seconds (wall time); evaluations add
                   EVALUATION/METRIC, EVALUATION/worst_METRIC, consensus_distance; a clock simulated_seconds,
                   waiting_seconds, exchange_seconds; an outer step with other jobs (`jd.Joint`) outer_jobs
@@ -30,6 +31,7 @@ the processes, metrics.jsonl is updated at each save, and the lock also shows wh
 """
 
 import contextlib
+import itertools
 import json
 import math
 import os
@@ -54,6 +56,10 @@ RECORD = "experiment.json"
 SOURCE = "config.py.txt"
 FIRST_RECORD = "experiment.first-release.json"
 DIVERGED = "diverged"  # the field of a record with the error of a run that is no longer finite
+FINGERPRINT = (
+    "fingerprint"  # the field with what the run computes, see `jaxdist/run/fingerprint.py`
+)
+CHANGES = "changes"  # the field with the steps after which it has computed something else
 
 
 def check(
@@ -65,6 +71,7 @@ def check(
     complete: Callable[[dict[str, Any]], dict[str, Any]] = dict,
     say: Callable[[str], None] = lambda line: None,
     config: Path | None = None,
+    may_be_edited: bool = False,
 ) -> dict[str, Any]:
     """Refuses a folder that holds another run or other files; it may be empty.
 
@@ -76,6 +83,7 @@ def check(
       complete: adds keywords that did not exist when a record was written.
       say: called with a line about changes that are allowed: comments, versions, modules.
       config: the path of the config.
+      may_be_edited: whether another text is accepted if there is a fingerprint for the caller to compare.
 
     Returns:
       The record of the run, for `write_record`; empty if there is none yet, and in all processes but the
@@ -88,10 +96,10 @@ def check(
     # Only the first process checks: the others could see files that it has written since.
     if coordinator.place()[0] == 0:
         try:
-            if before := _record_of(folder, config, keywords, source, complete):
+            if before := _record_of(folder, config, keywords, source, complete, may_be_edited):
                 is_same = same_program.same_program(before["source"], source)
                 now = {
-                    # Otherwise it has only got more to choose from, which changes nothing for this run.
+                    # Otherwise the fingerprints decide.
                     "source": source if is_same else before["source"],
                     "modules": modules,
                     "versions": environment_versions(),
@@ -106,7 +114,12 @@ def check(
 
 
 def _record_of(
-    folder: Path, config: Path | None, keywords: dict[str, Any], source: str, complete: Any
+    folder: Path,
+    config: Path | None,
+    keywords: dict[str, Any],
+    source: str,
+    complete: Any,
+    may_be_edited: bool,
 ) -> dict[str, Any]:
     """The record of this run; empty if the folder is, and refused if it holds anything else."""
     if not paths.exists(folder / RECORD):
@@ -119,11 +132,14 @@ def _record_of(
     if bool(before["source"]) != bool(source):
         made = f"a run of {before['config']}" if before["source"] else "a run of jd.train"
         raise Refused(f"--workdir {folder} holds {made}: resume that run, or choose another folder")
-    if not same_program.extends(before["source"], source, before["keywords"]):
+    can_be_compared = may_be_edited and isinstance(before.get(FINGERPRINT), dict)
+    if not can_be_compared and not same_program.same_program(before["source"], source):
         raise Refused(
             f"--workdir {folder} holds a run of {before['config']}, which has changed since then "
             f"({same_program.difference(before['source'], source)}): restore the config from {SOURCE} in "
             f"that folder, or start a new run from its checkpoint: --workdir NEW --init-from {folder}"
+            + may_be_edited
+            * ". After one start with the restored config, edits that do not affect this run are accepted"
         )
     if changed := changes(complete(before["keywords"]), keywords):
         difference = ", ".join(
@@ -224,6 +240,7 @@ def write_record(
     arguments: Sequence[str] = (),
     steps: int | None = None,
     before: Mapping[str, Any] | None = None,
+    renewed: Mapping[str, Any] | None = None,
 ) -> None:
     """Writes the record of a run on the first process, unless the folder already has it.
 
@@ -233,6 +250,7 @@ def write_record(
       before: the record that `check` has found; a record of the first release gets the missing fields and a
         signature, because the user has named the config. The old file is kept beside it. A run that has
         more steps now gets its new keywords.
+      renewed: fields that replace those of `before`, see `renew`.
     """
     if jax.process_index() != 0:
         return
@@ -241,8 +259,9 @@ def write_record(
         goodput.forget(folder)
     earlier = more_steps.earlier(before or {}, keywords)
     if before and "signature" in before and not earlier:
-        if DIVERGED in before:
-            _write({name: value for name, value in before.items() if name != DIVERGED}, folder)
+        if renewed or DIVERGED in before:
+            rest = {name: value for name, value in before.items() if name != DIVERGED}
+            renew(folder, rest, renewed or {})
         return
     record = {
         "config": os.path.abspath(config) if config else "",
@@ -259,7 +278,7 @@ def write_record(
         "better": better or {},
     }
     if before:
-        then = ["versions", "devices", "processes", "init_from"]
+        then = ["versions", "devices", "processes", "init_from", FINGERPRINT, CHANGES]
         if "signature" in before:
             then += ["modules", "data"]
         else:
@@ -268,9 +287,33 @@ def write_record(
         record |= {name: before[name] for name in then if name in before}
         if earlier:
             record[more_steps.EXTENDED] = [*before.get(more_steps.EXTENDED, ()), earlier]
-    record["signature"] = provenance.sign(record)
+    record |= renewed or {}
+    _write_signed(record, folder, before)
+
+
+def renew(folder: Path, record: Mapping[str, Any], fields: Mapping[str, Any]) -> None:
+    """Replaces some fields of a record; with a new `source` it is signed again, as the user has named it."""
+    if "source" in fields or "modules" in fields:
+        _write_signed({**record, **fields}, folder, record)
+    else:
+        _write({**record, **fields}, folder)
+
+
+def recorded_changes(record: Mapping[str, Any]) -> list[dict[str, Any]]:
+    """The changes during a run, each with its `step` and what has `changed`."""
+    held = record.get(CHANGES)
+    listed = held if isinstance(held, list) else []
+    return [x for x in listed if isinstance(x, dict) and {"step", "changed"} <= {*x}]
+
+
+def _write_signed(
+    record: Mapping[str, Any], folder: Path, before: Mapping[str, Any] | None
+) -> None:
+    if before and not same_program.same_program(before["source"], record["source"]):
+        files = (folder / f"config.{number}.py.txt" for number in itertools.count(1))
+        paths.replace(next(x for x in files if not paths.exists(x)), before["source"])
     paths.replace(folder / SOURCE, record["source"])
-    _write(record, folder)
+    _write({**record, "signature": provenance.sign(record)}, folder)
 
 
 def _write(record: Mapping[str, Any], folder: Path) -> None:

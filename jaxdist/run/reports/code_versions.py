@@ -3,32 +3,33 @@
 from collections.abc import Mapping
 from typing import Any
 
-from jaxdist.run.record import more_steps, provenance, same_program
+from jaxdist.run.record import more_steps, provenance
+from jaxdist.run.record.run_folder import FINGERPRINT, recorded_changes
 
 Record = Mapping[str, Any]
 
 
-def changes(then: Record, now: Record) -> list[str]:
-    """What has changed in the config, its modules and the files that it reads, and may change results.
-
-    >>> changes({"source": "x = 1", "modules": {"a": "1"}}, {"source": "x = 1  # one", "modules": {"a": "2"}})
-    ['module a has changed']
-    """
-    if not same_program.extends(then["source"], now["source"], then.get("keywords")):
-        return provenance.changed(then, {"source": now["source"], "modules": now.get("modules")})
-    old, new = then.get("modules"), now.get("modules")
-    if isinstance(old, Mapping) and isinstance(new, Mapping):  # a new one is that of a new choice
-        new = {name: new[name] for name in new if name in old}
-    return provenance.changed(then, {"modules": new})
-
-
 def same_code(a: Record, b: Record) -> bool:
-    """Whether two runs have the same config, and nothing in it has changed between them."""
-    return a.get("config") == b.get("config") and not (changes(a, b) and changes(b, a))
+    """Whether two runs have the same config and modules, and were changed at the same steps, if at all."""
+    steps = [[change["step"] for change in recorded_changes(record)] for record in (a, b)]
+    is_alike = a.get("config") == b.get("config") and steps[0] == steps[1]
+    return is_alike and not provenance.edits(a, b)
+
+
+def same_numbers(a: Record, b: Record) -> bool:
+    """Whether the steps of two runs without a config have the same scalars, such as learning rates."""
+    first, second = (fingerprint_of(record).get("numbers") for record in (a, b))
+    return bool(a.get("config")) or first is None or second is None or first == second
+
+
+def fingerprint_of(record: Record) -> Mapping[str, Any]:
+    """The fingerprint in a record; empty if an earlier release has written it."""
+    held = record.get(FINGERPRINT)
+    return held if isinstance(held, Mapping) else {}
 
 
 def notes(records: Mapping[str, Record]) -> list[str]:
-    """A line for each change between runs of the same config, and for schedules of extended runs.
+    """A line for each change between runs of the same config, and for each change during a run.
 
     Args:
       records: the record of each run, by its name.
@@ -41,9 +42,12 @@ def notes(records: Mapping[str, Record]) -> list[str]:
     lines: dict[str, str] = {}
     for name, record in records.items():
         first = firsts.setdefault(record.get("config", ""), name)
-        for change in () if same_code(records[first], record) else changes(records[first], record):
+        for change in provenance.edits(records[first], record):
             lines.setdefault(change, f"{change} between {first} and {name}")
         is_extended = record.get(more_steps.EXTENDED) and record["source"]
         if is_extended and (warning := more_steps.warning(record["source"])):
             lines.setdefault(warning, f"{name} was extended, and {warning}")
+        for change in recorded_changes(record):
+            line = f"changed after step {change['step']}: {change['changed']}"
+            lines.setdefault(line, f"in {name}, {line}")
     return [*lines.values()]

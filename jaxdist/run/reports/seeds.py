@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from jaxdist.run.reports.code_versions import same_code
+from jaxdist.run.reports.code_versions import same_code, same_numbers
 from jaxdist.run.reports.comparison import Run
 
 POINTS = 150  # the most points of a curve
@@ -76,6 +76,7 @@ def _other_seed(a: Mapping[str, Any], b: Mapping[str, Any]) -> bool:
         and all(first.get(name) == second.get(name) for name in names)
         and a.get("init_from") == b.get("init_from")
         and same_code(a, b)
+        and same_numbers(a, b)
     )
 
 

@@ -22,7 +22,8 @@ def folder_name(values: Mapping[str, Any]) -> str:
     >>> folder_name({"learning_rate": 0.1, "data": "a/b", "seed": 0})
     'learning_rate=0.1,data=a_b,seed=0'
     """
-    name = ",".join(f"{name}={_text(value)}" for name, value in values.items()).replace("/", "_")
+    name = ",".join(f"{name}={_text(value)}" for name, value in values.items())
+    name = name.replace("/", "_").replace("\\", "_")
     whole = name.encode(errors="surrogateescape")
     if len(whole) <= MOST_BYTES:
         return name

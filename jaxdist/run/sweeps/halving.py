@@ -16,12 +16,11 @@ import numpy as np
 
 from jaxdist.checkpoint import step_folders
 from jaxdist.errors import Refused
-from jaxdist.run.config_file import Config, record_fields
+from jaxdist.run.config_file import Config
 from jaxdist.run.early_stopping import stop_after
 from jaxdist.run.evaluation_checks import directions
 from jaxdist.run.experiment import Experiment, better_of
 from jaxdist.run.loop.history import evaluation_line
-from jaxdist.run.record import run_folder
 from jaxdist.run.sweeps import results_table, sweep
 from jaxdist.run.sweeps.sweep import Member
 from jaxdist.storage.metric_lines import (
@@ -114,8 +113,8 @@ def run_all(
     for run, config in zip(runs, sweep.read_all(path, arguments, runs, say), strict=True):
         settings.setdefault(run.group, []).append(Trial(run, config, folder / run.name))
     steps = _comparisons(settings, metric)
-    for trial in itertools.chain(*settings.values()):
-        run_folder.check(trial.folder, **record_fields(trial.config))
+    every = [*itertools.chain(*settings.values())]
+    sweep.check_folders([x.config for x in every], [x.folder for x in every], say)
     left, ends = list(settings), {}
     for step in steps:
         say(f"halving: {len(left)} of {len(settings)} settings until step {step} of {steps[-1]}")

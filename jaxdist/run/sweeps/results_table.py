@@ -36,12 +36,32 @@ def table(
     """
     groups: dict[str, list[Run]] = {}
     records: dict[str, dict[str, Any]] = {}
+    settings: dict[str, str] = {}
     for run in runs:
         lines = read_sample(folder / run.name, target=until)
         if lines:
             records[run.name] = read_record(folder / run.name)
-            groups.setdefault(run.group, []).append(Run(lines, records[run.name]))
+            record = records[run.name]
+            # Seeds that were trained by different code are not averaged.
+            rows = (
+                name
+                for name, row in groups.items()
+                if settings[name] == run.group and _alike(row[0].record, record)
+            )
+            name = next(rows, run.name if run.group in groups else run.group)
+            settings[name] = run.group
+            groups.setdefault(name, []).append(Run(lines, record))
+    more = {head: {name: texts[settings[name]] for name in groups} for head, texts in more.items()}
     return "\n".join([table_of(groups, until=until, more=more), *code_versions.notes(records)])
+
+
+def _alike(a: Mapping[str, Any], b: Mapping[str, Any]) -> bool:
+    """Whether two seeds of a setting have the same code; with equal versions the sweep has compared it."""
+    versions = [code_versions.fingerprint_of(record).get("versions") for record in (a, b)]
+    is_compared = versions[0] == versions[1]
+    return code_versions.same_code({**a, "config": ""}, {**b, "config": ""}) and (
+        is_compared or code_versions.same_numbers(a, b)
+    )
 
 
 def table_of(

@@ -78,8 +78,8 @@ def sweep(
       say: called with each line for the user.
 
     Raises:
-      Refused: nothing varies, a value is given twice, or `experiment` returns something else. No run has
-        started.
+      Refused: nothing varies, a value is given twice, `experiment` returns something else, or it computes
+        something else than a run in `workdir` has. No run has started.
 
     Example:
       >>> import tempfile, jaxdist as jd, optax
@@ -104,6 +104,7 @@ def sweep(
     ]
     runs = [member for member, _ in varied]
     with of_configs.sweep_lock(folder):
+        of_configs.check_folders(configs, [folder / run.name for run in runs], say)
         finished = of_configs.train_all(configs, folder, runs, one_by_one=one_by_one, say=say)
     if not finished:
         say("stopped before all runs have ended: the same call continues the sweep")

@@ -13,12 +13,11 @@ from typing import Any, NamedTuple
 
 from jaxdist.arguments import is_count
 from jaxdist.errors import NotFinite, Refused
-from jaxdist.run import config_file
+from jaxdist.run import changed_runs, config_file
 from jaxdist.run.config_file import Config, record_fields
 from jaxdist.run.early_stopping import stop_at
 from jaxdist.run.loop.train import train
-from jaxdist.run.record import more_steps, run_folder, same_program
-from jaxdist.run.reports import code_versions
+from jaxdist.run.record import more_steps, provenance, run_folder
 from jaxdist.run.sweeps.folder_names import folder_name
 from jaxdist.run.sweeps.groups import group_by_program, why_not_grouped
 from jaxdist.run.sweeps.progress_lines import counted
@@ -133,9 +132,10 @@ def run_all(
       ended, too: it keeps its metrics.
 
     Raises:
-      Refused: the config refuses the values of one of the runs. No run has started.
+      Refused: the config refuses the values of one of the runs, or see `check_folders`. No run has started.
     """
     configs = [_ending_at(config, until) for config in read_all(path, arguments, runs, say)]
+    check_folders(configs, [folder / run.name for run in runs], say)
     return train_all(configs, folder, runs, one_by_one=one_by_one, say=say)
 
 
@@ -157,7 +157,7 @@ def train_all(
     one_by_one: bool,
     say: Callable[[str], None],
 ) -> bool:
-    """Trains the runs of some configs; see `run_all`."""
+    """Trains the runs of some configs, whose folders `check_folders` has accepted; see `run_all`."""
     if any(config.experiment.joint for config in configs):
         raise Refused(
             "a sweep of an experiment with joint: its runs would meet in one folder; write joint=None, or "
@@ -197,45 +197,58 @@ def train_all(
 def _complete(
     configs: Sequence[Config], folders: Sequence[Path], say: Callable[[str], None]
 ) -> list[bool]:
-    """Whether each run has saved its last step; says which are extended, and which are of older code."""
+    """Whether each run has saved its last step; says which are extended."""
     complete: list[bool] = []
-    changed: dict[str, list[str]] = {}
     extended: Counter[str] = Counter()
     for config, folder in zip(configs, folders, strict=True):
-        before, steps = _checked(config, folder), config.experiment.steps
-        saved = manifest.saved(folder / "checkpoints")
+        saved, steps = manifest.saved(folder / "checkpoints"), config.experiment.steps
         complete.append(steps in saved)
-        if saved and (earlier := more_steps.earlier(before, config.keywords)):
+        record = run_folder.read_record(folder) if saved else {}
+        if earlier := more_steps.earlier(record, config.keywords):
             extended[more_steps.note(earlier, steps, config.source)] += 1
-        if before and saved:
-            now = {"source": config.source, "modules": config.modules}
-            for change in code_versions.changes(before, now):
-                changed.setdefault(change, []).append(folder.name)
     if any(complete):
         say(f"{sum(complete)} of {len(folders)} runs are complete already")
     for note, count in extended.items():
         say(f"{count} of {len(folders)} runs are {note}")
+    return complete
+
+
+def check_folders(
+    configs: Sequence[Config], folders: Sequence[Path], say: Callable[[str], None]
+) -> None:
+    """Refuses a sweep if one of its runs has computed something else than its config does now.
+
+    The records of the other runs take the present code, so that all runs of the sweep have the same.
+    """
+    runs = [
+        (config, folder, record)
+        for config, folder in zip(configs, folders, strict=True)
+        if (record := run_folder.check(folder, **record_fields(config)))
+    ]
+    changed: dict[str, list[str]] = {}
+    renewals = []
+    for config, folder, record in counted(runs, "comparing each run with its record", say):
+        saved, now = manifest.saved(folder / "checkpoints"), changed_runs.fingerprint_of(config)
+        given = config, folder, record, now
+        verdict = changed_runs.compared(*given, has_begun=bool(saved), is_swept=True)
+        if more_steps.earlier(record, config.keywords) or not saved:
+            continue  # its start renews the record
+        lines = [f"{verdict.changed} has changed"] if verdict.changed else []
+        if verdict.fingerprint is None:
+            lines = provenance.edits(record, {"source": config.source, "modules": config.modules})
+        for line in lines:
+            changed.setdefault(line, []).append(folder.name)
+        fields = changed_runs.fields(verdict, config, record, begin=0, is_over=True)
+        if fields and "signature" in record:
+            renewals.append((folder, record, fields))
+    for renewal in renewals:
+        run_folder.renew(*renewal)
     for change, names in changed.items():
         more = f" and {len(names) - 1} more" if len(names) > 1 else ""
         say(
             f"{change} since {names[0]}{more} ended, and the results so far date from before that: to train "
             "from scratch, choose another folder"
         )
-    return complete
-
-
-def _checked(config: Config, folder: Path) -> dict[str, Any]:
-    """The record of a run; empty if it is new. The folder of another config is refused."""
-    if config.source and paths.exists(folder / run_folder.RECORD):
-        before = run_folder.read_record(folder)
-        then = before["source"]
-        if then and not same_program.extends(then, config.source, before["keywords"]):
-            raise Refused(
-                f"{config.path} has changed since {folder} was trained "
-                f"({same_program.difference(then, config.source)}): to add runs to that sweep, write only "
-                "their values after --set; to train all from scratch, choose another folder"
-            )
-    return run_folder.check(folder, **record_fields(config))
 
 
 @contextlib.contextmanager
@@ -245,6 +258,7 @@ def sweep_lock(folder: Path) -> Iterator[None]:
     Args:
       folder: of the sweep. Another sweep in the same folder goes on without a lock.
     """
+    paths.check_for_checkpoints(folder)
     with contextlib.ExitStack() as held:
         with contextlib.suppress(Refused):
             held.enter_context(file_lock.held(folder / protocol.SWEEP_LOCK, of=folder))

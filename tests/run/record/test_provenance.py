@@ -251,8 +251,8 @@ def test_a_helper_that_has_changed_is_said(tmp_path):
     assert list(json.loads((folder / "experiment.json").read_text())["modules"]) == ["the_helper"]
     assert "since" not in run(*command)
     helper.write_text("VALUE = 2\n")
-    assert "module the_helper has changed" in run(*command)
     assert "module the_helper has changed" in run("eval", folder)
+    assert "module the_helper has changed" in run(*command)
 
 
 def test_versions_that_have_changed_are_said(finished, capsys):

@@ -112,7 +112,7 @@ def test_settings_that_ended_can_be_trained_to_the_end(config, whole, tmp_path):
 def test_the_same_command_repeats_nothing(config, whole):
     ends, messages = run_all(config, whole[0])
     assert ends == whole[1]
-    assert all(line.startswith(("reading ", "halving:")) for line in messages)
+    assert all(line.startswith(("reading ", "comparing ", "halving:")) for line in messages)
 
 
 @pytest.mark.slow

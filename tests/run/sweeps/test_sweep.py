@@ -1,5 +1,8 @@
 """`jaxdist sweep`: every combination once, nothing repeated, and no run lost by another that diverges."""
 
+import json
+import sys
+
 import pytest
 import runs
 
@@ -95,23 +98,37 @@ def experiment(*, rate: str = "low", seed: int = 0) -> jd.Experiment:
 
 
 @pytest.mark.medium
-def test_results_of_older_code_are_named(tmp_path, capsys):
+def test_seeds_of_different_code_are_not_averaged(tmp_path, capsys, standard_promotion):
     """A new comment or entry of a dictionary changes nothing."""
     module, study = tmp_path / "rule_of_a_study.py", tmp_path / "study.py"
     module.write_text("from optax import sgd as rule\n")
     study.write_text(STUDY.format(module=module.stem))
 
-    def swept(seeds):
+    def swept(seeds, code=0):
+        sys.modules.pop(module.stem, None)
         words = ["sweep", str(study), "--seeds", str(seeds), "--workdir", str(tmp_path / "runs")]
-        assert main.main(words) == 0
-        return capsys.readouterr().out
+        assert main.main(words) == code
+        return capsys.readouterr()[bool(code)]
 
     assert "changed" not in swept(1)
     module.write_text("from optax import sgd as rule  # the best\n")
     study.write_text(study.read_text().replace("0.01}", '0.01, "high": 1.0}'))
     assert "changed" not in swept(1)
     module.write_text("from optax import adam as rule\n")
+    assert "module rule_of_a_study has changed" in swept(2, code=2)
+    assert not (tmp_path / "runs/seed=1").exists()
+
+    # An earlier release has recorded no fingerprint.
+    file = tmp_path / "runs/seed=0/experiment.json"
+    record = json.loads(file.read_text())
+    del record["fingerprint"]
+    file.write_text(json.dumps(record))
     out = swept(2)
+    assert [line.split()[:2] for line in out.splitlines()[-5:-2]] == [
+        ["run", "runs"],
+        ["all", "seeds"],
+        ["seed=1", "1"],
+    ]
     assert "module rule_of_a_study has changed since seed=0 ended" in out
     assert out.splitlines()[-2] == "module rule_of_a_study has changed between seed=0 and seed=1"
     assert main.main(["compare", str(tmp_path / "runs"), "--workdir", str(tmp_path)]) == 0

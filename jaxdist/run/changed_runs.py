@@ -1,0 +1,246 @@
+"""Decides whether the run in a folder is still that of an experiment, by comparing their fingerprints.
+
+| what has changed                 | the run computes the same     | it computes something else          |
+|----------------------------------|-------------------------------|-------------------------------------|
+| the config, a module or a file   | the record takes the new code | refused                             |
+| nothing that a record holds      | nothing to do                 | announced, recorded with its step   |
+| only versions                    | nothing to do                 | the record takes the new fingerprint|
+
+An experiment of `jd.train` has no config, so the second row applies. A sweep refuses in that row too, because
+it compares runs with each other.
+"""
+
+import itertools
+import math
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import jax
+import numpy as np
+
+from jaxdist.errors import Refused
+from jaxdist.processes import barriers
+from jaxdist.run import config_file, fingerprint
+from jaxdist.run.config_file import Config
+from jaxdist.run.experiment import initializer, trainer_of
+from jaxdist.run.fingerprint import Fingerprint
+from jaxdist.run.record import more_steps, provenance, run_folder, same_program
+from jaxdist.run.record.run_folder import CHANGES, FINGERPRINT
+from jaxdist.run.task_checks import Checked, check_start
+from jaxdist.storage import retries
+from jaxdist.storage.metric_lines import stream_metrics
+
+Record = Mapping[str, Any]
+
+REPEATED_STEPS, MOST_REPEATED_STEPS = 20, 500
+
+
+class Verdict(NamedTuple):
+    """The result of comparing an experiment with the record of a run.
+
+    Attributes:
+      fingerprint: of the experiment; None if the record is to keep its own.
+      changed: what the experiment computes in another way than the run has; empty if nothing.
+      has_new_code: whether the config or its modules were edited, and compute the same.
+    """
+
+    fingerprint: Fingerprint | None = None
+    changed: str = ""
+    has_new_code: bool = False
+
+
+def checked_everywhere(
+    config: Config, folder: Path, record: Record, checked: Checked, *, has_begun: bool
+) -> Verdict:
+    """`compared` on the first process, which alone has the record; all processes raise its error."""
+    verdict, refused = Verdict(), None
+    # A restart should be quick, and its first attempt has compared the same code.
+    is_known = FINGERPRINT in record and retries.is_restarted() and not _edits(config, record)
+    if jax.process_index() == 0 and not (is_known and config.source):
+        try:
+            now = fingerprint.of(config, checked)
+            verdict = compared(config, folder, record, now, has_begun=has_begun)
+        except Refused as error:
+            refused = error
+    barriers.refuse_everywhere("fingerprint", refused)
+    return verdict
+
+
+def fingerprint_of(config: Config) -> Fingerprint:
+    """The fingerprint of a config whose task has not been checked yet."""
+    made = config.experiment
+    return fingerprint.of(config, check_start(made.task, trainer_of(made), seed=made.seed))
+
+
+def compared(
+    config: Config,
+    folder: Path,
+    record: Record,
+    now: Fingerprint,
+    *,
+    has_begun: bool = True,
+    is_swept: bool = False,
+) -> Verdict:
+    """Compares an experiment with the record of a run, which `run_folder.check` has accepted.
+
+    Args:
+      config: of the experiment.
+      folder: of the run.
+      record: of the run; empty if it is new.
+      now: the fingerprint of the experiment.
+      has_begun: whether the run has a checkpoint.
+      is_swept: whether the run belongs to a sweep.
+
+    Raises:
+      Refused: see the table above.
+    """
+    edits, then = _edits(config, record), record.get(FINGERPRINT)
+    if not isinstance(then, Mapping):  # a new run, or one of an earlier release
+        return Verdict(None if edits else now)
+    is_same_text = same_program.same_program(record["source"], config.source)
+    if not has_begun and is_same_text:
+        return Verdict(now, has_new_code=bool(edits))
+    is_upgraded = then.get("versions") != now["versions"]
+    parts, is_longer = (
+        fingerprint.differences(then, now),
+        more_steps.earlier(record, config.keywords),
+    )
+    if edits:
+        _check_edits(config, folder, record, now, edits, is_swept=is_swept)
+        parts = [x for x in parts if x == "step" and is_longer]  # a schedule depends on the steps
+    if is_upgraded:
+        # The traces of two versions may differ. Without a text to compare, their constants tell more.
+        is_same = (config.source and not is_longer) or then.get("constants") == now["constants"]
+        parts = [] if is_same else [x for x in parts if x == "step"]
+    parts = _repeatable(config, parts, now)
+    if (
+        is_swept
+        and not is_upgraded
+        and (left := [x for x in parts if x != "step" or not is_longer])
+    ):
+        raise Refused(_refusal(folder, fingerprint.described(left, then, now), is_swept=True))
+    return Verdict(now, fingerprint.described(parts, then, now), bool(edits))
+
+
+def fields(
+    verdict: Verdict, config: Config, record: Record, *, begin: int, is_over: bool
+) -> dict[str, Any]:
+    """The fields of a record that change when its run goes on from step `begin`."""
+    if verdict.fingerprint is None or (verdict.changed and is_over):
+        return {}
+    new: dict[str, Any] = {FINGERPRINT: verdict.fingerprint}
+    if verdict.has_new_code:
+        new |= {"source": config.source, "modules": config.modules, "keywords": config.keywords}
+        new |= {"config": str(config.path and config.path.absolute())}
+        new |= {"arguments": [*config.arguments], "steps": config.experiment.steps}
+    if verdict.changed:
+        change = {"step": begin, "changed": verdict.changed}
+        new[CHANGES] = [*run_folder.recorded_changes(record), change]
+    return {name: value for name, value in new.items() if record.get(name) != value}
+
+
+def announcement(verdict: Verdict, *, begin: int, is_over: bool) -> str:
+    """A line for the user about a change; empty if there is none."""
+    if not verdict.changed:
+        return ""
+    if is_over:
+        return (
+            f"changed since this run was trained: {verdict.changed}. Its results date from before that; to "
+            "train the changed experiment, choose another folder, or write more steps"
+        )
+    return f"changed after step {begin}, as recorded in {run_folder.RECORD}: {verdict.changed}"
+
+
+def _edits(config: Config, record: Record) -> list[str]:
+    now = {"source": config.source, "modules": config.modules}
+    return provenance.edits(record, now) if record else []
+
+
+def _check_edits(
+    config: Config,
+    folder: Path,
+    record: Record,
+    now: Fingerprint,
+    edits: list[str],
+    *,
+    is_swept: bool,
+) -> None:
+    """Refuses edited code unless it computes what the run has computed."""
+    then, steps = record[FINGERPRINT], record.get("steps")
+    if type(steps) is int and config.experiment.steps < steps:
+        raise Refused(
+            f"--workdir {folder} holds a longer run, of {steps} steps: write {steps} steps or more, or "
+            "choose another folder"
+        )
+    parts = fingerprint.differences(then, now)
+    if parts and (earlier := more_steps.earlier(record, config.keywords)):
+        # A schedule may depend on the steps, which is not what the edit has changed.
+        config = _read_again(config, steps=earlier)
+        now = fingerprint_of(config) if jax.process_count() == 1 else now
+        parts = fingerprint.differences(then, now)
+    parts = _repeatable(config, parts, now)
+    if "step" in then and "step" in now and not parts:
+        return
+    is_upgraded = then.get("versions") != now["versions"]
+    has_same_numbers = then.get("numbers") == now["numbers"]
+    if is_upgraded and has_same_numbers and {*parts} <= {*fingerprint.OF_PROGRAMS}:
+        # Another JAX traces the same step to other equations, with the same constants and results.
+        is_alike = parts == ["step"] and then.get("constants") == now["constants"]
+        if is_alike and not record.get("init_from") and _repeats_losses(config, folder):
+            return
+        raise Refused(
+            f"--workdir {folder} holds a run of other versions or devices whose code has changed since then "
+            f"({edits[0]}), and may compute something else now: repeat the command once with the earlier "
+            f"code (see {run_folder.SOURCE} in that folder) and edit it then, or choose another folder"
+        )
+    what = fingerprint.described(parts or ["step"], then, now)
+    raise Refused(_refusal(folder, f"{what}; {edits[0]}", is_swept=is_swept))
+
+
+def _repeats_losses(config: Config, folder: Path) -> bool:
+    """Whether the first steps of an experiment, past two of its periods, give the losses of a run."""
+    experiment, count = config.experiment, REPEATED_STEPS
+    if synchronization := experiment.algorithm.synchronization:
+        count = min(count + 2 * synchronization.period, MOST_REPEATED_STEPS)
+    lines = itertools.takewhile(lambda line: line["step"] <= count, stream_metrics(folder))
+    losses = {line["step"]: line.get("loss", math.nan) for line in lines}
+    if not losses or jax.process_count() > 1:
+        return False
+    trainer = trainer_of(experiment)
+    state = trainer.init(initializer(experiment))
+    for step in range(max(losses)):
+        state, metrics = trainer.step(state, experiment.task.stream.batch(step))
+        each, active = jax.device_get((metrics["workers"]["loss"], metrics.get("active", True)))
+        loss = float(np.mean(each, dtype=np.float64, where=active)) if np.any(active) else None
+        if loss is not None and not math.isclose(loss, losses.get(step + 1, loss), rel_tol=1e-4):
+            return False
+    return True
+
+
+def _read_again(config: Config, **keywords: Any) -> Config:
+    """The config with other keywords. On one of several processes it could wait for the others forever."""
+    if config.path is None or jax.process_count() > 1:
+        return config
+    return config_file.read(
+        str(config.path), config.arguments, keywords={**config.keywords, **keywords}
+    )
+
+
+def _repeatable(config: Config, parts: list[str], now: Fingerprint) -> list[str]:
+    """The parts without initial parameters that are drawn without a seed, and so differ at every start."""
+    if parts != ["parameters"] or jax.process_count() > 1:
+        return parts
+    again = fingerprint_of(_read_again(config))
+    return [] if fingerprint.differences(now, again) == parts else parts
+
+
+def _refusal(folder: Path, changed: str, *, is_swept: bool) -> str:
+    cure = (
+        "to add runs to that sweep, write only their values after --set; to train all from scratch, choose "
+        "another folder"
+        if is_swept
+        else f"undo the change (the config was {run_folder.SOURCE} in that folder), or start a new run from "
+        f"its checkpoint: --workdir NEW --init-from {folder}"
+    )
+    return f"{folder} holds a run whose experiment has changed since it was trained ({changed}): {cure}"

@@ -1,0 +1,176 @@
+"""The fingerprint of what a run computes: its step, initial parameters, first batch and evaluations.
+
+It is the same on any number of devices and processes. Making it compiles nothing, and reads only the batches
+that the checks of a task have read.
+"""
+
+import contextlib
+import math
+import warnings
+from collections.abc import Mapping
+from functools import partial
+from typing import Any
+
+import jax
+import numpy as np
+
+from jaxdist.adapter.split_model import split
+from jaxdist.data import ProcessLocal
+from jaxdist.execution import program, state_sharding
+from jaxdist.execution.traced_params import TracedParams
+from jaxdist.run.config_file import Config
+from jaxdist.run.experiment import Experiment, trainer_of
+from jaxdist.run.record import digests, run_folder
+from jaxdist.run.task_checks import Checked
+
+Fingerprint = dict[str, Any]
+
+# The parts of a fingerprint, and what messages call them.
+PARTS = {
+    "step": "the training step",
+    "parameters": "the initial parameters",
+    "batch": "the first batch",
+    "batch_of_worker_0": "the first batch",
+    "stream": "the code of the stream",
+    "stop": "the stopping criterion",
+    "evaluations": "the evaluations",
+    "evaluation_data": "the data of the evaluations",
+}
+# The parts that another version of JAX, of Python or of a library may change.
+OF_PROGRAMS = ("step", "stream", "stop", "evaluations")
+FORMAT = 1  # to be raised when the digests are made in another way
+MOST_NUMBERS = 200
+SAMPLED = 256  # numbers of each parameter
+# Random initial parameters differ in their last bits between kinds of processors.
+TOLERANCE = 1e-5
+
+
+def of(config: Config, checked: Checked) -> Fingerprint:
+    """The fingerprint of an experiment, as JSON; `checked` is the result of `check_start`."""
+    experiment, has_all, constants = config.experiment, checked.has_all, set()
+    stream = experiment.task.stream
+    made: Fingerprint = {
+        "versions": versions(),
+        "parameters": _initial(experiment, checked.initial),
+        "stream": digests.of_function(stream.batch) if _is_users(stream) else "",
+        "stop": digests.of_function(config.stop),
+        "evaluations": _evaluations(experiment, checked),
+    }
+    # A process may read the rows of its own workers only. What it has not read is not compared.
+    if has_all:
+        made["batch"] = _of_tree(checked.loaded)
+    if has_all or (checked.has_first and not isinstance(stream, ProcessLocal)):
+        made["batch_of_worker_0"] = _of_tree(jax.tree.map(_first_row, checked.loaded))
+    if has_all or not any(x.per_worker for x in experiment.task.evaluations.values()):
+        made["evaluation_data"] = _of_tree({n: x.batch for n, x in checked.evaluations.items()})
+    # Some operations cannot be mapped over the workers of a device. If the step fails on the run's own
+    # devices too, the checks of the run say why.
+    for count in dict.fromkeys((1, experiment.workers)):
+        with contextlib.suppress(Exception):
+            made["step"] = digests.of_program(_traced_step(experiment, checked, count), constants)
+            break
+    numbers = sorted(x for x in constants if isinstance(x, float))
+    every = digests.of_texts(sorted(map(str, constants)))
+    return {**made, "numbers": numbers[:MOST_NUMBERS], "constants": every}
+
+
+def versions() -> dict[str, Any]:
+    """What a trace depends on besides the experiment."""
+    return {**run_folder.environment_versions(), "on": jax.default_backend(), "format": FORMAT}
+
+
+def differences(then: Mapping[str, Any], now: Mapping[str, Any]) -> list[str]:
+    """The parts in which two fingerprints differ.
+
+    >>> differences({"step": "a", "batch": "b", "stream": ""}, {"step": "c", "stream": ""})
+    ['step']
+    """
+    return [x for x in PARTS if x in then and x in now and not _is_same(then[x], now[x])]
+
+
+def described(parts: list[str], then: Mapping[str, Any], now: Mapping[str, Any]) -> str:
+    """Names the parts that differ, with the numbers that only one of the steps has.
+
+    >>> described(["step", "batch"], {"numbers": [0.1, 1.0]}, {"numbers": [0.001, 1.0]})
+    'the training step (0.1 then, 0.001 now) and the first batch'
+    """
+    names = {PARTS[part]: "" for part in parts}
+    old, new = ({*each.get("numbers", ())} for each in (then, now))
+    lists = [
+        f"{', '.join(f'{x:g}' for x in sorted(only)[:4])} {when}"
+        for only, when in ((old - new, "then"), (new - old, "now"))
+        if only
+    ]
+    if "step" in parts and lists:
+        names[PARTS["step"]] = f" ({', '.join(lists)})"
+    return " and ".join(name + detail for name, detail in names.items())
+
+
+def _is_same(then: Any, now: Any) -> bool:
+    if isinstance(then, list) and isinstance(now, list) and len(then) == len(now):
+        return math.dist(then, now) <= TOLERANCE * now[0]
+    return then == now
+
+
+def _traced_step(experiment: Experiment, checked: Checked, count: int) -> Any:
+    """The jaxpr of the step, on at most as many devices as `count` workers need."""
+    axes = experiment.execution.model_axes
+    devices = jax.devices()[: count * state_sharding.devices_per_worker(axes)]
+    mesh = state_sharding.default_mesh(experiment.workers, devices, model_axes=axes)
+    with warnings.catch_warnings(), contextlib.chdir("."):
+        warnings.simplefilter("ignore")  # the run's own trainer gives them
+        trainer = trainer_of(experiment, mesh=mesh, observed=False)
+        batch = jax.tree.map(_shape, jax.eval_shape(lambda x: x, checked.batch))
+        if isinstance(trainer.compiled, program.SpreadStep):
+            state = trainer.abstract_state(checked.initial)
+            return trainer.compiled.jitted.trace((), state, batch).jaxpr
+        state = program.abstract_state(trainer.spec, trainer.mesh, checked.params, ())
+        return trainer.compiled.trace(state, batch).jaxpr
+
+
+def _shape(x: Any) -> jax.ShapeDtypeStruct:
+    return jax.ShapeDtypeStruct(x.shape, x.dtype)
+
+
+def _initial(experiment: Experiment, initial: Any) -> str | list[float]:
+    """The norm and some random projections of a sample of the parameters, or the digest of their program."""
+    if isinstance(initial, TracedParams):
+        return digests.of_program(initial.program)
+    parts = [np.zeros(0)]
+    for leaf in jax.tree.leaves(split(initial, experiment.task.untrained)):
+        flat = digests.on_host(leaf).reshape(-1)
+        sample = flat[np.linspace(0, flat.size - 1, min(flat.size, SAMPLED)).astype(int)]
+        sample = np.nan_to_num(sample.astype(np.complex128), posinf=0, neginf=0)
+        # Bounded, so that a seed or a counter does not hide the weights.
+        parts.append(np.arcsinh(sample.real + sample.imag))
+    values = np.concatenate(parts)
+    waves = np.sin(np.arange(1, 5)[:, None] * np.arange(1.0, values.size + 1) ** 2)
+    return [float(np.linalg.norm(values)), *(waves * values).sum(1).tolist()]
+
+
+def _evaluations(experiment: Experiment, checked: Checked) -> str:
+    parts = (
+        (
+            name,
+            digests.of_program(checked.evaluations[name].program),
+            digests.of_function(evaluation.compute),
+            evaluation.merge,
+            evaluation.per_worker,
+        )
+        for name, evaluation in experiment.task.evaluations.items()
+    )
+    return digests.of_texts(sorted(parts))
+
+
+def _is_users(stream: Any) -> bool:
+    return not type(stream).__module__.startswith("jaxdist.")
+
+
+def _first_row(x: Any) -> np.ndarray:
+    return digests.on_host(x)[:1]
+
+
+def _of_tree(tree: Any) -> str:
+    name = partial(jax.tree_util.keystr, simple=True, separator="/")
+    leaves = jax.tree_util.tree_leaves_with_path(tree)
+    return digests.of_texts((name(path), digests.of_array(x)) for path, x in leaves)

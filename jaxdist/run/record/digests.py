@@ -1,0 +1,213 @@
+"""Digests of what a traced program computes, of arrays, and of functions that run on the host.
+
+The digest of a value in a jaxpr is made from its operation and the digests of its operands. So it does not
+depend on names, on the order of independent equations, on unused ones, or on where `jax.jit` was called.
+"""
+
+import contextlib
+import dis
+import enum
+import functools
+import hashlib
+import math
+import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from types import CodeType, FunctionType, MethodType
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax.extend.core import ClosedJaxpr, Jaxpr, Literal
+
+# Equations that call one program with their own operands, and the parameter that holds it.
+CALLS = {
+    **dict.fromkeys(("jit", "shard_map", "checkpoint", "remat", "remat2"), "jaxpr"),
+    **dict.fromkeys(("closed_call", "eval_jaxpr", "custom_jvp_call"), "call_jaxpr"),
+    "custom_vjp_call": "call_jaxpr",
+    "custom_vmap_call": "call",
+}
+# Equations that return their operands, and those that do so if the type stays the same.
+IDENTITIES = {"pvary", "reshard", "sharding_constraint", "copy", "optimization_barrier", "name"}
+CASTS = {"convert_element_type", "broadcast_in_dim", "reshape"}
+# Parameters that say where or how a value is computed, or that the types of the results show.
+UNREAD = {"sharding", "out_sharding", "weak_type", "unroll", "linear", "out_dtype", "dtype"}
+UNREAD |= {"num_consts", "num_carry", "ft_in", "ft_out", "_split_transpose"}
+ADDRESS = re.compile(r"0x[0-9a-f]{6,}")
+WHOLE_BYTES = 64 * 2**20  # of a larger array, evenly spaced blocks of this total size are read
+BLOCKS = 1024
+
+
+def of_texts(parts: Iterable[Any]) -> str:
+    """The digest of some values that have a stable text."""
+    text = "\0".join(map(str, parts))
+    return hashlib.blake2b(text.encode(errors="backslashreplace"), digest_size=8).hexdigest()
+
+
+def on_host(x: Any) -> np.ndarray:
+    """An array in NumPy: the data of a random key, and nothing of one that lies on several hosts."""
+    if isinstance(x, jax.Array) and not (x.is_fully_addressable or x.is_fully_replicated):
+        return np.zeros(0)
+    is_key = isinstance(x, jax.Array) and jnp.issubdtype(x.dtype, jax.dtypes.prng_key)
+    return np.asarray(jax.random.key_data(x) if is_key else x)
+
+
+def of_array(x: Any) -> str:
+    """The digest of the dtype, the shape and the values of an array.
+
+    >>> of_array(np.ones(3)) == of_array(np.ones(3)), of_array(np.ones(3)) == of_array(np.ones((3, 1)))
+    (True, False)
+    """
+    array = on_host(x)
+    flat, digest = array.reshape(-1), hashlib.sha256()
+    count = BLOCKS if array.nbytes > WHOLE_BYTES else 1
+    for block in np.array_split(flat, count):
+        digest.update(block[: WHOLE_BYTES // count // max(array.itemsize, 1)].tobytes())
+    return of_texts([array.dtype, np.shape(x), digest.hexdigest()])
+
+
+def of_program(program: ClosedJaxpr, constants: set[float | str] | None = None) -> str:
+    """The digest of what a program computes, with its constants.
+
+    Args:
+      program: a traced function.
+      constants: gets the magnitudes of its floating-point scalars, such as learning rates, and a text for
+        each other constant. Unlike the equations, these are usually the same in another version of JAX.
+
+    >>> def digest(function): return of_program(jax.make_jaxpr(function)(1.0))
+    >>> halves = digest(lambda x: x / 2)
+    >>> halves == digest(jax.jit(lambda y: (jnp.sin(y), y / 2)[1])), halves == digest(lambda x: x / 3)
+    (True, False)
+    """
+    walk = _Walk(set() if constants is None else constants)
+    given = [of_texts([place, _type(x)]) for place, x in enumerate(program.jaxpr.invars)]
+    return of_texts([*walk.results(program, given), *walk.writes])
+
+
+class _Walk:
+    """One pass over a program and those inside it."""
+
+    def __init__(self, constants: set[float | str]) -> None:
+        self.constants = constants
+        self.writes: list[str] = []  # equations on mutable arrays count even without results
+
+    def results(self, program: ClosedJaxpr | Jaxpr, given: Sequence[str]) -> list[str]:
+        """The digests of a program's results, from those of its arguments."""
+        jaxpr: Any = getattr(program, "jaxpr", program)
+        consts = getattr(program, "consts", ())
+        known = {x: self.constant(c, x) for x, c in zip(jaxpr.constvars, consts, strict=False)}
+        known |= dict(zip(jaxpr.invars, given, strict=True))
+
+        def read(x: Any) -> str:
+            return self.constant(x.val, x) if isinstance(x, Literal) else known.get(x, "")
+
+        for equation in jaxpr.eqns:
+            made = self.equation(equation, [*map(read, equation.invars)])
+            known |= dict(zip(equation.outvars, made, strict=True))
+        return [*map(read, jaxpr.outvars)]
+
+    def constant(self, value: Any, variable: Any) -> str:
+        """The digest of a constant; a scalar has the same one as a literal and as an array."""
+        aval = variable.aval
+        if hasattr(aval, "inner_aval") or not hasattr(aval, "dtype"):
+            return _type(variable)
+        if jnp.issubdtype(aval.dtype, jax.dtypes.extended):
+            return of_array(value)
+        array = on_host(value).astype(aval.dtype, copy=False)
+        if array.shape:
+            self.constants.add(digest := of_array(array))
+            return digest
+        if jnp.issubdtype(aval.dtype, jnp.integer):
+            self.constants.add(str(array.item()))
+        elif jnp.issubdtype(aval.dtype, jnp.floating) and math.isfinite(array.item()):
+            self.constants.add(float(f"{abs(array.item()):.6g}"))
+        return f"{array.dtype} {array.item()!r}"
+
+    def equation(self, equation: Any, operands: list[str]) -> list[str]:
+        """The digests of an equation's results."""
+        name, params = equation.primitive.name, equation.params
+        types = [*map(_type, equation.outvars)]
+        if name in IDENTITIES or (name in CASTS and types == [*map(_type, equation.invars)]):
+            return operands
+        if CALLS.get(name) in params:
+            return self.results(params[CALLS[name]], operands)
+        if name == "cond":
+            branches = [self.results(branch, operands[1:]) for branch in params["branches"]]
+            return [of_texts([name, operands[0], *each]) for each in zip(*branches, strict=True)]
+        options = [
+            f"{option}={self.option(value)}"
+            for option, value in sorted(params.items())
+            if option not in UNREAD and value is not None
+        ]
+        whole = of_texts([name, *operands, *options, *types])
+        if any(hasattr(x.aval, "inner_aval") for x in equation.invars):
+            self.writes.append(whole)
+        return [f"{whole}.{place}" for place in range(len(types))]
+
+    def option(self, value: Any) -> str:
+        """A text of an equation's parameter, without addresses."""
+        if isinstance(value, ClosedJaxpr | Jaxpr):
+            inputs = getattr(value, "jaxpr", value).invars
+            given = [f"argument {place} {_type(x)}" for place, x in enumerate(inputs)]
+            return of_texts(self.results(value, given))
+        if hasattr(value, "random_bits"):  # a generator of random numbers
+            return value.name
+        if isinstance(value, tuple | list):
+            return f"({', '.join(map(self.option, value))})"
+        if isinstance(value, np.ndarray | jax.Array):
+            return of_array(value)
+        return value.name if isinstance(value, enum.Enum) else ADDRESS.sub("", str(value))
+
+
+def _type(x: Any) -> str:
+    return f"{getattr(x.aval, 'dtype', '')}{getattr(x.aval, 'shape', '')}"
+
+
+def of_function(function: Any) -> str:
+    """The digest of a function that cannot be traced: its instructions, and the constants that it names.
+
+    Functions that it calls count if they are in its module or its closure. Objects that may change do not.
+
+    >>> def scaled(by): return lambda x: by * x
+    >>> of_function(scaled(2)) == of_function(scaled(2)), of_function(scaled(2)) == of_function(scaled(3))
+    (True, False)
+    """
+    return of_texts(_parts(function, set()))
+
+
+def _parts(value: Any, seen: set[int]) -> Iterator[Any]:
+    if value is None or isinstance(value, int | float | str | bytes):
+        yield repr(value)
+    elif isinstance(value, tuple):
+        for part in value:
+            yield from _parts(part, seen)
+    elif isinstance(value, functools.partial):
+        yield from _parts((value.func, value.args, *sorted(value.keywords.items())), seen)
+    elif isinstance(value, MethodType):
+        yield from _parts(value.__func__, seen)
+    elif isinstance(value, FunctionType) and id(value) not in seen:
+        seen.add(id(value))
+        # The library's own code changes with its version, and not with the user's edits.
+        if (value.__module__ or "").startswith("jaxdist."):
+            yield value.__qualname__
+        else:
+            yield from _instructions(value.__code__, value.__globals__, seen)
+        yield from _parts((value.__defaults__, *(value.__kwdefaults__ or {}).values()), seen)
+        for cell in value.__closure__ or ():
+            with contextlib.suppress(ValueError):  # a variable that has no value yet
+                yield from _parts(cell.cell_contents, seen)
+
+
+def _instructions(code: CodeType, names: Mapping[str, Any], seen: set[int]) -> Iterator[Any]:
+    for instruction in dis.get_instructions(code):
+        name, value = instruction.opname, instruction.argval
+        if name == "NOP" or instruction.opcode == dis.EXTENDED_ARG:
+            continue
+        yield name
+        if isinstance(value, CodeType):
+            yield from _instructions(value, names, seen)
+        elif instruction.opcode not in dis.hasjrel:
+            yield sorted(map(repr, value)) if isinstance(value, frozenset) else repr(value)
+        held = names.get(str(value)) if name.endswith("GLOBAL") else None
+        if held is not None and getattr(held, "__globals__", names) is names:
+            yield from _parts(held, seen)

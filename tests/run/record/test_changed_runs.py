@@ -1,0 +1,204 @@
+"""A run is kept, resumed or rejected by what it computes, and not by the text of its config."""
+
+import json
+import shutil
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+
+import jaxdist as jd
+from jaxdist.cli import main
+from jaxdist.run import changed_runs, config_file, experiment, fingerprint, task_checks
+from jaxdist.run.record import digests, run_folder
+from jaxdist.run.reports import seeds
+from jaxdist.run.reports.comparison import Run
+
+pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("standard_promotion")]
+
+CONFIG = """
+import jax.numpy as jnp, numpy as np, optax, jaxdist as jd
+DROPS = {3: 0.5}
+SETTINGS = {}
+RULES = {"sgd": optax.sgd}
+def experiment(*, rule: str = "sgd", steps: int = 4):
+    x = np.arange(8, dtype=np.float32)
+    test = jd.tasks.Evaluation(
+        lambda: [x[:4]], lambda w, b, key: jnp.abs(b - w).sum(), lambda total: {"error": total / 4}
+    )
+    task = jd.tasks.Task(
+        init=lambda key: jnp.zeros(()),
+        loss_fn=lambda w, b, key: (jnp.mean((w - b) ** 2), {}),
+        stream=jd.data.Stream(x, jd.data.split.iid(8, 2, seed=0), batch_size=2, seed=0),
+        evaluations={"test": test},
+    )
+    rate = optax.piecewise_constant_schedule(0.1, DROPS)
+    algorithm = jd.all_reduce(RULES[rule](rate, **SETTINGS))
+    return jd.Experiment(algorithm=algorithm, task=task, steps=steps, workers=2, writers=())
+"""
+BASELINE = CONFIG.replace("optax.sgd}", 'optax.sgd, "adam": optax.adam}')
+
+
+@pytest.fixture(scope="module")
+def trained(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("trained")
+    (folder / "study.py").write_text(CONFIG)
+    with jax.numpy_dtype_promotion("standard"):
+        assert main.main(["train", str(folder / "study.py"), "--workdir", str(folder / "run")]) == 0
+    return folder / "run"
+
+
+@pytest.fixture
+def train(trained, tmp_path, monkeypatch, capsys):
+    """`train(text, code, *options)` -> what the command says of a copy of the trained run, in `run`."""
+    monkeypatch.chdir(tmp_path)
+    shutil.copytree(trained, "run")
+
+    def run(text, code, *options):
+        (tmp_path / "study.py").write_text(text)
+        capsys.readouterr()
+        ended = main.main(["train", "study.py", "--workdir", "run", *options])
+        output = "".join(capsys.readouterr())
+        assert ended == code, output
+        return output
+
+    return run
+
+
+def edit_record(folder, change):
+    file = folder / run_folder.RECORD
+    record = json.loads(file.read_text())
+    change(record)
+    file.write_text(json.dumps(record))
+
+
+def as_of_another_jax(record):
+    record["fingerprint"]["versions"]["jax"] = "0.1"
+    record["fingerprint"]["step"] = "other equations"
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "named"),
+    [
+        ("{3: 0.5}", "{1: 0.1, 3: 0.5}", "the training step"),
+        ("{3: 0.5}", "{2: 0.5}", "the training step"),
+        ("SETTINGS = {}", 'SETTINGS = {"momentum": 0.9}', "the training step (0.9 now)"),
+        ("(w - b) ** 2", "(w + b) ** 2", "the training step"),
+        ("jnp.zeros(())", "jnp.full((), 0.01)", "the initial parameters"),
+        ("batch_size=2, seed=0", "batch_size=2, seed=1", "the first batch"),
+        ("jnp.abs(b - w)", "jnp.square(b - w)", "the evaluations"),
+        ("total / 4", "total / 2", "the evaluations"),
+        ("x[:4]", "x[4:]", "the data of the evaluations"),
+    ],
+)
+def test_an_edit_that_changes_the_run_is_rejected(train, tmp_path, old, new, named):
+    before = (tmp_path / "run" / run_folder.RECORD).read_bytes()
+    for options in ((), ("--steps", "6")):
+        assert named in train(CONFIG.replace(old, new), 2, *options)
+    assert (tmp_path / "run" / run_folder.RECORD).read_bytes() == before
+    assert (tmp_path / "run" / run_folder.SOURCE).read_text() == CONFIG
+
+
+def test_an_edit_that_computes_the_same_keeps_the_run_and_both_texts(train, tmp_path):
+    edited = BASELINE.replace("jnp.mean((w - b) ** 2)", "((w - b) ** 2).mean()")
+    assert "already complete" in train(edited, 0)
+    assert (tmp_path / "run/config.1.py.txt").read_text() == CONFIG
+    assert config_file.read_recorded(tmp_path / "run").source == edited
+
+
+def test_a_run_of_another_jax_is_kept_and_compared_by_its_losses(train, tmp_path):
+    edit_record(tmp_path / "run", as_of_another_jax)
+    assert "may compute something else" in train(CONFIG.replace("w - b) **", "w - b * b) **"), 2)
+    assert "may compute something else" in train(CONFIG.replace("{3:", "{300:"), 2)
+    assert "already complete" in train(BASELINE, 0)
+    edit_record(tmp_path / "run", as_of_another_jax)
+    assert "changed" not in train(BASELINE, 0)
+    assert run_folder.read_record(tmp_path / "run")["fingerprint"]["step"] != "other equations"
+
+
+def test_a_run_without_a_fingerprint_gets_one_from_its_own_config(train, tmp_path):
+    edit_record(tmp_path / "run", lambda record: record.pop("fingerprint"))
+    assert "After one start with the restored config" in train(BASELINE, 2)
+    assert "already complete" in train(CONFIG, 0)
+    assert "already complete" in train(BASELINE, 0)
+
+
+def test_a_fingerprint_does_not_depend_on_the_devices(tmp_path):
+    (tmp_path / "study.py").write_text(CONFIG)
+    config = config_file.read(str(tmp_path / "study.py"))
+    alone = jax.sharding.Mesh(np.array(jax.devices()[:1]), ("worker",))
+    trainer = experiment.trainer_of(config.experiment, mesh=alone)
+    checked = task_checks.check_start(config.experiment.task, trainer, seed=0)
+    assert fingerprint.of(config, checked) == changed_runs.fingerprint_of(config)
+
+
+def scripted(*, rate=0.1, steps=2, seed=0):
+    task = jd.tasks.Task(
+        init=lambda key: jnp.zeros(()),
+        loss_fn=lambda w, batch, key: (jnp.mean((w - batch) ** 2), {}),
+        stream=jd.data.Stream(np.ones(2, np.float32), [np.arange(2)], batch_size=2, seed=0),
+    )
+    algorithm = jd.all_reduce(optax.sgd(rate))
+    return jd.Experiment(
+        algorithm=algorithm, task=task, steps=steps, workers=1, seed=seed, writers=()
+    )
+
+
+def test_a_script_resumes_with_another_rate_and_records_it(tmp_path):
+    def changes(**keywords):
+        lines = []
+        jd.train(scripted(**keywords), tmp_path, say=lines.append)
+        return [line for line in lines if line.startswith("changed")]
+
+    assert changes() == []
+    first, step = run_folder.read_record(tmp_path), "the training step (0.1 then, 0.001 now)"
+    [line] = changes(rate=0.001)
+    assert f"{step}. Its results date from before that" in line
+    assert run_folder.read_record(tmp_path) == first
+    assert changes(rate=0.001, steps=3) == [
+        f"changed after step 2, as recorded in experiment.json: {step}"
+    ]
+    assert changes(rate=0.001, steps=3) == []
+    record = run_folder.read_record(tmp_path)
+    assert record["changes"] == [{"step": 2, "changed": step}]
+
+    def groups(**fields):
+        other = {**first, "keywords": {**first["keywords"], "seed": 1}, **fields}
+        return len(seeds.grouped({"a": Run([], first), "b": Run([], other)}))
+
+    assert groups() == 1
+    assert groups(changes=record["changes"]) == 2 == groups(fingerprint=record["fingerprint"])
+
+
+def test_a_sweep_of_a_script_rejects_runs_of_other_code(tmp_path):
+    jd.sweep(scripted, tmp_path, seeds=1, say=lambda line: None)
+    with pytest.raises(jd.Refused, match=r"0\.1 then, 0\.2 now"):
+        jd.sweep(lambda seed: scripted(rate=0.2, seed=seed), tmp_path, seeds=2)
+
+
+@pytest.mark.parametrize(
+    "around",
+    [
+        lambda f: lambda x: jax.lax.scan(lambda y, _: (f(y), None), x, length=2)[0],
+        lambda f: lambda x: jax.lax.while_loop(lambda y: y.sum() < 9, f, x),
+        lambda f: lambda x: jax.lax.cond(x.sum() > 0, f, lambda y: y, x),
+        lambda f: jax.jit(jax.checkpoint(f)),
+    ],
+)
+def test_a_digest_has_the_arrays_inside_of_loops_and_calls(around):
+    def digest(last):
+        table = np.array([1, 2, last], np.float32)
+        return digests.of_program(jax.make_jaxpr(around(lambda x: x + table))(jnp.ones(3)))
+
+    assert digest(3) == digest(3) != digest(4)
+
+
+@pytest.mark.parametrize("name", ["runs\\first", "a.__lock/run", "logs:/run"])
+def test_a_folder_that_checkpoints_would_miss_is_rejected_first(tmp_path, name):
+    with pytest.raises(jd.Refused, match="choose a folder without it"):
+        jd.train(scripted(), tmp_path / name)
+    with pytest.raises(jd.Refused, match="choose a folder without it"):
+        jd.checkpoint.save(tmp_path / name, 1, jnp.ones(1))
+    assert not [*tmp_path.iterdir()]
