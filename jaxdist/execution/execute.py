@@ -165,10 +165,12 @@ def run_with(
     seed: int = 0,
     untrained: Untrained = NOTHING,
     first: int = 0,
+    is_only_traced: bool = False,
 ) -> Trainer:
     """`execute` with its options in one `Execution`, as `jd.Experiment` stores them.
 
-    `first` is the index of worker 0 among the workers of all jobs that train one model.
+    `first` is the index of worker 0 among the workers of all jobs that train one model. The mesh of a
+    trainer that `is_only_traced` need not have devices of every process.
     """
     checks.check_algorithm(algorithm)
     script.warn_if_alone()
@@ -182,7 +184,8 @@ def run_with(
         threads.size_pool()  # before JAX initializes its devices
         count = workers if is_count(workers) else 1
         mesh = state_sharding.default_mesh(int(count), model_axes=execution.model_axes)
-    state_sharding.check_mesh(mesh, workers)
+    if not is_only_traced:
+        state_sharding.check_mesh(mesh, workers)
     workers = int(workers)
     execution = execution._replace(accumulate=check_count("accumulate", execution.accumulate))
     checks.check_metrics(execution.metrics)

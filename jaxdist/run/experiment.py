@@ -164,15 +164,16 @@ def better_of(experiment: Experiment, metric: str) -> Literal["higher", "lower",
 
 
 def trainer_of(
-    experiment: Experiment, *, mesh: Mesh | None = None, observed: bool = True
+    experiment: Experiment, *, mesh: Mesh | None = None, is_only_traced: bool = False
 ) -> Trainer:
     """The trainer of an experiment. It returns the metrics of each worker, for `worker_metrics.lines`.
 
     Args:
       experiment: the experiment.
       mesh: the devices; None: as many of all devices as divide the number of workers.
-      observed: whether a step also reports its gradient norm, its learning rate, and what is not finite.
+      is_only_traced: whether it is for a fingerprint: it reports only the loss, and may leave processes out.
     """
+    observed = not is_only_traced
     return run_with(
         experiment.algorithm,
         experiment.task.loss_fn,
@@ -187,6 +188,7 @@ def trainer_of(
         ),
         untrained=experiment.task.untrained,
         first=first_worker(experiment),
+        is_only_traced=is_only_traced,
     )
 
 

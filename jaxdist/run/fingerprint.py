@@ -68,6 +68,8 @@ def of(config: Config, checked: Checked) -> Fingerprint:
     for count in dict.fromkeys((1, experiment.workers)):
         with contextlib.suppress(Exception):
             made["step"] = digests.of_program(_traced_step(experiment, checked, count), constants)
+            if count > 1:
+                made["versions"]["devices"] = jax.device_count()
             break
     numbers = sorted(x for x in constants if isinstance(x, float))
     every = digests.of_texts(sorted(map(str, constants)))
@@ -119,7 +121,7 @@ def _traced_step(experiment: Experiment, checked: Checked, count: int) -> Any:
     mesh = state_sharding.default_mesh(experiment.workers, devices, model_axes=axes)
     with warnings.catch_warnings(), contextlib.chdir("."):
         warnings.simplefilter("ignore")  # the run's own trainer gives them
-        trainer = trainer_of(experiment, mesh=mesh, observed=False)
+        trainer = trainer_of(experiment, mesh=mesh, is_only_traced=True)
         batch = jax.tree.map(_shape, jax.eval_shape(lambda x: x, checked.batch))
         if isinstance(trainer.compiled, program.SpreadStep):
             state = trainer.abstract_state(checked.initial)

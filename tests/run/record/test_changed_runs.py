@@ -12,6 +12,7 @@ import pytest
 import jaxdist as jd
 from jaxdist.cli import main
 from jaxdist.run import changed_runs, config_file, experiment, fingerprint, task_checks
+from jaxdist.run.loop import script
 from jaxdist.run.record import digests, run_folder
 from jaxdist.run.reports import seeds
 from jaxdist.run.reports.comparison import Run
@@ -202,3 +203,13 @@ def test_a_folder_that_checkpoints_would_miss_is_rejected_first(tmp_path, name):
     with pytest.raises(jd.Refused, match="choose a folder without it"):
         jd.checkpoint.save(tmp_path / name, 1, jnp.ones(1))
     assert not [*tmp_path.iterdir()]
+
+
+def test_the_first_of_several_processes_traces_the_same_step(monkeypatch):
+    config = script.as_config(scripted())
+    trainer = experiment.trainer_of(config.experiment)
+    checked = task_checks.check_start(config.experiment.task, trainer, seed=0)
+    alone = fingerprint.of(config, checked)
+    monkeypatch.setattr(jax, "process_count", lambda: 2)
+    assert fingerprint.of(config, checked) == alone
+    assert "step" in alone
