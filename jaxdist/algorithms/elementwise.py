@@ -18,6 +18,7 @@ from jax.core import Tracer
 from jax.extend.core import ClosedJaxpr, Literal
 
 from jaxdist.algorithms import extra_arguments
+from jaxdist.algorithms.jaxprs import CALLS, called
 from jaxdist.errors import Refused
 
 PyTree = Any
@@ -35,9 +36,6 @@ ELEMENTWISE = frozenset(OPERATIONS.split())
 # its shape does not change.
 MOVES = ("broadcast_in_dim", "reshape", "squeeze", "transpose", "slice", "rev")
 STILL = MOVES[:2]
-# JAX 0.12 has `eval_jaxpr` in place of `closed_call`.
-CALLS = ("jit", "closed_call", "eval_jaxpr", "custom_jvp_call", "custom_vjp_call", "remat2")
-CALLED = ("jaxpr", "call_jaxpr")
 # The exceptions that a rule raises when it gets a pytree of another structure than it was made for.
 UNFIT = (TypeError, ValueError, KeyError, AttributeError, IndexError)
 SHAPES = ("shape", "broadcast_dimensions", "sharding", "out_sharding", "weak_type")
@@ -67,13 +65,15 @@ class TracedRule(NamedTuple):
       shapes: of the leaves.
       dtypes: of the leaves.
       init: parameters -> state.
-      update: gradients, state, parameters, extra arguments -> updates, state.
+      update: parameters, gradients, loss, state -> updates, state.
+      state: the shapes of the state.
     """
 
     shapes: tuple[tuple[int, ...], ...]
     dtypes: tuple[Any, ...]
     init: ClosedJaxpr
     update: ClosedJaxpr
+    state: PyTree
 
 
 def check_elementwise(
@@ -84,7 +84,7 @@ def check_elementwise(
     of: Sequence[int] = (0,),
     where: str,
     instead: str,
-    **given: Any,
+    value: jax.Array | None = None,
 ) -> None:
     """Refuses a rule whose result on a shard may differ from that on the whole parameters.
 
@@ -100,7 +100,7 @@ def check_elementwise(
       of: for every leaf of `like`, the index of the leaf of `part` that holds a part of it.
       where: the method that runs the rule on shards, for the message.
       instead: what to write instead of that method, for the message.
-      given: extra arguments of the rule, the same on every worker.
+      value: a loss, if the rule gets one, the same on every worker.
 
     Raises:
       Refused: the rule is not elementwise; the message names the operation.
@@ -110,7 +110,7 @@ def check_elementwise(
         like, part = ([jax.ShapeDtypeStruct((n,), jnp.float32)] for n in (4, 2))
     with jax.numpy_dtype_promotion("standard"):
         try:
-            whole = _program(inner, like, given)
+            whole = traced(inner, like, with_loss=value is not None)
         except UNFIT as error:
             if unknown:
                 return
@@ -118,22 +118,27 @@ def check_elementwise(
                 raise _refused(str(error.__cause__), where, instead) from error
             raise
         try:
-            parts = _program(inner, part, given)
+            parts = traced(inner, part, with_loss=value is not None)
         except UNFIT as error:
             reason = f"it needs their pytree structure ({' '.join(str(error).split())[:100]})"
             raise _refused(reason, where, instead) from error
-    moves, of_parts = _updates([whole, parts])
+    if reason := difference(whole, parts, like, of):
+        raise _refused(reason, where, instead)
+
+
+def difference(whole: TracedRule, parts: TracedRule, like: PyTree, of: Sequence[int]) -> str | None:
+    """Why the updates of a shard may differ from those of the parameters; see `check_elementwise`."""
+    moves, of_parts = _results([whole, parts])
     for i, (path, _) in enumerate(jax.tree_util.tree_leaves_with_path(like)):
         if 0 in whole.shapes[i]:
             continue  # JAX drops operations on empty arrays, so the jaxpr shows nothing
         leaf = f"params{jax.tree_util.keystr(path)}, {whole.dtypes[i]}{list(whole.shapes[i])},"
         piece = of_parts[of[i]]
         if mixed := moves[i].mixed or piece.mixed:
-            reason = f"in {leaf} the update of an element depends on other elements ({mixed})"
-            raise _refused(reason, where, instead)
+            return f"in {leaf} the update of an element depends on other elements ({mixed})"
         if moves[i].term != piece.term or moves[i].uneven or piece.uneven:
-            reason = f"it treats {leaf} differently from a flat shard of it"
-            raise _refused(reason, where, instead)
+            return f"it treats {leaf} differently from a flat shard of it"
+    return None
 
 
 def _refused(reason: str, where: str, instead: str) -> Refused:
@@ -144,27 +149,55 @@ def _refused(reason: str, where: str, instead: str) -> Refused:
     )
 
 
-def _program(
-    inner: optax.GradientTransformation, like: PyTree, given: dict[str, Any]
+def is_same_on_shards(whole: TracedRule, part: TracedRule, leaves: Sequence[int]) -> bool:
+    """Whether all results of `update` for a shard of each leaf are those elements of the whole results.
+
+    Args:
+      whole: the program for the parameters.
+      part: the program for the shards.
+      leaves: for each result after the state, the leaf whose shape it must have.
+    """
+    ends, of_part = _results([whole, part])
+    if len(ends) != len(of_part):
+        return False
+    for program in (whole, part):
+        last = program.update.out_avals[len(ends) - len(leaves) :]
+        if [x.shape for x in last] != [program.shapes[i] for i in leaves]:
+            return False
+    return ends == of_part and not any(x.mixed or x.uneven for x in ends)
+
+
+def traced(
+    inner: optax.GradientTransformation,
+    like: PyTree,
+    state: PyTree = None,
+    *,
+    with_loss: bool = True,
 ) -> TracedRule:
+    """The program of a rule for these shapes of the parameters and, if given, of the state."""
     like = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), like)
 
-    def update(g, state, x, given):
-        value = given.get("value")
-        return extra_arguments.update(inner, g, state, x, value=value, objective=None)
+    def update(x: PyTree, g: PyTree, value: jax.Array, state: PyTree) -> PyTree:
+        loss = value if with_loss else None
+        return extra_arguments.update(inner, g, state, x, value=loss, objective=None)
 
-    state = jax.eval_shape(inner.init, like)
+    init, first = jax.make_jaxpr(inner.init, return_shape=True)(like)
+    state = jax.tree.map(
+        lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, weak_type=x.weak_type),
+        first if state is None else jax.eval_shape(lambda: state),
+    )
     leaves = jax.tree.leaves(like)
     return TracedRule(
         tuple(x.shape for x in leaves),
         tuple(x.dtype for x in leaves),
-        jax.make_jaxpr(inner.init)(like),
-        jax.make_jaxpr(update)(like, state, like, given),
+        init,
+        jax.make_jaxpr(update)(like, like, jnp.zeros(()), state),
+        state,
     )
 
 
-def _updates(programs: Sequence[TracedRule]) -> list[list[Numbers]]:
-    """The updates that each program computes, with equal terms for equal expressions.
+def _results(programs: Sequence[TracedRule]) -> list[list[Numbers]]:
+    """The results of each program's `update`, with equal terms for equal expressions.
 
     States are compared by induction, as a fixed point: leaves of the state that start with equal expressions
     are assumed to be equal, and separated if the next step computes different expressions for them. This is
@@ -185,10 +218,10 @@ def _updates(programs: Sequence[TracedRule]) -> list[list[Numbers]]:
             known = [x._replace(term=named("memory", x.term)) for x in memory]
             g, x = numbers(program, "g"), numbers(program, "x")
             count = len(program.update.jaxpr.invars) - len(g) - len(known) - len(x)
-            given = [Numbers(named("given", i)) for i in range(count)]
-            out = _read(program.update, [*g, *known, *x, *given], program.shapes, named)
-            ends.append(out[: len(g)])
-            both = zip(memory, out[len(g) :], strict=True)
+            loss, *totals = (Numbers(named("given", i)) for i in range(count))
+            out = _read(program.update, [*x, *g, loss, *known, *totals], program.shapes, named)
+            ends.append(out)
+            both = zip(memory, out[len(g) : len(g) + len(memory)], strict=True)
             after.append([_joined([old, now], named, "and then") for old, now in both])
         if _distinct(after) == _distinct(memories):
             return ends
@@ -258,9 +291,7 @@ def _made(
     if name == "cond":
         return _branched(eqn, given, shapes, named)
     if name in CALLS:
-        inside = next(eqn.params[param] for param in CALLED if param in eqn.params)
-        closed = inside if isinstance(inside, ClosedJaxpr) else ClosedJaxpr(inside, ())
-        return _read(closed, given, shapes, named)
+        return _read(called(eqn), given, shapes, named)
     if name == "reshard":  # it changes no value; `jnp.where` applies it to a Python number
         return given
     if name == "convert_element_type" and outs[0].dtype == eqn.invars[0].aval.dtype:

@@ -2,18 +2,42 @@
 
 from collections.abc import Callable, Mapping, Sequence
 from itertools import compress
-from typing import Any
+from typing import Any, NamedTuple
 
+import jax
+import jax.numpy as jnp
+import numpy as np
 from jax import lax
-from jax.extend.core import ClosedJaxpr, Literal
+from jax.extend.core import ClosedJaxpr, Literal, jaxpr_as_fun
 
 from jaxdist import compat
+
+# JAX 0.12 has `eval_jaxpr` in place of `closed_call`.
+CALLS = ("jit", "closed_call", "eval_jaxpr", "custom_jvp_call", "custom_vjp_call", "remat2")
+CALLED = ("jaxpr", "call_jaxpr")
+
+
+class Cut(NamedTuple):
+    """The part of a program that computes some results.
+
+    Attributes:
+      program: it takes only the arguments that it reads.
+      reads: the indices of these among all arguments.
+    """
+
+    program: ClosedJaxpr
+    reads: list[int]
+
+    def __call__(self, arguments: dict[int, jax.Array]) -> list[jax.Array]:
+        """The results, from arguments by their index."""
+        results = jaxpr_as_fun(self.program)(*(arguments[i] for i in self.reads))
+        # A result that is a constant comes back as a Python number.
+        return [jnp.asarray(x) for x in results]
 
 
 def pruned(program: ClosedJaxpr, wanted: Sequence[bool]) -> tuple[ClosedJaxpr, list[bool]]:
     """A program with these results, and which arguments it still takes.
 
-    >>> import jax
     >>> program = jax.make_jaxpr(lambda x, y: (2 * x, x * y))(1.0, 2.0)
     >>> smaller, needed = pruned(program, [True, False])
     >>> len(program.eqns), len(smaller.eqns), needed
@@ -60,6 +84,90 @@ def with_equations(program: Any, change: Callable[[Sequence[Any]], list[Any]]) -
     if inner is not program:  # before JAX 0.11, a closed one
         return program.replace(jaxpr=with_equations(inner, change))
     return program.replace(eqns=change(program.eqns))
+
+
+def cutting(program: ClosedJaxpr) -> Callable[[Sequence[int]], Cut]:
+    """Makes `cut(results)`, whose time grows with the part and not with the whole program."""
+    jaxpr = program.jaxpr
+    makers = {x: i for i, equation in enumerate(jaxpr.eqns) for x in equation.outvars}
+    places, names = (
+        {x: i for i, x in enumerate(jaxpr.invars)},
+        jaxpr.debug_info.with_unknown_names(),
+    )
+
+    def cut(results: Sequence[int]) -> Cut:
+        ends = [jaxpr.outvars[i] for i in sorted(results)]
+        needed, read, waiting = set(), set(), [*ends]
+        while waiting:
+            if isinstance(x := waiting.pop(), Literal):
+                continue
+            if x in places:
+                read.add(places[x])
+            elif x in makers and makers[x] not in needed:
+                needed.add(makers[x])
+                waiting += jaxpr.eqns[makers[x]].invars
+        some = jaxpr.replace(
+            invars=[jaxpr.invars[i] for i in sorted(read)],
+            outvars=ends,
+            eqns=[jaxpr.eqns[i] for i in sorted(needed)],
+            debug_info=names,
+        )
+        smaller, used = pruned(ClosedJaxpr(some, program.consts), [True] * len(ends))
+        return Cut(smaller, [*compress(sorted(read), used)])
+
+    return cut
+
+
+def called(equation: Any) -> ClosedJaxpr:
+    """The program of an equation whose primitive is one of `CALLS`."""
+    inside = next(equation.params[param] for param in CALLED if param in equation.params)
+    return inside if isinstance(inside, ClosedJaxpr) else ClosedJaxpr(inside, ())
+
+
+def inlined(program: ClosedJaxpr, is_chosen: Callable[[Any], bool]) -> ClosedJaxpr:
+    """The same program without calls, in which equal operations on scalars are done once.
+
+    The conditionals that `is_chosen(equation)` accepts compute all their branches, and select the results.
+    """
+    done: dict[tuple[Any, ...], Any] = {}
+
+    def run(program: ClosedJaxpr, *arguments: Any) -> list[Any]:
+        jaxpr = program.jaxpr
+        values = dict(
+            zip([*jaxpr.constvars, *jaxpr.invars], [*program.consts, *arguments], strict=True)
+        )
+
+        def read(atoms: Sequence[Any]) -> list[Any]:
+            return [x.val if isinstance(x, Literal) else values[x] for x in atoms]
+
+        for equation in jaxpr.eqns:
+            values |= zip(equation.outvars, apply(equation, read(equation.invars)), strict=True)
+        return read(jaxpr.outvars)
+
+    def apply(equation: Any, operands: list[Any]) -> Sequence[Any]:
+        primitive, params = equation.primitive, equation.params
+        if primitive.name in CALLS:
+            return run(called(equation), *operands)
+        if primitive.name == "cond" and is_chosen(equation):
+            ends = [run(branch, *operands[1:]) for branch in params["branches"]]
+            return [lax.select_n(operands[0], *x) for x in zip(*ends, strict=True)]
+        if primitive.multiple_results:
+            return primitive.bind(*operands, **params)
+        if equation.effects or any(x.aval.shape for x in (*equation.invars, *equation.outvars)):
+            return [primitive.bind(*operands, **params)]
+        given = [
+            (atom.aval, np.asarray(x).tobytes()) if isinstance(atom, Literal) else id(x)
+            for atom, x in zip(equation.invars, operands, strict=True)
+        ]
+        key = primitive, str(params), *given
+        if key not in done:  # the operands are kept so that no other object gets their ids
+            done[key] = primitive.bind(*operands, **params), operands
+        return done[key][:1]
+
+    shapes = [
+        jax.ShapeDtypeStruct(x.shape, x.dtype, weak_type=x.weak_type) for x in program.in_avals
+    ]
+    return jax.make_jaxpr(lambda *arguments: run(program, *arguments))(*shapes)
 
 
 def scan_sizes(options: Mapping[str, Any]) -> tuple[int, int]:

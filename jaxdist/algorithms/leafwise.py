@@ -1,22 +1,24 @@
 """Takes an optax rule apart into a program for each leaf, and finds the leaves whose layers are independent.
 
-No values are computed. The jaxprs of `init` and `update` are cut by what each result depends on.
+No values are computed. The jaxprs of `init` and `update` are cut by what each result depends on. Leaves may
+depend on each other through totals, such as a global norm (`totals.py`).
 """
 
 import itertools
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
-from jax.extend.core import ClosedJaxpr, Literal, jaxpr_as_fun, jaxprs_in_params
+from jax.core import Tracer
+from jax.extend.core import ClosedJaxpr, Literal, jaxprs_in_params
 
-from jaxdist.algorithms import extra_arguments
-from jaxdist.algorithms.elementwise import MOVES, UNFIT, is_elementwise
-from jaxdist.algorithms.jaxprs import pruned, with_equations
+from jaxdist.algorithms.elementwise import MOVES, UNFIT, TracedRule, is_elementwise, traced
+from jaxdist.algorithms.jaxprs import Cut, cutting
+from jaxdist.algorithms.totals import Separated, Total, separated
 from jaxdist.errors import Refused
 
 PyTree = Any
@@ -29,37 +31,27 @@ OPERATIONS = """
 BY_LAYER = frozenset(OPERATIONS.split())
 
 
-class Cut(NamedTuple):
-    """The part of a program that computes some results.
-
-    Attributes:
-      program: it takes only the arguments that it reads.
-      reads: the indices of these among all arguments.
-    """
-
-    program: ClosedJaxpr
-    reads: list[int]
-
-    def __call__(self, arguments: dict[int, jax.Array]) -> list[jax.Array]:
-        """The results, from arguments by their index."""
-        return jaxpr_as_fun(self.program)(*(arguments[i] for i in self.reads))
-
-
 class Part(NamedTuple):
     """The rule for one leaf, or for the state that belongs to none, such as counts.
 
     With n leaves, `init` has the arguments x_0 to x_(n-1). `update` has these, then the gradients, the loss,
-    and the leaves of the state.
+    the leaves of the state, the totals, and the scalars that are computed from totals.
 
     Attributes:
       state: the indices of its leaves among those of the state.
       init: -> these leaves.
       update: -> the update of the leaf, if there is one, and these leaves.
+      operands: for the index of each total of the leaf, the program of its operand.
     """
 
     state: list[int]
     init: Cut
     update: Cut
+    operands: dict[int, Cut]
+
+    def cuts(self) -> list[Cut]:
+        """All its programs."""
+        return [self.init, self.update, *self.operands.values()]
 
 
 class Parts(NamedTuple):
@@ -69,95 +61,138 @@ class Parts(NamedTuple):
       leaves: a `Part` for each leaf of the parameters.
       common: the rest.
       state: the shapes of the whole state.
+      totals: the reductions through which leaves depend on each other.
+      scalars: -> the scalars that are computed from totals, once for all leaves.
     """
 
     leaves: list[Part]
     common: Part
     state: PyTree
+    totals: list[Total]
+    scalars: Cut
+
+    def with_totals(self, common: dict[int, Any], totals: list[jax.Array]) -> dict[int, Any]:
+        """The arguments that belong to no leaf, with the totals and the scalars that follow from them."""
+        first = 2 * len(self.leaves) + 1 + len(jax.tree.leaves(self.state))
+        common = common | dict(enumerate(totals, first))
+        return common | dict(enumerate(self.scalars(common), first + len(totals)))
 
 
 def taken_apart(inner: optax.GradientTransformation, like: PyTree) -> Parts:
     """The parts of a rule for parameters of these shapes.
 
     Raises:
-      Refused: it looks across leaves.
+      Refused: it combines leaves in another way than through totals.
     """
-    n, state = len(jax.tree.leaves(like)), jax.eval_shape(inner.init, like)
+    rule = traced(inner, like)
+    parts = _parts(Separated(rule, [], []))
+    if not isinstance(parts, Parts):
+        parts = _parts(separated(rule, every=False))
+    if isinstance(parts, Parts):
+        return parts
+    paths = [jax.tree_util.keystr(path) for path, _ in jax.tree_util.tree_leaves_with_path(like)]
+    raise Refused(
+        "jd.sharded_all_reduce runs inner on one leaf at a time, and this optimizer combines "
+        f"params{paths[parts[0]]} and params{paths[parts[1]]}; expected that leaves meet only in its update, "
+        "after each is reduced to a scalar by jnp.sum, max, min, all or any, as in "
+        "optax.clip_by_global_norm; write it that way, or jd.all_reduce(optimizer)"
+    )
 
-    def step(x: PyTree, g: PyTree, value: jax.Array, state: PyTree) -> PyTree:
-        return extra_arguments.update(inner, g, state, x, value=value, objective=None)
 
-    init = _cutting(jax.make_jaxpr(inner.init)(like))
-    update = _cutting(jax.make_jaxpr(step)(like, like, jnp.zeros(()), state))
-    size = len(jax.tree.leaves(state))
-    reads = [update([i]).reads for i in range(n + size)]
+def _parts(apart: Separated) -> Parts | list[int]:
+    """The parts of a rule, or some leaves that it combines."""
+    rule, totals = apart.rule, apart.totals
+    n, size = len(rule.shapes), len(jax.tree.leaves(rule.state))
+    program, scalars = _split_at(rule, apart.scalars)
+    init, update = cutting(rule.init), cutting(program)
+    reads = []
+    for i in range(n + size + len(totals)):
+        reads.append(update([i]).reads)
+        # The cuts of a program that joins all leaves are as large as all of it, so this stops early.
+        if len(joined := {k % n for k in reads[i] if k < 2 * n}) > 1:
+            return sorted(joined)
     # The leaves that each result depends on, through any number of steps.
     owners = [{i} for i in range(n)] + [{*init([i]).reads} for i in range(size)]
+    owners += [{x.leaf} for x in totals]
     while True:
-        of_argument = [*({i % n} for i in range(2 * n)), set(), *owners[n:]]
+        of_argument = [*({i % n} for i in range(2 * n)), set(), *owners[n : n + size]]
         more = [
-            x.union(*(of_argument[i] for i in read)) for x, read in zip(owners, reads, strict=True)
+            x.union(*(of_argument[i] for i in read if i < len(of_argument)))
+            for x, read in zip(owners, reads, strict=True)
         ]
         if more == owners:
             break
         owners = more
     if several := next((sorted(x) for x in owners if len(x) > 1), None):
-        paths = [
-            jax.tree_util.keystr(path) for path, _ in jax.tree_util.tree_leaves_with_path(like)
-        ]
-        raise Refused(
-            'jd.sharded_all_reduce(unit="leaf") runs inner on one leaf at a time, and this optimizer '
-            f"combines params{paths[several[0]]} and params{paths[several[1]]}, as "
-            "optax.clip_by_global_norm and optax.apply_if_finite do; write optax.clip for a limit, or "
-            "jd.all_reduce(optimizer)"
-        )
+        return several
 
     def part(leaf: set[int]) -> Part:
         mine = [i for i in range(size) if owners[n + i] == leaf]
-        return Part(mine, init(mine), update([*leaf, *(n + i for i in mine)]))
+        operands = {k: update([n + size + k]) for k, x in enumerate(totals) if x.leaf in leaf}
+        return Part(mine, init(mine), update([*leaf, *(n + i for i in mine)]), operands)
 
-    return Parts([part({i}) for i in range(n)], part(set()), state)
+    return Parts([part({i}) for i in range(n)], part(set()), rule.state, totals, scalars)
 
 
-def _cutting(program: ClosedJaxpr) -> Callable[[Sequence[int]], Cut]:
-    """Makes `cut(results)`, whose time grows with the part and not with the whole program."""
-    jaxpr = program.jaxpr
-    makers = {x: i for i, equation in enumerate(jaxpr.eqns) for x in equation.outvars}
-
-    def cut(results: Sequence[int]) -> Cut:
-        needed, waiting = set(), [jaxpr.outvars[i] for i in results]
-        while waiting:
-            x = waiting.pop()
-            if not isinstance(x, Literal) and x in makers and makers[x] not in needed:
-                needed.add(makers[x])
-                waiting += jaxpr.eqns[makers[x]].invars
-        some = with_equations(program, lambda equations: [equations[i] for i in sorted(needed)])
-        smaller, used = pruned(some, [i in results for i in range(len(jaxpr.outvars))])
-        return Cut(smaller, [i for i, is_used in enumerate(used) if is_used])
-
-    return cut
+def _split_at(rule: TracedRule, scalars: list[Any]) -> tuple[ClosedJaxpr, Cut]:
+    """`update` with these variables as its last arguments, and the program that computes them."""
+    jaxpr, consts, given = rule.update.jaxpr, rule.update.consts, {*scalars}
+    names = jaxpr.debug_info.with_unknown_names()
+    rest = [x for x in jaxpr.eqns if not given.intersection(x.outvars)]
+    after = jaxpr.replace(invars=[*jaxpr.invars, *scalars], eqns=rest, debug_info=names)
+    before = ClosedJaxpr(jaxpr.replace(outvars=scalars, debug_info=names), consts)
+    return ClosedJaxpr(after, consts), cutting(before)(range(len(scalars)))
 
 
 def kind_of(parts: Parts, leaf: int) -> Any:
     """A value that is equal for leaves that one program can update."""
     part, n = parts.leaves[leaf], len(parts.leaves)
     mine = [leaf, n + leaf, *(2 * n + 1 + i for i in part.state)]
-    return tuple(
+    programs = [
         (str(cut.program), *(-1 - mine.index(i) if i in mine else i for i in cut.reads))
-        for cut in (part.init, part.update)
-    ), numbers(part)
+        for cut in part.cuts()
+    ]
+    return *programs, *(parts.totals[k]._replace(leaf=0) for k in part.operands), numbers(part)
 
 
 def numbers(part: Part) -> tuple[Any, ...]:
     """What a part computes, whatever the shapes are: its operations and constants."""
+    return *part.state, *(x for cut in part.cuts() for x in _computed(cut.program))
 
-    def of(equation: Any) -> Iterator[Any]:
+
+def common_numbers(parts: Parts) -> tuple[Any, ...]:
+    """The same for all that belongs to no leaf."""
+    return numbers(parts.common), *parts.totals, *_computed(parts.scalars.program)
+
+
+def _computed(program: Any) -> Iterator[Any]:
+    """The operations of a program, closed or not, and the constants that it uses, at any depth."""
+    jaxpr = getattr(program, "jaxpr", program)
+    consts = dict(zip(jaxpr.constvars, getattr(program, "consts", ()), strict=False))
+
+    def constants(atoms: list[Any]) -> Iterator[Any]:
+        for atom in atoms:
+            if isinstance(atom, Literal) or atom in consts:
+                yield _bits(atom.val if isinstance(atom, Literal) else consts[atom])
+
+    for equation in jaxpr.eqns:
         if equation.primitive.name not in MOVES:
             yield equation.primitive.name, *(x for x in equation.params.values() if type(x) is int)
-        yield from (np.asarray(x.val).tobytes() for x in equation.invars if isinstance(x, Literal))
+        yield from constants(equation.invars)
+        for param in equation.params.values():
+            for inside in param if isinstance(param, tuple) else [param]:
+                if hasattr(inside, "eqns"):
+                    yield from _computed(inside)
+    yield from constants(jaxpr.outvars)
 
-    cuts = part.init, part.update
-    return tuple(x for cut in cuts for each in _equations(cut.program.jaxpr) for x in of(each))
+
+def _bits(value: Any) -> Any:
+    if isinstance(value, Tracer):  # a learning rate under `jax.vmap`
+        return id(value)
+    if jnp.issubdtype(jnp.result_type(value), jax.dtypes.prng_key):
+        with jax.ensure_compile_time_eval():
+            value = jax.random.key_data(value)
+    return np.asarray(value).tobytes()
 
 
 def _equations(jaxpr: Any) -> Iterator[Any]:
@@ -187,12 +222,12 @@ def by_layer(inner: optax.GradientTransformation, like: PyTree, whole: Parts) ->
     except UNFIT:  # it is made for certain shapes
         return [False] * n
     # State that is computed from a shape alone, such as 1 / fan_in, would be that of a block of layers.
-    if _scalar_constants(parts.common.init) != _scalar_constants(whole.common.init):
+    if common_numbers(parts) != common_numbers(whole):
         return [False] * n
 
     def is_by_layer(i: int, part: Part) -> bool:
         mine = {i, n + i, *(2 * n + 1 + k for k in part.state)}
-        for cut in (part.init, part.update):
+        for cut in part.cuts():
             jaxpr = cut.program.jaxpr
             foreign = [x for x, k in zip(jaxpr.invars, cut.reads, strict=True) if k not in mine]
             used = {x for each in jaxpr.eqns for x in each.invars if not isinstance(x, Literal)}
@@ -202,17 +237,9 @@ def by_layer(inner: optax.GradientTransformation, like: PyTree, whole: Parts) ->
                 or not all(_keeps(each, mark) for each in _equations(jaxpr))
             ):
                 return False
-        return part.state == whole.leaves[i].state and numbers(part) == numbers(whole.leaves[i])
+        return numbers(part) == numbers(whole.leaves[i])
 
     return [bool(leaves[i].size) and is_by_layer(i, part) for i, part in enumerate(parts.leaves)]
-
-
-def _scalar_constants(cut: Cut) -> list[bytes]:
-    """The single numbers that a program holds as constants, also in its operations and results."""
-    jaxpr = cut.program.jaxpr
-    atoms = [*jaxpr.outvars, *(x for equation in _equations(jaxpr) for x in equation.invars)]
-    values = [x.val for x in atoms if isinstance(x, Literal)]
-    return [np.asarray(x).tobytes() for x in values if not np.ndim(x)]
 
 
 def _keeps(equation: Any, mark: int) -> bool:

@@ -10,7 +10,8 @@ import optax
 from jax.extend.core import ClosedJaxpr, Literal
 
 from jaxdist.algorithms import extra_arguments
-from jaxdist.algorithms.elementwise import CALLED, CALLS, UNFIT
+from jaxdist.algorithms.elementwise import UNFIT
+from jaxdist.algorithms.jaxprs import CALLED, CALLS
 from jaxdist.errors import Refused
 from jaxdist.worker.shapes import shapes_of
 

@@ -110,6 +110,25 @@ def share(tree: PyTree) -> PyTree:
     return jax.tree.map(of_leaf, tree)
 
 
+def unpadded(length: int, whole: int) -> jax.Array | None:
+    """Which of this worker's `length` rows are among the first `whole` of all workers; None if all are."""
+    if length * worker.count() == whole:
+        return None
+    return worker.index() * length + jnp.arange(length, dtype=jnp.int32) < whole
+
+
+def with_finite_padding(new: jax.Array, old: jax.Array, whole: int) -> jax.Array:
+    """This worker's rows of an optimizer's state, with the old values where the padding is not finite.
+
+    The gradient of padding is zero, which `g / abs(g)` turns into NaN, and a state with NaN is not saved.
+    """
+    real = unpadded(len(new), whole)
+    if real is None or not jnp.issubdtype(new.dtype, jnp.floating):
+        return new
+    real = jnp.expand_dims(real, range(1, new.ndim))
+    return jnp.where(real | jnp.isfinite(new), new, old.astype(new.dtype))
+
+
 def _large(leaves: list[jax.Array], leading: bool) -> dict[int, int]:
     """The split axis of each leaf that is sent as it lies, by its index; TPUs would copy it to make rows."""
     axes = {i: 0 if leading else axis_of(x.shape, worker.count()) for i, x in enumerate(leaves)}

@@ -12,15 +12,16 @@ from jax import lax
 from jax.extend.core import Primitive, primitives
 
 import jaxdist as jd
-from jaxdist.algorithms import elementwise, leafwise, rule_state
+from jaxdist.algorithms import elementwise, jaxprs, leafwise, rule_state, totals
 from jaxdist.run import readout_steps
 from jaxdist.run.sweeps import equations
 
 LISTS = {
     "elementwise.ELEMENTWISE": elementwise.ELEMENTWISE,
     "elementwise.MOVES": elementwise.MOVES,
-    "elementwise.CALLS": elementwise.CALLS,
+    "jaxprs.CALLS": jaxprs.CALLS,
     "leafwise.BY_LAYER": leafwise.BY_LAYER,
+    "totals.REDUCTIONS": totals.REDUCTIONS,
     "rule_state.PARTS": rule_state.PARTS,
     "readout_steps.CALLS": readout_steps.CALLS,
     "readout_steps.STEPS": readout_steps.STEPS,
@@ -50,7 +51,7 @@ def test_every_listed_primitive_exists(name, installed):
 def test_the_primitives_of_calls_are_listed():
     calls = "jit_p", "closed_call_p", "remat_p", "custom_jvp_call_p", "custom_vjp_call_p"
     names = {getattr(primitives, call).name for call in calls}
-    assert names <= {*elementwise.CALLS}
+    assert names <= {*jaxprs.CALLS}
     assert names <= equations.PROGRAMS.keys()
 
 

@@ -232,25 +232,14 @@ def test_optimizer_state_per_device_falls_as_one_over_the_workers(standard_promo
     assert needs[0] < 0.75 * needs[1]
 
 
-REFUSED = {
+NOT_ELEMENTWISE = {
     "a norm of all": lambda: optax.chain(optax.clip_by_global_norm(1.0), optax.sgd(0.1)),
     "a large norm of all": lambda: optax.chain(optax.clip_by_global_norm(1e5), optax.adam(0.1)),
     "a norm of each leaf": lambda: optax.chain(optax.clip_by_block_rms(1.0), optax.sgd(0.1)),
     "trust ratios": lambda: optax.lamb(0.1),
     "noise": lambda: optax.chain(optax.add_noise(0.1, 0.0, key=0), optax.sgd(0.1)),
-    "a distance": lambda: optax.contrib.dog(1.0),
     "all or nothing": lambda: optax.apply_if_finite(optax.sgd(0.1), 3),
     "adafactor": lambda: optax.adafactor(0.1),
-}
-
-
-@pytest.mark.parametrize("name", REFUSED)
-def test_a_rule_that_sees_more_than_a_number_is_refused_at_once(standard_promotion, name):
-    with pytest.raises(ValueError, match=re.escape("or jd.all_reduce(optimizer)")):
-        jd.sharded_all_reduce(REFUSED[name]())
-
-
-REFUSED_ON_MATRICES = {
     "muon": lambda: optax.contrib.muon(0.1),
     "rows and columns": lambda: optax.sm3(0.1),
     "centered rows": lambda: optax.chain(optax.centralize(), optax.sgd(0.1)),
@@ -263,14 +252,20 @@ REFUSED_ON_MATRICES = {
 }
 
 
-@pytest.mark.parametrize("name", REFUSED_ON_MATRICES)
-def test_a_rule_for_matrices_is_refused_before_anything_is_compiled(standard_promotion, name):
-    def begin():
-        rule = jd.sharded_all_reduce(REFUSED_ON_MATRICES[name]())
-        return jd.execute(rule, loss, workers=4).init(start())
+@pytest.mark.medium
+@pytest.mark.parametrize("name", NOT_ELEMENTWISE)
+def test_it_is_all_reduce_for_rules_that_see_more_than_an_element(x64, standard_promotion, name):
+    ends = [
+        end(make(NOT_ELEMENTWISE[name]()), workers=4, devices=2, params=start(float))[1]
+        for make in (jd.sharded_all_reduce, jd.all_reduce)
+    ]
+    jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, rtol=1e-6), *ends)
 
-    with pytest.raises(jd.Refused, match=re.escape("jd.all_reduce(optimizer)")):
-        begin()
+
+@pytest.mark.parametrize("rule", [optax.contrib.dog(1.0), optax.flatten(optax.lamb(0.1))])
+def test_a_rule_that_joins_leaves_is_refused_before_anything_is_compiled(standard_promotion, rule):
+    with pytest.raises(jd.Refused, match=re.escape("or jd.all_reduce(optimizer)")):
+        jd.execute(jd.sharded_all_reduce(rule), loss, workers=4).init(start())
 
 
 @pytest.mark.medium

@@ -182,8 +182,8 @@ def test_it_obeys_the_laws():
     ("algorithm", "words"),
     [
         (
-            sharded(optax.chain(optax.clip_by_global_norm(1.0), optax.sgd(0.1))),
-            "as optax.clip_by_global_norm",
+            sharded(optax.flatten(optax.sgd(0.1))),
+            r"combines params\['a'\] and params\['b'\]",
         ),
         (jd.faulty(sharded(optax.sgd(0.1)), jd.faults.workers_lost([1])), "on one worker only"),
     ],

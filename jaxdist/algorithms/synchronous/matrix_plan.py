@@ -6,9 +6,10 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 import optax
 
-from jaxdist.algorithms import leafwise
+from jaxdist.algorithms import leafwise, totals
 from jaxdist.algorithms.base import Params, PyTree
 from jaxdist.reduction import dealing
 from jaxdist.reduction.dealing import Layout
@@ -28,6 +29,7 @@ class Plan(NamedTuple):
       kinds: the others, in groups that one program can update.
       params: where their pieces lie.
       state: where the state of these lies.
+      total_bytes: what a worker sends for the totals of the optimizer, such as a global norm.
     """
 
     rows: list[int]
@@ -36,6 +38,7 @@ class Plan(NamedTuple):
     kinds: list[list[int]]
     params: Layout
     state: Layout
+    total_bytes: int
 
     def cut(self, i: int, x: jax.Array) -> jax.Array:
         """Leaf i, or an array of its state, as `[pieces, ...]`."""
@@ -48,6 +51,15 @@ class Plan(NamedTuple):
         """A leaf that is split evenly, with rows of zeros at its end."""
         missing = self.rows[i] * len(self.params.hands) - len(x)
         return jnp.pad(x, [(0, missing)] + [(0, 0)] * (x.ndim - 1)) if missing else x
+
+    def holds(self, i: int, leaves: list[Any]) -> np.ndarray:
+        """Which places in each worker's stack hold pieces of a dealt leaf: bool `[workers, places]`."""
+        k = next(k for k, kind in enumerate(self.kinds) if i in kind)
+        pieces = [len(leaves[j]) if self.rows[j] else 1 for j in self.kinds[k]]
+        counts = self.params.hands[:, k]
+        places = np.arange(counts.max()) < counts[:, None]
+        places[places] = np.repeat(self.kinds[k], pieces) == i
+        return places
 
     def stacks(self, fields: Any) -> list[list[jax.Array]]:
         """The stacks of each kind, from a list of arrays for the index of every leaf."""
@@ -69,7 +81,7 @@ def plan_of(inner: optax.GradientTransformation, params: Params, workers: int) -
     """The plan for parameters of these shapes.
 
     Raises:
-      Refused: the rule looks across leaves.
+      Refused: the rule combines leaves in another way than through totals.
     """
     like = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), params)
     leaves, structure = jax.tree.flatten(like)
@@ -90,14 +102,15 @@ def _plan(inner: Any, leaves: tuple[Any, ...], structure: Any, workers: int, _x6
             x.update(shape=(n, *x.shape[1:])) if n else x for x, n in zip(leaves, rows, strict=True)
         ]
         parts = leafwise.taken_apart(inner, structure.unflatten(pieces))
-        pairs = zip(parts.leaves, whole.leaves, rows, strict=True)
-        same = [
-            n * (a.state == b.state and leafwise.numbers(a) == leafwise.numbers(b))
-            for a, b, n in pairs
-        ]
-        if same == rows:
+        pairs = zip(parts.leaves, whole.leaves, strict=True)
+        same = [leafwise.numbers(a) == leafwise.numbers(b) for a, b in pairs]
+        if not any(rows) or (
+            all(same) and leafwise.common_numbers(parts) == leafwise.common_numbers(whole)
+        ):
             break
-        rows = same
+        fewer = [n * is_same for n, is_same in zip(rows, same, strict=True)]
+        # If no leaf that is cut has changed, others depend on the shape of one.
+        rows = fewer if fewer != rows else [0] * len(rows)
     even = [i for i, x in enumerate(leaves) if rows[i] and _is_even(x, workers)]
     by_kind: dict[Any, list[int]] = {}
     for i in sorted({*range(len(leaves))} - {*even}):
@@ -109,7 +122,8 @@ def _plan(inner: Any, leaves: tuple[Any, ...], structure: Any, workers: int, _x6
     )
     of_params = Layout(hands, [[pieces[i]] for i, *_ in kinds])
     of_state = Layout(hands, [[states[k] for k in parts.leaves[i].state] for i, *_ in kinds])
-    return Plan(rows, structure.unflatten(pieces), even, kinds, of_params, of_state)
+    sent = totals.bytes_of(parts.totals, workers)
+    return Plan(rows, structure.unflatten(pieces), even, kinds, of_params, of_state, sent)
 
 
 def _is_even(x: Any, workers: int) -> bool:

@@ -8,6 +8,7 @@ import jax.numpy as jnp
 import optax
 
 from jaxdist import worker
+from jaxdist.algorithms import totals
 from jaxdist.algorithms.base import (
     Algorithm,
     MeanUpdate,
@@ -15,18 +16,17 @@ from jaxdist.algorithms.base import (
     PyTree,
     Resize,
     State,
-    apply,
     check_rule,
     refuse_others,
     size_bytes,
 )
-from jaxdist.algorithms.elementwise import check_elementwise
 from jaxdist.algorithms.resize_rules import recut
-from jaxdist.algorithms.synchronous.sharded_matrices import by_matrices
+from jaxdist.algorithms.synchronous import sharded_elements, sharded_matrices
+from jaxdist.algorithms.synchronous.sharded_matrices import MatricesLocal, by_matrices
 from jaxdist.arguments import check_choice
 from jaxdist.compress import Compressor
 from jaxdist.errors import Refused
-from jaxdist.reduction.shards import gathered, rows, share
+from jaxdist.reduction.shards import gathered, rows, scattered_mean, share, unrow
 from jaxdist.simulation import waiting
 from jaxdist.worker.shapes import shapes_of
 
@@ -38,16 +38,19 @@ class ShardedAllReduceShared(NamedTuple):
 
     Attributes:
       params: shaped like the parameters.
+      inner: None, unless the optimizer needs whole leaves: then its state that belongs to no leaf.
     """
 
     params: Params
+    inner: PyTree = None
 
 
 class ShardedAllReduceLocal(NamedTuple):
     """The state of one worker.
 
     Attributes:
-      inner: the state of the optimizer for this worker's shard of every leaf.
+      inner: the state of the optimizer for this worker's shard of every leaf, or a `MatricesLocal` if the
+        optimizer needs whole leaves.
     """
 
     inner: PyTree
@@ -78,42 +81,44 @@ def sharded_all_reduce(
     longest axis that W divides; without one it is flattened and padded with zeros. If the model scans over
     its layers, as `jd.models.GPT` does, each layer's gradient is sent while that of the next is computed.
 
-    The optimizer has to be *elementwise*: the update of an element may depend only on its own gradients,
-    value and state. Adam, Lion, Adagrad, momentum, weight decay, schedules and `optax.clip` are elementwise.
-    Norms (`optax.clip_by_global_norm`), trust ratios, matrix optimizers (Muon, Adafactor), masks by shape (if
-    a leaf is flattened), noise, and `optax.apply_if_finite` are not, and are rejected: the check compares the
-    jaxpr of `inner` for the parameters with that for a shard of them.
+    These shards suit an *elementwise* optimizer, whose update of an element depends only on its own
+    gradients, value and state: Adam, Lion, Adagrad, momentum, weight decay, schedules. It may also reduce
+    leaves to scalars, as `optax.clip_by_global_norm` and `optax.apply_if_finite` do, anywhere in a chain or
+    inside other optimizers. These reductions are found in its jaxpr, and are computed over all shards. Any
+    other optimizer, such as Muon, Adafactor or one with a mask by shape, runs as with `unit="leaf"`.
 
     With `unit="leaf"`, any optimizer that looks at one leaf at a time works: Muon, Shampoo, SOAP, LAMB. Whole
     matrices are assigned to the workers, balanced by the cost r r (r + 2 c) for r rows and c >= r columns.
-    Each worker updates its own matrices, and all gather them. If the optimizer treats the positions along a
-    leaf's leading axis separately, as Muon does with the layers of a scan (`muon_weight_dimension_numbers`)
-    and Adam with the rows of an embedding, these are assigned one by one. Optimizers that look across leaves,
-    such as `optax.clip_by_global_norm`, are rejected. If a worker has several devices, each of them computes
-    all matrices of the worker.
+    Each worker updates its own matrices, of which it keeps a second copy, and all gather them. If the
+    optimizer treats the positions along a leaf's leading axis separately, as Muon does with the layers of a
+    scan (`muon_weight_dimension_numbers`) and Adam with the rows of an embedding, these are assigned one by
+    one. Global norms and `optax.apply_if_finite` work here too. What precedes such a reduction is computed
+    twice, so clip before Muon and not after it. If a worker has several devices, each of them computes all
+    matrices of the worker.
 
     Args:
       inner: the optax optimizer for the mean gradient. Its state is sharded.
       others: must be empty. If you pass a topology, the error names an algorithm that takes one.
       compressor: `jd.compress.cast(jnp.bfloat16, summed=True)` sends and sums the gradients in that dtype.
         None means in at least float32. Parameters are sent as they are.
-      unit: what the optimizer has to see whole: `"element"` or `"leaf"`.
+      unit: the smallest part that a worker is assigned: `"element"` if the optimizer allows it, or `"leaf"`.
 
     Returns:
       An `Algorithm`. Shared state: `ShardedAllReduceShared`. State of each worker: `ShardedAllReduceLocal`.
       For `"leaf"`: `MatricesShared` and `MatricesLocal`.
 
     Raises:
-      Refused: `compressor` is any other compressor; `inner` is not an optax optimizer, or is not elementwise
-        (raised here, or by `trainer.init` if it depends on the shapes of the parameters); workers can
-        drop out (`jd.faulty`).
+      Refused: `compressor` is any other compressor; `inner` is not an optax optimizer, or combines leaves
+        before it has reduced them to scalars (raised by `trainer.init`); workers can drop
+        out (`jd.faulty`).
 
     Communication:
       Per step one reduce-scatter of size(params) bytes, in at least float32 or the dtype of the compressor,
       and one all-gather of size(params) / W bytes from every worker, both with padding. The TPU compiler may
       replace the reduce-scatter by an all-reduce (docs/benchmarks.md). Each worker's matrices are padded to
       the size of the largest set; if that would double their size, as with more workers than matrices, two
-      all-reduces send them.
+      all-reduces send them. A global norm or `optax.apply_if_finite` adds one all-reduce of a scalar for
+      each leaf; reductions that do not depend on each other share it.
 
     Example:
       >>> import jaxdist as jd
@@ -145,28 +150,35 @@ def sharded_all_reduce(
 
 def _by_elements(inner: optax.GradientTransformation, dtype: Any) -> dict[str, Any]:
     """The fields of `Algorithm` that depend on the unit; gradients are summed in `dtype`."""
-    check = partial(
-        check_elementwise,
-        inner,
-        where="jd.sharded_all_reduce",
-        instead='jd.sharded_all_reduce(optimizer, unit="leaf"), or jd.all_reduce(optimizer)',
-        value=jnp.zeros(()),
-    )
-    check()
-    tried: set[Any] = set()  # `init` is traced several times; each structure is checked once
+    matrices = by_matrices(inner, dtype)
+    by_leaf: MeanUpdate = matrices["update"]
+    # `init` is traced several times; each structure is analyzed once.
+    analyzed: dict[Any, list[totals.Total] | None] = {}
+
+    def totals_of(params: Params) -> list[totals.Total] | None:
+        leaves, structure = jax.tree.flatten(params)
+        kind = structure, *((x.shape, x.dtype) for x in leaves), worker.count()
+        if kind not in analyzed:
+            analyzed[kind] = sharded_elements.totals_of(inner, params, worker.count())
+        return analyzed[kind]
 
     def init(params: Params) -> State:
-        leaves, structure = jax.tree.flatten(params)
-        kind = structure, *(x.shape for x in leaves), worker.count()
-        if kind not in tried:
-            check(params, jax.eval_shape(share, params), of=range(len(leaves)))
-            tried.add(kind)
-        local = ShardedAllReduceLocal(worker.vary(inner.init(share(params))))
+        if totals_of(params) is None:
+            return _from_matrices(matrices["init"](params))
+        arrays = jax.tree.map(jnp.asarray, inner.init(share(params)))
+        local = ShardedAllReduceLocal(worker.vary(arrays))
         return State(jnp.int32(0), ShardedAllReduceShared(params), local)
 
-    def step(mean, state: State, *, key, value, objective) -> State:
+    def scatter(grads: Params) -> PyTree:
+        return by_leaf.mean(grads) if totals_of(grads) is None else scattered_mean(grads, dtype)
+
+    def step(mean: PyTree, state: State, *, value: jax.Array, **_: Any) -> State:
         x = state.shared.params
-        y, inner_state = apply(inner, mean, state.local.inner, share(x), value=worker.mean(value))
+        if (needed := totals_of(x)) is None:
+            return _from_matrices(by_leaf.step(mean, _as_matrices(state), value=value))
+        y, inner_state = sharded_elements.stepped(
+            inner, mean, state.local.inner, x, value=value, has_totals=bool(needed)
+        )
         return State(
             state.step + 1,
             ShardedAllReduceShared(gathered(y, x)),
@@ -174,18 +186,20 @@ def _by_elements(inner: optax.GradientTransformation, dtype: Any) -> dict[str, A
         )
 
     def bytes_per_step(params: Params, step: int) -> int:
+        if (needed := totals_of(params)) is None:
+            return matrices["bytes_per_step"](params, step)
         workers = worker.count()
         filled = shapes_of(rows, params, workers)
         wide = jax.tree.map(
             lambda x: jax.ShapeDtypeStruct(x.shape, dtype or worker.accumulation_dtype(x.dtype)),
             filled,
         )
-        return size_bytes(wide) + size_bytes(filled) // workers
+        return size_bytes(wide) + size_bytes(filled) // workers + totals.bytes_of(needed, workers)
 
     summary = "shared state is kept; the optimizer state is split over the new workers"
     return {
         "init": init,
-        "update": MeanUpdate(step, sharded=True, dtype=dtype),
+        "update": MeanUpdate(step, sharded=True, dtype=dtype, scatter=scatter),
         "bytes_per_step": bytes_per_step,
         "resize": Resize(partial(_resized, inner), summary),
         "rooms": (ShardedAllReduceShared, ShardedAllReduceLocal),
@@ -202,8 +216,32 @@ def _sum_dtype(compressor: Compressor) -> Any:
     return compressor.sum_dtype
 
 
+def _as_matrices(state: State) -> State:
+    return state._replace(local=state.local.inner)
+
+
+def _from_matrices(state: State) -> State:
+    return State(
+        state.step, ShardedAllReduceShared(*state.shared), ShardedAllReduceLocal(state.local)
+    )
+
+
 def _resized(inner: optax.GradientTransformation, state: State, fresh: State) -> State:
-    """The state for other workers; see `Resize.rule`."""
-    whole = jax.eval_shape(inner.init, state.shared.params)
-    local = recut(state.local.inner, fresh.local.inner, whole)
-    return State(state.step, state.shared, ShardedAllReduceLocal(local))
+    """The state for other workers; see `Resize.rule`.
+
+    An optimizer with a mask by shape may need whole leaves for only one of the two numbers of workers.
+    """
+    params, old = state.shared.params, state.local.inner
+    like = jax.eval_shape(inner.init, params)
+    if isinstance(old, MatricesLocal):
+        whole = sharded_matrices.whole_state(inner, _as_matrices(state))
+        old = jax.tree.map(lambda x: x[None], whole)
+    if not isinstance(fresh.local.inner, MatricesLocal):
+        local = ShardedAllReduceLocal(recut(old, fresh.local.inner, like))
+        return State(state.step, ShardedAllReduceShared(params), local)
+    whole = jax.tree.map(
+        lambda x, like: x[0] if x.shape[1:] == like.shape else unrow(x, like.shape), old, like
+    )
+    return _from_matrices(
+        sharded_matrices.with_whole_state(inner, whole, state, _as_matrices(fresh))
+    )

@@ -11,7 +11,7 @@ import optax
 from jax import lax
 
 from jaxdist import worker
-from jaxdist.algorithms import leafwise
+from jaxdist.algorithms import leafwise, totals
 from jaxdist.algorithms.base import MeanUpdate, Params, PyTree, Resize, State
 from jaxdist.algorithms.synchronous.matrix_plan import Plan, plan_of
 from jaxdist.reduction import shards
@@ -81,7 +81,8 @@ def by_matrices(inner: optax.GradientTransformation, dtype: Any) -> dict[str, An
         plan = plan_of(inner, params, workers)
         even = [jax.tree.leaves(plan.pieces)[i] for i in plan.even]
         wide = [x.update(dtype=dtype or x.dtype) for x in shapes_of(widened, even)]
-        return workers * size_bytes(wide) + size_bytes(even) + plan.params.bytes(dtype)
+        of_even = workers * size_bytes(wide) + size_bytes(even)
+        return of_even + plan.params.bytes(dtype) + plan.total_bytes
 
     return {
         "init": init,
@@ -103,38 +104,101 @@ def _step(
     plan, n = plan_of(inner, state.shared.params, worker.count()), len(leaves)
     parts, kept = leafwise.taken_apart(inner, plan.pieces), jax.tree.leaves(state.shared.inner)
     common = {2 * n + 1 + k: x for k, x in zip(parts.common.state, kept, strict=True)}
-    if any(2 * n in part.update.reads for part in (*parts.leaves, parts.common)):
+    cuts = [parts.scalars, *(cut for part in (*parts.leaves, parts.common) for cut in part.cuts())]
+    if any(2 * n in cut.reads for cut in cuts):
         common[2 * n] = worker.mean(value).astype(float)
+    each = [*zip(_shares(plan, leaves).items(), mean[0], state.local.even, strict=True)]
+    buffers = state.local.params, mean[1], state.local.dealt
+
+    def of_stage(indices: list[int], known: list[jax.Array]) -> list[jax.Array]:
+        given = parts.with_totals(common, known)
+        mine = _reduced(plan, parts, indices, leaves, given, each, buffers)
+        return [mine[k] for k in indices]
+
+    common = parts.with_totals(common, totals.completed(parts.totals, of_stage))
 
     def moved(i: int, common: dict[int, Any], x: jax.Array, g: jax.Array, old: list[Any]) -> Any:
-        part = parts.leaves[i]
-        mine = {2 * n + 1 + k: y for k, y in zip(part.state, old, strict=True)}
-        u, *new = part.update({**common, **mine, i: x, n + i: g})
+        u, *new = parts.leaves[i].update(_arguments(parts, i, common, x, g, old))
         return [optax.apply_updates(x, u)], new
 
     def of_hand(hand: Sequence[int], common: Any, x: Buffers, g: Buffers, old: Buffers) -> Any:
-        given = (
-            plan.params.unpacked(x, hand),
-            plan.params.unpacked(g, hand),
-            plan.state.unpacked(old, hand),
-        )
         made = [
-            jax.vmap(partial(moved, i, common))(x, g, old)
-            for (i, *_), count, (x,), (g,), old in zip(plan.kinds, hand, *given, strict=True)
-            if count
+            jax.vmap(partial(moved, plan.kinds[k][0], common))(*stacks)
+            for k, stacks in _stacks(plan, hand, x, g, old).items()
         ]
         return plan.params.packed([x for x, _ in made]), plan.state.packed([new for _, new in made])
 
-    each = zip(_shares(plan, leaves).items(), mean[0], state.local.even, strict=True)
     even = [isolated(partial(moved, i))(common, x, g, old) for (i, x), g, old in each]
-    mine, dealt = _by_hand(plan, of_hand, common, state.local.params, mean[1], state.local.dealt)
+    kept = [
+        [shards.with_finite_padding(a, b, len(leaves[i])) for a, b in zip(new, old, strict=True)]
+        for ((i, _), _, old), (_, new) in zip(each, even, strict=True)
+    ]
+    mine, dealt = _by_hand(plan, of_hand, common, *buffers)
     like = [jax.eval_shape(partial(plan.padded, i), leaves[i]) for i in plan.even]
     gathered = shards.gathered([x for (x,), _ in even], like, leading=True)
     new = plan.whole(plan.params.gathered(mine), leaves)
     new |= {i: [x[: len(leaves[i])]] for i, x in zip(plan.even, gathered, strict=True)}
     params = structure.unflatten(new[i][0] for i in range(n))
     shared = MatricesShared(params, _common(parts, parts.common.update(common)))
-    return State(state.step + 1, shared, MatricesLocal([kept for _, kept in even], dealt, mine))
+    return State(state.step + 1, shared, MatricesLocal(kept, dealt, mine))
+
+
+def _arguments(
+    parts: leafwise.Parts, i: int, common: dict[int, Any], x: Any, g: Any, old: list[Any]
+) -> dict[int, Any]:
+    """The arguments of the programs of leaf i, by their index."""
+    n = len(parts.leaves)
+    mine = {2 * n + 1 + k: y for k, y in zip(parts.leaves[i].state, old, strict=True)}
+    return {**common, **mine, i: x, n + i: g}
+
+
+def _stacks(
+    plan: Plan, hand: Sequence[int], x: Buffers, g: Buffers, old: Buffers
+) -> dict[int, Any]:
+    """The parameters, gradients and state of each kind that a hand has."""
+    given = plan.params.unpacked(x, hand), plan.params.unpacked(g, hand)
+    stacks = zip(*given, plan.state.unpacked(old, hand), strict=True)
+    return {k: (x, g, old) for k, ((x,), (g,), old) in enumerate(stacks) if hand[k]}
+
+
+def _reduced(
+    plan: Plan,
+    parts: leafwise.Parts,
+    indices: list[int],
+    leaves: list[jax.Array],
+    common: dict[int, Any],
+    even: list[Any],
+    buffers: tuple[Buffers, ...],
+) -> dict[int, jax.Array]:
+    """This worker's parts of the totals with these indices, from its even pieces and its buffers."""
+    wanted = [sorted({*part.operands}.intersection(indices)) for part in parts.leaves]
+
+    def of_piece(i: int, where: Any, common: Any, *piece: Any) -> list[jax.Array]:
+        given, operands = _arguments(parts, i, common, *piece), parts.leaves[i].operands
+        return [parts.totals[k].of(operands[k](given)[0], where) for k in wanted[i]]
+
+    def of_hand(hand: Sequence[int], common: Any, *buffers: Buffers) -> list[list[jax.Array]]:
+        stacks, results = _stacks(plan, hand, *buffers), []
+        for k, ((i, *_), places) in enumerate(
+            zip(plan.kinds, plan.params.hands.max(0), strict=True)
+        ):
+            if k in stacks and wanted[i]:
+                made = jax.vmap(partial(of_piece, i, None, common))(*stacks[k])
+            else:
+                made = [parts.totals[t].of(jnp.zeros(0))[None][:0] for t in wanted[i]]
+            results.append([jnp.pad(x, (0, int(places) - len(x))) for x in made])
+        return results
+
+    mine = {}
+    for (i, x), g, old in even:
+        real = shards.unpadded(len(x), len(leaves[i]))
+        mine |= zip(wanted[i], isolated(partial(of_piece, i))(real, common, x, g, old), strict=True)
+    for kind, results in zip(plan.kinds, _by_hand(plan, of_hand, common, *buffers), strict=True):
+        for i in kind:
+            for k, x in zip(wanted[i], results, strict=True):
+                holds = jnp.asarray(plan.holds(i, leaves))[worker.index()]
+                mine[k] = isolated(parts.totals[k].of)(x, holds)
+    return mine
 
 
 def _shares(plan: Plan, leaves: list[jax.Array]) -> dict[int, jax.Array]:
@@ -173,13 +237,37 @@ def _common(parts: leafwise.Parts, arrays: list[jax.Array]) -> PyTree:
 
 def _resized(inner: optax.GradientTransformation, state: State, fresh: State) -> State:
     """The state for other workers; see `Resize.rule`."""
-    params, local = state.shared.params, fresh.local
-    counts = [len(x) for room in (state.local, local) for x in jax.tree.leaves(room)[:1]]
-    if len(counts) == 2:  # else the rule has no state for any leaf
-        leaves, (old, new) = jax.tree.leaves(params), (plan_of(inner, params, n) for n in counts)
-        whole = old.whole(old.state.stacks(state.local.dealt), leaves)
-        for i, kept in zip(old.even, state.local.even, strict=True):
-            whole[i] = [x.reshape(-1, *x.shape[2:])[: len(leaves[i])] for x in kept]
-        even = [[new.cut(i, x) for x in whole[i]] for i in new.even]
-        local = local._replace(even=even, dealt=new.state.table(new.stacks(whole)))
-    return State(state.step, state.shared, local)
+    return with_whole_state(inner, whole_state(inner, state), state, fresh)
+
+
+def _plan_for(inner: optax.GradientTransformation, params: Params, local: MatricesLocal) -> Plan:
+    """The plan for the number of workers of a local state with all of them; any will do if it is empty."""
+    return plan_of(inner, params, len(next(iter(jax.tree.leaves(local)), [0])))
+
+
+def whole_state(inner: optax.GradientTransformation, state: State) -> PyTree:
+    """The state that the rule would have on one worker, from the state of all workers."""
+    params, local = state.shared.params, state.local
+    leaves, plan = jax.tree.leaves(params), _plan_for(inner, params, local)
+    parts = leafwise.taken_apart(inner, plan.pieces)
+    whole = plan.whole(plan.state.stacks(local.dealt), leaves)
+    for i, kept in zip(plan.even, local.even, strict=True):
+        whole[i] = [x.reshape(-1, *x.shape[2:])[: len(leaves[i])] for x in kept]
+    arrays = dict(zip(parts.common.state, jax.tree.leaves(state.shared.inner), strict=True))
+    for i, fields in whole.items():
+        arrays |= zip(parts.leaves[i].state, fields, strict=True)
+    return jax.tree.structure(parts.state).unflatten(arrays[k] for k in range(len(arrays)))
+
+
+def with_whole_state(
+    inner: optax.GradientTransformation, whole: PyTree, state: State, fresh: State
+) -> State:
+    """The step and parameters of `state` and the optimizer state `whole`, for the workers of `fresh`."""
+    params, arrays = state.shared.params, jax.tree.leaves(whole)
+    plan = _plan_for(inner, params, fresh.local)
+    parts = leafwise.taken_apart(inner, plan.pieces)
+    fields = [[arrays[k] for k in part.state] for part in parts.leaves]
+    even = [[plan.cut(i, x) for x in fields[i]] for i in plan.even]
+    local = fresh.local._replace(even=even, dealt=plan.state.table(plan.stacks(fields)))
+    common = _common(parts, [arrays[k] for k in parts.common.state])
+    return State(state.step, MatricesShared(params, common), local)
