@@ -31,7 +31,6 @@ from .algorithms.base import Algorithm as Algorithm
 from .algorithms.base import MeanUpdate as MeanUpdate
 from .algorithms.base import OuterStep as OuterStep
 from .algorithms.base import State as State
-from .algorithms.byzantine import byzantine as byzantine
 from .algorithms.client_sampling import cohort as cohort
 from .algorithms.compressed.choco import choco as choco
 from .algorithms.compressed.demo import demo as demo
@@ -50,8 +49,6 @@ from .algorithms.decentralized.neighbor_momentum import (
 )
 from .algorithms.decentralized.push_sum import push_sum as push_sum
 from .algorithms.decentralized.relay import relay as relay
-from .algorithms.eval_params import with_eval_params as with_eval_params
-from .algorithms.faulty import faulty as faulty
 from .algorithms.local_updates.block_momentum import block_momentum as block_momentum
 from .algorithms.local_updates.diloco import diloco as diloco
 from .algorithms.local_updates.fedadam import fedadam as fedadam
@@ -62,8 +59,6 @@ from .algorithms.local_updates.fragments import layers as layers
 from .algorithms.local_updates.local_sgd import local_sgd as local_sgd
 from .algorithms.local_updates.slow_momentum import slow_momentum as slow_momentum
 from .algorithms.local_updates.streaming_diloco import streaming_diloco as streaming_diloco
-from .algorithms.moving_average import averaged as averaged
-from .algorithms.simulated_time import timed as timed
 from .algorithms.synchronous.all_reduce import all_reduce as all_reduce
 from .algorithms.synchronous.gradient_noise import adascale as adascale
 from .algorithms.synchronous.gradient_noise import noise_scale as noise_scale
@@ -76,6 +71,11 @@ from .execution.resize import resize as resize
 from .execution.step import Execution as Execution
 from .execution.trainer import EvaluationResult as EvaluationResult
 from .execution.trainer import Trainer as Trainer
+from .features.byzantine import byzantine as byzantine
+from .features.ema import averaged as averaged
+from .features.eval_params import with_eval_params as with_eval_params
+from .features.faulty import faulty as faulty
+from .features.timed import timed as timed
 from .joint.settings import Joint as Joint
 from .mixing import mix as mix
 from .plan import targets as targets

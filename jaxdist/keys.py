@@ -42,3 +42,8 @@ def is_key(x: Any) -> bool:
 def follows_layout(x: jax.Array) -> bool:
     """Whether the draws of a key depend on how workers are placed on devices."""
     return jax.random.key_impl(x) != IMPL
+
+
+def folded(keys: jax.Array, number: jax.Array) -> jax.Array:
+    """`jax.random.fold_in` for each of an array of keys."""
+    return jax.vmap(lambda key: jax.random.fold_in(key, number))(keys.ravel()).reshape(keys.shape)

@@ -26,6 +26,7 @@ PACKAGES: dict[str, str] = {
     "mixing": "errors topology worker simulation compress",
     "reduction": "errors keys arguments worker simulation compress",
     "algorithms": "errors compat keys arguments topology worker simulation compress mixing reduction",
+    "features": "errors keys arguments adapter worker simulation reduction algorithms",
     "audit": "errors text_tables",
     "models": "errors lazy_names",
     "data": "errors compat lazy_names arguments storage",
@@ -33,13 +34,13 @@ PACKAGES: dict[str, str] = {
     "processes": "errors compat supervise",
     "checkpoint": "errors compat any_mesh arguments storage supervise processes",
     "joint": "errors arguments compress topology algorithms storage checkpoint",
-    "execution": "errors any_mesh keys adapter arguments worker simulation reduction algorithms data "
-    "processes",
+    "execution": "errors any_mesh keys adapter arguments worker simulation reduction algorithms features "
+    "data processes",
     "testing": "errors compat any_mesh text_tables arguments worker algorithms audit checkpoint execution",
     "plan": "errors text_tables topology simulation compress algorithms audit",
     "tasks": "errors lazy_names arguments adapter execution",
     "run": "errors compat any_mesh text_tables keys arguments reading topology worker simulation compress "
-    "adapter reduction algorithms "
+    "adapter reduction algorithms features "
     "execution audit plan data tasks storage supervise processes checkpoint joint",
     "fields": "errors text_tables arguments storage reading algorithms models data processes tasks",
     "templates": "",

@@ -23,6 +23,7 @@ HEADINGS = {
         "docs/fine_tuning": "",
         "docs/configs_and_sweeps": "",
         "docs/tasks": "",
+        "docs/combining": "",
     },
     "Algorithms": {
         "docs/choosing": "",

@@ -1,7 +1,7 @@
 """The interface of an algorithm: four pure functions over a `State` with a shared and a local part."""
 
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 import jax
 import jax.numpy as jnp
@@ -20,6 +20,7 @@ from jaxdist.worker.shapes import size_bytes as size_bytes
 
 PyTree = Any
 Params = Any
+T = TypeVar("T", bound=type)
 
 # The key of `update` is folded with a number that is no worker's index, so that no loss gets the same key.
 UPDATE = np.uint32(2**32 - 1)
@@ -114,12 +115,53 @@ class Bank(NamedTuple):
     slot: Callable[[jax.Array], jax.Array]
 
 
+class Features(NamedTuple):
+    """What `jd.execute` has to know about an algorithm to combine it with the other features of a run.
+
+    Attributes:
+      is_robust: whether it withstands Byzantine workers, so that mutable and personal arrays have to as well.
+      decay: the decay of its outermost EMA, or None.
+      eval_params: the argument of `jd.with_eval_params`, or None.
+      not_joint: why it has no outer step, if there is a particular reason.
+      rebuild: `rebuild(change)` -> the same wrappers around `change(algorithm)` of the algorithm inside them.
+        None means it is not the result of a built-in wrapper.
+    """
+
+    is_robust: bool = False
+    decay: float | None = None
+    eval_params: Callable[[PyTree, Params], Params] | None = None
+    not_joint: str = ""
+    rebuild: Callable[..., Any] | None = None
+
+
+REPLACED = (
+    "its update was replaced, and sites run outer_step.update instead; wrap the optimizer with optax.chain, "
+    "or replace both: algorithm._replace(update=..., outer_step=algorithm.outer_step._replace(update=...))"
+)
+
+
+def _dropping_stale_fields(kind: T) -> T:
+    """Lets `_replace` drop the fields that describe the functions which it replaces."""
+    plain = vars(kind)["_replace"]
+
+    def _replace(self: Any, /, **changes: Any) -> Any:
+        features = changes.get("features", self.features._replace(rebuild=None))
+        if "update" in changes and "outer_step" not in changes and self.outer_step is not None:
+            changes["outer_step"], features = None, features._replace(not_joint=REPLACED)
+        return plain(self, **{**changes, "features": features})
+
+    for name in {"_replace", "__replace__"} & vars(kind).keys():
+        setattr(kind, name, _replace)
+    return kind
+
+
 @keep_arguments
+@_dropping_stale_fields
 class Algorithm(NamedTuple):
     """A distributed training algorithm, written from the point of view of one worker.
 
     Pass the fields by keyword. To wrap another algorithm use `_replace`, which keeps the fields that the
-    wrapper does not know.
+    wrapper does not know. A new `update` drops `outer_step`, which would bypass it, unless both are replaced.
 
     Attributes:
       name: the name of the algorithm, independent of its arguments. Runs, messages and the documentation use
@@ -158,6 +200,8 @@ class Algorithm(NamedTuple):
       inner: the optax optimizer that takes the workers' gradients; it also trains their `personal` parameters
         (see `jd.execute`). None means the algorithm has no such optimizer.
       bank: the client pool: which of its clients a worker runs, if it has several.
+      features: what `jd.execute` has to know to combine the algorithm with other features. The built-in
+        algorithms and wrappers set it.
 
     Example:
       >>> import jaxdist as jd
@@ -183,6 +227,7 @@ class Algorithm(NamedTuple):
     restart_at: Callable[[State], Params] | None = None
     inner: optax.GradientTransformation | None = None
     bank: Bank | None = None
+    features: Features = Features()
 
     def __repr__(self) -> str:
         if self.rooms is None:
@@ -222,6 +267,24 @@ class MeanUpdate(NamedTuple):
     def __call__(self, grads: Params, state: State, **given: Any) -> State:
         """The next `State`, from this worker's own gradient."""
         return self.step(self.mean(grads), state, **given)
+
+
+class MeanReadout(NamedTuple):
+    """A `readout` that is the mean over workers of other values than their own parameters.
+
+    With the terms of that mean, workers can keep an EMA of the readout without communication.
+
+    Attributes:
+      read: the readout.
+      term: `State` -> this worker's term, shaped like the parameters.
+    """
+
+    read: Callable[[State], Params]
+    term: Callable[[State], Params]
+
+    def __call__(self, state: State) -> Params:
+        """The readout."""
+        return self.read(state)
 
 
 def check_real(params: Params) -> None:

@@ -8,7 +8,7 @@ import jax.numpy as jnp
 import optax
 
 from jaxdist import reduction
-from jaxdist.algorithms.base import Algorithm, Params, Resize, State, size_bytes
+from jaxdist.algorithms.base import Algorithm, MeanReadout, Params, Resize, State, size_bytes
 from jaxdist.algorithms.decentralized.push_sum_weights import quotient
 from jaxdist.algorithms.resize_rules import AVERAGED
 from jaxdist.algorithms.topology_checks import exchanges
@@ -24,10 +24,7 @@ def on_graph(
     update: Callable[..., Any],
     *,
     message: Callable[[Params], int] = size_bytes,
-    weighted: Callable[[Any], tuple[Params, jax.Array | tuple[()]]] = lambda kept: (
-        kept.params,
-        (),
-    ),
+    weighted: Callable[[Any], tuple[Params, jax.Array | tuple[()]]] | None = None,
     ahead: int = 0,
     overlaps: bool = False,
     resize: Resize = AVERAGED,
@@ -43,7 +40,7 @@ def on_graph(
       update: `update(grads, kept, t, *, key, value, objective)` -> its state after step t, from that before.
       message: `message(params)` -> the bytes that a worker sends to one neighbor in a step.
       weighted: `weighted(kept)` -> numerators and weight, whose quotient is the worker's parameters; an empty
-        weight: 1.
+        weight is 1, and the mean weight is 1. None means `kept.params`.
       ahead: step t exchanges by round `t + ahead` of the graph.
       overlaps: whether the messages of a step do not depend on its gradient.
       resize: see `Algorithm`.
@@ -53,12 +50,18 @@ def on_graph(
     def step(grads: Params, state: State, **given: Any) -> State:
         return State(state.step + 1, (), update(grads, state.local, state.step, **given))
 
+    def held(state: State) -> tuple[Params, Any]:
+        return weighted(state.local) if weighted else (state.local.params, ())
+
+    def readout(state: State) -> Params:
+        return quotient(*reduction.mean(held(state)))
+
     return Algorithm(
         name=name,
         init=lambda params: State(jnp.int32(0), (), init(params)),
-        gradient_at=lambda state: quotient(*weighted(state.local)),
+        gradient_at=lambda state: quotient(*held(state)),
         update=step,
-        readout=lambda state: quotient(*reduction.mean(weighted(state.local))),
+        readout=MeanReadout(readout, lambda state: held(state)[0]) if weighted else readout,
         bytes_per_step=lambda params, t: exchanges(topology, t + ahead) * message(params),
         synchronization=waiting.neighbors(topology, ahead=ahead, overlaps=overlaps),
         resize=resize,

@@ -11,6 +11,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
+from jaxdist.algorithms import pruning_masks
 from jaxdist.algorithms.base import Params, check_rule
 from jaxdist.arguments import check_period, is_count
 from jaxdist.errors import Refused
@@ -25,11 +26,13 @@ class PrunedState(NamedTuple):
       step: the number of steps so far, int32.
       kept: bool, shaped like the parameters: which weights are not pruned.
       inner: the state of the optimizer.
+      groups: the pattern of `structured`. None means any weights may be pruned.
     """
 
     step: jax.Array
     kept: PyTree
     inner: PyTree
+    groups: pruning_masks.Groups | None = None
 
 
 def magnitude(
@@ -46,7 +49,8 @@ def magnitude(
 
     All workers prune the same weights if they choose them from the same parameters. This holds for
     `jd.all_reduce`, which has one copy, and with `jd.local_sgd(period=k)` if `every` is a multiple of k.
-    Workers that only average with neighbors choose different weights, and mixing fills the zeros again.
+    Otherwise, as under `jd.gossip`, they choose different weights. The readout then keeps the weights that
+    most workers keep. It always has the requested sparsity, also under an EMA or an outer momentum.
 
     Args:
       inner: the optimizer that trains the other weights.
@@ -79,9 +83,7 @@ def magnitude(
 
     def largest(x: jax.Array, count: jax.Array) -> jax.Array:
         share = sparsity(count) if callable(sparsity) else sparsity
-        order = jnp.argsort(-jnp.abs(x).ravel())
-        rank = jnp.zeros_like(order).at[order].set(jnp.arange(x.size, dtype=order.dtype))
-        return (rank < jnp.round((1 - jnp.asarray(share)) * x.size)).reshape(x.shape)
+        return pruning_masks.largest(jnp.abs(x), jnp.round((1 - jnp.asarray(share)) * x.size))
 
     return _pruned(inner, largest, every=every)
 
@@ -120,21 +122,12 @@ def structured(
     """
     if not is_count(keep) or not is_count(of) or not keep < of:
         raise Refused(f"keep={keep!r}, of={of!r}: expected 0 < keep < of; write keep=2, of=4")
-    keep, of = int(keep), int(of)
+    groups = pruning_masks.Groups(int(keep), int(of))
 
     def chosen(x: jax.Array, count: jax.Array) -> jax.Array:
-        if x.shape[-2] % of:
-            return jnp.ones_like(x, bool)
-        groups = jnp.moveaxis(jnp.abs(x), -2, -1).reshape(*x.shape[:-2], x.shape[-1], -1, of)
-        # Of equal weights the first ones stay.
-        first = jnp.tri(of, k=-1, dtype=bool)
-        a, b = groups[..., :, None], groups[..., None, :]
-        equal = b == a
-        before = (b > a) | (equal & jnp.broadcast_to(first, equal.shape))
-        stays = before.sum(-1) < keep
-        return jnp.moveaxis(stays.reshape(*x.shape[:-2], x.shape[-1], x.shape[-2]), -1, -2)
+        return pruning_masks.largest_of_groups(jnp.abs(x), groups)
 
-    return _pruned(inner, chosen, every=every)
+    return _pruned(inner, chosen, every=every, groups=groups)
 
 
 def _pruned(
@@ -142,19 +135,20 @@ def _pruned(
     choose: Callable[[jax.Array, jax.Array], jax.Array],
     *,
     every: int,
+    groups: pruning_masks.Groups | None = None,
 ) -> optax.GradientTransformation:
     """Trains only the weights that `choose(x, count)` has marked in the last of its turns."""
     check_rule("inner", inner)
     every = check_period("every", every)
     rule = optax.with_extra_args_support(inner)
 
-    def init(params: Params) -> PrunedState:
+    def init(params: Params) -> Any:
         whole = jax.tree.map(lambda x: jnp.ones_like(x, bool), params)
-        return PrunedState(jnp.int32(0), whole, inner.init(params))
+        return PrunedState(jnp.int32(0), whole, inner.init(params), groups)
 
     def update(
         updates: PyTree, state: Any, params: Params | None = None, **extra_args: Any
-    ) -> tuple[PyTree, PrunedState]:
+    ) -> tuple[PyTree, Any]:
         def anew(kept: PyTree) -> PyTree:
             return jax.tree.map(
                 lambda x, mask: choose(x, state.step) if x.ndim > 1 else mask, params, kept
@@ -164,6 +158,6 @@ def _pruned(
         updates = jax.tree.map(lambda g, mask: jnp.where(mask, g, 0), updates, kept)
         u, inner_state = rule.update(updates, state.inner, params, **extra_args)
         u = jax.tree.map(lambda u, x, mask: jnp.where(mask, u, -x), u, params, kept)
-        return u, PrunedState(state.step + 1, kept, inner_state)
+        return u, PrunedState(state.step + 1, kept, inner_state, groups)
 
     return optax.GradientTransformationExtraArgs(init, update)

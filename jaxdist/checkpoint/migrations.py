@@ -6,6 +6,8 @@ released method gets another name, shape or dtype, or a new leaf is added:
 1. Increase `manifest.FORMAT`.
 2. Add rules to `RULES` under the number of the format before.
 
+A new leaf that can be made for any checkpoint that lacks it needs no new format: see `added`.
+
 `tests/releases/stored/` has the leaves of all methods in all releases, and fails if one can not be made.
 No released format is dropped. Stored steps are not changed.
 """
@@ -55,6 +57,9 @@ def _two_words(total: jax.Array) -> jax.Array:
 
 # How the state of an algorithm stands in another, as with `frozen`, `mutable` or a clock.
 WRAPPED = re.compile(r"^(shared|local)((?:\.algorithm)+)")
+
+# The random keys of a model did not advance, and an EMA covered only the workers' own trained parameters.
+BEGIN_AT_ZERO = r"(shared|local)\.(key_changes|lags|personal_lags|gap)\b.*"
 
 # By the number of the older format. A leaf that no rule names is the same in both.
 RULES: Mapping[int, Sequence[Rule]] = {
@@ -147,6 +152,22 @@ def origins(
         return made
     places = _by_position({name for origin in made for name in origin.sources}, {*saved})
     return [origin._replace(sources=tuple(places[x] for x in origin.sources)) for origin in made]
+
+
+def added(name: str, stored: Collection[str]) -> Origin | None:
+    """How a leaf is made that release 0.2.0 did not store; None for any other leaf.
+
+    >>> added("local.key_changes['key']", []), added("local.params", [])
+    (Origin(sources=(), compute=None), None)
+    """
+    if re.fullmatch(BEGIN_AT_ZERO, _inside(name), re.DOTALL):
+        return Origin(())
+    if not _inside(name).startswith("shared.average"):
+        return None
+    # Each worker kept an EMA if the readout asked for the number of workers, as block momentum does.
+    of_workers = _inside(name).replace("shared", "local", 1)
+    source = next((x for x in stored if _inside(x) == of_workers), None)
+    return None if source is None else Origin((source,), partial(jnp.mean, axis=0))
 
 
 def _by_rules(name: str, names: Collection[str], rules: Sequence[Rule]) -> Origin:

@@ -54,9 +54,8 @@ def plan(
     )
     stored = {name: what for name, *what in saved}
     shapes = {name: shape for name, shape, _ in wanted}
-    # Earlier releases did not advance the random keys of a model, so no bit of them has changed.
     origins = [
-        Origin(()) if name.startswith("local.key_changes") and name not in stored else origin
+        origin if name in stored else migrations.added(name, stored) or origin
         for origin, (name, *_) in zip(origins, wanted, strict=True)
     ]
     origins = [

@@ -37,7 +37,7 @@ def check_algorithm(algorithm: Any) -> None:
         return
     if hasattr(algorithm, "init") and hasattr(algorithm, "update"):
         raise Refused(
-            "jd.execute was given an optax optimizer, which does not say how workers agree; "
+            "jd.execute was given an optax rule, which does not say how workers agree; "
             "write jd.execute(jd.all_reduce(optimizer), loss_fn, workers=...)"
         )
     raise Refused(

@@ -9,16 +9,14 @@ from jaxdist import any_mesh, keys, worker
 from jaxdist.adapter.roles import NOTHING, Untrained, checked
 from jaxdist.adapter.selectors import Selector
 from jaxdist.algorithms.base import Algorithm
-from jaxdist.algorithms.simulated_time import timed
 from jaxdist.arguments import check_count, check_function, is_count
 from jaxdist.execution import batch_axes as axes_of_batch
 from jaxdist.execution import checks, program, state_sharding
 from jaxdist.execution.gradient import Loss, local_loss
-from jaxdist.execution.personal import with_personal
 from jaxdist.execution.step import Execution, StepSpec
 from jaxdist.execution.trainer import Trainer
-from jaxdist.execution.untrained import with_untrained
 from jaxdist.execution.worker_axes import WorkerAxes
+from jaxdist.features.compose import compose
 from jaxdist.processes import script, threads
 from jaxdist.simulation.clock import Clock
 from jaxdist.simulation.network import Network
@@ -80,8 +78,9 @@ def execute(
       overlap: overlap communication with the gradient computation, where the algorithm allows it.
       mutable: the arrays that hold model state instead of weights: running statistics, counters, random keys.
         The loss returns their updated values in `aux` under their paths, as in `{"batch_stats": ...}`; an NNX
-        module is updated in place. Evaluations and the readout use the mean over all workers. With
-        `accumulate`, every microbatch starts from the same state, and their mean is the next state.
+        module is updated in place. The readout has their mean over the workers that are present, or their
+        median if the algorithm has a robust aggregator. With `accumulate`, every microbatch starts from the
+        same state, and their mean is the next state.
       frozen: the arrays that never change, such as a pretrained backbone. All workers share one copy, and no
         optimizer keeps a state for it. Like `mutable` and `personal`, it takes a path (`"params/backbone"`),
         a glob (`"layers/*/kernel"`), an NNX filter (`nnx.Not(nnx.LoRAParam)`), a predicate of an array or of
@@ -93,7 +92,7 @@ def execute(
       personal: the arrays that each worker trains for itself, such as "params/head" (FedPer,
         arXiv:1912.00818). The algorithm's `inner` optimizer trains them with a separate state, and they are
         never sent. With a client pool, each client has its own. `trainer.evaluated_at` returns each worker's
-        own, and the readout has their mean.
+        own, and the readout combines them like mutable arrays.
 
     `jd.Execution` describes `accumulate`, `compute_dtype` and the other options that it shares with this
     function in more detail.
@@ -177,9 +176,7 @@ def run_with(
     check_function("loss_fn", loss_fn, "params", "batch", "key")
     seed = keys.check_seed(seed)
     checks.check_clock(execution.clock, execution.network, workers)
-    if execution.clock is not None:
-        algorithm = timed(algorithm, execution.clock, execution.network)
-    algorithm = with_untrained(with_personal(algorithm, untrained.personal), untrained)
+    algorithm = compose(algorithm, untrained, clock=execution.clock, network=execution.network)
     if mesh is None:
         threads.size_pool()  # before JAX initializes its devices
         count = workers if is_count(workers) else 1

@@ -8,8 +8,9 @@ from jax.sharding import AbstractMesh, AxisType
 
 from jaxdist import keys, worker
 from jaxdist.algorithms.base import Params, State
-from jaxdist.execution import untrained_state, worker_map
+from jaxdist.execution import worker_map
 from jaxdist.execution.trainer import Trainer
+from jaxdist.features import compose, partition
 
 
 def lowered_update(trainer: Trainer, params: Params) -> Any:
@@ -28,7 +29,9 @@ def lowered_update(trainer: Trainer, params: Params) -> Any:
         objective = jax.tree_util.Partial(lambda value, params: value, value)
         given = {"key": keys.key(0), "value": value, "objective": objective}
         new = algorithm.update(grads, state, **given)
-        new = untrained_state.with_updated(new, untrained_state.unchanged(state), active=active)
+        new = compose.with_statistics(
+            algorithm, state, new, partition.unchanged(state), active=active
+        )
         return State(new.step, new.shared, worker.vary(new.local))
 
     mesh = AbstractMesh((trainer.workers,), (worker.AXIS,), axis_types=(AxisType.Auto,))

@@ -12,7 +12,7 @@ from jaxdist.adapter.leaves import is_module, leaves_of, name_of, text_of
 from jaxdist.adapter.split_model import Layout, SplitModel
 from jaxdist.errors import Refused
 from jaxdist.execution.worker_axes import NO_AXES, WorkerAxes
-from jaxdist.keys import is_key
+from jaxdist.keys import folded, is_key
 
 PyTree = Any
 Params = Any
@@ -186,11 +186,6 @@ def _with_new_streams(layout: Layout, arrays: list[Any], key: jax.Array) -> list
         return arrays
     number = jax.random.bits(key)
     return [folded(x, number) if of else x for x, of in zip(arrays, streams, strict=True)]
-
-
-def folded(keys: jax.Array, number: jax.Array) -> jax.Array:
-    """`jax.random.fold_in` for each of an array of keys."""
-    return jax.vmap(lambda key: jax.random.fold_in(key, number))(keys.ravel()).reshape(keys.shape)
 
 
 def _is_update(layout: Layout, key: Any) -> bool:

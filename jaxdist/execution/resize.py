@@ -1,7 +1,6 @@
 """`resize`: continues a run with another number of workers."""
 
 from collections.abc import Callable
-from functools import partial
 from typing import Any, NamedTuple
 
 import jax
@@ -12,9 +11,11 @@ from jaxdist.algorithms.base import State
 from jaxdist.any_mesh import under_any_mesh
 from jaxdist.deprecated import keep_arguments
 from jaxdist.errors import Refused
+from jaxdist.execution import program
 from jaxdist.execution.placement import put_whole
 from jaxdist.execution.resize_in_place import resized_in_place
 from jaxdist.execution.trainer import Trainer
+from jaxdist.features.resizing import without_outliers
 from jaxdist.keys import is_key
 from jaxdist.processes.global_arrays import on_host
 
@@ -44,7 +45,8 @@ def resize(state: State, before: Trainer, after: Trainer, *, donate: bool = Fals
 
     The readout, the step and `State.shared` are unchanged. The algorithm's `Algorithm.resize` makes the new
     `State.local`. Usually every new worker starts from the mean over the old workers, of parameters and of
-    all other per-worker arrays, which preserves means and sums that are zero. An algorithm without `resize`
+    all other per-worker arrays, which preserves means and sums that are zero. The mean model leaves out
+    workers that have dropped out, and is a median under a robust aggregator. An algorithm without `resize`
     starts again at step 0 from its parameters.
 
     To change the algorithm, carry over only the parameters: `after.init(before.readout(state))`.
@@ -95,8 +97,14 @@ def resize(state: State, before: Trainer, after: Trainer, *, donate: bool = Fals
 def _resized(state: State, before: Trainer, after: Trainer, *, donate: bool) -> Resized:
     old, new = (trainer.algorithm.name for trainer in (before, after))
     rule = after.algorithm.resize
+    present = _present(before, state)
+
+    def checked(state: State, fresh: State) -> State:
+        assert rule is not None
+        state = without_outliers(before.algorithm, state, present=present, workers=after.workers)
+        return _checked(rule.rule, new, state, fresh)
+
     if old == new and rule is not None:
-        checked = partial(_checked, rule.rule, new)
         made = resized_in_place(state, before, after, checked, on_host, donate=donate)
         if made is not None:
             return Resized(made, rule.summary)
@@ -108,8 +116,16 @@ def _resized(state: State, before: Trainer, after: Trainer, *, donate: bool) -> 
         )
     if rule is None:
         return Resized(fresh, PARAMETERS_ONLY)
-    made = _checked(rule.rule, new, jax.tree.map(on_host, state), jax.tree.map(on_host, fresh))
+    made = checked(jax.tree.map(on_host, state), jax.tree.map(on_host, fresh))
     return Resized(jax.tree.map(_placed, made, fresh), rule.summary)
+
+
+def _present(trainer: Trainer, state: State) -> np.ndarray | None:
+    """Which workers are present, bool `[workers]`. None means all."""
+    if (alive := trainer.algorithm.alive) is None:
+        return None
+    over_workers = program.mapping(trainer.spec, trainer.mesh)
+    return on_host(jax.jit(over_workers(alive, (program.ROOMS,), None))(state))
 
 
 def _checked(rule: Callable[[State, State], State], name: str, state: State, fresh: State) -> State:

@@ -11,10 +11,11 @@ from jax import lax
 from jaxdist import keys, reduction, worker
 from jaxdist.adapter.roles import NOTHING, Untrained
 from jaxdist.algorithms.base import UPDATE, Algorithm, MeanUpdate, Params, State
-from jaxdist.execution import counters, gradient_report, untrained_state
+from jaxdist.execution import counters, gradient_report
 from jaxdist.execution.gradient import LocalLoss, where_active
 from jaxdist.execution.model_calls import UPDATED, Inputs, Weights
 from jaxdist.execution.worker_axes import WorkerAxes
+from jaxdist.features import compose, partition
 from jaxdist.simulation.clock import Clock
 from jaxdist.simulation.network import Network
 
@@ -158,8 +159,8 @@ def worker_step(
     algorithm, variant = spec.algorithm, {} if branch is None else {"branch": branch}
     key = jax.random.fold_in(keys.key(spec.seed), state.step)
     loss_key = jax.random.fold_in(key, worker.global_index())
-    weights = Weights(gradient_point(spec, state), untrained_state.frozen_entries(state))
-    inputs = Inputs(batch, untrained_state.mutable_entries(state), untrained_state.layout_of(state))
+    weights = Weights(gradient_point(spec, state), partition.frozen_entries(state))
+    inputs = Inputs(batch, partition.mutable_entries(state), partition.layout_of(state))
     active = None if algorithm.active is None else worker.vary(algorithm.active(state))
     by_mean = algorithm.update if isinstance(algorithm.update, MeanUpdate) else None
     # One gradient for all workers of a device sums their examples in an order that depends on the layout.
@@ -192,7 +193,7 @@ def worker_step(
         objective=_objective(spec, weights.frozen, inputs, loss_key),
         **variant,
     )
-    new = untrained_state.with_updated(new, updated, active=active)
+    new = compose.with_statistics(algorithm, state, new, updated, active=active)
     observed = _observed(spec.execution, new, used, sharded=sharded, of_all=joined)
     finite: Any = ()
     if spec.execution.finite and together:

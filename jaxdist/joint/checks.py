@@ -24,12 +24,14 @@ def check_joint(
             'joint=jd.Joint("gs://BUCKET/model", job=0, jobs=2)'
         )
     outer = algorithm.outer_step
+    if outer is None and algorithm.features.not_joint:
+        raise Refused(f"joint and {algorithm!r}: {algorithm.features.not_joint}")
     if outer is None:
         raise Refused(
             f"joint and {algorithm!r}: expected an algorithm whose workers meet only at outer steps; write "
-            "jd.diloco, jd.local_sgd or jd.federated, without compressor, start, clients, jd.faulty, "
-            "jd.byzantine or an EMA; sites gossip by jd.local_sgd and jd.Joint(..., "
-            "topology=jd.topology.ring(jobs)), and compress by jd.Joint(..., compressor=...)"
+            "jd.diloco, jd.local_sgd or jd.federated, without compressor, start or clients; sites gossip by "
+            "jd.local_sgd and jd.Joint(..., topology=jd.topology.ring(jobs)), and compress by "
+            "jd.Joint(..., compressor=...)"
         )
     if not outer.compressible and (joint.compressor is not None or not joint.is_lockstep):
         what = "quorum or round_seconds" if joint.compressor is None else "compressor"

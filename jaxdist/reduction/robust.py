@@ -95,7 +95,10 @@ def krum(byzantine: int, *, selected: int = 1) -> Robust:
 def geometric_median(iterations: int = 3, epsilon: float = 1e-6) -> Robust:
     """Approximates the point with the least sum of distances to all messages. It withstands a minority.
 
-        v <- sum_i b_i x_i / sum_i b_i,   b_i = 1 / max(epsilon, |x_i - v|),   from v = 0
+        v <- sum_i b_i x_i / sum_i b_i,   b_i = 1 / max(epsilon, |x_i - v|)
+
+    It starts from the coordinate-wise median. The iteration hardly leaves a start that equals a message, so
+    a fixed start would let one worker stall it.
 
     Args:
       iterations: the number of iterations of this formula (Weiszfeld).
@@ -108,7 +111,9 @@ def geometric_median(iterations: int = 3, epsilon: float = 1e-6) -> Robust:
     check_number("epsilon", epsilon, write="epsilon=1e-6", zero=False)
 
     def combine(given: Messages) -> jax.Array:
-        rows, weights, v = given
+        rows, weights, _ = given
+        v = _trimmed(rows, weights, len(rows))
+        v = jnp.where(jnp.isfinite(v), v, 0)
         for _ in range(iterations):
             v = _weighted(rows, weights / jnp.maximum(_distances(rows, v), epsilon))
         return v

@@ -5,6 +5,7 @@ A run writes at each start into model/ of its folder:
     model.json          how the parameters follow from a checkpoint, their names, and `Task.metadata`
     predict.stablehlo   a program from parameters and inputs to the model's output
     readout.stablehlo   a program from a checkpoint to the parameters, where `readout_steps` do not suffice
+    client.stablehlo    the same for the model of one client, if it has personal parameters
 
 `jaxdist export RUN --to FOLDER` writes the parameters themselves, as params.safetensors.
 """
@@ -45,6 +46,7 @@ Name = list[str | int]
 
 FOLDER, ABOUT = "model", "model.json"
 READOUT, PREDICT, PARAMS = "readout.stablehlo", "predict.stablehlo", "params.safetensors"
+OF_CLIENT = "client.stablehlo"
 # JAX can lower for all of these without having the devices, and the file is hardly larger for it.
 PLATFORMS = ("cpu", "cuda", "tpu")
 # The types of safetensors that have the names of NumPy, and those that NumPy alone does not know.
@@ -149,8 +151,8 @@ def load_model(
     Args:
       folder: a run's folder, or one that `jaxdist export RUN --to FOLDER` has written; a path or a URL.
       step: the step of the checkpoint. None means the newest intact one.
-      worker: whose personal parameters the model has (`Task.personal`): the index of a worker of this run or
-        of a client, or a name in `metadata["workers"]`. None means their mean.
+      worker: in a run with `Task.personal`, whose model to load, as it was evaluated: the index of a worker
+        of this run or of a client, or a name in `metadata["workers"]`. None means the readout.
       like: a model of the type that `params` is to have, such as an NNX or Equinox module; it is not changed.
         It may have shapes for arrays, or be a function that makes the model from no argument or from a key,
         which is only traced. Arrays are matched by path, and are sharded like its own, or as it annotates
@@ -192,53 +194,49 @@ def _stored(root: Path, step: int | None, worker: int | str | None) -> Model:
             f"{root} has no trained model: expected the folder of a run that has saved a checkpoint, or one "
             "that `jaxdist export RUN --to FOLDER` has written"
         ) from None
+    has_heads = bool({"clients", "personal"} & about.keys())
+    if worker is not None and not has_heads:
+        raise Refused(
+            f"worker={worker!r}, but {root} is not a run with personal parameters: all workers have the "
+            "same model; leave it out"
+        )
     if exported:
         stored = _arrays_of(paths.read(root / PARAMS))
         data, at = [stored[str(i)] for i in range(len(stored))], about["step"]
+    elif worker is not None and (clients := about.get("clients")):
+        index = _client(root, about, worker, clients["count"])
+        readout = clients["readout"] or paths.read(program_in(source, OF_CLIENT, about))
+        place = [*map(np.int32, divmod(index, clients["count"] // clients["workers"]))]
+        data, at = _read_data(root, clients["arrays"], readout, step, about["format"], place)
     else:
         readout = about.get("readout") or paths.read(program_in(source, READOUT, about))
         data, at = _read_data(root, about["arrays"], readout, step, about.get("format", 3))
-    if worker is not None:
-        data = _of_worker(root, about, data, worker, step=at)
+        if worker is not None:
+            data = _with_personal(root, about, data, worker, step=at)
     method, metadata, names = about["method"], about["metadata"], about["parameters"]
     program = paths.read(program_in(source, PREDICT, about))
     whose = about.get("worker") if worker is None else worker
     model = Model(
         at, method, metadata, names, data, program, ties=about.get("ties", ()), worker=whose
     )
-    if worker is not None or not about.get("personal"):
+    if worker is not None or not has_heads:
         return model
 
     @cache
-    @under_any_mesh
     def head_of(name: str) -> Model | None:
         if name not in metadata.get("workers", ()):
             return None
         try:
-            return replace(model, data=_of_worker(root, about, data, name, step=at), worker=name)
-        except Refused:  # that of another job
+            return _stored(root, at, name)
+        except Refused:  # that of another site
             return None
 
     return replace(model, head_of=head_of)
 
 
-@coordinator.alone()
-def _of_worker(
-    root: Path, about: Mapping[str, Any], data: list[Any], worker: int | str, *, step: int
-) -> list[Any]:
-    """The parameters with the personal entries of a worker in place of their mean."""
-    if not (personal := about.get("personal")):
-        raise Refused(
-            f"worker={worker!r}, but {root} is not a run with personal parameters: all workers have the "
-            "same model; leave it out"
-        )
-    cpu = make_single_device_sharding(jax.local_devices(backend="cpu")[0])
-    like = [
-        (name, jax.ShapeDtypeStruct(tuple(shape), jnp.dtype(dtype), sharding=cpu))
-        for _, (name, shape, dtype) in personal
-    ]
-    count = like[0][1].size // data[personal[0][0]].size
-    # A job of `jd.Joint` has only some of the workers.
+def _client(root: Path, about: Mapping[str, Any], worker: int | str, count: int) -> int:
+    """The index of one of the `count` clients of a run."""
+    # A site of `jd.Joint` has only some of the workers.
     names = about["metadata"].get("workers", [])[about.get("first", 0) :][:count]
     index = names.index(worker) if worker in names else str(worker)
     if str(index) not in map(str, range(count)):
@@ -246,10 +244,26 @@ def _of_worker(
         raise Refused(
             f"worker={worker!r} is not in {root}; write a number from 0 to {count - 1}{known}"
         )
+    return int(index)
+
+
+@coordinator.alone()
+def _with_personal(
+    root: Path, about: Mapping[str, Any], data: list[Any], worker: int | str, *, step: int
+) -> list[Any]:
+    """The readout with a worker's personal parameters. Runs of release 0.2.0 know no more of its model."""
+    personal = about["personal"]
+    cpu = make_single_device_sharding(jax.local_devices(backend="cpu")[0])
+    like = [
+        (name, jax.ShapeDtypeStruct(tuple(shape), jnp.dtype(dtype), sharding=cpu))
+        for _, (name, shape, dtype) in personal
+    ]
+    count = like[0][1].size // data[personal[0][0]].size
+    index = _client(root, about, worker, count)
     restored = read_arrays(root / CHECKPOINTS, like, step=step, partial=about["format"])
     assert restored is not None, "a named step is read or refused"
     mine = {
-        i: x.reshape(count, *data[i].shape)[int(index)]
+        i: x.reshape(count, *data[i].shape)[index]
         for (i, _), x in zip(personal, restored.state, strict=True)
     }
     return [mine.get(i, x) for i, x in enumerate(data)]
@@ -309,7 +323,12 @@ def _arrays_of(file: bytes) -> dict[str, np.ndarray]:
 
 @coordinator.alone()
 def _read_data(
-    root: Path, wanted: list[Any], readout: bytes | dict[str, Any], step: int | None, form: int
+    root: Path,
+    wanted: list[Any],
+    readout: bytes | dict[str, Any],
+    step: int | None,
+    form: int,
+    indices: Sequence[Any] = (),
 ) -> tuple[list[Any], int]:
     """The parameters of a run at a step, and that step.
 
@@ -319,6 +338,7 @@ def _read_data(
       readout: from these to the parameters.
       step: of the checkpoint.
       form: the format of checkpoints (`manifest.FORMAT`) in which the arrays have these names.
+      indices: further arguments of `readout`, which it also returns last.
     """
     cpu = make_single_device_sharding(jax.local_devices(backend="cpu")[0])
     like = {
@@ -338,10 +358,12 @@ def _read_data(
         if entries is None:
             raise Refused(f"{root / FROZEN} is gone, which holds parameters of this run")
         arrays |= dict(zip(frozen, entries.state, strict=True))
-    data = [arrays[name] for name in like]
+    data = [*(arrays[name] for name in like), *indices]
     if isinstance(readout, bytes):
-        return [*_deserialized(readout).call(*data)], restored.step
-    return readout_steps.taken(readout, data), restored.step
+        results = [*_deserialized(readout).call(*data)]
+    else:
+        results = readout_steps.taken(readout, data)
+    return results[: len(results) - len(indices)], restored.step
 
 
 def portable(

@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Callable, Mapping
+from functools import partial
 from itertools import compress
 from pathlib import Path
 from typing import Any
@@ -9,23 +10,26 @@ from weakref import WeakKeyDictionary
 
 import jax
 import jax.numpy as jnp
+from jax import lax
 from jax.extend.core import jaxpr_as_fun
+from jax.sharding import Mesh
 
 from jaxdist.adapter.filling import new_key, ties_of
-from jaxdist.adapter.split_model import SplitModel
 from jaxdist.algorithms.base import State
 from jaxdist.algorithms.jaxprs import pruned
 from jaxdist.checkpoint import orbax_arrays
 from jaxdist.execution import program
 from jaxdist.execution.model_calls import of_model
-from jaxdist.execution.personal import personal_entries
 from jaxdist.execution.state_sharding import default_mesh
+from jaxdist.execution.step import StepSpec
 from jaxdist.execution.trainer import Trainer
 from jaxdist.execution.worker_axes import WorkerAxes
+from jaxdist.features.personal import with_one_client
 from jaxdist.run import readout_steps
 from jaxdist.run.exported_model import (
     ABOUT,
     FOLDER,
+    OF_CLIENT,
     PREDICT,
     READOUT,
     Model,
@@ -61,7 +65,8 @@ def write_programs(folder: Path, task: Task, trainer: Trainer, state: State) -> 
         return
     params = jax.eval_shape(trainer.programs.readout, state)
     try:
-        readout, arrays = _readout(trainer, params)
+        readout, arrays = _from_state(trainer, params, _readout)
+        of_client = _from_state(trainer, params, _of_client, 2) if task.untrained.personal else None
     except Exception:  # JAX may have no CPU here. The run goes on, and export needs its config.
         written.add(folder)
         return
@@ -75,11 +80,18 @@ def write_programs(folder: Path, task: Task, trainer: Trainer, state: State) -> 
         "format": manifest.FORMAT,
         "readout": None if isinstance(readout, bytes) else readout,
     }
-    if task.untrained.personal:
-        about |= {"personal": _personal(state, params), "first": trainer.spec.first}
-    programs = {PREDICT: _predict(task, params, trainer.spec.axes.names)}
-    if isinstance(readout, bytes):
-        programs[READOUT] = readout
+    programs = {PREDICT: _predict(task, params, trainer.spec.axes.names), READOUT: readout}
+    if of_client is not None:
+        programs[OF_CLIENT], arrays = of_client
+        bank, steps = trainer.algorithm.bank, programs[OF_CLIENT]
+        about["first"] = trainer.spec.first
+        about["clients"] = {
+            "count": bank.clients if bank else trainer.workers,
+            "workers": trainer.workers,
+            "arrays": arrays,
+            "readout": None if isinstance(steps, bytes) else steps,
+        }
+    programs = {name: x for name, x in programs.items() if isinstance(x, bytes)}
     with paths.explain_os_errors(folder, FOLDER):
         _replace(folder / FOLDER, about, programs)
     written.add(folder)
@@ -91,21 +103,11 @@ def renew_programs(folder: Path, task: Task, trainer: Trainer, state: State) -> 
         return False
     about = json.loads(paths.read(folder / FOLDER / ABOUT))
     names = [PREDICT] if about.get("readout") else [PREDICT, READOUT]
+    names += [OF_CLIENT] if "clients" in about and not about["clients"]["readout"] else []
     if all(is_readable(paths.read(program_in(folder / FOLDER, x, about))) for x in names):
         return False
     write_programs(folder, task, trainer, state)
     return True
-
-
-def _personal(state: State, params: SplitModel) -> list[Any]:
-    """For each personal parameter its index, and the array of a state that has those of all workers."""
-    named = {id(x): (name, x) for name, x in orbax_arrays.named(state)}
-    arrays, layout = params.arrays, params.layout
-    stored = [i for i in layout.whole.indices if not orbax_arrays.is_key(arrays[i])]
-    return [
-        [stored.index(i), *orbax_arrays.signature([named[id(x)]])]
-        for i, x in layout.personal.arrays(personal_entries(state.local)).items()
-    ]
 
 
 def _replace(target: Path, about: dict[str, Any], programs: Mapping[str, bytes]) -> None:
@@ -128,24 +130,47 @@ def _replace(target: Path, about: dict[str, Any], programs: Mapping[str, bytes])
     paths.write(target / ABOUT, json.dumps(about))
 
 
-def _readout(trainer: Trainer, params: PyTree) -> tuple[bytes | dict[str, Any], list[Any]]:
-    """The readout as steps or as a program on one CPU, and the arrays of a state that it reads."""
+def _readout(spec: StepSpec, mesh: Mesh, state: State) -> PyTree:
+    return program.build(spec, mesh).readout(state)
+
+
+def _of_client(spec: StepSpec, mesh: Mesh, state: State, row: jax.Array, slot: jax.Array) -> PyTree:
+    """The model of a worker, with the personal parameters of one of its clients."""
+    if spec.algorithm.bank is not None:
+        state = with_one_client(state, slot)
+    pick = partial(lax.dynamic_index_in_dim, keepdims=False, allow_negative_indices=False)
+    return jax.tree.map(lambda x: pick(x, row), program.build(spec, mesh).evaluated_at(state))
+
+
+def _from_state(
+    trainer: Trainer, params: PyTree, read: Callable[..., PyTree], indices: int = 0
+) -> tuple[bytes | dict[str, Any], list[Any]]:
+    """A function from a state to a model, as steps or as a program on one CPU, and the arrays that it reads.
+
+    Args:
+      trainer: of the run.
+      params: the shapes of the model.
+      read: `read(spec, mesh, state, *indices)` -> a model.
+      indices: the number of int32 scalars that it takes; the result takes them after the arrays.
+    """
     mesh = default_mesh(trainer.workers, jax.local_devices(backend="cpu")[:1])
     spec = trainer.spec._replace(alone=trainer.workers == 1)
     state = jax.tree.map(shape_of, program.abstract_state(spec, mesh, params, ()))
     leaves, structure = jax.tree.flatten(state)
 
-    def readout(*data: Any) -> list[jax.Array]:
+    def model(data: list[jax.Array], *given: jax.Array) -> list[jax.Array]:
         made = jax.tree.unflatten(structure, map(_as_before, leaves, data))
-        return [x for _, x in without_keys(program.build(spec, mesh).readout(made))]
+        return [*(x for _, x in without_keys(read(spec, mesh, made, *given))), *given]
 
     data = [jax.eval_shape(jax.random.key_data, x) if orbax_arrays.is_key(x) else x for x in leaves]
-    closed = jax.make_jaxpr(readout)(*data)
+    # The indices are also results, so that the program keeps them as arguments if it does not need them.
+    given = [jax.ShapeDtypeStruct((), jnp.int32)] * indices
+    closed = jax.make_jaxpr(model)(data, *given)
     closed, used = pruned(closed, [True] * len(closed.jaxpr.outvars))
     signature = orbax_arrays.signature(orbax_arrays.named(state))
     made = None if closed.consts else readout_steps.steps_of(closed.jaxpr)
     if made is None:
-        made = portable(jaxpr_as_fun(closed), *compress(data, used), platforms=("cpu",))
+        made = portable(jaxpr_as_fun(closed), *compress(data + given, used), platforms=("cpu",))
     return made, [*compress(signature, used)]
 
 

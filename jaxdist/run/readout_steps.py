@@ -15,12 +15,20 @@ from jax.extend.core import Jaxpr, Literal
 
 # What is evaluated as if its equations stood in its place. The mesh has one device.
 CALLS = ("jit", "shard_map")
+# What changes only the type of an array on such a mesh.
+UNCHANGED = ("pvary", "pcast")
 # By the name of a primitive: its options, and the function that takes its operands and these options.
 STEPS: dict[str, tuple[tuple[str, ...], Callable[..., jax.Array]]] = {
     "add": ((), jnp.add),
+    "sub": ((), jnp.subtract),
     "mul": ((), jnp.multiply),
     "div": ((), jnp.divide),
     "slice": (("start_indices", "limit_indices", "strides"), lax.slice),
+    "select_n": ((), lax.select_n),
+    "dynamic_slice": (("slice_sizes",), lambda x, *rest: lax.dynamic_slice(x, rest[:-1], rest[-1])),
+    "broadcast_in_dim": (("shape", "broadcast_dimensions"), lax.broadcast_in_dim),
+    "lt": ((), jnp.less),
+    "pow": ((), jnp.power),
     "squeeze": (("dimensions",), lax.squeeze),
     "convert_element_type": (("new_dtype",), lax.convert_element_type),
 }
@@ -47,10 +55,10 @@ def steps_of(jaxpr: Jaxpr) -> dict[str, Any] | None:
         for equation in jaxpr.eqns:
             operands, options = [*map(operand, equation.invars)], equation.params
             if equation.primitive.name in CALLS:
-                inner = options["jaxpr"]
-                if getattr(inner, "consts", ()):
-                    raise KeyError("constants")
+                inner = options["jaxpr"]  # a constant that it still uses has no value below
                 made = results_of(getattr(inner, "jaxpr", inner), operands)
+            elif equation.primitive.name in UNCHANGED:
+                made = operands
             else:
                 name = equation.primitive.name
                 chosen = [_as_json(options[option]) for option in STEPS[name][0]]
@@ -92,5 +100,5 @@ def taken(program: Mapping[str, Any], arrays: Sequence[jax.Array]) -> list[jax.A
 
 def _as_json(option: Any) -> Any:
     if option is None or isinstance(option, tuple):
-        return option
+        return option and tuple(map(int, option))
     return str(jnp.dtype(option))

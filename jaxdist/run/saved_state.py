@@ -10,7 +10,7 @@ from jaxdist.algorithms.base import State
 from jaxdist.checkpoint import checkpoint, step_folders
 from jaxdist.checkpoint.reading import Restored
 from jaxdist.errors import Refused
-from jaxdist.execution.untrained_state import frozen_entries, with_frozen
+from jaxdist.features.partition import frozen_entries, with_frozen
 
 # In the run's folder.
 CHECKPOINTS, FROZEN = "checkpoints", "frozen"

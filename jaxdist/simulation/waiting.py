@@ -48,7 +48,7 @@ class Synchronization(NamedTuple):
 
 
 def everyone(
-    *, period: int = 1, start: int = 0, ahead: int = 0, gathers: bool = False
+    *, period: int = 1, start: int = 0, ahead: int = 0, gathers: bool = False, sharded: bool = False
 ) -> Synchronization:
     """All workers wait for the slowest, then for an all-reduce or an all-gather.
 
@@ -57,12 +57,15 @@ def everyone(
       start: before this step there is an all-reduce at every step.
       ahead: number of steps by which each periodic all-reduce comes earlier.
       gathers: whether every worker receives the messages of all others, as payloads of `jd.compress.top_k`.
+      sharded: whether the bytes are those of a whole message, which is scattered, and of one shard, which is
+        gathered. Together they take as long as an all-reduce of the whole message.
     """
     collective = network.ring_all_gather if gathers else network.all_reduce
 
     def exchange(step: int, workers: int) -> Exchange | None:
         def seconds(link: Network, size_bytes: float) -> list[float]:
-            return [collective(link, size_bytes, workers)] * workers
+            whole = size_bytes * workers / (workers + 1) if sharded else size_bytes
+            return [collective(link, whole, workers)] * workers
 
         meets = step < start or (step + 1 + ahead) % period == 0
         return Exchange(None, seconds, gathers) if meets else None

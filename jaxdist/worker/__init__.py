@@ -18,6 +18,7 @@ from jaxdist.worker.scope import alive as alive
 from jaxdist.worker.scope import bucket_bytes as bucket_bytes
 from jaxdist.worker.scope import count as count
 from jaxdist.worker.scope import forbid_communication as forbid_communication
+from jaxdist.worker.scope import forbid_messages as forbid_messages
 from jaxdist.worker.scope import global_index as global_index
 from jaxdist.worker.scope import in_scope as in_scope
 from jaxdist.worker.scope import index as index

@@ -80,6 +80,8 @@ def communicate(
     """
     now = allowed(name)
     leaves, structure = jax.tree.flatten(tree)
+    if now.forbidden and leaves:
+        raise Refused(now.forbidden)
     leaves = [devices.vary(jnp.asarray(x)) for x in leaves]
     if not now.mapped:
         results = [plain(x) for x in leaves]

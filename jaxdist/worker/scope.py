@@ -53,6 +53,7 @@ class Scope(NamedTuple):
       first: the index of worker 0 among the workers of all sites that train one model.
       on_cpu: not used any more.
       mapped: whether the workers of a device are mapped by `jax.vmap`, and not one alone on its device.
+      forbidden: the error that a collective raises here; empty if they are allowed.
     """
 
     me: jax.Array | None = None
@@ -68,6 +69,7 @@ class Scope(NamedTuple):
     first: int = 0
     on_cpu: bool = False
     mapped: bool = False
+    forbidden: str = ""
 
 
 _NOWHERE = Scope()
@@ -123,6 +125,16 @@ def with_faults(faults: Masks) -> Iterator[None]:
 def forbid_communication() -> Iterator[None]:
     """Forbids communication inside the context; used for losses, which belong to one worker."""
     with _replaced({"communicates": False}):
+        yield
+
+
+@contextlib.contextmanager
+def forbid_messages(error: str) -> Iterator[None]:
+    """Lets every collective inside the context raise `Refused` with this text; "" allows them again.
+
+    Unlike under `forbid_communication`, a worker still knows its index and the number of workers.
+    """
+    with _replaced({"forbidden": error}), _TRACE(object()):
         yield
 
 

@@ -46,7 +46,10 @@ def test_the_rules_by_norm():
     assert_allclose(robust.median_norm(G), [-2 / 3, 5 / 3])
     assert_allclose(robust.median_norm(np.zeros((3, 2))), 0)
     assert_allclose(robust.centered_clipping(G, 2.0, 1, np.zeros(2)), [-0.8 / 3, 2.6 / 3])
-    assert_allclose(robust.geometric_median(G, 1, 2.0), np.array([-0.4, 1.3]) / 0.8)
+    weights = 1 / np.sqrt(
+        [18, 4, 101]
+    )  # from the median (0, 1); epsilon bounds the second distance
+    assert_allclose(robust.geometric_median(G, 1, 2.0), weights @ G / weights.sum())
     away = MESSAGES - robust.geometric_median(MESSAGES, 500, 1e-9)
     assert_allclose((away / np.linalg.norm(away, axis=1)[:, None]).sum(0), 0, atol=1e-8)
 
@@ -98,8 +101,7 @@ def test_only_liars_lie():
 
 def test_the_moving_average():
     trace = Trace(list(np.array([[[0.0], [2]], [[4], [6]]])), list(np.array([[4.0], [8]])))
-    assert_allclose(robust.averaged(trace, 0.75, of="readout"), [[4], [5]])
-    assert_allclose(robust.averaged(trace, 0.75, of="points"), [[1], [2]])
+    assert_allclose(robust.averaged(trace, 0.75), [[4], [5]])
 
 
 EVERYONE = dict(clients=W, cohort=lambda r: range(W), delivers=lambda r: [True] * W)

@@ -28,10 +28,12 @@ AVOIDED = {
     r"write (?:jaxdist|pip|python|apt-get)": "run, for a command",
 }
 PATTERNS = {re.compile(rf"\b(?:{pattern})\b"): cure for pattern, cure in AVOIDED.items()}
+# The released examples of `jd.Refused` print these words, and have to keep their output.
+RELEASED = "jd.execute was given an optax rule"
 
 
 def complaints(place: str, text: str) -> list[str]:
-    prose = " ".join(text.split())
+    prose = " ".join(text.split()).replace(RELEASED, "")
     return [
         f"{place}: '{match[0]}': write {cure}"
         for pattern, cure in PATTERNS.items()

@@ -49,8 +49,8 @@ def krum(G, byzantine, selected=1):
 
 
 def geometric_median(G, iterations, epsilon):
-    """v = sum w_i G_i / sum w_i, w_i = 1 / max(epsilon, |G_i - v|), from v = 0. (Pillutla et al. 2022.)"""
-    v = np.zeros(G.shape[1])
+    """v = sum w_i G_i / sum w_i, w_i = 1 / max(epsilon, |G_i - v|), from the median. (Pillutla et al.)"""
+    v = median(G)
     for _ in range(iterations):
         weights = np.array([1 / max(epsilon, np.linalg.norm(g - v)) for g in G])
         v = weights @ G / weights.sum()
@@ -138,14 +138,9 @@ def lying(problem, liars, attack):
     return _Lying(problem, tuple(liars), attack)
 
 
-def averaged(trace, decay, *, of):
-    """a_0 = r_0; a_t = decay a_(t-1) + (1 - decay) r_t: one readout for each entry of the trace.
-
-    of="readout": r is the readout. of="points": r is a worker's point, and the mean of the workers'
-    averages is read.
-    """
-    values = {"readout": trace.readout, "points": trace.points}[of]
-    averages = [np.array(values[0])]
-    for r in values[1:]:
+def averaged(trace, decay):
+    """a_0 = r_0; a_t = decay a_(t-1) + (1 - decay) r_t, of the readouts r of a trace."""
+    averages = [np.array(trace.readout[0])]
+    for r in trace.readout[1:]:
         averages.append(decay * averages[-1] + (1 - decay) * r)
-    return averages if of == "readout" else [A.mean(0) for A in averages]
+    return averages

@@ -27,7 +27,6 @@ from jaxdist.algorithms.base import (
 )
 from jaxdist.algorithms.local_updates.outer_step import displacement
 from jaxdist.algorithms.occasional import when
-from jaxdist.algorithms.privacy import refuse_private
 from jaxdist.algorithms.resize_rules import averaged
 from jaxdist.arguments import check_choice, check_function, check_number, check_period
 from jaxdist.errors import Refused
@@ -199,7 +198,6 @@ def _algorithm(
     def init(params: Params) -> State:
         arrivals.check_size(rules.clock)
         inner_state, outer_state = local_init(inner, params), outer.init(params)
-        refuse_private("asynchronous_local", inner_state, outer_state)
         progress = deliveries.start(rules.clock)
         shared = AsynchronousShared(params, outer_state, merging.empty(params, merge), progress)
         return State(jnp.int32(0), shared, AsynchronousLocal(params, params, inner_state))

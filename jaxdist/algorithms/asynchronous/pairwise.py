@@ -12,6 +12,7 @@ from jaxdist.algorithms.asynchronous.arrivals import arrives, check_size
 from jaxdist.algorithms.asynchronous.stale_workers import check_clock
 from jaxdist.algorithms.base import (
     Algorithm,
+    MeanReadout,
     Params,
     PyTree,
     Resize,
@@ -163,7 +164,9 @@ def pairwise(inner: optax.GradientTransformation, topology: Topology, *, clock: 
         init=init,
         gradient_at=lambda state: state.local.copy,
         update=update,
-        readout=lambda state: reduction.mean(state.local.params),
+        readout=MeanReadout(
+            lambda state: reduction.mean(state.local.params), lambda state: state.local.params
+        ),
         active=lambda state: arrives(clock, state.shared.times),
         bytes_per_step=lambda params, step: exchanges(pairs, step) * size_bytes(params),
         report=lambda state: {

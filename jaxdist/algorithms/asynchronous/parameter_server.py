@@ -23,6 +23,7 @@ from jaxdist.arguments import check_choice
 from jaxdist.reduction.shards import join, split
 from jaxdist.simulation import faults
 from jaxdist.worker import buckets
+from jaxdist.worker.precision import widened
 from jaxdist.worker.shapes import shapes_of
 
 Placement = Literal["replicated", "sharded"]
@@ -65,12 +66,15 @@ class Server(NamedTuple):
         its pull. `pushed` is a tuple of pytrees like the parameters.
       readout: shared, local, copy -> the server's parameters.
       bytes_per_step: parameters, number of pytrees in a push -> the bytes that one worker sends in a step.
+      term: local, copy -> this worker's term of the readout as a mean over all workers (`MeanReadout`). None
+        means all workers share the readout.
     """
 
     init: Callable[[Params], tuple[PyTree, PyTree]]
     serve: Callable[..., tuple[PyTree, PyTree, Params]]
     readout: Callable[[PyTree, PyTree, Params], Params]
     bytes_per_step: Callable[[Params, int], int]
+    term: Callable[[PyTree, Params], Params] | None = None
 
 
 def make_server(
@@ -172,11 +176,16 @@ def _sharded(
         rows = shapes_of(split, params, workers)
         return (parts + 1) * size_bytes(rows)
 
+    def term(local: ServerState, copy: Params) -> Params:
+        mine = (jnp.arange(workers) == worker.index())[:, None]
+        return join([jnp.where(mine, workers * widened(x)[None], 0) for x in local.params], copy)
+
     return Server(
         init=init,
         serve=serve,
         readout=lambda shared, local, copy: join(worker.all_gather(local.params), copy),
         bytes_per_step=bytes_per_step,
+        term=term,
     )
 
 

@@ -10,7 +10,7 @@ import optax
 from jaxdist import worker
 from jaxdist.algorithms.asynchronous.arrivals import Book, arrives, enter, open_book, reopen, report
 from jaxdist.algorithms.asynchronous.parameter_server import Server, ServerState
-from jaxdist.algorithms.base import Algorithm, Params, Resize, State
+from jaxdist.algorithms.base import Algorithm, MeanReadout, Params, Resize, State
 from jaxdist.algorithms.resize_rules import averaged, reshard
 from jaxdist.errors import Refused
 from jaxdist.simulation.clock import Clock
@@ -137,9 +137,7 @@ def served(
         init=init,
         gradient_at=lambda state: state.local.copy,
         update=update,
-        readout=lambda state: server.readout(
-            state.shared.server, state.local.server, state.local.copy
-        ),
+        readout=_readout(server),
         active=lambda state: arrives(clock, state.shared.book.times, bound=bound),
         bytes_per_step=lambda params, step: server.bytes_per_step(params, parts),
         report=lambda state: report(state.shared.book),
@@ -151,3 +149,12 @@ def served(
         rooms=(ServedShared, ServedLocal),
         inner=inner,
     )
+
+
+def _readout(server: Server) -> Callable[[State], Params]:
+    def read(state: State) -> Params:
+        return server.readout(state.shared.server, state.local.server, state.local.copy)
+
+    if (term := server.term) is None:
+        return read
+    return MeanReadout(read, lambda state: term(state.local.server, state.local.copy))

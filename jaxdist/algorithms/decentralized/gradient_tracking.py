@@ -153,7 +153,7 @@ def gradient_tracking(
         GradientTrackingLocal,
         init,
         update,
-        weighted=lambda kept: (kept.params, kept.weight),
+        weighted=(lambda kept: (kept.params, kept.weight)) if weighted else None,
         inner=inner,
     )._replace(bytes_per_step=bytes_per_step)
 

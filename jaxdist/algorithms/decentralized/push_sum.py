@@ -10,6 +10,7 @@ import optax
 from jaxdist import mixing, reduction, worker
 from jaxdist.algorithms.base import (
     Algorithm,
+    MeanReadout,
     Params,
     PyTree,
     State,
@@ -180,7 +181,7 @@ def _exact(inner: optax.GradientTransformation, topology: Topology, delay: int) 
         in_flight = jax.tree.map(lambda x, new: x.at[t % delay].set(new), in_flight, held)
         return PushSumLocal(*_plus_late(held, due, _entry(self_weights, t)), inner_state, in_flight)
 
-    def readout(state: State) -> Params:
+    def with_messages(state: State) -> Weighted:
         held = Weighted(state.local.numerator, state.local.weight)
         if delay:
             last = state.step - 1
@@ -189,7 +190,12 @@ def _exact(inner: optax.GradientTransformation, topology: Topology, delay: int) 
             held = jax.tree.map(
                 lambda x, m: _plus_shares(x, m, shares), held, state.local.in_flight
             )
-        return quotient(*reduction.mean(held))
+        return held
+
+    readout = MeanReadout(
+        lambda state: quotient(*reduction.mean(with_messages(state))),
+        lambda state: with_messages(state).numerator,
+    )
 
     return on_graph(
         "push_sum",

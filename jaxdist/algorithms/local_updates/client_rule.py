@@ -7,6 +7,7 @@ import jax.numpy as jnp
 import optax
 
 from jaxdist.algorithms.base import Params, local_init
+from jaxdist.algorithms.pruning import PrunedState
 from jaxdist.algorithms.rule_state import by_state, raw_keys
 from jaxdist.errors import Refused
 from jaxdist.worker.shapes import shapes_of
@@ -49,7 +50,18 @@ def next_round(
         return old if kept or is_key else fresh
 
     kept = kept_leaves(inner, params, schedule=schedule)
-    return jax.tree.map(at_start, local_init(inner, params), old, kept, raw_keys(inner, params))
+    new = jax.tree.map(at_start, local_init(inner, params), old, kept, raw_keys(inner, params))
+    # The readout needs the masks of pruning. If its steps count from zero again, it chooses new ones first.
+    return jax.tree.map(
+        lambda new, old: new._replace(kept=old.kept) if _prunes(new) else new,
+        new,
+        old,
+        is_leaf=_prunes,
+    )
+
+
+def _prunes(state: Any) -> bool:
+    return isinstance(state, PrunedState)
 
 
 def kept_leaves(

@@ -9,6 +9,7 @@ import optax
 from jaxdist import reduction
 from jaxdist.algorithms.base import (
     Algorithm,
+    Features,
     Params,
     PyTree,
     State,
@@ -19,7 +20,6 @@ from jaxdist.algorithms.base import (
 )
 from jaxdist.algorithms.local_updates.outer_step import guarded, outer_step, with_local
 from jaxdist.algorithms.occasional import every
-from jaxdist.algorithms.privacy import refuse_private
 from jaxdist.algorithms.resize_rules import AVERAGED, averaged, by_field, keep_shared, residuals
 from jaxdist.algorithms.rule_state import remembers
 from jaxdist.arguments import check_period
@@ -119,11 +119,11 @@ def diloco(
     check_rule("outer", outer)
     period = check_period("period", period)
     how = reduction.chosen("diloco", compressor, reducer)
+    is_robust = isinstance(reducer, reduction.Robust)
 
     def init(params: Params) -> State:
         residual = how.init(widened(params))
         inner_state, outer_state = local_init(inner, params), outer.init(params)
-        refuse_private("diloco", inner_state, outer_state)
         return State(
             jnp.int32(0),
             DilocoShared(params, outer_state, residual.shared),
@@ -164,11 +164,12 @@ def diloco(
         update=update,
         readout=lambda state: state.shared.params,
         bytes_per_step=bytes_per_step,
-        synchronization=waiting.everyone(period=period, gathers=how.gathers),
+        synchronization=waiting.everyone(period=period, gathers=how.gathers, sharded=is_robust),
         resize=keep_shared(
             by_field(params=averaged, inner=averaged, residual=residuals), AVERAGED.summary
         ),
         rooms=(DilocoShared, DilocoLocal),
         outer_step=None if compressor or isinstance(reducer, PowerSGD) else guarded(parts, reducer),
         inner=inner,
+        features=Features(is_robust=is_robust),
     )

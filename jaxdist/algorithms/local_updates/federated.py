@@ -13,6 +13,7 @@ from jaxdist import reduction, worker
 from jaxdist.algorithms.base import (
     Algorithm,
     Bank,
+    Features,
     OuterStep,
     Params,
     Resize,
@@ -269,7 +270,7 @@ def _federated(
         readout=lambda state: state.shared.params,
         active=active if clients.per_round else None,
         bytes_per_step=bytes_per_step,
-        synchronization=waiting.everyone(period=local_steps),
+        synchronization=waiting.everyone(period=local_steps, sharded=clients.reducer is not None),
         resize=Resize(
             partial(_resized, clients=clients, local_steps=local_steps, controlled=controlled),
             "the server is kept; every worker continues from the workers' mean parameters; control variates "
@@ -283,6 +284,7 @@ def _federated(
         bank=None
         if clients.total is None
         else Bank(clients.total, lambda t: clients.slot(t // local_steps)),
+        features=Features(is_robust=parts.reducer is not None),
     )
 
 
@@ -355,7 +357,8 @@ def _end_of_round(
     z = state.shared.params
     d = bounded(clients.clipped(displacement(z, state.local.params)), inner, server, z)
     if clients.reducer is None:
-        d, dc = reduction.mean((clients.weighted(d, round), local_dc))
+        with worker.forbid_messages(""):  # the one message of a private client
+            d, dc = reduction.mean((clients.weighted(d, round), local_dc))
     else:
         center = reduction.Residual(state.shared.residual, ())
         d, dc = clients.how().mean(d, center, among=clients.take_part(round))[0], ()
@@ -379,6 +382,11 @@ def _resized(
         raise Refused(
             f"step {int(state.step)} is in the middle of a round of jd.federated, whose clients are "
             f"drawn for one number of workers; resize it after a multiple of {local_steps} steps"
+        )
+    if late and bounds(state.shared, state.local):
+        raise Refused(
+            f"step {int(state.step)} is in the middle of a round of private clients, which would continue "
+            f"from the mean of their parameters without noise; resize after a multiple of {local_steps} steps"
         )
     old, new = state.local, fresh.local
     local = by_field(params=averaged, inner=averaged, grad_sum=averaged)(old, new)

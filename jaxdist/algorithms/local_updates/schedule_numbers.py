@@ -6,7 +6,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jaxdist.algorithms.base import Params
+from jaxdist.algorithms.base import Params, State
 from jaxdist.algorithms.local_updates.client_rule import INJECTED, WAITING
 from jaxdist.algorithms.rule_state import by_state
 
@@ -38,6 +38,25 @@ def with_schedule_numbers(
     follows = _follows(inner, params, state)
     return structure.unflatten(
         [next(new) if so else x for x, so in zip(leaves, follows, strict=True)]
+    )
+
+
+def with_schedules_of(
+    source: State, inner: optax.GradientTransformation, params: Params, state: PyTree
+) -> PyTree:
+    """The state of an optimizer, with the `schedule_numbers` that it has in the state of an algorithm.
+
+    An algorithm keeps that state in a field `inner`. Numbers that are not found there stay as they are.
+    """
+    field, known = jax.tree_util.GetAttrKey("inner"), {}
+    for path, x in jax.tree.leaves_with_path(source):
+        if field in path and x.ndim == 0:
+            known[path[path.index(field) + 1 :]] = x
+    leaves, structure = jax.tree.flatten_with_path(state)
+    follows = _follows(inner, params, state)
+    return structure.unflatten(
+        known[path].astype(x.dtype) if so and path in known else x
+        for (path, x), so in zip(leaves, follows, strict=True)
     )
 
 

@@ -30,7 +30,6 @@ from jaxdist.algorithms.local_updates.fragments import (
     send,
     shapes,
 )
-from jaxdist.algorithms.privacy import refuse_private
 from jaxdist.algorithms.resize_rules import AVERAGED, averaged, by_field, keep_shared, residuals
 from jaxdist.algorithms.rule_state import remembers
 from jaxdist.arguments import check_fraction, check_period, is_whole
@@ -250,7 +249,6 @@ def _begun(
     leaves = jax.tree.leaves(params)
     members = groups(params, fragments)
     inner_state, outer_states = local_init(inner, params), outer_init(outer, params, members)
-    refuse_private("streaming_diloco", inner_state, outer_states)
     in_flight = [jnp.zeros_like(z) for z in leaves] if turns.delay > 1 else []
     residuals = [how.init(displacements(leaves, leaves, which)) for which in members]
     shared = StreamingDilocoShared(

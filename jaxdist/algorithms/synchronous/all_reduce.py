@@ -10,6 +10,7 @@ import optax
 from jaxdist import reduction, worker
 from jaxdist.algorithms.base import (
     Algorithm,
+    Features,
     MeanUpdate,
     Params,
     PyTree,
@@ -119,6 +120,7 @@ def all_reduce(
             f"write reducer=jd.compress.{compressor!r}"
         )
     how = reduction.chosen("all_reduce", compressor, reducer)
+    is_robust = isinstance(reducer, reduction.Robust)
 
     def init(params: Params) -> State:
         residual = how.init(params)
@@ -153,10 +155,11 @@ def all_reduce(
         update=MeanUpdate(step) if compressor is None and reducer is None else compressed,
         readout=lambda state: state.shared.params,
         bytes_per_step=how.bytes,
-        synchronization=waiting.everyone(gathers=how.gathers),
+        synchronization=waiting.everyone(gathers=how.gathers, sharded=is_robust),
         resize=REDUCED,
         rooms=(AllReduceShared, AllReduceLocal),
         inner=inner,
+        features=Features(is_robust=is_robust),
     )
 
 

@@ -142,7 +142,7 @@ def sharded_all_reduce(
         name="sharded_all_reduce",
         gradient_at=lambda state: state.shared.params,
         readout=lambda state: state.shared.params,
-        synchronization=waiting.everyone(),
+        synchronization=waiting.everyone(sharded=True),
         inner=inner,
         **(by_matrices if unit == "leaf" else _by_elements)(inner, dtype),
     )

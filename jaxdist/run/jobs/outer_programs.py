@@ -17,7 +17,7 @@ from jaxdist.compress.base import decode_leaves, encode_leaves
 from jaxdist.errors import Refused
 from jaxdist.execution import program, state_sharding
 from jaxdist.execution.trainer import Trainer
-from jaxdist.execution.untrained import WithStatistics
+from jaxdist.features.untrained import WithStatistics
 from jaxdist.reduction import robust, shards
 from jaxdist.reduction.shares import combined
 

@@ -14,7 +14,7 @@ from jaxdist.checkpoint import checkpoint, step_folders
 from jaxdist.execution import state_sharding
 from jaxdist.execution.traced_params import exist
 from jaxdist.execution.trainer import Trainer
-from jaxdist.execution.untrained_state import trained_shapes, with_frozen
+from jaxdist.features.partition import trained_shapes, with_frozen
 from jaxdist.processes import barriers
 from jaxdist.run import changed_runs, handshake, how_read, saved_state, warm_start
 from jaxdist.run.batch_loading import local_only, redundant_reads

@@ -9,7 +9,7 @@ from typing import NamedTuple
 import jax
 
 from jaxdist.algorithms.base import State
-from jaxdist.execution.untrained_state import with_frozen
+from jaxdist.features.partition import with_frozen
 from jaxdist.run import model_programs
 from jaxdist.run.jobs.position import ALONE, Position
 from jaxdist.run.loop.evaluate import drop_non_finite

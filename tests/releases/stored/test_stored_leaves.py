@@ -16,7 +16,7 @@ from jaxdist import checkpoint
 from jaxdist.algorithms.base import State
 from jaxdist.checkpoint import migrations
 from jaxdist.checkpoint.migrations import Rule
-from jaxdist.execution.untrained_state import LocalEntries, SharedEntries
+from jaxdist.features.partition import LocalEntries, SharedEntries
 from jaxdist.storage import manifest
 
 

@@ -1,16 +1,19 @@
 """Any algorithm under simulated faults: lost messages and workers that drop out."""
 
-from contextlib import AbstractContextManager
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 import jax
 import optax
 
 from jaxdist import worker
-from jaxdist.algorithms.base import Algorithm, Params, State
+from jaxdist.algorithms.base import Algorithm, MeanReadout, Params, State
+from jaxdist.features.wrapping import wrapper
 from jaxdist.simulation import faults
 
 
+@wrapper("jd.faulty simulates faults within one launch, and sites fail by themselves; leave it out")
 def faulty(algorithm: Algorithm, happens: faults.Faults) -> Algorithm:
     """Runs an algorithm on a simulated network in which messages are lost and workers drop out.
 
@@ -21,7 +24,8 @@ def faulty(algorithm: Algorithm, happens: faults.Faults) -> Algorithm:
 
     A worker that has dropped out takes no step: it computes and receives nothing, and its local state does
     not change. Its clock stops, and no worker waits for it. Means, votes, draws of clients and worker counts
-    include only the workers that are present. If some workers never come back, the algorithm runs as it would
+    include only the workers that are present, and so do the mutable and personal arrays of the readout.
+    If some workers never come back, the algorithm runs as it would
     with the others alone. If all workers drop out, the state does not change. `jd.faulty` can be nested: all
     faults apply.
 
@@ -83,27 +87,43 @@ def faulty(algorithm: Algorithm, happens: faults.Faults) -> Algorithm:
     def update(grads, state: State, **given: Any) -> State:
         with strike(state):
             new = algorithm.update(grads, state, **given)
-            if happens.alive is None:
-                return new
-            present = worker.present()
-        shared = optax.tree.where(present.any(), new.shared, state.shared)
-        local = optax.tree.where(present[worker.index()], worker.vary(new.local), state.local)
-        return State(new.step, shared, local)
+            return new if happens.alive is None else unless_absent(worker.present(), new, state)
 
-    def readout(state: State) -> Params:
-        with strike(state):
-            return algorithm.readout(state)
+    def of_present(read: Callable[[State], Params]) -> Callable[[State], Params]:
+        if isinstance(read, MeanReadout):
+            return read._replace(read=of_present(read.read))
 
-    def restart_at(state: State) -> Params:
-        with strike(state):
-            return (algorithm.restart_at or algorithm.readout)(state)
+        def readout(state: State) -> Params:
+            with among_present(alive(state) if away else None):
+                return read(state)
+
+        return readout
 
     away = happens.alive is not None
     return algorithm._replace(
         update=update,
-        readout=readout,
-        restart_at=algorithm.restart_at and restart_at,
+        readout=of_present(algorithm.readout),
+        restart_at=algorithm.restart_at and of_present(algorithm.restart_at),
         active=active if away or algorithm.active is not None else None,
         alive=alive if away else algorithm.alive,
-        outer_step=None,  # jobs that train one model are away by themselves
     )
+
+
+def unless_absent(present: jax.Array, new: State, old: State) -> State:
+    """The state after a step in which absent workers have done nothing."""
+
+    def chosen(takes: jax.Array, new: Any, old: Any) -> Any:
+        # Frozen arrays are the same objects, and are not copied.
+        return jax.tree.map(lambda a, b: a if a is b else optax.tree.where(takes, a, b), new, old)
+
+    shared = chosen(present.any(), new.shared, old.shared)
+    return State(
+        new.step, shared, worker.vary(chosen(present[worker.index()], new.local, old.local))
+    )
+
+
+def among_present(present: jax.Array | None) -> AbstractContextManager[None]:
+    """A context whose means count only the present workers, or all workers if none is present."""
+    if present is None:
+        return nullcontext()
+    return faults.happening(faults.Masks(present | ~present.any()))

@@ -1,8 +1,7 @@
 """Runs any algorithm on a model of which some arrays are frozen or mutable."""
 
 import contextlib
-from collections.abc import Callable, Mapping
-from functools import partial
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
@@ -16,35 +15,31 @@ from jaxdist.adapter.split_model import (
     split,
     trained_part,
 )
+from jaxdist.algorithms import resize_rules
 from jaxdist.algorithms.base import Algorithm, OuterStep, Params, State
-from jaxdist.algorithms.wrapping import wrapped
 from jaxdist.errors import Refused
-from jaxdist.execution.untrained_state import (
+from jaxdist.features import aggregates, lags
+from jaxdist.features.partition import (
     LocalEntries,
     SharedEntries,
-    bytes_of_means,
     carried_keys,
-    changed_keys,
-    frozen_entries,
+    float_names,
     inner_state,
-    keys_of_worker,
-    layout_of,
-    mean_over_workers,
-    mutable_arrays,
+    named_floats,
     shared_and_local,
     with_inner_state,
 )
+from jaxdist.features.wrapping import wrapped
 from jaxdist.worker.precision import widened
 
 PyTree = Any
 
 
 def with_untrained(algorithm: Algorithm, untrained: Untrained) -> Algorithm:
-    """The same algorithm for a model of which some arrays are not trained.
+    """Keeps the frozen and the mutable arrays of a model next to the state of an algorithm.
 
-    Its `init` takes the model, `gradient_at` returns the trained arrays, and `readout` and `evaluated_at`
-    return the split model: the readout has the mean of the mutable arrays over all workers. Where the model
-    is a pytree of trained arrays, states are those of the algorithm itself.
+    Its `init` takes the model. Where that is a pytree of trained arrays, states are those of the algorithm
+    itself. `compose` reads models from its state.
     """
 
     def for_algorithm(model: Params) -> Params:
@@ -55,68 +50,54 @@ def with_untrained(algorithm: Algorithm, untrained: Untrained) -> Algorithm:
         state = algorithm.init(for_algorithm(model))
         if not isinstance(model, SplitModel) or model.layout.is_whole:
             return state
-        _, frozen, mutable = model.parts()
-        common, each = shared_and_local(mutable, untrained.average)
-        changes = {
-            name: jnp.zeros_like(jax.random.key_data(model.arrays[i]))
-            for i, name in carried_keys(model.layout, model.layout.mutable.arrays(common)).items()
-        }
-        shared = SharedEntries(state.shared, frozen, common, model.layout)
-        return State(state.step, shared, LocalEntries(state.local, *worker.vary((each, changes))))
-
-    def with_all(readout: Callable[[State], Params], state: State) -> Params:
-        trained = readout(inner_state(state))
-        if not isinstance(state.shared, SharedEntries):
-            return _model(state, trained, {})
-        arrays, layout = (
-            mutable_arrays(state, mean_over_workers(state.local.mutable)),
-            state.shared.layout,
-        )
-        for i, x in layout.mutable.arrays(state.local.mutable).items():
-            if x is not None and layout.entries[i].may_be_constant and _is_float(x):
-                arrays[i] = _where_equal(x, otherwise=arrays[i])
-        # Keys have no mean. Whoever starts from the readout must not draw the same numbers again.
-        for i, name in carried_keys(layout, arrays).items():
-            arrays[i] = changed_keys(arrays[i], worker.sum(state.local.key_changes[name]))
-        return _model(state, trained, arrays)
-
-    def evaluated_at(state: State) -> Params:
-        trained = (algorithm.evaluated_at or algorithm.gradient_at)(inner_state(state))
-        if not isinstance(state.shared, SharedEntries):
-            return _model(state, trained, {})
-        arrays = mutable_arrays(state, state.local.mutable)
-        mine = keys_of_worker(state, only=carried_keys(state.shared.layout, arrays))
-        return _model(state, trained, arrays | mine)
+        has_ema = algorithm.features.decay is not None
+        return _with_entries(state, model, average=untrained.average, has_ema=has_ema)
 
     def bytes_per_step(params: Params, step: int) -> int:
         assert declared is not None
         model = split(params, untrained)
         mutable = model.parts()[2] if isinstance(model, SplitModel) else {}
-        means = bytes_of_means(
-            shared_and_local(mutable, untrained.average)[0], idle=bool(algorithm.active)
+        means = aggregates.bytes_over_workers(
+            shared_and_local(mutable, untrained.average)[0],
+            is_robust=algorithm.features.is_robust,
+            idle=bool(algorithm.active),
         )
         return declared(for_algorithm(model), step) + means
 
-    def resized(state: State, fresh: State, new: State) -> State:
-        # Every new worker begins with the mean of the mutable arrays, as in the readout.
-        return with_inner_state(fresh, new)
-
     declared, named = algorithm.bytes_per_step, bool(untrained.mutable or untrained.frozen)
-    return wrapped(algorithm, inner_state, stepped=with_inner_state, resized=resized)._replace(
+    return wrapped(algorithm, inner_state, stepped=with_inner_state, resized=_resized)._replace(
         init=lambda params: _initial(start, split(params, untrained), algorithm),
-        readout=partial(with_all, algorithm.readout),
-        restart_at=algorithm.restart_at and partial(with_all, algorithm.restart_at),
-        evaluated_at=evaluated_at,
         bytes_per_step=None if declared is None else bytes_per_step,
         rooms=(SharedEntries, LocalEntries) if algorithm.rooms and named else algorithm.rooms,
         outer_step=algorithm.outer_step and _outer_step(algorithm.outer_step),
     )
 
 
-def _where_equal(x: jax.Array, *, otherwise: jax.Array) -> jax.Array:
-    """The numbers on which all workers agree; their mean may round or overflow."""
-    first = worker.sum(jnp.where(worker.index() == 0, x, jnp.zeros_like(x)))
-    return jnp.where(worker.sum((x != first).astype(jnp.int32)) == 0, first, otherwise)
+def _with_entries(state: State, model: SplitModel, *, average: bool, has_ema: bool) -> State:
+    """The first state of an algorithm, with the untrained arrays of a model."""
+    layout, (_, frozen, mutable) = model.layout, model.parts()
+    common, each = shared_and_local(mutable, average)
+    changes = {
+        name: jnp.zeros_like(jax.random.key_data(model.arrays[i]))
+        for i, name in carried_keys(layout, layout.mutable.arrays(common)).items()
+    }
+    shared, local = (
+        lags.zeros(named_floats(layout, x)) if has_ema else None for x in (common, each)
+    )
+    return State(
+        state.step,
+        SharedEntries(state.shared, frozen, common, layout, shared),
+        LocalEntries(state.local, *worker.vary((each, changes, local))),
+    )
+
+
+def _resized(state: State, fresh: State, new: State) -> State:
+    """Every new worker begins with the aggregate of the mutable arrays, and of their EMA."""
+    if not isinstance(fresh.shared, SharedEntries):
+        return new
+    shared = fresh.shared._replace(lags=state.shared.lags)
+    local = fresh.local._replace(lags=resize_rules.averaged(state.local.lags, fresh.local.lags))
+    return with_inner_state(State(new.step, shared, local), new)
 
 
 def _initial(start: Callable[[Params], State], model: Params, algorithm: Algorithm) -> State:
@@ -150,13 +131,6 @@ def _takes(algorithm: Algorithm, params: Params) -> bool:
     return True
 
 
-def _model(state: State, trained: Params, mutable: Mapping[int, Any]) -> Params:
-    """The split model with the frozen arrays of a state."""
-    if (layout := layout_of(state)) is None:
-        return trained
-    return layout.join(trained, frozen_entries(state), layout.mutable.of(mutable))
-
-
 def _changing(function: Callable[..., State]) -> Callable[..., State]:
     """A function `(anything, state) -> State` of an algorithm, for states with untrained entries."""
 
@@ -167,7 +141,7 @@ def _changing(function: Callable[..., State]) -> Callable[..., State]:
 
 
 class WithStatistics(NamedTuple):
-    """What jobs exchange or have in common after an outer step, if their workers have mutable entries.
+    """What sites exchange or have in common after an outer step, if their workers have mutable arrays.
 
     Attributes:
       algorithm: that of the algorithm itself.
@@ -181,8 +155,8 @@ class WithStatistics(NamedTuple):
 def _outer_step(outer: OuterStep) -> OuterStep:
     """The outer step of an algorithm, for states with untrained entries.
 
-    A mutable entry is each worker's own, and the readout has the mean over all workers. A job knows only its
-    own workers, so at an outer step they all go on from the mean over the workers of all jobs.
+    A mutable array is each worker's own, and the readout has the mean over all workers. A site knows only its
+    own workers, so at an outer step they all continue from the mean over the workers of all sites.
     """
 
     def beside(function: Callable[[State], PyTree], *, mean: bool) -> Callable[[State], PyTree]:
@@ -222,16 +196,13 @@ def _outer_step(outer: OuterStep) -> OuterStep:
     )
 
 
-def _is_float(x: jax.Array) -> bool:
-    return jnp.issubdtype(x.dtype, jnp.floating)
-
-
 def _floats(state: State) -> dict[int, jax.Array]:
     """This worker's own mutable arrays of floating-point numbers, by their index in the model."""
     if not isinstance(state.shared, SharedEntries):
         return {}
-    arrays = state.shared.layout.mutable.arrays(state.local.mutable)
-    return {i: x for i, x in arrays.items() if x is not None and _is_float(x)}
+    layout, mutable = state.shared.layout, state.local.mutable
+    arrays = layout.mutable.arrays(mutable)
+    return {i: arrays[i] for i in float_names(layout, mutable)}
 
 
 def _statistics(state: State) -> list[Any]:

@@ -22,7 +22,7 @@ def test_the_ema_of_every_method_equals_its_recursion(x64, name, label):
     points, readouts, trainer = trajectory(algorithm, data, devices=3, steps=9, parts=case.parts)
     twin = twins.TWINS[case.recursion or name](data, 9, np.ones(5), **case.twin(6))
     is_shared = trainer.abstract_state(cases.start(parts=case.parts)).local.average is None
-    expected = robust.averaged(twin, 0.8, of="readout" if is_shared else "points")
+    expected = robust.averaged(twin, 0.8)
     np.testing.assert_allclose(points, twin.points, rtol=0, atol=1e-10)
     np.testing.assert_allclose(readouts, expected, rtol=0, atol=1e-10)
     if name in ("all_reduce", "diloco", "gossip", "local_sgd"):
@@ -102,7 +102,6 @@ def test_an_ema_obeys_the_laws():
     [
         (SGD, 0.9),
         (jd.all_reduce(SGD), 1),
-        (jd.faulty(jd.all_reduce(SGD), jd.faults.workers_lost([0])), 0.9),
     ],
 )
 def test_refusals_name_the_ema(algorithm, decay):

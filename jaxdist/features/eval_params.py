@@ -1,11 +1,13 @@
-"""Evaluation at other parameters than the trained ones, such as averages that an optax rule keeps."""
+"""Evaluation at other parameters than the trained ones, such as averages that an optimizer keeps."""
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from jaxdist import reduction
 from jaxdist.algorithms.base import Algorithm, Params, State
 from jaxdist.errors import Refused
+from jaxdist.features.wrapping import innermost
 
 PyTree = Any
 NEEDED = {"params", "inner"}
@@ -19,7 +21,7 @@ def with_eval_params(
     Some optimizers take gradients at one point, y, and return their result at another, x: schedule-free
     optimizers (`optax.contrib.schedule_free`), or an optimizer that keeps an average of the iterates.
     Training continues at y; `trainer.readout`, `trainer.evaluate`, the evaluations of a run and `jaxdist
-    export` use x.
+    export` use x, also for personal parameters. Batch statistics stay those of y.
 
     Args:
       algorithm: an algorithm that keeps its parameters together with the state of `inner`, either shared
@@ -33,8 +35,7 @@ def with_eval_params(
       An `Algorithm` that trains like the given one.
 
     Raises:
-      Refused: the algorithm keeps the parameters apart from the state of `inner`, or two copies of them; or
-        it is already wrapped in `jd.timed` or `jd.faulty`, which have to be outside.
+      Refused: the algorithm keeps the parameters apart from the state of `inner`, or two copies of them.
 
     Example:
       >>> import jax.numpy as jnp, optax, jaxdist as jd
@@ -53,14 +54,18 @@ def with_eval_params(
     References:
       Defazio et al., The Road Less Scheduled, NeurIPS 2024. arXiv:2405.15682
     """
+    return innermost(algorithm, partial(_evaluated, eval_params))
+
+
+def _evaluated(eval_params: Callable[[PyTree, Params], Params], algorithm: Algorithm) -> Algorithm:
     shared, local = ({*getattr(room, "_fields", ())} for room in algorithm.rooms or ((), ()))
     together = shared >= NEEDED
     apart = not shared and local >= NEEDED and "weight" not in local
-    if not (together or apart) or algorithm.alive is not None:
+    if not (together or apart):
         raise Refused(
             f"jd.with_eval_params was given {algorithm!r}: expected an algorithm with one copy of the "
-            "parameters next to the state of inner, and no jd.timed or jd.faulty around it; write for "
-            "example jd.with_eval_params(jd.all_reduce(optimizer), optax.contrib.schedule_free_eval_params)"
+            "parameters next to the state of inner; write for example "
+            "jd.with_eval_params(jd.all_reduce(optimizer), optax.contrib.schedule_free_eval_params)"
         )
 
     def evaluated_at(state: State) -> Params:
@@ -70,4 +75,5 @@ def with_eval_params(
     def readout(state: State) -> Params:
         return evaluated_at(state) if together else reduction.mean(evaluated_at(state))
 
-    return algorithm._replace(readout=readout, evaluated_at=evaluated_at)
+    features = algorithm.features._replace(eval_params=eval_params, rebuild=None)
+    return algorithm._replace(readout=readout, evaluated_at=evaluated_at, features=features)

@@ -63,14 +63,13 @@ def test_it_holds_with_a_clock_and_faults_around(standard_promotion):
     np.testing.assert_allclose(trainer.readout(state), expected[0].readout(expected[1]), rtol=1e-5)
 
 
-@pytest.mark.parametrize("name", ["diloco", "push_sum", "elastic_averaging", "timed"])
+@pytest.mark.parametrize("name", ["diloco", "push_sum", "elastic_averaging"])
 def test_methods_that_have_no_such_point_are_refused(name):
     rule = optax.contrib.schedule_free_sgd(0.05)
     algorithm = {
         "diloco": lambda: jd.diloco(rule, optax.sgd(1.0), period=2),
         "push_sum": lambda: jd.push_sum(rule, jd.topology.ring(WORKERS)),
         "elastic_averaging": lambda: jd.elastic_averaging(rule, period=2, attraction=0.1),
-        "timed": lambda: jd.timed(jd.all_reduce(rule), jd.clock.constant(WORKERS)),
     }[name]()
     with pytest.raises(jd.Refused, match=r"write for example jd\.with_eval_params\(jd\.all_reduce"):
         jd.with_eval_params(algorithm, X_OF)

@@ -8,8 +8,8 @@ import numpy as np
 
 from jaxdist import worker
 from jaxdist.algorithms.base import Algorithm, Params, State, bytes_sent
-from jaxdist.algorithms.wrapping import wrapped
 from jaxdist.errors import Refused
+from jaxdist.features.wrapping import wrapped, wrapper
 from jaxdist.simulation.clock import Clock, duration, later
 from jaxdist.simulation.network import Network
 
@@ -44,6 +44,7 @@ class TimedShared(NamedTuple):
     elapsed: Elapsed
 
 
+@wrapper("sites take real time; leave out the simulated clock")
 def timed(algorithm: Algorithm, clock: Clock, network: Network | None = None) -> Algorithm:
     """Adds the metric `simulated_seconds` to an algorithm, and how much of that time is spent waiting.
 
@@ -120,7 +121,6 @@ def timed(algorithm: Algorithm, clock: Clock, network: Network | None = None) ->
         return new._replace(shared=TimedShared(new.shared, elapsed))
 
     return wrapped(algorithm, inside, stepped=stepped, resized=resized)._replace(
-        outer_step=None,  # jobs that train one model take real time
         init=init,
         report=report,
         # The method has a clock now, and can not be timed again.

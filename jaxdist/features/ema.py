@@ -1,30 +1,35 @@
-"""The exponential moving average (EMA) of the model, for any method."""
+"""The exponential moving average (EMA) of the model, for any algorithm."""
 
 from typing import Any, NamedTuple
 
 import jax
+import optax
 
 from jaxdist import reduction, worker
 from jaxdist.algorithms import resize_rules
-from jaxdist.algorithms.base import Algorithm, Params, State
-from jaxdist.algorithms.wrapping import wrapped
+from jaxdist.algorithms.base import Algorithm, MeanReadout, Params, State
 from jaxdist.arguments import is_part
 from jaxdist.errors import Refused
+from jaxdist.features import lags
+from jaxdist.features.wrapping import wrapped, wrapper
 from jaxdist.worker.precision import widened
 
 
 class Averaged(NamedTuple):
-    """The shared or the local state of a method with an EMA.
+    """The shared or the local state of an algorithm with an EMA.
 
     Attributes:
-      algorithm: that of the method itself.
-      average: like the parameters, in at least float32; None in the room that does not hold it.
+      algorithm: that of the algorithm itself.
+      average: like the parameters, in at least float32; None in the part that does not hold it.
+      gap: the EMA of this worker's term of a `MeanReadout` minus its own parameters; otherwise None.
     """
 
     algorithm: Any
     average: Params
+    gap: Params = None
 
 
+@wrapper("a site that has missed rounds would end with another EMA; leave out jd.averaged")
 def averaged(algorithm: Algorithm, *, decay: float) -> Algorithm:
     """EMA: evaluates and deploys the exponential moving average of an algorithm's readouts r_t.
 
@@ -32,21 +37,22 @@ def averaged(algorithm: Algorithm, *, decay: float) -> Algorithm:
 
     Training is unchanged; `trainer.readout`, the evaluations of a run and `jaxdist export` use a_t. If all
     workers share the readout there is one copy of it. Otherwise, as under `jd.gossip`, each worker averages
-    its own parameters, and the readout is the mean over workers. Mutable and personal parameters are not
-    averaged.
+    its own parameters, and the readout is the mean over workers. Batch statistics and personal parameters are
+    averaged with the same decay, so that they fit the weights. The model of each worker is averaged too: with
+    one copy, it is a_t plus the worker's distance from r_t.
 
     The initial parameters keep the weight decay^t: train for several times 1 / (1 - decay) steps. Sites of
     `jd.Joint` cannot keep an EMA.
 
     Args:
-      algorithm: any algorithm. Apply `jd.faulty` to the result, not to this argument.
+      algorithm: any algorithm.
       decay: at least 0 and below 1, for example 0.999.
 
     Returns:
       An `Algorithm`. Both its shared state and the state of each worker are an `Averaged`.
 
     Raises:
-      Refused: `decay` is out of range, or the algorithm is already wrapped in `jd.faulty`.
+      Refused: `decay` is out of range.
 
     Communication:
       The same as the algorithm's.
@@ -65,12 +71,16 @@ def averaged(algorithm: Algorithm, *, decay: float) -> Algorithm:
     """
     _check(algorithm, decay)
     point_of = algorithm.evaluated_at or algorithm.gradient_at
+    term_of = algorithm.readout.term if isinstance(algorithm.readout, MeanReadout) else None
+
+    def gap_of(state: State) -> Params:
+        return term_of and optax.tree.sub(*widened((term_of(state), point_of(state))))
 
     def init(params: Params) -> State:
         state = algorithm.init(params)
         if _sends_nothing(algorithm.readout, state):
             return _around(state, widened(algorithm.readout(state)), None)
-        return _around(state, None, worker.vary(widened(point_of(state))))
+        return _around(state, None, *worker.vary((widened(point_of(state)), gap_of(state))))
 
     def stepped(state: State, new: State) -> State:
         def moved(average: Params, now: Params) -> Params:
@@ -78,36 +88,46 @@ def averaged(algorithm: Algorithm, *, decay: float) -> Algorithm:
 
         if state.shared.average is not None:
             return _around(new, moved(state.shared.average, algorithm.readout(new)), None)
-        return _around(new, None, worker.vary(moved(state.local.average, point_of(new))))
-
-    def typed(average: Params, state: State) -> Params:
-        return jax.tree.map(lambda a, x: a.astype(x.dtype), average, point_of(_inside(state)))
+        kept = moved((state.local.average, state.local.gap), (point_of(new), gap_of(new)))
+        return _around(new, None, *worker.vary(kept))
 
     def readout(state: State) -> Params:
-        shared = state.shared.average
-        return typed(reduction.mean(state.local.average) if shared is None else shared, state)
+        inside, local = _inside(state), state.local
+        if state.shared.average is not None:
+            return _like(state.shared.average, point_of(inside))
+        average = optax.tree.add(local.average, local.gap) if term_of else local.average
+        # By the lag, so that a readout which is not the mean of its terms is still right for decay=0.
+        lag = reduction.mean(optax.tree.sub(average, widened((term_of or point_of)(inside))))
+        return lags.averages(algorithm.readout(inside), lag)
 
     def evaluated_at(state: State) -> Params:
+        point = point_of(_inside(state))
         if state.local.average is not None:
-            return typed(state.local.average, state)
-        # Where workers have no parameters of their own, the readout is their model.
-        is_shared = {id(x) for x in jax.tree.leaves(point_of(_inside(state)))} <= {
-            id(x) for x in jax.tree.leaves(state.shared)
-        }
-        return readout(state) if is_shared else point_of(_inside(state))
+            return _like(state.local.average, point)
+        now = algorithm.readout(_inside(state))
+        moved = jax.tree.map(
+            lambda a, x, r: a if x is r else a + (widened(x) - widened(r)),
+            *(state.shared.average, point, now),
+        )
+        return _like(moved, point)
 
-    def resized(state: State, fresh: State, new: State) -> State:
-        each = resize_rules.averaged(state.local.average, fresh.local.average)
-        return _around(new, state.shared.average, each)
-
-    return wrapped(algorithm, _inside, stepped=stepped, resized=resized)._replace(
+    return wrapped(algorithm, _inside, stepped=stepped, resized=_resized)._replace(
         init=init,
         readout=readout,
         evaluated_at=evaluated_at,
         restart_at=lambda state: (algorithm.restart_at or algorithm.readout)(_inside(state)),
         rooms=algorithm.rooms and (Averaged, Averaged),
-        outer_step=None,  # a job that was away would end with another average
+        features=algorithm.features._replace(decay=decay),
     )
+
+
+def _resized(state: State, fresh: State, new: State) -> State:
+    old, first = ((x.local.average, x.local.gap) for x in (state, fresh))
+    return _around(new, state.shared.average, *resize_rules.averaged(old, first))
+
+
+def _like(average: Params, params: Params) -> Params:
+    return jax.tree.map(lambda a, x: a.astype(x.dtype), average, params)
 
 
 def _check(algorithm: Any, decay: Any) -> None:
@@ -116,24 +136,20 @@ def _check(algorithm: Any, decay: Any) -> None:
         raise Refused(f"the EMA was given {algorithm!r}: expected an algorithm; write {example}")
     if not is_part(decay):
         raise Refused(f"decay={decay!r}: the EMA needs a number from 0 up to 1; write {example}")
-    if algorithm.alive is not None:
-        raise Refused(
-            f"the EMA would not know which workers have dropped out; write jd.faulty({example}, happens)"
-        )
 
 
 def _inside(state: State) -> State:
     return State(state.step, state.shared.algorithm, state.local.algorithm)
 
 
-def _around(state: State, shared: Params, local: Params) -> State:
-    return State(state.step, Averaged(state.shared, shared), Averaged(state.local, local))
+def _around(state: State, shared: Params, local: Params, gap: Params = None) -> State:
+    return State(state.step, Averaged(state.shared, shared), Averaged(state.local, local, gap))
 
 
 def _sends_nothing(readout: Any, state: State) -> bool:
     """Whether a readout needs no communication, which shows that all workers share it."""
     try:
-        with worker.forbid_communication():
+        with worker.forbid_messages("the readout communicates"):
             readout(state)
     except Refused:
         return False

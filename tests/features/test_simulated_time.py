@@ -13,7 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import jaxdist as jd
-from jaxdist.algorithms import simulated_time
+from jaxdist.features import timed
 from jaxdist.simulation import network
 from jaxdist.simulation.network import PRESETS, Network
 from jaxdist.testing import laws
@@ -119,10 +119,10 @@ def of_table(table):
 def ends(algorithm, clock, link, steps):
     """When every worker is through with every step, [steps, W], without training anything."""
     zero = jnp.zeros(())
-    start = simulated_time.Elapsed(zero, jnp.zeros(clock.size), zero, zero, zero)
+    start = timed.Elapsed(zero, jnp.zeros(clock.size), zero, zero, zero)
 
     def advance(before, step):
-        after = simulated_time.advance(algorithm, clock, link, PARAMS, step, before)
+        after = timed.advance(algorithm, clock, link, PARAMS, step, before)
         return after, after.now + after.lag
 
     return jax.lax.scan(advance, start, jnp.arange(steps, dtype=jnp.int32))[1]

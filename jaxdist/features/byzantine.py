@@ -1,4 +1,4 @@
-"""Any method with some workers that lie."""
+"""Any algorithm with some Byzantine workers."""
 
 from collections.abc import Iterable, Sequence
 from typing import Any
@@ -11,12 +11,14 @@ from jaxdist import reduction, worker
 from jaxdist.algorithms.base import Algorithm, Params, State
 from jaxdist.arguments import is_count
 from jaxdist.errors import Refused
+from jaxdist.features.wrapping import wrapper
 from jaxdist.simulation.attacks import Attack, Known
 from jaxdist.worker.precision import widened
 
 LIES = np.uint32(2**32 - 2)  # folded into the key, so that the method draws other numbers
 
 
+@wrapper("jd.byzantine simulates an attack within one launch; leave it out")
 def byzantine(algorithm: Algorithm, workers: int | Sequence[int], attack: Attack) -> Algorithm:
     """Runs an algorithm with Byzantine workers, which replace their gradients by false ones.
 
@@ -86,9 +88,7 @@ def byzantine(algorithm: Algorithm, workers: int | Sequence[int], attack: Attack
         return declared(params, step) + attack.moments * reduction.mean_bytes(params) + counted
 
     declared = algorithm.bytes_per_step
-    return algorithm._replace(
-        update=update, bytes_per_step=declared and bytes_per_step, outer_step=None
-    )
+    return algorithm._replace(update=update, bytes_per_step=declared and bytes_per_step)
 
 
 def _liars(workers: Any) -> list[int]:

@@ -1,25 +1,23 @@
-"""The part of a state that holds the frozen and the mutable arrays of a model, and its update.
+"""The part of a state that holds the frozen and the mutable arrays of a model.
 
 Frozen arrays are shared by all workers. A mutable array is each worker's own, or the mean over all of them.
 """
 
 from collections.abc import Collection, Mapping
-from functools import partial
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 
-from jaxdist import reduction, worker
+from jaxdist import worker
 from jaxdist.adapter.leaves import text_of
 from jaxdist.adapter.split_model import (
     Layout,
     entries_of,
 )
 from jaxdist.algorithms.base import Params, State
-from jaxdist.execution.model_calls import folded
-from jaxdist.execution.personal import WithPersonal
-from jaxdist.keys import is_key
+from jaxdist.features.personal import WithPersonal
+from jaxdist.keys import folded, is_key
 
 PyTree = Any
 
@@ -33,12 +31,14 @@ class SharedEntries(NamedTuple):
       mutable: the mutable arrays that are averaged, and the first value of random keys; None where each
         worker has its own.
       layout: how all arrays make the model.
+      lags: the EMA of the floating-point arrays in `mutable`, by name (see `lags`). None without an EMA.
     """
 
     algorithm: Any
     frozen: PyTree
     mutable: PyTree
     layout: Layout
+    lags: dict[str, jax.Array] | None = None
 
 
 class LocalEntries(NamedTuple):
@@ -49,11 +49,13 @@ class LocalEntries(NamedTuple):
       mutable: this worker's mutable arrays; None where they are shared.
       key_changes: for each random key that the loss carries, the bits in which it differs from this worker's
         first key. Zero is right for any worker that has just begun.
+      lags: as in `SharedEntries`.
     """
 
     algorithm: Any
     mutable: PyTree
     key_changes: dict[str, jax.Array]
+    lags: dict[str, jax.Array] | None = None
 
 
 def layout_of(state: State) -> Layout | None:
@@ -100,16 +102,36 @@ def mutable_entries(state: State) -> PyTree:
     """This worker's mutable arrays; each worker has random keys of its own."""
     if not isinstance(state.shared, SharedEntries):
         return {}
-    arrays = mutable_arrays(state, state.local.mutable)
+    arrays = mutable_arrays(state)
     keys = [i for i, x in arrays.items() if is_key(x)]
     return state.shared.layout.mutable.of(arrays | keys_of_worker(state, only=keys))
 
 
-def mutable_arrays(state: State, each: PyTree) -> dict[int, jax.Array]:
-    """The mutable arrays by their index in the model: the shared ones of a state, and these."""
+def mutable_arrays(state: State) -> dict[int, jax.Array]:
+    """The shared mutable arrays and those of this worker, by their index in the model."""
     view = state.shared.layout.mutable
-    both = (*view.arrays(state.shared.mutable).items(), *view.arrays(each).items())
+    both = (*view.arrays(state.shared.mutable).items(), *view.arrays(state.local.mutable).items())
     return {i: x for i, x in both if x is not None}
+
+
+def float_names(layout: Layout, mutable: PyTree) -> dict[int, str]:
+    """The names of the floating-point arrays in the shared or the local mutable arrays, by their index."""
+    arrays = layout.mutable.arrays(mutable).items()
+    floats = (i for i, x in arrays if x is not None and jnp.issubdtype(x.dtype, jnp.floating))
+    return {i: text_of(layout.entries[i].path) for i in floats}
+
+
+def named_floats(layout: Layout, mutable: PyTree) -> dict[str, jax.Array]:
+    """The arrays of `float_names`, by their names."""
+    arrays = layout.mutable.arrays(mutable)
+    return {name: arrays[i] for i, name in float_names(layout, mutable).items()}
+
+
+def model_of(state: State, trained: Params, mutable: Mapping[int, Any]) -> Params:
+    """The split model with the frozen arrays of a state."""
+    if (layout := layout_of(state)) is None:
+        return trained
+    return layout.join(trained, frozen_entries(state), layout.mutable.of(mutable))
 
 
 def carried_keys(layout: Layout, arrays: Mapping[int, Any]) -> dict[int, str]:
@@ -118,7 +140,7 @@ def carried_keys(layout: Layout, arrays: Mapping[int, Any]) -> dict[int, str]:
     return {i: text_of(layout.entries[i].path) for i in keys if not layout.entries[i].is_stream}
 
 
-def _first_keys(state: State, only: Collection[int]) -> dict[int, jax.Array]:
+def first_keys(state: State, only: Collection[int]) -> dict[int, jax.Array]:
     """Some of the random keys with which this worker has begun."""
     shared = state.shared.layout.mutable.arrays(state.shared.mutable)
     return {i: folded(shared[i], worker.global_index()) for i in only}
@@ -126,7 +148,7 @@ def _first_keys(state: State, only: Collection[int]) -> dict[int, jax.Array]:
 
 def keys_of_worker(state: State, *, only: Collection[int]) -> dict[int, jax.Array]:
     """Some of the random keys that this worker has now."""
-    keys = _first_keys(state, only)
+    keys = first_keys(state, only)
     for i, name in carried_keys(state.shared.layout, keys).items():
         keys[i] = changed_keys(keys[i], state.local.key_changes[name])
     return keys
@@ -138,39 +160,8 @@ def changed_keys(keys: jax.Array, bits: jax.Array) -> jax.Array:
     return jax.random.wrap_key_data(data, impl=jax.random.key_impl(keys))
 
 
-def with_updated(state: State, updated: Mapping[int, Any], *, active: jax.Array | None) -> State:
-    """The state after a step, with the mutable arrays that the loss has updated.
-
-    Args:
-      state: after the update of the algorithm.
-      updated: the arrays by their index in the model; of a random key, its data.
-      active: whether this worker took part; if not, `updated` is zeros. None: all did.
-    """
-    if not updated:
-        return state
-    shared, local = state.shared, state.local
-    view = shared.layout.mutable
-
-    common, each = view.arrays(shared.mutable), view.arrays(local.mutable)
-    carried = carried_keys(shared.layout, common)
-    first = _first_keys(state, carried)
-    changes = {name: updated[i] ^ jax.random.key_data(first[i]) for i, name in carried.items()}
-    # In the order of the pytree, in which their means are sent.
-    averaged = [i for i in common if i in updated and common[i] is not None and i not in carried]
-    old = [common[i] for i in averaged]
-    means = mean_over_workers(
-        [_as(common[i], updated[i]) for i in averaged], active=active, otherwise=old
-    )
-    mine = {i: _as(x, updated[i]) for i, x in each.items() if i in updated and x is not None}
-    if active is not None:
-        mine = {i: jnp.where(active, x, each[i]) for i, x in mine.items()}
-        changes = jax.tree.map(partial(jnp.where, active), changes, local.key_changes)
-    shared = shared._replace(mutable=view.of(common | dict(zip(averaged, means, strict=True))))
-    return State(state.step, shared, LocalEntries(local.algorithm, view.of(each | mine), changes))
-
-
 def unchanged(state: State) -> dict[int, jax.Array]:
-    """The argument of `with_updated` for a loss that changes nothing."""
+    """The argument of `statistics.with_updated` for a loss that changes nothing."""
     if not isinstance(state.shared, SharedEntries):
         return {}
     arrays = state.shared.layout.mutable.arrays(mutable_entries(state))
@@ -181,51 +172,3 @@ def shared_and_local(tree: PyTree, average: bool) -> tuple[PyTree, PyTree]:
     """The leaves that all workers share, and those that each has for itself; None in the other places."""
     common = jax.tree.map(lambda x: x if average or is_key(x) else None, tree)
     return common, jax.tree.map(lambda x: None if average or is_key(x) else x, tree)
-
-
-def _as(old: jax.Array, new: jax.Array) -> jax.Array:
-    """The new value with the dtype of the old one; a mean of booleans is what most of them are."""
-    if old.dtype == jnp.bool_ and new.dtype != jnp.bool_:
-        return new >= 0.5
-    return new.astype(old.dtype)
-
-
-def mean_over_workers(
-    tree: PyTree, *, active: jax.Array | None = None, otherwise: PyTree = None
-) -> PyTree:
-    """The means over the active workers, without those of random keys; `otherwise` if no worker is active."""
-    leaves, structure = jax.tree.flatten(tree)
-    if all(map(is_key, leaves)):
-        return tree
-    fractions = iter(reduction.mean([x for x in leaves if jnp.issubdtype(x.dtype, jnp.inexact)]))
-    share = None if active is None else worker.mean(active.astype(jnp.float32))
-
-    def mean(x: jax.Array) -> jax.Array:
-        if is_key(x):
-            return x
-        if x.dtype == jnp.bool_:
-            return mean(x.astype(jnp.int32)).astype(bool)
-        if jnp.issubdtype(x.dtype, jnp.integer):
-            return worker.integer_mean(x, active=active)
-        total = next(fractions)
-        if share is None:
-            return total
-        return (total / jnp.where(share > 0, share, 1).astype(total.dtype)).astype(x.dtype)
-
-    means = [mean(x) for x in leaves]
-    if share is not None:
-        old = jax.tree.leaves(otherwise)
-        means = [jnp.where(share > 0, x, y) for x, y in zip(means, old, strict=True)]
-    return jax.tree.unflatten(structure, means)
-
-
-def bytes_of_means(tree: PyTree, *, idle: bool) -> int:
-    """The bytes that one worker sends in `mean_over_workers`; `idle`: whether workers may be idle."""
-    leaves = [x for x in jax.tree.leaves(tree) if not is_key(x)]
-    fractions = [x for x in leaves if jnp.issubdtype(x.dtype, jnp.inexact)]
-    # The quotient and the remainder of each integer, of 32 bits at least.
-    integers = [x for x in leaves if not jnp.issubdtype(x.dtype, jnp.inexact)]
-    halves = sum(2 * x.size * max(x.dtype.itemsize, 4) for x in integers)
-    # The share of the active workers, and their number for each leaf of integers.
-    counts = 4 * (1 + len(integers)) if idle and leaves else 0
-    return reduction.mean_bytes(fractions) + halves + counts

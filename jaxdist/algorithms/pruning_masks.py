@@ -1,0 +1,42 @@
+"""Chooses the weights that pruning keeps."""
+
+from dataclasses import dataclass
+
+import jax
+import jax.numpy as jnp
+
+
+@jax.tree_util.register_static
+@dataclass(frozen=True)
+class Groups:
+    """Structured sparsity. It is part of an optimizer's state, but holds no arrays.
+
+    Attributes:
+      keep: the number of weights of a group that stay.
+      of: the size of a group.
+    """
+
+    keep: int
+    of: int
+
+
+def largest(scores: jax.Array, count: jax.Array) -> jax.Array:
+    """The mask of the `count` largest scores; of equal ones the first stay."""
+    order = jnp.argsort(-scores.ravel())
+    rank = jnp.zeros_like(order).at[order].set(jnp.arange(scores.size, dtype=order.dtype))
+    return (rank < count.astype(rank.dtype)).reshape(scores.shape)
+
+
+def largest_of_groups(scores: jax.Array, groups: Groups) -> jax.Array:
+    """The mask of the largest scores in each group along the axis before the last; all if none fit."""
+    *leading, rows, columns = scores.shape
+    if rows % groups.of:
+        return jnp.ones_like(scores, bool)
+    grouped = jnp.moveaxis(scores, -2, -1).reshape(*leading, columns, -1, groups.of)
+    # Of equal scores the first ones stay.
+    first = jnp.tri(groups.of, k=-1, dtype=bool)
+    a, b = grouped[..., :, None], grouped[..., None, :]
+    equal = b == a
+    before = (b > a) | (equal & jnp.broadcast_to(first, equal.shape))
+    stays = before.sum(-1) < groups.keep
+    return jnp.moveaxis(stays.reshape(*leading, columns, rows), -1, -2)

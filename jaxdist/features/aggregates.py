@@ -1,0 +1,92 @@
+"""Combines the arrays that each worker has for itself, such as batch statistics, into one value.
+
+The result is the mean over the workers that are present. If the algorithm withstands Byzantine workers, it is
+their coordinate-wise median instead. That withstands any minority, and unlike the aggregators that clip, it
+suits values as well as changes.
+"""
+
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+
+from jaxdist import reduction, worker
+from jaxdist.keys import is_key
+from jaxdist.reduction import robust, shards
+from jaxdist.reduction.shares import by_shares, combined
+from jaxdist.worker.precision import widened
+
+PyTree = Any
+
+
+def over_workers(
+    tree: PyTree, *, is_robust: bool, active: jax.Array | None = None, otherwise: PyTree = None
+) -> PyTree:
+    """The aggregate of each array. Integers always get their rounded mean, and random keys are left alone.
+
+    Args:
+      tree: this worker's arrays.
+      is_robust: whether to take the median.
+      active: whether this worker counts; if not, its arrays are zeros. None means all count.
+      otherwise: the result if no worker is active.
+    """
+    leaves, structure = jax.tree.flatten(tree)
+    if all(map(is_key, leaves)):
+        return tree
+    share = None if active is None else worker.mean(active.astype(jnp.float32))
+    floats = [x for x in leaves if jnp.issubdtype(x.dtype, jnp.inexact)]
+    of_floats = iter(_median(floats, active) if is_robust and floats else _mean(floats, share))
+
+    def aggregate(x: jax.Array) -> jax.Array:
+        if is_key(x):
+            return x
+        if x.dtype == jnp.bool_:
+            return aggregate(x.astype(jnp.int32)).astype(bool)
+        if jnp.issubdtype(x.dtype, jnp.integer):
+            return worker.integer_mean(x, active=active)
+        return next(of_floats)
+
+    results = [*map(aggregate, leaves)]
+    if share is not None:
+        old = jax.tree.leaves(otherwise)
+        results = [jnp.where(share > 0, x, y) for x, y in zip(results, old, strict=True)]
+    return jax.tree.unflatten(structure, results)
+
+
+def _mean(floats: list[jax.Array], share: jax.Array | None) -> list[jax.Array]:
+    means = reduction.mean(floats)
+    if share is None:
+        return means
+    return [x / jnp.where(share > 0, share, 1).astype(x.dtype) for x in means]
+
+
+def _median(floats: list[jax.Array], active: jax.Array | None) -> list[jax.Array]:
+    among = None if active is None else worker.all_gather(active.astype(jnp.int32)) > 0
+    return by_shares(robust.median()).mean(floats, reduction.Residual((), ()), among=among)[0]
+
+
+def bytes_over_workers(tree: PyTree, *, is_robust: bool, idle: bool) -> int:
+    """The bytes that one worker sends in `over_workers`; `idle` is whether it is given `active`."""
+    leaves = [x for x in jax.tree.leaves(tree) if not is_key(x)]
+    floats = [x for x in leaves if jnp.issubdtype(x.dtype, jnp.inexact)]
+    # The quotient and the remainder of each integer, of 32 bits at least.
+    integers = [x for x in leaves if not jnp.issubdtype(x.dtype, jnp.inexact)]
+    halves = sum(2 * x.size * max(x.dtype.itemsize, 4) for x in integers)
+    # The share of the active workers, and their number for each leaf of integers.
+    counts = 4 * (1 + len(integers)) if idle and leaves else 0
+    if is_robust and floats:
+        return by_shares(robust.median()).bytes(floats, 0) + 4 * idle + halves + counts
+    return reduction.mean_bytes(floats) + halves + counts
+
+
+def over_clients(pool: PyTree, *, is_robust: bool) -> PyTree:
+    """The aggregate over all clients, of floating-point arrays `[clients of this worker, ...]`."""
+    if not is_robust:
+        return reduction.mean(jax.tree.map(lambda x: worker.ordered_sum(x / len(x)), pool))
+    one, each = jax.tree.map(lambda x: x[0], pool), len(jax.tree.leaves(pool)[0])
+    weights = jnp.repeat(worker.present(), each)
+    with worker.with_faults(worker.Masks()):  # absent workers still compute their shares
+        rows = jax.vmap(lambda client: shards.rows(client, worker.count()), out_axes=1)(pool)
+        shares = jax.tree.map(lambda x: jax.lax.collapse(x, 0, 2), worker.all_to_all(widened(rows)))
+        median = combined(robust.median(), shares, weights, one, ())
+    return jax.tree.map(lambda x, like: x.astype(like.dtype), median, one)

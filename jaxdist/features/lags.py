@@ -1,0 +1,35 @@
+"""The EMA of mutable and personal arrays, stored as its lag: the average minus the current value.
+
+    lag_t = decay (lag_(t-1) + x_(t-1) - x_t)
+
+A lag of zero is a valid start at any time, so a checkpoint without lags can be resumed.
+"""
+
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+
+from jaxdist.worker.precision import widened
+
+PyTree = Any
+
+
+def zeros(tree: PyTree) -> PyTree:
+    """The first lags of floating-point arrays, in at least float32."""
+    return jax.tree.map(jnp.zeros_like, widened(tree))
+
+
+def advanced(lags: PyTree, old: PyTree, new: PyTree, decay: float) -> PyTree:
+    """The lags after a step from `old` to `new`."""
+
+    def of(lag: jax.Array, old: jax.Array, new: jax.Array) -> jax.Array:
+        # The difference of an infinite constant, such as an attention mask, would be NaN.
+        return decay * (lag + jnp.where(old == new, 0, old - new))
+
+    return jax.tree.map(of, lags, widened(old), widened(new))
+
+
+def averages(tree: PyTree, lags: PyTree) -> PyTree:
+    """The EMA of arrays, in their dtypes."""
+    return jax.tree.map(lambda x, lag: (widened(x) + lag).astype(x.dtype), tree, lags)

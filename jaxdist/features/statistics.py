@@ -1,0 +1,125 @@
+"""Updates and reads the mutable arrays of a model: batch statistics, counters and random keys."""
+
+from collections.abc import Mapping
+from functools import partial
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+
+from jaxdist import worker
+from jaxdist.algorithms.base import Features, State
+from jaxdist.features import aggregates, lags
+from jaxdist.features.partition import (
+    SharedEntries,
+    carried_keys,
+    changed_keys,
+    first_keys,
+    float_names,
+    keys_of_worker,
+    mutable_arrays,
+    named_floats,
+)
+
+Arrays = dict[int, jax.Array]  # by their index in the model
+
+
+def with_updated(
+    state: State, updated: Mapping[int, Any], features: Features, *, active: jax.Array | None
+) -> State:
+    """The state after a step, with the mutable arrays that the loss has updated.
+
+    Args:
+      state: after the update of the algorithm.
+      updated: the arrays by their index in the model; of a random key, its data.
+      features: of the algorithm.
+      active: whether this worker took part; if not, `updated` is zeros. None means all did.
+    """
+    if not updated:
+        return state
+    shared, local = state.shared, state.local
+    view = shared.layout.mutable
+    common, each = view.arrays(shared.mutable), view.arrays(local.mutable)
+    carried = carried_keys(shared.layout, common)
+    first = first_keys(state, carried)
+    changes = {name: updated[i] ^ jax.random.key_data(first[i]) for i, name in carried.items()}
+    # In the order of the pytree, in which their means are sent.
+    averaged = [i for i in common if i in updated and common[i] is not None and i not in carried]
+    means = aggregates.over_workers(
+        [_as(common[i], updated[i]) for i in averaged],
+        is_robust=features.is_robust,
+        active=active,
+        otherwise=[common[i] for i in averaged],
+    )
+    mine = {i: _as(x, updated[i]) for i, x in each.items() if i in updated and x is not None}
+    if active is not None:
+        mine = {i: jnp.where(active, x, each[i]) for i, x in mine.items()}
+        changes = jax.tree.map(partial(jnp.where, active), changes, local.key_changes)
+
+    def moved(part: Any, arrays: Arrays) -> Any:
+        new = part._replace(mutable=view.of(arrays))
+        if features.decay is None:
+            return new
+        before, after = (named_floats(shared.layout, x.mutable) for x in (part, new))
+        return new._replace(lags=lags.advanced(part.lags, before, after, features.decay))
+
+    return State(
+        state.step,
+        moved(shared, common | dict(zip(averaged, means, strict=True))),
+        moved(local, each | mine)._replace(key_changes=changes),
+    )
+
+
+def _as(old: jax.Array, new: jax.Array) -> jax.Array:
+    """The new value with the dtype of the old one; a mean of booleans is what most of them are."""
+    if old.dtype == jnp.bool_ and new.dtype != jnp.bool_:
+        return new >= 0.5
+    return new.astype(old.dtype)
+
+
+def of_worker(state: State) -> Arrays:
+    """The mutable arrays with which this worker's model is evaluated."""
+    if not isinstance(state.shared, SharedEntries):
+        return {}
+    arrays = mutable_arrays(_averaged(state))
+    return arrays | keys_of_worker(state, only=carried_keys(state.shared.layout, arrays))
+
+
+def aggregate(state: State, features: Features, is_deployed: bool) -> Arrays:
+    """The mutable arrays of all workers together; those of the deployed model have the EMA."""
+    if not isinstance(state.shared, SharedEntries):
+        return {}
+    state, layout = _averaged(state) if is_deployed else state, state.shared.layout
+    each = aggregates.over_workers(state.local.mutable, is_robust=features.is_robust)
+    arrays = mutable_arrays(state._replace(local=state.local._replace(mutable=each)))
+    mine = layout.mutable.arrays(state.local.mutable)
+    for i in float_names(layout, state.local.mutable):
+        if layout.entries[i].may_be_constant:
+            arrays[i] = _where_equal(mine[i], otherwise=arrays[i])
+    # Keys have no mean. Whoever starts from the readout must not draw the same numbers again.
+    for i, name in carried_keys(layout, arrays).items():
+        arrays[i] = changed_keys(arrays[i], worker.sum(state.local.key_changes[name]))
+    return arrays
+
+
+def _where_equal(x: jax.Array, *, otherwise: jax.Array) -> jax.Array:
+    """The numbers on which all present workers agree; their mean may round or overflow."""
+    leader = 0 if worker.alive() is None else jnp.argmax(worker.present()).astype(jnp.int32)
+    first = worker.sum(jnp.where(worker.index() == leader, x, jnp.zeros_like(x)))
+    return jnp.where(worker.sum((x != first).astype(jnp.int32)) == 0, first, otherwise)
+
+
+def _averaged(state: State) -> State:
+    """The state with the EMA of the floating-point mutable arrays in their place, if it has one."""
+    layout = state.shared.layout
+
+    def of(part: Any) -> Any:
+        if not part.lags:
+            return part
+        averages = lags.averages(named_floats(layout, part.mutable), part.lags)
+        floats = {i: averages[name] for i, name in float_names(layout, part.mutable).items()}
+        return part._replace(
+            mutable=layout.mutable.of(layout.mutable.arrays(part.mutable) | floats)
+        )
+
+    return State(state.step, of(state.shared), of(state.local))

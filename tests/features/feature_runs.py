@@ -1,0 +1,276 @@
+"""Trains one small model with any set of features, on one algorithm of each family.
+
+The loss is a sum of one term for the matrix `body` and one for `head`, so a feature that takes `head` away
+from the algorithm does not change `body`. `statistics` follows the
+outputs of `body`, which `scale` scales.
+"""
+
+import functools
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+from trajectories import mesh_of
+
+import jaxdist as jd
+from jaxdist.run.experiment import trainer_of
+from jaxdist.run.job_share import share_of_job
+from jaxdist.run.jobs.outer_programs import outer_programs
+
+WORKERS, RESIZED, PERIOD, STEPS = 6, 4, 2, 4
+DECAY, SPARSITY, NORM, INTERPOLATION = 0.6, 0.5, 0.3, 0.75
+LOST, BYZANTINE, BAD = 5, 0, 1  # workers
+DRAW = np.random.default_rng(0).normal
+START = {"body": DRAW(size=(4, 4)), "head": DRAW(size=(4, 2))}
+SCALE = 1 + DRAW(size=4) / 4
+X = DRAW(size=(WORKERS, 4, 4)) + DRAW(size=(WORKERS, 1, 4)) / 2
+Y = DRAW(size=(WORKERS, 4, 4))
+
+
+class Setup(NamedTuple):
+    """What is trained.
+
+    Attributes:
+      family: a key of `FAMILIES`.
+      features: names of features.
+      workers: the number of workers at the start.
+      decay: of the EMA.
+    """
+
+    family: str
+    features: frozenset[str]
+    workers: int = WORKERS
+    decay: float = DECAY
+
+    def without(self, feature):
+        return self._replace(features=self.features - {feature})
+
+    def __contains__(self, feature):
+        return feature in self.features
+
+
+def graph(workers):
+    """Every link has the same weight for any number of workers, so losing one leaves the smaller graph."""
+    return jd.topology.from_matrix(np.eye(workers) * (1 - workers / 8) + 1 / 8)
+
+
+class Family(NamedTuple):
+    """`make(optimizer, workers, **options)` -> its algorithm, and the options that it has."""
+
+    make: Callable[..., jd.Algorithm]
+    options: tuple[str, ...] = ()
+
+
+def _federated(inner, workers, noise=(), **options):
+    server = optax.chain(*noise, optax.sgd(1.0, momentum=0.5))
+    return jd.federated(inner, server, local_steps=PERIOD, **options)
+
+
+FAMILIES = {
+    "all_reduce": Family(
+        lambda inner, n, **x: jd.all_reduce(inner, **x), ("reducer", "compressor")
+    ),
+    "diloco": Family(
+        lambda inner, n, **x: jd.diloco(
+            inner, optax.sgd(0.7, momentum=0.5, nesterov=True), period=PERIOD, **x
+        ),
+        ("reducer", "compressor"),
+    ),
+    "federated": Family(_federated, ("reducer", "noise")),
+    "gossip": Family(lambda inner, n: jd.gossip(inner, graph(n))),
+    "sign_majority": Family(lambda inner, n: jd.sign_majority(inner)),
+    "downpour": Family(lambda inner, n: jd.downpour(inner, clock=jd.clock.constant(n))),
+}
+
+
+def optimizer_of(setup):
+    """The optimizer, and the function from its state to the evaluated parameters, if it has one."""
+    made, eval_params = optax.sgd(0.02, momentum=0.5), None
+    if "schedule_free" in setup:
+        made = optax.contrib.schedule_free(
+            optax.sgd(0.05), 0.05, b1=INTERPOLATION, state_dtype=float
+        )
+
+        def eval_params(state, params):
+            state = state.inner if "pruning" in setup else state
+            return optax.contrib.schedule_free_eval_params(state, params)
+
+    if "pruning" in setup:
+        made = jd.pruning.magnitude(made, SPARSITY, every=1)
+    return (jd.privacy.clipped(made, norm=NORM) if "privacy" in setup else made), eval_params
+
+
+def algorithm_of(setup, workers):
+    options = {}
+    if "robust" in setup:
+        options["reducer"] = jd.robust.median()
+    if "compressor" in setup:
+        options["compressor"] = jd.compress.error_feedback(jd.compress.top_k(1.0))
+    if "privacy" in setup and "noise" in FAMILIES[setup.family].options:
+        options["noise"] = [jd.privacy.gaussian_noise(norm=NORM, multiplier=1, clients=4, seed=0)]
+    inner, eval_params = optimizer_of(setup)
+    algorithm = FAMILIES[setup.family].make(inner, workers, **options)
+    # In the order that earlier releases rejected.
+    if "faults" in setup and workers > LOST:
+        algorithm = jd.faulty(algorithm, jd.faults.workers_lost([LOST]))
+    if "byzantine" in setup:
+        algorithm = jd.byzantine(algorithm, [BYZANTINE], jd.attacks.sign_flip())
+    if "simulated_time" in setup:
+        algorithm = jd.timed(algorithm, jd.clock.speeds([0.5] + [1.0] * (workers - 1)))
+    if "ema" in setup:
+        algorithm = jd.averaged(algorithm, decay=setup.decay)
+    return jd.with_eval_params(algorithm, eval_params) if eval_params else algorithm
+
+
+def head_loss(head, batch):
+    return jnp.mean((batch["x"] @ head - batch["y"][:, :2]) ** 2)
+
+
+def loss(params, batch, key):
+    scale = params.get("scale", SCALE.astype(params["body"].dtype))
+    outputs = batch["x"] @ params["body"] * scale[None]
+    body = jnp.mean(batch["sign"][:, :1] * (outputs - batch["y"]) ** 2)
+    aux = {"bytes_of_a_number": jnp.float32(outputs.dtype.itemsize)}
+    if "statistics" in params:
+        aux["statistics"] = (params["statistics"] + outputs.mean(0).astype(float)) / 2
+    return body + batch["sign"][0, 1] * head_loss(params["head"], batch), aux
+
+
+def examples(*, bad=1.0, flipped=(), lost=1.0):
+    """The batch of every step.
+
+    Args:
+      bad: a factor for the data of the worker `BAD`.
+      flipped: the terms of the loss, 0 for the body and 1 for the head, that `BYZANTINE` negates.
+      lost: a factor for the data of `LOST`.
+    """
+    factors, sign = np.ones((WORKERS, 1, 1)), np.ones((WORKERS, 4, 2))
+    factors[BAD], factors[LOST], sign[BYZANTINE, :, [*flipped]] = bad, lost, -1
+    return {"x": X * factors, "y": Y * factors, "sign": sign}
+
+
+class Constant(NamedTuple):
+    """A stream of one batch."""
+
+    workers: int
+
+    def batch(self, step):
+        return rows(examples(), range(self.workers))
+
+
+def rows(tree, workers):
+    return jax.tree.map(lambda x: x[[*workers]], tree)
+
+
+def start(setup):
+    more = {"frozen": {"scale": SCALE}, "mutable": {"statistics": np.zeros(4)}}
+    return START | {k: x for name in more.keys() & setup.features for k, x in more[name].items()}
+
+
+def rows_apart(path, shape):
+    return jax.P("fsdp") if len(shape) == 2 else jax.P()
+
+
+def experiment_of(setup, workers, *, folder="unused", steps=STEPS):
+    task = jd.tasks.Task(
+        init=lambda key: jax.tree.map(jnp.asarray, start(setup)),
+        loss_fn=loss,
+        stream=Constant(workers),
+        frozen=["scale"] * ("frozen" in setup),
+        mutable=["statistics"] * ("mutable" in setup),
+        personal=["head"] * ("personal" in setup),
+    )
+    execution = jd.Execution(
+        accumulate=1 + ("accumulation" in setup),
+        compute_dtype=jnp.float32 if "compute_dtype" in setup else None,
+        model_axes=(("fsdp", 2),) * ("fsdp" in setup),
+        sharding=rows_apart if "fsdp" in setup else None,
+    )
+    # An aggregator combines the means of sites, so it needs a site for each worker.
+    sites = workers if "robust" in setup else 1
+    return jd.Experiment(
+        algorithm=algorithm_of(setup, workers),
+        task=task,
+        steps=steps,
+        workers=workers,
+        execution=execution,
+        joint=jd.Joint(folder, job=0, jobs=sites) if "joint" in setup else None,
+        writers=(),
+    )
+
+
+@functools.cache
+def programs_of(setup, workers):
+    """The trainer of a site, and its outer steps if it is one of `jd.Joint`."""
+    site = share_of_job(experiment_of(setup, workers))
+    mesh = mesh_of(2 - site.workers % 2)
+    if "fsdp" in setup:
+        devices = np.array(jax.devices()[: 2 * mesh.size]).reshape(-1, 2)
+        mesh = jax.sharding.Mesh(devices, ("worker", "fsdp"))
+    trainer = trainer_of(site, mesh=mesh)
+    return trainer, outer_programs(trainer) if "joint" in setup else None
+
+
+class Record(NamedTuple):
+    """A run at one step, in NumPy: `gradient_at`, `readout` and `evaluated_at`."""
+
+    points: dict
+    readout: dict
+    models: dict
+
+
+class Run(NamedTuple):
+    """The records before each step and after the last; `resized` has those from a resize on."""
+
+    records: list[Record]
+    resized: list[Record]
+    metrics: dict
+    state: Any
+
+
+def run(setup, **data):
+    """Trains for `STEPS`, and with "resize" one more round with fewer workers; `data` is for `examples`."""
+    return _run(setup, *sorted(data.items()))
+
+
+@functools.cache
+def _run(setup, *data):
+    batch = examples(**dict(data))
+    trainer, _ = programs_of(setup, setup.workers)
+    states = [trainer.init(start(setup)) for _ in range(setup.workers // trainer.workers)]
+    records, states, metrics = _trained(setup, setup.workers, states, batch, STEPS)
+    if "resize" not in setup:
+        return Run(records, [], metrics, states[0])
+    state = jd.resize(states[0], trainer, programs_of(setup, RESIZED)[0]).state
+    resized, states, _ = _trained(setup, RESIZED, [state], batch, PERIOD)
+    return Run(records, resized, metrics, states[0])
+
+
+def _trained(setup, workers, states, batch, steps):
+    """Steps of all sites, which exchange their messages in memory."""
+    trainer, outer = programs_of(setup, workers)
+    shares = np.split(np.arange(workers), len(states))
+
+    def record():
+        def of_all(read):
+            return jax.tree.map(lambda *x: np.concatenate(x), *map(read, states))
+
+        readout = jax.tree.map(np.array, trainer.readout(states[-1]))
+        return Record(of_all(trainer.gradient_at), readout, of_all(trainer.evaluated_at))
+
+    records = [record()]
+    for step in range(1, steps + 1):
+        stepped = [
+            trainer.step(x, rows(batch, mine)) for x, mine in zip(states, shares, strict=True)
+        ]
+        states = [state for state, _ in stepped]
+        if outer and step % PERIOD == 0:
+            total = None
+            for state in states:
+                total = outer.add(total, outer.message(state)[0].mean)
+            states = [outer.take(state, total, len(states)) for state in states]
+        records.append(record())
+    return records, states, stepped[0][1]
