@@ -5,11 +5,12 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
 
-# Lowest first: a package may import those named after it, its own modules, `deprecated`, and nothing else of
-# jaxdist.
+# Lowest first: a package may import those named after it, its own modules, `deprecated`, `limits`, and
+# nothing else of jaxdist.
 PACKAGES: dict[str, str] = {
     "deprecated": "",
     "errors": "",
+    "limits": "errors",
     "compat": "",
     "any_mesh": "",
     "arguments": "errors",

@@ -40,6 +40,7 @@ HEADINGS = {
         "docs/multi_host": "Multi-GPU and multi-host",
         "docs/two_sites": "",
         "docs/troubleshooting": "",
+        "docs/limits": "",
     },
     "Reference": {
         "docs/reference/api": "",

@@ -35,7 +35,7 @@ def run(
 
     made = config_file.read(config, arguments)
     planned = made.experiment
-    with config_file.naming_flags(made):
+    with printing.memory_explained(), config_file.naming_flags(made):
         trainer = experiment.trainer_of(planned)
         checked = check_start(planned.task, trainer, seed=planned.seed)
         params, batch = checked.params, checked.batch

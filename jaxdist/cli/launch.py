@@ -8,6 +8,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Annotated, Any
 
+from jaxdist import limits
 from jaxdist.cli import printing, status, train
 from jaxdist.cli.types import LOCAL_FOLDER, SITE
 from jaxdist.run import command_line
@@ -125,6 +126,13 @@ def _launch(command: Sequence[str], written: dict[str, Any], http: str | None) -
     """Runs the job on this host."""
     from jaxdist.supervise import elastic, launch, sizes
 
+    limits.check(limits.PROCESSES, written.get("processes") or written.get("max", 0), "this host")
+    limits.check(
+        limits.WORKERS._replace(unit="processes"),
+        max(written.get("min", 0), written.get("max", 0)),
+        "the job",
+    )
+    limits.check(limits.DEVICES, written.get("devices_per_process", 0), "a process")
     size, address = None, written.get("address")
     if {"min", "max"} & {*written}:
         size = sizes.size_of(*map(written.get, ("min", "max", "processes", "devices_per_process")))

@@ -4,6 +4,7 @@ import difflib
 from pathlib import Path
 from typing import Annotated, Any
 
+from jaxdist import limits
 from jaxdist.cli import printing
 from jaxdist.cli.types import FILE, LOCAL_FOLDER
 from jaxdist.errors import Refused
@@ -33,6 +34,7 @@ def run(
     if name not in topology.CATALOGUE:
         near = difflib.get_close_matches(name, topology.CATALOGUE, 3) or sorted(topology.CATALOGUE)
         raise Refused(f"there is no topology {name!r}; did you mean {', '.join(near)}?")
+    limits.check(limits.DENSE_WORKERS, size, "the topology to show")
     made = topology.CATALOGUE[name](size)
     print(made)
     printed = min(made.period, 4) if made.size <= 16 else 0

@@ -8,6 +8,7 @@ from typing import Any
 
 from tyro.constructors import PrimitiveConstructorSpec
 
+from jaxdist import limits
 from jaxdist.errors import Refused
 from jaxdist.storage import home, paths
 from jaxdist.supervise import sites
@@ -38,7 +39,9 @@ def _counts(text: str) -> tuple[int, ...]:
     parts = text.split(",")
     if not all(part.strip().isdigit() and int(part) for part in parts):
         raise Refused(f"{text!r}: expected numbers of workers; write 64,256,1024")
-    return tuple(sorted({int(part) for part in parts}))
+    counts = sorted({int(part) for part in parts})
+    limits.check(limits.WORKERS, counts[-1], "the plan")
+    return tuple(counts)
 
 
 def _fraction(text: str) -> float:

@@ -7,6 +7,7 @@ from typing import Any
 import jax
 import numpy as np
 
+from jaxdist import limits
 from jaxdist.arguments import is_count
 from jaxdist.data import aligned_arrays
 from jaxdist.data.randomness import generator
@@ -70,6 +71,10 @@ class Stream:
             )
         generator(self.seed)  # refuses an invalid seed now, not at the first batch
         shards = tuple(_shard(shard, worker, count) for worker, shard in enumerate(self.shards))
+        if self.batch_size > count:  # all examples may be one batch, however many they are
+            limits.check(
+                limits.BATCH, int(self.batch_size) * self.workers, "the batch of all workers"
+            )
         # The dataclass is frozen.
         object.__setattr__(self, "examples", arrays)
         object.__setattr__(self, "shards", shards)

@@ -5,7 +5,6 @@ seconds, so it is imported only to decode a data set for the first time.
 """
 
 import contextlib
-import json
 import logging
 import os
 import zipfile
@@ -16,6 +15,7 @@ from urllib.parse import quote
 
 import numpy as np
 
+from jaxdist import limits
 from jaxdist.errors import Refused
 from jaxdist.storage import home
 from jaxdist.storage.array_cache import cached
@@ -90,7 +90,7 @@ def find(name: str, *, data_dir: str | os.PathLike[str] | None = None) -> Path:
             "set TFDS_DATA_DIR to the folder that has it"
         )
     path = versions[-1]
-    kind = json.loads((path / INFO).read_text("utf-8")).get("fileFormat", "tfrecord")
+    kind = limits.parsed_json((path / INFO).read_bytes(), path / INFO).get("fileFormat", "tfrecord")
     if kind != "array_record":
         raise Refused(
             f"{path} is prepared as {kind}, which only TensorFlow can read: remove it and run jaxdist data "

@@ -5,6 +5,7 @@ import secrets
 from pathlib import Path
 from typing import Any
 
+from jaxdist import limits
 from jaxdist.errors import Refused
 from jaxdist.joint import rounds
 from jaxdist.storage import paths
@@ -23,7 +24,7 @@ def read(folder: Path) -> dict[str, Any]:
     except FileNotFoundError:
         return {}
     try:
-        known = json.loads(text)
+        known = limits.parsed_json(text, folder / RECORD)
     except ValueError:
         known = None
     if not isinstance(known, dict):

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from jaxdist import limits
 from jaxdist.errors import Refused
 from jaxdist.storage import manifest, paths
 
@@ -106,7 +107,7 @@ def read(root: Path, number: int) -> Round | None:
     """A round; None if its members are not decided. Fields of later releases are left out."""
     file = root / MEMBERS / str(number)
     try:
-        value = json.loads(paths.read(file))
+        value = limits.parsed_json(paths.read(file), file)
     except FileNotFoundError:
         return None
     except ValueError:

@@ -9,6 +9,7 @@ from typing import Any, Literal, NamedTuple
 
 import numpy as np
 
+from jaxdist import limits
 from jaxdist.errors import Refused
 from jaxdist.reading.cells import Cells, as_written, from_arrow, plain
 from jaxdist.reading.encodings import as_utf8
@@ -95,6 +96,11 @@ def rows(content: bytes, name: str, fit: Fit, *, encoding: str | None, words: in
 def _text(content: bytes, name: str, encoding: str | None) -> tuple[bytes, str]:
     """The text with quotes as Excel writes them, and the separator that it declares, if any."""
     text = as_utf8(content, name, encoding)
+    first = text[: limits.HEADER_BYTES.most + 1].partition(NEWLINE)[0]
+    limits.check(
+        limits.HEADER_BYTES, text.find(NEWLINE) % (len(text) + 1), f"the first line of {name}"
+    )
+    limits.check(limits.COLUMNS, 1 + max(first.count(x.encode()) for x in SEPARATORS), name)
     if b'\\"' in text and ESCAPED.search(text):
         text = re.sub(rb'\\(["\\])', lambda x: b'""' if x[1] == b'"' else x[1], text)
     declared = DECLARED.match(text)
@@ -136,13 +142,21 @@ def _head(
     text: bytes, name: str, wanted: Collection[str], separators: str
 ) -> tuple[Head | None, list[str]]:
     """The beginning of the table with the separator that gives the most columns, and the widest row."""
-    begin = b"\n".join(text.split(b"\n", FIRST)[:FIRST]).decode()
+    lines_above = text[: 2 * limits.HEADER_BYTES.most if not limits.are_lifted() else None].split(
+        NEWLINE, FIRST
+    )
+    # A last line that was cut would have too few cells.
+    is_cut = len(lines_above) <= FIRST and sum(map(len, lines_above)) + len(lines_above) <= len(
+        text
+    )
+    begin = NEWLINE.join(lines_above[: -1 if is_cut else FIRST]).decode()
     best: tuple[int, str, list[list[str]], list[int], int] | None = None
     widest: list[str] = []
     for separator in separators:
         reader = csv.reader(io.StringIO(begin, newline=""), delimiter=separator)
         rows, lines = [], []
         for row in reader:
+            limits.check(limits.COLUMNS, len(row) * (separator != " "), name)
             rows.append([plain(cell) for cell in row])
             lines.append(reader.line_num)
         widest = max([widest, *rows], key=len)

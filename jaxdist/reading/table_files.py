@@ -15,6 +15,7 @@ from typing import Any
 
 import numpy as np
 
+from jaxdist import limits
 from jaxdist.errors import Refused
 from jaxdist.reading import delimited, workbook
 from jaxdist.reading.cells import cell_text, from_arrow, from_objects
@@ -30,10 +31,10 @@ from jaxdist.reading.sheet import (
 from jaxdist.storage import home
 
 # How files begin, whatever their names end in.
-PACKED: dict[bytes, Callable[[bytes], bytes]] = {
-    b"\x1f\x8b": gzip.decompress,
-    b"BZh": bz2.decompress,
-    b"\xfd7zXZ\x00": lzma.decompress,
+PACKED: dict[bytes, Callable[[io.BytesIO], Any]] = {
+    b"\x1f\x8b": gzip.open,
+    b"BZh": bz2.open,
+    b"\xfd7zXZ\x00": lzma.open,
 }
 # Arrow's errors are ValueErrors, and that of a zip file with a password is a RuntimeError.
 DAMAGED = (
@@ -160,25 +161,59 @@ def _is_table(name: str) -> bool:
 def _content(path: Path) -> Any:
     """The unpacked bytes of a file, or its table if it is Parquet."""
     try:
-        content = path.read_bytes()
+        if path.is_file():
+            with path.open("rb") as file:
+                _check_filled(file.read(limits.MIB), path)
+        content = limits.file_bytes(path)
     except OSError as error:
         raise Refused(f"{path}: {error.strerror}") from None
     try:
         for start, unpack in PACKED.items():
             if content.startswith(start):
-                content = unpack(content)
+                content = _unpacked(content, unpack, path)
         if content.startswith(ZIP):
             content = _unzipped(content, path)
         if content.startswith(PARQUET):
             import pyarrow as pa
             from pyarrow import parquet
 
+            about = parquet.read_metadata(pa.BufferReader(content))
+            limits.check(limits.COLUMNS, about.num_columns, path)
+            if (cells := about.num_rows * about.num_columns) > limits.RATIO * len(content):
+                limits.check(
+                    limits.PARQUET_CELLS, cells, f"{path}, a file of {len(content):,} bytes,"
+                )
+            groups = map(about.row_group, range(about.num_row_groups))
+            limits.check_unpacked(
+                path, packed=len(content), unpacked=sum(x.total_byte_size for x in groups)
+            )
             return parquet.read_table(pa.BufferReader(content))
     except Refused:
         raise
     except DAMAGED as error:
         raise Refused(f"{path} is damaged ({error}); download it again") from None
     return content
+
+
+def _unpacked(content: bytes, unpack: Callable[[io.BytesIO], Any], path: Path) -> bytes:
+    """What a packed file holds; it is refused as soon as it grows past a limit."""
+    packed, made = io.BytesIO(content), io.BytesIO()
+    with unpack(packed) as file:
+        while part := file.read(limits.MIB):
+            if not made.tell():
+                _check_filled(part, path)
+            made.write(part)
+            limits.check_unpacked(path, packed=packed.tell(), unpacked=made.tell())
+            limits.check(limits.FILE_BYTES, made.tell(), f"{path}, when unpacked,")
+    return made.getvalue()
+
+
+def _check_filled(start: bytes, path: Path) -> None:
+    """Refuses a file that was allocated and never written."""
+    if start and not start.strip(b"\0"):
+        raise Refused(
+            f"{path} begins with {len(start):,} zero bytes, and is no table; copy or export it again"
+        )
 
 
 def _file(path: Path, wanted: Collection[str], *, encoding: str | None, sheet: str | None) -> Sheet:
@@ -198,6 +233,9 @@ def _file(path: Path, wanted: Collection[str], *, encoding: str | None, sheet: s
 def _unzipped(content: bytes, path: Path) -> bytes:
     """The only file of an archive; a workbook is an archive, too, and stays as it is."""
     with zipfile.ZipFile(io.BytesIO(content)) as archive:
+        size = sum(x.file_size for x in archive.infolist())
+        limits.check_unpacked(path, packed=len(content), unpacked=size)
+        limits.check(limits.FILE_BYTES, size, f"{path}, when unpacked,")
         names = [
             name
             for name in archive.namelist()
@@ -211,7 +249,9 @@ def _unzipped(content: bytes, path: Path) -> bytes:
             raise Refused(
                 f"{path} has the files {', '.join(names[:5])}; unpack it, and pass one of them"
             )
-        return archive.read(names[0])
+        content = archive.read(names[0])
+        _check_filled(content[: limits.MIB], path)
+        return content
 
 
 def _frame(frame: Any, wanted: Collection[str]) -> Sheet:

@@ -1,16 +1,20 @@
 """Reads a table from a workbook of Excel or LibreOffice."""
 
+import contextlib
 import io
 import re
 import zipfile
+import zlib
 from collections.abc import Collection
 from typing import Any
 
+from jaxdist import limits
 from jaxdist.errors import Refused
 from jaxdist.reading.cells import cell_text, from_objects, plain
 from jaxdist.reading.sheet import Fit, Rows, Sheet, column_names, header_row, made_of, no_column
 
 FIRST = 100  # the rows in which a header is looked for
+FILLED = re.compile(rb'<c r="([A-Z]{1,3})(\d{1,9})"[^>/]*><[vfi]')
 UNCOMPUTED, FORMULA = b'fullCalcOnLoad="1"', re.compile(rb'<c r="([A-Z]+\d+)"[^>]*><f\b')
 
 
@@ -87,6 +91,7 @@ def _grids(
         raise Refused(
             f"{name} is a workbook; run pip install 'jaxdist[table]', or save it as CSV"
         ) from None
+    _check_extent(content, name)
     try:
         book = CalamineWorkbook.from_filelike(io.BytesIO(content))
         if sheet is not None and sheet not in book.sheet_names:
@@ -98,6 +103,25 @@ def _grids(
             f"{name} cannot be read ({error}); save it again, without a password"
         ) from None
     return grids, book.sheet_names
+
+
+def _check_extent(content: bytes, name: str) -> None:
+    """Refuses a sheet with a value so far from the others that the rectangle around them fills the memory."""
+    if not zipfile.is_zipfile(io.BytesIO(content)):
+        return
+    with zipfile.ZipFile(io.BytesIO(content)) as archive:
+        for sheet in (x for x in archive.namelist() if x.startswith("xl/worksheets/sheet")):
+            rows, letters = 0, {b"A"}
+            with contextlib.suppress(zipfile.BadZipFile, zlib.error), archive.open(sheet) as file:
+                while part := file.read(16 * limits.MIB):
+                    if cells := FILLED.findall(part):
+                        rows = max(rows, int(cells[-1][1]))
+                        letters.update(column for column, _ in cells)
+            last = max(letters, key=lambda x: (len(x), x))
+            columns = sum((x - ord("A") + 1) * 26**place for place, x in enumerate(last[::-1]))
+            limits.check(
+                limits.SHEET_CELLS, rows * columns, f"{name}, from A1 to {last.decode()}{rows},"
+            )
 
 
 def _only(fitting: list[str], titles: list[str], content: bytes, name: str) -> tuple[str, str]:

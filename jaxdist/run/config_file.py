@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from jaxdist import limits
 from jaxdist.errors import Refused
 from jaxdist.run import command_line, flag_names
 from jaxdist.run.config_module import load, source_of
@@ -117,6 +118,7 @@ def read(
             else "configs/ is part of the repository; run jaxdist new mine to create a config"
         )
         raise Refused(f"{path}: no such config; {cure}")
+    limits.check(limits.SMALL_FILE_BYTES, file.stat().st_size, path)
     # Restores the working directory: a config that changes it must not move the run's folder.
     with contextlib.chdir("."), files_read.recording_opened_files() as opened:
         build = getattr(load(file), "experiment", None)
@@ -151,11 +153,14 @@ def _as_recorded(called: Mapping[str, Any], keywords: Mapping[str, Any]) -> dict
 
 
 def _check_values(path: str, called: Mapping[str, Any]) -> None:
-    """Refuses NaN, and values out of range for a keyword's name."""
+    """Refuses NaN, and values out of range or past the limit for a keyword's name."""
     for name, value in called.items():
         if isinstance(value, float) and value != value:
             raise Refused(f"{path}: {name}={value} is not a number; --help shows all options")
         _check_range(path, name, value)
+        for size in value if isinstance(value, tuple | list) else [value]:
+            if name in limits.OPTIONS and type(size) is int:
+                limits.check(limits.OPTIONS[name], size, f"--{name.replace('_', '-')}")
 
 
 def _check_range(path: str, name: str, value: Any) -> None:

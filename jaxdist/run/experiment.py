@@ -9,7 +9,7 @@ from typing import Any, Literal
 import jax
 from jax.sharding import Mesh
 
-from jaxdist import data
+from jaxdist import data, limits
 from jaxdist.algorithms.base import Algorithm
 from jaxdist.arguments import check_count, check_period, check_seed
 from jaxdist.checkpoint.retention import Keep, check_keep
@@ -105,6 +105,8 @@ class Experiment:
         for name in ("report_every", "steps_per_call"):
             if getattr(self, name) is not None:
                 self._set(name, check_period(name, getattr(self, name)))
+        limits.check(limits.WORKERS, self.workers, "the experiment")
+        limits.check(limits.STEPS, self.steps, "the experiment")
         self._set("seed", check_seed(self.seed, bits=32))
         check_task(self.task)
         if self.task.stream.workers != self.workers:

@@ -28,6 +28,7 @@ from jax.tree_util import GetAttrKey
 from safetensors import deserialize
 from safetensors import numpy as safetensors
 
+from jaxdist import limits
 from jaxdist.adapter.abstract import abstract_model
 from jaxdist.adapter.filling import filled
 from jaxdist.adapter.leaves import name_of, path_of, text_of
@@ -186,8 +187,8 @@ def _stored(root: Path, step: int | None, worker: int | str | None) -> Model:
     exported = paths.exists(root / ABOUT)
     source = root if exported else root / FOLDER
     try:
-        about = json.loads(paths.read(source / ABOUT))
-    except NoRoom:  # the store has failed for minutes
+        about = read_about(source)
+    except (NoRoom, Refused):  # the store has failed for minutes, or the file is too large
         raise
     except (OSError, ValueError):
         raise Refused(
@@ -267,6 +268,12 @@ def _with_personal(
         for (i, _), x in zip(personal, restored.state, strict=True)
     }
     return [mine.get(i, x) for i, x in enumerate(data)]
+
+
+def read_about(source: Path) -> dict[str, Any]:
+    """The description of the model in a folder."""
+    limits.check(limits.SMALL_FILE_BYTES, paths.size(source / ABOUT), source / ABOUT)
+    return limits.parsed_json(paths.read(source / ABOUT), source / ABOUT)
 
 
 def program_in(source: Path, name: str, about: Mapping[str, Any]) -> Path:

@@ -37,6 +37,7 @@ from jaxdist.run.exported_model import (
     names_of,
     portable,
     program_in,
+    read_about,
     shape_of,
     without_keys,
 )
@@ -101,7 +102,7 @@ def renew_programs(folder: Path, task: Task, trainer: Trainer, state: State) -> 
     """Writes the model of a complete run again if this JAX cannot read its programs; returns whether."""
     if not paths.exists(folder / FOLDER / ABOUT):
         return False
-    about = json.loads(paths.read(folder / FOLDER / ABOUT))
+    about = read_about(folder / FOLDER)
     names = [PREDICT] if about.get("readout") else [PREDICT, READOUT]
     names += [OF_CLIENT] if "clients" in about and not about["clients"]["readout"] else []
     if all(is_readable(paths.read(program_in(folder / FOLDER, x, about))) for x in names):
@@ -114,7 +115,7 @@ def _replace(target: Path, about: dict[str, Any], programs: Mapping[str, bytes])
     """Writes a model, so that at every moment the old one or the new one can be loaded."""
     prefix = ""
     if paths.exists(target / ABOUT):
-        old = json.loads(paths.read(target / ABOUT))
+        old = read_about(target)
         prefix = old.get("prefix", "")
         same = old == json.loads(json.dumps({**about, "prefix": prefix}))
         if same and all(

@@ -15,6 +15,8 @@ from urllib.parse import quote
 
 import numpy as np
 
+from jaxdist import limits
+
 Arrays = dict[str, np.ndarray]
 RECORD = "arrays.json"  # for each array its file, the size, time and checksum of the file
 
@@ -55,7 +57,7 @@ def cached(folder: Path, make: Callable[[], Arrays]) -> Arrays:
 def _read(folder: Path) -> Arrays:
     """Maps the arrays into memory; empty if there are none, or if a file is damaged."""
     try:
-        record = json.loads((folder / RECORD).read_text("utf-8"))
+        record = limits.parsed_json((folder / RECORD).read_bytes(), folder / RECORD)
         if not all(_is_intact(folder / file, *about) for file, *about in record.values()):
             return {}
         return {

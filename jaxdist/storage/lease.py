@@ -19,6 +19,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+from jaxdist import limits
 from jaxdist.errors import NoRoom, Refused
 from jaxdist.storage import paths, retries
 
@@ -129,7 +130,7 @@ def _stale(file: Path, say: Callable[[str], None]) -> bool:
 def _read(file: Path) -> dict[str, Any]:
     """The content of a lock; empty if there is none, or if it is not a JSON object."""
     try:
-        lock = json.loads(paths.read(file)[:10_000])
+        lock = limits.parsed_json(paths.read(file)[:10_000], file)
     except (FileNotFoundError, ValueError):
         return {}
     return lock if isinstance(lock, dict) else {}

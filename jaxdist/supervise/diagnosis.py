@@ -1,13 +1,13 @@
 """Finds out why an attempt of a job ended, and whether a restart may help."""
 
 import contextlib
-import json
 import signal
 import time
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
+from jaxdist import limits
 from jaxdist.supervise import children, exits, heartbeats, liveness, protocol
 
 STACKS_SECONDS = 0.5  # the time a process gets to print its stacks
@@ -141,6 +141,6 @@ def _reported(errors: Path) -> list[dict[str, Any]]:
 
 def _read(file: Path) -> dict[str, Any]:
     with contextlib.suppress(OSError, ValueError):
-        return json.loads(file.read_text("utf-8"))
+        return limits.parsed_json(file.read_bytes(), file)
     unknown = {"type": "an error", "message": "", "phase": "?", "step": 0, "traceback": "(lost)"}
     return {"process": int(file.stem), "time": time.time(), "code": protocol.FAILED, **unknown}

@@ -1,6 +1,5 @@
 """Detects frozen processes: stopped by a signal, or stuck in a library that holds the interpreter lock."""
 
-import json
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -8,6 +7,7 @@ from typing import Any, NamedTuple
 
 import psutil
 
+from jaxdist import limits
 from jaxdist.supervise import heartbeats, protocol, watchdog
 
 # Extra time until the first status of a process: importing JAX is slow on a busy host.
@@ -56,7 +56,7 @@ def watcher(
         for process, pid in enumerate(pids, first):
             try:
                 file = heartbeats.status_folder(folder) / protocol.file_of(process)
-                status = json.loads(file.read_text("utf-8"))
+                status = limits.parsed_json(file.read_bytes(), file)
                 sign = status["time"], file.stat().st_mtime_ns
             except (OSError, ValueError):
                 status, sign = dict[str, Any](pid=None), None

@@ -8,6 +8,7 @@ from typing import Any, Literal
 
 import numpy as np
 
+from jaxdist import limits
 from jaxdist.arguments import check_integer
 from jaxdist.errors import Refused
 from jaxdist.topology.connectivity import components, describe, strong_components
@@ -158,7 +159,17 @@ def check_count(
     example: str, value: Any, *, what: str = "a number of workers", least: int = 1
 ) -> int:
     """`check_integer` for a function of `jd.topology`, of which `example` is a valid call."""
-    return check_integer(f"topology.{example}", value, what=what, least=least)
+    count = check_integer(f"topology.{example}", value, what=what, least=least)
+    if what != "a seed":
+        limit = limits.ROUNDS if what == "a number of rounds" else limits.WORKERS
+        limits.check(limit, count, f"the topology {example.partition('(')[0]}")
+    return count
+
+
+def check_size(name: str, *, workers: int, links: float) -> None:
+    """Refuses a topology before it is built, if it has too many workers, or links in all of its rounds."""
+    limits.check(limits.WORKERS, workers, f"the topology {name}")
+    limits.check(limits.LINKS, int(links), f"the topology {name} of {workers:,} workers")
 
 
 def check_graph(builder: str, graph: Topology) -> Topology:

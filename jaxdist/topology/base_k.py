@@ -9,7 +9,7 @@ from functools import cache
 
 import numpy as np
 
-from jaxdist.topology.base import Topology, check_count
+from jaxdist.topology.base import Topology, check_count, check_size
 from jaxdist.topology.rounds import Round, exchange
 
 # The links of one round: pairs (i, j) and the weight that i and j give each other.
@@ -59,6 +59,7 @@ def base_k(n: int, k: int) -> Topology:
     """
     n = check_count("base_k(6, 1)", n)
     k = check_count("base_k(6, 1)", k, what="a number of neighbors k")
+    check_size("base_k", workers=n, links=n * min(k, n - 1))
     schedule = _shortest(range(n), k) or [[]]
     return Topology(f"base_k({n}, {k})", tuple(_round(links, n) for links in schedule))
 

@@ -8,7 +8,7 @@ from collections.abc import Callable
 import numpy as np
 
 from jaxdist.errors import Refused
-from jaxdist.topology.base import Topology, check_count, check_graph
+from jaxdist.topology.base import Topology, check_count, check_graph, check_size
 from jaxdist.topology.lattices import ring
 from jaxdist.topology.rounds import metropolis, shifts
 
@@ -137,6 +137,7 @@ def complete(n: int) -> Topology:
       1.0
     """
     n = check_count("complete(8)", n)
+    check_size("complete", workers=n, links=n * (n - 1))
     return Topology(f"complete({n})", (shifts(list(range(1, n)), size=n),))
 
 
@@ -221,6 +222,7 @@ def hierarchical(
             f"jd.topology.hierarchical was given links={links} for groups of {group_size} workers; "
             f"write links={group_size}"
         )
+    check_size("hierarchical", workers=groups * group_size, links=groups * group_size**2)
     outside = check_graph("jd.topology.hierarchical", between(groups))
     at = np.arange(groups * group_size).reshape(groups, group_size)
     first, second = np.triu_indices(group_size, 1)

@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from jaxdist.topology.base import Topology, check_count
+from jaxdist.topology.base import Topology, check_count, check_size
 from jaxdist.topology.rounds import metropolis
 
 
@@ -129,6 +129,7 @@ def grid(rows: int, columns: int) -> Topology:
     """
     rows = check_count("grid(2, 4)", rows, what="a number of rows")
     columns = check_count("grid(2, 4)", columns, what="a number of columns")
+    check_size("grid", workers=rows * columns, links=4 * rows * columns)
     at = np.arange(rows * columns).reshape(rows, columns)
     a = np.concatenate([at[:, :-1].ravel(), at[:-1].ravel()])
     b = np.concatenate([at[:, 1:].ravel(), at[1:].ravel()])
@@ -167,6 +168,7 @@ def torus(rows: int, columns: int) -> Topology:
     """
     rows = check_count("torus(4, 4)", rows, what="a number of rows")
     columns = check_count("torus(4, 4)", columns, what="a number of columns")
+    check_size("torus", workers=rows * columns, links=4 * rows * columns)
     at = np.arange(rows * columns).reshape(rows, columns)
     a = np.concatenate([at.ravel(), at.ravel()])
     b = np.concatenate([np.roll(at, -1, axis=1).ravel(), np.roll(at, -1, axis=0).ravel()])

@@ -9,6 +9,7 @@ from itertools import pairwise
 
 import numpy as np
 
+from jaxdist import limits
 from jaxdist.arguments import is_share
 from jaxdist.errors import Refused
 from jaxdist.topology.base import Topology, check_count, check_graph
@@ -67,6 +68,7 @@ def matcha(graph: Topology, budget: float, seed: int = 0, *, rounds: int = 16) -
       arXiv:1905.09435
     """
     graph = check_graph("jd.topology.matcha", graph)
+    limits.check(limits.DENSE_WORKERS, graph.size, "the topology matcha")
     example = "matcha(jd.topology.ring(8), 0.5, seed=0)"
     seed = check_count(example, seed, what="a seed", least=0)
     rounds = check_count(example[:-1] + ", rounds=16)", rounds, what="a number of rounds")

@@ -6,7 +6,7 @@ import numpy as np
 
 from jaxdist.arguments import is_probability
 from jaxdist.errors import Refused
-from jaxdist.topology.base import Topology, check_count
+from jaxdist.topology.base import Topology, check_count, check_size
 from jaxdist.topology.connectivity import components
 from jaxdist.topology.rounds import metropolis
 
@@ -57,6 +57,7 @@ def random_regular(n: int, degree: int, *, seed: int) -> Topology:
     degree = check_count(example, degree, what="a degree", least=0)
     seed = check_count(example, seed, what="a seed", least=0)
     call = "jd.topology.random_regular"
+    check_size("random_regular", workers=n, links=n * min(degree, n))
     if degree >= n:
         raise Refused(
             f"{call}: {n} workers have at most {n - 1} neighbors each, not {degree}; write "
@@ -120,6 +121,7 @@ def erdos_renyi(n: int, probability: float, *, seed: int) -> Topology:
             f"{call} needs a probability in 0 .. 1 and was given {probability!r}; write "
             f"{call}({n}, {_enough(n)}, seed={seed})"
         )
+    check_size("erdos_renyi", workers=n, links=n * (n - 1) * probability)
     generator = np.random.default_rng(seed)
     # Pairs i < j are numbered row by row; row i begins at first[i].
     first = np.concatenate([[0], np.cumsum(np.arange(n - 1, 0, -1))])

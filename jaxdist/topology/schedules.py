@@ -3,7 +3,7 @@
 import numpy as np
 
 from jaxdist.errors import Refused
-from jaxdist.topology.base import Topology, check_count
+from jaxdist.topology.base import Topology, check_count, check_size
 from jaxdist.topology.connectivity import components
 from jaxdist.topology.graphs import check_power_of_two, hops_below
 from jaxdist.topology.rounds import Round, exchange, shifts
@@ -118,6 +118,7 @@ def random_matching(n: int, rounds: int, *, seed: int) -> Topology:
     n = check_count(example, n)
     rounds = check_count(example, rounds, what="a number of rounds")
     seed = check_count(example, seed, what="a seed", least=0)
+    check_size("random_matching", workers=n, links=n * rounds)
     if rounds == 1 and n > 2:
         raise Refused(
             f"jd.topology.random_matching cannot connect {n} workers with rounds=1, because each worker "

@@ -4,6 +4,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
+from jaxdist import limits
 from jaxdist.topology.rounds import Round
 
 MOST_PRODUCTS = 10**10  # of weights and values, in some ten seconds
@@ -88,6 +89,9 @@ def _kernel(graph: Round) -> np.ndarray | None:
 
 
 def _product(rounds: Sequence[Round]) -> np.ndarray:
+    limits.check(
+        limits.DENSE_WORKERS, rounds[0].size, "a topology whose whole mixing matrix is needed"
+    )
     if len(rounds) == 1:
         return rounds[0].matrix
     product = np.eye(rounds[0].size)

@@ -54,7 +54,7 @@ def packages(path: str, source: str) -> list[str]:
         return [f"{path}: {parts[0]} is no package of the law: add it to tests/package_law.py"]
     # Templates become files of users, who write `import jaxdist as jd`; old names stand for new public ones.
     public = parts[0] in ("templates", "deprecated")
-    allowed = {""} if public else {parts[0], "deprecated", *PACKAGES[parts[0]].split()}
+    allowed = {""} if public else {parts[0], "deprecated", "limits", *PACKAGES[parts[0]].split()}
     wrong = []
     for line, name in imports(path, ast.parse(source)):
         root, *other = name.split(".")

@@ -14,6 +14,7 @@ VARIABLES: dict[str, dict[str, str]] = {
         "ended for being stuck only if this variable is set.",
         "JAXDIST_START_SECONDS": "How long processes wait for each other at the start (default: "
         f"{START_SECONDS}).",
+        "JAXDIST_NO_LIMITS": "`1` lifts the [limits](../limits.md) on the size of files and options.",
         "JAXDIST_OFFLINE": "`1` makes jaxdist assume that there is no network when it prepares a data set.",
         "JAXDIST_REWRITES": "`0` switches off the rewrites that jaxdist applies to the jaxpr of a step. Try "
         "it if a step fails after an upgrade of JAX, and set it in every process. Steps on CPUs can be "

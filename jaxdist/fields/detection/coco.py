@@ -3,7 +3,6 @@
 Lin et al., Microsoft COCO: Common Objects in Context, ECCV 2014. arXiv:1405.0312
 """
 
-import json
 import os
 import warnings
 from collections.abc import Mapping, Sequence
@@ -13,6 +12,7 @@ from typing import Any
 
 import numpy as np
 
+from jaxdist import limits
 from jaxdist.errors import Refused
 from jaxdist.fields.detection import boxes
 from jaxdist.storage import home
@@ -168,8 +168,10 @@ def _content(file: Path) -> dict[str, list[dict[str, Any]]]:
         return row
 
     try:
-        with file.open(encoding="utf-8-sig") as text:
-            content = json.load(text, object_hook=without_outline)
+        limits.check(limits.JSON_BYTES, file.stat().st_size, file)
+        content = limits.parsed_json(file.read_text("utf-8-sig"), file, hook=without_outline)
+    except Refused:
+        raise
     except OSError as error:
         raise Refused(f"{file} cannot be read: {error.strerror}") from None
     except ValueError as error:

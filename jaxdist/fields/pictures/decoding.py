@@ -10,6 +10,9 @@ from pathlib import Path
 import numpy as np
 from PIL import ExifTags, Image, ImageOps, UnidentifiedImageError
 
+from jaxdist import limits
+from jaxdist.errors import Refused
+
 Box = tuple[float, float, float, float]
 BITS_PER_SAMPLE = 258  # a tag of TIFF
 OVERSHOOT = 1.1  # above 1, that resizing leaves at edges
@@ -67,7 +70,13 @@ def square(
 def _loaded(picture: bytes | Path, least: int, size: tuple[int, int] | None) -> Image.Image:
     """The first image of a file, upright; a JPEG reduced to no less than so many pixels on each side."""
     try:
-        data = picture if isinstance(picture, bytes) else picture.read_bytes()
+        data = (
+            picture
+            if isinstance(picture, bytes)
+            else limits.file_bytes(picture, limits.IMAGE_BYTES)
+        )
+    except Refused as error:
+        raise Unreadable(str(error).replace(str(picture), "it")) from error
     except OSError as error:
         raise Unreadable(error.strerror) from error
     try:

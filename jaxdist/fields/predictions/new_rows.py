@@ -6,6 +6,7 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
+from jaxdist import limits
 from jaxdist.errors import Refused
 from jaxdist.reading import table_files
 from jaxdist.reading.cells import Cells, from_objects, is_cell, plain
@@ -132,7 +133,7 @@ def read(
 def lines(path: Path, name: str, *, encoding: str | None) -> NewRows:
     """Reads a text as a table with one column of this name."""
     try:
-        texts = as_utf8(path.read_bytes(), path.name, encoding).decode().rstrip().split("\n")
+        texts = as_utf8(limits.file_bytes(path), path.name, encoding).decode().rstrip().split("\n")
     except OSError as error:
         raise Refused(f"{path}: {error.strerror}") from None
     problems = ["" if text.strip() else "blank" for text in texts]

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from jaxdist import limits
 from jaxdist.data import tfds
 from jaxdist.errors import Refused
 from jaxdist.fields.tables import label, summary
@@ -244,6 +245,7 @@ def _downloaded() -> Path:
 
 
 def _member(archive: tarfile.TarFile, name: str) -> bytes:
+    limits.check(limits.SMALL_FILE_BYTES, archive.getmember(name).size, name)
     file = archive.extractfile(name)
     if file is None:
         raise KeyError(name)

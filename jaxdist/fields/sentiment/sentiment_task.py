@@ -10,7 +10,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jaxdist import data
+from jaxdist import data, limits
 from jaxdist.arguments import check_count
 from jaxdist.errors import Refused
 from jaxdist.fields.sentiment import rated_texts
@@ -85,6 +85,7 @@ def sentiment(
     Raises:
       Refused: the texts or the model cannot be read.
     """
+    limits.check(limits.TEXT_LENGTH, check_count("length", length), "length")
     if layers not in ("all", "last") or (layers == "last" and pretrained is None):
         raise Refused(f'layers={layers!r}: write "all", or "last" with a pretrained model')
     read = partial(

@@ -12,7 +12,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jaxdist import data, models
+from jaxdist import data, limits, models
 from jaxdist.errors import Refused
 from jaxdist.fields.speech.log_mel import BANDS, log_mel, spec_augment
 from jaxdist.fields.speech.sounds import Recordings, Window
@@ -62,6 +62,8 @@ def speech(
     Raises:
       Refused: jiwer or soundfile is not installed, there are too few recordings, or none can be read.
     """
+    limits.check(limits.SAMPLE_RATE, rate, "rate")
+    limits.check(limits.AUDIO_SECONDS, seconds, "a window of audio")
     window = Window(seconds, rate).checked()
     train, test = data.sounds.held_out(recordings)
     letters = recordings.letters

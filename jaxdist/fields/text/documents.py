@@ -3,14 +3,14 @@
 import glob
 import gzip
 import io
-import json
 import os
 import re
 import zlib
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from jaxdist import limits
 from jaxdist.errors import Refused
 from jaxdist.reading.encodings import readings
 from jaxdist.reading.text_files import marked_encoding
@@ -79,7 +79,12 @@ def pieces(file: Path, *, encoding: str | None = None) -> Iterator[Piece]:
             errors = "replace" if encoding else "strict"
             with io.TextIOWrapper(handle, encoding=known, errors=errors) as text:
                 lines = ".jsonl" in file.suffixes
-                yield from _of_lines(file, text) if lines else _of_text(text)
+                for piece in _of_lines(file, text) if lines else _of_text(text):
+                    if isinstance(handle, gzip.GzipFile) and handle.myfileobj:
+                        limits.check_unpacked(
+                            file, packed=handle.myfileobj.tell(), unpacked=handle.tell()
+                        )
+                    yield piece
     except LookupError:
         raise Refused(
             f"encoding={encoding!r} is unknown to Python: write encoding='cp1252', for example"
@@ -112,20 +117,26 @@ def _of_text(text: io.TextIOWrapper) -> Iterator[Piece]:
     yield Piece(rest, True)
 
 
-def _of_lines(file: Path, lines: Iterable[str]) -> Iterator[Piece]:
-    for number, line in enumerate(lines, 1):
+def _of_lines(file: Path, text: io.TextIOWrapper) -> Iterator[Piece]:
+    most = -1 if limits.are_lifted() else limits.LINE.most + 1
+    for number, line in enumerate(iter(lambda: text.readline(most), ""), 1):
+        limits.check(limits.LINE, len(line), f"the beginning of line {number} of {file}")
         if not line.strip():
             continue
         try:
-            text = json.loads(line.replace(MARK, ""))["text"]
+            document = limits.parsed_json(line.replace(MARK, ""), f"line {number} of {file}")[
+                "text"
+            ]
+        except Refused:
+            raise
         except (ValueError, TypeError, KeyError):
-            text = None
-        if not isinstance(text, str):
+            document = None
+        if not isinstance(document, str):
             raise Refused(
                 f'line {number} of {file} has no "text": expected a JSON object a line, such as '
                 '{"text": "Once upon a time"}'
             )
-        yield Piece(text, True)
+        yield Piece(document, True)
 
 
 def _in_another_encoding(file: Path) -> Refused:

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from jaxdist import limits
 from jaxdist.arguments import is_count
 from jaxdist.errors import Refused
 from jaxdist.fields.text import tokens
@@ -139,11 +140,11 @@ def _content(file: StrPath | Sequence[StrPath]) -> bytes | bytearray:
     files = [file] if isinstance(file, str | os.PathLike) else [*file]
     try:
         if len(files) == 1:
-            return as_utf8(Path(files[0]).read_bytes())
+            return as_utf8(limits.file_bytes(Path(files[0])))
         joined = bytearray()  # grows in place, where `join` needs memory for all files twice
         for number, path in enumerate(files):
             joined += b"\n" if number else b""
-            joined += as_utf8(Path(path).read_bytes())
+            joined += as_utf8(limits.file_bytes(Path(path)))
         return joined
     except OSError as error:
         raise Refused(

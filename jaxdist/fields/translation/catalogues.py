@@ -1,7 +1,6 @@
 """Catalogues of translated programs, as gettext and Jed write them: alone, in folders or in wheels."""
 
 import codecs
-import json
 import os
 import re
 import zipfile
@@ -9,6 +8,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path, PurePosixPath
 from typing import Any, NamedTuple
 
+from jaxdist import limits
 from jaxdist.errors import Refused
 from jaxdist.reading.encodings import as_utf8
 from jaxdist.storage import home
@@ -47,14 +47,21 @@ def find(path: str | os.PathLike[str]) -> Iterator[Catalogue]:
     if not root.exists():
         raise Refused(f"{root}: no such file")
     if root.is_file() and root.suffix in KINDS:
-        yield Catalogue(_language(root.as_posix()), str(root), str(root), root.read_bytes())
+        yield Catalogue(
+            _language(root.as_posix()),
+            str(root),
+            str(root),
+            limits.file_bytes(root, limits.SMALL_FILE_BYTES),
+        )
         return
     files = sorted(x for x in root.rglob("*") if x.is_file()) if root.is_dir() else [root]
     for file in files:
         if file.suffix in ARCHIVES:
             yield from _packed(file)
     for name in _catalogues(file.as_posix() for file in files):
-        yield Catalogue(_language(name), name, str(root), Path(name).read_bytes())
+        yield Catalogue(
+            _language(name), name, str(root), limits.file_bytes(Path(name), limits.SMALL_FILE_BYTES)
+        )
 
 
 def translations(catalogue: Catalogue, encoding: str | None = None) -> dict[str, str]:
@@ -85,7 +92,9 @@ def _messages(catalogue: Catalogue, encoding: str | None) -> Iterator[tuple[str,
     """Each text with its translation, some of which are empty."""
     if catalogue.place.endswith(".json"):
         try:
-            yield from _of_jed(json.loads(catalogue.content))
+            yield from _of_jed(limits.parsed_json(catalogue.content, catalogue.place))
+        except Refused:
+            raise
         except (ValueError, AttributeError):
             raise Refused(f"{catalogue.place} is not a translation catalog") from None
         return
@@ -137,6 +146,9 @@ def _packed(file: Path) -> Iterator[Catalogue]:
     try:
         with zipfile.ZipFile(file) as archive:
             for name in _catalogues(archive.namelist()):
+                limits.check(
+                    limits.SMALL_FILE_BYTES, archive.getinfo(name).file_size, f"{file}/{name}"
+                )
                 place, content = f"{file.name}/{name}", archive.read(name)
                 yield Catalogue(_language(name), place, str(file), content)
     except (OSError, zipfile.BadZipFile):

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from jaxdist import limits
 from jaxdist.data import tfds
 from jaxdist.errors import Refused
 from jaxdist.fields.translation import catalogues
@@ -156,7 +157,7 @@ def _nearest(language: str, known: Iterable[str]) -> str | None:
 
 def _read(path: str, encoding: str | None) -> str:
     try:
-        return as_utf8(home.expanded(path).read_bytes(), path, encoding).decode()
+        return as_utf8(limits.file_bytes(home.expanded(path)), path, encoding).decode()
     except OSError as error:
         raise Refused(f"{path}: {error.strerror}") from None
 

@@ -11,7 +11,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jaxdist import data
+from jaxdist import data, limits
 from jaxdist.arguments import check_count
 from jaxdist.data.randomness import generator
 from jaxdist.errors import Refused
@@ -89,6 +89,7 @@ def translation(
     Raises:
       Refused: the texts cannot be read, or are too few.
     """
+    limits.check(limits.TEXT_LENGTH, length, "length")
     if unknown := [name for name in only if name not in languages]:
         raise Refused(f"only={unknown[0]!r}: expected some of {', '.join(languages)}")
     texts = parallel_texts.load(

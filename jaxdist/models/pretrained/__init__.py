@@ -19,6 +19,7 @@ from flax.traverse_util import flatten_dict, unflatten_dict
 from jax.sharding import Mesh, NamedSharding
 from safetensors.numpy import save_file
 
+from jaxdist import limits
 from jaxdist.errors import Refused
 from jaxdist.models import lora
 from jaxdist.models.gpt import GPT, gpt_sharding
@@ -256,7 +257,9 @@ def _replace_files(folder: Path, files: Mapping[str, Callable[[Path], None]]) ->
 
 def _read_json(file: Path) -> Mapping[str, Any]:
     try:
-        return json.loads(file.read_text("utf-8"))
+        return limits.parsed_json(limits.file_bytes(file, limits.SMALL_FILE_BYTES), file)
+    except Refused:
+        raise
     except (OSError, ValueError):
         raise Refused(
             f"{file} cannot be read: expected a model that save_pretrained has written"

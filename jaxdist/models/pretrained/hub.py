@@ -1,10 +1,10 @@
 """Downloads of models from Hugging Face, and their tokenizers."""
 
 import errno
-import json
 from pathlib import Path
 from typing import Any
 
+from jaxdist import limits
 from jaxdist.errors import NoRoom, Refused
 
 TOKENIZER = "tokenizer.json"
@@ -28,7 +28,11 @@ def tokenizer(folder: Path) -> Any:
     )
     made.pre_tokenizer = package.pre_tokenizers.ByteLevel(add_prefix_space=False)
     made.decoder = package.decoders.ByteLevel()
-    added = json.loads((folder / ADDED).read_text("utf-8")) if (folder / ADDED).exists() else {}
+    added = (
+        limits.parsed_json((folder / ADDED).read_bytes(), folder / ADDED)
+        if (folder / ADDED).exists()
+        else {}
+    )
     known = [END] if made.token_to_id(END) is not None else []
     made.add_special_tokens([*known, *sorted(added, key=added.__getitem__)])
     for token, number in added.items():

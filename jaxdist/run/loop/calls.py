@@ -76,7 +76,7 @@ def default_steps_per_call(
     between = math.gcd(*intervals.values())
     room = BYTES // max(sum(x.nbytes for x in jax.tree.leaves(batch)), 1)
     size = max(
-        (k for k in range(1, between + 1) if between % k == 0 and k <= min(room, most)),
+        (k for k in range(1, min(between, room, most) + 1) if between % k == 0),
         default=1,
     )
     if size == 1:

@@ -43,6 +43,7 @@ from typing import Any
 
 import jax
 
+from jaxdist import limits
 from jaxdist.errors import NoRoom, NotFinite, Refused
 from jaxdist.joint import agreement
 from jaxdist.processes import barriers, coordinator
@@ -347,7 +348,7 @@ def read_record(folder: Path, *, near: Any = None) -> dict[str, Any]:
     try:
         if (size := paths.size(file)) > JSON_BYTES:
             raise Refused(f"{file} has {size} bytes, at most {JSON_BYTES} are read")
-        record = json.loads(paths.read(file).decode("utf-8"))
+        record = limits.parsed_json(paths.read(file).decode("utf-8"), file)
         if isinstance(record, dict):
             record = private_folders.revealed(record, near=[folder, near])
     except NoRoom:  # the store has failed for minutes

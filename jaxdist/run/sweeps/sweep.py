@@ -6,11 +6,13 @@ Runs whose programs differ only in numbers are trained together (`jaxdist/run/sw
 import contextlib
 import dataclasses
 import itertools
+import math
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from jaxdist import limits
 from jaxdist.arguments import is_count
 from jaxdist.errors import NotFinite, Refused
 from jaxdist.run import changed_runs, config_file
@@ -87,16 +89,20 @@ def combinations(
         raise Refused(f"--seeds {seeds}: expected one or more; write --seeds 3")
     if not choices and not seeds:
         raise Refused("nothing varies: write --set learning_rate=0.05,0.1, or --seeds 3")
-    made = []
+    limits.check(
+        limits.RUNS, math.prod(map(len, choices.values())) * (int(seeds) or 1), "the sweep"
+    )
+    made, names = [], set()
     for combination in itertools.product(*choices.values()):
         group = dict(zip(choices, combination, strict=True))
         for seed in range(seeds) if seeds else [None]:
             every = group if seed is None else {**group, SEED: seed}
             words = tuple(itertools.chain(*itertools.starmap(_option, every.items())))
             run = Member(folder_name(every), folder_name(group) or "all seeds", words)
-            if any(run.name == other.name for other, _ in made):
+            if run.name in names:
                 raise Refused(f"{run.name} is given twice: write different values")
             made.append((run, every))
+            names.add(run.name)
     return made
 
 

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from jaxdist import limits
 from jaxdist.errors import Refused
 from jaxdist.storage import paths
 from jaxdist.storage.metric_lines import stream_metrics
@@ -128,7 +129,7 @@ def in_batches(
 def remembered(folder: Path, name: str) -> dict[str, Any]:
     """Reads the state that a writer has stored with `remember`; empty if there is none."""
     with contextlib.suppress(OSError, ValueError):
-        facts = json.loads(paths.read(folder / MEMORY / f"{name}.json"))
+        facts = limits.parsed_json(paths.read(folder / MEMORY / f"{name}.json"), f"{name}.json")
         if isinstance(facts, dict):
             return facts
     return {}

@@ -12,6 +12,7 @@ from typing import Any
 
 import numpy as np
 
+from jaxdist import limits
 from jaxdist.errors import Refused
 from jaxdist.fields.speech.sounds import mp3
 
@@ -65,6 +66,10 @@ def read(file: Path, *, rate: int) -> np.ndarray:
       Unreadable: it is no sound, or damaged.
     """
     with _opened(file) as sound:
+        try:
+            limits.check(limits.SAMPLES, sound.frames * sound.channels, "it")
+        except Refused as error:
+            raise Unreadable(str(error)) from error
         samples, given = sound.read(sound.frames, "float32", always_2d=True), sound.samplerate
         if len(samples) < sound.frames - given / 10:
             raise Unreadable(_ends(len(samples) / given, sound.frames / given))

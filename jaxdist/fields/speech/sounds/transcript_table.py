@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
+from jaxdist import limits
 from jaxdist.errors import Refused
 from jaxdist.reading import table_files
 from jaxdist.reading.encodings import as_utf8
@@ -107,7 +108,9 @@ def read_table(
 def text_of(file: Path, encoding: str | None) -> str:
     """The text of a file, see `as_utf8`."""
     try:
-        return as_utf8(file.read_bytes(), str(file), encoding).decode()
+        return as_utf8(
+            limits.file_bytes(file, limits.SMALL_FILE_BYTES), str(file), encoding
+        ).decode()
     except OSError as error:
         raise Refused(f"{file} cannot be read: {error.strerror}") from None
 

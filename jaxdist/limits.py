@@ -1,0 +1,127 @@
+"""The limits on the size of inputs and options, which are far above real use and listed in docs/limits.md."""
+
+import json
+import os
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from jaxdist.errors import Refused
+
+LIFTED = "JAXDIST_NO_LIMITS"
+MIB, GIB = 2**20, 2**30
+
+
+class Limit(NamedTuple):
+    """The largest amount of something.
+
+    Attributes:
+      most: that is accepted.
+      unit: of the amount.
+    """
+
+    most: int
+    unit: str
+
+
+FILE_BYTES = Limit(16 * GIB, "bytes")  # of a file that is read into memory as a whole
+JSON_BYTES = Limit(4 * GIB, "bytes")
+SMALL_FILE_BYTES = Limit(
+    256 * MIB, "bytes"
+)  # of a config, a transcript, the description of a model
+IMAGE_BYTES = Limit(GIB, "bytes")
+JSON_DEPTH = Limit(100, "levels of nesting")
+LINE = Limit(64 * MIB, "characters")
+HEADER_BYTES = Limit(16 * MIB, "bytes")
+COLUMNS = Limit(100_000, "columns")
+SHEET_CELLS = Limit(100_000_000, "cells")
+SAMPLES = Limit(2**29, "samples")
+# Any file may unpack to this size, and to more if it stays below the ratio.
+UNPACKED_BYTES, RATIO = Limit(256 * MIB, "bytes"), 100
+PARQUET_CELLS = Limit(50_000_000, "cells")
+
+WORKERS = Limit(65_536, "workers")
+DENSE_WORKERS = Limit(8_192, "workers")  # of which a whole mixing matrix is made
+LINKS = Limit(2**24, "links")
+ROUNDS = Limit(10_000, "rounds")
+STEPS = Limit(2**31 - 1, "steps")  # a state counts them in int32
+BATCH = Limit(2**22, "examples")
+RUNS = Limit(10_000, "runs")
+PROCESSES = Limit(1_024, "processes")  # on one host
+DEVICES = Limit(4_096, "devices")  # of one process
+TEXT_LENGTH = Limit(65_536, "tokens")
+SAMPLE_RATE, AUDIO_SECONDS = Limit(384_000, "samples per second"), Limit(3_600, "seconds")
+# Options of configs, by their names.
+OPTIONS = {
+    "workers": WORKERS,
+    "jobs": Limit(4_096, "sites"),
+    "clients": Limit(10_000_000, "clients"),
+    "layers": Limit(1_024, "layers"),
+    "heads": Limit(4_096, "heads"),
+    "width": Limit(65_536, "units"),
+    "hidden": Limit(2**20, "units"),
+    "lora": Limit(65_536, "ranks"),
+    "side": Limit(16_384, "pixels"),
+    "vocabulary": Limit(2**24, "tokens"),
+    "context": Limit(2**24, "tokens"),
+    "classes": Limit(2**24, "classes"),
+    "delay": Limit(10_000, "steps"),
+    "period": Limit(10_000_000, "steps"),
+    "local_steps": Limit(10_000_000, "steps"),
+}
+
+
+def check(limit: Limit, count: int, subject: object) -> None:
+    """Refuses an amount above its limit.
+
+    >>> check(WORKERS, 10**7, "the topology")
+    Traceback (most recent call last):
+    jaxdist.Refused: the topology has 10,000,000 workers, and the limit is 65,536; see docs/limits.md
+    """
+    if count > limit.most and not are_lifted():
+        amount = f"{count:,}" if count < 10**18 else "more than 10**18"
+        raise Refused(
+            f"{subject} has {amount} {limit.unit}, and the limit is {limit.most:,}; see docs/limits.md"
+        )
+
+
+def are_lifted() -> bool:
+    """Whether the user has switched the limits off."""
+    return os.environ.get(LIFTED) == "1"
+
+
+def check_unpacked(name: object, *, packed: int, unpacked: int) -> None:
+    """Refuses a file whose first `packed` bytes hold far more than those of real data do."""
+    if unpacked > max(UNPACKED_BYTES.most, RATIO * packed) and not are_lifted():
+        raise Refused(
+            f"{name} unpacks to more than {UNPACKED_BYTES.most // MIB} MiB and more than {RATIO} times its "
+            "size, which is the limit; if it is not damaged, unpack it first"
+        )
+
+
+def file_bytes(file: Path, limit: Limit = FILE_BYTES) -> bytes:
+    """The content of a file, whose size is checked before it is read."""
+    check(limit, file.stat().st_size, file)
+    return file.read_bytes()
+
+
+def parsed_json(
+    text: str | bytes, name: object, *, hook: Callable[[Any], Any] | None = None
+) -> Any:
+    """`json.loads`, which refuses values that are nested so deeply that functions on them would fail.
+
+    >>> parsed_json("[" * 101 + "]" * 101, "a.json")
+    Traceback (most recent call last):
+    jaxdist.Refused: a.json has more than 100 levels of nesting, which is the limit; see docs/limits.md
+    """
+    deep = f"{name} has more than {JSON_DEPTH.most} {JSON_DEPTH.unit}, which is the limit; see docs/limits.md"
+    try:
+        value = json.loads(text, object_hook=hook)
+    except RecursionError:
+        raise Refused(deep) from None
+    level = [value] if isinstance(value, dict | list) else []
+    for _ in range(JSON_DEPTH.most):
+        inside = (x for each in level for x in (each.values() if isinstance(each, dict) else each))
+        if not (level := [x for x in inside if isinstance(x, (dict, list))]):
+            return value
+    raise Refused(deep)
