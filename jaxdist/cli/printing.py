@@ -103,7 +103,7 @@ def exit_code(error: BaseException) -> int:
         return protocol.NOTHING_INTACT
     if isinstance(error, NoRoom) or getattr(error, "errno", None) in (errno.ENOSPC, errno.EDQUOT):
         return protocol.NO_ROOM
-    if isinstance(error, Refused | MemoryError) or _no_backend(error):
+    if isinstance(error, Refused | NoMemory) or _no_backend(error):
         return protocol.REFUSAL
     return protocol.GO_ON if exits.runtime_failed(error) else 0
 
@@ -119,9 +119,6 @@ def tracebacks_kept(
 
 def message(error: BaseException) -> str:
     """The message of an error that has an exit code."""
-    if isinstance(error, MemoryError) and not isinstance(error, NoMemory):
-        why = str(error)[:200] or "MemoryError"
-        return f"this host is out of memory ({why}): use a smaller file, batch or model"
     if not _no_backend(error):
         return str(error)
     # If a platform is not installed, an assertion without a message fails in JAX.

@@ -1,7 +1,7 @@
 """The fingerprint of what a run computes: its step, initial parameters, first batch and evaluations.
 
-It is the same on any number of devices and processes. Making it compiles nothing, and reads only the batches
-that the checks of a task have read.
+It is the same on any number of devices and processes. Making it compiles nothing, and loads no batch
+that the checks of a task have not loaded.
 """
 
 import contextlib
@@ -15,7 +15,7 @@ import jax
 import numpy as np
 
 from jaxdist.adapter.split_model import split
-from jaxdist.data import ProcessLocal
+from jaxdist.data import ProcessLocal, Stream
 from jaxdist.execution import program, state_sharding
 from jaxdist.execution.traced_params import TracedParams
 from jaxdist.run.config_file import Config
@@ -31,6 +31,7 @@ PARTS = {
     "parameters": "the initial parameters",
     "batch": "the first batch",
     "batch_of_worker_0": "the first batch",
+    "examples": "the training data",
     "stream": "the code of the stream",
     "stop": "the stopping criterion",
     "evaluations": "the evaluations",
@@ -39,8 +40,8 @@ PARTS = {
 # The parts that another version of JAX, of Python or of a library may change.
 OF_PROGRAMS = ("step", "stream", "stop", "evaluations")
 FORMAT = 1  # to be raised when the digests are made in another way
-MOST_NUMBERS = 200
-SAMPLED = 256  # numbers of each parameter
+MOST_NUMBERS, MOST_SHARDS = 200, 4096
+SAMPLED = 256  # numbers of each parameter, and indices of each shard
 # Random initial parameters differ in their last bits between kinds of processors.
 TOLERANCE = 1e-5
 
@@ -56,6 +57,11 @@ def of(config: Config, checked: Checked) -> Fingerprint:
         "stop": digests.of_function(config.stop),
         "evaluations": _evaluations(experiment, checked),
     }
+    if isinstance(stream, Stream):
+        # One digest for all shards, of which there may be millions.
+        sizes = np.array([*map(len, stream.shards)])
+        shards = np.concatenate([shard[:SAMPLED] for shard in stream.shards[:MOST_SHARDS]])
+        made["examples"] = _of_tree([stream.examples, sizes, shards])
     # A process may read the rows of its own workers only. What it has not read is not compared.
     if has_all:
         made["batch"] = _of_tree(checked.loaded)

@@ -16,7 +16,6 @@ from jaxdist.run.loop.outcome import Outcome
 from jaxdist.run.loop.preparing import Resume, Say, Start, prepare, with_other_jobs
 from jaxdist.run.loop.profiling import Profiler
 from jaxdist.run.loop.tracked_run import TrackedRun, tracked
-from jaxdist.run.model_programs import renew_programs
 from jaxdist.run.record import compiled_programs, folder_lock, run_folder
 from jaxdist.run.warm_start import NOTHING, InitFrom
 from jaxdist.supervise.watchdog import NOBODY, Watch
@@ -69,12 +68,6 @@ def train(
             program = DeviceWork(start.trainer.step, start.trainer.steps, start.state, batches)
             state, done = train_loop(program, run, start, stop_requested, watch, outer)
         watch.enter("end", done)
-        if (
-            start.ended
-            and jax.process_index() == 0
-            and renew_programs(folder, experiment.task, start.trainer, state)
-        ):
-            say(f"the model's program was renewed for JAX {jax.__version__}")
         result = outcome.finish_run(start, state, done, finished=run.is_over(), say=say)
         store_programs()
     if done > start.begin:

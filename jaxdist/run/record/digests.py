@@ -34,8 +34,8 @@ CASTS = {"convert_element_type", "broadcast_in_dim", "reshape"}
 UNREAD = {"sharding", "out_sharding", "weak_type", "unroll", "linear", "out_dtype", "dtype"}
 UNREAD |= {"num_consts", "num_carry", "ft_in", "ft_out", "_split_transpose"}
 ADDRESS = re.compile(r"0x[0-9a-f]{6,}")
-WHOLE_BYTES = 64 * 2**20  # of a larger array, evenly spaced blocks of this total size are read
-BLOCKS = 1024
+WHOLE_BYTES = 16 * 2**20  # of a larger array, evenly spaced blocks of this total size are read
+BLOCKS = 128
 
 
 def of_texts(parts: Iterable[Any]) -> str:
@@ -59,10 +59,13 @@ def of_array(x: Any) -> str:
     (True, False)
     """
     array = on_host(x)
-    flat, digest = array.reshape(-1), hashlib.sha256()
-    count = BLOCKS if array.nbytes > WHOLE_BYTES else 1
-    for block in np.array_split(flat, count):
-        digest.update(block[: WHOLE_BYTES // count // max(array.itemsize, 1)].tobytes())
+    digest = hashlib.sha256()
+    if array.nbytes <= WHOLE_BYTES:
+        digest.update(array.tobytes())
+    else:  # it may be mapped from a file of terabytes
+        size = WHOLE_BYTES // BLOCKS // array.itemsize
+        for start in np.linspace(0, array.size - size, BLOCKS).astype(int).tolist():
+            digest.update(array.flat[start : start + size].tobytes())
     return of_texts([array.dtype, np.shape(x), digest.hexdigest()])
 
 

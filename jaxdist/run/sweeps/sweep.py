@@ -232,7 +232,7 @@ def check_folders(
         if (record := run_folder.check(folder, **record_fields(config)))
     ]
     changed: dict[str, list[str]] = {}
-    renewals = []
+    renewals, files = [], set()
     for config, folder, record in counted(runs, "comparing each run with its record", say):
         saved, now = manifest.saved(folder / "checkpoints"), changed_runs.fingerprint_of(config)
         given = config, folder, record, now
@@ -240,8 +240,11 @@ def check_folders(
         if more_steps.earlier(record, config.keywords) or not saved:
             continue  # its start renews the record
         lines = [f"{verdict.changed} has changed"] if verdict.changed else []
+        edits = provenance.edits(record, {"source": config.source, "modules": config.modules})
         if verdict.fingerprint is None:
-            lines = provenance.edits(record, {"source": config.source, "modules": config.modules})
+            lines = edits
+        else:  # a fingerprint does not have all of the data
+            files.update(edit for edit in edits if edit.startswith("file "))
         for line in lines:
             changed.setdefault(line, []).append(folder.name)
         fields = changed_runs.fields(verdict, config, record, begin=0, is_over=True)
@@ -249,6 +252,8 @@ def check_folders(
             renewals.append((folder, record, fields))
     for renewal in renewals:
         run_folder.renew(*renewal)
+    for edit in sorted(files):
+        say(f"{edit}; the runs are kept, because their fingerprints are the same")
     for change, names in changed.items():
         more = f" and {len(names) - 1} more" if len(names) > 1 else ""
         say(

@@ -89,6 +89,7 @@ def as_of_another_jax(record):
         ("(w - b) ** 2", "(w + b) ** 2", "the training step"),
         ("jnp.zeros(())", "jnp.full((), 0.01)", "the initial parameters"),
         ("batch_size=2, seed=0", "batch_size=2, seed=1", "the first batch"),
+        ("Stream(x, ", "Stream(np.where(x == 7, 9, x), ", "the training data"),
         ("jnp.abs(b - w)", "jnp.square(b - w)", "the evaluations"),
         ("total / 4", "total / 2", "the evaluations"),
         ("x[:4]", "x[4:]", "the data of the evaluations"),
@@ -203,6 +204,13 @@ def test_a_folder_that_checkpoints_would_miss_is_rejected_first(tmp_path, name):
     with pytest.raises(jd.Refused, match="choose a folder without it"):
         jd.checkpoint.save(tmp_path / name, 1, jnp.ones(1))
     assert not [*tmp_path.iterdir()]
+
+
+def test_a_large_array_is_sampled_from_end_to_end():
+    zeros = np.zeros((5000, 1000), np.float32)
+    last = zeros.copy()
+    last[-1, -1] = 1
+    assert digests.of_array(zeros.T) == digests.of_array(zeros.T.copy()) != digests.of_array(last.T)
 
 
 def test_the_first_of_several_processes_traces_the_same_step(monkeypatch):
