@@ -21,6 +21,7 @@ BEFORE = re.compile(
 )
 AFTER = re.compile(rf"\s*(.{{1,40}}?)[\s:(-]+(?:{WORDS})[\s:)]*", re.IGNORECASE)
 ANY = re.compile(f"{WORDS}|ergebnis", re.IGNORECASE)
+FEWEST = 4
 TOLERANCE = 2e-3  # the numbers of a report are rounded
 
 
@@ -28,7 +29,7 @@ def without_totals(sheet: Sheet, label: str) -> Sheet:
     """The table without rows that sum up others; `left_out` says how many.
 
     A brand or a film may be named like a total. So a total also holds the sum of the rows of its group, or
-    names a group of the table ("Total Lyon"), or has empty cells where other rows have none, or is the last.
+    names a group of its column ("Total Lyon"), or has empty cells where other rows have none, or is the last.
 
     Args:
       sheet: the table.
@@ -43,43 +44,37 @@ def without_totals(sheet: Sheet, label: str) -> Sheet:
         return sheet
     empty = np.sum([cells.missing() for cells in sheet.columns.values()], axis=0)
     is_sparse = empty > np.median(empty)
-    is_last = np.arange(sheet.rows) == sheet.rows - 1
-    groups = {spelling(x) for name in named for x in sheet.columns[name].texts if len(x) <= 40}
     numbers = [x for cells in sheet.columns.values() for x in _numbers(cells)]
     totals = np.zeros(sheet.rows, bool)
     for name, codes in named.items():
-        cells = sheet.columns[name]
-        is_sum = _sums(numbers, np.isin(cells.values, codes)) if codes else totals
-        counts = np.bincount(cells.values[cells.values >= 0], minlength=len(cells.texts))
-
-        def in_all(
-            rows: np.ndarray, cells: Cells = cells, counts: np.ndarray = counts
-        ) -> np.ndarray:
-            """For each text whether all of its rows are among these."""
-            return (
-                np.bincount(cells.values[rows & (cells.values >= 0)], minlength=len(counts))
-                == counts
-            )
-
-        summed, alike, sparse = (
-            in_all(is_sum),
-            in_all(is_sum | is_sparse | is_last),
-            in_all(is_sparse),
-        )
-        matches = []
-        for code in codes:
-            before = BEFORE.fullmatch(text := cells.texts[code])
-            of_group = (
-                before and spelling(before[1]) in groups and (counts[code] == 1 or sparse[code])
-            )
-            if summed[code] or of_group or (alike[code] and TOTAL.fullmatch(text)):
-                matches.append(code)
-        totals |= np.isin(cells.values, matches)
+        if codes:
+            totals |= _totals(sheet, sheet.columns[name], codes, numbers, is_sparse)
     if not totals.any() or totals.all():
         return sheet
     why = "a total" if totals.sum() == 1 else f"the first of {totals.sum():,} totals"
     left_out = {**sheet.left_out, sheet.place(int(totals.argmax())): why}
     return without_rows(sheet, totals)._replace(left_out=left_out)
+
+
+def _totals(
+    sheet: Sheet, cells: Cells, codes: list[int], numbers: list[np.ndarray], is_sparse: np.ndarray
+) -> np.ndarray:
+    """Which rows are totals, of those whose cell in one column has one of these texts."""
+    is_sum = _sums(numbers, np.isin(cells.values, codes))
+    is_last = np.arange(sheet.rows) == sheet.rows - 1
+    count, summed, sparse, alike = (
+        np.bincount(cells.values[rows & ~cells.missing()], minlength=len(cells.texts))
+        for rows in (True, is_sum, is_sparse, is_sum | is_sparse | is_last)
+    )
+    groups = {*map(spelling, cells.texts)}
+
+    def is_total(code: int) -> bool:
+        before = BEFORE.fullmatch(text := cells.texts[code])
+        names_group = before and spelling(before[1]) in groups and count[code] in (1, sparse[code])
+        looks_alike = alike[code] == count[code] and TOTAL.fullmatch(text)
+        return bool(2 * summed[code] > count[code] or names_group or looks_alike)
+
+    return np.isin(cells.values, [*filter(is_total, codes)])
 
 
 def _is_named(text: str) -> bool:
@@ -97,27 +92,27 @@ def _numbers(cells: Cells) -> list[np.ndarray]:
     if not any(map(numeral, cells.texts[:20])):
         return []
     read = [*map(numeral, cells.texts), None]
-    return [
-        np.array([(x and x[way]) or 0 for x in read], np.float64)[cells.values] for way in (0, 1)
-    ]
+    point, comma = (np.array([(x and x[way]) or 0 for x in read], np.float64) for way in (0, 1))
+    return [x[cells.values] for x in ([point] if np.array_equal(point, comma) else [point, comma])]
 
 
 def _sums(columns: list[np.ndarray], named: np.ndarray) -> np.ndarray:
     """Which of the named rows hold the sum of the others: of all, or of those up to the nearest named one."""
     rows, matches = np.flatnonzero(named), np.zeros(len(named), bool)
     edges = np.array([-1, *rows, len(named)])
-    sizes = np.diff(edges) - 1
-    for sized, summed in (
-        (sizes[:-1], lambda blocks: blocks[:-1]),
-        (sizes[1:], lambda blocks: blocks[1:]),
-        (sizes.sum(), lambda blocks: blocks.sum()),
-    ):
-        some, every = np.zeros(len(rows), bool), np.ones(len(rows), bool)
-        for values in columns:
-            running = np.concatenate([[0], np.cumsum(np.where(named, 0, values))])
-            blocks = running[edges[1:]] - running[edges[:-1] + 1]
-            equal = np.isclose(values[rows], summed(blocks), rtol=TOLERANCE, atol=0)
-            some, every = some | (equal & (values[rows] != 0)), every & equal
-        # One cell may equal that of a single row by chance.
-        matches[rows] |= some & (every | (sized > 1))
+
+    def blocks(values: np.ndarray) -> np.ndarray:
+        """For each named row the sums of the rows above it, of those below it, and of all."""
+        running = np.concatenate([[0], np.cumsum(np.where(named, 0, values))])
+        sums = running[edges[1:]] - running[edges[:-1] + 1]
+        return np.array([sums[:-1], sums[1:], np.full(len(rows), running[-1])])
+
+    equal_columns, sure, every = np.zeros((3, len(rows)), int), False, True
+    for values in columns:
+        is_filled = values[rows] != 0
+        equal = is_filled & np.isclose(values[rows], blocks(values), rtol=TOLERANCE, atol=0)
+        # The sum of a few small numbers may stand in a cell by chance.
+        sure = sure | (equal & (blocks(values != 0) >= FEWEST))
+        equal_columns, every = equal_columns + equal, every & (equal | ~is_filled)
+    matches[rows] = np.any(sure | (every & (equal_columns > 1)), axis=0)
     return matches

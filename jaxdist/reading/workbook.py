@@ -77,7 +77,7 @@ def rows(content: bytes, name: str, fit: Fit, *, sheet: str | None = None) -> Ro
 def _typed(cell: Any) -> Any:
     """A cell as a spreadsheet shows it, which stores whole numbers as floats."""
     return (
-        int(cell) if isinstance(cell, float) and cell.is_integer() and abs(cell) < 2**63 else cell
+        int(cell) if isinstance(cell, float) and cell.is_integer() and abs(cell) < 2**53 else cell
     )
 
 

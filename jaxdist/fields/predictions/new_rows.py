@@ -127,7 +127,7 @@ def read(
     values = {name: [row[i] for row in typed] for i, name in enumerate(names) if typed}
     arrays = zip(names, table.stored, strict=False)
     stored = {name: array.slice(header, len(rows)) for name, array in arrays}
-    return _without_totals(NewRows(path.name, numbers, columns, problems, values, stored))
+    return NewRows(path.name, numbers, columns, problems, values, stored)
 
 
 def lines(path: Path, name: str, *, encoding: str | None) -> NewRows:
@@ -156,11 +156,11 @@ def _with_blanks(table: Rows, header: int) -> tuple[list[int], list[list[str]]]:
     return numbers[1:], rows[1:]
 
 
-def _without_totals(table: NewRows) -> NewRows:
+def mark_totals(table: NewRows) -> None:
+    """Notes the rows that sum up others."""
     if not (rows := table.readable()):
-        return table
+        return
     kept = without_totals(table.sheet(table.columns, rows)._replace(place=str), "")
     if kept.rows < len(rows):
         for i in {*range(len(rows))} - {int(kept.place(i)) for i in range(kept.rows)}:
             table.problems[rows[i]] = "a total"
-    return table

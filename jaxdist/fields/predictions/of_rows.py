@@ -44,6 +44,7 @@ def of_table(
     label = Label.from_json(model.metadata["label"])
     names = [x.name for x in columns.described]
     table = new_rows.read(path, names, encoding=options.encoding, sheet=options.sheet)
+    new_rows.mark_totals(table)
     for feature in columns.described:
         _mark_unreadable(table, feature, columns)
     for row in np.array(table.readable(), int)[_missing(table, columns).all(0)]:

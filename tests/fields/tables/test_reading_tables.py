@@ -280,6 +280,11 @@ def test_subtotals_between_the_rows_are_left_out(tmp_path, name, above):
 def test_names_that_begin_with_total_are_no_totals():
     films = {"film": ["Up", "Total Recall", "Heat", "Sum of All Fears"] * 10, "stars": range(40)}
     assert jd.tasks.table(films, label="stars").read[0].startswith("40 rows")
+    films = {
+        "film": ["Up", "Heat", "Total Recall", *["Up"] * 37],
+        "stars": range(1, 41),
+    }  # 1 + 2 = 3
+    assert jd.tasks.table(films, label="stars").read[0].startswith("40 rows")
 
 
 @pytest.mark.parametrize(
