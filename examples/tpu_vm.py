@@ -60,8 +60,9 @@ def commands(options: argparse.Namespace) -> dict[str, list[list[str]]]:
             [*vm, "scp", "jaxdist-checkout.tar.gz", f"{options.name}:", *where, "--worker=all"],
             everywhere(
                 f"mkdir -p {CHECKOUT} && tar -xzf jaxdist-checkout.tar.gz -C {CHECKOUT} && "
-                f"cd {CHECKOUT} && ({python} -m venv .venv || (sudo apt-get -qq update && "
-                f"sudo apt-get -qq install -y {python}-venv && {python} -m venv .venv)) && "
+                # The Python 3.11 of Ubuntu 22.04 is a release candidate, so uv downloads a current one.
+                f"cd {CHECKOUT} && python3 -m pip install --quiet --upgrade --target .uv uv && "
+                f".uv/bin/uv venv --seed --clear --managed-python --python {python} .venv && "
                 ".venv/bin/pip install --quiet -c constraints.txt '.[tpu,stores]' gcsfs"
             ),
         ],
@@ -117,7 +118,7 @@ def main(arguments: list[str] | None = None) -> int:
     parser.add_argument("--accelerator", required=True, help="for example v5litepod-8")
     parser.add_argument("--runtime", required=True, help="for example v2-alpha-tpuv5-lite")
     parser.add_argument("--spot", action="store_true", help="cheaper, but may be preempted")
-    parser.add_argument("--python", default="python3.11", help="on the VM, 3.11 or newer")
+    parser.add_argument("--python", default="3.11", help="the Python to install, 3.11 or newer")
     parser.add_argument("--config", default="configs/digits_gossip.py")
     parser.add_argument(
         "--workdir",

@@ -13,6 +13,7 @@ import numpy as np
 
 from jaxdist.checkpoint import checkpoint, step_folders
 from jaxdist.errors import NotFinite
+from jaxdist.processes.global_arrays import host_device
 
 PyTree = Any
 
@@ -46,9 +47,9 @@ def saving(
 
     A save that is killed leaves a step without a manifest, which is never restored.
 
-    A single process copies the state to its host. With several processes each copies its part on its
-    devices, which need the memory for it, and the threads synchronize through the coordinator: a thread must
-    not start programs that all processes share.
+    A single process copies the state to its host, and saves synchronously if JAX has no CPU device for the
+    copy. With several processes each copies its part on its devices, which need the memory for it, and the
+    threads synchronize through the coordinator: a thread must not start programs that all processes share.
 
     Args:
       directory: see `checkpoint.save`.
@@ -73,6 +74,8 @@ def saving(
     write = partial(checkpoint.write, keep=keep, check=check, moved=moved, name=name)
     under_way: list[concurrent.futures.Future[None]] = []
     alone = jax.process_count() == 1
+    if alone and host_device().platform != "cpu":
+        asynchronously = False
 
     def wait() -> None:
         while under_way:
@@ -124,4 +127,4 @@ def _program_of_copies(arrays: PyTree) -> PyTree:
 
 def _on_host(x: jax.Array) -> jax.Array:
     """A copy on the CPU that shares no memory with `x`, which may be donated to the next step."""
-    return jax.device_put(np.array(x, copy=True), jax.local_devices(backend="cpu")[0])
+    return jax.device_put(np.array(x, copy=True), host_device())

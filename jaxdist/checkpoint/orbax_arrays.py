@@ -13,6 +13,7 @@ from jax.sharding import make_single_device_sharding
 
 from jaxdist.checkpoint import chunk_shapes, orbax_errors, orbax_folders
 from jaxdist.errors import Refused
+from jaxdist.processes import coordinator
 
 PyTree = Any
 # What Orbax may hold beside a state: enough to use all cores of a host, and at most an eighth of the state.
@@ -75,8 +76,12 @@ def write(state: Path, arrays: dict[str, Any]) -> None:
         math.prod(x.sharding.shard_shape(x.shape)) * x.dtype.itemsize for x in arrays.values()
     ]
     at_once = min(CONCURRENT_BYTES, max(LEAST_BYTES, sum(shards) // 8))
+    # Orbax compares this with `jax.process_index()`, and must choose the process that commits the step.
+    primary = jax.process_index() + (not coordinator.is_first())
     # What all devices hold gets files of its own: a restore then fetches these without the other arrays.
-    handler = ocp.type_handlers.ArrayHandler(enable_replica_parallel_separate_folder=True)
+    handler = ocp.type_handlers.ArrayHandler(
+        primary_host=primary, enable_replica_parallel_separate_folder=True
+    )
     state.mkdir(parents=True, exist_ok=True)
     with (
         orbax_folders.without_patterns(state) as folder,
@@ -85,6 +90,7 @@ def write(state: Path, arrays: dict[str, Any]) -> None:
     ):
         ocp.PyTreeCheckpointHandler(
             save_concurrent_gb=_concurrent_gigabytes([at_once, *shards]),
+            multiprocessing_options=ocp.options.MultiprocessingOptions(primary_host=primary),
             type_handler_registry=ocp.type_handlers.create_type_handler_registry(
                 (jax.Array, handler)
             ),

@@ -79,7 +79,7 @@ def read_arrays(
     """
     root = step_folders.root_of(directory)
     others = keepalive.exchange("restore", moved)
-    first = coordinator.place()[0] == 0
+    first = coordinator.is_first()
     present = others.announce(_present(root, step) if first else None)
     if step is not None:
         if step not in present:

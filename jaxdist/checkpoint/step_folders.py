@@ -5,9 +5,8 @@ import os
 from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
 
-import jax
-
 from jaxdist.errors import Refused
+from jaxdist.processes import coordinator
 from jaxdist.storage import manifest, paths, scratch
 
 # Part of the folder name of steps that are not committed yet, and of steps that are being deleted.
@@ -99,7 +98,7 @@ def set_aside(directory: str | os.PathLike[str], *, after: int) -> list[str]:
     """
     root = root_of(directory)
     lines = []
-    for number in steps(root) if jax.process_index() == 0 else ():
+    for number in steps(root) if coordinator.is_first() else ():
         if number > after:
             kept = unused_name(root / str(number))
             paths.move(root / str(number), kept)

@@ -28,7 +28,7 @@ def read_about(stored: Path, local: Path) -> tuple[dict[str, Any], manifest.List
     """
     try:
         # One process lists the files of the step for all.
-        if coordinator.place()[0] == 0 and (fault := manifest.fault(stored, sums=False)):
+        if coordinator.is_first() and (fault := manifest.fault(stored, sums=False)):
             return {}, {}, fault
         listed = manifest.read(stored)
         for name, (size, _) in listed.items():

@@ -104,7 +104,7 @@ def write(
             step_parts.commit(folder, path, parts, ready.about, check=check, moved=others.tell)
 
         _by_first(others, partial(explained, commit))
-    if coordinator.place()[0] == 0:
+    if coordinator.is_first():
         paths.unlink(root / step_folders.SAVING, missing_ok=True)
         if keep is not None:
             step_folders.prune(root, step, keep=keep, check=check)
@@ -125,7 +125,7 @@ def _part(
 def _by_first(others: keepalive.Exchange, work: Callable[[], None]) -> None:
     """Process 0 does the work; if that is refused or fails, all processes raise the same error."""
     error = None
-    if coordinator.place()[0] == 0:
+    if coordinator.is_first():
         try:
             work()
         except (Refused, NoRoom) as raised:

@@ -31,6 +31,8 @@ def serve() -> None:
     if not supervisor:
         return
     children.die_with(int(supervisor))
+    # SLURM signals every process of a job. The server must outlive its children, which save first.
+    handlers = {x: signal.signal(x, signal.SIG_IGN) for x in (*protocol.STOPS, *protocol.WARNINGS)}
     command = sys.argv[1:]
     if not children.is_script(command):
         # If an import fails, it fails again in the forked processes, which report it as usual.
@@ -40,6 +42,8 @@ def serve() -> None:
     with socket.socket(fileno=os.dup(sys.stdin.fileno())) as channel:
         environment = _fork_on_request(channel)
     children.die_with(server)
+    for number, handler in handlers.items():
+        signal.signal(number, handler)
     with open(os.devnull) as nothing:
         os.dup2(nothing.fileno(), sys.stdin.fileno())
     os.environ.update(environment)

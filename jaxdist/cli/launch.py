@@ -43,6 +43,7 @@ def run(
     log_dir: Annotated[Path | None, LOCAL_FOLDER] = None,
     http: str | None = None,
     on_event: str | None = None,
+    slices: int | None = None,
 ) -> int:
     """Train in several processes on this host and restart them after failures, or print a cluster job.
 
@@ -76,6 +77,7 @@ def run(
       http: serve /healthz, and /metrics for Prometheus, on a local port, or on the network with 0.0.0.0:9100
       on_event: a program with its arguments to run at each event; it gets JAXDIST_EVENT (failed, restart,
         waiting, left_out, stopped, done), JAXDIST_CAUSE, JAXDIST_STEP and JAXDIST_RUN
+      slices: with --topology: the number of TPU slices (default: 1)
 
     Returns:
       The exit code.
@@ -104,6 +106,7 @@ def run(
         "time": time,
         "partition": partition,
         "account": account,
+        "slices": slices,
     }
     written = {option: value for option, value in sorted(options.items()) if value is not None}
     if on:

@@ -108,7 +108,7 @@ def _train_joined(
     config = config_file.read(path, arguments)
     handshake.compare_processes("run", lambda: handshake.facts_of_run(config))
     spread = state_sharding.devices_per_worker(config.experiment.execution.model_axes)
-    first = coordinator.place()[0] == 0  # only the first process prints
+    first = coordinator.is_first()  # only the first process prints
     if first:
         sizes.report(sizes.Layout(config.experiment.workers, spread, jax.local_device_count()))
     say = (lambda line: terminal.say(line, sys.stdout)) if first else lambda line: None

@@ -91,7 +91,7 @@ def check_axes(name: str, spec: PartitionSpec, mesh: Mesh) -> None:
     if unknown := sorted(axes_in(spec) - {*axes}):
         raise Refused(
             f"the parameter {name} is to be split over {unknown}, but the mesh spreads a worker over {axes}; "
-            f'add the axis, jax.make_mesh((4, 2), ("{AXIS}", "{unknown[0]}")), or keep the parameter whole '
+            f'add the axis, jd.make_mesh((4, 2), ("{AXIS}", "{unknown[0]}")), or keep the parameter whole '
             "with PartitionSpec() in sharding="
         )
 

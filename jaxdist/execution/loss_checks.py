@@ -103,7 +103,7 @@ def _without_communication(name: str) -> Iterator[None]:
             f"{name} communicates over the axis {worker.AXIS!r}: expected the loss of one worker; leave "
             "averaging to the algorithm. For a loss over the examples of all devices (CLIP, synchronized "
             "BatchNorm), write it without collectives, and spread one worker over them: workers=1, "
-            f'mesh=jax.make_mesh((1, n), ("{worker.AXIS}", "fsdp"))'
+            f'mesh=jd.make_mesh((1, n), ("{worker.AXIS}", "fsdp"))'
         ) from error
 
 

@@ -13,6 +13,7 @@ from jaxdist.adapter.leaves import Leaf, leaves_of, name_of
 from jaxdist.arguments import is_count
 from jaxdist.errors import Refused
 from jaxdist.execution.annotations import Annotations, check_axes
+from jaxdist.execution.device_order import make_mesh
 from jaxdist.worker import AXIS
 
 PyTree = Any
@@ -25,7 +26,7 @@ def default_mesh(
     *,
     model_axes: Sequence[tuple[str, int]] = (),
 ) -> Mesh:
-    """The largest mesh on which every device holds the same number of workers.
+    """The largest mesh on which every device holds the same number of workers; see `make_mesh`.
 
     Args:
       workers: number of workers.
@@ -40,7 +41,7 @@ def default_mesh(
     >>> dict(default_mesh(8, jax.devices(), model_axes=[("fsdp", 4)]).shape)
     {'worker': 2, 'fsdp': 4}
     """
-    available = list(jax.devices() if devices is None else devices)
+    available = jax.devices() if devices is None else devices
     names, sizes = _checked_axes(model_axes)
     each = math.prod(sizes)
     most = len(available) // each
@@ -50,8 +51,7 @@ def default_mesh(
             f"{len(available)}; write sizes whose product is at most {len(available)}"
         )
     used = max(d for d in range(1, most + 1) if workers % d == 0)
-    grid = np.array(available[: used * each]).reshape(used, *sizes)
-    return Mesh(grid, (AXIS, *names), axis_types=(AxisType.Auto,) * (1 + len(names)))
+    return make_mesh((used, *sizes), (AXIS, *names), devices=devices)
 
 
 def devices_per_worker(model_axes: Sequence[tuple[str, int]]) -> int:
@@ -103,7 +103,7 @@ def check_mesh(mesh: Mesh, workers: Any) -> None:
     if AXIS not in mesh.axis_names:
         raise Refused(
             f"the mesh has the axes {tuple(mesh.axis_names)} and none named {AXIS!r}; "
-            f"write jax.make_mesh((n,), ({AXIS!r},)) with an n that divides workers={workers}"
+            f"write jd.make_mesh((n,), ({AXIS!r},)) with an n that divides workers={workers}"
         )
     devices = mesh.shape[AXIS]
     if workers % devices:

@@ -82,7 +82,7 @@ class WorkerAxes:
                 raise Refused(
                     f"the model names a mesh axis, but a worker is spread over {[*self.names]} "
                     f"({text.splitlines()[0].split('. ')[0].rstrip('.')}); add each axis that it names, if "
-                    f'need be with size 1: jax.make_mesh((4, 1), ("{AXIS}", "fsdp")), or in a run '
+                    f'need be with size 1: jd.make_mesh((4, 1), ("{AXIS}", "fsdp")), or in a run '
                     'jd.Execution(model_axes=(("fsdp", 1),))'
                 ) from error
         leaves = jax.tree.leaves((params, args))

@@ -1,5 +1,6 @@
 """Specifications of accelerators, of their hosts, links and of the networks between slices."""
 
+import re
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -210,14 +211,18 @@ CHIPS: dict[str, Chip] = {
     **{name: gpu.chip() for name, gpu in GPUS.items()},
 }
 
-# Peak rates by part of JAX's `device_kind` in lower case. The first match counts, so longer names come first.
+# Peak rates by whole words of JAX's `device_kind` in lower case. Longer names come first.
 _KINDS = {
     "tpu v5 lite": CHIPS["v5e"].peak,
     "tpu v5e": CHIPS["v5e"].peak,
     "tpu v5p": CHIPS["v5p"].peak,
     "tpu v5": CHIPS["v5p"].peak,
+    "tpu v6e": CHIPS["v6e"].peak,
     "tpu v6": CHIPS["v6e"].peak,
     "tpu v4": 275e12,  # specification, cloud.google.com/tpu/docs/v4
+    "tpu7x": 2307e12 / 2,  # specification, cloud.google.com/tpu/docs/tpu7x; a chip is two devices
+    "l4": 121e12,  # specification, nvidia.com L4
+    "gh200": _H100.peak,
     "h100 pcie": 756e12,  # specification, nvidia.com H100 PCIe
     "h100 nvl": 835e12,  # specification, nvidia.com H100 NVL
     "h200 nvl": 835e12,  # specification, nvidia.com H200 NVL
@@ -235,5 +240,8 @@ def peak_of(kind: str) -> float | None:
     Example:
       >>> peak_of("NVIDIA H100 80GB HBM3") == CHIPS["h100"].peak, peak_of("TPU v5 lite"), peak_of("cpu")
       (True, 197000000000000.0, None)
+      >>> peak_of("NVIDIA RTX A1000"), peak_of("NVIDIA L4"), peak_of("NVIDIA L40S"), peak_of("NVIDIA L40")
+      (None, 121000000000000.0, 362000000000000.0, None)
     """
-    return next((peak for name, peak in _KINDS.items() if name in kind.lower()), None)
+    named = (peak for name, peak in _KINDS.items() if re.search(rf"\b{name}\b", kind.lower()))
+    return next(named, None)

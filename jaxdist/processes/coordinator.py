@@ -128,6 +128,14 @@ def place() -> tuple[int, int]:
     return _numbers() if connected() and not _alone.get() else (0, 1)
 
 
+def is_first() -> bool:
+    """Whether this is the process that prints, and writes what all processes have in common.
+
+    On a TPU slice the runtime numbers the processes itself, so `jax.process_index()` may be 0 in another one.
+    """
+    return place()[0] == 0
+
+
 def _numbers() -> tuple[int, int]:
     """The number of this process and the number of processes, as the coordinator was told them."""
     if state := compat.distributed_state():

@@ -62,3 +62,11 @@ def gather_processes(rows: np.ndarray) -> np.ndarray:
 def _as_bytes(rows: np.ndarray) -> np.ndarray:
     """Rows to send: JAX would truncate 64-bit sums to 32 bits."""
     return np.ascontiguousarray(rows).reshape(len(rows), -1).view(np.uint8)
+
+
+def host_device() -> jax.Device:
+    """A CPU device of this process, or else its first accelerator: `JAX_PLATFORMS=cuda` hides the CPU."""
+    try:
+        return jax.local_devices(backend="cpu")[0]
+    except RuntimeError:
+        return jax.local_devices()[0]

@@ -20,7 +20,7 @@ import jax
 import numpy as np
 
 from jaxdist.errors import Refused
-from jaxdist.processes import barriers
+from jaxdist.processes import barriers, coordinator
 from jaxdist.run import config_file, fingerprint
 from jaxdist.run.config_file import Config
 from jaxdist.run.experiment import initializer, trainer_of
@@ -57,7 +57,7 @@ def checked_everywhere(
     verdict, refused = Verdict(), None
     # A restart should be quick, and its first attempt has compared the same code.
     is_known = FINGERPRINT in record and retries.is_restarted() and not _edits(config, record)
-    if jax.process_index() == 0 and not (is_known and config.source):
+    if coordinator.is_first() and not (is_known and config.source):
         try:
             now = fingerprint.of(config, checked)
             verdict = compared(config, folder, record, now, has_begun=has_begun)

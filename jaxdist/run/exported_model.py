@@ -38,6 +38,7 @@ from jaxdist.checkpoint.reading import read_arrays
 from jaxdist.data import aligned_arrays
 from jaxdist.errors import NoRoom, Refused
 from jaxdist.processes import coordinator
+from jaxdist.processes.global_arrays import host_device
 from jaxdist.run import readout_steps
 from jaxdist.run.saved_state import CHECKPOINTS, FROZEN
 from jaxdist.storage import paths
@@ -254,7 +255,7 @@ def _with_personal(
 ) -> list[Any]:
     """The readout with a worker's personal parameters. Runs of release 0.2.0 know no more of its model."""
     personal = about["personal"]
-    cpu = make_single_device_sharding(jax.local_devices(backend="cpu")[0])
+    cpu = make_single_device_sharding(host_device())
     like = [
         (name, jax.ShapeDtypeStruct(tuple(shape), jnp.dtype(dtype), sharding=cpu))
         for _, (name, shape, dtype) in personal
@@ -347,7 +348,7 @@ def _read_data(
       form: the format of checkpoints (`manifest.FORMAT`) in which the arrays have these names.
       indices: further arguments of `readout`, which it also returns last.
     """
-    cpu = make_single_device_sharding(jax.local_devices(backend="cpu")[0])
+    cpu = make_single_device_sharding(host_device())
     like = {
         name: jax.ShapeDtypeStruct(tuple(shape), jnp.dtype(dtype), sharding=cpu)
         for name, shape, dtype in wanted
@@ -373,9 +374,7 @@ def _read_data(
     return results[: len(results) - len(indices)], restored.step
 
 
-def portable(
-    function: Callable[..., PyTree], *shapes: PyTree, platforms: Sequence[str] = PLATFORMS
-) -> bytes:
+def portable(function: Callable[..., PyTree], *shapes: PyTree) -> bytes:
     """A function in the portable format of `jax.export`, for arguments of these shapes.
 
     JAX writes into it where each operation stands in the sources. Whoever publishes a model would name the
@@ -384,7 +383,7 @@ def portable(
     before = getattr(jax.config, SOURCES)
     jax.config.update(SOURCES, ".*")
     try:
-        exported = jax.export.export(jax.jit(function), platforms=platforms)(*shapes)
+        exported = jax.export.export(jax.jit(function), platforms=PLATFORMS)(*shapes)
         return bytes(exported.serialize())
     finally:
         jax.config.update(SOURCES, before)

@@ -25,6 +25,7 @@ from jaxdist.execution.step import StepSpec
 from jaxdist.execution.trainer import Trainer
 from jaxdist.execution.worker_axes import WorkerAxes
 from jaxdist.features.personal import with_one_client
+from jaxdist.processes.global_arrays import host_device
 from jaxdist.run import readout_steps
 from jaxdist.run.exported_model import (
     ABOUT,
@@ -68,7 +69,9 @@ def write_programs(folder: Path, task: Task, trainer: Trainer, state: State) -> 
     try:
         readout, arrays = _from_state(trainer, params, _readout)
         of_client = _from_state(trainer, params, _of_client, 2) if task.untrained.personal else None
-    except Exception:  # JAX may have no CPU here. The run goes on, and export needs its config.
+    except (
+        Exception
+    ):  # A readout may call the host. The run continues, and export needs its config.
         written.add(folder)
         return
     about = {
@@ -146,7 +149,7 @@ def _of_client(spec: StepSpec, mesh: Mesh, state: State, row: jax.Array, slot: j
 def _from_state(
     trainer: Trainer, params: PyTree, read: Callable[..., PyTree], indices: int = 0
 ) -> tuple[bytes | dict[str, Any], list[Any]]:
-    """A function from a state to a model, as steps or as a program on one CPU, and the arrays that it reads.
+    """A function from a state to a model, as steps or as a program, and the arrays that it reads.
 
     Args:
       trainer: of the run.
@@ -154,7 +157,7 @@ def _from_state(
       read: `read(spec, mesh, state, *indices)` -> a model.
       indices: the number of int32 scalars that it takes; the result takes them after the arrays.
     """
-    mesh = default_mesh(trainer.workers, jax.local_devices(backend="cpu")[:1])
+    mesh = default_mesh(trainer.workers, [host_device()])
     spec = trainer.spec._replace(alone=trainer.workers == 1)
     state = jax.tree.map(shape_of, program.abstract_state(spec, mesh, params, ()))
     leaves, structure = jax.tree.flatten(state)
@@ -171,7 +174,7 @@ def _from_state(
     signature = orbax_arrays.signature(orbax_arrays.named(state))
     made = None if closed.consts else readout_steps.steps_of(closed.jaxpr)
     if made is None:
-        made = portable(jaxpr_as_fun(closed), *compress(data + given, used), platforms=("cpu",))
+        made = portable(jaxpr_as_fun(closed), *compress(data + given, used))
     return made, [*compress(signature, used)]
 
 

@@ -21,6 +21,7 @@ from jaxdist.supervise import (
     children,
     diagnosis,
     goodput,
+    gpus,
     heartbeats,
     hooks,
     liveness,
@@ -64,6 +65,7 @@ def launch(
             raise Refused(f"--{name} {value}: expected a positive integer; write --{name} 2")
     if max_restarts < 0:
         raise Refused(f"--max-restarts {max_restarts}: expected 0 or more; write 3")
+    gpus.share(0, processes)
     script = children.is_script(command)
     with (
         _alone(folder) as event,
@@ -137,6 +139,7 @@ def _attempt(
         try:
             for process in range(processes):
                 given = children.environment(process, processes, attempt, port, str(errors))
+                given |= gpus.share(process, processes)
                 started.append(children.start(server, given))
             return _wait(started, folder, errors, came, event, script=script)
         finally:

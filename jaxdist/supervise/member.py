@@ -15,6 +15,7 @@ from jaxdist.supervise import (
     attempts,
     children,
     diagnosis,
+    gpus,
     launchers,
     liveness,
     protocol,
@@ -114,6 +115,7 @@ class Member:
         for process in range(self.first, self.first + count):
             given = children.environment(process, attempt.processes, attempt.number, 0, errors)
             given[protocol.COORDINATOR_ADDRESS] = attempt.address
+            given |= gpus.share(process - self.first, count)
             given[protocol.START_TIMEOUT] = seconds_to_start
             self.processes.append(children.start(self.server, given))
         seconds = min(watchdog.FROZEN_SECONDS, watchdog.stall_timeout_seconds())

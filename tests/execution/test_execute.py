@@ -57,7 +57,7 @@ def test_workers_that_do_not_fit_the_devices_are_refused():
 
 def test_a_mesh_without_a_worker_axis_is_refused():
     mesh = jax.sharding.Mesh(np.array(jax.devices()), ("data",))
-    with pytest.raises(ValueError, match=r"none named 'worker'; write jax.make_mesh"):
+    with pytest.raises(ValueError, match=r"none named 'worker'; write jd.make_mesh"):
         jd.execute(jd.all_reduce(SGD), pull, workers=8, mesh=mesh)
 
 

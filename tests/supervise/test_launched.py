@@ -7,6 +7,7 @@ import time
 
 import jax
 import numpy as np
+import psutil
 import pytest
 import runs
 
@@ -264,6 +265,19 @@ def test_a_signal_to_the_supervisor_is_passed_on_once_and_leaves_nobody(tmp_path
     assert runs.events(folder)[-1]["event"] == "stopped"
     assert stopped_soon(folder, asked, int(out.split("saved step ")[1].split(";")[0]))
     assert nobody_left(pids)
+
+
+def test_a_signal_to_every_process_saves_as_at_a_time_limit_of_slurm(tmp_path):
+    config, folder = runs.small(tmp_path), tmp_path / "run"
+    process = runs.launch(config, folder, *SLOWLY)
+    runs.until(step_reached(folder, 7))
+    supervisor = psutil.Process(process.pid)
+    for member in (supervisor, *supervisor.children(recursive=True)):
+        member.terminate()
+    code, out, err = runs.ended(process)
+    assert code == 0, err
+    assert "saved step" in out
+    assert runs.events(folder)[-1]["event"] == "stopped"
 
 
 def test_a_second_signal_stops_at_once(tmp_path):

@@ -96,8 +96,8 @@ def test_each_node_of_an_elastic_job_runs_a_launcher(capsys):
     lines = printed(capsys, "--on", "slurm", *elastic).splitlines()
     assert {"#SBATCH --nodes=2-4", "#SBATCH --no-kill"} <= {*lines}
     (task,) = [shlex.split(line) for line in lines if line.startswith("srun ")]
-    assert task[:4] == ["srun", "--no-kill", "jaxdist", "launch"]
-    assert task[4:] == [*elastic, "--processes", "1", "--max-restarts", "3", "--", *NASTY]
+    assert task[:5] == ["srun", "--no-kill", "--ntasks-per-node=1", "jaxdist", "launch"]
+    assert task[5:] == [*elastic, "--processes", "1", "--max-restarts", "3", "--", *NASTY]
     line = refused(capsys, "--on", "slurm", "--dry-run", *elastic, "--processes", "4")
     assert "each node runs one process; leave it out" in line
     line = refused(capsys, "--on", "slurm", "--dry-run", *elastic, command=AFAR)
@@ -162,6 +162,10 @@ def test_a_jobset_has_one_pod_a_process_and_fails_for_good_on_a_refusal(capsys):
     )
     assert re.search(pattern, message.format(75))
     assert not re.search(pattern, message.format(74))
+    (condition,) = job["podFailurePolicy"]["rules"][2]["onPodConditions"]
+    assert re.search(
+        pattern, f"Pod a/b has condition {condition['type']} matching FailJob rule at index 2"
+    )
     container = job["template"]["spec"]["containers"][0]
     assert container["command"] == ["jaxdist", *AFAR]
     assert {"name": "JAXDIST_RESTARTER", "value": "gke-jobset"} in container["env"]
@@ -411,3 +415,33 @@ def test_every_site_runs_a_script_as_it_is_and_restarts_it_only_on_request(capsy
     text = printed(capsys, "--on", "slurm", "--max-restarts", "1", command=script)
     assert ran(text, tmp_path, srun) == (70, [*script, "again"])
     assert ran(text, tmp_path, srun) == (70, script)
+
+
+def test_each_slice_is_a_job_on_a_node_pool_of_its_own(capsys):
+    options = ("--on", "gke-jobset", "--topology", "4x4", "--slices", "3")
+    manifest = json.loads(printed(capsys, *options, command=AFAR))
+    (jobs,) = manifest["spec"]["replicatedJobs"]
+    assert (jobs["replicas"], jobs["template"]["spec"]["parallelism"]) == (3, 4)
+    assert manifest["metadata"]["annotations"] == {
+        "alpha.jobset.sigs.k8s.io/exclusive-topology": "cloud.google.com/gke-nodepool"
+    }
+
+
+def test_the_usual_name_of_a_gpu_becomes_its_node_label(capsys):
+    pod = pod_of(printed(capsys, "--on", "gke-jobset", "--gpus-per-node", "a100:4", command=AFAR))
+    assert pod["nodeSelector"] == {"cloud.google.com/gke-accelerator": "nvidia-tesla-a100"}
+
+
+@pytest.mark.parametrize(
+    ("options", "words"),
+    [
+        ("--topology 2x2x4", "2 dimensions; write --topology 4x4, or --accelerator tpu-v5p"),
+        ("--topology 4x4 --accelerator tpu7x", "write --topology 4x4x4"),
+        ("--topology 2x2 --slices 2", "only slices of several hosts"),
+        ("--gpus-per-node rtx:4", "expected a node label of GKE"),
+    ],
+)
+def test_hardware_that_gke_does_not_have_is_refused(capsys, options, words):
+    assert words in refused(
+        capsys, "--on", "gke-jobset", "--dry-run", *options.split(), command=AFAR
+    )

@@ -7,6 +7,7 @@ from docstrings import table
 
 PURPOSES = {
     "cuda": "JAX for NVIDIA GPUs, with CUDA 13.",
+    "cuda12": "The same with CUDA 12, for drivers older than 580.",
     "tpu": "JAX for TPUs.",
     "aot": "Compiles for TPUs and GPUs that you do not have (`jaxdist inspect --target`, `jaxdist plan "
     "--check`). About 450 MB; Linux on x86-64 only.",

@@ -232,5 +232,6 @@ def _plus_late(held: Weighted, late: PyTree, share: jax.Array) -> Weighted:
 
 def _plus_shares(x: jax.Array, messages: jax.Array, shares: jax.Array) -> jax.Array:
     wide = worker.accumulation_dtype(x.dtype)
-    added = jnp.tensordot(shares.astype(wide), messages.astype(wide), axes=1)
+    # By default a TPU or a GPU would round the factors of a matrix product.
+    added = jnp.tensordot(shares.astype(wide), messages.astype(wide), axes=1, precision="highest")
     return (x.astype(wide) + added).astype(x.dtype)

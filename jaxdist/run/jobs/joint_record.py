@@ -110,7 +110,7 @@ def _by_first(
     if joint is None:
         return
     refused = None
-    if coordinator.place()[0] == 0:
+    if coordinator.is_first():
         outer = experiment.algorithm.outer_step
         assert isinstance(outer, OuterStep), "the experiment has checked it"
         facts = {

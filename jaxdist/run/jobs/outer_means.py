@@ -15,6 +15,7 @@ from jaxdist.joint import messages, neighbors, quorum, rounds
 from jaxdist.joint.rounds import Round
 from jaxdist.joint.settings import Joint
 from jaxdist.joint.stamps import Stamp
+from jaxdist.processes import coordinator
 from jaxdist.processes.keepalive import Exchange
 from jaxdist.run.experiment import Experiment
 from jaxdist.run.jobs.outer_programs import Message, OuterPrograms
@@ -102,7 +103,7 @@ class Contribution(NamedTuple):
 
 def by_first(others: Exchange, function: Callable[[], Any]) -> Any:
     """The result of a function, JSON, that only the first process calls."""
-    return others.announce(function() if jax.process_index() == 0 else None)
+    return others.announce(function() if coordinator.is_first() else None)
 
 
 def contribute(
@@ -156,7 +157,7 @@ def contribute(
 
 def _saved(job: Job) -> int:
     """The round from which this job would go on after a kill, or one before it."""
-    steps = manifest.saved(job.checkpoints) if jax.process_index() == 0 else []
+    steps = manifest.saved(job.checkpoints) if coordinator.is_first() else []
     return max([0, *steps]) // job.counted.period
 
 
@@ -202,7 +203,7 @@ def wait(
     All processes look at the same time whether to stop, as `signals.stop_requested` needs it.
     """
     joint, look = job.joint, None
-    if jax.process_index() == 0:
+    if coordinator.is_first():
         deciding = partial(quorum.deciding, joint=joint)
         if joint.is_lockstep:
             place = {"job": joint.job, "jobs": joint.jobs}

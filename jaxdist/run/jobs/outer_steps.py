@@ -17,7 +17,7 @@ from jaxdist.joint import agreement, messages, rounds
 from jaxdist.joint.rounds import Round
 from jaxdist.joint.settings import Joint
 from jaxdist.joint.stamps import Stamp
-from jaxdist.processes import keepalive
+from jaxdist.processes import coordinator, keepalive
 from jaxdist.run.experiment import Experiment
 from jaxdist.run.jobs import rejoining
 from jaxdist.run.jobs.outer_means import (
@@ -168,7 +168,7 @@ class OuterSteps:
         taken = self.position.round[0]
         if by_first(self._exchange("begin"), lambda: rejoining.is_ahead(job, taken)):
             self._lead(state)
-        elif jax.process_index() == 0 and (before := rounds.read(job.root, taken)):
+        elif coordinator.is_first() and (before := rounds.read(job.root, taken)):
             self._present = before.members()
         if self.position.is_due:
             return self.take(state, step, stop)
@@ -261,7 +261,7 @@ class OuterSteps:
         if not is_there:
             self._save(state, last)
             self._saver.wait()
-        if jax.process_index() == 0:
+        if coordinator.is_first():
             messages.prune(job.root, job.joint.job, last, check=job.check)
             rounds.forget(job.root, last)
 
@@ -334,7 +334,7 @@ class OuterSteps:
         job, (_, version, (taken, step)) = self._job, self.position
         self._save(state, taken)
         self._saver.wait()
-        if jax.process_index() == 0:
+        if coordinator.is_first():
             rounds.decide(job.root, taken, Round([job.joint.job], version, version, step=step))
 
     def _store(self, state: State, number: int, first: int, *, is_asked: bool) -> None:

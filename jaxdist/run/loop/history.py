@@ -6,8 +6,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-import jax
-
 from jaxdist.checkpoint import async_save
 from jaxdist.checkpoint.retention import kept
 from jaxdist.processes import coordinator
@@ -26,7 +24,7 @@ def recorded_evaluations(experiment: Experiment, folder: Path, step: int) -> His
 
     Empty in all processes but the first, which decides for all.
     """
-    if experiment.stop is None or jax.process_index() != 0:
+    if experiment.stop is None or not coordinator.is_first():
         return []
     evaluations = experiment.task.evaluations
     history = []
@@ -51,7 +49,7 @@ def stops_early(experiment: Experiment, history: History) -> bool:
     """Whether `Experiment.stop` ends the run; the first process decides, since it has all lines."""
     if experiment.stop is None:
         return False
-    first = coordinator.place()[0] == 0
+    first = coordinator.is_first()
     now = first and bool(experiment.stop(history, partial(better_of, experiment)))
     return bool(coordinator.everyone("stop", now)[0])
 

@@ -13,6 +13,7 @@ from jaxdist.adapter.leaves import is_module
 from jaxdist.adapter.split_model import SplitModel
 from jaxdist.errors import Refused
 from jaxdist.execution.model_calls import of_model, to_evaluate
+from jaxdist.processes import coordinator
 from jaxdist.processes.global_arrays import on_host
 from jaxdist.run.evaluation_checks import directions
 from jaxdist.run.exported_model import load_model, shape_of
@@ -106,7 +107,7 @@ def finish_run(
       draw: whether to draw the metrics.
     """
     config, folder = start.config, start.folder
-    experiment, first = config.experiment, jax.process_index() == 0
+    experiment, first = config.experiment, coordinator.is_first()
     if start.ended and first and renew_programs(folder, experiment.task, start.trainer, state):
         say(f"the model's program was renewed for JAX {jax.__version__}")
     if draw and first and (lines := read_sample(folder)):
@@ -149,7 +150,7 @@ def _report(start: Start, state: Any, say: Say) -> None:
             return None
         return to_evaluate(jax.tree.map(lambda x: x[row], params) if is_personal else params)
 
-    if jax.process_index() == 0 and (made := task.report(params_of)):
+    if coordinator.is_first() and (made := task.report(params_of)):
         for line in made["text"].splitlines():
             say(printable(line))
         try:

@@ -15,7 +15,7 @@ from jaxdist.execution import state_sharding
 from jaxdist.execution.traced_params import exist
 from jaxdist.execution.trainer import Trainer
 from jaxdist.features.partition import trained_shapes, with_frozen
-from jaxdist.processes import barriers
+from jaxdist.processes import barriers, coordinator
 from jaxdist.run import changed_runs, handshake, how_read, saved_state, warm_start
 from jaxdist.run.batch_loading import local_only, redundant_reads
 from jaxdist.run.config_file import Config, record_fields
@@ -306,7 +306,7 @@ def _write_folder(
     config, folder, begin = start.config, start.folder, start.begin
     experiment, saves = config.experiment, folder / saved_state.CHECKPOINTS
     # Without a config the keywords have it already, and another one was refused.
-    compared = config.path is not None and jax.process_index() == 0
+    compared = config.path is not None and coordinator.is_first()
     data = handshake.data_fingerprint(experiment.task.stream) if compared else ""
     if record.get("data", data) != data:
         say(
@@ -335,7 +335,7 @@ def _write_folder(
         checkpoint.write(saves, begin, ready, check=check, moved=moved)
     for line in step_folders.set_aside(saves, after=begin):
         say(line)
-    if jax.process_index() == 0:
+    if coordinator.is_first():
         skips = experiment.joint is not None  # steps that only the other jobs have taken
         truncate_metrics(folder, begin, start.sums.began, say=say, skips=skips)
 

@@ -12,6 +12,7 @@ from typing import Any
 import jax
 
 from jaxdist.errors import Refused
+from jaxdist.processes import coordinator
 from jaxdist.storage import paths
 from jaxdist.supervise import heartbeats, trace_request
 
@@ -41,7 +42,7 @@ class Profiler:
     """
 
     def __init__(self, folder: Path, steps: Steps | None) -> None:
-        self._folder, self._process, self._looked = folder, jax.process_index(), time.monotonic()
+        self._folder, self._process, self._looked = folder, coordinator.place()[0], time.monotonic()
         self._planned = range(steps[0] - 1, steps[1]) if steps else range(0)
         self._traced = range(0)  # the steps of the trace that is being taken
         self._requested = False
@@ -100,5 +101,5 @@ def place(folder: Path) -> Path:
     For a run behind a URL it is on this host, beside the status files.
     """
     near = heartbeats.status_folder(folder) if paths.is_remote(folder) else folder
-    name = () if jax.process_count() == 1 else (f"process_{jax.process_index()}",)
+    name = () if jax.process_count() == 1 else (f"process_{coordinator.place()[0]}",)
     return near.joinpath("profile", *name)

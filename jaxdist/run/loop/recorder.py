@@ -5,9 +5,8 @@ import sys
 import time
 from collections.abc import Iterator, Sequence
 
-import jax
-
 from jaxdist.errors import Refused
+from jaxdist.processes import coordinator
 from jaxdist.run.loop.throughput import NO_METER, Meter
 from jaxdist.run.writers.base import Line, Open, Run, Writer
 from jaxdist.run.writers.jsonl import jsonl
@@ -98,7 +97,7 @@ def recording(
       meter: measures throughput.
       progress: whether to show progress on stderr.
     """
-    if jax.process_index() > 0:
+    if not coordinator.is_first():
         yield Recorder(run, sums, meter, (), None)
         return
     with contextlib.ExitStack() as opened:

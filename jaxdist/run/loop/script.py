@@ -81,7 +81,7 @@ def train(
             f"jd.train was given a {type(experiment).__name__}: expected a jd.Experiment; a config file "
             "defines a function that returns one: write jd.train(experiment(), workdir)"
         )
-    first = coordinator.place()[0] == 0
+    first = coordinator.is_first()
     say = say if first else lambda line: None
     signals.check_not_stopped(say)
     home.check_current()

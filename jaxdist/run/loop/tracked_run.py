@@ -6,10 +6,9 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import NamedTuple
 
-import jax
-
 from jaxdist.algorithms.base import State
 from jaxdist.features.partition import with_frozen
+from jaxdist.processes import coordinator
 from jaxdist.run import model_programs
 from jaxdist.run.jobs.position import ALONE, Position
 from jaxdist.run.loop.evaluate import drop_non_finite
@@ -128,7 +127,7 @@ def tracked(
             extra = {**recorder.sums().as_extra(), EVALUATION: newest.get(step, {})}
             extra |= position.as_extra()
             saver.save(step, with_frozen(state, {}), extra)
-            if jax.process_index() == 0:
+            if coordinator.is_first():
                 model_programs.write_programs(folder, experiment.task, trainer, state)
             recorded()
 

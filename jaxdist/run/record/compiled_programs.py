@@ -14,6 +14,7 @@ and another one compiled waits for ever in its first sum over both.
 
 import contextlib
 import copy
+import hashlib
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -23,6 +24,7 @@ import jax
 from jax.experimental.compilation_cache import compilation_cache
 
 from jaxdist import compat
+from jaxdist.processes import coordinator
 from jaxdist.run.record import provenance
 from jaxdist.storage import atomic, paths, scratch
 
@@ -65,10 +67,12 @@ def cached_in(folder: Path) -> Iterator[Callable[[], None]]:
     if options[CACHE] or not getattr(jax.config, ENABLED) or paths.is_remote(folder):
         yield lambda: None
         return
-    apart = several and jax.process_index() > 0 and compat.compiler() is not None
-    mine = folder / FOLDER / (f"process_{jax.process_index()}" if apart else "")
+    apart = several and not coordinator.is_first() and compat.compiler() is not None
+    mine = folder / FOLDER / (f"process_{coordinator.place()[0]}" if apart else "")
     with scratch.folder() as cache, _written() if apart else contextlib.nullcontext():
         _fetch(mine, cache)
+        if not several:
+            _agree(cache)
         known = {file.name for file in cache.iterdir()}
 
         def keep() -> None:
@@ -109,6 +113,18 @@ def _fetch(folder: Path, cache: Path) -> None:
             mac, program = content[:MAC_BYTES], content[MAC_BYTES:]
             if provenance.is_mac(mac, file.name, program):
                 (cache / file.name).write_bytes(program)
+
+
+def _agree(cache: Path) -> None:
+    """Empties the cache unless all processes have the same programs.
+
+    GPUs share the autotuning of a program, so a process that compiles it waits for those that have read it.
+    """
+    files = sorted(cache.iterdir())
+    digest = hashlib.sha256(" ".join(file.name for file in files).encode()).hexdigest()
+    if {*coordinator.everyone("compiled", digest)} != {digest}:
+        for file in files:
+            file.unlink()
 
 
 def _put(cache: Path, folder: Path, known: set[str]) -> set[str]:

@@ -40,7 +40,7 @@ def locked(
     paths.check_for_checkpoints(folder)
     with contextlib.ExitStack() as held:
         refused, check = None, _nothing
-        if coordinator.place()[0] == 0:
+        if coordinator.is_first():
             try:
                 lock = _lock(folder, say, now)
                 check = held.enter_context(lock)

@@ -95,7 +95,7 @@ def check(
     """
     refused, before = None, {}
     # Only the first process checks: the others could see files that it has written since.
-    if coordinator.place()[0] == 0:
+    if coordinator.is_first():
         try:
             if before := _record_of(folder, config, keywords, source, complete, may_be_edited):
                 is_same = same_program.same_program(before["source"], source)
@@ -253,7 +253,7 @@ def write_record(
         more steps now gets its new keywords.
       renewed: fields that replace those of `before`, see `renew`.
     """
-    if jax.process_index() != 0:
+    if not coordinator.is_first():
         return
     paths.unlink(folder / protocol.ERROR, missing_ok=True)
     if not paths.is_remote(folder) and not exits.supervised():  # otherwise the supervisor does it
@@ -333,7 +333,7 @@ def marking_divergence(folder: Path) -> Iterator[None]:
 
 def mark_diverged(folder: Path, error: NotFinite) -> None:
     """Records that a run has ended with a value that is not finite; `write_record` forgets it."""
-    if jax.process_index() == 0 and paths.exists(folder / RECORD):
+    if coordinator.is_first() and paths.exists(folder / RECORD):
         _write({**read_record(folder), DIVERGED: str(error)}, folder)
 
 

@@ -22,7 +22,7 @@ from jaxdist.supervise.sites.job import JobSpec, check_forms, flag, hosts, optio
 SITES: dict[str, ModuleType] = {"tpu-vm": tpu_vm, "slurm": slurm, "gke-jobset": gke_jobset}
 HERE = ""  # no site: this host
 USES_HERE = ("processes", "devices_per_process", "max_restarts", "min", "max", "address")
-OF_TPUS = ("accelerator", "chips")  # valid only together with a topology
+OF_TPUS = ("accelerator", "chips", "slices")  # valid only together with a topology
 OF_SCRIPTS = {"max_restarts": 0}  # other defaults: only its author knows whether a script resumes
 
 
@@ -66,7 +66,7 @@ def text(site: str, command: Sequence[str], given: Mapping[str, Any]) -> str:
         )
     if job.topology and job.gpus:
         raise Refused(f"--topology {job.topology} is for TPUs: leave it out, or --gpus-per-node")
-    for name in ("processes", "chips", "cpus_per_task"):
+    for name in ("processes", "chips", "cpus_per_task", "slices"):
         if given.get(name, 1) < 1:
             raise Refused(f"{flag(name)} {given[name]}: expected a positive integer; write 2")
     if job.max_restarts < 0:

@@ -49,6 +49,7 @@ class JobSpec(NamedTuple):
       time: the time limit, as SLURM writes it.
       partition: of SLURM.
       account: of SLURM.
+      slices: the number of TPU slices, each with this topology and `processes` hosts.
     """
 
     name: str = "jaxdist"
@@ -67,6 +68,7 @@ class JobSpec(NamedTuple):
     time: str = ""
     partition: str = ""
     account: str = ""
+    slices: int = 1
 
     @property
     def gpus(self) -> int:

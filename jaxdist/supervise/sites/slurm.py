@@ -77,7 +77,7 @@ def _nodes(job: JobSpec) -> list[str]:
     """The options for the nodes of a job."""
     if not job.max:
         return [f"--nodes={job.processes}", "--ntasks-per-node=1"]
-    # With a number of tasks SLURM 22.05 would allocate the fewest nodes. srun starts one task on each anyway.
+    # With a number of tasks SLURM 22.05 would allocate the fewest nodes. srun starts one task on each.
     return [f"--nodes={job.min}-{job.max}", "--no-kill"]
 
 
@@ -122,4 +122,5 @@ def _task(command: Sequence[str], job: JobSpec) -> str:
     if not job.max:
         return f"--kill-on-bad-exit=1 {shlex.join(program(command))}"
     numbers = f"--min {job.min} --max {job.max} --processes 1 --max-restarts {job.max_restarts}"
-    return f"--no-kill jaxdist launch {numbers} -- {shlex.join(command)}"
+    # With --cpus-per-task on whole nodes srun would start as many tasks as there are cores for.
+    return f"--no-kill --ntasks-per-node=1 jaxdist launch {numbers} -- {shlex.join(command)}"

@@ -1,0 +1,100 @@
+"""Chooses and orders the devices of a mesh, so that its last axes stay within a host, and within a slice."""
+
+import functools
+import itertools
+import math
+import warnings
+from collections.abc import Sequence
+from typing import Any
+
+import jax
+import numpy as np
+from jax.sharding import AxisType, Mesh
+
+from jaxdist.errors import Refused
+from jaxdist.processes import coordinator
+from jaxdist.worker import AXIS
+
+
+def make_mesh(
+    axis_shapes: Sequence[int], axis_names: Sequence[str], *, devices: Sequence[Any] | None = None
+) -> Mesh:
+    """A mesh whose first axis goes across slices and hosts, while the later ones stay within them.
+
+    Use it in place of `jax.make_mesh`, which rejects the devices of several slices. If there are more devices
+    than the mesh needs, it takes about equally many from each host.
+
+    Args:
+      axis_shapes: the size of each axis.
+      axis_names: the name of each axis; put `"worker"` first.
+      devices: the devices to choose from. None means all, and then every process has to call this function.
+
+    Returns:
+      A mesh with automatic axes. Warns if the devices of one worker are in several slices.
+
+    Raises:
+      Refused: there are too few devices.
+
+    Example:
+      >>> dict(make_mesh((2, 4), ("worker", "fsdp")).shape)
+      {'worker': 2, 'fsdp': 4}
+    """
+    hosts = _hosts(jax.devices(), _process_numbers()) if devices is None else _hosts(devices, {})
+    count, available = math.prod(axis_shapes), sum(map(len, hosts))
+    if count > available:
+        raise Refused(
+            f"a mesh of shape {tuple(axis_shapes)} needs {count} devices, and there are {available}; write "
+            f"sizes whose product is at most {available}"
+        )
+    grid = np.array(_evenly(hosts, count, together=count // axis_shapes[0])).reshape(axis_shapes)
+    if axis_names[0] == AXIS:
+        _warn_of_straddling(grid.reshape(len(grid), -1))
+    return Mesh(grid, tuple(axis_names), axis_types=(AxisType.Auto,) * len(axis_names))
+
+
+def _process_numbers() -> dict[int, int]:
+    """The number of each process at the coordinator, by its `jax.process_index()`."""
+    return _exchanged_numbers() if coordinator.place()[1] > 1 else {}
+
+
+@functools.cache
+def _exchanged_numbers() -> dict[int, int]:
+    indices = coordinator.everyone("process_index", jax.process_index())
+    return {index: number for number, index in enumerate(indices)}
+
+
+def _slice_of(device: Any) -> int:
+    return getattr(device, "slice_index", 0) or 0
+
+
+def _hosts(devices: Sequence[Any], numbers: dict[int, int]) -> list[list[Any]]:
+    """The devices of each process. These are in the coordinator's order, in which they read their data."""
+
+    def host(device: Any) -> tuple[int, int]:
+        return numbers.get(device.process_index, device.process_index), _slice_of(device)
+
+    hosts = [[*same] for _, same in itertools.groupby(sorted(devices, key=host), key=host)]
+    slices = [*dict.fromkeys(_slice_of(x[0]) for x in hosts)]
+    return sorted(hosts, key=lambda x: slices.index(_slice_of(x[0])))
+
+
+def _evenly(hosts: list[list[Any]], count: int, *, together: int) -> list[Any]:
+    """So many devices, which the hosts give in turn, in groups of `together` where they can."""
+    if sum(len(x) // together for x in hosts) * together < count:
+        return [*itertools.chain(*hosts)][:count]
+    turns = sorted((i, host) for host, x in enumerate(hosts) for i in range(len(x) // together))
+    taken = sorted((host, i) for i, host in turns[: count // together])
+    return [x for host, i in taken for x in hosts[host][i * together : (i + 1) * together]]
+
+
+def _warn_of_straddling(rows: np.ndarray) -> None:
+    """Warns if a worker's devices are in several slices, although they would fit into one."""
+    sizes = np.unique([_slice_of(x) for x in rows.flat], return_counts=True)[1]
+    is_split = any(len({*map(_slice_of, row)}) > 1 for row in rows)
+    # A slice of GPUs is one host, and FSDP over many hosts is usual.
+    if is_split and (rows.shape[1] <= sizes.max() or rows.flat[0].platform == "tpu"):
+        warnings.warn(
+            f"the {rows.shape[1]} devices of a worker are in several slices, so its layers communicate over "
+            f"the slow network between them; give a worker a number of devices that divides {sizes.max()}",
+            stacklevel=3,
+        )

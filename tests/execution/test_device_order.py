@@ -1,0 +1,66 @@
+"""A mesh follows the hosts and slices of its devices."""
+
+import dataclasses
+import itertools
+
+import pytest
+
+import jaxdist as jd
+from jaxdist.execution import device_order
+from jaxdist.supervise import gpus
+
+
+@dataclasses.dataclass(frozen=True)
+class Device:
+    id: int
+    process_index: int
+    slice_index: int
+    platform: str = "tpu"
+
+
+def chips(slices, hosts):
+    """Four chips on each host, whose ids alternate between hosts as on a TPU slice."""
+    places = itertools.product(range(slices), range(4), range(hosts))
+    return [
+        Device(i, of_slice * hosts + host, of_slice) for i, (of_slice, _, host) in enumerate(places)
+    ]
+
+
+@pytest.fixture(autouse=True)
+def grids(monkeypatch):
+    """A `Mesh` takes only real devices."""
+    monkeypatch.setattr(device_order, "Mesh", lambda grid, *names, **types: grid)
+
+
+def hosts_of(shape, devices):
+    grid = jd.make_mesh(shape, ("worker", "fsdp"), devices=devices)
+    assert len({*grid.flat}) == grid.size
+    return [[x.process_index for x in row] for row in grid]
+
+
+def test_a_worker_stays_within_a_host_or_else_within_a_slice():
+    assert hosts_of((4, 4), chips(2, 2)) == [[host] * 4 for host in range(4)]
+    assert hosts_of((2, 8), chips(2, 2)) == [[0] * 4 + [1] * 4, [2] * 4 + [3] * 4]
+
+
+def test_every_host_gives_its_share_of_fewer_devices():
+    assert hosts_of((4, 1), chips(1, 2)) == [[0], [0], [1], [1]]
+    assert hosts_of((3, 2), chips(1, 3)) == [[0, 0], [1, 1], [2, 2]]
+
+
+def test_a_worker_in_two_slices_gets_a_warning():
+    with pytest.warns(UserWarning, match="several slices.* divides 8"):
+        hosts_of((1, 16), chips(2, 2))
+
+
+def test_too_few_devices_are_refused():
+    with pytest.raises(jd.Refused, match="needs 6 devices, and there are 4"):
+        hosts_of((3, 2), chips(1, 1))
+
+
+def test_the_processes_of_a_launcher_divide_its_gpus():
+    four = {"JAX_PLATFORMS": "", "CUDA_VISIBLE_DEVICES": "0,1,2,3"}
+    assert [gpus.share(i, 4, four)[gpus.LOCAL_DEVICES] for i in range(4)] == [*"0123"]
+    assert gpus.share(0, 4, {**four, "JAX_PLATFORMS": "cpu"}) == gpus.share(0, 1, four) == {}
+    with pytest.raises(jd.Refused, match="cannot share the 4 GPUs"):
+        gpus.share(0, 3, four)

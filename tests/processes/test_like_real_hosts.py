@@ -1,0 +1,88 @@
+"""What accelerators do and CPUs do not: a runtime that numbers the processes, and a JAX without a CPU."""
+
+import json
+import os
+from types import SimpleNamespace
+
+import jax
+import numpy as np
+import object_stores
+import optax
+import pytest
+import runs
+
+import jaxdist as jd
+from jaxdist.checkpoint import async_save
+from jaxdist.processes import coordinator
+from jaxdist.run.record import compiled_programs
+
+# `jax.process_index()` is the reverse of the coordinator's number.
+REVERSED = """
+import json, os, optax, jax, jaxdist as jd
+from jax._src.lib import xla_client
+
+make = xla_client.make_cpu_client
+xla_client.make_cpu_client = lambda **x: make(**{**x, "node_id": 1 - x["node_id"]})
+jd.processes.initialize()
+task, url, sgd = jd.tasks.digits(2), os.environ["URL"], optax.sgd(0.1)
+options = dict(algorithm=jd.diloco(sgd, sgd, period=2), task=task, workers=2, writers=())
+for steps in (2, 4):
+    resumed = jd.train(jd.Experiment(steps=steps, **options), f"{url}/run", say=lambda line: None)
+joint = jd.Joint(f"{url}/sites", job=0, jobs=1)
+site = jd.train(jd.Experiment(steps=4, joint=joint, **options), f"{url}/site", say=lambda line: None)
+sums = [float(x.params["Dense_1"]["kernel"][0, 0]) for x in (resumed, site)]
+workers = jd.execute(options["algorithm"], task.loss_fn, workers=2).local_workers
+print(json.dumps([jax.process_index(), workers, sums]))
+"""
+
+
+@pytest.mark.processes
+@pytest.mark.slow
+def test_a_run_resumes_in_a_bucket_and_is_a_site_if_the_runtime_numbers_the_processes():
+    with object_stores.serving("gs") as environment:
+        url = object_stores.fresh("gs")
+        # Each process has a device too many, so the first two devices are those of one process.
+        ends = runs.together(REVERSED, URL=url, JAX_NUM_CPU_DEVICES="2", **environment)
+    first, second = (json.loads(out.splitlines()[-1]) for out, _ in ends)
+    assert (first[:2], second[:2]) == ([1, [0]], [0, [1]])
+    np.testing.assert_allclose([*first[2], *second[2]], first[2][0], rtol=1e-5)
+
+
+@pytest.mark.medium
+def test_a_run_saves_and_loads_without_a_cpu_backend(tmp_path, monkeypatch):
+    def without_cpu(real):
+        def devices(*args, **options):
+            if "cpu" in (*args, *options.values()):
+                raise RuntimeError("Unknown backend cpu")
+            return real(*args, **options)
+
+        return devices
+
+    for name in ("devices", "local_devices"):
+        monkeypatch.setattr(jax, name, without_cpu(getattr(jax, name)))
+    # The default device is a CPU here, which would take the copy of an asynchronous save.
+    monkeypatch.setattr(async_save, "host_device", lambda: SimpleNamespace(platform="gpu"))
+    task = jd.tasks.digits(2)
+    made = jd.Experiment(
+        algorithm=jd.all_reduce(optax.sgd(0.1)), task=task, steps=1, workers=2, writers=()
+    )
+    jd.train(made, tmp_path, say=lambda line: None)
+    assert jd.load_model(tmp_path).predict(task.example).shape == (1, 10)
+
+
+@pytest.mark.parametrize("others_have_it", [True, False])
+def test_all_processes_use_the_compiled_programs_or_none(tmp_path, monkeypatch, others_have_it):
+    monkeypatch.setattr(
+        compiled_programs, "_fetch", lambda folder, cache: (cache / "a-cache").touch()
+    )
+    monkeypatch.setattr(
+        coordinator, "everyone", lambda name, x: [x, x if others_have_it else "other"]
+    )
+    before = jax.config.jax_compilation_cache_dir
+    jax.config.update("jax_compilation_cache_dir", None)  # the tests have a cache of their own
+    try:
+        with compiled_programs.cached_in(tmp_path):
+            kept = os.listdir(jax.config.jax_compilation_cache_dir)
+    finally:
+        jax.config.update("jax_compilation_cache_dir", before)
+    assert kept == ["a-cache"] * others_have_it
