@@ -41,6 +41,8 @@ def without_outliers(
         counted = x if present is None or not present.any() else x[np.flatnonzero(present)]
         numpy: Any = jnp if isinstance(x, Tracer) else np
         wide = widened(counted) if numpy is jnp else counted.astype(np.float64)
+        if is_robust:  # as in `jd.robust`, what is not a number is infinitely large
+            wide = numpy.where(numpy.isnan(wide), numpy.inf, wide)
         aggregate = (numpy.median if is_robust else numpy.mean)(wide, axis=0)
         return numpy.broadcast_to(aggregate.astype(x.dtype), x.shape)
 

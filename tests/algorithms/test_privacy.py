@@ -131,6 +131,10 @@ def noisy(clients):
         (lambda: dict(outer=noisy(16)), "a round has 4.*write clients=4"),
         (lambda: dict(outer=noisy(4), clients_per_round=2), "a round has 2.*write clients=2"),
         (lambda: dict(inner=optax.MultiSteps(RULE, 2), clients=8), "instead of optax.MultiSteps"),
+        (lambda: dict(outer=optax.chain(jd.fedadam(0.1), noisy(4))), "first transformation"),
+        (lambda: dict(outer=optax.masked(noisy(4), True)), "first transformation"),
+        (lambda: dict(outer=optax.chain(noisy(4), noisy(4))), "first transformation"),
+        (lambda: dict(inner=noisy(4)), "first transformation"),
     ],
 )
 def test_what_gives_a_private_client_more_influence_is_refused(make, message):

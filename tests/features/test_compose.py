@@ -185,11 +185,24 @@ def test_statistics_that_are_averaged_at_each_step_are_robust_too(per_round):
 
 
 @pytest.mark.medium
-def test_a_resize_within_a_round_keeps_a_byzantine_worker_out():
+@pytest.mark.parametrize("poison", [1e9, np.nan])
+def test_a_resize_within_a_round_keeps_a_byzantine_worker_out(poison):
     algorithm = jd.federated(SGD, local_steps=4, reducer=jd.robust.median())
     four, two = trainer_of(algorithm), trainer_of(algorithm, 2)
-    state = last(four, zeros("body"), 1, np.array([1.0, 2.0, 6.0, 1e9]))
+    state = last(four, zeros("body"), 1, np.array([1.0, 2.0, 6.0, poison]))
     assert_allclose(two.gradient_at(jd.resize(state, four, two).state)["body"], 0.4)
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize(("stop", "clients"), [(None, None), (31, None), (None, 12)])
+def test_scaffold_finds_the_optimum_of_the_clients_that_are_there(stop, clients):
+    algorithm = jd.federated(SGD, local_steps=3, correction=jd.scaffold(), clients=clients)
+    four = trainer_of(jd.faulty(algorithm, jd.faults.workers_lost([3], start=7, stop=stop)))
+    state, _ = four.steps(four.init(zeros("body")), np.tile(TARGETS, (900, 1)))
+    assert_allclose(four.readout(state)["body"], 5 if stop else 3, atol=1e-6)
+    three = trainer_of(algorithm, 3)
+    state, _ = three.steps(jd.resize(state, four, three).state, np.tile(TARGETS[1:], (900, 1)))
+    assert_allclose(three.readout(state)["body"], 19 / 3, atol=1e-6)
 
 
 def test_one_message_of_zeros_does_not_stall_the_geometric_median():

@@ -129,7 +129,8 @@ def federated(
 
     FedProx reduces the drift, but also slows down convergence. SCAFFOLD removes the drift, but sends twice
     as much and stores a vector for each client. The new c_i is the mean of the uncorrected gradients, which
-    for SGD is option II of the paper, and needs no learning rate.
+    for SGD is option II of the paper, and needs no learning rate. If workers drop out (`jd.faulty`), c is
+    the mean c_i of the clients that are present.
 
     By default every worker is one client. If `clients` is larger than the number of workers, each worker
     owns clients / workers of them, and runs one in each round, drawn by `jd.cohort`. The data stream has to
@@ -356,14 +357,19 @@ def _end_of_round(
     state, c_i, local_dc = rooms
     z = state.shared.params
     d = bounded(clients.clipped(displacement(z, state.local.params)), inner, server, z)
+    # Under faults c is the mean c_i of the clients that are present, which changes by more than their dc_i.
+    is_recomputed = controlled and worker.alive() is not None
+    sent = jax.tree.map(_mean_control, bank, local_dc) if is_recomputed else local_dc
     if clients.reducer is None:
         with worker.forbid_messages(""):  # the one message of a private client
-            d, dc = reduction.mean((clients.weighted(d, round), local_dc))
+            d, dc = reduction.mean((clients.weighted(d, round), sent))
     else:
         center = reduction.Residual(state.shared.residual, ())
         d, dc = clients.how().mean(d, center, among=clients.take_part(round))[0], ()
     shared = parts.step(d, state.shared)
-    if controlled:
+    if is_recomputed:
+        shared = shared._replace(control=dc)
+    elif controlled:
         part = worker.count() / clients.drawn().clients
         c = jax.tree.map(lambda c, dc: c + part * dc, shared.control, dc)
         shared = shared._replace(control=c)
@@ -372,6 +378,11 @@ def _end_of_round(
         partial(next_row, now=clients.slot(round), then=clients.slot(round + 1)), bank, c_i
     )
     return with_local(parts.restart(shared, state), control=following), c_i, local_dc
+
+
+def _mean_control(bank: jax.Array, dc: jax.Array) -> jax.Array:
+    """The mean c_i of a worker's clients, after one of them has changed by dc_i."""
+    return ((worker.ordered_sum(widened(bank)) + widened(dc)) / len(bank)).astype(dc.dtype)
 
 
 def _resized(
@@ -400,4 +411,8 @@ def _resized(
         )(round)
         control = jax.tree.map(lambda rows: rows[np.arange(workers), draw % clients_each], bank)
         local = local._replace(control=control, bank=bank)
+        # So far c may have left out the clients of workers that had dropped out.
+        each = jax.tree.map(lambda rows: rows.reshape(-1, *rows.shape[2:]), bank)
+        c = jax.tree.map(lambda x: x[0], averaged(each, jax.tree.map(lambda x: x[:1], each)))
+        return State(state.step, state.shared._replace(control=c), local)
     return State(state.step, state.shared, local)

@@ -9,10 +9,10 @@ import optax
 
 from jaxdist.algorithms.base import Params, apply, updates
 from jaxdist.algorithms.elementwise import UNFIT
-from jaxdist.algorithms.local_updates.client_rule import CountFrom, carries_data
+from jaxdist.algorithms.local_updates.client_rule import INJECTED, CountFrom, carries_data
 from jaxdist.algorithms.local_updates.federated_clients import Clients
 from jaxdist.algorithms.local_updates.federated_corrections import FedProx, Scaffold
-from jaxdist.algorithms.privacy import Bound, bounds, shortened
+from jaxdist.algorithms.privacy import Bound, NoiseState, bounds, shortened
 from jaxdist.errors import Refused
 from jaxdist.simulation import faults
 from jaxdist.worker.shapes import shapes_of
@@ -46,6 +46,7 @@ def check_round(
     """As `check_private`, for the parameters and the number of workers of a run."""
     limits = _bounds(inner, server, params)
     _check(limits, clients, correction)
+    _check_noise(shapes_of(inner.init, params), shapes_of(server.init, params))
     drawn = clients.drawn()
     for bound in limits:
         if bound.clients is not None and bound.clients > drawn.clients_per_round:
@@ -59,6 +60,20 @@ def check_round(
             "the optimizer of private clients keeps more than counts from round to round, so data of one "
             'client would reach the rounds of others; write jd.federated(..., schedule="round"), and '
             "accumulate gradients in the loss instead of optax.MultiSteps"
+        )
+
+
+def _check_noise(inner_state: PyTree, server_state: PyTree) -> None:
+    """Refuses noise that is not added exactly once, to the whole mean, before anything else sees that."""
+    parts = jax.tree.leaves((inner_state, server_state), lambda x: isinstance(x, NoiseState))
+    count, first = sum(isinstance(x, NoiseState) for x in parts), server_state
+    while isinstance(first, INJECTED) or (type(first) is tuple and first):  # that of `optax.chain`
+        first = first.inner_state if isinstance(first, INJECTED) else first[0]
+    if count and not (count == 1 and isinstance(first, NoiseState)):
+        raise Refused(
+            "jd.privacy.gaussian_noise is calibrated for the mean model delta, so it has to be the first "
+            "transformation of outer, once, and for all parameters; write outer=optax.chain(noise, "
+            "optimizer), with any masks or partitions inside that optimizer"
         )
 
 

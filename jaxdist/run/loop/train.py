@@ -6,7 +6,7 @@ from pathlib import Path
 import jax
 
 from jaxdist.algorithms.base import State
-from jaxdist.processes import barriers, coordinator, signals
+from jaxdist.processes import barriers, signals
 from jaxdist.run.config_file import Config
 from jaxdist.run.jobs.outer_steps import OuterSteps, Taken, job_locked
 from jaxdist.run.loop import calls, input_pipeline, outcome, throughput
