@@ -80,7 +80,18 @@ def algorithms_by_keyword(path: str, source: str) -> list[str]:
     ]
 
 
-LAWS = [short_bodies, rooms_by_name, wrappers_replace, algorithms_by_keyword]
+def one_numbering(path: str, source: str) -> list[str]:
+    """The first process is the coordinator's: on a TPU slice `jax.process_index()` is 0 in another one."""
+    return [
+        f"{path}:{node.lineno}: compares jax.process_index() with a number: write coordinator.is_first()"
+        for node in ast.walk(ast.parse(source))
+        if isinstance(node, ast.Compare)
+        and ast.unparse(node.left) == "jax.process_index()"
+        and isinstance(node.comparators[0], ast.Constant)
+    ]
+
+
+LAWS = [short_bodies, rooms_by_name, wrappers_replace, algorithms_by_keyword, one_numbering]
 
 
 @pytest.mark.parametrize("law", LAWS, ids=lambda law: law.__name__)
@@ -104,6 +115,7 @@ HERE = "jaxdist/mixing/exact.py"
 BAD = [
     (short_bodies, HERE, LONG),
     (short_bodies, "jaxdist/run/loop/train.py", LONG),
+    (one_numbering, "jaxdist/run/loop/train.py", "first = jax.process_index() == 0"),
     (short_bodies, "jaxdist/algorithms/synchronous/new.py", f"class A:\n    x = 1\n{LONG}"),
     (rooms_by_name, HERE, "x = state" + ".local[0]"),
     (rooms_by_name, HERE, "f(new.shared" + "[:2])"),

@@ -110,17 +110,6 @@ def collectives(path: str, source: str) -> list[str]:
     return wrong
 
 
-def one_numbering(path: str, source: str) -> list[str]:
-    """The first process is the coordinator's: on a TPU slice `jax.process_index()` is 0 in another one."""
-    return [
-        f"{path}:{node.lineno}: compares jax.process_index() with a number: write coordinator.is_first()"
-        for node in ast.walk(ast.parse(source))
-        if isinstance(node, ast.Compare)
-        and ast.unparse(node.left) == "jax.process_index()"
-        and isinstance(node.comparators[0], ast.Constant)
-    ]
-
-
 def no_slow_sums(path: str, source: str) -> list[str]:
     """(k) What is traced sums no leading axis: XLA on CPU needs fifty times as long for it as for halves."""
     traced = {"worker", "mixing", "reduction", "algorithms", "compress", "execution"}
@@ -293,7 +282,6 @@ PACKAGE_LAWS = [
     packages,
     collectives,
     no_slow_sums,
-    one_numbering,
     no_jax,
     documented,
     nothing_unsafe,
@@ -364,7 +352,6 @@ def ring(n):
 '''
 EXAMPLE = "\n    Example:\n      >>> ring(3)\n"
 BAD = [
-    (one_numbering, "jaxdist/run/loop/train.py", "first = jax.process_index() == 0"),
     (no_slow_sums, "jaxdist/reduction/votes.py", "total = ballots.sum(0, dtype=jnp.int32)"),
     (no_slow_sums, "jaxdist/mixing/exact.py", "total = jnp.mean(block, axis=0)"),
     (packages, "jaxdist/worker/collectives.py", "from jaxdist import execution"),
