@@ -75,10 +75,15 @@ def complaints(collected, passed, exceptions=EXCEPTIONS):
     ]
 
 
+def read(file):
+    """The functions that were collected, and the cases that have passed."""
+    entries = [json.loads(line) for line in Path(file).read_text("utf-8").splitlines()]
+    return [{x for entry in entries for x in entry[key]} for key in ("collected", "passed")]
+
+
 def main(file):
     """Prints what the ledger shows, and returns the exit code."""
-    entries = [json.loads(line) for line in Path(file).read_text("utf-8").splitlines()]
-    collected, passed = ({x for e in entries for x in e[key]} for key in ("collected", "passed"))
+    collected, passed = read(file)
     wrong, ran = complaints(collected, passed), {*map(function_of, passed)}
     summary = f"{len(ran)} of {len(collected)} test functions ran, in {len(passed)} cases"
     print(*wrong, f"{summary}; {sum(map(is_excepted, collected - ran))} are exceptions", sep="\n")

@@ -5,27 +5,37 @@
 
 A function gets as many cases as fit into `--rotate-seconds`. Their time is in `durations.json`, or is guessed
 from the marks of a function that is not listed there.
+
+With `--passed LEDGER` most functions are left out if a case of them has passed on the oldest versions.
 """
 
 import hashlib
 import json
 import os
+import re
 import statistics
 from collections import defaultdict
 from pathlib import Path
 
 import pytest
-from ci_coverage import function_of, is_excepted
+from ci_coverage import function_of, is_excepted, read
 
 DURATIONS = Path(__file__).with_name("durations.json")
 SECONDS = 0.1
 GUESSES = {"slow": 10.0, "medium": 1.0}
 QUICK = 0.1
+# One function in so many runs again although it has passed; the hash of the commit chooses which.
+TURNS = 4
+# These break first with a new version: processes, kills, checkpoints, and what reads JAX's own lists.
+ALWAYS_AGAIN = re.compile(
+    r"^tests/(checkpoint|processes|releases|storage|supervise)/|test_primitives|kill|checkpoint|restor|resum"
+)
 
 
 def pytest_addoption(parser):
     parser.addoption("--rotate", metavar="COMMIT", help="run the cases that CI runs for a commit")
     parser.addoption("--rotate-seconds", type=float, default=SECONDS, help="for each function")
+    parser.addoption("--passed", type=Path, metavar="LEDGER", help="skip most that passed there")
     parser.addoption("--record-durations", action="store_true", help=f"update {DURATIONS.name}")
 
 
@@ -38,6 +48,12 @@ def chosen(cases, *, seconds, commit, allowed=SECONDS):
     """The cases of one function that are run for a commit, if each takes so many seconds."""
     order = sorted(cases, key=lambda case: hashlib.sha256(f"{commit} {case}".encode()).digest())
     return order[: max(1, int(allowed / seconds))]
+
+
+def runs_again(function, *, commit, processes=False):
+    """Whether a function that has passed on the oldest versions runs on the newest too."""
+    turn = hashlib.sha256(f"{commit} versions {function}".encode()).digest()[0] % TURNS == 0
+    return processes or turn or bool(ALWAYS_AGAIN.search(function))
 
 
 def guess(item):
@@ -54,7 +70,11 @@ def pytest_collection_modifyitems(config, items):
     for item in items:
         functions[function_of(item.nodeid)].append(item)
     kept = set()
+    passed = {*map(function_of, read(config.option.passed)[1])} if config.option.passed else set()
     for function, cases in functions.items():
+        processes = any(case.get_closest_marker("processes") for case in cases)
+        if function in passed and not runs_again(function, commit=commit, processes=processes):
+            continue
         if not is_excepted(function):
             seconds = measured.get(function) or max(map(guess, cases))
             names = [case.nodeid for case in cases]

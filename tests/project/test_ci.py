@@ -1,5 +1,6 @@
 """CI runs a case of every test function, and fails if it has missed one."""
 
+import json
 import subprocess
 import sys
 
@@ -23,6 +24,34 @@ def test_a_commit_chooses_the_same_cases_again_and_all_cases_get_their_turn():
 def test_a_slow_function_keeps_one_case_and_a_quick_one_all():
     assert len(rotation.chosen(CASES, seconds=500, commit="a")) == 1
     assert len(rotation.chosen(CASES, seconds=0.001, commit="a")) == len(CASES)
+
+
+def test_a_function_that_has_passed_gets_its_turn_and_those_of_checkpoints_always_run_again():
+    def turns(function, **given):
+        return sum(rotation.runs_again(function, commit=commit, **given) for commit in range(400))
+
+    assert 70 < turns("tests/a/test_a.py::test_b") < 130
+    assert turns("tests/a/test_a.py::test_b", processes=True) == 400
+    assert turns("tests/checkpoint/test_a.py::test_b") == 400
+    assert turns("tests/a/test_a.py::test_a_killed_run_continues") == 400
+
+
+@pytest.mark.medium
+def test_only_functions_that_have_passed_are_left_out(tmp_path):
+    names = [f"test_{number}" for number in range(40)]
+    (tmp_path / "test_some.py").write_text("".join(f"def {name}(): pass\n" for name in names))
+    functions = [f"test_some.py::{name}" for name in names]
+    (tmp_path / "before").write_text(json.dumps({"collected": functions, "passed": functions[:30]}))
+    options = ["-p", "ci_coverage", "-p", "rotation", "--rotate", "abc", "--ledger=ledger"]
+    subprocess.run(
+        [sys.executable, "-m", "pytest", *options, "--passed=before"],
+        cwd=tmp_path,
+        env=runs.environment(PYTHONPATH=str(runs.ROOT / "tests")),
+        check=True,
+    )
+    again = {x for x in functions[:30] if rotation.runs_again(x, commit="abc")}
+    assert 0 < len(again) < 30
+    assert ci_coverage.read(tmp_path / "ledger")[1] == {*again, *functions[30:]}
 
 
 def test_every_exception_has_one_of_the_three_reasons():
