@@ -16,7 +16,7 @@ DEVICES = 4
 METHODS = [name for name, _ in FIRST_OF_FAMILIES] + ["sharded_all_reduce", "one_bit_adam"]
 
 
-def started(out, processes, layout):
+def started(out, processes, layout, methods):
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
     keep = {name: os.environ[name] for name in ("PATH", "HOME") if name in os.environ}
@@ -31,7 +31,7 @@ def started(out, processes, layout):
     script = runs.ROOT / "tests" / "catalogue_losses.py"
     return [
         subprocess.Popen(
-            [sys.executable, str(script), str(out), layout, *METHODS],
+            [sys.executable, str(script), str(out), layout, *methods],
             env={**keep, **joined, "JAX_PROCESS_ID": str(process)},
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
@@ -42,10 +42,10 @@ def started(out, processes, layout):
     ]
 
 
-def losses(folder, processes, layout):
+def losses(folder, processes, layout, methods):
     """What the methods gave; the processes are ended whatever happens."""
     out = folder / f"{processes}.json"
-    together = started(out, processes, layout)
+    together = started(out, processes, layout, methods)
     try:
         outputs = [process.communicate(timeout=300) for process in together]
     finally:
@@ -57,10 +57,11 @@ def losses(folder, processes, layout):
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("layout", ["workers", "fsdp"])
+@pytest.mark.parametrize("methods", [METHODS[i::3] for i in range(3)], ids="-".join)
 @pytest.mark.optimized
-def test_a_method_has_the_same_losses_bit_for_bit_in_1_2_and_4_processes(tmp_path, layout):
-    alone = losses(tmp_path, 1, layout)
-    assert [*alone] == METHODS
+def test_a_method_has_the_same_losses_bit_for_bit_in_1_2_and_4_processes(tmp_path, layout, methods):
+    alone = losses(tmp_path, 1, layout, methods)
+    assert [*alone] == methods
     for processes in (2, 4):
-        together = losses(tmp_path, processes, layout)
+        together = losses(tmp_path, processes, layout, methods)
         assert [name for name in alone if alone[name] != together[name]] == []

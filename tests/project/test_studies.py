@@ -1,5 +1,6 @@
 """Each study runs from its command, with few steps, and draws its picture."""
 
+import os
 import subprocess
 import sys
 
@@ -19,7 +20,8 @@ def test_a_study_draws_its_picture(tmp_path, name):
     picture = tmp_path / "picture.png"
     file = ROOT / "configs" / "studies" / f"{name}.py"
     command = [sys.executable, str(file), *SMALL[name].split(), "--picture", str(picture)]
-    run = subprocess.run(command, capture_output=True, text=True, timeout=280)
+    quick = {**os.environ, "JAX_DISABLE_MOST_OPTIMIZATIONS": "1"}  # no number is compared
+    run = subprocess.run(command, env=quick, capture_output=True, text=True, timeout=280)
     assert run.returncode == 0, run.stderr
     assert f"drawn: {picture}\n" in run.stdout
     assert picture.read_bytes().startswith(b"\x89PNG")

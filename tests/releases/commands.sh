@@ -1,8 +1,12 @@
 #!/bin/bash
 # Every command and flag of the shell once: exit code, and the shape of what is printed and written.
 #   bash commands.sh            most commands in one process (commands_process.py), which saves the imports
+#   bash commands.sh PART       only one part: runs, configs or processes
 #   REAL=1 bash commands.sh     each command in a process of its own
 # Needs the environment of the jaxdist to be tested on PATH. Nothing leaves this host.
+PART=${1:-all}
+case $PART in all | runs | configs | processes) ;; *) echo "no part $PART"; exit 2 ;; esac
+has() { [ "$PART" = all ] || [ "$PART" = "$1" ]; }
 export JAX_PLATFORMS=cpu JAXDIST_OFFLINE=1 COLUMNS=160 TFDS_DATA_DIR=
 HERE=$(cd "$(dirname "$0")" && pwd); TMP=$(mktemp -d); OUT=$TMP/out; FAILED=0; COUNT=0; C=small.py
 export TFDS_DATA_DIR=$TMP/sets XDG_CACHE_HOME=$TMP/cache; cp "$HERE/configs/small.py" "$TMP"; cd "$TMP" || exit 1
@@ -30,6 +34,7 @@ expect 2 '^jaxdist: '                 -                   train $C --learning-ra
 expect 2 '^jaxdist: '                 -                   nonsense
 expect 0 ''                           -                   check $C --workdir new --steps 8
 expect 0 'run folder +a'              a/metrics.jsonl     train $C --workdir a --resume never --steps 8 --method-name gossip
+if has runs; then
 expect 0 'all error'                  a/run.png           train $C --workdir a --resume must --steps 8 --method-name gossip
 expect 2 '^jaxdist: .*learning-rate'  -                   train $C --workdir a --steps 8 --method-name gossip --learning-rate 0.1
 expect 0 'run folder +b'              b/metrics.jsonl     train $C --workdir=b --resume auto --steps 4 --workers 2 --init-from a --init-config $C
@@ -55,8 +60,10 @@ expect 0 'jax '                       -                   doctor --workdir a
 expect 0 '#SBATCH'                    -                   launch --on slurm --dry-run --name mine --processes 2 --max-restarts 1 -- train $C --workdir /shared/r
 expect 0 'gcloud'                     -                   launch --on tpu-vm --dry-run --name vm --zone z -- train $C --workdir gs://b/r
 expect 0 '"kind": "JobSet"'              -                   launch --on gke-jobset --dry-run --name mine --image i --topology 4x4 --accelerator tpu-v5-lite-podslice --chips 4 -- train $C --workdir gs://b/r
+fi
 # Since b5f7793: new options, and the new configs with small files of one's own.
 R=$HERE/configs/b5f7793; python -m tarfile -e "$HERE/stored/data.tar.xz"
+if has configs; then
 expect 0 'of 2 machines'              -                   advise $C --machines 2 --network ethernet_1g --workers 8 --step-seconds 0.1
 expect 0 'goodput|trained'            -                   plan $C --target v5e:4x4 --workers 4 --failures-per-hour 0.5 --restart-seconds 60 --save-seconds 1 --store-bandwidth 1e8
 expect 0 ''                           -                   plan $C --target v5e:2x2 --check --no-check
@@ -72,6 +79,8 @@ expect 0 'is valid'                   -                   check $R/generation.py
 expect 0 'is valid'                   -                   check $R/detection.py --method federated --split dirichlet
 expect 0 'is valid'                   -                   check $R/translation.py --file texts.tsv --languages de fr --method diloco --vocabulary 300
 expect 0 'is valid'                   -                   check $R/speech.py --folder sounds --method gossip --seconds 4
+fi
+if has processes; then
 exec 3>&1; COUNT=$((COUNT + 4))
 jaxdist launch --processes 2 --devices-per-process 1 --max-restarts 0 -- train $C --workdir two --steps 8 > "$OUT" 2>&1 &&
   [ "$(wc -l < two/metrics.jsonl)" = 8 ] || { FAILED=$((FAILED + 1)); echo "FAILED launch"; tail "$OUT"; }
@@ -93,4 +102,5 @@ jaxdist train "$R/parts.py" --slow 0.1 --steps 100000 --workdir live > "$OUT" 2>
 until [ -s live/metrics.jsonl ] || ! kill -0 $LIVE 2> /dev/null; do sleep 0.2; done
 jaxdist status live --trace 2 --process 0 > traced 2>&1 && grep -q 'ui.perfetto.dev' traced || { FAILED=$((FAILED + 1)); echo "FAILED status --trace"; tail traced "$OUT"; }
 kill $LIVE; wait $LIVE
+fi
 [ $FAILED = 0 ] && echo "OK $COUNT commands" || { echo "$FAILED of $COUNT failed"; exit 1; }

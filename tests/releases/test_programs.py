@@ -56,6 +56,7 @@ def test_examples_of_docstrings_print_what_they_printed(release, tmp_path):
     assert "\n0 of " in f"\n{text}", text
 
 
-def test_every_command_takes_the_options_that_it_took(tmp_path, monkeypatch):
+@pytest.mark.parametrize("part", ["runs", "configs", "processes"])
+def test_every_command_takes_the_options_that_it_took(tmp_path, monkeypatch, part):
     monkeypatch.setenv("JAX_DISABLE_MOST_OPTIMIZATIONS", "1")  # no number is compared
-    assert output(HERE / "commands.sh", program="bash", folder=tmp_path).startswith("OK ")
+    assert output(HERE / "commands.sh", part, program="bash", folder=tmp_path).startswith("OK ")
