@@ -29,9 +29,9 @@ def check_joint(
     if outer is None:
         raise Refused(
             f"joint and {algorithm!r}: expected an algorithm whose workers meet only at outer steps; write "
-            "jd.diloco, jd.local_sgd or jd.federated, without compressor, start or clients; sites gossip by "
-            "jd.local_sgd and jd.Joint(..., topology=jd.topology.ring(jobs)), and compress by "
-            "jd.Joint(..., compressor=...)"
+            "jd.diloco, jd.local_sgd or jd.federated, without compressor, start, clients, clients_per_round, "
+            "client_weights or SCAFFOLD; sites gossip by jd.local_sgd and jd.Joint(..., "
+            "topology=jd.topology.ring(jobs)), and compress by jd.Joint(..., compressor=...)"
         )
     if not outer.compressible and (joint.compressor is not None or not joint.is_lockstep):
         what = "quorum or round_seconds" if joint.compressor is None else "compressor"
