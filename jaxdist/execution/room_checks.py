@@ -157,7 +157,9 @@ def _check_private(where: str, tree: PyTree, lanes: int, cure: str) -> None:
 
 
 def _check_types(old: State, new: State) -> None:
-    before, after = (jax.tree_util.tree_flatten_with_path(s) for s in (old, new))
+    before, after = (
+        jax.tree_util.tree_flatten_with_path(jax.tree.map(jnp.asarray, s)) for s in (old, new)
+    )
     if before[1] != after[1]:
         raise Refused(
             f"the algorithm's update changed the structure of the state from {before[1]} to {after[1]}; "

@@ -158,7 +158,8 @@ def _from_state(
       indices: the number of int32 scalars that it takes; the result takes them after the arrays.
     """
     mesh = default_mesh(trainer.workers, [host_device()])
-    spec = trainer.spec._replace(alone=trainer.workers == 1)
+    execution = trainer.spec.execution._replace(sharding=None)  # it names axes that this mesh lacks
+    spec = trainer.spec._replace(alone=trainer.workers == 1, execution=execution)
     state = jax.tree.map(shape_of, program.abstract_state(spec, mesh, params, ()))
     leaves, structure = jax.tree.flatten(state)
 

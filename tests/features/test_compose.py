@@ -325,3 +325,11 @@ def test_a_scatter_and_a_gather_take_the_simulated_time_of_an_all_reduce(algorit
         )
 
     assert_allclose(seconds(algorithm), seconds(jd.all_reduce(SGD)))
+
+
+def test_the_state_of_an_optimizer_may_be_a_python_float():
+    halving = optax.GradientTransformation(
+        lambda params: 1.0, lambda g, rate, params=None: (optax.tree.scale(-rate / 2, g), rate / 2)
+    )
+    trainer = trainer_of(jd.all_reduce(halving))
+    assert_allclose(trainer.readout(last(trainer, zeros("body"), 2))["body"], 5 * (1 - 0.5 * 0.75))
