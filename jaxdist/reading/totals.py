@@ -21,7 +21,8 @@ BEFORE = re.compile(
 )
 AFTER = re.compile(rf"\s*(.{{1,40}}?)[\s:(-]+(?:{WORDS})[\s:)]*", re.IGNORECASE)
 ANY = re.compile(f"{WORDS}|ergebnis", re.IGNORECASE)
-FEWEST = 4
+FEWEST = 4  # terms of a sum
+WINDOW = 256  # rows in which the next total is looked for first
 TOLERANCE = 2e-3  # the numbers of a report are rounded
 
 
@@ -30,6 +31,7 @@ def without_totals(sheet: Sheet, label: str) -> Sheet:
 
     A brand or a film may be named like a total. So a total also holds the sum of the rows of its group, or
     names a group of its column ("Total Lyon"), or has empty cells where other rows have none, or is the last.
+    A row with any other name is one if its numbers are exactly the sums of the rows above it.
 
     Args:
       sheet: the table.
@@ -40,15 +42,15 @@ def without_totals(sheet: Sheet, label: str) -> Sheet:
         for name, cells in sheet.columns.items()
         if name != label and cells.kind == "text"
     }
-    if not any(named.values()):
-        return sheet
     empty = np.sum([cells.missing() for cells in sheet.columns.values()], axis=0)
     is_sparse = empty > np.median(empty)
-    numbers = [x for cells in sheet.columns.values() for x in _numbers(cells)]
+    columns = [ways for cells in sheet.columns.values() if (ways := _numbers(cells))]
+    numbers = [x for ways in columns for x in ways]
     totals = np.zeros(sheet.rows, bool)
     for name, codes in named.items():
         if codes:
             totals |= _totals(sheet, sheet.columns[name], codes, numbers, is_sparse)
+    totals |= _unnamed(columns, totals, is_sparse)
     if not totals.any() or totals.all():
         return sheet
     why = "a total" if totals.sum() == 1 else f"the first of {totals.sum():,} totals"
@@ -75,6 +77,56 @@ def _totals(
         return bool(2 * summed[code] > count[code] or names_group or looks_alike)
 
     return np.isin(cells.values, [*filter(is_total, codes)])
+
+
+def _unnamed(
+    columns: list[list[np.ndarray]], named: np.ndarray, is_sparse: np.ndarray
+) -> np.ndarray:
+    """Which rows hold the exact sums of the rows since the last total, or of all rows above them.
+
+    Args:
+      columns: of numbers, each in the ways in which it can be read.
+      named: the totals that their names have told.
+      is_sparse: the rows that have more empty cells than most.
+    """
+    totals, start, size = named.copy(), 0, WINDOW
+    # For each column and way, the sum, the number and the magnitude of the terms above `start`.
+    above = [[np.zeros((3, 1)) for _ in ways] for ways in columns]
+
+    def terms(values: np.ndarray, rows: slice) -> np.ndarray:
+        return np.where(totals[rows], 0, [values[rows], values[rows] != 0, np.abs(values[rows])])
+
+    while columns and start < len(totals):
+        rows = slice(start, start + size)
+        filled, equal, most = 0, 0, 0
+        for ways, sums in zip(columns, above, strict=True):
+            counts = 0
+            for values, before in zip(ways, sums, strict=True):
+                own = terms(values, rows)
+                block = np.cumsum(own, axis=1) - own
+                total, count, magnitude = np.stack([block, block + before], axis=1)
+                is_equal = (own[1] > 0) & (np.abs(total - own[0]) <= 1e-9 * own[2])
+                # Terms that cancel each other give a sum that any row may hold.
+                count = np.where(2 * np.abs(total) > magnitude, count, np.minimum(count, 2))
+                counts = np.maximum(counts, np.where(is_equal, count, 0))
+            filled = filled + (ways[0][rows] != 0)
+            equal, most = equal + (counts > 1), np.maximum(most, counts)
+        # The fewer columns agree, the more rows must have been added for that to be no chance.
+        is_whole = (equal == filled) & (most > 2) & (most * equal >= 3 * FEWEST)
+        is_part = (
+            is_sparse[rows] & (2 * equal >= filled) & (most > 2) & (most * equal >= 2 * FEWEST)
+        )
+        if (hits := np.any(is_whole | is_part, axis=0)).any():
+            end = start + int(hits.argmax())
+            for ways, sums in zip(columns, above, strict=True):
+                for values, before in zip(ways, sums, strict=True):
+                    before += terms(values, slice(start, end)).sum(1, keepdims=True)
+            totals[end], start, size = True, end + 1, WINDOW
+        elif start + size >= len(totals):
+            break
+        else:
+            size *= 16
+    return totals
 
 
 def _is_named(text: str) -> bool:

@@ -24,7 +24,7 @@ from jaxdist.processes import barriers, coordinator
 from jaxdist.run import config_file, fingerprint
 from jaxdist.run.config_file import Config
 from jaxdist.run.experiment import initializer, trainer_of
-from jaxdist.run.fingerprint import Fingerprint
+from jaxdist.run.fingerprint import OF_STEPS, Fingerprint
 from jaxdist.run.record import more_steps, provenance, run_folder, same_program
 from jaxdist.run.record.run_folder import CHANGES, FINGERPRINT
 from jaxdist.run.task_checks import Checked, check_start
@@ -108,7 +108,7 @@ def compared(
     )
     if edits:
         _check_edits(config, folder, record, now, edits, is_swept=is_swept)
-        parts = [x for x in parts if x == "step" and is_longer]  # a schedule depends on the steps
+        parts = [x for x in parts if x in OF_STEPS and is_longer]  # a schedule depends on the steps
     if is_upgraded:
         # The traces of two versions may differ. Without a text to compare, their constants tell more.
         is_same = (config.source and not is_longer) or then.get("constants") == now["constants"]
@@ -117,7 +117,7 @@ def compared(
     if (
         is_swept
         and not is_upgraded
-        and (left := [x for x in parts if x != "step" or not is_longer])
+        and (left := [x for x in parts if x not in OF_STEPS or not is_longer])
     ):
         raise Refused(_refusal(folder, fingerprint.described(left, then, now), is_swept=True))
     return Verdict(now, fingerprint.described(parts, then, now), bool(edits))
@@ -138,6 +138,12 @@ def fields(
         change = {"step": begin, "changed": verdict.changed}
         new[CHANGES] = [*run_folder.recorded_changes(record), change]
     return {name: value for name, value in new.items() if record.get(name) != value}
+
+
+def may_predict_otherwise(verdict: Verdict, config: Config, record: Record) -> bool:
+    """Whether a run computes the same, while its `predict` or its metadata may have been edited."""
+    is_edited = verdict.has_new_code or not config.source
+    return is_edited and FINGERPRINT in record and not verdict.changed
 
 
 def announcement(verdict: Verdict, *, begin: int, is_over: bool) -> str:
@@ -186,7 +192,7 @@ def _check_edits(
     has_same_numbers = then.get("numbers") == now["numbers"]
     if is_upgraded and has_same_numbers and {*parts} <= {*fingerprint.OF_PROGRAMS}:
         # Another JAX traces the same step to other equations, with the same constants and results.
-        is_alike = parts == ["step"] and then.get("constants") == now["constants"]
+        is_alike = {*parts} <= {"step"} and then.get("constants") == now["constants"]
         if is_alike and not record.get("init_from") and _repeats_losses(config, folder):
             return
         raise Refused(

@@ -81,8 +81,8 @@ class Model:
       merged: the parameters in a model of the type of `like`; None if `jd.load_model` was given none.
       ties: for each further path of a tied parameter, its name in `names` and the name of that path.
       worker: whose personal parameters these are; None means their mean, or that the model has none.
-      head_of: with the mean of personal parameters, `head_of(worker)` -> that worker's model, or None if the
-        folder does not have it.
+      head_of: `head_of(worker)` -> that worker's model, or None if the folder does not have it. It is None
+        itself if the caller has chosen a worker, or if there are no personal parameters.
     """
 
     step: int
@@ -221,6 +221,14 @@ def _stored(root: Path, step: int | None, worker: int | str | None) -> Model:
     model = Model(
         at, method, metadata, names, data, program, ties=about.get("ties", ()), worker=whose
     )
+    if exported and whose is not None:  # it has one head, and rows of other workers are to say so
+        names = metadata.get("workers", [])
+        name = (
+            whose
+            if whose in names or not str(whose).isdecimal()
+            else dict(enumerate(names)).get(int(whose))
+        )
+        return replace(model, worker=name or whose, head_of={name: model}.get)
     if worker is not None or not has_heads:
         return model
 
@@ -240,7 +248,17 @@ def _client(root: Path, about: Mapping[str, Any], worker: int | str, count: int)
     """The index of one of the `count` clients of a run."""
     # A site of `jd.Joint` has only some of the workers.
     names = about["metadata"].get("workers", [])[about.get("first", 0) :][:count]
-    index = names.index(worker) if worker in names else str(worker)
+    if (
+        worker not in names
+        and str(worker) in names
+        and str(names.index(str(worker))) != str(worker)
+        and worker in range(count)
+    ):
+        raise Refused(
+            f"worker={worker!r} may be the worker named {str(worker)!r}, or that at this index, "
+            f"{names[int(worker)]!r}: write its name in quotes"
+        )
+    index = names.index(str(worker)) if str(worker) in names else str(worker)
     if str(index) not in map(str, range(count)):
         known = f", or one of {names}" if names else ""
         raise Refused(

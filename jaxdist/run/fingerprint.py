@@ -22,12 +22,14 @@ from jaxdist.run.config_file import Config
 from jaxdist.run.experiment import Experiment, trainer_of
 from jaxdist.run.record import digests, run_folder
 from jaxdist.run.task_checks import Checked
+from jaxdist.tasks import evaluation as evaluations_of
 
 Fingerprint = dict[str, Any]
 
 # The parts of a fingerprint, and what messages call them.
 PARTS = {
     "step": "the training step",
+    "readout": "the readout",
     "parameters": "the initial parameters",
     "batch": "the first batch",
     "batch_of_worker_0": "the first batch",
@@ -38,8 +40,10 @@ PARTS = {
     "evaluation_data": "the data of the evaluations",
 }
 # The parts that another version of JAX, of Python or of a library may change.
-OF_PROGRAMS = ("step", "stream", "stop", "evaluations")
-FORMAT = 1  # to be raised when the digests are made in another way
+OF_PROGRAMS = ("step", "readout", "stream", "stop", "evaluations")
+# The parts that may depend on the number of steps, as a schedule does.
+OF_STEPS = ("step", "stream", "stop")
+FORMAT = 2  # to be raised when the digests are made in another way
 MOST_NUMBERS, MOST_SHARDS = 200, 4096
 SAMPLED = 256  # numbers of each parameter, and indices of each shard
 # Random initial parameters differ in their last bits between kinds of processors.
@@ -61,6 +65,7 @@ def of(config: Config, checked: Checked) -> Fingerprint:
         # One digest for all shards, of which there may be millions.
         sizes = np.array([*map(len, stream.shards)])
         shards = np.concatenate([shard[:SAMPLED] for shard in stream.shards[:MOST_SHARDS]])
+        made["stream"] += digests.of_function(stream.visit)
         made["examples"] = _of_tree([stream.examples, sizes, shards])
     # A process may read the rows of its own workers only. What it has not read is not compared.
     if has_all:
@@ -68,12 +73,18 @@ def of(config: Config, checked: Checked) -> Fingerprint:
     if has_all or (checked.has_first and not isinstance(stream, ProcessLocal)):
         made["batch_of_worker_0"] = _of_tree(jax.tree.map(_first_row, checked.loaded))
     if has_all or not any(x.per_worker for x in experiment.task.evaluations.values()):
-        made["evaluation_data"] = _of_tree({n: x.batch for n, x in checked.evaluations.items()})
+        evaluations = experiment.task.evaluations
+        data = {
+            n: (x.batch, _examples(evaluations[n].batches)) for n, x in checked.evaluations.items()
+        }
+        made["evaluation_data"] = _of_tree(data)
     # Some operations cannot be mapped over the workers of a device. If the step fails on the run's own
     # devices too, the checks of the run say why.
     for count in dict.fromkeys((1, experiment.workers)):
         with contextlib.suppress(Exception):
-            made["step"] = digests.of_program(_traced_step(experiment, checked, count), constants)
+            step, readout = _traced(experiment, checked, count)
+            made["step"] = digests.of_program(step, constants)
+            made["readout"] = digests.of_program(readout)
             if count > 1:
                 made["versions"]["devices"] = jax.device_count()
             break
@@ -120,8 +131,8 @@ def _is_same(then: Any, now: Any) -> bool:
     return then == now
 
 
-def _traced_step(experiment: Experiment, checked: Checked, count: int) -> Any:
-    """The jaxpr of the step, on at most as many devices as `count` workers need."""
+def _traced(experiment: Experiment, checked: Checked, count: int) -> tuple[Any, Any]:
+    """The jaxprs of the step and of the readout, on at most as many devices as `count` workers need."""
     axes = experiment.execution.model_axes
     devices = jax.devices()[: count * state_sharding.devices_per_worker(axes)]
     mesh = state_sharding.default_mesh(experiment.workers, devices, model_axes=axes)
@@ -131,9 +142,12 @@ def _traced_step(experiment: Experiment, checked: Checked, count: int) -> Any:
         batch = jax.tree.map(_shape, jax.eval_shape(lambda x: x, checked.batch))
         if isinstance(trainer.compiled, program.SpreadStep):
             state = trainer.abstract_state(checked.initial)
-            return trainer.compiled.jitted.trace((), state, batch).jaxpr
-        state = program.abstract_state(trainer.spec, trainer.mesh, checked.params, ())
-        return trainer.compiled.trace(state, batch).jaxpr
+            step = trainer.compiled.jitted.trace((), state, batch)
+        else:
+            state = program.abstract_state(trainer.spec, trainer.mesh, checked.params, ())
+            step = trainer.compiled.trace(state, batch)
+        read = trainer.programs.readout, trainer.programs.evaluated_at
+        return step.jaxpr, jax.make_jaxpr(lambda state: [each(state) for each in read])(state)
 
 
 def _shape(x: Any) -> jax.ShapeDtypeStruct:
@@ -168,6 +182,16 @@ def _evaluations(experiment: Experiment, checked: Checked) -> str:
         for name, evaluation in experiment.task.evaluations.items()
     )
     return digests.of_texts(sorted(parts))
+
+
+def _examples(batches: Any) -> Any:
+    """The arrays behind `evaluation.batched`; of other batches only the first one is known."""
+    is_batched = (
+        isinstance(batches, partial)
+        and getattr(batches.func, "__module__", "") == evaluations_of.__name__
+    )
+    leaves = jax.tree.leaves(batches.args) if is_batched else []
+    return [x for x in leaves if isinstance(x, np.ndarray | jax.Array)]
 
 
 def _is_users(stream: Any) -> bool:

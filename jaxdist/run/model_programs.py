@@ -50,7 +50,7 @@ PyTree = Any
 _WRITTEN: WeakKeyDictionary[Trainer, set[Path]] = WeakKeyDictionary()
 
 
-def write_programs(folder: Path, task: Task, trainer: Trainer, state: State) -> None:
+def write_programs(folder: Path, task: Task, trainer: Trainer, state: State) -> bool:
     """Writes what `load_model` needs besides a checkpoint, once for each start of a run.
 
     A run that goes on may have another `predict` and other names of classes than before, or a state whose
@@ -61,10 +61,13 @@ def write_programs(folder: Path, task: Task, trainer: Trainer, state: State) -> 
       task: of the run.
       trainer: of the run.
       state: a state of the run, or its shapes.
+
+    Returns:
+      Whether the folder had another model, or none.
     """
     written = _WRITTEN.setdefault(trainer, set())
     if folder in written:
-        return
+        return False
     params = jax.eval_shape(trainer.programs.readout, state)
     try:
         readout, arrays = _from_state(trainer, params, _readout)
@@ -73,7 +76,7 @@ def write_programs(folder: Path, task: Task, trainer: Trainer, state: State) -> 
         Exception
     ):  # A readout may call the host. The run continues, and export needs its config.
         written.add(folder)
-        return
+        return False
     about = {
         "method": trainer.algorithm.name,
         "metadata": dict(task.metadata),
@@ -97,8 +100,9 @@ def write_programs(folder: Path, task: Task, trainer: Trainer, state: State) -> 
         }
     programs = {name: x for name, x in programs.items() if isinstance(x, bytes)}
     with paths.explain_os_errors(folder, FOLDER):
-        _replace(folder / FOLDER, about, programs)
+        is_new = _replace(folder / FOLDER, about, programs)
     written.add(folder)
+    return is_new
 
 
 def renew_programs(folder: Path, task: Task, trainer: Trainer, state: State) -> bool:
@@ -110,12 +114,11 @@ def renew_programs(folder: Path, task: Task, trainer: Trainer, state: State) -> 
     names += [OF_CLIENT] if "clients" in about and not about["clients"]["readout"] else []
     if all(is_readable(paths.read(program_in(folder / FOLDER, x, about))) for x in names):
         return False
-    write_programs(folder, task, trainer, state)
-    return True
+    return write_programs(folder, task, trainer, state)
 
 
-def _replace(target: Path, about: dict[str, Any], programs: Mapping[str, bytes]) -> None:
-    """Writes a model, so that at every moment the old one or the new one can be loaded."""
+def _replace(target: Path, about: dict[str, Any], programs: Mapping[str, bytes]) -> bool:
+    """Writes a model unless it is there, so that at every moment the old or the new one can be loaded."""
     prefix = ""
     if paths.exists(target / ABOUT):
         old = read_about(target)
@@ -125,13 +128,14 @@ def _replace(target: Path, about: dict[str, Any], programs: Mapping[str, bytes])
             paths.read(program_in(target, name, old)) == content
             for name, content in programs.items()
         ):
-            return
+            return False
         prefix = "" if prefix else "new_"
     about["prefix"] = prefix
     paths.make(target)
     for name, content in programs.items():
         paths.write(program_in(target, name, about), content)
     paths.write(target / ABOUT, json.dumps(about))
+    return True
 
 
 def _readout(spec: StepSpec, mesh: Mesh, state: State) -> PyTree:

@@ -1,5 +1,6 @@
 """The usual evaluations, over examples that fit in memory: means, the accuracy, and binary metrics."""
 
+import functools
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
@@ -318,12 +319,13 @@ def batched(
         )
     size = int(size)
 
-    def batches() -> Iterable[PyTree]:
-        for start in range(0, count, size):
-            rows = (slice(None),) * axis + (slice(start, start + size),)
-            yield jax.tree.map(lambda x, rows=rows: x[rows], examples)
+    return functools.partial(_batches, examples, count=count, size=size, axis=axis)
 
-    return batches
+
+def _batches(examples: PyTree, *, count: int, size: int, axis: int) -> Iterable[PyTree]:
+    for start in range(0, count, size):
+        rows = (slice(None),) * axis + (slice(start, start + size),)
+        yield jax.tree.map(lambda x, rows=rows: x[rows], examples)
 
 
 def _check_keys(evaluation: str, examples: PyTree, *names: str | None) -> None:

@@ -116,6 +116,7 @@ def test_deeply_nested_json_is_rejected(tmp_path, text):
         lambda: jd.topology.torus(60_000, 60_000),
         lambda: jd.topology.random_matching(60_000, 9_000, seed=0),
         lambda: jd.data.Stream(np.ones(4), [np.arange(4)], batch_size=10**9, seed=0),
+        lambda: jd.tasks.table({"id": np.arange(70_000), "y": np.ones(70_000)}, label="y", by="id"),
         lambda: jd.sweep(print, "unused", seeds=10**9),
     ],
 )

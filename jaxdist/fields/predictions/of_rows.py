@@ -113,7 +113,8 @@ def _column(table: NewRows, trained: str | None, label: Label) -> tuple[str, str
     worded = [x for x in others if any(map(str.isalpha, "".join(table.columns[x])))] or others
     longest = max(worded, key=lambda x: sum(map(len, table.columns[x])))
     if len(worded) == 1:
-        return longest, ""
+        lacks = f"there is no column {trained}: predicted from the column {longest}"
+        return longest, lacks if trained else ""
     if trained:
         raise Refused(
             f"the model was trained on the column {trained!r}, and {table.name} has "

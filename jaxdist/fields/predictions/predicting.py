@@ -1,5 +1,6 @@
 """Predicts new files by whatever a model was trained for."""
 
+import os
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -37,6 +38,11 @@ def predict_file(
     Raises:
       Refused: the model was trained on another task, or the file cannot be read or lacks a column.
     """
+    if not isinstance(file, str | os.PathLike):
+        raise Refused(
+            f"file is a {type(file).__name__}: expected a path; for a data frame or rows write "
+            "jd.data.tables.predictions(model, rows), and for texts jd.tasks.rate_texts(model, texts)"
+        )
     known, path, given = model.metadata, home.expanded(str(Path(file))), of_rows.Options(**options)
     if "columns" in known:
         return of_rows.of_table(model, path, given, head_of=head_of, judged=judged)

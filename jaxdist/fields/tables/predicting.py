@@ -86,14 +86,14 @@ def columns_of(model: Model, *, decimal: str | None, day_first: bool | None) -> 
 
 def heads_by(model: Model) -> str:
     """The column that selects the head of a row; empty if the model has one head for all rows."""
-    is_chosen = getattr(model, "worker", None) is not None
+    is_chosen = getattr(model, "worker", None) is not None and not getattr(model, "head_of", None)
     return "" if is_chosen else model.metadata.get("heads_by") or ""
 
 
 def missing_branches(model: Model, table: str, names: Iterable[str]) -> str:
     """Says that a table with these columns does not select the heads of its rows; empty if it does."""
     by = heads_by(model)
-    is_fine = by in ("", FILE) or finder(names)(by)
+    is_fine = by in ("", FILE) or finder(names)(by) or getattr(model, "worker", None) is not None
     return "" if is_fine else f"each {by} has its own head, and {table} has no such column"
 
 
@@ -119,16 +119,17 @@ def predicted(
     branches = np.array(
         _branches(sheet, by, model.metadata["workers"]) if by else [""] * len(inputs)
     )
+    whose = getattr(model, "worker", None)
+    instead = "the mean of all heads" if whose is None else f"the head of {whose}"
+    is_named = bool(by and finder(sheet.columns)(by))
     outputs: list[Any] = [None] * len(inputs)
     for branch in np.unique(branches).tolist():
         rows = np.flatnonzero(branches == branch)
         head = head_of(branch) if branch and head_of else None
         for row, output in zip(rows, outputs_of(head or model, inputs[rows]), strict=True):
             outputs[row] = output
-            if by and not head:
-                remarks[row].append(
-                    f"there is no head for its {by}: predicted with the mean of all heads"
-                )
+            if by and not head and (whose is None or is_named or branch):
+                remarks[row].append(f"there is no head for its {by}: predicted with {instead}")
     return outputs, ["; ".join(each) for each in remarks]
 
 

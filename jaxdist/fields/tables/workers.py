@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from jaxdist import limits
 from jaxdist.data import split
 from jaxdist.errors import Refused
 from jaxdist.reading.cells import Cells, from_texts
@@ -55,6 +56,7 @@ def without_branches(sheets: Sequence[Sheet], by: str) -> tuple[list[Sheet], Cel
             raise Refused(no_column(sheet.name, [by], [*sheet.columns]))
         cells = as_names(sheet.columns[name])
         codes.append(np.where(cells.values < 0, -1, cells.values + len(texts)))
+        limits.check(limits.WORKERS, len(cells.texts), f"the column {by} of {sheet.name}")
         texts += cells.texts
         kept = {other: x for other, x in sheet.columns.items() if other != name}
         rest.append(sheet._replace(columns=kept))

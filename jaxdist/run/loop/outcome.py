@@ -19,7 +19,6 @@ from jaxdist.run.evaluation_checks import directions
 from jaxdist.run.exported_model import load_model, shape_of
 from jaxdist.run.loop import samples
 from jaxdist.run.loop.preparing import Say, Start
-from jaxdist.run.model_programs import renew_programs
 from jaxdist.run.reports.quality_section import QUALITY
 from jaxdist.run.reports.sample import read_sample
 from jaxdist.storage import paths
@@ -108,8 +107,6 @@ def finish_run(
     """
     config, folder = start.config, start.folder
     experiment, first = config.experiment, coordinator.is_first()
-    if start.ended and first and renew_programs(folder, experiment.task, start.trainer, state):
-        say(f"the model's program was renewed for JAX {jax.__version__}")
     if draw and first and (lines := read_sample(folder)):
         # Imports matplotlib, which a restart need not wait for.
         from jaxdist.run.reports import plots

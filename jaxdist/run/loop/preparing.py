@@ -34,6 +34,7 @@ from jaxdist.run.loop.first_state import (
 from jaxdist.run.loop.history import History, recorded_evaluations, stops_early
 from jaxdist.run.loop.profiling import check_folder
 from jaxdist.run.loop.throughput import Meter, meter_of
+from jaxdist.run.model_programs import renew_programs, write_programs
 from jaxdist.run.record import more_steps, run_folder
 from jaxdist.run.sent_bytes import Sent, sent_bytes
 from jaxdist.run.task_checks import Checked, check_next_step, check_start
@@ -182,10 +183,22 @@ def prepare(
     _write_folder(start, source, record, renewed, is_new, check=check, say=say, moved=watch.moved)
     if not paths.is_remote(folder):
         watch.follow(folder)
-    if line := changed_runs.announcement(verdict, begin=begin, is_over=over):
-        say(line)
+    _tell_changes(start, verdict, record, say)
     _say_first_lines(start, checked, record, origin, is_swept=bool(compiled), say=say)
     return start
+
+
+def _tell_changes(
+    start: Start, verdict: changed_runs.Verdict, record: dict[str, Any], say: Say
+) -> None:
+    """Announces a change, and renews the model of a complete run, which has no save that would write it."""
+    if start.ended and coordinator.is_first():
+        is_edited = changed_runs.may_predict_otherwise(verdict, start.config, record)
+        write = write_programs if is_edited else renew_programs
+        if write(start.folder, start.config.experiment.task, start.trainer, start.state):
+            say(f"the program that predicts was written again, with JAX {jax.__version__}")
+    if line := changed_runs.announcement(verdict, begin=start.begin, is_over=start.ended):
+        say(line)
 
 
 def _say_first_lines(

@@ -132,7 +132,7 @@ def train_loop(
             steps, batch = next(batches)
             watch.enter("step" if done > first else "compile", done)
             call = program.steps if len(steps) > 1 else program.step
-            with jax.transfer_guard("disallow"):
+            with jax.transfer_guard_device_to_host("disallow"):  # a callback may send to a device
                 state, metrics = call(state, batch)
             jax.block_until_ready([*pending.values()][-1:])
             if is_report_due(done):

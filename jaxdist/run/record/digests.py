@@ -153,6 +153,8 @@ class _Walk:
             inputs = getattr(value, "jaxpr", value).invars
             given = [f"argument {place} {_type(x)}" for place, x in enumerate(inputs)]
             return of_texts(self.results(value, given))
+        if hasattr(value, "callback_func"):
+            return of_function(value.callback_func)
         if hasattr(value, "random_bits"):  # a generator of random numbers
             return value.name
         if isinstance(value, tuple | list):
@@ -209,6 +211,8 @@ def _instructions(code: CodeType, names: Mapping[str, Any], seen: set[int]) -> I
         yield name
         if isinstance(value, CodeType):
             yield from _instructions(value, names, seen)
+        elif instruction.opcode in (*dis.haslocal, *dis.hasfree):
+            yield instruction.arg  # the name of a variable does not count
         elif instruction.opcode not in dis.hasjrel:
             yield sorted(map(repr, value)) if isinstance(value, frozenset) else repr(value)
         held = names.get(str(value)) if name.endswith("GLOBAL") else None

@@ -18,7 +18,9 @@ from jaxdist.errors import NotFinite, Refused
 from jaxdist.run import changed_runs, config_file
 from jaxdist.run.config_file import Config, record_fields
 from jaxdist.run.early_stopping import stop_at
+from jaxdist.run.experiment import initializer, trainer_of
 from jaxdist.run.loop.train import train
+from jaxdist.run.model_programs import write_programs
 from jaxdist.run.record import more_steps, provenance, run_folder
 from jaxdist.run.sweeps.folder_names import folder_name
 from jaxdist.run.sweeps.groups import group_by_program, why_not_grouped
@@ -249,9 +251,12 @@ def check_folders(
             changed.setdefault(line, []).append(folder.name)
         fields = changed_runs.fields(verdict, config, record, begin=0, is_over=True)
         if fields and "signature" in record:
-            renewals.append((folder, record, fields))
-    for renewal in renewals:
-        run_folder.renew(*renewal)
+            renewals.append((config, folder, record, fields))
+    for config, folder, record, fields in renewals:
+        if "source" in fields:  # its `predict` may have been edited
+            trainer = trainer_of(made := config.experiment)
+            write_programs(folder, made.task, trainer, trainer.abstract_state(initializer(made)))
+        run_folder.renew(folder, record, fields)
     for edit in sorted(files):
         say(f"{edit}; the runs are kept, because their fingerprints are the same")
     for change, names in changed.items():

@@ -19,6 +19,7 @@ import jaxdist as jd
 from jaxdist.cli import table_writing
 from jaxdist.cli.main import main
 from jaxdist.fields.tables import Columns, Feature, Label
+from jaxdist.run import exported_model
 
 COLUMNS = Columns(
     (Feature("income", "number", 2.0, 1.0), Feature("use", "text", texts=("car", "TV")))
@@ -182,6 +183,13 @@ def test_new_rows_may_have_names_as_r_writes_them(tmp_path, separator):
     assert [row[1:3] for row in rows] == [["Ann Lee", "yes"], ["Bo", "no"]]
 
 
+def test_a_number_that_is_both_a_name_and_an_index_of_workers_is_rejected(tmp_path):
+    about = {"metadata": {"workers": ["1", "10", "2"]}}
+    assert [exported_model._client(tmp_path, about, x, 3) for x in ("1", 0, 2, 10)] == [0, 0, 2, 1]
+    with pytest.raises(jd.Refused, match="named '1', or that at this index, '10'"):
+        exported_model._client(tmp_path, about, 1, 3)
+
+
 def test_dates_yes_and_percents_of_a_workbook_are_read_as_in_training(tmp_path):
     columns = Columns(
         (
@@ -293,7 +301,8 @@ def test_texts_are_rated_from_lines_and_from_a_column(tmp_path, standard_promoti
         [3, "a bad film", "no"],
     ]
     made = jd.tasks.predict_file(model, saved(tmp_path / "a.csv", rows), judged=True)
-    assert made.problems == ["", "it has no text", ""]
+    other = "there is no column review: predicted from the column said"
+    assert made.problems == [other, "it has no text", other]
     assert [line.split() for line in made.judged()[-2:]] == [["no", "1", "0"], ["yes", "0", "1"]]
 
     rows = [["link", "Review"], ["https://example.org/good/good/good", "bad"]]
@@ -382,7 +391,13 @@ def test_the_commands_predict_each_row_by_its_branch_s_head(tmp_path, standard_p
         jd.data.tables.predictions(model, {"x": 0})
     assert main(["export", run, "--worker", "south", "--to", str(tmp_path / "south")]) == 0
     south = jd.tasks.predict_file(jd.load_model(tmp_path / "south"), july)
-    assert ([row[4] for row in south.table()[1:]], south.remarks()) == (["no", "no", "yes"], [])
+    assert ([row[4] for row in south.table()[1:]], south.remarks()) == (
+        ["no", "no", "yes"],
+        ["2, as row 2: there is no head for its branch: predicted with the head of south"],
+    )
+    assert jd.tasks.predict_file(jd.load_model(run, worker="south"), july).remarks() == []
+    with pytest.raises(jd.Refused, match="write jd.data.tables.predictions"):
+        jd.tasks.predict_file(model, {"x": [0]})
 
     assert main(["predict", run, july, "--to", july]) == 2
     assert "would overwrite the input" in capsys.readouterr().err

@@ -6,6 +6,7 @@ import io
 import lzma
 import zipfile
 
+import numpy as np
 import openpyxl
 import pandas as pd
 import pytest
@@ -275,6 +276,26 @@ def test_subtotals_between_the_rows_are_left_out(tmp_path, name, above):
         lines += total + rows if above else rows + total
     made = jd.tasks.table(saved(tmp_path, "\n".join(lines).replace(".", ",")), label="sales")
     assert made.read[0].startswith("36 rows")
+
+
+@pytest.mark.parametrize("names", [",", "{},", "{},All", "{} Result,"])
+@pytest.mark.parametrize("subtotals", [False, True])
+def test_sums_without_the_name_of_a_total_are_left_out(tmp_path, names, subtotals):
+    lines, numbers = (
+        ["town,shop,staff,sales"],
+        np.random.default_rng(0).integers(1, 99, (3, 300, 2)),
+    )
+    for town, rows in zip(("Gent", "Lyon", "Leeds"), numbers, strict=True):
+        lines += [f"{town},{'ab'[a % 2]},{a},{b}" for a, b in rows]
+        lines += [f"{names.format(town)},{rows[:, 0].sum()},{rows[:, 1].sum()}"] * subtotals
+    lines.append(f"All,,{numbers[..., 0].sum()},{numbers[..., 1].sum()}")
+    made = jd.tasks.table(saved(tmp_path, "\n".join(lines)), label="sales")
+    assert made.read[0].startswith("900 rows")
+
+
+def test_a_row_that_equals_a_sum_of_signed_numbers_is_no_total():
+    table = {"change": np.random.default_rng(0).integers(-3, 4, 2000), "bad": ["no", "yes"] * 1000}
+    assert jd.tasks.table(table, label="bad").read[0].startswith("2,000 rows")
 
 
 def test_names_that_begin_with_total_are_no_totals():

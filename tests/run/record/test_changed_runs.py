@@ -20,19 +20,25 @@ from jaxdist.run.reports.comparison import Run
 pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("standard_promotion")]
 
 CONFIG = """
-import jax.numpy as jnp, numpy as np, optax, jaxdist as jd
+import jax, jax.numpy as jnp, numpy as np, optax, jaxdist as jd
 DROPS = {3: 0.5}
 SETTINGS = {}
+def visit(step): return [0, 1]
+def host(b): return jax.pure_callback(lambda b: b * 1.0, b, b, vmap_method="sequential")
 RULES = {"sgd": optax.sgd}
 def experiment(*, rule: str = "sgd", steps: int = 4):
     x = np.arange(8, dtype=np.float32)
     test = jd.tasks.Evaluation(
-        lambda: [x[:4]], lambda w, b, key: jnp.abs(b - w).sum(), lambda total: {"error": total / 4}
+        jd.tasks.evaluation.batched(x[:4], 2),
+        lambda w, b, key: jnp.abs(b - w).sum(),
+        lambda total: {"error": total / 4}
     )
     task = jd.tasks.Task(
         init=lambda key: jnp.zeros(()),
-        loss_fn=lambda w, b, key: (jnp.mean((w - b) ** 2), {}),
-        stream=jd.data.Stream(x, jd.data.split.iid(8, 2, seed=0), batch_size=2, seed=0),
+        loss_fn=lambda w, b, key: (jnp.mean((w - b) ** 2) + host(b).sum(), {}),
+        predict=lambda w, x: 0 * w + x,
+        example=x[:1],
+        stream=jd.data.Stream(x, jd.data.split.iid(8, 2, seed=0), batch_size=2, seed=0, visit=visit),
         evaluations={"test": test},
     )
     rate = optax.piecewise_constant_schedule(0.1, DROPS)
@@ -90,9 +96,16 @@ def as_of_another_jax(record):
         ("jnp.zeros(())", "jnp.full((), 0.01)", "the initial parameters"),
         ("batch_size=2, seed=0", "batch_size=2, seed=1", "the first batch"),
         ("Stream(x, ", "Stream(np.where(x == 7, 9, x), ", "the training data"),
+        (
+            "return jd.Experiment(algorithm=algorithm",
+            "return jd.Experiment(algorithm=jd.with_eval_params(algorithm, lambda state, w: -w)",
+            "the readout",
+        ),
+        ("[0, 1]", "[step % 2, 1]", "the code of the stream"),
+        ("lambda b: b * 1.0", "lambda b: b * 2.0", "the training step"),
         ("jnp.abs(b - w)", "jnp.square(b - w)", "the evaluations"),
         ("total / 4", "total / 2", "the evaluations"),
-        ("x[:4]", "x[4:]", "the data of the evaluations"),
+        ("x[:4]", "x[:6]", "the data of the evaluations"),
     ],
 )
 def test_an_edit_that_changes_the_run_is_rejected(train, tmp_path, old, new, named):
@@ -105,7 +118,9 @@ def test_an_edit_that_changes_the_run_is_rejected(train, tmp_path, old, new, nam
 
 def test_an_edit_that_computes_the_same_keeps_the_run_and_both_texts(train, tmp_path):
     edited = BASELINE.replace("jnp.mean((w - b) ** 2)", "((w - b) ** 2).mean()")
+    edited = edited.replace("total", "errors").replace("0 * w + x", "0 * w + x + 100")
     assert "already complete" in train(edited, 0)
+    assert jd.load_model(tmp_path / "run").predict(np.ones(1, np.float32)) == 101
     assert (tmp_path / "run/config.1.py.txt").read_text() == CONFIG
     assert config_file.read_recorded(tmp_path / "run").source == edited
 
