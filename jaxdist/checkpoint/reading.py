@@ -16,7 +16,7 @@ from jaxdist.storage import manifest
 
 PyTree = Any
 
-# A run that goes on may replace its checkpoints faster than they are read. A reader gives up after so many.
+# A running training may replace its checkpoints faster than they are read. A reader gives up after so many.
 MOST_REMOVED = 10
 
 
@@ -99,7 +99,7 @@ def read_arrays(
             raise Refused(f"step {number} in {root} cannot be read: {restored}")
         if step is None and removed < MOST_REMOVED:
             now = others.announce(step_folders.steps(root) if first else None)
-            if now and number not in now:  # a run that goes on has saved a newer step
+            if now and number not in now:  # a running training has saved a newer step
                 present, refused, removed = now, [], removed + 1
                 continue
         refused.append(f"step {number} refused: {restored}")

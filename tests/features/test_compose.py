@@ -205,6 +205,16 @@ def test_scaffold_finds_the_optimum_of_the_clients_that_are_there(stop, clients)
     assert_allclose(three.readout(state)["body"], 19 / 3, atol=1e-6)
 
 
+@pytest.mark.medium
+def test_scaffold_remembers_clients_that_miss_rounds():
+    by_step = jd.faults.worker_loss(0.3, seed=0)
+    by_round = by_step._replace(alive=lambda step, workers: by_step.alive(step // 3, workers))
+    algorithm = jd.federated(SGD, local_steps=3, correction=jd.scaffold())
+    trainer = trainer_of(jd.faulty(algorithm, by_round))
+    state, _ = trainer.steps(trainer.init(zeros("body")), np.tile(TARGETS, (900, 1)))
+    assert_allclose(trainer.readout(state)["body"], 5, atol=1e-6)
+
+
 def test_one_message_of_zeros_does_not_stall_the_geometric_median():
     trainer = trainer_of(jd.all_reduce(optax.sgd(1.0), reducer=jd.robust.geometric_median()), 8)
     state = last(trainer, zeros("body"), 1, np.array([0.0] + [1.0] * 7))

@@ -49,7 +49,7 @@ from jaxdist.algorithms.resize_rules import averaged, by_field
 from jaxdist.arguments import check_period, check_seed
 from jaxdist.errors import Refused
 from jaxdist.reduction import robust
-from jaxdist.simulation import waiting
+from jaxdist.simulation import faults, waiting
 from jaxdist.worker.precision import widened
 from jaxdist.worker.shapes import shapes_of
 
@@ -130,7 +130,7 @@ def federated(
     FedProx reduces the drift, but also slows down convergence. SCAFFOLD removes the drift, but sends twice
     as much and stores a vector for each client. The new c_i is the mean of the uncorrected gradients, which
     for SGD is option II of the paper, and needs no learning rate. If workers drop out (`jd.faulty`), c is
-    the mean c_i of the clients that are present.
+    the mean c_i of all clients except those that never come back.
 
     By default every worker is one client. If `clients` is larger than the number of workers, each worker
     owns clients / workers of them, and runs one in each round, drawn by `jd.cohort`. The data stream has to
@@ -357,9 +357,8 @@ def _end_of_round(
     state, c_i, local_dc = rooms
     z = state.shared.params
     d = bounded(clients.clipped(displacement(z, state.local.params)), inner, server, z)
-    # Under faults c is the mean c_i of the clients that are present, which changes by more than their dc_i.
     is_recomputed = controlled and worker.alive() is not None
-    sent = jax.tree.map(_mean_control, bank, local_dc) if is_recomputed else local_dc
+    sent = () if is_recomputed else local_dc
     if clients.reducer is None:
         with worker.forbid_messages(""):  # the one message of a private client
             d, dc = reduction.mean((clients.weighted(d, round), sent))
@@ -368,7 +367,7 @@ def _end_of_round(
         d, dc = clients.how().mean(d, center, among=clients.take_part(round))[0], ()
     shared = parts.step(d, state.shared)
     if is_recomputed:
-        shared = shared._replace(control=dc)
+        shared = shared._replace(control=_mean_control(bank, local_dc))
     elif controlled:
         part = worker.count() / clients.drawn().clients
         c = jax.tree.map(lambda c, dc: c + part * dc, shared.control, dc)
@@ -380,9 +379,18 @@ def _end_of_round(
     return with_local(parts.restart(shared, state), control=following), c_i, local_dc
 
 
-def _mean_control(bank: jax.Array, dc: jax.Array) -> jax.Array:
-    """The mean c_i of a worker's clients, after one of them has changed by dc_i."""
-    return ((worker.ordered_sum(widened(bank)) + widened(dc)) / len(bank)).astype(dc.dtype)
+def _mean_control(bank: PyTree, dc: PyTree) -> PyTree:
+    """c under faults: the mean c_i of all clients after this round, without those that have left for good."""
+    present = worker.present()
+    gone = np.isin(np.arange(worker.count()), [*faults.current().gone])
+
+    def of_worker(bank: jax.Array, dc: jax.Array) -> jax.Array:
+        change = jnp.where(present[worker.index()], widened(dc), 0)
+        return ((worker.ordered_sum(widened(bank)) + change) / len(bank)).astype(dc.dtype)
+
+    # A server would remember the c_i of a client that is away.
+    with worker.with_faults(worker.Masks(present | ~gone)):
+        return reduction.mean(jax.tree.map(of_worker, bank, dc))
 
 
 def _resized(

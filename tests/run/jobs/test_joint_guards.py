@@ -88,7 +88,7 @@ def test_a_job_with_another_rule_is_refused(tmp_path):
 def test_too_few_jobs_for_a_rule_and_an_ema_are_refused(tmp_path):
     with pytest.raises(jd.Refused, match="at least 3 sites, and there are 2"):
         job(tmp_path, 0, diloco(jd.robust.trimmed_mean(1)))
-    with pytest.raises(jd.Refused, match="or an EMA"):
+    with pytest.raises(jd.Refused, match="another EMA; leave out"):
         job(tmp_path, 0, jd.averaged(diloco(None), decay=0.9))
 
 
