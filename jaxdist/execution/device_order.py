@@ -71,7 +71,8 @@ def _hosts(devices: Sequence[Any], numbers: dict[int, int]) -> list[list[Any]]:
     """The devices of each process. These are in the coordinator's order, in which they read their data."""
 
     def host(device: Any) -> tuple[int, int]:
-        return numbers.get(device.process_index, device.process_index), _slice_of(device)
+        index: int = device.process_index
+        return numbers.get(index, index), _slice_of(device)
 
     hosts = [[*same] for _, same in itertools.groupby(sorted(devices, key=host), key=host)]
     slices = [*dict.fromkeys(_slice_of(x[0]) for x in hosts)]

@@ -64,7 +64,7 @@ def _as_bytes(rows: np.ndarray) -> np.ndarray:
     return np.ascontiguousarray(rows).reshape(len(rows), -1).view(np.uint8)
 
 
-def host_device() -> jax.Device:
+def host_device() -> Any:
     """A CPU device of this process, or else its first accelerator: `JAX_PLATFORMS=cuda` hides the CPU."""
     try:
         return jax.local_devices(backend="cpu")[0]

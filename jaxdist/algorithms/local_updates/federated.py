@@ -130,7 +130,7 @@ def federated(
     FedProx reduces the drift, but also slows down convergence. SCAFFOLD removes the drift, but sends twice
     as much and stores a vector for each client. The new c_i is the mean of the uncorrected gradients, which
     for SGD is option II of the paper, and needs no learning rate. If workers drop out (`jd.faulty`), c is
-    the mean c_i of all clients except those that never come back.
+    the mean c_i of all clients except those that have not come yet, or never come back.
 
     By default every worker is one client. If `clients` is larger than the number of workers, each worker
     owns clients / workers of them, and runs one in each round, drawn by `jd.cohort`. The data stream has to
@@ -380,17 +380,21 @@ def _end_of_round(
 
 
 def _mean_control(bank: PyTree, dc: PyTree) -> PyTree:
-    """c under faults: the mean c_i of all clients after this round, without those that have left for good."""
-    present = worker.present()
-    gone = np.isin(np.arange(worker.count()), [*faults.current().gone])
+    """c under faults: the mean c_i after this round, of the workers that have taken part and will again."""
+    present = worker.present()[worker.index()]
+    gone = jnp.asarray(np.isin(np.arange(worker.count()), [*faults.current().gone]))[worker.index()]
+    has_trained = jnp.stack([(x != 0).any() for x in jax.tree.leaves(bank)]).any()
+    counts = present | (has_trained & ~gone)
 
     def of_worker(bank: jax.Array, dc: jax.Array) -> jax.Array:
-        change = jnp.where(present[worker.index()], widened(dc), 0)
-        return ((worker.ordered_sum(widened(bank)) + change) / len(bank)).astype(dc.dtype)
+        total = worker.ordered_sum(widened(bank)) + jnp.where(present, widened(dc), 0)
+        return jnp.where(counts, total / len(bank), 0)
 
     # A server would remember the c_i of a client that is away.
-    with worker.with_faults(worker.Masks(present | ~gone)):
-        return reduction.mean(jax.tree.map(of_worker, bank, dc))
+    with worker.with_faults(worker.Masks()):
+        totals, n = worker.sum((jax.tree.map(of_worker, bank, dc), counts))
+    n = jnp.maximum(n, 1)
+    return jax.tree.map(lambda x, dc: (x / n.astype(x.dtype)).astype(dc.dtype), totals, dc)
 
 
 def _resized(
