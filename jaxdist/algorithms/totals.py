@@ -101,7 +101,7 @@ def separated(rule: TracedRule, *, every: bool) -> Separated:
     program = inlined(rule.update, lambda _: every)
     while True:
         program = _without_dead_code(program)
-        found, origins, branching = _found(rule._replace(update=program), every)
+        leaf_of, origins, branching = _located(rule._replace(update=program), every)
         if branching is None:
             break
         program = inlined(program, lambda equation, cond=branching: equation is cond)
@@ -109,19 +109,19 @@ def separated(rule: TracedRule, *, every: bool) -> Separated:
     waits: dict[Any, int] = {}  # the number of all-reduces before a variable is known
     for i, equation in enumerate(jaxpr.eqns):
         stage = max((waits.get(x, 0) for x in _variables(equation.invars)), default=0)
-        if i in found:
+        if i in leaf_of:
             dtype = equation.outvars[0].aval.dtype
-            totals.append(Total(equation.primitive.name, dtype, found[i], stage))
+            totals.append(Total(equation.primitive.name, dtype, leaf_of[i], stage))
         elif stage:
             shared = [x for x in equation.outvars if not origins[x].leaves and not x.aval.shape]
             if len(equation.outvars) == 1:
-                scalars += [x for x in shared if origins[x].reductions <= found.keys()]
-        waits |= dict.fromkeys(equation.outvars, stage + (i in found))
-    cut = [jaxpr.eqns[i] for i in sorted(found)]
+                scalars += [x for x in shared if origins[x].reductions <= leaf_of.keys()]
+        waits |= dict.fromkeys(equation.outvars, stage + (i in leaf_of))
+    cut = [jaxpr.eqns[i] for i in sorted(leaf_of)]
     opened = jaxpr.replace(
         invars=[*jaxpr.invars, *(x.outvars[0] for x in cut)],
         outvars=[*jaxpr.outvars, *(x.invars[0] for x in cut)],
-        eqns=[x for i, x in enumerate(jaxpr.eqns) if i not in found],
+        eqns=[x for i, x in enumerate(jaxpr.eqns) if i not in leaf_of],
         debug_info=jaxpr.debug_info.with_unknown_names(),
     )
     return Separated(rule._replace(update=ClosedJaxpr(opened, program.consts)), totals, scalars)
@@ -139,7 +139,7 @@ def _variables(atoms: Sequence[Any]) -> list[Any]:
     return [x for x in atoms if not isinstance(x, Literal)]
 
 
-def _found(rule: TracedRule, every: bool) -> tuple[dict[int, int], dict[Any, _Origin], Any]:
+def _located(rule: TracedRule, every: bool) -> tuple[dict[int, int], dict[Any, _Origin], Any]:
     """The leaf of each total by the index of its equation, and the origins of all variables.
 
     The third result is a conditional that spans several leaves, if one has to be inlined first.
@@ -152,37 +152,37 @@ def _found(rule: TracedRule, every: bool) -> tuple[dict[int, int], dict[Any, _Or
         given = [first.get(x, _Origin()).leaves for x in _variables(equation.invars)]
         first |= dict.fromkeys(equation.outvars, _Origin(frozenset().union(*given)))
     start = [_Origin() if isinstance(x, Literal) else first.get(x, _Origin()) for x in init.outvars]
-    found: dict[int, int] = {}
+    leaf_of: dict[int, int] = {}
     state = start
     while True:
         origins = dict(zip(jaxpr.invars, [*of_params, *of_params, _Origin(), *state], strict=True))
-        count, local = len(found), {}
+        count, local = len(leaf_of), {}
         for i, equation in enumerate(jaxpr.eqns):
             given = [origins.get(x, _Origin()) for x in _variables(equation.invars)]
             leaves = frozenset().union(*(x.leaves for x in given))
-            pending = {k for x in given for k in x.reductions if k not in found}
+            pending = {k for x in given for k in x.reductions if k not in leaf_of}
             if len(leaves.union(local[k] for k in pending)) > 1:
-                found |= {k: local[k] for k in pending}
+                leaf_of |= {k: local[k] for k in pending}
                 pending = set()
             if len(leaves) > 1 and equation.primitive.name == "cond":
-                return found, origins, equation
+                return leaf_of, origins, equation
             made = _Origin(leaves) if leaves else _Origin(reductions=frozenset(pending))
             reduces = equation.primitive.name in REDUCTIONS and not equation.outvars[0].aval.shape
             if reduces and len(leaves) == 1:
                 (local[i],) = leaves
                 made = _Origin(reductions=frozenset({i}))
                 if every:
-                    found[i] = local[i]
+                    leaf_of[i] = local[i]
             origins |= dict.fromkeys(equation.outvars, made)
         after = []
         for old, x in zip(state, jaxpr.outvars[n:], strict=True):
             new = _Origin() if isinstance(x, Literal) else origins.get(x, _Origin())
-            pending = {local[k] for k in new.reductions if k not in found}
+            pending = {local[k] for k in new.reductions if k not in leaf_of}
             after.append(_Origin(old.leaves | new.leaves | pending))
-        if len(found) == count and after == state:
-            return found, origins, None
+        if len(leaf_of) == count and after == state:
+            return leaf_of, origins, None
         # State that holds a new total belongs to no leaf any more.
-        state = after if len(found) == count else start
+        state = after if len(leaf_of) == count else start
 
 
 def completed(

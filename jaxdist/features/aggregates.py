@@ -83,10 +83,10 @@ def over_clients(pool: PyTree, *, is_robust: bool) -> PyTree:
     """The aggregate over all clients, of floating-point arrays `[clients of this worker, ...]`."""
     if not is_robust:
         return reduction.mean(jax.tree.map(lambda x: worker.ordered_sum(x / len(x)), pool))
-    one, each = jax.tree.map(lambda x: x[0], pool), len(jax.tree.leaves(pool)[0])
+    first, each = jax.tree.map(lambda x: x[0], pool), len(jax.tree.leaves(pool)[0])
     weights = jnp.repeat(worker.present(), each)
     with worker.with_faults(worker.Masks()):  # absent workers still compute their shares
         rows = jax.vmap(lambda client: shards.rows(client, worker.count()), out_axes=1)(pool)
         shares = jax.tree.map(lambda x: jax.lax.collapse(x, 0, 2), worker.all_to_all(widened(rows)))
-        median = combined(robust.median(), shares, weights, one, ())
-    return jax.tree.map(lambda x, like: x.astype(like.dtype), median, one)
+        median = combined(robust.median(), shares, weights, first, ())
+    return jax.tree.map(lambda x, like: x.astype(like.dtype), median, first)

@@ -102,10 +102,10 @@ def _unnamed(
         for ways, sums in zip(columns, above, strict=True):
             counts = 0
             for values, before in zip(ways, sums, strict=True):
-                own = terms(values, rows)
-                block = np.cumsum(own, axis=1) - own
+                of_rows = terms(values, rows)
+                block = np.cumsum(of_rows, axis=1) - of_rows
                 total, count, magnitude = np.stack([block, block + before], axis=1)
-                is_equal = (own[1] > 0) & (np.abs(total - own[0]) <= 1e-9 * own[2])
+                is_equal = (of_rows[1] > 0) & (np.abs(total - of_rows[0]) <= 1e-9 * of_rows[2])
                 # Terms that cancel each other give a sum that any row may hold.
                 count = np.where(2 * np.abs(total) > magnitude, count, np.minimum(count, 2))
                 counts = np.maximum(counts, np.where(is_equal, count, 0))
