@@ -45,7 +45,7 @@ def test_two_jobs_take_the_steps_of_the_method(x64, name, label):
     )
     outer, half = algorithm.outer_step, WORKERS // 2
     whole = run_with(algorithm, noisy, workers=WORKERS, execution=Execution())
-    local = algorithm._replace(update=outer.update)
+    local = algorithm._replace(update=outer.update, outer_step=outer)
     jobs = [
         run_with(local, noisy, workers=half, execution=Execution(), first=first)
         for first in (0, half)
