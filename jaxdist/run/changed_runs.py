@@ -126,7 +126,7 @@ def compared(
 def fields(
     verdict: Verdict, config: Config, record: Record, *, begin: int, is_over: bool
 ) -> dict[str, Any]:
-    """The fields of a record that change when its run goes on from step `begin`."""
+    """The fields of a record that change when its run resumes from step `begin`."""
     if verdict.fingerprint is None or (verdict.changed and is_over):
         return {}
     new: dict[str, Any] = {FINGERPRINT: verdict.fingerprint}

@@ -154,8 +154,11 @@ def robust(setup):
 
 
 def compressor(setup):
-    """A compressor that loses nothing changes nothing."""
-    assert_same(setup, run(setup), run(setup.without("compressor")))
+    """The compressor is in effect, so the other invariant is checked under it; a lossless one is not."""
+    exact = run(setup.without("compressor"))
+    assert_same(setup, run(setup._replace(sent=1.0)), exact)
+    a, b = (x.records[-1].readout["body"] for x in (run(setup), exact))
+    assert np.abs(a - b).max() > 1e-3
 
 
 def faults(setup):

@@ -38,12 +38,14 @@ class Setup(NamedTuple):
       features: names of features.
       workers: the number of workers at the start.
       decay: of the EMA.
+      sent: the fraction of the numbers that the compressor sends.
     """
 
     family: str
     features: frozenset[str]
     workers: int = WORKERS
     decay: float = DECAY
+    sent: float = 0.25
 
     def without(self, feature):
         return self._replace(features=self.features - {feature})
@@ -108,7 +110,7 @@ def algorithm_of(setup, workers):
     if "robust" in setup:
         options["reducer"] = jd.robust.median()
     if "compressor" in setup:
-        options["compressor"] = jd.compress.error_feedback(jd.compress.top_k(1.0))
+        options["compressor"] = jd.compress.error_feedback(jd.compress.top_k(setup.sent))
     if "privacy" in setup and "noise" in FAMILIES[setup.family].options:
         options["noise"] = [jd.privacy.gaussian_noise(norm=NORM, multiplier=1, clients=4, seed=0)]
     inner, eval_params = optimizer_of(setup)
