@@ -130,6 +130,10 @@ class Task(NamedTuple):
         a `"text"`, which is printed, and a `"picture"`, as in `samples`; saved in `quality/`, and shown in
         `report.html`. `params_of(worker)` is the readout, with `personal` that worker's own model, and None
         for a worker of another site. Use it only for small models, because the process holds the whole model.
+      meaning: what gives inputs and outputs their meaning, by name: `{"classes": names, "vocabulary": tokens,
+        "normalization": (mean, std)}`. Values are strings, numbers, arrays, or lists and dicts of them. The
+        sites of `jd.Joint` compare them, and a difference is an error that names it. None means the entries
+        of `metadata` with such names as `classes`, `labels`, `vocabulary`, `tokenizer`, `mean` and `std`.
 
     Example:
       A linear regression, with the loss as its metric.
@@ -162,6 +166,7 @@ class Task(NamedTuple):
     read: Sequence[str] = ()
     personal: Selector = ()
     report: Callable[[Callable[[int], Params]], Mapping[str, Any]] | None = None
+    meaning: Mapping[str, Any] | None = None
 
     @property
     def untrained(self) -> Untrained:

@@ -23,6 +23,8 @@ SMALL = GPT(vocabulary=BYTES, context=64, layers=2, heads=4, width=128)
 LOGITS = 1 << 26
 # A sample continues so many tokens of the held-out text.
 PROMPT, CONTINUATION = 32, 200
+# Its tokens show how a tokenizer treats case, accents, digits and white space.
+PROBE = "The caf\u00e9 isn't OPEN  until 10:45,\n\tand the sites don't know it."
 
 
 def text(
@@ -147,7 +149,15 @@ def text(
         example=loaded.test[:1, :-1].astype(np.int32),
         metadata={} if tokenizer is None else pretrained.about(network, tokenizer),
         frozen=("base",) if lora_rank else (),
+        meaning=meaning_of(tokenizer),
     )
+
+
+def meaning_of(tokenizer: Any) -> dict[str, Any]:
+    """`Task.meaning` of a tokenizer, or of bytes; its file differs between versions of the package."""
+    if tokenizer is None:
+        return {"vocabulary": "bytes"}
+    return {"vocabulary": tokenizer.get_vocab(), "tokenization": tokenizer.encode(PROBE).ids}
 
 
 def _checked(model: nn.Module, tokenizer: Any, context: int | None, params: Any) -> GPT:

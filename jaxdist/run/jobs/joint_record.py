@@ -19,6 +19,7 @@ from jaxdist.run.experiment import Experiment
 from jaxdist.run.jobs.outer_programs import outer_programs
 from jaxdist.run.jobs.position import Position
 from jaxdist.run.jobs.rule_numbers import rule_numbers
+from jaxdist.run.jobs.task_meaning import meaning_of
 from jaxdist.run.record.as_json import shapes_text
 
 # The norm of the first parameters. Other devices may draw them with other last digits.
@@ -109,7 +110,7 @@ def _by_first(
     joint = experiment.joint
     if joint is None:
         return
-    refused = None
+    refused, meaning = None, meaning_of(experiment.task)
     if coordinator.is_first():
         outer = experiment.algorithm.outer_step
         assert isinstance(outer, OuterStep), "the experiment has checked it"
@@ -129,6 +130,7 @@ def _by_first(
             "topology": repr(joint.topology),
             "quorum below jobs or round_seconds": not joint.is_lockstep,
             "round_seconds given": joint.round_seconds is not None,
+            **{f"the task's {name}": x for name, x in meaning.items()},
         }
         try:
             function(joint, facts)

@@ -1,0 +1,73 @@
+"""What gives the inputs and outputs of a task their meaning, as short texts that sites compare."""
+
+import hashlib
+import json
+from collections.abc import Mapping, Set
+from typing import Any
+
+import numpy as np
+
+from jaxdist.errors import Refused
+from jaxdist.tasks.base import Task
+
+# The names in `Task.metadata` that are compared if a task does not declare its meaning.
+MEANINGFUL = (
+    *("classes", "class_names", "label", "labels", "columns", "features", "inputs"),
+    *("vocabulary", "vocab", "tokenizer", "subwords", "letters"),
+    *("normalization", "mean", "std", "side", "rate"),
+)
+SHOWN = 120  # characters up to which a value is recorded as it is
+
+
+def meaning_of(task: Task) -> dict[str, str]:
+    """A short text for each name of `Task.meaning`; equal values have equal texts on every machine.
+
+    Raises:
+      Refused: a value is neither an array nor JSON.
+
+    >>> task = Task(None, None, None, metadata={"classes": ("cat", "dog"), "site": "north"})
+    >>> meaning_of(task)
+    {'classes': '["cat", "dog"]'}
+    >>> meaning_of(task._replace(meaning={"mean": np.zeros(100)}))
+    {'mean': '[0, 0, 0, 0, 0, 0, 0, 0, 0, 0,... (100 entries, checksum ...)'}
+    """
+    declared = task.meaning
+    if declared is None:
+        declared = {name: x for name, x in task.metadata.items() if name in MEANINGFUL}
+    if not isinstance(declared, Mapping):
+        raise Refused(
+            f"meaning is a {type(declared).__name__}: expected a dict; write "
+            'meaning={"classes": ["cat", "dog"]}'
+        )
+    return {str(name): short_text(_as_json(name, value)) for name, value in declared.items()}
+
+
+def short_text(value: Any) -> str:
+    """JSON as a text, or its beginning and a checksum if it is long."""
+    text = json.dumps(value, sort_keys=True, ensure_ascii=False)
+    if len(text) <= SHOWN:
+        return text
+    checksum = hashlib.sha256(text.encode(errors="surrogatepass")).hexdigest()[:16]
+    count = f"{len(value):,} entries, " if isinstance(value, list | dict) else ""
+    return f"{text[:30]}... ({count}checksum {checksum})"
+
+
+def _as_json(name: str, value: Any) -> Any:
+    if isinstance(value, Mapping):
+        return {str(key): _as_json(name, held) for key, held in value.items()}
+    if isinstance(value, list | tuple):
+        return [_as_json(name, held) for held in value]
+    if isinstance(value, Set):
+        return sorted((_as_json(name, held) for held in value), key=repr)
+    if hasattr(value, "dtype"):
+        return _as_json(name, np.asarray(value).tolist())
+    if isinstance(value, bytes):
+        return value.hex()
+    if isinstance(value, float) and value.is_integer():
+        return int(value)
+    if value is None or isinstance(value, str | int | float):
+        return value
+    raise Refused(
+        f"meaning[{name!r}] holds a {type(value).__name__}: expected strings, numbers, arrays, or lists and "
+        "dicts of them; for a tokenizer write tokenizer.get_vocab()"
+    )

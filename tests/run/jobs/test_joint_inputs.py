@@ -1,0 +1,41 @@
+"""Sites agree on what their inputs and outputs mean, or one of them is rejected."""
+
+import dataclasses
+
+import joint_jobs
+import numpy as np
+import optax
+import pytest
+from joint_jobs import PERIOD
+
+import jaxdist as jd
+from jaxdist.run.jobs.task_meaning import meaning_of
+
+ALGORITHM = jd.diloco(optax.sgd(0.1), optax.sgd(1.0), period=PERIOD)
+
+
+def site(root, number, **fields):
+    """Trains a site that waits for nobody, with other fields in its task."""
+    joint = jd.Joint(root / "joint", job=number, jobs=2, deadline_seconds=0)
+    made = joint_jobs.experiment(ALGORITHM, steps=PERIOD, joint=joint)
+    made = dataclasses.replace(made, task=made.task._replace(**fields))
+    return jd.train(made, root / str(number), say=lambda line: None)
+
+
+@pytest.mark.medium
+def test_a_site_with_another_meaning_is_rejected_with_its_name(tmp_path):
+    site(tmp_path, 0, meaning={"classes": ["cat", "dog"], "mean": np.arange(99.0)})
+    with pytest.raises(jd.Refused, match='classes.*"cat", "dog".* there and .*"dog", "cat".* here'):
+        site(tmp_path, 1, metadata={"classes": ["dog", "cat"], "mean": [*range(99)]})
+    with pytest.raises(jd.Refused, match="task's mean.*99 entries"):
+        site(tmp_path, 1, meaning={"classes": ("cat", "dog"), "mean": [*range(98), 0]})
+    assert not (tmp_path / "1").exists()
+
+
+def test_equal_values_mean_the_same_in_any_container():
+    def texts(**meaning):
+        return meaning_of(jd.tasks.Task(None, None, None, meaning=meaning))
+
+    assert texts(a={"x": 1, "y": (2.0, 0.5)}) == texts(a={"y": np.float32([2, 0.5]), "x": 1})
+    with pytest.raises(jd.Refused, match=r"meaning\['tokenizer'\] holds a object"):
+        texts(tokenizer=object())
