@@ -59,6 +59,7 @@ from .algorithms.local_updates.fragments import layers as layers
 from .algorithms.local_updates.local_sgd import local_sgd as local_sgd
 from .algorithms.local_updates.slow_momentum import slow_momentum as slow_momentum
 from .algorithms.local_updates.streaming_diloco import streaming_diloco as streaming_diloco
+from .algorithms.spikes import skip_spikes as skip_spikes
 from .algorithms.synchronous.all_reduce import all_reduce as all_reduce
 from .algorithms.synchronous.gradient_noise import adascale as adascale
 from .algorithms.synchronous.gradient_noise import noise_scale as noise_scale

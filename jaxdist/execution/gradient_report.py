@@ -11,6 +11,7 @@ from jax.custom_batching import sequential_vmap
 
 from jaxdist import worker
 from jaxdist.algorithms.base import State
+from jaxdist.algorithms.spikes import skipped_in
 from jaxdist.worker.precision import widened
 
 PyTree = Any
@@ -31,6 +32,15 @@ def learning_rate(state: State, *, of_all: bool) -> dict[str, jax.Array]:
     if mine := _rate(state.local):
         return worker.mean(mine) if of_all else mine
     return _rate(state.shared)
+
+
+def skipped_steps(state: State, *, of_all: bool) -> dict[str, jax.Array]:
+    """How many steps `jd.skip_spikes` has skipped; empty if no optimizer has it. See `learning_rate`."""
+    mine, shared = (
+        [x.astype(jnp.float32) for x in skipped_in(part)] for part in (state.local, state.shared)
+    )
+    counts = [*(worker.mean(mine) if of_all and mine else mine), *shared]
+    return {"skipped_steps": sum(counts[1:], start=counts[0])} if counts else {}
 
 
 def _rate(room: PyTree) -> dict[str, jax.Array]:

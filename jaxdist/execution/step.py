@@ -227,7 +227,7 @@ def _observed(
     how: Execution, new: State, grads: Params, *, sharded: bool, of_all: bool
 ) -> dict[str, Any]:
     """What the options of the run report beside the loss: of this worker, or the same for all."""
-    observed: dict[str, Any] = {}
+    observed: dict[str, Any] = gradient_report.skipped_steps(new, of_all=of_all)
     if how.gradient_norm:
         observed["gradient_norm"] = gradient_report.norm(grads, sharded=sharded)
     if how.learning_rate:
