@@ -176,3 +176,25 @@ def test_layers_that_are_not_there_are_refused(fragments, words):
     )
     with pytest.raises(jd.Refused, match=words):
         jd.execute(algorithm, cases.loss, workers=2).init({"blocks": {"w": jnp.ones((3, 2))}})
+
+
+@pytest.mark.medium
+def test_an_embedding_that_is_spread_moves_like_one_leaf_for_each_fragment():
+    def loss(params, target, key):
+        return sum(jnp.sum((x - target) ** 2) for x in jax.tree.leaves(params)), {}
+
+    def trained(params, fragments):
+        algorithm = jd.streaming_diloco(
+            optax.sgd(0.1), optax.sgd(0.7), period=2, fragments=fragments
+        )
+        trainer = jd.execute(algorithm, loss, workers=2)
+        state, _ = trainer.steps(trainer.init(params), np.float32([[1, 4]] * 5))
+        return trainer.readout(state), [algorithm.bytes_per_step(params, step) for step in (0, 1)]
+
+    blocks, table = np.float32([[1], [2]]), np.arange(200, dtype=np.float32).reshape(100, 2)
+    spread, sent = trained({"blocks": blocks, "table": table}, jd.layers("blocks", 2, spread=True))
+    parts = {"blocks": [*blocks], "table": [table[::2], table[1::2]]}
+    expected, _ = trained(parts, {"blocks": [0, 1], "table": [0, 1]})
+    assert sent == [404, 404]
+    for p in (0, 1):
+        np.testing.assert_allclose(spread["table"][p::2], expected["table"][p], rtol=1e-6)

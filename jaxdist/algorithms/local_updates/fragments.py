@@ -85,9 +85,10 @@ class Layers(NamedTuple):
 
     path_prefix: str
     parts: int
+    spread: bool = False
 
 
-def layers(path_prefix: str, parts: int) -> Layers:
+def layers(path_prefix: str, parts: int, *, spread: bool = False) -> Layers:
     """Fragments of `jd.streaming_diloco` for a model that scans over layers, so that a leaf holds them all.
 
     The first axis of the leaves under the prefix counts layers, and layer l belongs to fragment l mod
@@ -98,6 +99,9 @@ def layers(path_prefix: str, parts: int) -> Layers:
       path_prefix: the keys that lead to the stacked layers, for example "params/blocks". With "", all leaves
         are stacked.
       parts: the number of fragments.
+      spread: whether to divide the other leaves among the fragments too, row r to fragment r mod `parts`.
+        Otherwise the fragment with the embedding of a language model can be several times as large as the
+        others. Vectors, and leaves with fewer rows than `parts`, stay whole.
 
     Example:
       >>> import jaxdist as jd
@@ -106,7 +110,7 @@ def layers(path_prefix: str, parts: int) -> Layers:
     """
     if not isinstance(path_prefix, str):
         raise Refused(f'path_prefix={path_prefix!r}: expected text; write jd.layers("blocks", 4)')
-    return Layers(path_prefix.strip("/"), check_count("parts", parts))
+    return Layers(path_prefix.strip("/"), check_count("parts", parts), spread)
 
 
 class Piece(NamedTuple):
@@ -144,12 +148,14 @@ def groups(params: Params, fragments: int | Layers | PyTree) -> list[list[Piece]
     ]
 
 
-def _of_layers(params: Params, prefix: str, parts: int) -> list[list[Piece]]:
+def _of_layers(params: Params, prefix: str, parts: int, spread: bool) -> list[list[Piece]]:
     pieces: list[list[Piece]] = [[] for _ in range(parts)]
-    names, others = [], 0
+    names, others, stacked = [], 0, 0
     for i, (path, x) in enumerate(jax.tree.leaves_with_path(params)):
         names.append(jax.tree_util.keystr(path, simple=True, separator="/"))
-        if prefix and not f"{names[-1]}/".startswith(f"{prefix}/"):
+        is_stacked = not prefix or f"{names[-1]}/".startswith(f"{prefix}/")
+        stacked += is_stacked
+        if not is_stacked and not (spread and len(x.shape) > 1 and x.shape[0] >= parts):
             pieces[others % parts].append(Piece(i))
             others += 1
             continue
@@ -160,7 +166,7 @@ def _of_layers(params: Params, prefix: str, parts: int) -> list[list[Piece]]:
             )
         for p in range(parts):
             pieces[p].append(Piece(i, slice(p, None, parts)))
-    if others == len(names):
+    if not stacked:
         raise Refused(
             f"jd.layers({prefix!r}, {parts}): no parameter has this prefix; write the beginning of a path "
             f"such as {names[len(names) // 2]!r}"
