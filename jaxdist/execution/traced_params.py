@@ -128,6 +128,12 @@ def put_constants(params: TracedParams, mesh: Mesh) -> list[Any]:
     rules = [largest_axis(axis, mesh.shape[axis]) for axis in model_axes(mesh)]
 
     def put(x: Any) -> Any:
+        if _is_split(x):  # the host must not gather it
+            if x.sharding.mesh == mesh:
+                return x
+            return jax.device_put(
+                x, NamedSharding(mesh, rules[0]("", x.shape) if rules else PartitionSpec())
+            )
         if is_key(x) or not rules:
             return put_whole(x, NamedSharding(mesh, PartitionSpec()))
         return put_whole(np.asarray(x), NamedSharding(mesh, rules[0]("", x.shape)))
@@ -135,11 +141,17 @@ def put_constants(params: TracedParams, mesh: Mesh) -> list[Any]:
     return [put(x) for x in params.constants]
 
 
+def _is_split(x: Any) -> bool:
+    """Whether an array lies on a mesh of several devices, as after `load_pretrained(name, mesh=mesh)`."""
+    where = getattr(x, "sharding", None)
+    return isinstance(where, NamedSharding) and where.mesh.size > 1 and not is_key(x)
+
+
 def exist(params: PyTree | TracedParams) -> bool:
     """Whether every process holds the parameters, or most of their numbers, before they are distributed."""
     if not isinstance(params, TracedParams):
         return True
-    held = sum(math.prod(x.shape) for x in params.constants)
+    held = sum(math.prod(x.shape) for x in params.constants if not _is_split(x))
     return 2 * held > sum(math.prod(x.shape) for x in jax.tree.leaves(params.shapes))
 
 

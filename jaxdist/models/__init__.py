@@ -20,10 +20,12 @@ if TYPE_CHECKING:
     from jaxdist.fields.translation.encoder_decoder import EncoderDecoder as EncoderDecoder
     from jaxdist.models import lora as lora
     from jaxdist.models.convnet import ConvNet as ConvNet
+    from jaxdist.models.cross_entropy import tiled_cross_entropy as tiled_cross_entropy
     from jaxdist.models.generation import generate as generate
     from jaxdist.models.gpt import GPT as GPT
     from jaxdist.models.gpt import gpt_sharding as gpt_sharding
     from jaxdist.models.gru import GRU as GRU
+    from jaxdist.models.llama import Llama as Llama
     from jaxdist.models.mlp import MLP as MLP
     from jaxdist.models.pretrained import Pretrained as Pretrained
     from jaxdist.models.pretrained import load_pretrained as load_pretrained

@@ -26,42 +26,63 @@ def attend(
     *,
     causal: bool,
     implementation: Attention | None = None,
+    segments: jax.Array | None = None,
 ) -> jax.Array:
     """Attention of a sequence to itself; all arrays are [batch, length, heads, size].
 
     Args:
       query: the queries.
-      key: the keys.
-      value: the values.
+      key: the keys. With fewer heads than the queries, each serves a group of consecutive query heads.
+      value: the values, with the heads of the keys.
       causal: whether a position attends only to itself and to those before it.
       implementation: as in `jax.nn.dot_product_attention`. None: chosen while the program is lowered, for the
         platform that it is for. All are equal within rounding.
+      segments: integers [batch, length]; a position attends only to those with the same number.
     """
-    plain = partial(jax.nn.dot_product_attention, is_causal=causal)
+    plain = partial(_plain, causal=causal)
+    given = (query, key, value) if segments is None else (query, key, value, segments)
     by_xla = partial(plain, implementation="xla")
     if implementation:
-        return plain(query, key, value, implementation=implementation)
+        return plain(*given, implementation=implementation)
     kernels = {}
     # An exported program may be for any number of examples, for which no kernel can be made.
     if all(isinstance(length, int) for length in query.shape):
-        split = _split(query.shape)
+        split = _split(key.shape)
         if split is not None and _fits_splash(query):
-            kernels["tpu"] = _on_each_device(partial(splash, causal=causal), split)
+            kernels["tpu"] = _on_each_device(partial(splash, causal=causal), split, len(given))
         # XLA can split cuDNN's, but not inside of a `shard_map`. Without a mesh the program may be exported
         # for several platforms, which JAX refuses with cuDNN's: only a process with a GPU takes it there.
         inside = jax.sharding.get_abstract_mesh().manual_axes
         whole = not inside and jax.default_backend() == "gpu"
-        if (split is not None or whole) and _fits_cudnn(query):
-            kernels["cuda"] = _on_each_device(partial(plain, implementation="cudnn"), split)
+        if (split is not None or whole) and _fits_cudnn(*given):
+            kernels["cuda"] = _on_each_device(
+                partial(plain, implementation="cudnn"), split, len(given)
+            )
     if not kernels:
-        return by_xla(query, key, value)
-    return jax.lax.platform_dependent(query, key, value, default=by_xla, **kernels)
+        return by_xla(*given)
+    return jax.lax.platform_dependent(*given, default=by_xla, **kernels)
+
+
+def _plain(
+    query: jax.Array,
+    key: jax.Array,
+    value: jax.Array,
+    segments: jax.Array | None = None,
+    *,
+    causal: bool,
+    implementation: Attention,
+) -> jax.Array:
+    mask = None if segments is None else segments[:, None, :, None] == segments[:, None, None, :]
+    return jax.nn.dot_product_attention(
+        query, key, value, mask=mask, is_causal=causal, implementation=implementation
+    )
 
 
 def splash(
     query: jax.Array,
     key: jax.Array,
     value: jax.Array,
+    segments: jax.Array | None = None,
     *,
     causal: bool,
     most: int = BLOCK,
@@ -91,19 +112,25 @@ def splash(
     kernel = kernels.make_splash_mha_single_device(
         kernels.MultiHeadMask([mask] * heads), block_sizes=blocks, interpret=interpret
     )
-    segments = None
+    filled = None
     # With a causal mask no position attends to those that fill up the last block.
     if padded > length and not causal:
         real = jnp.arange(padded) < length
-        segments = kernels.SegmentIds(jnp.ones(padded, jnp.int32), real.astype(jnp.int32))
+        filled = kernels.SegmentIds(jnp.ones(padded, jnp.int32), real.astype(jnp.int32))
 
     def by_heads(x: jax.Array) -> jax.Array:
         return jnp.pad(x, ((0, 0), (0, padded - length), (0, 0), (0, 0))).swapaxes(1, 2)
 
     # In 16 bits the factor itself would be rounded, and all scores with it.
     scaled = (query.astype(jnp.float32) * size**-0.5).astype(query.dtype)
-    of_example: Any = partial(kernel, segment_ids=segments)
-    attended = jax.vmap(of_example)(*map(by_heads, (scaled, key, value)))
+    of_example: Any = partial(kernel, segment_ids=filled)
+    arrays: list[Any] = [*map(by_heads, (scaled, key, value))]
+    if segments is not None:
+        numbers = jnp.pad(
+            segments.astype(jnp.int32), ((0, 0), (0, padded - length)), constant_values=-1
+        )
+        of_example, arrays = kernel, [*arrays, kernels.SegmentIds(numbers, numbers)]
+    attended = jax.vmap(of_example)(*arrays)
     return attended.swapaxes(1, 2)[:, :length]
 
 
@@ -125,23 +152,24 @@ def _split(shape: tuple[Any, ...]) -> PartitionSpec | None:
     )
 
 
-def _on_each_device(kernel: Any, split: PartitionSpec | None) -> Any:
+def _on_each_device(kernel: Any, split: PartitionSpec | None, arguments: int) -> Any:
     axes = {*jax.sharding.get_abstract_mesh().auto_axes}
     if split is None or not axes:
         return kernel
-    return jax.shard_map(kernel, in_specs=split, out_specs=split, axis_names=axes, check_vma=False)
+    specs = (split, split, split, PartitionSpec(*split[:2]))[:arguments]
+    return jax.shard_map(kernel, in_specs=specs, out_specs=split, axis_names=axes, check_vma=False)
 
 
 def _fits_splash(query: jax.Array) -> bool:
     return query.shape[1] >= BLOCK and query.dtype in (jnp.float32, jnp.bfloat16)
 
 
-def _fits_cudnn(query: jax.Array) -> bool:
+def _fits_cudnn(*given: jax.Array) -> bool:
     """Whether cuDNN is installed and has a kernel, also for the gradient."""
-    by_cudnn = partial(jax.nn.dot_product_attention, implementation="cudnn")
-    like = jax.ShapeDtypeStruct(query.shape, query.dtype)
+    by_cudnn = partial(_plain, causal=False, implementation="cudnn")
+    like = [jax.ShapeDtypeStruct(x.shape, x.dtype) for x in given]
     try:
-        jax.eval_shape(lambda *args: jax.vjp(by_cudnn, *args)[0], like, like, like)
+        jax.eval_shape(lambda *args: jax.vjp(by_cudnn, *args)[0], *like)
     except (RuntimeError, ValueError):
         return False
     if jax.default_backend() != "gpu":

@@ -9,10 +9,11 @@ import numpy as np
 
 from jaxdist.errors import Refused
 from jaxdist.models.gpt import GPT
+from jaxdist.models.llama import Llama
 
 
 def generate(
-    model: GPT,
+    model: GPT | Llama,
     params: Any,
     tokens: jax.Array | np.ndarray,
     *,
@@ -51,6 +52,8 @@ def generate(
             f"tokens of shape {start.shape} and length={length}: expected [batch, tokens] with one token or "
             f"more, and at most {model.context} together, the context of the model; write a smaller length"
         )
+    if isinstance(model, Llama):  # the cache has a place for every position of the context
+        model = model.clone(context=start.shape[1] + length)
     return _generate(model, length, top, params, start, key, jnp.float32(temperature))
 
 

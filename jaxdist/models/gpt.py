@@ -12,15 +12,16 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-import numpy as np
 from flax import linen as nn
 from flax.core import FrozenDict
 from flax.typing import Dtype
 from jax.sharding import PartitionSpec
 
 from jaxdist.errors import Refused
+from jaxdist.models import decoder
 from jaxdist.models.attention import Attention, attend
 
+_HEADS = "query", "key", "value"  # `Llama` has a layer for each
 # The mesh axis of each dimension of a parameter, by the end of its path. The first dimension of a parameter
 # of the blocks counts the layers. Attention is split by heads, the MLP by hidden units, so that a block needs
 # one sum over `model` after each of the two.
@@ -30,6 +31,10 @@ _AXES: dict[str, tuple[str | None, ...]] = {
     "['position_embedding']": (None, "fsdp"),
     "['qkv']['kernel']": (None, "fsdp", None, "model", None),
     "['qkv']['bias']": (None, None, "model", None),
+    **{f"['{name}']['kernel']": (None, "fsdp", "model", None) for name in _HEADS},
+    **{f"['{name}']['bias']": (None, "model", None) for name in _HEADS},
+    "['mlp_gate']['kernel']": (None, "fsdp", "model"),
+    "['mlp_gate']['bias']": (None, "model"),
     "['attention_out']['kernel']": (None, "model", None, "fsdp"),
     "['mlp_up']['kernel']": (None, "fsdp", "model"),
     "['mlp_up']['bias']": (None, "model"),
@@ -40,7 +45,8 @@ _AXES: dict[str, tuple[str | None, ...]] = {
 class Block(nn.Module):
     """Attention and an MLP of four times the width, each after a LayerNorm and with a residual connection.
 
-    Input and output: [batch, length, width]. The second argument and result are those of a scan.
+    Input and output: [batch, length, width]. `segments` are those of `attend`. The second result is
+    that of a scan.
 
     Attributes:
       heads: the number of attention heads.
@@ -63,7 +69,7 @@ class Block(nn.Module):
     context: int = 0
 
     @nn.compact
-    def __call__(self, x: jax.Array, _: None = None) -> tuple[jax.Array, None]:
+    def __call__(self, x: jax.Array, segments: jax.Array | None = None) -> tuple[jax.Array, None]:
         """The block applied to a batch of sequences."""
         width = x.shape[-1]
         dense = partial(nn.DenseGeneral, dtype=self.dtype, kernel_init=nn.initializers.normal(0.02))
@@ -76,40 +82,22 @@ class Block(nn.Module):
         normed = norm(name="attention_norm")(x)
         qkv = dense((3, self.heads, width // self.heads), name="qkv")(normed)
         query, key, value = (qkv[:, :, i] for i in range(3))
-        if self.context and _continues(self):
-            attended = self._attend_with_cache(query, key, value)
+        if self.context and decoder.continues(self):
+            attended = decoder.attend_with_cache(self, query, key, value, context=self.context)
         else:
-            attended = attend(query, key, value, causal=self.causal, implementation=self.attention)
+            attended = attend(
+                query,
+                key,
+                value,
+                causal=self.causal,
+                implementation=self.attention,
+                segments=segments,
+            )
         x = x + residual(width, axis=(-2, -1), name="attention_out")(attended).astype(x.dtype)
 
         hidden = dense(4 * width, name="mlp_up")(norm(name="mlp_norm")(x))
         hidden = nn.gelu(hidden, approximate=not self.exact_gelu)
         return x + residual(width, name="mlp_down")(hidden).astype(x.dtype), None
-
-    def _attend_with_cache(self, query: jax.Array, key: jax.Array, value: jax.Array) -> jax.Array:
-        """Attention to all positions so far, whose keys and values are kept for the next call."""
-        room = (len(key), self.context, *key.shape[2:])
-        keys, values = (
-            self.variable("cache", name, jnp.zeros, room, key.dtype) for name in ("keys", "values")
-        )
-        places = _next_positions(self, query.shape[1])
-        for kept, new in ((keys, key), (values, value)):
-            kept.value = jax.lax.dynamic_update_slice_in_dim(kept.value, new, places[0], axis=1)
-        seen = jnp.arange(self.context)[None, :] <= places[:, None]
-        return jax.nn.dot_product_attention(query, keys.value, values.value, mask=seen[None, None])
-
-
-def _continues(module: nn.Module) -> bool:
-    """Whether the tokens follow those of earlier calls: if the caller wants the collection `cache`."""
-    return module.is_mutable_collection("cache") and not module.is_initializing()
-
-
-def _next_positions(module: nn.Module, count: int) -> jax.Array:
-    """The next positions, which a module counts in its cache."""
-    length = module.variable("cache", "length", jnp.zeros, (), jnp.int32)
-    places = length.value + jnp.arange(count)
-    length.value += count
-    return places
 
 
 class GPT(nn.Module):
@@ -119,7 +107,8 @@ class GPT(nn.Module):
     output weights. The blocks are compiled once: a scan runs over their stacked parameters
     `[layers, ...]`, so compile time does not grow with the number of layers.
 
-    Input: integers, [batch, length], from 0 to vocabulary - 1; length is at most `context`.
+    Input: integers, [batch, length], from 0 to vocabulary - 1; length is at most `context`. The optional
+    `segments` of the same shape number the documents of a row, which then do not attend to each other.
     Output: logits, [batch, length, vocabulary], in float32 or wider.
 
     Attributes:
@@ -167,55 +156,48 @@ class GPT(nn.Module):
         default_factory=FrozenDict, kw_only=True, compare=False
     )
 
-    @nn.compact
-    def __call__(self, tokens: jax.Array) -> jax.Array:
+    def __call__(self, tokens: jax.Array, segments: jax.Array | None = None) -> jax.Array:
         """The logits of the token after each position."""
-        self._check(tokens)
+        states, embedding = self.features(tokens, segments)
+        return decoder.logits(states, embedding.astype(states.dtype))
+
+    @nn.compact
+    def features(
+        self, tokens: jax.Array, segments: jax.Array | None = None
+    ) -> tuple[jax.Array, jax.Array]:
+        """The last hidden states and the output weights, for `jd.models.tiled_cross_entropy`."""
+        self._check(tokens, segments)
         normal, width = nn.initializers.normal(0.02), self.width
         embedding = self.param("token_embedding", normal, (self.vocabulary, width))
         positions = self.param("position_embedding", normal, (self.context, width))
-        if _continues(self):
-            x = embedding[tokens] + positions[None, _next_positions(self, tokens.shape[1])]
-        else:
+        if decoder.continues(self):
+            x = embedding[tokens] + positions[None, decoder.next_positions(self, tokens.shape[1])]
+        elif segments is None:
             x = embedding[tokens] + positions[None, : tokens.shape[1]]
-        x = _by_examples(x if self.dtype is None else x.astype(self.dtype))
-        # The body of a scan is not merged with its backward pass anyway: `prevent_cse` would only cost time.
-        block = nn.remat(Block, prevent_cse=False) if self.remat else Block
-        blocks = nn.scan(
-            block,
-            variable_axes={"params": 0, "lora": 0, "cache": 0},
-            split_rngs={"params": True},
-            length=self.layers,
-        )
+        else:
+            x = embedding[tokens] + jnp.asarray(positions)[decoder.positions_in(segments)]
+        x = decoder.by_examples(x if self.dtype is None else x.astype(self.dtype))
+        blocks = decoder.scanned(Block, layers=self.layers, remat=self.remat)
         of_block = partial(blocks, self.heads, self.layers, self.dtype, self.attention)
-        x, _ = of_block(context=self.context, name="blocks")(x, None)
+        x, _ = of_block(context=self.context, name="blocks")(x, segments)
         x = nn.LayerNorm(epsilon=1e-5, dtype=self.dtype, name="final_norm")(x)
         if not self.tied:
             embedding = self.param("output_embedding", normal, (self.vocabulary, width))
-        return _logits(x, embedding.astype(x.dtype))
+        return x, embedding
 
-    def _check(self, tokens: jax.Array) -> None:
+    def _check(self, tokens: jax.Array, segments: jax.Array | None) -> None:
         if self.heads < 1 or self.width % self.heads:
             raise Refused(
                 f"GPT has width={self.width} and heads={self.heads}: expected a width that is a multiple of "
                 f"the heads; write width={64 * max(self.heads, 1)}"
             )
-        if not jnp.issubdtype(tokens.dtype, jnp.integer):
-            raise Refused(
-                f"GPT got an input of type {tokens.dtype}: expected integers, the numbers of the tokens; "
-                "write tokens.astype(jnp.int32)"
-            )
-        if tokens.ndim != 2 or not 0 < tokens.shape[1] <= self.context:
-            raise Refused(
-                f"GPT got an input of shape {tokens.shape}: expected [batch, length] with a length from 1 to "
-                f"context={self.context}; write tokens[:, :{self.context}]"
-            )
+        decoder.check_tokens("GPT", tokens, segments, context=self.context)
 
 
 def gpt_sharding(
     *, fsdp: int = 1, model: int = 1
 ) -> Callable[[str, tuple[int, ...]], PartitionSpec]:
-    """How the parameters of `GPT` are split over the devices of one worker.
+    """How the parameters of `GPT` or `Llama` are split over the devices of one worker.
 
     Over the axis `model` every device has some heads and hidden units (tensor parallelism). Over `fsdp` it
     has a part of each matrix, which is gathered before it is used. A dimension that the axis does not divide
@@ -255,40 +237,3 @@ def gpt_sharding(
         return PartitionSpec(*split)
 
     return rule
-
-
-def _by_examples(x: jax.Array) -> jax.Array:
-    """Splits activations over the axis `fsdp` by examples, so that only parameters have to travel.
-
-    Without this XLA splits them like the parameters, by width, and sums every product over the devices.
-    """
-    mesh = jax.sharding.get_abstract_mesh()
-    if "fsdp" not in mesh.auto_axes or x.shape[0] % mesh.shape["fsdp"]:
-        return x
-    rest = (PartitionSpec.UNCONSTRAINED,) * (x.ndim - 1)
-    return jax.lax.with_sharding_constraint(x, PartitionSpec("fsdp", *rest))
-
-
-@jax.custom_vjp
-def _logits(x: jax.Array, embedding: jax.Array) -> jax.Array:
-    """`x @ embedding.T` in float32 or wider.
-
-    JAX's own derivative would multiply a float32 cotangent with 16-bit matrices, in float32: twice the time
-    on a GPU.
-    """
-    wide = np.promote_types(x.dtype, jnp.float32)
-    return jnp.einsum("btd,vd->btv", x, embedding, preferred_element_type=wide)
-
-
-def _logits_forward(x: jax.Array, embedding: jax.Array) -> tuple[jax.Array, Any]:
-    return _logits(x, embedding), (x, embedding)
-
-
-def _logits_backward(saved: Any, cotangent: jax.Array) -> tuple[jax.Array, jax.Array]:
-    x, embedding = saved
-    narrow = cotangent.astype(x.dtype)
-    of_x = jnp.einsum("btv,vd->btd", narrow, embedding)
-    return of_x, jnp.einsum("btv,btd->vd", narrow, x)
-
-
-_logits.defvjp(_logits_forward, _logits_backward)

@@ -79,10 +79,10 @@ def init(
     return {"base": params, "lora": unflatten_dict(matrices)}
 
 
-def apply(model: nn.Module, params: Params, *inputs: Any) -> Any:
-    """The output of the model with the parameters of `init`."""
+def apply(model: nn.Module, params: Params, *inputs: Any, **options: Any) -> Any:
+    """The output of the model with the parameters of `init`; the options are those of `model.apply`."""
     with nn.intercept_methods(_using):
-        return model.apply({"params": params["base"], "lora": params["lora"]}, *inputs)
+        return model.apply({"params": params["base"], "lora": params["lora"]}, *inputs, **options)
 
 
 def merge(params: Params) -> Params:

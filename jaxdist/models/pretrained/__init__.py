@@ -23,21 +23,22 @@ from jaxdist import limits
 from jaxdist.errors import Refused
 from jaxdist.models import lora
 from jaxdist.models.gpt import GPT, gpt_sharding
-from jaxdist.models.pretrained import gpt2, hub, resnet, vit
+from jaxdist.models.llama import Llama
+from jaxdist.models.pretrained import gpt2, hub, llama, resnet, tokenizer_settings, vit
 from jaxdist.models.pretrained.hub import TOKENIZER
-from jaxdist.models.pretrained.tensor_files import tensors
+from jaxdist.models.pretrained.tensor_files import INDEX, WEIGHTS, tensors
 from jaxdist.models.resnet import ResNet
 from jaxdist.models.vit import ViT
 
 Params = Any
 Pixels = tuple[Sequence[float], Sequence[float]]
-WEIGHTS = "model.safetensors"
 CONFIG, PREPROCESSOR = "config.json", "preprocessor_config.json"
 # How transformers writes texts. Its special tokens take precedence over those of the config.
 GENERATION = "generation_config.json"
 # By the `model_type` in config.json; timm writes none.
 FAMILIES: dict[str, ModuleType] = {"gpt2": gpt2, "vit": vit, "": resnet}
-MODELS: dict[type[nn.Module], ModuleType] = {GPT: gpt2, ViT: vit, ResNet: resnet}
+FAMILIES |= dict.fromkeys(llama.ARCHITECTURES, llama)
+MODELS: dict[type[nn.Module], ModuleType] = {GPT: gpt2, Llama: llama, ViT: vit, ResNet: resnet}
 
 
 class Trained(Protocol):
@@ -60,7 +61,8 @@ class Pretrained(NamedTuple):
     Attributes:
       model: the Flax module: `model.apply({"params": params}, inputs)` returns the logits.
       params: its parameters in float32.
-      tokenizer: a `tokenizers.Tokenizer`: `tokenizer.encode("a text").ids`; None for image models.
+      tokenizer: a `tokenizers.Tokenizer`: `tokenizer.encode("a text").ids`; None for image models. Like a
+        tokenizer of transformers, it has the model's `chat_template` as an attribute.
       pixels: mean and standard deviation of the red, green and blue in the training images: the model expects
         `(image / 255 - mean) / deviation`. None means not known.
       classes: the names of the classes, for image models. None means not known.
@@ -76,10 +78,11 @@ class Pretrained(NamedTuple):
 def load_pretrained(name: str | os.PathLike[str], *, mesh: Mesh | None = None) -> Pretrained:
     """Loads a model by its name on Hugging Face, or from a folder.
 
-    GPT-2 in all sizes (`openai-community/gpt2`, `distilbert/distilgpt2`), vision transformers
-    (`google/vit-base-patch16-224`), ResNets of timm (`timm/resnet18.a1_in1k`), and what was fine-tuned from
-    them. A model that is named is downloaded once, into the cache of Hugging Face. The running statistics of
-    a ResNet are part of its scales, see `jd.models.ResNet`.
+    It reads Llama, SmolLM2, Qwen2 and Qwen3 (`HuggingFaceTB/SmolLM2-135M-Instruct`), GPT-2 in all sizes
+    (`distilbert/distilgpt2`), vision transformers (`google/vit-base-patch16-224`), ResNets of timm
+    (`timm/resnet18.a1_in1k`), and what was fine-tuned from them. A model that is named is downloaded once,
+    into the cache of Hugging Face. The weights may be in several files, and become float32 whatever their
+    dtype is there. The running statistics of a ResNet are part of its scales, see `jd.models.ResNet`.
 
     Args:
       name: the name, or a folder with `config.json` and `*.safetensors`, as `save_pretrained` writes it, here
@@ -89,7 +92,8 @@ def load_pretrained(name: str | os.PathLike[str], *, mesh: Mesh | None = None) -
         arrays.
 
     Raises:
-      Refused: there is no such model, no network, a damaged file, or a model of another family.
+      Refused: there is no such model, no network, a damaged file, a model of another family, or an option
+        in config.json that is not implemented.
 
     Example:
       `load_pretrained` reads back what `save_pretrained` wrote:
@@ -108,15 +112,16 @@ def load_pretrained(name: str | os.PathLike[str], *, mesh: Mesh | None = None) -
     """
     folder = Path(name) if Path(name).is_dir() else hub.download(str(name))
     config = _read_json(folder / CONFIG)
-    if (folder / GENERATION).exists():
-        config = {**config, **_read_json(folder / GENERATION)}
+    generation = _read_json(folder / GENERATION) if (folder / GENERATION).exists() else {}
     kind = config.get("model_type", "" if "architecture" in config else "unknown")
     family = FAMILIES.get(kind)
     if family is None:
-        raise Refused(f"{name} is a model of type {kind}: expected GPT-2, ViT or a ResNet of timm")
+        raise Refused(
+            f"{name} is a model of type {kind}: expected Llama, Qwen2, Qwen3, GPT-2, ViT or a ResNet of timm"
+        )
     stored = tensors(folder)
     try:
-        model = family.model_of(config)
+        model = _model_of(family, config, generation)
         leaves = family.params_of(stored, model)
     except KeyError as error:
         raise Refused(f"{folder} has no {error} in its {CONFIG} or its weights") from None
@@ -126,9 +131,14 @@ def load_pretrained(name: str | os.PathLike[str], *, mesh: Mesh | None = None) -
             f"weights that {CONFIG} describes"
         )
     params = unflatten_dict({path: _read(path, leaf, mesh) for path, leaf in leaves.items()})
-    classes = None if family is gpt2 else family.classes_of(config)
+    classes = None if family in (gpt2, llama) else family.classes_of(config)
     names = tuple(classes) if classes else None
-    return Pretrained(model, params, hub.tokenizer(folder), _pixels(folder, config), names)
+    tokenizer = hub.tokenizer(folder)
+    if tokenizer is not None:
+        tokenizer_settings.attach(tokenizer, tokenizer_settings.in_folder(folder))
+        if family is llama:
+            tokenizer_settings.split_like_transformers(tokenizer)
+    return Pretrained(model, params, tokenizer, _pixels(folder, config), names)
 
 
 def save_pretrained(
@@ -147,10 +157,10 @@ def save_pretrained(
     Args:
       folder: created if missing; files of an earlier model in it are replaced when the new ones are complete.
       model: a model of a family that `load_pretrained` knows. Or `jd.load_model(RUN)` of a run that has
-        fine-tuned a GPT-2 with `jd.tasks.text`: it has the parameters and the tokenizer, too. Or everything
-        that `load_pretrained` returns, for example `loaded._replace(params=params)`.
+        trained a `Llama` or a `GPT` with `jd.tasks.text`: it has the parameters and the tokenizer, too. Or
+        everything that `load_pretrained` returns, for example `loaded._replace(params=params)`.
       params: its parameters, for example `trainer.readout(state)`; those of `jd.models.lora` are merged.
-      tokenizer: that of `load_pretrained`, or None.
+      tokenizer: that of `load_pretrained`, or None. Its chat template is written too.
       pixels: as in `Pretrained`, for image models.
       classes: the names of the classes, for image models.
 
@@ -166,13 +176,13 @@ def save_pretrained(
         raise Refused(
             f"{type(model).__name__} cannot be saved as a pretrained model: expected {names}"
         )
-    if isinstance(model, GPT) and tokenizer is not None:
+    if isinstance(model, GPT | Llama) and tokenizer is not None:
         model = gpt2.with_end(model, _plain(tokenizer))
     whole = lora.merge(params) if _has_lora(params) else params
     flat = {path: np.asarray(x, np.float32) for path, x in flatten_dict(whole).items()}
     config, tensors = family.config_of(model, flat), family.tensors_of(flat, model)
     stored = {name: np.ascontiguousarray(x) for name, x in tensors.items()}
-    if classes is not None and family is not gpt2:
+    if classes is not None and family not in (gpt2, llama):
         outputs = getattr(model, "classes", 0)
         if len(classes) != outputs:
             raise Refused(f"classes={[*classes]}: expected {outputs} names, one for each logit")
@@ -182,6 +192,10 @@ def save_pretrained(
     }
     if tokenizer is not None:
         files[TOKENIZER] = lambda file: _write(file, _plain(tokenizer).to_str())
+        if settings := tokenizer_settings.to_save(tokenizer, is_gpt=family is gpt2):
+            files[tokenizer_settings.FILE] = lambda file: _write(file, _as_text(settings))
+    if isinstance(model, Llama) and (generation := llama.generation_of(model)):
+        files[GENERATION] = lambda file: _write(file, _as_text(generation))
     if pixels is not None and family is resnet:
         config["pretrained_cfg"] = dict(zip(("mean", "std"), map(list, pixels), strict=True))
     elif pixels is not None and family is vit:
@@ -193,10 +207,27 @@ def save_pretrained(
     _replace_files(Path(folder), files)
 
 
-def about(model: GPT, tokenizer: Any) -> dict[str, Any]:
+def about(model: GPT | Llama, tokenizer: Any) -> dict[str, Any]:
     """What one must know of a language model beside its parameters, as JSON: for `Task.metadata`."""
-    whole = gpt2.with_end(model, _plain(tokenizer))
-    return {"config": gpt2.config_of(whole, {}), "tokenizer": _plain(tokenizer).to_str()}
+    metadata: dict[str, Any] = {}
+    if tokenizer is not None:
+        model = gpt2.with_end(model, _plain(tokenizer))
+        metadata["tokenizer"] = _plain(tokenizer).to_str()
+        if settings := tokenizer_settings.to_save(tokenizer, is_gpt=isinstance(model, GPT)):
+            metadata["tokenizer_config"] = settings
+    if isinstance(model, GPT):
+        return {"config": gpt2.config_of(model, {}), **metadata}
+    generation = llama.generation_of(model)
+    return {"config": llama.config_of(model, {}), "generation_config": generation, **metadata}
+
+
+def is_described(metadata: Mapping[str, Any]) -> bool:
+    """Whether these are the metadata of `about`."""
+    config = metadata.get("config")
+    return isinstance(config, Mapping) and FAMILIES.get(config.get("model_type", "")) in (
+        gpt2,
+        llama,
+    )
 
 
 def described(trained: Trained) -> Pretrained:
@@ -205,17 +236,29 @@ def described(trained: Trained) -> Pretrained:
     Raises:
       Refused: the run has trained another model.
     """
-    if not {"config", "tokenizer"} <= {*trained.metadata}:
+    metadata = trained.metadata
+    if not is_described(metadata):
         raise Refused(
-            "the run has trained no pretrained GPT-2: expected one of jd.tasks.text(..., tokenizer=tokenizer)"
+            "the run has trained no pretrained GPT-2 and no Llama: expected one of jd.tasks.text(..., "
+            "model=model, tokenizer=tokenizer)"
         )
-    config = trained.metadata["config"]
+    config = metadata["config"]
     # Early runs took the last token of the vocabulary for the end of a text.
     if "tie_word_embeddings" not in config:
         config = {name: value for name, value in config.items() if name not in gpt2.SPECIAL}
-    model = gpt2.model_of(config)
+    model = _model_of(FAMILIES[config["model_type"]], config, metadata.get("generation_config", {}))
     params = lora.merge(trained.params) if _has_lora(trained.params) else trained.params
-    return Pretrained(model, params, hub.tokenizer_of(trained.metadata["tokenizer"]))
+    if "tokenizer" not in metadata:
+        return Pretrained(model, params)
+    tokenizer = hub.tokenizer_of(metadata["tokenizer"])
+    tokenizer_settings.attach(tokenizer, metadata.get("tokenizer_config", {}))
+    return Pretrained(model, params, tokenizer)
+
+
+def _model_of(family: ModuleType, config: Mapping[str, Any], generation: Mapping[str, Any]) -> Any:
+    if family is llama:
+        return llama.model_of(config, generation)
+    return family.model_of({**config, **generation})
 
 
 def _has_lora(params: Params) -> bool:
@@ -251,7 +294,10 @@ def _replace_files(folder: Path, files: Mapping[str, Callable[[Path], None]]) ->
         for file in unfinished.values():
             file.unlink(missing_ok=True)
     parts = folder.glob("model-*-of-*.safetensors")
-    for file in (*parts, folder / f"{WEIGHTS}.index.json", folder / GENERATION):
+    stale = {INDEX, GENERATION, *(tokenizer_settings.FILES if TOKENIZER in files else ())} - {
+        *files
+    }
+    for file in (*parts, *(folder / name for name in stale)):
         file.unlink(missing_ok=True)  # of an earlier model
 
 
@@ -287,7 +333,7 @@ def _read(path: tuple[str, ...], leaf: Any, mesh: Mesh | None) -> Any:
     """A parameter: a NumPy array, or with a mesh one of which each device has read its part."""
 
     def part(index: Any) -> np.ndarray:
-        return np.array(leaf[index], np.float32)
+        return np.array(leaf[index], np.float32, order="C")
 
     if mesh is None:
         return part((slice(None),) * len(leaf.shape))

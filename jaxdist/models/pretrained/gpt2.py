@@ -56,8 +56,6 @@ def model_of(config: Mapping[str, Any]) -> GPT:
         "add_cross_attention": (False,),
     }
     known_values.check(config, known, model="GPT-2")
-    special = {name: config.get(name) for name in SPECIAL}
-    special = {name: tuple(x) if isinstance(x, list) else x for name, x in special.items()}
     return GPT(
         vocabulary=config["vocab_size"],
         context=config["n_positions"],
@@ -65,8 +63,14 @@ def model_of(config: Mapping[str, Any]) -> GPT:
         heads=config["n_head"],
         width=width,
         tied=config.get("tie_word_embeddings", True),
-        special_tokens=FrozenDict({name: x for name, x in special.items() if x is not None}),
+        special_tokens=special_tokens(config),
     )
+
+
+def special_tokens(config: Mapping[str, Any]) -> FrozenDict[str, Any]:
+    """The tokens that begin, end and pad a text, as far as a config.json names them."""
+    named = {name: config[name] for name in SPECIAL if config.get(name) is not None}
+    return FrozenDict({name: tuple(x) if isinstance(x, list) else x for name, x in named.items()})
 
 
 def config_of(model: GPT, params: Mapping[tuple[str, ...], np.ndarray]) -> dict[str, Any]:
@@ -87,7 +91,7 @@ def config_of(model: GPT, params: Mapping[tuple[str, ...], np.ndarray]) -> dict[
     }
 
 
-def with_end(model: GPT, tokenizer: Any) -> GPT:
+def with_end(model: Any, tokenizer: Any) -> Any:
     """The model with the token that ends a text in a vocabulary, unless it has special tokens already."""
     end = tokenizer.token_to_id(END)
     if model.special_tokens or end is None:
@@ -119,14 +123,21 @@ def params_of(tensors: Tensors, model: GPT) -> dict[tuple[str, ...], Any]:
         for path in BLOCK
     }
     outside = {path: tensors[prefix + name] for path, name in OUTSIDE.items()}
-    if not model.tied:
-        outside["output_embedding",] = tensors[OUTPUT]
-    elif OUTPUT in tensors and not np.array_equal(tensors[OUTPUT], outside["token_embedding",]):
+    return {**blocks, **outside, **output_weights(tensors, outside, tied=model.tied)}
+
+
+def output_weights(
+    tensors: Tensors, params: Mapping[tuple[str, ...], Any], *, tied: bool
+) -> dict[tuple[str, ...], Any]:
+    """The parameter with the output weights of a language model, or nothing if they are tied."""
+    if not tied:
+        return {("output_embedding",): tensors[OUTPUT]}
+    if OUTPUT in tensors and not np.array_equal(tensors[OUTPUT], params["token_embedding",]):
         raise Refused(
             f"{OUTPUT} differs from the token embedding, though config.json says that both are one: write "
             '"tie_word_embeddings": false there, or remove the tensor'
         )
-    return {**blocks, **outside}
+    return {}
 
 
 def tensors_of(params: Mapping[tuple[str, ...], np.ndarray], model: GPT) -> dict[str, np.ndarray]:

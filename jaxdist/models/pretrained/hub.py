@@ -12,7 +12,7 @@ END = "<|endoftext|>"
 VOCABULARY, MERGES = "vocab.json", "merges.txt"
 # Where transformers keeps tokens that were added to these two files, by their text.
 ADDED = "added_tokens.json"
-FILES = ["*.json", "*.safetensors", MERGES]
+FILES = ["*.json", "*.safetensors", "*.jinja", MERGES]
 INSTALL = "pip install 'tokenizers<1' huggingface_hub"
 
 

@@ -10,8 +10,11 @@ import numpy as np
 from ml_dtypes import bfloat16
 from safetensors import SafetensorError, safe_open
 
+from jaxdist import limits
 from jaxdist.errors import Refused
 
+WEIGHTS = "model.safetensors"
+INDEX = f"{WEIGHTS}.index.json"
 # Numbers of other types count something: they are no weights.
 DTYPES = {"F64": np.float64, "F32": np.float32, "F16": np.float16, "BF16": bfloat16}
 
@@ -54,12 +57,30 @@ def tensors(folder: Path) -> Tensors:
     Raises:
       Refused: there is no file, or one is damaged.
     """
-    files = sorted(folder.glob("*.safetensors"))
+    files = _files(folder)
     if not files:
         raise Refused(
             f"{folder} has no *.safetensors: expected a model that save_pretrained has written"
         )
     return Tensors({name: x for file in files for name, x in _tensors_of(file).items()})
+
+
+def _files(folder: Path) -> list[Path]:
+    """The files that transformers would read; all of them if none has the usual name."""
+    if (folder / WEIGHTS).exists():
+        return [folder / WEIGHTS]
+    if not (folder / INDEX).exists():
+        return sorted(folder.glob("*.safetensors"))
+    try:
+        index = limits.parsed_json(
+            limits.file_bytes(folder / INDEX, limits.SMALL_FILE_BYTES), INDEX
+        )
+        files = sorted({folder / Path(name).name for name in index["weight_map"].values()})
+    except (OSError, ValueError, KeyError, TypeError, AttributeError):
+        raise Refused(f"{folder / INDEX} is damaged: copy or download it again") from None
+    if missing := [file for file in files if not file.exists()]:
+        raise Refused(f"{missing[0]} is missing, which {INDEX} lists: copy or download it again")
+    return files
 
 
 def _tensors_of(file: Path) -> dict[str, np.ndarray]:

@@ -1,0 +1,91 @@
+"""The cross entropy of a language model, from one tile of its logits at a time.
+
+Wijmans et al., Cut Your Losses in Large-Vocabulary Language Models, ICLR 2025. arXiv:2411.09009
+"""
+
+from functools import partial
+
+import jax
+import jax.numpy as jnp
+import optax
+from jax.ad_checkpoint import checkpoint_name
+
+from jaxdist.errors import Refused
+from jaxdist.models import decoder
+
+TILE = 1 << 25  # logits on one device: 134 MB in float32
+LANES = 128  # of a TPU; the words of a tile are a multiple of it
+
+
+def tiled_cross_entropy(
+    states: jax.Array, embedding: jax.Array, labels: jax.Array, *, tile_size: int = TILE
+) -> jax.Array:
+    """The cross entropy of the logits `states @ embedding.T`, without holding them all in memory.
+
+    A scan runs over slices of the vocabulary, and the gradient computes the logits of each slice again. That
+    costs a fourth matrix product in addition to the usual three. Logits that fit into one tile are computed
+    only once. With a mesh axis "fsdp", the devices send no more bytes than without tiles, except that they
+    gather the embedding a second time.
+
+    Args:
+      states: the last hidden states, [batch, length, width]. The products are computed in their dtype, and
+        the logits in float32 or wider.
+      embedding: the output weights, [vocabulary, width].
+      labels: the tokens to predict, integers [batch, length].
+      tile_size: how many logits a device computes at a time. A tile has at least 128 words.
+
+    Returns:
+      The loss of each token in nats, [batch, length].
+
+    Raises:
+      Refused: the shapes do not match.
+
+    Example:
+      >>> states, embedding = jnp.ones((1, 2, 4)), jnp.ones((1000, 4))
+      >>> losses = tiled_cross_entropy(states, embedding, jnp.array([[3, 999]]), tile_size=256)
+      >>> jnp.exp(losses).round().tolist()
+      [[1000.0, 1000.0]]
+    """
+    if states.ndim != 3 or (*labels.shape, *embedding.shape[1:]) != states.shape:
+        raise Refused(
+            f"states {states.shape}, embedding {embedding.shape} and labels {labels.shape}: expected [batch, "
+            "length, width], [vocabulary, width] and [batch, length]"
+        )
+    embedding, vocabulary = embedding.astype(states.dtype), len(embedding)
+    # Each device along "model" has its own words, and every tile takes some words from each.
+    groups = decoder.devices_along("model", vocabulary)
+    words = vocabulary // groups
+    tokens = labels.size // decoder.devices_along("fsdp", len(labels))
+    if tokens * words <= tile_size or words <= LANES:
+        whole = decoder.logits(states, embedding)
+        return optax.softmax_cross_entropy_with_integer_labels(whole, labels)
+    count = -(-words // max(LANES, tile_size // tokens // LANES * LANES))
+    size = -(-words // (count * LANES)) * LANES
+
+    def tiles(x: jax.Array, fill: int) -> jax.Array:
+        padding = (0, 0), (0, count * size - words), (0, 0)
+        padded = jnp.pad(x.reshape(groups, words, -1), padding, constant_values=fill)
+        return (
+            padded.reshape(groups, count, size, -1).swapaxes(0, 1).reshape(count, groups * size, -1)
+        )
+
+    policy = jax.checkpoint_policies.save_only_these_names("largest_logit")
+    of_tile = jax.checkpoint(
+        partial(_of_tile, states, labels.astype(jnp.int32)), policy=policy, prevent_cse=False
+    )
+    numbers = tiles(jnp.arange(vocabulary, dtype=jnp.int32), -1)[..., 0]
+    largest, sums, chosen = jax.lax.map(of_tile, (tiles(embedding, 0), numbers))
+    top = largest.max(0)
+    return jnp.log((sums * jnp.exp(largest - top[None])).sum(0)) + (top - chosen.sum(0))
+
+
+def _of_tile(
+    states: jax.Array, labels: jax.Array, tile: tuple[jax.Array, jax.Array]
+) -> tuple[jax.Array, jax.Array, jax.Array]:
+    """For each token: the largest logit of a tile, the sum of exp(logit - largest), and the label's logit."""
+    embedding, numbers = tile[0], tile[1][None, None]
+    logits = decoder.by_examples(decoder.logits(states, embedding))
+    logits = jnp.where(numbers >= 0, logits, jnp.finfo(logits.dtype).min)
+    largest = checkpoint_name(jax.lax.stop_gradient(logits).max(-1), "largest_logit")
+    chosen = jnp.where(numbers == labels[..., None], logits, 0).sum(-1)
+    return largest, jnp.exp(logits - largest[..., None]).sum(-1), chosen

@@ -1,0 +1,125 @@
+"""What `GPT` and `Llama` share: the scan over layers, the cache of keys and values, and the logits."""
+
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from flax import linen as nn
+from jax.sharding import PartitionSpec
+
+from jaxdist.errors import Refused
+
+
+def scanned(block: type[nn.Module], *, layers: int, remat: bool) -> Any:
+    """A module that applies a block once for each layer; all layers get the same second argument."""
+    same: Any = nn.broadcast
+    # The body of a scan is not merged with its backward pass anyway: `prevent_cse` would only cost time.
+    return nn.scan(
+        nn.remat(block, prevent_cse=False) if remat else block,
+        variable_axes={"params": 0, "lora": 0, "cache": 0},
+        split_rngs={"params": True},
+        in_axes=same,
+        length=layers,
+    )
+
+
+def continues(module: nn.Module) -> bool:
+    """Whether the tokens follow those of earlier calls: if the caller wants the collection `cache`."""
+    return module.is_mutable_collection("cache") and not module.is_initializing()
+
+
+def next_positions(module: nn.Module, count: int) -> jax.Array:
+    """The next positions, which a module counts in its cache."""
+    length = module.variable("cache", "length", jnp.zeros, (), jnp.int32)
+    places = length.value + jnp.arange(count)
+    length.value += count
+    return places
+
+
+def attend_with_cache(
+    module: nn.Module, query: jax.Array, key: jax.Array, value: jax.Array, *, context: int
+) -> jax.Array:
+    """Attention to all positions so far, whose keys and values the module keeps for the next call."""
+    shape = (len(key), context, *key.shape[2:])
+    keys, values = (
+        module.variable("cache", name, jnp.zeros, shape, key.dtype) for name in ("keys", "values")
+    )
+    places = next_positions(module, query.shape[1])
+    for kept, new in ((keys, key), (values, value)):
+        kept.value = jax.lax.dynamic_update_slice_in_dim(kept.value, new, places[0], axis=1)
+    seen = jnp.arange(context)[None, :] <= places[:, None]
+    return jax.nn.dot_product_attention(query, keys.value, values.value, mask=seen[None, None])
+
+
+def positions_in(segments: jax.Array) -> jax.Array:
+    """The position of each token in its document.
+
+    >>> positions_in(jnp.array([[1, 1, 2, 2, 2, 3]])).tolist()
+    [[0, 1, 0, 1, 2, 0]]
+    """
+    places = jnp.arange(segments.shape[1], dtype=jnp.int32)[None]
+    begins = segments != jnp.roll(segments, 1, axis=1)
+    return places - jax.lax.cummax(jnp.where(begins, places, 0), axis=1)
+
+
+def check_tokens(name: str, tokens: jax.Array, segments: jax.Array | None, *, context: int) -> None:
+    """Refuses inputs that the model of this name cannot take."""
+    if not jnp.issubdtype(tokens.dtype, jnp.integer):
+        raise Refused(
+            f"{name} got an input of type {tokens.dtype}: expected integers, the numbers of the tokens; "
+            "write tokens.astype(jnp.int32)"
+        )
+    if tokens.ndim != 2 or not 0 < tokens.shape[1] <= context:
+        raise Refused(
+            f"{name} got an input of shape {tokens.shape}: expected [batch, length] with a length from 1 to "
+            f"context={context}; write tokens[:, :{context}]"
+        )
+    if segments is not None and segments.shape != tokens.shape:
+        raise Refused(
+            f"{name} got segments of shape {segments.shape}: expected {tokens.shape}, the number of the "
+            "document for each token"
+        )
+
+
+def devices_along(axis: str, length: int) -> int:
+    """The size of an automatic mesh axis if it divides a length; otherwise 1."""
+    mesh = jax.sharding.get_abstract_mesh()
+    return mesh.shape[axis] if axis in mesh.auto_axes and length % mesh.shape[axis] == 0 else 1
+
+
+def by_examples(x: jax.Array) -> jax.Array:
+    """Splits activations over the axis `fsdp` by examples, so that only parameters have to travel.
+
+    Without this XLA splits them like the parameters, by width, and sums every product over the devices.
+    """
+    mesh = jax.sharding.get_abstract_mesh()
+    if "fsdp" not in mesh.auto_axes or x.shape[0] % mesh.shape["fsdp"]:
+        return x
+    rest = (PartitionSpec.UNCONSTRAINED,) * (x.ndim - 1)
+    return jax.lax.with_sharding_constraint(x, PartitionSpec("fsdp", *rest))
+
+
+@jax.custom_vjp
+def logits(x: jax.Array, embedding: jax.Array) -> jax.Array:
+    """`x @ embedding.T` in float32 or wider.
+
+    JAX's own derivative would multiply a float32 cotangent with 16-bit matrices, in float32: twice the time
+    on a GPU.
+    """
+    wide = np.promote_types(x.dtype, jnp.float32)
+    return jnp.einsum("btd,vd->btv", x, embedding, preferred_element_type=wide)
+
+
+def _logits_forward(x: jax.Array, embedding: jax.Array) -> tuple[jax.Array, Any]:
+    return logits(x, embedding), (x, embedding)
+
+
+def _logits_backward(saved: Any, cotangent: jax.Array) -> tuple[jax.Array, jax.Array]:
+    x, embedding = saved
+    narrow = cotangent.astype(x.dtype)
+    of_x = jnp.einsum("btv,vd->btd", narrow, embedding)
+    return of_x, jnp.einsum("btv,btd->vd", narrow, x)
+
+
+logits.defvjp(_logits_forward, _logits_backward)
