@@ -1,7 +1,10 @@
 """A stream from data that only this process has."""
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
+
+import jax
 
 from jaxdist.arguments import check_count
 from jaxdist.errors import Refused
@@ -31,6 +34,24 @@ class ProcessLocal:
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "workers", check_count("workers", self.workers))
+
+    @property
+    def has_state(self) -> bool:
+        """Whether the stream has a state for checkpoints, as those of `jd.data.from_grain` may."""
+        return getattr(self.stream, "has_state", False)
+
+    def get_state(self, step: int) -> dict[str, Any]:
+        """The state of this process's stream, under names that no other process has."""
+        return {
+            f"{jax.process_index()}/{name}": x for name, x in self.stream.get_state(step).items()
+        }
+
+    def set_state(self, state: Mapping[str, Any]) -> None:
+        """Takes this process's part of the states of all processes."""
+        mine = f"{jax.process_index()}/"
+        self.stream.set_state(
+            {k.removeprefix(mine): x for k, x in state.items() if k.startswith(mine)}
+        )
 
     def batch(self, step: int, *, workers: Any = None) -> Any:
         """The batch of a step for this process's workers, which `workers` names in order (None: all)."""

@@ -1,6 +1,7 @@
 """Loads the batches of a run: several steps at once, and only the rows of this process's workers."""
 
 import inspect
+from collections.abc import Mapping
 from typing import Any
 
 import jax
@@ -10,8 +11,10 @@ import numpy as np
 from jaxdist import data
 from jaxdist.data import aligned_arrays
 from jaxdist.execution.trainer import Trainer
+from jaxdist.processes import coordinator
 
 PyTree = Any
+STREAM = "stream"  # in the `extra` of a checkpoint
 
 
 def accepts_keyword(stream: Any, keyword: str) -> bool:
@@ -46,6 +49,25 @@ def local_only(stream: Any, trainer: Trainer) -> dict[str, Any]:
         if len(mine) < trainer.workers and accepts_keyword(stream, "workers")
         else {}
     )
+
+
+def stream_extra(stream: Any, step: int) -> dict[str, Any]:
+    """What a checkpoint holds so that a stream can resume at a step; every process must call this."""
+    if not getattr(stream, "has_state", False):
+        return {}
+    every = coordinator.everyone("stream state", stream.get_state(step))
+    # A process may have read the first batch of another one's source, and has only that early state.
+    states = sorted((x for each in every for x in (each or {}).items()), key=lambda x: x[1]["step"])
+    return {STREAM: dict(states)}
+
+
+def resumed_batch(
+    stream: Any, trainer: Trainer, step: int, extra: Mapping[str, Any] | None
+) -> PyTree:
+    """The first batch of a run that resumes from a checkpoint, which may have the state of the stream."""
+    if extra and STREAM in extra and getattr(stream, "has_state", False):
+        stream.set_state(extra[STREAM])
+    return stream.batch(step, **local_only(stream, trainer))
 
 
 def batches_of(stream: Any, steps: range, **only: Any) -> list[tuple[range, PyTree]]:

@@ -69,6 +69,8 @@ class Experiment:
         in `jd.execute`. The run sets `finite`, `gradient_norm`, `learning_rate` and `metrics` itself.
       joint: the place of this run among several sites that train one model: `jd.Joint(folder, job=0,
         jobs=2)`. The experiment has the workers and the data of all sites.
+      peak_flops: the FLOP/s of one device, of which `mfu` is a share. None means the bfloat16 peak of a TPU
+        or a common GPU; on other devices no `mfu` is recorded then.
 
     Raises:
       Refused: a number is not positive, the stream has another number of workers, or a field has the wrong
@@ -98,6 +100,7 @@ class Experiment:
     profile: tuple[int, int] | None = None
     execution: Execution = DEFAULT_EXECUTION
     joint: Joint | None = None
+    peak_flops: float | None = None
 
     def __post_init__(self) -> None:
         for name in ("steps", "workers", "evaluate_every", "save_every"):
@@ -141,7 +144,7 @@ class Experiment:
 
 
 def _check_watched(experiment: Experiment) -> None:
-    """Checks the fields `keep`, `stop`, `writers`, `schedules` and `profile`."""
+    """Checks the fields `keep`, `stop`, `writers`, `schedules`, `peak_flops` and `profile`."""
     keep, writers = experiment.keep, experiment.writers
     if keep.best is not None and not better_of(experiment, keep.best):
         raise Refused(
@@ -155,6 +158,11 @@ def _check_watched(experiment: Experiment) -> None:
             f"writers={writers!r}: expected a tuple of writers; write writers=(jd.writers.tensorboard(),)"
         )
     check_schedules(experiment.schedules)
+    peak = experiment.peak_flops
+    if peak is not None and not (isinstance(peak, int | float) and 0 < peak < math.inf):
+        raise Refused(
+            f"peak_flops={peak!r}: expected the FLOP/s of one device; write peak_flops=1e12"
+        )
     if experiment.profile is not None:
         _check_profile(experiment.profile, experiment.steps)
 

@@ -22,12 +22,18 @@ class StreamOfJob(NamedTuple):
       batch: see `jd.tasks.Stream`; it takes the keywords that the whole stream takes.
       name: of the whole stream.
       reads_all: whether the whole stream always reads the rows of all workers.
+      has_state: whether the whole stream has a state for checkpoints.
+      get_state: of the whole stream.
+      set_state: of the whole stream.
     """
 
     workers: int
     batch: Callable[..., PyTree]
     name: str
     reads_all: bool
+    has_state: bool = False
+    get_state: Any = None
+    set_state: Any = None
 
 
 def share_of_job(experiment: Experiment) -> Experiment:
@@ -82,7 +88,10 @@ def stream_of(stream: Any, mine: range) -> Any:
 
     reads = rows if "workers" not in keywords else part if "examples" in keywords else batch
     name, reads_all = getattr(stream, "name", ""), getattr(stream, "reads_all", False)
-    return StreamOfJob(len(mine), reads, name, reads_all)
+    state = (
+        (True, stream.get_state, stream.set_state) if getattr(stream, "has_state", False) else ()
+    )
+    return StreamOfJob(len(mine), reads, name, reads_all, *state)
 
 
 def _of_workers(evaluation: Evaluation, mine: range) -> Evaluation:

@@ -19,7 +19,10 @@ DECODER = json.JSONDecoder()
 BEGIN = b'{"step": '  # of every line
 BLOCK_BYTES = 1 << 20
 # Measurements of the machine's speed: they differ between two equal runs.
-MEASURED = ("seconds", "examples_per_second", "mfu", "outer_seconds", "outer_waiting_seconds")
+MEASURED = (
+    *("seconds", "examples_per_second", "tokens_per_second", "mfu"),
+    *("outer_seconds", "outer_waiting_seconds"),
+)
 SUMS = "sums"  # the key of the totals in a checkpoint's `extra`
 DISTANCE = "consensus_distance"  # how far the workers are apart
 EVALUATED = DISTANCE.encode()

@@ -134,6 +134,7 @@ class Task(NamedTuple):
         "normalization": (mean, std)}`. Values are strings, numbers, arrays, or lists and dicts of them. The
         sites of `jd.Joint` compare them, and a difference is an error that names it. None means the entries
         of `metadata` with such names as `classes`, `labels`, `vocabulary`, `tokenizer`, `mean` and `std`.
+      tokens_per_example: if positive, a run also records `tokens_per_second`.
 
     Example:
       A linear regression, with the loss as its metric.
@@ -167,6 +168,7 @@ class Task(NamedTuple):
     personal: Selector = ()
     report: Callable[[Callable[[int], Params]], Mapping[str, Any]] | None = None
     meaning: Mapping[str, Any] | None = None
+    tokens_per_example: int = 0
 
     @property
     def untrained(self) -> Untrained:

@@ -53,6 +53,7 @@ METRICS = {
         "name, it is recorded as `aux.NAME`.",
     ),
     "examples_per_second": ("reports", "The recent throughput, including evaluations and saves."),
+    "tokens_per_second": ("reports", "The same in tokens, padding included, for a language model."),
     "mfu": ("reports", "The model FLOPs utilization, if the peak rate of the chip is known."),
     "EVALUATION/METRIC": (EVALUATION, "A metric of the global model, for example `test/accuracy`."),
     "EVALUATION/worst_METRIC": (EVALUATION, "The same metric for the worst worker's model."),

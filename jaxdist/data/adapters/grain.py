@@ -13,8 +13,9 @@ NAME = "jd.data.from_grain"
 def from_grain(source: Any, *, workers: int | None = None) -> SourceStream:
     """A stream from a Grain data set: element t of the data set is the batch of step t.
 
-    Prefer a `grain.MapDataset`: it is indexed, so resuming at any step is free. A `grain.IterDataset` or
-    `grain.DataLoader` is read in order, and a resumed run reads it again from the start up to its step.
+    A `grain.MapDataset` is indexed, so resuming at any step is free. A `grain.IterDataset` or
+    `grain.DataLoader` is read in order. A run stores the state of its iterator with every checkpoint, and
+    resumes from there. In your own loop, save `stream.get_state(step)` and pass it to `stream.set_state`.
 
     With `workers`, one data set feeds all workers: its batches have workers x examples rows, and worker i
     gets the i-th slice. If the data set is shuffled, each worker sees a random sample of it in each epoch,
@@ -64,6 +65,7 @@ def _read(dataset: Any) -> Read:
             name=NAME,
             get_state=lambda iterator: iterator.get_state(),
             set_state=lambda iterator, state: iterator.set_state(state),
+            is_stored=True,
         )
     raise Refused(
         f"{NAME}: the source is a {type(dataset).__name__}: expected a grain.MapDataset, IterDataset or "

@@ -2,13 +2,16 @@
 
 import copy
 import hashlib
+import json
 import threading
-from collections.abc import Callable, Iterator
+import warnings
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from itertools import count
 from typing import Any
 
 import jax
+import numpy as np
 
 from jaxdist.data.adapters.source_stream import arrays
 from jaxdist.errors import Refused
@@ -16,6 +19,8 @@ from jaxdist.errors import Refused
 # How often the state of an iterator is stored, which bounds the batches read again after a step back.
 STEPS_BETWEEN_STATES = 64
 STATES = 8  # how many of these states are kept
+# An iterator whose state goes into checkpoints keeps that of every step, for more steps than are prefetched.
+STORED_STATES = 512
 
 
 @dataclass(eq=False)
@@ -33,6 +38,7 @@ class Reader:
       open_at: `open_at(step)` -> an iterator from that step on, or None if the source can not skip there.
       get_state: `get_state(iterator)` -> its state; None if it has none.
       set_state: `set_state(iterator, state)` restores a state.
+      is_stored: whether the states go into checkpoints; they are then cheap, and JSON or bytes of it.
     """
 
     open: Callable[[], Iterator[Any]]
@@ -41,6 +47,7 @@ class Reader:
     open_at: Callable[[int], Iterator[Any] | None] | None = field(default=None, kw_only=True)
     get_state: Callable[[Any], Any] | None = field(default=None, kw_only=True)
     set_state: Callable[[Any, Any], Any] | None = field(default=None, kw_only=True)
+    is_stored: bool = field(default=False, kw_only=True)
     _iterator: Iterator[Any] | None = field(default=None, init=False, repr=False)
     _next: int = field(default=0, init=False, repr=False)
     _latest: Any = field(default=None, init=False, repr=False)
@@ -60,6 +67,35 @@ class Reader:
                 self._advance()
             return self._latest
 
+    def stored(self, step: int) -> dict[str, Any] | None:
+        """The newest state from which a step can be reached, as JSON; None if there is none."""
+        with self._lock:
+            if step == self._next and self._iterator is not None:
+                self._keep_state()
+            at = max((at for at in self._states if at <= step), default=0)
+            if not at:
+                return None
+            state = self._states[at]
+        if isinstance(state, bytes):
+            return {"step": at, "bytes": state.decode("latin-1")}
+        try:
+            return {"step": at, "state": json.loads(json.dumps(state, default=np.generic.item))}
+        except (TypeError, ValueError):
+            warnings.warn(
+                f"{self.name}: the state of the iterator is not JSON, so a resumed run reads all earlier "
+                "batches again; return numbers, strings, lists and dicts from get_state",
+                stacklevel=2,
+            )
+            return None
+
+    def restore(self, stored: Mapping[str, Any]) -> None:
+        """Takes a result of `stored`; the iterator moves there when a step needs it."""
+        with self._lock:
+            is_bytes = "bytes" in stored
+            self._states[stored["step"]] = (
+                stored["bytes"].encode("latin-1") if is_bytes else stored["state"]
+            )
+
     def _go(self, step: int) -> None:
         """Moves to a step, or to an earlier one from which `__call__` reads on."""
         if self.refusal:
@@ -70,8 +106,7 @@ class Reader:
         kept = max((at for at in self._states if at <= step), default=None)
         if kept is not None and self.set_state:
             if step < self._next or kept > self._next:
-                self.set_state(self._iterator, copy.deepcopy(self._states[kept]))
-                self._next, self._latest = kept, None
+                self._go_to_state(kept, step)
             return
         self._iterator, self._next, self._latest = self.open(), 0, None
         if step > 0:
@@ -79,14 +114,39 @@ class Reader:
             if self.open_at and (iterator := self.open_at(step)):
                 self._iterator, self._next, self._latest = iterator, step, None
 
+    def _go_to_state(self, kept: int, step: int) -> None:
+        assert self.set_state is not None
+        if self._iterator is None:
+            self._iterator = self.open()
+            self._keep_state()
+        try:
+            self.set_state(self._iterator, copy.deepcopy(self._states[kept]))
+            self._next, self._latest = kept, None
+        except (ValueError, KeyError, TypeError) as error:
+            if not (self.is_stored and kept):
+                raise
+            reason = " ".join(str(error).split())[:200]
+            warnings.warn(
+                f"{self.name}: the iterator rejects its stored state ({reason}), so it reads the {step} "
+                "earlier batches again",
+                stacklevel=2,
+            )
+            self._states.clear()
+            self._iterator, self._next, self._latest = None, 0, None
+
+    def _keep_state(self) -> None:
+        assert self.get_state is not None
+        self._states[self._next] = copy.deepcopy(self.get_state(self._iterator))
+        most = STORED_STATES if self.is_stored else STATES
+        if len(self._states) > most + 1:
+            del self._states[min(self._states.keys() - {0})]  # always keeps the state of step 0
+
     def _advance(self) -> None:
         """Reads the next batch."""
         if self._iterator is None:
             self._iterator = self.open()
-        if self.get_state and self._next % STEPS_BETWEEN_STATES == 0:
-            self._states[self._next] = copy.deepcopy(self.get_state(self._iterator))
-            for old in sorted(self._states)[1:-STATES]:  # always keeps the state of step 0
-                del self._states[old]
+        if self.get_state and (self.is_stored or self._next % STEPS_BETWEEN_STATES == 0):
+            self._keep_state()
         try:
             batch = next(self._iterator)
         except StopIteration:

@@ -1,6 +1,6 @@
 """Batches from one source, or from one source per worker, as checked leaves `[workers, examples, ...]`."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -65,6 +65,28 @@ class SourceStream:
     def not_resumable(self) -> str:
         """Why a run on it can not be resumed, and what to write instead; empty: it can."""
         return next(filter(None, (getattr(read, "refusal", "") for read in self.reads)), "")
+
+    @property
+    def has_state(self) -> bool:
+        """Whether a checkpoint should hold `get_state`, because a source is an iterator of Grain."""
+        return any(getattr(read, "is_stored", False) for read in self.reads)
+
+    def get_state(self, step: int) -> dict[str, Any]:
+        """Where the iterators that this process reads stood before the batch of a step, as JSON.
+
+        `jaxdist train` stores it with every checkpoint. In your own loop, call it when you save.
+        """
+        readers: dict[str, Any] = {
+            str(i): x for i, x in enumerate(self.reads) if getattr(x, "is_stored", False)
+        }
+        return {name: state for name, reader in readers.items() if (state := reader.stored(step))}
+
+    def set_state(self, state: Mapping[str, Any]) -> None:
+        """Lets the iterators start from a result of `get_state`, instead of reading the earlier batches."""
+        readers: dict[str, Any] = {str(i): x for i, x in enumerate(self.reads)}
+        for name in state.keys() & readers.keys():
+            if getattr(readers[name], "is_stored", False):
+                readers[name].restore(state[name])
 
     def batch(
         self, step: int, *, workers: Sequence[int] | None = None, examples: slice | None = None

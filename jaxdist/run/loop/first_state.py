@@ -1,6 +1,6 @@
 """The state that a run begins with: that of its newest checkpoint, or the initial one."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
@@ -25,6 +25,7 @@ class FirstState(NamedTuple):
       sums: the totals so far.
       position: between the outer steps with other jobs.
       origin: where it comes from. The run has no checkpoint yet of a state of another run.
+      extra: what its checkpoint holds besides the state.
     """
 
     state: Any
@@ -32,6 +33,7 @@ class FirstState(NamedTuple):
     sums: Sums
     position: Position = ALONE
     origin: Literal["init", "checkpoint", "other run"] = "init"
+    extra: Mapping[str, Any] | None = None
 
 
 def restored_state(
@@ -80,4 +82,4 @@ def restored_state(
         say(line)
     sums = metric_lines.sums(restored.extra, folder, restored.step)
     position = position_in(restored.extra)
-    return FirstState(restored.state, restored.step, sums, position, "checkpoint")
+    return FirstState(restored.state, restored.step, sums, position, "checkpoint", restored.extra)

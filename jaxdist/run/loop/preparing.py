@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import jax
+import jax.numpy as jnp
 
 from jaxdist.adapter.split_model import entries_of
 from jaxdist.adapter.structure import Role
@@ -17,7 +18,7 @@ from jaxdist.execution.trainer import Trainer
 from jaxdist.features.partition import trained_shapes, with_frozen
 from jaxdist.processes import barriers, coordinator
 from jaxdist.run import changed_runs, handshake, how_read, saved_state, warm_start
-from jaxdist.run.batch_loading import local_only, redundant_reads
+from jaxdist.run.batch_loading import redundant_reads, resumed_batch
 from jaxdist.run.config_file import Config, record_fields
 from jaxdist.run.evaluation_checks import directions
 from jaxdist.run.experiment import trainer_of
@@ -145,7 +146,7 @@ def prepare(
     check_first_data(task.evaluations)
     joint_record.check(experiment, shapes, folder, is_new=not record)
     evaluations = compiled.evaluations if compiled else evaluator_of(experiment, trainer)
-    meter = meter_of(trainer, params, batch)
+    meter = meter_of(trainer, params, batch, task.tokens_per_example, experiment.peak_flops)
 
     # Arrays: the initial state, that of the newest checkpoint, or that of another run.
     watch.enter("restore", 0)
@@ -162,8 +163,9 @@ def prepare(
     over = begin >= experiment.steps or stops_early(experiment, history)
     if not over:
         watch.enter("data", begin)  # may take long: some sources are read from their start
-        only = local_only(task.stream, trainer)
-        next_batch = task.stream.batch(begin, **only) if begin else checked.loaded
+        next_batch = (
+            resumed_batch(task.stream, trainer, begin, first.extra) if begin else checked.loaded
+        )
         watch.enter("compile", begin)  # traces the loss, which may take long too
         check_next_step(next_batch, trainer, state)
     # Traces the gradient, which can fail where the loss by itself does not.
@@ -248,6 +250,11 @@ def _notes(start: Start, initial: Any) -> Iterator[str]:
     """Lines for the user about what a run needs, and about work of which a share would be enough."""
     yield redundant_reads(start.config.experiment.task.stream, start.trainer)
     yield _sizes(start)
+    if any(x.dtype == jnp.bfloat16 for x in jax.tree.leaves(start.params)):
+        yield (
+            "warning: the trained weights are bfloat16, which rounds away every update below about 0.3 % of "
+            "a weight; keep them in float32, and write jd.Execution(compute_dtype=jnp.bfloat16)"
+        )
     if why := getattr(start.config.experiment.task.stream, "not_resumable", ""):
         yield f"this run cannot be resumed if it is stopped: {why}"
     task = start.config.experiment.task

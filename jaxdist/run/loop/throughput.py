@@ -53,7 +53,9 @@ class Meter(NamedTuple):
 NO_METER = Meter(lambda step: None, lambda step, compiled: {})
 
 
-def meter_of(trainer: Trainer, params: PyTree, batch: PyTree) -> Meter:
+def meter_of(
+    trainer: Trainer, params: PyTree, batch: PyTree, tokens: int = 0, peak: float | None = None
+) -> Meter:
     """The meter of a run.
 
     Model FLOPs utilization (MFU) is the FLOP rate of all gradients, divided by the peak rate of all devices
@@ -64,13 +66,16 @@ def meter_of(trainer: Trainer, params: PyTree, batch: PyTree) -> Meter:
       trainer: of the run.
       params: parameters, or their shapes.
       batch: the batch of one step, leaves `[workers, ...]`.
+      tokens: of an example, for `tokens_per_second`; 0: examples have none.
+      peak: the FLOP/s of a device; None: that of its kind, if known.
     """
     devices = trainer.mesh.devices.ravel()
-    peak = peak_of(devices[0].device_kind)
+    peak = peak or peak_of(devices[0].device_kind)
     cost = flops(traced_gradient(trainer, params, batch)) * trainer.workers if peak else 0
     return meter(
         examples=examples_in(trainer, batch),
         part_of_peak=cost / (peak * devices.size) if peak and cost else None,
+        tokens=tokens,
     )
 
 
@@ -79,6 +84,7 @@ def meter(
     examples: int,
     part_of_peak: float | None = None,
     clock: Callable[[], float] = time.monotonic,
+    tokens: int = 0,
 ) -> Meter:
     """A meter for steps of known cost.
 
@@ -86,6 +92,7 @@ def meter(
       examples: examples per step, of all workers.
       part_of_peak: the seconds that a step would take at the peak rate; None if unknown.
       clock: `clock()` -> seconds.
+      tokens: of an example; 0: it has none.
 
     Example:
       >>> known = meter(examples=64, part_of_peak=0.25, clock=iter([10.0, 12.0]).__next__)
@@ -114,6 +121,7 @@ def meter(
         if not rate > 0:
             return {}
         share = {} if part_of_peak is None else {"mfu": _rounded(rate * part_of_peak)}
+        share |= {"tokens_per_second": _rounded(rate * examples * tokens)} if tokens else {}
         return {"examples_per_second": _rounded(rate * examples), **share}
 
     return Meter(reach, measure, reports.clear, examples)

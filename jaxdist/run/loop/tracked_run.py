@@ -10,6 +10,7 @@ from jaxdist.algorithms.base import State
 from jaxdist.features.partition import with_frozen
 from jaxdist.processes import coordinator
 from jaxdist.run import model_programs
+from jaxdist.run.batch_loading import stream_extra
 from jaxdist.run.jobs.position import ALONE, Position
 from jaxdist.run.loop.evaluate import drop_non_finite
 from jaxdist.run.loop.history import EVALUATION, evaluation_line, saving, stops_early
@@ -125,7 +126,7 @@ def tracked(
             check_finite(step, finite, start.params, of="parameters")
             recorder.sync()
             extra = {**recorder.sums().as_extra(), EVALUATION: newest.get(step, {})}
-            extra |= position.as_extra()
+            extra |= position.as_extra() | stream_extra(experiment.task.stream, step)
             saver.save(step, with_frozen(state, {}), extra)
             if coordinator.is_first():
                 model_programs.write_programs(folder, experiment.task, trainer, state)

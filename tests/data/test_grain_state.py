@@ -1,0 +1,88 @@
+"""An iterator of Grain resumes from the state that a checkpoint holds."""
+
+import json
+
+import grain
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+import runs
+
+import jaxdist as jd
+
+
+class Numbers:
+    """A source that notes which examples are read."""
+
+    def __init__(self, name="numbers"):
+        self.name, self.reads = name, []
+
+    def __len__(self):
+        return 1000
+
+    def __getitem__(self, index):
+        self.reads.append(index)
+        return np.float32(index)
+
+    def __repr__(self):
+        return self.name
+
+
+def filtered(source):
+    examples = grain.MapDataset.source(source).to_iter_dataset(grain.ReadOptions(0, 0))
+    return examples.filter(lambda x: x % 5 > 0).batch(4)
+
+
+def loader(source):
+    sampler = grain.samplers.IndexSampler(1000, shard_options=grain.sharding.NoSharding())
+    operations, options = [grain.transforms.Batch(4)], grain.ReadOptions(0, 0)
+    return grain.DataLoader(
+        data_source=source, sampler=sampler, operations=operations, read_options=options
+    )
+
+
+@pytest.mark.parametrize("make", [filtered, loader])
+@pytest.mark.parametrize("ahead", [0, 9])
+def test_a_new_stream_continues_from_a_state_without_the_earlier_batches(make, ahead):
+    first, source = jd.data.from_grain(make(Numbers()), workers=2), Numbers()
+    first.batch(69 + ahead)
+    state = json.loads(json.dumps(first.get_state(70)))
+    second = jd.data.from_grain(make(source), workers=2)
+    second.set_state(state)
+    np.testing.assert_array_equal(second.batch(70), first.batch(70))
+    assert min(source.reads) >= 280
+    np.testing.assert_array_equal(second.batch(1), first.batch(1))
+
+
+def test_an_iterator_that_rejects_a_state_reads_from_the_start_and_warns():
+    first, second = (jd.data.from_grain(loader(Numbers(name)), workers=2) for name in "ab")
+    first.batch(5)
+    second.set_state(first.get_state(5))
+    with pytest.warns(
+        UserWarning, match="rejects its stored state .* reads the 5 earlier batches again"
+    ):
+        np.testing.assert_array_equal(second.batch(5), first.batch(5))
+
+
+@pytest.mark.slow
+def test_a_run_resumes_without_reading_the_earlier_batches(tmp_path):
+    def train(steps):
+        source, lines = Numbers(), []
+        task = jd.tasks.Task(
+            init=lambda key: jnp.zeros((), jnp.bfloat16),
+            loss_fn=lambda x, batch, key: (batch.mean() + 0 * jnp.float32(x), {}),
+            stream=jd.data.from_grain(filtered(source), workers=2),
+        )
+        algorithm = jd.all_reduce(optax.sgd(0.1))
+        experiment = jd.Experiment(
+            algorithm=algorithm, task=task, steps=steps, workers=2, writers=()
+        )
+        jd.train(experiment, tmp_path, say=lines.append)
+        return source.reads, lines
+
+    _, lines = train(30)
+    assert any("the trained weights are bfloat16, which rounds away" in line for line in lines)
+    reads, _ = train(40)
+    assert not {*reads} & {*range(10, 150)}
+    assert [line["loss"] for line in runs.lines(tmp_path)] == [2.5 + 5 * step for step in range(40)]
