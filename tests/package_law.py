@@ -45,7 +45,8 @@ PACKAGES: dict[str, str] = {
     "execution audit plan data tasks storage supervise processes checkpoint joint",
     "fields": "errors text_tables arguments storage reading algorithms models data processes tasks",
     "templates": "",
-    "cli": "errors compat adapter topology execution audit plan data tasks storage supervise processes run",
+    "cli": "errors compat adapter topology execution audit plan models data tasks storage supervise "
+    "processes run",
     "__main__": "cli",
 }
 

@@ -21,6 +21,7 @@ HEADINGS = {
         "docs/evaluation": "",
         "docs/checkpointing": "",
         "docs/fine_tuning": "",
+        "docs/language_models": "",
         "docs/configs_and_sweeps": "",
         "docs/tasks": "",
         "docs/combining": "",

@@ -1,6 +1,7 @@
 """jaxdist export: writes a trained model as safetensors, as StableHLO, or as a folder with all of it."""
 
 import json
+import tempfile
 from collections.abc import Callable, Mapping
 from importlib import metadata
 from pathlib import Path
@@ -30,19 +31,22 @@ def run(
     config: str | None = None,
     int8: bool = False,
     worker: str | None = None,
+    transformers: bool = False,
 ) -> None:
     """Export the model of a run, for use without the program that trained it.
 
     Args:
       run_folder: the run folder
       to: model.safetensors for the parameters; model.stablehlo for the model as a program; or a folder for
-        both and the names of the classes or columns, which jd.load_model reads
+        both and the names of the classes or columns, which jd.load_model reads; transformers opens the folder
+        of a language model too
       workdir: the run folder, as an option instead of an argument
       step: the step of the checkpoint (default: the newest intact one)
       config: the run's config; needed for a run of an earlier release if the config has changed
       int8: quantize the weights to 8-bit integers, each NAME with a factor NAME.scale, and evaluate the model
         before and after
       worker: the name or number of the worker whose personal parameters are exported (default: their mean)
+      transformers: write only the files that transformers needs of a language model, half as many bytes
     """
     folder = printing.run_of(run_folder, workdir, "jaxdist export WORKDIR --to model.safetensors")
     if to.suffix not in (WEIGHTS, PROGRAM, ""):
@@ -52,6 +56,8 @@ def run(
         )
     if int8 and not to.suffix:
         raise Refused(f"--to {to} --int8: expected a file; write --to model{WEIGHTS}")
+    if transformers and to.suffix:
+        raise Refused(f"--to {to} --transformers: expected a folder; write --to tuned")
     if worker is not None and (int8 or config):
         raise Refused("--worker with --int8 or --config: expected one of them")
     from jaxdist.run import exported_model
@@ -59,13 +65,18 @@ def run(
 
     if config is None and not int8 and (worker is not None or exported_model.is_in(folder)):
         steps = read_record(folder)["steps"]
-        _export(exported_model.load_model(folder, step=step, worker=worker), to, steps=steps)
+        _export(
+            exported_model.load_model(folder, step=step, worker=worker),
+            to,
+            steps=steps,
+            transformers=transformers,
+        )
         return
-    _export_by_config(folder, to, step=step, config=config, int8=int8)
+    _export_by_config(folder, to, step=step, config=config, int8=int8, transformers=transformers)
 
 
 def _export_by_config(
-    folder: Path, to: Path, *, step: int | None, config: str | None, int8: bool
+    folder: Path, to: Path, *, step: int | None, config: str | None, int8: bool, transformers: bool
 ) -> None:
     """Writes a model whose checkpoint is restored by the program that trained it."""
     from jaxdist.cli import int8_weights
@@ -78,7 +89,7 @@ def _export_by_config(
         made.task, readout, step=saved.step, method=made.algorithm.name, axes=axes
     )
     if not int8:
-        _export(model, to, steps=made.steps)
+        _export(model, to, steps=made.steps, transformers=transformers)
         return
     params = int8_weights.to_int8(readout)
     if to.suffix == WEIGHTS:
@@ -93,11 +104,15 @@ def _export_by_config(
         printing.row(name, f"{as_text(exact)}, and {as_text(rounded)} as int8")
 
 
-def _export(model: "Model", to: Path, *, steps: int) -> None:
+def _export(model: "Model", to: Path, *, steps: int, transformers: bool) -> None:
+    from jaxdist.models import pretrained
     from jaxdist.run import exported_model
 
-    if not to.suffix:
-        size = exported_model.write_model(to, model)
+    if transformers:
+        size = _for_transformers(model, to)
+    elif not to.suffix:
+        size = _for_transformers(model, to) if pretrained.is_described(model.metadata) else 0
+        size += exported_model.write_model(to, model)
         if not exported_model.is_readable(model.program):
             printing.row(
                 "cannot predict",
@@ -110,6 +125,19 @@ def _export(model: "Model", to: Path, *, steps: int) -> None:
         _write(to, data)
         size = len(data)
     _report(model, to, size, steps=steps)
+
+
+def _for_transformers(model: "Model", to: Path) -> int:
+    """Writes a language model with its tokenizer and chat template; returns the bytes of its weights."""
+    from jaxdist.models import pretrained
+
+    with paths.explain_os_errors(to.parent, to.name), tempfile.TemporaryDirectory() as scratch:
+        local = Path(scratch) if paths.is_remote(to) else to
+        pretrained.save_pretrained(local, model)
+        # The config last: without it the folder has no model.
+        for file in sorted(Path(scratch).iterdir(), key=lambda x: x.name == pretrained.CONFIG):
+            _write(to / file.name, file.read_bytes())
+        return (local / pretrained.WEIGHTS).stat().st_size
 
 
 def _write(to: Path, data: bytes) -> None:

@@ -6,9 +6,10 @@ import io
 import os
 import re
 import zlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
+from functools import partial
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from jaxdist import limits
 from jaxdist.errors import Refused
@@ -31,30 +32,35 @@ class Piece(NamedTuple):
     """Whether the document ends with it."""
 
 
-def find(file: StrPath | Sequence[StrPath]) -> list[Path]:
+def find(file: StrPath | Sequence[StrPath], *, option: str = "file") -> list[Path]:
     """The files that a path, a pattern such as `novels/*.txt`, or several of these name.
+
+    `option` is the name of the argument, for messages.
 
     Raises:
       Refused: a pattern matches no file.
     """
     named = [file] if isinstance(file, str | os.PathLike) else [*file]
+    kind, pattern = ("token", "*.bin") if option == "tokens" else ("text", "*.txt")
     files = []
     for path in (str(home.expanded(str(each))) for each in named):
         if os.path.isdir(path):
-            raise Refused(f"file={path!r} is a folder: write {os.path.join(path, '*.txt')!r}")
+            raise Refused(f"{option}={path!r} is a folder: write {os.path.join(path, pattern)!r}")
         if os.path.exists(path) or not glob.has_magic(path):
             files.append(Path(path))
             continue
         matches = sorted(glob.glob(path, recursive=True))
         if not matches:
-            raise Refused(f"file={path!r} matches nothing: write the path of a text file")
+            raise Refused(f"{option}={path!r} matches nothing: write the path of a {kind} file")
         files += map(Path, matches)
     if not files:
-        raise Refused(f"file={file!r}: expected one or more text files")
+        raise Refused(f"{option}={file!r}: expected one or more {kind} files")
     return files
 
 
-def pieces(file: Path, *, encoding: str | None = None) -> Iterator[Piece]:
+def pieces(
+    file: Path, *, encoding: str | None = None, as_lines: bool = True
+) -> Generator[Piece, None, None]:
     """The documents in a file: the whole text, or of a `.jsonl` file the "text" of each line.
 
     Line ends are those of Unix. A file that gzip has compressed is read as it is.
@@ -63,23 +69,40 @@ def pieces(file: Path, *, encoding: str | None = None) -> Iterator[Piece]:
       file: its path.
       encoding: of the text, where broken letters then become a replacement character. None: the one that the
         file's mark tells, or UTF-8.
+      as_lines: if false, a `.jsonl` file is a text like any other.
 
     Raises:
       Refused: the file can not be read, is in another encoding, or is no text.
     """
+    lines = as_lines and ".jsonl" in file.suffixes
+    return _read(file, encoding, partial(_of_lines, file) if lines else _of_text)
+
+
+def json_lines(
+    file: Path, *, encoding: str | None = None
+) -> Generator[tuple[int, Any], None, None]:
+    """The number and the value of each line that is not blank; None if it is not JSON. See `pieces`."""
+    return _read(file, encoding, partial(_values, file))
+
+
+def _read(
+    file: Path, encoding: str | None, parse: Callable[[io.TextIOWrapper], Iterator[Any]]
+) -> Generator[Any, None, None]:
     try:
         with _opened(file) as handle:
             start = handle.read(1 << 16)
             known = encoding or marked_encoding(start) or "utf-8"
             if not encoding and known == "utf-8" and b"\0" in start:
-                raise Refused(f"{file} is not a text file: save it as plain text, in UTF-8")
+                raise Refused(
+                    f"{file} is not a text file: save it as plain text, in UTF-8, or write tokens= "
+                    "if it holds tokens"
+                )
             handle.seek(0)
             # `utf-8-sig` leaves a mark out; the others have their own.
             known = "utf-8-sig" if known == "utf-8" else known
             errors = "replace" if encoding else "strict"
             with io.TextIOWrapper(handle, encoding=known, errors=errors) as text:
-                lines = ".jsonl" in file.suffixes
-                for piece in _of_lines(file, text) if lines else _of_text(text):
+                for piece in parse(text):
                     if isinstance(handle, gzip.GzipFile) and handle.myfileobj:
                         limits.check_unpacked(
                             file, packed=handle.myfileobj.tell(), unpacked=handle.tell()
@@ -117,20 +140,24 @@ def _of_text(text: io.TextIOWrapper) -> Iterator[Piece]:
     yield Piece(rest, True)
 
 
-def _of_lines(file: Path, text: io.TextIOWrapper) -> Iterator[Piece]:
+def _values(file: Path, text: io.TextIOWrapper) -> Iterator[tuple[int, Any]]:
     most = -1 if limits.are_lifted() else limits.LINE.most + 1
     for number, line in enumerate(iter(lambda: text.readline(most), ""), 1):
         limits.check(limits.LINE, len(line), f"the beginning of line {number} of {file}")
         if not line.strip():
             continue
         try:
-            document = limits.parsed_json(line.replace(MARK, ""), f"line {number} of {file}")[
-                "text"
-            ]
+            value = limits.parsed_json(line.replace(MARK, ""), f"line {number} of {file}")
         except Refused:
             raise
-        except (ValueError, TypeError, KeyError):
-            document = None
+        except ValueError:
+            value = None
+        yield number, value
+
+
+def _of_lines(file: Path, text: io.TextIOWrapper) -> Iterator[Piece]:
+    for number, value in _values(file, text):
+        document = value.get("text") if isinstance(value, dict) else None
         if not isinstance(document, str):
             raise Refused(
                 f'line {number} of {file} has no "text": expected a JSON object a line, such as '

@@ -11,8 +11,8 @@ import numpy as np
 from jaxdist import limits
 from jaxdist.arguments import is_count
 from jaxdist.errors import Refused
-from jaxdist.fields.text import tokens
-from jaxdist.fields.text.documents import StrPath
+from jaxdist.fields.text import shards, tokens
+from jaxdist.fields.text.documents import StrPath, find
 from jaxdist.reading.text_files import as_utf8
 
 
@@ -82,21 +82,17 @@ def load(
             f"context={context!r}: expected a positive number of bytes; write context=128"
         )
     context = int(context)
-    if tokenizer is None:
-        content, unit = _python_reference() if file is None else _content(file), "bytes"
-        whole = np.frombuffer(content, np.uint8)
-    else:
-        if file is None or paragraphs:
-            raise Refused(
-                f"a tokenizer, file={file!r} and paragraphs={paragraphs}: expected the path of a text, and "
-                'no paragraphs; write file="novel.txt", paragraphs=False'
-            )
-        content, unit = b"", "tokens"
-        whole = tokens.load(file, tokenizer, encoding=encoding, cache=cache)
+    if tokenizer is not None and (file is None or paragraphs):
+        raise Refused(
+            f"a tokenizer, file={file!r} and paragraphs={paragraphs}: expected the path of a text, and "
+            'no paragraphs; write file="novel.txt", paragraphs=False'
+        )
+    whole = joined(file, tokenizer, encoding=encoding, cache=cache)
+    unit = "bytes" if tokenizer is None else "tokens"
     cut = len(whole) * 9 // 10
     sets = slice(cut), slice(cut, None)
     parts = (
-        Text(*[_padded_paragraphs(content[part], context) for part in sets])
+        Text(*[_padded_paragraphs(whole[part].tobytes(), context) for part in sets])
         if paragraphs
         else Text(*[_windows(whole[part], context) for part in sets])
     )
@@ -106,6 +102,33 @@ def load(
             f"{10 * (context + 1)}; write a smaller context or give more text"
         )
     return parts
+
+
+def joined(
+    file: StrPath | Sequence[StrPath] | None,
+    tokenizer: Any,
+    *,
+    encoding: str | None,
+    cache: StrPath | None,
+    begins: bool = False,
+) -> np.ndarray:
+    """All bytes or tokens of a text; see `load`, and `tokens.load` for `begins`."""
+    if file is None and tokenizer is not None:
+        raise Refused(
+            'a tokenizer and file=None: expected the path of a text; write file="novel.txt"'
+        )
+    if file is None:
+        return np.frombuffer(_python_reference(), np.uint8)
+    files = find(file)
+    if shard := next(filter(shards.holds_tokens, files), None):
+        raise Refused(
+            f"{shard} holds tokens and no text: write tokens={str(shard)!r} instead of file="
+        )
+    if tokenizer is None:
+        return np.frombuffer(
+            _content([*map(str, files)] if files[1:] else os.fspath(files[0])), np.uint8
+        )
+    return tokens.load(files, tokenizer, encoding=encoding, cache=cache, begins=begins)
 
 
 def _windows(text: np.ndarray, context: int) -> np.ndarray:

@@ -6,7 +6,8 @@ import json
 import os
 import shutil
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -28,6 +29,7 @@ def load(
     *,
     encoding: str | None = None,
     cache: StrPath | None = None,
+    begins: bool = False,
 ) -> np.ndarray:
     """The tokens of all documents, one after another, each followed by the token that ends a text.
 
@@ -40,6 +42,7 @@ def load(
       encoding: of the files; None: that of their mark, or UTF-8.
       cache: the folder in which the tokens are kept, 2 bytes each if all are below 65,536, else 4;
         None: `~/.cache/jaxdist/tokens`.
+      begins: whether each document begins with the tokens that the tokenizer puts before a text.
 
     Returns:
       uint16 or uint32 [tokens], read-only.
@@ -48,30 +51,80 @@ def load(
       Refused: a file can not be read, or this is no tokenizer.
     """
     files = find(file)
-    plain = _plain(tokenizer)
-    # A vocabulary may have gaps, and then fewer tokens than its largest number.
-    largest = max(plain.get_vocab().values(), default=0)
-    dtype = np.uint16 if largest < 1 << 16 else np.uint32
+    plain = plain_copy(tokenizer)
+    dtype, start = dtype_of(plain), _beginning(plain) if begins else []
+    # Earlier releases have kept such tokens in two bytes.
+    anew = ["uint32"] if plain.get_vocab_size() <= 1 << 16 and dtype == np.uint32 else []
+
+    def parts() -> Iterator[dict[str, np.ndarray]]:
+        for part in _tokenized(files, plain, encoding, start):
+            yield {"tokens": part.astype(dtype)}
+
+    about = plain.to_str(), encoding, *start
+    return kept(files, parts, about=about, cache=cache, version=anew).get(
+        "tokens", np.empty(0, dtype)
+    )
+
+
+def kept(
+    files: Sequence[Path],
+    parts: Callable[[], Iterator[dict[str, np.ndarray]]],
+    *,
+    about: Sequence[Any],
+    cache: StrPath | None,
+    version: Sequence[str] = (),
+) -> dict[str, np.ndarray]:
+    """Arrays that are made from files once, piece by piece, and then mapped into memory.
+
+    Args:
+      files: the arrays are made again when one of them changes.
+      parts: `parts()` yields the next pieces of some arrays, by name.
+      about: all else that the arrays depend on, as JSON.
+      cache: see `load`.
+      version: tells these arrays from those that an earlier release has made of the same files.
+    """
     names = [os.path.abspath(path) for path in files]
     # A text that has changed takes the place of the old one.
-    place = _folder(cache) / f"{files[0].name[:60]}-{_digest(names, plain.to_str(), encoding)}"
-    # Earlier releases have kept such tokens in two bytes.
-    anew = ["uint32"] if plain.get_vocab_size() <= 1 << 16 <= largest else []
-    folder = place / _digest([_state(path) for path in files], *anew)
+    place = _folder(cache) / f"{files[0].name[:60]}-{_digest(names, *about)}"
+    folder = place / _digest([_state(path) for path in files], *version)
 
     def make() -> dict[str, np.ndarray]:
         for old in place.iterdir() if place.is_dir() else ():
             if old.is_dir():
                 shutil.rmtree(old, ignore_errors=True)
-        with paths.explain_os_errors(place, "the tokens"), _unnamed_file(place) as unfinished:
-            for part in _tokenized(files, plain, encoding):
-                part.astype(dtype).tofile(unfinished)
-            unfinished.flush()
-            count = unfinished.tell() // np.dtype(dtype).itemsize
-            empty = np.empty(0, dtype)
-            return {"tokens": np.memmap(unfinished, dtype, "r", shape=count) if count else empty}
+        with paths.explain_os_errors(place, "the tokens"), ExitStack() as stack:
+            unfinished: dict[str, tuple[Any, np.dtype]] = {}
+            for name, x in (piece for part in parts() for piece in part.items()):
+                if name not in unfinished:
+                    unfinished[name] = stack.enter_context(_unnamed_file(place)), x.dtype
+                unfinished[name][0].write(x.tobytes())
+            return {name: _mapped(*each) for name, each in unfinished.items()}
 
-    return cached(folder, make)["tokens"]
+    return cached(folder, make)
+
+
+def _mapped(file: Any, dtype: np.dtype) -> np.ndarray:
+    file.flush()
+    count = file.tell() // dtype.itemsize
+    return np.memmap(file, dtype, "r", shape=count) if count else np.empty(0, dtype)
+
+
+def dtype_of(tokenizer: Any) -> Any:
+    """The smaller of two dtypes that holds every token."""
+    # A vocabulary may have gaps, and then fewer tokens than its largest number.
+    return np.uint16 if max(tokenizer.get_vocab().values(), default=0) < 1 << 16 else np.uint32
+
+
+def separators(tokenizer: Any) -> tuple[int, ...]:
+    """The tokens that stand between two documents: the one that ends a text, and the one that begins it."""
+    plain = plain_copy(tokenizer)
+    return tuple({*_beginning(plain), ending(plain)} - {None})
+
+
+def _beginning(tokenizer: Any) -> list[Any]:
+    """The tokens that a tokenizer puts before every text, as that of Llama does."""
+    made = tokenizer.encode("a")
+    return made.ids[: [*made.special_tokens_mask, 0].index(0)]
 
 
 def ending(tokenizer: Any) -> int | None:
@@ -79,7 +132,7 @@ def ending(tokenizer: Any) -> int | None:
     return next((token for token in map(tokenizer.token_to_id, ENDS) if token is not None), None)
 
 
-def _plain(tokenizer: Any) -> Any:
+def plain_copy(tokenizer: Any) -> Any:
     """The tokenizer without a largest length, as some models have it."""
     tokenizer = getattr(tokenizer, "backend_tokenizer", tokenizer)
     if not hasattr(tokenizer, "encode_batch_fast"):
@@ -93,15 +146,18 @@ def _plain(tokenizer: Any) -> Any:
     return copy
 
 
-def _tokenized(files: Sequence[Path], tokenizer: Any, encoding: str | None) -> Iterator[np.ndarray]:
-    end = ending(tokenizer)
+def _tokenized(
+    files: Sequence[Path], tokenizer: Any, encoding: str | None, start: list[int]
+) -> Iterator[np.ndarray]:
+    end, before = ending(tokenizer), start
     read = itertools.chain.from_iterable(pieces(file, encoding=encoding) for file in files)
     while some := [*itertools.islice(read, PIECES)]:
         texts = [piece.text for piece in some]
         for piece, made in zip(
             some, tokenizer.encode_batch_fast(texts, add_special_tokens=False), strict=True
         ):
-            yield np.array(made.ids + [end] * (piece.ends and end is not None), np.uint32)
+            yield np.array(before + made.ids + [end] * (piece.ends and end is not None), np.uint32)
+            before = start if piece.ends else []
 
 
 def _folder(cache: StrPath | None) -> Path:

@@ -9,7 +9,7 @@ import pytest
 
 import jaxdist as jd
 from jaxdist.fields.text import text
-from jaxdist.fields.text.text_task import written
+from jaxdist.fields.text.text_samples import written
 from jaxdist.models import GPT
 
 TINY = GPT(vocabulary=256, context=8, layers=1, heads=1, width=8)

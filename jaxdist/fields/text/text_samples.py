@@ -1,0 +1,116 @@
+"""The text that a language model writes at the end of a run."""
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from jaxdist.models import GPT, Llama, generate, lora
+from jaxdist.tasks.perplexity import evaluated
+
+BYTES = 256
+# A sample continues so many tokens of the held-out text.
+PROMPT, CONTINUATION = 32, 200
+
+
+def continued(
+    model: Any,
+    logits: Callable[[Any, jax.Array], jax.Array],
+    params: Any,
+    key: jax.Array,
+    *,
+    test: Mapping[str, np.ndarray],
+    tokenizer: Any,
+) -> str:
+    """How a model continues a held-out text, or answers a held-out chat.
+
+    Args:
+      model: the model; only those of jaxdist have a cache.
+      logits: `logits(params, tokens)`, for other models.
+      params: the parameters.
+      key: a random key.
+      test: the held-out rows.
+      tokenizer: None means that the sample has the numbers of the tokens.
+    """
+    row, ends = test["tokens"][0].astype(np.int32), set()
+    is_ours, is_chat = isinstance(model, GPT | Llama), "weight" in test
+    context = model.context if is_ours else len(row) - 1
+    start = row[: max(1, min(PROMPT, context // 2))]
+    if is_chat:
+        counts = np.append(test["weight"][0] > 0, False)
+        first = int(counts.argmax())
+        start, last = row[: first + 1], int(row[first + counts[first:].argmin()])
+        added = tokenizer.get_added_tokens_decoder()
+        ends = {last} & {*added} or {number for number, token in added.items() if token.special}
+    if is_ours:
+        whole = lora.merge(params) if "lora" in params else params
+        length = min(CONTINUATION, context - len(start))
+        options: dict[str, Any] = {"key": key, "temperature": 0.0 if is_chat else 0.9, "top": 50}
+        drawn = generate(model, whole, start[None], length=length, **options)[0] if length else []
+    else:
+        drawn = _drawn(
+            logits, params, start, key, context=context, length=min(CONTINUATION, context)
+        )
+    new = np.asarray(drawn).tolist()
+    end = next((place + 1 for place, token in enumerate(new) if token in ends), None)
+    tokens = [*start.tolist(), *new[:end]]
+    if tokenizer is None:
+        return " ".join(map(str, tokens))
+    return tokenizer.decode(tokens, skip_special_tokens=not is_chat)
+
+
+def written(
+    logits: Callable[[Any, jax.Array], jax.Array],
+    params: Any,
+    key: jax.Array,
+    *,
+    context: int,
+    length: int,
+) -> str:
+    """A text drawn from a model, byte by byte, that follows a line break.
+
+    Args:
+      logits: `logits(params, tokens)`, [1, context, vocabulary]; tokens are int32 [1, context].
+      params: the parameters.
+      key: a random key.
+      context: the length of the window.
+      length: the number of bytes. Those that are no UTF-8 become a replacement character.
+    """
+    start = np.array([ord("\n")])
+    tokens = _drawn(logits, params, start, key, context=context, length=length, among=BYTES)
+    return np.uint8(tokens).tobytes().decode(errors="replace")
+
+
+def _drawn(
+    logits: Callable[[Any, jax.Array], jax.Array],
+    params: Any,
+    start: np.ndarray,
+    key: jax.Array,
+    *,
+    context: int,
+    length: int,
+    among: int | None = None,
+) -> np.ndarray:
+    """Tokens that follow some others, drawn among the first ones of the vocabulary of any model.
+
+    Each token needs the logits of a whole window, since nothing is cached. Once the window is full, its first
+    token is dropped for each new one.
+    """
+    function, params = evaluated(logits, params)
+
+    def draw(params: Any, keys: jax.Array) -> jax.Array:
+        def extended(carry: Any, key: jax.Array) -> Any:
+            window, count = carry
+            scores = function(params, window[None])[0, count - 1, :among]
+            token = jax.random.categorical(key, scores).astype(window.dtype)
+            full = count == context
+            shifted = jnp.where(full, jnp.roll(window, -1), window)
+            place = jnp.where(full, count - 1, count)
+            return (shifted.at[place].set(token), place + 1), token
+
+        window = jnp.asarray(np.pad(start, (0, context - len(start)), "edge"), jnp.int32)
+        return jax.lax.scan(extended, (window, jnp.int32(len(start))), keys)[1]
+
+    return np.asarray(jax.jit(draw)(params, jax.random.split(key, length)))

@@ -1,0 +1,187 @@
+"""Chat files: which tokens count, how chats are packed and weighted, and what is wrong with a line."""
+
+import gzip
+import json
+
+import jax
+import numpy as np
+import optax
+import pytest
+from jax.sharding import Mesh
+from small_llama import MODEL, TEMPLATE, chat, random_params, tokenizer, write_chats
+
+import jaxdist as jd
+
+CHAT = chat("Who?", " Größe 🙂", "Why?", "So.")
+LINE = json.dumps({"messages": CHAT})
+# As in Qwen3, only the last answer has a block of reasoning.
+THINKING = TEMPLATE.replace(
+    "+ m.content", "+ ('<think></think>' if loop.last and m.role != 'user' else '') + m.content"
+)
+TEMPLATES = {
+    "chatml": (TEMPLATE, " Größe 🙂<|im_end|>So.<|im_end|>"),
+    "none": (None, "  Größe 🙂<|endoftext|> So.<|endoftext|>"),
+    "trims": (TEMPLATE.replace("m.content", "m.content | trim"), "Größe 🙂<|im_end|>So.<|im_end|>"),
+    "thinks": (THINKING, " Größe 🙂<|im_end|><think></think>So.<|im_end|>"),
+    "prompts more": (
+        TEMPLATE.replace("assistant\n' }}", "assistant\n(so)' }}"),
+        " Größe 🙂<|im_end|>So.<|im_end|>",
+    ),
+    "marks": (
+        "{% for m in messages %}{{ m.role }}:{% if m.role == 'user' %}{{ m.content }}{% else %}"
+        "{%- generation -%} [{{ m.content }}] {%- endgeneration %}{% endif %};{% endfor %}",
+        "[ Größe 🙂][So.]",
+    ),
+}
+
+
+def task_of(file, *, template=TEMPLATE, workers=1, **options):
+    options = {"context": 127, "batch_size": 1, **options}
+    return jd.tasks.text(
+        workers, model=MODEL, tokenizer=tokenizer(template), file=file, cache=file.parent, **options
+    )
+
+
+def counted(batch):
+    return tokenizer().decode(
+        batch["tokens"][..., 1:][batch["weight"] > 0], skip_special_tokens=False
+    )
+
+
+@pytest.mark.parametrize("name", TEMPLATES)
+def test_only_the_answers_count_with_the_token_that_ends_them(tmp_path, name):
+    template, answers = TEMPLATES[name]
+    task = task_of(write_chats(tmp_path / "a.jsonl", [CHAT] * 2), template=template)
+    assert counted(task.stream.batch(0)) == answers
+    assert ("a plain chat template" in task.read[1]) == (template is None)
+    assert task.metadata["tokenizer_config"]["chat_template"].startswith(
+        template or "{% for message"
+    )
+
+
+@pytest.mark.parametrize(
+    ("name", "content"),
+    [
+        ("a.jsonl", f"\ufeff{LINE}\r\n\r\n{LINE}".encode()),
+        ("a.JSON", f"{LINE}\n{LINE}\n".encode("utf-16")),
+        ("a.jsonl.gz", gzip.compress(f"{LINE}\n{LINE}\n".encode(), mtime=0)),
+        (
+            "a.jsonl",
+            f"{LINE}\n".replace('"So."', '[{"type": "text", "text": "So."}], "name": null').encode()
+            * 2,
+        ),
+    ],
+    ids=["windows", "utf-16", "gzip", "parts"],
+)
+def test_chats_are_read_as_people_save_them(tmp_path, name, content):
+    (tmp_path / name).write_bytes(content)
+    assert counted(task_of(tmp_path / name).stream.batch(0)) == TEMPLATES["chatml"][1]
+
+
+def test_an_answer_of_weight_zero_does_not_count(tmp_path):
+    messages = [CHAT[0], {**CHAT[1], "weight": 0}, *CHAT[2:]]
+    assert (
+        counted(task_of(write_chats(tmp_path / "a.jsonl", [messages] * 2)).stream.batch(0))
+        == "So.<|im_end|>"
+    )
+
+
+@pytest.mark.parametrize(
+    ("line", "message"),
+    [
+        (LINE[:-9], "it is not valid JSON"),
+        ('{"text": "Hi"}', 'it has no list of "messages"'),
+        (LINE.replace('"assistant"', '"bot"'), "message 2 has the \"role\" 'bot'"),
+        (LINE.replace('"So."', "7"), 'message 4 has the "content" 7'),
+        (LINE.replace("\\ude42", ""), "message 2 has a code point that is no character"),
+        (json.dumps({"messages": CHAT[:1]}), "no message is the assistant's"),
+        (json.dumps({"messages": CHAT * 2}), r"the model's chat template rejects it \(too long\)"),
+    ],
+    ids=range(7),
+)
+def test_a_malformed_line_is_named(tmp_path, line, message):
+    (tmp_path / "a.jsonl").write_text(f"{LINE}\n\n{line}\n")
+    template = (
+        "{% if messages | length > 4 %}{{ raise_exception('too long') }}{% endif %}" + TEMPLATE
+    )
+    with pytest.raises(jd.Refused, match=f"line 3 of .*a.jsonl: {message}"):
+        task_of(tmp_path / "a.jsonl", template=template)
+
+
+def test_what_cannot_be_trained_on_is_refused(tmp_path):
+    file = write_chats(tmp_path / "a.jsonl", [CHAT] * 3)
+    (tmp_path / "a.json").write_text(json.dumps([{"messages": CHAT}], indent=1))
+    with pytest.raises(jd.Refused, match="line 1 of .*a.json is not a whole JSON object"):
+        task_of(tmp_path / "a.json")
+    with pytest.raises(jd.Refused, match="holds chats, which need a tokenizer"):
+        jd.tasks.text(1, model=MODEL, file=file)
+    with pytest.raises(jd.Refused, match="has 0 chats to train on .* within context=8"):
+        task_of(file, context=8)
+    with pytest.raises(jd.Refused, match="changes the text before message 2"):
+        task_of(file, template="{{ messages | length }}" + TEMPLATE)
+    with pytest.raises(jd.Refused, match="rejects it .*unsafe"):
+        task_of(file, template="{{ messages.append(1) }}")
+
+
+def test_every_chat_is_in_one_row_and_those_that_are_cut_are_reported(tmp_path):
+    chats = [chat("?", f"{i}" + "!" * (i % 30)) for i in range(300)] + [
+        chat("?", "x" * 99),
+        chat("?" * 99, "y"),
+    ]
+    task = task_of(write_chats(tmp_path / "a.jsonl", chats), context=79)
+    rows = task.stream.sources[0].size
+    train = "".join(counted(task.stream.batch(step)) for step in range(rows))
+    test = "".join(map(counted, task.evaluations["test"].batches()))
+    numbers = [
+        [int(x.strip("!x")) for x in text.split("<|im_end|>") if x.strip("x")]
+        for text in (train, test)
+    ]
+    assert sorted(numbers[0] + numbers[1]) == [*range(300)]
+    assert len(numbers[1]) == 30
+    assert rows < 190, "270 chats of 40 tokens fill 135 rows"
+    assert (
+        "1 lose the end of an answer, and 1 without any answer in it are left out" in task.read[2]
+    )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("workers", "accumulate", "fsdp"), [(2, 2, 2), (4, 1, 1)])
+def test_a_step_follows_the_mean_over_all_answer_tokens(tmp_path, workers, accumulate, fsdp):
+    """The reference has one chat in each row, and divides once."""
+    chats = [chat("?" * (i % 4), "It was the worst"[: 1 + i]) for i in range(14)]
+    file, test = (write_chats(tmp_path / f"{name}.jsonl", chats) for name in "ab")
+    task = task_of(file, held_out=test, workers=workers, context=63, batch_size=8 // workers)
+    batch, params, words = task.stream.batch(0), random_params(MODEL), tokenizer()
+    assert len({*(batch["weight"] > 0).sum((1, 2)).tolist()}) > 1, "the workers have unequal shares"
+    mine = task.stream.batch(0, workers=[1], examples=slice(1, 2))
+    np.testing.assert_array_equal(mine["weight"], batch["weight"][1:2, 1:2])
+    texts = words.decode(batch["tokens"].ravel(), skip_special_tokens=False).split(
+        "<|im_start|>user"
+    )[1:]
+    tokens, mask = np.zeros((len(texts), 64), np.int32), np.zeros((len(texts), 64), np.float32)
+    for row, counts, text in zip(tokens, mask, texts, strict=True):
+        prompt, _, answer = text.replace("<|endoftext|>", "").partition("assistant\n")
+        first, second = (
+            words.encode(x).ids for x in (f"<|im_start|>user{prompt}assistant\n", answer[:-1])
+        )
+        row[: len(first + second)], counts[len(first) : len(first + second)] = first + second, 1
+
+    def reference(params):
+        logits = MODEL.apply({"params": params}, tokens[:, :-1])
+        losses = optax.softmax_cross_entropy_with_integer_labels(logits, tokens[:, 1:])
+        return (losses * mask[:, 1:]).sum() / mask.sum()
+
+    mesh = Mesh(np.array(jax.devices()[: 2 * fsdp]).reshape(2, fsdp), ("worker", "fsdp"))
+    options = {
+        "mesh": mesh,
+        "accumulate": accumulate,
+        "sharding": jd.models.gpt_sharding(fsdp=fsdp),
+    }
+    trainer = jd.execute(jd.all_reduce(optax.sgd(1.0)), task.loss_fn, workers=workers, **options)
+    state, metrics = trainer.step(trainer.init(params), batch)
+    loss, grads = jax.jit(jax.value_and_grad(reference))(params)
+    assert float(metrics["loss"]) == pytest.approx(float(loss), rel=1e-5)
+    expected = jax.tree.map(np.subtract, params, grads)
+    jax.tree.map(
+        lambda x, y: np.testing.assert_allclose(x, y, atol=1e-5), trainer.readout(state), expected
+    )
