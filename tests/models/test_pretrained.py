@@ -156,7 +156,7 @@ def test_what_is_no_model_is_refused_in_a_line(tmp_path, monkeypatch):
 
     refused("config.json cannot be read")
     (tmp_path / "config.json").write_text('{"model_type": "bert"}')
-    refused("a model of type bert: expected GPT-2")
+    refused("a model of type bert: expected Llama, .*GPT-2")
     model, params, _ = made("gpt2")
     jd.models.save_pretrained(tmp_path, model, params)
     weights = tmp_path / "model.safetensors"
