@@ -49,7 +49,9 @@ def perplexity(
         if before is None:
             return {}
         function, params = evaluated(measure, before())
-        start, measured = jax.device_put(params), jax.jit(function)
+        # Arrays that lie on several hosts stay there.
+        start = jax.tree.map(lambda x: x if isinstance(x, jax.Array) else jax.device_put(x), params)
+        measured = jax.jit(function)
         parts = [jax.device_get(measured(start, batch, None)) for batch in batches()]
         loss, count = (sum(float(part[name]) for part in parts) for name in ("loss", "windows"))
         return {"perplexity_before": float(np.exp(loss / count))}

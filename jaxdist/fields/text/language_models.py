@@ -116,7 +116,9 @@ def _initial(
 ) -> Params:
     """The parameters of a module of Linen, with the matrices of LoRA if they have a rank."""
     tokens = jnp.zeros((1, context), jnp.int32)
-    if params is None:
+    if params is None and isinstance(model, Llama):  # compiled, it skips the forward pass
+        params = jax.jit(model.init)(key, tokens[:, :1])["params"]
+    elif params is None:
         params = model.init(key, tokens, **arguments(tokens))["params"]
     return lora.init(model, params, tokens, rank=rank, key=key) if rank else params
 
