@@ -9,6 +9,7 @@ import signal
 import subprocess
 import sys
 import tempfile
+from unittest import mock
 
 # All of this must be in the environment before JAX is imported, in every pytest-xdist worker too.
 os.environ.setdefault("JAX_PLATFORMS", "cpu")
@@ -26,6 +27,7 @@ if not os.environ.get("PYTEST_XDIST_WORKER"):
     STATE = tempfile.TemporaryDirectory(prefix="jaxdist-state-")
     os.environ["XDG_STATE_HOME"] = STATE.name
 
+import blank_plots
 import forking
 import jax
 import pytest
@@ -34,7 +36,7 @@ from hypothesis import settings
 pytest_plugins = ["ci_coverage", "rotation"]
 
 # With the thresholds of Python, collecting garbage took 7 % of the time of all tests: JAX keeps many objects.
-gc.set_threshold(20_000, 10, 50)
+gc.set_threshold(*forking.GC_THRESHOLDS)
 
 jax.config.update("jax_num_cpu_devices", 8)
 jax.config.update("jax_numpy_rank_promotion", "raise")
@@ -88,20 +90,18 @@ def pytest_itemcollected(item):
         item.add_marker(pytest.mark.medium)
 
 
-def pytest_collection_finish():
-    """Spares the collector of garbage what stays anyway: modules and tests."""
-    gc.collect()
-    gc.freeze()
-
-
 @pytest.hookimpl(tryfirst=True)  # before the fixtures
 def pytest_runtest_setup(item):
     """Chooses by the marks of a test how it compiles, and how it starts Python processes.
 
-    Compiling is faster without LLVM's optimizations. `runs.environment` passes the choice on to processes.
+    Compiling is faster without LLVM's optimizations. Processes get the choice from their environment.
     """
+    # What earlier tests have left in JAX's caches is not searched for garbage again.
+    gc.collect()
+    gc.freeze()
     marks = {mark.name for mark in item.iter_markers()}
     jax.config.update("jax_disable_most_optimizations", "optimized" not in marks)
+    os.environ["JAX_DISABLE_MOST_OPTIMIZATIONS"] = str(int("optimized" not in marks))
     fresh = "fresh_interpreter" in marks or item.config.option.no_fork or sys.platform != "linux"
     forks = {"slow", "processes"} <= marks and not fresh
     subprocess.Popen = forking.Popen if forks else forking.USUAL
@@ -139,6 +139,16 @@ def no_process_outlives_its_test():
         if process.poll() is None:
             process.kill()
             process.communicate()
+
+
+@pytest.fixture(autouse=True, scope="module")
+def plots_of_runs(request):
+    """Saves the time of rasterizing plots that a module does not test (`tests/blank_plots.py`)."""
+    if not request.node.nodeid.startswith(blank_plots.TESTS):
+        yield
+        return
+    with blank_plots.patch(), mock.patch.object(forking, "blank_plots", new=True):
+        yield
 
 
 @pytest.fixture(autouse=True)

@@ -3,8 +3,10 @@
 python tests/fork_server.py DESCRIPTOR_OF_A_SOCKET
 """
 
+import contextlib
 import fcntl
 import gc
+import importlib
 import io
 import json
 import os
@@ -16,19 +18,28 @@ import sys
 import time
 import types
 
+import blank_plots
 import forking
 
 
 def preload():
-    """Imports the libraries that every run needs. jaxdist itself is imported by each process."""
+    """Imports what most runs need; that is a third of the time of a small one."""
+    gc.set_threshold(*forking.GC_THRESHOLDS)
     import flax.linen
     import optax
     import orbax.checkpoint
     import scipy.sparse.csgraph
+    import tensorboardX
     import tyro
     from matplotlib.figure import Figure
 
-    del flax, optax, orbax, scipy, tyro
+    from jaxdist.cli import main
+    from jaxdist.run.loop import train
+    from jaxdist.run.reports import plots
+
+    del flax, main, optax, orbax, plots, scipy, tensorboardX, train, tyro
+    with contextlib.suppress(ImportError):  # JAX imports it when it exports a program
+        importlib.import_module("jaxlib.mlir.dialects.mhlo")
     figure = Figure()
     figure.subplots().semilogy([1, 10])
     figure.savefig(io.BytesIO(), format="png")  # loads the fonts and the parser of formulas
@@ -69,11 +80,16 @@ def become(request, descriptors, channel):
     os.environ.update(request["env"])
     channel.send(str(os.getpid()).encode())
     channel.close()
-    copies = [fcntl.fcntl(descriptor, fcntl.F_DUPFD, 100) for descriptor in descriptors]
-    for number, copy in enumerate(copies):
-        os.dup2(copy, number)
-    for descriptor in (*descriptors, *copies):
+    free = max(request["numbers"]) + 100
+    copies = [fcntl.fcntl(descriptor, fcntl.F_DUPFD, free) for descriptor in descriptors]
+    for descriptor in descriptors:
         os.close(descriptor)
+    for number, copy in zip(request["numbers"], copies, strict=True):
+        os.dup2(copy, number)
+        os.close(copy)
+    if request["blank_plots"]:
+        forking.blank_plots = True  # for the processes of a supervisor
+        blank_plots.patch().start()
     reopen_streams()
     sys.dont_write_bytecode = bool(os.environ.get("PYTHONDONTWRITEBYTECODE"))
     sys.modules["numpy"].random.seed()

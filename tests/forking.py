@@ -24,6 +24,8 @@ USUAL = subprocess.Popen
 CHANNELS, SERVERS = [], []
 LOCK = threading.Lock()
 MESSAGE_BYTES, PR_SET_CHILD_SUBREAPER = 2**17, 36
+blank_plots = False  # whether forked processes skip what `blank_plots.py` says
+GC_THRESHOLDS = 100_000, 10, 50
 # Python or a library reads these variables when it starts; the second pattern lists harmless exceptions.
 READ_AT_START = re.compile(r"PYTHON|JAX_|FLAX_|LD_|LC_|OMP_|OPENBLAS_")
 READ_LATER = re.compile(
@@ -39,7 +41,7 @@ def can_fork(args, env, options):
         return False
     return (
         (args[1] in ("-c", "-m") or str(args[1]).endswith(".py"))
-        and not any(options[name] for name in ("executable", "preexec_fn", "pass_fds", "shell"))
+        and not any(options[name] for name in ("executable", "preexec_fn", "shell"))
         and env.get("JAX_PLATFORMS") == "cpu"
         and env.get("PYTHONPATH", "") in ("", str(ROOT))
         and env.get("JAX_NUM_CPU_DEVICES", "1").isdecimal()
@@ -64,11 +66,14 @@ class Popen(USUAL):
             "cwd": os.path.abspath(given["cwd"] or "."),
             "group": None if given["start_new_session"] else group,
             "parent": os.getpid(),
+            "numbers": [0, 1, 2, *given["pass_fds"]],
+            "blank_plots": blank_plots,
             "ignored": [x for x in signal.valid_signals() if signal.getsignal(x) is signal.SIG_IGN],
             "blocked": [*signal.pthread_sigmask(signal.SIG_BLOCK, [])],
         }
         streams = [given[name] for name in ("p2cread", "c2pwrite", "errwrite")]
-        self.pid = fork(request, [number if x == -1 else x for number, x in enumerate(streams)])
+        streams = [number if x == -1 else x for number, x in enumerate(streams)]
+        self.pid = fork(request, [*streams, *given["pass_fds"]])
         self._child_created = True
         pipes = "p2cread", "p2cwrite", "c2pread", "c2pwrite", "errread", "errwrite"
         return self._close_pipe_fds(*(given[name] for name in pipes))

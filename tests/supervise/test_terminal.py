@@ -31,7 +31,7 @@ def on_a_terminal(*arguments, ignoring=False):
         [sys.executable, "-c", f"import fcntl, os, signal, sys, termios; {seat}; {nohup}; {main}",
          *map(str, arguments)],
         cwd=runs.ROOT,
-        env={"PATH": os.environ["PATH"], "PYTHONPATH": str(runs.ROOT), "JAX_PLATFORMS": "cpu"},
+        env=runs.environment(),
         stdin=screen, stdout=screen, stderr=screen, pass_fds=(screen,),
     )  # fmt: skip
     runs.STARTED.append(process)
