@@ -3,17 +3,15 @@
 import concurrent.futures
 import contextlib
 import os
+import threading
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, NamedTuple
 
 import jax
-import jax.numpy as jnp
-import numpy as np
 
-from jaxdist.checkpoint import checkpoint, step_folders
+from jaxdist.checkpoint import checkpoint, host_copies, step_folders
 from jaxdist.errors import NotFinite
-from jaxdist.processes.global_arrays import host_device
 
 PyTree = Any
 
@@ -47,9 +45,10 @@ def saving(
 
     A save that is killed leaves a step without a manifest, which is never restored.
 
-    A single process copies the state to its host, and saves synchronously if JAX has no CPU device for the
-    copy. With several processes each copies its part on its devices, which need the memory for it, and the
-    threads synchronize through the coordinator: a thread must not start programs that all processes share.
+    Each process copies the shards that it stores to its host, and needs no more memory on its devices. If the
+    host has no room for that, or with `JAXDIST_ASYNC_SAVES=0`, a save is synchronous and copies a few arrays
+    at a time. The threads of several processes synchronize through the coordinator, because a thread must not
+    start programs that all processes share.
 
     Args:
       directory: see `checkpoint.save`.
@@ -74,8 +73,7 @@ def saving(
     write = partial(checkpoint.write, keep=keep, check=check, moved=moved, name=name)
     under_way: list[concurrent.futures.Future[None]] = []
     alone = jax.process_count() == 1
-    if alone and host_device().platform != "cpu":
-        asynchronously = False
+    chosen = host_copies.chosen_by_user() if asynchronously else False
 
     def wait() -> None:
         while under_way:
@@ -86,14 +84,18 @@ def saving(
         if step_folders.has_step(step_folders.root_of(directory), step):
             return
         try:
-            about, arrays = checkpoint.ready(state, extra=extra, method=method)
+            ready = checkpoint.ready(state, extra=extra, method=method)
         except NotFinite as error:
             raise NotFinite(f"step {step}: {error}") from error
-        if not asynchronously:
-            return write(directory, step, checkpoint.Ready(about, arrays))
-        copy = jax.tree.map(_on_host, arrays) if alone else jax.block_until_ready(_copied(arrays))
-        ready = checkpoint.Ready(about, copy)
-        under_way.append(pool.submit(write, directory, step, ready))
+        # Also if the user has chosen, because another process may ask which share its host has.
+        has_room = host_copies.has_room(sum(x.nbytes for x in ready.arrays.values()))
+        if not (has_room if chosen is None else chosen):
+            write(directory, step, ready)
+            return
+        copied = threading.Event()
+        under_way.append(pool.submit(write, directory, step, ready, copied=copied.set))
+        under_way[0].add_done_callback(lambda _: copied.set())
+        copied.wait()
 
     pool = concurrent.futures.ThreadPoolExecutor(1, "checkpoint")
     try:
@@ -104,27 +106,3 @@ def saving(
         pool.shutdown(wait=alone)
         raise
     pool.shutdown()
-
-
-def _copied(arrays: PyTree) -> PyTree:
-    """A copy on the same devices, with the very shardings of the arrays.
-
-    A program may write the same sharding in other words, by which Orbax takes the parts of workers for
-    replicas. It would put both into one file, and a restore would fetch the parts of others too.
-    """
-
-    def with_sharding_of(x: jax.Array, copy: jax.Array) -> jax.Array:
-        shards = [shard.data for shard in copy.addressable_shards]
-        return jax.make_array_from_single_device_arrays(x.shape, x.sharding, shards)
-
-    return jax.tree.map(with_sharding_of, arrays, _program_of_copies(arrays))
-
-
-@jax.jit
-def _program_of_copies(arrays: PyTree) -> PyTree:
-    return jax.tree.map(jnp.copy, arrays)
-
-
-def _on_host(x: jax.Array) -> jax.Array:
-    """A copy on the CPU that shares no memory with `x`, which may be donated to the next step."""
-    return jax.device_put(np.array(x, copy=True), host_device())

@@ -1,7 +1,8 @@
 """Writes and reads the arrays of a checkpoint with Orbax."""
 
+import asyncio
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -11,12 +12,12 @@ import orbax.checkpoint as ocp
 from etils import epath
 from jax.sharding import make_single_device_sharding
 
-from jaxdist.checkpoint import chunk_shapes, orbax_errors, orbax_folders
+from jaxdist.checkpoint import chunk_shapes, host_copies, orbax_errors, orbax_folders
 from jaxdist.errors import Refused
-from jaxdist.processes import coordinator
+from jaxdist.processes import coordinator, host_memory
 
 PyTree = Any
-# What Orbax may hold beside a state: enough to use all cores of a host, and at most an eighth of the state.
+# What Orbax may hold beside a state: enough to use all cores of a host, and at most 3 % of the state.
 CONCURRENT_BYTES, LEAST_BYTES = 200_000_000, 16_000_000
 # The dtypes of quantized weights that TensorStore lacks, and those in which their numbers are stored.
 WIDER = {"uint2": "uint8", "uint4": "uint8", "float8_e4m3": "float16"}
@@ -63,42 +64,55 @@ def targets_of(leaves: Mapping[int, Any]) -> dict[str, jax.ShapeDtypeStruct]:
     return targets
 
 
-def write(state: Path, arrays: dict[str, Any]) -> None:
+def write(state: Path, arrays: dict[str, Any], *, copied: Callable[[], None] | None = None) -> None:
     """Writes the shards that this process stores; process 0 also writes the names and types of all arrays.
 
     No process waits for another. Of an array that several processes hold, each stores a part.
 
     Args:
       state: a folder, which several processes may share; created if missing.
-      arrays: the result of `arrays_of`, or a copy of it.
+      arrays: the result of `arrays_of`.
+      copied: called when all these shards are on the host, so that the arrays may be donated. None means
+        that the host holds only a few arrays at a time.
     """
-    shards = [
-        math.prod(x.sharding.shard_shape(x.shape)) * x.dtype.itemsize for x in arrays.values()
-    ]
-    at_once = min(CONCURRENT_BYTES, max(LEAST_BYTES, sum(shards) // 8))
+    shards = [*map(host_copies.shard_bytes, arrays.values())]
+    at_once = min(CONCURRENT_BYTES, max(LEAST_BYTES, sum(shards) // 32))
     # Orbax compares this with `jax.process_index()`, and must choose the process that commits the step.
     primary = jax.process_index() + (not coordinator.is_first())
-    # What all devices hold gets files of its own: a restore then fetches these without the other arrays.
-    handler = ocp.type_handlers.ArrayHandler(
-        primary_host=primary, enable_replica_parallel_separate_folder=True
+    of_arrays = host_copies.PiecewiseHandler(
+        math.inf if copied else at_once * jax.local_device_count(),
+        primary_host=primary,
+        # A single process would only compile a slice of each array for each of its devices.
+        use_replica_parallel=jax.process_count() > 1,
+        # What all devices hold gets files of its own: a restore then fetches these without the other arrays.
+        enable_replica_parallel_separate_folder=True,
     )
+    # Pieces need no other limit, and Orbax's would fail: it works in one event loop, and each piece has one.
+    limit = [at_once, *shards] if copied else [sum(shards) * jax.local_device_count()]
+    handler = ocp.PyTreeCheckpointHandler(
+        save_concurrent_gb=_concurrent_gigabytes(limit),
+        multiprocessing_options=ocp.options.MultiprocessingOptions(primary_host=primary),
+        type_handler_registry=ocp.type_handlers.create_type_handler_registry(
+            (jax.Array, of_arrays)
+        ),
+    )
+    # A file is in memory until it is complete.
+    given = ocp.args.PyTreeSave(arrays, ocdbt_target_data_file_size=at_once)
     state.mkdir(parents=True, exist_ok=True)
     with (
         orbax_folders.without_patterns(state) as folder,
         orbax_errors.raised_only(),
         chunk_shapes.of_any_length(),
     ):
-        ocp.PyTreeCheckpointHandler(
-            save_concurrent_gb=_concurrent_gigabytes([at_once, *shards]),
-            multiprocessing_options=ocp.options.MultiprocessingOptions(primary_host=primary),
-            type_handler_registry=ocp.type_handlers.create_type_handler_registry(
-                (jax.Array, handler)
-            ),
-        ).save(
-            epath.Path(folder),
-            # A file is in memory until it is complete.
-            args=ocp.args.PyTreeSave(arrays, ocdbt_target_data_file_size=at_once),
-        )
+        if copied is None:
+            handler.save(epath.Path(folder), args=given)
+        else:
+            futures = asyncio.run(handler.async_save(epath.Path(folder), args=given))
+            copied()
+            for future in futures or ():
+                future.result()
+    if sum(shards) > host_copies.SMALL_BYTES:
+        host_memory.release()
 
 
 def _concurrent_gigabytes(sizes: list[int]) -> Any:

@@ -12,28 +12,24 @@ from typing import Any
 
 import jax
 
-from jaxdist.checkpoint import chunk_files, orbax_arrays, orbax_folders
+from jaxdist.checkpoint import chunk_files, orbax_folders
 from jaxdist.storage import atomic, manifest, paths, transfers
 
 STATE = "state"
 
 
-def write(
-    folder: Path, path: Path, arrays: dict[str, Any], *, moved: Callable[[], None]
-) -> dict[str, Any]:
-    """Writes the part of this process.
+def deliver(folder: Path, path: Path, *, moved: Callable[[], None]) -> dict[str, Any]:
+    """Lists the part that Orbax has written for this process, and uploads it if the step has a URL.
 
     Args:
       folder: the unfinished step; on a disk that of all processes, for a URL one of this process.
       path: where the finished step will be.
-      arrays: the data of all leaves; see `orbax_arrays.arrays_of`.
       moved: called whenever the work gets on.
 
     Returns:
       The part as JSON: its `files`, with size and checksum. For a URL also the `index` of its arrays.
     """
     state = folder / STATE
-    orbax_arrays.write(state, arrays)
     moved()
     if not paths.is_remote(path):
         names = orbax_folders.files_of(state, jax.process_index())
@@ -63,12 +59,12 @@ def commit(
     """Completes a step on process 0, when all processes have written their parts.
 
     Args:
-      folder: see `write`.
-      path: see `write`.
-      parts: the results of `write`, ordered by process.
+      folder: see `deliver`.
+      path: see `deliver`.
+      parts: the results of `deliver`, ordered by process.
       about: the metadata of the step.
       check: called before the step is committed; see `checkpoint.write`.
-      moved: see `write`.
+      moved: see `deliver`.
     """
     state, remote = folder / STATE, paths.is_remote(path)
     listed = {name: entry for part in parts for name, entry in part["files"].items()}

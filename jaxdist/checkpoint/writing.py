@@ -68,6 +68,7 @@ def write(
     check: Callable[[], None] = lambda: None,
     moved: Callable[[], None] = lambda: None,
     name: str = "save",
+    copied: Callable[[], None] | None = None,
 ) -> None:
     """Writes a state that `ready` has checked.
 
@@ -84,6 +85,7 @@ def write(
         process has taken over the folder.
       moved: called whenever any process gets on.
       name: of the exchange between the processes; threads that write at the same time need different ones.
+      copied: see `orbax_arrays.write`; only for a thread without an event loop.
 
     Raises:
       Refused: see `checkpoint.save`.
@@ -93,10 +95,18 @@ def write(
     path = root / str(step)
     others = keepalive.exchange(name, moved)
     explained = partial(_explained, root, step, ready.arrays, check)
-    _by_first(others, partial(explained, partial(step_folders.begin, root, step, check=check)))
+    begin = partial(explained, partial(step_folders.begin, root, step, check=check))
     with step_folders.local_folder(root) as local:
-        folder = local / step_folders.unfinished(step)
-        parts = others.collect(_part(folder, path, ready.arrays, others.tell))
+        folder, state = local / step_folders.unfinished(step), step_parts.STATE
+        store = partial(orbax_arrays.write, folder / state, ready.arrays, copied=copied)
+        # Behind a URL the arrays go to a temporary folder first, so that the copy waits for no request.
+        if not paths.is_remote(root):
+            _by_first(others, begin)
+        fault = _or_fault(store)
+        if paths.is_remote(root):
+            _by_first(others, begin)
+        deliver = partial(step_parts.deliver, folder, path, moved=others.tell)
+        parts = others.collect(fault or _or_fault(deliver))
 
         def commit() -> None:
             if faults := [part["fault"] for part in parts if "fault" in part]:
@@ -110,12 +120,10 @@ def write(
             step_folders.prune(root, step, keep=keep, check=check)
 
 
-def _part(
-    folder: Path, path: Path, arrays: dict[str, Any], moved: Callable[[], None]
-) -> dict[str, Any]:
-    """Writes the part of this process; see `step_parts.write`. An error becomes its `fault`."""
+def _or_fault(work: Callable[[], Any]) -> Any:
+    """The result of this process's work on its part, or its error as the `fault` of that part."""
     try:
-        return step_parts.write(folder, path, arrays, moved=moved)
+        return work()
     except (OSError, ValueError, RuntimeError) as error:
         if isinstance(error, RuntimeError) and exits.runtime_failed(error):
             raise  # another process has died; the disk is not the cause

@@ -6,13 +6,13 @@ import gc
 import resource
 import shutil
 import threading
-import time
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from orbax.checkpoint._src.serialization import serialization
 
 import jaxdist as jd
 from jaxdist.checkpoint import checkpoint, step_folders
@@ -42,13 +42,15 @@ def test_what_is_saved_is_the_state_of_the_call_though_the_loop_goes_on(
     trainer = jd.execute(jd.gossip(rule, jd.topology.ring(8)), loss, workers=8)
     batch = np.random.default_rng(0).normal(size=(8, 4, 3)).astype(np.float32)
     state, expected = trainer.init(jnp.ones(3)), {}
-    real = checkpoint.write
+    real = serialization.async_serialize_from_host
 
-    def slow(*given, **named):
-        time.sleep(0.2)
-        real(*given, **named)
+    async def slow(*given, **named):
+        await asyncio.sleep(
+            0.2
+        )  # the next steps donate the state before Orbax reads the host's copy
+        await real(*given, **named)
 
-    monkeypatch.setattr(checkpoint, "write", slow)
+    monkeypatch.setattr(serialization, "async_serialize_from_host", slow)
     with saving(tmp_path, keep=2) as saver:
         for step in range(1, 10):
             state, _ = trainer.step(state, batch)
@@ -66,7 +68,8 @@ def test_the_loop_waits_only_for_the_save_before(tmp_path, monkeypatch):
     goes_on = threading.Event()
     began = []
 
-    def held(directory, step, ready, **named):
+    def held(directory, step, ready, copied=lambda: None, **named):
+        copied()
         began.append(step)
         assert goes_on.wait(30)
 

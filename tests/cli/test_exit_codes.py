@@ -76,7 +76,7 @@ def test_what_is_started_again_is_no_final_code():
 
 
 def test_a_peer_that_is_gone_while_a_step_is_saved_is_no_full_disk(tmp_path, monkeypatch):
-    def gone(state, arrays):
+    def gone(state, arrays, copied):
         raise Runtime("UNAVAILABLE: the coordinator is gone")
 
     monkeypatch.setattr(orbax_arrays, "write", gone)

@@ -2,7 +2,6 @@
 
 import json
 import os
-from types import SimpleNamespace
 
 import jax
 import numpy as np
@@ -12,7 +11,6 @@ import pytest
 import runs
 
 import jaxdist as jd
-from jaxdist.checkpoint import async_save
 from jaxdist.processes import coordinator
 from jaxdist.run.record import compiled_programs
 
@@ -60,8 +58,6 @@ def test_a_run_saves_and_loads_without_a_cpu_backend(tmp_path, monkeypatch):
 
     for name in ("devices", "local_devices"):
         monkeypatch.setattr(jax, name, without_cpu(getattr(jax, name)))
-    # The default device is a CPU here, which would take the copy of an asynchronous save.
-    monkeypatch.setattr(async_save, "host_device", lambda: SimpleNamespace(platform="gpu"))
     task = jd.tasks.digits(2)
     made = jd.Experiment(
         algorithm=jd.all_reduce(optax.sgd(0.1)), task=task, steps=1, workers=2, writers=()

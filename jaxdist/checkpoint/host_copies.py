@@ -1,0 +1,98 @@
+"""Decides how a process copies its shards to its host for a save: all at once, or piece by piece."""
+
+import functools
+import math
+import os
+import socket
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import jax
+import orbax.checkpoint as ocp
+
+from jaxdist.errors import Refused
+from jaxdist.processes import coordinator, host_memory
+
+SWITCH = "JAXDIST_ASYNC_SAVES"
+# Every host has room for a smaller share of a state, so nobody looks.
+SMALL_BYTES = 100_000_000
+# A copy may take this fraction of the free memory. The rest is for Orbax's buffers and for uneven shares.
+MOST_OF_FREE = 0.7
+
+
+def chosen_by_user() -> bool | None:
+    """Whether `JAXDIST_ASYNC_SAVES` asks for asynchronous saves; None if it is not set.
+
+    Raises:
+      Refused: it is neither 0 nor 1.
+    """
+    value = os.environ.get(SWITCH, "")
+    if value not in ("", "0", "1"):
+        raise Refused(f"{SWITCH}={value!r}: expected 0 or 1; set {SWITCH}=0 to save synchronously")
+    return value == "1" if value else None
+
+
+def bytes_on_host(state_bytes: int) -> int:
+    """What the processes of this host copy of a large state; all processes must call this function."""
+    return state_bytes * _processes_on_host() // jax.process_count()
+
+
+def has_room(state_bytes: int) -> bool:
+    """Whether this host has memory for its share of a state; all processes must call this function."""
+    if state_bytes // jax.process_count() < SMALL_BYTES:
+        return True
+    return bytes_on_host(state_bytes) <= MOST_OF_FREE * host_memory.available_bytes()
+
+
+def _processes_on_host() -> int:
+    return _counted_processes() if coordinator.place()[1] > 1 else 1
+
+
+@functools.cache
+def _counted_processes() -> int:
+    return coordinator.everyone("host", name := socket.gethostname()).count(name)
+
+
+def alias(x: jax.Array) -> jax.Array:
+    """Another array on the same buffers, because JAX keeps a host copy for as long as its array exists."""
+    shards = [shard.data for shard in x.addressable_shards]
+    return jax.make_array_from_single_device_arrays(x.shape, x.sharding, shards, dtype=x.dtype)
+
+
+def shard_bytes(x: jax.Array) -> int:
+    """The size of the part of an array that one device holds."""
+    return math.prod(x.sharding.shard_shape(x.shape)) * x.dtype.itemsize
+
+
+class PiecewiseHandler(ocp.type_handlers.ArrayHandler):
+    """Writes some arrays before it copies the next ones to the host, where Orbax would first copy all."""
+
+    def __init__(self, piece_bytes: float, **options: Any) -> None:
+        super().__init__(**options)
+        self.piece_bytes = piece_bytes
+
+    async def serialize(self, values: Sequence[Any], infos: Sequence[Any], args: Any = None) -> Any:
+        """Returns the futures of the last piece, when that is on the host."""
+        sizes = [shard_bytes(x) * len(x.sharding.addressable_devices) for x in values]
+        futures: Sequence[Any] = []
+        for piece in pieces(sizes, self.piece_bytes):
+            for future in futures:
+                future.result()
+            arrays = [*map(alias, values[piece])]
+            futures = await super().serialize(arrays, infos[piece], args and args[piece])
+        return futures
+
+
+def pieces(sizes: Sequence[int], most: float) -> Iterator[slice]:
+    """Runs of neighbors whose sizes add up to at most so much; a larger one is alone.
+
+    >>> [[1, 2, 9, 3, 1][piece] for piece in pieces([1, 2, 9, 3, 1], 4)]
+    [[1, 2], [9], [3, 1]]
+    """
+    first = total = 0
+    for place, size in enumerate(sizes):
+        if place > first and total + size > most:
+            yield slice(first, place)
+            first, total = place, 0
+        total += size
+    yield slice(first, len(sizes))
