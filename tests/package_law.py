@@ -35,9 +35,10 @@ PACKAGES: dict[str, str] = {
     "processes": "errors compat supervise",
     "checkpoint": "errors compat any_mesh arguments storage supervise processes",
     "joint": "errors arguments compress topology algorithms storage checkpoint",
-    "execution": "errors any_mesh keys adapter arguments worker simulation reduction algorithms features "
-    "data processes",
-    "testing": "errors compat any_mesh text_tables arguments worker algorithms audit checkpoint execution",
+    "execution": "errors any_mesh keys adapter arguments topology worker simulation reduction algorithms "
+    "features data processes",
+    "testing": "errors compat any_mesh text_tables arguments topology worker compress reduction algorithms "
+    "audit processes checkpoint execution",
     "plan": "errors text_tables topology simulation compress algorithms audit",
     "tasks": "errors lazy_names arguments adapter execution",
     "run": "errors compat any_mesh text_tables keys arguments reading topology worker simulation compress "
@@ -45,7 +46,7 @@ PACKAGES: dict[str, str] = {
     "execution audit plan data tasks storage supervise processes checkpoint joint",
     "fields": "errors text_tables arguments storage reading algorithms models data processes tasks",
     "templates": "",
-    "cli": "errors compat adapter topology execution audit plan models data tasks storage supervise "
+    "cli": "errors compat adapter topology execution testing audit plan models data tasks storage supervise "
     "processes run",
     "__main__": "cli",
 }

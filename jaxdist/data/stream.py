@@ -62,7 +62,7 @@ class Stream:
     def __post_init__(self) -> None:
         arrays = jax.tree.map(np.asarray, self.examples)
         count = _count(arrays)
-        if not self.shards:
+        if not len(self.shards):
             raise Refused("shards is empty: expected one for each worker; write split.iid(...)")
         if not is_count(self.batch_size):
             raise Refused(

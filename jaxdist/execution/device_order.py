@@ -13,6 +13,7 @@ from jax.sharding import AxisType, Mesh
 
 from jaxdist.errors import Refused
 from jaxdist.processes import coordinator
+from jaxdist.topology.grid_cycle import grid_cycle
 from jaxdist.worker import AXIS
 
 
@@ -22,7 +23,9 @@ def make_mesh(
     """A mesh whose first axis goes across slices and hosts, while the later ones stay within them.
 
     Use it in place of `jax.make_mesh`, which rejects the devices of several slices. If there are more devices
-    than the mesh needs, it takes about equally many from each host.
+    than the mesh needs, it takes about equally many from each host. On a TPU slice the first axis follows a
+    cycle through the chips, so that neighbors on a ring share a link. The workers of a process are then not
+    consecutive; `Trainer.local_workers` lists them.
 
     Args:
       axis_shapes: the size of each axis.
@@ -39,17 +42,49 @@ def make_mesh(
       >>> dict(make_mesh((2, 4), ("worker", "fsdp")).shape)
       {'worker': 2, 'fsdp': 4}
     """
+    return ordered_mesh(axis_shapes, axis_names, devices, by_process=False)
+
+
+def ordered_mesh(
+    shape: Sequence[int], names: Sequence[str], devices: Sequence[Any] | None, *, by_process: bool
+) -> Mesh:
+    """`make_mesh`; `by_process` keeps the order of the processes, for workers whose data cannot move."""
     hosts = _hosts(jax.devices(), _process_numbers()) if devices is None else _hosts(devices, {})
-    count, available = math.prod(axis_shapes), sum(map(len, hosts))
+    count, available = math.prod(shape), sum(map(len, hosts))
     if count > available:
         raise Refused(
-            f"a mesh of shape {tuple(axis_shapes)} needs {count} devices, and there are {available}; write "
+            f"a mesh of shape {tuple(shape)} needs {count} devices, and there are {available}; write "
             f"sizes whose product is at most {available}"
         )
-    grid = np.array(_evenly(hosts, count, together=count // axis_shapes[0])).reshape(axis_shapes)
-    if axis_names[0] == AXIS:
-        _warn_of_straddling(grid.reshape(len(grid), -1))
-    return Mesh(grid, tuple(axis_names), axis_types=(AxisType.Auto,) * len(axis_names))
+    together = count // shape[0]
+    chosen = _evenly(hosts if by_process else _along_links(hosts), count, together=together)
+    rows = [chosen[first : first + together] for first in range(0, count, together)]
+    grid = np.array(rows if by_process else _along_links(rows))
+    if names[0] == AXIS:
+        _warn_of_straddling(grid)
+    return Mesh(grid.reshape(shape), tuple(names), axis_types=(AxisType.Auto,) * len(names))
+
+
+def _coordinates(device: Any) -> tuple[int, ...]:
+    """The position of a TPU in its slice. GPUs reach each other through a switch, and have none."""
+    return tuple(getattr(device, "coords", ())) if device.platform == "tpu" else ()
+
+
+def _along_links(groups: list[list[Any]]) -> list[list[Any]]:
+    """Groups of devices, in each slice along a cycle through the chips if they form a grid there."""
+    ordered: list[list[Any]] = []
+    for _, same in itertools.groupby(groups, key=lambda group: _slice_of(group[0])):
+        # The devices of one chip have the same position, and stay together.
+        at: dict[tuple[int, ...], list[list[Any]]] = {}
+        for group in (of_slice := [*same]):
+            at.setdefault(min(map(_coordinates, group)), []).append(group)
+        axes = [sorted({*positions}) for positions in zip(*at, strict=True)]
+        if math.prod(map(len, axes)) != len(at):
+            ordered += of_slice
+            continue
+        for point in grid_cycle(tuple(map(len, axes))):
+            ordered += at[tuple(axis[i] for axis, i in zip(axes, point, strict=True))]
+    return ordered
 
 
 def _process_numbers() -> dict[int, int]:
@@ -97,5 +132,5 @@ def _warn_of_straddling(rows: np.ndarray) -> None:
         warnings.warn(
             f"the {rows.shape[1]} devices of a worker are in several slices, so its layers communicate over "
             f"the slow network between them; give a worker a number of devices that divides {sizes.max()}",
-            stacklevel=3,
+            stacklevel=4,
         )

@@ -1,5 +1,6 @@
 """`jd.execute`: builds a `Trainer` from an algorithm, a loss and a mesh."""
 
+from collections.abc import Callable
 from functools import partial
 from typing import Any, Literal
 
@@ -12,8 +13,9 @@ from jaxdist.algorithms.base import Algorithm
 from jaxdist.arguments import check_count, check_function, is_count
 from jaxdist.execution import batch_axes as axes_of_batch
 from jaxdist.execution import checks, program, state_sharding
-from jaxdist.execution.gradient import Loss, local_loss
+from jaxdist.execution.gradient import LocalLoss, Loss, local_loss
 from jaxdist.execution.step import Execution, StepSpec
+from jaxdist.execution.traced_loss import TracedLoss
 from jaxdist.execution.trainer import Trainer
 from jaxdist.execution.worker_axes import WorkerAxes
 from jaxdist.features.compose import compose
@@ -164,12 +166,12 @@ def run_with(
     seed: int = 0,
     untrained: Untrained = NOTHING,
     first: int = 0,
-    is_only_traced: bool = False,
+    by_process: bool = False,
 ) -> Trainer:
     """`execute` with its options in one `Execution`, as `jd.Experiment` stores them.
 
-    `first` is the index of worker 0 among the workers of all jobs that train one model. The mesh of a
-    trainer that `is_only_traced` need not have devices of every process.
+    `first` is the index of worker 0 among the workers of all jobs that train one model. `by_process` is
+    for the default mesh; see `device_order.ordered_mesh`.
     """
     checks.check_algorithm(algorithm)
     script.warn_if_alone()
@@ -180,21 +182,26 @@ def run_with(
     if mesh is None:
         threads.size_pool()  # before JAX initializes its devices
         count = workers if is_count(workers) else 1
-        mesh = state_sharding.default_mesh(int(count), model_axes=execution.model_axes)
-    if not is_only_traced:
-        state_sharding.check_mesh(mesh, workers)
+        mesh = state_sharding.default_mesh(
+            int(count), model_axes=execution.model_axes, by_process=by_process
+        )
+    state_sharding.check_mesh(mesh, workers)
     workers = int(workers)
     execution = execution._replace(accumulate=check_count("accumulate", execution.accumulate))
     checks.check_metrics(execution.metrics)
     mesh = any_mesh.automatic(mesh)
     axes = WorkerAxes.of_mesh(mesh)
-    local = local_loss(
-        loss_fn,
-        parts=execution.accumulate,
-        dtype=execution.compute_dtype,
-        examples=partial(axes_of_batch.examples, execution.batch_axes),
-        axes=axes,
+    traced = TracedLoss(loss_fn, axes)
+    local, alone = loss_for(traced, execution), workers == mesh.shape[worker.AXIS]
+    spec = StepSpec(
+        algorithm, local, workers, alone, seed, execution, axes, traced, untrained, first
     )
-    alone = workers == mesh.shape[worker.AXIS]
-    spec = StepSpec(algorithm, local, workers, alone, seed, execution, axes, untrained, first)
     return Trainer(loss_fn, spec, mesh, program.build(spec, mesh))
+
+
+def loss_for(loss: Callable[..., Any], execution: Execution) -> LocalLoss:
+    """The loss and gradient of one worker with these options, from a function like `TracedLoss`."""
+    examples = partial(axes_of_batch.examples, execution.batch_axes)
+    return local_loss(
+        loss, parts=execution.accumulate, dtype=execution.compute_dtype, examples=examples
+    )

@@ -12,8 +12,7 @@ from jax.extend.core.primitives import custom_vjp_call_p
 
 from jaxdist import worker
 from jaxdist.execution import counters
-from jaxdist.execution.model_calls import UPDATED, Inputs, Weights, cast_weights, loss_of
-from jaxdist.execution.worker_axes import WorkerAxes
+from jaxdist.execution.model_calls import UPDATED, Inputs, Weights, cast_weights
 from jaxdist.worker.isolated import isolated
 from jaxdist.worker.precision import widened
 
@@ -32,6 +31,8 @@ class LocalLoss(NamedTuple):
       mean_gradient: the same at parameters that all workers share, with `(grads, values)` in place of
         `grads`: the means over the workers of this device of their gradients, computed as one gradient of all
         their examples, and of their losses and aux.
+      cast: `cast(weights, inputs)` -> both in the dtype in which the loss gets them.
+      unmapped_gradient: `gradient`, for a trace outside the map over workers.
     """
 
     value: Callable[[Weights, Inputs, jax.Array], jax.Array]
@@ -41,37 +42,38 @@ class LocalLoss(NamedTuple):
     mean_gradient: Callable[
         [Weights, Inputs, jax.Array], tuple[tuple[jax.Array, dict[str, Any]], Params]
     ]
+    cast: Callable[[Weights, Inputs], tuple[Weights, Inputs]]
+    unmapped_gradient: Callable[[Weights, Inputs, jax.Array], Any]
 
 
 def local_loss(
-    loss_fn: Loss,
+    loss_of_inputs: Callable[[Weights, Inputs, jax.Array], Any],
     *,
     parts: int,
     dtype: Any,
     examples: Callable[[PyTree], list[bool]],
-    axes: WorkerAxes,
 ) -> LocalLoss:
     """The loss and gradient of one worker, over the whole batch or accumulated over microbatches.
 
     Args:
-      loss_fn: `(params, batch, key) -> (loss, aux)`.
+      loss_of_inputs: `(weights, inputs, key) -> (loss, aux)`; see `TracedLoss`.
       parts: number of microbatches. Loss, aux and gradient are averaged over them in float32 or wider.
       dtype: dtype to which floating parameters and examples are cast; None: no cast.
       examples: `examples(batch)` -> for each leaf whether it holds examples. Leaves without examples are
         passed whole to every microbatch.
-      axes: those over which the worker is spread.
     """
-    loss_of_inputs = loss_of(loss_fn, axes)
 
     def held(inputs: Inputs) -> list[bool]:
         return [*examples(inputs.batch), *[False] * len(jax.tree.leaves(inputs.mutable))]
 
+    def cast(weights: Weights, inputs: Inputs) -> tuple[Weights, Inputs]:
+        narrow = partial(_cast, dtype=dtype)
+        return cast_weights(narrow, weights, inputs.layout), _where(held(inputs), narrow, inputs)
+
     @partial(jax.jit, inline=True)  # traced once, whoever calls it
     def whole(weights: Weights, inputs: Inputs, key: jax.Array):
-        cast = partial(_cast, dtype=dtype)
-        inputs = _where(held(inputs), cast, inputs)
         with worker.forbid_communication():
-            loss, aux = loss_of_inputs(cast_weights(cast, weights, inputs.layout), inputs, key)
+            loss, aux = loss_of_inputs(*cast(weights, inputs), key)
         if parts > 1:
             aux = _to_average(inputs.batch, aux)
         return widened(loss), aux
@@ -100,14 +102,15 @@ def local_loss(
         return _with_gradient(isolated(mean_loss), of_one)(weights, inputs, key)
 
     def gradient_of_workers(weights: Weights, inputs: Inputs, keys: jax.Array):
-        if not _has_gradient_of_mean(jax.make_jaxpr(of_workers)(weights, inputs, keys)):
+        of_parts = partial(_mean_of_parts, held=held(inputs), count=parts, axis=1)
+        losses = jax.make_jaxpr(lambda x, *rest: of_parts(partial(of_workers, x), *rest))
+        if not _has_gradient_of_mean(losses(weights, inputs, keys)):
             each, grads = jax.vmap(gradient, (None, 0, 0))(weights, inputs, keys)
             return each, jax.tree.map(_mean_of_workers, grads)
-        of_part = partial(_value_and_grad(of_workers), weights)
-        (_, each), grads = _mean_of_parts(of_part, inputs, keys, held(inputs), count=parts, axis=1)
+        (_, each), grads = of_parts(partial(_value_and_grad(of_workers), weights), inputs, keys)
         return each, grads
 
-    return LocalLoss(value, of_one, _mean_gradient(of_one, gradient_of_workers))
+    return LocalLoss(value, of_one, _mean_gradient(of_one, gradient_of_workers), cast, gradient)
 
 
 def _to_average(batch: PyTree, aux: dict[str, Any]) -> dict[str, Any]:

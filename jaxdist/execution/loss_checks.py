@@ -4,12 +4,12 @@ import contextlib
 import os
 import warnings
 from collections.abc import Callable, Collection, Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.extend.core import Literal, jaxprs_in_params
+from jax.extend.core import ClosedJaxpr, Literal, jaxpr_as_fun, jaxprs_in_params
 
 from jaxdist import keys, worker
 from jaxdist.algorithms.jaxprs import pruned
@@ -21,18 +21,52 @@ PyTree = Any
 JAX_FOLDER = os.path.dirname(jax.__file__) + os.sep
 
 
+class LossTrace(NamedTuple):
+    """What one call of the loss has shown.
+
+    Attributes:
+      program: its jaxpr, of the leaves of weights, inputs and key.
+      result: the shapes of what it returns.
+      statistics: the shapes of the running statistics that it has written.
+    """
+
+    program: ClosedJaxpr
+    result: Any
+    statistics: list[Any]
+
+
+def trace_loss(
+    loss_fn: Callable[..., Any], weights: Weights, inputs: Inputs, key: Any
+) -> LossTrace:
+    """Traces the loss of one worker outside any mapped axis; refuses collectives, and aux without a mean."""
+    name = getattr(loss_fn, "__name__", "loss_fn")
+
+    def checked_loss(*arguments: Any) -> Any:
+        result = loss_fn(*arguments)
+        if isinstance(result, tuple) and len(result) == 2 and isinstance(result[1], dict):
+            _check_aux(name, {k: x for k, x in result[1].items() if k != UPDATED})
+        return result
+
+    with _without_communication(name), written_statistics() as written:
+        program, result = jax.make_jaxpr(checked_loss, return_shape=True)(weights, inputs, key)
+    shapes = [jax.ShapeDtypeStruct(jnp.shape(x), "float32") for x in jax.tree.leaves(written)]
+    return LossTrace(program, result, shapes)
+
+
 def check_loss(
     loss_fn: Callable[..., Any],
+    trace: LossTrace,
     weights: Weights,
     inputs: Inputs,
     *,
     taken: Collection[str] = (),
     is_private: bool = False,
 ) -> dict[str, Any]:
-    """Traces the loss of one worker outside any mapped axis, and refuses an invalid result.
+    """Refuses a loss whose result is invalid.
 
     Args:
       loss_fn: the user's loss, as a function of weights and inputs.
+      trace: the result of `trace_loss`.
       weights: shapes of the parameters.
       inputs: shapes of one worker's batch, and of the model's state.
       taken: names that the step's metrics already use, and aux must not.
@@ -41,17 +75,7 @@ def check_loss(
     Returns:
       The shapes of aux.
     """
-    name = getattr(loss_fn, "__name__", "loss_fn")
-    key = jax.eval_shape(lambda: keys.key(0))
-
-    def checked_loss(*arguments: Any) -> Any:
-        result = loss_fn(*arguments)
-        if isinstance(result, tuple) and len(result) == 2 and isinstance(result[1], dict):
-            _check_aux(name, {k: x for k, x in result[1].items() if k != UPDATED}, taken)
-        return result
-
-    with _without_communication(name), written_statistics() as written:
-        program, result = jax.make_jaxpr(checked_loss, return_shape=True)(weights, inputs, key)
+    name, (program, result, written) = getattr(loss_fn, "__name__", "loss_fn"), trace
     pair = isinstance(result, tuple) and len(result) == 2
     if not pair or not isinstance(result[1], dict):
         raise Refused(
@@ -62,6 +86,7 @@ def check_loss(
     if not any(x.dtype == jnp.uint32 for x in jax.tree.leaves(inputs.mutable)):
         _warn_of_one_draw(name, program)
     loss, aux = result
+    _check_names(name, aux, taken)
     check_returned(name, written, (aux, _frozen_state(weights, inputs)), weights.trained)
     if loss is None or getattr(loss, "shape", None) != () or not _floating(loss):
         raise Refused(
@@ -70,10 +95,14 @@ def check_loss(
         )
     if is_private and UPDATED in aux:
         _check_private(name, program, aux, weights, inputs)
-    if _has_custom_derivative(program):
+    if has_custom_derivative(program):
         with _without_communication(f"a custom derivative in {name}"):
-            gradient = jax.grad(lambda x, rest, *given: loss_fn(Weights(x, rest), *given)[0])
-            jax.eval_shape(gradient, *weights, inputs, key)
+            rest = jax.tree.leaves((weights.frozen, inputs, jax.eval_shape(lambda: keys.key(0))))
+
+            def value(trained: PyTree, rest: list[Any]) -> jax.Array:
+                return jaxpr_as_fun(program)(*jax.tree.leaves(trained), *rest)[0]
+
+            jax.eval_shape(jax.grad(value), weights.trained, rest)
     return {key: x for key, x in aux.items() if key != UPDATED}
 
 
@@ -107,7 +136,7 @@ def _without_communication(name: str) -> Iterator[None]:
         ) from error
 
 
-def _has_custom_derivative(program: Any) -> bool:
+def has_custom_derivative(program: Any) -> bool:
     """Whether a program has a derivative that somebody other than JAX has written; it is traced later."""
     for equation in program.eqns:
         inner = [*jaxprs_in_params(equation.params)]
@@ -115,7 +144,7 @@ def _has_custom_derivative(program: Any) -> bool:
             str(x.debug_info.func_filename).startswith(JAX_FOLDER) for x in inner
         ):
             return True
-        if any(map(_has_custom_derivative, inner)):
+        if any(map(has_custom_derivative, inner)):
             return True
     return False
 
@@ -159,18 +188,23 @@ def _draws(program: Any) -> bool:
     )
 
 
-def _check_aux(name: str, aux: dict[Any, Any], taken: Collection[str]) -> None:
-    """Refuses entries of aux that have no mean, or whose name the metrics already use."""
+def _check_names(name: str, aux: dict[str, Any], taken: Collection[str]) -> None:
+    """Refuses entries of aux whose name the metrics already use."""
     for key in aux:
-        if not isinstance(key, str):
-            raise Refused(
-                f"the aux of {name} has the key {key!r}: expected strings; write {{'accuracy': value}}"
-            )
         if key == "loss" or key in taken:
             whose = "the loss itself" if key == "loss" else "what the step reports"
             raise Refused(
                 f"the aux of {name} has the key {key!r}, which is taken by {whose}; rename it: "
                 f"{{'my_{key}': value}}"
+            )
+
+
+def _check_aux(name: str, aux: dict[Any, Any]) -> None:
+    """Refuses entries of aux that have no name or no mean."""
+    for key in aux:
+        if not isinstance(key, str):
+            raise Refused(
+                f"the aux of {name} has the key {key!r}: expected strings; write {{'accuracy': value}}"
             )
     for path, x in jax.tree_util.tree_leaves_with_path(aux):
         array = isinstance(x, jax.Array | np.ndarray | np.generic)

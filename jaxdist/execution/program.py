@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from functools import partial
+from itertools import compress
 from typing import Any, NamedTuple
 
 import jax
@@ -10,6 +11,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jaxdist.adapter.abstract import is_function
 from jaxdist.algorithms.base import Params, State
+from jaxdist.algorithms.jaxprs import pruned
 from jaxdist.execution import annotations as annotations_of
 from jaxdist.execution import state_sharding, worker_map
 from jaxdist.execution.annotations import Annotations
@@ -139,6 +141,14 @@ def abstract_state(spec: StepSpec, mesh: Mesh, params: Params, annotated: Annota
     return with_shardings(
         shapes := jax.eval_shape(begin, params), state_shardings(spec, mesh, shapes, annotated)
     )
+
+
+def export_bytes(programs: Programs, state: State) -> int:
+    """The memory of the host that exports a model: the arrays that the readout reads, and the model twice."""
+    traced, model = jax.make_jaxpr(programs.readout, return_shape=True)(state)
+    _, used = pruned(traced, [True] * len(traced.jaxpr.outvars))
+    arrays = [*compress(jax.tree.leaves(state), used), *2 * jax.tree.leaves(model)]
+    return sum(x.size * x.dtype.itemsize for x in arrays)
 
 
 def with_shardings(shapes: PyTree, where: PyTree) -> Any:

@@ -13,7 +13,7 @@ from jaxdist.adapter.leaves import Leaf, leaves_of, name_of
 from jaxdist.arguments import is_count
 from jaxdist.errors import Refused
 from jaxdist.execution.annotations import Annotations, check_axes
-from jaxdist.execution.device_order import make_mesh
+from jaxdist.execution.device_order import ordered_mesh
 from jaxdist.worker import AXIS
 
 PyTree = Any
@@ -25,6 +25,7 @@ def default_mesh(
     devices: Sequence[Any] | None = None,
     *,
     model_axes: Sequence[tuple[str, int]] = (),
+    by_process: bool = False,
 ) -> Mesh:
     """The largest mesh on which every device holds the same number of workers; see `make_mesh`.
 
@@ -32,6 +33,7 @@ def default_mesh(
       workers: number of workers.
       devices: the devices to choose from; None: all.
       model_axes: further axes with their sizes, over which each worker is spread.
+      by_process: see `ordered_mesh`.
 
     Raises:
       Refused: `model_axes` is invalid, or one worker needs more devices than there are.
@@ -51,7 +53,7 @@ def default_mesh(
             f"{len(available)}; write sizes whose product is at most {len(available)}"
         )
     used = max(d for d in range(1, most + 1) if workers % d == 0)
-    return make_mesh((used, *sizes), (AXIS, *names), devices=devices)
+    return ordered_mesh((used, *sizes), (AXIS, *names), devices, by_process=by_process)
 
 
 def devices_per_worker(model_axes: Sequence[tuple[str, int]]) -> int:

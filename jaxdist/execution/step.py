@@ -14,6 +14,7 @@ from jaxdist.algorithms.base import UPDATE, Algorithm, MeanUpdate, Params, State
 from jaxdist.execution import counters, gradient_report
 from jaxdist.execution.gradient import LocalLoss, where_active
 from jaxdist.execution.model_calls import UPDATED, Inputs, Weights
+from jaxdist.execution.traced_loss import TracedLoss
 from jaxdist.execution.worker_axes import WorkerAxes
 from jaxdist.features import compose, partition
 from jaxdist.simulation.clock import Clock
@@ -91,6 +92,7 @@ class StepSpec(NamedTuple):
       seed: seed of the random keys.
       execution: the options of the run.
       axes: the mesh axes over which a worker is spread.
+      traced: the user's loss, of which `loss` is made.
       untrained: the arrays of the model that are not trained; they are part of the algorithm's state.
       first: the index of worker 0 among the workers of all jobs that train one model.
     """
@@ -102,6 +104,7 @@ class StepSpec(NamedTuple):
     seed: int
     execution: Execution
     axes: WorkerAxes
+    traced: TracedLoss
     untrained: Untrained = NOTHING
     first: int = 0
 

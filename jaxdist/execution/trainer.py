@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 import jax
 import numpy as np
-from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec
+from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jaxdist.adapter.abstract import is_function
 from jaxdist.adapter.split_model import merge, split
@@ -18,13 +18,10 @@ from jaxdist.any_mesh import under_any_mesh
 from jaxdist.arguments import check_function
 from jaxdist.deprecated import keep_arguments
 from jaxdist.execution import batch_axes as axes_of_batch
-from jaxdist.execution import checks, program, state_sharding, traced_params
+from jaxdist.execution import checks, program, state_sharding, traced_params, worker_traces
 from jaxdist.execution.annotations import Annotations, replicated_note
-from jaxdist.execution.dropped_statistics import warning_of_writes
 from jaxdist.execution.gradient import Loss
-from jaxdist.execution.loss_checks import check_loss
 from jaxdist.execution.mask_checks import warn_of_missed_names
-from jaxdist.execution.model_calls import Inputs, loss_arguments, loss_of
 from jaxdist.execution.placement import (
     call_from_host,
     examples_sharding,
@@ -425,37 +422,13 @@ class Trainer:
         return {*flags, *jax.eval_shape(report, state)}
 
     def _check_loss(self, state: State, batch: PyTree, *, leading: int) -> None:
-        how = self.spec.execution
-        mesh = state_sharding.mesh_of_worker(self.mesh)
-        point = _without_axes(jax.eval_shape(self.programs.evaluated_at, state), 1, mesh)
-        rows = _without_axes(jax.eval_shape(lambda tree: tree, batch), leading + 1, mesh)
-        weights, inputs = loss_arguments(point, rows)
+        params = worker_traces.without_axes(jax.eval_shape(self.programs.evaluated_at, state), 1)
+        rows = worker_traces.without_axes(batch, leading + 1)
         taken, is_private = self._reported(state), bool(privacy.bounds(state.shared, state.local))
-
-        def check(inputs: Inputs) -> dict[str, Any]:
-            # A loss may use the axes over which its worker is spread, as in the step.
-            with jax.sharding.use_abstract_mesh(mesh):
-                loss = loss_of(warning_of_writes(self.loss_fn, inputs.layout), self.spec.axes)
-                return check_loss(loss, weights, inputs, taken=taken, is_private=is_private)
-
-        aux = check(inputs)
-        if how.accumulate > 1 or how.compute_dtype is not None:
-            axes_of_batch.check_returned(how.batch_axes, rows, aux)
-        if how.accumulate > 1:
-            held = axes_of_batch.examples(how.batch_axes, rows)
-            part = axes_of_batch.part(rows, parts=how.accumulate, held=held)
-            check(inputs._replace(batch=part))
+        worker_traces.check(self.spec, self.mesh, params, rows, taken=taken, is_private=is_private)
 
 
 def _of_one_worker(signature: Any) -> Any:
     """The signature of the rows of one worker in one step, from that of a batch."""
     leading, structure, *leaves = signature
     return structure, [(shape[leading + 1 :], dtype) for shape, dtype in leaves]
-
-
-def _without_axes(shapes: PyTree, drop: int, mesh: AbstractMesh) -> PyTree:
-    """Shapes as a worker sees them. Equinox compares the mesh of an array with that of its update."""
-    whole = NamedSharding(mesh, PartitionSpec())
-    return jax.tree.map(
-        lambda x: jax.ShapeDtypeStruct(x.shape[drop:], x.dtype, sharding=whole), shapes
-    )

@@ -13,6 +13,7 @@ from jaxdist import data, limits
 from jaxdist.algorithms.base import Algorithm
 from jaxdist.arguments import check_count, check_period, check_seed
 from jaxdist.checkpoint.retention import Keep, check_keep
+from jaxdist.data import ProcessLocal
 from jaxdist.deprecated import keep_arguments
 from jaxdist.errors import Refused
 from jaxdist.execution.execute import run_with
@@ -173,17 +174,13 @@ def better_of(experiment: Experiment, metric: str) -> Literal["higher", "lower",
     return metric_lines.better_of({"better": ends}, metric)
 
 
-def trainer_of(
-    experiment: Experiment, *, mesh: Mesh | None = None, is_only_traced: bool = False
-) -> Trainer:
+def trainer_of(experiment: Experiment, *, mesh: Mesh | None = None) -> Trainer:
     """The trainer of an experiment. It returns the metrics of each worker, for `worker_metrics.lines`.
 
     Args:
       experiment: the experiment.
       mesh: the devices; None: as many of all devices as divide the number of workers.
-      is_only_traced: whether it is for a fingerprint: it reports only the loss, and may leave processes out.
     """
-    observed = not is_only_traced
     return run_with(
         experiment.algorithm,
         experiment.task.loss_fn,
@@ -191,14 +188,14 @@ def trainer_of(
         mesh=mesh,
         seed=experiment.seed,
         execution=experiment.execution._replace(
-            finite="or skipped" if observed else False,
-            gradient_norm=observed,
-            learning_rate=observed,
+            finite="or skipped",
+            gradient_norm=True,
+            learning_rate=True,
             metrics="workers",
         ),
         untrained=experiment.task.untrained,
         first=first_worker(experiment),
-        is_only_traced=is_only_traced,
+        by_process=isinstance(experiment.task.stream, ProcessLocal),
     )
 
 

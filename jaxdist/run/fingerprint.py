@@ -8,18 +8,22 @@ import contextlib
 import math
 import warnings
 from collections.abc import Mapping
-from functools import partial
+from functools import partial, reduce
 from typing import Any
 
 import jax
 import numpy as np
+from jax import lax
 
 from jaxdist.adapter.split_model import split
 from jaxdist.data import ProcessLocal, Stream
-from jaxdist.execution import program, state_sharding
+from jaxdist.execution import program, state_sharding, worker_traces
+from jaxdist.execution.execute import loss_for
+from jaxdist.execution.loss_checks import has_custom_derivative
 from jaxdist.execution.traced_params import TracedParams
+from jaxdist.keys import is_key
 from jaxdist.run.config_file import Config
-from jaxdist.run.experiment import Experiment, trainer_of
+from jaxdist.run.experiment import Experiment
 from jaxdist.run.record import digests, run_folder
 from jaxdist.run.task_checks import Checked
 from jaxdist.tasks import evaluation as evaluations_of
@@ -43,7 +47,7 @@ PARTS = {
 OF_PROGRAMS = ("step", "readout", "stream", "stop", "evaluations")
 # The parts that may depend on the number of steps, as a schedule does.
 OF_STEPS = ("step", "stream", "stop")
-FORMAT = 2  # to be raised when the digests are made in another way
+FORMAT = 3  # to be raised when the digests are made in another way
 MOST_NUMBERS, MOST_SHARDS = 200, 4096
 SAMPLED = 256  # numbers of each parameter, and indices of each shard
 # Random initial parameters differ in their last bits between kinds of processors.
@@ -78,16 +82,9 @@ def of(config: Config, checked: Checked) -> Fingerprint:
             n: (x.batch, _examples(evaluations[n].batches)) for n, x in checked.evaluations.items()
         }
         made["evaluation_data"] = _of_tree(data)
-    # Some operations cannot be mapped over the workers of a device. If the step fails on the run's own
-    # devices too, the checks of the run say why.
-    for count in dict.fromkeys((1, experiment.workers)):
-        with contextlib.suppress(Exception):
-            step, readout = _traced(experiment, checked, count)
-            made["step"] = digests.of_program(step, constants)
-            made["readout"] = digests.of_program(readout)
-            if count > 1:
-                made["versions"]["devices"] = jax.device_count()
-            break
+    # If the loss or the step cannot be traced, the checks of the run say why.
+    with contextlib.suppress(Exception), contextlib.chdir("."):
+        made |= _of_step(checked, constants)
     numbers = sorted(x for x in constants if isinstance(x, float))
     every = digests.of_texts(sorted(map(str, constants)))
     return {**made, "numbers": numbers[:MOST_NUMBERS], "constants": every}
@@ -131,27 +128,48 @@ def _is_same(then: Any, now: Any) -> bool:
     return then == now
 
 
-def _traced(experiment: Experiment, checked: Checked, count: int) -> tuple[Any, Any]:
-    """The jaxprs of the step and of the readout, on at most as many devices as `count` workers need."""
-    axes = experiment.execution.model_axes
-    devices = jax.devices()[: count * state_sharding.devices_per_worker(axes)]
-    mesh = state_sharding.default_mesh(experiment.workers, devices, model_axes=axes)
-    with warnings.catch_warnings(), contextlib.chdir("."):
+def _of_step(checked: Checked, constants: set[float | str]) -> Fingerprint:
+    """The digests of the step and the readout. The loss has its own, from the trace that the run uses."""
+    trainer, rows = checked.trainer, worker_traces.without_axes(checked.batch, 1)
+    given = trainer.spec, trainer.mesh, checked.params, rows
+    loss = worker_traces.loss_trace(*given)
+    programs = [loss.program]
+    if has_custom_derivative(loss.program):
+        programs.append(worker_traces.gradient_trace(*given))
+    made: Fingerprint = {}
+    try:
+        step, readout = _around(loss.result, checked, devices=1)
+    except Exception:  # Some operations cannot be mapped over the workers of a device.
+        step, readout = _around(loss.result, checked, devices=trainer.workers)
+        made["versions"] = {**versions(), "devices": jax.device_count()}
+    parts = [digests.of_program(x, constants) for x in (*programs, step)]
+    return {**made, "step": digests.of_texts(parts), "readout": digests.of_program(readout)}
+
+
+def _around(result: Any, checked: Checked, *, devices: int) -> tuple[Any, Any]:
+    """The jaxprs of the step and of the readout, around a stand-in for a loss that returns these shapes."""
+
+    def stand_in(*arguments: Any) -> Any:
+        leaves = (jax.random.key_data(x) if is_key(x) else x for x in jax.tree.leaves(arguments))
+        sums = (lax.reduce_sum(x.astype(np.float32), range(x.ndim)) for x in leaves)
+        total = reduce(lax.add, sums)
+        return jax.tree.map(lambda x: lax.broadcast(total.astype(x.dtype), x.shape), result)
+
+    spec = checked.trainer.spec
+    mesh = state_sharding.default_mesh(spec.workers, jax.devices()[:devices])
+    how = spec.execution._replace(
+        finite=False, gradient_norm=False, learning_rate=False, sharding=None
+    )
+    spec = spec._replace(
+        loss=loss_for(stand_in, how), alone=spec.workers == mesh.size, execution=how
+    )
+    with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # the run's own trainer gives them
-        trainer = trainer_of(experiment, mesh=mesh, is_only_traced=True)
-        batch = jax.tree.map(_shape, jax.eval_shape(lambda x: x, checked.batch))
-        if isinstance(trainer.compiled, program.SpreadStep):
-            state = trainer.abstract_state(checked.initial)
-            step = trainer.compiled.jitted.trace((), state, batch)
-        else:
-            state = program.abstract_state(trainer.spec, trainer.mesh, checked.params, ())
-            step = trainer.compiled.trace(state, batch)
-        read = trainer.programs.readout, trainer.programs.evaluated_at
-        return step.jaxpr, jax.make_jaxpr(lambda state: [each(state) for each in read])(state)
-
-
-def _shape(x: Any) -> jax.ShapeDtypeStruct:
-    return jax.ShapeDtypeStruct(x.shape, x.dtype)
+        made = program.build(spec, mesh)
+        state = program.abstract_state(spec, mesh, checked.params, ())
+        step = made.step.trace(state, worker_traces.without_axes(checked.batch, 0))
+        read = jax.make_jaxpr(lambda state: (made.readout(state), made.evaluated_at(state)))
+        return step.jaxpr, read(state)
 
 
 def _initial(experiment: Experiment, initial: Any) -> str | list[float]:

@@ -39,6 +39,7 @@ class Checked(NamedTuple):
       evaluations: the first batch and the program of each.
       has_all: whether `loaded` has the rows of all workers.
       has_first: whether it begins with those of worker 0.
+      trainer: the trainer that was checked, which keeps the trace of the loss.
     """
 
     params: PyTree
@@ -49,6 +50,7 @@ class Checked(NamedTuple):
     evaluations: dict[str, Traced]
     has_all: bool
     has_first: bool
+    trainer: Trainer
 
 
 def check_task(task: Any) -> None:
@@ -111,7 +113,7 @@ def check_start(task: Task, trainer: Trainer, *, seed: int) -> Checked:
         if task.predict is not None and task.example is not None:
             jax.eval_shape(of_model(task.predict, axes), params, task.example)
     rows = held == trainer.workers, 0 in trainer.local_workers
-    return Checked(params, trained_part(params), loaded, batch, initial, traced, *rows)
+    return Checked(params, trained_part(params), loaded, batch, initial, traced, *rows, trainer)
 
 
 def check_next_step(batch: Any, trainer: Trainer, state: Any) -> None:

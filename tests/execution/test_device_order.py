@@ -16,6 +16,7 @@ class Device:
     process_index: int
     slice_index: int
     platform: str = "tpu"
+    coords: tuple[int, ...] = ()
 
 
 def chips(slices, hosts):
@@ -51,6 +52,50 @@ def test_every_host_gives_its_share_of_fewer_devices():
 def test_a_worker_in_two_slices_gets_a_warning():
     with pytest.warns(UserWarning, match="several slices.* divides 8"):
         hosts_of((1, 16), chips(2, 2))
+
+
+def tpu(shape, *, slices=1, cores=1):
+    """Hosts of 2x2x1 chips, whose numbers have nothing to do with their places."""
+    points = [*itertools.product(range(slices), *map(range, shape), range(cores))]
+    hosts = sorted(
+        {(s, x // 2, y // 2, z) for s, x, y, z, _ in points}, key=lambda x: (x[0], hash(x))
+    )
+    return [
+        Device(i, hosts.index((s, x // 2, y // 2, z)), s, coords=(x, y, z))
+        for i, (s, x, y, z, _) in enumerate(points)
+    ]
+
+
+def hops(a, b):
+    return sum(abs(x - y) for x, y in zip(a.coords, b.coords, strict=True))
+
+
+@pytest.mark.parametrize("cores", [1, 2])
+@pytest.mark.parametrize(
+    "shape", [(2, 2, 1), (2, 4, 1), (4, 4, 1), (8, 16, 1), (2, 2, 2), (4, 4, 8)]
+)
+def test_neighbors_on_a_ring_share_a_link(shape, cores):
+    devices = tpu(shape, cores=cores)
+    ring = [*jd.make_mesh((len(devices),), ("worker",), devices=devices)]
+    assert {*ring} == {*devices}
+    assert max(map(hops, ring, ring[1:] + ring[:1])) == 1
+
+
+@pytest.mark.parametrize("fsdp", [2, 4, 8])
+def test_workers_of_several_chips_touch_their_neighbors_in_each_slice(fsdp):
+    grid = jd.make_mesh((128 // fsdp, fsdp), ("worker", "fsdp"), devices=tpu((8, 8, 1), slices=2))
+    for row in grid:
+        assert len({x.process_index for x in row}) == max(1, fsdp // 4)
+        assert max(hops(a, b) for a in row for b in row) <= fsdp // 2
+    for number, rows in enumerate(grid.reshape(2, -1, fsdp)):
+        assert {x.slice_index for x in rows.flat} == {number}
+        for row, following in zip(rows, [*rows[1:], rows[0]], strict=True):
+            assert min(hops(a, b) for a in row for b in following) == 1
+
+
+def test_workers_with_the_data_of_their_process_keep_its_order():
+    grid = device_order.ordered_mesh((16,), ("worker",), tpu((4, 4, 1)), by_process=True)
+    assert [x.process_index for x in grid] == sorted([0, 1, 2, 3] * 4)
 
 
 def test_too_few_devices_are_refused():

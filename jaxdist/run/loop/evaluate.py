@@ -11,13 +11,13 @@ import numpy as np
 
 from jaxdist.adapter.split_model import common_part
 from jaxdist.errors import Refused
-from jaxdist.execution.state_sharding import model_axes
 from jaxdist.execution.trainer import Trainer
 from jaxdist.processes import coordinator
 from jaxdist.processes.equal_values import digest
 from jaxdist.processes.global_arrays import gather_rows, local_rows
 from jaxdist.run.evaluation_checks import checked_metrics, direction
 from jaxdist.run.experiment import Experiment
+from jaxdist.run.loop.memory import is_large
 from jaxdist.run.loop.merged_results import (
     can_be_split,
     concatenate_workers,
@@ -68,18 +68,17 @@ def evaluator(
       measures: compiled measures by name, which a sweep shares between runs; None: `measures_of`.
     """
     measures = measures or measures_of(evaluations, trainer, seed=seed)
-    points_of, distance = trainer.programs.evaluated_at, _distance_of_common
-    if model_axes(trainer.mesh):
-        # A large model has no room for a copy: each program takes the points from the state.
-        points_of, distance = _identity, _from_state(distance, trainer)
-        measures = {
-            name: each._replace(workers=_from_state(each.workers, trainer))
-            for name, each in measures.items()
-        }
-    passes = {
-        name: _pass(name, evaluation, trainer, measures[name])
-        for name, evaluation in evaluations.items()
+    points_of = trainer.programs.evaluated_at
+    # A large model has no room for a copy of the workers' parameters: each program takes them from the state.
+    fused = {
+        name: each._replace(workers=_from_state(each.workers, points_of))
+        for name, each in measures.items()
     }
+    passes = {
+        large: {name: _pass(name, x, trainer, on[name]) for name, x in evaluations.items()}
+        for large, on in ((False, measures), (True, fused))
+    }
+    distances = {False: _distance_of_points, True: jax.jit(partial(_distance, points_of))}
 
     def due(step: int, last: bool) -> list[str] | None:
         names = [
@@ -90,11 +89,12 @@ def evaluator(
         return names if names or last or step % every == 0 else None
 
     def measure(state: PyTree, names: Sequence[str]) -> dict[str, float]:
-        readout, points = trainer.programs.readout(state), points_of(state)
+        large = is_large(trainer, state)
+        readout, points = trainer.programs.readout(state), state if large else points_of(state)
         line: dict[str, float] = {}
         for name in names:
-            line |= passes[name](readout, points)
-        return {**line, DISTANCE: float(distance(points, readout))}
+            line |= passes[large][name](readout, points)
+        return {**line, DISTANCE: float(distances[large](points, readout))}
 
     return Evaluator(due, measure)
 
@@ -109,17 +109,10 @@ def evaluator_of(experiment: Experiment, trainer: Trainer) -> Evaluator:
     )
 
 
-def _distance_of_common(points: Params, readout: Params) -> jax.Array:
-    return _distance(common_part(points), common_part(readout))
-
-
-def _identity(state: PyTree) -> PyTree:
-    return state
-
-
-def _from_state(function: Callable[..., Any], trainer: Trainer) -> Callable[..., Any]:
+def _from_state(
+    function: Callable[..., Any], points_of: Callable[[PyTree], Params]
+) -> Callable[..., Any]:
     """The function with the state in the place of the parameters at which the workers are evaluated."""
-    points_of = trainer.programs.evaluated_at
     return jax.jit(lambda state, *more: function(points_of(state), *more))
 
 
@@ -284,19 +277,21 @@ def _one_step_behind(parts: Iterable[PyTree]) -> Iterator[PyTree]:
     yield from jax.tree.map(local_rows, waiting)
 
 
-@jax.jit
-def _distance(points: Params, readout: Params) -> jax.Array:
-    def apart(points: Params, readout: Params) -> list[jax.Array]:
-        pairs = zip(jax.tree.leaves(points), jax.tree.leaves(readout), strict=True)
-        return [(x - mean[None]).astype(jnp.float32) for x, mean in pairs]
+def _distance(points_of: Callable[[PyTree], Params], state: PyTree, readout: Params) -> jax.Array:
+    def apart(state: PyTree, readout: Params) -> list[jax.Array]:
+        common = (jax.tree.leaves(common_part(x)) for x in (points_of(state), readout))
+        return [(x - mean[None]).astype(jnp.float32) for x, mean in zip(*common, strict=True)]
 
     # Scaled by the largest difference, since squares of 1e-30 and 1e30 are 0 and infinity in float32.
-    largest = jnp.stack([jnp.abs(x).max(initial=0) for x in apart(points, readout)]).max()
+    largest = jnp.stack([jnp.abs(x).max(initial=0) for x in apart(state, readout)]).max()
     scale = jnp.where((largest > 0) & jnp.isfinite(largest), largest, 1)
     # Behind the barrier the differences are computed again. Kept, they need the memory of another model.
-    points, readout, scale = jax.lax.optimization_barrier((points, readout, scale))
-    squares = [jnp.sum(jnp.square(x / scale)) / len(x) for x in apart(points, readout)]
+    state, readout, scale = jax.lax.optimization_barrier((state, readout, scale))
+    squares = [jnp.sum(jnp.square(x / scale)) / len(x) for x in apart(state, readout)]
     return scale * jnp.sqrt(sum(squares))
+
+
+_distance_of_points = jax.jit(partial(_distance, lambda points: points))
 
 
 def evaluations_due(evaluator: Evaluator, passed: range, last: int) -> list[str] | None:

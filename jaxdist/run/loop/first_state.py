@@ -5,7 +5,6 @@ from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
 from jaxdist.errors import Refused
-from jaxdist.execution import state_sharding
 from jaxdist.execution.trainer import Trainer
 from jaxdist.run import saved_state
 from jaxdist.run.jobs.position import ALONE, Position, position_in
@@ -40,7 +39,7 @@ def restored_state(
     folder: Path,
     trainer: Trainer,
     initial: Any,
-    make: Callable[[Any], Any],
+    make: Callable[[Any], Any] | None,
     *,
     resume: Resume,
     say: Say,
@@ -52,7 +51,8 @@ def restored_state(
       folder: the run's folder.
       trainer: of the run.
       initial: the initial parameters.
-      make: `make(initial)` -> the initial state.
+      make: `make(initial)` -> the initial state, which is also the model for a restored one. None means
+        `trainer.init`, which is only called if there is no checkpoint.
       resume: `"must"` refuses a folder without a checkpoint, `"never"` a folder with one.
       say: called with a line for each damaged checkpoint.
       moved: called whenever any process gets on.
@@ -61,9 +61,7 @@ def restored_state(
       Refused: because of `resume`, or no checkpoint is intact, or the newest one holds the state of another
         step than its name says.
     """
-    # A large model has no room for the initial state and another one.
-    large = bool(state_sharding.model_axes(trainer.mesh))
-    state = trainer.abstract_state(initial) if large else make(initial)
+    state = make(initial) if make else trainer.abstract_state(initial)
     restored = saved_state.read(folder, state, moved=moved)
     if resume == "must" and restored is None:
         raise Refused(f"--resume must: {folder} has no checkpoint; write --resume auto")
@@ -72,7 +70,7 @@ def restored_state(
             f"--resume never: {folder} has a checkpoint of step {restored.step}; choose another folder"
         )
     if restored is None:
-        return FirstState(make(initial) if large else state, 0, metric_lines.NOTHING)
+        return FirstState(state if make else trainer.init(initial), 0, metric_lines.NOTHING)
     if (step := int(restored.state.step)) != restored.step:
         raise Refused(
             f"{folder}/checkpoints/{restored.step} holds the state of step {step}: expected that of step "

@@ -24,6 +24,7 @@ from jaxdist.run.evaluation_checks import directions
 from jaxdist.run.experiment import trainer_of
 from jaxdist.run.jobs import joint_record, outer_steps
 from jaxdist.run.jobs.position import ALONE, Position
+from jaxdist.run.loop import memory
 from jaxdist.run.loop.calls import Cadence, cadence
 from jaxdist.run.loop.evaluate import Evaluator, check_first_data, evaluator_of
 from jaxdist.run.loop.first_state import (
@@ -44,9 +45,6 @@ from jaxdist.storage import paths
 from jaxdist.storage.metric_lines import Sums
 from jaxdist.storage.truncated_metrics import truncate_metrics
 from jaxdist.supervise.watchdog import Watch
-
-# Bytes of a state from which on a run says what it needs.
-LARGE = 100_000_000
 
 
 class Start(NamedTuple):
@@ -153,7 +151,7 @@ def prepare(
     if state is not None:
         first = FirstState(state, int(state.step), Sums(began=int(state.step)), origin="other run")
     else:
-        make = compiled.init if compiled else trainer.init
+        make = compiled.init if compiled else None
         first = restored_state(
             folder, trainer, checked.initial, make, resume=resume, say=say, moved=watch.moved
         )
@@ -249,7 +247,9 @@ def _extended(start: Start, record: dict[str, Any]) -> str:
 def _notes(start: Start, initial: Any) -> Iterator[str]:
     """Lines for the user about what a run needs, and about work of which a share would be enough."""
     yield redundant_reads(start.config.experiment.task.stream, start.trainer)
-    yield _sizes(start)
+    if not start.ended:
+        kept = start.config.experiment.keep.newest + 1
+        yield memory.announcement(start.trainer, start.state, kept=kept)
     if any(x.dtype == jnp.bfloat16 for x in jax.tree.leaves(start.params)):
         yield (
             "warning: the trained weights are bfloat16, which rounds away every update below about 0.3 % of "
@@ -294,21 +294,6 @@ def parameter_counts(params: Any) -> str:
     trained = f"{counts[Role.TRAINED] + personal:,} trained"
     trained += f" ({personal:,} of them personal)" if personal else ""
     return f"parameters: {trained}, {counts[Role.FROZEN]:,} frozen, {counts[Role.MUTABLE]:,} of model state"
-
-
-def _sizes(start: Start) -> str:
-    """What a large run needs in memory and on disk; empty if it is small."""
-    total, saved = (
-        sum(x.size * x.dtype.itemsize for x in jax.tree.leaves(state))
-        for state in (start.state, with_frozen(start.state, {}))
-    )
-    if total < LARGE or start.ended:
-        return ""
-    kept = start.config.experiment.keep.newest + 1
-    return (
-        f"parameters and optimizers of all workers take {total / 1e9:.2f} GB of memory, and the run up to "
-        f"{(total - saved + kept * saved) / 1e9:.2f} GB on disk"
-    )
 
 
 def _write_folder(

@@ -22,7 +22,7 @@ from jaxdist.run.record.as_json import as_json, shapes_text
 from jaxdist.storage import home, paths
 
 # Fields that do not affect parameters or metrics: they may differ when a run resumes.
-MONITORING = ("report_every", "save_every", "keep", "writers", "schedules", "profile")
+MONITORING = ("report_every", "save_every", "keep", "writers", "schedules", "profile", "peak_flops")
 
 
 @under_any_mesh

@@ -10,8 +10,7 @@ import jax
 import numpy as np
 
 from jaxdist.audit.jaxpr_flops import flops
-from jaxdist.execution import batch_axes
-from jaxdist.execution.model_calls import of_trained
+from jaxdist.execution import batch_axes, worker_traces
 from jaxdist.execution.trainer import Trainer
 from jaxdist.plan.chips import peak_of
 from jaxdist.supervise.rates import MEAN_SECONDS
@@ -137,13 +136,8 @@ def examples_in(trainer: Trainer, batch: PyTree) -> int:
 def traced_gradient(trainer: Trainer, params: PyTree, batch: PyTree) -> Any:
     """The jaxpr of one worker's gradient."""
 
-    examples = jax.eval_shape(lambda batch: jax.tree.map(lambda x: x[0], batch), batch)
-    loss_fn, trained, given = of_trained(trainer.loss_fn, params, examples, trainer.spec.axes)
-
-    def loss(trained: PyTree, given: PyTree) -> Any:
-        return loss_fn(trained, given, jax.random.key(0))
-
-    return jax.make_jaxpr(jax.value_and_grad(loss, has_aux=True))(trained, given)
+    shapes = worker_traces.without_axes(params, 0), worker_traces.without_axes(batch, 1)
+    return worker_traces.gradient_trace(trainer.spec, trainer.mesh, *shapes)
 
 
 def _rounded(value: float) -> float:

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from jaxdist.algorithms.base import State
 from jaxdist.features.partition import with_frozen
-from jaxdist.processes import coordinator
+from jaxdist.processes import coordinator, host_memory
 from jaxdist.run import model_programs
 from jaxdist.run.batch_loading import stream_extra
 from jaxdist.run.jobs.position import ALONE, Position
@@ -78,6 +78,7 @@ def tracked(
       recorded: called after each report and save.
       progress: whether to show progress on stderr.
     """
+    host_memory.release()  # that of the initial parameters
     config, folder, trainer = start.config, start.folder, start.trainer
     experiment, over = config.experiment, start.ended
     run = Run(folder, start.begin, experiment.steps, config.keywords, check)

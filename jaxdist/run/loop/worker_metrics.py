@@ -11,8 +11,8 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jaxdist.errors import NotFinite
-from jaxdist.execution.state_sharding import model_axes
 from jaxdist.execution.trainer import Trainer
+from jaxdist.run.loop.memory import is_large
 from jaxdist.storage.metric_lines import ALWAYS, DISTANCE, MEASURED, SENT
 
 PyTree = Any
@@ -227,10 +227,11 @@ def finite_points(points: PyTree) -> jax.Array:
 
 def finite_check(trainer: Trainer) -> Callable[[PyTree], jax.Array]:
     """`check(state)`: `finite_points` of the parameters at which the workers take their next gradients."""
-    if not model_axes(trainer.mesh):
-        return lambda state: finite_points(trainer.gradient_at(state))
     # A large model has no room for a copy of its parameters.
-    return jax.jit(lambda state: finite_points(trainer.programs.gradient_at(state)))
+    fused = jax.jit(lambda state: finite_points(trainer.programs.gradient_at(state)))
+    return lambda state: (
+        fused(state) if is_large(trainer, state) else finite_points(trainer.gradient_at(state))
+    )
 
 
 def check_finite(step: int, finite: np.ndarray, params: PyTree, *, of: str = "gradient") -> None:

@@ -1,0 +1,62 @@
+"""Traces the user's loss once, for its checks, the step, the count of its FLOPs and a run's fingerprint.
+
+`jax.jit` cannot share that trace, because the checks need it outside the map over workers, where a collective
+is an error. So the jaxpr is kept here, and evaluated wherever the loss is called with the same shapes.
+"""
+
+from collections.abc import Callable
+from typing import Any
+
+import jax
+from jax.extend.core import jaxpr_as_fun
+
+from jaxdist.execution.dropped_statistics import warning_of_writes
+from jaxdist.execution.loss_checks import LossTrace, trace_loss
+from jaxdist.execution.model_calls import Inputs, Weights, loss_of
+from jaxdist.execution.worker_axes import WorkerAxes
+from jaxdist.keys import key as new_key
+
+PyTree = Any
+# The options of JAX that change what a function is traced to.
+OPTIONS = (
+    "jax_enable_x64",
+    "jax_default_matmul_precision",
+    "jax_numpy_dtype_promotion",
+    "jax_numpy_rank_promotion",
+)
+
+
+class TracedLoss:
+    """The loss of one worker as a function of `Weights`, `Inputs` and a key.
+
+    Attributes:
+      function: the same loss, which runs the user's code at each call.
+    """
+
+    def __init__(self, loss_fn: Callable[..., Any], axes: WorkerAxes) -> None:
+        self.function = loss_of(loss_fn, axes)
+        self._loss_fn, self._axes = loss_fn, axes
+        self._traces: dict[Any, LossTrace] = {}
+
+    def trace(self, weights: Weights, inputs: Inputs) -> LossTrace:
+        """The trace for these shapes; call it outside the map over workers, with the mesh of a worker."""
+        key = jax.eval_shape(lambda: new_key(0))
+        if (signature := _signature(weights, inputs, key)) not in self._traces:
+            loss = loss_of(warning_of_writes(self._loss_fn, inputs.layout), self._axes)
+            self._traces[signature] = trace_loss(loss, weights, inputs, key)
+        return self._traces[signature]
+
+    def __call__(self, weights: Weights, inputs: Inputs, key: jax.Array) -> Any:
+        """Evaluates the trace for these shapes if there is one, and else calls the user's loss."""
+        trace = self._traces.get(_signature(weights, inputs, key))
+        if trace is None or jax.config.values["jax_disable_jit"]:
+            return self.function(weights, inputs, key)
+        results = jaxpr_as_fun(trace.program)(*jax.tree.leaves((weights, inputs, key)))
+        return jax.tree.unflatten(jax.tree.structure(trace.result), results)
+
+
+def _signature(*arguments: PyTree) -> Any:
+    leaves, structure = jax.tree.flatten(arguments)
+    types = [(x.shape, x.dtype, getattr(x, "weak_type", False)) for x in leaves]
+    options = jax.config.values
+    return structure, *types, jax.sharding.get_abstract_mesh(), *(options[x] for x in OPTIONS)

@@ -1,0 +1,99 @@
+"""Traces the loss and the gradient of one worker from shapes, as the step will call them."""
+
+from collections.abc import Collection, Mapping
+from typing import Any
+
+import jax
+from jax.extend.core import ClosedJaxpr
+from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec
+
+from jaxdist import keys
+from jaxdist.algorithms.base import Params
+from jaxdist.execution import batch_axes
+from jaxdist.execution.loss_checks import LossTrace, check_loss
+from jaxdist.execution.model_calls import Inputs, Weights, loss_arguments
+from jaxdist.execution.state_sharding import mesh_of_worker
+from jaxdist.execution.step import StepSpec
+
+PyTree = Any
+
+
+def without_axes(tree: PyTree, count: int) -> PyTree:
+    """The shapes of arrays without so many leading axes."""
+    shapes = jax.eval_shape(lambda tree: tree, tree)
+    return jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape[count:], x.dtype), shapes)
+
+
+def loss_trace(spec: StepSpec, mesh: Mesh, params: Params, rows: PyTree) -> LossTrace:
+    """The trace of the loss for one microbatch.
+
+    Args:
+      spec: the step that calls the loss.
+      mesh: the mesh of that step.
+      params: the shapes of the split model.
+      rows: the shapes of one worker's batch.
+    """
+    with jax.sharding.use_abstract_mesh(mesh_of_worker(mesh)):
+        return spec.traced.trace(*_cast_arguments(spec, params, _microbatch(spec, rows)))
+
+
+def gradient_trace(spec: StepSpec, mesh: Mesh, params: Params, rows: PyTree) -> ClosedJaxpr:
+    """The jaxpr of one worker's gradient; the arguments are those of `loss_trace`."""
+    loss_trace(spec, mesh, params, rows)
+    with jax.sharding.use_abstract_mesh(of_worker := mesh_of_worker(mesh)):
+        arguments = _on(of_worker, loss_arguments(params, rows))
+        return jax.make_jaxpr(lambda x, y: spec.loss.unmapped_gradient(x, y, keys.key(0)))(
+            *arguments
+        )
+
+
+def check(
+    spec: StepSpec,
+    mesh: Mesh,
+    params: Params,
+    rows: PyTree,
+    *,
+    taken: Collection[str],
+    is_private: bool,
+) -> None:
+    """Refuses an invalid loss; the arguments are those of `loss_trace` and of `check_loss`."""
+    how = spec.execution
+
+    def aux_of(batch: PyTree) -> dict[str, Any]:
+        # A loss may use the axes over which its worker is spread, as in the step.
+        with jax.sharding.use_abstract_mesh(mesh_of_worker(mesh)):
+            given = _cast_arguments(spec, params, batch)
+            trace = spec.traced.trace(*given)
+            return check_loss(
+                spec.traced.function, trace, *given, taken=taken, is_private=is_private
+            )
+
+    try:
+        aux = aux_of(_microbatch(spec, rows))
+    except Exception:
+        if how.accumulate > 1:  # the cause may be statistics in the batch, which were split
+            batch_axes.check_returned(how.batch_axes, rows, aux_of(rows))
+        raise
+    is_changed = how.accumulate > 1 or how.compute_dtype is not None
+    if is_changed and isinstance(rows, Mapping) and rows.keys() & aux.keys():
+        batch_axes.check_returned(how.batch_axes, rows, aux_of(rows))
+
+
+def _microbatch(spec: StepSpec, rows: PyTree) -> PyTree:
+    if (parts := spec.execution.accumulate) == 1:
+        return rows
+    held = batch_axes.examples(spec.execution.batch_axes, rows)
+    return batch_axes.part(rows, parts=parts, held=held)
+
+
+def _cast_arguments(spec: StepSpec, params: Params, batch: PyTree) -> tuple[Weights, Inputs]:
+    given = loss_arguments(params, batch)
+    if spec.execution.compute_dtype is not None:
+        given = jax.eval_shape(spec.loss.cast, *given)
+    return _on(jax.sharding.get_abstract_mesh(), given)
+
+
+def _on(mesh: AbstractMesh, shapes: PyTree) -> PyTree:
+    """Shapes on the mesh of a worker. Equinox compares the mesh of an array with that of its update."""
+    whole = NamedSharding(mesh, PartitionSpec())
+    return jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=whole), shapes)

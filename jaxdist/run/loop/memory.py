@@ -1,0 +1,40 @@
+"""What a large run needs in memory and on disk, while it trains, evaluates, saves and is exported."""
+
+from typing import Any
+
+import jax
+
+from jaxdist.algorithms.base import State
+from jaxdist.checkpoint.host_copies import SMALL_BYTES, shard_bytes
+from jaxdist.execution.program import export_bytes
+from jaxdist.execution.state_sharding import model_axes
+from jaxdist.execution.trainer import Trainer
+from jaxdist.features.partition import with_frozen
+from jaxdist.plan.job import bytes_of, size
+
+
+def is_large(trainer: Trainer, state: Any) -> bool:
+    """Whether a copy of the parameters may not fit, so that avoiding it is worth another compiled program."""
+    return bool(model_axes(trainer.mesh)) or bytes_of(state) >= SMALL_BYTES
+
+
+def announcement(trainer: Trainer, state: State, *, kept: int) -> str:
+    """A line for the user; empty if the state is small.
+
+    Args:
+      trainer: the trainer of the run.
+      state: its state, on the devices.
+      kept: the most checkpoints that are on disk at a time.
+    """
+    total, saved = bytes_of(state), bytes_of(with_frozen(state, {}))
+    if total < SMALL_BYTES:
+        return ""
+    held = sum(map(shard_bytes, jax.tree.leaves(state)))
+    devices = trainer.mesh.size // trainer.mesh.shape["worker"]
+    readout = bytes_of(jax.eval_shape(trainer.programs.readout, state))
+    return (
+        f"memory besides gradients and activations: {size(held)} on each device, and "
+        f"{size(held + readout / devices)} in an evaluation; {size(saved / jax.process_count())} on the host "
+        f"for each process in a save, if it has room; {size(export_bytes(trainer.programs, state))} on one "
+        f"host to export the model. On disk the run takes up to {size(total - saved + kept * saved)}"
+    )

@@ -1,0 +1,80 @@
+"""The user's loss is traced once, whatever checks, counts and compiles it."""
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+from compilations import compilations
+
+import jaxdist as jd
+from jaxdist.execution.trainer import Trainer
+
+X = np.random.default_rng(0).normal(size=(16, 3)).astype(np.float32)
+OPTIONS = {
+    "plain": {},
+    "microbatches in bfloat16": {"accumulate": 2, "compute_dtype": jnp.bfloat16},
+    "reproducible": {"reproducible": True},
+    "fsdp": {"model_axes": (("fsdp", 2),)},
+}
+
+
+def counted():
+    traces = []
+
+    def loss(w, batch, key):
+        traces.append(w.dtype)
+        return jnp.mean((batch @ w - 1) ** 2), {}
+
+    return loss, traces
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("workers", [2, 16])
+@pytest.mark.parametrize("options", OPTIONS)
+def test_a_run_and_its_restart_trace_the_loss_once_each(tmp_path, monkeypatch, options, workers):
+    loss, traces = counted()
+    stream = jd.data.Stream(X, [*np.arange(16).reshape(workers, -1)], batch_size=2, seed=0)
+
+    def train(steps):
+        experiment = jd.Experiment(
+            algorithm=jd.all_reduce(optax.sgd(0.1)),
+            task=jd.tasks.Task(init=lambda key: jnp.zeros(3), loss_fn=loss, stream=stream),
+            steps=steps,
+            workers=workers,
+            save_every=2,
+            evaluate_every=2,
+            execution=jd.Execution(**OPTIONS[options]),
+            writers=(),
+        )
+        jd.train(experiment, tmp_path, say=lambda line: None)
+
+    train(3)  # a call of two steps, and one of a single step
+    assert len(traces) == 1
+    monkeypatch.delattr(Trainer, "init")  # the checkpoint would replace that state
+    train(4)
+    assert len(traces) == 2
+
+
+def test_another_precision_traces_the_loss_again():
+    loss, traces = counted()
+    trainer = jd.execute(jd.all_reduce(optax.sgd(0.1)), loss, workers=1)
+    batch = X[None]
+    assert "HIGHEST" not in trainer.lower(jnp.zeros(3), batch).as_text()
+    with jax.default_matmul_precision("highest"):
+        assert "HIGHEST" in trainer.lower(jnp.zeros(3), batch).as_text()
+    assert len(traces) == 2
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("workers", [1, 4, 16])
+def test_a_state_that_is_restored_from_shapes_compiles_one_step(tmp_path, workers):
+    algorithm = jd.diloco(optax.sgd(0.1, momentum=0.9), optax.sgd(0.7, momentum=0.9), period=2)
+    first, second = (jd.execute(algorithm, counted()[0], workers=workers) for _ in range(2))
+    batch = X.reshape(workers, -1, 3)
+    jd.checkpoint.save(tmp_path, 0, first.init(jnp.zeros(3)))
+    state = jd.checkpoint.restore(tmp_path, second.abstract_state(jnp.zeros(3))).state
+    state, _ = second.step(state, batch)
+    with compilations() as compiled:
+        second.step(state, batch)
+    assert not compiled
