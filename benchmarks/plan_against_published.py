@@ -52,13 +52,14 @@ jaxdist plan configs/gpt_sharded.py --size 1B --fsdp 8 --target v5e:16x16 --work
 
 | `--target` of `plan` and `inspect` | meaning |
 |---|---|
-| `v5e:16x16`, `v5p:2x2x4`, `v6e:4x4` | a TPU and the shape of a slice; `inspect` also has `v4` and `tpu7x` |
+| `v5e:16x16`, `v5p:2x2x4`, `v6e:4x4`, `tpu7x:4x4x4` | a TPU and its slice; `inspect` also has `v4` |
 | `v5litepod-8`, `v5p-32`, `v6e-16` | one slice, by Google's name |
-| `a100:4` | a host with four GPUs: `a100` (80 GB), `a100-40gb`, `l40s`, `h100`, `h200`, `b200` |
+| `a100:4` | a host with four GPUs: `a100` (80 GB), `a100-40gb`, `l4`, `l40s`, `h100`, `h200`, `b200` |
 | `'h100:8*4'` or `h100:32`, `'v5e:4x4*2'` | four hosts, or two slices |
 
 More workers use more slices or hosts. [chips.py](../jaxdist/plan/chips.py) has the figures of each chip and
 their sources. Each GPU has its own link to other hosts: InfiniBand, or 100 Gb/s Ethernet for the L40S.
+Eight L4 share one such link. A TPU7x chip is two devices, and counts as two chips.
 
 ## The cost model
 
@@ -68,6 +69,9 @@ bandwidth, whichever takes longer. Computation is assumed to reach 40% of the ch
 communication between workers follows from the bytes that the algorithm declares, the links between the chips,
 and which workers wait for each other.
 
+- A TPU slice has wraparound links only along an axis of 16 chips (v5e, v6e), or if it consists of whole 4x4x4
+  cubes (v5p, TPU7x). Without them, a collective takes twice as long. Gossip messages follow the order that
+  `jd.make_mesh` gives the workers.
 - Attention uses the chip's fastest kernel unless the model names another, and elementwise operations are
   fused.
 - The model leaves out the optimizer, embedding lookups, stragglers, input, failed links and the fixed
@@ -83,8 +87,9 @@ and which workers wait for each other.
 ## Memory, input and checkpoints
 
 A second table shows what the config needs, computed from the shapes of its state and batches. It has the
-bytes that a host reads per second, and the memory of a device and of a host at the start, during a step and
-during a save. It also has the size of a checkpoint, and the time to write it at `--store-bandwidth`, which is
+bytes that a host reads per second, the memory of a device at the start, in a step and in an evaluation, and
+that of a host at the start, during a save and to export the model.
+It also has the size of a checkpoint, and the time to write it at `--store-bandwidth`, which is
 1e9 bytes per second for all hosts together by default.
 
 ```bash

@@ -9,7 +9,7 @@ import jax
 import numpy as np
 
 from jaxdist.data import Stream
-from jaxdist.execution import state_sharding
+from jaxdist.execution import program, state_sharding
 from jaxdist.execution.trainer import Trainer
 from jaxdist.plan.costs import lay_out
 from jaxdist.plan.job import Contents, Job, bytes_of, job
@@ -116,15 +116,16 @@ def contents_of(experiment: Experiment, shapes: Shapes, *, gradient_bytes: float
       shapes: of its run.
       gradient_bytes: see `Contents`.
     """
-    stream = experiment.task.stream
+    stream, state = experiment.task.stream, shapes.trainer.abstract_state(shapes.params)
     return Contents(
-        state=shapes.trainer.abstract_state(shapes.params),
+        state=state,
         params=shapes.params,
         batch_bytes=bytes_of(shapes.batch) / experiment.workers,
         reads=_reads(stream),
         examples_bytes=bytes_of(stream.examples) if isinstance(stream, Stream) else 0,
         resident=experiment.resident,
         gradient_bytes=gradient_bytes,
+        export_bytes=program.export_bytes(shapes.trainer.programs, state),
     )
 
 

@@ -33,6 +33,7 @@ class Chip(NamedTuple):
       memory_bytes: the part of its memory that programs of JAX can use.
       host: the usual host of these chips.
       memory_bytes_per_second: the bandwidth of its memory.
+      devices: the devices that JAX sees in it. All other figures are those of one device.
     """
 
     peak: float
@@ -43,6 +44,7 @@ class Chip(NamedTuple):
     memory_bytes: float
     host: Host
     memory_bytes_per_second: float
+    devices: int = 1
 
 
 class Gpu(NamedTuple):
@@ -87,6 +89,7 @@ class Gpu(NamedTuple):
 MIB = 2**20
 _TPU = "specification, cloud.google.com/tpu/docs"
 _DGX = "specification, nvidia.com DGX"
+_G2 = "specification, cloud.google.com/compute/docs/accelerator-optimized-machines, G2"
 _NVLINK5 = replace(
     PRESETS["nvlink4"],
     name="nvlink5",
@@ -98,6 +101,18 @@ _V6E_DCN = replace(
     name="tpu_v6e_dcn",
     bytes_per_second=100e9 / 8,
     source=f"bandwidth: {_TPU}/v6e: 25.6 Tb/s for 256 chips; latency: assumed",
+)
+_TPU7X_ICI = replace(
+    PRESETS["tpu_v5p_ici"],
+    name="tpu7x_ici",
+    bytes_per_second=1.2e12 / 2 / 6 / 2,
+    source=f"{_TPU}/tpu7x: 1,200 GB/s for 6 links in both directions and two devices; latency: assumed",
+)
+_TPU7X_DCN = replace(
+    PRESETS["tpu_v5p_dcn"],
+    name="tpu7x_dcn",
+    bytes_per_second=100e9 / 8 / 2,
+    source=f"bandwidth: {_TPU}/tpu7x: 100 Gb/s for the two devices of a chip; latency: assumed",
 )
 _A100 = Gpu(
     kind="NVIDIA A100-SXM4-80GB",
@@ -137,6 +152,25 @@ GPUS: dict[str, Gpu] = {
         memory_bytes=40536 * MIB,  # of 40 GB
         memory_bytes_per_second=1555e9,
         host=Host(8, 1e12, f"{_DGX} A100 320GB"),
+    ),
+    "l4": Gpu(
+        kind="NVIDIA L4",
+        sheet="L4",
+        peak=121e12,
+        memory_bytes=22478 * MIB,  # of 24 GB
+        memory_bytes_per_second=300e9,
+        inside=PRESETS["pcie4"],
+        across=replace(
+            PRESETS["ethernet_100g"],
+            name="g2_ethernet",
+            bytes_per_second=100e9 / 8 / 8,
+            source=f"bandwidth: {_G2}: 100 Gb/s for 8 GPUs; latency: assumed",
+        ),
+        host=Host(8, 384e9, _G2),
+        capability=(8, 9),
+        cores=58,
+        cache_bytes=48 * MIB,
+        gigahertz=2.04,
     ),
     "l40s": Gpu(
         kind="NVIDIA L40S",
@@ -208,6 +242,17 @@ CHIPS: dict[str, Chip] = {
         Host(4, 720e9, f"{_TPU}/v6e, ct6e-standard-4t"),
         1638e9,
     ),
+    "tpu7x": Chip(
+        2307e12 / 2,
+        6,
+        _TPU7X_ICI,
+        _TPU7X_DCN,
+        f"{_TPU}/tpu7x, for one of the two devices of a chip",
+        96 * 2**30,
+        Host(8, 960e9, f"{_TPU}/tpu7x, a VM with four chips"),
+        7380e9 / 2,
+        devices=2,
+    ),
     **{name: gpu.chip() for name, gpu in GPUS.items()},
 }
 
@@ -220,8 +265,7 @@ _KINDS = {
     "tpu v6e": CHIPS["v6e"].peak,
     "tpu v6": CHIPS["v6e"].peak,
     "tpu v4": 275e12,  # specification, cloud.google.com/tpu/docs/v4
-    "tpu7x": 2307e12 / 2,  # specification, cloud.google.com/tpu/docs/tpu7x; a chip is two devices
-    "l4": 121e12,  # specification, nvidia.com L4
+    "tpu7x": CHIPS["tpu7x"].peak,
     "gh200": _H100.peak,
     "h100 pcie": 756e12,  # specification, nvidia.com H100 PCIe
     "h100 nvl": 835e12,  # specification, nvidia.com H100 NVL

@@ -1,11 +1,12 @@
 """The cost of communication for workers on slices of chips.
 
-The chips of a slice form a torus whose links all carry the same load. Slices are connected by the data-center
-network, of which every chip has its own share. With B the bandwidth of a link:
+The chips of a slice form a grid, in which the workers follow the cycle that `jd.make_mesh` gives them. Slices
+are connected by the data-center network, of which every chip has its own share. A collective uses two links
+of each chip along an axis with wraparound, and one along any other. With B the bandwidth of a link:
 
     all-reduce of n bytes     2 (c - 1)/c n / (links B) within a slice of c workers; then n / c bytes per chip
                               over s slices, by the faster of ring and tree in `jaxdist.simulation.network`
-    a message to a neighbor   h n / B, where h messages share a link: a shift by h passes h chips;
+    a message to a neighbor   h n / B, where h messages share the busiest link;
                               n / B of the data-center network if the message leaves the slice
 """
 
@@ -21,6 +22,7 @@ from jaxdist.plan.chips import CHIPS, GPUS, Chip
 from jaxdist.plan.target_names import Target
 from jaxdist.simulation import network
 from jaxdist.simulation.network import PRESETS, Network
+from jaxdist.topology.grid_cycle import grid_cycle
 
 
 class Layout(NamedTuple):
@@ -32,6 +34,7 @@ class Layout(NamedTuple):
       slices: number of slices.
       chips: number of chips per worker.
       shared: whether a slice has one link to the others, `chip.across`, and not one for each chip.
+      wraparound: for each axis whether a link joins its ends.
     """
 
     chip: Chip
@@ -39,6 +42,13 @@ class Layout(NamedTuple):
     slices: int
     chips: int
     shared: bool = False
+    wraparound: tuple[bool, ...] = ()
+
+    @property
+    def links(self) -> int:
+        """The number of links of a chip that a collective in its slice can keep busy."""
+        axes = zip(self.grid, self.wraparound, strict=False)
+        return max(1, sum(1 + wraps for length, wraps in axes if length > 1))
 
     @property
     def workers_in_slice(self) -> int:
@@ -80,8 +90,26 @@ def lay_out(target: str, workers: int, *, chips: int = 1) -> Layout:
             f"workers={workers} do not fill slices of {target}, which hold {most} workers each; write "
             f"{max(1, -(-workers // most)) * most}"
         )
-    grid = _grid(min(workers, most), len(planned.shape))
-    return Layout(planned.chip(), grid, max(1, workers // most), chips)
+    count, axes, chip = min(workers, most), len(planned.shape), planned.chip()
+    is_whole = count == most
+    grid = planned.shape if is_whole and count == math.prod(planned.shape) else _grid(count, axes)
+    # Fewer workers get a smaller slice.
+    sides = planned.shape if is_whole else _grid(max(count * chips // chip.devices, 1), axes)
+    wraps = _wraparound(sides if grid == sides else sorted(sides)) if chip.links else ()
+    return Layout(chip, grid, max(1, workers // most), chips, wraparound=wraps)
+
+
+def _wraparound(sides: Sequence[int]) -> tuple[bool, ...]:
+    """Which axes of a TPU slice are rings: those of 16 chips, or all three in whole cubes of 4x4x4.
+
+    The source is jax-ml.github.io/scaling-book, part 2.
+
+    >>> _wraparound((8, 16)), _wraparound((2, 4, 4)), _wraparound((4, 4, 8))
+    ((False, True), (False, False, False), (True, True, True))
+    """
+    if len(sides) == 3:
+        return (all(side % 4 == 0 for side in sides),) * 3
+    return tuple(side == 16 for side in sides)
 
 
 def planned_target(name: str) -> Target:
@@ -142,7 +170,7 @@ def all_reduce_seconds(layout: Layout, size_bytes: float) -> float:
     """
     inside, count = layout.chip.inside, layout.workers_in_slice
     each = size_bytes / layout.chips
-    bandwidth = max(1, layout.chip.links) * inside.bytes_per_second
+    bandwidth = layout.links * inside.bytes_per_second
     hops = 2 * sum(n - 1 for n in layout.grid)
     seconds = 2 * (count - 1) / count * each / bandwidth + hops * inside.latency_seconds
     sent = each if layout.shared else each / count
@@ -160,7 +188,7 @@ def all_gather_seconds(layout: Layout, size_bytes: float) -> float:
     """
     inside, count = layout.chip.inside, layout.workers_in_slice
     each = size_bytes / layout.chips
-    bandwidth = max(1, layout.chip.links) * inside.bytes_per_second
+    bandwidth = layout.links * inside.bytes_per_second
     hops = sum(n - 1 for n in layout.grid)
     seconds = (count * layout.slices - 1) * each / bandwidth + hops * inside.latency_seconds
     sent = count * each if layout.shared else each
@@ -184,14 +212,30 @@ def neighbors_seconds(layout: Layout, listens: Sequence[Sequence[int]], size_byt
     if not layout.chip.links:
         busiest = max(np.bincount(pairs[~leaves, side]).max() for side in (0, 1))
         return max(seconds, network.message(layout.chip.inside, busiest * each))
-    load, hops = 0.0, 0
-    total = layout.workers_in_slice * layout.slices
+    load, hops = _routed(layout, home[~leaves, 0], within)
     # Chips per worker along an axis: hops to a neighbor.
-    side = layout.chips ** (1 / len(layout.grid))
-    for axis, length in enumerate(layout.grid):
-        at = np.stack(np.unravel_index(within, layout.grid), -1)[..., axis]
-        step = (at[:, 1] - at[:, 0] + length // 2) % length - length // 2
-        for way in (step.clip(0), (-step).clip(0)):
-            load, hops = max(load, side * way.sum() / total), max(hops, int(side * way.max()))
-    inside = layout.chip.inside
-    return max(seconds, hops * inside.latency_seconds + load * each / inside.bytes_per_second)
+    side, inside = layout.chips ** (1 / len(layout.grid)), layout.chip.inside
+    latency = int(side * hops) * inside.latency_seconds
+    return max(seconds, latency + side * load * each / inside.bytes_per_second)
+
+
+def _routed(layout: Layout, slices: np.ndarray, pairs: np.ndarray) -> tuple[int, int]:
+    """The messages on the busiest link and the hops of the longest way, if each goes axis by axis.
+
+    Args:
+      layout: the layout of the workers.
+      slices: the slice of each message.
+      pairs: the places of its sender and its receiver in that slice.
+    """
+    at, goal = np.array(grid_cycle(layout.grid))[pairs.T]
+    load, hops = 0, np.zeros(len(pairs), int)
+    for axis, (length, wraps) in enumerate(zip(layout.grid, layout.wraparound, strict=True)):
+        step = goal[:, axis] - at[:, axis]
+        step = (step + length // 2) % length - length // 2 if wraps else step
+        used = np.zeros((2, layout.slices, *layout.grid), int)
+        for hop in range(abs(step).max()):
+            moves = abs(step) > hop
+            np.add.at(used, ((step[moves] > 0).astype(int), slices[moves], *at[moves].T), 1)
+            at[:, axis] = (at[:, axis] + moves * np.sign(step)) % length
+        load, hops = max(load, int(used.max())), hops + abs(step)
+    return load, int(hops.max())

@@ -70,7 +70,7 @@ def _on_device(job: Job, layout: Layout) -> Iterator[str]:
     moments = {
         "at the start": job.start_bytes,
         "in a step": job.step_bytes,
-        "in a step while a checkpoint is saved": job.save_bytes,
+        "in an evaluation": job.evaluation_bytes,
     }
     for moment, needed in moments.items():
         if needed > room:

@@ -50,6 +50,7 @@ class Contents(NamedTuple):
       examples_bytes: the size of the examples that every process holds in memory.
       resident: whether every device holds these examples too.
       gradient_bytes: the memory of one worker's gradient beside its arguments.
+      export_bytes: the memory of the host that exports the model.
     """
 
     state: State
@@ -59,6 +60,7 @@ class Contents(NamedTuple):
     examples_bytes: float
     resident: bool
     gradient_bytes: float
+    export_bytes: float
 
 
 class CompiledStep(NamedTuple):
@@ -82,11 +84,13 @@ class Job(NamedTuple):
       read_bytes: batches that a host reads, in bytes a second.
       start_bytes: memory of a device before the first step.
       step_bytes: memory of a device in a step.
-      save_bytes: memory of a device in a step, while a checkpoint is saved.
+      save_bytes: the same while a checkpoint is saved, which takes nothing more from a device.
       host_start_bytes: memory of a host before the first step.
       host_save_bytes: memory of a host while a checkpoint is saved.
       checkpoint_bytes: size of a checkpoint.
       save_seconds: time until the store has a checkpoint.
+      evaluation_bytes: memory of a device in an evaluation whose batches are like those of a step.
+      export_bytes: memory of the one host that exports the model.
     """
 
     workers: int
@@ -99,6 +103,8 @@ class Job(NamedTuple):
     host_save_bytes: float
     checkpoint_bytes: float
     save_seconds: float
+    evaluation_bytes: float
+    export_bytes: float
 
 
 def job(
@@ -126,10 +132,8 @@ def job(
     if step is None:
         peak = state.device + (contents.gradient_bytes + batch) / chips
         step = CompiledStep(state.device, peak)
-    # A worker of one device gets its parameters from the host; else its devices make them. There a run that
-    # resumes also has room for a second state only if it is small (`jaxdist/run/loop/preparing.py`).
-    whole = chips == 1
-    start = params + 2 * step.state_bytes if whole else step.state_bytes + params / chips
+    # A worker of one device gets its parameters from the host; else its devices make them.
+    whole, start = chips == 1, step.state_bytes + params / chips
     resident = contents.examples_bytes if contents.resident else 0.0
     in_step = step.peak_bytes + resident + WAITING_BATCHES * batch / chips
     of_host = on_host / chips
@@ -143,12 +147,14 @@ def job(
         read_bytes=read / max(step_seconds, LEAST_STEP_SECONDS),
         start_bytes=start + resident,
         step_bytes=in_step,
-        # With several processes each device copies its part; a single one copies the state to its host.
-        save_bytes=in_step + (step.state_bytes if hosts > 1 else 0.0),
+        save_bytes=in_step,
         host_start_bytes=held + (params if whole else 0.0),
         host_save_bytes=held + read + state.written,
         checkpoint_bytes=state.total,
         save_seconds=state.total / store_bandwidth,
+        # The readout takes the place of the gradient, and the activations are at most those of a step.
+        evaluation_bytes=max(in_step, start + resident + WAITING_BATCHES * batch / chips),
+        export_bytes=PROCESS_BYTES + contents.export_bytes,
     )
 
 
@@ -202,11 +208,11 @@ def bytes_of(tree: Any) -> int:
 def table(jobs: Sequence[Job]) -> str:
     """Formats what jobs need; the memory is that of a device or of a host.
 
-    >>> print(table([Job(8, 2, 3e6, 1e9, 2e9, 3e9, 4e9, 5e9, 6e9, 6.0)]))
-    workers hosts input per host device: at start in a step in a save host: at start in a save checkpoint...
-          8     2      3.00 MB/s          1.00 GB   2.00 GB   3.00 GB        4.00 GB   5.00 GB    6.00 GB...
+    >>> print(table([Job(8, 2, 3e6, 1e9, 2e9, 2e9, 4e9, 5e9, 6e9, 6.0, 3e9, 7e9)]))
+    workers hosts input per host device: at start in a step evaluating host: at start  saving exporting...
+          8     2      3.00 MB/s          1.00 GB   2.00 GB    3.00 GB        4.00 GB 5.00 GB   7.00 GB...
     """
-    memory = "device: at start", "in a step", "in a save", "host: at start", "in a save"
+    memory = "device: at start", "in a step", "evaluating", "host: at start", "saving", "exporting"
     head = "workers", "hosts", "input per host", *memory, "checkpoint", "time to save"
     lines: list[tuple[str, ...]] = [head]
     lines += [tuple(_cells(needed)) for needed in jobs]
@@ -217,7 +223,9 @@ def _cells(needed: Job) -> Iterable[str]:
     yield str(needed.workers)
     yield str(needed.hosts)
     yield f"{size(needed.read_bytes)}/s"
-    yield from map(size, needed[3:9])
+    yield from map(size, (needed.start_bytes, needed.step_bytes, needed.evaluation_bytes))
+    yield from map(size, (needed.host_start_bytes, needed.host_save_bytes, needed.export_bytes))
+    yield size(needed.checkpoint_bytes)
     yield f"{needed.save_seconds:.1f} s"
 
 

@@ -36,8 +36,8 @@ class Target(NamedTuple):
 
     @property
     def slice_chips(self) -> int:
-        """The number of chips of a slice."""
-        return math.prod(self.shape)
+        """The number of chips of a slice; a chip that JAX sees as two devices counts twice."""
+        return math.prod(self.shape) * (CHIPS[self.kind].devices if self.kind in CHIPS else 1)
 
     @property
     def slice_name(self) -> str:

@@ -41,7 +41,7 @@ def devices(target: str) -> list[Any]:
       target: `cpu` (the devices of this machine), `cpu:8` (eight simulated devices), a TPU generation and the
         shape of its slice (`v5e:4x4`; several slices as `v5p:2x2x2*4`), Google's name of a slice
         (`v5litepod-8`, `v5p-32`), or a GPU and how many a host has (`h100:8`; several hosts as `h100:8*4` or
-        `h100:32`). GPUs are `a100`, `a100-40gb`, `l40s`, `h100`, `h200` and `b200`.
+        `h100:32`). GPUs are `a100`, `a100-40gb`, `l4`, `l40s`, `h100`, `h200` and `b200`.
 
     Returns:
       JAX devices. Those of a TPU or GPU are for compilation only.

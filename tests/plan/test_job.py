@@ -70,7 +70,7 @@ def experiment(
         execution=jd.Execution(model_axes=(("fsdp", fsdp),)),
     )
 '''
-NEEDS = Job(8, 2, *[1e6] * 7, 1.0)
+NEEDS = Job(8, 2, *[1e6] * 7, 1.0, 1e6, 1e6)
 
 
 @pytest.fixture
@@ -153,11 +153,18 @@ def test_real_processes_need_what_is_predicted(tmp_path, table, words):
     empty, _ = run("empty", *words, "--rows", "64")
     # On CPU the memory of a device is that of the host, which also holds the parameters that it has made.
     made_here = needed.host_start_bytes - PROCESS_BYTES
-    predicted = max(needed.start_bytes + made_here, needed.save_bytes)
+    share = state_share(contents.state, workers=made.workers, chips=chips, on_host=1)
+    predicted = max(needed.start_bytes + made_here, needed.save_bytes + share.written)
     assert 0.5 * predicted < peak - empty < 1.2 * predicted
     # Random numbers are stored compressed, to 92 %.
-    share = state_share(contents.state, workers=made.workers, chips=chips, on_host=1)
     assert 0.9 * share.written < written < share.written
+
+
+@pytest.mark.parametrize(("method", "models"), [("all_reduce", 1), ("gossip", 16)])
+def test_an_export_needs_what_the_readout_reads(table, method, models):
+    made = config_file.read(table, ["--workers", "16", "--method", method]).experiment
+    contents = plan_job.contents_of(made, plan_job.shapes_of(made), gradient_bytes=0)
+    assert contents.export_bytes == (models + 2) * 4 * 256 * (1 << 16)
 
 
 def test_a_job_reads_and_saves_in_the_time_that_its_bytes_take(table):
@@ -184,7 +191,7 @@ def test_a_job_reads_and_saves_in_the_time_that_its_bytes_take(table):
     [
         ({"start_bytes": 5e10}, "device memory: at the start", '("fsdp", 4)'),
         ({"step_bytes": 2e10}, "device memory: in a step", "write a smaller batch"),
-        ({"save_bytes": 2e10}, "while a checkpoint is saved", '("fsdp", 2)'),
+        ({"evaluation_bytes": 2e10}, "device memory: in an evaluation", '("fsdp", 2)'),
         ({"host_start_bytes": 1e12}, "host memory: at the start", "from files"),
         ({"host_save_bytes": 1e12}, "host memory: while a checkpoint is saved", "from files"),
         ({"read_bytes": 6e8}, "reading: 2 hosts read 1.20 GB/s", "jd.data.Stream"),
@@ -213,7 +220,7 @@ def test_what_does_not_fit_is_one_line_with_its_place_and_a_cure(change, place, 
         ),
         (["--workers", "65"], "65 workers on v5e:4x4: --workers 65 with 64 examples"),
         (
-            ["--workers", "16", "--rows", "10000000", "--store-bandwidth", "1e12"],
+            ["--workers", "16", "--rows", "15000000", "--store-bandwidth", "1e12"],
             "device memory: at the start each needs 30.7 GB",
         ),
         (
@@ -243,7 +250,7 @@ def test_check_compiles_what_fits_and_says_so(capsys, table):
     given = ["plan", table, "--check", "--target", "v5e:2x4", "--workers", "8"]
     assert main.main(given) == 0
     assert capsys.readouterr().out.endswith("fits v5e:2x4\n")
-    # 3 GB of parameters fit, but not with the gradient, what neighbors send, and the copy that is saved.
-    large = ("--rows", "2900000", "--method", "gossip", "--store-bandwidth", "1e12")
+    # 6 GB of parameters fit, but not with the gradient and what neighbors send.
+    large = ("--rows", "5800000", "--method", "gossip", "--store-bandwidth", "1e12")
     assert main.main([*given, *large]) == 2
-    assert "device memory: in a step while a checkpoint is saved" in capsys.readouterr().err
+    assert "device memory: in a step" in capsys.readouterr().err

@@ -34,18 +34,41 @@ def test_an_all_reduce_in_a_slice_runs_at_the_bandwidth_that_is_specified_for_a_
     assert seconds == pytest.approx(2 * 255 / 256 * 1e10 / (51.2e12 / 256), rel=1e-3)
 
 
+@pytest.mark.parametrize(
+    ("target", "links"),
+    [("v5e:4x4", 2), ("v6e:8x16", 3), ("v5p:2x4x4", 3), ("v5p:4x4x8", 6), ("v5p:2x2x1", 2)],
+)
+def test_an_axis_without_wraparound_has_half_the_bandwidth(target, links):
+    workers = costs.planned_target(target).slice_chips
+    layout = costs.lay_out(target, workers)
+    sent, rate = 2 * (workers - 1) / workers * 1e12, layout.chip.inside.bytes_per_second
+    assert costs.all_reduce_seconds(layout, 1e12) == pytest.approx(sent / links / rate, rel=1e-4)
+
+
+@pytest.mark.parametrize("target", ["v5e:2x4", "v5e:4x4", "v5e:16x16", "v5p:4x4x4"])
+@pytest.mark.parametrize("by", [1, -1])
+def test_a_ring_sends_one_message_over_each_of_its_links(target, by):
+    workers = costs.planned_target(target).slice_chips
+    layout = costs.lay_out(target, workers)
+    seconds = costs.neighbors_seconds(layout, shift(workers, by), 1e9)
+    assert seconds == pytest.approx(1e-6 + 1e9 / layout.chip.inside.bytes_per_second)
+
+
 def test_a_message_shares_the_links_with_those_that_pass():
-    layout = costs.lay_out("v5e:16x16", 256)
-    by_one, by_four, half, up = (
-        costs.neighbors_seconds(layout, shift(256, by), 1e9) for by in (1, 4, 8, 32)
-    )
-    assert by_one == pytest.approx(1e9 / 5e10, rel=0.01)
-    assert by_four == pytest.approx(4 * by_one, rel=0.05)
-    assert half == pytest.approx(8 * by_one, rel=0.1)
-    assert up == pytest.approx(2 * by_one, rel=0.05)  # two rows on
-    assert costs.neighbors_seconds(layout, shift(256, 255), 1e9) == pytest.approx(
-        by_one
-    )  # the way back
+    def seconds(chips, by):
+        return costs.neighbors_seconds(
+            costs.lay_out(f"v5e:1x{chips}", chips), shift(chips, by), 1e9
+        )
+
+    assert seconds(16, 4) == pytest.approx(4e-6 + 4 * 1e9 / 5e10)
+    assert seconds(16, 13) == pytest.approx(3e-6 + 3 * 1e9 / 5e10)  # the other way around
+    assert seconds(8, 3) == pytest.approx(5e-6 + 3 * 1e9 / 5e10)  # three go back along the line
+
+
+def test_a_chip_of_tpu7x_is_two_devices():
+    layout = costs.lay_out("tpu7x:2x2x1", 8)
+    assert (layout.slices, layout.chip.host.chips) == (1, 8)
+    assert (2 * layout.chip.peak, 2 * layout.chip.memory_bytes) == (2307e12, 192 * 2**30)
 
 
 def test_what_leaves_a_slice_takes_the_other_network():
@@ -80,7 +103,9 @@ def test_an_exchange_is_hidden_where_the_program_can_hide_it():
     assert after.step_seconds == after.compute_seconds + after.exchange_seconds
     assert beside.step_seconds == max(beside.compute_seconds, beside.exchange_seconds)
     turns = jd.gossip(rule, varying, order="combine_while_adapt")
-    waited, hidden = (predicted(turns, 64, overlap=overlap) for overlap in (False, True))
+    waited, hidden = (
+        predicted(turns, 64, flops=1e13, overlap=overlap) for overlap in (False, True)
+    )
     assert waited.step_seconds == pytest.approx(waited.compute_seconds + waited.exchange_seconds)
     assert hidden.step_seconds == pytest.approx(waited.compute_seconds)
     fragments = {"p": PARAMS, "q": PARAMS}
