@@ -1,15 +1,18 @@
 """jaxdist doctor: shows the environment of a run: versions, devices, disk, network, data sets."""
 
+import itertools
 import os
 import platform
 import shutil
 import socket
+import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Annotated
 
 from jaxdist.cli import printing
-from jaxdist.cli.types import LOCAL_FOLDER
+from jaxdist.cli.types import FOLDER_OR_URL, LOCAL_FOLDER
+from jaxdist.errors import Refused
 
 # The host of most TFDS data sets.
 HOST = "storage.googleapis.com"
@@ -23,15 +26,54 @@ VARIABLES = (
 )
 
 
-def run(*, workdir: Annotated[Path, LOCAL_FOLDER] = Path(), network: bool = False) -> None:
-    """Show versions, devices, ports, disk space and data sets.
+def run(
+    *,
+    workdir: Annotated[Path, LOCAL_FOLDER] = Path(),
+    network: bool = False,
+    train: bool = False,
+    checkpoints: Annotated[Path | None, FOLDER_OR_URL] = None,
+) -> int:
+    """Show versions, devices, ports, disk space and data sets, and optionally test training on the devices.
 
     Args:
       workdir: the run folder to check; it does not need to exist yet
       network: also try to connect to storage.googleapis.com, which hosts most data sets
+      train: also compare each family of algorithms with NumPy, save and resume a run, and measure the
+        bandwidth between the devices; this takes about a minute, and must run on every host of a job
+      checkpoints: a folder or URL that all hosts share, in which --train makes a run and removes it (default:
+        the temporary folder)
+
+    Returns:
+      The exit code: 1 if a check of --train has failed.
     """
-    for name, value in examine(workdir, network=network):
-        printing.row(name, value)
+    if checkpoints and not train:
+        printing.refuse("--checkpoints is for the run that --train makes: write --train as well")
+    if not train:
+        for name, value in examine(workdir, network=network):
+            printing.row(name, value)
+        return 0
+    from jaxdist.processes import coordinator, script
+
+    script.initialize()
+    from jaxdist.cli import doctor_train
+
+    results = {}
+    if (devices := dict(_devices())["devices"]).startswith("none"):
+        raise Refused(f"there is nothing to train on; JAX reports{devices.removeprefix('none')}")
+    checks = doctor_train.examine(checkpoints or Path(tempfile.gettempdir()))
+    for name, value in itertools.chain(examine(workdir, network=network), checks):
+        results[name] = value
+        if coordinator.is_first():
+            printing.row(name, value)
+    failed, left = (
+        ", ".join(name for name, result in results.items() if result.startswith(word))
+        for word in (doctor_train.FAILED, f"{doctor_train.NOT_TRIED}:")
+    )
+    verdict = f"FAILED: {failed}" if failed else "all checks passed"
+    if coordinator.is_first():
+        except_for = f"; not tried: {left}" if left else ""
+        print(f"\n{verdict}{except_for}. Paste this whole report into an issue.")
+    return int(bool(failed))
 
 
 def examine(workdir: Path, *, network: bool = False) -> Iterator[tuple[str, str]]:
@@ -67,7 +109,7 @@ def _devices() -> Iterator[tuple[str, str]]:
     import jax
 
     try:
-        first = jax.devices()[0]
+        first = jax.local_devices()[0]
     except RuntimeError as error:
         yield "devices", f"none: {' '.join(str(error).split())}"
         return

@@ -1,9 +1,11 @@
-"""`jaxdist doctor` connects to no other host unless it is asked to."""
+"""`jaxdist doctor` connects to no other host unless it is asked to, and `--train` finds what is broken."""
 
 import pytest
+import runs
 
-from jaxdist.cli import doctor, main
+from jaxdist.cli import doctor, doctor_train, main
 from jaxdist.data import preparing
+from jaxdist.testing import references
 
 
 @pytest.mark.parametrize(
@@ -20,3 +22,30 @@ def test_the_network_is_tried_only_on_request(capsys, monkeypatch, options, answ
     assert main.main(["doctor", *options]) == 0
     assert asked == [doctor.HOST] * len(options)
     assert words in capsys.readouterr().out
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_two_processes_pass_every_check_and_leave_nothing(tmp_path):
+    words = ["doctor", "--train", "--checkpoints", str(tmp_path)]
+    program = f"from jaxdist.cli.main import main; raise SystemExit(main({words}))"
+    (first, _), (second, _) = runs.together(program)
+    assert first.count("ok: differs from NumPy") == len(references.cases(4)) + 1
+    assert first.count("GB/s from each device") == 2
+    assert first.endswith("all checks passed. Paste this whole report into an issue.\n")
+    assert "NumPy" not in second
+    assert not [*tmp_path.iterdir()]
+
+
+@pytest.mark.medium
+def test_a_wrong_result_and_an_error_fail_their_own_checks(monkeypatch, capsys, tmp_path):
+    cases = references.cases(8)
+    wrong = {"diloco": cases["diloco"]._replace(algorithm=cases["all_reduce"].algorithm)}
+    monkeypatch.setattr(references, "cases", lambda workers: wrong)
+    monkeypatch.setattr(doctor_train, "CPU_BYTES", 1 << 20)
+    (tmp_path / "file").touch()
+    assert main.main(["doctor", "--train", "--checkpoints", str(tmp_path / "file" / "x")]) == 1
+    out = capsys.readouterr().out
+    assert "FAILED: differs from NumPy" in out
+    assert "\nFAILED: diloco, save and resume. Paste" in out
+    assert out.count("GB/s from each device") == 2

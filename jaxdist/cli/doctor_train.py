@@ -1,0 +1,124 @@
+"""jaxdist doctor --train: trains, saves, resumes and measures the links on the devices that there are."""
+
+import contextlib
+import secrets
+import statistics
+import time
+import traceback
+from collections.abc import Callable, Iterator
+from functools import partial
+from pathlib import Path
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import lax
+from jax.sharding import NamedSharding, PartitionSpec
+
+from jaxdist.errors import NoRoom, Refused
+from jaxdist.execution.device_order import make_mesh
+from jaxdist.processes import coordinator
+from jaxdist.run.experiment import Experiment
+from jaxdist.run.loop.script import train
+from jaxdist.storage import paths
+from jaxdist.tasks.base import Task
+from jaxdist.testing import references
+
+FAILED, NOT_TRIED = "FAILED", "not tried"
+LEAST_WORKERS, REPEATS = 4, 5
+# The bytes that each device sends: enough that the latency does not count.
+CPU_BYTES, ACCELERATOR_BYTES = 8 << 20, 256 << 20
+
+
+def examine(parent: Path) -> Iterator[tuple[str, str]]:
+    """Yields the name and the result of each check; all processes must call this function.
+
+    Args:
+      parent: a folder or URL, in which a small run is made and removed.
+    """
+    workers = -(-LEAST_WORKERS // jax.device_count()) * jax.device_count()
+    yield "workers", str(workers)
+    cases = references.cases(workers)
+    for name, case in cases.items():
+        yield name, _tried(lambda case=case: _compared(case.error(workers)))
+    yield "save and resume", _tried(partial(_resumed, cases["diloco"], workers, parent))
+    for name in ("all-reduce", "ring"):
+        yield f"bandwidth, {name}", _tried(partial(_bandwidth, name))
+
+
+def _tried(check: Callable[[], str]) -> str:
+    """The result of a check. An error fails that check alone, and a bug keeps its traceback."""
+    try:
+        return check()
+    except Exception as error:
+        if not isinstance(error, Refused | NoRoom):
+            traceback.print_exc()
+        return f"{FAILED}: {type(error).__name__}: {' '.join(str(error).split())[:300]}"
+
+
+def _compared(error: float) -> str:
+    verdict = "ok" if error <= references.TOLERANCE else FAILED
+    return f"{verdict}: differs from NumPy by {error:.0e}"
+
+
+def _resumed(case: references.Case, workers: int, parent: Path) -> str:
+    """Stops a run between two outer steps, resumes it, and compares the model that its folder has."""
+    task = Task(
+        init=lambda key: np.zeros(references.SIZE, np.float32),
+        loss_fn=references.loss,
+        stream=references.Quadratics(workers),
+    )
+    with _scratch_folder(parent) as folder:
+        if not all(coordinator.everyone("doctor sees", paths.exists(folder / "made"))):
+            return f"{NOT_TRIED}: the hosts do not share {parent}; write --checkpoints gs://BUCKET/FOLDER"
+        for steps in (references.PERIOD + 1, references.STEPS):
+            resume = "must" if steps == references.STEPS else "never"
+            run = Experiment(
+                algorithm=case.algorithm, task=task, steps=steps, workers=workers, writers=()
+            )
+            outcome = train(run, folder / "run", resume=resume, say=lambda line: None)
+            model = np.asarray(outcome.model)
+        return _compared(float(np.abs(model - case.expected(workers)).max()))
+
+
+@contextlib.contextmanager
+def _scratch_folder(parent: Path) -> Iterator[Path]:
+    """A new folder with the file `made`, which the first process makes and removes."""
+    folder = parent / coordinator.of_first("doctor", f"jaxdist-doctor-{secrets.token_hex(4)}")
+    try:
+        try:
+            if coordinator.is_first():
+                with paths.explain_os_errors(parent, folder.name):
+                    paths.make(folder)
+                    paths.write(folder / "made", "")
+        finally:
+            coordinator.everyone("doctor has made", None)
+        yield folder
+    finally:
+        coordinator.everyone("doctor has read", None)
+        if coordinator.is_first():
+            with contextlib.suppress(OSError):
+                paths.remove(folder)
+
+
+def _bandwidth(collective: str) -> str:
+    """The bytes that a device sends in a second; an all-reduce sends 2 (n - 1) / n times its array."""
+    if (count := jax.device_count()) == 1:
+        return "not measured, because there is one device"
+    size = CPU_BYTES if jax.default_backend() == "cpu" else ACCELERATOR_BYTES
+    mesh, spec = make_mesh((count,), ("worker",)), PartitionSpec("worker")
+    pairs = [(i, (i + 1) % count) for i in range(count)]
+    send, sent = {
+        "all-reduce": (lambda x: lax.pmean(x, "worker"), 2 * (count - 1) / count * size),
+        "ring": (lambda x: lax.ppermute(x, "worker", pairs), size),
+    }[collective]
+    program = jax.jit(
+        jax.shard_map(send, mesh=mesh, in_specs=spec, out_specs=spec), donate_argnums=0
+    )
+    ones = partial(jnp.ones, (count, size // 4096, 1024), jnp.float32)
+    x, seconds = jax.jit(ones, out_shardings=NamedSharding(mesh, spec))(), []
+    for _ in range(REPEATS + 1):
+        began = time.perf_counter()
+        x = jax.block_until_ready(program(x))
+        seconds.append(time.perf_counter() - began)
+    return f"{sent / statistics.median(seconds[1:]) / 1e9:.3g} GB/s from each device, for {size >> 20} MiB"
