@@ -20,7 +20,7 @@ from jaxdist.run import command_line
 # of that function are the options of the command.
 BENCHMARKS = (
     *("compiled", "processes", "host_work", "hand_written", "train_loop", "checkpoints"),
-    *("huge_pages", "methods", "frameworks", "growth", "gpu"),
+    *("huge_pages", "methods", "frameworks", "growth", "gpu", "memory", "start_up"),
 )
 # Left out of `python -m benchmarks`: the first needs compilers and an hour, the next two install other
 # frameworks, the last needs a GPU.

@@ -40,6 +40,7 @@ FIELDS = {
     "vision": "Image classification",
     "signals": "1-D signals (MNIST-1D)",
     "gpt": "Language modeling",
+    "language": "A Llama-style language model",
     "recommend": "Recommendation",
     "credit": "Credit risk",
     "medicine": "Medicine",
