@@ -132,8 +132,10 @@ def job(
     if step is None:
         peak = state.device + (contents.gradient_bytes + batch) / chips
         step = CompiledStep(state.device, peak)
-    # A worker of one device gets its parameters from the host; else its devices make them.
-    whole, start = chips == 1, step.state_bytes + params / chips
+    # For a worker of one device the parameters are made on the first device of a host, and then put on the
+    # mesh. The devices of a larger worker make only their parts.
+    whole, with_model = chips == 1, step.state_bytes + params / chips
+    start = with_model + (params if whole else 0.0)
     resident = contents.examples_bytes if contents.resident else 0.0
     in_step = step.peak_bytes + resident + WAITING_BATCHES * batch / chips
     of_host = on_host / chips
@@ -153,7 +155,7 @@ def job(
         checkpoint_bytes=state.total,
         save_seconds=state.total / store_bandwidth,
         # The readout takes the place of the gradient, and the activations are at most those of a step.
-        evaluation_bytes=max(in_step, start + resident + WAITING_BATCHES * batch / chips),
+        evaluation_bytes=max(in_step, with_model + resident + WAITING_BATCHES * batch / chips),
         export_bytes=PROCESS_BYTES + contents.export_bytes,
     )
 

@@ -88,7 +88,8 @@ ROWS = {
     "joint not_joint": "joint",
     "algorithm inner others loss_fn task workers seed steps execution execute as_optax rebuild": "",
     "reproducible overlap bucket_bytes steps_per_call resident": "",
-    "finite gradient_norm learning_rate metrics evaluate_every report_every writers schedules profile peak_flops": "",
+    "finite gradient_norm learning_rate metrics evaluate_every report_every writers schedules profile": "",
+    "peak_flops": "",
     "save_every keep stop": "",
 }
 

@@ -220,7 +220,7 @@ def test_what_does_not_fit_is_one_line_with_its_place_and_a_cure(change, place, 
         ),
         (["--workers", "65"], "65 workers on v5e:4x4: --workers 65 with 64 examples"),
         (
-            ["--workers", "16", "--rows", "15000000", "--store-bandwidth", "1e12"],
+            ["--workers", "16", "--rows", "10000000", "--store-bandwidth", "1e12"],
             "device memory: at the start each needs 30.7 GB",
         ),
         (
@@ -250,7 +250,7 @@ def test_check_compiles_what_fits_and_says_so(capsys, table):
     given = ["plan", table, "--check", "--target", "v5e:2x4", "--workers", "8"]
     assert main.main(given) == 0
     assert capsys.readouterr().out.endswith("fits v5e:2x4\n")
-    # 6 GB of parameters fit, but not with the gradient and what neighbors send.
-    large = ("--rows", "5800000", "--method", "gossip", "--store-bandwidth", "1e12")
+    # 5 GB of parameters fit, but not with the gradient and what neighbors send.
+    large = ("--rows", "4900000", "--method", "gossip", "--store-bandwidth", "1e12")
     assert main.main([*given, *large]) == 2
     assert "device memory: in a step" in capsys.readouterr().err
