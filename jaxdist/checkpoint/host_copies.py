@@ -32,24 +32,16 @@ def chosen_by_user() -> bool | None:
     return value == "1" if value else None
 
 
-def bytes_on_host(state_bytes: int) -> int:
-    """What the processes of this host copy of a large state; all processes must call this function."""
-    return state_bytes * _processes_on_host() // jax.process_count()
-
-
 def has_room(state_bytes: int) -> bool:
     """Whether this host has memory for its share of a state; all processes must call this function."""
-    if state_bytes // jax.process_count() < SMALL_BYTES:
+    if (share := state_bytes / jax.process_count()) < SMALL_BYTES:
         return True
-    return bytes_on_host(state_bytes) <= MOST_OF_FREE * host_memory.available_bytes()
-
-
-def _processes_on_host() -> int:
-    return _counted_processes() if coordinator.place()[1] > 1 else 1
+    processes = _processes_on_host() if coordinator.place()[1] > 1 else 1
+    return share * processes <= MOST_OF_FREE * host_memory.available_bytes()
 
 
 @functools.cache
-def _counted_processes() -> int:
+def _processes_on_host() -> int:
     return coordinator.everyone("host", name := socket.gethostname()).count(name)
 
 

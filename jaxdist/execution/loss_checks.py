@@ -25,11 +25,13 @@ class LossTrace(NamedTuple):
     """What one call of the loss has shown.
 
     Attributes:
+      name: the name of the user's function, for messages.
       program: its jaxpr, of the leaves of weights, inputs and key.
       result: the shapes of what it returns.
       statistics: the shapes of the running statistics that it has written.
     """
 
+    name: str
     program: ClosedJaxpr
     result: Any
     statistics: list[Any]
@@ -50,11 +52,10 @@ def trace_loss(
     with _without_communication(name), written_statistics() as written:
         program, result = jax.make_jaxpr(checked_loss, return_shape=True)(weights, inputs, key)
     shapes = [jax.ShapeDtypeStruct(jnp.shape(x), "float32") for x in jax.tree.leaves(written)]
-    return LossTrace(program, result, shapes)
+    return LossTrace(name, program, result, shapes)
 
 
 def check_loss(
-    loss_fn: Callable[..., Any],
     trace: LossTrace,
     weights: Weights,
     inputs: Inputs,
@@ -65,7 +66,6 @@ def check_loss(
     """Refuses a loss whose result is invalid.
 
     Args:
-      loss_fn: the user's loss, as a function of weights and inputs.
       trace: the result of `trace_loss`.
       weights: shapes of the parameters.
       inputs: shapes of one worker's batch, and of the model's state.
@@ -75,7 +75,7 @@ def check_loss(
     Returns:
       The shapes of aux.
     """
-    name, (program, result, written) = getattr(loss_fn, "__name__", "loss_fn"), trace
+    name, program, result, written = trace
     pair = isinstance(result, tuple) and len(result) == 2
     if not pair or not isinstance(result[1], dict):
         raise Refused(

@@ -27,14 +27,10 @@ OPTIONS = (
 
 
 class TracedLoss:
-    """The loss of one worker as a function of `Weights`, `Inputs` and a key.
-
-    Attributes:
-      function: the same loss, which runs the user's code at each call.
-    """
+    """The loss of one worker as a function of `Weights`, `Inputs` and a key."""
 
     def __init__(self, loss_fn: Callable[..., Any], axes: WorkerAxes) -> None:
-        self.function = loss_of(loss_fn, axes)
+        self._function = loss_of(loss_fn, axes)
         self._loss_fn, self._axes = loss_fn, axes
         self._traces: dict[Any, LossTrace] = {}
 
@@ -50,7 +46,7 @@ class TracedLoss:
         """Evaluates the trace for these shapes if there is one, and else calls the user's loss."""
         trace = self._traces.get(_signature(weights, inputs, key))
         if trace is None or jax.config.values["jax_disable_jit"]:
-            return self.function(weights, inputs, key)
+            return self._function(weights, inputs, key)
         results = jaxpr_as_fun(trace.program)(*jax.tree.leaves((weights, inputs, key)))
         return jax.tree.unflatten(jax.tree.structure(trace.result), results)
 

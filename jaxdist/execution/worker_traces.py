@@ -63,10 +63,7 @@ def check(
         # A loss may use the axes over which its worker is spread, as in the step.
         with jax.sharding.use_abstract_mesh(mesh_of_worker(mesh)):
             given = _cast_arguments(spec, params, batch)
-            trace = spec.traced.trace(*given)
-            return check_loss(
-                spec.traced.function, trace, *given, taken=taken, is_private=is_private
-            )
+            return check_loss(spec.traced.trace(*given), *given, taken=taken, is_private=is_private)
 
     try:
         aux = aux_of(_microbatch(spec, rows))
