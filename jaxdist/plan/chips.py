@@ -249,7 +249,7 @@ CHIPS: dict[str, Chip] = {
         _TPU7X_DCN,
         f"{_TPU}/tpu7x, for one of the two devices of a chip",
         96 * 2**30,
-        Host(8, 960e9, f"{_TPU}/tpu7x, a VM with four chips"),
+        Host(8, 960e9, f"{_TPU}/tpu7x, where each of 4 chips counts as two"),
         7380e9 / 2,
         devices=2,
     ),

@@ -14,6 +14,7 @@ from jaxdist.run.batch_loading import stream_extra
 from jaxdist.run.jobs.position import ALONE, Position
 from jaxdist.run.loop.evaluate import drop_non_finite
 from jaxdist.run.loop.history import EVALUATION, evaluation_line, saving, stops_early
+from jaxdist.run.loop.memory import is_large
 from jaxdist.run.loop.preparing import Say, Start
 from jaxdist.run.loop.recorder import recording
 from jaxdist.run.loop.worker_metrics import (
@@ -78,7 +79,8 @@ def tracked(
       recorded: called after each report and save.
       progress: whether to show progress on stderr.
     """
-    host_memory.release()  # that of the initial parameters
+    if is_large(start.trainer, start.state):
+        host_memory.release()  # that of the initial parameters
     config, folder, trainer = start.config, start.folder, start.trainer
     experiment, over = config.experiment, start.ended
     run = Run(folder, start.begin, experiment.steps, config.keywords, check)
