@@ -9,7 +9,8 @@ import runs
 from twins.problem import quadratic
 
 import jaxdist as jd
-from jaxdist.joint import rounds
+from jaxdist.joint import messages, rounds, stamps
+from jaxdist.joint.shared_folder import Shared
 
 WORKERS, PERIOD = 4, 3
 PROBLEM = quadratic(WORKERS, 2, seed=1, noise=0.1)
@@ -91,9 +92,37 @@ def stops():
     raise Stopped
 
 
+def stored(root, job):
+    """The rounds for which a job has written a message."""
+    return stamps.stored(Shared(root), stamps.message_folder(job))
+
+
+def has_message(root, job, number):
+    """Whether a job has written its message for a round."""
+    return number in stored(root, job)
+
+
+def write(shared, job, number, message, **stamp):
+    """Writes a message in the name of a job."""
+    ready = messages.ready(message, stamps.Stamp(**stamp))
+    messages.write(shared, stamps.message_folder(job), number, ready)
+
+
+def files_of(root, job, number):
+    """The files of a message: those of its arrays, and last its head."""
+    folder = root / stamps.message_folder(job)
+    return [*sorted(folder.glob(f"arrays/{number}/*")), folder / f"{number}{stamps.HEAD}"]
+
+
+def damage(file):
+    """Changes one bit of a file."""
+    data = file.read_bytes()
+    file.write_bytes(data[:-1] + bytes([data[-1] ^ 1]))
+
+
 def decided(root, number):
     """An event that waits until the members of a round are known."""
-    return lambda: runs.until(lambda: rounds.read(root, number))
+    return lambda: runs.until(lambda: rounds.read(Shared(root), number))
 
 
 def returning(root, job, number):

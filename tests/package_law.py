@@ -34,7 +34,7 @@ PACKAGES: dict[str, str] = {
     "supervise": "errors compat storage",
     "processes": "errors compat supervise",
     "checkpoint": "errors compat any_mesh arguments storage supervise processes",
-    "joint": "errors arguments compress topology algorithms storage checkpoint",
+    "joint": "errors arguments compress topology algorithms storage processes checkpoint",
     "execution": "errors any_mesh keys adapter arguments topology worker simulation reduction algorithms "
     "features data processes",
     "testing": "errors compat any_mesh text_tables arguments topology worker compress reduction algorithms "
@@ -47,7 +47,7 @@ PACKAGES: dict[str, str] = {
     "fields": "errors text_tables arguments storage reading algorithms models data processes tasks",
     "templates": "",
     "cli": "errors compat adapter topology execution testing audit plan models data tasks storage supervise "
-    "processes run",
+    "processes joint run",
     "__main__": "cli",
 }
 

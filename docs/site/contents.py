@@ -40,6 +40,8 @@ HEADINGS = {
         "docs/plan": "Predicting step times",
         "docs/multi_host": "Multi-GPU and multi-host",
         "docs/two_sites": "",
+        "docs/table_sites": "",
+        "docs/site_security": "",
         "docs/troubleshooting": "",
         "docs/limits": "",
     },

@@ -89,6 +89,8 @@ class OuterStep(NamedTuple):
       compressible: whether `displacement` is a difference, whose compression loses little.
       reducer: combines the messages of the sites in place of their mean; if it has state, `step` keeps its
         result in `agreed.residual`. None means the mean.
+      advance: `advance(agreed, step)` -> `agreed` just before the outer step at that step of the training.
+      start: `start(state)` -> the first `State` of a site, from that of the algorithm.
     """
 
     period: int
@@ -101,6 +103,8 @@ class OuterStep(NamedTuple):
     with_schedules: Callable[[list[jax.Array], State], State]
     compressible: bool = True
     reducer: reduction.Robust | None = None
+    advance: Callable[[PyTree, jax.Array], PyTree] = lambda agreed, step: agreed
+    start: Callable[[State], State] = lambda state: state
 
 
 class Bank(NamedTuple):

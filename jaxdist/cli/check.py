@@ -34,6 +34,7 @@ def run(
     from jaxdist.run.task_checks import check_next_step, check_start
 
     made = config_file.read(config, arguments)
+    made = config_file.with_inputs_of(made, workdir) if workdir else made
     planned = made.experiment
     with printing.memory_explained(), config_file.naming_flags(made):
         trainer = experiment.trainer_of(planned)

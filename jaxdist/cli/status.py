@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Annotated, Any
 
 from jaxdist.cli import printing
-from jaxdist.cli.types import FOLDER_OR_URL
+from jaxdist.cli.types import FILE, FOLDER_OR_URL
 from jaxdist.run.reports import jobs_table, progress
 from jaxdist.supervise import goodput, health, heartbeats, server, status, terminal, trace_request
 
@@ -24,6 +24,7 @@ def run(
     trace: int | None = None,
     process: int = 0,
     http: str | None = None,
+    key_file: Annotated[Path | None, FILE] = None,
 ) -> None:
     """Show what the processes of a run are doing, and the state of the other sites if it uses jd.Joint.
 
@@ -35,13 +36,14 @@ def run(
       process: with --trace: the process to trace
       http: serve /healthz, and /metrics for Prometheus, until Ctrl-C, on a local port, or on the network with
         0.0.0.0:9100
+      key_file: the key of sealed sites, unless the run knows its file or JAXDIST_KEY has it
     """
     if http is not None:
         with health_served(workdir, http):
             signal.pause()
     if trace is not None:
         _trace(workdir, trace, process)
-    trainings = jobs_table.following()
+    trainings = jobs_table.following(key_file)
     while True:
         # Read everything first: a consistent snapshot, and an error before the screen is cleared.
         jobs = trainings([workdir])

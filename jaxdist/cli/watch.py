@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Annotated
 
-from jaxdist.cli.types import FOLDERS_OR_URLS
+from jaxdist.cli.types import FILE, FOLDERS_OR_URLS
 from jaxdist.errors import Refused
 from jaxdist.run.reports import jobs_table, progress, tail_metrics
 from jaxdist.supervise import goodput, server, terminal
@@ -23,6 +23,7 @@ def run(
     /,
     *,
     http: str | None = None,
+    key_file: Annotated[Path | None, FILE] = None,
 ) -> None:
     """Show the progress of runs: steps, loss, metrics, speed and remaining time.
 
@@ -34,15 +35,16 @@ def run(
       runs: run folders, or folders that contain runs, such as a sweep or runs/
       http: serve the page of jaxdist compare instead, until Ctrl-C, on a port or an address such as
         127.0.0.1:8000
+      key_file: the key of sealed sites, unless the run knows its file or JAXDIST_KEY has it
     """
     if not runs:
         raise Refused(
             "jaxdist watch needs a run: run jaxdist watch runs/NAME, or jaxdist watch runs"
         )
     if http is not None:
-        serve(runs, http)
+        serve(runs, http, key_file)
         return
-    following, trainings = tail_metrics.followed(runs), jobs_table.following()
+    following, trainings = tail_metrics.followed(runs), jobs_table.following(key_file)
 
     def read() -> tuple[list[progress.Progress], list[str]]:
         followed = following()
@@ -88,18 +90,19 @@ def draw(read: Read, least_seconds: float = LEAST_SECONDS) -> None:
                 time.sleep(max(least_seconds, (time.monotonic() - begun) / SHARE))
 
 
-def serve(runs: Sequence[Path], text: str) -> None:
+def serve(runs: Sequence[Path], text: str, key_file: Path | None = None) -> None:
     """Serves the page of runs until Ctrl-C.
 
     Args:
       runs: see `run`.
       text: the address.
+      key_file: see `run`.
     """
     from jaxdist.run.record import run_folder
     from jaxdist.run.reports import comparison, live_page
 
     host, port = server.read_address(text)
-    following = tail_metrics.followed(runs)
+    following, trainings = tail_metrics.followed(runs), jobs_table.following(key_file)
 
     # A new result of `following` is another dictionary.
     known: list[tuple[object, dict[str, comparison.Run]]] = [(None, {})]
@@ -115,7 +118,10 @@ def serve(runs: Sequence[Path], text: str) -> None:
             known[0] = followed, made
         return known[0][1]
 
-    with server.bound((host, port), {"/": live_page.live(read)}) as listening:
+    def sites() -> str:
+        return jobs_table.section(trainings(path for path, _ in following().values()))
+
+    with server.bound((host, port), {"/": live_page.live(read, sites)}) as listening:
         port = listening.server_port
         terminal.say(f"http://{host}:{port} shows the runs until Ctrl-C", sys.stdout)
         if not host.startswith("127."):

@@ -1,13 +1,16 @@
 """The exponential moving average (EMA) of the model, for any algorithm."""
 
+from collections.abc import Callable
+from functools import partial
 from typing import Any, NamedTuple
 
 import jax
+import jax.numpy as jnp
 import optax
 
 from jaxdist import reduction, worker
 from jaxdist.algorithms import resize_rules
-from jaxdist.algorithms.base import Algorithm, MeanReadout, Params, State
+from jaxdist.algorithms.base import Algorithm, MeanReadout, OuterStep, Params, State
 from jaxdist.arguments import is_part
 from jaxdist.errors import Refused
 from jaxdist.features import lags
@@ -22,14 +25,28 @@ class Averaged(NamedTuple):
       algorithm: that of the algorithm itself.
       average: like the parameters, in at least float32; None in the part that does not hold it.
       gap: the EMA of this worker's term of a `MeanReadout` minus its own parameters; otherwise None.
+      since: in the shared state of a site of `jd.Joint`, the step of `average`; otherwise None.
     """
 
     algorithm: Any
     average: Params
     gap: Params = None
+    since: Any = None
 
 
-@wrapper("a site that has missed rounds would end with another EMA; leave out jd.averaged")
+class WithAverages(NamedTuple):
+    """What sites exchange or have in common after an outer step, if each worker has its own EMA.
+
+    Attributes:
+      algorithm: that of the algorithm itself.
+      statistics: the EMA without the term of the current step, which the outer step changes.
+    """
+
+    algorithm: Any
+    statistics: Any
+
+
+@wrapper()
 def averaged(algorithm: Algorithm, *, decay: float) -> Algorithm:
     """EMA: evaluates and deploys the exponential moving average of an algorithm's readouts r_t.
 
@@ -41,8 +58,10 @@ def averaged(algorithm: Algorithm, *, decay: float) -> Algorithm:
     averaged with the same decay, so that they fit the weights. The model of each worker is averaged too: with
     one copy, it is a_t plus the worker's distance from r_t.
 
-    The initial parameters keep the weight decay^t: train for several times 1 / (1 - decay) steps. Sites of
-    `jd.Joint` cannot keep an EMA.
+    The initial parameters keep the weight decay^t: train for several times 1 / (1 - decay) steps.
+
+    The sites of `jd.Joint` all have the same EMA, also after one has missed rounds. With `jd.local_sgd` they
+    exchange it, which doubles their messages.
 
     Args:
       algorithm: any algorithm.
@@ -91,10 +110,16 @@ def averaged(algorithm: Algorithm, *, decay: float) -> Algorithm:
         kept = moved((state.local.average, state.local.gap), (point_of(new), gap_of(new)))
         return _around(new, None, *worker.vary(kept))
 
+    def current(shared: Averaged, step: Any) -> Params:
+        return _current(algorithm, decay, shared, step)
+
+    def terms(state: State) -> Any:
+        return widened((point_of(state), gap_of(state)))
+
     def readout(state: State) -> Params:
         inside, local = _inside(state), state.local
         if state.shared.average is not None:
-            return _like(state.shared.average, point_of(inside))
+            return _like(current(state.shared, state.step), point_of(inside))
         average = optax.tree.add(local.average, local.gap) if term_of else local.average
         # By the lag, so that a readout which is not the mean of its terms is still right for decay=0.
         lag = reduction.mean(optax.tree.sub(average, widened((term_of or point_of)(inside))))
@@ -107,23 +132,125 @@ def averaged(algorithm: Algorithm, *, decay: float) -> Algorithm:
         now = algorithm.readout(_inside(state))
         moved = jax.tree.map(
             lambda a, x, r: a if x is r else a + (widened(x) - widened(r)),
-            *(state.shared.average, point, now),
+            *(current(state.shared, state.step), point, now),
         )
         return _like(moved, point)
 
+    outer, features = algorithm.outer_step, algorithm.features._replace(decay=decay)
+    if outer is not None and algorithm.features.decay is not None:
+        outer, features = (
+            None,
+            features._replace(not_joint="sites keep one EMA; leave out the other"),
+        )
     return wrapped(algorithm, _inside, stepped=stepped, resized=_resized)._replace(
         init=init,
         readout=readout,
         evaluated_at=evaluated_at,
         restart_at=lambda state: (algorithm.restart_at or algorithm.readout)(_inside(state)),
         rooms=algorithm.rooms and (Averaged, Averaged),
-        features=algorithm.features._replace(decay=decay),
+        features=features,
+        outer_step=outer and _outer_step(algorithm, outer, decay, stepped, terms),
     )
+
+
+def _current(algorithm: Algorithm, decay: float, shared: Averaged, step: Any) -> Params:
+    """The shared EMA at a step. A site keeps that of its last outer step, as its readout has stayed."""
+    if shared.since is None:
+        return shared.average
+    steps, now = step - shared.since, _shared_readout(algorithm, shared)
+
+    def later(average: jax.Array, r: jax.Array) -> jax.Array:
+        return r + decay ** steps.astype(average.dtype) * (average - r)
+
+    return jax.tree.map(later, shared.average, now)
+
+
+def _shared_readout(algorithm: Algorithm, shared: Averaged) -> Params:
+    return widened(algorithm.readout(State(shared.since, shared.algorithm, None)))
+
+
+def _outer_step(
+    algorithm: Algorithm,
+    outer: OuterStep,
+    decay: float,
+    stepped: Callable[[State, State], State],
+    terms: Callable[[State], Any],
+) -> OuterStep:
+    """The outer step with the EMA. A shared one follows from the outer steps, and others are exchanged.
+
+    Args:
+      algorithm: inside the EMA.
+      outer: its outer step.
+      decay: of the EMA.
+      stepped: see `wrapped`.
+      terms: `terms(state)` -> what a worker adds to its `average` and `gap`, from the state of the algorithm.
+    """
+
+    def changed(state: State, new: State) -> State:
+        shared, local = state.shared._replace(algorithm=new.shared), state.local
+        return State(new.step, shared, local._replace(algorithm=new.local))
+
+    def update(grads: Params, state: State, **given: Any) -> State:
+        new = outer.update(grads, _inside(state), **given)
+        return (stepped if state.shared.average is None else changed)(state, new)
+
+    def earlier(state: State) -> Any:
+        kept = state.local.average, state.local.gap
+        return optax.tree.add_scale(kept, decay - 1, terms(_inside(state)))
+
+    def displacement(state: State) -> Any:
+        inner = outer.displacement(_inside(state))
+        return WithAverages(inner, earlier(state)) if state.shared.average is None else inner
+
+    def agreed(state: State) -> Any:
+        inner = outer.agreed(_inside(state))
+        if state.shared.average is None:
+            return WithAverages(inner, reduction.mean(earlier(state)))
+        return state.shared._replace(algorithm=inner)
+
+    def restart(new: Any, state: State) -> State:
+        inner = outer.restart(new.algorithm, _inside(state))
+        if isinstance(new, Averaged):
+            return changed(state._replace(shared=new), inner)
+        kept = optax.tree.add_scale(worker.vary(new.statistics), 1 - decay, terms(inner))
+        return _around(inner, None, *kept)
+
+    def start(state: State) -> State:
+        since = None if state.shared.average is None else jnp.zeros_like(state.step)
+        return state._replace(shared=state.shared._replace(since=since))
+
+    return outer._replace(
+        update=update,
+        displacement=displacement,
+        agreed=agreed,
+        step=partial(_step, algorithm, outer, decay),
+        restart=restart,
+        schedules=lambda state: outer.schedules(_inside(state)),
+        with_schedules=lambda x, state: changed(state, outer.with_schedules(x, _inside(state))),
+        advance=partial(_advance, algorithm, decay),
+        start=start,
+    )
+
+
+def _advance(algorithm: Algorithm, decay: float, agreed: Any, step: jax.Array) -> Any:
+    if not isinstance(agreed, Averaged):
+        return agreed
+    return agreed._replace(average=_current(algorithm, decay, agreed, step), since=step)
+
+
+def _step(algorithm: Algorithm, outer: OuterStep, decay: float, mean: Any, agreed: Any) -> Any:
+    """`OuterStep.step`: the term of this step in the EMA is the readout after it."""
+    if isinstance(agreed, WithAverages):
+        return WithAverages(outer.step(mean.algorithm, agreed.algorithm), mean.statistics)
+    new = agreed._replace(algorithm=outer.step(mean, agreed.algorithm))
+    change = optax.tree.sub(*(_shared_readout(algorithm, x) for x in (new, agreed)))
+    return new._replace(average=optax.tree.add_scale(agreed.average, 1 - decay, change))
 
 
 def _resized(state: State, fresh: State, new: State) -> State:
     old, first = ((x.local.average, x.local.gap) for x in (state, fresh))
-    return _around(new, state.shared.average, *resize_rules.averaged(old, first))
+    made = _around(new, state.shared.average, *resize_rules.averaged(old, first))
+    return made._replace(shared=made.shared._replace(since=state.shared.since))
 
 
 def _like(average: Params, params: Params) -> Params:

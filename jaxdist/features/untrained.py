@@ -145,7 +145,7 @@ class WithStatistics(NamedTuple):
 
     Attributes:
       algorithm: that of the algorithm itself.
-      statistics: the floating-point leaves of the mutable entries.
+      statistics: the floating-point leaves of the mutable entries, and then the lags of their EMA.
     """
 
     algorithm: PyTree
@@ -155,8 +155,8 @@ class WithStatistics(NamedTuple):
 def _outer_step(outer: OuterStep) -> OuterStep:
     """The outer step of an algorithm, for states with untrained entries.
 
-    A mutable array is each worker's own, and the readout has the mean over all workers. A site knows only its
-    own workers, so at an outer step they all continue from the mean over the workers of all sites.
+    The readout has the mean of a mutable array over all workers. A site knows only its own workers,
+    so at an outer step they all continue from the mean over the workers of all sites.
     """
 
     def beside(function: Callable[[State], PyTree], *, mean: bool) -> Callable[[State], PyTree]:
@@ -164,49 +164,79 @@ def _outer_step(outer: OuterStep) -> OuterStep:
             result, statistics = function(inner_state(state)), _statistics(state)
             if not jax.tree.leaves(statistics):
                 return result
-            return WithStatistics(result, (reduction.mean if mean else widened)(statistics))
+            return WithStatistics(result, (_mean if mean else widened)(worker.vary(statistics)))
 
         return both
+
+    def advance(agreed: PyTree, step: jax.Array) -> PyTree:
+        if not isinstance(agreed, WithStatistics):
+            return outer.advance(agreed, step)
+        return agreed._replace(algorithm=outer.advance(agreed.algorithm, step))
 
     def step(mean: PyTree, agreed: PyTree) -> PyTree:
         if not isinstance(mean, WithStatistics):
             return outer.step(mean, agreed)
-        new = jax.tree.map(lambda x, old: x.astype(old.dtype), mean.statistics, agreed.statistics)
+        new = jax.tree.map(_finite_or, mean.statistics, agreed.statistics)
         return WithStatistics(outer.step(mean.algorithm, agreed.algorithm), new)
 
     def restart(agreed: PyTree, state: State) -> State:
         if not isinstance(agreed, WithStatistics):
             return _changing(outer.restart)(agreed, state)
-        state = _changing(outer.restart)(agreed.algorithm, state)
-        view = state.shared.layout.mutable
-        new = zip(_floats(state), worker.vary(agreed.statistics), strict=True)
-        mutable = view.of(
-            view.arrays(state.local.mutable) | {i: x for i, x in new if x is not None}
+        return _with_statistics(
+            _changing(outer.restart)(agreed.algorithm, state), agreed.statistics
         )
-        return state._replace(local=state.local._replace(mutable=mutable))
 
     return outer._replace(
         update=_changing(outer.update),
         displacement=beside(outer.displacement, mean=False),
         agreed=beside(outer.agreed, mean=True),
         step=step,
+        advance=advance,
         restart=restart,
         schedules=lambda state: outer.schedules(inner_state(state)),
         with_schedules=_changing(outer.with_schedules),
     )
 
 
-def _floats(state: State) -> dict[int, jax.Array]:
-    """This worker's own mutable arrays of floating-point numbers, by their index in the model."""
-    if not isinstance(state.shared, SharedEntries):
-        return {}
-    layout, mutable = state.shared.layout, state.local.mutable
-    arrays = layout.mutable.arrays(mutable)
-    return {i: arrays[i] for i in float_names(layout, mutable)}
+def _finite_or(mean: jax.Array, old: jax.Array) -> jax.Array:
+    """A mean in the place of an old value. A mask has none where its numbers are infinite or overflow."""
+    return jnp.where(jnp.isfinite(mean), mean.astype(old.dtype), old)
+
+
+def _mean(statistics: list[Any]) -> list[Any]:
+    """The mean over the workers of a site, or else the value of its first worker."""
+    is_first = worker.index() == 0
+    first = worker.sum(
+        jax.tree.map(lambda x: jnp.where(is_first, x, jnp.zeros_like(x)), statistics)
+    )
+    return jax.tree.map(_finite_or, reduction.mean(statistics), first)
 
 
 def _statistics(state: State) -> list[Any]:
     """Those that sites exchange; None for the plain arrays of an NNX module, which are tables and masks."""
-    return [
-        None if state.shared.layout.entries[i].is_plain else x for i, x in _floats(state).items()
-    ]
+    if not isinstance(state.shared, SharedEntries):
+        return []
+    layout, values, of_ema = state.shared.layout, [], []
+    for part in state.local, state.shared:
+        arrays = layout.mutable.arrays(part.mutable)
+        for i, name in float_names(layout, part.mutable).items():
+            is_plain = layout.entries[i].is_plain
+            values.append(None if is_plain else arrays[i])
+            of_ema += [None if is_plain else part.lags[name]] if part.lags else []
+    return [*values, *of_ema]
+
+
+def _with_statistics(state: State, statistics: list[Any]) -> State:
+    """The state with other `_statistics`."""
+    layout, parts = state.shared.layout, (state.local, state.shared)
+    names = [float_names(layout, part.mutable) for part in parts]
+    count = sum(map(len, names))
+    values, of_ema, new = iter(statistics[:count]), iter(statistics[count:]), []
+    for part, floats, placed in zip(parts, names, (worker.vary, lambda x: x), strict=True):
+        arrays = {i: placed(x) for i in floats if (x := next(values)) is not None}
+        mutable = layout.mutable.of(layout.mutable.arrays(part.mutable) | arrays)
+        new.append(part._replace(mutable=mutable))
+        if part.lags:
+            moved = {name: placed(x) for name in floats.values() if (x := next(of_ema)) is not None}
+            new[-1] = new[-1]._replace(lags=part.lags | moved)
+    return State(state.step, new[1], new[0])

@@ -50,14 +50,14 @@ def wrapped(
 
 
 def wrapper(
-    not_joint: str,
+    not_joint: str = "",
 ) -> Callable[
     [Callable[Concatenate[Algorithm, P], Algorithm]], Callable[Concatenate[Algorithm, P], Algorithm]
 ]:
     """A decorator for a public wrapper, whose place among other wrappers then does not matter.
 
     Args:
-      not_joint: why the sites of `jd.Joint` cannot run the result.
+      not_joint: why the sites of `jd.Joint` cannot run the result; empty if the wrapper decides that itself.
     """
 
     def decorated(function: Any) -> Any:
@@ -68,6 +68,8 @@ def wrapper(
             def rebuild(change: Change) -> Algorithm:
                 return wrap(innermost(algorithm, change), *args, **options)
 
+            if not not_joint:
+                return made._replace(features=made.features._replace(rebuild=rebuild))
             features = made.features._replace(rebuild=rebuild, not_joint=not_joint)
             return made._replace(outer_step=None, features=features)
 

@@ -1,46 +1,116 @@
 """Refuses a job that trains another experiment than the other jobs in the same folder, or another model."""
 
+import base64
 import json
 import secrets
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 from jaxdist import limits
 from jaxdist.errors import Refused
-from jaxdist.joint import rounds
+from jaxdist.joint import rounds, sealing, stamps
+from jaxdist.joint.shared_folder import Invalid, Shared
 from jaxdist.storage import paths
 
 RECORD = "joint.json"
-# In a record: a random name of the training, which all of its jobs have. Earlier releases wrote none.
-TRAINING = "training"
-# In the folder of a run: the path or URL of the folder that it shares with other jobs.
-PLACE = "joint_folder.txt"
+# A record without facts, by which sites that exchange summaries before they know their model have a training.
+EARLY_RECORD = "training.json"
+# In a record: a random name of the training, which all of its jobs have; the first releases wrote none. The
+# format of its messages; without one they may be checkpoints. With a key, all other fields, sealed.
+TRAINING, FORMAT, SEALED = "training", "format", "sealed"
+# The fact that may grow, and the beginning of the names of those that may depend on it.
+STEPS, NUMBERS = "steps", "numbers in the optimizers"
+# In the folder of a run: the path or URL of the folder that it shares with other jobs, and that of its key.
+PLACE, KEY_PLACE = "joint_folder.txt", "joint_key_file.txt"
+# There too: the summaries of the inputs of all sites.
+SUMMARIES = "joint_inputs.json"
+IN_RUN = RECORD, PLACE, KEY_PLACE, SUMMARIES
 
 
-def read(folder: Path) -> dict[str, Any]:
-    """The record of a training in the folder that its jobs share, or in that of a run; empty if none."""
+def read(folder: Path, name: str = RECORD) -> dict[str, Any]:
+    """The record of a training as it is stored in the shared folder, or in that of a run; empty if none."""
     try:
-        text = paths.read(folder / RECORD)
+        text = paths.read(folder / name)
     except FileNotFoundError:
         return {}
     try:
-        known = limits.parsed_json(text, folder / RECORD)
+        known = limits.parsed_json(text, folder / name)
     except ValueError:
         known = None
     if not isinstance(known, dict):
-        raise Refused(f"{folder / RECORD} was not written by jaxdist: choose another folder")
+        raise Refused(f"{folder / name} was not written by jaxdist: choose another folder")
     return known
 
 
-def check(root: Path, facts: dict[str, Any]) -> dict[str, Any]:
+def opened(root: Path, key: bytes | None) -> tuple[Shared, dict[str, Any]]:
+    """The shared folder and the facts of its training, which are empty if it has none yet.
+
+    Raises:
+      Refused: the key is not that of the training, or only one of the two has a key.
+    """
+    stored = read(root) or read(root, EARLY_RECORD)
+    is_old = bool(stored) and key is None and FORMAT not in stored
+    shared = Shared(root, key, str(stored.get(TRAINING, "")), has_checkpoints=is_old)
+    if stored and (SEALED in stored) != (key is not None):
+        raise Refused(_needs_key(root) if key is None else _takes_no_key(root))
+    if SEALED not in stored:
+        return shared, stored
+    try:
+        facts = shared.opened(RECORD, base64.b64decode(str(stored[SEALED])))
+    except (Invalid, ValueError):
+        raise Refused(
+            f"this key is not that of the training in {root}, or its {RECORD} was altered: use the key of "
+            "the other sites, or choose another folder"
+        ) from None
+    return shared, json.loads(facts)
+
+
+def _needs_key(folder: Path) -> str:
+    return (
+        f"the training in {folder} is sealed, and no key was given: write key_file=FILE with the key of the "
+        f"sites, or set the environment variable {sealing.VARIABLE}"
+    )
+
+
+def _takes_no_key(root: Path) -> str:
+    return (
+        f"a key was given, and the training in {root} is not sealed: start all sites with the key in a new "
+        f"folder, or leave out key_file and the environment variable {sealing.VARIABLE}"
+    )
+
+
+def begin(root: Path, key: bytes | None) -> Shared:
+    """The shared folder, whose training gets a name if it has none."""
+    if not (shared := opened(root, key)[0]).training and not shared.has_checkpoints:
+        paths.make(root)
+        paths.create(root / EARLY_RECORD, _text(Shared(root, key, secrets.token_hex(8)), {}))
+    return opened(root, key)[0]
+
+
+def _text(shared: Shared, facts: Mapping[str, Any]) -> str:
+    """A record as it is stored."""
+    plain: dict[str, Any] = {TRAINING: shared.training} if shared.training else {}
+    plain |= {} if shared.has_checkpoints else {FORMAT: 1}
+    if shared.key is None:
+        return json.dumps({**facts, **plain})
+    sealed = shared.sealed(RECORD, json.dumps(facts).encode())
+    return json.dumps({**plain, SEALED: base64.b64encode(sealed).decode()})
+
+
+def check(
+    root: Path, facts: dict[str, Any], *, key: bytes | None = None, may_extend: bool = False
+) -> dict[str, Any]:
     """Compares an experiment with that of the other jobs; changes nothing.
 
     Args:
       root: the folder that the jobs share.
       facts: what must be equal in all jobs, as JSON. What the record does not know is not compared.
+      key: of the jobs.
+      may_extend: whether this job may have more steps, because it belongs to the training already.
 
     Returns:
-      The record of the first job; empty if there is none.
+      The facts of the training; empty if there is none.
 
     Raises:
       Refused: the other sites train another experiment; the message names the differences.
@@ -54,31 +124,70 @@ def check(root: Path, facts: dict[str, Any]) -> dict[str, Any]:
       jaxdist.Refused: the other sites in ... train another experiment (steps=100 there and 200 here): ...
       >>> folder.cleanup()
     """
-    known = read(root)
-    differing = ", ".join(
-        f"{name}={known[name]!r} there and {value!r} here"
-        for name, value in facts.items()
-        if name in known and known[name] != value
-    )
-    if differing:
+    known = opened(root, key)[1]
+    compared = _of_any_length(known) if may_extend and _is_longer(facts, known) else known
+    names = [x for x in facts if x in compared and not _is_same(compared[x], facts[x])]
+    if may_extend and STEPS in names:
         raise Refused(
-            f"the other sites in {root} train another experiment ({differing}): start all sites from the "
-            "same config, or choose another folder"
+            f"the training in {root} has {known[STEPS]:,} steps now, and this site {facts[STEPS]:,}: write "
+            f"steps={known[STEPS]}"
+        )
+    if names:
+        differing = ", ".join(f"{x}={known[x]!r} there and {facts[x]!r} here" for x in names[:5])
+        more = f", and {len(names) - 5} more" if len(names) > 5 else ""
+        raise Refused(
+            f"the other sites in {root} train another experiment ({differing}{more}): start all sites from "
+            "the same config, or choose another folder"
         )
     return known
 
 
+def _is_same(then: Any, now: Any) -> bool:
+    """Compares facts. Release 0.2.0 recorded NaN among the numbers, and so did not sort them."""
+    if (
+        isinstance(then, list)
+        and isinstance(now, list)
+        and all(isinstance(x, float) for x in then + now)
+    ):
+        return {x for x in then if x == x} == {x for x in now if x == x}
+    return then == now
+
+
+def _is_longer(facts: Mapping[str, Any], known: Mapping[str, Any]) -> bool:
+    return STEPS in known and facts.get(STEPS, 0) > known[STEPS]
+
+
+def _of_any_length(known: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: x for name, x in known.items() if name != STEPS and not name.startswith(NUMBERS)}
+
+
 def record(
-    root: Path, facts: dict[str, Any], *, more: dict[str, Any] | None = None
+    root: Path,
+    facts: dict[str, Any],
+    *,
+    more: dict[str, Any] | None = None,
+    key: bytes | None = None,
+    may_extend: bool = False,
 ) -> dict[str, Any]:
-    """Writes the record, with more about this job, unless another job has done so; returns the record."""
-    paths.make(root)
-    new = {**facts, TRAINING: secrets.token_hex(8), **(more or {})}
-    paths.create(root / RECORD, json.dumps(new))
-    return check(root, facts)
+    """Writes the record, with `more` about this job, if there is none or this job extends it; see `check`."""
+    if not read(root):
+        paths.create(root / RECORD, _text(begin(root, key), {**facts, **(more or {})}))
+    known = check(root, facts, key=key, may_extend=may_extend)
+    if may_extend and _is_longer(facts, known):
+        known = _of_any_length(known) | facts
+        paths.write(root / RECORD, _text(opened(root, key)[0], known))
+    return known
 
 
-def check_training(root: Path, run: Path, job: int, *, is_new: bool) -> None:
+def belongs(root: Path, run: Path) -> bool:
+    """Whether a run has joined the training in a folder."""
+    mine = read(run)
+    return bool(mine) and mine.get(TRAINING) == read(root).get(TRAINING)
+
+
+def check_training(
+    root: Path, run: Path, job: int, *, is_new: bool, key: bytes | None = None
+) -> None:
     """Refuses a run that has no part in the training in a folder; changes nothing.
 
     A training has one run for each job, whose folder has a copy of the training's record.
@@ -88,6 +197,7 @@ def check_training(root: Path, run: Path, job: int, *, is_new: bool) -> None:
       run: the folder of the run.
       job: its number.
       is_new: whether the run has not begun yet.
+      key: of the jobs.
 
     Raises:
       Refused: the folder has lost the training of this run, or another run has been this job.
@@ -98,15 +208,26 @@ def check_training(root: Path, run: Path, job: int, *, is_new: bool) -> None:
             f"{root} does not hold the training of {run}: mount its disk, or bring it back; to continue in "
             f"an empty folder, copy {run / RECORD} to it"
         )
+    if SEALED in mine and (SEALED not in known or known.get(TRAINING) != mine.get(TRAINING)):
+        raise Refused(
+            f"{root} holds another training than the sealed one of {run}: bring that back, or start this "
+            "site with a new --workdir"
+        )
     is_another = known.get(TRAINING) != mine.get(TRAINING) if mine else is_new
-    if known and is_another and paths.children(rounds.message_folder(root, job)):
+    if known and is_another and _has_sent(opened(root, key)[0], job):
         raise Refused(
             f"site {job} of the training in {root} was another run than {run}: resume that one, or choose "
             f"another folder for a new training; if that run is lost, copy {root / RECORD} to {run}"
         )
 
 
-def join(root: Path, run: Path, *, taken: int, version: str) -> None:
+def _has_sent(shared: Shared, job: int) -> bool:
+    """Whether a job has a valid message; a forged one must not keep it out."""
+    folder = stamps.message_folder(job)
+    return any(stamps.read_stamp(shared, folder, n) for n in stamps.stored(shared, folder))
+
+
+def join(root: Path, run: Path, *, taken: int, version: str, key_file: Path | None = None) -> None:
     """Writes to the folder of a run that it belongs to the training in a folder.
 
     Args:
@@ -114,13 +235,14 @@ def join(root: Path, run: Path, *, taken: int, version: str) -> None:
       run: the folder of the run.
       taken: the rounds that the run has taken.
       version: of its outer parameters, see `rounds.Round`.
+      key_file: its path is noted, so that `jaxdist status` finds the key.
 
     Raises:
       Refused: the run comes from another training, as after a disk was missing, and is ahead of this one.
     """
     known, mine = read(root), read(run)
     if mine and mine.get(TRAINING) != known.get(TRAINING):
-        newest = max(rounds.decided(root), default=0)
+        newest = max(rounds.decided(Shared(root)), default=0)
         # Without a version it would not be noticed that its outer parameters are others.
         if taken > newest or (taken and not version):
             raise Refused(
@@ -131,3 +253,7 @@ def join(root: Path, run: Path, *, taken: int, version: str) -> None:
     if mine != known:
         paths.write(run / RECORD, json.dumps(known))
     paths.write(run / PLACE, str(root if paths.is_remote(root) else root.absolute()))
+    if key_file is None:
+        paths.unlink(run / KEY_PLACE, missing_ok=True)
+    else:
+        paths.write(run / KEY_PLACE, str(key_file.absolute()))

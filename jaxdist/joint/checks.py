@@ -8,15 +8,12 @@ from jaxdist.errors import Refused
 from jaxdist.joint.settings import Joint
 
 
-def check_joint(
-    joint: Any, algorithm: Algorithm, *, steps: int, workers: int, clock: Any, averages: bool
-) -> None:
+def check_joint(joint: Any, algorithm: Algorithm, *, steps: int, workers: int, clock: Any) -> None:
     """Refuses an experiment that several jobs can not train together.
 
     Raises:
       Refused: the method has no outer step by itself, or no use for the topology; the workers can not be
-        shared evenly; the last step is no outer step; or the experiment has a simulated clock or `averages`
-        mutable entries at every step.
+        shared evenly; the last step is no outer step; or the experiment has a simulated clock.
     """
     if not isinstance(joint, Joint):
         raise Refused(
@@ -42,6 +39,11 @@ def check_joint(
         )
     if outer.reducer is not None:
         outer.reducer.check(joint.jobs, "sites")
+        if joint.quorum is not None and joint.quorum < outer.reducer.least:
+            raise Refused(
+                f"jd.robust.{outer.reducer} needs at least {outer.reducer.least} sites in a round, and "
+                f"quorum={joint.quorum}; write quorum={outer.reducer.least}"
+            )
     if joint.topology is not None:
         _check_topology(joint, joint.topology, algorithm)
     if joint.workers is None and workers % joint.jobs:
@@ -57,10 +59,6 @@ def check_joint(
         )
     if clock is not None:
         raise Refused("joint and a simulated clock: sites take real time; leave out clock")
-    if averages:
-        raise Refused(
-            "joint and average_mutable=True: the sites meet only at outer steps; write average_mutable=False"
-        )
 
 
 def _check_topology(joint: Joint, topology: Any, algorithm: Algorithm) -> None:

@@ -1,133 +1,202 @@
-"""What jobs exchange as checkpoints: their displacements of each round, and now and then the outer state.
+"""What sites exchange: their model deltas of each round, and now and then the outer state.
 
-Every process writes and reads only what its devices hold, and all files are verified. In the folder that the
-jobs share, messages/J/N is what job J contributes to round N, and snapshots/J/N the outer state after round N
-as job J has stored it, for jobs that were away. The `extra` of each is a `Stamp`.
+In a folder of a site, `arrays/N/` has the files of round N, and `N.head`, which is written last, lists them.
+Every process writes and reads only what its devices hold, and all files are verified.
 """
 
+import secrets
 from collections.abc import Callable, Collection
-from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 
-from jaxdist.checkpoint import checkpoint, checks, orbax_arrays, step_folders
+from jaxdist.checkpoint import orbax_arrays, step_folders
 from jaxdist.checkpoint.reading import read_arrays
-from jaxdist.checkpoint.writing import Ready
-from jaxdist.joint import rounds, stamps
-from jaxdist.joint.stamps import Stamp, stamp_of
+from jaxdist.errors import NoRoom
+from jaxdist.joint import array_files, rounds, stamps
+from jaxdist.joint.pieces import Leaf
+from jaxdist.joint.shared_folder import Invalid, Shared
+from jaxdist.joint.stamps import HEAD, SNAPSHOTS, Head, Stamp
+from jaxdist.processes import coordinator, keepalive
 from jaxdist.storage import manifest, paths
 
 PyTree = Any
 
-SNAPSHOTS = "snapshots"
+ARRAYS = "arrays"
 
 
-def snapshot_folder(root: Path, job: int) -> Path:
-    """The folder of the outer states that a job has stored."""
-    return root / SNAPSHOTS / str(job)
+class Ready(NamedTuple):
+    """A message on the host, which can be written once.
+
+    Attributes:
+      stamp: of the message, with its token.
+      share: of this process.
+    """
+
+    stamp: Stamp
+    share: array_files.Share
 
 
 def ready(message: PyTree, stamp: Stamp) -> Ready:
-    """Checks a message before it is written."""
-    return checkpoint.ready(message, extra=stamp._asdict(), method="joint")
-
-
-def is_written(root: Path, job: int, number: int, message: Ready) -> bool:
-    """Whether a job has contributed these arrays to a round, and they are intact; else removes them.
-
-    Earlier releases exchanged no batch statistics, so that a message may have other arrays.
-    """
-    folder = rounds.message_folder(root, job) / str(number)
-    if not paths.exists(folder):
-        return False
-    if (
-        not manifest.fault(folder)
-        and checks.read_about(folder)["leaves"] == message.about["leaves"]
-    ):
-        return True
-    step_folders.discard(folder)
-    return False
+    """Copies the share of this process to its host; all processes call this function."""
+    others = keepalive.exchange("token", lambda: None)
+    others.collect(None)
+    token = others.announce(secrets.token_hex(8))
+    leaves = orbax_arrays.named(message)
+    arrays = {name: orbax_arrays.data_of(x) for name, x in leaves if x.size}
+    return Ready(stamp._replace(token=token), array_files.share_of(arrays))
 
 
 def write(
-    root: Path,
-    job: int,
+    shared: Shared,
+    folder: str,
     number: int,
     message: Ready,
     *,
-    keep: Callable[[list[int]], Collection[int]] | None = None,
     check: Callable[[], None] = lambda: None,
     moved: Callable[[], None] = lambda: None,
 ) -> None:
-    """Writes what a job contributes to a round; a thread may do so, as it starts no program.
+    """Writes a message or an outer state; a thread may do so, as it starts no program.
 
     Args:
-      root: the folder that the jobs share.
-      job: the job.
+      shared: the folder of the sites.
+      folder: of this site's messages, or of its outer states.
       number: of the round.
       message: the result of `ready`.
-      keep: `keep(rounds)` -> the rounds whose messages of this job are kept; None: all.
-      check: raises an error if the folder is another one now.
+      check: raises an error if the shared folder is another one now.
       moved: called whenever any process gets on.
+
+    Raises:
+      NoRoom: a file was not written; in all processes.
     """
-    folder = rounds.message_folder(root, job)
-    checkpoint.write(folder, number, message, keep=keep, check=check, moved=moved, name="message")
+    others = keepalive.exchange(f"write {folder.split('/')[0]}", moved)
+    is_remote, (stamp, share) = bool(paths.is_remote(shared.root)), message
+    head = Head(stamp, share.leaves, array_files.ZSTD if is_remote else "")
+
+    def fault_of(work: Callable[[], None]) -> str:
+        try:
+            work()
+        except OSError as error:
+            why = str(error) if isinstance(error, NoRoom) else manifest.line(error)
+            where = shared.path(folder)
+            return f"round {number} was not written in {where}: {why}; {paths.remedy(shared.root)}"
+        return ""
+
+    def arrays() -> None:
+        if not is_remote:  # a folder that is gone would be made again
+            check()
+        prefix = _prefix(folder, number, stamp)
+        array_files.write(shared, prefix, share, codec=head.codec, moved=others.tell)
+
+    def commit() -> None:
+        check()
+        stamps.write_head(shared, folder, number, head)
+
+    fault = next(filter(None, others.collect(fault_of(arrays))), "")
+    if coordinator.is_first() and not fault:
+        fault = fault_of(commit)
+    if fault := others.announce(fault):
+        raise NoRoom(fault)
 
 
 def read(
-    folder: Path, number: int, like: PyTree, *, moved: Callable[[], None] = lambda: None
+    shared: Shared,
+    folder: str,
+    number: int,
+    like: PyTree,
+    *,
+    moved: Callable[[], None] = lambda: None,
 ) -> tuple[PyTree, Stamp]:
-    """Reads a part of what a job has stored for a round.
+    """Reads a part of what a site has stored for a round; all processes call this function.
 
     Args:
-      folder: of its messages, or of its outer states.
+      shared: the folder of the sites.
+      folder: of that site's messages, or of its outer states.
       number: of the round.
       like: the wanted part, as arrays or shapes with shardings, at the same paths.
       moved: called whenever any process gets on.
 
     Raises:
-      Refused: it is damaged or gone, or lacks this part.
+      Refused: it is invalid or gone for any process, or lacks this part.
     """
-    leaves = orbax_arrays.named(like)
-    restored = read_arrays(folder, leaves, step=number, moved=moved, partial=manifest.FORMAT)
-    assert restored is not None, "a named round is read or refused"
-    return jax.tree.unflatten(jax.tree.structure(like), restored.state), stamp_of(restored.extra)
+    others, named = keepalive.exchange("read message", moved), orbax_arrays.named(like)
+    leaves = dict(enumerate(x for _, x in named))
+    targets = orbax_arrays.targets_of(leaves)
+    fault, data, head = "", {}, Head(Stamp(), [])
+    try:
+        if (stored := stamps.read_head(shared, folder, number)) is None:
+            raise Invalid(f"{shared.path(folder)} has no round {number}")
+        head = stored
+        if head.leaves is not None:
+            by_name = {named[int(i)][0]: x for i, x in targets.items()}
+            given = _prefix(folder, number, head.stamp), [Leaf(*x) for x in head.leaves], by_name
+            arrays = array_files.read(shared, *given, codec=head.codec, moved=others.tell)
+            data = {i: arrays[named[int(i)][0]] for i in targets}
+    except Invalid as error:
+        fault = str(error)
+    if results := others.collect([fault, head.stamp.token]):
+        is_mixed = len({token for _, token in results}) > 1
+        fault = next((x for x, _ in results if x), "it was replaced" if is_mixed else "")
+    if fault := others.announce(fault):
+        raise Invalid(fault)
+    if head.leaves is None:
+        old = read_arrays(
+            shared.path(folder), named, step=number, moved=moved, partial=manifest.FORMAT
+        )
+        assert old is not None, "a named round is read or refused"
+        return jax.tree.unflatten(jax.tree.structure(like), old.state), head.stamp
+    made = orbax_arrays.leaves_of(data, leaves).values()
+    return jax.tree.unflatten(jax.tree.structure(like), made), head.stamp
 
 
-def snapshots(root: Path, *, most: int) -> list[tuple[int, int]]:
+def _prefix(folder: str, number: int, stamp: Stamp) -> str:
+    return f"{folder}/{ARRAYS}/{number}/{stamp.token}"
+
+
+def snapshots(shared: Shared, *, most: int) -> list[tuple[int, int]]:
     """The stored outer states of rounds up to `most` as (round, job), newest first."""
-    folders = [x for x in paths.children(root / SNAPSHOTS) if x.name.isdecimal()]
-    stored = [(number, int(x.name)) for x in folders for number in manifest.saved(x)]
+    jobs = shared.numbers(SNAPSHOTS)
+    stored = [(n, job) for job in jobs for n in stamps.stored(shared, stamps.snapshot_folder(job))]
     return sorted((place for place in stored if place[0] <= most), reverse=True)
 
 
-def version_of(root: Path, job: int, number: int) -> str:
+def version_of(shared: Shared, job: int, number: int) -> str:
     """The version of the outer state that a job has stored after a round; empty if that is gone."""
-    return stamp_of(manifest.read_extra(snapshot_folder(root, job) / str(number))).version
+    return (stamps.read_stamp(shared, stamps.snapshot_folder(job), number) or Stamp()).version
 
 
-def oldest_needed(root: Path, number: int, *, readers: Collection[int], snapshot: int) -> int:
+def is_stored(shared: Shared, job: int, number: int) -> bool:
+    """Whether a job has stored the outer state after a round, with a valid head."""
+    return stamps.read_stamp(shared, stamps.snapshot_folder(job), number) is not None
+
+
+def oldest_needed(shared: Shared, number: int, *, readers: Collection[int], snapshot: int) -> int:
     """The oldest round of which a job may still need a message.
 
     A killed job repeats its steps since its newest checkpoint. A job that was away for longer begins with an
     outer state, and takes the outer steps since then.
 
     Args:
-      root: the folder that the jobs share.
+      shared: the folder of the sites.
       number: a round to which all its members have contributed.
       readers: the jobs that may read the messages.
       snapshot: the round of the newest outer state.
     """
-    before = rounds.read(root, number)
-    members = {*readers} & {*(before.jobs if before else ())}
-    return min([snapshot, *(stamps.of_message(root, job, number).saved for job in sorted(members))])
+    before = rounds.read(shared, number)
+    members = sorted({*readers} & {*(before.jobs if before else ())})
+    each = (stamps.read_stamp(shared, stamps.message_folder(job), number) for job in members)
+    return min([snapshot, *(stamp.saved if stamp else 0 for stamp in each)])
 
 
-def prune(root: Path, job: int, oldest: int, *, check: Callable[[], None]) -> None:
-    """Removes what a job has contributed to the rounds before one."""
-    folder = rounds.message_folder(root, job)
-    for number in manifest.saved(folder):
-        if number < oldest:
-            check()
-            step_folders.discard(folder / str(number))
+def prune(shared: Shared, folder: str, oldest: int, *, check: Callable[[], None]) -> None:
+    """Removes what a folder has of the rounds before one, also of interrupted writes."""
+    heads, arrays = shared.numbers(folder, HEAD), shared.numbers(f"{folder}/{ARRAYS}")
+    old = shared.numbers(folder) if shared.has_checkpoints else []
+    if numbers := sorted(number for number in {*heads, *arrays, *old} if number < oldest):
+        check()
+    for number in numbers:
+        paths.unlink(shared.path(f"{folder}/{number}{HEAD}"), missing_ok=True)
+        if number in arrays:
+            paths.remove(shared.path(f"{folder}/{ARRAYS}/{number}"))
+        if number in old:
+            step_folders.discard(shared.path(f"{folder}/{number}"))

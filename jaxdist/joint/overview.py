@@ -3,11 +3,14 @@
 from pathlib import Path
 from typing import NamedTuple
 
-from jaxdist.joint import agreement, rounds, stamps
+from jaxdist.joint import agreement, presence, rounds, sealing, stamps, totals
 from jaxdist.joint.rounds import Round
+from jaxdist.joint.shared_folder import Shared
 from jaxdist.storage import paths
 
-RECENT = 10  # rounds that are looked at
+RECENT = (
+    10  # rounds that are looked at in a training of an earlier release, whose rounds have no totals
+)
 
 
 class Part(NamedTuple):
@@ -15,14 +18,19 @@ class Part(NamedTuple):
 
     Attributes:
       job: its number.
-      counted: in how many of the recent rounds it was in the mean.
-      rounds: the number of these.
+      counted: in how many rounds it was in the mean, in time or late.
+      rounds: the number of all rounds.
       share: its mean weight in them.
       behind: the rounds since that for which it last delivered; None: no message of it is stored.
-      steps: of that delivery; this and the following are None if it does not tell.
+      steps: of that delivery; this and the following are None if they are not known.
       size_bytes: of that delivery.
       waited_seconds: for the others, at the outer step before it.
       seconds_ago: since it, by the clock of that job.
+      work: its share of the work of all jobs.
+      total_steps: of all its updates that have counted.
+      total_examples: of these steps.
+      late: the number of its updates that have counted in a later round.
+      ignored: the number of those that were invalid, or started from another model.
     """
 
     job: int
@@ -34,32 +42,72 @@ class Part(NamedTuple):
     size_bytes: int | None = None
     waited_seconds: float | None = None
     seconds_ago: float | None = None
+    work: float | None = None
+    total_steps: int | None = None
+    total_examples: int | None = None
+    late: int | None = None
+    ignored: int | None = None
 
 
 def shared_folder(folder: Path) -> Path | None:
     """The folder of the jobs, from that of a run or from itself; None if it is neither."""
+    if place := _noted(folder, agreement.PLACE):
+        return paths.folder(place)
+    # In object storage the locks are gone after the end.
+    has_sites = (paths.children(folder / name) for name in (presence.LOCKS, rounds.MEMBERS))
+    return folder if paths.exists(folder / agreement.RECORD) and any(has_sites) else None
+
+
+def key_for(root: Path, folder: Path, key_file: Path | None) -> bytes | None:
+    """The key of a sealed training: from a file, else from the run in `folder`, else from the environment."""
+    if agreement.SEALED not in agreement.read(root):
+        return None
+    return sealing.read_key(key_file or _noted(folder, agreement.KEY_PLACE) or None)
+
+
+def _noted(folder: Path, name: str) -> str:
     try:
-        return paths.folder(paths.read(folder / agreement.PLACE).decode(errors="replace"))
+        return paths.read(folder / name).decode(errors="replace")
     except (FileNotFoundError, NotADirectoryError):
-        is_shared = paths.exists(folder / agreement.RECORD) and paths.children(folder / "jobs")
-        return folder if is_shared else None
+        return ""
 
 
-def parts(root: Path, *, now: float) -> list[Part]:
+def parts(root: Path, *, now: float, key: bytes | None = None) -> list[Part]:
     """The part of each job; `now` is seconds since the epoch."""
-    numbers = rounds.decided(root)[-RECENT:]
-    recent = [_weights(chosen) for number in numbers if (chosen := rounds.read(root, number))]
-    result = []
-    for job in range(agreement.read(root).get("jobs", 0)):
-        weights = [each[job] for each in recent if job in each]
-        part = Part(job, len(weights), len(recent), sum(weights) / max(len(recent), 1))
-        if written := rounds.written(root, job):
-            part = part._replace(behind=max([written[-1], *numbers]) - written[-1])
-            if (stamp := stamps.of_message(root, job, written[-1])).time:
-                ago = max(now - stamp.time, 0)
-                part = Part(*part[:5], stamp.steps, stamp.size_bytes, stamp.waited_seconds, ago)
-        result.append(part)
+    shared, facts = agreement.opened(root, key)
+    numbers, jobs = rounds.decided(shared)[-RECENT:], facts.get("jobs", 0)
+    newest = rounds.read(shared, numbers[-1]) if numbers else None
+    result = _whole(newest, jobs) if newest and newest.totals else _recent(shared, numbers, jobs)
+    for job, part in enumerate(result):
+        folder = stamps.message_folder(job)
+        for last in stamps.stored(shared, folder)[-1:]:
+            result[job] = part._replace(behind=max([last, *numbers]) - last)
+            if (stamp := stamps.read_stamp(shared, folder, last)) and stamp.time:
+                result[job] = result[job]._replace(
+                    steps=stamp.steps,
+                    size_bytes=stamp.size_bytes,
+                    waited_seconds=stamp.waited_seconds,
+                    seconds_ago=max(now - stamp.time, 0),
+                )
     return result
+
+
+def _whole(newest: Round, jobs: int) -> list[Part]:
+    sums, result = totals.from_json(newest.totals, jobs), []
+    for job, x in enumerate(sums):
+        weight, work = totals.shares(sums, job)
+        part = Part(job, x.rounds, newest.summed, weight, work=work, late=x.late, ignored=x.ignored)
+        result.append(part._replace(total_steps=x.steps, total_examples=x.examples))
+    return result
+
+
+def _recent(shared: Shared, numbers: list[int], jobs: int) -> list[Part]:
+    recent = [_weights(chosen) for number in numbers if (chosen := rounds.read(shared, number))]
+    weights = ([each[job] for each in recent if job in each] for job in range(jobs))
+    return [
+        Part(job, len(x), len(recent), sum(x) / max(len(recent), 1))
+        for job, x in enumerate(weights)
+    ]
 
 
 def _weights(chosen: Round) -> dict[int, float]:

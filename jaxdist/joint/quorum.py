@@ -1,101 +1,176 @@
-"""Decides a round when enough jobs have delivered, and weighs what they bring; see `Joint.quorum`."""
+"""Proposes a round when enough sites have sent their updates, and weighs these; see `Joint.quorum`."""
 
 import time
-from collections.abc import Callable, Mapping, Sequence
-from pathlib import Path
+from collections.abc import Callable
+from functools import partial
 
-from jaxdist.joint import rounds, stamps
+from jaxdist.joint import rounds, stamps, totals
+from jaxdist.joint.inbox import Inbox
+from jaxdist.joint.presence import Presence
 from jaxdist.joint.rounds import Delivery, Round
 from jaxdist.joint.settings import Joint
+from jaxdist.joint.shared_folder import Shared
+from jaxdist.joint.stamps import Stamp
+from jaxdist.storage import transfers
 
-# Jobs whose rounds end at the same time never deliver quite together. So a quorum waits this part of
-# `round_seconds` for the others, unless they were not in the round before.
+# Sites whose rounds end at the same time never deliver quite together. So a quorum waits for the others
+# until this part of `round_seconds` after the end of the round, unless they were not in the round before.
 GRACE = 0.05
 
+Place = tuple[int, int]  # of a message: its site, and the round for which it was written
 
-def deciding(
-    root: Path,
-    number: int,
-    joint: Joint,
-    *,
-    version: str = "",
-    check: Callable[[], None] = lambda: None,
-    say: Callable[[str], None] = lambda line: None,
-    clock: Callable[[], float] = time.monotonic,
-) -> Callable[[], Round | None]:
-    """As `rounds.deciding`; a round that is so old that it was removed has no jobs.
 
-    All messages count that have not counted yet, also those for earlier rounds. A quorum is never larger
-    than the number of jobs that have delivered in this round or the one before, so that a job that is gone
-    is waited for once at most.
+class Quorum:
+    """As `rounds.Lockstep`, for sites that do not wait for each other.
+
+    All messages count that have not counted yet, also those for earlier rounds. A quorum is never larger than
+    the number of sites that have delivered in this round or the one before, so that a site that is gone is
+    waited for once at most. The last round waits for every site that is running.
+
+    Args:
+      shared: the folder of the sites.
+      number: of the round.
+      joint: the place of this site.
+      stamp: of its message.
+      steps: of the training.
+      due: when the round ends at the latest, by `clock`. A site whose steps are long delivers before that,
+        and must not end the round for the others.
+      say: called with each line for the user.
+      clock: `clock()` -> seconds.
     """
-    begin, before = clock(), rounds.read(root, number - 1)
-    counted = [*((before and before.counted) or [number - 1] * joint.jobs)]
-    regular = {*range(joint.jobs)} if before is None else before.members()
-    pending: dict[int, list[int]] = {}
-    reached, is_reported = None, False
 
-    def look() -> Round | None:
-        nonlocal reached, is_reported
-        if max(rounds.decided(root), default=0) >= number:
-            return rounds.read(root, number) or Round([])
-        for job in range(joint.jobs):
-            if number not in pending.get(job, ()):
-                stored = rounds.written(root, job, after=counted[job])
-                pending[job] = [n for n in stored if n <= number]
-        now, delivered = clock(), {job for job in pending if pending[job]}
-        awaited = regular | delivered
-        if reached is None and len(delivered) >= min(joint.quorum or joint.jobs, len(awaited)):
-            reached = now
-        missing = sorted(job for job in awaited if number not in pending[job])
-        grace = GRACE * (joint.round_seconds or 0) if missing else 0
-        if now - begin < joint.deadline_seconds and (reached is None or now - reached < grace):
-            if reached is None and now - begin >= rounds.QUIET_SECONDS and not is_reported:
-                is_reported = True
-                jobs = ", ".join(map(str, missing))
-                say(f"waiting for site {jobs}, up to {joint.deadline_seconds:g} s")
+    def __init__(
+        self,
+        shared: Shared,
+        number: int,
+        joint: Joint,
+        *,
+        stamp: Stamp,
+        steps: int,
+        due: float = 0.0,
+        say: Callable[[str], None] = lambda line: None,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self.inbox = Inbox(shared, say)
+        self.inbox.valid[joint.job, number] = stamp
+        self._shared, self._number, self._joint, self._stamp = shared, number, joint, stamp
+        self._steps, self._due, self._clock = steps, due, clock
+        self._before = rounds.read(shared, number - 1)
+        self._counted = [*((self._before and self._before.counted) or [number - 1] * joint.jobs)]
+        self._wait = rounds.Wait(clock(), joint.deadline_seconds, say)
+        self._presence = Presence(shared.root)
+        self._reached: float | None = None
+        self._complete: set[int] = set()  # the sites of which no further message can come
+        self._starts = {number: stamp.version}  # by round, the version from which it starts
+
+    def look(self) -> rounds.Look | None:
+        """See `rounds.Lockstep.look`; a round that is so old that it was removed has no sites."""
+        number, jobs = self._number, range(self._joint.jobs)
+        fetches = (partial(self._fetch, job) for job in jobs)
+        decided, *_ = transfers.together(partial(rounds.decided, self._shared), *fetches)
+        if max(decided, default=0) >= number:
+            return rounds.Look(rounds.read(self._shared, number) or Round([]), is_decided=True)
+        now, counting = self._clock(), self._counting()
+        is_last = any(stamp.step >= self._steps for stamp in counting.values())
+        arrived = {job for job, n in (*self.inbox.valid, *self.inbox.rejected) if n == number}
+        if is_last:
+            # A site that waits for an outer state cannot deliver before this round is over.
+            stuck = {job for job, n in rounds.asked(self._shared).items() if n > number}
+            late = (job for job in jobs if job not in arrived | stuck)
+            missing = [job for job in late if self._presence.is_running(job, now)]
+            is_over = not missing
+        else:
+            regular = {*jobs} if self._before is None else self._before.members()
+            delivered = {job for job, _ in counting}
+            missing = sorted((regular | delivered) - arrived)
+            is_over = self._is_enough(len(delivered), len({*missing} | delivered), now)
+            is_over = is_over and (not missing or now >= self._end_of_grace())
+        is_quiet = self._reached is not None and not is_last
+        if not is_over and self._wait.goes_on(now, () if is_quiet else missing):
             return None
-        chosen = _round(root, number, pending, counted, version=version, job=joint.job)
-        check()
-        return rounds.concluded(root, number, chosen, rounds.asked(root))
+        return rounds.Look(self._proposal(counting, is_last), is_decided=False)
 
-    return look
+    def _fetch(self, job: int) -> None:
+        number, inbox = self._number, self.inbox
+        if self._counted[job] >= number - 1:
+            inbox.fetch(job, number)
+        elif job not in self._complete:
+            for n in stamps.stored(self._shared, stamps.message_folder(job)):
+                if self._counted[job] < n <= number:
+                    inbox.fetch(job, n)
+            if (job, number) in inbox.valid:
+                self._complete.add(job)
+
+    def _is_enough(self, delivered: int, awaited: int, now: float) -> bool:
+        """Whether there is a quorum; a message that turns out to be invalid takes it back."""
+        if delivered < min(self._joint.quorum or self._joint.jobs, awaited):
+            self._reached = None
+        elif self._reached is None:
+            self._reached = now
+        return self._reached is not None
+
+    def _end_of_grace(self) -> float:
+        reached, seconds = self._reached or 0.0, self._joint.round_seconds
+        return max(reached, self._due) + GRACE * seconds if seconds else reached
+
+    def _counting(self) -> dict[Place, Stamp]:
+        """The valid messages, in order, without those that have started from other outer parameters."""
+        for n in {n for _, n in self.inbox.valid} - self._starts.keys():
+            self._starts[n] = (rounds.read(self._shared, n) or Round([])).before
+        valid = sorted(self.inbox.valid.items())
+        return {(job, n): x for (job, n), x in valid if rounds.same(x.version, self._starts[n])}
+
+    def _proposal(self, counting: dict[Place, Stamp], is_last: bool) -> Round:
+        number, before, inbox = self._number, self._before or Round([]), self.inbox
+        so_far = totals.from_json(before.totals, self._joint.jobs)
+        weights = weighed(counting, number, so_far if is_last else None)
+        counted = [*self._counted]
+        for job, n in (*inbox.valid, *inbox.rejected):
+            counted[job] = max(counted[job], n)
+        passed = {(job, n) for job, n in inbox.invalid if n <= counted[job]}
+        ignored = sorted(passed | inbox.rejected | (inbox.valid.keys() - counting.keys()))
+        updates = [
+            totals.Update(job, x, number - n, weights[job, n]) for (job, n), x in counting.items()
+        ]
+        return Round(
+            sorted(job for job, n in counting if n == number),
+            self._stamp.version,
+            deliveries=[
+                Delivery(job, number - delay, x.step, weight, x.steps, x.token)
+                for job, x, delay, weight in updates
+            ],
+            counted=counted,
+            step=max(before.step, *(stamp.step for stamp in counting.values())),
+            time=time.time(),
+            by=self._joint.job,
+            ignored=ignored,
+            totals=totals.added(so_far, updates, (job for job, _ in ignored)),
+            summed=before.summed + 1,
+        )
 
 
-def weight(stamp: stamps.Stamp, staleness: int) -> float:
-    """The weight of a message before it is divided by the sum of all: examples^2 / steps / (1 + staleness).
+def weighed(
+    counting: dict[Place, Stamp], number: int, so_far: list[totals.Totals] | None = None
+) -> dict[Place, float]:
+    """The weights of the messages of a round: examples^2 / steps / (1 + delay), divided by their sum.
 
-    >>> weight(stamps.Stamp(steps=10, examples=320), 1), weight(stamps.Stamp(), 0)
-    (5120.0, 0.0)
+    Args:
+      counting: the stamps of the messages.
+      number: of the round.
+      so_far: the totals of the sites, if this is the last round. It ends early for the fastest site, so each
+        site has the mean weight of its earlier updates instead.
+
+    >>> counting = {(0, 9): Stamp(steps=1, examples=1), (1, 9): Stamp(steps=3, examples=3)}
+    >>> weighed(counting, 9)
+    {(0, 9): 0.25, (1, 9): 0.75}
+    >>> weighed(counting, 9, [totals.Totals(updates=8, claims=72.0), totals.Totals(updates=8, claims=24.0)])
+    {(0, 9): 0.75, (1, 9): 0.25}
     """
-    return stamp.examples**2 / max(stamp.steps, 1) / (1 + staleness)
-
-
-def _round(
-    root: Path,
-    number: int,
-    pending: Mapping[int, Sequence[int]],
-    counted: Sequence[int],
-    *,
-    version: str,
-    job: int,
-) -> Round:
-    """The round of these messages, without those that have started from other outer parameters."""
-    deliveries = []
-    for other, numbers in pending.items():
-        for n in numbers:
-            stamp, start = stamps.of_message(root, other, n), version
-            if n < number:
-                start = (rounds.read(root, n) or Round([])).before
-            if rounds.same(stamp.version, start):
-                deliveries.append(Delivery(other, n, stamp.step, weight(stamp, number - n)))
-    total = sum(delivery.weight for delivery in deliveries) or 1.0
-    in_time = [delivery for delivery in deliveries if delivery.number == number]
-    return Round(
-        sorted({job, *(delivery.job for delivery in in_time)}),
-        version,
-        deliveries=[x._replace(weight=x.weight / total) for x in deliveries],
-        counted=[max([newest, *pending[other]]) for other, newest in enumerate(counted)],
-        step=max((delivery.step for delivery in in_time), default=0),
-        time=time.time(),
-    )
+    claims = {(job, n): totals.work_of(x) / (1 + number - n) for (job, n), x in counting.items()}
+    for job, earlier in enumerate(so_far or ()):
+        mine = {place: claim for place, claim in claims.items() if place[0] == job and claim}
+        if earlier.updates:
+            usual = earlier.claims / earlier.updates
+            claims |= {place: usual * claim / sum(mine.values()) for place, claim in mine.items()}
+    total = sum(claims.values()) or 1.0
+    return {place: claim / total for place, claim in claims.items()}

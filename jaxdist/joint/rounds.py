@@ -1,26 +1,27 @@
 """Who takes part in each round of a joint training: all jobs read the same.
 
-A round ends with an outer step. In the folder that the jobs share there are
-
-members/N      a `Round` as JSON, created once by the first job that has waited long enough
-returning/J    the round from which on job J asks to be waited for
-messages/J/N   what job J contributes to round N, a checkpoint; see `jaxdist/joint/messages.py`
+A round ends with an outer step. A job that has waited long enough proposes a round, reads and verifies its
+messages, and then creates members/N, unless another job was faster. So a message that is invalid counts for
+nobody, and the job that has decided a round can always take its outer step.
 """
 
-import json
 import secrets
 import time
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from jaxdist import limits
 from jaxdist.errors import Refused
-from jaxdist.storage import manifest, paths
+from jaxdist.joint import totals
+from jaxdist.joint.inbox import Inbox
+from jaxdist.joint.shared_folder import Invalid, Shared
+from jaxdist.joint.stamps import Stamp
+from jaxdist.storage import paths, transfers
 
-MEMBERS, RETURNING, MESSAGES = "members", "returning", "messages"
+MEMBERS, RETURNING = "members", "returning"
 # Between two looks at a folder, in seconds: on a disk, and in a store, which limits the rate of requests.
-PAUSES, PAUSES_OF_STORE = (0.02, 1.0), (0.5, 5.0)
+PAUSES, PAUSES_OF_STORE = (0.02, 1.0), (0.1, 5.0)
 # After this time the user is told which jobs are missing.
 QUIET_SECONDS = 10.0
 
@@ -33,12 +34,16 @@ class Delivery(NamedTuple):
       number: of the round for which it was written; an earlier one if it is late.
       step: of the job.
       weight: in the mean; the weights of a round sum to 1, unless no job has taken a step.
+      steps: the local steps of the message.
+      token: of the message, by which a reader knows that it has not been written again; empty: unknown.
     """
 
     job: int
     number: int
     step: int
     weight: float
+    steps: int = 0
+    token: str = ""
 
 
 class Round(NamedTuple):
@@ -52,11 +57,15 @@ class Round(NamedTuple):
       before: the version from which the round starts; empty: unknown, as in rounds of earlier releases.
       version: that after it, a random name.
       absent: the jobs that had asked to be waited for, and did not come: they need the outer state after it.
-      deliveries: the `Delivery` of these jobs, and of late ones. This and the rest are set only by
+      deliveries: the `Delivery` of these jobs, and of late ones. This and the next three are set only by
         `jaxdist/joint/quorum.py`; without them all messages weigh the same.
       counted: for each job, the newest round whose message has counted, in this round or before.
-      step: the furthest step of these jobs.
-      time: when it was decided, in seconds since the epoch.
+      step: the furthest step of any job.
+      time: when it was decided, in seconds since the epoch. It is only shown to users.
+      by: the job that has decided it; -1: unknown.
+      ignored: the messages that do not count, as their job and their round.
+      totals: the `totals.Totals` of each job, with this round.
+      summed: the number of rounds in these.
     """
 
     jobs: list[int]
@@ -67,6 +76,10 @@ class Round(NamedTuple):
     counted: Sequence[int] = ()
     step: int = 0
     time: float = 0.0
+    by: int = -1
+    ignored: Sequence[Any] = ()
+    totals: Sequence[Any] = ()
+    summed: int = 0
 
     def delivered(self) -> list[Delivery]:
         """The deliveries, which JSON has as lists; fields of later releases are left out."""
@@ -77,150 +90,188 @@ class Round(NamedTuple):
         return {*self.jobs, *(delivery.job for delivery in self.delivered())}
 
 
+class Look(NamedTuple):
+    """A round that is decided, or else the one that this job proposes."""
+
+    round: Round
+    is_decided: bool
+
+
 def same(version: str, other: str) -> bool:
     """Whether two versions may be the same; an unknown one may be any."""
     return version == other or not (version and other)
 
 
-def message_folder(root: Path, job: int) -> Path:
-    """The folder of the messages of a job."""
-    return root / MESSAGES / str(job)
-
-
-def decided(root: Path) -> list[int]:
+def decided(shared: Shared) -> list[int]:
     """The rounds whose members are known, oldest first; old ones are removed."""
-    return sorted(_numbers(root / MEMBERS))
+    return shared.numbers(MEMBERS)
 
 
-def written(root: Path, job: int, *, after: int = 0) -> list[int]:
-    """The rounds after one for which a job has stored a whole message, oldest first."""
-    numbers = sorted(_numbers(message_folder(root, job)))
-    return [number for number in numbers if number > after and has_message(root, job, number)]
-
-
-def _numbers(folder: Path) -> list[int]:
-    names = [path.name for path in paths.children(folder)]
-    return [int(name) for name in names if name.isascii() and name.isdecimal()]
-
-
-def read(root: Path, number: int) -> Round | None:
+def read(shared: Shared, number: int) -> Round | None:
     """A round; None if its members are not decided. Fields of later releases are left out."""
-    file = root / MEMBERS / str(number)
+    name, cure = f"{MEMBERS}/{number}", "remove it, and resume all sites"
     try:
-        value = limits.parsed_json(paths.read(file), file)
-    except FileNotFoundError:
+        value = shared.read_json(name)
+    except Invalid as error:
+        raise Refused(f"{error}: {cure}") from None
+    if value is None:
         return None
-    except ValueError:
-        value = None
     fields: dict[str, Any] = value if isinstance(value, dict) else {"jobs": value}
     jobs = fields.get("jobs")  # all that the first releases wrote
     if not isinstance(jobs, list) or not jobs or not all(type(job) is int for job in jobs):
-        raise Refused(f"{file} was not written by jaxdist: remove it, and resume all sites")
+        raise Refused(f"{shared.path(name)} was not written by jaxdist: {cure}")
     return Round(**{name: fields[name] for name in Round._fields if name in fields})
 
 
-def decide(root: Path, number: int, chosen: Round) -> bool:
+def decide(shared: Shared, number: int, chosen: Round) -> bool:
     """Writes a round; returns False if another job has done so."""
-    paths.make(root / MEMBERS)
-    return paths.create(root / MEMBERS / str(number), json.dumps(chosen._asdict()))
+    return shared.create_json(f"{MEMBERS}/{number}", chosen._asdict())
 
 
-def ask(root: Path, job: int, number: int) -> None:
+def ask(shared: Shared, job: int, number: int) -> None:
     """Asks the other jobs to wait for this one from a round on, and not before."""
-    paths.make(root / RETURNING)
-    paths.write(root / RETURNING / str(job), str(number))
+    paths.make(shared.path(RETURNING))
+    paths.write(shared.path(f"{RETURNING}/{job}"), str(number))
 
 
-def asked(root: Path) -> dict[int, int]:
+def asked(shared: Shared) -> dict[int, int]:
     """By job, the round from which on it asks to be waited for."""
     rounds = {}
-    for job in _numbers(root / RETURNING):
+    for job in shared.numbers(RETURNING):
         try:
-            rounds[job] = int(paths.read(root / RETURNING / str(job)))
+            rounds[job] = int(paths.read(shared.path(f"{RETURNING}/{job}")))
         except (FileNotFoundError, ValueError):
             continue
     return rounds
 
 
-def has_message(root: Path, job: int, number: int) -> bool:
-    """Whether a job has contributed to a round."""
-    return paths.exists(message_folder(root, job) / str(number) / manifest.MANIFEST)
+class Wait:
+    """A wait for other jobs, from `begin` on for at most so many `seconds`."""
+
+    def __init__(self, begin: float, seconds: float, say: Callable[[str], None]) -> None:
+        self._begin, self._seconds, self._say = begin, seconds, say
+        self._is_reported = False
+
+    def goes_on(self, now: float, missing: Sequence[int]) -> bool:
+        """Whether there is time left; says once which jobs are missing if the wait takes long."""
+        waited = now - self._begin
+        if missing and QUIET_SECONDS <= waited < self._seconds and not self._is_reported:
+            self._is_reported = True
+            jobs = ", ".join(map(str, missing))
+            self._say(f"waiting for site {jobs}, up to {self._seconds:g} s")
+        return waited < self._seconds
 
 
-def deciding(
-    root: Path,
-    number: int,
-    *,
-    job: int,
-    jobs: int,
-    deadline_seconds: float,
-    version: str = "",
-    check: Callable[[], None] = lambda: None,
-    say: Callable[[str], None] = lambda line: None,
-    clock: Callable[[], float] = time.monotonic,
-) -> Callable[[], Round | None]:
-    """Makes `look()` -> the decided round, or None if this job has to wait for others.
+class Lockstep:
+    """Proposes a round of jobs that wait for each other.
 
     A job is waited for if it took part in the round before, or asks for it; in the first round all are.
-    Whoever has contributed when the members are decided takes part.
+    Whoever has contributed when the members are proposed takes part.
 
     Args:
-      root: the folder that the jobs share.
+      shared: the folder of the jobs.
       number: of the round.
       job: this job, which has contributed to the round.
       jobs: the number of jobs.
       deadline_seconds: how long to wait, from now on.
-      version: from which this job has started.
-      check: called before the members are decided; raises an error if the folder is another one now.
-      say: called with a line for the user if the wait takes long.
+      stamp: of this job's message.
+      say: called with each line for the user.
       clock: `clock()` -> seconds.
 
     Example:
       >>> import tempfile
       >>> folder = tempfile.TemporaryDirectory()
-      >>> root, seconds = Path(folder.name), iter([0.0, 5.0, 9.0])
-      >>> look = deciding(root, 1, job=0, jobs=2, deadline_seconds=8.0, clock=seconds.__next__)
-      >>> look(), look().jobs
+      >>> shared, clock = Shared(Path(folder.name)), iter([0.0, 5.0, 9.0]).__next__
+      >>> waiting = Lockstep(shared, 1, job=0, jobs=2, deadline_seconds=8.0, stamp=Stamp(), clock=clock)
+      >>> waiting.look(), waiting.look().round.jobs
       (None, [0])
       >>> folder.cleanup()
     """
-    begin, is_reported = clock(), False
-    before = read(root, number - 1)
-    regular = {*range(jobs)} if before is None else {*before.jobs}
-    present = {job}
 
-    def is_present(other: int) -> bool:
-        if other not in present and has_message(root, other, number):
-            present.add(other)
-        return other in present
+    def __init__(
+        self,
+        shared: Shared,
+        number: int,
+        *,
+        job: int,
+        jobs: int,
+        deadline_seconds: float,
+        stamp: Stamp,
+        say: Callable[[str], None] = lambda line: None,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self.inbox = Inbox(shared, say)
+        self.inbox.valid[job, number] = stamp
+        self._shared, self._number, self._job, self._jobs = shared, number, job, range(jobs)
+        self._version, self._clock = stamp.version, clock
+        self._wait = Wait(clock(), deadline_seconds, say)
+        self._before = read(shared, number - 1)
+        self._missing = [*self._jobs]
 
-    def look() -> Round | None:
-        nonlocal is_reported
-        if (chosen := read(root, number)) is not None:
-            return chosen
-        waited, back = clock() - begin, asked(root)
-        awaited = [x for x in range(jobs) if (back[x] <= number if x in back else x in regular)]
-        # A store answers hundreds of requests a second: of many jobs, look only for the next one.
-        if waited < deadline_seconds and not all(map(is_present, awaited)):
-            if waited >= QUIET_SECONDS and not is_reported:
-                is_reported = True
-                missing = ", ".join(str(x) for x in awaited if not is_present(x))
-                say(f"waiting for site {missing}, up to {deadline_seconds:g} s")
+    def look(self) -> Look | None:
+        """The round if it is decided, else a proposal; None if this job has to wait for others."""
+        shared, number, inbox = self._shared, self._number, self.inbox
+        # A store answers hundreds of requests a second: of many jobs, look only for the next few.
+        next_ones = self._missing[: transfers.FILES_AT_ONCE]
+        fetches = (partial(inbox.fetch, job, number) for job in next_ones)
+        chosen, back, *have = transfers.together(
+            partial(read, shared, number), partial(asked, shared), *fetches
+        )
+        if chosen is not None:
+            return Look(chosen, is_decided=True)
+        now, regular = self._clock(), self._jobs if self._before is None else self._before.jobs
+        awaited = (x for x in self._jobs if (back[x] <= number if x in back else x in regular))
+        arrived = {job for job, _ in (*inbox.valid, *inbox.rejected)}
+        self._missing = [job for job in awaited if job not in arrived]
+        absent = {job for job, has in zip(next_ones, have, strict=True) if not has}
+        if absent & {*self._missing} and self._wait.goes_on(now, self._missing):
             return None
-        members = [x for x in range(jobs) if is_present(x)]
-        check()
-        return concluded(root, number, Round(members, version), back)
+        transfers.each(lambda job: inbox.fetch(job, number), {*self._jobs} - arrived - absent)
+        arrived = {job for job, _ in (*inbox.valid, *inbox.rejected)}
+        self._missing = [job for job in self._missing if job not in arrived]
+        if self._missing and self._wait.goes_on(now, self._missing):
+            return None
+        return Look(self._proposal(), is_decided=False)
 
-    return look
+    def _proposal(self) -> Round:
+        before, inbox = self._before or Round([]), self.inbox
+        valid = {job: stamp for (job, _), stamp in sorted(inbox.valid.items())}
+        counting = {job: x for job, x in valid.items() if same(x.version, self._version)}
+        updates = (totals.Update(job, x, 0, 1 / len(counting)) for job, x in counting.items())
+        ignored = sorted(inbox.invalid | inbox.rejected)
+        so_far = totals.from_json(before.totals, len(self._jobs))
+        return Round(
+            [*valid],
+            self._version,
+            by=self._job,
+            ignored=ignored,
+            totals=totals.added(so_far, updates, (job for job, _ in ignored)),
+            summed=before.summed + 1,
+        )
 
 
-def concluded(root: Path, number: int, chosen: Round, back: dict[int, int]) -> Round | None:
-    """Decides a round and gives it a version, unless another job was faster; `back` is `asked`."""
-    absent = sorted(back.keys() - {*chosen.jobs})
-    if decide(root, number, chosen._replace(version=secrets.token_hex(8), absent=absent)):
-        for other in (x for x in back if back[x] <= number):  # it has been waited for
-            paths.unlink(root / RETURNING / str(other), missing_ok=True)
-    return read(root, number)
+def conclude(
+    shared: Shared, number: int, proposal: Round, *, check: Callable[[], None] = lambda: None
+) -> Round:
+    """Decides a round and gives it a version, unless another job was faster.
+
+    Args:
+      shared: the folder of the jobs.
+      number: of the round.
+      proposal: of this job.
+      check: raises an error if the folder is another one now.
+
+    Returns:
+      The decided round; it has no jobs if it is so old that it was removed.
+    """
+    _, back, numbers = transfers.together(check, partial(asked, shared), partial(decided, shared))
+    absent = sorted(back.keys() - {*proposal.jobs})
+    chosen = proposal._replace(version=secrets.token_hex(8), absent=absent)
+    if max(numbers, default=0) >= number or not decide(shared, number, chosen):
+        return read(shared, number) or Round([])
+    for other in (x for x in back if back[x] <= number):  # it has been waited for
+        paths.unlink(shared.path(f"{RETURNING}/{other}"), missing_ok=True)
+    return chosen
 
 
 def pauses(root: Path) -> Iterator[float]:
@@ -231,8 +282,8 @@ def pauses(root: Path) -> Iterator[float]:
         pause = min(1.2 * pause, longest)
 
 
-def forget(root: Path, before: int) -> None:
+def forget(shared: Shared, before: int) -> None:
     """Removes the rounds before one."""
-    for number in decided(root):
+    for number in decided(shared):
         if number < before:
-            paths.unlink(root / MEMBERS / str(number), missing_ok=True)
+            paths.unlink(shared.path(f"{MEMBERS}/{number}"), missing_ok=True)

@@ -8,6 +8,7 @@ from jaxdist.arguments import check_count, check_number, check_period, is_whole
 from jaxdist.compress import Compressor, Feedback
 from jaxdist.compress.base import check_compressor
 from jaxdist.errors import Refused
+from jaxdist.joint import sealing
 from jaxdist.storage import paths
 from jaxdist.topology import Topology
 
@@ -35,7 +36,12 @@ class Joint:
     can. The step count is then that of the fastest site: at an outer step the others skip to its step, and
     take over its schedules. With `quorum`, an outer step is taken when that many sites have sent their
     updates, and a late update counts in the next one. With either option, an update from n examples in k
-    steps that is s outer steps late has the weight n^2 / k / (1 + s). Results then depend on the timing.
+    steps that is s outer steps late has the weight n^2 / k / (1 + s). The last round waits for
+    every site that is running, and gives each the mean weight of its earlier updates. A robust aggregator
+    gets one message from each site, the weighted mean of its updates. Results then depend on the timing.
+
+    With a key, everything in the folder that carries parameters, statistics or summaries is encrypted and
+    authenticated. A message that was altered, replayed or written without the key is ignored and named.
 
     Args:
       folder: a path or a URL, `gs://bucket/model`, that all sites can read and write.
@@ -54,9 +60,12 @@ class Joint:
         all sites. It needs an algorithm that averages parameters, such as `jd.local_sgd`. None means all
         sites, at every outer step.
       quorum: the number of sites that an outer step waits for, up to `deadline_seconds`. None means all. With
-        `round_seconds` it waits a twentieth of a round for the others too, if they were in the round before.
+        `round_seconds` it also waits for the others until a twentieth of a round after its end, if they were
+        in the round before.
       round_seconds: the time from one outer step to the next, in place of the algorithm's period; at least
         ten times as long as an outer step takes (`outer_seconds` in the metrics). None means the period.
+      key_file: the file with the key that all sites share, made by `jaxdist key`. None means the key in the
+        environment variable `JAXDIST_KEY`, or no key if that is not set. It needs the extra `sealed`.
 
     Raises:
       Refused: `job` is out of range, a number is not positive, or `compressor` is not a compressor.
@@ -81,6 +90,7 @@ class Joint:
     topology: Topology | None = field(default=None, kw_only=True)
     quorum: int | None = field(default=None, kw_only=True)
     round_seconds: float | None = field(default=None, kw_only=True)
+    key_file: str | os.PathLike[str] | None = field(default=None, kw_only=True)
 
     def __post_init__(self) -> None:
         if not isinstance(self.folder, str | os.PathLike) or not str(self.folder):
@@ -106,6 +116,8 @@ class Joint:
                     "write quorum=1 to wait for nobody"
                 )
             object.__setattr__(self, "quorum", int(self.quorum))
+        if self.key_file is not None:
+            sealing.check_name(self.key_file)
         if isinstance(self.compressor, Feedback):
             if self.compressor.rule == "ef21" or self.compressor.learning_rate:
                 raise Refused(
@@ -124,3 +136,8 @@ class Joint:
     def root(self) -> Path:
         """The folder as a path."""
         return paths.folder(self.folder)
+
+    @property
+    def key(self) -> bytes | None:
+        """The key of the sites, read from its file or the environment; None if there is none."""
+        return sealing.read_key(self.key_file)

@@ -112,10 +112,12 @@ def geometric_median(iterations: int = 3, epsilon: float = 1e-6) -> Robust:
 
     def combine(given: Messages) -> jax.Array:
         rows, weights, _ = given
+        # A site of `jd.Joint` reports its own weight, with which it could outvote all others.
+        votes = (weights > 0).astype(weights.dtype)
         v = _trimmed(rows, weights, len(rows))
         v = jnp.where(jnp.isfinite(v), v, 0)
         for _ in range(iterations):
-            v = _weighted(rows, weights / jnp.maximum(_distances(rows, v), epsilon))
+            v = _weighted(rows, votes / jnp.maximum(_distances(rows, v), epsilon))
         return v
 
     name = f"geometric_median({iterations}, {epsilon})"

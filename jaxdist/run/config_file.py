@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from jaxdist import limits
 from jaxdist.errors import Refused
-from jaxdist.run import command_line, flag_names
+from jaxdist.run import command_line, flag_names, site_inputs
 from jaxdist.run.config_module import load, source_of
 from jaxdist.run.experiment import Experiment
 from jaxdist.run.job_share import share_of_job
@@ -73,9 +73,9 @@ def record_fields(config: Config) -> dict[str, Any]:
 
 
 def _longer(config: Config, then: dict[str, Any]) -> dict[str, Any]:
-    """The keyword `steps` if it has grown; jobs that train one model have agreed on their last step."""
+    """The keyword `steps` if it has grown."""
     steps = config.experiment.steps
-    is_length = config.keywords.get("steps") == steps and not config.experiment.joint
+    is_length = config.keywords.get("steps") == steps
     return (
         {"steps": steps}
         if is_length and more_steps.earlier({"keywords": then}, config.keywords)
@@ -89,7 +89,7 @@ def _meeting(config: Config) -> dict[str, Any]:
     They have the names of the fields of `jd.Joint` to which they are given.
     """
     joint = config.experiment.joint
-    names = "folder", "deadline_seconds", "quorum", "round_seconds"
+    names = "folder", "deadline_seconds", "quorum", "round_seconds", "key_file"
     given = {name: as_json(getattr(joint, name, None)) for name in names}
     return {name: x for name, x in given.items() if joint and config.keywords.get(name) == x}
 
@@ -208,6 +208,7 @@ def read_recorded(
     if config is None:
         _check_signed_by_user(folder, record)
     made = read(path, _recorded_arguments(record), keywords=keywords)
+    made = with_inputs_of(made, folder)
     now = {
         "source": made.source,
         "modules": made.modules,
@@ -216,6 +217,14 @@ def read_recorded(
     if lines := provenance.changed(record, now):
         say(f"changed since {folder} was created: {'; '.join(lines)}")
     return made
+
+
+def with_inputs_of(config: Config, folder: Path) -> Config:
+    """The config of a site with the encoding of the inputs that its run has; any other config as it is."""
+    if not site_inputs.is_fitted(config.experiment):
+        return config
+    fitted = site_inputs.fitted(config.experiment, site_inputs.stored(folder))
+    return config._replace(experiment=fitted)
 
 
 def _recorded_arguments(record: Mapping[str, Any]) -> list[str]:

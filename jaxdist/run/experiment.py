@@ -131,7 +131,6 @@ class Experiment:
                 steps=self.steps,
                 workers=self.workers,
                 clock=self.execution.clock,
-                averages=bool(self.task.average_mutable and self.task.untrained.mutable),
             )
         if self.steps_per_call is not None:
             _check_steps_per_call(self.steps_per_call, intervals(self))

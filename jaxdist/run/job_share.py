@@ -51,7 +51,11 @@ def share_of_job(experiment: Experiment) -> Experiment:
     evaluations = {name: _of_workers(each, mine) for name, each in task.evaluations.items()}
     return dataclasses.replace(
         experiment,
-        algorithm=experiment.algorithm._replace(update=outer.update, outer_step=outer),
+        algorithm=experiment.algorithm._replace(
+            init=lambda params: outer.start(experiment.algorithm.init(params)),
+            update=outer.update,
+            outer_step=outer,
+        ),
         task=task._replace(stream=stream_of(task.stream, mine), evaluations=evaluations),
         workers=workers,
         joint=dataclasses.replace(joint, workers=experiment.workers),

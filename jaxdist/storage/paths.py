@@ -328,19 +328,19 @@ def _schemes(fs: Any) -> set[str]:
 
 
 @repeated
-def create(file: Path, text: str) -> bool:
+def create(file: Path, data: str | bytes) -> bool:
     """Creates a file; returns False if it exists.
 
     Atomic for disks, memory, gcsfs and s3fs. With other stores two processes may both get True.
     """
-    fs = is_remote(file)
+    fs, data = is_remote(file), data.encode() if isinstance(data, str) else data
     if fs is None:
-        return atomic.create(file, text.encode())
+        return atomic.create(file, data)
     path = cast(Any, file).path
     if _renames(fs):
-        return atomic.create(Path(path), text.encode())
+        return atomic.create(Path(path), data)
     try:
-        fs.pipe_file(path, text.encode(), mode="create")
+        fs.pipe_file(path, data, mode="create")
     except FileExistsError:
         return False
     except OSError as error:

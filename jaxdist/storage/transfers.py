@@ -1,4 +1,4 @@
-"""Copies files between a local folder and one behind a URL, several at a time."""
+"""Makes several requests to a store at a time, and copies files between a local folder and a URL."""
 
 import contextlib
 import contextvars
@@ -7,9 +7,11 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from queue import Empty, SimpleQueue
-from typing import Any, cast
+from typing import Any, TypeVar, cast
 
 from jaxdist.storage import paths
+
+Item = TypeVar("Item")
 
 # One connection seldom fills a link. Each may hold 100 MB of a file in memory.
 FILES_AT_ONCE = 4
@@ -42,7 +44,7 @@ def upload(
         _upload_file(target, source / name, progress)
         moved()
 
-    _each(copy, names)
+    each(copy, names)
 
 
 def download(
@@ -62,29 +64,42 @@ def download(
         _download_file(source.joinpath(*name.split("/")), target, progress)
         moved()
 
-    _each(copy, names)
+    each(copy, names)
 
 
-def _each(copy: Callable[[str], None], names: Iterable[str]) -> None:
-    """Copies all files; after an error or an interrupt no further one is begun."""
-    left, ended = iter([*names]), SimpleQueue[BaseException | None]()
+def together(*functions: Callable[[], Any]) -> list[Any]:
+    """The results of functions that are called at the same time, so that their requests overlap.
+
+    >>> together(lambda: 1, lambda: "b")
+    [1, 'b']
+    """
+    results: list[Any] = [None] * len(functions)
+    each(lambda i: results.__setitem__(i, functions[i]()), range(len(functions)))
+    return results
+
+
+def each(function: Callable[[Item], Any], items: Iterable[Item]) -> None:
+    """Calls a function with all items, several at a time; after an error or an interrupt none is begun."""
+    items = [*items]
+    left, ended = iter(items), SimpleQueue[BaseException | None]()
+    threads = min(FILES_AT_ONCE, len(items))
 
     def work() -> None:
         error = None
         try:
-            for name in left:  # all threads take their names from it
-                copy(name)
+            for item in left:  # all threads take their items from it
+                function(item)
         except BaseException as raised:
             error = raised
         ended.put(error)
 
     try:
-        for _ in range(FILES_AT_ONCE):
+        for _ in range(threads):
             # In the context of the caller, which sets how long to wait for a busy store. A process that ends
             # does not wait for daemons.
             run = contextvars.copy_context().run
             threading.Thread(target=run, args=(work,), name="transfer", daemon=True).start()
-        for _ in range(FILES_AT_ONCE):
+        for _ in range(threads):
             if error := _next(ended):
                 raise error
     finally:

@@ -94,6 +94,21 @@ class Evaluation(NamedTuple):
     every: int | None = None
 
 
+class Site(NamedTuple):
+    """A site of `jd.Joint` while it fits its inputs to those of all sites; see `Task.for_site`.
+
+    Attributes:
+      job: its number.
+      jobs: the number of sites.
+      exchange: `exchange(name, summary)` -> the JSON summaries of the sites by their numbers. These are the
+        same at all sites, and lack that of a site that has joined later.
+    """
+
+    job: int
+    jobs: int
+    exchange: Callable[[str, Any], dict[int, Any]]
+
+
 @keep_arguments
 class Task(NamedTuple):
     """Data, model, loss and evaluations of an experiment.
@@ -135,6 +150,10 @@ class Task(NamedTuple):
         sites of `jd.Joint` compare them, and a difference is an error that names it. None means the entries
         of `metadata` with such names as `classes`, `labels`, `vocabulary`, `tokenizer`, `mean` and `std`.
       tokens_per_example: if positive, a run also records `tokens_per_second`.
+      for_site: `for_site(task, site)` -> the task of a site of `jd.Joint`, with a stream for its workers
+        only. It is called before training if the stream is a `jd.data.ProcessLocal`, to fit one encoding to
+        the data of all sites: `site.exchange(name, summary)` sends JSON, and returns a dict with that of the
+        sites that began the training. It may be called several times.
 
     Example:
       A linear regression, with the loss as its metric.
@@ -169,6 +188,7 @@ class Task(NamedTuple):
     report: Callable[[Callable[[int], Params]], Mapping[str, Any]] | None = None
     meaning: Mapping[str, Any] | None = None
     tokens_per_example: int = 0
+    for_site: Callable[["Task", Site], "Task"] | None = None
 
     @property
     def untrained(self) -> Untrained:

@@ -11,13 +11,21 @@ import runs
 
 import jaxdist as jd
 from jaxdist.checkpoint import orbax_arrays, reading, step_folders, verified_files
-from jaxdist.joint import messages
-from jaxdist.storage import manifest, paths
+from jaxdist.joint import messages, stamps
+from jaxdist.joint.shared_folder import Shared
+from jaxdist.storage import manifest
 
 
 def state_of(seed):
     """Random numbers, and so many that they are not stored in the index itself."""
     return {"w": jnp.asarray(np.random.default_rng(seed).normal(size=2000), jnp.float32)}
+
+
+def read_snapshot(folder, number):
+    """Reads a checkpoint as the outer state that a site of release 0.2.0 has stored."""
+    return messages.read(
+        Shared(folder.parent, has_checkpoints=True), folder.name, number, state_of(0)
+    )
 
 
 def before(monkeypatch, owner, name, act, *, times=1):
@@ -56,7 +64,7 @@ def test_a_snapshot_that_changes_while_it_is_read_is_refused(tmp_path, monkeypat
     jd.checkpoint.save(tmp_path, 8, state_of(1))
     before(monkeypatch, *MOMENTS[moment], lambda: change(tmp_path / "8"))
     with pytest.raises(jd.Refused, match="step 8 refused"):
-        messages.read(tmp_path, 8, state_of(0))
+        read_snapshot(tmp_path, 8)
 
 
 def test_zeros_in_place_of_removed_arrays_are_not_returned(tmp_path, monkeypatch):
@@ -67,7 +75,7 @@ def test_zeros_in_place_of_removed_arrays_are_not_returned(tmp_path, monkeypatch
     jd.checkpoint.save(tmp_path, 8, state_of(1))
     monkeypatch.setattr(orbax_arrays, "read", read)
     with pytest.raises(jd.Refused, match="removed or changed while it was read"):
-        messages.read(tmp_path, 8, state_of(0))
+        read_snapshot(tmp_path, 8)
 
 
 @pytest.mark.parametrize("kind", [ValueError, OSError, Exception])
@@ -78,7 +86,7 @@ def test_an_error_with_intact_files_keeps_its_traceback(tmp_path, monkeypatch, k
     jd.checkpoint.save(tmp_path, 8, state_of(1))
     before(monkeypatch, *MOMENTS["arrays"], fail)
     with pytest.raises(kind, match=r"^a bug$"):
-        messages.read(tmp_path, 8, state_of(0))
+        read_snapshot(tmp_path, 8)
 
 
 @pytest.mark.parametrize("moment", MOMENTS)
@@ -107,13 +115,14 @@ def test_a_stamp_that_is_removed_while_it_is_read_is_unknown(tmp_path, monkeypat
     def stale():
         raise OSError(errno.ESTALE, "Stale file handle")
 
-    folder = messages.snapshot_folder(tmp_path, 0)
+    shared = Shared(tmp_path, has_checkpoints=True)
+    folder = shared.path(stamps.snapshot_folder(0))
     jd.checkpoint.save(folder, 8, state_of(1), extra={"version": "a"})
-    assert messages.version_of(tmp_path, 0, 8) == "a"
+    assert messages.version_of(shared, 0, 8) == "a"
     before(monkeypatch, manifest, "read", stale)
-    assert messages.version_of(tmp_path, 0, 8) == ""
-    before(monkeypatch, paths, "read", lambda: step_folders.discard(folder / "8"))
-    assert messages.version_of(tmp_path, 0, 8) == ""
+    assert messages.version_of(shared, 0, 8) == ""
+    before(monkeypatch, manifest, "read", lambda: step_folders.discard(folder / "8"))
+    assert messages.version_of(shared, 0, 8) == ""
 
 
 TWO_READERS = """

@@ -72,10 +72,6 @@ REJECTED = {
         "would reach the readout without noise",
         "The readout would contain the personal parameters without noise.",
     ),
-    ("ema", "joint"): (
-        "would end with another EMA",
-        "A site that has missed rounds would end with another average.",
-    ),
     ("privacy", "robust"): (
         "by more than the noise is calibrated for",
         "One client could change the result by more than the noise covers.",

@@ -5,34 +5,43 @@ import threading
 import pytest
 
 from jaxdist.errors import Refused
-from jaxdist.joint import agreement, rounds
+from jaxdist.joint import agreement, rounds, stamps
 from jaxdist.joint.settings import Joint
-from jaxdist.storage import manifest, paths
+from jaxdist.joint.shared_folder import Shared
+from jaxdist.storage import paths
 
 
 @pytest.fixture(params=["disk", "memory"])
 def root(request, tmp_path):
     """A folder on a disk, and one behind a URL."""
-    return tmp_path if request.param == "disk" else paths.folder(f"memory://{tmp_path.name}")
+    return Shared(
+        tmp_path if request.param == "disk" else paths.folder(f"memory://{tmp_path.name}")
+    )
 
 
 def contribute(root, job, number):
-    folder = rounds.message_folder(root, job) / str(number)
-    paths.make(folder)
-    paths.write(folder / manifest.MANIFEST, "{}")
+    stamps.write_head(root, stamps.message_folder(job), number, stamps.Head(stamps.Stamp(), []))
 
 
 def decide(root, number, text):
-    paths.make(root / rounds.MEMBERS)
-    paths.create(root / rounds.MEMBERS / str(number), text)
+    paths.make(root.path(rounds.MEMBERS))
+    paths.create(root.path(f"{rounds.MEMBERS}/{number}"), text)
 
 
-def deciding(root, number, seconds, job=0, jobs=3, version=""):
-    """`look()` -> the members of a round, or None; see `rounds.deciding`."""
-    clock = iter([0, *seconds]).__next__
-    given = {"job": job, "jobs": jobs, "version": version, "deadline_seconds": 10}
-    look = rounds.deciding(root, number, clock=clock, **given)
-    return lambda: (chosen := look()) and chosen.jobs
+def deciding(root, number, seconds, job=0, jobs=3, version="", **given):
+    """`look()` -> the members of a round, or None; see `rounds.Lockstep`."""
+    given = {"job": job, "jobs": jobs, "deadline_seconds": 10, **given}
+    clock, stamp = iter([0, *seconds]).__next__, stamps.Stamp(version)
+    waiting = rounds.Lockstep(root, number, clock=clock, stamp=stamp, **given)
+
+    def look():
+        seen = waiting.look()
+        return (
+            seen
+            and (seen.round if seen.is_decided else rounds.conclude(root, number, seen.round)).jobs
+        )
+
+    return look
 
 
 def test_all_jobs_are_waited_for_in_the_first_round(root):
@@ -55,10 +64,8 @@ def test_a_job_is_left_out_after_the_deadline_and_not_waited_for_again(root):
 
 def test_the_user_hears_once_for_whom_a_job_waits(root):
     contribute(root, 1, 1)
-    lines, seconds = [], iter([0, 9, 11, 12])
-    look = rounds.deciding(
-        root, 1, job=0, jobs=4, deadline_seconds=600, say=lines.append, clock=seconds.__next__
-    )
+    lines = []
+    look = deciding(root, 1, [9, 11, 12], jobs=4, deadline_seconds=600, say=lines.append)
     assert [look(), look(), look()] == [None] * 3
     assert lines == ["waiting for site 2, 3, up to 600 s"]
 
@@ -118,10 +125,10 @@ def test_jobs_that_decide_at_the_same_time_get_the_same_members(tmp_path):
         start, chosen = threading.Barrier(4), []
 
         def decide(job, number=number, start=start, chosen=chosen):
-            contribute(tmp_path, job, number)
-            look = deciding(tmp_path, number, [10], job=job, jobs=4)
+            contribute(Shared(tmp_path), job, number)
+            look = deciding(Shared(tmp_path), number, [10], job=job, jobs=4)
             start.wait()
-            chosen.append((look(), rounds.read(tmp_path, number)))
+            chosen.append((look(), rounds.read(Shared(tmp_path), number)))
 
         threads = [threading.Thread(target=decide, args=(job,)) for job in range(4)]
         for thread in threads:
@@ -142,21 +149,21 @@ def test_old_rounds_are_forgotten(root):
 
 
 def test_a_damaged_list_of_members_is_refused(root):
-    paths.make(root / rounds.MEMBERS)
+    paths.make(root.path(rounds.MEMBERS))
     for text in ("", "[]", "{}", '["a"]', "[true]"):
-        paths.write(root / rounds.MEMBERS / "1", text)
+        paths.write(root.path("members/1"), text)
         with pytest.raises(Refused, match="was not written by jaxdist"):
             rounds.read(root, 1)
 
 
 def test_pauses_grow_up_to_a_limit(root):
-    pauses = [pause for pause, _ in zip(rounds.pauses(root), range(50), strict=False)]
+    pauses = [pause for pause, _ in zip(rounds.pauses(root.root), range(50), strict=False)]
     assert pauses == sorted(pauses)
-    assert pauses[-1] == (5.0 if paths.is_remote(root) else 1.0)
+    assert pauses[-1] == (5.0 if paths.is_remote(root.root) else 1.0)
 
 
 def test_another_experiment_is_refused_and_changes_nothing(root):
-    facts = {"steps": 100, "jobs": 2}
+    root, facts = root.root, {"steps": 100, "jobs": 2}
     assert agreement.check(root, facts) == {}
     assert agreement.record(root, facts, more={"norm": 1.5})["norm"] == 1.5
     assert agreement.record(root, facts, more={"norm": 2.5})["norm"] == 1.5

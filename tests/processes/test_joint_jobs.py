@@ -4,13 +4,15 @@ import os
 import signal
 
 import jax
+import joint_jobs
 import numpy as np
 import object_stores
 import pytest
 import runs
 
 import jaxdist as jd
-from jaxdist.joint import rounds
+from jaxdist.joint import rounds, sealing
+from jaxdist.joint.shared_folder import Shared
 from jaxdist.storage import paths
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
@@ -36,6 +38,7 @@ def test_jobs_with_other_devices_meet_in_a_bucket_and_one_is_killed(tmp_path):
     with object_stores.serving("s3") as environment:
         url = object_stores.fresh("s3")
         root, options = paths.folder(url), (*SHORT, "--folder", url)
+        environment |= {sealing.VARIABLE: sealing.new_key()}
 
         def second():
             given = ("--job", "1", "--workdir", str(tmp_path / "1"))
@@ -45,7 +48,9 @@ def test_jobs_with_other_devices_meet_in_a_bucket_and_one_is_killed(tmp_path):
 
         first = runs.launch(CONFIG, tmp_path / "0", *options, "--job", "0", **environment)
         killed = second()
-        runs.until(lambda: rounds.read(root, 3) or killed.poll() is not None)
+        runs.until(
+            lambda: max(rounds.decided(Shared(root)), default=0) >= 3 or killed.poll() is not None
+        )
         killed.kill()
         killed.communicate()
         for process in (second(), first):
@@ -64,7 +69,9 @@ def test_a_job_that_is_stopped_while_it_waits_takes_the_outer_step_when_it_is_re
         return runs.start("train", CONFIG, *options, "--job", str(job), "--workdir", str(folder))
 
     waiting = start(0)
-    runs.until(lambda: rounds.has_message(tmp_path / "joint", 0, 1) or waiting.poll() is not None)
+    runs.until(
+        lambda: joint_jobs.has_message(tmp_path / "joint", 0, 1) or waiting.poll() is not None
+    )
     code, _, err = runs.ended(start(0, tmp_path / "other"))
     assert code == 2
     assert "site 0 of 2 cannot begin" in err
@@ -82,11 +89,11 @@ def test_a_job_that_is_stopped_while_it_waits_takes_the_outer_step_when_it_is_re
 def test_the_processes_of_a_job_end_a_round_of_a_time_at_the_same_step(tmp_path):
     options = (
         "--steps",
-        "3000",
+        "600",
         "--folder",
         str(tmp_path / "joint"),
         "--round-seconds",
-        "2",
+        "0.3",
         "--sparse",
     )
     jobs = [
@@ -100,5 +107,5 @@ def test_the_processes_of_a_job_end_a_round_of_a_time_at_the_same_step(tmp_path)
     for job in "01":
         lines = runs.lines(tmp_path / job)
         assert sum("outer_local_steps" in line for line in lines) > 1
-        assert lines[-1]["step"] == 3000
+        assert lines[-1]["step"] == 600
         assert lines[-1]["test/accuracy"] > 0.8

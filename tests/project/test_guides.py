@@ -29,6 +29,8 @@ PARTS = ("Start", "Training", "Algorithms", "Scale")
 # The first has a test of its own, and the others are indexes and tables that programs print.
 OTHERS = {"docs/tutorial", "examples/README", "docs/plan"}
 GUIDES = [page for part in PARTS for page in contents.HEADINGS[part] if page not in OTHERS]
+# tests/processes/test_two_sites.py and tests/fields/tables/test_table_sites.py run the configs of these.
+OF_TWO_SITES = {"docs/two_sites", "docs/table_sites"}
 
 # What people search for: the page that answers, and code in it that the test below runs.
 RECIPES = {
@@ -72,8 +74,7 @@ def case_of(page: str):
 
 
 @pytest.mark.slow
-# tests/processes/test_two_sites.py runs the config of that page, in two processes.
-@pytest.mark.parametrize("page", [case_of(page) for page in GUIDES if page != "docs/two_sites"])
+@pytest.mark.parametrize("page", [case_of(page) for page in GUIDES if page not in OF_TWO_SITES])
 def test_a_guide_prints_what_it_shows(page, tmp_path):
     checked = [(block, output) for block, output in outputs(text_of(page), tmp_path) if block.shown]
     assert checked, "show what the program prints"

@@ -88,7 +88,7 @@ def test_the_page_of_commands_has_the_options_of_help(name, pages, capsys, monke
         main([name, "--help"])
     shown = set(re.findall(r"^\W \W*?(--[a-z][a-z-]*)", capsys.readouterr().out, re.MULTILINE))
     section = pages["cli.md"].split(f"## jaxdist {name}\n")[1].split("\n## ")[0]
-    assert shown
+    assert shown or name == "key"  # which has no option
     rows = re.findall(r"^\| `(--.*?)`", section, re.MULTILINE)  # a flag and its aliases
     assert len(rows) == len(shown)
     assert shown <= set(re.findall(r"--[a-z-]+", " ".join(rows)))

@@ -67,11 +67,13 @@ def diloco_with_deliveries(problem, rounds, x0, *, inner, outer, rate, send=lamb
     rounds has for each round its deliveries as (workers, number, steps, examples). The workers have begun at
     the z before round `number`, counted from 1, and have taken `steps`, a range, on so many examples each
     step; s rounds lie between that one and this. send(workers, d) is what arrives of their mean d.
+    In the last round, the deliveries of the same workers together have the mean w of their earlier ones.
 
     Returns z after each round.
     """
     trace = [np.array(x0, np.float64)]
     states, v = [inner.init(trace[0]) for _ in range(problem.workers)], outer.init(trace[0])
+    earlier = {}
     for now, deliveries in enumerate(rounds, 1):
         D, w = [], []
         for workers, number, steps, examples in deliveries:
@@ -83,6 +85,12 @@ def diloco_with_deliveries(problem, rounds, x0, *, inner, outer, rate, send=lamb
                     X[i] += rate(t) * u
             D.append(send(workers, trace[number - 1] - X[[*workers]].mean(0)))
             w.append((examples * len(steps)) ** 2 / len(steps) / (1 + now - number))
+        w, senders = np.array(w), np.array([workers[0] for workers, *_ in deliveries])
+        for sender in {*senders}:
+            mine = senders == sender
+            if now == len(rounds) and sender in earlier:
+                w[mine] *= np.mean(earlier[sender]) / w[mine].sum()
+            earlier.setdefault(sender, []).extend(w[mine])
         u, v = outer.update(np.average(D, axis=0, weights=w), v, trace[-1])
         trace.append(trace[-1] + u)
     return trace[1:]

@@ -15,6 +15,8 @@ VARIABLES: dict[str, dict[str, str]] = {
         "JAXDIST_START_SECONDS": "How long processes wait for each other at the start (default: "
         f"{START_SECONDS}).",
         "JAXDIST_NO_LIMITS": "`1` lifts the [limits](../limits.md) on the size of files and options.",
+        "JAXDIST_KEY": "The text of the key that [seals the messages](../site_security.md) of "
+        "`jd.Joint`, unless it has a `key_file`.",
         "JAXDIST_OFFLINE": "`1` makes jaxdist assume that there is no network when it prepares a data set.",
         "JAXDIST_ASYNC_SAVES": "`0` saves checkpoints synchronously, a few arrays at a time, and `1` always "
         "asynchronously. By default a save is asynchronous if the host has memory for a copy of its shards.",

@@ -12,6 +12,7 @@ PURPOSES = {
     "aot": "Compiles for TPUs and GPUs that you do not have (`jaxdist inspect --target`, `jaxdist plan "
     "--check`). About 450 MB; Linux on x86-64 only.",
     "stores": "Run folders in object storage. Also install `gcsfs` for `gs://` or `s3fs` for `s3://`.",
+    "sealed": "Encrypted and authenticated messages between the sites of `jd.Joint`.",
     "tensorboard": "Logging to TensorBoard.",
     "wandb": "Logging to Weights & Biases.",
     "mlflow": "Logging to MLflow.",

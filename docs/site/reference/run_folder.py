@@ -32,6 +32,9 @@ FILES = {
     "errors/": "The newest twenty tracebacks of unexpected errors.",
     "joint.json": "With `jd.Joint`: the cross-site training that this run belongs to.",
     "joint_folder.txt": "With `jd.Joint`: the folder that the sites share, for `jaxdist status`.",
+    "joint_key_file.txt": "With `jd.Joint(key_file=...)`: the path of that file, for `jaxdist status`. "
+    "The key itself is never recorded.",
+    "joint_inputs.json": "With `jd.Joint`: the summaries of all sites, to which its inputs are fitted.",
 }
 EVERY, EVALUATION, CLOCK = "every step", "evaluations", "with a simulated clock"
 OUTER = "outer steps of `jd.Joint`"
@@ -75,7 +78,7 @@ METRICS = {
     "outer_local_steps": (QUORUM, "The number of local steps that this site took."),
     "outer_share": (
         QUORUM,
-        "The weight of this site's update. It is 0 if the update was late and counts in a later outer step.",
+        "The weight that this site's updates have got since its previous outer step, late ones included.",
     ),
 }
 

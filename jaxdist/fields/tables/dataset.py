@@ -27,6 +27,7 @@ from jaxdist.reading.totals import without_totals
 
 # `exchange(name, value)` -> the values, as JSON, of all processes that read files of their own.
 Exchange = Callable[[str, Any], list[Any]]
+KINDS, COLUMNS = "kinds of columns", "columns of a table"  # the names of two exchanges
 
 
 class Options(NamedTuple):
@@ -126,7 +127,7 @@ def load(
     train = np.concatenate(mine.train)
     inputs = {column: x for column, x in joined.columns.items() if column != name}
     sites = exchange(
-        "columns of a table",
+        COLUMNS,
         {
             "names": mine.names,
             "train": [len(rows) for rows in mine.train],
@@ -142,6 +143,13 @@ def load(
     if without := int(cells.missing().sum()):
         notes.append(f"rows without {name} are left out: {without:,}")
     targets = labels.targets(cells, predicted)
+    if (
+        predicted.classes and (unknown := train[targets[train] < 0]).size
+    ):  # of a site that joins later
+        raise Refused(
+            f"{joined.place(int(unknown[0]))}: {name} is none of the classes of the sites that began the "
+            f"training, {', '.join(predicted.classes)}; start all sites together in a new folder"
+        )
     if predicted.classes:  # a class of a single row may be only among the test rows
         mine = mine._replace(test=[rows[targets[rows] >= 0] for rows in mine.test])
         if not any(map(len, mine.test)):
@@ -213,20 +221,16 @@ def _joined(
         possible.append(columns)
         kinds = {name: possible_kinds(column) for name, column in columns.items()}
         reported.append([sheet.name, kinds, {name: x.unit for name, x in columns.items()}, style])
-    common = _common(exchange("kinds of columns", reported), label)
+    common = common_to(exchange(KINDS, reported), label)
     return join(sheets, possible, common.kinds), common
 
 
-def _common(sites: Sequence[Any], label: str) -> _Common:
+def common_to(sites: Sequence[Any], label: str) -> _Common:
     """What the files of all processes have in common, from what each tells of its own."""
-    files_of_all = [
-        (f"{name} of process {process}" if len(sites) > 1 else name, *rest)
-        for process, site in enumerate(sites)
-        for name, *rest in site
-    ]
+    files_of_all = [file for site in sites for file in site]
     possible = [(name, kinds) for name, kinds, _, _ in files_of_all]
     kinds = common_kinds(possible)
-    if all("number" in x[label] for _, x in possible):  # 0 and 1 are the names of classes
+    if all("number" in x.get(label, ()) for _, x in possible):  # 0 and 1 are the names of classes
         kinds[label] = "number"
     units = {
         name: common_unit(name, [(file, of_file[name]) for file, _, of_file, _ in files_of_all])

@@ -37,7 +37,7 @@ def report(
     models = [params_of(i) for i in range(len(loaded.shares.train))]
     train = _some(loaded.shares.train, models, FITTED)
     test = _some(loaded.shares.test, models if loaded.shares.names else [0], FITTED)
-    if not len(test.rows):
+    if not len(test.rows) or not len(train.rows):
         return {}
     truth = loaded.targets if label.classes else loaded.targets * label.deviation + label.mean
     first = next(x for x in models if x is not None)

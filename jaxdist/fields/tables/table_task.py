@@ -15,6 +15,7 @@ from jaxdist import data
 from jaxdist.arguments import check_count
 from jaxdist.errors import Refused
 from jaxdist.fields.tables import dataset
+from jaxdist.fields.tables import sites as among_sites
 from jaxdist.fields.tables.binary_classifier import (
     Model,
     Params,
@@ -28,7 +29,7 @@ from jaxdist.fields.tables.label import Label
 from jaxdist.fields.tables.report import report
 from jaxdist.processes import coordinator
 from jaxdist.tasks import evaluation
-from jaxdist.tasks.base import Evaluation, Task
+from jaxdist.tasks.base import Evaluation, Site, Task
 from jaxdist.tasks.named_means import named_means
 
 
@@ -54,6 +55,7 @@ def table(
     personal: bool = False,
     trained: Any = None,
     class_weights: bool = False,
+    sites: int = 1,
 ) -> Task:
     """Predicts a column of a table from the others: classes, or a number.
 
@@ -75,6 +77,10 @@ def table(
     names and units of its columns, their means, deviations and texts where five or more training rows have
     them, the numbers of rows, what the algorithm sends, and the score and the label of its test rows. No row
     leaves it. Without it, one process has all rows, and the workers are only separate in the algorithm.
+
+    With `sites`, each site of `jd.Joint` reads its own files. Before training they exchange such summaries
+    through their folder and fit one encoding, which a site that joins later adopts. Test rows stay at the
+    site.
 
     `Task.metadata` has what a new row needs to become a prediction, so that after a run this is enough:
 
@@ -109,6 +115,8 @@ def table(
         head. Inputs, classes and layers are those of the model.
       class_weights: whether each class counts the same in the loss, however rare. Probabilities are then
         those of a world in which all classes are equally frequent.
+      sites: the number of sites of `jd.Joint`, if each has its own files. `workers` or `by` then describe one
+        site, and every site needs as many workers. `task.stream.workers` counts those of all sites.
 
     Returns:
       A `Task`. Batches are `features`, float32 [workers, batch_size, inputs], `label` and `weight`. `predict`
@@ -124,46 +132,107 @@ def table(
       >>> task.stream.workers, task.metadata["workers"]
       (2, ['north', 'south'])
     """
-    _check_workers(by, workers, heads=personal and not files_of_process)
-    known = None if trained is None else _known(trained)
-    process, processes = coordinator.place()
-    apart = files_of_process and processes > 1
-    loaded = dataset.load(
+    sites = check_count("sites", sites)
+    _check_workers(by, workers, heads=personal and not files_of_process and sites == 1)
+    if sites > 1 and (
+        files_of_process or batch_size is None or (personal and workers not in (None, 1))
+    ):
+        raise Refused(
+            f"sites={sites} needs batches, files that all processes of a site read, and for personal heads "
+            "no workers; leave out files_of_process and workers, and write batch_size=32"
+        )
+    read = partial(
+        dataset.load,
         files,
         label,
         test=test,
         by=by,
         workers=1 if workers is None else check_count("workers", workers),
-        site=f"process_{process}" if apart else None,
         seed=seed,
         options=Options(drop, categories, missing, decimal, day_first, encoding, sheet),
-        exchange=_exchange if apart else dataset.alone,
-        known=known,
+        known=None if trained is None else _known(trained),
     )
+    how = _Training(by, batch_size, hidden, penalty, seed, personal, trained, class_weights)
+    if files_of_process and coordinator.place()[1] > 1:
+        return _of_process(read, how)
+    exchange = dataset.alone if sites == 1 else among_sites.before_exchange
+    loaded = read(site="this_site" if personal and by is None else None, exchange=exchange)
+    task = _task(loaded if sites == 1 else loaded._replace(notes=[]), how, dataset.alone)
+    if sites > 1:
+        task = task._replace(
+            stream=data.ProcessLocal(task.stream, workers=sites * task.stream.workers)
+        )
+    return task._replace(for_site=partial(among_sites.refitted, task, partial(_of_site, read, how)))
+
+
+class _Training(NamedTuple):
+    """The arguments of `table` that do not concern reading."""
+
+    by: str | None
+    batch_size: int | None
+    hidden: Sequence[int]
+    penalty: float
+    seed: int
+    personal: bool
+    trained: Any
+    class_weights: bool
+
+
+def _of_process(read: Callable[..., Dataset], how: _Training) -> Task:
+    """The task of a process with files of its own."""
+    process = coordinator.place()[0]
+    loaded = read(site=f"process_{process}", exchange=_exchange)
+    names = [name for site in loaded.sites for name in site["names"]]
+    _check_sites(loaded.sites, names, how.batch_size)
+    task = _task(loaded, how, _exchange, first=process * len(loaded.shares.names))
+    return task._replace(stream=data.ProcessLocal(task.stream, workers=len(names)))
+
+
+def _of_site(read: Callable[..., Dataset], how: _Training, site: Site) -> Task:
+    """The task of the workers of a site, with the encoding of all sites."""
+    among, name = (
+        among_sites.Among(site),
+        f"site_{site.job}" if how.personal and not how.by else None,
+    )
+    loaded = among.of_site(read(site=name, exchange=among))
+    task = _task(loaded, how, among, rows=among.rows)
+    first, report_of = site.job * task.stream.workers, task.report
+    assert report_of is not None
+    return task._replace(
+        metadata={**task.metadata, "workers": among.all_names(loaded.shares.names)},
+        report=lambda params_of: report_of(lambda worker: params_of(first + worker)),
+    )
+
+
+def _task(
+    loaded: Dataset,
+    how: _Training,
+    exchange: dataset.Exchange,
+    *,
+    first: int | None = None,
+    rows: Sequence[int] = (),
+) -> Task:
+    """The task of some rows; `first` is their first worker, and `rows` counts those of all workers."""
     if loaded.notes:
-        warnings.warn("; ".join(loaded.notes), stacklevel=2)
+        warnings.warn("; ".join(loaded.notes), stacklevel=3)
     names = [name for site in loaded.sites for name in site["names"]]
     examples = {"features": loaded.features, "label": loaded.targets}
     stream: Any = weighted_stream(
         examples,
         loaded.shares.train,
-        rows=[rows for site in loaded.sites for rows in site["train"]],
-        batch_size=batch_size,
-        seed=seed,
+        rows=rows or [count for site in loaded.sites for count in site["train"]],
+        batch_size=how.batch_size,
+        seed=how.seed,
     )
-    if apart:
-        _check_sites(loaded.sites, names, batch_size)
-        stream = data.ProcessLocal(stream, workers=len(names))
-    goal = _goal(loaded.label)
-    weights = (
-        _class_weights(loaded, _exchange if apart else dataset.alone) if class_weights else None
+    goal, penalty = _goal(loaded.label), how.penalty
+    weights = _class_weights(loaded, exchange) if how.class_weights else None
+    fitted, (head, body) = _model(
+        loaded, goal, weights, how.trained, hidden=how.hidden, penalty=penalty
     )
-    fitted, (head, body) = _model(loaded, goal, weights, trained, hidden=hidden, penalty=penalty)
 
     def predict(params: Params, features: Any) -> jax.Array:
         return goal.predict(fitted.outputs(params, features))
 
-    first = process * len(loaded.shares.names) if apart else None
     test_examples = _test_examples(loaded, examples, first or 0)
     about = {"columns": loaded.columns.to_json(), "label": loaded.label.to_json(), "workers": names}
     return Task(
@@ -174,12 +243,28 @@ def table(
         check=partial(data.check_batch, classes=len(loaded.label.classes) or None),
         predict=predict,
         example=loaded.features[:1],
-        metadata=about | ({"heads_by": by} if personal else {}),
+        metadata=about | ({"heads_by": how.by} if how.personal else {}),
         read=loaded.lines,
-        frozen=() if trained is None else body,
-        personal=head if personal else (),
+        frozen=() if how.trained is None else body,
+        personal=head if how.personal else (),
         report=partial(report, loaded, predict, penalty=penalty, class_weights=weights),
+        meaning=_meaning(loaded),
     )
+
+
+def _meaning(loaded: Dataset) -> dict[str, Any]:
+    """`Task.meaning`. The last digits of a mean depend on the order of its sum, which may differ."""
+
+    def rounded(fields: Mapping[str, Any]) -> list[Any]:
+        return [float(f"{x:.9g}") if isinstance(x, float) else x for x in fields.values()]
+
+    described = loaded.columns.described
+    each = {f"column {x.name}": rounded(x._asdict())[1:] for x in described}
+    return {
+        "label": rounded(loaded.label.to_json()),
+        "columns": [x.name for x in described],
+        **each,
+    }
 
 
 def _model(
@@ -357,6 +442,8 @@ def _test_examples(loaded: Dataset, examples: dict[str, Any], first: int) -> dic
 
 def _exchange(name: str, value: Any) -> list[Any]:
     """The values of all processes."""
+    if name == dataset.KINDS:
+        value = [[f"{file} of process {coordinator.place()[0]}", *rest] for file, *rest in value]
     answers = coordinator.everyone(name, value)
     if None in answers:
         raise Refused(

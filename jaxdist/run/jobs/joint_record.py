@@ -1,6 +1,7 @@
 """Compares the experiment of a job with those of the other jobs that train the same model."""
 
 import math
+import os
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -11,19 +12,39 @@ import optax
 from jaxdist.algorithms.base import OuterStep, State
 from jaxdist.errors import Refused
 from jaxdist.execution.trainer import Trainer
-from jaxdist.joint import agreement
+from jaxdist.joint import agreement, summaries
 from jaxdist.joint.settings import Joint
+from jaxdist.joint.shared_folder import Shared
 from jaxdist.processes import barriers, coordinator
 from jaxdist.processes.global_arrays import whole_array
+from jaxdist.run import site_inputs
 from jaxdist.run.experiment import Experiment
+from jaxdist.run.jobs import fixed_arrays
 from jaxdist.run.jobs.outer_programs import outer_programs
 from jaxdist.run.jobs.position import Position
 from jaxdist.run.jobs.rule_numbers import rule_numbers
 from jaxdist.run.jobs.task_meaning import meaning_of
 from jaxdist.run.record.as_json import shapes_text
+from jaxdist.storage import home
 
 # The norm of the first parameters. Other devices may draw them with other last digits.
 NORM, SAME = "norm", 1e-3
+FIXED = "frozen and plain arrays"
+
+
+def shared_of(joint: Joint) -> Shared:
+    """The folder of the jobs with their key; all processes call this function.
+
+    Raises:
+      Refused: a process has no key or a wrong one.
+    """
+    shared, refused = Shared(joint.root), None
+    try:
+        shared = agreement.opened(joint.root, joint.key)[0]
+    except Refused as error:
+        refused = error
+    barriers.refuse_everywhere("key", refused)
+    return shared
 
 
 def check(experiment: Experiment, params: Any, folder: Path, *, is_new: bool) -> None:
@@ -40,8 +61,10 @@ def check(experiment: Experiment, params: Any, folder: Path, *, is_new: bool) ->
     """
 
     def compare(joint: Joint, facts: dict[str, Any]) -> None:
-        agreement.check(joint.root, facts)
-        agreement.check_training(joint.root, folder, joint.job, is_new=is_new)
+        agreement.check(
+            joint.root, facts, key=joint.key, may_extend=agreement.belongs(joint.root, folder)
+        )
+        agreement.check_training(joint.root, folder, joint.job, is_new=is_new, key=joint.key)
 
     _by_first(experiment, params, compare)
 
@@ -76,24 +99,52 @@ def write(
         return
     programs = outer_programs(trainer, joint.compressor)
     jax.eval_shape(programs.message, state)
-    norm = _norm(trainer, state) if begins else math.nan
+    more: dict[str, Any] = {FIXED: fixed_arrays.sketches_of(state, is_initial=begins)}
+    more |= {NORM: _norm(trainer, state)} if begins else {}
 
     def record(joint: Joint, facts: dict[str, Any]) -> None:
         # Other versions may compute the same with other numbers, and have another name for them.
         versions = f"JAX {jax.__version__} and optax {optax.__version__}"
         numbers = rule_numbers(trainer, outer_programs(trainer, by_mean=True), state)
-        facts |= {f"numbers in the optimizers of {versions}": numbers}
-        known = agreement.record(joint.root, facts, more={NORM: norm} if begins else {}).get(NORM)
-        if begins and known is not None and not math.isclose(norm, known, rel_tol=SAME):
-            raise Refused(
-                f"this site begins with other parameters than the first site in {joint.root} (of norm "
-                f"{norm:.4g} and {known:.4g}): start all sites with the same seed, the same files and the "
-                "same --init-from"
-            )
+        facts |= {f"{agreement.NUMBERS} of {versions}": numbers}
+        root, key = joint.root, joint.key
+        may_extend = agreement.belongs(root, folder)
+        _compare_arrays(
+            root, agreement.opened(root, key)[1], more
+        )  # before the training is extended
+        _compare_arrays(
+            root, agreement.record(root, facts, more=more, key=key, may_extend=may_extend), more
+        )
         taken = position.with_round(int(state.step), outer.period).round[0] + position.is_due
-        agreement.join(joint.root, folder, taken=taken, version=position.version)
+        key_file = home.expanded(os.fspath(joint.key_file)) if joint.key_file else None
+        agreement.join(root, folder, taken=taken, version=position.version, key_file=key_file)
+        _keep_summaries(agreement.opened(root, key)[0], folder)
 
     _by_first(experiment, params, record)
+
+
+def _compare_arrays(root: Path, known: dict[str, Any], mine: dict[str, Any]) -> None:
+    """Refuses a job whose first parameters or fixed arrays differ from those of the first job."""
+    cure = "start all sites with the same seed, the same files and the same --init-from"
+    if NORM in known and NORM in mine and not math.isclose(mine[NORM], known[NORM], rel_tol=SAME):
+        raise Refused(
+            f"this site begins with other parameters than the first site in {root} (of norm "
+            f"{mine[NORM]:.4g} and {known[NORM]:.4g}): {cure}"
+        )
+    if names := fixed_arrays.differing(known.get(FIXED, {}), mine[FIXED]):
+        more = f" and {len(names) - 3} more" if len(names) > 3 else ""
+        raise Refused(
+            f"this site has other frozen weights or constants than the first site in {root} "
+            f"({', '.join(names[:3])}{more}): {cure}"
+        )
+
+
+def _keep_summaries(shared: Shared, folder: Path) -> None:
+    """Copies the summaries of the inputs to the run, or back to a shared folder that has lost them."""
+    if stored := site_inputs.stored(folder):
+        shared.create_json(summaries.AGREED, stored)
+    elif agreed := summaries.agreed(shared):
+        site_inputs.store(folder, agreed)
 
 
 def _norm(trainer: Trainer, state: State) -> float:
@@ -119,8 +170,11 @@ def _by_first(
             "workers": joint.workers,
             "algorithm": experiment.algorithm.name,
             "period": outer.period,
-            "steps": experiment.steps,
+            "decay of the EMA": experiment.algorithm.features.decay,
+            agreement.STEPS: experiment.steps,
             "seed": experiment.seed,
+            # Before the parameters, whose shapes follow from it.
+            **{f"the task's {name}": x for name, x in meaning.items()},
             "parameters": shapes_text(params),
             "compressor": repr(joint.compressor),
             "reducer": repr(outer.reducer),
@@ -130,7 +184,6 @@ def _by_first(
             "topology": repr(joint.topology),
             "quorum below jobs or round_seconds": not joint.is_lockstep,
             "round_seconds given": joint.round_seconds is not None,
-            **{f"the task's {name}": x for name, x in meaning.items()},
         }
         try:
             function(joint, facts)

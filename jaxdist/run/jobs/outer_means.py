@@ -1,6 +1,8 @@
 """The mean displacement of an outer step, which several jobs exchange through a folder."""
 
 import concurrent.futures
+import contextlib
+import math
 import time
 from collections.abc import Callable
 from functools import partial
@@ -11,17 +13,19 @@ import jax
 
 from jaxdist.algorithms.base import State
 from jaxdist.errors import NotFinite, Refused
-from jaxdist.joint import messages, neighbors, quorum, rounds
+from jaxdist.joint import messages, neighbors, quorum, rounds, stamps
 from jaxdist.joint.rounds import Round
 from jaxdist.joint.settings import Joint
+from jaxdist.joint.shared_folder import Shared
 from jaxdist.joint.stamps import Stamp
 from jaxdist.processes import coordinator
 from jaxdist.processes.keepalive import Exchange
 from jaxdist.run.experiment import Experiment
 from jaxdist.run.jobs.outer_programs import Message, OuterPrograms
-from jaxdist.storage import manifest
+from jaxdist.storage import manifest, transfers
 
 PyTree = Any
+Place = tuple[int, int]  # of a message: its job, and the round for which it was written
 
 TIMED_SNAPSHOTS = 8  # rounds of a time from one stored outer state to the next
 
@@ -65,7 +69,7 @@ class Job(NamedTuple):
 
     Attributes:
       joint: its place.
-      root: the folder that the jobs share.
+      shared: the folder that the jobs share.
       checkpoints: the folder of those of this run.
       counted: the rounds.
       programs: of its outer steps.
@@ -75,7 +79,7 @@ class Job(NamedTuple):
     """
 
     joint: Joint
-    root: Path
+    shared: Shared
     checkpoints: Path
     counted: Rounds
     programs: OuterPrograms
@@ -88,17 +92,21 @@ class Contribution(NamedTuple):
     """What this job contributes to a round, and what it has read meanwhile.
 
     Attributes:
-      message: its arrays.
+      like: the shapes of its message.
+      stamp: of its message.
       written: the bytes that were written; 0 if the round has begun without them, or with an earlier message
         of this job, which counts.
-      early: by job, a message that was read while this job wrote its own.
+      means: the messages that need not be read, with their stamps. Clear it to free their memory.
       error: of compression, for the next message; None without feedback, or if nothing was written.
+      seconds: that it took to write it.
     """
 
-    message: Message
+    like: Message
+    stamp: Stamp
     written: int
-    early: dict[int, tuple[PyTree, Stamp]]
+    means: dict[Place, tuple[PyTree, Stamp]]
     error: PyTree = None
+    seconds: float = 0.0
 
 
 def by_first(others: Exchange, function: Callable[[], Any]) -> Any:
@@ -131,28 +139,40 @@ def contribute(
             f"step {stamp.step}: the parameters of a worker are not finite; earlier checkpoints are kept, "
             "and the other sites continue; use a smaller learning rate"
         )
-    root, mine = job.root, job.joint.job
+    began, like, mine = time.monotonic(), shapes_of(message), job.joint.job
+    is_needless, is_stored, other = by_first(others, partial(_so_far, job, number))
+    if is_stored and (means := _read_early(job, (mine, number), like)):
+        return Contribution(like, means[mine, number][1], 0, means)
+    if is_needless:
+        return Contribution(like, stamp, 0, {})
     saved = _saved(job) if job.joint.is_lockstep else number - 1  # which repeats no round
     stamp = stamp._replace(saved=saved, size_bytes=size_of(message), time=time.time())
-    ready = messages.ready(message, stamp)
-
-    def is_known() -> bool:
-        chosen = rounds.read(root, number)
-        is_lost = job.joint.is_lockstep and chosen is not None and mine not in chosen.jobs
-        return is_lost or messages.is_written(root, mine, number, ready)
-
-    if by_first(others, is_known):
-        return Contribution(message, 0, {})
+    ready, folder = messages.ready(message, stamp), stamps.message_folder(mine)
     with concurrent.futures.ThreadPoolExecutor(1, "message") as pool:
-        # To look what the others have saved costs requests to a store.
-        looks = max(job.counted.snapshots // 3, 1)
-        keep = partial(_kept, job, number) if number % looks == 0 else None
         writing = pool.submit(
-            messages.write, root, mine, number, ready, keep=keep, check=job.check, moved=job.moved
+            messages.write, job.shared, folder, number, ready, check=job.check, moved=job.moved
         )
-        early = _read_early(job, number, shapes_of(Message(message.mean, [])), others)
+        # A link carries both directions at once. Only one message, because it takes memory.
+        means = (
+            {} if other is None else _read_early(job, (other, number), like._replace(schedules=[]))
+        )
         writing.result()
-    return Contribution(message, stamp.size_bytes, early, error)
+    means[mine, number] = message.mean, ready.stamp
+    return Contribution(like, ready.stamp, stamp.size_bytes, means, error, time.monotonic() - began)
+
+
+def _so_far(job: Job, number: int) -> tuple[bool, bool, int | None]:
+    """Whether a round has no use for a message of this job, whether it has one, and who else has sent one."""
+    mine, counting = job.joint.job, neighbors.weights(job.joint, number, last=job.counted.last)
+    jobs = [mine, *[x for x in counting if x != mine][:2]]
+    heads = (partial(stamps.read_stamp, job.shared, stamps.message_folder(x), number) for x in jobs)
+    chosen, *sent = transfers.together(partial(rounds.read, job.shared, number), *heads)
+    if job.joint.is_lockstep:
+        is_needless = chosen is not None and mine not in chosen.jobs
+    else:  # other steps must not replace those that have counted
+        is_needless = bool(chosen and chosen.counted and chosen.counted[mine] >= number)
+    other = next((x for x, stamp in zip(jobs[1:], sent[1:], strict=True) if stamp), None)
+    return is_needless, sent[0] is not None, other
 
 
 def _saved(job: Job) -> int:
@@ -161,69 +181,16 @@ def _saved(job: Job) -> int:
     return max([0, *steps]) // job.counted.period
 
 
-def _kept(job: Job, number: int, stored: list[int]) -> list[int]:
-    """The rounds whose messages of this job are kept."""
-    before, readers = number - 1, neighbors.readers(job.joint)
-    snapshot = before  # of a graph only the newest messages matter to a job that was away
-    if job.joint.topology is None:
-        snapshot = max(messages.snapshots(job.root, most=before), default=(0, 0))[0]
-    oldest = messages.oldest_needed(job.root, before, readers=readers, snapshot=snapshot)
-    # Others than the readers may have saved less, and a round has few bytes.
-    rounds.forget(job.root, oldest - job.counted.snapshots)
-    if not job.joint.is_lockstep:  # the last two before it may have been late, and count since then
-        oldest = min([oldest, *sorted(round for round in stored if round < oldest)[-2:]])
-    return [round for round in stored if round >= oldest]
+def _read(job: Job, place: Place, like: Message) -> tuple[PyTree, Stamp]:
+    folder = stamps.message_folder(place[0])
+    message, stamp = messages.read(job.shared, folder, place[1], like, moved=job.moved)
+    return message.mean, stamp
 
 
-def _read_early(
-    job: Job, number: int, like: Message, others: Exchange
-) -> dict[int, tuple[PyTree, Stamp]]:
-    """Reads what another job has already contributed; of one only, because it takes memory."""
-
-    def present() -> int | None:
-        counting = neighbors.weights(job.joint, number, last=job.counted.last)
-        apart = (other for other in counting if other != job.joint.job)
-        return next((x for x in apart if rounds.has_message(job.root, x, number)), None)
-
-    other = by_first(others, present)
-    if other is None:
-        return {}
-    try:
-        folder = rounds.message_folder(job.root, other)
-        return {other: messages.read(folder, number, like, moved=job.moved)}
-    except Refused:  # it is read again if it counts
-        return {}
-
-
-def wait(
-    job: Job, number: int, others: Exchange, stop: Callable[[], bool], *, stamp: Stamp
-) -> Round | None:
-    """Waits until the members of a round are known; None if the user stops this job before.
-
-    All processes look at the same time whether to stop, as `signals.stop_requested` needs it.
-    """
-    joint, look = job.joint, None
-    if coordinator.is_first():
-        deciding = partial(quorum.deciding, joint=joint)
-        if joint.is_lockstep:
-            place = {"job": joint.job, "jobs": joint.jobs}
-            deciding = partial(rounds.deciding, deadline_seconds=joint.deadline_seconds, **place)
-        look = deciding(
-            job.root,
-            number,
-            version=stamp.version,
-            check=job.check,
-            say=lambda line: job.say(f"step {stamp.step}: {line}"),
-        )
-    for pause in rounds.pauses(job.root):
-        chosen = others.announce(look and look())
-        if chosen is not None:
-            return Round(*chosen)
-        if stop():
-            return None
-        job.moved()
-        time.sleep(pause)
-    raise AssertionError("there is always another pause")
+def _read_early(job: Job, place: Place, like: Message) -> dict[Place, tuple[PyTree, Stamp]]:
+    with contextlib.suppress(Refused):  # it is read again if it counts
+        return {place: _read(job, place, like)}
+    return {}
 
 
 class Total(NamedTuple):
@@ -232,7 +199,7 @@ class Total(NamedTuple):
     Attributes:
       sum: weighted, in their order.
       weight: the sum of their weights.
-      read: the bytes that were read for it.
+      read: the bytes of the messages that were read for it.
       jobs: the members that have started from the same outer parameters.
     """
 
@@ -242,34 +209,118 @@ class Total(NamedTuple):
     jobs: list[int]
 
 
-def total_of(job: Job, number: int, chosen: Round, given: Contribution) -> Total:
-    """What the members of a round that count for this job have contributed.
+class Fault(NamedTuple):
+    """A message that cannot be read, and why."""
 
-    Raises:
-      Refused: a message is damaged or gone.
+    place: Place
+    why: str
+
+
+class Decision(NamedTuple):
+    """The end of the wait for a round.
+
+    Attributes:
+      chosen: the round.
+      total: of its messages, if this job has proposed the same ones; else None.
+      after: a moment of `time.monotonic` at which it was not decided yet; -inf if this job came later.
     """
-    like, total, read = shapes_of(Message(given.message.mean, [])), None, 0
+
+    chosen: Round
+    total: Total | None
+    after: float
+
+
+def wait(
+    job: Job,
+    number: int,
+    others: Exchange,
+    stop: Callable[[], bool],
+    *,
+    given: Contribution,
+    due: float,
+) -> Decision | None:
+    """Waits until a round is decided; None if the user stops this job before. See `Quorum` for `due`.
+
+    All processes look at the same time whether to stop, as `signals.stop_requested` needs it.
+    """
+
+    def say(line: str) -> None:
+        job.say(f"step {given.stamp.step}: {line}")
+
+    waiting: Any = _waiting(job, number, given.stamp, due, say) if coordinator.is_first() else None
+    after, longest = -math.inf, quorum.GRACE / 2 * (job.joint.round_seconds or math.inf)
+    for pause in rounds.pauses(job.shared.root):
+        now = time.monotonic()
+        if (look := others.announce(waiting and waiting.look())) is None:
+            if stop():
+                return None
+            after = now
+            job.moved()
+            time.sleep(min(pause, max(longest, rounds.PAUSES[0])))
+            continue
+        chosen, total = Round(*look[0]), None
+        if not look[1]:
+            after, proposal, total = now, chosen, total_of(job, number, chosen, given)
+            if isinstance(total, Fault):
+                if waiting:
+                    waiting.inbox.reject(*total.place, total.why)
+                continue
+            conclude = partial(rounds.conclude, job.shared, number, proposal, check=job.check)
+            chosen = Round(*by_first(others, conclude))
+            after = time.monotonic() if chosen.by == job.joint.job else after
+            total = total if _has_same_mean(chosen, proposal) else None
+        for other, n in chosen.ignored if waiting else ():
+            waiting.inbox.name(
+                (other, n), f"site {chosen.by} found it invalid, or of another model"
+            )
+        return Decision(chosen, total, after)
+    raise AssertionError("there is always another pause")
+
+
+def _waiting(
+    job: Job, number: int, stamp: Stamp, due: float, say: Callable[[str], None]
+) -> rounds.Lockstep | quorum.Quorum:
+    joint, common = job.joint, {"stamp": stamp, "say": say}
+    if not joint.is_lockstep:
+        return quorum.Quorum(job.shared, number, joint, steps=job.counted.steps, due=due, **common)
+    place = {"job": joint.job, "jobs": joint.jobs, "deadline_seconds": joint.deadline_seconds}
+    return rounds.Lockstep(job.shared, number, **place, **common)
+
+
+def _has_same_mean(chosen: Round, other: Round) -> bool:
+    is_same = (chosen.jobs, chosen.before) == (other.jobs, other.before)
+    return is_same and chosen.delivered() == other.delivered()
+
+
+def total_of(job: Job, number: int, chosen: Round, given: Contribution) -> Total | Fault:
+    """What the members of a round that count for this job have contributed."""
+    like, total, read, previous = given.like._replace(schedules=[]), None, 0, -1
     weights = _weights(job, number, chosen)
-    for (member, written_for), weight in weights.items():
-        is_current = written_for == number
-        if is_current and member == job.joint.job and given.written:
-            mean = given.message.mean
-        else:
-            folder = rounds.message_folder(job.root, member)
-            known = given.early.pop(member, None) if is_current else None
-            message, stamp = known or messages.read(folder, written_for, like, moved=job.moved)
-            # The same for all who read it. Whoever has decided a quorum has looked already.
-            if not chosen.deliveries and not rounds.same(stamp.version, chosen.before):
-                left = [other for other in chosen.jobs if other != member]
-                return total_of(job, number, chosen._replace(jobs=left), given)
-            mean = message.mean
-            read += size_of(mean)
-        total = job.programs.add(total, mean, weight)
+    tokens = {(x.job, x.number): x.token for x in chosen.delivered()}
+    for place, weight in weights.items():
+        is_mine = place == (job.joint.job, number)
+        known = given.means.get(place) if is_mine else given.means.pop(place, None)
+        try:
+            mean, stamp = known or _read(job, place, like)
+        except Refused as error:
+            return Fault(place, str(error))
+        if not rounds.same(stamp.token, tokens.get(place, "")):
+            return Fault(
+                place, f"site {place[0]} has written its message for round {place[1]} again"
+            )
+        # The same for all who read it. Whoever has decided a quorum has looked already.
+        if not chosen.deliveries and not rounds.same(stamp.version, chosen.before):
+            left = [other for other in chosen.jobs if other != place[0]]
+            return total_of(job, number, chosen._replace(jobs=left), given)
+        read += 0 if is_mine and given.written else size_of(mean)
+        total = job.programs.add(total, mean, weight, is_same_site=place[0] == previous)
+        previous, mean, known = place[0], None, None
+        jax.block_until_ready(total)  # the next message takes the memory of this one
     return Total(total, sum(weights.values()), read, chosen.jobs)
 
 
-def _weights(job: Job, number: int, chosen: Round) -> dict[tuple[int, int], float]:
-    """The weights of the messages of a round, by their job and the round for which they were written."""
+def _weights(job: Job, number: int, chosen: Round) -> dict[Place, float]:
+    """The weights of the messages of a round, in the order of their jobs."""
     if deliveries := chosen.delivered():
         # If no job has taken a step, all displacements are zero, and so is their mean.
         is_idle = not any(x.weight for x in deliveries)

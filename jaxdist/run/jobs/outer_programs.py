@@ -17,11 +17,15 @@ from jaxdist.compress.base import decode_leaves, encode_leaves
 from jaxdist.errors import Refused
 from jaxdist.execution import program, state_sharding
 from jaxdist.execution.trainer import Trainer
+from jaxdist.features.ema import Averaged, WithAverages
 from jaxdist.features.untrained import WithStatistics
 from jaxdist.reduction import robust, shards
 from jaxdist.reduction.shares import combined
 
 PyTree = Any
+
+# Messages and outer states that have values beside those of the algorithm, which are no changes.
+WITH_VALUES = WithStatistics, WithAverages
 
 
 class Message(NamedTuple):
@@ -43,22 +47,27 @@ class OuterPrograms(NamedTuple):
       message: `message(state, error=None)` -> the `Message` of this job, whether all its numbers are finite,
         and the `error` of compression for the next one, None without feedback. Call it before the others:
         they need its shapes.
-      add: `add(total, mean, weight=1.0)` -> the sum with the weighted `mean` of a message; donates `total`,
-        which may be None. With a reducer `total` is a list of the messages instead.
-      take: `take(state, total, weight)` -> the state after the outer step along `total / weight`; donates
-        `state`.
+      add: `add(total, mean, weight=1.0, is_same_site=False)` -> the sum with the weighted `mean` of a
+        message; donates `total`, which may be None. With a reducer `total` is a list with one vote for each
+        site instead, and a message of the same site as the one before is merged with that.
+      take: `take(state, total, weight, step=None)` -> the state after the outer step along `total / weight`;
+        donates `state`. `step` is that of the training, if it is not that of the state.
       agreed: `agreed(state)` -> what all workers have in common after an outer step.
-      follow: `follow(agreed, total, weight)` -> the same after another outer step, for a job that missed it.
+      follow: `follow(agreed, total, weight, step)` -> the same after an outer step that this job has missed.
       rejoin: `rejoin(state, agreed, schedules, step)` -> the state of a job that comes back at `step`;
         donates `state`.
+      schedules: `schedules(state)` -> those of its `Message`.
+      skip: `skip(state, schedules, step)` -> the same state at a later step; donates `state`.
     """
 
     message: Callable[..., tuple[Message, jax.Array, PyTree]]
     add: Callable[..., PyTree]
-    take: Callable[[State, PyTree, float], State]
+    take: Callable[..., State]
     agreed: Callable[[State], PyTree]
-    follow: Callable[[PyTree, PyTree, float], PyTree]
+    follow: Callable[..., PyTree]
     rejoin: Callable[[State, PyTree, list[jax.Array], int], State]
+    schedules: Callable[[State], list[jax.Array]]
+    skip: Callable[[State, list[jax.Array], int], State]
 
 
 class Layout(NamedTuple):
@@ -94,41 +103,43 @@ def outer_programs(
     layout = _layout(trainer)
     message, add = _messages(trainer, compressor, layout)
 
-    def mean_of(total: PyTree, weight: Any) -> PyTree:
-        return jax.tree.map(lambda x: x / weight.astype(x.dtype), total)
+    def after(agreed: PyTree, total: PyTree, weight: Any, step: Any) -> PyTree:
+        mean = jax.tree.map(lambda x: x / weight.astype(x.dtype), total)
+        return outer.step(mean, outer.advance(agreed, step))
 
-    def stepped(state: State, mean: PyTree) -> State:
-        return outer.restart(outer.step(mean, outer.agreed(state)), state)
+    def stepped(state: State, total: PyTree, weight: Any, step: Any) -> State:
+        step = state.step if step is None else step
+        return outer.restart(after(outer.agreed(state), total, weight, step), state)
+
+    def skipped(state: State, schedules: list[jax.Array], step: Any) -> State:
+        return outer.with_schedules(schedules, state)._replace(step=step)
 
     def rejoined(state: State, agreed: PyTree, schedules: list[jax.Array], step: Any) -> State:
-        new = outer.restart(agreed, outer.with_schedules(schedules, state))
-        return new._replace(step=step)
+        return outer.restart(agreed, outer.with_schedules(schedules, state))._replace(step=step)
 
-    @partial(jax.jit, static_argnums=0, donate_argnums=1)
-    def take(where: Any, state: State, total: PyTree, weight: Any) -> State:
-        new = over_workers(stepped, (rooms, None), rooms)(state, mean_of(total, weight))
-        return program.constrain_shardings(new, where)
+    def changing(function: Callable[..., State], *axes: int | None) -> Callable[..., State]:
+        @partial(jax.jit, static_argnums=0, donate_argnums=1)
+        def changed(where: Any, state: State, *given: Any) -> State:
+            new = over_workers(function, (rooms, *axes), rooms)(state, *given)
+            return program.constrain_shardings(new, where)
 
-    @jax.jit
-    def follow(agreed: PyTree, total: PyTree, weight: Any) -> PyTree:
-        step = over_workers(outer.step, (None, None), None)
-        return layout.shared(step(mean_of(total, weight), agreed))
+        return lambda state, *given: changed(layout.of_state(state), state, *given)
 
-    @partial(jax.jit, static_argnums=0, donate_argnums=1)
-    def rejoin(where: Any, state: State, *given: Any) -> State:
-        new = over_workers(rejoined, (rooms, None, 0, None), rooms)(state, *given)
-        return program.constrain_shardings(new, where)
-
+    take, skip = changing(stepped, None, None, None), changing(skipped, 0, None)
+    rejoin = changing(rejoined, None, 0, None)
+    follow = jax.jit(lambda *given: layout.shared(over_workers(after, (None,) * 4, None)(*given)))
     agreed = over_workers(outer.agreed, (rooms,), None)
     programs = OuterPrograms(
         message,
         add,
-        take=lambda state, total, weight: take(layout.of_state(state), state, total, float(weight)),
-        agreed=jax.jit(lambda state: layout.shared(agreed(state))),
-        follow=lambda agreed, total, weight: follow(agreed, total, float(weight)),
-        rejoin=lambda state, agreed, schedules, step: rejoin(
-            layout.of_state(state), state, agreed, schedules, np.int32(step)
+        take=lambda state, total, weight, step=None: take(
+            state, total, float(weight), None if step is None else np.int32(step)
         ),
+        agreed=jax.jit(lambda state: layout.shared(agreed(state))),
+        follow=lambda old, total, weight, step=0: follow(old, total, float(weight), np.int32(step)),
+        rejoin=lambda state, new, schedules, step: rejoin(state, new, schedules, np.int32(step)),
+        schedules=jax.jit(over_workers(outer.schedules, (rooms,), 0)),
+        skip=lambda state, schedules, step: skip(state, schedules, np.int32(step)),
     )
     if by_mean or outer.reducer is None:
         return programs
@@ -143,11 +154,13 @@ def _guarded(
 
     def of_worker(each: list[PyTree], weights: jax.Array, agreed: PyTree) -> PyTree:
         stacked = jax.tree.map(lambda *x: jnp.stack(x), *each)
-        if not isinstance(agreed, WithStatistics):
+        if isinstance(agreed, Averaged):
+            return of_worker(each, weights, agreed.algorithm)
+        if not isinstance(agreed, WITH_VALUES):
             return combined(rule, stacked, weights, agreed.params, agreed.residual)
         # Statistics are no changes, so that no norm bounds them.
         statistics = combined(robust.median(), stacked.statistics, weights, agreed.statistics, ())
-        return WithStatistics(
+        return type(agreed)(
             of_worker([x.algorithm for x in each], weights, agreed.algorithm), statistics
         )
 
@@ -156,14 +169,22 @@ def _guarded(
     def result(total: list[tuple[PyTree, float]], agreed: PyTree) -> PyTree:
         return reduce([x for x, _ in total], np.array([weight for _, weight in total]), agreed)
 
-    def add(total: Any, mean: PyTree, weight: float = 1.0) -> Any:
-        return [*(total or []), (share(plain.add(None, mean)), float(weight))]
+    merged = jax.jit(lambda a, b, part: jax.tree.map(lambda x, y: (1 - part) * x + part * y, a, b))
 
-    return plain._replace(
-        add=add,
-        take=lambda state, total, _: plain.take(state, result(total, plain.agreed(state)), 1.0),
-        follow=lambda agreed, total, _: plain.follow(agreed, result(total, agreed), 1.0),
-    )
+    def add(total: Any, mean: PyTree, weight: float = 1.0, is_same_site: bool = False) -> Any:
+        votes, vote, weight = [*(total or [])], share(plain.add(None, mean)), float(weight)
+        if is_same_site:
+            earlier, before = votes.pop()
+            vote, weight = merged(earlier, vote, weight / (before + weight)), before + weight
+        return [*votes, (vote, weight)]
+
+    def take(state: State, total: Any, _: float, *step: int) -> State:
+        return plain.take(state, result(total, plain.agreed(state)), 1.0, *step)
+
+    def follow(agreed: PyTree, total: Any, _: float, *step: int) -> PyTree:
+        return plain.follow(agreed, result(total, agreed), 1.0, *step)
+
+    return plain._replace(add=add, take=take, follow=follow)
 
 
 def _layout(trainer: Trainer) -> Layout:
@@ -186,10 +207,18 @@ def _layout(trainer: Trainer) -> Layout:
 
 def _of_changes(function: Callable[..., PyTree], mean: PyTree, *like: PyTree) -> PyTree:
     """Applies a function to the displacement in a mean; statistics are no changes, and stay exact."""
-    if not isinstance(mean, WithStatistics):
+    if not isinstance(mean, WITH_VALUES):
         return function(mean, *like)
     inside = (x.algorithm for x in like)
-    return mean._replace(algorithm=function(mean.algorithm, *inside))
+    return mean._replace(algorithm=_of_changes(function, mean.algorithm, *inside))
+
+
+def _is_finite(mean: PyTree) -> jax.Array:
+    """Whether a mean can be sent. A mutable array may be infinite, as a mask is."""
+    if not isinstance(mean, WITH_VALUES):
+        return jnp.stack([jnp.isfinite(x).all() for x in jax.tree.leaves(mean)]).all()
+    numbers = (~jnp.isnan(x).any() for x in jax.tree.leaves(mean.statistics))
+    return jnp.stack([_is_finite(mean.algorithm), *numbers]).all()
 
 
 def _messages(
@@ -209,18 +238,19 @@ def _messages(
     def message(state: State, error: PyTree = None) -> tuple[Message, jax.Array, PyTree]:
         mean, schedules = over_workers(of_worker, (program.ROOMS,), (None, 0))(state)
         mean = layout.shared(mean)
-        finite = jnp.stack([jnp.isfinite(x).all() for x in jax.tree.leaves(mean)]).all()
+        finite = _is_finite(mean)
         shapes[:] = [jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), mean)]
         if compressor is None:
             return Message(mean, schedules), finite, None
         if isinstance(how, Feedback) and error is not None:
-            mean = optax.tree.add_scale(mean, how.decay, error)
+            decay = how.decay
+            mean = _of_changes(lambda x, e: optax.tree.add_scale(x, decay, e), mean, error)
         # The same at every start of this job, and different in each job.
         key = jax.random.fold_in(keys.key(spec.seed), state.step)
         key = jax.random.fold_in(jax.random.fold_in(key, UPDATE), spec.first)
         payload = _of_changes(partial(encode_leaves, compressor, key), mean)
         if isinstance(how, Feedback):
-            error = layout.shared(optax.tree.sub(mean, decoded(payload)))
+            error = layout.shared(_of_changes(optax.tree.sub, mean, decoded(payload)))
         return Message(payload, schedules), finite, error
 
     def decoded(mean: PyTree) -> PyTree:
@@ -237,7 +267,7 @@ def _messages(
 
     first = jax.jit(lambda mean, weight: layout.shared(weighted(mean, weight)))
 
-    def add(total: PyTree, mean: PyTree, weight: float = 1.0) -> PyTree:
+    def add(total: PyTree, mean: PyTree, weight: float = 1.0, is_same_site: bool = False) -> PyTree:
         return first(mean, weight) if total is None else added(total, mean, weight)
 
     return message, add

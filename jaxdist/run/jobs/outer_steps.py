@@ -1,6 +1,7 @@
 """Takes the outer steps of a run together with other jobs; see `jd.Joint`."""
 
 import contextlib
+import math
 import time
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
@@ -10,19 +11,21 @@ from typing import NamedTuple
 import jax
 
 from jaxdist.algorithms.base import State
-from jaxdist.checkpoint import async_save
 from jaxdist.errors import NoRoom, Refused
 from jaxdist.execution.trainer import Trainer
-from jaxdist.joint import agreement, messages, rounds
+from jaxdist.joint import agreement, messages, presence, rounds, stamps
 from jaxdist.joint.rounds import Round
 from jaxdist.joint.settings import Joint
 from jaxdist.joint.stamps import Stamp
 from jaxdist.processes import coordinator, keepalive
 from jaxdist.run.experiment import Experiment
 from jaxdist.run.jobs import rejoining
+from jaxdist.run.jobs.joint_record import shared_of
 from jaxdist.run.jobs.outer_means import (
     Contribution,
+    Fault,
     Job,
+    Total,
     by_first,
     contribute,
     rounds_of,
@@ -32,7 +35,9 @@ from jaxdist.run.jobs.outer_means import (
 from jaxdist.run.jobs.outer_programs import outer_programs
 from jaxdist.run.jobs.position import Position
 from jaxdist.run.jobs.rejoining import NOTHING, Unreadable, Way
-from jaxdist.run.jobs.round_timer import RoundTimer
+from jaxdist.run.jobs.round_timer import RoundStart, RoundTimer, part_of_round
+from jaxdist.run.jobs.site_share import SiteShare
+from jaxdist.run.jobs.upkeep import Upkeep, in_background
 from jaxdist.run.record import folder_lock
 from jaxdist.run.saved_state import CHECKPOINTS
 
@@ -71,7 +76,7 @@ def job_locked(
         return
     with contextlib.ExitStack() as held:
         try:
-            folder = joint.root / "jobs" / str(joint.job)
+            folder = presence.lock_folder(joint.root, joint.job)
             check = held.enter_context(folder_lock.locked(folder, say=say, now=now))
         except Refused as error:
             raise Refused(
@@ -110,17 +115,11 @@ def taking(
         yield None
         return
     counted, programs = rounds_of(experiment), outer_programs(trainer, joint.compressor)
-    checkpoints = folder / CHECKPOINTS
-    job = Job(joint, joint.root, checkpoints, counted, programs, check, moved, say)
-
-    def keep(stored: list[int]) -> list[int]:
-        return stored[-1:] if outer.last and outer.last[0] in stored else stored[-2:]
-
-    snapshots = messages.snapshot_folder(job.root, joint.job)
-    with async_save.saving(
-        snapshots, keep=keep, method="joint", check=check, moved=moved, name="snapshot"
-    ) as saver:
-        outer = OuterSteps(job, saver, position, examples)
+    job = Job(joint, shared_of(joint), folder / CHECKPOINTS, counted, programs, check, moved, say)
+    if job.shared.key is not None:
+        say(f"the messages in {job.shared.root} are sealed with the key of the sites")
+    with in_background(job) as upkeep:
+        outer = OuterSteps(job, upkeep, position, examples)
         yield outer
         outer.end()
 
@@ -133,15 +132,15 @@ class OuterSteps:
       last: the last round of the training and the state after it; None before that.
     """
 
-    def __init__(
-        self, job: Job, saver: async_save.Saver, position: Position, examples: int
-    ) -> None:
+    def __init__(self, job: Job, upkeep: Upkeep, position: Position, examples: int) -> None:
         self.position = position
         self.last: tuple[int, State] | None = None
-        self._job, self._saver, self._examples = job, saver, examples
+        self._job, self._upkeep, self._examples = job, upkeep, examples
         self._present = {*range(job.joint.jobs)}
         self._error = None  # of compression
         self._writing = self._waiting = 0.0  # seconds of the outer step before
+        self._share = SiteShare(job.joint, None, job.say)
+        self._start = RoundStart(job.joint.round_seconds or 0.0)
         self._timer = RoundTimer(
             job.joint.round_seconds or 0.0, lambda look: by_first(self._exchange("time"), look)
         )
@@ -168,17 +167,20 @@ class OuterSteps:
         taken = self.position.round[0]
         if by_first(self._exchange("begin"), lambda: rejoining.is_ahead(job, taken)):
             self._lead(state)
-        elif coordinator.is_first() and (before := rounds.read(job.root, taken)):
-            self._present = before.members()
+        fields = by_first(self._exchange("begin"), lambda: rounds.read(job.shared, taken))
+        before = fields and Round(*fields)
+        self._present = before.members() if before else self._present
+        self._share = SiteShare(job.joint, before if taken else Round([]), job.say)
         if self.position.is_due:
             return self.take(state, step, stop)
-        self._timer.begin(step, spent=0.0)
+        self._start.note(time.monotonic())
+        self._timer.begin(step, spent=math.inf if taken else 0.0)
         return self._going_on(state, step, stop)
 
     def take(self, state: State, step: int, stop: Stop) -> Taken:
         """Takes an outer step together with the other jobs; see `begin`."""
         taken = self._take(state, step, stop)
-        # Its last steps were late for the round of slower jobs: it ends the training by one without steps.
+        # Its last steps were late for the round of slower jobs: they count in one to which it adds none.
         while taken.step == self._job.counted.steps and not (self.last or taken.is_stopped):
             taken = self._take(taken.state, taken.step, stop)._replace(line=taken.line)
         return taken
@@ -192,78 +194,98 @@ class OuterSteps:
         stamp = Stamp(version, 0, step, steps, steps * self._examples, waited_seconds=self._waiting)
         given = contribute(job, number, state, others, stamp=stamp, error=self._error)
         waits = time.monotonic()
-        chosen = wait(job, number, others, stop, stamp=stamp)
-        self._writing, self._waiting = waits - began, round(time.monotonic() - waits, 3)
-        if chosen is None:
+        decision = wait(job, number, others, stop, given=given, due=self._start.due)
+        self._writing, self._waiting = given.seconds, round(time.monotonic() - waits, 3)
+        if decision is None:
             return Taken(state, step, is_stopped=True)
+        chosen, total, after = decision
+        self._check_length(number, chosen)
         is_same, is_member = rounds.same(chosen.before, version), job.joint.job in chosen.jobs
-        is_late = not (is_member or job.joint.is_lockstep)
+        is_late = not (is_member or (job.joint.is_lockstep and chosen.jobs))
+        self._start.note(time.monotonic(), after=max(after, waits) if is_member else after)
         self._error = given.error if is_same and (is_member or is_late) else None
         line = {"outer_bytes_written": given.written, "outer_waiting_seconds": self._waiting}
-        if not job.joint.is_lockstep:
-            share = sum(x.weight for x in chosen.delivered() if x.job == job.joint.job)
-            line |= {"outer_local_steps": steps, "outer_share": round(share * is_member, 4)}
         if not is_same:
             job.say(f"step {step}: this site has a different model from the others")
-            return self._rejoined(state, step, stop)
-        if is_late:
+        elif not is_late:
+            total = total or total_of(job, number, chosen, given)
+        given.means.clear()
+        if is_late or not is_same or total is None:
             result = self._rejoined(state, step, stop)
+        elif isinstance(total, Fault):
+            job.say(f"step {step}: a message cannot be read: {total.why}")
+            result = self._rejoined(state, step, stop, Unreadable(message=number))
         else:
-            result = self._stepped(state, step, stop, chosen, given)
+            after_step = job.counted.step_after(number, chosen)
+            state = job.programs.take(state, total.sum, total.weight, after_step)
+            total, decision = total._replace(sum=None), None  # a snapshot needs its memory
+            result = self._stepped(state, step, stop, chosen, total, given)
+        if given.written and not self.last:
+            self._upkeep.tidy(number)
+        if not job.joint.is_lockstep:
+            line |= {"outer_local_steps": steps, "outer_share": self._share.gained()}
         line |= {**result.line, "outer_seconds": round(time.monotonic() - began, 3)}
         return result._replace(line=line)
 
     def _stepped(
-        self, state: State, step: int, stop: Stop, chosen: Round, given: Contribution
+        self, state: State, step: int, stop: Stop, chosen: Round, total: Total, given: Contribution
     ) -> Taken:
-        """Takes the outer step of a round that is decided."""
-        job, began, number = self._job, time.monotonic(), self.position.round[0] + 1
-        try:
-            total = total_of(job, number, chosen, given)
-        except Refused as error:
-            job.say(f"step {step}: a message cannot be read: {error}")
-            return self._rejoined(state, step, stop, Unreadable(message=number))
-        state = job.programs.take(state, total.sum, total.weight)
+        """Goes on with the state after the outer step of a round."""
+        job, number = self._job, self.position.round[0] + 1
         members = chosen._replace(jobs=total.jobs).members()
         self._report(step, members)
         if job.counted.step_after(number, chosen) > step:
-            state, step = rejoining.skipped(job, state, number, chosen, given.message), chosen.step
+            state, step = rejoining.skipped(job, state, number, chosen, given.like), chosen.step
+        jax.block_until_ready(state)
         self._arrive(state, number, step, chosen)
-        self._store(state, number, total.jobs[0], is_asked=bool(chosen.absent))
-        jax.block_until_ready(state.step)
-        self._timer.begin(step, spent=time.monotonic() - began + self._writing)
+        by = total.jobs[0] if chosen.by < 0 else chosen.by
+        self._store(state, number, by, is_asked=bool(chosen.absent))
         line = {"outer_jobs": len(members), "outer_bytes_read": total.read}
         if given.written and job.joint.job in total.jobs:
             return Taken(state, step, line)
         return self._going_on(state, step, stop)._replace(line=line)
 
     def _arrive(self, state: State, number: int, step: int, chosen: Round) -> None:
-        """Notes that this job has the outer parameters after a round."""
+        """Notes that this job has the outer parameters after a round, and begins the next."""
         counted = self._job.counted
         self.position = Position(False, chosen.version, (number, step))
         self.last = (number, state) if counted.step_after(number, chosen) == counted.steps else None
+        self._share.reach(chosen, is_last=bool(self.last))
+        spent = time.monotonic() - self._start.earliest + self._writing
+        self._timer.begin(step, spent=spent, part=part_of_round(chosen, counted.steps))
+
+    def _check_length(self, number: int, chosen: Round) -> None:
+        """Refuses to go on after the others have passed the last step of this job."""
+        job = self._job
+        if job.counted.step_after(number, chosen) > job.counted.steps:
+            steps = agreement.opened(job.shared.root, job.shared.key)[1].get(agreement.STEPS)
+            raise Refused(
+                f"another site has extended the training in {job.shared.root} beyond the "
+                f"{job.counted.steps:,} steps of this one: start it again with steps={steps}"
+            )
 
     def end(self) -> None:
         """After the last round, removes what nobody needs any more."""
         if self.last is None:
             return
         job, (last, state) = self._job, self.last
-        self._saver.wait()
+        self._upkeep.wait()
 
         def is_stored() -> bool | None:
             with contextlib.suppress(NoRoom):
                 job.check()
-                stored = messages.snapshots(job.root, most=last)
-                return any(number == last for number, _ in stored)
+                stored = messages.snapshots(job.shared, most=last)
+                return any(n == last and messages.is_stored(job.shared, by, n) for n, by in stored)
 
         if (is_there := by_first(self._exchange("last round"), is_stored)) is None:
             return  # the user has removed the folder already
         if not is_there:
             self._save(state, last)
-            self._saver.wait()
+            self._upkeep.wait()
         if coordinator.is_first():
-            messages.prune(job.root, job.joint.job, last, check=job.check)
-            rounds.forget(job.root, last)
+            for folder in stamps.message_folder, stamps.snapshot_folder:
+                messages.prune(job.shared, folder(job.joint.job), last, check=job.check)
+            rounds.forget(job.shared, last)
 
     def _exchange(self, name: str) -> keepalive.Exchange:
         others = keepalive.exchange(name, self._job.moved)
@@ -277,9 +299,9 @@ class OuterSteps:
         def is_apart() -> bool:
             if rejoining.is_apart(job, taken, version):
                 return True
-            before = rounds.read(job.root, taken) if job.joint.is_lockstep else None
+            before = rounds.read(job.shared, taken) if job.joint.is_lockstep else None
             if before and job.joint.job not in before.jobs:
-                rounds.ask(job.root, job.joint.job, taken + 1)
+                rounds.ask(job.shared, job.joint.job, taken + 1)
             return False
 
         if by_first(self._exchange("going on"), is_apart):
@@ -294,7 +316,7 @@ class OuterSteps:
         taken = position.round[0]
         others = self._exchange("rejoin")
         is_reported = False
-        for pause in rounds.pauses(job.root):
+        for pause in rounds.pauses(job.shared.root):
             look = partial(rejoining.way, job, taken, position.version, unreadable)
             if (known := by_first(others, look)) is None:
                 if stop():
@@ -303,12 +325,17 @@ class OuterSteps:
                     is_reported = True
                     job.say(
                         f"step {step}: waiting until another site has stored its outer state; if all wait, "
-                        f"stop them, remove all but {agreement.RECORD} from {job.root}, and start them again"
+                        f"stop them, remove all but {agreement.RECORD} from {job.shared.root}, and start "
+                        "them again"
                     )
                 job.moved()
                 time.sleep(pause)
                 continue
             way = Way(*known)
+            number, newest = way.begin + len(way.rounds), Round(*way.newest)
+            self._check_length(number, newest)
+            if number > taken + position.is_due:
+                self._start.note(time.monotonic())
             new = rejoining.followed(job, state, way, step=step)
             if isinstance(new, Unreadable):
                 if way.stored_by < 0 and not position.is_due:
@@ -316,13 +343,10 @@ class OuterSteps:
                     return Taken(state, step)
                 unreadable = unreadable.and_more(new)
                 continue
-            number, newest = way.begin + len(way.rounds), Round(*way.newest)
             later = job.counted.step_after(number, newest)
             step = max(step, later) if job.counted.is_timed else later
             self._present = newest.members()
             self._arrive(new, number, step, newest)
-            # By the clock of another job: if that is wrong, this one is only early or late once more.
-            self._timer.begin(step, spent=max(time.time() - newest.time, 0) + self._writing)
             job.say(
                 f"the other sites are at step {later}: this one continues from there, with their parameters"
             )
@@ -333,24 +357,26 @@ class OuterSteps:
         """Stores the outer state of this job in a folder that has lost it, so that all go on from it."""
         job, (_, version, (taken, step)) = self._job, self.position
         self._save(state, taken)
-        self._saver.wait()
+        self._upkeep.wait()
         if coordinator.is_first():
-            rounds.decide(job.root, taken, Round([job.joint.job], version, version, step=step))
+            rounds.decide(job.shared, taken, Round([job.joint.job], version, version, step=step))
 
-    def _store(self, state: State, number: int, first: int, *, is_asked: bool) -> None:
-        """Stores the outer state now and then, and for a job that needs it; the first member does so."""
+    def _store(self, state: State, number: int, by: int, *, is_asked: bool) -> None:
+        """Stores the outer state now and then, and for a job that needs it; the job `by` does so."""
         joint, counted = self._job.joint, self._job.counted
         is_due = self.last or (
             joint.topology is None and (is_asked or number % counted.snapshots == 0)
         )
-        if is_due and first == joint.job:
+        if is_due and by == joint.job:
             self._save(state, number)
 
     def _save(self, state: State, number: int) -> None:
-        programs, stamp = self._job.programs, Stamp(self.position.version, number)
-        schedules = programs.message(state)[0].schedules
-        stored = {"agreed": programs.agreed(state), "schedules": schedules}
-        self._saver.save(number, stored, stamp._asdict())
+        programs, version = self._job.programs, self.position.version
+
+        def outer_state() -> dict[str, object]:
+            return {"agreed": programs.agreed(state), "schedules": programs.schedules(state)}
+
+        self._upkeep.store(number, outer_state, version)
 
     def _report(self, step: int, members: set[int]) -> None:
         """Says which jobs are left out, and which take part again."""

@@ -2,16 +2,17 @@
 
 import contextlib
 from collections.abc import Mapping
-from pathlib import Path
 from typing import Any, NamedTuple
 
 import jax
 
 from jaxdist.algorithms.base import State
 from jaxdist.errors import Refused
-from jaxdist.joint import messages, rounds
+from jaxdist.joint import messages, rounds, stamps
 from jaxdist.joint.rounds import Round
-from jaxdist.run.jobs.outer_means import Contribution, Job, shapes_of, total_of
+from jaxdist.joint.shared_folder import Shared
+from jaxdist.joint.stamps import Stamp
+from jaxdist.run.jobs.outer_means import Contribution, Fault, Job, shapes_of, total_of
 from jaxdist.run.jobs.outer_programs import Message
 
 PyTree = Any
@@ -65,7 +66,7 @@ def is_apart(job: Job, taken: int, version: str) -> bool:
       version: of its outer parameters.
     """
     job.check()
-    line = _line(job.root)
+    line = _line(job.shared)
     newest = max(line, default=0)
     if newest < max(taken, 1):
         return False
@@ -76,7 +77,7 @@ def is_apart(job: Job, taken: int, version: str) -> bool:
 
 def is_ahead(job: Job, taken: int) -> bool:
     """Whether a job has taken rounds that the folder does not know, as after it was replaced by a copy."""
-    return taken > max(rounds.decided(job.root), default=0)
+    return taken > max(rounds.decided(job.shared), default=0)
 
 
 def way(job: Job, taken: int, version: str, unreadable: Unreadable) -> Way | None:
@@ -91,34 +92,34 @@ def way(job: Job, taken: int, version: str, unreadable: Unreadable) -> Way | Non
       unreadable: what is of no use.
     """
     job.check()
-    root, mine, line = job.root, job.joint.job, _line(job.root)
+    shared, mine, line = job.shared, job.joint.job, _line(job.shared)
     if not line:  # the others have gone on, and have removed the round that was the newest
         return None
     newest = max(line)
     begins: list[Place] = [(taken, -1)] if _leads_on(line, taken, version) else []
     if job.joint.topology is not None and newest < job.counted.last:
         begins = [(newest - 1, -1)]  # an average does not depend on the one before
-    for number, stored_by in messages.snapshots(root, most=newest):
+    for number, stored_by in messages.snapshots(shared, most=newest):
         if (number, stored_by) not in unreadable.snapshots and _leads_on(
-            line, number, messages.version_of(root, stored_by, number)
+            line, number, messages.version_of(shared, stored_by, number)
         ):
             begins.append((number, stored_by))
             break
     begin, stored_by = max(begins, default=(-1, -1))
     if begin < unreadable.message:
         if mine not in line[newest].absent:  # else the outer state is being stored
-            rounds.ask(root, mine, newest + 2)
+            rounds.ask(shared, mine, newest + 2)
         return None
     if job.joint.is_lockstep and mine not in line[newest].jobs:
-        rounds.ask(root, mine, newest + 1)
+        rounds.ask(shared, mine, newest + 1)
     return Way(begin, stored_by, [line[n] for n in range(begin + 1, newest + 1)], line[newest])
 
 
-def _line(root: Path) -> dict[int, Round]:
+def _line(shared: Shared) -> dict[int, Round]:
     """The newest rounds, as far back as each starts from the outer parameters of the one before it."""
     line: dict[int, Round] = {}
-    for number in reversed(rounds.decided(root)):
-        chosen, later = rounds.read(root, number), line.get(number + 1)
+    for number in reversed(rounds.decided(shared)):
+        chosen, later = rounds.read(shared, number), line.get(number + 1)
         if chosen is None or (line and not (later and rounds.same(later.before, chosen.version))):
             break
         line[number] = chosen
@@ -144,40 +145,42 @@ def followed(job: Job, state: State, way: Way, *, step: int) -> State | Unreadab
       way: how to get there.
       step: of the state; it stays if this job is ahead, with its schedules.
     """
-    message = job.programs.message(state)[0]
-    like = shapes_of(message)
+    like = shapes_of(job.programs.message(state)[0])
     agreed = job.programs.agreed(state)
     if way.stored_by >= 0:
-        folder, wanted = messages.snapshot_folder(job.root, way.stored_by), shapes_of(agreed)
+        folder, agreed = stamps.snapshot_folder(way.stored_by), {"agreed": shapes_of(agreed)}
         try:
-            stored, _ = messages.read(folder, way.begin, {"agreed": wanted}, moved=job.moved)
+            agreed = messages.read(job.shared, folder, way.begin, agreed, moved=job.moved)[0][
+                "agreed"
+            ]
         except Refused as error:
-            job.say(f"an outer state cannot be read: {error}")
+            job.say(f"the outer state of site {way.stored_by} is ignored: {error}")
             return Unreadable(snapshots=((way.begin, way.stored_by),))
-        agreed = stored["agreed"]
-    nothing = Contribution(like._replace(schedules=[]), 0, {})  # all that counts is read
-    for number, chosen in enumerate(way.rounds, way.begin + 1):
-        try:
-            total = total_of(job, number, Round(*chosen), nothing)
-        except Refused as error:
-            job.say(f"a message cannot be read: {error}")
+    nothing = Contribution(like, Stamp(), 0, {})  # all that counts is read
+    for number, fields in enumerate(way.rounds, way.begin + 1):
+        total = total_of(job, number, chosen := Round(*fields), nothing)
+        if isinstance(total, Fault):
+            job.say(f"a message cannot be read: {total.why}")
             return Unreadable(message=number)
-        agreed = job.programs.follow(agreed, total.sum, total.weight)
+        after = job.counted.step_after(number, chosen)
+        agreed = job.programs.follow(agreed, total.sum, total.weight, after)
     newest = way.begin + len(way.rounds)
     later = job.counted.step_after(newest, Round(*way.newest))
     if job.counted.is_timed and later <= step:
-        return job.programs.rejoin(state, agreed, message.schedules, step)
+        return job.programs.rejoin(state, agreed, job.programs.schedules(state), step)
     schedules = _schedules(job, way, newest, like.schedules)
+    if schedules is None and not job.joint.is_lockstep:  # it takes them over at its next skip
+        schedules = job.programs.schedules(state)
     if schedules is None:
         return Unreadable(message=newest)
     return job.programs.rejoin(state, agreed, schedules, later)
 
 
-def skipped(job: Job, state: State, number: int, chosen: Round, message: Message) -> State:
+def skipped(job: Job, state: State, number: int, chosen: Round, like: Message) -> State:
     """The state after an outer step, at the later step of the fastest job, and with its schedules."""
-    theirs = _schedules(job, Way(number, -1, [], chosen), number, shapes_of(message.schedules))
-    schedules = message.schedules if theirs is None else theirs
-    return job.programs.rejoin(state, job.programs.agreed(state), schedules, chosen.step)
+    theirs = _schedules(job, Way(number, -1, [], chosen), number, like.schedules)
+    schedules = job.programs.schedules(state) if theirs is None else theirs
+    return job.programs.skip(state, schedules, chosen.step)
 
 
 def _schedules(job: Job, way: Way, newest: int, like: list[Any]) -> list[jax.Array] | None:
@@ -185,15 +188,16 @@ def _schedules(job: Job, way: Way, newest: int, like: list[Any]) -> list[jax.Arr
     if not like:
         return []
     chosen = Round(*way.newest)
-    fastest = [x.job for x in chosen.delivered() if (x.number, x.step) == (newest, chosen.step)]
-    members = (rounds.message_folder(job.root, member) for member in fastest or chosen.jobs)
-    places: list[tuple[Path, Any]] = [(folder, Message((), like)) for folder in members]
+    fastest = [(x.job, x.number) for x in chosen.delivered() if x.step == chosen.step]
+    members = fastest or [(member, newest) for member in chosen.jobs]
+    places: list[tuple[str, int, Any]] = [
+        (stamps.message_folder(member), number, Message((), like)) for member, number in members
+    ]
     if way.begin == newest and way.stored_by >= 0:
-        stored_in = messages.snapshot_folder(job.root, way.stored_by)
-        places.insert(0, (stored_in, {"schedules": like}))
-    for folder, wanted in places:
+        places.insert(0, (stamps.snapshot_folder(way.stored_by), newest, {"schedules": like}))
+    for folder, number, wanted in places:
         # Earlier releases stored no schedules with an outer state.
         with contextlib.suppress(Refused):
-            stored, _ = messages.read(folder, newest, wanted, moved=job.moved)
+            stored, _ = messages.read(job.shared, folder, number, wanted, moved=job.moved)
             return jax.tree.leaves(stored)
     return None

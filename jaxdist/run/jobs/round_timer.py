@@ -1,14 +1,51 @@
 """Ends a round after a time, at the same step in all processes of a job; see `Joint.round_seconds`."""
 
+import math
 import statistics
 import time
 from collections import deque
 from collections.abc import Callable
 
+from jaxdist.joint.rounds import Round
+
 # However long messages take, a job trains for this part of a round.
 LEAST_PART = 0.5
 # The time is looked at so often in a round at least, because a machine may become slow.
 LOOKS = 10
+# The last round is planned longer by this factor than the fastest job needs, so that it is the last.
+SPARE = 1.25
+
+
+class RoundStart:
+    """When the current round has begun, as far as this job can know it by its own clock.
+
+    A round begins when the one before is decided. A job knows a moment before that and one after it. It
+    delivers a round's time after the first, and lets the others deliver until a round's time after the
+    second. So a job that was late comes early once, sees the next decision, and is in step again.
+
+    Attributes:
+      earliest: the first of these moments; -inf if it knows none.
+      due: when the round ends at the latest.
+    """
+
+    def __init__(self, seconds: float) -> None:
+        self.earliest, self.due = -math.inf, 0.0
+        self._seconds, self._was_seen = seconds, False
+
+    def note(self, now: float, *, after: float = -math.inf) -> None:
+        """Notes that a round is decided now, and was not at the moment `after`."""
+        is_seen = after > -math.inf
+        if (
+            not is_seen and self._was_seen
+        ):  # a round that has not waited for this job took its whole time
+            after = min(self.earliest + self._seconds, now)
+        self.earliest, self.due, self._was_seen = after, now + self._seconds, is_seen
+
+
+def part_of_round(chosen: Round, steps: int) -> float:
+    """How much of the round after this one the fastest job needs to reach the last step, at most 1."""
+    pace = max((x.steps for x in chosen.delivered()), default=0)
+    return min(SPARE * (steps - chosen.step) / pace, 1.0) if pace else 1.0
 
 
 class RoundTimer:
@@ -38,10 +75,10 @@ class RoundTimer:
         self._paces: deque[float] = deque(maxlen=5)  # seconds a step, between two looks
         self.begin(0, spent=0.0)
 
-    def begin(self, step: int, *, spent: float) -> None:
-        """Begins a round, of which some seconds are not for training."""
-        now = self._clock()
-        self._ends = now + max(self._seconds - spent, LEAST_PART * self._seconds)
+    def begin(self, step: int, *, spent: float, part: float = 1.0) -> None:
+        """Begins a round, or a part of one, of which some seconds are not for training."""
+        now, seconds = self._clock(), part * self._seconds
+        self._ends = now + max(seconds - spent, LEAST_PART * seconds)
         self._looked, self._step, self._next = (now, step), step, step + 1
 
     def is_over(self, step: int) -> bool:

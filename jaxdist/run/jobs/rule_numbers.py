@@ -1,5 +1,6 @@
 """The numbers in the optimizers of a method, such as learning rates, to compare those of several jobs."""
 
+import math
 from typing import Any
 
 import jax
@@ -45,4 +46,5 @@ def rule_numbers(trainer: Trainer, programs: OuterPrograms, state: State) -> lis
     )
     numbers = (x for x in constants_in(traced) if np.ndim(x) == 0)
     floats = (x for x in numbers if jnp.issubdtype(jnp.result_type(x), jnp.floating))
-    return sorted({float(f"{float(x):.6g}") for x in floats})
+    # NaN, which some optimizers have as a placeholder, is unequal to itself.
+    return sorted({float(f"{float(x):.6g}") for x in floats if not math.isnan(x)})

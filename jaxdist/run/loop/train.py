@@ -8,6 +8,7 @@ import jax
 from jaxdist.algorithms.base import State
 from jaxdist.processes import barriers, signals
 from jaxdist.run.config_file import Config
+from jaxdist.run.jobs import own_inputs
 from jaxdist.run.jobs.outer_steps import OuterSteps, Taken, job_locked
 from jaxdist.run.loop import calls, input_pipeline, outcome, throughput
 from jaxdist.run.loop.calls import DeviceWork
@@ -52,6 +53,7 @@ def train(
     with (
         folder_lock.locked(folder, say=say, now=watch.now) as check,
         job_locked(experiment.joint, say=say, now=watch.now) as check_joint,
+        own_inputs.agreed(config, folder, say=say, moved=watch.moved) as config,
         signals.stop_requested(say) as stop_requested,
         compiled_programs.cached_in(folder) as store_programs,
         run_folder.marking_divergence(folder),

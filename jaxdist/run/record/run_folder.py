@@ -4,7 +4,8 @@ experiment.json   the record: keywords, text and imports of the config, versions
                   each metric; signed (`provenance.py`), and without the user's folders (`private_folders.py`)
 experiment.first-release.json   the record as the first release wrote it, if a later one has resumed the run
 joint.json        of one of several jobs: the training to which it belongs, see `jaxdist/joint/agreement.py`
-joint_folder.txt  where these jobs meet, for `jaxdist status`
+joint_folder.txt  where these jobs meet, for `jaxdist status`; joint_key_file.txt has the path of their key
+joint_inputs.json the summaries to which they have fitted their inputs, see `jaxdist/run/site_inputs.py`
 config.py.txt     the text of the config, for reading; it is never executed
 config.N.py.txt   its earlier texts, from 1 on, if it was edited and the run still computed the same
 metrics.jsonl     one JSON object per step: step, loss, bytes_sent, seconds (wall time); evaluations add
@@ -180,7 +181,7 @@ def _unknown_files(folder: Path) -> list[str]:
     known = (
         lease.LOCK,
         SOURCE,
-        agreement.RECORD,
+        *agreement.IN_RUN,
         protocol.STATUS,
         protocol.ERROR,
         tracebacks.ERRORS,

@@ -1,6 +1,7 @@
 """The page of a comparison while runs go on, as the answer of a server."""
 
 import hashlib
+import re
 import threading
 import time
 from collections.abc import Callable, Mapping
@@ -13,11 +14,14 @@ LEAST_SECONDS = 3.0  # the page is made at most this often
 SHARE = 0.1  # and takes at most this part of the time of a core
 
 
-def live(read: Callable[[], Mapping[str, Run]]) -> Callable[[], Response]:
+def live(
+    read: Callable[[], Mapping[str, Run]], sites: Callable[[], str] = lambda: ""
+) -> Callable[[], Response]:
     """Returns `newest()`, the page of runs that go on; it is made again only after some seconds.
 
     Args:
       read: `read()` -> the runs by the path of their folder, without those that have no metrics.
+      sites: `sites()` -> the section with the tables of sites, in HTML.
     """
     lock, made, due = threading.Lock(), Response(b"", {}), 0.0
 
@@ -25,13 +29,15 @@ def live(read: Callable[[], Mapping[str, Run]]) -> Callable[[], Response]:
         nonlocal made, due
         with lock:  # requests are answered in several threads
             if (begun := time.monotonic()) >= due:
-                runs = read()
+                runs, section = read(), sites()
                 known = [
                     (name, len(run.lines), run.lines[-1]["step"]) for name, run in runs.items()
                 ]
-                version = hashlib.sha256(repr(known).encode()).hexdigest()[:16]
+                # The browser loads a new version, which a clock alone is no reason for.
+                content = known, re.sub(r"\s*[\d,]+ s ago", "", section)
+                version = hashlib.sha256(repr(content).encode()).hexdigest()[:16]
                 if f'"{version}"' != made.headers.get("ETag"):
-                    made = _response(runs, version)
+                    made = _response(runs, version, section)
                 ended = time.monotonic()
                 due = ended + max(LEAST_SECONDS, (ended - begun) / SHARE)
             return made
@@ -39,10 +45,10 @@ def live(read: Callable[[], Mapping[str, Run]]) -> Callable[[], Response]:
     return newest
 
 
-def _response(runs: Mapping[str, Run], version: str) -> Response:
+def _response(runs: Mapping[str, Run], version: str, sites: str) -> Response:
     """The page, with the version by which a browser sees that it is a new one."""
     rules = f"{page.policy(version)}; frame-ancestors 'none'; base-uri 'none'; form-action 'none'"
-    text = page.texts(runs, version=version)["report.html"]
+    text = page.texts(runs, version=version, sites=sites)["report.html"]
     headers = {
         "Content-Type": "text/html; charset=utf-8",
         "ETag": f'"{version}"',

@@ -62,6 +62,7 @@ def texts(
     target: str | None = None,
     link: network_time.Link | None = None,
     version: str = "",
+    sites: str = "",
 ) -> dict[str, str]:
     """The report of some runs in three formats, by the name of the file.
 
@@ -70,6 +71,7 @@ def texts(
       target: `METRIC=VALUE`: the table is sorted by the steps until then.
       link: the network for which `network_time.timer` has added fields to all lines, for one more axis.
       version: see `page`.
+      sites: the section with the tables of sites, see `jobs_table.section`.
 
     Raises:
       Refused: the target can not be read.
@@ -94,7 +96,7 @@ def texts(
     )
     return {
         "report.html": page(
-            groups, table, costs, caption=caption, version=version, quality=quality
+            groups, table, costs, caption=caption, version=version, quality=sites + quality
         ),
         "report.csv": ranking.as_csv(table, names),
         "report.md": ranking.as_markdown(table, names),

@@ -17,11 +17,11 @@ from joint_jobs import PERIOD, decided, stops
 
 import jaxdist as jd
 from jaxdist.errors import NoRoom, Refused
-from jaxdist.joint import agreement, messages, rounds
+from jaxdist.joint import agreement, rounds
+from jaxdist.joint.shared_folder import Shared
 from jaxdist.run import config_file
 from jaxdist.run.jobs import rejoining
 from jaxdist.run.record import run_folder
-from jaxdist.storage import manifest
 
 # Rules without schedules.
 RULE = jd.diloco(optax.sgd(0.1), optax.sgd(0.7), period=PERIOD)
@@ -132,24 +132,21 @@ def test_a_damaged_message_stops_nobody(tmp_path, job):
     root, lines = tmp_path / "joint", []
 
     def damages():
-        """Before the end of round 2 of job 0, the message of job 1 loses its last byte."""
-        runs.until(lambda: rounds.has_message(root, 1, 2))
-        folder = rounds.message_folder(root, 1) / "2"
-        file = max(manifest.files(folder).values(), key=lambda file: file.stat().st_size)
-        file.write_bytes(file.read_bytes()[:-1])
+        """Before the end of round 2 of job 0, the message of job 1 has a wrong bit."""
+        runs.until(lambda: joint_jobs.has_message(root, 1, 2))
+        joint_jobs.damage(joint_jobs.files_of(root, 1, 2)[0])
 
     left, right = joint_jobs.together(job(0, lines=lines, s5=damages), job(1))
     np.testing.assert_array_equal(left, right)
-    assert any("a message cannot be read" in line for line in lines)
+    assert any("2/" in line and "is damaged" in line for line in lines)
 
 
 @pytest.mark.slow
 def test_a_message_with_the_arrays_of_an_earlier_release_is_written_again(tmp_path, job):
     def stored():
         """In round 2, as if job 0 had been stopped while it waited, and then updated."""
-        runs.until(lambda: rounds.read(tmp_path / "joint", 1))
-        ready = messages.ready({"mean": jnp.zeros(1)}, messages.Stamp())
-        messages.write(tmp_path / "joint", 0, 2, ready)
+        runs.until(lambda: rounds.read(Shared(tmp_path / "joint"), 1))
+        joint_jobs.write(Shared(tmp_path / "joint"), 0, 2, {"mean": jnp.zeros(1)})
 
     left, right = joint_jobs.together(job(0, s4=stored), job(1))
     np.testing.assert_array_equal(left, right)
@@ -175,7 +172,7 @@ def test_only_what_somebody_may_need_is_kept(tmp_path, job):
 
     def count(number):
         """Called after a round; a save may take longer than such short rounds."""
-        counts.append(max(len(manifest.saved(rounds.message_folder(root, x))) for x in (0, 1)))
+        counts.append(max(len(joint_jobs.stored(root, x)) for x in (0, 1)))
         if step := (number - number % every) * PERIOD:
             saves = [
                 tmp_path / str(x) / "checkpoints" / str(step) / "manifest.json" for x in (0, 1)
@@ -185,9 +182,10 @@ def test_only_what_somebody_may_need_is_kept(tmp_path, job):
     events = {f"s{PERIOD * number}": partial(count, number) for number in range(1, last)}
     joint_jobs.together(job(0, **given, **events), job(1, **given))
     assert every <= max(counts) <= every + every // 3 + 2
-    assert [manifest.saved(rounds.message_folder(root, x)) for x in (0, 1)] == [[last]] * 2
-    assert {path.name for path in root.glob("snapshots/*/*")} == {str(last)}
-    assert rounds.decided(root) == [last]
+    assert [joint_jobs.stored(root, x) for x in (0, 1)] == [[last]] * 2
+    assert {path.stem for path in root.glob("snapshots/**/[0-9]*.head")} == {str(last)}
+    assert {path.name for path in root.glob("*/*/arrays/*")} == {str(last)}
+    assert rounds.decided(Shared(root)) == [last]
 
 
 @pytest.mark.slow
@@ -197,11 +195,10 @@ def test_jobs_end_with_one_model_whatever_happens(tmp_path, job, seed):
     last = 16
 
     def damages(draw):
-        folder = rounds.message_folder(tmp_path / "joint", draw.randrange(4))
-        for number in manifest.saved(folder)[-1:]:
+        root, victim = tmp_path / "joint", draw.randrange(4)
+        for number in joint_jobs.stored(root, victim)[-1:]:
             with contextlib.suppress(OSError):  # it may be removed now
-                file = draw.choice([*manifest.files(folder / str(number)).values()])
-                file.write_bytes(file.read_bytes()[:-1])
+                joint_jobs.damage(draw.choice(joint_jobs.files_of(root, victim, number)))
 
     def lives(number):
         """Starts a job again until it is not killed any more."""
@@ -225,6 +222,6 @@ def test_jobs_end_with_one_model_whatever_happens(tmp_path, job, seed):
 def test_a_site_looks_again_if_the_newest_round_is_removed_before_it_is_read(tmp_path, monkeypatch):
     monkeypatch.setattr(rounds, "decided", lambda root: [3])
     site = SimpleNamespace(
-        root=tmp_path, joint=jd.Joint(tmp_path, job=0, jobs=2), check=lambda: None
+        shared=Shared(tmp_path), joint=jd.Joint(tmp_path, job=0, jobs=2), check=lambda: None
     )
     assert rejoining.way(site, 1, "a", rejoining.NOTHING) is None

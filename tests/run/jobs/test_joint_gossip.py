@@ -12,7 +12,7 @@ from twins import inner
 from twins.absences import gossip_with_absences
 
 import jaxdist as jd
-from jaxdist.joint import neighbors, rounds
+from jaxdist.joint import neighbors
 
 JOBS = 4
 # Each round has two pairs, and a round without the partner changes nothing.
@@ -56,7 +56,9 @@ def test_a_trace_of_absences_equals_a_recursion(tmp_path, x64, standard_promotio
 
     def others(number):
         """An event that waits until jobs 1 and 2 have contributed."""
-        return lambda: runs.until(lambda: all(rounds.has_message(root, x, number) for x in (1, 2)))
+        return lambda: runs.until(
+            lambda: all(joint_jobs.has_message(root, x, number) for x in (1, 2))
+        )
 
     joint_jobs.together(*(job(number, s6=stops) for number in every))
     joint_jobs.together(

@@ -12,7 +12,7 @@ from joint_jobs import PERIOD, PROBLEM, WORKERS
 from twins import TWINS, inner, personal, robust
 
 import jaxdist as jd
-from jaxdist.joint import messages
+from jaxdist.joint.shared_folder import Shared
 from jaxdist.run.jobs.outer_programs import Message
 
 SGD, STEPS = optax.sgd(0.1), 3 * PERIOD
@@ -69,8 +69,7 @@ def test_a_strange_message_moves_the_model_no_further_than_its_bound(tmp_path, n
 
     def trained(root, value):
         def writes():
-            message = Message(jnp.full(2, value), [])
-            messages.write(root / "joint", 1, 1, messages.ready(message, messages.Stamp()))
+            joint_jobs.write(Shared(root / "joint"), 1, 1, Message(jnp.full(2, value), []))
 
         return job(root, 0, BOUNDED[name], steps=PERIOD, events={1: writes})()
 
@@ -85,11 +84,13 @@ def test_a_job_with_another_rule_is_refused(tmp_path):
         job(tmp_path, 1, diloco(None), steps=PERIOD)()
 
 
-def test_too_few_jobs_for_a_rule_and_an_ema_are_refused(tmp_path):
+def test_too_few_sites_for_an_aggregator_are_rejected_also_in_a_quorum(tmp_path):
     with pytest.raises(jd.Refused, match="at least 3 sites, and there are 2"):
         job(tmp_path, 0, diloco(jd.robust.trimmed_mean(1)))
-    with pytest.raises(jd.Refused, match="another EMA; leave out"):
-        job(tmp_path, 0, jd.averaged(diloco(None), decay=0.9))
+    with pytest.raises(
+        jd.Refused, match="at least 3 sites in a round, and quorum=2; write quorum=3"
+    ):
+        job(tmp_path, 0, diloco(jd.robust.trimmed_mean(1)), jobs=4, quorum=2)
 
 
 @pytest.mark.slow

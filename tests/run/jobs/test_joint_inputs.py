@@ -9,6 +9,7 @@ import pytest
 from joint_jobs import PERIOD
 
 import jaxdist as jd
+from jaxdist.run.jobs import fixed_arrays
 from jaxdist.run.jobs.task_meaning import meaning_of
 
 ALGORITHM = jd.diloco(optax.sgd(0.1), optax.sgd(1.0), period=PERIOD)
@@ -39,3 +40,38 @@ def test_equal_values_mean_the_same_in_any_container():
     assert texts(a={"x": 1, "y": (2.0, 0.5)}) == texts(a={"y": np.float32([2, 0.5]), "x": 1})
     with pytest.raises(jd.Refused, match=r"meaning\['tokenizer'\] holds a object"):
         texts(tokenizer=object())
+
+
+@pytest.mark.medium
+def test_a_site_with_other_frozen_weights_is_rejected(tmp_path):
+    base = np.random.default_rng(0).normal(size=(20, 20)).astype(np.float32)
+
+    def trained(number, weights):
+        def loss(x, batch, key):
+            return joint_jobs.loss(x["w"] * x["base"][0, :2], batch, key)
+
+        model = {"w": np.zeros(2, np.float32), "base": weights}
+        return site(tmp_path, number, init=lambda key: model, loss_fn=loss, frozen="base")
+
+    trained(0, base)
+    with pytest.raises(jd.Refused, match=r"other frozen weights or constants .* \(base\)"):
+        trained(1, base.T)
+
+
+def test_sketches_tell_arrays_apart_but_not_their_last_digits():
+    x = np.random.default_rng(0).normal(size=(300, 300)).astype(np.float32)
+    huge = np.where(x > 0, np.finfo(np.float32).min, 0).astype(np.float32)
+    mask, changed = np.where(x > 0, -np.inf, x).astype(np.float32), x.copy()
+    changed[5, 7] += 1
+
+    def is_same(*pair):
+        return not fixed_arrays.differing(
+            *({"x": fixed_arrays._sketch(y, False).tolist()} for y in pair)
+        )
+
+    assert all(
+        is_same(y, np.nextafter(y, 0, where=np.isfinite(y), out=y.copy())) for y in (x, mask, huge)
+    )
+    assert not any(
+        is_same(*pair) for pair in ((x, changed), (x, 2 * x), (mask, mask.T), (huge, huge.T))
+    )

@@ -18,7 +18,7 @@ from twins.compressed import top
 import jaxdist as jd
 from jaxdist.cli import status, watch
 from jaxdist.joint import rounds
-from jaxdist.run.jobs.round_timer import RoundTimer
+from jaxdist.joint.shared_folder import Shared
 
 WORKERS = range(2), range(2, 4)
 
@@ -42,44 +42,59 @@ def of_period(job, number):
 def job(tmp_path, x64, standard_promotion):
     """`job(number, steps, events, **options of jd.Joint)` -> a function that trains."""
 
-    def make(number, steps, events=(), *, root=tmp_path, **options):
+    def make(number, steps, events=(), *, root=tmp_path, lines=None, **options):
         outer = optax.sgd(0.7, momentum=0.5, nesterov=True)
         algorithm = jd.diloco(optax.sgd(rate, momentum=0.5), outer, period=PERIOD)
         joint = jd.Joint(root / "joint", job=number, jobs=2, **options)
         made = joint_jobs.experiment(
             algorithm, steps=steps, events=events, joint=joint, save_every=60
         )
-        return lambda: joint_jobs.train(made, root / str(number))
+        return lambda: joint_jobs.train(made, root / str(number), lines)
 
     return make
 
 
 @pytest.mark.medium
 def test_a_late_delivery_counts_in_the_next_round_by_its_staleness(tmp_path, job, capsys):
-    root, steps, begun = tmp_path / "joint", 4 * PERIOD, threading.Event()
+    root, steps, begun = tmp_path / "joint", 5 * PERIOD, threading.Event()
+
+    lines = []
 
     def delivered():
-        runs.until(lambda: rounds.has_message(root, 1, 1))
+        runs.until(lambda: joint_jobs.has_message(root, 1, 1))
         status.run(root)
 
     def slow_step():
         begun.set()
         decided(root, 3)()
 
-    # Job 1 ends its first round when job 0 has taken three alone, and its next one after the last.
+    # Job 1 ends its first round when job 0 has taken three alone, and its next one after the fourth. The
+    # last round waits for it.
     fast = job(0, steps, {1: partial(begun.wait, 90), 3 * PERIOD: delivered}, quorum=1)
-    slow = job(1, steps, {1: slow_step, 3 * PERIOD: decided(root, 4)}, quorum=1)
+    slow = job(1, steps, {1: slow_step, 3 * PERIOD: decided(root, 4)}, quorum=1, lines=lines)
     left, right = joint_jobs.together(fast, slow)
     np.testing.assert_array_equal(left, right)
     alone = [[of_period(0, number)] for number in (1, 2, 3)]
-    last = [of_period(0, 4), of_period(1, 1)]
-    np.testing.assert_allclose(left, expected([*alone, last]), rtol=1e-12)
-    assert runs.lines(tmp_path / "0")[-1]["outer_share"] == 0.8
-    rows = [line.split() for line in capsys.readouterr().out.splitlines() if "rounds" in line]
-    assert [" ".join(row[:9]) for row in rows[1:]] == [
-        "0 3 of 3 rounds 100 % 0 3",
-        "1 0 of 3 rounds 0 % 2 3",
+    fourth, last = (
+        [of_period(0, 4), of_period(1, 1)],
+        [of_period(0, 5), of_period(1, 4), of_period(1, 5)],
+    )
+    np.testing.assert_allclose(left, expected([*alone, fourth, last]), rtol=1e-12)
+    shares = [
+        [x["outer_share"] for x in runs.lines(tmp_path / j) if "outer_share" in x] for j in "01"
     ]
+    assert shares == [[1, 1, 1, 0.8, 0.8], [0, 0.2, 0.2]]
+    status.run(root)
+    rows = [line.split() for line in capsys.readouterr().out.splitlines() if "rounds" in line]
+    assert [" ".join(row[:13]) for row in rows if row[0] != "site"] == [
+        "0 3 of 3 rounds 100 % 100 % 9 0 0 0",
+        "1 0 of 3 rounds 0 % 0 % 0 0 0 2",
+        "0 5 of 5 rounds 92 % 62 % 15 0 0 0",
+        "1 2 of 5 rounds 8 % 38 % 9 2 0 0",
+    ]
+    (warning,) = (line for line in lines if line.startswith("warning"))
+    assert "does 38% of the work and has 8% of the weight, because 2 of its last 3" in warning
+    assert "write round_seconds=60" in warning
     watch.run((tmp_path / "0", tmp_path / "1"))
     assert capsys.readouterr().out.count("included in") == 1
 
@@ -92,10 +107,10 @@ def recorded(folder):
     return [
         [
             (x.job, x.number, range(x.step - int(steps[x.job][x.step]), x.step))
-            for x in rounds.read(folder / "joint", number).delivered()
+            for x in rounds.read(Shared(folder / "joint"), number).delivered()
             if x.weight
         ]
-        for number in rounds.decided(folder / "joint")
+        for number in rounds.decided(Shared(folder / "joint"))
     ]
 
 
@@ -128,14 +143,17 @@ def test_a_job_whose_last_steps_are_late_ends_the_training_by_a_round_without_st
     monkeypatch.setattr(rounds, "forget", lambda root, before: None)
     root, steps = tmp_path / "joint", 2 * PERIOD
     assert job(1, steps, {1: stops}, quorum=1, round_seconds=1e-6)() is None
-    chosen = rounds.read(root, 1)
+    chosen = rounds.read(Shared(root), 1)
     (root / rounds.MEMBERS / "1").unlink()
-    events = {1: lambda: rounds.decide(root, 1, chosen)}
+    events = {1: lambda: rounds.decide(Shared(root), 1, chosen)}
     left = job(0, steps, events, quorum=1, round_seconds=600)()
     np.testing.assert_allclose(
         left, expected([[(1, 1, range(1))], [(0, 1, range(steps))]]), rtol=1e-12
     )
-    assert [(x.number, x.weight) for x in rounds.read(root, 2).delivered()] == [(1, 1.0), (2, 0.0)]
+    assert [(x.number, x.weight) for x in rounds.read(Shared(root), 2).delivered()] == [
+        (1, 1.0),
+        (2, 0.0),
+    ]
     np.testing.assert_array_equal(job(1, steps, quorum=1, round_seconds=600)(), left)
 
 
@@ -147,10 +165,10 @@ def test_a_job_that_is_sixty_rounds_late_counts_again_from_its_next_delivery(tmp
     def frozen():
         begun.set()
         decided(root, 60)()
-        assert rounds.read(root, 1) is None
+        assert rounds.read(Shared(root), 1) is None
 
     def delivered():
-        runs.until(lambda: rounds.has_message(root, 1, 61))
+        runs.until(lambda: joint_jobs.has_message(root, 1, 61))
 
     events = {1: partial(begun.wait, 90), 60 * PERIOD + 1: delivered}
     left, right = joint_jobs.together(
@@ -159,7 +177,7 @@ def test_a_job_that_is_sixty_rounds_late_counts_again_from_its_next_delivery(tmp
     np.testing.assert_array_equal(left, right)
     shares = {x["step"]: x.get("outer_share") for x in runs.lines(tmp_path / "1")}
     assert shares[PERIOD] == 0
-    assert shares[61 * PERIOD] >= 0.5
+    assert sum(filter(None, shares.values())) >= 0.5
 
 
 @pytest.mark.slow
@@ -215,24 +233,6 @@ def test_errors_are_fed_back_and_a_job_that_is_started_again_has_none(tmp_path, 
     np.testing.assert_allclose(left, expected(deliveries, send=send), rtol=1e-12)
     last = runs.lines(tmp_path / "0")[-1]
     assert last["bytes_sent"] == 5 * last["outer_bytes_written"] > 0
-
-
-def test_a_round_ends_in_time_though_a_machine_becomes_slow_and_processes_agree_seldom():
-    now, looks = 0.0, []
-
-    def agreed(look):
-        looks.append(now)
-        return look()
-
-    timer, step = RoundTimer(60.0, agreed, clock=lambda: now), 0
-    while not timer.is_over(step := step + 1):
-        now += 0.01 if now < 30 else 0.02
-    assert 59.9 < now <= 60
-    assert len(looks) < 40
-    timer.begin(step, spent=100.0)  # messages took longer than a round
-    while not timer.is_over(step := step + 1):
-        now += 0.02
-    assert 89.8 < now <= 90
 
 
 @pytest.mark.parametrize(

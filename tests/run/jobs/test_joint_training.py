@@ -14,7 +14,7 @@ from twins.absences import diloco_with_absences
 
 import jaxdist as jd
 from jaxdist.joint import rounds
-from jaxdist.storage import manifest
+from jaxdist.joint.shared_folder import Shared
 
 OUTER = optax.sgd(0.7, momentum=0.9, nesterov=True)
 BOTH, FIRST, SECOND = range(4), range(2), range(2, 4)
@@ -142,9 +142,9 @@ def test_a_killed_job_repeats_rounds_that_are_over_with_the_same_numbers(job):
 def test_a_job_may_begin_when_the_first_rounds_are_not_stored_any_more(tmp_path, job):
     job, root = partial(job, steps=12 * PERIOD), tmp_path / "joint"
     job(0, deadline=0, s30=stops)()
-    stored = manifest.saved(rounds.message_folder(root, 0))
+    stored = joint_jobs.stored(root, 0)
     assert len(stored) < 7
-    assert rounds.decided(root)[0] > 1
+    assert rounds.decided(Shared(root))[0] > 1
     back = returning(root, 1, 11)
     left, right = joint_jobs.together(job(0, s30=back), job(1))
     np.testing.assert_array_equal(left, right)

@@ -1,0 +1,162 @@
+"""Writes and reads the arrays of a message, several files at a time; each process handles only its share."""
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import jax
+import numpy as np
+
+from jaxdist.joint import pieces
+from jaxdist.joint.pieces import Box, Leaf, Piece
+from jaxdist.joint.shared_folder import Invalid, Shared
+from jaxdist.storage import transfers
+
+ZSTD = "zstd"
+
+File = tuple[int, int, int]  # its group, its shard, and its number among those of the shard
+
+
+class Share(NamedTuple):
+    """What a process writes of some arrays, on its host.
+
+    Attributes:
+      leaves: all arrays.
+      files: the pieces in each file of this process. `write` removes them, which frees their memory.
+    """
+
+    leaves: list[Leaf]
+    files: dict[File, list[np.ndarray]]
+
+
+def share_of(arrays: Mapping[str, jax.Array]) -> Share:
+    """Copies to the host what this process writes. The processes that hold a shard take turns."""
+    groups: dict[tuple[tuple[int, ...], ...], int] = {}
+    leaves, local = [], []
+    for name, x in arrays.items():
+        shape = x.shape if x.is_fully_addressable else x.sharding.shard_shape(x.shape)
+        grid = tuple(size // part for size, part in zip(x.shape, shape, strict=True))
+        leaf = Leaf(name, x.shape, x.dtype.name, x.dtype.itemsize, grid, 0)
+        holders, shards = _placed(leaf, x)
+        leaves.append(leaf._replace(group=groups.setdefault(holders, len(groups))))
+        local.append((holders, shards))
+    files: dict[File, list[np.ndarray]] = {}
+    for leaf, (holders, shards), each in zip(leaves, local, pieces.pieces_of(leaves), strict=True):
+        for number, shard in shards.items():
+            among = holders[number]
+            mine = [x for x in each if among[x.file % len(among)] == jax.process_index()]
+            if not mine:
+                continue
+            # Of a shard that several hosts hold, each copies only its pieces.
+            source = np.asarray(shard) if len(mine) == len(each) else shard
+            for piece in mine:
+                index = pieces.slices(piece.box, pieces.whole(shard.shape))
+                part = np.asarray(source[index])
+                files.setdefault((leaf.group, number, piece.file), []).append(part)
+    return Share(leaves, files)
+
+
+def _placed(leaf: Leaf, x: jax.Array) -> tuple[tuple[tuple[int, ...], ...], dict[int, jax.Array]]:
+    """The processes that hold each shard of an array, and the shards of this one by their numbers."""
+    if x.is_fully_addressable:
+        return ((jax.process_index(),),), {0: x}
+
+    def number_of(index: Any) -> int:
+        return next(leaf.shards(pieces.box_of(index, x.shape)))[0]
+
+    holders: dict[int, set[int]] = {}
+    for device, index in x.sharding.devices_indices_map(x.shape).items():
+        holders.setdefault(number_of(index), set()).add(device.process_index)
+    shards = {number_of(shard.index): shard.data for shard in x.addressable_shards}
+    return tuple(tuple(sorted(holders[number])) for number in sorted(holders)), shards
+
+
+def write(
+    shared: Shared, prefix: str, share: Share, *, codec: str, moved: Callable[[], None]
+) -> None:
+    """Writes the files of this process, whose names begin with a prefix."""
+    packer = _codec(codec)
+
+    def put(file: File) -> None:
+        data = b"".join(part.tobytes() for part in share.files.pop(file))
+        shared.write(_name(prefix, file), packer.compress(data, asbytes=True) if packer else data)
+        moved()
+
+    transfers.each(put, [*share.files])
+
+
+def read(
+    shared: Shared,
+    prefix: str,
+    leaves: Sequence[Leaf],
+    targets: Mapping[str, jax.ShapeDtypeStruct],
+    *,
+    codec: str,
+    moved: Callable[[], None],
+) -> dict[str, jax.Array]:
+    """Reads what the devices of this process hold of some arrays; no process waits for another.
+
+    Raises:
+      Invalid: a file is missing or invalid, or the message has other arrays.
+    """
+    places, packer = {leaf.name: i for i, leaf in enumerate(leaves)}, _codec(codec)
+    every, sizes = pieces.pieces_of(leaves), {}
+    for piece in (piece for each in every for piece in each):
+        sizes[leaves[piece.leaf].group, piece.file] = piece.offset + piece.size_bytes
+    buffers: dict[str, dict[Box, np.ndarray]] = {}
+    wanted: dict[File, list[tuple[Piece, Box, Box, np.ndarray]]] = {}
+    for name, like in targets.items():
+        leaf = leaves[places[name]] if name in places else None
+        if leaf is None or (tuple(leaf.shape), leaf.dtype) != (like.shape, like.dtype.name):
+            raise Invalid(f"it lacks {name} as {like.dtype}{list(like.shape)}")
+        boxes = {*_boxes(like).values()}
+        buffers[name] = {box: np.empty(pieces.shape_of(box), like.dtype) for box in boxes}
+        for box, buffer in buffers[name].items():
+            for number, origin in leaf.shards(box):
+                for piece in every[places[name]]:
+                    if pieces.overlap(box, place := pieces.moved(piece.box, origin)) is not None:
+                        file = leaf.group, number, piece.file
+                        wanted.setdefault(file, []).append((piece, place, box, buffer))
+
+    def get(file: File) -> None:
+        data = _content(shared, _name(prefix, file), packer, sizes[file[0], file[2]])
+        for piece, place, box, buffer in wanted.pop(file):
+            stored = np.frombuffer(data, np.uint8, piece.size_bytes, piece.offset)
+            stored = stored.view(buffer.dtype).reshape(pieces.shape_of(place))
+            common = pieces.overlap(box, place) or ()
+            buffer[pieces.slices(common, box)] = stored[pieces.slices(common, place)]
+        moved()
+
+    transfers.each(get, [*wanted])
+    # One array after the other, so that the host does not hold all of them twice.
+    return {name: _on_devices(like, buffers.pop(name)) for name, like in targets.items()}
+
+
+def _content(shared: Shared, name: str, packer: Any, size: int) -> Any:
+    try:
+        data = shared.read(name)
+    except FileNotFoundError:
+        raise Invalid(f"{shared.path(name)} is missing") from None
+    return packer.decompress(data, size) if packer else data
+
+
+def _boxes(like: jax.ShapeDtypeStruct) -> dict[Any, Box]:
+    indices = like.sharding.addressable_devices_indices_map(like.shape)
+    return {device: pieces.box_of(index or (), like.shape) for device, index in indices.items()}
+
+
+def _on_devices(like: jax.ShapeDtypeStruct, buffers: Mapping[Box, np.ndarray]) -> jax.Array:
+    shards = [jax.device_put(buffers[box], device) for device, box in _boxes(like).items()]
+    jax.block_until_ready(shards)
+    return jax.make_array_from_single_device_arrays(like.shape, like.sharding, shards)
+
+
+def _name(prefix: str, file: File) -> str:
+    return ".".join([prefix, *map(str, file)])
+
+
+def _codec(name: str) -> Any:
+    if not name:
+        return None
+    import pyarrow as pa
+
+    return pa.Codec(name, 1)

@@ -1,0 +1,54 @@
+"""The heads of the messages that a site has seen while it waits for a round, and those that it ignores."""
+
+from collections.abc import Callable
+
+from jaxdist.joint import stamps
+from jaxdist.joint.shared_folder import Invalid, Shared
+from jaxdist.joint.stamps import Stamp
+
+
+class Inbox:
+    """Reads each head once, and names each invalid message once.
+
+    An invalid head is read again, because its site may still write the real one.
+
+    Attributes:
+      valid: the stamps by site and round.
+      invalid: the messages whose heads are invalid.
+      rejected: the messages with a valid head whose arrays are invalid.
+    """
+
+    def __init__(self, shared: Shared, say: Callable[[str], None]) -> None:
+        self.valid: dict[tuple[int, int], Stamp] = {}
+        self.invalid: set[tuple[int, int]] = set()
+        self.rejected: set[tuple[int, int]] = set()
+        self._named: set[tuple[int, int]] = set()
+        self._shared, self._say = shared, say
+
+    def fetch(self, job: int, number: int) -> bool:
+        """Whether a site has written a message for a round, with a valid head."""
+        place = job, number
+        if place not in self.valid and place not in self.rejected:
+            try:
+                head = stamps.read_head(self._shared, stamps.message_folder(job), number)
+            except Invalid as error:
+                self.name(place, str(error))
+                self.invalid.add(place)
+                return False
+            if head is None:
+                return False
+            self.valid[place] = head.stamp
+            self.invalid.discard(place)
+        return True
+
+    def reject(self, job: int, number: int, why: str) -> None:
+        """Leaves out a message whose arrays cannot be read."""
+        self.name((job, number), why)
+        self.valid.pop((job, number), None)
+        self.rejected.add((job, number))
+
+    def name(self, place: tuple[int, int], why: str) -> None:
+        """Tells the user that a message is ignored, unless that was done before."""
+        if place not in self._named:
+            self._named.add(place)
+            self._say(f"the message of site {place[0]} for round {place[1]} is ignored: {why}")

@@ -1,0 +1,132 @@
+"""Divides the arrays of a message into files of a few megabytes, so that a process reads only its share.
+
+An array has a grid of equal shards. Arrays whose shards lie on the same processes form a group. The files of
+a group are numbered by shard, and each holds pieces of the same shard of several arrays. So a short list of
+the arrays tells every reader where everything is, whatever its own sharding.
+"""
+
+import itertools
+import math
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+FILE_BYTES = 4 * 2**20
+
+Box = tuple[tuple[int, int], ...]  # start and stop on each axis
+
+
+class Leaf(NamedTuple):
+    """An array of a message.
+
+    Attributes:
+      name: its path in the message.
+      shape: of the whole array.
+      dtype: its name.
+      item_bytes: of one number.
+      grid: the number of shards on each axis.
+      group: the number of its group.
+    """
+
+    name: str
+    shape: Sequence[int]
+    dtype: str
+    item_bytes: int
+    grid: Sequence[int]
+    group: int
+
+    @property
+    def shard_shape(self) -> tuple[int, ...]:
+        """The shape of each shard."""
+        return tuple(size // count for size, count in zip(self.shape, self.grid, strict=True))
+
+    def shards(self, box: Box) -> Iterator[tuple[int, tuple[int, ...]]]:
+        """The number and the first index of each shard that overlaps a box."""
+        sizes = self.shard_shape
+        spans = (range(a // n, -(-b // n)) for (a, b), n in zip(box, sizes, strict=True))
+        for place in itertools.product(*spans):
+            number = 0
+            for index, count in zip(place, self.grid, strict=True):
+                number = number * count + index
+            yield number, tuple(index * n for index, n in zip(place, sizes, strict=True))
+
+
+class Piece(NamedTuple):
+    """A part of a shard in a file.
+
+    Attributes:
+      leaf: the index of its array.
+      box: its place in the shard.
+      file: the number of the file among those of the shard.
+      offset: its first byte in the file.
+      size_bytes: its length there.
+    """
+
+    leaf: int
+    box: Box
+    file: int
+    offset: int
+    size_bytes: int
+
+
+def pieces_of(leaves: Sequence[Leaf]) -> list[list[Piece]]:
+    """The pieces of a shard of each array, which are the same for all its shards.
+
+    >>> small, large = (Leaf("w", shape, "float32", 4, (1, 1), 0) for shape in [(2, 3), (2048, 1024)])
+    >>> [[(piece.file, piece.box) for piece in each] for each in pieces_of([small, large])]
+    [[(0, ((0, 2), (0, 3)))], [(1, ((0, 1024), (0, 1024))), (2, ((1024, 2048), (0, 1024)))]]
+    """
+    ends: dict[int, tuple[int, int]] = {}  # by group: its last file, and the bytes in that
+    result: list[list[Piece]] = []
+    for i, leaf in enumerate(leaves):
+        result.append([])
+        for box in _cut(whole(leaf.shard_shape), FILE_BYTES // leaf.item_bytes):
+            size = math.prod(shape_of(box)) * leaf.item_bytes
+            file, used = ends.get(leaf.group, (0, 0))
+            if used + size > FILE_BYTES:
+                file, used = file + 1, 0
+            result[-1].append(Piece(i, box, file, used, size))
+            ends[leaf.group] = file, used + size
+    return result
+
+
+def _cut(box: Box, most: int) -> Iterator[Box]:
+    """Halves a box along its longest axis, because a reader may be sharded along any."""
+    shape = shape_of(box)
+    if math.prod(shape) <= most:
+        yield box
+        return
+    axis = shape.index(max(shape))
+    start, stop = box[axis]
+    for half in (start, (start + stop) // 2), ((start + stop) // 2, stop):
+        yield from _cut((*box[:axis], half, *box[axis + 1 :]), most)
+
+
+def whole(shape: Sequence[int]) -> Box:
+    """The box of a whole array."""
+    return tuple((0, size) for size in shape)
+
+
+def box_of(index: Sequence[slice], shape: Sequence[int]) -> Box:
+    """The box of an index of a sharding."""
+    return tuple(part.indices(size)[:2] for part, size in zip(index, shape, strict=True))
+
+
+def shape_of(box: Box) -> tuple[int, ...]:
+    """The shape of a box."""
+    return tuple(stop - start for start, stop in box)
+
+
+def moved(box: Box, origin: Sequence[int]) -> Box:
+    """A box of a shard as one of the whole array."""
+    return tuple((a + at, b + at) for (a, b), at in zip(box, origin, strict=True))
+
+
+def overlap(box: Box, other: Box) -> Box | None:
+    """The part that two boxes have in common; None if there is none."""
+    common = tuple((max(a, c), min(b, d)) for (a, b), (c, d) in zip(box, other, strict=True))
+    return common if all(start < stop for start, stop in common) else None
+
+
+def slices(part: Box, within: Box) -> tuple[slice, ...]:
+    """The index of a part in an array that holds a box."""
+    return tuple(slice(a - at, b - at) for (a, b), (at, _) in zip(part, within, strict=True))

@@ -1,0 +1,31 @@
+"""Whether a site is running, by its lock in the shared folder; no clocks of different hosts are compared."""
+
+from pathlib import Path
+from typing import Any
+
+from jaxdist.storage import file_lock, lease, paths
+
+LOCKS = "jobs"
+
+
+def lock_folder(root: Path, job: int) -> Path:
+    """The folder that a site locks while it runs."""
+    return root / LOCKS / str(job)
+
+
+class Presence:
+    """Watches the locks of sites. In object storage a lock that is not renewed belongs to no running site."""
+
+    def __init__(self, root: Path) -> None:
+        self._root = root
+        self._seen: dict[int, tuple[dict[str, Any], float]] = {}
+
+    def is_running(self, job: int, now: float) -> bool:
+        """Whether a site runs, as far as is known after the earlier calls; `now` is in seconds."""
+        folder = lock_folder(self._root, job)
+        if not paths.is_remote(folder):
+            return (folder / lease.LOCK).exists() and not file_lock.is_free(folder / lease.LOCK)
+        lock = lease.look(folder)
+        if job not in self._seen or self._seen[job][0] != lock:
+            self._seen[job] = lock, now
+        return bool(lock) and now - self._seen[job][1] < lease.STALE_SECONDS

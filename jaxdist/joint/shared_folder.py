@@ -1,0 +1,137 @@
+"""The folder that sites share. With a key, every file is sealed and bound to its training and its name.
+
+    joint.json            what all sites must have in common, see `agreement.py`
+    inputs/               the summaries from which sites fit one encoding, see `summaries.py`
+    members/N             who counts in round N, see `rounds.py`
+    messages/J/N.head     what site J contributes to round N, see `messages.py`
+    snapshots/J/N.head    the outer state after round N
+    returning/J, jobs/J   the round from which site J asks to be waited for, and its lock; never sealed
+
+A name holds the site and the round, so a sealed file is valid in no other place.
+"""
+
+import errno
+import hashlib
+import json
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from jaxdist import limits
+from jaxdist.errors import Refused
+from jaxdist.joint import sealing
+from jaxdist.storage import paths
+
+CHECKSUM_BYTES = 32
+
+
+class Invalid(Refused):
+    """A file in the shared folder is damaged, or is not what a site of this training has written there."""
+
+
+@dataclass(frozen=True)
+class Shared:
+    """The folder of a training; files are named by their relative paths.
+
+    Attributes:
+      root: its path or URL.
+      key: that of the sites; None: files have checksums, and are not sealed.
+      training: the random name of the training.
+      has_checkpoints: whether an earlier release has begun it, whose messages were checkpoints.
+    """
+
+    root: Path
+    key: bytes | None = field(default=None, repr=False)
+    training: str = ""
+    has_checkpoints: bool = False
+
+    def path(self, name: str) -> Path:
+        """The path of a file or a folder."""
+        return self.root.joinpath(*name.split("/"))
+
+    def numbers(self, folder: str, suffix: str = "") -> list[int]:
+        """The numbers that are the names in a folder, before a suffix; sorted."""
+        names = (path.name for path in paths.children(self.path(folder)))
+        stems = (name.removesuffix(suffix) for name in names if name.endswith(suffix))
+        return sorted(int(x) for x in stems if x.isascii() and x.isdecimal() and len(x) < 19)
+
+    def write(self, name: str, data: bytes) -> None:
+        """Writes a file atomically, sealed or with a checksum."""
+        if self.key is None:
+            data = _checksum(name, data) + data
+        self._write(name, self.sealed(name, data))
+
+    def read(self, name: str) -> bytes | memoryview:
+        """The data of `write`.
+
+        Raises:
+          FileNotFoundError: there is no such file.
+          Invalid: it is not what was written.
+        """
+        data = self.opened(name, self._read(name))
+        if self.key is not None:
+            return data
+        rest = memoryview(data)[CHECKSUM_BYTES:]
+        if data[:CHECKSUM_BYTES] != _checksum(name, rest):
+            raise Invalid(f"{self.path(name)} is damaged")
+        return rest
+
+    def write_json(self, name: str, value: Any) -> None:
+        """Writes JSON, which is plain text without a key."""
+        self._write(name, self.sealed(name, json.dumps(value).encode()))
+
+    def create_json(self, name: str, value: Any) -> bool:
+        """As `write_json`, but returns False if the file exists."""
+        paths.make(self.path(name).parent)
+        return paths.create(self.path(name), self.sealed(name, json.dumps(value).encode()))
+
+    def read_json(self, name: str) -> Any:
+        """The value of `write_json`; None if there is no such file.
+
+        Raises:
+          Invalid: it is no JSON, or not sealed for this place.
+        """
+        try:
+            text = self.opened(name, self._read(name))
+        except FileNotFoundError:
+            return None
+        try:
+            return limits.parsed_json(text, name)
+        except ValueError:
+            raise Invalid(f"{self.path(name)} was not written by jaxdist") from None
+
+    def sealed(self, name: str, data: bytes) -> bytes:
+        """Data as they are stored under a name."""
+        return data if self.key is None else sealing.seal(self.key, data, self._context(name))
+
+    def opened(self, name: str, stored: bytes) -> bytes:
+        """The reverse of `sealed`; raises `Invalid`."""
+        data = stored if self.key is None else sealing.unseal(self.key, stored, self._context(name))
+        if data is None:
+            raise Invalid(
+                f"{self.path(name)} was altered, copied from elsewhere, or written without the key"
+            )
+        return data
+
+    def _context(self, name: str) -> bytes:
+        return json.dumps(["jaxdist", self.training, name]).encode()
+
+    def _write(self, name: str, data: bytes) -> None:
+        paths.make(self.path(name).parent)
+        paths.write(self.path(name), data)
+
+    def _read(self, name: str) -> bytes:
+        try:
+            return paths.read(self.path(name))
+        except (IsADirectoryError, NotADirectoryError):
+            raise Invalid(f"{self.path(name)} is not a file") from None
+        except OSError as error:
+            if error.errno == errno.ESTALE:  # NFS reports this if another host removes an open file
+                raise FileNotFoundError(name) from None
+            raise
+
+
+def _checksum(name: str, data: bytes | memoryview) -> bytes:
+    checksum = hashlib.sha256(name.encode())
+    checksum.update(data)
+    return checksum.digest()

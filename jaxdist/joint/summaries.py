@@ -1,0 +1,122 @@
+"""Lets sites fit one encoding of their inputs to summaries that they exchange through the shared folder.
+
+A site writes its summaries to inputs/J, stage by stage, and waits for those of the others up to the deadline.
+The first site that gets through all stages creates inputs/agreed from those that it has used. From then on
+every site fits its encoding to that file, also one that joins later, whose summaries never leave it.
+"""
+
+import contextlib
+import hashlib
+import json
+import time
+from collections.abc import Callable
+from typing import Any
+
+from jaxdist.joint import rounds
+from jaxdist.joint.settings import Joint
+from jaxdist.joint.shared_folder import Invalid, Shared
+from jaxdist.storage import paths
+
+INPUTS = "inputs"
+AGREED = f"{INPUTS}/agreed"
+# A site that has begun the exchange is waited for this long at least in each later stage.
+LEAST_SECONDS = 60.0
+
+Agreed = dict[str, dict[str, Any]]  # by the name of the stage, and then by the number of the site
+
+
+class Changed(Exception):
+    """The sites of the exchange are others now, or have agreed already: this site begins again."""
+
+
+def agreed(shared: Shared) -> Agreed | None:
+    """The summaries on which the sites have agreed; None if they have not yet."""
+    try:
+        return shared.read_json(AGREED)
+    except Invalid as error:
+        raise Invalid(
+            f"{error}: remove it and start a site that has trained already, or choose another folder"
+        ) from None
+
+
+class Exchange:
+    """The exchange of one site.
+
+    Attributes:
+      used: the summaries of the stages so far.
+    """
+
+    def __init__(
+        self,
+        shared: Shared,
+        joint: Joint,
+        *,
+        say: Callable[[str], None] = lambda line: None,
+        pause: Callable[[float], None] = time.sleep,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self.used: Agreed = {}
+        self._shared, self._joint = shared, joint
+        self._say, self._pause, self._clock = say, pause, clock
+        self._written: dict[str, Any] = {}
+        self._others = {*range(joint.jobs)} - {joint.job}
+        self._named: set[int] = set()
+        self._first = rounds.Wait(clock(), joint.deadline_seconds, self._waiting)
+
+    def begin(self) -> None:
+        """Forgets the stages so far."""
+        self.used, self._written = {}, {}
+
+    def stage(self, name: str, value: Any) -> dict[str, Any]:
+        """Sends a summary, and returns those of all sites that take part, by their numbers.
+
+        Raises:
+          Changed: call `begin`, and repeat all stages.
+        """
+        # A summary depends on the stages before it, so it counts only for sites that have used the same.
+        basis = hashlib.sha256(json.dumps(self.used).encode()).hexdigest()
+        self._written[name] = [basis, value]
+        self._shared.write_json(f"{INPUTS}/{self._joint.job}", self._written)
+        seconds = max(self._joint.deadline_seconds, LEAST_SECONDS)
+        wait = rounds.Wait(self._clock(), seconds, self._waiting) if self.used else self._first
+        first = next(iter(self.used), name)
+        for pause in rounds.pauses(self._shared.root):
+            files = {job: self._read(job) for job in sorted({*self._others, self._joint.job})}
+            begun = {str(job): x[first][1] for job, x in files.items() if first in x}
+            if agreed(self._shared) is not None or begun != self.used.get(first, begun):
+                raise Changed
+            sent = {job: x[name][1] for job, x in files.items() if x.get(name, [""])[0] == basis}
+            missing = sorted(({*map(int, begun)} if self.used else self._others) - sent.keys())
+            if not missing or not wait.goes_on(self._clock(), missing):
+                if missing and self.used:
+                    self._others -= {*missing}
+                    raise Changed
+                self.used[name] = {str(job): x for job, x in sent.items()}
+                return self.used[name]
+            self._pause(pause)
+        raise AssertionError("there is always another pause")
+
+    def conclude(self) -> Agreed:
+        """Proposes the summaries that this site has used; returns those of the site that was first."""
+        self._shared.create_json(AGREED, self.used)
+        return agreed(self._shared) or self.used
+
+    def end(self) -> None:
+        """Removes the summaries of this site, so that another attempt does not meet those of a failed one."""
+        with contextlib.suppress(OSError):
+            paths.unlink(self._shared.path(f"{INPUTS}/{self._joint.job}"), missing_ok=True)
+
+    def _waiting(self, line: str) -> None:
+        self._say(f"{line}, for a summary of its inputs")
+
+    def _read(self, job: int) -> dict[str, Any]:
+        if job == self._joint.job:
+            return json.loads(json.dumps(self._written))
+        try:
+            stages = self._shared.read_json(f"{INPUTS}/{job}")
+        except Invalid as error:
+            if job not in self._named:
+                self._named.add(job)
+                self._say(f"the summary of site {job} is ignored: {error}")
+            return {}
+        return stages if isinstance(stages, dict) else {}

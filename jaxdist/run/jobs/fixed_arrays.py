@@ -1,0 +1,80 @@
+"""Compares the arrays that sites neither train nor exchange: frozen weights, and plain arrays of NNX modules.
+
+Other devices may draw them with other last digits, so each is reduced to a few numbers on the devices.
+"""
+
+import math
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+
+from jaxdist.adapter.leaves import text_of
+from jaxdist.algorithms.base import State
+from jaxdist.features.partition import SharedEntries
+from jaxdist.keys import is_key
+from jaxdist.processes.global_arrays import whole_array
+
+SAME = 1e-4  # the difference of two sketches, relative to the norm of the array
+
+Sketches = Mapping[str, Sequence[float]]
+
+
+def sketches_of(state: State, *, is_initial: bool) -> dict[str, list[float]]:
+    """The sketch of each such array by its path. A loss may change plain arrays, so only the first count."""
+    if not isinstance(state.shared, SharedEntries):
+        return {}
+    layout = state.shared.layout
+    arrays = {i: (x, False) for i, x in layout.frozen.arrays(state.shared.frozen).items()}
+    for part, has_workers in ((state.shared, False), (state.local, True)) if is_initial else ():
+        each = layout.mutable.arrays(part.mutable).items()
+        arrays |= {
+            i: (x, has_workers) for i, x in each if x is not None and layout.entries[i].is_plain
+        }
+    return {
+        text_of(layout.entries[i].path): whole_array(_sketch(x, has_workers)).tolist()
+        for i, (x, has_workers) in arrays.items()
+        if x is not None and x.size and not is_key(x)
+    }
+
+
+def differing(known: Sketches, mine: Sketches) -> list[str]:
+    """The paths of the arrays that differ; one that only one site has sketched is not compared.
+
+    >>> differing({"a": [1, 2, 0.5], "b": [1, 2, 0.5]}, {"a": [1, 2, 0.50001], "b": [1, 2, 0.6]})
+    ['b']
+    """
+
+    def is_same(first: Sequence[float], second: Sequence[float]) -> bool:
+        (scale, norm, *_), rest = first, zip(first[1:], second[1:], strict=True)
+        is_near = all(abs(a - b) <= SAME * norm for a, b in rest)
+        return is_near and math.isclose(scale, second[0], rel_tol=SAME)
+
+    return [name for name in mine if name in known and not is_same(known[name], mine[name])]
+
+
+def _numbers(x: jax.Array, has_workers: bool) -> jax.Array:
+    """The largest finite number, and in that unit the norm and two sums with pseudorandom factors."""
+    x = x[0] if has_workers else x
+    x = (x.real + x.imag if jnp.iscomplexobj(x) else x).astype(jnp.float32)
+    scale = jnp.where(jnp.isfinite(x), jnp.abs(x), 0).max()
+    # XLA divides by multiplying with the inverse, which is zero for the largest numbers.
+    root = jnp.sqrt(jnp.where(scale > 0, scale, 1))
+    x = jax.lax.optimization_barrier(x / root) / root
+    x = jnp.nan_to_num(x, nan=3, posinf=2, neginf=-2)
+    sums = [(x * _factors(x.shape, seed)).sum() for seed in (1, 2)]
+    return jnp.stack([scale, jnp.sqrt((x * x).sum()), *sums])
+
+
+def _factors(shape: tuple[int, ...], seed: int) -> Any:
+    """Numbers from -1 to 1 that depend only on their index, by the finalizer of MurmurHash3."""
+    bits = jnp.full(shape, seed, jnp.uint32)
+    for axis in range(len(shape)):
+        bits = bits * jnp.uint32(0x9E3779B1) + jax.lax.broadcasted_iota(jnp.uint32, shape, axis)
+    for shift, factor in ((16, 0x85EBCA6B), (13, 0xC2B2AE35)):
+        bits = (bits ^ (bits >> shift)) * jnp.uint32(factor)
+    return (bits ^ (bits >> 16)).astype(jnp.float32) / 2.0**31 - 1
+
+
+_sketch = jax.jit(_numbers, static_argnums=1)

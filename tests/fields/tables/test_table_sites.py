@@ -1,0 +1,151 @@
+"""Sites with their own tables fit one encoding, and a site that joins later adopts it."""
+
+import json
+import re
+from functools import partial
+
+import joint_jobs
+import numpy as np
+import optax
+import pytest
+from source_tree import ROOT
+
+import jaxdist as jd
+from jaxdist.cli.main import main
+from jaxdist.joint import summaries
+from jaxdist.joint.shared_folder import Shared
+from jaxdist.run import config_file
+from jaxdist.run.job_share import share_of_job
+from jaxdist.run.jobs import own_inputs
+from jaxdist.run.loop import train as loop
+
+AGES = [np.random.default_rng(job).normal(40 + 30 * job, 15, 40).round() for job in range(3)]
+
+
+def table_of(job, **columns):
+    """Site 0 has only healthy patients, and each site has a ward of its own."""
+    ill = ["yes" if job and i % 2 else "no" for i in range(40)]
+    return {"age": AGES[job].tolist(), "ward": ["a", "bcd"[job]] * 20, "ill": ill, **columns}
+
+
+def agreed(root, job, table=None, *, jobs=2, deadline=60.0, change=lambda task: task, **options):
+    """The task with which a site would train, on all its rows."""
+    table = table or table_of(job)
+    task = jd.tasks.table(table, **{"label": "ill", "test": table, "sites": jobs, **options})
+    joint = jd.Joint(root / "joint", job=job, jobs=jobs, deadline_seconds=deadline)
+    algorithm = jd.federated(optax.sgd(0.1), local_steps=1)
+    given = {"steps": 1, "workers": task.stream.workers, "joint": joint}
+    made = share_of_job(jd.Experiment(algorithm=algorithm, task=change(task), **given))
+    config = config_file.Config(made, {}, "", None, {})
+    with own_inputs.agreed(config, root / str(job), say=print, moved=lambda: None) as fitted:
+        return fitted.experiment.task
+
+
+def test_the_encoding_is_that_of_all_rows_and_a_later_site_adopts_it(tmp_path):
+    swapped = dict(reversed(table_of(1).items()))
+    first, second = joint_jobs.together(
+        partial(agreed, tmp_path, 0), partial(agreed, tmp_path, 1, swapped)
+    )
+    with pytest.warns(UserWarning, match="ward has values .* no category: d"):
+        third = agreed(tmp_path, 2, jobs=3)
+    ages = np.concatenate(AGES[:2])
+    for job, task in enumerate((first, second, third)):
+        assert task.meaning == first.meaning
+        wards = [[1, 0, 0], [0, job == 0, job == 1]] * 20
+        want = np.column_stack([(AGES[job] - ages.mean()) / ages.std(), wards])
+        np.testing.assert_allclose(task.stream.examples["features"][:40], want, rtol=1e-6)
+    assert first.metadata["label"]["classes"] == ["no", "yes"]
+    assert [x.name for x in (tmp_path / "joint/inputs").iterdir()] == ["agreed"]
+
+
+@pytest.mark.parametrize(
+    ("columns", "options", "words"),
+    [
+        (
+            {"weight": [*range(40)]},
+            {},
+            "only one of a table of site 1 and a table of site 0 .* weight",
+        ),
+        ({"age": ["old", "young"] * 20}, {}, "age holds numbers"),
+        ({"age": [f"{x} %" for x in AGES[0]]}, {}, "age has the unit"),
+        ({}, {"label": "ward"}, r"site 1 predicts another column than this one \(ill or ward\)"),
+        ({}, {"workers": 2}, "site 1 has 1 workers and this one 2"),
+        ({}, {"class_weights": True}, "needs the rows of classes of the others"),
+        (
+            {},
+            {"change": lambda x: x._replace(loss_fn=partial(x.loss_fn))},
+            "the loss_fn of the table's task",
+        ),
+    ],
+)
+def test_a_table_that_does_not_fit_is_rejected_with_the_difference(
+    tmp_path, columns, options, words
+):
+    agreed(tmp_path, 1, table_of(1, age=[str(x) for x in AGES[1]]), deadline=0)
+    with pytest.raises(jd.Refused, match=words):
+        agreed(tmp_path, 0, table_of(1, **columns), **options)
+
+
+def test_a_later_site_with_a_new_class_is_rejected(tmp_path):
+    agreed(tmp_path, 0, table_of(1), label="ward", deadline=0)
+    with pytest.raises(
+        jd.Refused, match="ward is none of the classes of the sites that began .* a, c"
+    ):
+        agreed(tmp_path, 1, table_of(0), label="ward")
+
+
+def test_a_failed_exchange_leaves_the_folder_usable_and_names_stay_at_the_site(tmp_path):
+    with pytest.raises(jd.Refused, match="expected two or more classes"):
+        agreed(tmp_path, 0, table_of(0, ill=["healthy"] * 40), deadline=0)
+    table = table_of(1, branch=["Elm", "Oak"] * 20, ward=["Smith", *["a", "b", "c"] * 13])
+    task = agreed(tmp_path, 1, table, by="branch", deadline=0)
+    assert task.metadata["workers"][2:] == ["Elm", "Oak"]
+    sent = (tmp_path / "joint" / summaries.AGREED).read_text()
+    assert [word for word in ("Elm", "Smith", "ward") if word in sent] == ["ward"]
+
+
+def test_a_site_that_dies_within_the_exchange_is_left_out(tmp_path):
+    shared, now = Shared(tmp_path), [0.0]
+
+    def exchange(job, deadline):
+        joint = jd.Joint(tmp_path, job=job, jobs=2, deadline_seconds=deadline)
+        return summaries.Exchange(shared, joint, pause=now.append, clock=lambda: 10.0 * len(now))
+
+    exchange(1, 0).stage("first", "b")
+    survivor = exchange(0, 100)
+    assert survivor.stage("first", "a") == {"0": "a", "1": "b"}
+    with pytest.raises(summaries.Changed):
+        survivor.stage("second", "c")
+    survivor.begin()
+    assert [survivor.stage(x, "a") for x in ("first", "second")] == [{"0": "a"}] * 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("source", ["configs/table.py", "docs/table_sites.md"])
+def test_the_config_of_tables_trains_one_model_that_is_evaluated_without_the_folder(
+    tmp_path, source, standard_promotion
+):
+    path, options = ROOT / source, "--label ill --steps 20 --workers 1 --jobs 2"
+    if path.suffix == ".md":
+        code = re.findall(r"```python\n(.*?)```", path.read_text(), re.S)[0]
+        path, options = tmp_path / "hospital.py", ""
+        path.write_text(code)
+
+    def trained(job):
+        rows = [",".join(map(str, row)) for row in zip(*table_of(job).values(), strict=True)]
+        (file := tmp_path / f"{job}.csv").write_text("\n".join(["age,ward,ill", *rows]))
+        words = f"--file {file} --job {job} {options}"
+        words += f" --folder {tmp_path / 'joint'} --key-file {tmp_path / 'key'}"
+        config = config_file.read(str(path), words.split())
+        return lambda: loop.train(config, tmp_path / str(job), say=print)
+
+    assert main(["key", str(tmp_path / "key")]) == 0
+    joint_jobs.together(trained(0), trained(1))
+    assert b"ward" not in (tmp_path / "joint" / summaries.AGREED).read_bytes()
+    models = [jd.load_model(tmp_path / job) for job in "01"]
+    left, right = (jd.data.tables.predictions(x, [{"age": 55, "ward": "b"}]) for x in models)
+    assert left == right
+    assert "the loss rises" in (tmp_path / "1/quality/text.txt").read_text()
+    (tmp_path / "joint").rename(tmp_path / "gone")
+    restored = config_file.read_recorded(tmp_path / "1").experiment.task
+    assert json.loads(json.dumps(restored.metadata)) == models[1].metadata
