@@ -46,8 +46,8 @@ PACKAGES: dict[str, str] = {
     "execution audit plan data tasks storage supervise processes checkpoint joint",
     "fields": "errors text_tables arguments storage reading algorithms models data processes tasks",
     "templates": "",
-    "cli": "errors compat adapter topology execution testing audit plan models data tasks storage supervise "
-    "processes joint run",
+    "cli": "errors compat worker adapter topology execution testing audit plan models data tasks storage "
+    "supervise processes joint run",
     "__main__": "cli",
 }
 

@@ -12,11 +12,13 @@ from pathlib import Path
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax import lax
 from jax.sharding import NamedSharding, PartitionSpec
 
+from jaxdist import worker
 from jaxdist.errors import NoRoom, Refused
 from jaxdist.execution.device_order import make_mesh
+from jaxdist.execution.program import link_of
+from jaxdist.execution.worker_map import over_workers
 from jaxdist.processes import coordinator
 from jaxdist.run.experiment import Experiment
 from jaxdist.run.loop.script import train
@@ -106,15 +108,13 @@ def _bandwidth(collective: str) -> str:
     if (count := jax.device_count()) == 1:
         return "not measured, because there is one device"
     size = CPU_BYTES if jax.default_backend() == "cpu" else ACCELERATOR_BYTES
-    mesh, spec = make_mesh((count,), ("worker",)), PartitionSpec("worker")
-    pairs = [(i, (i + 1) % count) for i in range(count)]
+    mesh, spec = make_mesh((count,), (worker.AXIS,)), PartitionSpec(worker.AXIS)
     send, sent = {
-        "all-reduce": (lambda x: lax.pmean(x, "worker"), 2 * (count - 1) / count * size),
-        "ring": (lambda x: lax.ppermute(x, "worker", pairs), size),
+        "all-reduce": (worker.mean, 2 * (count - 1) / count * size),
+        "ring": (partial(worker.shift, by=1), size),
     }[collective]
-    program = jax.jit(
-        jax.shard_map(send, mesh=mesh, in_specs=spec, out_specs=spec), donate_argnums=0
-    )
+    mapped = over_workers(send, (0,), 0, workers=count, mesh=mesh, link=link_of(mesh))
+    program = jax.jit(mapped, donate_argnums=0)
     ones = partial(jnp.ones, (count, size // 4096, 1024), jnp.float32)
     x, seconds = jax.jit(ones, out_shardings=NamedSharding(mesh, spec))(), []
     for _ in range(REPEATS + 1):

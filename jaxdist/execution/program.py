@@ -88,12 +88,12 @@ def mapping(spec: StepSpec, mesh: Mesh) -> Callable[..., Any]:
         mesh=mesh,
         reproducible=spec.execution.reproducible,
         bucket_bytes=state_sharding.bucket_bytes(mesh) if given is None else given,
-        link=_link(mesh),
+        link=link_of(mesh),
         first=spec.first,
     )
 
 
-def _link(mesh: Mesh) -> Link:
+def link_of(mesh: Mesh) -> Link:
     """What connects the processes, if the devices are their CPUs."""
     if not state_sharding.is_cpu_cluster(mesh):
         return ""

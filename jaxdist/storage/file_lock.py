@@ -23,6 +23,9 @@ TOKEN = secrets.token_hex(8)
 LOOK_SECONDS = 0.05
 NO_LOCKS = (errno.ENOLCK, errno.EOPNOTSUPP, errno.ENOSYS)
 
+# A forked process is another one, and needs another token.
+os.register_at_fork(after_in_child=lambda: globals().update(TOKEN=secrets.token_hex(8)))
+
 
 @contextlib.contextmanager
 def held(

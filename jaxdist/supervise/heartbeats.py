@@ -23,7 +23,7 @@ DOES = {
     "import": "importing JAX",
     "start": "waiting for the other processes",
     "read": "reading the config and the data",
-    "init": "making the parameters",
+    "init": "preparing the model",
     "restore": "restoring the checkpoint",
     "compile": "compiling",
     "data": "waiting for data",

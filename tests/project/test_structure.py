@@ -30,6 +30,8 @@ UNSAFE_MODULES = {"pickle", "dill", "cloudpickle", "marshal", "shelve", "torch",
 UNSAFE_CALLS = {"eval", "exec", "__import__", "import_module", "allow_pickle"}
 VAGUE = {"utils", "util", "core", "common", "_src", "helpers", "misc"}
 PLAIN_BASES = {"NamedTuple", "Protocol", "Enum", "IntEnum", "StrEnum"}
+ASKED_FOR = {"server": "BaseHTTPRequestHandler", "config_module": "SourceLoader"}
+ASKED_FOR["host_copies"] = "ArrayHandler"
 
 
 def used_names(tree: ast.AST) -> Iterator[tuple[int, str]]:
@@ -213,11 +215,9 @@ def plain_names_and_classes(path: str, source: str) -> list[str]:
     wrong = [
         f"{path}: '{part}' says nothing: name it by its idea" for part in module if part in VAGUE
     ]
-    allowed = set(PLAIN_BASES)
+    allowed = {*PLAIN_BASES, ASKED_FOR.get(module[-1])}  # the latter by a library
     allowed |= {"Module"} if {*module[1:2]} & {"models", "fields", "templates"} else set()
     allowed |= {"GeneratorBasedBuilder"} if module[1:2] == ["data"] else set()
-    allowed |= {"BaseHTTPRequestHandler"} if module[-1] == "server" else set()
-    allowed |= {"SourceLoader"} if module[-1] == "config_module" else set()
     for node in ast.walk(ast.parse(source)):
         if isinstance(node, ast.ClassDef):
             for base in map(name_of, node.bases):

@@ -5,6 +5,8 @@ import errno
 import fcntl
 import os
 import shutil
+import subprocess
+import sys
 import threading
 
 import pytest
@@ -173,3 +175,14 @@ def test_a_lock_that_was_removed_by_a_refusal_has_one_owner_after_it(tmp_path):
     for thread in threads:
         thread.join()
     assert max(most) == 1
+
+
+def test_a_forked_process_has_another_token():
+    program = (
+        "import os\nfrom jaxdist.storage import file_lock\n"
+        "os.fork() and os.wait()\nprint(file_lock.TOKEN)"
+    )
+    tokens = subprocess.check_output(
+        [sys.executable, "-c", program], env=runs.environment()
+    ).split()
+    assert len({*tokens}) == 2

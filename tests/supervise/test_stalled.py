@@ -147,15 +147,15 @@ def test_a_busy_host_is_no_lost_process(tmp_path):
     assert [e["event"] for e in runs.events(folder)] == ["start", "done"]
 
 
-def test_compiling_is_no_silence_in_one_process_either(tmp_path):
+def test_tracing_is_no_silence_in_one_process_either(tmp_path):
     began = time.monotonic()
     head = "    def loss_fn(params, batch, key):\n"
-    config = config_with(tmp_path, head, f"{head}        __import__('time').sleep(6)\n")
+    config = config_with(tmp_path, head, f"{head}        __import__('time').sleep(11)\n")
     process = runs.start("train", config, "--workdir", str(tmp_path / "run"), "--steps", "2")
     code, _, err = runs.ended(process)
     assert code == 0, err
     assert time.monotonic() - began > 10
-    assert "step 0: compiling (" in err
+    assert "step 0: preparing the model (" in err  # which traces the loss
 
 
 def test_importing_jax_is_no_silence(tmp_path):

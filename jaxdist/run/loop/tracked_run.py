@@ -81,9 +81,9 @@ def tracked(
     """
     if is_large(start.trainer, start.state):
         host_memory.release()  # that of the initial parameters
-    config, folder, trainer = start.config, start.folder, start.trainer
-    experiment, over = config.experiment, start.ended
-    run = Run(folder, start.begin, experiment.steps, config.keywords, check)
+    folder, trainer = start.folder, start.trainer
+    experiment, over = start.config.experiment, start.ended
+    run = Run(folder, start.begin, experiment.steps, start.config.keywords, check)
     as_line = partial(drop_non_finite, say=say, undefined=set())
     # `evaluated` and `added` wait for the metrics of their step, `newest` for a checkpoint.
     evaluated: dict[int, Mapping[str, float]] = {}
@@ -94,11 +94,7 @@ def tracked(
     loss: list[float] = []
     with (
         recording(
-            run,
-            sums=start.sums,
-            writers=experiment.writers,
-            meter=start.meter,
-            progress=progress,
+            run, sums=start.sums, writers=experiment.writers, meter=start.meter, progress=progress
         ) as recorder,
         saving(experiment, folder / CHECKPOINTS, check=check, moved=moved) as saver,
     ):

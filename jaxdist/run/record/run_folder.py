@@ -158,9 +158,12 @@ def _record_of(
                 f"--workdir {folder} holds a longer run ({difference}): write {steps} steps or more, as by "
                 f"--steps {steps}, or choose another folder"
             )
+        recorded = ", ".join(f"{name}={then!r}" for name, (then, _) in changed.items())
         raise Refused(
-            f"--workdir {folder} holds another experiment ({difference}): choose another folder, or start a "
-            f"new run from its checkpoint: --workdir NEW --init-from {folder}"
+            f"--workdir {folder} holds another experiment ({difference}): "
+            + bool(source) * f"resume it with the config's {recorded}, "
+            + "choose another folder, or start a new run from its checkpoint: "
+            + f"--workdir NEW --init-from {folder}"
         )
     return before
 
