@@ -103,7 +103,7 @@ def pytest_runtest_setup(item):
     jax.config.update("jax_disable_most_optimizations", "optimized" not in marks)
     os.environ["JAX_DISABLE_MOST_OPTIMIZATIONS"] = str(int("optimized" not in marks))
     fresh = "fresh_interpreter" in marks or item.config.option.no_fork or sys.platform != "linux"
-    forks = {"slow", "processes"} <= marks and not fresh
+    forks = "processes" in marks and marks & {"medium", "slow"} and not fresh
     subprocess.Popen = forking.Popen if forks else forking.USUAL
 
 

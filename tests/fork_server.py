@@ -21,6 +21,13 @@ import types
 import blank_plots
 import forking
 
+JAX_OPTIONS = {
+    "JAX_NUM_CPU_DEVICES": int,
+    "JAX_DISABLE_MOST_OPTIMIZATIONS": lambda text: text == "1",
+    "JAX_COMPILATION_CACHE_DIR": str,
+    "JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS": float,
+}
+
 
 def preload():
     """Imports what most runs need; that is a third of the time of a small one."""
@@ -93,10 +100,9 @@ def become(request, descriptors, channel):
     reopen_streams()
     sys.dont_write_bytecode = bool(os.environ.get("PYTHONDONTWRITEBYTECODE"))
     sys.modules["numpy"].random.seed()
-    if devices := os.environ.get("JAX_NUM_CPU_DEVICES"):  # JAX has read it when it was imported
-        sys.modules["jax"].config.update("jax_num_cpu_devices", int(devices))
-    if os.environ.get("JAX_DISABLE_MOST_OPTIMIZATIONS") == "1":
-        sys.modules["jax"].config.update("jax_disable_most_optimizations", True)
+    for name, read in JAX_OPTIONS.items():  # JAX has read them when it was imported
+        if value := os.environ.get(name):
+            sys.modules["jax"].config.update(name.lower(), read(value))
 
 
 def reopen_streams():

@@ -1,12 +1,13 @@
 """Starts the Python processes of tests by forking a server that has imported JAX already.
 
-This applies to tests that are marked `slow` and `processes`.
+This applies to tests that are marked `processes`, and `medium` or `slow`.
 Imports take more than half of the time of a small run. A forked process is still a child of the test, with
 its own environment, streams, process group and signals. Whatever a fork cannot reproduce starts as usual, and
 so does everything in a test that is marked `fresh_interpreter`, or with `pytest --no-fork`.
 """
 
 import ctypes
+import importlib.util
 import inspect
 import json
 import os
@@ -31,8 +32,16 @@ READ_AT_START = re.compile(r"PYTHON|JAX_|FLAX_|LD_|LC_|OMP_|OPENBLAS_")
 READ_LATER = re.compile(
     r"PYTHON(PATH|UNBUFFERED|DONTWRITEBYTECODE)$|LC_CTYPE$|"
     r"JAX_(PLATFORMS|COORDINATOR_ADDRESS|NUM_PROCESSES|PROCESS_ID|NUM_CPU_DEVICES)$|"
-    r"JAX_DISABLE_MOST_OPTIMIZATIONS$"
+    r"JAX_(DISABLE_MOST_OPTIMIZATIONS|COMPILATION_CACHE_DIR|PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS)$"
 )
+
+
+def may_hide_a_module(folder):
+    """Whether a folder of `PYTHONPATH` may replace something that the server has imported."""
+    if folder in ("", str(ROOT)):
+        return False
+    files = [*Path(folder).glob("*.py"), *(x.parent for x in Path(folder).glob("*/__init__.py"))]
+    return any(x.stem == "sitecustomize" or importlib.util.find_spec(x.stem) for x in files)
 
 
 def can_fork(args, env, options):
@@ -43,7 +52,7 @@ def can_fork(args, env, options):
         (args[1] in ("-c", "-m") or str(args[1]).endswith(".py"))
         and not any(options[name] for name in ("executable", "preexec_fn", "shell"))
         and env.get("JAX_PLATFORMS") == "cpu"
-        and env.get("PYTHONPATH", "") in ("", str(ROOT))
+        and not any(map(may_hide_a_module, env.get("PYTHONPATH", "").split(os.pathsep)))
         and env.get("JAX_NUM_CPU_DEVICES", "1").isdecimal()
         and not any(READ_AT_START.match(name) and not READ_LATER.match(name) for name in env)
         # The server of a supervisor is in another session, whose process groups it cannot join.

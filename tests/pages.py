@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import jax
+import matplotlib
 import pytest
 from source_tree import ROOT
 
@@ -73,6 +74,7 @@ def printed(folder: Path, *command: str) -> str:
         "OPENBLAS_NUM_THREADS": "1",
         "NO_GCE_CHECK": "true",
         "HOME": str(folder),
+        "MPLCONFIGDIR": matplotlib.get_cachedir(),  # or it would list all fonts again
     }
     result = subprocess.run(
         command, cwd=folder, env=environment, capture_output=True, text=True, check=False

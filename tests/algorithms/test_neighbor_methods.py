@@ -103,11 +103,11 @@ def test_momentum_refuses_what_makes_no_sense(method):
 
 
 @pytest.mark.slow
-def test_relay_reaches_the_minimizer_of_data_that_differ_and_gossip_does_not(x64):
+@pytest.mark.parametrize("tree", [jd.topology.tree, jd.topology.star, jd.topology.chain])
+def test_relay_reaches_the_minimizer_of_data_that_differ_and_gossip_does_not(x64, tree):
     data = twins.quadratic(7, 3, seed=0)
-    for tree in (jd.topology.tree, jd.topology.star, jd.topology.chain):
-        end = run(jd.relay(optax.sgd(0.05), tree(7)), data, 1000)[-1]
-        np.testing.assert_allclose(end, np.tile(data.minimiser, (7, 1)), atol=1e-8)
+    end = run(jd.relay(optax.sgd(0.05), tree(7)), data, 1000)[-1]
+    np.testing.assert_allclose(end, np.tile(data.minimiser, (7, 1)), atol=1e-8)
     end = run(jd.gossip(optax.sgd(0.05), jd.topology.chain(7)), data, 500)[-1]
     assert np.abs(end - data.minimiser[None]).max() > 1e-2
 

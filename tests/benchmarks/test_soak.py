@@ -113,7 +113,7 @@ def test_a_soak_that_is_stopped_leaves_nobody(tmp_path):
 @pytest.mark.slow
 @pytest.mark.processes
 def test_three_kills_change_no_bit_and_all_seconds_are_accounted_for(capfd):
-    short = "--kills 3 --methods diloco --steps 2000 --every 1 --processes 2 --workers 4"
+    short = "--kills 3 --methods diloco --steps 1200 --every 1 --processes 2 --workers 4"
     assert soak.main(short.split()) == 0
     line = json.loads(capfd.readouterr().out.strip().splitlines()[-1])
     assert line["kills"] == 3

@@ -57,7 +57,7 @@ def losses(folder, processes, layout, methods):
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("layout", ["workers", "fsdp"])
-@pytest.mark.parametrize("methods", [METHODS[i::3] for i in range(3)], ids="-".join)
+@pytest.mark.parametrize("methods", [[name] for name in METHODS], ids="-".join)
 @pytest.mark.optimized
 def test_a_method_has_the_same_losses_bit_for_bit_in_1_2_and_4_processes(tmp_path, layout, methods):
     alone = losses(tmp_path, 1, layout, methods)

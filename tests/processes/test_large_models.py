@@ -118,7 +118,8 @@ def peaks(folder):
 
 @pytest.mark.optimized
 @pytest.mark.fresh_interpreter  # it measures their memory
-def test_no_process_ever_holds_a_model_that_is_split_over_four(tmp_path):
+@pytest.mark.parametrize("workers", [1, 2])
+def test_no_process_ever_holds_a_model_that_is_split_over_four(tmp_path, workers):
     rows = 1 << 17
     model = 8 * rows * 64 * 4
     began = output(launched(tmp_path, "began", rows))
@@ -126,20 +127,19 @@ def test_no_process_ever_holds_a_model_that_is_split_over_four(tmp_path):
     assert "every process makes all initial parameters" not in began
     # Restored, written to another folder, restored from there, trained, evaluated and saved.
     source = ("--steps", "4", "--init-from", str(tmp_path / "run_began"))
-    assert "resuming: step 2 of 4" in output(launched(tmp_path, "resumed", rows, *source))
-    resized = output(launched(tmp_path, "resized", rows, *source, "--workers", "2"))
-    assert "1 workers, 2 from now on: shared state is kept" in resized
+    again = output(launched(tmp_path, "again", rows, *source, "--workers", str(workers)))
+    assert "resuming: step 2 of 4" in again
+    assert ("1 workers, 2 from now on: shared state is kept" in again) == (workers == 2)
     # Without a model, a process needs the memory of JAX, its compiler and the programs. A single process with
     # all four devices starts faster than four, and needs some 60 MB more than each of them.
     output(launched(tmp_path, "empty", 64, processes=1))
     (empty,) = peaks(tmp_path / "empty")
     # A quarter of the parameters, and as much again for the readout or the save. Of two workers it is a
     # quarter of twice as many, with their gradients; copied to the host, they would need more than 2 models.
-    for name, limit in (
-        ("began", 3 / 4 * model),
-        ("resumed", 3 / 4 * model),
-        ("resized", 2 * model),
-    ):
+    for name, limit in {
+        "began": 3 / 4 * model,
+        "again": (3 / 4 if workers == 1 else 2) * model,
+    }.items():
         most = peaks(tmp_path / name)
         assert len(most) == 4
         assert max(most) - empty < limit

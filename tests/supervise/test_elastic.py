@@ -6,7 +6,7 @@ import signal
 import pytest
 import runs
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.optimized]
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 SLOWLY = ("--steps", "5000", "--slow", "0.1")
 
 
