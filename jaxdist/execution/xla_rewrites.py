@@ -107,7 +107,12 @@ def rewritten(
     """
 
     def call(*args: PyTree) -> PyTree:
-        program, result = jax.make_jaxpr(function, return_shape=True)(*args)
+        # As one call the program is evaluated at once, and not traced again operation by operation.
+        @jax.jit
+        def workers(*args: PyTree) -> PyTree:
+            return function(*args)
+
+        program, result = jax.make_jaxpr(workers, return_shape=True)(*args)
         replaced = _inside(program, _calls(by), {})
         leaves = jaxpr_as_fun(replaced)(*jax.tree.leaves(args))
         return jax.tree.unflatten(jax.tree.structure(result), leaves)
