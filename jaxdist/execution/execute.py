@@ -4,6 +4,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Literal
 
+import jax
 from jax.sharding import Mesh
 
 from jaxdist import any_mesh, keys, worker
@@ -190,6 +191,10 @@ def run_with(
     execution = execution._replace(accumulate=check_count("accumulate", execution.accumulate))
     checks.check_metrics(execution.metrics)
     mesh = any_mesh.automatic(mesh)
+    if isinstance(mesh, Mesh) and state_sharding.is_cpu_cluster(mesh):
+        # With JAX 0.12 the collectives of CPU processes wait for ever unless their programs have the same
+        # source locations, and hosts may keep their files in different folders.
+        jax.config.update("jax_traceback_in_locations_limit", 0)
     axes = WorkerAxes.of_mesh(mesh)
     traced = TracedLoss(loss_fn, axes)
     local, alone = loss_for(traced, execution), workers == mesh.shape[worker.AXIS]

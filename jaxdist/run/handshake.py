@@ -95,7 +95,7 @@ def facts_of_run(config: Any) -> Facts:
         modules = {name: x for name, x in modules.items() if not name.startswith(files_read.BESIDE)}
     return {
         "config": _short(config.source.encode()),
-        "modules": json.dumps(modules),
+        "modules": json.dumps(modules, sort_keys=True),
         "keywords": json.dumps(config.keywords, sort_keys=True, default=str),
         "method": made.algorithm.name,
         "steps": made.steps,

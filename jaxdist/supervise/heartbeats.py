@@ -24,7 +24,7 @@ DOES = {
     "start": "waiting for the other processes",
     "read": "reading the config and the data",
     "init": "preparing the model",
-    "restore": "restoring the checkpoint",
+    "restore": "making or restoring the state",
     "compile": "compiling",
     "data": "waiting for data",
     "step": "in the step",

@@ -90,20 +90,21 @@ def launch(
                 return end.code
             pause = pause_seconds(counted.count)
             restarts += 1
-            say(end.shown, f"jaxdist launch: {end.cause}; {restart_text(restarts, step, pause)}")
+            text = restart_text(restarts, None if script else step, pause)
+            say(end.shown, f"jaxdist launch: {end.cause}; {text}")
             _rest(pause, came)
             if came:
                 return 128 + came[0]
 
 
-def restart_text(restarts: int, step: int, pause: float) -> str:
-    """Describes the next attempt.
+def restart_text(restarts: int, step: int | None, pause: float) -> str:
+    """Describes the next attempt; the step is None for a script, whose checkpoints are unknown.
 
-    >>> restart_text(2, 50, 0.5), restart_text(1, -1, 0.0)
-    ('restart 2 from step 50 in 0.5 s', 'restart 1 from the beginning in 0.0 s')
+    >>> restart_text(2, 50, 0.5), restart_text(1, -1, 0.0), restart_text(1, None, 0.0)
+    ('restart 2 from step 50 in 0.5 s', 'restart 1 from the beginning in 0.0 s', 'restart 1 in 0.0 s')
     """
-    place = f"step {step}" if step >= 0 else "the beginning"
-    return f"restart {restarts} from {place} in {pause:.1f} s"
+    place = "" if step is None else f" from step {step}" if step >= 0 else " from the beginning"
+    return f"restart {restarts}{place} in {pause:.1f} s"
 
 
 def _rest(seconds: float, came: list[int]) -> None:

@@ -82,3 +82,22 @@ def test_all_processes_use_the_compiled_programs_or_none(tmp_path, monkeypatch, 
     finally:
         jax.config.update("jax_compilation_cache_dir", before)
     assert kept == ["a-cache"] * others_have_it
+
+
+# Hosts keep the same program in different folders.
+ELSEWHERE = """
+import faulthandler, jax, numpy as np, optax, jaxdist as jd
+
+jd.processes.initialize()
+exec(compile("def loss(w, x, key): return (w * x).sum(), {}", f"/{jax.process_index()}/a.py", "exec"))
+trainer = jd.execute(jd.all_reduce(optax.sgd(1.0)), loss, workers=2)
+faulthandler.dump_traceback_later(60, exit=True)
+state, _ = trainer.step(trainer.init(np.float32(0)), np.float32([[1], [3]]))
+print(trainer.readout(state))
+"""
+
+
+@pytest.mark.processes
+@pytest.mark.medium
+def test_processes_train_together_if_their_source_files_have_other_paths():
+    assert [out.split()[-1] for out, _ in runs.together(ELSEWHERE)] == ["-2.0", "-2.0"]

@@ -49,7 +49,7 @@ def checksums(opened: list[str], config: Path) -> dict[str, str]:
     home = config.resolve().parent
     places = {home, Path.cwd()} - {Path("/")}
     texts = {}
-    for path in map(Path, {*opened}):
+    for path in map(Path, sorted({*opened})):
         if path.suffix in CODE or not any(_is_visible_in(place, path) for place in places):
             continue
         with contextlib.suppress(OSError):

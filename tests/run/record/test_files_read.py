@@ -18,3 +18,11 @@ def test_only_files_read_by_the_config_itself_count(tmp_path):
         thread.join()
     status.read_text()
     assert list(files_read.checksums(opened, tmp_path / "config.py")) == ["./settings.json"]
+
+
+def test_all_processes_list_the_files_in_the_same_order(tmp_path):
+    names = [f"{number:02}.txt" for number in range(20)]
+    for name in names:
+        (tmp_path / name).write_text(name)
+    opened = [str(tmp_path / name) for name in reversed(names)]
+    assert [*files_read.checksums(opened, tmp_path / "config.py")] == [f"./{x}" for x in names]
