@@ -97,6 +97,8 @@ def experiment(
     """
     joint = site(job, jobs, folder)
     method = method or ("diloco" if joint else "all_reduce")
+    if joint and method != "diloco":
+        raise jd.Refused(f"--method {method} with --jobs: sites use DiLoCo; write --method diloco")
     context = context if context is not None else 512 if model else 128
     if model is None:
         network, params, tokenizer = (

@@ -94,6 +94,8 @@ class ChatTemplate:
             # Some prompts open a block of reasoning, which earlier turns do not have.
             if not text.startswith(prompt):
                 begin = next((i for i, x in enumerate(prompt) if x != text[i : i + 1]), 0)
+                # The first characters of an answer such as <table> are also those of <think>.
+                begin = len(re.sub(r"<[^<>]*$", "", prompt[:begin]))
                 before = self._with_marks(messages[:-1], extras, prompt=False)
                 begin = begin if text.startswith(before) and begin > len(before) else -1
         so_far = self._with_marks(messages, extras, prompt=False).rstrip()

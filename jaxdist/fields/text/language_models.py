@@ -154,7 +154,7 @@ def _vocabulary(name: str, init: Any, logits: Callable[..., Any], context: int) 
 
     def of_start(tokens: jax.Array) -> Any:
         function, params = evaluated(logits, init(jax.random.key(0)))
-        return function(params, tokens, None, None)
+        return jax.jit(function)(params, tokens, None, None)  # which traces NumPy arrays too
 
     expected = (
         "expected a model that maps tokens [batch, length] to logits [batch, length, vocabulary]"

@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import numpy as np
+from flax.core import FrozenDict
 
 from jaxdist import data
 from jaxdist.arguments import is_count
@@ -185,7 +186,7 @@ def text(
             if has_chats
             else _separated(loaded, network, end_token, tells=tokens is not None)
         )
-    task = _task(model, network, loaded, is_trained=params is not None)
+    task = _task(_ending(model, end_token), network, loaded, is_trained=params is not None)
     return task._replace(frozen=("base",) if lora_rank else ())
 
 
@@ -301,6 +302,14 @@ def _separated(loaded: Data, network: LanguageModel, end_token: int | None, *, t
     else:
         return loaded
     return loaded._replace(separators=ends, read=[*loaded.read, line])
+
+
+def _ending(model: Any, end_token: int | None) -> Any:
+    """The model that is exported: one that knows no end token stops generating at that of the documents."""
+    if end_token is None or not isinstance(model, GPT | Llama):
+        return model
+    known = {name: x for name, x in model.special_tokens.items() if x is not None}
+    return model.clone(special_tokens=FrozenDict({"eos_token_id": int(end_token), **known}))
 
 
 def _ends(model: Any) -> tuple[int, ...]:

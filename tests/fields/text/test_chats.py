@@ -59,6 +59,12 @@ def test_only_the_answers_count_with_the_token_that_ends_them(tmp_path, name):
     )
 
 
+def test_an_answer_that_begins_like_the_end_of_the_prompt_counts_whole(tmp_path):
+    template = TEMPLATE.replace("assistant\n' }}", "assistant\n<think>' }}")
+    chats = write_chats(tmp_path / "a.jsonl", [chat("Who?", "<table>")] * 2)
+    assert counted(task_of(chats, template=template).stream.batch(0)) == "<table><|im_end|>"
+
+
 @pytest.mark.parametrize(
     ("name", "content"),
     [

@@ -82,6 +82,18 @@ def test_any_model_gets_the_mask_and_the_positions_of_its_documents(shard, name)
     assert float(metrics["loss"]) == pytest.approx(loss_in_numpy(batch["tokens"]), rel=1e-5)
 
 
+def test_the_end_token_of_shards_ends_the_generation_of_the_exported_model(shard):
+    model = jd.models.Llama(vocabulary=6, layers=1, heads=2, kv_heads=1, width=4, hidden=4)
+    task = jd.tasks.text(2, model=model, **{**shard, "end_token": 2})
+    assert task.metadata["config"]["eos_token_id"] == 2
+
+
+def test_a_function_may_have_numpy_parameters(shard):
+    params = {"table": np.ones((6, 6), np.float32)}
+    task = jd.tasks.text(2, model=lambda params, x: params["table"][x], params=params, **shard)
+    assert task.init(jax.random.key(0))["table"].shape == (6, 6)
+
+
 @pytest.mark.slow
 def test_a_run_evaluates_a_module_without_dropout_and_writes_a_sample(shard, tmp_path):
     task = jd.tasks.text(1, model=Cached(rate=0.5), **shard)
