@@ -2,7 +2,8 @@
 
     python -m benchmarks.unequal_jobs speeds              # 7 minutes
     python -m benchmarks.unequal_jobs faults              # 7 minutes
-    python -m benchmarks.unequal_jobs link                # 5 minutes
+    python -m benchmarks.unequal_jobs link                # 8 minutes
+    python -m benchmarks.unequal_jobs folder              # 3 minutes
     python -m benchmarks.unequal_jobs speeds --namespaces --round-seconds 20   # 13 minutes
 
 Each job is a process of `jaxdist train`, for which this file is the config. A step computes next to nothing,
@@ -21,6 +22,7 @@ import subprocess
 import sys
 import tempfile
 import time
+import timeit
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
@@ -34,6 +36,7 @@ import jaxdist as jd
 from benchmarks import slow_link
 from benchmarks.programs import namespace
 from benchmarks.slow_process import Slow
+from jaxdist.joint import pieces, sealing
 from jaxdist.text_tables import aligned
 
 STEP_SECONDS, SLOWER, ROUNDS = 0.03, 3, 8
@@ -54,6 +57,7 @@ def experiment(
     round_seconds: float = 0.0,
     compressor: str = "float32",
     ballast: int = 0,
+    key_file: str = "",
 ) -> jd.Experiment:
     """Digits by DiLoCo, in one job or with a `folder` in two; `ballast`: more parameters to send."""
     plain = jd.tasks.digits(2, batch_size=8)
@@ -74,6 +78,7 @@ def experiment(
         )
     timing = {"quorum": 1, "round_seconds": round_seconds} if round_seconds else {}
     place: dict[str, Any] = {"job": job, "jobs": 2, "compressor": COMPRESSORS[compressor], **timing}
+    place["key_file"] = key_file or None
     return jd.Experiment(
         algorithm=jd.diloco(
             optax.sgd(0.02), optax.sgd(0.7, momentum=0.5, nesterov=True), period=period
@@ -256,25 +261,40 @@ def faults(at: Sites, period: int, round_seconds: float) -> list[list[str]]:
     return rows
 
 
-def link(at: Sites, parameters: int) -> list[list[str]]:
-    """The seconds of an outer step at the far end of the link, and the bytes of the files of a message."""
-    rows = [["messages", "bytes of arrays", "bytes of files", "seconds of an outer step"]]
-    size = "import sys, fsspec; print(fsspec.filesystem('s3').du(sys.argv[1]))"
-    for name in COMPRESSORS:
-        options = {"steps": 5, "period": 1, "compressor": name, "ballast": parameters}
-        finished(at, name, *(start(at, name, job, step_seconds=0, **options) for job in (0, 1)))
-        lines = lines_of(at, name, 1)[1:-1]  # the first compiles, the last stores the model
-        command = [*at.prefixes[0], sys.executable, "-c", size, f"{at.root}/{name}/messages/1/5"]
+def outer_steps(at: Sites, parameters: int) -> list[list[str]]:
+    """The bytes of a message, and the seconds of an outer step at the far site without and with a key."""
+    rows = [["messages", "bytes of arrays", "bytes of files", "seconds", "sealed", "in the cipher"]]
+    size = "import sys, fsspec; fs, path = fsspec.url_to_fs(sys.argv[1]); print(fs.du(path))"
+    (key_file := at.room / "sites.key").write_text(sealing.new_key())
+    for compressor in COMPRESSORS:
+        steps, seconds = 5 if compressor == "float32" and "://" in at.root else 12, []
+        for name, key in (compressor, ""), (f"{compressor}_sealed", key_file):
+            options = {"steps": steps, "period": 1, "compressor": compressor, "ballast": parameters}
+            options |= {"step_seconds": 0, "key_file": key}
+            finished(at, name, *(start(at, name, job, **options) for job in (0, 1)))
+            lines = lines_of(at, name, 1)[1:-1]  # the first compiles, the last stores the model
+            seconds.append(f"{statistics.median(line['outer_seconds'] for line in lines):.2f}")
+        command = [*at.prefixes[0], sys.executable, "-c", size, f"{at.root}/{name}/messages/1"]
         files = int(subprocess.check_output(command, env=at.environment))
-        seconds = statistics.median(line["outer_seconds"] for line in lines)
-        rows.append(
-            [name, f"{lines[0]['outer_bytes_written']:,.0f}", f"{files:,}", f"{seconds:.1f}"]
-        )
+        sizes = f"{lines[0]['outer_bytes_written']:,.0f}", f"{files:,}"
+        rows.append([compressor, *sizes, *seconds, f"{cipher_seconds(files):.4f}"])
     return rows
 
 
+def cipher_seconds(size_bytes: int) -> float:
+    """The time that one core needs to seal a message and to open another one."""
+    key, each = os.urandom(32), pieces.FILE_BYTES
+    files = [os.urandom(min(each, size_bytes - at)) for at in range(0, size_bytes, each)]
+
+    def both() -> None:
+        for data in files:
+            sealing.unseal(key, sealing.seal(key, data, b""), b"")
+
+    return statistics.median(timeit.repeat(both, number=1, repeat=9))
+
+
 def main(
-    what: Literal["speeds", "faults", "link"],
+    what: Literal["speeds", "faults", "link", "folder"],
     /,
     *,
     namespaces: bool = False,
@@ -284,15 +304,15 @@ def main(
     """Measures, and prints a table.
 
     Args:
-      what: unequal speeds, a job that is away, or compressors on a slow link.
+      what: unequal speeds, a job that is away, or plain and sealed messages on a slow link or in a folder.
       namespaces: whether the jobs meet in a bucket behind a slow link.
       round_seconds: the time of a round.
-      parameters: of the model, for `link`.
+      parameters: of the model, for `link` and `folder`.
     """
     period = round(round_seconds / STEP_SECONDS)
     with sites(namespaces=namespaces or what == "link") as at:
         measure = {"speeds": speeds, "faults": faults}.get(what)
-        rows = measure(at, period, round_seconds) if measure else link(at, parameters)
+        rows = measure(at, period, round_seconds) if measure else outer_steps(at, parameters)
     print(aligned(rows, numbers=range(1, len(rows[0]))))
 
 

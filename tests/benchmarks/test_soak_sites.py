@@ -1,0 +1,42 @@
+"""The soak of three sites: a short one with real faults, and that its audit notices what is wrong."""
+
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+import runs
+
+from benchmarks import soak_sites
+from jaxdist.joint.rounds import Delivery, Round
+from jaxdist.joint.stamps import Stamp
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_sites_that_are_killed_frozen_and_damaged_count_every_update_once(tmp_path):
+    burst = {"kill": 1, "freeze": 2, "damage": 0}
+    result = soak_sites.soak(
+        tmp_path, [burst], seed=0, steps=700, round_seconds=3.0, base=runs.environment()
+    )
+    print(result)
+    assert result["faults"] == dict.fromkeys(burst, 1)
+    assert soak_sites.is_sound(result), result
+
+
+@pytest.mark.parametrize(
+    ("tokens", "model", "wrong"),
+    [
+        ("abc", [1, 1, 1], {}),
+        ("ab", [1, 1, 0], {"lost": 1}),
+        ("abcc", [1, 1, 2], {"counted_twice": 1}),
+        ("abc", [1, 1, 2], {"model_has_the_counted_steps": False}),
+    ],
+)
+def test_the_audit_notices_a_lost_update_and_one_that_counts_twice(tokens, model, wrong):
+    heads = {x: (job, 1, Stamp(step=1, steps=1)) for job, x in enumerate("abc")}
+    each = (Delivery(heads[x][0], 1, 1, 1.0, 1, x) for x in tokens)
+    rounds = {n: Round([], deliveries=[x]) for n, x in enumerate(each, 1)}
+    witness = SimpleNamespace(rounds=rounds, heads=heads, spoiled=set())
+    result = soak_sites.audit(witness, [np.float32(model)[:, None]] * 3)
+    assert result | wrong == result
+    assert soak_sites.is_sound(result) == (not wrong)
