@@ -15,6 +15,7 @@ import runs
 
 from jaxdist.cli import main, watch
 from jaxdist.errors import Refused
+from jaxdist.joint import agreement, rounds, sealing, totals
 from jaxdist.run.reports import live_page, progress, tail_metrics
 from jaxdist.run.reports.comparison import Run
 from jaxdist.storage import file_lock
@@ -317,3 +318,26 @@ def test_another_address_than_loopback_is_warned_of(tmp_path, monkeypatch, capsy
     printed = capsys.readouterr()
     assert "shows the runs until Ctrl-C" in printed.out
     assert ("anyone on the network" in printed.err) == warned
+
+
+def test_the_page_has_the_table_of_sealed_sites_after_their_end(tmp_path, monkeypatch):
+    root, run, key_file, pages = tmp_path / "joint", tmp_path / "run", tmp_path / "sites.key", []
+
+    def one_request(self):
+        connection = http.client.HTTPConnection("127.0.0.1", self.server_port, timeout=60)
+        connection.request("GET", "/")
+        self.handle_request()
+        pages.append(connection.getresponse().read().decode())
+        connection.close()
+
+    write(run, 1)
+    key_file.write_text(sealing.new_key())
+    key = sealing.read_key(key_file)
+    agreement.record(root, {"jobs": 2}, key=key)
+    agreement.join(root, run, taken=0, version="", key_file=key_file)
+    sums = [totals.Totals(40, 40, 0, 0, 100 * x, 100 * x, x, x, x) for x in (30, 10)]
+    rounds.decide(agreement.opened(root, key)[0], 40, rounds.Round([0, 1], totals=sums, summed=40))
+    monkeypatch.setattr(server.ThreadingHTTPServer, "serve_forever", one_request)
+    assert main.main(["watch", str(run), "--http", "127.0.0.1:0"]) == 0
+    assert "<h2>Sites</h2>" in pages[0]
+    assert re.search(r"1 +40 of 40 rounds +25 % +25 % +1,000", pages[0])
