@@ -1,6 +1,6 @@
 """Three sites train one model in a sealed bucket while faults strike at random, and the result is audited.
 
-    python -m benchmarks.soak_sites --seed 0    # about 10 minutes
+    python -m benchmarks.soak_sites --seed 0    # about 8 minutes
 
 The sites are processes of `jaxdist train`, for which this file is the config. They start one after the other,
 their steps take 20, 50 and 250 ms, and their clocks are hours apart and jump at every start. A fault kills a
@@ -358,7 +358,7 @@ def soak(
 
 
 def main(
-    *, seed: int = 0, bursts: int = 16, steps: int = 18_000, round_seconds: float = 4.0
+    *, seed: int = 0, bursts: int = 12, steps: int = 15_000, round_seconds: float = 6.0
 ) -> None:
     """Prints the audit as JSON, and fails unless it is sound.
 

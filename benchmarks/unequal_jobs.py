@@ -23,7 +23,7 @@ import sys
 import tempfile
 import time
 import timeit
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
@@ -261,12 +261,12 @@ def faults(at: Sites, period: int, round_seconds: float) -> list[list[str]]:
     return rows
 
 
-def outer_steps(at: Sites, parameters: int) -> list[list[str]]:
+def outer_steps(at: Sites, parameters: int, compressors: Sequence[str]) -> list[list[str]]:
     """The bytes of a message, and the seconds of an outer step at the far site without and with a key."""
     rows = [["messages", "bytes of arrays", "bytes of files", "seconds", "sealed", "in the cipher"]]
     size = "import sys, fsspec; fs, path = fsspec.url_to_fs(sys.argv[1]); print(fs.du(path))"
     (key_file := at.room / "sites.key").write_text(sealing.new_key())
-    for compressor in COMPRESSORS:
+    for compressor in compressors:
         steps, seconds = 5 if compressor == "float32" and "://" in at.root else 12, []
         for name, key in (compressor, ""), (f"{compressor}_sealed", key_file):
             options = {"steps": steps, "period": 1, "compressor": compressor, "ballast": parameters}
@@ -300,6 +300,7 @@ def main(
     namespaces: bool = False,
     round_seconds: float = 8.0,
     parameters: int = 5_000_000,
+    compressors: tuple[str, ...] = (*COMPRESSORS,),
 ) -> None:
     """Measures, and prints a table.
 
@@ -308,11 +309,16 @@ def main(
       namespaces: whether the jobs meet in a bucket behind a slow link.
       round_seconds: the time of a round.
       parameters: of the model, for `link` and `folder`.
+      compressors: some of float32, int8 and sparse, for these two.
     """
     period = round(round_seconds / STEP_SECONDS)
     with sites(namespaces=namespaces or what == "link") as at:
         measure = {"speeds": speeds, "faults": faults}.get(what)
-        rows = measure(at, period, round_seconds) if measure else outer_steps(at, parameters)
+        rows = (
+            measure(at, period, round_seconds)
+            if measure
+            else outer_steps(at, parameters, compressors)
+        )
     print(aligned(rows, numbers=range(1, len(rows[0]))))
 
 

@@ -134,6 +134,13 @@ def ask(shared: Shared, job: int, number: int) -> None:
     paths.write(shared.path(f"{RETURNING}/{job}"), str(number))
 
 
+def prepare(shared: Shared) -> None:
+    """Makes `asked` cheaper in object storage, where the listing of an empty folder takes two requests."""
+    if paths.is_remote(shared.root):
+        paths.make(shared.path(RETURNING))
+        paths.write(shared.path(f"{RETURNING}/keep"), "")
+
+
 def asked(shared: Shared) -> dict[int, int]:
     """By job, the round from which on it asks to be waited for."""
     rounds = {}

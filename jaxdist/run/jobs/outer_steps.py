@@ -165,6 +165,8 @@ class OuterSteps:
         jax.eval_shape(job.programs.message, state)
         self.position = self.position.with_round(step, job.counted.period)
         taken = self.position.round[0]
+        if coordinator.is_first():
+            rounds.prepare(job.shared)
         if by_first(self._exchange("begin"), lambda: rejoining.is_ahead(job, taken)):
             self._lead(state)
         fields = by_first(self._exchange("begin"), lambda: rounds.read(job.shared, taken))
