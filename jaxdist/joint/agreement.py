@@ -19,8 +19,14 @@ EARLY_RECORD = "training.json"
 # In a record: a random name of the training, which all of its jobs have; the first releases wrote none. The
 # format of its messages; without one they may be checkpoints. With a key, all other fields, sealed.
 TRAINING, FORMAT, SEALED = "training", "format", "sealed"
-# The fact that may grow, and the beginning of the names of those that may depend on it.
-STEPS, NUMBERS = "steps", "numbers in the optimizers"
+# The fact that may grow, and how the names of those begin that may depend on it. A formula is a digest.
+STEPS, NUMBERS, FORMULA = (
+    "steps",
+    "numbers in the optimizers",
+    "another formula or hyperparameter in the ",
+)
+# The beginning of the names of the entries of `Task.meaning`, which every site must have.
+MEANING = "the task's "
 # In the folder of a run: the path or URL of the folder that it shares with other jobs, and that of its key.
 PLACE, KEY_PLACE = "joint_folder.txt", "joint_key_file.txt"
 # There too: the summaries of the inputs of all sites.
@@ -105,7 +111,8 @@ def check(
 
     Args:
       root: the folder that the jobs share.
-      facts: what must be equal in all jobs, as JSON. What the record does not know is not compared.
+      facts: what must be equal in all jobs, as JSON. What the record does not know is not compared,
+        except for the entries of a task's meaning.
       key: of the jobs.
       may_extend: whether this job may have more steps, because it belongs to the training already.
 
@@ -124,7 +131,7 @@ def check(
       jaxdist.Refused: the other sites in ... train another experiment (steps=100 there and 200 here): ...
       >>> folder.cleanup()
     """
-    known = opened(root, key)[1]
+    shared, known = opened(root, key)
     compared = _of_any_length(known) if may_extend and _is_longer(facts, known) else known
     names = [x for x in facts if x in compared and not _is_same(compared[x], facts[x])]
     if may_extend and STEPS in names:
@@ -133,13 +140,39 @@ def check(
             f"steps={known[STEPS]}"
         )
     if names:
-        differing = ", ".join(f"{x}={known[x]!r} there and {facts[x]!r} here" for x in names[:5])
+        differing = ", ".join(_difference(x, known[x], facts[x]) for x in names[:5])
         more = f", and {len(names) - 5} more" if len(names) > 5 else ""
         raise Refused(
             f"the other sites in {root} train another experiment ({differing}{more}): start all sites from "
             "the same config, or choose another folder"
         )
+    # Earlier releases recorded no meaning, and a training that has only a name has no facts yet.
+    if "jobs" in known and not shared.has_checkpoints:
+        _check_declared(root, known, facts)
     return known
+
+
+def _check_declared(root: Path, known: Mapping[str, Any], facts: Mapping[str, Any]) -> None:
+    """Refuses an entry of the meaning that only one side has, because it could not be compared."""
+    sides = (
+        ("only the other sites declare", known, facts),
+        ("only this site declares", facts, known),
+    )
+    problems = []
+    for who, mine, other in sides:
+        if names := [x[len(MEANING) :] for x in mine if x.startswith(MEANING) and x not in other]:
+            problems.append(f"{who} {', '.join(names[:5])}{' and more' * (len(names) > 5)}")
+    if problems:
+        raise Refused(
+            f"the meaning of the task cannot be compared with that in {root} ({'; '.join(problems)}): write "
+            "the same names in Task.meaning at all sites"
+        )
+
+
+def _difference(name: str, then: Any, now: Any) -> str:
+    if name.startswith(FORMULA):
+        return name.partition(",")[0]
+    return f"{name}={then!r} there and {now!r} here"
 
 
 def _is_same(then: Any, now: Any) -> bool:
@@ -158,7 +191,11 @@ def _is_longer(facts: Mapping[str, Any], known: Mapping[str, Any]) -> bool:
 
 
 def _of_any_length(known: Mapping[str, Any]) -> dict[str, Any]:
-    return {name: x for name, x in known.items() if name != STEPS and not name.startswith(NUMBERS)}
+    return {
+        name: x
+        for name, x in known.items()
+        if name != STEPS and not name.startswith((NUMBERS, FORMULA))
+    }
 
 
 def record(

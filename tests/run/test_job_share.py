@@ -154,6 +154,10 @@ def test_another_experiment_in_the_folder_of_the_jobs_is_refused(tmp_path):
             {"algorithm": jd.diloco(optax.sgd(0.3), OUTER, period=PERIOD)},
             r"numbers in the optimizers of JAX.*=\[-0.7, -0.1, .* there and \[-0.7, -0.3, .* here",
         ),
+        (
+            {"algorithm": jd.diloco(OUTER, RULE, period=PERIOD)},
+            "another formula or hyperparameter in the local optimizer, another .* outer optimizer",
+        ),
     ]
     for changed, message in others:
         given = {"algorithm": DILOCO, "steps": PERIOD, "joint": joint(tmp_path, job=1), **changed}

@@ -1,4 +1,4 @@
-"""Compares the arrays that sites neither train nor exchange: frozen weights, and plain arrays of NNX modules.
+"""Compares the arrays that sites do not exchange: initial and frozen weights, and plain NNX arrays.
 
 Other devices may draw them with other last digits, so each is reduced to a few numbers on the devices.
 """
@@ -22,7 +22,7 @@ Sketches = Mapping[str, Sequence[float]]
 
 
 def sketches_of(state: State, *, is_initial: bool) -> dict[str, list[float]]:
-    """The sketch of each such array by its path. A loss may change plain arrays, so only the first count."""
+    """The sketch of each untrained array by its path. A loss may change plain ones, so the first count."""
     if not isinstance(state.shared, SharedEntries):
         return {}
     layout = state.shared.layout
@@ -39,7 +39,15 @@ def sketches_of(state: State, *, is_initial: bool) -> dict[str, list[float]]:
     }
 
 
-def differing(known: Sketches, mine: Sketches) -> list[str]:
+def sketch_of_trained(x: jax.Array) -> jax.Array:
+    """A shorter sketch, which needs no copy of the array, for one program over all trained arrays."""
+    x = (x.real + x.imag if jnp.iscomplexobj(x) else x).astype(jnp.float32)
+    return jnp.nan_to_num(
+        jnp.stack([1.0, jnp.sqrt((x * x).sum()), (x * _factors(x.shape, 1)).sum()])
+    )
+
+
+def differing(known: Sketches, mine: Sketches, *, same: float = SAME) -> list[str]:
     """The paths of the arrays that differ; one that only one site has sketched is not compared.
 
     >>> differing({"a": [1, 2, 0.5], "b": [1, 2, 0.5]}, {"a": [1, 2, 0.50001], "b": [1, 2, 0.6]})
@@ -48,8 +56,8 @@ def differing(known: Sketches, mine: Sketches) -> list[str]:
 
     def is_same(first: Sequence[float], second: Sequence[float]) -> bool:
         (scale, norm, *_), rest = first, zip(first[1:], second[1:], strict=True)
-        is_near = all(abs(a - b) <= SAME * norm for a, b in rest)
-        return is_near and math.isclose(scale, second[0], rel_tol=SAME)
+        is_near = all(abs(a - b) <= same * norm for a, b in rest)
+        return is_near and math.isclose(scale, second[0], rel_tol=same)
 
     return [name for name in mine if name in known and not is_same(known[name], mine[name])]
 

@@ -7,8 +7,10 @@ from pathlib import Path
 from typing import Any
 
 import jax
+import jax.numpy as jnp
 import optax
 
+from jaxdist.adapter.leaves import path_of, text_of
 from jaxdist.algorithms.base import OuterStep, State
 from jaxdist.errors import Refused
 from jaxdist.execution.trainer import Trainer
@@ -17,19 +19,21 @@ from jaxdist.joint.settings import Joint
 from jaxdist.joint.shared_folder import Shared
 from jaxdist.processes import barriers, coordinator
 from jaxdist.processes.global_arrays import whole_array
-from jaxdist.run import site_inputs
+from jaxdist.run import fingerprint, site_inputs
 from jaxdist.run.experiment import Experiment
 from jaxdist.run.jobs import fixed_arrays
 from jaxdist.run.jobs.outer_programs import outer_programs
 from jaxdist.run.jobs.position import Position
-from jaxdist.run.jobs.rule_numbers import rule_numbers
+from jaxdist.run.jobs.rule_numbers import formulas, rule_numbers
 from jaxdist.run.jobs.task_meaning import meaning_of
+from jaxdist.run.record import digests
 from jaxdist.run.record.as_json import shapes_text
 from jaxdist.storage import home
 
 # The norm of the first parameters. Other devices may draw them with other last digits.
 NORM, SAME = "norm", 1e-3
-FIXED = "frozen and plain arrays"
+FIXED, INITIAL = "frozen and plain arrays", "initial arrays"
+SAME_ARRAY = 1e-2  # for the sketch of an initial array
 
 
 def shared_of(joint: Joint) -> Shared:
@@ -100,18 +104,20 @@ def write(
     programs = outer_programs(trainer, joint.compressor)
     jax.eval_shape(programs.message, state)
     more: dict[str, Any] = {FIXED: fixed_arrays.sketches_of(state, is_initial=begins)}
-    more |= {NORM: _norm(trainer, state)} if begins else {}
+    more |= _initial(trainer, state) if begins else {}
 
     def record(joint: Joint, facts: dict[str, Any]) -> None:
         # Other versions may compute the same with other numbers, and have another name for them.
         versions = f"JAX {jax.__version__} and optax {optax.__version__}"
         numbers = rule_numbers(trainer, outer_programs(trainer, by_mean=True), state)
         facts |= {f"{agreement.NUMBERS} of {versions}": numbers}
+        tracing = digests.of_texts(sorted(fingerprint.versions().items()))
+        for name, digest in formulas(trainer, state).items():
+            facts[f"{agreement.FORMULA}{name}, traced by {tracing}"] = digest
         root, key = joint.root, joint.key
         may_extend = agreement.belongs(root, folder)
-        _compare_arrays(
-            root, agreement.opened(root, key)[1], more
-        )  # before the training is extended
+        # Once before the training is extended, and again because another site may be faster.
+        _compare_arrays(root, agreement.opened(root, key)[1], more)
         _compare_arrays(
             root, agreement.record(root, facts, more=more, key=key, may_extend=may_extend), more
         )
@@ -131,12 +137,15 @@ def _compare_arrays(root: Path, known: dict[str, Any], mine: dict[str, Any]) -> 
             f"this site begins with other parameters than the first site in {root} (of norm "
             f"{mine[NORM]:.4g} and {known[NORM]:.4g}): {cure}"
         )
-    if names := fixed_arrays.differing(known.get(FIXED, {}), mine[FIXED]):
-        more = f" and {len(names) - 3} more" if len(names) > 3 else ""
-        raise Refused(
-            f"this site has other frozen weights or constants than the first site in {root} "
-            f"({', '.join(names[:3])}{more}): {cure}"
-        )
+    for kind, same, what in (
+        (INITIAL, SAME_ARRAY, "begins with other parameters"),
+        (FIXED, fixed_arrays.SAME, "has other frozen weights or constants"),
+    ):
+        if names := fixed_arrays.differing(known.get(kind, {}), mine.get(kind, {}), same=same):
+            more = f" and {len(names) - 3} more" if len(names) > 3 else ""
+            raise Refused(
+                f"this site {what} than the first site in {root} ({', '.join(names[:3])}{more}): {cure}"
+            )
 
 
 def _keep_summaries(shared: Shared, folder: Path) -> None:
@@ -147,11 +156,20 @@ def _keep_summaries(shared: Shared, folder: Path) -> None:
         site_inputs.store(folder, agreed)
 
 
-def _norm(trainer: Trainer, state: State) -> float:
-    """The norm of the trained parameters of all workers."""
-    # One program, because a large model has no room for a copy of its parameters.
-    norm = jax.jit(lambda state: optax.tree.norm(trainer.programs.gradient_at(state)))
-    return float(whole_array(norm(state)))
+def _initial(trainer: Trainer, state: State) -> dict[str, Any]:
+    """The norm of the trained parameters of all workers, and the sketch of each of their arrays."""
+    names: list[str] = []
+
+    @jax.jit  # one program, because a large model has no room for a copy of its parameters
+    def numbers(state: State) -> tuple[jax.Array, jax.Array]:
+        params = trainer.programs.gradient_at(state)
+        leaves = jax.tree.leaves_with_path(params)
+        names[:] = [text_of(path_of(path)) or "the only array" for path, _ in leaves]
+        sketches = [fixed_arrays.sketch_of_trained(x) for _, x in leaves]
+        return optax.tree.norm(params), jnp.stack(sketches)
+
+    norm, sketches = map(whole_array, numbers(state))
+    return {NORM: float(norm), INITIAL: dict(zip(names, sketches.tolist(), strict=True))}
 
 
 def _by_first(
@@ -174,7 +192,7 @@ def _by_first(
             agreement.STEPS: experiment.steps,
             "seed": experiment.seed,
             # Before the parameters, whose shapes follow from it.
-            **{f"the task's {name}": x for name, x in meaning.items()},
+            **{f"{agreement.MEANING}{name}": x for name, x in meaning.items()},
             "parameters": shapes_text(params),
             "compressor": repr(joint.compressor),
             "reducer": repr(outer.reducer),

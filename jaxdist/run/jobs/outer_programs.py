@@ -235,7 +235,7 @@ def _messages(
         return reduction.mean(outer.displacement(state)), outer.schedules(state)
 
     @jax.jit
-    def message(state: State, error: PyTree = None) -> tuple[Message, jax.Array, PyTree]:
+    def encoded(state: State, error: PyTree) -> tuple[Message, jax.Array, PyTree]:
         mean, schedules = over_workers(of_worker, (program.ROOMS,), (None, 0))(state)
         mean = layout.shared(mean)
         finite = _is_finite(mean)
@@ -252,6 +252,15 @@ def _messages(
         if isinstance(how, Feedback):
             error = layout.shared(_of_changes(optax.tree.sub, mean, decoded(payload)))
         return Message(payload, schedules), finite, error
+
+    @partial(jax.jit, keep_unused=True)
+    def no_error(state: State) -> PyTree:
+        return layout.shared(optax.tree.zeros_like(jax.eval_shape(encoded, state, None)[2]))
+
+    def message(state: State, error: PyTree = None) -> tuple[Message, jax.Array, PyTree]:
+        # With None the second round would compile the compressor again, and be late.
+        is_first = error is None and isinstance(how, Feedback)
+        return encoded(state, no_error(state) if is_first else error)
 
     def decoded(mean: PyTree) -> PyTree:
         if compressor is None:

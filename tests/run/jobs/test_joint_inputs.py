@@ -30,6 +30,10 @@ def test_a_site_with_another_meaning_is_rejected_with_its_name(tmp_path):
         site(tmp_path, 1, metadata={"classes": ["dog", "cat"], "mean": [*range(99)]})
     with pytest.raises(jd.Refused, match="task's mean.*99 entries"):
         site(tmp_path, 1, meaning={"classes": ("cat", "dog"), "mean": [*range(98), 0]})
+    with pytest.raises(
+        jd.Refused, match="other sites declare classes; only this site declares kinds"
+    ):
+        site(tmp_path, 1, meaning={"kinds": ["cat", "dog"], "mean": np.arange(99.0)})
     assert not (tmp_path / "1").exists()
 
 
@@ -43,19 +47,21 @@ def test_equal_values_mean_the_same_in_any_container():
 
 
 @pytest.mark.medium
-def test_a_site_with_other_frozen_weights_is_rejected(tmp_path):
+def test_a_site_with_other_frozen_or_initial_weights_is_rejected(tmp_path):
     base = np.random.default_rng(0).normal(size=(20, 20)).astype(np.float32)
 
-    def trained(number, weights):
+    def trained(number, weights, first=(1, 2)):
         def loss(x, batch, key):
             return joint_jobs.loss(x["w"] * x["base"][0, :2], batch, key)
 
-        model = {"w": np.zeros(2, np.float32), "base": weights}
+        model = {"w": np.float32(first), "base": weights}
         return site(tmp_path, number, init=lambda key: model, loss_fn=loss, frozen="base")
 
     trained(0, base)
     with pytest.raises(jd.Refused, match=r"other frozen weights or constants .* \(base\)"):
         trained(1, base.T)
+    with pytest.raises(jd.Refused, match=r"begins with other parameters .* \(w\)"):
+        trained(1, base, first=(2, 1))
 
 
 def test_sketches_tell_arrays_apart_but_not_their_last_digits():

@@ -16,6 +16,7 @@ from jaxdist.algorithms.local_updates.schedule_numbers import (
 from jaxdist.execution.execute import run_with
 from jaxdist.execution.step import Execution
 from jaxdist.run.jobs.outer_programs import outer_programs
+from jaxdist.run.jobs.rule_numbers import formulas
 
 WORKERS, ROUNDS = 4, 3
 METHODS = {
@@ -34,6 +35,37 @@ def noisy(x, batch, key):
 def test_these_methods_have_an_outer_step_by_itself():
     names = {"diloco", "local_sgd", "federated", "block_momentum", "slow_momentum"}
     assert {name for name, _ in METHODS} == names
+
+
+@pytest.mark.medium
+def test_formulas_differ_by_the_role_of_a_number_and_not_by_the_site(standard_promotion):
+    def of(*, b1=0.9, b2=0.99, boundary=100, nesterov=False, first=0, **execution):
+        inner = optax.adam(optax.piecewise_constant_schedule(0.1, {boundary: 0.5}), b1, b2)
+        algorithm = jd.diloco(inner, optax.sgd(0.7, 0.9, nesterov), period=2)
+        trainer = run_with(
+            algorithm, noisy, workers=2, execution=Execution(**execution), first=first
+        )
+        return formulas(trainer, jax.eval_shape(trainer.init, jnp.ones(6)))
+
+    usual = of()
+    assert of(first=2, reproducible=True, model_axes=(("fsdp", 2),)) == usual
+    for other, name in [
+        (of(b1=0.99, b2=0.9), "local optimizer"),
+        (of(boundary=2), "local optimizer"),
+        (of(nesterov=True), "outer optimizer"),
+    ]:
+        assert [x for x in usual if usual[x] != other[x]] == [name]
+
+
+@pytest.mark.medium
+def test_error_feedback_compiles_its_compressor_once(caplog):
+    algorithm = jd.diloco(optax.sgd(0.1), optax.sgd(1.0), period=2)
+    trainer = run_with(algorithm, noisy, workers=WORKERS, execution=Execution())
+    programs = outer_programs(trainer, jd.compress.error_feedback(jd.compress.top_k(0.5)))
+    state = trainer.init(jnp.ones(6))
+    with jax.log_compiles():
+        programs.message(state, programs.message(state)[2])
+    assert sum(x.startswith("Compiling jit(encoded)") for x in caplog.messages) == 1
 
 
 @pytest.mark.medium
