@@ -159,9 +159,9 @@ def _check_declared(root: Path, known: Mapping[str, Any], facts: Mapping[str, An
         ("only this site declares", facts, known),
     )
     problems = []
-    for who, mine, other in sides:
+    for side, mine, other in sides:
         if names := [x[len(MEANING) :] for x in mine if x.startswith(MEANING) and x not in other]:
-            problems.append(f"{who} {', '.join(names[:5])}{' and more' * (len(names) > 5)}")
+            problems.append(f"{side} {', '.join(names[:5])}{' and more' * (len(names) > 5)}")
     if problems:
         raise Refused(
             f"the meaning of the task cannot be compared with that in {root} ({'; '.join(problems)}): write "

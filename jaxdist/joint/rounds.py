@@ -89,6 +89,10 @@ class Round(NamedTuple):
         """The jobs that count, in time or late."""
         return {*self.jobs, *(delivery.job for delivery in self.delivered())}
 
+    def ignored_jobs(self) -> set[int]:
+        """The jobs of which a message does not count."""
+        return {job for job, _ in self.ignored}
+
 
 class Look(NamedTuple):
     """A round that is decided, or else the one that this job proposes."""
@@ -172,8 +176,8 @@ class Wait:
 class Lockstep:
     """Proposes a round of jobs that wait for each other.
 
-    A job is waited for if it took part in the round before, or asks for it; in the first round all are.
-    Whoever has contributed when the members are proposed takes part.
+    A job is waited for if it sent a message for the round before, or asks for it; in the first round all
+    are. Whoever has contributed when the members are proposed takes part.
 
     Args:
       shared: the folder of the jobs.
@@ -212,7 +216,8 @@ class Lockstep:
         self._shared, self._number, self._job, self._jobs = shared, number, job, range(jobs)
         self._version, self._clock = stamp.version, clock
         self._wait = Wait(clock(), deadline_seconds, say)
-        self._before = read(shared, number - 1)
+        self._before = before = read(shared, number - 1)
+        self._regular = {*before.jobs, *before.ignored_jobs()} if before else {*self._jobs}
         self._missing = [*self._jobs]
 
     def look(self) -> Look | None:
@@ -226,7 +231,7 @@ class Lockstep:
         )
         if chosen is not None:
             return Look(chosen, is_decided=True)
-        now, regular = self._clock(), self._jobs if self._before is None else self._before.jobs
+        now, regular = self._clock(), self._regular
         awaited = (x for x in self._jobs if (back[x] <= number if x in back else x in regular))
         arrived = {job for job, _ in (*inbox.valid, *inbox.rejected)}
         self._missing = [job for job in awaited if job not in arrived]

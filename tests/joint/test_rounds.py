@@ -62,6 +62,12 @@ def test_a_job_is_left_out_after_the_deadline_and_not_waited_for_again(root):
     assert deciding(root, 2, [1])() == [0, 1]
 
 
+def test_a_site_whose_message_was_ignored_is_waited_for_in_the_next_round(root):
+    rounds.decide(root, 1, rounds.Round([0], ignored=[(1, 1)]))
+    given = {"job": 0, "jobs": 2, "deadline_seconds": 60, "stamp": stamps.Stamp()}
+    assert rounds.Lockstep(root, 2, **given).look() is None
+
+
 def test_the_user_hears_once_for_whom_a_job_waits(root):
     contribute(root, 1, 1)
     lines = []

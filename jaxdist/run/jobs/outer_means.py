@@ -238,10 +238,14 @@ def wait(
     *,
     given: Contribution,
     due: float,
-) -> Decision | None:
+    verifies: bool,
+) -> Decision | Fault | None:
     """Waits until a round is decided; None if the user stops this job before. See `Quorum` for `due`.
 
     All processes look at the same time whether to stop, as `signals.stop_requested` needs it.
+
+    If this job `verifies`, it reads its own message back before it decides, and returns the `Fault` of that.
+    It does so only if it has waited longer than the writing took, because then it has the time to spare.
     """
 
     def say(line: str) -> None:
@@ -249,6 +253,7 @@ def wait(
 
     waiting: Any = _waiting(job, number, given.stamp, due, say) if coordinator.is_first() else None
     after, longest = -math.inf, quorum.GRACE / 2 * (job.joint.round_seconds or math.inf)
+    began, mine = time.monotonic(), (job.joint.job, number)
     for pause in rounds.pauses(job.shared.root):
         now = time.monotonic()
         if (look := others.announce(waiting and waiting.look())) is None:
@@ -260,6 +265,10 @@ def wait(
             continue
         chosen, total = Round(*look[0]), None
         if not look[1]:
+            if verifies and others.announce(after > -math.inf and now - began > given.seconds):
+                verifies = False
+                if fault := _fault_of(job, mine, given):
+                    return fault
             after, proposal, total = now, chosen, total_of(job, number, chosen, given)
             if isinstance(total, Fault):
                 if waiting:
@@ -275,6 +284,14 @@ def wait(
             )
         return Decision(chosen, total, after)
     raise AssertionError("there is always another pause")
+
+
+def _fault_of(job: Job, place: Place, given: Contribution) -> Fault | None:
+    try:
+        _read(job, place, given.like)
+    except Refused as error:
+        return Fault(place, str(error))
+    return None
 
 
 def _waiting(

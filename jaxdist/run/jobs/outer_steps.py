@@ -23,6 +23,7 @@ from jaxdist.run.jobs import rejoining
 from jaxdist.run.jobs.joint_record import shared_of
 from jaxdist.run.jobs.outer_means import (
     Contribution,
+    Decision,
     Fault,
     Job,
     Total,
@@ -43,6 +44,8 @@ from jaxdist.run.saved_state import CHECKPOINTS
 
 Say = Callable[[str], None]
 Stop = Callable[[], bool]
+
+ADVICE_SECONDS = 120.0  # of waiting for an outer state, until the user hears what to do if all wait
 
 
 class Taken(NamedTuple):
@@ -192,12 +195,8 @@ class OuterSteps:
         _, version, (taken, first) = self.position
         number, steps = taken + 1, step - first
         self.position = self.position._replace(is_due=True)
-        others = self._exchange("outer step")
         stamp = Stamp(version, 0, step, steps, steps * self._examples, waited_seconds=self._waiting)
-        given = contribute(job, number, state, others, stamp=stamp, error=self._error)
-        waits = time.monotonic()
-        decision = wait(job, number, others, stop, given=given, due=self._start.due)
-        self._writing, self._waiting = given.seconds, round(time.monotonic() - waits, 3)
+        given, decision, waits = self._met(number, state, stamp, stop)
         if decision is None:
             return Taken(state, step, is_stopped=True)
         chosen, total, after = decision
@@ -229,13 +228,30 @@ class OuterSteps:
         line |= {**result.line, "outer_seconds": round(time.monotonic() - began, 3)}
         return result._replace(line=line)
 
+    def _met(
+        self, number: int, state: State, stamp: Stamp, stop: Stop
+    ) -> tuple[Contribution, Decision | None, float]:
+        """Sends the message of a round and waits for its end; also returns when that wait has begun."""
+        job, others, began = self._job, self._exchange("outer step"), None
+        while True:
+            given = contribute(job, number, state, others, stamp=stamp, error=self._error)
+            verifies, began = began is None and bool(given.written), began or time.monotonic()
+            end = wait(
+                job, number, others, stop, given=given, due=self._start.due, verifies=verifies
+            )
+            if not isinstance(end, Fault):
+                self._writing, self._waiting = given.seconds, round(time.monotonic() - began, 3)
+                return given, end, began
+            job.say(f"step {stamp.step}: this site writes its message again: {end.why}")
+            given.means.clear()
+
     def _stepped(
         self, state: State, step: int, stop: Stop, chosen: Round, total: Total, given: Contribution
     ) -> Taken:
         """Goes on with the state after the outer step of a round."""
         job, number = self._job, self.position.round[0] + 1
         members = chosen._replace(jobs=total.jobs).members()
-        self._report(step, members)
+        self._report(step, members, chosen)
         if job.counted.step_after(number, chosen) > step:
             state, step = rejoining.skipped(job, state, number, chosen, given.like), chosen.step
         jax.block_until_ready(state)
@@ -285,8 +301,10 @@ class OuterSteps:
             self._save(state, last)
             self._upkeep.wait()
         if coordinator.is_first():
-            for folder in stamps.message_folder, stamps.snapshot_folder:
-                messages.prune(job.shared, folder(job.joint.job), last, check=job.check)
+            mine = stamps.message_folder(job.joint.job)
+            newest = min([last, *stamps.stored(job.shared, mine)[-1:]])  # `jaxdist status` shows it
+            for folder, oldest in (mine, newest), (stamps.snapshot_folder(job.joint.job), last):
+                messages.prune(job.shared, folder, oldest, check=job.check)
             rounds.forget(job.shared, last)
 
     def _exchange(self, name: str) -> keepalive.Exchange:
@@ -317,19 +335,20 @@ class OuterSteps:
         job, position = self._job, self.position
         taken = position.round[0]
         others = self._exchange("rejoin")
-        is_reported = False
+        began, last_line = time.monotonic(), ""
         for pause in rounds.pauses(job.shared.root):
             look = partial(rejoining.way, job, taken, position.version, unreadable)
             if (known := by_first(others, look)) is None:
                 if stop():
                     return Taken(state, step, is_stopped=True)
-                if not is_reported:
-                    is_reported = True
-                    job.say(
-                        f"step {step}: waiting until another site has stored its outer state; if all wait, "
-                        f"stop them, remove all but {agreement.RECORD} from {job.shared.root}, and start "
-                        "them again"
+                line = f"step {step}: waiting until another site has stored its outer state"
+                if time.monotonic() - began > min(job.joint.deadline_seconds, ADVICE_SECONDS):
+                    line += (
+                        f"; if all wait, stop them, remove all but {agreement.RECORD} from "
+                        f"{job.shared.root}, and start them again"
                     )
+                if line != last_line:
+                    job.say(last_line := line)
                 job.moved()
                 time.sleep(pause)
                 continue
@@ -380,16 +399,18 @@ class OuterSteps:
 
         self._upkeep.store(number, outer_state, version)
 
-    def _report(self, step: int, members: set[int]) -> None:
+    def _report(self, step: int, members: set[int], chosen: Round) -> None:
         """Says which jobs are left out, and which take part again."""
         joint, say = self._job.joint, self._job.say
-        if joint.job not in members:
+        ignored = chosen.ignored_jobs() - members  # they have come, and their messages are named
+        if joint.job not in members | ignored:
             say(
                 f"step {step}: the other sites did not wait for this one, which takes their outer step"
             )
-        for absent in sorted(self._present - {*members, joint.job}):
-            why = f"within {joint.deadline_seconds:g} s" if joint.is_lockstep else "in time"
+        for absent in sorted(self._present - {*members, *ignored, joint.job}):
+            was_awaited = joint.is_lockstep and absent not in chosen.absent
+            why = f"within {joint.deadline_seconds:g} s" if was_awaited else "in time"
             say(f"step {step}: site {absent} is left out until it is back: it did not come {why}")
         for back in sorted(members - self._present - {joint.job}):
             say(f"step {step}: site {back} takes part again")
-        self._present = members
+        self._present = members | (ignored & self._present)

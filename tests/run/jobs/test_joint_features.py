@@ -17,7 +17,7 @@ from twins.absences import diloco_with_absences
 
 import jaxdist as jd
 from jaxdist.cli import status
-from jaxdist.joint import agreement, sealing
+from jaxdist.joint import agreement, rounds, sealing
 from jaxdist.joint.shared_folder import Shared
 from jaxdist.run.experiment import trainer_of
 from jaxdist.run.job_share import share_of_job
@@ -29,9 +29,9 @@ BOTH, FIRST = range(4), range(2)
 ALGORITHM = jd.diloco(optax.sgd(0.1), optax.sgd(0.7), period=PERIOD)
 
 
-def site(root, number, rounds, events=(), *, algorithm=ALGORITHM, lines=None, **options):
+def site(root, number, count, events=(), *, algorithm=ALGORITHM, lines=None, **options):
     joint = jd.Joint(root / "joint", job=number, jobs=2, **options)
-    made = joint_jobs.experiment(algorithm, steps=rounds * PERIOD, joint=joint, events=events)
+    made = joint_jobs.experiment(algorithm, steps=count * PERIOD, joint=joint, events=events)
     return lambda: joint_jobs.train(made, root / str(number), lines)
 
 
@@ -64,6 +64,22 @@ def test_sealed_sites_ignore_a_forged_message_and_leave_nothing_to_read(tmp_path
     status.run(tmp_path / "0", json=True)
     assert [x["ignored"] for x in json.loads(capsys.readouterr().out)["jobs"]["parts"]] == [0, 1]
     assert "write --key-file FILE" in jobs_table.look(root)["error"]
+
+
+@pytest.mark.slow
+def test_a_site_that_has_waited_writes_its_damaged_message_again(tmp_path, monkeypatch):
+    monkeypatch.setattr(rounds, "QUIET_SECONDS", runs.crowd())  # much longer than the writing takes
+    root, lines = tmp_path / "joint", []
+
+    def damages():
+        runs.until(lambda: joint_jobs.has_message(root, 1, 1))
+        joint_jobs.damage(joint_jobs.files_of(root, 1, 1)[-1])
+        runs.until(lambda: any("waiting for site 0" in line for line in lines))
+
+    both = site(tmp_path, 0, 2, {1: damages}), site(tmp_path, 1, 2, lines=lines)
+    for params in joint_jobs.together(*both):
+        np.testing.assert_allclose(params, expected([(BOTH, BOTH)] * 2)[-1], rtol=1e-12)
+    assert sum("writes its message again" in line for line in lines) == 1
 
 
 @pytest.mark.slow
