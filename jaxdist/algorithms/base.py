@@ -91,6 +91,7 @@ class OuterStep(NamedTuple):
         result in `agreed.residual`. None means the mean.
       advance: `advance(agreed, step)` -> `agreed` just before the outer step at that step of the training.
       start: `start(state)` -> the first `State` of a site, from that of the algorithm.
+      averages_memory: whether all workers have the same optimizer state after `restart`.
     """
 
     period: int
@@ -105,6 +106,7 @@ class OuterStep(NamedTuple):
     reducer: reduction.Robust | None = None
     advance: Callable[[PyTree, jax.Array], PyTree] = lambda agreed, step: agreed
     start: Callable[[State], State] = lambda state: state
+    averages_memory: bool = False
 
 
 class Bank(NamedTuple):

@@ -61,6 +61,24 @@ def check_joint(joint: Any, algorithm: Algorithm, *, steps: int, workers: int, c
         raise Refused("joint and a simulated clock: sites take real time; leave out clock")
 
 
+def warnings_of(joint: Joint, algorithm: Algorithm) -> list[str]:
+    """What the user should know of an experiment that passes `check_joint`; release 0.2.0 accepted these."""
+    outer, lines = algorithm.outer_step, []
+    assert outer is not None, "see check_joint"
+    if algorithm.features.eval_params is not None and not outer.averages_memory and joint.jobs > 1:
+        lines.append(
+            "warning: the sites will end with different models, because jd.with_eval_params reads the state "
+            'of the optimizer, which each site keeps to itself; write jd.local_sgd(..., memory="averaged")'
+        )
+    fewest = joint.quorum or joint.jobs
+    if outer.reducer is not None and "median" in str(outer.reducer) and fewest < 3:
+        cure = "write quorum=3" if joint.jobs >= 3 else "it needs three sites"
+        lines.append(
+            f"warning: jd.robust.{outer.reducer} withstands no faulty site in a round of {fewest}; {cure}"
+        )
+    return lines
+
+
 def _check_topology(joint: Joint, topology: Any, algorithm: Algorithm) -> None:
     """Refuses a graph over which the jobs can not average, or a method that averages no parameters."""
     check_doubly_stochastic("jd.Joint", topology)

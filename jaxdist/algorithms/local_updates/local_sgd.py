@@ -215,6 +215,7 @@ def _outer_step(inner: optax.GradientTransformation, *, period: int, memory: Mem
         agreed=lambda state: reduction.mean(_averaged(state, memory)),
         restart=restart,
         compressible=False,
+        averages_memory=memory == "averaged",
     )
 
 

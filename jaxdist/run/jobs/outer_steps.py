@@ -13,7 +13,7 @@ import jax
 from jaxdist.algorithms.base import State
 from jaxdist.errors import NoRoom, Refused
 from jaxdist.execution.trainer import Trainer
-from jaxdist.joint import agreement, messages, presence, rounds, stamps
+from jaxdist.joint import agreement, checks, messages, presence, rounds, stamps
 from jaxdist.joint.rounds import Round
 from jaxdist.joint.settings import Joint
 from jaxdist.joint.stamps import Stamp
@@ -121,6 +121,8 @@ def taking(
     job = Job(joint, shared_of(joint), folder / CHECKPOINTS, counted, programs, check, moved, say)
     if job.shared.key is not None:
         say(f"the messages in {job.shared.root} are sealed with the key of the sites")
+    for line in checks.warnings_of(joint, experiment.algorithm):
+        say(line)
     with in_background(job) as upkeep:
         outer = OuterSteps(job, upkeep, position, examples)
         yield outer

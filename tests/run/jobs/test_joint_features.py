@@ -17,7 +17,7 @@ from twins.absences import diloco_with_absences
 
 import jaxdist as jd
 from jaxdist.cli import status
-from jaxdist.joint import agreement, rounds, sealing
+from jaxdist.joint import agreement, checks, rounds, sealing
 from jaxdist.joint.shared_folder import Shared
 from jaxdist.run.experiment import trainer_of
 from jaxdist.run.job_share import share_of_job
@@ -123,6 +123,27 @@ def test_a_schedule_free_optimizer_fits_its_own_record_and_that_of_a_release(tmp
     (name,) = (x for x in facts if x.startswith(agreement.NUMBERS))
     agreement.record(tmp_path / "old", {name: [*facts[name][::-1], math.nan]})
     agreement.check(tmp_path / "old", {name: facts[name]})
+
+
+@pytest.mark.slow
+def test_evaluated_parameters_are_the_same_at_all_sites_or_a_warning_says_how(tmp_path):
+    def algorithm(**memory):
+        local = jd.local_sgd(optax.contrib.schedule_free_sgd(0.1), period=PERIOD, **memory)
+        return jd.with_eval_params(local, optax.contrib.schedule_free_eval_params)
+
+    (warning,) = checks.warnings_of(jd.Joint(tmp_path, job=0, jobs=2), algorithm())
+    assert 'write jd.local_sgd(..., memory="averaged")' in warning
+    given = {"algorithm": algorithm(memory="averaged"), "lines": []}
+    left, right = joint_jobs.together(*(site(tmp_path, number, 2, **given) for number in (0, 1)))
+    np.testing.assert_array_equal(left, right)
+    assert not [line for line in given["lines"] if line.startswith("warning")]
+
+
+@pytest.mark.parametrize(("quorum", "count"), [(2, 1), (3, 0), (None, 0)])
+def test_a_median_of_fewer_than_three_sites_is_warned_of(quorum, count):
+    algorithm = jd.diloco(optax.sgd(0.1), optax.sgd(1.0), period=1, reducer=jd.robust.median())
+    lines = checks.warnings_of(jd.Joint("shared", job=0, jobs=4, quorum=quorum), algorithm)
+    assert ["write quorum=3" in line for line in lines] == [True] * count
 
 
 class Masked(nnx.Module):
