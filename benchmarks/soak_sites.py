@@ -1,6 +1,6 @@
 """Three sites train one model in a sealed bucket while faults strike at random, and the result is audited.
 
-    python -m benchmarks.soak_sites --seed 0    # about 8 minutes
+    python -m benchmarks.soak_sites --seed 0    # 10 to 20 minutes
 
 The sites are processes of `jaxdist train`, for which this file is the config. They start one after the other,
 their steps take 20, 50 and 250 ms, and their clocks are hours apart and jump at every start. A fault kills a
@@ -323,9 +323,9 @@ def audit(witness: Witness, models: list[np.ndarray]) -> dict[str, Any]:
     }
 
 
-def is_sound(result: dict[str, Any]) -> bool:
+def is_sound(result: dict[str, Any], *, close: float = CLOSE) -> bool:
     """Whether the result of `audit` shows one model, in which every update has counted once and fairly."""
-    is_fair = np.allclose(result["weight"], result["work"], atol=CLOSE)
+    is_fair = np.allclose(result["weight"], result["work"], atol=close)
     is_once = not result["lost"] and not result["counted_twice"]
     return result["one_model"] and result["model_has_the_counted_steps"] and is_once and is_fair
 
