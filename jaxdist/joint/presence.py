@@ -13,6 +13,12 @@ def lock_folder(root: Path, job: int) -> Path:
     return root / LOCKS / str(job)
 
 
+def has_died(root: Path, job: int) -> bool:
+    """Whether a site has left a lock that nobody holds; object storage does not show that at once."""
+    lock = lock_folder(root, job) / lease.LOCK
+    return not paths.is_remote(lock) and lock.exists() and file_lock.is_free(lock)
+
+
 class Presence:
     """Watches the locks of sites. In object storage a lock that is not renewed belongs to no running site."""
 

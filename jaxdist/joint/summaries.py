@@ -12,7 +12,8 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from jaxdist.joint import rounds
+from jaxdist.errors import Refused
+from jaxdist.joint import presence, rounds
 from jaxdist.joint.settings import Joint
 from jaxdist.joint.shared_folder import Invalid, Shared
 from jaxdist.storage import paths
@@ -101,6 +102,19 @@ class Exchange:
         self._shared.create_json(AGREED, self.used)
         return agreed(self._shared) or self.used
 
+    def explained(self, error: Refused) -> Refused:
+        """The error of summaries that do not fit, once the other sites have had the time to find it too."""
+        root = self._shared.root
+        others = sorted(
+            {int(job) for stage in self.used.values() for job in stage} - {self._joint.job}
+        )
+        if not others:
+            return error
+        is_remote = paths.is_remote(root)
+        self._pause(2 * (rounds.PAUSES_OF_STORE if is_remote else rounds.PAUSES)[1])
+        stale = f"; if a site has been stopped, remove its summary from {self._shared.path(INPUTS)}"
+        return Refused(f"{error}{stale}") if is_remote else error
+
     def end(self) -> None:
         """Removes the summaries of this site, so that another attempt does not meet those of a failed one."""
         with contextlib.suppress(OSError):
@@ -112,6 +126,8 @@ class Exchange:
     def _read(self, job: int) -> dict[str, Any]:
         if job == self._joint.job:
             return json.loads(json.dumps(self._written))
+        if presence.has_died(self._shared.root, job):  # it may come back with other files
+            return {}
         try:
             stages = self._shared.read_json(f"{INPUTS}/{job}")
         except Invalid as error:

@@ -7,6 +7,7 @@ from jaxdist.joint import presence, quorum, rounds, stamps, totals
 from jaxdist.joint.rounds import Round
 from jaxdist.joint.shared_folder import Shared
 from jaxdist.joint.stamps import Stamp
+from jaxdist.run.jobs.site_share import SiteShare
 from jaxdist.storage import file_lock, lease, paths
 
 STEPS = 1000
@@ -123,6 +124,15 @@ def test_a_lock_in_object_storage_that_is_not_renewed_belongs_to_no_running_site
     for now, beat, is_running in ((1, 0, True), (30, 1, True), (59, 1, True), (60, 1, False)):
         paths.write(lock, f'{{"beat": {beat}}}')
         assert watch.is_running(1, now) == is_running
+
+
+@pytest.mark.parametrize("late", [0, 4])
+def test_a_site_with_little_weight_is_warned_only_if_it_was_late(late):
+    lines, joint = [], jd.Joint("unused", job=0, jobs=2, round_seconds=1)
+    sums = [totals.Totals(updates=8, late=late, work=3, weight=1), totals.Totals(work=1, weight=3)]
+    share = SiteShare(joint, rounds.Round([]), lines.append)
+    share.reach(rounds.Round([0], totals=sums), is_last=False)
+    assert ["write round_seconds=4" in line for line in lines] == [True] * bool(late)
 
 
 def test_who_wakes_up_after_its_round_was_removed_decides_nothing(shared):

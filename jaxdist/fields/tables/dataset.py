@@ -133,6 +133,7 @@ def load(
             "train": [len(rows) for rows in mine.train],
             "test": [len(rows) for rows in mine.test],
             "label": labels.summary(cells, train),
+            "missing": sorted(map(str, options.missing)),
             "columns": {column: fitting.summary(x, train) for column, x in inputs.items()},
         },
     )

@@ -89,8 +89,10 @@ def common_kinds(files: Sequence[tuple[str, Kinds]]) -> dict[str, Kind]:
     (first, columns), made = files[0], {}
     for other, kinds in files:
         if different := {*columns} ^ {*kinds}:
+            of_first = sorted(different & {*columns})
+            both = f": {first} has {', '.join(of_first)}" * (0 < len(of_first) < len(different))
             raise Refused(
-                f"only one of {first} and {other} has the columns {', '.join(sorted(different))}"
+                f"only one of {first} and {other} has the columns {', '.join(sorted(different))}{both}"
             )
     for name in columns:
         common = [kind for kind in ORDER if all(kind in kinds[name] for _, kinds in files)]

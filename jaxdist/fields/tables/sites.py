@@ -91,6 +91,11 @@ def _check_columns(every: Mapping[int, Any], job: int) -> None:
                 f"site {other} predicts another column than this one ({' or '.join(sorted(different))}): "
                 "write the same label at all sites"
             )
+        if (marks := theirs.get("missing", mine["missing"])) != mine["missing"]:
+            raise Refused(
+                f"site {other} has missing={marks} and this one missing={mine['missing']}, so they would "
+                f"read a row differently; write missing={sorted({*marks, *mine['missing']})} at all sites"
+            )
         if (count := len(theirs["train"])) != len(mine["train"]):
             raise Refused(
                 f"site {other} has {count} workers and this one {len(mine['train'])}: expected as many at "

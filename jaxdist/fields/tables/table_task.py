@@ -263,6 +263,7 @@ def _meaning(loaded: Dataset) -> dict[str, Any]:
     return {
         "label": rounded(loaded.label.to_json()),
         "columns": [x.name for x in described],
+        "missing": sorted(map(str, loaded.columns.missing)),
         **each,
     }
 

@@ -304,7 +304,8 @@ class OuterSteps:
             self._upkeep.wait()
         if coordinator.is_first():
             mine = stamps.message_folder(job.joint.job)
-            newest = min([last, *stamps.stored(job.shared, mine)[-1:]])  # `jaxdist status` shows it
+            sent = stamps.stored(job.shared, mine)[-1:]  # `jaxdist status` shows it
+            newest = min([last, *(n for n in sent if stamps.read_stamp(job.shared, mine, n))])
             for folder, oldest in (mine, newest), (stamps.snapshot_folder(job.joint.job), last):
                 messages.prune(job.shared, folder, oldest, check=job.check)
             rounds.forget(job.shared, last)

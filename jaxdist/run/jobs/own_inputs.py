@@ -81,6 +81,8 @@ def _exchanged(
                 site_inputs.fitted_by(experiment, stage)
                 return _by_first(moved, exchange.conclude)
         return known
+    except Refused as error:
+        raise exchange.explained(error) from None
     finally:
         if coordinator.is_first():
             exchange.end()

@@ -31,7 +31,8 @@ class SiteShare:
             return
         weight, work = totals.shares(now, job, self._judged)
         self._judged, late = now, now[job].late - then.late
-        if weight < FAIR * work and not self._has_warned:
+        # Without late updates, the others have only got the weight of the rounds that it has missed.
+        if late and weight < FAIR * work and not self._has_warned:
             self._has_warned = True
             self._say(
                 f"warning: this site does {work:.0%} of the work and has {weight:.0%} of the weight, because "

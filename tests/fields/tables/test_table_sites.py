@@ -1,5 +1,6 @@
 """Sites with their own tables fit one encoding, and a site that joins later adopts it."""
 
+import dataclasses
 import json
 import re
 from functools import partial
@@ -12,7 +13,7 @@ from source_tree import ROOT
 
 import jaxdist as jd
 from jaxdist.cli.main import main
-from jaxdist.joint import summaries
+from jaxdist.joint import presence, summaries
 from jaxdist.joint.shared_folder import Shared
 from jaxdist.run import config_file
 from jaxdist.run.job_share import share_of_job
@@ -70,6 +71,7 @@ def test_the_encoding_is_that_of_all_rows_and_a_later_site_adopts_it(tmp_path):
         ({"age": [f"{x} %" for x in AGES[0]]}, {}, "age has the unit"),
         ({}, {"label": "ward"}, r"site 1 predicts another column than this one \(ill or ward\)"),
         ({}, {"workers": 2}, "site 1 has 1 workers and this one 2"),
+        ({}, {"missing": ["-999"]}, r"site 1 has missing=\[\] and this one missing=\['-999'\]"),
         ({}, {"class_weights": True}, "needs the rows of classes of the others"),
         (
             {},
@@ -84,6 +86,26 @@ def test_a_table_that_does_not_fit_is_rejected_with_the_difference(
     agreed(tmp_path, 1, table_of(1, age=[str(x) for x in AGES[1]]), deadline=0)
     with pytest.raises(jd.Refused, match=words):
         agreed(tmp_path, 0, table_of(1, **columns), **options)
+
+
+@pytest.mark.medium
+def test_both_sites_hear_that_their_tables_do_not_fit(tmp_path):
+    def rejected(job, table):
+        with pytest.raises(jd.Refused, match="has the columns weight"):
+            agreed(tmp_path, job, table)
+
+    joint_jobs.together(
+        partial(rejected, 0, None), partial(rejected, 1, table_of(1, weight=AGES[0]))
+    )
+
+
+def test_the_summary_of_a_site_that_was_killed_is_ignored(tmp_path):
+    shared = Shared(tmp_path / "joint")
+    joint = jd.Joint(shared.root, job=0, jobs=2, deadline_seconds=0)
+    summaries.Exchange(shared, dataclasses.replace(joint, job=1)).stage("first", "old")
+    presence.lock_folder(shared.root, 1).mkdir(parents=True)
+    (presence.lock_folder(shared.root, 1) / "lock").touch()
+    assert summaries.Exchange(shared, joint).stage("first", "new") == {"0": "new"}
 
 
 def test_a_later_site_with_a_new_class_is_rejected(tmp_path):
