@@ -20,11 +20,20 @@ from jaxdist.run import command_line
 # of that function are the options of the command.
 BENCHMARKS = (
     *("compiled", "processes", "host_work", "hand_written", "train_loop", "checkpoints"),
-    *("huge_pages", "methods", "frameworks", "growth", "gpu", "memory", "start_up"),
+    *(
+        "huge_pages",
+        "methods",
+        "frameworks",
+        "growth",
+        "gpu",
+        "memory",
+        "start_up",
+        "language_model",
+    ),
 )
-# Left out of `python -m benchmarks`: the first needs compilers and an hour, the next two install other
+# Left out of `python -m benchmarks`: the first needs compilers and an hour, the next three install other
 # frameworks, the last needs a GPU.
-BY_REQUEST = ("compiled", "processes", "frameworks", "gpu")
+BY_REQUEST = ("compiled", "processes", "frameworks", "language_model", "gpu")
 
 
 def run(name: str, words: Sequence[str]) -> None:

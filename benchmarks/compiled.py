@@ -58,12 +58,14 @@ class Job(NamedTuple):
       algorithm: of jaxdist, for this number of workers.
       by_hand: the same in plain JAX.
       workers: each has an equal part of the chips; None: one chip.
+      is_llama: whether the model is a Llama of this size with tiled logits, and no GPT.
     """
 
     size: str
     algorithm: Callable[[int], jd.Algorithm]
     by_hand: Callable[[on_chips.Training], Any]
     workers: int | None = None
+    is_llama: bool = False
 
 
 def ring(workers: int) -> jd.Algorithm:
@@ -92,6 +94,7 @@ JOBS = {
         "1B", lambda _: jd.diloco(RULE, OUTER, period=20), on_chips.local_step, workers=2
     ),
 }
+JOBS |= {f"llama-{name}": JOBS[name]._replace(is_llama=True) for name in ("all_reduce", "diloco")}
 
 
 class Cost(NamedTuple):
@@ -174,21 +177,26 @@ def training(
     mesh = Mesh(devices, (*shape,), axis_types=(AxisType.Auto,) * len(shape))
 
     given = SIZES[size or job.size]
-    gpt = jd.models.GPT(
-        vocabulary=given.vocabulary,
-        context=given.length,
-        layers=layers,
-        heads=given.heads,
-        width=given.width,
-        dtype=jnp.bfloat16,
-        remat=job.size == "1B",
-    )
+    common: dict[str, Any] = {
+        "vocabulary": given.vocabulary,
+        "context": given.length,
+        "layers": layers,
+    }
+    common |= {"heads": given.heads, "width": given.width}
+    common |= {"dtype": jnp.bfloat16, "remat": job.size == "1B"}
+    if job.is_llama:
+        model = jd.models.Llama(kv_heads=given.heads // 2, hidden=3 * given.width, **common)
+    else:
+        model = jd.models.GPT(**common)
 
     def loss(params: Any, tokens: jax.Array) -> jax.Array:
-        logits: Any = gpt.apply({"params": params}, tokens[:, :-1])
+        if job.is_llama:
+            features: Any = model.apply({"params": params}, tokens[:, :-1], method="features")
+            return jd.models.tiled_cross_entropy(*features, tokens[:, 1:]).mean()
+        logits: Any = model.apply({"params": params}, tokens[:, :-1])
         return optax.softmax_cross_entropy_with_integer_labels(logits, tokens[:, 1:]).mean()
 
-    params = jax.eval_shape(gpt.init, jax.random.key(0), jnp.zeros((1, 8), jnp.int32))["params"]
+    params = jax.eval_shape(model.init, jax.random.key(0), jnp.zeros((1, 8), jnp.int32))["params"]
     tokens = jax.ShapeDtypeStruct((spread * EXAMPLES, given.length + 1), jnp.int32)
     split = jd.models.gpt_sharding(fsdp=spread)
     trainer = jd.execute(

@@ -22,6 +22,7 @@ PACKAGES = {
         "numpy==1.26.4",
         "scipy==1.12.0",
     ),
+    "transformers": (*TORCH, "transformers==5.27.1"),
     "decent_dp": (*TORCH, "decent-dp==0.2.3"),
 }
 

@@ -30,6 +30,8 @@ def join() -> None:
             subprocess.Popen(command, env=environment, stdin=subprocess.DEVNULL)
         os.environ[RANK] = "0"
     address = os.environ[ADDRESS]
+    # The ranks call a program from different lines; see `jaxdist.execution.execute`.
+    jax.config.update("jax_traceback_in_locations_limit", 0)
     jax.distributed.initialize(
         address, ranks, int(os.environ[RANK]), coordinator_bind_address=address
     )

@@ -12,6 +12,9 @@ LAYERS, WIDTH, HEADS, TOKENS, VOCABULARY = 4, 256, 4, 128, 256
 EMBEDDINGS = "tokens", "positions"
 LEARNING_RATE = 1e-3
 LOCAL_LEARNING_RATE = 0.05
+# The tokens in a row of the workload llama, its vocabulary, and the variable that names its weights.
+LLAMA_TOKENS, LLAMA_VOCABULARY, LLAMA_FOLDER = 256, 49152, "BENCHMARK_MODEL"
+WEIGHT_DECAY = 0.01
 
 Arrays = dict[str, np.ndarray]
 
@@ -20,7 +23,7 @@ class Workload(NamedTuple):
     """A model and its batches.
 
     Attributes:
-      model: mlp, convnet or gpt.
+      model: mlp, convnet, gpt or llama.
       workers: how many share a batch.
       batch: examples of a step, of all workers together.
       steps: batches that there are, which is also how many steps one call of a scan takes.
@@ -42,6 +45,7 @@ WORKLOADS = {
     "mlp-4096": Workload("mlp", workers=2, batch=4096, steps=10, repeats=2),
     "convnet": Workload("convnet", workers=2, batch=64, steps=10, repeats=2),
     "gpt": Workload("gpt", workers=2, batch=8, steps=2, repeats=1),
+    "llama": Workload("llama", workers=2, batch=4, steps=2, repeats=1),
     # The steps of these are the local steps of a round, and what lies between two means of the models.
     "fedavg": Workload("mlp", workers=64, batch=64 * 32, steps=10, repeats=1, rule="fedavg"),
     "gossip": Workload("mlp", workers=4, batch=4 * 32, steps=50, repeats=4, rule="gossip"),
@@ -52,8 +56,10 @@ WORKLOADS = {
 def batches(work: Workload) -> tuple[np.ndarray, np.ndarray]:
     """Inputs and labels, `[steps, batch, ...]`, drawn from a fixed seed."""
     draw = np.random.default_rng(1)
-    if work.model == "gpt":
-        text = draw.integers(0, VOCABULARY, (work.steps, work.batch, TOKENS + 1)).astype(np.int32)
+    texts = {"gpt": (VOCABULARY, TOKENS), "llama": (LLAMA_VOCABULARY, LLAMA_TOKENS)}
+    if work.model in texts:
+        words, length = texts[work.model]
+        text = draw.integers(0, words, (work.steps, work.batch, length + 1)).astype(np.int32)
         return text[..., :-1], text[..., 1:]
     shape = {"mlp": (784,), "convnet": (28, 28, 1)}[work.model]
     x = draw.standard_normal((work.steps, work.batch, *shape), np.float32)
