@@ -6,9 +6,11 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
+from jaxdist.checkpoint.host_copies import SMALL_BYTES
 from jaxdist.joint import pieces
 from jaxdist.joint.pieces import Box, Leaf, Piece
 from jaxdist.joint.shared_folder import Invalid, Shared
+from jaxdist.processes import host_memory
 from jaxdist.storage import transfers
 
 ZSTD = "zstd"
@@ -81,7 +83,10 @@ def write(
         shared.write(_name(prefix, file), packer.compress(data, asbytes=True) if packer else data)
         moved()
 
+    size_bytes = sum(part.nbytes for parts in share.files.values() for part in parts)
     transfers.each(put, [*share.files])
+    if size_bytes > SMALL_BYTES:
+        host_memory.release()
 
 
 def read(

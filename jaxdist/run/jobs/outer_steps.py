@@ -11,13 +11,14 @@ from typing import NamedTuple
 import jax
 
 from jaxdist.algorithms.base import State
+from jaxdist.checkpoint.host_copies import SMALL_BYTES
 from jaxdist.errors import NoRoom, Refused
 from jaxdist.execution.trainer import Trainer
 from jaxdist.joint import agreement, checks, messages, presence, rounds, stamps
 from jaxdist.joint.rounds import Round
 from jaxdist.joint.settings import Joint
 from jaxdist.joint.stamps import Stamp
-from jaxdist.processes import coordinator, keepalive
+from jaxdist.processes import coordinator, host_memory, keepalive
 from jaxdist.run.experiment import Experiment
 from jaxdist.run.jobs import rejoining
 from jaxdist.run.jobs.joint_record import shared_of
@@ -257,6 +258,8 @@ class OuterSteps:
         if job.counted.step_after(number, chosen) > step:
             state, step = rejoining.skipped(job, state, number, chosen, given.like), chosen.step
         jax.block_until_ready(state)
+        if given.stamp.size_bytes > SMALL_BYTES:
+            host_memory.release()  # that of the messages
         self._arrive(state, number, step, chosen)
         by = total.jobs[0] if chosen.by < 0 else chosen.by
         self._store(state, number, by, is_asked=bool(chosen.absent))
