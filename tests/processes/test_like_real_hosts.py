@@ -11,6 +11,7 @@ import pytest
 import runs
 
 import jaxdist as jd
+from jaxdist.cli.main import main
 from jaxdist.processes import coordinator
 from jaxdist.run.record import compiled_programs
 
@@ -82,6 +83,37 @@ def test_all_processes_use_the_compiled_programs_or_none(tmp_path, monkeypatch, 
     finally:
         jax.config.update("jax_compilation_cache_dir", before)
     assert kept == ["a-cache"] * others_have_it
+
+
+# As on a TPU slice, the workers of a process are not consecutive, and the runtime numbers the processes.
+INTERLEAVED = """
+import os, sys, optax, jaxdist as jd
+from jax._src.lib import xla_client
+from jaxdist.cli.main import main
+from jaxdist.execution import device_order
+
+make = xla_client.make_cpu_client
+xla_client.make_cpu_client = lambda **x: make(**{**x, "node_id": 1 - x["node_id"]})
+device_order._along_links = lambda groups: groups[::2] + groups[1::2]
+code = main(["train", os.environ["CONFIG"], "--workdir", os.environ["RUN"]])
+print(jd.execute(jd.all_reduce(optax.sgd(1.0)), lambda w, x, key: w, workers=4).local_workers)
+sys.exit(code)
+"""
+
+
+@pytest.mark.processes
+@pytest.mark.slow
+def test_a_run_of_interleaved_workers_resumes_and_equals_that_of_one_process(tmp_path):
+    config, folder = runs.small(tmp_path), tmp_path / "run"
+    given = {"CONFIG": config, "RUN": str(folder), "JAX_NUM_CPU_DEVICES": "2"}
+    stop = {"JAXDIST_TEST_FAULTS": "1", "JAXDIST_FAULT_PLAN": "term:1@step=17"}
+    runs.together(INTERLEAVED, **given, **stop)
+    assert 0 < len(runs.lines(folder)) < 40
+    ends = runs.together(INTERLEAVED, **given)
+    assert [out.splitlines()[-1] for out, _ in ends] == ["(0, 2)", "(1, 3)"]
+    assert main(["train", config, "--workdir", str(tmp_path / "alone")]) == 0
+    for ours, alone in zip(*map(runs.lines, (folder, tmp_path / "alone")), strict=True):
+        assert ours["loss"] == pytest.approx(alone["loss"], rel=1e-4)
 
 
 # Hosts keep the same program in different folders.
