@@ -49,10 +49,9 @@ def train(
         Earlier checkpoints are kept.
       NoRoom: the disk is full, or the folder was removed.
     """
-    experiment = config.experiment
     with (
         folder_lock.locked(folder, say=say, now=watch.now) as check,
-        job_locked(experiment.joint, say=say, now=watch.now) as check_joint,
+        job_locked(config.experiment.joint, say=say, now=watch.now) as check_joint,
         own_inputs.agreed(config, folder, say=say, moved=watch.moved) as config,
         signals.stop_requested(say) as stop_requested,
         compiled_programs.cached_in(folder) as store_programs,
@@ -91,8 +90,7 @@ def train_loop(
     and saves, and for other jobs at outer steps.
     """
     experiment, state, done, pending = start.config.experiment, program.state, start.begin, {}
-    is_report_due = calls.report_due(start.cadence.report_every, done)
-    is_stopped = False
+    is_report_due, is_stopped = calls.report_due(start.cadence.report_every, done), False
 
     def barrier(phase: str) -> None:
         watch.enter(phase, done)
