@@ -140,7 +140,7 @@ def test_what_can_not_be_inherited_is_one_line(finished, tmp_path, capsys):
     code, _, err = shell(capsys, "train", config, "--workers", 6, "--workdir", source)
     assert code == 2
     assert (
-        "--workers is 4 there and 6 here): resume it with the config's workers=4, choose another folder, or "
+        "--workers is 4 there and 6 here): resume it with the recorded workers, choose another folder, or "
         "start a new run from its checkpoint" in err
     )
     assert f"--workdir NEW --init-from {source}" in err

@@ -158,10 +158,9 @@ def _record_of(
                 f"--workdir {folder} holds a longer run ({difference}): write {steps} steps or more, as by "
                 f"--steps {steps}, or choose another folder"
             )
-        recorded = ", ".join(f"{name}={then!r}" for name, (then, _) in changed.items())
         raise Refused(
             f"--workdir {folder} holds another experiment ({difference}): "
-            + bool(source) * f"resume it with the config's {recorded}, "
+            + bool(source) * f"resume it with the recorded {' and '.join(changed)}, "
             + "choose another folder, or start a new run from its checkpoint: "
             + f"--workdir NEW --init-from {folder}"
         )
