@@ -95,7 +95,7 @@ from jaxdist.execution import device_order
 make = xla_client.make_cpu_client
 xla_client.make_cpu_client = lambda **x: make(**{**x, "node_id": 1 - x["node_id"]})
 device_order._along_links = lambda groups: groups[::2] + groups[1::2]
-code = main(["train", os.environ["CONFIG"], "--workdir", os.environ["RUN"]])
+code = main(["train", os.environ["CONFIG"], "--workdir", os.environ["RUN"], "--steps", os.environ["STEPS"]])
 print(jd.execute(jd.all_reduce(optax.sgd(1.0)), lambda w, x, key: w, workers=4).local_workers)
 sys.exit(code)
 """
@@ -106,10 +106,9 @@ sys.exit(code)
 def test_a_run_of_interleaved_workers_resumes_and_equals_that_of_one_process(tmp_path):
     config, folder = runs.small(tmp_path), tmp_path / "run"
     given = {"CONFIG": config, "RUN": str(folder), "JAX_NUM_CPU_DEVICES": "2"}
-    stop = {"JAXDIST_TEST_FAULTS": "1", "JAXDIST_FAULT_PLAN": "term:1@step=17"}
-    runs.together(INTERLEAVED, **given, **stop)
-    assert 0 < len(runs.lines(folder)) < 40
-    ends = runs.together(INTERLEAVED, **given)
+    runs.together(INTERLEAVED, **given, STEPS="17")
+    ends = runs.together(INTERLEAVED, **given, STEPS="40")
+    assert "resuming: step 17 of 40" in ends[0][0]
     assert [out.splitlines()[-1] for out, _ in ends] == ["(0, 2)", "(1, 3)"]
     assert main(["train", config, "--workdir", str(tmp_path / "alone")]) == 0
     for ours, alone in zip(*map(runs.lines, (folder, tmp_path / "alone")), strict=True):
