@@ -305,6 +305,9 @@ def audit(witness: Witness, models: list[np.ndarray]) -> dict[str, Any]:
         job, _, stamp = witness.heads[x.token]
         expected[job, stamp.step - stamp.steps : stamp.step] += x.weight
     sound = witness.heads.keys() - witness.spoiled
+    # A site writes a damaged message again. If the others have left it out by then, it was not lost.
+    damaged = {witness.heads[token][:2] for token in witness.spoiled & witness.heads.keys()}
+    too_late = {token for token in sound - counts.keys() if witness.heads[token][:2] in damaged}
     weights = np.bincount([x.job for x in deliveries], [x.weight for x in deliveries], SITES)
     sent = witness.heads.values()
     work = np.bincount([job for job, _, _ in sent], [x.steps for _, _, x in sent], SITES)
@@ -314,7 +317,8 @@ def audit(witness: Witness, models: list[np.ndarray]) -> dict[str, Any]:
         "updates": len(witness.heads),
         "late": sum(x.number < n for n, each in witness.rounds.items() for x in each.delivered()),
         "damaged_and_left_out": len(witness.spoiled - counts.keys()),
-        "lost": len(sound - counts.keys()),
+        "written_again_too_late": len(too_late),
+        "lost": len(sound - counts.keys() - too_late),
         "counted_twice": sum(count > 1 for count in counts.values()),
         "one_model": all(np.array_equal(models[0], other) for other in models[1:]),
         "model_has_the_counted_steps": bool(np.allclose(models[0], expected, atol=1e-5)),
