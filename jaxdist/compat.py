@@ -16,6 +16,8 @@ from typing import Any
 HOST_CALLBACK = "_wrapped_callback"  # the function through which JAX runs host callbacks
 BACKEND_LOGGER = "jax._src.xla_bridge"
 
+WARNING = "jaxdist cannot use the private name"
+
 
 def _optional(name: str, *, consequence: str) -> Callable[[Callable[[], Any]], Callable[[], Any]]:
     """Decorates a function that finds a private name: it runs once, and gives None if the name is gone."""
@@ -28,7 +30,7 @@ def _optional(name: str, *, consequence: str) -> Callable[[Callable[[], Any]], C
                 return find()
             except (ImportError, AttributeError, TypeError) as error:
                 warnings.warn(
-                    f"jaxdist cannot use the private name {name} of the installed version ({error}). "
+                    f"{WARNING} {name} of the installed version ({error}). "
                     f"{consequence} Upgrade jaxdist, or install the versions in its constraints.txt.",
                     RuntimeWarning,
                     stacklevel=2,

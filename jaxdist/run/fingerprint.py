@@ -15,6 +15,7 @@ import jax
 import numpy as np
 from jax import lax
 
+from jaxdist import compat
 from jaxdist.adapter.split_model import split
 from jaxdist.data import ProcessLocal, Stream
 from jaxdist.execution import program, state_sharding, worker_traces
@@ -165,6 +166,7 @@ def _around(result: Any, checked: Checked, *, devices: int) -> tuple[Any, Any]:
     )
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # the run's own trainer gives them
+        warnings.filterwarnings("default", compat.WARNING)  # these are given only once
         made = program.build(spec, mesh)
         state = program.abstract_state(spec, mesh, checked.params, ())
         step = made.step.trace(state, worker_traces.without_axes(checked.batch, 0))
