@@ -123,25 +123,39 @@ def _s3(traffic: Traffic | None) -> Iterator[dict[str, str]]:
 
 @contextlib.contextmanager
 def _gs() -> Iterator[dict[str, str]]:
-    from gcp_storage_emulator.server import create_server
+    from gcp_storage_emulator import server as emulator
 
     logging.getLogger("gcp_storage_emulator").setLevel(logging.CRITICAL)
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         port = probe.getsockname()[1]
-    server = create_server("127.0.0.1", port, in_memory=True, default_bucket=BUCKET)
+    server = emulator.create_server("127.0.0.1", port, in_memory=True, default_bucket=BUCKET)
     # An upload opens more connections at once than the five that may wait for this server by default. Linux
     # drops the others, which try again seconds later.
     with mock.patch.object(HTTPServer, "request_queue_size", 128):
         server.start()
+    decode = emulator._decode_raw_data
     try:
-        yield {
-            "STORAGE_EMULATOR_HOST": f"http://127.0.0.1:{port}",
-            "FSSPEC_GS_TOKEN": "anon",
-            **BUCKET_KINDS,
-        }
+        with mock.patch.object(emulator, "_decode_raw_data", lambda *x: _with_crlf(decode(*x))):
+            yield {
+                "STORAGE_EMULATOR_HOST": f"http://127.0.0.1:{port}",
+                "FSSPEC_GS_TOKEN": "anon",
+                **BUCKET_KINDS,
+            }
     finally:
         server.stop()
+
+
+def _with_crlf(body: bytes | None) -> bytes | None:
+    """Puts CR LF before the last boundary of a multipart upload whose lines end with LF, as in gcsfs.
+
+    The emulator parses the upload as an email, and so would drop a CR at the end of the file. One file of
+    Orbax in 256 ends with that byte, because it ends with a checksum.
+    """
+    boundary = re.match(rb"(--[\w=]+)\n", body or b"")
+    if body and boundary and body.endswith(end := b"\n" + boundary[1] + b"--"):
+        return body[: -len(end)] + b"\r" + end
+    return body
 
 
 def _forget(scheme: str) -> None:

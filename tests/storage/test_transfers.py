@@ -67,3 +67,14 @@ def test_an_interrupted_process_does_not_wait_for_its_files(tmp_path):
     )
     assert "KeyboardInterrupt" in done.stderr
     assert "Timeout" not in done.stderr, done.stderr
+
+
+@pytest.mark.medium
+def test_a_file_that_ends_with_a_line_break_arrives_whole_in_the_emulator(tmp_path):
+    contents = {"a": b"1\r", "b": b"1\n", "c": b"\n1\r\n", "d": b"\r"}
+    for name, content in contents.items():
+        (tmp_path / name).write_bytes(content)
+    with object_stores.serving("gs"):
+        folder = paths.folder(object_stores.fresh("gs"))
+        transfers.upload(tmp_path, folder, contents)
+        assert {name: paths.read(folder / name) for name in contents} == contents
