@@ -14,7 +14,7 @@ import sys
 from collections.abc import Sequence
 
 from jaxdist import errors
-from jaxdist.run import command_line
+from jaxdist.run.config import command_line
 
 # Each is a module of this package. Its function `measure` returns the results as Markdown, and the parameters
 # of that function are the options of the command.

@@ -4,7 +4,7 @@
     python -m benchmarks.elastic --kills 2 --processes 3
 
 Each launcher offers one process, as one host would. Afterwards every step must have been recorded once. The
-config is `benchmarks/soak.py`; `tests/supervise/test_elastic.py` compares the losses.
+config is `benchmarks/soak.py`; `tests/supervise/test_elastic_launch.py` compares the losses.
 """
 
 import argparse
@@ -24,8 +24,8 @@ from typing import NamedTuple
 
 import jaxdist as jd
 from benchmarks import soak
-from jaxdist.storage import metric_lines
-from jaxdist.supervise import goodput, heartbeats
+from jaxdist.lifecycle import goodput, heartbeats
+from jaxdist.storage import metric_records
 
 WORKERS, SAVE_EVERY = 12, 1000
 STEPS = 10**8  # more than anybody waits for
@@ -131,7 +131,7 @@ def measure(options: argparse.Namespace, room: Path) -> dict:
     """The seconds of all cycles, and whether the run has lost a step."""
     folder = room / "run"
     times = under_fire(options, folder, room / "log")
-    recorded = [line["step"] for line in metric_lines.read_metrics(folder)]
+    recorded = [line["step"] for line in metric_records.read_metrics(folder)]
     back = sorted(cycle.to_step for cycle in times)
     spent = goodput.look(folder)
     return {

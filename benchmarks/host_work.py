@@ -18,7 +18,7 @@ import optax
 
 import jaxdist as jd
 from jaxdist.errors import Refused
-from jaxdist.fields.pictures.classifier import classifier
+from jaxdist.fields.images.classifier import classifier
 
 METHODS: Mapping[str, Callable[[int], jd.Algorithm]] = {
     "all_reduce": lambda workers: jd.all_reduce(optax.adam(1e-3)),

@@ -32,7 +32,8 @@ from jaxdist.execution import state_sharding
 from jaxdist.plan import targets
 from jaxdist.plan.costs import lay_out
 from jaxdist.plan.predict import predict
-from jaxdist.run import config_file, experiment
+from jaxdist.run import experiment
+from jaxdist.run.config import config_file
 from jaxdist.run.loop.throughput import traced_gradient
 
 CONFIGS = Path(__file__).resolve().parents[1] / "configs"

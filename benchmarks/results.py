@@ -23,12 +23,12 @@ import numpy as np
 import jaxdist as jd
 from benchmarks import curves
 from jaxdist.errors import Refused
-from jaxdist.run import command_line, config_module
-from jaxdist.run.config_file import Config
+from jaxdist.run.config import command_line, config_module
+from jaxdist.run.config.config_file import Config
 from jaxdist.run.reports.comparison import Run, final_values
 from jaxdist.run.sweeps import sweep
 from jaxdist.run.sweeps.results_table import spread
-from jaxdist.storage.metric_lines import as_text, better_of, metric_names, read_metrics
+from jaxdist.storage.metric_records import as_text, better_of, metric_names, read_metrics
 
 CONFIGS = Path(__file__).resolve().parents[1] / "configs"
 PAGE = CONFIGS / "README.md"
@@ -124,7 +124,7 @@ def result(file: Path, method: str, seeds: int, *, folder: Path, one_by_one: boo
     runs, options = sweep.members([], seeds), ["--method", method] if method else []
     configs = [_timed(config) for config in sweep.read_all(str(file), options, runs, _say)]
     folders = [folder / file.stem / method / run.name for run in runs]
-    if not sweep.train_all(configs, folders[0].parent, runs, one_by_one=one_by_one, say=_say):
+    if not sweep.train_all(configs, folders[0].parent, runs, one_by_one=one_by_one, log=_say):
         raise KeyboardInterrupt
     lines = [read_metrics(place) for place in folders]
     ends = {name: of.better for name, of in configs[0].experiment.task.evaluations.items()}

@@ -30,7 +30,7 @@ from typing import Any
 import optax
 
 import jaxdist as jd
-from jaxdist.supervise import heartbeats
+from jaxdist.lifecycle import heartbeats
 
 PERIOD = 50
 METHODS: Mapping[str, Callable[[int], jd.Algorithm]] = {

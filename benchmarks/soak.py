@@ -32,7 +32,8 @@ import optax
 import psutil
 
 import jaxdist as jd
-from jaxdist.supervise import goodput, heartbeats, status
+from jaxdist.lifecycle import goodput, heartbeats
+from jaxdist.supervise import status
 
 METHODS = ("all_reduce", "local_sgd", "gossip", "diloco")
 STARTING = ("import", "start", "read", "init", "restore", "compile")
@@ -239,8 +240,8 @@ def digest(options: argparse.Namespace, method: str, folder: Path) -> str:
 
     from jaxdist import checkpoint
     from jaxdist.execution.execute import execute
-    from jaxdist.run import config_file
-    from jaxdist.storage import metric_lines
+    from jaxdist.run.config import config_file
+    from jaxdist.storage import metric_records
 
     made = config_file.read(__file__, keywords=keywords(options, method)).experiment
     trainer = execute(made.algorithm, made.task.loss_fn, workers=made.workers)
@@ -250,7 +251,7 @@ def digest(options: argparse.Namespace, method: str, folder: Path) -> str:
         raise SystemExit(
             f"{folder} does not end at step {options.steps}: {restored and restored.step}"
         )
-    losses = [(line["step"], line["loss"]) for line in metric_lines.read_metrics(folder)]
+    losses = [(line["step"], line["loss"]) for line in metric_records.read_metrics(folder)]
     data = [np.asarray(x).tobytes() for x in jax.tree.leaves(restored.state)]
     return hashlib.sha256(json.dumps(losses).encode() + b"".join(data)).hexdigest()
 

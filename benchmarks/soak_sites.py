@@ -38,7 +38,7 @@ import optax
 import tyro
 
 import jaxdist as jd
-from jaxdist.joint import agreement, rounds, sealing, stamps
+from jaxdist.joint import agreement, message_metadata, rounds, sealing
 from jaxdist.joint.shared_folder import Shared
 
 STEP_SECONDS = 0.02, 0.05, 0.25
@@ -112,7 +112,7 @@ class Witness:
     def __init__(self, application: Any, key: bytes) -> None:
         self.to_damage: dict[int, bool] = {}
         self.rounds: dict[int, rounds.Round] = {}
-        self.heads: dict[str, tuple[int, int, stamps.Stamp]] = {}
+        self.heads: dict[str, tuple[int, int, message_metadata.Stamp]] = {}
         self.spoiled: set[str] = set()
         self._application, self._lock = application, threading.Lock()
         self._shared = Shared(Path(FOLDER), key)
@@ -140,8 +140,8 @@ class Witness:
         return answer
 
     def _is_to_damage(self, name: str) -> bool:
-        match = re.match(rf"{stamps.MESSAGES}/(\d+)/", name)
-        if not match or self.to_damage.get(int(match[1])) != name.endswith(stamps.HEAD):
+        match = re.match(rf"{message_metadata.MESSAGES}/(\d+)/", name)
+        if not match or self.to_damage.get(int(match[1])) != name.endswith(message_metadata.HEAD):
             return False
         del self.to_damage[int(match[1])]
         return True
@@ -150,12 +150,16 @@ class Witness:
         if name in (agreement.EARLY_RECORD, agreement.RECORD):
             training = json.loads(data)[agreement.TRAINING]
             self._shared = dataclasses.replace(self._shared, training=training)
-        elif name.startswith((stamps.MESSAGES, stamps.SNAPSHOTS, rounds.MEMBERS)):
+        elif name.startswith(
+            (message_metadata.MESSAGES, message_metadata.SNAPSHOTS, rounds.MEMBERS)
+        ):
             plain = self._shared.opened(name, data)
             if match := re.fullmatch(rf"{rounds.MEMBERS}/(\d+)", name):
                 self.rounds[int(match[1])] = rounds.Round(**json.loads(plain))
-            elif match := re.fullmatch(rf"{stamps.MESSAGES}/(\d+)/(\d+){stamps.HEAD}", name):
-                stamp = stamps.stamp_of(json.loads(plain)["stamp"])
+            elif match := re.fullmatch(
+                rf"{message_metadata.MESSAGES}/(\d+)/(\d+){message_metadata.HEAD}", name
+            ):
+                stamp = message_metadata.stamp_of(json.loads(plain)["stamp"])
                 self.heads[stamp.token] = int(match[1]), int(match[2]), stamp
                 self.spoiled |= {stamp.token} if is_damaged else set()
             elif is_damaged:

@@ -13,10 +13,10 @@ import numpy as np
 
 import jaxdist as jd
 from benchmarks import alternating
-from jaxdist.run.config_file import read
+from jaxdist.run.config.config_file import read
 from jaxdist.run.experiment import trainer_of
-from jaxdist.run.loop.calls import cadence
-from jaxdist.storage.metric_lines import read_metrics
+from jaxdist.run.loop.call_sizes import cadence
+from jaxdist.storage.metric_records import read_metrics
 
 CONFIGS = Path(__file__).resolve().parents[1] / "configs"
 # The first steps of a run wait for compilation.

@@ -13,9 +13,6 @@ from . import testing as testing
 from . import topology as topology
 from . import worker as worker
 from .adapter.masks import select as select
-from .algorithms import learning_rates as learning_rates
-from .algorithms import privacy as privacy
-from .algorithms import pruning as pruning
 from .algorithms.asynchronous.asynchronous_local import asynchronous_local as asynchronous_local
 from .algorithms.asynchronous.delay_compensated import delay_compensated as delay_compensated
 from .algorithms.asynchronous.delayed import delayed as delayed
@@ -24,14 +21,13 @@ from .algorithms.asynchronous.elastic_averaging import elastic_averaging as elas
 from .algorithms.asynchronous.hogwild import hogwild as hogwild
 from .algorithms.asynchronous.pairwise import pairwise as pairwise
 from .algorithms.asynchronous.stale_synchronous import stale_synchronous as stale_synchronous
-from .algorithms.asynchronous.staleness_cures import delayed_nesterov as delayed_nesterov
-from .algorithms.asynchronous.staleness_cures import polynomial as polynomial
-from .algorithms.asynchronous.staleness_cures import steps_by_speed as steps_by_speed
+from .algorithms.asynchronous.staleness_correction import delayed_nesterov as delayed_nesterov
+from .algorithms.asynchronous.staleness_correction import polynomial as polynomial
+from .algorithms.asynchronous.staleness_correction import steps_by_speed as steps_by_speed
 from .algorithms.base import Algorithm as Algorithm
 from .algorithms.base import MeanUpdate as MeanUpdate
 from .algorithms.base import OuterStep as OuterStep
 from .algorithms.base import State as State
-from .algorithms.client_sampling import cohort as cohort
 from .algorithms.compressed.choco import choco as choco
 from .algorithms.compressed.demo import demo as demo
 from .algorithms.compressed.dgc import dgc as dgc
@@ -49,7 +45,9 @@ from .algorithms.decentralized.neighbor_momentum import (
 )
 from .algorithms.decentralized.push_sum import push_sum as push_sum
 from .algorithms.decentralized.relay import relay as relay
+from .algorithms.local_updates import privacy as privacy
 from .algorithms.local_updates.block_momentum import block_momentum as block_momentum
+from .algorithms.local_updates.client_sampling import cohort as cohort
 from .algorithms.local_updates.diloco import diloco as diloco
 from .algorithms.local_updates.fedadam import fedadam as fedadam
 from .algorithms.local_updates.federated import federated as federated
@@ -59,7 +57,9 @@ from .algorithms.local_updates.fragments import layers as layers
 from .algorithms.local_updates.local_sgd import local_sgd as local_sgd
 from .algorithms.local_updates.slow_momentum import slow_momentum as slow_momentum
 from .algorithms.local_updates.streaming_diloco import streaming_diloco as streaming_diloco
-from .algorithms.spikes import skip_spikes as skip_spikes
+from .algorithms.optax_tools import learning_rates as learning_rates
+from .algorithms.optax_tools import pruning as pruning
+from .algorithms.optax_tools.spikes import skip_spikes as skip_spikes
 from .algorithms.synchronous.all_reduce import all_reduce as all_reduce
 from .algorithms.synchronous.gradient_noise import adascale as adascale
 from .algorithms.synchronous.gradient_noise import noise_scale as noise_scale
@@ -85,9 +85,9 @@ from .reduction import mean as mean
 from .reduction import robust as robust
 from .run import writers as writers
 from .run.early_stopping import early_stopping as early_stopping
+from .run.entry.script import train as train
 from .run.experiment import Experiment as Experiment
-from .run.exported_model import load_model as load_model
-from .run.loop.script import train as train
+from .run.export.exported_model import load_model as load_model
 from .run.predict_scaling import predict_scaling as predict_scaling
 from .run.sweeps.script import sweep as sweep
 from .simulation import attacks as attacks

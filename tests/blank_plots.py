@@ -17,7 +17,7 @@ TESTS = (
     "tests/joint/",
     "tests/processes/",
     "tests/releases/stored/",
-    "tests/run/jobs/",
+    "tests/run/joint/",
     "tests/run/record/",
     "tests/run/sweeps/",
     "tests/run/test_",

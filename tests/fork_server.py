@@ -41,7 +41,7 @@ def preload():
     from matplotlib.figure import Figure
 
     from jaxdist.cli import main
-    from jaxdist.run.loop import train
+    from jaxdist.run.entry import train
     from jaxdist.run.reports import plots
 
     del flax, main, optax, orbax, plots, scipy, tensorboardX, train, tyro

@@ -9,7 +9,7 @@ import runs
 from twins.problem import quadratic
 
 import jaxdist as jd
-from jaxdist.joint import messages, rounds, stamps
+from jaxdist.joint import message_metadata, messages, rounds
 from jaxdist.joint.shared_folder import Shared
 
 WORKERS, PERIOD = 4, 3
@@ -94,7 +94,7 @@ def stops():
 
 def stored(root, job):
     """The rounds for which a job has written a message."""
-    return stamps.stored(Shared(root), stamps.message_folder(job))
+    return message_metadata.stored(Shared(root), message_metadata.message_folder(job))
 
 
 def has_message(root, job, number):
@@ -104,14 +104,14 @@ def has_message(root, job, number):
 
 def write(shared, job, number, message, **stamp):
     """Writes a message in the name of a job."""
-    ready = messages.ready(message, stamps.Stamp(**stamp))
-    messages.write(shared, stamps.message_folder(job), number, ready)
+    ready = messages.ready(message, message_metadata.Stamp(**stamp))
+    messages.write(shared, message_metadata.message_folder(job), number, ready)
 
 
 def files_of(root, job, number):
     """The files of a message: those of its arrays, and last its head."""
-    folder = root / stamps.message_folder(job)
-    return [*sorted(folder.glob(f"arrays/{number}/*")), folder / f"{number}{stamps.HEAD}"]
+    folder = root / message_metadata.message_folder(job)
+    return [*sorted(folder.glob(f"arrays/{number}/*")), folder / f"{number}{message_metadata.HEAD}"]
 
 
 def damage(file):

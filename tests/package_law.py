@@ -1,15 +1,16 @@
-"""Which package may import which: the law, and the table of it that CONTRIBUTING shows."""
+"""Which package may import which; `tests/project/test_structure.py` enforces it."""
 
-import ast
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
 
-# Lowest first: a package may import those named after it, its own modules, `deprecated`, `limits`, and
-# nothing else of jaxdist.
+EVERYWHERE = "deprecated", "limits", "type_aliases"
+# Lowest first: a package may import those named after it, its own modules and those of `EVERYWHERE`.
 PACKAGES: dict[str, str] = {
     "deprecated": "",
     "errors": "",
+    "type_aliases": "",
+    "terminal": "",
     "limits": "errors",
     "compat": "",
     "any_mesh": "",
@@ -19,10 +20,10 @@ PACKAGES: dict[str, str] = {
     "keys": "errors arguments",
     "adapter": "errors keys",
     "storage": "errors compat",
-    "reading": "errors storage",
+    "readers": "errors storage",
     "topology": "errors arguments",
     "worker": "errors topology",
-    "simulation": "errors reading keys arguments topology worker",
+    "simulation": "errors readers keys arguments topology worker",
     "compress": "errors keys arguments worker",
     "mixing": "errors topology worker simulation compress",
     "reduction": "errors keys arguments worker simulation compress",
@@ -31,9 +32,10 @@ PACKAGES: dict[str, str] = {
     "audit": "errors text_tables",
     "models": "errors lazy_names",
     "data": "errors compat lazy_names arguments storage",
-    "supervise": "errors compat storage",
-    "processes": "errors compat supervise",
-    "checkpoint": "errors compat any_mesh arguments storage supervise processes",
+    "lifecycle": "errors compat terminal storage",
+    "supervise": "errors terminal storage lifecycle",
+    "processes": "errors compat lazy_names terminal lifecycle",
+    "checkpoint": "errors compat any_mesh arguments storage lifecycle processes",
     "joint": "errors arguments compress topology algorithms storage processes checkpoint",
     "execution": "errors any_mesh keys adapter arguments topology worker simulation reduction algorithms "
     "features data processes",
@@ -41,40 +43,41 @@ PACKAGES: dict[str, str] = {
     "audit processes checkpoint execution",
     "plan": "errors text_tables topology simulation compress algorithms audit",
     "tasks": "errors lazy_names arguments adapter execution",
-    "run": "errors compat any_mesh text_tables keys arguments reading topology worker simulation compress "
+    "run": "errors compat any_mesh text_tables keys arguments readers topology worker simulation compress "
     "adapter reduction algorithms features "
-    "execution audit plan data tasks storage supervise processes checkpoint joint",
-    "fields": "errors text_tables arguments storage reading algorithms models data processes tasks",
+    "execution audit plan data tasks storage terminal lifecycle supervise processes checkpoint joint",
+    "fields": "errors text_tables arguments storage readers algorithms models data processes tasks",
     "templates": "",
     "cli": "errors compat worker adapter topology execution testing audit plan models data tasks storage "
-    "supervise processes joint run",
+    "terminal lifecycle supervise processes joint run",
     "__main__": "cli",
 }
 
 
-# The same inside of two packages. A module that stands directly in one of them belongs to it.
+# The same inside of two packages. Modules and packages that are not listed belong to their parent.
 PARTS: dict[str, dict[str, str]] = {
     "run": {
         "run.writers": "",
         "run.record": "",
         "run.reports": "run.record",
         "run": "run.writers run.record",
-        "run.jobs": "run run.record",
-        "run.loop": "run run.writers run.record run.reports run.jobs",
-        "run.sweeps": "run run.writers run.record run.reports run.loop",
+        "run.loop": "run run.writers run.record run.reports",
+        "run.joint": "run run.record run.reports run.loop",
+        "run.entry": "run run.record run.loop run.joint",
+        "run.sweeps": "run run.writers run.record run.reports run.loop run.entry",
     },
     "fields": {
-        "fields.pictures": "",
-        "fields.detection": "fields.pictures",
-        "fields.generation": "fields.pictures",
-        "fields.signals": "fields.pictures",
+        "fields.images": "",
+        "fields.detection": "fields.images",
+        "fields.generation": "fields.images",
+        "fields.signals": "fields.images",
         "fields.tables": "",
         "fields.recommendation": "",
         "fields.text": "",
         "fields.sentiment": "fields.tables fields.text",
         "fields.translation": "fields.tables fields.text",
         "fields.speech": "fields.text",
-        "fields.predictions": "fields.pictures fields.tables fields.text fields.translation fields.speech",
+        "fields.predictions": "fields.images fields.tables fields.text fields.translation fields.speech",
     },
 }
 
@@ -82,28 +85,13 @@ PARTS: dict[str, dict[str, str]] = {
 def part_of(module: list[str]) -> str:
     """The part of `run` or `fields` to which a module or a name in it belongs; empty elsewhere.
 
-    >>> part_of(["jaxdist", "run", "loop", "train"]), part_of(["jaxdist", "run", "experiment"])
+    >>> part_of(["jaxdist", "run", "loop", "tracker"]), part_of(["jaxdist", "run", "experiment"])
     ('run.loop', 'run')
     """
     root, package = module[0], module[1:2]
     if root != "jaxdist" or not package or package[0] not in PARTS:
         return ""
+    if module[1:4] == ["run", "joint", "site_experiment"]:
+        return "run"  # Reading the config of a site needs it.
     part = ".".join(module[1:3])
     return part if part in PARTS[package[0]] else package[0]
-
-
-def caption(package: str) -> str:
-    """The sentence with which a package, or a module beside the packages, begins."""
-    path = ROOT.joinpath("jaxdist", *package.split("."))
-    source = path / "__init__.py" if path.is_dir() else path.with_suffix(".py")
-    return (ast.get_docstring(ast.parse(source.read_text("utf-8"))) or "").splitlines()[0]
-
-
-def table(law: dict[str, str] = PACKAGES) -> str:
-    """A law as a Markdown table of CONTRIBUTING.md."""
-    rows = [
-        f"| {name} | {caption(name)} | {', '.join(x for x in may.split() if x != 'errors')} |"
-        for name, may in law.items()
-        if name != "__main__"
-    ]
-    return "\n".join(["| package | what it is | may import |", "|---|---|---|", *rows])

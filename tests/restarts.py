@@ -32,7 +32,7 @@ def digest(state):
     return hashlib.sha256(b"".join(whole)).hexdigest()[:16]
 
 
-def say(**line):
+def log(**line):
     print(json.dumps(line), flush=True)
 
 
@@ -59,19 +59,19 @@ def main(save, steps, first, *folders):
     state = trainer.init(jnp.zeros(3))
     for folder in folders:
         restored = checkpoint.restore(folder, state)
-        say(restored=folder, step=restored.step, digest=digest(restored.state))
+        log(restored=folder, step=restored.step, digest=digest(restored.state))
         state = restored.state
     last = int(first) + int(steps)
     with saving(f"{save}/disk", keep=2) as saver:
         for step in range(int(first), last):
             batch = trainer.put_batch(stream.batch(step))
             shards = [np.asarray(shard.data).ravel() for shard in batch["id"].addressable_shards]
-            say(ids=np.concatenate(shards).tolist())
+            log(ids=np.concatenate(shards).tolist())
             state, _ = trainer.step(state, batch)
             if step >= last - 2:
                 saver.save(step + 1, state)
     checkpoint.save(f"file://{save}/url", last, state)
-    say(saved=last, digest=digest(state))
+    log(saved=last, digest=digest(state))
 
 
 if __name__ == "__main__":

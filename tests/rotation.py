@@ -28,7 +28,8 @@ QUICK = 0.1
 TURNS = 4
 # These break first with a new version: processes, kills, checkpoints, and what reads JAX's own lists.
 ALWAYS_AGAIN = re.compile(
-    r"^tests/(checkpoint|processes|releases|storage|supervise)/|test_primitives|kill|checkpoint|restor|resum"
+    r"^tests/(checkpoint|lifecycle|processes|releases|storage|supervise)/"
+    r"|test_primitives|kill|checkpoint|restor|resum"
 )
 
 

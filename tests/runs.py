@@ -11,7 +11,7 @@ from pathlib import Path
 import jax
 
 from jaxdist.cli import status as status_command
-from jaxdist.storage.metric_lines import MEASURED
+from jaxdist.storage.metric_records import MEASURED
 from jaxdist.supervise import status
 
 ROOT = Path(__file__).resolve().parents[1]

@@ -7,7 +7,7 @@ import jax
 from protocol import serve
 
 import jaxdist as jd
-from jaxdist.run.config_file import read
+from jaxdist.run.config.config_file import read
 
 BATCHES = 4
 

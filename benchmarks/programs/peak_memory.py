@@ -11,7 +11,7 @@ import optax
 import psutil
 
 import jaxdist as jd
-from jaxdist.run.loop import train
+from jaxdist.run.entry import train
 
 WIDTH, STEPS = 2048, 6
 way, layers = sys.argv[1], int(sys.argv[2])

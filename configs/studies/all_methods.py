@@ -29,8 +29,9 @@ from stragglers import LOCAL_STEPS as PERIOD
 from stragglers import SLOWER, WORKERS
 
 import jaxdist as jd
-from jaxdist.algorithms.base import Params, size_bytes
+from jaxdist.algorithms.base import size_bytes
 from jaxdist.plan.predict import over_a_period
+from jaxdist.type_aliases import Params
 
 TABLE = Path(__file__).with_suffix(".json")
 BATCH_SIZE, FULL_BATCH_SIZE = 8, 180

@@ -24,8 +24,9 @@ from matplotlib.figure import Figure
 from steps_to_target import Make, initial, programs, steps_to_target
 
 import jaxdist as jd
-from jaxdist.algorithms.base import Params, size_bytes
+from jaxdist.algorithms.base import size_bytes
 from jaxdist.plan.predict import over_a_period
+from jaxdist.type_aliases import Params
 
 Network = jd.network.Network
 RATES = (0.03, 0.1, 0.3, 1.0)

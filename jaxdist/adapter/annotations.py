@@ -10,8 +10,7 @@ import numpy as np
 from jax.sharding import AxisType, PartitionSpec, get_abstract_mesh
 
 from jaxdist.adapter.leaves import Leaf, is_instance
-
-PyTree = Any
+from jaxdist.type_aliases import PyTree
 
 
 def spec_of(leaf: Leaf) -> PartitionSpec | None:

@@ -10,7 +10,8 @@ from typing import Any, NamedTuple
 
 import jax
 
-PyTree = Any
+from jaxdist.type_aliases import PyTree
+
 # The keys, attributes and positions on the way to an array. The field of a box is not among them.
 Path = tuple[Any, ...]
 # The same as strings. Flax NNX writes a position as a number in some places, and as a string in others.

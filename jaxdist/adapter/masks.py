@@ -11,8 +11,7 @@ from jaxdist.adapter.leaves import Name, leaves_of, name_of, text_of
 from jaxdist.adapter.selectors import PARAMS, Selector
 from jaxdist.adapter.structure import Flat, flatten
 from jaxdist.errors import Refused
-
-PyTree = Any
+from jaxdist.type_aliases import PyTree
 
 
 def select(

@@ -8,8 +8,7 @@ import jax
 from jax.core import Tracer
 
 from jaxdist.adapter.leaves import Leaf, Path, is_module, leaves_of
-
-PyTree = Any
+from jaxdist.type_aliases import PyTree
 
 
 def split(modules: Sequence[Any]) -> tuple[Any, PyTree, list[list[Path]]]:

@@ -13,8 +13,8 @@ from jaxdist.adapter.roles import NOTHING, Untrained
 from jaxdist.adapter.selectors import PARAMS
 from jaxdist.adapter.structure import Entry, Flat, Role, Structure, flatten
 from jaxdist.adapter.views import View
+from jaxdist.type_aliases import PyTree
 
-PyTree = Any
 _LEARNING = Role.TRAINED, Role.PERSONAL
 
 

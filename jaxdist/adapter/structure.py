@@ -12,8 +12,6 @@ from jaxdist.adapter import nnx_modules
 from jaxdist.adapter.annotations import spec_of
 from jaxdist.adapter.leaves import Leaf, Path, is_equinox_state, is_module, is_static, leaves_of
 
-PyTree = Any
-
 
 class Role(enum.Enum):
     """What happens to an array in training."""

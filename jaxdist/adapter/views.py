@@ -13,8 +13,8 @@ import jax
 from jaxdist.adapter.leaves import Name, is_module, leaves_of, name_of, text_of
 from jaxdist.adapter.selectors import PARAMS, VARIABLES
 from jaxdist.adapter.structure import Entry, Role, Structure
+from jaxdist.type_aliases import PyTree
 
-PyTree = Any
 _ABSENT = object()
 
 

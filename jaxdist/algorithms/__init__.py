@@ -1,5 +1,5 @@
 """The distributed training algorithms, one file each."""
 
-from jaxdist.algorithms import learning_rates as learning_rates
-from jaxdist.algorithms import privacy as privacy
-from jaxdist.algorithms import pruning as pruning
+from jaxdist.algorithms.local_updates import privacy as privacy
+from jaxdist.algorithms.optax_tools import learning_rates as learning_rates
+from jaxdist.algorithms.optax_tools import pruning as pruning

@@ -9,17 +9,16 @@ import numpy as np
 import optax
 
 from jaxdist import keys, reduction, worker
-from jaxdist.algorithms import extra_arguments
-from jaxdist.algorithms.rule_state import raw_keys
+from jaxdist.algorithms.optax_tools import extra_arguments
+from jaxdist.algorithms.optax_tools.optimizer_states import raw_keys
 from jaxdist.deprecated import keep_arguments, keep_names
 from jaxdist.errors import Refused
 from jaxdist.reduction import shards
 from jaxdist.simulation.waiting import Synchronization
-from jaxdist.worker.isolated import isolated
+from jaxdist.type_aliases import Params, PyTree
+from jaxdist.worker.sequential_vmap import isolated
 from jaxdist.worker.shapes import size_bytes as size_bytes
 
-PyTree = Any
-Params = Any
 T = TypeVar("T", bound=type)
 
 # The key of `update` is folded with a number that is no worker's index, so that no loss gets the same key.

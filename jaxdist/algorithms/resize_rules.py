@@ -10,12 +10,11 @@ from jax.core import Tracer
 
 from jaxdist import worker
 from jaxdist.algorithms.base import Resize, State
-from jaxdist.algorithms.rule_state import may_be_raw_key
+from jaxdist.algorithms.optax_tools.optimizer_states import may_be_raw_key
 from jaxdist.errors import Refused
 from jaxdist.reduction import FeedbackResidual, shards
+from jaxdist.type_aliases import PyTree
 from jaxdist.worker.precision import widened
-
-PyTree = Any
 
 
 def averaged(old: PyTree, fresh: PyTree) -> PyTree:

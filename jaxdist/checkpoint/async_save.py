@@ -6,28 +6,59 @@ import os
 import threading
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 import jax
 
 from jaxdist.checkpoint import checkpoint, host_copies, step_folders
 from jaxdist.errors import NotFinite
+from jaxdist.type_aliases import PyTree
 
-PyTree = Any
 
+class Saver:
+    """Saves checkpoints in a thread, one at a time; `saving` makes it."""
 
-class Saver(NamedTuple):
-    """Saves checkpoints in a thread, one at a time.
+    def __init__(
+        self,
+        directory: str | os.PathLike[str],
+        pool: concurrent.futures.Executor,
+        *,
+        method: str,
+        asynchronously: bool,
+        write_options: dict[str, Any],
+    ) -> None:
+        self._directory, self._pool, self._method = directory, pool, method
+        self._write_options = write_options
+        self._asynchronously = host_copies.chosen_by_user() if asynchronously else False
+        self._running: list[concurrent.futures.Future[None]] = []
 
-    Attributes:
-      save: `save(step, state, extra)` waits for the previous save, checks and copies the state, and returns.
-        The state may then be donated. `extra` is that of `checkpoint.save`, or None. A step that is already
-        saved is skipped. An error in the thread is raised by the next call, or when the block ends.
-      wait: returns when all saves are on disk and verifiable.
-    """
+    def save(self, step: int, state: PyTree, extra: dict[str, Any] | None = None) -> None:
+        """Waits for the previous save, and returns once the state is copied, so that it may be donated.
 
-    save: Callable[..., None]
-    wait: Callable[[], None]
+        A step that is already saved is skipped. An error in the thread is raised by the next call.
+        """
+        self.wait()
+        if step_folders.has_step(step_folders.root_of(self._directory), step):
+            return
+        try:
+            ready = checkpoint.ready(state, extra=extra, method=self._method)
+        except NotFinite as error:
+            raise NotFinite(f"step {step}: {error}") from error
+        write = partial(checkpoint.write, self._directory, step, ready, **self._write_options)
+        # This is called even if the user has chosen, because all processes take part in it.
+        has_room = host_copies.has_room(sum(x.nbytes for x in ready.arrays.values()))
+        if not (has_room if self._asynchronously is None else self._asynchronously):
+            write()
+            return
+        copied = threading.Event()
+        self._running.append(self._pool.submit(write, copied=copied.set))
+        self._running[0].add_done_callback(lambda _: copied.set())
+        copied.wait()
+
+    def wait(self) -> None:
+        """Returns when all saves are on disk and can be verified."""
+        while self._running:
+            self._running.pop().result()
 
 
 @contextlib.contextmanager
@@ -37,8 +68,8 @@ def saving(
     keep: step_folders.Retention = None,
     method: str = "",
     asynchronously: bool = True,
-    check: Callable[[], None] = lambda: None,
-    moved: Callable[[], None] = lambda: None,
+    assert_lock_held: Callable[[], None] = lambda: None,
+    heartbeat: Callable[[], None] = lambda: None,
     name: str = "save",
 ) -> Iterator[Saver]:
     """Saves checkpoints in a thread during the `with` block; all are on disk when it ends.
@@ -55,8 +86,8 @@ def saving(
       keep: see `checkpoint.write`.
       method: see `checkpoint.ready`.
       asynchronously: if False, `save` returns when the step is on disk.
-      check: see `checkpoint.write`.
-      moved: see `checkpoint.write`.
+      assert_lock_held: see `checkpoint.write`.
+      heartbeat: see `checkpoint.write`.
       name: see `checkpoint.write`.
 
     Yields:
@@ -70,37 +101,20 @@ def saving(
       ...     step_folders.steps(folder)
       [1]
     """
-    write = partial(checkpoint.write, keep=keep, check=check, moved=moved, name=name)
-    under_way: list[concurrent.futures.Future[None]] = []
+    options = {
+        "keep": keep,
+        "assert_lock_held": assert_lock_held,
+        "heartbeat": heartbeat,
+        "name": name,
+    }
     alone = jax.process_count() == 1
-    chosen = host_copies.chosen_by_user() if asynchronously else False
-
-    def wait() -> None:
-        while under_way:
-            under_way.pop().result()
-
-    def save(step: int, state: PyTree, extra: dict[str, Any] | None = None) -> None:
-        wait()
-        if step_folders.has_step(step_folders.root_of(directory), step):
-            return
-        try:
-            ready = checkpoint.ready(state, extra=extra, method=method)
-        except NotFinite as error:
-            raise NotFinite(f"step {step}: {error}") from error
-        # Also if the user has chosen, because another process may ask which share its host has.
-        has_room = host_copies.has_room(sum(x.nbytes for x in ready.arrays.values()))
-        if not (has_room if chosen is None else chosen):
-            write(directory, step, ready)
-            return
-        copied = threading.Event()
-        under_way.append(pool.submit(write, directory, step, ready, copied=copied.set))
-        under_way[0].add_done_callback(lambda _: copied.set())
-        copied.wait()
-
     pool = concurrent.futures.ThreadPoolExecutor(1, "checkpoint")
     try:
-        yield Saver(save, wait)
-        wait()
+        saver = Saver(
+            directory, pool, method=method, asynchronously=asynchronously, write_options=options
+        )
+        yield saver
+        saver.wait()
     except BaseException:
         # With several processes the thread may be waiting for one that has died: do not join it.
         pool.shutdown(wait=alone)

@@ -22,8 +22,7 @@ from jaxdist.checkpoint.writing import ready as ready
 from jaxdist.checkpoint.writing import write as write
 from jaxdist.errors import NothingIntact as NothingIntact
 from jaxdist.storage import paths
-
-PyTree = Any
+from jaxdist.type_aliases import PyTree
 
 
 @under_any_mesh

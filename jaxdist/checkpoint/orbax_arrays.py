@@ -15,8 +15,8 @@ from jax.sharding import make_single_device_sharding
 from jaxdist.checkpoint import chunk_shapes, host_copies, orbax_errors, orbax_folders
 from jaxdist.errors import Refused
 from jaxdist.processes import coordinator, host_memory
+from jaxdist.type_aliases import PyTree
 
-PyTree = Any
 # What Orbax may hold beside a state: enough to use all cores of a host, and at most 3 % of the state.
 CONCURRENT_BYTES, LEAST_BYTES = 200_000_000, 16_000_000
 # The dtypes of quantized weights that TensorStore lacks, and those in which their numbers are stored.

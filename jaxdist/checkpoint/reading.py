@@ -13,8 +13,7 @@ from jaxdist.deprecated import keep_arguments
 from jaxdist.errors import NothingIntact, Refused
 from jaxdist.processes import coordinator, keepalive
 from jaxdist.storage import manifest
-
-PyTree = Any
+from jaxdist.type_aliases import PyTree
 
 # A running training may replace its checkpoints faster than they are read. A reader gives up after so many.
 MOST_REMOVED = 10
@@ -42,7 +41,7 @@ def read(
     like: PyTree,
     *,
     step: int | None = None,
-    moved: Callable[[], None] = lambda: None,
+    heartbeat: Callable[[], None] = lambda: None,
 ) -> Restored | None:
     """Restores a state; see `checkpoint.restore`.
 
@@ -50,10 +49,10 @@ def read(
       directory: see `checkpoint.restore`.
       like: see `checkpoint.restore`.
       step: see `checkpoint.restore`.
-      moved: called whenever any process gets on.
+      heartbeat: called whenever any process gets on.
     """
     leaves = orbax_arrays.named(like)
-    restored = read_arrays(directory, leaves, step=step, moved=moved)
+    restored = read_arrays(directory, leaves, step=step, heartbeat=heartbeat)
     if restored is None:
         return None
     return restored._replace(state=jax.tree.unflatten(jax.tree.structure(like), restored.state))
@@ -64,7 +63,7 @@ def read_arrays(
     leaves: Leaves,
     *,
     step: int | None = None,
-    moved: Callable[[], None] = lambda: None,
+    heartbeat: Callable[[], None] = lambda: None,
     partial: int | None = None,
 ) -> Restored | None:
     """Restores arrays by their paths in a state, in a list.
@@ -73,12 +72,12 @@ def read_arrays(
       directory: see `read`.
       leaves: path and shape of each array, as `orbax_arrays.named` returns them.
       step: see `read`.
-      moved: see `read`.
+      heartbeat: see `read`.
       partial: the format of the paths (`manifest.FORMAT`), if the state may have other arrays too, which are
         not read; None: they are those of a whole state, and new.
     """
     root = step_folders.root_of(directory)
-    others = keepalive.exchange("restore", moved)
+    others = keepalive.exchange("restore", heartbeat)
     first = coordinator.is_first()
     present = others.announce(_present(root, step) if first else None)
     if step is not None:
@@ -136,7 +135,7 @@ def _restored(
         return fault
     plan = stored_leaves.plan(step, about, leaves, partial=partial)
     targets = orbax_arrays.targets_of(plan.needed)
-    fault = verified_files.read_arrays(stored, fetched, listed, targets, moved=others.tell)
+    fault = verified_files.read_arrays(stored, fetched, listed, targets, heartbeat=others.tell)
     if fault := of_any(fault):
         return fault
     # The run or the site that has saved the step may remove it at any time. Orbax then raises errors of many

@@ -124,7 +124,7 @@ def local_folder(root: Path) -> Iterator[Path]:
         yield folder
 
 
-def begin(root: Path, step: int, *, check: Callable[[], None]) -> None:
+def begin(root: Path, step: int, *, assert_lock_held: Callable[[], None]) -> None:
     """Prepares the folder of all steps for a new one; see `checkpoint.write`.
 
     Raises:
@@ -136,7 +136,7 @@ def begin(root: Path, step: int, *, check: Callable[[], None]) -> None:
     exists = path in listed and path != cut_short(root)
     if exists and not manifest.fault(path):
         raise Refused(f"{root} already holds an intact step {step}, which is not overwritten")
-    check()
+    assert_lock_held()
     paths.make(root)
     clean(root, listed)
     if exists:
@@ -181,7 +181,7 @@ def prune(
     step: int,
     *,
     keep: int | Callable[[list[int]], Collection[int]],
-    check: Callable[[], None],
+    assert_lock_held: Callable[[], None],
 ) -> None:
     """Removes the steps that `keep` does not select, after `step` is saved; see `checkpoint.write`."""
     # Newer steps belong to an abandoned run: they are neither counted nor removed.
@@ -189,7 +189,7 @@ def prune(
     mine = [*older, step]
     stay = {step, *(mine[-keep:] if isinstance(keep, int) else keep(mine))}
     for old in (s for s in mine if s not in stay):
-        check()
+        assert_lock_held()
         discard(root / str(old))
 
 

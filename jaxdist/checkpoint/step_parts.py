@@ -18,33 +18,35 @@ from jaxdist.storage import atomic, manifest, paths, transfers
 STATE = "state"
 
 
-def deliver(folder: Path, path: Path, *, moved: Callable[[], None]) -> dict[str, Any]:
+def deliver(folder: Path, path: Path, *, heartbeat: Callable[[], None]) -> dict[str, Any]:
     """Lists the part that Orbax has written for this process, and uploads it if the step has a URL.
 
     Args:
       folder: the unfinished step; on a disk that of all processes, for a URL one of this process.
       path: where the finished step will be.
-      moved: called whenever the work gets on.
+      heartbeat: called whenever the work gets on.
 
     Returns:
       The part as JSON: its `files`, with size and checksum. For a URL also the `index` of its arrays.
     """
     state = folder / STATE
-    moved()
+    heartbeat()
     if not paths.is_remote(path):
         names = orbax_folders.files_of(state, jax.process_index())
-        return {"files": _listing(folder, names, moved)}
+        return {"files": _listing(folder, names, heartbeat)}
     orbax_folders.merge_parts(state)
     # The indexes of the parts are not needed any more.
     nodes = {f"{orbax_folders.NODES}/{x.name}" for x in paths.children(state / orbax_folders.NODES)}
-    files = _listing(folder, {*chunk_files.stored(state).values()} - {""} | nodes, moved)
-    transfers.upload(folder, path, files, moved=moved)
+    files = _listing(folder, {*chunk_files.stored(state).values()} - {""} | nodes, heartbeat)
+    transfers.upload(folder, path, files, heartbeat=heartbeat)
     index = (state / orbax_folders.INDEX).read_bytes()
     return {"files": files, "index": base64.b64encode(index).decode()}
 
 
-def _listing(folder: Path, names: Iterable[str], moved: Callable[[], None]) -> manifest.Listing:
-    return manifest.listing(folder, [f"{STATE}/{name}" for name in sorted(names)], moved=moved)
+def _listing(folder: Path, names: Iterable[str], heartbeat: Callable[[], None]) -> manifest.Listing:
+    return manifest.listing(
+        folder, [f"{STATE}/{name}" for name in sorted(names)], heartbeat=heartbeat
+    )
 
 
 def commit(
@@ -53,8 +55,8 @@ def commit(
     parts: Sequence[dict[str, Any]],
     about: dict[str, Any],
     *,
-    check: Callable[[], None],
-    moved: Callable[[], None],
+    assert_lock_held: Callable[[], None],
+    heartbeat: Callable[[], None],
 ) -> None:
     """Completes a step on process 0, when all processes have written their parts.
 
@@ -63,8 +65,8 @@ def commit(
       path: see `deliver`.
       parts: the results of `deliver`, ordered by process.
       about: the metadata of the step.
-      check: called before the step is committed; see `checkpoint.write`.
-      moved: see `deliver`.
+      assert_lock_held: called before the step is committed; see `checkpoint.write`.
+      heartbeat: see `deliver`.
     """
     state, remote = folder / STATE, paths.is_remote(path)
     listed = {name: entry for part in parts for name, entry in part["files"].items()}
@@ -81,10 +83,10 @@ def commit(
     common = manifest.files(folder).keys() - listed.keys()
     if remote:
         common = {name for name in common if not name.startswith(f"{STATE}/{orbax_folders.PARTS}")}
-    common = manifest.listing(folder, sorted(common), moved=moved)
+    common = manifest.listing(folder, sorted(common), heartbeat=heartbeat)
     if remote:
-        transfers.upload(folder, path, common, moved=moved)
-    check()
+        transfers.upload(folder, path, common, heartbeat=heartbeat)
+    assert_lock_held()
     manifest.write(path if remote else folder, {**listed, **common})
     if not remote:
         folder.rename(path)

@@ -52,7 +52,7 @@ def read_arrays(
     listed: manifest.Listing,
     targets: Mapping[str, jax.ShapeDtypeStruct],
     *,
-    moved: Callable[[], None],
+    heartbeat: Callable[[], None],
 ) -> str:
     """Verifies the other files of a step; returns what is wrong with it, or an empty text.
 
@@ -61,12 +61,12 @@ def read_arrays(
       local: see `read_about`; for a URL it gets the arrays that the devices of this process need.
       listed: the files that `read_about` has returned.
       targets: see `chunk_files.needed`.
-      moved: called whenever the work gets on.
+      heartbeat: called whenever the work gets on.
     """
     mine, count = coordinator.place()
     try:
         if stored == local:
-            return manifest.damage(local, listed, sorted(listed)[mine::count], moved=moved)
+            return manifest.damage(local, listed, sorted(listed)[mine::count], heartbeat=heartbeat)
         parts = {name for name in listed if name.startswith(PARTS)}
         try:
             files = chunk_files.stored(local / STATE)
@@ -78,8 +78,8 @@ def read_arrays(
             # A copy of a step whose parts were never merged; see `orbax_folders.merged`.
             needed, of_arrays = parts, parts
         names = [*needed, *sorted(parts - of_arrays)[mine::count]]
-        transfers.download(stored, local, names, moved=moved)
-        return manifest.damage(local, listed, names, moved=moved)
+        transfers.download(stored, local, names, heartbeat=heartbeat)
+        return manifest.damage(local, listed, names, heartbeat=heartbeat)
     except (OSError, ValueError, KeyError) as error:
         return manifest.line(error)
 

@@ -11,11 +11,10 @@ from typing import Any, NamedTuple
 
 from jaxdist.checkpoint import checks, orbax_arrays, step_folders, step_parts
 from jaxdist.errors import NoRoom, Refused
+from jaxdist.lifecycle import exits
 from jaxdist.processes import coordinator, keepalive
 from jaxdist.storage import manifest, paths
-from jaxdist.supervise import exits
-
-PyTree = Any
+from jaxdist.type_aliases import PyTree
 
 
 class Ready(NamedTuple):
@@ -65,8 +64,8 @@ def write(
     ready: Ready,
     *,
     keep: step_folders.Retention = None,
-    check: Callable[[], None] = lambda: None,
-    moved: Callable[[], None] = lambda: None,
+    assert_lock_held: Callable[[], None] = lambda: None,
+    heartbeat: Callable[[], None] = lambda: None,
     name: str = "save",
     copied: Callable[[], None] | None = None,
 ) -> None:
@@ -81,9 +80,9 @@ def write(
       ready: the result of `ready`.
       keep: see `checkpoint.save`; or a function `keep(steps)` that returns the steps to keep. The new step is
         always kept.
-      check: called before the first change and before the step is committed; raises an OSError if another
-        process has taken over the folder.
-      moved: called whenever any process gets on.
+      assert_lock_held: called before the first change and before the step is committed; raises an
+        OSError if another process has taken over the folder.
+      heartbeat: called whenever any process gets on.
       name: of the exchange between the processes; threads that write at the same time need different ones.
       copied: see `orbax_arrays.write`; only for a thread without an event loop.
 
@@ -93,9 +92,11 @@ def write(
     """
     root = step_folders.root_of(directory)
     path = root / str(step)
-    others = keepalive.exchange(name, moved)
-    explained = partial(_explained, root, step, ready.arrays, check)
-    begin = partial(explained, partial(step_folders.begin, root, step, check=check))
+    others = keepalive.exchange(name, heartbeat)
+    explained = partial(_explained, root, step, ready.arrays, assert_lock_held)
+    begin = partial(
+        explained, partial(step_folders.begin, root, step, assert_lock_held=assert_lock_held)
+    )
     with step_folders.local_folder(root) as local:
         folder, state = local / step_folders.unfinished(step), step_parts.STATE
         store = partial(orbax_arrays.write, folder / state, ready.arrays, copied=copied)
@@ -105,19 +106,26 @@ def write(
         fault = _or_fault(store)
         if paths.is_remote(root):
             _by_first(others, begin)
-        deliver = partial(step_parts.deliver, folder, path, moved=others.tell)
+        deliver = partial(step_parts.deliver, folder, path, heartbeat=others.tell)
         parts = others.collect(fault or _or_fault(deliver))
 
         def commit() -> None:
             if faults := [part["fault"] for part in parts if "fault" in part]:
                 raise NoRoom(faults[0])
-            step_parts.commit(folder, path, parts, ready.about, check=check, moved=others.tell)
+            step_parts.commit(
+                folder,
+                path,
+                parts,
+                ready.about,
+                assert_lock_held=assert_lock_held,
+                heartbeat=others.tell,
+            )
 
         _by_first(others, partial(explained, commit))
     if coordinator.is_first():
         paths.unlink(root / step_folders.SAVING, missing_ok=True)
         if keep is not None:
-            step_folders.prune(root, step, keep=keep, check=check)
+            step_folders.prune(root, step, keep=keep, assert_lock_held=assert_lock_held)
 
 
 def _or_fault(work: Callable[[], Any]) -> Any:
@@ -149,7 +157,7 @@ def _explained(
     root: Path,
     step: int,
     arrays: dict[str, Any],
-    check: Callable[[], None],
+    assert_lock_held: Callable[[], None],
     work: Callable[[], None],
 ) -> None:
     """Does a part of a save; if it fails, frees the disk and says how much is needed."""
@@ -171,6 +179,6 @@ def _explained(
             )
         # Frees the disk now. The next save removes what remains.
         with contextlib.suppress(OSError):
-            check()
+            assert_lock_held()
             step_folders.clean(root)
         raise NoRoom(message) from error

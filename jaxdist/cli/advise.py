@@ -101,7 +101,7 @@ def _of_config(config: str, arguments: Sequence[str], *, measure: bool) -> tuple
     from jaxdist.execution.checks import as_params
     from jaxdist.execution.model_calls import of_trained
     from jaxdist.plan import gradient_time
-    from jaxdist.run import config_file
+    from jaxdist.run.config import config_file
     from jaxdist.run.experiment import axes_of, initializer, model_shapes
 
     made = config_file.read(config, arguments).experiment

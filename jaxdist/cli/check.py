@@ -28,7 +28,8 @@ def run(
 
     from jaxdist.data.checks import unscaled_columns
     from jaxdist.execution import state_sharding
-    from jaxdist.run import changed_runs, config_file, experiment, how_read
+    from jaxdist.run import changed_runs, data_summary, experiment
+    from jaxdist.run.config import config_file
     from jaxdist.run.record import run_folder
     from jaxdist.run.sent_bytes import sent_bytes
     from jaxdist.run.task_checks import check_next_step, check_start
@@ -50,7 +51,7 @@ def run(
             changed_runs.checked_everywhere(made, workdir, record, checked, has_begun=True)
     for name, value in made.keywords.items():
         printing.row(name, value)
-    for line in how_read.lines(planned.task, made.keywords):
+    for line in data_summary.lines(planned.task, made.keywords):
         printing.row("data", line)
     printing.row("parameters", f"{sum(x.size for x in jax.tree.leaves(params)):,}")
     (sent,) = sent_bytes(trainer, params)([0])

@@ -7,16 +7,17 @@ from typing import TYPE_CHECKING, Annotated
 
 from tyro.conf import UseAppendAction, arg
 
+from jaxdist import terminal
 from jaxdist.cli import printing
 from jaxdist.cli.types import FILE, FOLDERS_OR_URLS, LOCAL_FOLDER
 from jaxdist.errors import Refused
+from jaxdist.lifecycle import goodput
 from jaxdist.storage import home, paths
-from jaxdist.supervise import goodput, terminal
 
 if TYPE_CHECKING:
     from jaxdist.run.reports.comparison import Run
     from jaxdist.run.reports.network_time import Link
-    from jaxdist.storage.metric_lines import Target
+    from jaxdist.storage.metric_records import Target
 
 Several = UseAppendAction[tuple[str, ...]]
 
@@ -66,10 +67,10 @@ def run(
         seeds,
     )
     from jaxdist.run.reports.short_names import short_names
-    from jaxdist.storage import metric_lines
+    from jaxdist.storage import metric_records
 
     link = network_time.link(network, step_seconds)
-    goal = metric_lines.read_target("--target", target) if target else None
+    goal = metric_records.read_target("--target", target) if target else None
     files, costs = [*map(home.expanded, to)], paper.read_costs(against, link)
     folder = workdir or (output.parent if output else Path())
     plot = _plot(output) if output else None if files else folder / "comparison.png"
@@ -121,7 +122,7 @@ def _plot(output: Path) -> Path:
 
 
 def _note(line: str) -> None:
-    terminal.say(terminal.printable(f"jaxdist: {line}"), sys.stderr)
+    terminal.print_line(terminal.printable(f"jaxdist: {line}"), sys.stderr)
 
 
 def _read(
@@ -144,7 +145,7 @@ def _read(
     compared = {}
     for folder in folders:
         timer = network_time.timer(link) if link else None
-        if metrics := sample.read_sample(folder, target=goal, add_fields=timer, say=_note):
+        if metrics := sample.read_sample(folder, target=goal, add_fields=timer, log=_note):
             record = records.get(folder) or run_folder.read_record(folder)
             compared[str(folder)] = comparison.Run(metrics, record, goodput.look(folder))
         elif folder in runs:
@@ -189,5 +190,9 @@ def _trained(config: Path, folder: Path) -> bool:
 
     member = sweep.Member(folder.name, folder.name, ())
     return sweep.run_all(
-        str(config), (), folder.parent, [member], say=lambda line: terminal.say(line, sys.stdout)
+        str(config),
+        (),
+        folder.parent,
+        [member],
+        log=lambda line: terminal.print_line(line, sys.stdout),
     )

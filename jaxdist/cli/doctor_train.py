@@ -20,8 +20,8 @@ from jaxdist.execution.device_order import make_mesh
 from jaxdist.execution.program import link_of
 from jaxdist.execution.worker_map import over_workers
 from jaxdist.processes import coordinator
+from jaxdist.run.entry.script import train
 from jaxdist.run.experiment import Experiment
-from jaxdist.run.loop.script import train
 from jaxdist.storage import paths
 from jaxdist.tasks.base import Task
 from jaxdist.testing import references

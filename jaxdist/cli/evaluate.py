@@ -3,9 +3,11 @@
 from pathlib import Path
 from typing import Annotated, Literal
 
+from jaxdist import terminal
 from jaxdist.cli import predict, printing
 from jaxdist.cli.types import FILE, FOLDER_OR_URL
-from jaxdist.supervise import status, terminal, watchdog
+from jaxdist.lifecycle import watchdog
+from jaxdist.supervise import status
 
 
 def run(
@@ -65,7 +67,7 @@ def run(
             printing.rows(line)
             return
         watch.enter("restore", 0)
-        saved = restored.restore(folder, config=config, say=print)
+        saved = restored.restore(folder, config=config, log=print)
         watch.enter("evaluate", saved.step)
         printing.row("step", f"{saved.step} of {saved.experiment.steps}")
         evaluator = evaluator_of(saved.experiment, saved.trainer)

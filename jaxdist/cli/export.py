@@ -1,5 +1,6 @@
 """jaxdist export: writes a trained model as safetensors, as StableHLO, or as a folder with all of it."""
 
+import dataclasses
 import json
 import tempfile
 from collections.abc import Callable, Mapping
@@ -11,12 +12,13 @@ from jaxdist.cli import printing
 from jaxdist.cli.types import FOLDER_OR_URL
 from jaxdist.errors import Refused
 from jaxdist.storage import paths
-from jaxdist.storage.metric_lines import as_text
+from jaxdist.storage.metric_records import as_text
 
 if TYPE_CHECKING:
     import numpy as np
 
-    from jaxdist.run.exported_model import Model
+    from jaxdist.run.export.exported_model import Model
+    from jaxdist.run.restored import RestoredRun
 
 WEIGHTS, PROGRAM = ".safetensors", ".stablehlo"
 
@@ -60,7 +62,7 @@ def run(
         raise Refused(f"--to {to} --transformers: expected a folder; write --to tuned")
     if worker is not None and (int8 or config):
         raise Refused("--worker with --int8 or --config: expected one of them")
-    from jaxdist.run import exported_model
+    from jaxdist.run.export import exported_model
     from jaxdist.run.record.run_folder import read_record
 
     if config is None and not int8 and (worker is not None or exported_model.is_in(folder)):
@@ -79,13 +81,13 @@ def _export_by_config(
     folder: Path, to: Path, *, step: int | None, config: str | None, int8: bool, transformers: bool
 ) -> None:
     """Writes a model whose checkpoint is restored by the program that trained it."""
-    from jaxdist.cli import int8_weights
-    from jaxdist.run import model_programs, restored
+    from jaxdist.run import restored
+    from jaxdist.run.export import int8_weights, stablehlo_export
 
-    saved = restored.restore(folder, config=config, step=step, say=print)
+    saved = restored.restore(folder, config=config, step=step, log=print)
     made, readout = saved.experiment, saved.trainer.programs.readout(saved.state)
     axes = saved.trainer.spec.axes.names
-    model = model_programs.model_of(
+    model = stablehlo_export.model_of(
         made.task, readout, step=saved.step, method=made.algorithm.name, axes=axes
     )
     if not int8:
@@ -100,13 +102,13 @@ def _export_by_config(
         data = program(made.task.predict, made.task.example, params, axes)
     _write(to, data)
     _report(model, to, len(data), steps=made.steps)
-    for name, (exact, rounded) in int8_weights.metrics(saved).items():
+    for name, (exact, rounded) in _metrics_with_int8(saved).items():
         printing.row(name, f"{as_text(exact)}, and {as_text(rounded)} as int8")
 
 
 def _export(model: "Model", to: Path, *, steps: int, transformers: bool) -> None:
     from jaxdist.models import pretrained
-    from jaxdist.run import exported_model
+    from jaxdist.run.export import exported_model
 
     if transformers:
         size = _for_transformers(model, to)
@@ -176,7 +178,7 @@ def named(params: Any) -> "dict[str, np.ndarray]":
     import jax
     import numpy as np
 
-    from jaxdist.run.exported_model import names_of, without_keys
+    from jaxdist.run.export.exported_model import names_of, without_keys
 
     leaves, places = {}, {}
     flat = without_keys(params)
@@ -226,10 +228,10 @@ def program(
     """
     import jax
 
-    from jaxdist.cli import int8_weights
     from jaxdist.execution.model_calls import of_model
     from jaxdist.execution.worker_axes import WorkerAxes
-    from jaxdist.run.model_programs import for_any_number
+    from jaxdist.run.export import int8_weights
+    from jaxdist.run.export.stablehlo_export import for_any_number
 
     if predict is None or example is None:
         raise Refused(
@@ -243,3 +245,24 @@ def program(
         return of_model(predict, WorkerAxes(axes))(int8_weights.from_int8(constants), x)
 
     return for_any_number(model, example)
+
+
+def _metrics_with_int8(saved: "RestoredRun") -> dict[str, tuple[float, float]]:
+    """The metrics of all evaluations, with the parameters as they are and as int8."""
+    from jaxdist.run.experiment import trainer_of
+    from jaxdist.run.export.int8_weights import from_int8, to_int8
+    from jaxdist.run.loop.evaluate import evaluator_of
+    from jaxdist.storage.metric_records import metric_names
+
+    made = saved.experiment
+    trainer = trainer_of(made)
+
+    def narrow(state: Any) -> Any:
+        return from_int8(to_int8(trainer.programs.readout(state)))
+
+    numbers = []
+    for readout in (trainer.programs.readout, narrow):
+        changed = dataclasses.replace(trainer, programs=trainer.programs._replace(readout=readout))
+        numbers.append(evaluator_of(made, changed).measure(saved.state, [*made.task.evaluations]))
+    exact, rounded = numbers
+    return {name: (exact[name], rounded[name]) for name in metric_names(numbers)}

@@ -19,7 +19,8 @@ import time
 from collections.abc import Iterator, Sequence
 from typing import NoReturn
 
-from jaxdist.supervise import children, protocol
+from jaxdist.lifecycle import protocol
+from jaxdist.supervise import children
 
 
 def serve() -> None:
@@ -82,7 +83,7 @@ def _import_jax() -> None:
     import scipy.sparse.csgraph
 
     from jaxdist.cli import main
-    from jaxdist.run.loop import train
+    from jaxdist.run.entry import train
 
     del flax, main, scipy, train
     # Otherwise each process would search these objects for garbage, and so copy all their pages.

@@ -34,7 +34,8 @@ def run(
     from jaxdist import audit
     from jaxdist.execution import state_sharding
     from jaxdist.plan import targets
-    from jaxdist.run import config_file, experiment
+    from jaxdist.run import experiment
+    from jaxdist.run.config import config_file
 
     # Simulated devices must be configured before JAX creates its first array.
     devices = targets.devices(target)

@@ -8,12 +8,13 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Annotated, Any
 
-from jaxdist import limits
+from jaxdist import limits, terminal
 from jaxdist.cli import printing, status, train
 from jaxdist.cli.types import LOCAL_FOLDER, SITE
-from jaxdist.run import command_line
+from jaxdist.lifecycle import protocol
+from jaxdist.run.config import command_line
 from jaxdist.storage import scratch
-from jaxdist.supervise import children, hooks, protocol, sites, terminal
+from jaxdist.supervise import children, hooks, schedulers
 
 
 def run(
@@ -120,14 +121,15 @@ def run(
         return 0
     if dry_run:
         printing.refuse("--dry-run needs --on: write --on slurm --dry-run")
-    sites.check_used(sites.HERE, written)
+    schedulers.check_used(schedulers.HERE, written)
     with _set(log_dir, on_event):
         return _launch(command, written, http)
 
 
 def _launch(command: Sequence[str], written: dict[str, Any], http: str | None) -> int:
     """Runs the job on this host."""
-    from jaxdist.supervise import elastic, launch, sizes
+    from jaxdist.supervise import launch
+    from jaxdist.supervise.elastic import elastic_launch, world_sizes
 
     limits.check(limits.PROCESSES, written.get("processes") or written.get("max", 0), "this host")
     limits.check(
@@ -138,7 +140,9 @@ def _launch(command: Sequence[str], written: dict[str, Any], http: str | None) -
     limits.check(limits.DEVICES, written.get("devices_per_process", 0), "a process")
     size, address = None, written.get("address")
     if {"min", "max"} & {*written}:
-        size = sizes.size_of(*map(written.get, ("min", "max", "processes", "devices_per_process")))
+        size = world_sizes.size_of(
+            *map(written.get, ("min", "max", "processes", "devices_per_process"))
+        )
     elif address is not None:
         printing.refuse(f"--address {address} is for several launchers: write --min 1 --max 2")
     if children.is_script(command):
@@ -147,14 +151,14 @@ def _launch(command: Sequence[str], written: dict[str, Any], http: str | None) -
                 "--http needs train CONFIG, because a script writes no status; leave it out"
             )
         with scratch.folder() as folder:
-            return launch.launch(command, folder, **{**sites.OF_SCRIPTS, **written})
+            return launch.launch(command, folder, **{**schedulers.OF_SCRIPTS, **written})
     arguments = _arguments(command)
     folder = train.folder_of(config := arguments["config"], arguments["workdir"])
     with contextlib.nullcontext() if http is None else status.health_served(folder, http):
         if size is None:
             return launch.launch(command, folder, **written)
         restarts = written.get("max_restarts", 3)
-        return elastic.run(
+        return elastic_launch.run(
             command, folder, size, max_restarts=restarts, address=address or "", config=str(config)
         )
 
@@ -169,7 +173,9 @@ def _set(log_dir: Path | None, hook: str | None) -> Iterator[None]:
     if log_dir is not None:
         printing.check_writable(log_dir)
         given[protocol.LOG_FOLDER] = str(log_dir.absolute())
-        terminal.say(f"jaxdist launch: the output of the processes is in {log_dir}", sys.stderr)
+        terminal.print_line(
+            f"jaxdist launch: the output of the processes is in {log_dir}", sys.stderr
+        )
     os.environ.update(given)
     try:
         yield
@@ -197,8 +203,8 @@ def _print_job(site: str, command: Sequence[str], written: dict[str, Any]) -> No
     if not children.is_script(command):
         # Checks the command without its URLs, whose packages are needed on the other site only.
         _arguments([word.replace("://", "/") for word in command])
-    print(sites.text(site, command, written))
-    for line in sites.remarks(site, command, written):
+    print(schedulers.text(site, command, written))
+    for line in schedulers.remarks(site, command, written):
         print(f"jaxdist: {line}", file=sys.stderr)
 
 

@@ -6,7 +6,7 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from importlib import metadata
 
-from jaxdist import deprecated
+from jaxdist import deprecated, terminal
 from jaxdist.cli import (
     accelerators,
     advise,
@@ -29,9 +29,9 @@ from jaxdist.cli import (
     train,
     watch,
 )
-from jaxdist.run import command_line, config_module, flag_names
+from jaxdist.lifecycle import protocol, tracebacks
+from jaxdist.run.config import command_line, config_module, flag_names
 from jaxdist.storage import home
-from jaxdist.supervise import protocol, terminal, tracebacks
 
 ABOUT = (
     "Distributed training for JAX: data parallelism, DiLoCo, federated learning and gossip. jaxdist "

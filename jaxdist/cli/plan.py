@@ -64,7 +64,7 @@ def run(
     accelerators.leave_accelerators_alone()
     from jaxdist.cli import plan_check, plan_job
     from jaxdist.plan import goodput, predict
-    from jaxdist.run import config_file
+    from jaxdist.run.config import config_file
     from jaxdist.run.predict_scaling import predict_scaling
 
     plan_job.simulate_devices()

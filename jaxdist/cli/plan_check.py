@@ -7,20 +7,20 @@ from functools import partial
 
 import jax
 
-from jaxdist import audit
+from jaxdist import audit, terminal
 from jaxdist.audit import jaxpr_flops
 from jaxdist.cli.plan_job import Shapes, contents_of, devices_per_worker, shapes_of
 from jaxdist.data import Stream
 from jaxdist.errors import Refused
 from jaxdist.execution import batch_axes, state_sharding
+from jaxdist.lifecycle import protocol
 from jaxdist.plan import fit, targets
 from jaxdist.plan.costs import Layout, lay_out, planned_target
 from jaxdist.plan.job import CompiledStep, Job, job, table
 from jaxdist.plan.predict import predict
-from jaxdist.run import flag_names
+from jaxdist.run.config import flag_names
 from jaxdist.run.experiment import Experiment, trainer_of
 from jaxdist.run.loop.throughput import traced_gradient
-from jaxdist.supervise import protocol, terminal
 
 
 def run(

@@ -4,11 +4,11 @@ import sys
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
+from jaxdist import terminal
 from jaxdist.cli import printing, table_writing
 from jaxdist.cli.types import FILE, FOLDER_OR_URL
 from jaxdist.errors import Refused
 from jaxdist.storage import paths
-from jaxdist.supervise import terminal
 
 
 def run(
@@ -66,11 +66,11 @@ def results(folder: Path, file: Path, threshold: float, worker: str | None, **op
     if not 0 < threshold < 1:
         raise Refused(f"--threshold {threshold:g}: expected a probability; write --threshold 0.3")
     from jaxdist import tasks
-    from jaxdist.run.exported_model import load_model
+    from jaxdist.run.export.exported_model import load_model
 
     def progress(done: int, count: int) -> None:
         if done % 1024 == 0:
-            terminal.say(f"{done:,} of {count:,} files", sys.stderr)
+            terminal.print_line(f"{done:,} of {count:,} files", sys.stderr)
 
     model = load_model(folder, worker=worker)
     made = tasks.predict_file(model, file, progress=progress, **options)

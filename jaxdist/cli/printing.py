@@ -9,10 +9,11 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import NoReturn
 
+from jaxdist import terminal
 from jaxdist.errors import NoMemory, NoRoom, NotFinite, NothingIntact, Refused
+from jaxdist.lifecycle import exits, protocol, tracebacks
 from jaxdist.storage import paths
-from jaxdist.storage.metric_lines import as_text, metric_names, worst_of
-from jaxdist.supervise import exits, protocol, terminal, tracebacks
+from jaxdist.storage.metric_records import as_text, metric_names, worst_of
 
 
 def refuse(message: str) -> NoReturn:
@@ -34,7 +35,7 @@ def row(name: str, value: object) -> None:
     >>> row("test character error rate", 0.25)
     test character error rate 0.25
     """
-    terminal.say(terminal.printable(f"{name:23} {value}"), sys.stdout)
+    terminal.print_line(terminal.printable(f"{name:23} {value}"), sys.stdout)
 
 
 def rows(line: Mapping[str, float]) -> None:

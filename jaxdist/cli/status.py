@@ -9,10 +9,12 @@ from json import dumps
 from pathlib import Path
 from typing import Annotated, Any
 
+from jaxdist import terminal
 from jaxdist.cli import printing
 from jaxdist.cli.types import FILE, FOLDER_OR_URL
-from jaxdist.run.reports import jobs_table, progress
-from jaxdist.supervise import goodput, health, heartbeats, server, status, terminal, trace_request
+from jaxdist.lifecycle import goodput, heartbeats
+from jaxdist.run.reports import progress
+from jaxdist.supervise import health, server, status, trace_request
 
 
 def run(
@@ -43,14 +45,16 @@ def run(
             signal.pause()
     if trace is not None:
         _trace(workdir, trace, process)
-    trainings = jobs_table.following(key_file)
+    from jaxdist.run.joint import sites_table
+
+    trainings = sites_table.following(key_file)
     while True:
         # Read everything first: a consistent snapshot, and an error before the screen is cleared.
         jobs = trainings([workdir])
         is_run = not jobs or jobs[0]["folder"] != str(workdir)
         seen = progress.look(workdir, now=time.time()) if is_run else {}
         if json:
-            terminal.say(
+            terminal.print_line(
                 dumps(seen | ({"jobs": jobs[0]} if jobs else {}), allow_nan=False), sys.stdout
             )
         else:
@@ -59,7 +63,7 @@ def run(
             for name, value in rows(seen) if is_run else ():
                 printing.row(name, value)
             for training in jobs:
-                terminal.say(jobs_table.text(training), sys.stdout)
+                terminal.print_line(sites_table.text(training), sys.stdout)
         if not watch:
             return
         time.sleep(1)
@@ -70,18 +74,18 @@ def health_served(folder: Path, http: str) -> Iterator[None]:
     """Serves the health of a run during the `with` block, at the address of `--http`."""
     host, port = server.read_address(http)
     with health.serving((host, port), lambda: progress.look(folder, now=time.time())) as port:
-        terminal.say(
+        terminal.print_line(
             f"jaxdist: http://{host}:{port}/healthz and /metrics report on the run", sys.stderr
         )
         yield
 
 
 def _trace(folder: Path, steps: int, process: int) -> None:
-    def say(line: str) -> None:
-        terminal.say(f"jaxdist: {line}", sys.stderr)
+    def log(line: str) -> None:
+        terminal.print_line(f"jaxdist: {line}", sys.stderr)
 
-    traced = trace_request.ask(folder, steps, process=process, say=say)
-    say(
+    traced = trace_request.ask(folder, steps, process=process, log=log)
+    log(
         f"{traced.file} begins at step {traced.first}: open it at ui.perfetto.dev, or run xprof --logdir "
         f"{traced.file.parents[3]}"
     )

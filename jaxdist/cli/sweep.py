@@ -9,10 +9,10 @@ from typing import Annotated
 import tyro
 from tyro.conf import Suppress
 
+from jaxdist import terminal
 from jaxdist.cli import printing
 from jaxdist.cli.types import LOCAL_FOLDER
 from jaxdist.storage import paths
-from jaxdist.supervise import terminal
 
 
 def run(
@@ -52,7 +52,7 @@ def run(
     """
     from jaxdist.run.sweeps import halving as successive_halving
     from jaxdist.run.sweeps import results_table, sweep
-    from jaxdist.storage import metric_lines
+    from jaxdist.storage import metric_records
 
     if until and halving:
         printing.refuse(
@@ -60,20 +60,20 @@ def run(
         )
     if metric and not halving:
         printing.refuse(f"--metric {metric} is for --halving: write --halving --metric {metric}")
-    target = metric_lines.read_target("--until", until) if until else None
+    target = metric_records.read_target("--until", until) if until else None
     runs = sweep.members(values, seeds)
     folder = workdir or paths.folder(f"runs/{Path(config).stem}_sweep")
 
-    def say(line: str) -> None:
-        terminal.say(line, sys.stdout)
+    def log(line: str) -> None:
+        terminal.print_line(line, sys.stdout)
 
     text = None
     with sweep.sweep_lock(folder):
         given = (config, arguments, folder, runs)
         if halving:
-            ends = successive_halving.run_all(*given, metric=metric, one_by_one=one_by_one, say=say)
+            ends = successive_halving.run_all(*given, metric=metric, one_by_one=one_by_one, log=log)
             text = successive_halving.table(ends, folder, runs) if ends else None
-        elif sweep.run_all(*given, until=target, one_by_one=one_by_one, say=say):
+        elif sweep.run_all(*given, until=target, one_by_one=one_by_one, log=log):
             text = results_table.table(runs, folder, until=target)
     if text is None:
         options = [word for text in values for word in ("--set", text)]

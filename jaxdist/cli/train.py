@@ -10,10 +10,12 @@ from typing import Annotated, Literal
 
 from tyro.conf import Suppress
 
+from jaxdist import terminal
 from jaxdist.cli import printing
 from jaxdist.cli.types import FOLDER_OR_URL
+from jaxdist.lifecycle import environment, exits, watchdog
 from jaxdist.storage import paths, retries
-from jaxdist.supervise import environment, exits, sizes, terminal, watchdog
+from jaxdist.supervise.elastic import world_sizes
 
 Resume = Literal["auto", "must", "never"]
 
@@ -100,8 +102,9 @@ def _train_joined(
 
     from jaxdist.execution import state_sharding
     from jaxdist.processes import barriers, coordinator
-    from jaxdist.run import config_file, handshake, warm_start
-    from jaxdist.run.loop.train import train
+    from jaxdist.run import handshake, warm_start
+    from jaxdist.run.config import config_file
+    from jaxdist.run.entry.train import train
 
     handshake.compare_processes("start", handshake.facts_of_process)
     watch.enter("read", 0)
@@ -110,15 +113,17 @@ def _train_joined(
     spread = state_sharding.devices_per_worker(config.experiment.execution.model_axes)
     first = coordinator.is_first()  # only the first process prints
     if first:
-        sizes.report(sizes.Layout(config.experiment.workers, spread, jax.local_device_count()))
-    say = (lambda line: terminal.say(line, sys.stdout)) if first else lambda line: None
+        world_sizes.report(
+            world_sizes.Layout(config.experiment.workers, spread, jax.local_device_count())
+        )
+    log = (lambda line: terminal.print_line(line, sys.stdout)) if first else lambda line: None
     resume = for_this_attempt(resume)
     with printing.memory_explained(), config_file.naming_flags(config):
         outcome = train(
             config,
             folder,
             resume=resume,
-            say=say,
+            log=log,
             watch=watch,
             init_from=warm_start.InitFrom(init_from, init_config),
         )
@@ -133,7 +138,7 @@ def _train_joined(
         where = (
             f"saved step {outcome.step}; to resume" if outcome.step else "saved nothing; to start"
         )
-        say(f"{where}: {shlex.join(again)}")
+        log(f"{where}: {shlex.join(again)}")
     if code := exits.stopped(outcome.step):
         # The launcher may kill all processes when the first one exits with this code, so wait for the others.
         barriers.wait_for_all("end", outcome.step, folder=folder)

@@ -11,7 +11,7 @@ from tyro.constructors import PrimitiveConstructorSpec
 from jaxdist import limits
 from jaxdist.errors import Refused
 from jaxdist.storage import home, paths
-from jaxdist.supervise import sites
+from jaxdist.supervise import schedulers
 
 
 def _local_folder(text: str) -> Path:
@@ -124,4 +124,4 @@ FRACTION = _read_by(_fraction, "FRACTION")
 RATE = _read_by(_rate, "BYTES")
 SECONDS = _read_by(_seconds, "SECONDS")
 FAILURES = _read_by(_failures, "FAILURES")
-SITE = _read_by(str, "|".join(sites.SITES), choices=tuple(sites.SITES))
+SITE = _read_by(str, "|".join(schedulers.SITES), choices=tuple(schedulers.SITES))

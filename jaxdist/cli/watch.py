@@ -7,10 +7,12 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Annotated
 
+from jaxdist import terminal
 from jaxdist.cli.types import FILE, FOLDERS_OR_URLS
 from jaxdist.errors import Refused
-from jaxdist.run.reports import jobs_table, progress, tail_metrics
-from jaxdist.supervise import goodput, server, terminal
+from jaxdist.lifecycle import goodput
+from jaxdist.run.reports import progress, tail_metrics
+from jaxdist.supervise import server
 
 LEAST_SECONDS = 1.0  # between two pictures
 SHARE = 0.1  # the part of the time of a core that reading and drawing may take
@@ -44,7 +46,9 @@ def run(
     if http is not None:
         serve(runs, http, key_file)
         return
-    following, trainings = tail_metrics.followed(runs), jobs_table.following(key_file)
+    from jaxdist.run.joint import sites_table
+
+    following, trainings = tail_metrics.followed(runs), sites_table.following(key_file)
 
     def read() -> tuple[list[progress.Progress], list[str]]:
         followed = following()
@@ -52,7 +56,7 @@ def run(
             progress.read(name, path, lines=lines, now=time.time())
             for name, (path, lines) in followed.items()
         ]
-        return each, [*map(jobs_table.text, trainings(path for path, _ in followed.values()))]
+        return each, [*map(sites_table.text, trainings(path for path, _ in followed.values()))]
 
     if sys.stdout.isatty():
         with contextlib.suppress(KeyboardInterrupt):
@@ -61,7 +65,7 @@ def run(
         from jaxdist.run.reports import live_screen
 
         each, tables = read()
-        terminal.say("\n\n".join([live_screen.plain(each), *tables]), sys.stdout)
+        terminal.print_line("\n\n".join([live_screen.plain(each), *tables]), sys.stdout)
 
 
 def draw(read: Read, least_seconds: float = LEAST_SECONDS) -> None:
@@ -102,7 +106,9 @@ def serve(runs: Sequence[Path], text: str, key_file: Path | None = None) -> None
     from jaxdist.run.reports import comparison, live_page
 
     host, port = server.read_address(text)
-    following, trainings = tail_metrics.followed(runs), jobs_table.following(key_file)
+    from jaxdist.run.joint import sites_table
+
+    following, trainings = tail_metrics.followed(runs), sites_table.following(key_file)
 
     # A new result of `following` is another dictionary.
     known: list[tuple[object, dict[str, comparison.Run]]] = [(None, {})]
@@ -119,13 +125,13 @@ def serve(runs: Sequence[Path], text: str, key_file: Path | None = None) -> None
         return known[0][1]
 
     def sites() -> str:
-        return jobs_table.section(trainings(path for path, _ in following().values()))
+        return sites_table.section(trainings(path for path, _ in following().values()))
 
     with server.bound((host, port), {"/": live_page.live(read, sites)}) as listening:
         port = listening.server_port
-        terminal.say(f"http://{host}:{port} shows the runs until Ctrl-C", sys.stdout)
+        terminal.print_line(f"http://{host}:{port} shows the runs until Ctrl-C", sys.stdout)
         if not host.startswith("127."):
-            terminal.say(
+            terminal.print_line(
                 f"jaxdist: anyone on the network of {host} can read these runs; write --http "
                 f"{server.LOOPBACK}:{port} to show them on this machine only",
                 sys.stderr,

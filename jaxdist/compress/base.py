@@ -9,9 +9,9 @@ import jax.numpy as jnp
 from jaxdist import keys
 from jaxdist.arguments import is_share
 from jaxdist.errors import Refused
+from jaxdist.type_aliases import PyTree
 from jaxdist.worker.shapes import shapes_of, size_bytes
 
-PyTree = Any
 # How to compute a mean over workers from their payloads. `sum`: sum payloads that were drawn with one
 # shared key. `gather`: send all payloads to all workers. `exchange`: send one part of each array to each
 # worker, which compresses the mean again.

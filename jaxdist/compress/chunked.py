@@ -10,8 +10,9 @@ import jax.numpy as jnp
 from jax import lax
 
 from jaxdist.arguments import check_integer
-from jaxdist.compress.base import Compressor, PyTree, floating, normalized
+from jaxdist.compress.base import Compressor, floating, normalized
 from jaxdist.compress.bits import pack_wide, unpack_wide
+from jaxdist.type_aliases import PyTree
 from jaxdist.worker.precision import widened
 
 EXAMPLE = "compress.chunked_top_k(64, chunk=4096, bits=2)"

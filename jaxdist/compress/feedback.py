@@ -1,13 +1,11 @@
 """Settings of compressors with error feedback, and of low-rank reduction."""
 
-from collections.abc import Callable
 from typing import Any, Literal, NamedTuple
 
 from jaxdist.arguments import check_integer, is_probability
-from jaxdist.compress.base import Compressor, PyTree, check_compressor, contractive
+from jaxdist.compress.base import Compressor, check_compressor, contractive
 from jaxdist.errors import Refused
-
-Schedule = Callable[[Any], Any]
+from jaxdist.type_aliases import PyTree, Schedule
 
 
 class Feedback(NamedTuple):

@@ -8,8 +8,9 @@ import jax.numpy as jnp
 
 from jaxdist.arguments import check_integer
 from jaxdist.compress import bits
-from jaxdist.compress.base import Compressor, PyTree, floating, normalized
+from jaxdist.compress.base import Compressor, floating, normalized
 from jaxdist.errors import Refused
+from jaxdist.type_aliases import PyTree
 from jaxdist.worker.precision import widened
 
 

@@ -11,7 +11,8 @@ import jax
 import jax.numpy as jnp
 
 from jaxdist.compress import bits
-from jaxdist.compress.base import Compressor, PyTree, floating
+from jaxdist.compress.base import Compressor, floating
+from jaxdist.type_aliases import PyTree
 from jaxdist.worker.precision import widened
 
 

@@ -12,7 +12,8 @@ from jax import lax
 
 from jaxdist.arguments import check_integer
 from jaxdist.compress import cosine
-from jaxdist.compress.base import Compressor, PyTree, check_ratio, floating
+from jaxdist.compress.base import Compressor, check_ratio, floating
+from jaxdist.type_aliases import PyTree
 from jaxdist.worker.precision import widened
 
 

@@ -23,8 +23,8 @@ if TYPE_CHECKING:
     from jaxdist.fields.detection import coco as coco
     from jaxdist.fields.detection import prepared_boxes as prepared_boxes
     from jaxdist.fields.detection import scenes as scenes
-    from jaxdist.fields.pictures import image_files as image_files
-    from jaxdist.fields.pictures import photographs as photographs
+    from jaxdist.fields.images import image_files as image_files
+    from jaxdist.fields.images import photographs as photographs
     from jaxdist.fields.recommendation import clicks as clicks
     from jaxdist.fields.recommendation import ratings as ratings
     from jaxdist.fields.sentiment import rated_texts as rated_texts

@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Any
 
 import jax
 import numpy as np
@@ -12,8 +11,7 @@ from jaxdist.arguments import is_count
 from jaxdist.data import aligned_arrays
 from jaxdist.data.randomness import generator
 from jaxdist.errors import Refused
-
-PyTree = Any
+from jaxdist.type_aliases import PyTree
 
 
 @dataclass(frozen=True, eq=False)

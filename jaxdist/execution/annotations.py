@@ -12,9 +12,8 @@ from jaxdist.adapter.leaves import Name, leaves_of, name_of, text_of
 from jaxdist.adapter.selectors import PARAMS
 from jaxdist.adapter.split_model import entries_of
 from jaxdist.errors import Refused
+from jaxdist.type_aliases import PyTree
 from jaxdist.worker import AXIS
-
-PyTree = Any
 
 # A mesh axis over which a state is split while it is only read. It is no annotation.
 SPARE = "spare"

@@ -11,8 +11,7 @@ import jax
 import jax.numpy as jnp
 
 from jaxdist.errors import Refused
-
-PyTree = Any
+from jaxdist.type_aliases import PyTree
 
 
 def examples(axes: PyTree, batch: PyTree) -> list[bool]:

@@ -11,10 +11,9 @@ from jax.core import Tracer
 from jaxdist import keys
 from jaxdist.adapter.roles import NOTHING, Untrained
 from jaxdist.adapter.split_model import SplitModel, split
-from jaxdist.algorithms.base import Algorithm, Params, State, check_real
+from jaxdist.algorithms.base import Algorithm, State, check_real
 from jaxdist.errors import Refused
-
-PyTree = Any
+from jaxdist.type_aliases import Params, PyTree
 
 
 def check_metrics(metrics: Any) -> None:

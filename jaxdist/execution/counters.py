@@ -11,8 +11,7 @@ import jax
 import jax.numpy as jnp
 
 from jaxdist import worker
-
-PyTree = Any
+from jaxdist.type_aliases import PyTree
 
 
 def is_integer(x: Any) -> bool:

@@ -13,11 +13,10 @@ from jax.extend.core.primitives import custom_vjp_call_p
 from jaxdist import worker
 from jaxdist.execution import counters
 from jaxdist.execution.model_calls import UPDATED, Inputs, Weights, cast_weights
-from jaxdist.worker.isolated import isolated
+from jaxdist.type_aliases import Params, PyTree
 from jaxdist.worker.precision import widened
+from jaxdist.worker.sequential_vmap import isolated
 
-PyTree = Any
-Params = Any
 Loss = Callable[[Params, PyTree, jax.Array], tuple[jax.Array, dict[str, Any]]]
 
 

@@ -11,10 +11,10 @@ from jax.custom_batching import sequential_vmap
 
 from jaxdist import worker
 from jaxdist.algorithms.base import State
-from jaxdist.algorithms.spikes import skipped_in
+from jaxdist.algorithms.optax_tools.spikes import skipped_in
+from jaxdist.type_aliases import PyTree
 from jaxdist.worker.precision import widened
 
-PyTree = Any
 RATE = "learning_rate"
 
 

@@ -12,12 +12,12 @@ import numpy as np
 from jax.extend.core import ClosedJaxpr, Literal, jaxpr_as_fun, jaxprs_in_params
 
 from jaxdist import keys, worker
-from jaxdist.algorithms.jaxprs import pruned
+from jaxdist.algorithms.optax_tools.jaxprs import pruned
 from jaxdist.errors import Refused
-from jaxdist.execution.dropped_statistics import STATISTICS, check_returned, written_statistics
+from jaxdist.execution.batch_stats_check import STATISTICS, check_returned, written_statistics
 from jaxdist.execution.model_calls import UPDATED, Inputs, Weights
+from jaxdist.type_aliases import PyTree
 
-PyTree = Any
 JAX_FOLDER = os.path.dirname(jax.__file__) + os.sep
 
 

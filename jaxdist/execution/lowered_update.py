@@ -7,10 +7,11 @@ import jax.numpy as jnp
 from jax.sharding import AbstractMesh, AxisType
 
 from jaxdist import keys, worker
-from jaxdist.algorithms.base import Params, State
+from jaxdist.algorithms.base import State
 from jaxdist.execution import worker_map
 from jaxdist.execution.trainer import Trainer
 from jaxdist.features import compose, partition
+from jaxdist.type_aliases import Params
 
 
 def lowered_update(trainer: Trainer, params: Params) -> Any:

@@ -14,8 +14,7 @@ import optax
 
 from jaxdist.adapter.leaves import is_module
 from jaxdist.adapter.split_model import SplitModel, other_views, trained_part
-
-PyTree = Any
+from jaxdist.type_aliases import PyTree
 
 
 @jax.tree_util.register_pytree_with_keys_class

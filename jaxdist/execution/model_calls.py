@@ -13,9 +13,7 @@ from jaxdist.adapter.split_model import Layout, SplitModel
 from jaxdist.errors import Refused
 from jaxdist.execution.worker_axes import NO_AXES, WorkerAxes
 from jaxdist.keys import folded, is_key
-
-PyTree = Any
-Params = Any
+from jaxdist.type_aliases import Params, PyTree
 
 # The entry of aux with the updated mutable arrays, by their index in the model.
 UPDATED = "the updated state of the model"

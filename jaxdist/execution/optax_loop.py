@@ -9,8 +9,9 @@ import jax.numpy as jnp
 import optax
 
 from jaxdist import keys, worker
-from jaxdist.algorithms.base import UPDATE, Algorithm, Params, State, check_real
+from jaxdist.algorithms.base import UPDATE, Algorithm, State, check_real
 from jaxdist.errors import Refused
+from jaxdist.type_aliases import Params
 from jaxdist.worker import scope
 
 

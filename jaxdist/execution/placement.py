@@ -13,9 +13,8 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from jaxdist.data import aligned_arrays
 from jaxdist.errors import Refused
 from jaxdist.keys import is_key
+from jaxdist.type_aliases import PyTree
 from jaxdist.worker import AXIS
-
-PyTree = Any
 
 
 class Rows(NamedTuple):

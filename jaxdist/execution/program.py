@@ -10,12 +10,12 @@ from jax import lax
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jaxdist.adapter.abstract import is_function
-from jaxdist.algorithms.base import Params, State
-from jaxdist.algorithms.jaxprs import pruned
+from jaxdist.algorithms.base import State
+from jaxdist.algorithms.optax_tools.jaxprs import pruned
 from jaxdist.execution import annotations as annotations_of
 from jaxdist.execution import state_sharding, worker_map
 from jaxdist.execution.annotations import Annotations
-from jaxdist.execution.room_checks import check_rooms
+from jaxdist.execution.state_checks import check_rooms
 from jaxdist.execution.step import (
     StepSpec,
     evaluation_point,
@@ -25,10 +25,9 @@ from jaxdist.execution.step import (
     step_of_any_variant,
 )
 from jaxdist.processes import coordinator
-from jaxdist.worker.isolated import isolated
+from jaxdist.type_aliases import Params, PyTree
 from jaxdist.worker.scope import Link
-
-PyTree = Any
+from jaxdist.worker.sequential_vmap import isolated
 
 ROOMS = worker_map.ROOMS
 

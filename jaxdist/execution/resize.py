@@ -19,8 +19,6 @@ from jaxdist.features.resizing import without_outliers
 from jaxdist.keys import is_key
 from jaxdist.processes.global_arrays import on_host
 
-PyTree = Any
-
 PARAMETERS_ONLY = (
     "the algorithm does not define how to resize: parameters are kept, all other state is reset"
 )

@@ -12,7 +12,7 @@ from jax.extend.core import ClosedJaxpr, jaxpr_as_fun
 from jax.sharding import NamedSharding, PartitionSpec
 
 from jaxdist.algorithms.base import State
-from jaxdist.algorithms.jaxprs import pruned
+from jaxdist.algorithms.optax_tools.jaxprs import pruned
 from jaxdist.errors import Refused
 from jaxdist.execution.trainer import Trainer
 

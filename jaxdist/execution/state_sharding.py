@@ -14,9 +14,9 @@ from jaxdist.arguments import is_count
 from jaxdist.errors import Refused
 from jaxdist.execution.annotations import Annotations, check_axes
 from jaxdist.execution.device_order import ordered_mesh
+from jaxdist.type_aliases import PyTree
 from jaxdist.worker import AXIS
 
-PyTree = Any
 Rule = Callable[[str, tuple[int, ...]], PartitionSpec]
 
 

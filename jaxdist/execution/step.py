@@ -10,7 +10,7 @@ from jax import lax
 
 from jaxdist import keys, reduction, worker
 from jaxdist.adapter.roles import NOTHING, Untrained
-from jaxdist.algorithms.base import UPDATE, Algorithm, MeanUpdate, Params, State
+from jaxdist.algorithms.base import UPDATE, Algorithm, MeanUpdate, State
 from jaxdist.execution import counters, gradient_report
 from jaxdist.execution.gradient import LocalLoss, where_active
 from jaxdist.execution.model_calls import UPDATED, Inputs, Weights
@@ -19,8 +19,7 @@ from jaxdist.execution.worker_axes import WorkerAxes
 from jaxdist.features import compose, partition
 from jaxdist.simulation.clock import Clock
 from jaxdist.simulation.network import Network
-
-PyTree = Any
+from jaxdist.type_aliases import Params, PyTree
 
 
 class Execution(NamedTuple):

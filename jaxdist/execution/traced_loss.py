@@ -10,13 +10,13 @@ from typing import Any
 import jax
 from jax.extend.core import jaxpr_as_fun
 
-from jaxdist.execution.dropped_statistics import warning_of_writes
+from jaxdist.execution.batch_stats_check import warning_of_writes
 from jaxdist.execution.loss_checks import LossTrace, trace_loss
 from jaxdist.execution.model_calls import Inputs, Weights, loss_of
 from jaxdist.execution.worker_axes import WorkerAxes
 from jaxdist.keys import key as new_key
+from jaxdist.type_aliases import PyTree
 
-PyTree = Any
 # The options of JAX that change what a function is traced to.
 OPTIONS = (
     "jax_enable_x64",

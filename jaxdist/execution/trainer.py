@@ -12,15 +12,16 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jaxdist.adapter.abstract import is_function
 from jaxdist.adapter.split_model import merge, split
-from jaxdist.algorithms import privacy
-from jaxdist.algorithms.base import Algorithm, Params, State
+from jaxdist.algorithms.base import Algorithm, State
+from jaxdist.algorithms.local_updates import privacy
 from jaxdist.any_mesh import under_any_mesh
 from jaxdist.arguments import check_function
 from jaxdist.deprecated import keep_arguments
 from jaxdist.execution import batch_axes as axes_of_batch
-from jaxdist.execution import checks, program, state_sharding, traced_params, worker_traces
+from jaxdist.execution import checks, program, sharded_init, state_sharding, worker_traces
 from jaxdist.execution.annotations import Annotations, replicated_note
 from jaxdist.execution.gradient import Loss
+from jaxdist.execution.jit_cache_key import same
 from jaxdist.execution.mask_checks import warn_of_missed_names
 from jaxdist.execution.placement import (
     call_from_host,
@@ -32,12 +33,11 @@ from jaxdist.execution.placement import (
     rows_in,
     signature_of,
 )
-from jaxdist.execution.same_function import same
+from jaxdist.execution.sharded_init import TracedParams
 from jaxdist.execution.step import StepSpec
-from jaxdist.execution.traced_params import TracedParams
 from jaxdist.processes import equal_values
+from jaxdist.type_aliases import Params, PyTree
 
-PyTree = Any
 Metrics = dict[str, Any]
 
 # XLA on CPU aborts the process if more than 32 steps with a collective are in flight. Waiting costs the host
@@ -124,7 +124,7 @@ class Trainer:
             every parameter. A function that cannot be traced is called in every process.
         """
         if is_function(params):
-            params = traced_params.initial(params, self.spec.untrained, self.spec.axes)
+            params = sharded_init.initial(params, self.spec.untrained, self.spec.axes)
         if isinstance(params, TracedParams):
             return self._init_in_place(params)
         params = checks.as_params(params, self.spec.untrained)
@@ -160,7 +160,7 @@ class Trainer:
             made = jax.lax.with_sharding_constraint(params.make(*constants), where)
             return self.programs.start(pinned, made)
 
-        constants = traced_params.put_constants(params, self.mesh)
+        constants = sharded_init.put_constants(params, self.mesh)
         return jax.block_until_ready(jax.jit(start)(*constants))  # as in `init`
 
     def _check_close(self, name: str, tree: PyTree) -> None:
@@ -186,12 +186,12 @@ class Trainer:
         """
         if is_function(params):
             with jax.set_mesh(self.mesh):
-                params = traced_params.traced(params, self.spec.untrained, self.spec.axes)
+                params = sharded_init.traced(params, self.spec.untrained, self.spec.axes)
         if isinstance(params, TracedParams):
             params = params.shapes
         if not isinstance(params, State):
             params = split(params, self.spec.untrained)
-        shapes = traced_params.shapes_of(params)
+        shapes = sharded_init.shapes_of(params)
         self._check_rooms(shapes)
         annotated = self._annotations(params)
         return program.abstract_state(self.spec, self.mesh, shapes, annotated)

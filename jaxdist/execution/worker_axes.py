@@ -23,9 +23,8 @@ from jaxdist import any_mesh
 from jaxdist.adapter.leaves import Name, leaves_of, name_of
 from jaxdist.adapter.split_model import SplitModel
 from jaxdist.errors import Refused
+from jaxdist.type_aliases import PyTree
 from jaxdist.worker import AXIS
-
-PyTree = Any
 
 # Parts of JAX's messages.
 NO_MESH = "not under a mesh context", "requires a non-empty mesh"

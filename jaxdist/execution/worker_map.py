@@ -17,9 +17,8 @@ from jaxdist import worker
 from jaxdist.algorithms.base import State
 from jaxdist.any_mesh import tracing_without_mesh
 from jaxdist.execution import xla_rewrites
+from jaxdist.type_aliases import PyTree
 from jaxdist.worker import scope
-
-PyTree = Any
 
 # The worker axis of each field of a `State`; None: one copy for all workers.
 ROOMS = State._make((None, None, 0))

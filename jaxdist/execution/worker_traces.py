@@ -8,14 +8,12 @@ from jax.extend.core import ClosedJaxpr
 from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec
 
 from jaxdist import keys
-from jaxdist.algorithms.base import Params
 from jaxdist.execution import batch_axes
 from jaxdist.execution.loss_checks import LossTrace, check_loss
 from jaxdist.execution.model_calls import Inputs, Weights, loss_arguments
 from jaxdist.execution.state_sharding import mesh_of_worker
 from jaxdist.execution.step import StepSpec
-
-PyTree = Any
+from jaxdist.type_aliases import Params, PyTree
 
 
 def without_axes(tree: PyTree, count: int) -> PyTree:

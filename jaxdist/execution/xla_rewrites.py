@@ -14,7 +14,7 @@
   anything else is done with them. XLA turns `a * b + c` into one operation that rounds once, and `a / b`
   into `a * (1 / b)`, if it fuses both. What it fuses depends on the shapes, and so on how many workers
   share a device.
-- The gradients of a scan over layers are sent layer by layer; see `early_messages`.
+- The gradients of a scan over layers are sent layer by layer; see `overlap_reduce_scatter`.
 
 The rewrites depend on how JAX writes its programs. `JAXDIST_REWRITES=0` switches them all off, in case a new
 version of JAX breaks one.
@@ -33,11 +33,11 @@ from jax.custom_batching import custom_vmap
 from jax.extend.core import ClosedJaxpr, Jaxpr, Primitive, jaxpr_as_fun, primitives
 
 from jaxdist import worker
-from jaxdist.algorithms.jaxprs import with_equations
+from jaxdist.algorithms.optax_tools.jaxprs import with_equations
 from jaxdist.errors import Refused
-from jaxdist.execution.early_messages import sent_early
+from jaxdist.execution.overlap_reduce_scatter import sent_early
+from jaxdist.type_aliases import PyTree
 
-PyTree = Any
 # From the options and operands of an operation to the function that replaces it; None: it stays.
 Rule = Callable[..., Callable[..., Any] | None]
 

@@ -5,18 +5,15 @@ their coordinate-wise median instead. That withstands any minority, and unlike t
 suits values as well as changes.
 """
 
-from typing import Any
-
 import jax
 import jax.numpy as jnp
 
 from jaxdist import reduction, worker
 from jaxdist.keys import is_key
 from jaxdist.reduction import robust, shards
-from jaxdist.reduction.shares import by_shares, combined
+from jaxdist.reduction.robust_sharded import by_shares, combined
+from jaxdist.type_aliases import PyTree
 from jaxdist.worker.precision import widened
-
-PyTree = Any
 
 
 def over_workers(

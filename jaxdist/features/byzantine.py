@@ -8,11 +8,12 @@ import jax.numpy as jnp
 import numpy as np
 
 from jaxdist import reduction, worker
-from jaxdist.algorithms.base import Algorithm, Params, State
+from jaxdist.algorithms.base import Algorithm, State
 from jaxdist.arguments import is_count
 from jaxdist.errors import Refused
 from jaxdist.features.wrapping import wrapper
 from jaxdist.simulation.attacks import Attack, Known
+from jaxdist.type_aliases import Params
 from jaxdist.worker.precision import widened
 
 LIES = np.uint32(2**32 - 2)  # folded into the key, so that the method draws other numbers

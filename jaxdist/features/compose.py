@@ -18,17 +18,18 @@ import jax
 
 from jaxdist import worker
 from jaxdist.adapter.roles import Untrained
-from jaxdist.algorithms import privacy
-from jaxdist.algorithms.base import Algorithm, MeanUpdate, Params, State
+from jaxdist.algorithms.base import Algorithm, MeanUpdate, State
+from jaxdist.algorithms.local_updates import privacy
 from jaxdist.algorithms.local_updates.federated import FederatedShared
 from jaxdist.errors import Refused
 from jaxdist.features import partition, personal, sparsity, statistics
 from jaxdist.features.faulty import among_present, unless_absent
+from jaxdist.features.partitioned_algorithm import with_untrained
 from jaxdist.features.timed import timed
-from jaxdist.features.untrained import with_untrained
 from jaxdist.simulation import faults
 from jaxdist.simulation.clock import Clock
 from jaxdist.simulation.network import Network
+from jaxdist.type_aliases import Params
 
 LEAK = (
     "jd.privacy lets only the clipped and noised mean of a round leave the clients, but this run also sends "

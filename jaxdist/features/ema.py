@@ -10,11 +10,12 @@ import optax
 
 from jaxdist import reduction, worker
 from jaxdist.algorithms import resize_rules
-from jaxdist.algorithms.base import Algorithm, MeanReadout, OuterStep, Params, State
+from jaxdist.algorithms.base import Algorithm, MeanReadout, OuterStep, State
 from jaxdist.arguments import is_part
 from jaxdist.errors import Refused
 from jaxdist.features import lags
 from jaxdist.features.wrapping import wrapped, wrapper
+from jaxdist.type_aliases import Params
 from jaxdist.worker.precision import widened
 
 

@@ -2,14 +2,13 @@
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any
 
 from jaxdist import reduction
-from jaxdist.algorithms.base import Algorithm, Params, State
+from jaxdist.algorithms.base import Algorithm, State
 from jaxdist.errors import Refused
 from jaxdist.features.wrapping import innermost
+from jaxdist.type_aliases import Params, PyTree
 
-PyTree = Any
 NEEDED = {"params", "inner"}
 
 

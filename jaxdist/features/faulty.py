@@ -8,9 +8,10 @@ import jax
 import optax
 
 from jaxdist import worker
-from jaxdist.algorithms.base import Algorithm, MeanReadout, Params, State
+from jaxdist.algorithms.base import Algorithm, MeanReadout, State
 from jaxdist.features.wrapping import wrapper
 from jaxdist.simulation import faults
+from jaxdist.type_aliases import Params
 
 
 @wrapper("jd.faulty simulates faults within one launch, and sites fail by themselves; leave it out")

@@ -5,14 +5,11 @@
 A lag of zero is a valid start at any time, so a checkpoint without lags can be resumed.
 """
 
-from typing import Any
-
 import jax
 import jax.numpy as jnp
 
+from jaxdist.type_aliases import PyTree
 from jaxdist.worker.precision import widened
-
-PyTree = Any
 
 
 def zeros(tree: PyTree) -> PyTree:

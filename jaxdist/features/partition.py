@@ -15,11 +15,10 @@ from jaxdist.adapter.split_model import (
     Layout,
     entries_of,
 )
-from jaxdist.algorithms.base import Params, State
+from jaxdist.algorithms.base import State
 from jaxdist.features.personal import WithPersonal
 from jaxdist.keys import folded, is_key
-
-PyTree = Any
+from jaxdist.type_aliases import Params, PyTree
 
 
 class SharedEntries(NamedTuple):

@@ -17,13 +17,12 @@ from jaxdist import worker
 from jaxdist.adapter.selectors import Selector
 from jaxdist.adapter.split_model import Layout, SplitModel, trained_part
 from jaxdist.algorithms import resize_rules
-from jaxdist.algorithms.base import Algorithm, OuterStep, Params, State, apply, local_init
-from jaxdist.algorithms.local_updates.schedule_numbers import with_schedules_of
+from jaxdist.algorithms.base import Algorithm, OuterStep, State, apply, local_init
+from jaxdist.algorithms.local_updates.schedule_state import with_schedules_of
 from jaxdist.errors import Refused
 from jaxdist.features import aggregates, lags, sparsity
 from jaxdist.features.wrapping import wrapped
-
-PyTree = Any
+from jaxdist.type_aliases import Params, PyTree
 
 
 class Lags(NamedTuple):

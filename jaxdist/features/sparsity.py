@@ -8,12 +8,12 @@ import jax.numpy as jnp
 from jax.tree_util import GetAttrKey
 
 from jaxdist import worker
-from jaxdist.algorithms import privacy
-from jaxdist.algorithms.base import Params, State
-from jaxdist.algorithms.pruning import PrunedState
-from jaxdist.algorithms.pruning_masks import Groups, largest, largest_of_groups
+from jaxdist.algorithms.base import State
+from jaxdist.algorithms.local_updates import privacy
+from jaxdist.algorithms.optax_tools.pruning import PrunedState
+from jaxdist.algorithms.optax_tools.pruning_masks import Groups, largest, largest_of_groups
+from jaxdist.type_aliases import Params, PyTree
 
-PyTree = Any
 Masks = dict[Any, jax.Array]  # by the key path of a parameter
 
 

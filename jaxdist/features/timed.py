@@ -7,11 +7,12 @@ import jax.numpy as jnp
 import numpy as np
 
 from jaxdist import worker
-from jaxdist.algorithms.base import Algorithm, Params, State, bytes_sent
+from jaxdist.algorithms.base import Algorithm, State, bytes_sent
 from jaxdist.errors import Refused
 from jaxdist.features.wrapping import wrapped, wrapper
 from jaxdist.simulation.clock import Clock, duration, later
 from jaxdist.simulation.network import Network
+from jaxdist.type_aliases import Params
 
 
 class Elapsed(NamedTuple):

@@ -9,11 +9,12 @@ from typing import Any
 
 from jaxdist import limits
 from jaxdist.errors import Refused
-from jaxdist.joint import rounds, sealing, stamps
+from jaxdist.joint import message_metadata, rounds, sealing
+from jaxdist.joint.settings import RUN_FILES
 from jaxdist.joint.shared_folder import Invalid, Shared
 from jaxdist.storage import paths
 
-RECORD = "joint.json"
+RECORD, PLACE, KEY_PLACE, SUMMARIES = RUN_FILES
 # A record without facts, by which sites that exchange summaries before they know their model have a training.
 EARLY_RECORD = "training.json"
 # In a record: a random name of the training, which all of its jobs have; the first releases wrote none. The
@@ -27,11 +28,6 @@ STEPS, NUMBERS, FORMULA = (
 )
 # The beginning of the names of the entries of `Task.meaning`, which every site must have.
 MEANING = "the task's "
-# In the folder of a run: the path or URL of the folder that it shares with other jobs, and that of its key.
-PLACE, KEY_PLACE = "joint_folder.txt", "joint_key_file.txt"
-# There too: the summaries of the inputs of all sites.
-SUMMARIES = "joint_inputs.json"
-IN_RUN = RECORD, PLACE, KEY_PLACE, SUMMARIES
 
 
 def read(folder: Path, name: str = RECORD) -> dict[str, Any]:
@@ -260,8 +256,11 @@ def check_training(
 
 def _has_sent(shared: Shared, job: int) -> bool:
     """Whether a job has a valid message; a forged one must not keep it out."""
-    folder = stamps.message_folder(job)
-    return any(stamps.read_stamp(shared, folder, n) for n in stamps.stored(shared, folder))
+    folder = message_metadata.message_folder(job)
+    return any(
+        message_metadata.read_stamp(shared, folder, n)
+        for n in message_metadata.stored(shared, folder)
+    )
 
 
 def join(root: Path, run: Path, *, taken: int, version: str, key_file: Path | None = None) -> None:

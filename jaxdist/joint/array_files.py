@@ -73,7 +73,7 @@ def _placed(leaf: Leaf, x: jax.Array) -> tuple[tuple[tuple[int, ...], ...], dict
 
 
 def write(
-    shared: Shared, prefix: str, share: Share, *, codec: str, moved: Callable[[], None]
+    shared: Shared, prefix: str, share: Share, *, codec: str, heartbeat: Callable[[], None]
 ) -> None:
     """Writes the files of this process, whose names begin with a prefix."""
     packer = _codec(codec)
@@ -81,7 +81,7 @@ def write(
     def put(file: File) -> None:
         data = b"".join(part.tobytes() for part in share.files.pop(file))
         shared.write(_name(prefix, file), packer.compress(data, asbytes=True) if packer else data)
-        moved()
+        heartbeat()
 
     size_bytes = sum(part.nbytes for parts in share.files.values() for part in parts)
     transfers.each(put, [*share.files])
@@ -96,7 +96,7 @@ def read(
     targets: Mapping[str, jax.ShapeDtypeStruct],
     *,
     codec: str,
-    moved: Callable[[], None],
+    heartbeat: Callable[[], None],
 ) -> dict[str, jax.Array]:
     """Reads what the devices of this process hold of some arrays; no process waits for another.
 
@@ -129,7 +129,7 @@ def read(
             stored = stored.view(buffer.dtype).reshape(pieces.shape_of(place))
             common = pieces.overlap(box, place) or ()
             buffer[pieces.slices(common, box)] = stored[pieces.slices(common, place)]
-        moved()
+        heartbeat()
 
     transfers.each(get, [*wanted])
     # One array after the other, so that the host does not hold all of them twice.

@@ -3,7 +3,7 @@
 from typing import Any
 
 from jaxdist.algorithms.base import Algorithm
-from jaxdist.algorithms.topology_checks import check_doubly_stochastic
+from jaxdist.algorithms.decentralized.topology_checks import check_doubly_stochastic
 from jaxdist.errors import Refused
 from jaxdist.joint.settings import Joint
 

@@ -1,10 +1,9 @@
 """The heads of the messages that a site has seen while it waits for a round, and those that it ignores."""
 
-from collections.abc import Callable
-
-from jaxdist.joint import stamps
+from jaxdist.joint import message_metadata
+from jaxdist.joint.message_metadata import Stamp
 from jaxdist.joint.shared_folder import Invalid, Shared
-from jaxdist.joint.stamps import Stamp
+from jaxdist.type_aliases import Log
 
 
 class Inbox:
@@ -18,19 +17,21 @@ class Inbox:
       rejected: the messages with a valid head whose arrays are invalid.
     """
 
-    def __init__(self, shared: Shared, say: Callable[[str], None]) -> None:
+    def __init__(self, shared: Shared, log: Log) -> None:
         self.valid: dict[tuple[int, int], Stamp] = {}
         self.invalid: set[tuple[int, int]] = set()
         self.rejected: set[tuple[int, int]] = set()
         self._named: set[tuple[int, int]] = set()
-        self._shared, self._say = shared, say
+        self._shared, self._say = shared, log
 
     def fetch(self, job: int, number: int) -> bool:
         """Whether a site has written a message for a round, with a valid head."""
         place = job, number
         if place not in self.valid and place not in self.rejected:
             try:
-                head = stamps.read_head(self._shared, stamps.message_folder(job), number)
+                head = message_metadata.read_head(
+                    self._shared, message_metadata.message_folder(job), number
+                )
             except Invalid as error:
                 self.name(place, str(error))
                 self.invalid.add(place)

@@ -6,21 +6,20 @@ Every process writes and reads only what its devices hold, and all files are ver
 
 import secrets
 from collections.abc import Callable, Collection
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 
 from jaxdist.checkpoint import orbax_arrays, step_folders
 from jaxdist.checkpoint.reading import read_arrays
 from jaxdist.errors import NoRoom
-from jaxdist.joint import array_files, rounds, stamps
+from jaxdist.joint import array_files, message_metadata, rounds
+from jaxdist.joint.message_metadata import HEAD, SNAPSHOTS, Head, Stamp
 from jaxdist.joint.pieces import Leaf
 from jaxdist.joint.shared_folder import Invalid, Shared
-from jaxdist.joint.stamps import HEAD, SNAPSHOTS, Head, Stamp
 from jaxdist.processes import coordinator, keepalive
 from jaxdist.storage import manifest, paths
-
-PyTree = Any
+from jaxdist.type_aliases import PyTree
 
 ARRAYS = "arrays"
 
@@ -53,8 +52,8 @@ def write(
     number: int,
     message: Ready,
     *,
-    check: Callable[[], None] = lambda: None,
-    moved: Callable[[], None] = lambda: None,
+    assert_lock_held: Callable[[], None] = lambda: None,
+    heartbeat: Callable[[], None] = lambda: None,
 ) -> None:
     """Writes a message or an outer state; a thread may do so, as it starts no program.
 
@@ -63,13 +62,13 @@ def write(
       folder: of this site's messages, or of its outer states.
       number: of the round.
       message: the result of `ready`.
-      check: raises an error if the shared folder is another one now.
-      moved: called whenever any process gets on.
+      assert_lock_held: raises an error if the shared folder is another one now.
+      heartbeat: called whenever any process gets on.
 
     Raises:
       NoRoom: a file was not written; in all processes.
     """
-    others = keepalive.exchange(f"write {folder.split('/')[0]}", moved)
+    others = keepalive.exchange(f"write {folder.split('/')[0]}", heartbeat)
     is_remote, (stamp, share) = bool(paths.is_remote(shared.root)), message
     head = Head(stamp, share.leaves, array_files.ZSTD if is_remote else "")
 
@@ -84,13 +83,13 @@ def write(
 
     def arrays() -> None:
         if not is_remote:  # a folder that is gone would be made again
-            check()
+            assert_lock_held()
         prefix = _prefix(folder, number, stamp)
-        array_files.write(shared, prefix, share, codec=head.codec, moved=others.tell)
+        array_files.write(shared, prefix, share, codec=head.codec, heartbeat=others.tell)
 
     def commit() -> None:
-        check()
-        stamps.write_head(shared, folder, number, head)
+        assert_lock_held()
+        message_metadata.write_head(shared, folder, number, head)
 
     fault = next(filter(None, others.collect(fault_of(arrays))), "")
     if coordinator.is_first() and not fault:
@@ -105,7 +104,7 @@ def read(
     number: int,
     like: PyTree,
     *,
-    moved: Callable[[], None] = lambda: None,
+    heartbeat: Callable[[], None] = lambda: None,
 ) -> tuple[PyTree, Stamp]:
     """Reads a part of what a site has stored for a round; all processes call this function.
 
@@ -114,23 +113,23 @@ def read(
       folder: of that site's messages, or of its outer states.
       number: of the round.
       like: the wanted part, as arrays or shapes with shardings, at the same paths.
-      moved: called whenever any process gets on.
+      heartbeat: called whenever any process gets on.
 
     Raises:
       Refused: it is invalid or gone for any process, or lacks this part.
     """
-    others, named = keepalive.exchange("read message", moved), orbax_arrays.named(like)
+    others, named = keepalive.exchange("read message", heartbeat), orbax_arrays.named(like)
     leaves = dict(enumerate(x for _, x in named))
     targets = orbax_arrays.targets_of(leaves)
     fault, data, head = "", {}, Head(Stamp(), [])
     try:
-        if (stored := stamps.read_head(shared, folder, number)) is None:
+        if (stored := message_metadata.read_head(shared, folder, number)) is None:
             raise Invalid(f"{shared.path(folder)} has no round {number}")
         head = stored
         if head.leaves is not None:
             by_name = {named[int(i)][0]: x for i, x in targets.items()}
             given = _prefix(folder, number, head.stamp), [Leaf(*x) for x in head.leaves], by_name
-            arrays = array_files.read(shared, *given, codec=head.codec, moved=others.tell)
+            arrays = array_files.read(shared, *given, codec=head.codec, heartbeat=others.tell)
             data = {i: arrays[named[int(i)][0]] for i in targets}
     except Invalid as error:
         fault = str(error)
@@ -141,7 +140,7 @@ def read(
         raise Invalid(fault)
     if head.leaves is None:
         old = read_arrays(
-            shared.path(folder), named, step=number, moved=moved, partial=manifest.FORMAT
+            shared.path(folder), named, step=number, heartbeat=heartbeat, partial=manifest.FORMAT
         )
         assert old is not None, "a named round is read or refused"
         return jax.tree.unflatten(jax.tree.structure(like), old.state), head.stamp
@@ -156,18 +155,28 @@ def _prefix(folder: str, number: int, stamp: Stamp) -> str:
 def snapshots(shared: Shared, *, most: int) -> list[tuple[int, int]]:
     """The stored outer states of rounds up to `most` as (round, job), newest first."""
     jobs = shared.numbers(SNAPSHOTS)
-    stored = [(n, job) for job in jobs for n in stamps.stored(shared, stamps.snapshot_folder(job))]
+    stored = [
+        (n, job)
+        for job in jobs
+        for n in message_metadata.stored(shared, message_metadata.snapshot_folder(job))
+    ]
     return sorted((place for place in stored if place[0] <= most), reverse=True)
 
 
 def version_of(shared: Shared, job: int, number: int) -> str:
     """The version of the outer state that a job has stored after a round; empty if that is gone."""
-    return (stamps.read_stamp(shared, stamps.snapshot_folder(job), number) or Stamp()).version
+    return (
+        message_metadata.read_stamp(shared, message_metadata.snapshot_folder(job), number)
+        or Stamp()
+    ).version
 
 
 def is_stored(shared: Shared, job: int, number: int) -> bool:
     """Whether a job has stored the outer state after a round, with a valid head."""
-    return stamps.read_stamp(shared, stamps.snapshot_folder(job), number) is not None
+    return (
+        message_metadata.read_stamp(shared, message_metadata.snapshot_folder(job), number)
+        is not None
+    )
 
 
 def oldest_needed(shared: Shared, number: int, *, readers: Collection[int], snapshot: int) -> int:
@@ -184,16 +193,21 @@ def oldest_needed(shared: Shared, number: int, *, readers: Collection[int], snap
     """
     before = rounds.read(shared, number)
     members = sorted({*readers} & {*(before.jobs if before else ())})
-    each = (stamps.read_stamp(shared, stamps.message_folder(job), number) for job in members)
+    each = (
+        message_metadata.read_stamp(shared, message_metadata.message_folder(job), number)
+        for job in members
+    )
     return min([snapshot, *(stamp.saved if stamp else 0 for stamp in each)])
 
 
-def prune(shared: Shared, folder: str, oldest: int, *, check: Callable[[], None]) -> None:
+def prune(
+    shared: Shared, folder: str, oldest: int, *, assert_lock_held: Callable[[], None]
+) -> None:
     """Removes what a folder has of the rounds before one, also of interrupted writes."""
     heads, arrays = shared.numbers(folder, HEAD), shared.numbers(f"{folder}/{ARRAYS}")
     old = shared.numbers(folder) if shared.has_checkpoints else []
     if numbers := sorted(number for number in {*heads, *arrays, *old} if number < oldest):
-        check()
+        assert_lock_held()
     for number in numbers:
         paths.unlink(shared.path(f"{folder}/{number}{HEAD}"), missing_ok=True)
         if number in arrays:

@@ -3,7 +3,7 @@
 from pathlib import Path
 from typing import NamedTuple
 
-from jaxdist.joint import agreement, presence, rounds, sealing, stamps, totals
+from jaxdist.joint import agreement, message_metadata, presence, rounds, sealing, totals
 from jaxdist.joint.rounds import Round
 from jaxdist.joint.shared_folder import Shared
 from jaxdist.storage import paths
@@ -79,10 +79,10 @@ def parts(root: Path, *, now: float, key: bytes | None = None) -> list[Part]:
     newest = rounds.read(shared, numbers[-1]) if numbers else None
     result = _whole(newest, jobs) if newest and newest.totals else _recent(shared, numbers, jobs)
     for job, part in enumerate(result):
-        folder = stamps.message_folder(job)
-        for last in stamps.stored(shared, folder)[-1:]:
+        folder = message_metadata.message_folder(job)
+        for last in message_metadata.stored(shared, folder)[-1:]:
             result[job] = part._replace(behind=max([last, *numbers]) - last)
-            if (stamp := stamps.read_stamp(shared, folder, last)) and stamp.time:
+            if (stamp := message_metadata.read_stamp(shared, folder, last)) and stamp.time:
                 result[job] = result[job]._replace(
                     steps=stamp.steps,
                     size_bytes=stamp.size_bytes,

@@ -4,14 +4,15 @@ import time
 from collections.abc import Callable
 from functools import partial
 
-from jaxdist.joint import rounds, stamps, totals
+from jaxdist.joint import message_metadata, rounds, totals
 from jaxdist.joint.inbox import Inbox
+from jaxdist.joint.message_metadata import Stamp
 from jaxdist.joint.presence import Presence
 from jaxdist.joint.rounds import Delivery, Round
 from jaxdist.joint.settings import Joint
 from jaxdist.joint.shared_folder import Shared
-from jaxdist.joint.stamps import Stamp
 from jaxdist.storage import transfers
+from jaxdist.type_aliases import Log
 
 # Sites whose rounds end at the same time never deliver quite together. So a quorum waits for the others
 # until this part of `round_seconds` after the end of the round, unless they were not in the round before.
@@ -35,7 +36,7 @@ class Quorum:
       steps: of the training.
       due: when the round ends at the latest, by `clock`. A site whose steps are long delivers before that,
         and must not end the round for the others.
-      say: called with each line for the user.
+      log: called with each line for the user.
       clock: `clock()` -> seconds.
     """
 
@@ -48,16 +49,16 @@ class Quorum:
         stamp: Stamp,
         steps: int,
         due: float = 0.0,
-        say: Callable[[str], None] = lambda line: None,
+        log: Log = lambda line: None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        self.inbox = Inbox(shared, say)
+        self.inbox = Inbox(shared, log)
         self.inbox.valid[joint.job, number] = stamp
         self._shared, self._number, self._joint, self._stamp = shared, number, joint, stamp
         self._steps, self._due, self._clock = steps, due, clock
         self._before = rounds.read(shared, number - 1)
         self._counted = [*((self._before and self._before.counted) or [number - 1] * joint.jobs)]
-        self._wait = rounds.Wait(clock(), joint.deadline_seconds, say)
+        self._wait = rounds.Wait(clock(), joint.deadline_seconds, log)
         self._presence = Presence(shared.root)
         self._reached: float | None = None
         self._complete: set[int] = set()  # the sites of which no further message can come
@@ -95,7 +96,7 @@ class Quorum:
         if self._counted[job] >= number - 1:
             inbox.fetch(job, number)
         elif job not in self._complete:
-            for n in stamps.stored(self._shared, stamps.message_folder(job)):
+            for n in message_metadata.stored(self._shared, message_metadata.message_folder(job)):
                 if self._counted[job] < n <= number:
                     inbox.fetch(job, n)
             if (job, number) in inbox.valid:

@@ -15,9 +15,10 @@ from typing import Any, NamedTuple
 from jaxdist.errors import Refused
 from jaxdist.joint import totals
 from jaxdist.joint.inbox import Inbox
+from jaxdist.joint.message_metadata import Stamp
 from jaxdist.joint.shared_folder import Invalid, Shared
-from jaxdist.joint.stamps import Stamp
 from jaxdist.storage import paths, transfers
+from jaxdist.type_aliases import Log
 
 MEMBERS, RETURNING = "members", "returning"
 # Between two looks at a folder, in seconds: on a disk, and in a store, which limits the rate of requests.
@@ -159,8 +160,8 @@ def asked(shared: Shared) -> dict[int, int]:
 class Wait:
     """A wait for other jobs, from `begin` on for at most so many `seconds`."""
 
-    def __init__(self, begin: float, seconds: float, say: Callable[[str], None]) -> None:
-        self._begin, self._seconds, self._say = begin, seconds, say
+    def __init__(self, begin: float, seconds: float, log: Log) -> None:
+        self._begin, self._seconds, self._say = begin, seconds, log
         self._is_reported = False
 
     def goes_on(self, now: float, missing: Sequence[int]) -> bool:
@@ -186,7 +187,7 @@ class Lockstep:
       jobs: the number of jobs.
       deadline_seconds: how long to wait, from now on.
       stamp: of this job's message.
-      say: called with each line for the user.
+      log: called with each line for the user.
       clock: `clock()` -> seconds.
 
     Example:
@@ -208,14 +209,14 @@ class Lockstep:
         jobs: int,
         deadline_seconds: float,
         stamp: Stamp,
-        say: Callable[[str], None] = lambda line: None,
+        log: Log = lambda line: None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        self.inbox = Inbox(shared, say)
+        self.inbox = Inbox(shared, log)
         self.inbox.valid[job, number] = stamp
         self._shared, self._number, self._job, self._jobs = shared, number, job, range(jobs)
         self._version, self._clock = stamp.version, clock
-        self._wait = Wait(clock(), deadline_seconds, say)
+        self._wait = Wait(clock(), deadline_seconds, log)
         self._before = before = read(shared, number - 1)
         self._regular = {*before.jobs, *before.ignored_jobs()} if before else {*self._jobs}
         self._missing = [*self._jobs]
@@ -263,7 +264,11 @@ class Lockstep:
 
 
 def conclude(
-    shared: Shared, number: int, proposal: Round, *, check: Callable[[], None] = lambda: None
+    shared: Shared,
+    number: int,
+    proposal: Round,
+    *,
+    assert_lock_held: Callable[[], None] = lambda: None,
 ) -> Round:
     """Decides a round and gives it a version, unless another job was faster.
 
@@ -271,12 +276,14 @@ def conclude(
       shared: the folder of the jobs.
       number: of the round.
       proposal: of this job.
-      check: raises an error if the folder is another one now.
+      assert_lock_held: raises an error if the folder is another one now.
 
     Returns:
       The decided round; it has no jobs if it is so old that it was removed.
     """
-    _, back, numbers = transfers.together(check, partial(asked, shared), partial(decided, shared))
+    _, back, numbers = transfers.together(
+        assert_lock_held, partial(asked, shared), partial(decided, shared)
+    )
     absent = sorted(back.keys() - {*proposal.jobs})
     chosen = proposal._replace(version=secrets.token_hex(8), absent=absent)
     if max(numbers, default=0) >= number or not decide(shared, number, chosen):

@@ -17,6 +17,7 @@ from jaxdist.joint import presence, rounds
 from jaxdist.joint.settings import Joint
 from jaxdist.joint.shared_folder import Invalid, Shared
 from jaxdist.storage import paths
+from jaxdist.type_aliases import Log
 
 INPUTS = "inputs"
 AGREED = f"{INPUTS}/agreed"
@@ -52,13 +53,13 @@ class Exchange:
         shared: Shared,
         joint: Joint,
         *,
-        say: Callable[[str], None] = lambda line: None,
+        log: Log = lambda line: None,
         pause: Callable[[float], None] = time.sleep,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self.used: Agreed = {}
         self._shared, self._joint = shared, joint
-        self._say, self._pause, self._clock = say, pause, clock
+        self._say, self._pause, self._clock = log, pause, clock
         self._written: dict[str, Any] = {}
         self._others = {*range(joint.jobs)} - {joint.job}
         self._named: set[int] = set()

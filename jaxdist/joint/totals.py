@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
-from jaxdist.joint.stamps import Stamp
+from jaxdist.joint.message_metadata import Stamp
 
 
 class Totals(NamedTuple):

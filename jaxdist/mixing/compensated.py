@@ -14,8 +14,7 @@ import jax
 import jax.numpy as jnp
 
 from jaxdist import worker
-
-PyTree = Any
+from jaxdist.type_aliases import PyTree
 
 
 class Sum(NamedTuple):

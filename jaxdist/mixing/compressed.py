@@ -1,7 +1,6 @@
 """Compressed exchanges with neighbors."""
 
 from collections.abc import Callable
-from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -15,9 +14,8 @@ from jaxdist.mixing.exact import flow
 from jaxdist.mixing.rounds import check_size, given_weights
 from jaxdist.simulation import faults
 from jaxdist.topology import Topology
+from jaxdist.type_aliases import PyTree
 from jaxdist.worker import buckets
-
-PyTree = Any
 
 
 def change_compressed(

@@ -6,7 +6,6 @@ round is selected, so that the size of the program does not grow with leaves x r
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -19,9 +18,9 @@ from jaxdist.mixing.faulty import Keeps, check_survivors, without_lost
 from jaxdist.mixing.rounds import Factor, Links, check_size, distinct_rounds, gathers, links, tables
 from jaxdist.simulation import faults
 from jaxdist.topology import Round, Topology
+from jaxdist.type_aliases import PyTree
 from jaxdist.worker import buckets
 
-PyTree = Any
 # (own and received arrays, their factors, the factors with which others weight the own arrays) -> results
 Combine = Callable[[list[jax.Array], list[Factor], list[Factor]], tuple[jax.Array, ...]]
 

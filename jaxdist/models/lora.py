@@ -15,8 +15,8 @@ from flax import linen as nn
 from flax.traverse_util import flatten_dict, unflatten_dict
 
 from jaxdist.errors import Refused
+from jaxdist.type_aliases import Params
 
-Params = Any
 # α / r of the paper. Adam takes steps of the same size for any gradient, so it acts like a learning rate.
 SCALE = 2.0
 

@@ -19,12 +19,12 @@ import jax
 import numpy as np
 import optax
 
-from jaxdist.algorithms.base import Params
 from jaxdist.errors import Refused
 from jaxdist.plan.costs import on_machines
 from jaxdist.plan.predict import METHODS, Prediction, exchange_seconds, over_a_period
 from jaxdist.simulation.network import Network
 from jaxdist.text_tables import aligned
+from jaxdist.type_aliases import Params
 
 Split = Literal["iid", "by_label"]
 TABLE = Path(__file__).with_name("steps_to_target.json")

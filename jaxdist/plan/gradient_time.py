@@ -7,7 +7,7 @@ from typing import Any
 import jax
 import numpy as np
 
-from jaxdist.algorithms.base import Params
+from jaxdist.type_aliases import Params
 
 
 def gradient_seconds(

@@ -13,9 +13,10 @@ from typing import Any, Literal, NamedTuple
 
 import jax
 
-from jaxdist.algorithms.base import Params, State
+from jaxdist.algorithms.base import State
 from jaxdist.plan.costs import Layout
 from jaxdist.text_tables import aligned
+from jaxdist.type_aliases import Params
 
 PROCESS_BYTES = (
     0.5e9  # JAX, its compiler and the programs: measured in tests/processes/test_large_models.py

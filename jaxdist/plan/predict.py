@@ -22,7 +22,7 @@ import numpy as np
 import optax
 
 from jaxdist import audit, compress, topology
-from jaxdist.algorithms.base import Algorithm, Params, bytes_at_steps
+from jaxdist.algorithms.base import Algorithm, bytes_at_steps
 from jaxdist.algorithms.decentralized.exact_diffusion import exact_diffusion
 from jaxdist.algorithms.decentralized.gossip import gossip
 from jaxdist.algorithms.decentralized.push_sum import push_sum
@@ -37,6 +37,7 @@ from jaxdist.plan.job import bytes_of
 from jaxdist.plan.roofline import Operation
 from jaxdist.simulation.waiting import Exchange
 from jaxdist.text_tables import aligned
+from jaxdist.type_aliases import Params
 
 UTILISATION = (
     0.4  # assumed share of the peak rate, between reported values of small and large models

@@ -1,3 +1,10 @@
 """Initialization, barriers and signals of several JAX processes."""
 
-from jaxdist.processes.script import initialize as initialize
+from typing import TYPE_CHECKING
+
+from jaxdist import lazy_names
+
+if TYPE_CHECKING:
+    from jaxdist.processes.script import initialize as initialize
+else:
+    __getattr__, __dir__, __all__ = lazy_names.attach(__name__, __file__)

@@ -7,8 +7,8 @@ of the others, or wait forever.
 from pathlib import Path
 
 from jaxdist.errors import Refused
+from jaxdist.lifecycle import heartbeats, watchdog
 from jaxdist.processes import coordinator
-from jaxdist.supervise import heartbeats, watchdog
 
 
 def wait_for_all(phase: str, step: int, *, folder: Path) -> None:

@@ -20,7 +20,7 @@ import jax
 
 from jaxdist import compat
 from jaxdist.errors import Refused
-from jaxdist.supervise import environment, exits, protocol, tcp_table
+from jaxdist.lifecycle import environment, exits, protocol, tcp_table
 
 LOOPBACK = ("127.", "localhost", "[::1]")
 SECONDS = 600.0  # default time to wait for other processes

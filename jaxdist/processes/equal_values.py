@@ -9,8 +9,7 @@ import numpy as np
 
 from jaxdist.errors import Refused
 from jaxdist.processes import barriers, coordinator
-
-PyTree = Any
+from jaxdist.type_aliases import PyTree
 
 SAMPLE = 32  # numbers of each array that are compared
 # Processors round differently: with the same seed, `jax.random.normal` has other last bits on those that can

@@ -2,7 +2,7 @@
 
 Every process reports its progress to process 0, which reports to all. So the watchdog of a process that waits
 does not end it while any other process gets on. If all reports stop, the stall timeout of
-`jaxdist/supervise/watchdog.py` expires.
+`jaxdist/lifecycle/watchdog.py` expires.
 """
 
 import json
@@ -33,12 +33,12 @@ class Exchange(NamedTuple):
     announce: Callable[[Any], Any]
 
 
-def exchange(name: str, moved: Callable[[], None]) -> Exchange:
+def exchange(name: str, heartbeat: Callable[[], None]) -> Exchange:
     """Begins an exchange; threads may use it while the training loop runs.
 
     Args:
       name: name of the task; all processes must use the same names in the same order.
-      moved: called in this process whenever it, or a process that it waits for, reports progress.
+      heartbeat: called in this process whenever it, or a process that it waits for, reports progress.
 
     Example:
       >>> seen = []
@@ -48,7 +48,7 @@ def exchange(name: str, moved: Callable[[], None]) -> Exchange:
     """
     mine, count = coordinator.place()
     if count == 1:
-        return Exchange(moved, lambda value: [value], lambda value: value)
+        return Exchange(heartbeat, lambda value: [value], lambda value: value)
     key, store = coordinator.once(name), coordinator.client()
     sending, reported, sent = threading.Lock(), time.monotonic(), 0
     read = [0] * count
@@ -61,7 +61,7 @@ def exchange(name: str, moved: Callable[[], None]) -> Exchange:
 
     def tell() -> None:
         nonlocal reported
-        moved()
+        heartbeat()
         if (instant := time.monotonic()) - reported >= TELL_SECONDS:
             reported = instant
             send(MORE)
@@ -73,7 +73,7 @@ def exchange(name: str, moved: Callable[[], None]) -> Exchange:
             read[process] += 1
             if text != MORE:
                 return json.loads(text)
-            (moved if mine else tell)()
+            (heartbeat if mine else tell)()
 
     def collect(value: Any) -> list[Any]:
         if mine:

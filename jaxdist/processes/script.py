@@ -12,9 +12,10 @@ from typing import NoReturn
 
 import jax
 
+from jaxdist import terminal
 from jaxdist.errors import Refused
+from jaxdist.lifecycle import environment, exits, protocol
 from jaxdist.processes import coordinator, signals, threads
-from jaxdist.supervise import environment, exits, protocol, terminal
 
 FIRST = (
     "write jd.processes.initialize() before the script makes its first array or asks for devices"

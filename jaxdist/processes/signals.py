@@ -13,8 +13,10 @@ from typing import Any
 import jax
 from jax.experimental import multihost_utils
 
+from jaxdist import terminal
+from jaxdist.lifecycle import protocol, stop_requests
 from jaxdist.processes import coordinator
-from jaxdist.supervise import protocol, stop_requests, terminal
+from jaxdist.type_aliases import Log
 
 # By signal, the handlers that `stop_requested` has replaced.
 _replaced: dict[int, Any] = {}
@@ -40,7 +42,7 @@ def _caught() -> list[int]:
 
 
 @contextlib.contextmanager
-def stop_requested(say: Callable[[str], None]) -> Iterator[Callable[[], bool]]:
+def stop_requested(log: Log) -> Iterator[Callable[[], bool]]:
     """Inside, a first signal only asks the loop to stop; the same again ends the process at once.
 
     The signals are Ctrl-C, SIGTERM, SIGHUP, and those by which schedulers warn of a time limit; which of them
@@ -64,23 +66,23 @@ def stop_requested(say: Callable[[str], None]) -> Iterator[Callable[[], bool]]:
         yield lambda: False
         return
     if jax.process_count() == 1:
-        with _heard(say, "this step is saved", tell_jax=False) as came:
+        with _heard(log, "this step is saved", tell_jax=False) as came:
             yield lambda: bool(came)
         return
-    with _heard(say, "all processes save the same step", tell_jax=True):
+    with _heard(log, "all processes save the same step", tell_jax=True):
         questions = itertools.count()  # JAX needs consecutive step numbers
         yield lambda: multihost_utils.reached_preemption_sync_point(next(questions))
 
 
 @contextlib.contextmanager
-def _heard(say: Callable[[str], None], effect: str, *, tell_jax: bool) -> Iterator[list[int]]:
+def _heard(log: Log, effect: str, *, tell_jax: bool) -> Iterator[list[int]]:
     """Inside, a thread answers the signals; yields a list to which they are added.
 
     The main thread runs no Python handlers while it waits in a collective or compiles, and a handler that
     interrupts it in the middle of a `print` can not print itself.
 
     Args:
-      say: called with a line for the user.
+      log: called with a line for the user.
       effect: what the first signal does, for that line.
       tell_jax: whether to forward it to the handler of JAX, which ignores a second one.
     """
@@ -107,7 +109,7 @@ def _heard(say: Callable[[str], None], effect: str, *, tell_jax: bool) -> Iterat
                     libc.signal(number, None)  # the default action, which ends the process
                     os.kill(os.getpid(), number)
                 stopping = True
-                say(f"stopping: {effect}; repeat the signal to stop at once")
+                log(f"stopping: {effect}; repeat the signal to stop at once")
                 forward(signal.SIGTERM)
 
     thread = threading.Thread(target=answer, name="stopping", daemon=True)
@@ -132,7 +134,7 @@ def stopped_a_run() -> bool:
     return bool(_stops)
 
 
-def check_not_stopped(say: Callable[[str], None]) -> None:
+def check_not_stopped(log: Log) -> None:
     """Ends a script that was told to stop while it trained, and now begins another run.
 
     A Ctrl-C ends only the run that it interrupts, and so do signals for which the script has a handler of its
@@ -144,7 +146,7 @@ def check_not_stopped(say: Callable[[str], None]) -> None:
     came = [number for number in coordinator.everyone("stops", _stops[-1:]) if number]
     if came:
         (number,) = came[0]
-        say(
+        log(
             f"{signal.Signals(number).name} arrived during training: the run is saved, and no other run "
             "starts; run the same script again to resume"
         )

@@ -8,9 +8,8 @@ import jax.numpy as jnp
 
 from jaxdist import worker
 from jaxdist.compress.base import size_bytes
+from jaxdist.type_aliases import PyTree
 from jaxdist.worker import buckets
-
-PyTree = Any
 
 
 class Residual(NamedTuple):

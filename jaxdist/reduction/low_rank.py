@@ -14,7 +14,8 @@ from jax import lax
 
 from jaxdist import keys, worker
 from jaxdist.compress.feedback import PowerSGD
-from jaxdist.reduction.base import PyTree, Reducer, Residual, mean, mean_bytes, wide_shape
+from jaxdist.reduction.base import Reducer, Residual, mean, mean_bytes, wide_shape
+from jaxdist.type_aliases import PyTree
 
 
 def low_rank(how: PowerSGD) -> Reducer:

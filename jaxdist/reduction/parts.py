@@ -10,7 +10,8 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jaxdist.compress.base import Compressor, PyTree
+from jaxdist.compress.base import Compressor
+from jaxdist.type_aliases import PyTree
 
 
 class Parts(NamedTuple):

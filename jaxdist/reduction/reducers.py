@@ -10,11 +10,12 @@ from jaxdist import worker
 from jaxdist.compress.base import Compressor
 from jaxdist.compress.feedback import Feedback, PowerSGD
 from jaxdist.errors import Refused
-from jaxdist.reduction.base import PyTree, Reducer, Residual, mean, mean_bytes, wide_shape
+from jaxdist.reduction.base import Reducer, Residual, mean, mean_bytes, wide_shape
+from jaxdist.reduction.compressed_all_reduce import average, average_bytes, second_residual
 from jaxdist.reduction.low_rank import low_rank, rescaled
-from jaxdist.reduction.routes import average, average_bytes, second_residual
-from jaxdist.reduction.shares import Robust, by_shares
+from jaxdist.reduction.robust_sharded import Robust, by_shares
 from jaxdist.simulation import faults
+from jaxdist.type_aliases import PyTree
 
 
 class FeedbackResidual(NamedTuple):

@@ -20,8 +20,8 @@ import jax.numpy as jnp
 
 from jaxdist import worker
 from jaxdist.arguments import check_integer, check_number
-from jaxdist.reduction.shares import Messages, Robust
-from jaxdist.worker.isolated import isolated
+from jaxdist.reduction.robust_sharded import Messages, Robust
+from jaxdist.worker.sequential_vmap import isolated
 
 FEW = 32  # messages
 

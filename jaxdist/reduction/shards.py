@@ -16,10 +16,9 @@ from jax import lax
 
 from jaxdist import worker
 from jaxdist.simulation import faults
+from jaxdist.type_aliases import PyTree
 from jaxdist.worker import buckets
 from jaxdist.worker.precision import widened
-
-PyTree = Any
 
 
 def split(tree: PyTree, workers: int) -> list[jax.Array]:
@@ -82,7 +81,7 @@ def axis_of(shape: tuple[int, ...], workers: int) -> int | None:
     """The longest axis that the workers divide; of three or more, the leading one only if no other will do.
 
     A scan computes the gradient of `[layers, inputs, outputs]` layer by layer. If every worker has a part of
-    each layer, a layer can be sent while the next is computed (`execution/early_messages.py`).
+    each layer, a layer can be sent while the next is computed (`execution/overlap_reduce_scatter.py`).
 
     >>> axis_of((8, 4), 4), axis_of((16, 4, 8), 4), axis_of((8, 3, 3), 4), axis_of((3,), 4)
     (0, 2, 0, None)

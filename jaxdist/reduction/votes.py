@@ -7,7 +7,7 @@ import jax.numpy as jnp
 
 from jaxdist import worker
 from jaxdist.compress import bits
-from jaxdist.reduction.base import PyTree
+from jaxdist.type_aliases import PyTree
 from jaxdist.worker import buckets
 
 

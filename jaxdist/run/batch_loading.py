@@ -12,8 +12,8 @@ from jaxdist import data
 from jaxdist.data import aligned_arrays
 from jaxdist.execution.trainer import Trainer
 from jaxdist.processes import coordinator
+from jaxdist.type_aliases import PyTree
 
-PyTree = Any
 STREAM = "stream"  # in the `extra` of a checkpoint
 
 

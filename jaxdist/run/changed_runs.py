@@ -21,15 +21,16 @@ import numpy as np
 
 from jaxdist.errors import Refused
 from jaxdist.processes import barriers, coordinator
-from jaxdist.run import config_file, fingerprint
-from jaxdist.run.config_file import Config
+from jaxdist.run import fingerprint
+from jaxdist.run.config import config_file
+from jaxdist.run.config.config_file import Config
 from jaxdist.run.experiment import initializer, trainer_of
 from jaxdist.run.fingerprint import OF_STEPS, Fingerprint
-from jaxdist.run.record import more_steps, provenance, run_folder, same_program
+from jaxdist.run.record import config_diff, extend_run, provenance, run_folder
 from jaxdist.run.record.run_folder import CHANGES, FINGERPRINT
 from jaxdist.run.task_checks import Checked, check_start
 from jaxdist.storage import retries
-from jaxdist.storage.metric_lines import stream_metrics
+from jaxdist.storage.metric_records import stream_metrics
 
 Record = Mapping[str, Any]
 
@@ -98,13 +99,13 @@ def compared(
     edits, then = _edits(config, record), record.get(FINGERPRINT)
     if not isinstance(then, Mapping):  # a new run, or one of an earlier release
         return Verdict(None if edits else now)
-    is_same_text = same_program.same_program(record["source"], config.source)
+    is_same_text = config_diff.same_program(record["source"], config.source)
     if not has_begun and is_same_text:
         return Verdict(now, has_new_code=bool(edits))
     is_upgraded = then.get("versions") != now["versions"]
     parts, is_longer = (
         fingerprint.differences(then, now),
-        more_steps.earlier(record, config.keywords),
+        extend_run.earlier(record, config.keywords),
     )
     if edits:
         _check_edits(config, folder, record, now, edits, is_swept=is_swept)
@@ -180,7 +181,7 @@ def _check_edits(
             "choose another folder"
         )
     parts = fingerprint.differences(then, now)
-    if parts and (earlier := more_steps.earlier(record, config.keywords)):
+    if parts and (earlier := extend_run.earlier(record, config.keywords)):
         # A schedule may depend on the steps, which is not what the edit has changed.
         config = _read_again(config, steps=earlier)
         now = fingerprint_of(config) if jax.process_count() == 1 else now

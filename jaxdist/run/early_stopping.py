@@ -4,7 +4,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 from jaxdist.arguments import check_count
 from jaxdist.errors import Refused
-from jaxdist.storage.metric_lines import Target
+from jaxdist.storage.metric_records import Target
 
 Line = Mapping[str, float]
 # `stop(lines, better)`, with `better(name)` -> "higher", "lower" or "".

@@ -10,11 +10,10 @@ from jaxdist.arguments import check_function, check_period
 from jaxdist.errors import Refused
 from jaxdist.execution.checks import check_numbers
 from jaxdist.execution.worker_axes import NO_AXES, WorkerAxes
-from jaxdist.run.measure import traced_measure
-from jaxdist.storage.metric_lines import WORST
+from jaxdist.run.eval_step import traced_measure
+from jaxdist.storage.metric_records import WORST
 from jaxdist.tasks.base import Direction, Evaluation
-
-PyTree = Any
+from jaxdist.type_aliases import PyTree
 
 DIRECTIONS = get_args(Direction)
 

@@ -18,20 +18,20 @@ from jaxdist.deprecated import keep_arguments
 from jaxdist.errors import Refused
 from jaxdist.execution.execute import run_with
 from jaxdist.execution.placement import check_integers
+from jaxdist.execution.sharded_init import shapes_of, traced
 from jaxdist.execution.step import Execution
-from jaxdist.execution.traced_params import shapes_of, traced
 from jaxdist.execution.trainer import Trainer
 from jaxdist.execution.worker_axes import WorkerAxes
-from jaxdist.joint.checks import check_joint
 from jaxdist.joint.settings import Joint
 from jaxdist.run.early_stopping import Stop
 from jaxdist.run.evaluation_checks import check_evaluations, directions
-from jaxdist.run.schedules import Schedule, check_schedules
+from jaxdist.run.schedules import check_schedules
 from jaxdist.run.task_checks import check_task
 from jaxdist.run.writers.base import Open
 from jaxdist.run.writers.tensorboard import where_installed
-from jaxdist.storage import metric_lines
+from jaxdist.storage import metric_records
 from jaxdist.tasks.base import Task
+from jaxdist.type_aliases import Schedule
 
 DEFAULT_EXECUTION, DEFAULT_KEEP = Execution(), Keep()
 
@@ -125,6 +125,8 @@ class Experiment:
                 "execution=jd.Execution(compute_dtype=jnp.bfloat16)"
             )
         if self.joint is not None:
+            from jaxdist.joint.checks import check_joint
+
             check_joint(
                 self.joint,
                 self.algorithm,
@@ -170,7 +172,7 @@ def _check_watched(experiment: Experiment) -> None:
 def better_of(experiment: Experiment, metric: str) -> Literal["higher", "lower", ""]:
     """Whether higher or lower values of `NAME/METRIC` are better; empty if unknown."""
     ends = directions(experiment.task.evaluations)
-    return metric_lines.better_of({"better": ends}, metric)
+    return metric_records.better_of({"better": ends}, metric)
 
 
 def trainer_of(experiment: Experiment, *, mesh: Mesh | None = None) -> Trainer:

@@ -21,9 +21,9 @@ from jaxdist.data import ProcessLocal, Stream
 from jaxdist.execution import program, state_sharding, worker_traces
 from jaxdist.execution.execute import loss_for
 from jaxdist.execution.loss_checks import has_custom_derivative
-from jaxdist.execution.traced_params import TracedParams
+from jaxdist.execution.sharded_init import TracedParams
 from jaxdist.keys import is_key
-from jaxdist.run.config_file import Config
+from jaxdist.run.config.config_file import Config
 from jaxdist.run.experiment import Experiment
 from jaxdist.run.record import digests, run_folder
 from jaxdist.run.task_checks import Checked

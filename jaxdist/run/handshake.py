@@ -13,11 +13,11 @@ import numpy as np
 
 from jaxdist.data import ProcessLocal
 from jaxdist.errors import Refused
+from jaxdist.lifecycle import protocol
 from jaxdist.processes import coordinator
 from jaxdist.run.batch_loading import accepts_keyword
 from jaxdist.run.experiment import intervals
-from jaxdist.run.record import files_read, run_folder
-from jaxdist.supervise import protocol
+from jaxdist.run.record import config_dependencies, run_folder
 from jaxdist.text_tables import aligned
 
 Facts = dict[str, Any]
@@ -92,7 +92,11 @@ def facts_of_run(config: Any) -> Facts:
     """The facts of a `config_file.Config` that must be equal in all processes."""
     made, modules = config.experiment, config.modules
     if isinstance(made.task.stream, ProcessLocal):  # the files that a config reads may be data
-        modules = {name: x for name, x in modules.items() if not name.startswith(files_read.BESIDE)}
+        modules = {
+            name: x
+            for name, x in modules.items()
+            if not name.startswith(config_dependencies.BESIDE)
+        }
     return {
         "config": _short(config.source.encode()),
         "modules": json.dumps(modules, sort_keys=True),

@@ -1,16 +1,17 @@
 """Restores a run for evaluation and export: its experiment, and the state of a checkpoint."""
 
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from jaxdist.checkpoint import step_folders
 from jaxdist.errors import Refused
 from jaxdist.execution.trainer import Trainer
-from jaxdist.run import config_file, experiment, saved_state
+from jaxdist.run import experiment, saved_state
+from jaxdist.run.config import config_file
 from jaxdist.run.experiment import Experiment, initializer
 from jaxdist.run.record import run_folder
-from jaxdist.storage.metric_lines import may_be_evaluated, stream_metrics
+from jaxdist.storage.metric_records import may_be_evaluated, stream_metrics
+from jaxdist.type_aliases import Log
 
 
 class RestoredRun(NamedTuple):
@@ -29,21 +30,19 @@ class RestoredRun(NamedTuple):
     step: int
 
 
-def restore(
-    folder: Path, *, config: str | None, step: int | None = None, say: Callable[[str], None]
-) -> RestoredRun:
+def restore(folder: Path, *, config: str | None, step: int | None = None, log: Log) -> RestoredRun:
     """Reads a run's config and a checkpoint; writes nothing.
 
     Args:
       folder: the run's folder.
       config: see `config_file.read_recorded`.
       step: the step of the checkpoint; None: the newest intact one.
-      say: called with a line about each damaged checkpoint, and about changes since the run was created.
+      log: called with a line about each damaged checkpoint, and about changes since the run was created.
 
     Raises:
       Refused: the checkpoint does not exist, or see `config_file.read_recorded`.
     """
-    made = config_file.read_recorded(folder, config=config, say=say).experiment
+    made = config_file.read_recorded(folder, config=config, log=log).experiment
     if not step_folders.steps(folder / saved_state.CHECKPOINTS):
         raise Refused(f"{folder} has no checkpoint yet; run jaxdist train first")
     trainer = experiment.trainer_of(made)
@@ -51,7 +50,7 @@ def restore(
     restored = saved_state.read(folder, like, step=step)
     assert restored is not None, "the checkpoints were removed while they were read"
     for line in restored.refused:
-        say(line)
+        log(line)
     return RestoredRun(made, trainer, restored.state, restored.step)
 
 

@@ -1,15 +1,13 @@
 """Evaluates optax schedules, such as the learning rate, at the steps of a run, to record them."""
 
-from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from collections.abc import Mapping, Sequence
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 
 from jaxdist.errors import Refused
-
-Schedule = Callable[[Any], Any]
+from jaxdist.type_aliases import Schedule
 
 
 def check_schedules(schedules: object) -> None:

@@ -6,10 +6,11 @@ import jax
 import numpy as np
 
 from jaxdist import audit
-from jaxdist.algorithms.base import Params, bytes_at_steps
+from jaxdist.algorithms.base import bytes_at_steps
 from jaxdist.execution.lowered_update import lowered_update
 from jaxdist.execution.trainer import Trainer
 from jaxdist.keys import is_key
+from jaxdist.type_aliases import Params
 
 Sent = Callable[[Sequence[int]], Sequence[int | None]]
 

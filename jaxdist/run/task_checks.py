@@ -13,15 +13,14 @@ from jaxdist.adapter.split_model import trained_part
 from jaxdist.arguments import check_function
 from jaxdist.data import check_batch
 from jaxdist.errors import Refused
-from jaxdist.execution import checks, traced_params
+from jaxdist.execution import checks, sharded_init
 from jaxdist.execution.model_calls import of_model
-from jaxdist.execution.traced_params import TracedParams, shapes_of
+from jaxdist.execution.sharded_init import TracedParams, shapes_of
 from jaxdist.execution.trainer import Trainer
 from jaxdist.run.batch_loading import local_only
 from jaxdist.run.evaluation_checks import Traced, check_first_batches
 from jaxdist.tasks.base import Task
-
-PyTree = Any
+from jaxdist.type_aliases import PyTree
 
 OF_TASK = "of the task"
 
@@ -102,7 +101,7 @@ def check_start(task: Task, trainer: Trainer, *, seed: int) -> Checked:
         loaded = task.stream.batch(0, **only)
         (task.check or check_batch)(loaded)
         batch = trainer.put_batch(loaded) if only else loaded
-        initial = traced_params.initial(
+        initial = sharded_init.initial(
             partial(task.init, jax.random.key(seed)), task.untrained, axes
         )
         params = shapes_of(initial, task.untrained)

@@ -1,6 +1,5 @@
 """Starts a run from the checkpoint of another: with other workers, more steps, or another algorithm."""
 
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -13,10 +12,12 @@ from jaxdist.errors import Refused
 from jaxdist.execution.resize import resize
 from jaxdist.execution.trainer import Trainer
 from jaxdist.run import saved_state, spare_devices
-from jaxdist.run.config_file import Config, read_recorded
+from jaxdist.run.config.config_file import Config, read_recorded
+from jaxdist.run.context import RunContext
 from jaxdist.run.experiment import initializer, model_shapes, trainer_of
-from jaxdist.run.record import run_folder, same_program
+from jaxdist.run.record import config_diff, run_folder
 from jaxdist.storage import paths
+from jaxdist.type_aliases import Log
 
 # The keywords that may differ if the new run is to continue at the step of the old one.
 MEMBERSHIP = {"workers", "steps"}
@@ -69,10 +70,9 @@ def inherited(
     config: Config,
     trainer: Trainer,
     folder: Path,
+    context: RunContext,
     *,
     named: str | None,
-    say: Callable[[str], None],
-    moved: Callable[[], None],
 ) -> tuple[State, str]:
     """The first state of a run that starts from another one, and a line for the user about its origin.
 
@@ -84,17 +84,16 @@ def inherited(
       config: of the new run.
       trainer: of the new run.
       folder: the folder of the other run, which is not changed.
+      context: the log and the watchdog of the new run.
       named: the config file of the other run, see `InitFrom`.
-      say: called with each line for the user.
-      moved: called whenever any process gets on.
 
     Raises:
       Refused: the other run has no checkpoint, its parameters do not match the new model, it has already
         reached the last step, or see `jd.resize`.
     """
-    other = _read_other(config, folder, named, say)
+    other = _read_other(config, folder, named, context.log)
     differs = run_folder.changes(other.keywords, config.keywords).keys()
-    goes_on = same_program.same_program(other.source, config.source) and not differs - MEMBERSHIP
+    goes_on = config_diff.same_program(other.source, config.source) and not differs - MEMBERSHIP
     if goes_on and "workers" not in differs:
         old, like = trainer, trainer.abstract_state(initializer(config.experiment))
     else:
@@ -102,7 +101,7 @@ def inherited(
         mesh = spare_devices.mesh_for(other.experiment.workers, trainer.mesh, model_axes=axes)
         old = trainer_of(other.experiment, mesh=mesh)
         like = spare_devices.split_further(old.abstract_state(initializer(other.experiment)), mesh)
-    restored = saved_state.read(folder, like, moved=moved)
+    restored = saved_state.read(folder, like, heartbeat=context.heartbeat)
     if restored is None:
         raise Refused(f"--init-from {folder} has no checkpoint; run jaxdist train there first")
     where = f"from step {restored.step} of {folder}, {other.experiment.workers} workers"
@@ -127,15 +126,13 @@ def inherited(
     return state, f"{where}, {config.experiment.workers} from now on: {summary}"
 
 
-def _read_other(
-    config: Config, folder: Path, named: str | None, say: Callable[[str], None]
-) -> Config:
+def _read_other(config: Config, folder: Path, named: str | None, log: Log) -> Config:
     """The config of the other run."""
     # If both runs have the same program, the user has already chosen to run it: no signature is needed.
     source = run_folder.read_record(folder)["source"]
-    same = same_program.same_program(source, config.source)
+    same = config_diff.same_program(source, config.source)
     try:
-        return read_recorded(folder, config=named or (str(config.path) if same else None), say=say)
+        return read_recorded(folder, config=named or (str(config.path) if same else None), log=log)
     except Refused as error:
         raise Refused(str(error).replace("--config", "--init-config")) from None
 

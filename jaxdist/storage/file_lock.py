@@ -45,7 +45,7 @@ def held(
         and the folders created for it are removed.
 
     Yields:
-      `check()`: raises `NoRoom` if this process no longer holds the lock.
+      `assert_lock_held()`: raises `NoRoom` if this process no longer holds the lock.
 
     Raises:
       Refused: another process holds the lock, the file can not be created, or the file system has no locks.
@@ -54,7 +54,7 @@ def held(
     mine = f"process {os.getpid()} on {socket.gethostname()}\n{TOKEN}\n"
     handle, created = None, False
 
-    def check() -> None:
+    def assert_lock_held() -> None:
         text = _text(file)
         if handle is None or text != mine or not _is(file, handle):
             end = "this run stops, and commits nothing"
@@ -78,7 +78,7 @@ def held(
             os.pwrite(handle, mine.encode(), 0)
         except OSError as error:
             raise Refused(f"--workdir {of}: {_why(error)}; choose another") from None
-        yield check
+        yield assert_lock_held
     except Refused:
         if created and (handle is None or _is(file, handle)) and not keeps():
             with contextlib.suppress(OSError):

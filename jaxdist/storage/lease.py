@@ -22,6 +22,7 @@ from typing import Any
 from jaxdist import limits
 from jaxdist.errors import NoRoom, Refused
 from jaxdist.storage import paths, retries
+from jaxdist.type_aliases import Log
 
 LOCK = "lock"
 RENEW_SECONDS, STALE_SECONDS, SETTLE_SECONDS = 7.0, 30.0, 1.0
@@ -31,18 +32,18 @@ RENEW_SECONDS, STALE_SECONDS, SETTLE_SECONDS = 7.0, 30.0, 1.0
 def held(
     folder: Path,
     *,
-    say: Callable[[str], None] = print,
+    log: Log = print,
     now: Callable[[], tuple[str, int]] = lambda: ("", 0),
 ) -> Iterator[Callable[[], None]]:
     """Holds the lock of a folder during the `with` block.
 
     Args:
       folder: behind a URL; created if missing.
-      say: called with a line for the user before a wait.
+      log: called with a line for the user before a wait.
       now: `now()` -> the phase and the step, stored in the lock for `jaxdist status`.
 
     Yields:
-      `check()`: raises an OSError if another process has taken the lock over.
+      `assert_lock_held()`: raises an OSError if another process has taken the lock over.
 
     Raises:
       Refused: another process holds the lock, or the store is not writable.
@@ -55,7 +56,7 @@ def held(
         phase, step = now()
         return json.dumps({**mine, "beat": beat, "phase": phase, "step": step, "time": time.time()})
 
-    def check() -> None:
+    def assert_lock_held() -> None:
         if (lock := _read(file)).get("token") != token:
             holder = lock.get("who", "another process, which removed its lock")
             raise NoRoom(
@@ -67,7 +68,7 @@ def held(
         beat = 0
         while not over.wait(RENEW_SECONDS):
             beat += 1
-            # The store may answer at the next renewal, and every commit calls `check` anyway.
+            # The store may answer at the next renewal, and every commit calls `assert_lock_held` anyway.
             with contextlib.suppress(OSError):
                 if _read(file).get("token") != token:
                     return
@@ -78,7 +79,7 @@ def held(
         paths.check_store(folder)
         # Read first: not every store can create an object exclusively.
         while _read(file) or not paths.create(file, text(0)):
-            if _stale(file, say):
+            if _stale(file, log):
                 paths.write(file, text(0))
                 time.sleep(SETTLE_SECONDS)  # another process may take it over at the same time
                 if (lock := _read(file)).get("token") != token:
@@ -92,7 +93,7 @@ def held(
     thread = threading.Thread(target=renew, name="lease", daemon=True)
     thread.start()
     try:
-        yield check
+        yield assert_lock_held
     finally:
         over.set()
         thread.join()
@@ -113,12 +114,12 @@ def _in_use(folder: Path, lock: dict[str, Any]) -> Refused:
     )
 
 
-def _stale(file: Path, say: Callable[[str], None]) -> bool:
+def _stale(file: Path, log: Log) -> bool:
     """Whether the owner of a lock is gone; watches the lock for up to `STALE_SECONDS`."""
     before = _read(file)
     if before.get("machine") == _machine() and not _runs(before.get("pid")):
         return True
-    say(f"waiting up to {STALE_SECONDS:.0f} s to see whether {before.get('who', '?')} is alive")
+    log(f"waiting up to {STALE_SECONDS:.0f} s to see whether {before.get('who', '?')} is alive")
     end = time.monotonic() + STALE_SECONDS
     while time.monotonic() < end:
         time.sleep(min(RENEW_SECONDS, STALE_SECONDS) / 5)

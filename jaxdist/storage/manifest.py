@@ -47,13 +47,13 @@ def _checksum(files: dict[str, Any]) -> str:
 
 
 def listing(
-    path: Path, names: Iterable[str], *, moved: Callable[[], None] = lambda: None
+    path: Path, names: Iterable[str], *, heartbeat: Callable[[], None] = lambda: None
 ) -> Listing:
-    """Size and checksum of local files of a step, by relative path; calls `moved` after each file."""
+    """Size and checksum of local files of a step, by relative path; calls `heartbeat` after each file."""
     listed: Listing = {}
     for name in names:
         listed[name] = [(path / name).stat().st_size, _sha256(path / name)]
-        moved()
+        heartbeat()
     return listed
 
 
@@ -150,7 +150,11 @@ def fault(path: Path, *, sums: bool = True) -> str:
 
 
 def damage(
-    path: Path, listed: Listing, names: Iterable[str], *, moved: Callable[[], None] = lambda: None
+    path: Path,
+    listed: Listing,
+    names: Iterable[str],
+    *,
+    heartbeat: Callable[[], None] = lambda: None,
 ) -> str:
     """The first of some files whose size or checksum differs from the manifest, in one line; else empty."""
     for name in names:
@@ -158,7 +162,7 @@ def damage(
             return f"{name} has {size} bytes, not {listed[name][0]}"
         if _sha256(path / name) != listed[name][1]:
             return f"{name} has another checksum"
-        moved()
+        heartbeat()
     return ""
 
 

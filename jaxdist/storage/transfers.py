@@ -24,7 +24,7 @@ def upload(
     destination: Path,
     names: Iterable[str],
     *,
-    moved: Callable[[], None] = lambda: None,
+    heartbeat: Callable[[], None] = lambda: None,
 ) -> None:
     """Copies files of a local folder to a folder behind a URL.
 
@@ -32,17 +32,17 @@ def upload(
       source: the local folder.
       destination: behind a URL; created if missing.
       names: relative paths with slashes.
-      moved: called from several threads, after every file, and after every part of a file if the store
+      heartbeat: called from several threads, after every file, and after every part of a file if the store
         reports progress.
     """
 
-    progress = _progress(moved)
+    progress = _progress(heartbeat)
 
     def copy(name: str) -> None:
         target = destination.joinpath(*name.split("/"))
         paths.make(target.parent)
         _upload_file(target, source / name, progress)
-        moved()
+        heartbeat()
 
     each(copy, names)
 
@@ -52,17 +52,17 @@ def download(
     destination: Path,
     names: Iterable[str],
     *,
-    moved: Callable[[], None] = lambda: None,
+    heartbeat: Callable[[], None] = lambda: None,
 ) -> None:
     """Copies files from a folder behind a URL into a local one, which is created; see `upload`."""
 
-    progress = _progress(moved)
+    progress = _progress(heartbeat)
 
     def copy(name: str) -> None:
         target = destination / name
         target.parent.mkdir(parents=True, exist_ok=True)
         _download_file(source.joinpath(*name.split("/")), target, progress)
-        moved()
+        heartbeat()
 
     each(copy, names)
 
@@ -129,8 +129,8 @@ def _download_file(file: Path, copy: Path, progress: Any) -> None:
     )
 
 
-def _progress(moved: Callable[[], None]) -> Any:
+def _progress(heartbeat: Callable[[], None]) -> Any:
     # Not in the threads: a process that ends while one of them imports can hang.
     from fsspec.callbacks import Callback
 
-    return Callback(hooks={"moved": lambda size, value, **more: moved()})
+    return Callback(hooks={"heartbeat": lambda size, value, **more: heartbeat()})

@@ -2,11 +2,10 @@
 
 import os
 import shutil
-from collections.abc import Callable
 from pathlib import Path
 
 from jaxdist.storage import atomic, paths
-from jaxdist.storage.metric_lines import (
+from jaxdist.storage.metric_records import (
     BEGIN,
     METRICS,
     damaged_lines,
@@ -15,11 +14,10 @@ from jaxdist.storage.metric_lines import (
     read_texts,
     spans,
 )
+from jaxdist.type_aliases import Log
 
 
-def truncate_metrics(
-    folder: Path, step: int, began: int, *, say: Callable[[str], None], skips: bool = False
-) -> None:
+def truncate_metrics(folder: Path, step: int, began: int, *, log: Log, skips: bool = False) -> None:
     """Removes damaged lines and those of steps that will be repeated; reports missing lines.
 
     A file with damaged lines is first copied to metrics.jsonl.damaged-<n>.
@@ -28,7 +26,7 @@ def truncate_metrics(
       folder: the run's folder.
       step: the step that the run resumes from.
       began: see `Sums`.
-      say: called with each line for the user.
+      log: called with each line for the user.
       skips: whether the run may have skipped steps, so that missing lines are not reported.
 
     Raises:
@@ -49,12 +47,12 @@ def truncate_metrics(
             present[line["step"] - first - 1] = True
     if damaged:
         copy = _copy(file)
-        say(f"{damaged_lines(folder, damaged, number)}; the file as it was is kept as {copy.name}")
+        log(f"{damaged_lines(folder, damaged, number)}; the file as it was is kept as {copy.name}")
     if again:
-        say(f"steps {spans(sorted(again))} were recorded but not saved: they are repeated")
+        log(f"steps {spans(sorted(again))} were recorded but not saved: they are repeated")
     if (lost := present.count(False)) and not skips:
         steps = (first + 1 + i for i, is_present in enumerate(present) if not is_present)
-        say(
+        log(
             f"{file} lacks {lost} of the steps up to {step}: {spans(steps)}; they are not repeated, "
             "and the totals of bytes and seconds include them"
         )

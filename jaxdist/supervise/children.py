@@ -12,7 +12,7 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
-from jaxdist.supervise import protocol
+from jaxdist.lifecycle import protocol
 
 PR_SET_PDEATHSIG = 1
 LOOK_SECONDS, MESSAGE_BYTES = 0.05, 2**16

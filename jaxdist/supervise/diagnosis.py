@@ -8,7 +8,8 @@ from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
 from jaxdist import limits
-from jaxdist.supervise import children, exits, heartbeats, liveness, protocol
+from jaxdist.lifecycle import exits, heartbeats, protocol
+from jaxdist.supervise import children, liveness
 
 STACKS_SECONDS = 0.5  # the time a process gets to print its stacks
 # The time that the other processes get to report the same refusal. After other errors nobody waits for them:

@@ -8,7 +8,8 @@ from http import HTTPStatus
 from typing import Any
 
 from jaxdist.errors import Refused
-from jaxdist.supervise import heartbeats, server, status
+from jaxdist.lifecycle import heartbeats
+from jaxdist.supervise import server, status
 
 Seen = Mapping[str, Any]  # the result of `status.look`; empty: the run has not begun
 LEAST_SECONDS = 1.0  # between two looks at the run

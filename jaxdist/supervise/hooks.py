@@ -11,8 +11,9 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from jaxdist import terminal
 from jaxdist.errors import Refused
-from jaxdist.supervise import protocol, terminal
+from jaxdist.lifecycle import protocol
 
 SECONDS = 60.0  # after which a hook is killed
 
@@ -47,7 +48,7 @@ def call(folder: Path, event: Mapping[str, Any]) -> None:
 
 def _run(command: str, environment: dict[str, str]) -> None:
     if trouble := _trouble(shlex.split(command), environment):
-        terminal.say(f"jaxdist launch: the program of --on-event {trouble}", sys.stderr)
+        terminal.print_line(f"jaxdist launch: the program of --on-event {trouble}", sys.stderr)
 
 
 def _trouble(words: list[str], environment: dict[str, str]) -> str:

@@ -15,21 +15,11 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
+from jaxdist import terminal
 from jaxdist.errors import Refused
+from jaxdist.lifecycle import goodput, heartbeats, protocol, stop_requests, watchdog
 from jaxdist.storage import file_lock, manifest, paths, scratch
-from jaxdist.supervise import (
-    children,
-    diagnosis,
-    goodput,
-    gpus,
-    heartbeats,
-    hooks,
-    liveness,
-    protocol,
-    stop_requests,
-    terminal,
-    watchdog,
-)
+from jaxdist.supervise import children, diagnosis, gpus, hooks, liveness
 from jaxdist.supervise.failures import Failures, pause_seconds
 
 LOOK_SECONDS = 0.05
@@ -86,12 +76,12 @@ def launch(
                 why = f"a script is restarted at most --max-restarts {max_restarts} times"
             if over or why:
                 # The traceback is printed last, where users look for it.
-                say(why and f"jaxdist launch: {end.cause}; given up: {why}", end.shown)
+                log(why and f"jaxdist launch: {end.cause}; given up: {why}", end.shown)
                 return end.code
             pause = pause_seconds(counted.count)
             restarts += 1
             text = restart_text(restarts, None if script else step, pause)
-            say(end.shown, f"jaxdist launch: {end.cause}; {text}")
+            log(end.shown, f"jaxdist launch: {end.cause}; {text}")
             _rest(pause, came)
             if came:
                 return 128 + came[0]
@@ -114,7 +104,7 @@ def _rest(seconds: float, came: list[int]) -> None:
     while (now := time.monotonic()) < until and not came:
         if now - reported >= watchdog.QUIET_SECONDS:
             reported = now
-            say(f"jaxdist launch: {until - now:.0f} s to the restart")
+            log(f"jaxdist launch: {until - now:.0f} s to the restart")
         time.sleep(LOOK_SECONDS)
 
 
@@ -156,7 +146,7 @@ def _imported(server: children.Server, came: list[int]) -> bool:
             return False
         if time.monotonic() - reported >= watchdog.QUIET_SECONDS:
             reported = time.monotonic()
-            say("jaxdist launch: importing JAX")
+            log("jaxdist launch: importing JAX")
     return True
 
 
@@ -188,7 +178,7 @@ def _wait(
             name = signal.Signals(came[-1]).name
             event("stopping", cause=name)
             effect = "passed on to the script" if script else "saving, then stopping"
-            say(f"jaxdist launch: {name}: {effect}; repeat the signal to stop at once")
+            log(f"jaxdist launch: {name}: {effect}; repeat the signal to stop at once")
         if all(code == 0 for code in codes):
             return diagnosis.of_done(errors, came)
         if any(codes):
@@ -245,8 +235,8 @@ def signals_noted() -> Iterator[list[int]]:
             signal.signal(number, handler)
 
 
-def say(*texts: str) -> None:
+def log(*texts: str) -> None:
     """Prints lines for the user; empty texts are left out."""
     for text in texts:
         if text:
-            terminal.say(text, sys.stderr)
+            terminal.print_line(text, sys.stderr)

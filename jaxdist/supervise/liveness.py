@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import psutil
 
 from jaxdist import limits
-from jaxdist.supervise import heartbeats, protocol, watchdog
+from jaxdist.lifecycle import heartbeats, protocol, watchdog
 
 # Extra time until the first status of a process: importing JAX is slow on a busy host.
 BEGIN_SECONDS = 60.0
@@ -40,7 +40,7 @@ def watcher(
     """Returns `look()`, which finds the first process whose status has not changed for `seconds`, or None.
 
     A thread of each process writes its status twice a second whatever the training loop does. If the disk is
-    full it updates the file's time (`jaxdist/supervise/watchdog.py`). Time is measured here by a monotonic
+    full it updates the file's time (`jaxdist/lifecycle/watchdog.py`). Time is measured here by a monotonic
     clock, which does not advance while the host sleeps.
 
     Args:

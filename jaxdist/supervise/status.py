@@ -1,6 +1,6 @@
 """`jaxdist status`: reads from a run folder what its processes are doing.
 
-Each process writes `status/<process>.json` twice a second (`jaxdist/supervise/heartbeats.py`). The supervisor
+Each process writes `status/<process>.json` twice a second (`jaxdist/lifecycle/heartbeats.py`). The supervisor
 writes one line for each start and end (`jaxdist/supervise/launch.py`). For a run behind a URL these files
 are on the host of the processes; other hosts see the status of process 0, which writes it into its lock every
 few seconds (`jaxdist/storage/lease.py`).
@@ -15,8 +15,9 @@ from pathlib import Path
 from typing import Any
 
 from jaxdist.errors import Refused
-from jaxdist.storage import file_lock, lease, manifest, metric_lines, paths
-from jaxdist.supervise import goodput, heartbeats, launch, liveness, protocol
+from jaxdist.lifecycle import goodput, heartbeats, protocol
+from jaxdist.storage import file_lock, lease, manifest, metric_records, paths
+from jaxdist.supervise import launch, liveness
 
 # Processes of a run may be a few steps or calls apart, because calls are queued. This many mean that one is
 # behind.
@@ -146,7 +147,7 @@ def is_dead(status: Mapping[str, Any], *, lock_is_free: bool, now: float) -> boo
 def _look_afar(folder: Path, now: float) -> dict[str, Any]:
     """The status of a run behind a URL, from its lock, checkpoints and metrics."""
     lock, saved = lease.look(folder), launch.newest(folder)
-    lines = deque(metric_lines.stream_metrics(folder), maxlen=1)
+    lines = deque(metric_records.stream_metrics(folder), maxlen=1)
     if not lock and not lines and saved < 0:
         raise Refused(f"{folder} holds no status: expected the folder of a run; write s3://B/NAME")
     written = {

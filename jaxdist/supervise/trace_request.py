@@ -7,13 +7,15 @@ Both use files in the status folder: `trace-<process>.request`, which the proces
 import contextlib
 import json
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import NamedTuple
 
 from jaxdist.errors import Refused
+from jaxdist.lifecycle import heartbeats
 from jaxdist.storage import atomic
-from jaxdist.supervise import heartbeats, status
+from jaxdist.supervise import status
+from jaxdist.type_aliases import Log
 
 LOOK_SECONDS, QUIET_SECONDS = 0.1, 10.0
 MOST_STEPS = 10_000  # a trace is held in memory until its end
@@ -56,16 +58,14 @@ def answer(folder: Path, process: int, words: Mapping[str, str | int]) -> None:
         file.write(json.dumps({**words}).encode())
 
 
-def ask(
-    folder: Path, steps: int, *, process: int = 0, say: Callable[[str], None] = lambda line: None
-) -> Traced:
+def ask(folder: Path, steps: int, *, process: int = 0, log: Log = lambda line: None) -> Traced:
     """Asks a process for a trace of its next steps, and returns when it is on disk.
 
     Args:
       folder: the run's folder.
       steps: how many steps to trace.
       process: the number of the process.
-      say: called with a line while it takes long.
+      log: called with a line while it takes long.
 
     Raises:
       Refused: `steps` is out of range, the process does not train on this host or in this folder, it ends
@@ -85,7 +85,7 @@ def ask(
             now = time.monotonic()
             if now - reported >= QUIET_SECONDS:
                 reported = now
-                say(
+                log(
                     f"waiting for process {process} to trace {steps} steps ({now - asked:.0f} s) ..."
                 )
                 _check_trains(folder, process)

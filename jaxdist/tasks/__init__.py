@@ -7,13 +7,13 @@ from jaxdist import lazy_names
 if TYPE_CHECKING:
     from jaxdist.fields.detection.detection_task import detection as detection
     from jaxdist.fields.generation.generation_task import generation as generation
-    from jaxdist.fields.pictures import augment as augment
-    from jaxdist.fields.pictures.digits_task import digits as digits
-    from jaxdist.fields.pictures.image_folder_task import image_folder as image_folder
-    from jaxdist.fields.pictures.images_task import images as images
-    from jaxdist.fields.pictures.mnist_task import mnist as mnist
-    from jaxdist.fields.pictures.photographs_task import photographs as photographs
-    from jaxdist.fields.pictures.tfds_images_task import tfds_images as tfds_images
+    from jaxdist.fields.images import augment as augment
+    from jaxdist.fields.images.digits_task import digits as digits
+    from jaxdist.fields.images.image_folder_task import image_folder as image_folder
+    from jaxdist.fields.images.images_task import images as images
+    from jaxdist.fields.images.mnist_task import mnist as mnist
+    from jaxdist.fields.images.photographs_task import photographs as photographs
+    from jaxdist.fields.images.tfds_images_task import tfds_images as tfds_images
     from jaxdist.fields.predictions.predicting import predict_file as predict_file
     from jaxdist.fields.recommendation.clicks_task import clicks as clicks
     from jaxdist.fields.recommendation.ratings_task import ratings as ratings

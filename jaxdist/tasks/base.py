@@ -10,9 +10,8 @@ from jaxdist.adapter.roles import Untrained, checked
 from jaxdist.adapter.selectors import Selector
 from jaxdist.deprecated import keep_arguments
 from jaxdist.execution.gradient import Loss
+from jaxdist.type_aliases import Params, PyTree
 
-PyTree = Any
-Params = Any
 Direction = Literal["higher", "lower"]
 
 

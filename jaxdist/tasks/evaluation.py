@@ -12,9 +12,7 @@ from jaxdist.arguments import is_count
 from jaxdist.errors import Refused
 from jaxdist.tasks import binary_metrics
 from jaxdist.tasks.base import Direction, Evaluation
-
-PyTree = Any
-Params = Any
+from jaxdist.type_aliases import Params, PyTree
 
 
 def mean(

@@ -9,8 +9,7 @@ import numpy as np
 
 from jaxdist.tasks.base import Direction, Evaluation
 from jaxdist.tasks.evaluation import batched
-
-Params = Any
+from jaxdist.type_aliases import Params
 
 
 def named_means(

@@ -9,7 +9,7 @@ import numpy as np
 from jax.sharding import Mesh
 
 from jaxdist import worker
-from jaxdist.algorithms.base import Algorithm, Params, State
+from jaxdist.algorithms.base import Algorithm, State
 from jaxdist.any_mesh import under_any_mesh
 from jaxdist.arguments import check_period
 from jaxdist.checkpoint import checkpoint
@@ -18,8 +18,7 @@ from jaxdist.execution.execute import execute
 from jaxdist.execution.trainer import Trainer
 from jaxdist.testing import laws
 from jaxdist.testing.report import Held, LawBroken, Report
-
-PyTree = Any
+from jaxdist.type_aliases import Params, PyTree
 
 ACCEPTED, FINITE = "accepted by jd.execute", "numbers stay finite"
 

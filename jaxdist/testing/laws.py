@@ -2,18 +2,16 @@
 
 import itertools
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
 
 import jax
 import numpy as np
 
 from jaxdist import compat
-from jaxdist.algorithms.base import Params, State, bytes_sent
+from jaxdist.algorithms.base import State, bytes_sent
 from jaxdist.audit.stablehlo import Collective, collectives
 from jaxdist.execution.trainer import Trainer
 from jaxdist.testing.report import Held, LawBroken
-
-PyTree = Any
+from jaxdist.type_aliases import Params, PyTree
 
 LAYOUT, COMPILE, TYPES = "same answer on any layout", "one compile", "stable state"
 BYTES, RESTORED = "declared bytes", "restored state continues identically"

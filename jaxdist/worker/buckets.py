@@ -14,9 +14,8 @@ import jax.numpy as jnp
 import numpy as np
 
 from jaxdist import worker
+from jaxdist.type_aliases import PyTree
 from jaxdist.worker import devices
-
-PyTree = Any
 
 # The most bytes of a buffer: between processes on CPU, two sums of 8 MiB are faster than one of 16 MiB.
 FULL = 8 << 20

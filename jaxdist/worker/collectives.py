@@ -1,7 +1,6 @@
 """Communication between workers, on any number of devices."""
 
 from collections.abc import Sequence
-from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -10,11 +9,10 @@ from jax import lax
 
 from jaxdist.errors import Refused
 from jaxdist.topology import permutations
+from jaxdist.type_aliases import PyTree
 from jaxdist.worker import devices, lane_permutes
 from jaxdist.worker.lanes import communicate
 from jaxdist.worker.scope import count, current
-
-PyTree = Any
 
 
 def shift(tree: PyTree, by: int) -> PyTree:

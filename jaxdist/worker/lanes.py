@@ -17,10 +17,9 @@ import jax.numpy as jnp
 from jax.custom_batching import custom_vmap
 
 from jaxdist.errors import Refused
+from jaxdist.type_aliases import PyTree
 from jaxdist.worker import devices
 from jaxdist.worker.scope import allowed, current
-
-PyTree = Any
 
 
 def vary(tree: PyTree) -> PyTree:

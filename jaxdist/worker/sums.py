@@ -9,13 +9,12 @@ import jax.numpy as jnp
 from jax import lax
 
 from jaxdist.errors import Refused
+from jaxdist.type_aliases import PyTree
 from jaxdist.worker import devices
 from jaxdist.worker.collectives import all_to_all, gather
 from jaxdist.worker.lanes import communicate
 from jaxdist.worker.precision import accumulation_dtype
 from jaxdist.worker.scope import alive, count, current, index, present, present_count
-
-PyTree = Any
 
 
 def mean(tree: PyTree, dtype: Any = None) -> PyTree:

@@ -12,7 +12,7 @@ from trajectories import mesh_of, problem, trajectory
 from twins import events
 
 import jaxdist as jd
-from jaxdist.algorithms.asynchronous import deliveries, merging
+from jaxdist.algorithms.asynchronous import merging, server_updates
 
 INNER, OUTER = optax.sgd(0.1, momentum=0.5), optax.sgd(0.7, momentum=0.9, nesterov=True)
 TOY = jd.clock.speeds([1 / 0.58, 1 / 0.75, 1 / 1.51, 1 / 3.33])  # of arXiv:2401.09135
@@ -48,10 +48,12 @@ def test_ticks_are_those_of_a_simulation_of_events_also_with_ties(index):
         return table[i, k % 64]
 
     def tick(progress, _):
-        happened, progress = deliveries.advance(deliveries.Rules(clock, **rules), progress, None)
+        happened, progress = server_updates.advance(
+            server_updates.Rules(clock, **rules), progress, None
+        )
         return progress, (happened, progress.book.times.now)
 
-    ours, seconds = jax.device_get(jax.lax.scan(tick, deliveries.start(clock), length=300)[1])
+    ours, seconds = jax.device_get(jax.lax.scan(tick, server_updates.start(clock), length=300)[1])
     theirs = events.ticks(
         events.events(lasts, 5, **rules), lasts, wait=rules["wait"], grace=rules["grace"]
     )

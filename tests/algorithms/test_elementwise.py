@@ -9,7 +9,7 @@ import optax
 import pytest
 
 import jaxdist as jd
-from jaxdist.algorithms.elementwise import check_elementwise
+from jaxdist.algorithms.optax_tools.elementwise import check_elementwise
 from jaxdist.reduction import shards
 
 W = 4

@@ -12,21 +12,27 @@ from jax import lax
 from jax.extend.core import Primitive, primitives
 
 import jaxdist as jd
-from jaxdist.algorithms import elementwise, jaxprs, leafwise, rule_state, totals
-from jaxdist.run import readout_steps
-from jaxdist.run.sweeps import equations
+from jaxdist.algorithms.optax_tools import (
+    elementwise,
+    jaxprs,
+    leafwise,
+    optimizer_states,
+    sharded_totals,
+)
+from jaxdist.run.export import readout_ir
+from jaxdist.run.sweeps import jaxpr_interpreter
 
 LISTS = {
     "elementwise.ELEMENTWISE": elementwise.ELEMENTWISE,
     "elementwise.MOVES": elementwise.MOVES,
     "jaxprs.CALLS": jaxprs.CALLS,
     "leafwise.BY_LAYER": leafwise.BY_LAYER,
-    "totals.REDUCTIONS": totals.REDUCTIONS,
-    "rule_state.PARTS": rule_state.PARTS,
-    "readout_steps.CALLS": readout_steps.CALLS,
-    "readout_steps.STEPS": readout_steps.STEPS,
-    "equations.PROGRAMS": equations.PROGRAMS,
-    "equations.OF_ONE_DEVICE": equations.OF_ONE_DEVICE,
+    "sharded_totals.REDUCTIONS": sharded_totals.REDUCTIONS,
+    "optimizer_states.PARTS": optimizer_states.PARTS,
+    "readout_ir.CALLS": readout_ir.CALLS,
+    "readout_ir.STEPS": readout_ir.STEPS,
+    "jaxpr_interpreter.PROGRAMS": jaxpr_interpreter.PROGRAMS,
+    "jaxpr_interpreter.OF_ONE_DEVICE": jaxpr_interpreter.OF_ONE_DEVICE,
 }
 # The names that one primitive has in the supported versions of JAX.
 CLOSED_CALL = {"closed_call", "eval_jaxpr"}
@@ -52,7 +58,7 @@ def test_the_primitives_of_calls_are_listed():
     calls = "jit_p", "closed_call_p", "remat_p", "custom_jvp_call_p", "custom_vjp_call_p"
     names = {getattr(primitives, call).name for call in calls}
     assert names <= {*jaxprs.CALLS}
-    assert names <= equations.PROGRAMS.keys()
+    assert names <= jaxpr_interpreter.PROGRAMS.keys()
 
 
 def equations_of_lax():

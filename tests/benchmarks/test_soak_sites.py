@@ -7,8 +7,8 @@ import pytest
 import runs
 
 from benchmarks import soak_sites
+from jaxdist.joint.message_metadata import Stamp
 from jaxdist.joint.rounds import Delivery, Round
-from jaxdist.joint.stamps import Stamp
 
 
 @pytest.mark.slow

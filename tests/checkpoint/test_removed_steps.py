@@ -11,7 +11,7 @@ import runs
 
 import jaxdist as jd
 from jaxdist.checkpoint import orbax_arrays, reading, step_folders, verified_files
-from jaxdist.joint import messages, stamps
+from jaxdist.joint import message_metadata, messages
 from jaxdist.joint.shared_folder import Shared
 from jaxdist.storage import manifest
 
@@ -116,7 +116,7 @@ def test_a_stamp_that_is_removed_while_it_is_read_is_unknown(tmp_path, monkeypat
         raise OSError(errno.ESTALE, "Stale file handle")
 
     shared = Shared(tmp_path, has_checkpoints=True)
-    folder = shared.path(stamps.snapshot_folder(0))
+    folder = shared.path(message_metadata.snapshot_folder(0))
     jd.checkpoint.save(folder, 8, state_of(1), extra={"version": "a"})
     assert messages.version_of(shared, 0, 8) == "a"
     before(monkeypatch, manifest, "read", stale)

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 import jaxdist as jd
 from jaxdist.checkpoint import checkpoint, retention, step_folders
 from jaxdist.errors import NoRoom
-from jaxdist.run.config_file import read
+from jaxdist.run.config.config_file import read
 from jaxdist.storage import manifest, paths
 
 Keep = jd.checkpoint.Keep

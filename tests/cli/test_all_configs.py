@@ -9,7 +9,7 @@ import small_gpt
 from cases import sample
 
 from jaxdist.cli import main
-from jaxdist.run import config_file
+from jaxdist.run.config import config_file
 
 METRICS = (
     *("accuracy", "ap50", "auc", "bits per byte"),

@@ -11,11 +11,12 @@ import runs
 from cases import sample
 
 from jaxdist import checkpoint, errors
-from jaxdist.algorithms.client_sampling import cohort
+from jaxdist.algorithms.local_updates.client_sampling import cohort
 from jaxdist.checkpoint import orbax_arrays
 from jaxdist.cli import main, printing
-from jaxdist.storage import metric_lines
-from jaxdist.supervise import protocol, sites, tracebacks
+from jaxdist.lifecycle import protocol, tracebacks
+from jaxdist.storage import metric_records
+from jaxdist.supervise import schedulers
 
 CLOSED = "UNKNOWN: Gloo AllReduce failed: Connection closed by peer [127.0.0.1]:9"
 CALLBACK = "INTERNAL: CpuCallback error calling callback: Traceback (most recent call last): ..."
@@ -52,7 +53,7 @@ def test_where_an_error_was_raised_says_nothing():
     with pytest.raises(errors.Refused, match="clients=0") as refused:
         cohort(0, 1)
     with pytest.raises(TypeError) as mistaken:
-        metric_lines.spans([None, 1])  # in a file of jaxdist
+        metric_records.spans([None, 1])  # in a file of jaxdist
     assert printing.exit_code(refused.value) == 2
     assert printing.exit_code(mistaken.value) == 0
 
@@ -72,7 +73,7 @@ def test_the_package_raises_no_type_that_says_nothing():
 def test_what_is_started_again_is_no_final_code():
     again = {protocol.FAILED, protocol.GO_ON}
     assert not again & {*protocol.REFUSED}
-    assert not again & {*sites.FINAL}
+    assert not again & {*schedulers.FINAL}
 
 
 def test_a_peer_that_is_gone_while_a_step_is_saved_is_no_full_disk(tmp_path, monkeypatch):

@@ -15,7 +15,8 @@ from safetensors import safe_open
 import jaxdist as jd
 from jaxdist import checkpoint
 from jaxdist.cli import export, main
-from jaxdist.run import config_file, experiment
+from jaxdist.run import experiment
+from jaxdist.run.config import config_file
 
 
 @pytest.fixture(scope="module")

@@ -8,7 +8,8 @@ from source_tree import ROOT
 
 from jaxdist.cli.main import COMMANDS, main
 from jaxdist.errors import Refused
-from jaxdist.run import experiment, flag_names
+from jaxdist.run import experiment
+from jaxdist.run.config import flag_names
 
 NAMES = {"day_first", "decimal", "missing", "personal", "seed", "workers", "learning_rate"}
 

@@ -16,7 +16,7 @@ from cases import sample
 from jaxdist import checkpoint
 from jaxdist.cli import check, main, topology
 from jaxdist.run.record import folder_lock, run_folder
-from jaxdist.storage import metric_lines
+from jaxdist.storage import metric_records
 
 
 @pytest.fixture
@@ -115,7 +115,7 @@ def test_nobody_has_to_read_all_of_the_output(tmp_path, command, unbuffered):
 
 
 def test_the_loop_can_be_read_in_one_go():
-    loop = runs.ROOT / "jaxdist" / "run" / "loop" / "train.py"
+    loop = runs.ROOT / "jaxdist" / "run" / "loop" / "training_loop.py"
     assert len(loop.read_text().splitlines()) <= 150
 
 
@@ -162,7 +162,7 @@ def test_simulated_seconds_stand_beside_those_on_the_wall(tmp_path, shell):
     config.write_text(runs.SMALL.replace("algorithm=", clock))
     folder = tmp_path / "run"
     assert shell("train", config, "--steps", 12, "--workdir", folder)[0] == 0
-    lines = metric_lines.read_metrics(folder)
+    lines = metric_records.read_metrics(folder)
     # Two seconds a step of the slow worker; the messages are small.
     simulated = [line["simulated_seconds"] for line in lines]
     assert simulated == pytest.approx([2.0 * t for t in range(1, 13)], rel=1e-3)

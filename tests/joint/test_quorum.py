@@ -3,11 +3,11 @@
 import pytest
 
 import jaxdist as jd
-from jaxdist.joint import presence, quorum, rounds, stamps, totals
+from jaxdist.joint import message_metadata, presence, quorum, rounds, totals
+from jaxdist.joint.message_metadata import Stamp
 from jaxdist.joint.rounds import Round
 from jaxdist.joint.shared_folder import Shared
-from jaxdist.joint.stamps import Stamp
-from jaxdist.run.jobs.site_share import SiteShare
+from jaxdist.run.joint.site_share import SiteShare
 from jaxdist.storage import file_lock, lease, paths
 
 STEPS = 1000
@@ -23,15 +23,18 @@ def stamp_of(*, steps=10, batch=1, version="", step=10):
 
 
 def deliver(shared, job, number, **fields):
-    stamps.write_head(
-        shared, stamps.message_folder(job), number, stamps.Head(stamp_of(**fields), [])
+    message_metadata.write_head(
+        shared,
+        message_metadata.message_folder(job),
+        number,
+        message_metadata.Head(stamp_of(**fields), []),
     )
 
 
-def looking(shared, number, *seconds, mine=(), due=0.0, say=print, unreadable=(), **options):
+def looking(shared, number, *seconds, mine=(), due=0.0, log=print, unreadable=(), **options):
     """The results of looks of site 0 at these seconds after it has delivered."""
     joint, now = jd.Joint(shared.root, job=0, **{"jobs": 3, **options}), 0.0
-    given = {"stamp": stamp_of(**dict(mine)), "steps": STEPS, "due": due, "say": say}
+    given = {"stamp": stamp_of(**dict(mine)), "steps": STEPS, "due": due, "log": log}
     waiting = quorum.Quorum(shared, number, joint, clock=lambda: now, **given)
     for second in seconds:
         now, look = second, None
@@ -88,7 +91,7 @@ def test_two_messages_of_a_site_and_invalid_ones_make_no_quorum(shared):
     for job, number in ((1, 1), (1, 2), (2, 2)):
         deliver(shared, job, number)
     lines = []
-    looks = looking(shared, 2, 1, 2, jobs=4, quorum=3, unreadable=[(2, 2)], say=lines.append)
+    looks = looking(shared, 2, 1, 2, jobs=4, quorum=3, unreadable=[(2, 2)], log=lines.append)
     assert next(looks) is None
     deliver(shared, 3, 2)
     chosen = next(looks)

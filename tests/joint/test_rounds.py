@@ -5,7 +5,7 @@ import threading
 import pytest
 
 from jaxdist.errors import Refused
-from jaxdist.joint import agreement, rounds, stamps
+from jaxdist.joint import agreement, message_metadata, rounds
 from jaxdist.joint.settings import Joint
 from jaxdist.joint.shared_folder import Shared
 from jaxdist.storage import paths
@@ -20,7 +20,12 @@ def root(request, tmp_path):
 
 
 def contribute(root, job, number):
-    stamps.write_head(root, stamps.message_folder(job), number, stamps.Head(stamps.Stamp(), []))
+    message_metadata.write_head(
+        root,
+        message_metadata.message_folder(job),
+        number,
+        message_metadata.Head(message_metadata.Stamp(), []),
+    )
 
 
 def decide(root, number, text):
@@ -31,7 +36,7 @@ def decide(root, number, text):
 def deciding(root, number, seconds, job=0, jobs=3, version="", **given):
     """`look()` -> the members of a round, or None; see `rounds.Lockstep`."""
     given = {"job": job, "jobs": jobs, "deadline_seconds": 10, **given}
-    clock, stamp = iter([0, *seconds]).__next__, stamps.Stamp(version)
+    clock, stamp = iter([0, *seconds]).__next__, message_metadata.Stamp(version)
     waiting = rounds.Lockstep(root, number, clock=clock, stamp=stamp, **given)
 
     def look():
@@ -64,14 +69,14 @@ def test_a_job_is_left_out_after_the_deadline_and_not_waited_for_again(root):
 
 def test_a_site_whose_message_was_ignored_is_waited_for_in_the_next_round(root):
     rounds.decide(root, 1, rounds.Round([0], ignored=[(1, 1)]))
-    given = {"job": 0, "jobs": 2, "deadline_seconds": 60, "stamp": stamps.Stamp()}
+    given = {"job": 0, "jobs": 2, "deadline_seconds": 60, "stamp": message_metadata.Stamp()}
     assert rounds.Lockstep(root, 2, **given).look() is None
 
 
 def test_the_user_hears_once_for_whom_a_job_waits(root):
     contribute(root, 1, 1)
     lines = []
-    look = deciding(root, 1, [9, 11, 12], jobs=4, deadline_seconds=600, say=lines.append)
+    look = deciding(root, 1, [9, 11, 12], jobs=4, deadline_seconds=600, log=lines.append)
     assert [look(), look(), look()] == [None] * 3
     assert lines == ["waiting for site 2, 3, up to 600 s"]
 

@@ -13,7 +13,7 @@ from jaxdist.cli import main, plan_job
 from jaxdist.execution import state_sharding
 from jaxdist.plan import costs, fit, targets
 from jaxdist.plan.job import PROCESS_BYTES, Job, job, state_share
-from jaxdist.run import config_file
+from jaxdist.run.config import config_file
 
 # A table of which each example uses one row; each process notes what it has needed at its end.
 TABLE = '''"""Fits a table."""

@@ -11,7 +11,7 @@ import pytest
 import runs
 
 from jaxdist.checkpoint import step_folders, steps
-from jaxdist.storage import manifest, metric_lines, paths
+from jaxdist.storage import manifest, metric_records, paths
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
@@ -43,7 +43,7 @@ def killed_while_they_upload(config, url, environment):
     assert code == 0, err
     assert "restart 2 from step" in err
     assert steps(checkpoints) == [35, 40]
-    assert [line["step"] for line in metric_lines.read_metrics(folder)] == list(range(1, 41))
+    assert [line["step"] for line in metric_records.read_metrics(folder)] == list(range(1, 41))
 
 
 def shards(url, *arguments, processes, **more):

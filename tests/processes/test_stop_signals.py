@@ -14,7 +14,7 @@ from jaxdist.processes import signals
 TWO_RUNS = """
 import dataclasses, os, sys, time
 import jaxdist as jd
-from jaxdist.run.config_file import read
+from jaxdist.run.config.config_file import read
 
 config, folder, number = sys.argv[1:]
 experiment = read(config, keywords={"slow": 0.02}).experiment
@@ -59,12 +59,12 @@ def test_a_signal_in_the_middle_of_a_print_stops_the_run_and_breaks_nothing():
     raw = Interrupted()
     stream = io.TextIOWrapper(io.BufferedWriter(raw), "utf-8")
 
-    def say(line):
+    def log(line):
         print(line, file=stream, flush=True)
 
-    with signals.stop_requested(say) as stop:
+    with signals.stop_requested(log) as stop:
         assert not stop()
-        say("step 1")
+        log("step 1")
         assert stop()
     assert raw.text.startswith(b"> step 1\nstopping: this step is saved")
 

@@ -114,8 +114,8 @@ LONG = "def f():\n" + "    x = 1\n" * 61
 HERE = "jaxdist/mixing/exact.py"
 BAD = [
     (short_bodies, HERE, LONG),
-    (short_bodies, "jaxdist/run/loop/train.py", LONG),
-    (one_numbering, "jaxdist/run/loop/train.py", "first = jax.process_index() == 0"),
+    (short_bodies, "jaxdist/run/entry/train.py", LONG),
+    (one_numbering, "jaxdist/run/entry/train.py", "first = jax.process_index() == 0"),
     (short_bodies, "jaxdist/algorithms/synchronous/new.py", f"class A:\n    x = 1\n{LONG}"),
     (rooms_by_name, HERE, "x = state" + ".local[0]"),
     (rooms_by_name, HERE, "f(new.shared" + "[:2])"),

@@ -18,7 +18,7 @@ from jaxdist import limits
 from jaxdist.cli import main
 from jaxdist.fields.detection import coco
 from jaxdist.fields.text import documents
-from jaxdist.reading import table_files
+from jaxdist.readers import table_files
 
 DEEP = "[" * 100_000 + "]" * 100_000
 

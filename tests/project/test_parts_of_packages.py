@@ -58,9 +58,9 @@ def test_nothing_is_allowed_that_nobody_needs(law):
 @pytest.mark.parametrize(
     ("path", "source"),
     [
-        ("jaxdist/run/experiment.py", "from jaxdist.run.loop.train import train"),
+        ("jaxdist/run/experiment.py", "from jaxdist.run.entry.train import train"),
         ("jaxdist/run/record/as_json.py", "from jaxdist.run import experiment"),
-        ("jaxdist/run/loop/train.py", "def f():\n    from ..sweeps import sweep"),
+        ("jaxdist/run/entry/train.py", "def f():\n    from ..sweeps import sweep"),
         ("jaxdist/fields/tables/columns.py", "from jaxdist.fields.text import tokens"),
     ],
 )
@@ -72,7 +72,7 @@ def test_the_law_can_fail(path, source):
     ("path", "source"),
     [
         ("jaxdist/run/sweeps/sweep.py", "from jaxdist.run import loop\nfrom . import halving"),
-        ("jaxdist/cli/train.py", "from jaxdist.run.loop.train import train"),
+        ("jaxdist/cli/train.py", "from jaxdist.run.entry.train import train"),
         ("jaxdist/fields/speech/speech_task.py", "from jaxdist.fields.text import text_hashes"),
     ],
 )

@@ -11,9 +11,9 @@ from source_tree import ROOT, python_files
 
 import jaxdist as jd
 from jaxdist.cli.main import COMMANDS, main
+from jaxdist.lifecycle import protocol
 from jaxdist.run.record import run_folder as run_folder_source
-from jaxdist.storage import metric_lines
-from jaxdist.supervise import protocol
+from jaxdist.storage import metric_records
 
 # Strings in the source that are spelled like environment variables.
 NOT_VARIABLES = re.compile(r"F8_\w+|\w+_EXCEEDED|\w+_EXHAUSTED|LC_MESSAGES|ONE_TO_ONE|MY_API_KEY")
@@ -56,7 +56,7 @@ def test_the_files_and_metrics_that_the_source_lists_are_described():
     files = re.findall(r"^(\S+) {2,}", run_folder_source.__doc__, re.MULTILINE)
     assert "metrics.jsonl" in files
     assert {*files} <= run_folder.FILES.keys()
-    recorded = {*metric_lines.ALWAYS, *metric_lines.MEASURED, metric_lines.SENT}
+    recorded = {*metric_records.ALWAYS, *metric_records.MEASURED, metric_records.SENT}
     recorded |= {*re.findall(r"\bouter_\w+|\w+ing_seconds", run_folder_source.__doc__)}
     assert recorded <= run_folder.METRICS.keys()
 

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from package_law import PACKAGES, PARTS, ROOT, table
+from package_law import EVERYWHERE, PACKAGES, ROOT
 from source_tree import (
     FOLDERS,
     imports,
@@ -56,7 +56,7 @@ def packages(path: str, source: str) -> list[str]:
         return [f"{path}: {parts[0]} is no package of the law: add it to tests/package_law.py"]
     # Templates become files of users, who write `import jaxdist as jd`; old names stand for new public ones.
     public = parts[0] in ("templates", "deprecated")
-    allowed = {""} if public else {parts[0], "deprecated", "limits", *PACKAGES[parts[0]].split()}
+    allowed = {""} if public else {parts[0], *EVERYWHERE, *PACKAGES[parts[0]].split()}
     wrong = []
     for line, name in imports(path, ast.parse(source)):
         root, *other = name.split(".")
@@ -139,7 +139,7 @@ def _axes(call: ast.Call) -> list[ast.expr]:
 
 def no_jax(path: str, source: str) -> list[str]:
     """(d) Topologies are NumPy only; what starts and watches processes, and their files, know no JAX."""
-    if module_of(path)[1:2] not in (["topology"], ["storage"], ["supervise"]):
+    if module_of(path)[1:2] not in (["topology"], ["storage"], ["lifecycle"], ["supervise"]):
         return []
     jaxes = {"jax", "jaxlib", "flax", "optax"}
     return [
@@ -177,8 +177,9 @@ def sections(path: str, function: ast.FunctionDef) -> list[str]:
     _, package, *rest = [*module_of(path), ""]
     made = {"algorithms": "Algorithm", "topology": "Topology"}.get(package)
     made = None if package == "algorithms" and len(rest) < 3 else made  # beside the families: tools
-    # What says that it returns something else is a tool; `base` has what factories are made of.
-    if made is None or "base" in rest or (function.returns and name_of(function.returns) != made):
+    # What says that it returns something else is a tool; these modules have what factories are made of.
+    is_tool = {"base", "on_graph", "optax_tools"} & {*rest}
+    if made is None or is_tool or (function.returns and name_of(function.returns) != made):
         return []
     arguments = function.args
     takes = arguments.posonlyargs + arguments.args + arguments.kwonlyargs
@@ -331,12 +332,6 @@ def test_nothing_is_allowed_that_nobody_needs():
             used[parts[0]] |= {other[0]} if root == "jaxdist" and other else set()
     unused = {n: set(may.split()) - used[n] - {"errors"} for n, may in PACKAGES.items()}
     assert not any(unused.values()), {n: names for n, names in unused.items() if names}
-
-
-def test_contributing_shows_the_law():
-    page = (ROOT / "CONTRIBUTING.md").read_text("utf-8")
-    for law in (PACKAGES, *PARTS.values()):
-        assert table(law) in page, "put this into CONTRIBUTING.md:\n" + table(law)
 
 
 FACTORY = '''

@@ -11,7 +11,7 @@ import jaxdist as jd
 from jaxdist.compress import CATALOGUE, Compressor, contractive
 from jaxdist.execution import worker_map
 from jaxdist.reduction import average
-from jaxdist.reduction.routes import SECOND
+from jaxdist.reduction.compressed_all_reduce import SECOND
 
 W = 4
 SIZES = (1, 5, 8, 11)  # parts that are short, empty, and all full

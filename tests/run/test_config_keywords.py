@@ -8,9 +8,9 @@ import runs
 
 import jaxdist as jd
 from jaxdist.cli import main
-from jaxdist.run import config_file
-from jaxdist.run.loop.train import train
-from jaxdist.run.record import run_folder, same_program
+from jaxdist.run.config import config_file
+from jaxdist.run.entry.train import train
+from jaxdist.run.record import config_diff, run_folder
 
 CONFIG = '''
 from __future__ import annotations
@@ -76,7 +76,7 @@ def seen():
 def test_keywords_of_every_type_come_back_as_they_were(config, tmp_path, words):
     made = config_file.read(str(config), words.split())
     before, folder = seen(), tmp_path / "run"
-    train(made, folder, say=lambda line: None)
+    train(made, folder, log=lambda line: None)
     json.loads((folder / run_folder.RECORD).read_text(), parse_constant=pytest.fail)
     again = config_file.read_recorded(folder)
     assert again.keywords == made.keywords
@@ -88,25 +88,25 @@ def test_keywords_of_every_type_come_back_as_they_were(config, tmp_path, words):
 @pytest.mark.slow
 def test_another_value_of_any_type_is_another_experiment(config, tmp_path):
     folder = tmp_path / "run"
-    train(config_file.read(str(config)), folder, say=lambda line: None)
+    train(config_file.read(str(config)), folder, log=lambda line: None)
     for words in (["--path", "z"], ["--model.depth", "4"], ["--color", "BLUE"], ["--chosen", "2"]):
         with pytest.raises(jd.Refused, match="holds another experiment"):
-            train(config_file.read(str(config), words), folder, say=lambda line: None)
+            train(config_file.read(str(config), words), folder, log=lambda line: None)
 
 
 @pytest.mark.medium
 def test_a_file_that_a_config_reads_and_that_has_changed_since_is_said(config, tmp_path):
     folder, lines = tmp_path / "run", []
-    train(config_file.read(str(config)), folder, say=lines.append)
+    train(config_file.read(str(config)), folder, log=lines.append)
     (tmp_path / "rates.yaml").write_text("rate: 0.2\n")
-    train(config_file.read(str(config)), folder, say=lines.append)
+    train(config_file.read(str(config)), folder, log=lines.append)
     assert len([line for line in lines if "file ./rates.yaml has changed" in line]) == 1
 
 
 @pytest.mark.medium
 def test_a_record_can_ask_the_command_line_for_nothing_but_keywords(config, tmp_path):
     folder = tmp_path / "run"
-    train(config_file.read(str(config)), folder, say=lambda line: None)
+    train(config_file.read(str(config)), folder, log=lambda line: None)
     record = json.loads((folder / run_folder.RECORD).read_text())
     record["arguments"] = ["--tyro-write-completion", "bash", str(tmp_path / "written")]
     (folder / run_folder.RECORD).write_text(json.dumps(record))
@@ -123,8 +123,8 @@ def test_a_config_may_be_saved_in_any_encoding_that_python_reads(tmp_path, encod
 
 
 def test_a_record_with_a_byte_order_mark_is_of_the_same_program():
-    assert same_program.same_program("\ufeffx = 1", "x = 1  # one")
-    assert not same_program.same_program("\ufeffx = 1", "x = 2")
+    assert config_diff.same_program("\ufeffx = 1", "x = 1  # one")
+    assert not config_diff.same_program("\ufeffx = 1", "x = 2")
 
 
 @pytest.mark.medium

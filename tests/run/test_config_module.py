@@ -6,7 +6,7 @@ import sys
 import pytest
 import runs
 
-from jaxdist.run import config_module
+from jaxdist.run.config import config_module
 
 # A batch goes through functions of the config and of a module beside it, in a process that the config starts.
 POOLED = (

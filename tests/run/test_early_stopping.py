@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 import jaxdist as jd
 from jaxdist import checkpoint
-from jaxdist.run.config_file import read
+from jaxdist.run.config.config_file import read
 from jaxdist.run.loop.history import recorded_evaluations
 
 

@@ -16,7 +16,8 @@ from flax import linen as nn
 import jaxdist as jd
 from jaxdist.checkpoint import migrations, orbax_arrays
 from jaxdist.cli import main
-from jaxdist.run import exported_model, model_programs, saved_state
+from jaxdist.run import saved_state
+from jaxdist.run.export import exported_model, stablehlo_export
 from jaxdist.run.loop.outcome import Outcome
 from jaxdist.storage import manifest
 
@@ -303,7 +304,7 @@ VIT: Any = jd.models.ViT(8, 1, heads=1, width=4, classes=3, class_token=True)
 def test_a_model_predicts_for_any_number_of_examples(make, standard_promotion):
     task = make()
     params = task.init(jax.random.key(0))
-    model = model_programs.model_of(task, params, step=1, method="all_reduce")
+    model = stablehlo_export.model_of(task, params, step=1, method="all_reduce")
     draw = np.random.default_rng(0)
     inputs = jax.tree.map(
         lambda x: draw.uniform(0, 3, (3, *x.shape[1:])).astype(x.dtype), task.example

@@ -6,7 +6,7 @@ import socket
 import pytest
 import runs
 
-from jaxdist.supervise import tcp_table
+from jaxdist.lifecycle import tcp_table
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 

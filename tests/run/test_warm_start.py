@@ -8,7 +8,7 @@ import runs
 from jaxdist.checkpoint import checkpoint, step_folders
 from jaxdist.cli import main
 from jaxdist.execution.execute import execute
-from jaxdist.run import config_file
+from jaxdist.run.config import config_file
 from jaxdist.run.record.run_folder import read_record
 
 

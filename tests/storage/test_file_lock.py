@@ -76,7 +76,7 @@ def test_a_lock_that_is_not_ours_any_more_is_seen_before_a_commit(tmp_path, unsh
             check()
         state = checkpoint.ready({"w": runs_array()})
         with pytest.raises(OSError, match="commits nothing"):
-            checkpoint.write(tmp_path / "checkpoints", 1, state, check=check)
+            checkpoint.write(tmp_path / "checkpoints", 1, state, assert_lock_held=check)
         assert not (tmp_path / "checkpoints").exists()
         with recorders.recording(Run(tmp_path, 0, 1, check=check)) as recorder:
             with pytest.raises(OSError, match="commits nothing"):
@@ -103,7 +103,7 @@ def test_a_lock_that_is_lost_during_a_save_commits_no_step(tmp_path, monkeypatch
         monkeypatch.setattr(orbax_arrays, "write", slow)
         state = checkpoint.ready({"w": runs_array()})
         with pytest.raises(OSError, match="commits nothing"):
-            checkpoint.write(tmp_path / "checkpoints", 1, state, check=check)
+            checkpoint.write(tmp_path / "checkpoints", 1, state, assert_lock_held=check)
     assert not list((tmp_path / "checkpoints").glob("*/manifest.json"))
 
 

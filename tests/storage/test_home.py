@@ -13,9 +13,9 @@ import runs
 
 import jaxdist as jd
 from jaxdist.cli import main
+from jaxdist.lifecycle import heartbeats
 from jaxdist.run.record import provenance
 from jaxdist.storage import home, paths, scratch
-from jaxdist.supervise import heartbeats
 
 
 @pytest.fixture

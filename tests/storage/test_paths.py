@@ -19,9 +19,9 @@ from jaxdist.checkpoint import checkpoint, step_folders
 from jaxdist.checkpoint.async_save import saving
 from jaxdist.cli import main
 from jaxdist.errors import Refused
+from jaxdist.lifecycle import protocol
 from jaxdist.run.record import run_folder
-from jaxdist.storage import lease, manifest, metric_lines, paths, retries
-from jaxdist.supervise import protocol
+from jaxdist.storage import lease, manifest, metric_records, paths, retries
 
 COUNT = itertools.count()
 
@@ -127,12 +127,12 @@ def test_all_corrupt_is_refused_and_a_broken_step_is_set_aside(url):
 
 def test_a_copy_tells_that_it_gets_on_also_inside_a_file(url, monkeypatch):
     moved = []
-    checkpoint.write(url, 1, checkpoint.ready(state_of(1)), moved=lambda: moved.append(1))
+    checkpoint.write(url, 1, checkpoint.ready(state_of(1)), heartbeat=lambda: moved.append(1))
     files = len(files_of(url, 1)) + 1
     assert len(moved) >= files
     monkeypatch.setattr(type(paths.is_remote(paths.folder(url))), "blocksize", 16)
     before = len(moved)
-    checkpoint.write(url, 2, checkpoint.ready(state_of(2)), moved=lambda: moved.append(1))
+    checkpoint.write(url, 2, checkpoint.ready(state_of(2)), heartbeat=lambda: moved.append(1))
     # The local disk behind file:// copies a file in one call.
     assert url.startswith("file") or len(moved) - before > 2 * files
 
@@ -275,7 +275,7 @@ def quick(monkeypatch):
 
 
 def locks(url, messages):
-    return lease.held(paths.folder(url), say=messages.append)
+    return lease.held(paths.folder(url), log=messages.append)
 
 
 def test_a_second_writer_is_refused_and_told_who_the_first_is(url, quick):
@@ -320,7 +320,7 @@ def test_a_lock_is_taken_over_when_its_writer_is_gone_or_silent(url, quick, gone
 
 def test_who_was_taken_for_dead_commits_nothing(url, quick):
     state, folder = state_of(1), paths.folder(url)
-    with locks(url, []) as check, saving(url, keep=2, check=check) as saver:
+    with locks(url, []) as check, saving(url, keep=2, assert_lock_held=check) as saver:
         saver.save(1, state)
         saver.wait()
         # Of a renewal that has begun the write may come later: then it is the other who finds out.
@@ -366,9 +366,9 @@ def test_a_run_behind_a_url_goes_on_and_is_the_run_of_a_disk(url, tmp_path, caps
     )
     assert train(tmp_path / "disk")[0] == 0
     folder = paths.folder(url)
-    remote = metric_lines.read_metrics(folder)
-    local = metric_lines.read_metrics(tmp_path / "disk")
-    measured = dict.fromkeys(metric_lines.MEASURED, 0)
+    remote = metric_records.read_metrics(folder)
+    local = metric_records.read_metrics(tmp_path / "disk")
+    measured = dict.fromkeys(metric_records.MEASURED, 0)
     assert [line | measured for line in remote] == [line | measured for line in local]
     assert names(url) == [
         "checkpoints",

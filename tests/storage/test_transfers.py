@@ -54,7 +54,7 @@ def moved():
     os.kill(os.getpid(), signal.SIGINT)  # as from a terminal: the main thread gets it
     threading.Event().wait()  # as for a store that does not answer
 
-transfers.upload(Path(sys.argv[1]), paths.folder("memory://folder"), ["a", "b"], moved=moved)
+transfers.upload(Path(sys.argv[1]), paths.folder("memory://folder"), ["a", "b"], heartbeat=moved)
 """
 
 

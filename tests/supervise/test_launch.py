@@ -7,9 +7,10 @@ import socket
 
 import pytest
 
+from jaxdist.lifecycle import exits, protocol
 from jaxdist.processes import coordinator
 from jaxdist.run.record import folder_lock
-from jaxdist.supervise import children, diagnosis, exits, launch, protocol
+from jaxdist.supervise import children, diagnosis, launch
 
 
 def write_error(folder, process, time, code, message="x"):

@@ -13,8 +13,8 @@ import runs
 
 from jaxdist.checkpoint import checkpoint, step_folders
 from jaxdist.execution.execute import execute
-from jaxdist.run import config_file
-from jaxdist.supervise.stop_requests import REPEAT_SECONDS
+from jaxdist.lifecycle.stop_requests import REPEAT_SECONDS
+from jaxdist.run.config import config_file
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 SLOW = 0.2

@@ -9,8 +9,8 @@ import time
 import pytest
 
 from jaxdist.cli import main
-from jaxdist.supervise import attempts, launchers, offers, outcome, sizes
-from jaxdist.supervise.attempts import Attempt
+from jaxdist.supervise.elastic import attempt_outcome, attempts, host_pool, launchers, world_sizes
+from jaxdist.supervise.elastic.attempts import Attempt
 
 
 def launcher(token, **more):
@@ -91,10 +91,10 @@ def test_an_attempt_is_read_as_it_was_published(folder):
 def test_a_lost_launcher_is_named_with_its_processes():
     attempt = Attempt("job", 0, {"a": (0, 2), "b": (2, 1)})
     both = {"a": launcher("a", codes=(None, None)), "b": launcher("b", codes=(None,))}
-    assert not outcome.is_over(attempt, both)
+    assert not attempt_outcome.is_over(attempt, both)
     left = {"b": both["b"]}
-    assert outcome.is_over(attempt, left)
-    end = outcome.lost(attempt, left, both)
+    assert attempt_outcome.is_over(attempt, left)
+    end = attempt_outcome.lost(attempt, left, both)
     assert (end.cause, end.again) == ("lost process 7 on a, with 2 of 3 processes", True)
 
 
@@ -107,24 +107,24 @@ def test_an_attempt_ends_with_its_first_failure_or_its_last_process():
             "b": launcher("b", attempt=("job", of), codes=codes[2:]),
         }
 
-    assert outcome.codes(attempt, reported(0, None)) == [0, None, None]
-    assert not outcome.is_over(attempt, reported(0, None, 0))
-    assert outcome.is_over(attempt, reported(0, 0, 0))
-    assert outcome.is_over(attempt, reported(None, None, -9))
-    assert not outcome.is_over(attempt, reported(0, 0, 0, of=0)), "of the attempt before"
+    assert attempt_outcome.codes(attempt, reported(0, None)) == [0, None, None]
+    assert not attempt_outcome.is_over(attempt, reported(0, None, 0))
+    assert attempt_outcome.is_over(attempt, reported(0, 0, 0))
+    assert attempt_outcome.is_over(attempt, reported(None, None, -9))
+    assert not attempt_outcome.is_over(attempt, reported(0, 0, 0, of=0)), "of the attempt before"
 
 
 def test_the_workers_decide_on_the_number_of_processes():
-    chosen = offers.Offers(2, 8, sizes.Layout(12, 1, 1))
+    chosen = host_pool.Offers(2, 8, world_sizes.Layout(12, 1, 1))
     assert chosen.largest({"a": 4, "b": 3}) == 6
     assert chosen.largest({"a": 1}) == 0
     assert chosen.misfit() == ""
-    assert "write --min 1" in offers.Offers(2, 4, sizes.Layout(7, 1, 1)).misfit()
-    assert offers.Offers(2, 7, sizes.Layout(7, 1, 1)).misfit() == ""
+    assert "write --min 1" in host_pool.Offers(2, 4, world_sizes.Layout(7, 1, 1)).misfit()
+    assert host_pool.Offers(2, 7, world_sizes.Layout(7, 1, 1)).misfit() == ""
 
 
 def test_processes_are_left_out_only_if_enough_others_are_left():
-    chosen, both = offers.Offers(2, 4), [launcher("a", processes=2), launcher("b", processes=1)]
+    chosen, both = host_pool.Offers(2, 4), [launcher("a", processes=2), launcher("b", processes=1)]
     assert chosen.pause(both[0], 1, [both[1]])
     assert chosen.of(both) == {"a": 1, "b": 1}
     assert not chosen.pause(both[0], 1, [both[1]])

@@ -15,8 +15,9 @@ import runs
 from jaxdist.cli import main
 from jaxdist.errors import NoRoom
 from jaxdist.storage import atomic
-from jaxdist.supervise import health, hooks, identity, launchers
-from jaxdist.supervise.offers import Offers
+from jaxdist.supervise import health, hooks
+from jaxdist.supervise.elastic import identity, launchers
+from jaxdist.supervise.elastic.host_pool import Offers
 
 
 def launcher(token, address, **more):

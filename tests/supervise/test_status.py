@@ -12,9 +12,9 @@ import pytest
 import runs
 
 from jaxdist.cli import main
+from jaxdist.lifecycle import heartbeats, protocol, rates, watchdog
 from jaxdist.run.record import run_folder
 from jaxdist.storage import file_lock
-from jaxdist.supervise import heartbeats, protocol, rates, watchdog
 
 
 def written(folder, *processes, events=()):

@@ -10,11 +10,11 @@ from docstrings import items, paragraphs, prose, sections, summary, table
 
 from jaxdist.cli import new, train
 from jaxdist.cli.main import COMMANDS
-from jaxdist.supervise import sites
+from jaxdist.supervise import schedulers
 
 # The choices that a command computes, by command and parameter.
 LISTED = {
-    ("launch", "on"): sites.SITES,
+    ("launch", "on"): schedulers.SITES,
     ("new", "field"): new.FIELDS,
     ("train", "resume"): get_args(train.Resume),
 }

@@ -10,14 +10,12 @@ import optax
 from jax import lax
 
 from jaxdist import worker
-from jaxdist.algorithms.asynchronous import arrivals, deliveries, merging
-from jaxdist.algorithms.asynchronous.deliveries import Events, Progress, Rules
+from jaxdist.algorithms.asynchronous import arrivals, merging, server_updates
 from jaxdist.algorithms.asynchronous.merging import Merge, Sums
+from jaxdist.algorithms.asynchronous.server_updates import Events, Progress, Rules
 from jaxdist.algorithms.asynchronous.stale_workers import check_clock
 from jaxdist.algorithms.base import (
     Algorithm,
-    Params,
-    PyTree,
     Resize,
     State,
     apply,
@@ -26,12 +24,13 @@ from jaxdist.algorithms.base import (
     refuse_others,
 )
 from jaxdist.algorithms.local_updates.outer_step import displacement
-from jaxdist.algorithms.occasional import when
+from jaxdist.algorithms.periodic import when
 from jaxdist.algorithms.resize_rules import averaged
 from jaxdist.arguments import check_choice, check_function, check_number, check_period
 from jaxdist.errors import Refused
 from jaxdist.reduction import mean_bytes
 from jaxdist.simulation.clock import Clock
+from jaxdist.type_aliases import Params, PyTree
 from jaxdist.worker import buckets
 
 Weight = Callable[[jax.Array], Any]
@@ -193,22 +192,22 @@ def _algorithm(
     weight: Weight,
     merge: Merge,
 ) -> Algorithm:
-    delivers = deliveries.foreseen(rules)
+    delivers = server_updates.foreseen(rules)
 
     def init(params: Params) -> State:
         arrivals.check_size(rules.clock)
         inner_state, outer_state = local_init(inner, params), outer.init(params)
-        progress = deliveries.start(rules.clock)
+        progress = server_updates.start(rules.clock)
         shared = AsynchronousShared(params, outer_state, merging.empty(params, merge), progress)
         return State(jnp.int32(0), shared, AsynchronousLocal(params, params, inner_state))
 
     def active(state: State) -> jax.Array:
-        steps = deliveries.advance(rules, state.shared.progress, worker.alive())[0].active
+        steps = server_updates.advance(rules, state.shared.progress, worker.alive())[0].active
         # If nobody steps, all report their loss, so that its mean is defined.
         return (steps | ~steps.any())[worker.index()]
 
     def update(grads, state: State, *, key, **loss) -> State:
-        events, progress = deliveries.advance(rules, state.shared.progress, worker.alive())
+        events, progress = server_updates.advance(rules, state.shared.progress, worker.alive())
         local = state.local
         x, inner_state = apply(inner, grads, local.inner, local.params, **loss)
         stepped = AsynchronousLocal(x, local.origin, inner_state)

@@ -8,19 +8,11 @@ import optax
 from jax import lax
 
 from jaxdist import reduction, worker
-from jaxdist.algorithms.base import (
-    Algorithm,
-    MeanUpdate,
-    Params,
-    PyTree,
-    State,
-    apply,
-    check_rule,
-    refuse_others,
-)
+from jaxdist.algorithms.base import Algorithm, MeanUpdate, State, apply, check_rule, refuse_others
 from jaxdist.algorithms.resize_rules import AVERAGED
 from jaxdist.arguments import check_period
 from jaxdist.simulation import waiting
+from jaxdist.type_aliases import Params, PyTree
 
 
 class DelayedShared(NamedTuple):

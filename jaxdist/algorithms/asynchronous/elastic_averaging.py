@@ -20,8 +20,6 @@ from jaxdist.algorithms.asynchronous.arrivals import (
 from jaxdist.algorithms.asynchronous.stale_workers import check_clock
 from jaxdist.algorithms.base import (
     Algorithm,
-    Params,
-    PyTree,
     Resize,
     State,
     apply,
@@ -30,12 +28,13 @@ from jaxdist.algorithms.base import (
     refuse_others,
     size_bytes,
 )
-from jaxdist.algorithms.occasional import every
+from jaxdist.algorithms.periodic import every
 from jaxdist.algorithms.resize_rules import AVERAGED, averaged
 from jaxdist.arguments import check_period
 from jaxdist.errors import Refused
 from jaxdist.simulation import waiting
 from jaxdist.simulation.clock import Clock
+from jaxdist.type_aliases import Params, PyTree
 from jaxdist.worker import buckets
 from jaxdist.worker.shapes import shapes_of
 

@@ -8,9 +8,10 @@ import optax
 
 from jaxdist.algorithms.asynchronous.parameter_server import Placement, make_server
 from jaxdist.algorithms.asynchronous.stale_workers import check_clock, served
-from jaxdist.algorithms.base import Algorithm, Params, check_rule, refuse_others
+from jaxdist.algorithms.base import Algorithm, check_rule, refuse_others
 from jaxdist.errors import Refused
 from jaxdist.simulation.clock import Clock
+from jaxdist.type_aliases import Params
 
 
 def hogwild(

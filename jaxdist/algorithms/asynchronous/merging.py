@@ -5,7 +5,8 @@ from typing import Literal, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jaxdist.algorithms.base import Params, PyTree, widest
+from jaxdist.algorithms.base import widest
+from jaxdist.type_aliases import Params, PyTree
 from jaxdist.worker.precision import widened
 
 Merge = Literal["mean", "directions"]

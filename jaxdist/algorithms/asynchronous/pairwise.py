@@ -13,8 +13,6 @@ from jaxdist.algorithms.asynchronous.stale_workers import check_clock
 from jaxdist.algorithms.base import (
     Algorithm,
     MeanReadout,
-    Params,
-    PyTree,
     Resize,
     State,
     apply,
@@ -22,13 +20,14 @@ from jaxdist.algorithms.base import (
     local_init,
     size_bytes,
 )
+from jaxdist.algorithms.decentralized.topology_checks import check_doubly_stochastic, exchanges
 from jaxdist.algorithms.resize_rules import averaged
-from jaxdist.algorithms.topology_checks import check_doubly_stochastic, exchanges
 from jaxdist.errors import Refused
 from jaxdist.simulation.clock import Clock, Times
 from jaxdist.topology import Topology
 from jaxdist.topology.matcha import matchings
 from jaxdist.topology.rounds import metropolis
+from jaxdist.type_aliases import Params, PyTree
 
 
 class PairwiseShared(NamedTuple):

@@ -17,11 +17,12 @@ import optax
 from jax import lax
 
 from jaxdist import worker
-from jaxdist.algorithms.base import Params, PyTree, apply, size_bytes
-from jaxdist.algorithms.elementwise import check_elementwise
+from jaxdist.algorithms.base import apply, size_bytes
+from jaxdist.algorithms.optax_tools.elementwise import check_elementwise
 from jaxdist.arguments import check_choice
 from jaxdist.reduction.shards import join, split
 from jaxdist.simulation import faults
+from jaxdist.type_aliases import Params, PyTree
 from jaxdist.worker import buckets
 from jaxdist.worker.precision import widened
 from jaxdist.worker.shapes import shapes_of

@@ -10,10 +10,11 @@ import optax
 from jaxdist import worker
 from jaxdist.algorithms.asynchronous.arrivals import Book, arrives, enter, open_book, reopen, report
 from jaxdist.algorithms.asynchronous.parameter_server import Server, ServerState
-from jaxdist.algorithms.base import Algorithm, MeanReadout, Params, Resize, State
+from jaxdist.algorithms.base import Algorithm, MeanReadout, Resize, State
 from jaxdist.algorithms.resize_rules import averaged, reshard
 from jaxdist.errors import Refused
 from jaxdist.simulation.clock import Clock
+from jaxdist.type_aliases import Params
 
 
 class ServedShared(NamedTuple):

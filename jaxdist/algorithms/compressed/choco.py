@@ -7,22 +7,16 @@ import jax.numpy as jnp
 import optax
 
 from jaxdist import mixing, worker
-from jaxdist.algorithms.base import (
-    Algorithm,
-    Params,
-    PyTree,
-    apply,
-    check_rule,
-    local_init,
-)
-from jaxdist.algorithms.on_graph import on_graph
-from jaxdist.algorithms.topology_checks import check_doubly_stochastic
+from jaxdist.algorithms.base import Algorithm, apply, check_rule, local_init
+from jaxdist.algorithms.decentralized.on_graph import on_graph
+from jaxdist.algorithms.decentralized.topology_checks import check_doubly_stochastic
 from jaxdist.compress import Compressor, contractive
 from jaxdist.compress.base import check_compressor
 from jaxdist.errors import Refused
 from jaxdist.mixing import compensated
 from jaxdist.mixing.compensated import Sum, nothing, plus, scaled
 from jaxdist.topology import Topology
+from jaxdist.type_aliases import Params, PyTree
 from jaxdist.worker.precision import widened
 from jaxdist.worker.shapes import shapes_of
 

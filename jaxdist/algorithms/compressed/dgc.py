@@ -7,11 +7,12 @@ import jax
 import jax.numpy as jnp
 
 from jaxdist import reduction, worker
-from jaxdist.algorithms.base import Algorithm, Params, State, refuse_others
+from jaxdist.algorithms.base import Algorithm, State, refuse_others
 from jaxdist.algorithms.resize_rules import AVERAGED
 from jaxdist.arguments import check_choice, check_learning_rate
 from jaxdist.compress import top_k
 from jaxdist.simulation import waiting
+from jaxdist.type_aliases import Params
 
 Velocity = Literal["masked", "kept"]
 

@@ -6,17 +6,10 @@ import jax.numpy as jnp
 import optax
 
 from jaxdist import reduction, worker
-from jaxdist.algorithms.base import (
-    Algorithm,
-    Params,
-    PyTree,
-    State,
-    apply,
-    check_rule,
-    refuse_others,
-)
+from jaxdist.algorithms.base import Algorithm, State, apply, check_rule, refuse_others
 from jaxdist.algorithms.resize_rules import AVERAGED
 from jaxdist.simulation import waiting
+from jaxdist.type_aliases import Params, PyTree
 
 
 class SignMajorityShared(NamedTuple):

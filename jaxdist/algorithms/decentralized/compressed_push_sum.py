@@ -8,21 +8,15 @@ import numpy as np
 import optax
 
 from jaxdist import mixing, worker
-from jaxdist.algorithms.base import (
-    Algorithm,
-    Params,
-    PyTree,
-    Resize,
-    local_init,
-    updates,
-)
+from jaxdist.algorithms.base import Algorithm, Resize, local_init, updates
+from jaxdist.algorithms.decentralized.on_graph import on_graph
 from jaxdist.algorithms.decentralized.push_sum_weights import quotient, unit_weight, weight_bytes
-from jaxdist.algorithms.on_graph import on_graph
 from jaxdist.algorithms.resize_rules import averaged, by_field, keep_shared
 from jaxdist.compress.base import Compressor, contractive
 from jaxdist.mixing import compensated
 from jaxdist.mixing.compensated import Sum, nothing, plus
 from jaxdist.topology import Topology
+from jaxdist.type_aliases import Params, PyTree
 from jaxdist.worker.precision import widened
 from jaxdist.worker.shapes import shapes_of
 

@@ -8,23 +8,15 @@ import numpy as np
 import optax
 
 from jaxdist import mixing, reduction, worker
-from jaxdist.algorithms.base import (
-    Algorithm,
-    Params,
-    PyTree,
-    State,
-    apply,
-    check_rule,
-    local_init,
-    size_bytes,
-)
+from jaxdist.algorithms.base import Algorithm, State, apply, check_rule, local_init, size_bytes
+from jaxdist.algorithms.decentralized.topology_checks import check_doubly_stochastic, exchanges
 from jaxdist.algorithms.resize_rules import averaged, by_field, keep_shared
-from jaxdist.algorithms.topology_checks import check_doubly_stochastic, exchanges
 from jaxdist.errors import Refused
 from jaxdist.mixing import compensated
 from jaxdist.mixing.compensated import nothing
 from jaxdist.simulation import waiting
 from jaxdist.topology import Topology
+from jaxdist.type_aliases import Params, PyTree
 
 
 class EventTriggeredShared(NamedTuple):

@@ -14,20 +14,14 @@ import jax.numpy as jnp
 import optax
 
 from jaxdist import mixing
-from jaxdist.algorithms.base import (
-    Algorithm,
-    Params,
-    PyTree,
-    check_rule,
-    local_init,
-    updates,
-)
-from jaxdist.algorithms.on_graph import on_graph
-from jaxdist.algorithms.topology_checks import check_symmetric, least_eigenvalue
+from jaxdist.algorithms.base import Algorithm, check_rule, local_init, updates
+from jaxdist.algorithms.decentralized.on_graph import on_graph
+from jaxdist.algorithms.decentralized.topology_checks import check_symmetric, least_eigenvalue
 from jaxdist.errors import Refused
 from jaxdist.mixing import compensated
 from jaxdist.mixing.compensated import Sum, nothing, plus, scaled
 from jaxdist.topology import Topology
+from jaxdist.type_aliases import Params, PyTree
 
 
 class ExactDiffusionLocal(NamedTuple):

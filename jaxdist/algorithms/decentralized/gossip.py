@@ -6,21 +6,14 @@ import jax
 import optax
 
 from jaxdist import mixing, worker
-from jaxdist.algorithms.base import (
-    Algorithm,
-    Params,
-    PyTree,
-    apply,
-    check_rule,
-    local_init,
-    size_bytes,
-)
-from jaxdist.algorithms.on_graph import on_graph
-from jaxdist.algorithms.topology_checks import check_doubly_stochastic, rounds
+from jaxdist.algorithms.base import Algorithm, apply, check_rule, local_init, size_bytes
+from jaxdist.algorithms.decentralized.on_graph import on_graph
+from jaxdist.algorithms.decentralized.topology_checks import check_doubly_stochastic, rounds
 from jaxdist.arguments import check_choice
 from jaxdist.compress.base import Compressor, check_compressor
 from jaxdist.mixing import compensated
 from jaxdist.topology import Topology
+from jaxdist.type_aliases import Params, PyTree
 
 Order = Literal["adapt_then_combine", "combine_then_adapt", "combine_while_adapt"]
 

@@ -7,21 +7,14 @@ import jax.numpy as jnp
 import optax
 
 from jaxdist import mixing
-from jaxdist.algorithms.base import (
-    Algorithm,
-    Params,
-    PyTree,
-    check_rule,
-    local_init,
-    size_bytes,
-    updates,
-)
+from jaxdist.algorithms.base import Algorithm, check_rule, local_init, size_bytes, updates
+from jaxdist.algorithms.decentralized.on_graph import on_graph
 from jaxdist.algorithms.decentralized.push_sum_weights import quotient, unit_weight, weight_bytes
-from jaxdist.algorithms.on_graph import on_graph
-from jaxdist.algorithms.topology_checks import check_columns, exchanges
+from jaxdist.algorithms.decentralized.topology_checks import check_columns, exchanges
 from jaxdist.arguments import check_choice
 from jaxdist.mixing.compensated import Sum, nothing, plus
 from jaxdist.topology import Topology
+from jaxdist.type_aliases import Params, PyTree
 
 Order = Literal["adapt_then_combine", "combine_while_adapt", "push_diging"]
 

@@ -10,17 +10,17 @@ import jax
 import jax.numpy as jnp
 
 from jaxdist import mixing
-from jaxdist.algorithms.base import Algorithm, Params
-from jaxdist.algorithms.on_graph import on_graph
-from jaxdist.algorithms.rate_rises import stays_small
-from jaxdist.algorithms.topology_checks import check_doubly_stochastic
+from jaxdist.algorithms.base import Algorithm
+from jaxdist.algorithms.decentralized.on_graph import on_graph
+from jaxdist.algorithms.decentralized.topology_checks import check_doubly_stochastic
+from jaxdist.algorithms.optax_tools.lr_lookahead import stays_small
 from jaxdist.arguments import check_learning_rate
 from jaxdist.errors import Refused
 from jaxdist.topology import Topology
+from jaxdist.type_aliases import Params, PyTree
 from jaxdist.worker.precision import widened
 
 Schedule = Callable[[jax.Array], Any]
-PyTree = Any
 
 # The largest relative error that rounding may cause in a displacement by way of the momentum.
 ERROR = 1e-5

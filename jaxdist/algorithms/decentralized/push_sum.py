@@ -11,8 +11,6 @@ from jaxdist import mixing, reduction, worker
 from jaxdist.algorithms.base import (
     Algorithm,
     MeanReadout,
-    Params,
-    PyTree,
     State,
     check_rule,
     local_init,
@@ -20,19 +18,20 @@ from jaxdist.algorithms.base import (
     updates,
 )
 from jaxdist.algorithms.decentralized.compressed_push_sum import compressed_push_sum
+from jaxdist.algorithms.decentralized.on_graph import on_graph
 from jaxdist.algorithms.decentralized.push_sum_weights import (
     Weighted,
     quotient,
     unit_weight,
     weight_bytes,
 )
-from jaxdist.algorithms.on_graph import on_graph
+from jaxdist.algorithms.decentralized.topology_checks import check_columns, rounds
 from jaxdist.algorithms.resize_rules import averaged, by_field, keep_shared
-from jaxdist.algorithms.topology_checks import check_columns, rounds
 from jaxdist.arguments import check_period
 from jaxdist.compress.base import Compressor, check_compressor
 from jaxdist.errors import Refused
 from jaxdist.topology import Topology
+from jaxdist.type_aliases import Params, PyTree
 
 
 class PushSumLocal(NamedTuple):

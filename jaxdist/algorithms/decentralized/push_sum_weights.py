@@ -6,7 +6,7 @@ import jax
 import jax.numpy as jnp
 
 from jaxdist import worker
-from jaxdist.algorithms.base import Params, PyTree
+from jaxdist.type_aliases import Params, PyTree
 from jaxdist.worker.shapes import shapes_of, size_bytes
 
 

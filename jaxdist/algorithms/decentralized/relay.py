@@ -9,20 +9,13 @@ import numpy as np
 import optax
 
 from jaxdist import mixing, worker
-from jaxdist.algorithms.base import (
-    Algorithm,
-    Params,
-    PyTree,
-    apply,
-    check_rule,
-    local_init,
-    size_bytes,
-)
-from jaxdist.algorithms.on_graph import on_graph
+from jaxdist.algorithms.base import Algorithm, apply, check_rule, local_init, size_bytes
+from jaxdist.algorithms.decentralized.on_graph import on_graph
+from jaxdist.algorithms.decentralized.topology_checks import check_topology
 from jaxdist.algorithms.resize_rules import averaged, by_field, keep_shared
-from jaxdist.algorithms.topology_checks import check_topology
 from jaxdist.errors import Refused
 from jaxdist.topology import Topology
+from jaxdist.type_aliases import Params, PyTree
 from jaxdist.worker.precision import widened
 from jaxdist.worker.shapes import shapes_of
 

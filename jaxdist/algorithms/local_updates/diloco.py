@@ -10,8 +10,6 @@ from jaxdist import reduction
 from jaxdist.algorithms.base import (
     Algorithm,
     Features,
-    Params,
-    PyTree,
     State,
     apply,
     check_rule,
@@ -19,12 +17,13 @@ from jaxdist.algorithms.base import (
     refuse_others,
 )
 from jaxdist.algorithms.local_updates.outer_step import guarded, outer_step, with_local
-from jaxdist.algorithms.occasional import every
+from jaxdist.algorithms.optax_tools.optimizer_states import remembers
+from jaxdist.algorithms.periodic import every
 from jaxdist.algorithms.resize_rules import AVERAGED, averaged, by_field, keep_shared, residuals
-from jaxdist.algorithms.rule_state import remembers
 from jaxdist.arguments import check_period
 from jaxdist.compress import Compressor, Feedback, PowerSGD
 from jaxdist.simulation import waiting
+from jaxdist.type_aliases import Params, PyTree
 from jaxdist.worker.precision import widened
 from jaxdist.worker.shapes import shapes_of
 

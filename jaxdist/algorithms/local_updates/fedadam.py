@@ -7,7 +7,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-Params = Any
+from jaxdist.type_aliases import Params
 
 
 class Moments(NamedTuple):

@@ -1,7 +1,7 @@
 """Federated averaging: in every round a few clients take many steps on their own data."""
 
 from functools import partial
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -15,14 +15,18 @@ from jaxdist.algorithms.base import (
     Bank,
     Features,
     OuterStep,
-    Params,
     Resize,
     State,
     check_rule,
     local_init,
 )
-from jaxdist.algorithms.client_sampling import cohort
-from jaxdist.algorithms.local_updates.client_rule import CountFrom, check_schedule, idle, next_round
+from jaxdist.algorithms.local_updates.client_optimizer_state import (
+    CountFrom,
+    check_schedule,
+    idle,
+    next_round,
+)
+from jaxdist.algorithms.local_updates.client_sampling import cohort
 from jaxdist.algorithms.local_updates.federated_clients import (
     Clients,
     check_guards,
@@ -37,23 +41,22 @@ from jaxdist.algorithms.local_updates.outer_step import (
     outer_step,
     with_local,
 )
+from jaxdist.algorithms.local_updates.privacy import bounds
 from jaxdist.algorithms.local_updates.private_clients import (
     bounded,
     check_private,
     check_round,
     served,
 )
-from jaxdist.algorithms.occasional import every
-from jaxdist.algorithms.privacy import bounds
+from jaxdist.algorithms.periodic import every
 from jaxdist.algorithms.resize_rules import averaged, by_field
 from jaxdist.arguments import check_period, check_seed
 from jaxdist.errors import Refused
 from jaxdist.reduction import robust
 from jaxdist.simulation import faults, waiting
+from jaxdist.type_aliases import Params, PyTree
 from jaxdist.worker.precision import widened
 from jaxdist.worker.shapes import shapes_of
-
-PyTree = Any
 
 
 class FederatedShared(NamedTuple):

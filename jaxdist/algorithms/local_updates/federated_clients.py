@@ -9,11 +9,11 @@ from jax import lax
 from numpy.typing import ArrayLike
 
 from jaxdist import reduction, worker
-from jaxdist.algorithms.base import Params
-from jaxdist.algorithms.client_sampling import Cohort, cohort
-from jaxdist.algorithms.privacy import shortened
+from jaxdist.algorithms.local_updates.client_sampling import Cohort, cohort
+from jaxdist.algorithms.local_updates.privacy import shortened
 from jaxdist.arguments import check_number, is_count
 from jaxdist.errors import Refused
+from jaxdist.type_aliases import Params
 
 
 class Clients(NamedTuple):

@@ -5,8 +5,9 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jaxdist.algorithms.base import Params, PyTree, State
+from jaxdist.algorithms.base import State
 from jaxdist.errors import Refused
+from jaxdist.type_aliases import Params, PyTree
 
 
 class FedProx(NamedTuple):

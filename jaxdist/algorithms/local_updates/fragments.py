@@ -10,12 +10,13 @@ import numpy as np
 import optax
 
 from jaxdist import reduction, worker
-from jaxdist.algorithms.base import Params, PyTree, apply
-from jaxdist.algorithms.elementwise import UNFIT
+from jaxdist.algorithms.base import apply
 from jaxdist.algorithms.local_updates.outer_step import displacement
-from jaxdist.algorithms.occasional import when
+from jaxdist.algorithms.optax_tools.elementwise import UNFIT
+from jaxdist.algorithms.periodic import when
 from jaxdist.arguments import check_count
 from jaxdist.errors import Refused
+from jaxdist.type_aliases import Params, PyTree
 from jaxdist.worker.shapes import shapes_of
 
 

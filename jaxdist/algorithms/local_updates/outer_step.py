@@ -11,12 +11,13 @@ import jax
 import optax
 
 from jaxdist import worker
-from jaxdist.algorithms.base import OuterStep, Params, PyTree, State, apply
-from jaxdist.algorithms.local_updates.schedule_numbers import (
+from jaxdist.algorithms.base import OuterStep, State, apply
+from jaxdist.algorithms.local_updates.schedule_state import (
     schedule_numbers,
     with_schedule_numbers,
 )
 from jaxdist.reduction import Robust
+from jaxdist.type_aliases import Params, PyTree
 from jaxdist.worker.precision import widened
 
 

@@ -7,17 +7,21 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jaxdist.algorithms.base import Params, apply, updates
-from jaxdist.algorithms.elementwise import UNFIT
-from jaxdist.algorithms.local_updates.client_rule import INJECTED, CountFrom, carries_data
+from jaxdist.algorithms.base import apply, updates
+from jaxdist.algorithms.local_updates.client_optimizer_state import (
+    INJECTED,
+    CountFrom,
+    carries_data,
+)
 from jaxdist.algorithms.local_updates.federated_clients import Clients
 from jaxdist.algorithms.local_updates.federated_corrections import FedProx, Scaffold
-from jaxdist.algorithms.privacy import Bound, NoiseState, bounds, shortened
+from jaxdist.algorithms.local_updates.privacy import Bound, NoiseState, bounds, shortened
+from jaxdist.algorithms.optax_tools.elementwise import UNFIT
 from jaxdist.errors import Refused
 from jaxdist.simulation import faults
+from jaxdist.type_aliases import Params, PyTree
 from jaxdist.worker.shapes import shapes_of
 
-PyTree = Any
 Rule = optax.GradientTransformation
 # Rounding in float32 must not lengthen a displacement beyond the norm.
 MARGIN = 1e-6

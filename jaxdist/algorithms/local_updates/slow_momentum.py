@@ -7,11 +7,12 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jaxdist.algorithms.base import Algorithm, Params, refuse_others
+from jaxdist.algorithms.base import Algorithm, refuse_others
 from jaxdist.algorithms.local_updates.diloco import diloco
-from jaxdist.algorithms.rate_rises import stays_small
+from jaxdist.algorithms.optax_tools.lr_lookahead import stays_small
 from jaxdist.arguments import check_fraction, check_learning_rate, check_period
 from jaxdist.errors import Refused
+from jaxdist.type_aliases import Params
 
 # If the learning rate at the end of a round is lower than soon after by more than this factor, the round adds
 # nothing to u: its earlier steps had larger learning rates, and its displacement has rounding errors.

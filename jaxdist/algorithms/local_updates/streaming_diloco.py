@@ -11,7 +11,6 @@ import optax
 from jaxdist import reduction, worker
 from jaxdist.algorithms.base import (
     Algorithm,
-    Params,
     State,
     Variants,
     apply,
@@ -30,16 +29,15 @@ from jaxdist.algorithms.local_updates.fragments import (
     send,
     shapes,
 )
+from jaxdist.algorithms.optax_tools.optimizer_states import remembers
 from jaxdist.algorithms.resize_rules import AVERAGED, averaged, by_field, keep_shared, residuals
-from jaxdist.algorithms.rule_state import remembers
 from jaxdist.arguments import check_fraction, check_period, is_whole
 from jaxdist.compress import Compressor, Feedback
 from jaxdist.errors import Refused
 from jaxdist.simulation import waiting
+from jaxdist.type_aliases import Params, PyTree
 from jaxdist.worker.precision import widened
 from jaxdist.worker.shapes import shapes_of
-
-PyTree = Any
 
 
 class StreamingDilocoShared(NamedTuple):

@@ -12,18 +12,17 @@ from jaxdist.algorithms.base import (
     Algorithm,
     Features,
     MeanUpdate,
-    Params,
-    PyTree,
     State,
     apply,
     check_rule,
     refuse_others,
 )
+from jaxdist.algorithms.optax_tools.optimizer_states import remembers
 from jaxdist.algorithms.resize_rules import REDUCED
-from jaxdist.algorithms.rule_state import remembers
 from jaxdist.compress import Compressor, Feedback, PowerSGD
 from jaxdist.errors import Refused
 from jaxdist.simulation import waiting
+from jaxdist.type_aliases import Params, PyTree
 
 
 class AllReduceShared(NamedTuple):

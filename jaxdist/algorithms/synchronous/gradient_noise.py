@@ -1,7 +1,6 @@
 """Synchronous data parallelism that measures the gradient noise, and may scale its steps by it."""
 
-from collections.abc import Callable
-from typing import Any, NamedTuple, Never
+from typing import NamedTuple, Never
 
 import jax
 import jax.numpy as jnp
@@ -10,8 +9,6 @@ import optax
 from jaxdist import reduction, worker
 from jaxdist.algorithms.base import (
     Algorithm,
-    Params,
-    PyTree,
     State,
     apply,
     check_rule,
@@ -23,8 +20,7 @@ from jaxdist.algorithms.resize_rules import AVERAGED
 from jaxdist.arguments import check_fraction
 from jaxdist.errors import Refused
 from jaxdist.simulation import waiting
-
-Schedule = Callable[[Any], Any]
+from jaxdist.type_aliases import Params, PyTree, Schedule
 
 
 class NoiseScaleShared(NamedTuple):

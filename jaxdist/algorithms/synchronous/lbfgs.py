@@ -10,13 +10,14 @@ from jax import lax
 from jax.flatten_util import ravel_pytree
 
 from jaxdist import worker
-from jaxdist.algorithms.base import Algorithm, Params, State, refuse_others, widest
+from jaxdist.algorithms.base import Algorithm, State, refuse_others, widest
 from jaxdist.algorithms.resize_rules import keep_shared, reshard
 from jaxdist.algorithms.synchronous.line_search import search
 from jaxdist.arguments import check_choice, check_period
 from jaxdist.errors import Refused
 from jaxdist.simulation import faults, waiting
-from jaxdist.worker.isolated import isolated
+from jaxdist.type_aliases import Params
+from jaxdist.worker.sequential_vmap import isolated
 from jaxdist.worker.shapes import shapes_of
 
 LineSearch = Literal["wolfe", "armijo"]

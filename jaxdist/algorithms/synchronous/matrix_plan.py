@@ -9,10 +9,10 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jaxdist.algorithms import leafwise, totals
-from jaxdist.algorithms.base import Params, PyTree
-from jaxdist.reduction import dealing
-from jaxdist.reduction.dealing import Layout
+from jaxdist.algorithms.optax_tools import leafwise, sharded_totals
+from jaxdist.reduction import leaf_assignment
+from jaxdist.reduction.leaf_assignment import Layout
+from jaxdist.type_aliases import Params, PyTree
 from jaxdist.worker.precision import X64
 
 # A leaf is split evenly if that needs at most this part of it as padding, or of vectors so many numbers.
@@ -66,7 +66,9 @@ class Plan(NamedTuple):
         cut = [[[self.cut(i, x) for x in fields[i]] for i in kind] for kind in self.kinds]
         return [[jnp.concatenate(x) for x in zip(*kind, strict=True)] for kind in cut]
 
-    def whole(self, stacks: dealing.Stacks, leaves: list[Any]) -> dict[int, list[jax.Array]]:
+    def whole(
+        self, stacks: leaf_assignment.Stacks, leaves: list[Any]
+    ) -> dict[int, list[jax.Array]]:
         """The opposite of `stacks`, by leaf."""
         result = {}
         for kind, fields in zip(self.kinds, stacks, strict=True):
@@ -117,12 +119,12 @@ def _plan(inner: Any, leaves: tuple[Any, ...], structure: Any, workers: int, _x6
         by_kind.setdefault((pieces[i], leafwise.kind_of(parts, i)), []).append(i)
     kinds, states = [*by_kind.values()], jax.tree.leaves(parts.state)
     counts = [sum(len(leaves[i]) if rows[i] else 1 for i in kind) for kind in kinds]
-    hands = dealing.dealt(
-        counts, [dealing.matrix_cost(pieces[i].shape) for i, *_ in kinds], workers
+    hands = leaf_assignment.dealt(
+        counts, [leaf_assignment.matrix_cost(pieces[i].shape) for i, *_ in kinds], workers
     )
     of_params = Layout(hands, [[pieces[i]] for i, *_ in kinds])
     of_state = Layout(hands, [[states[k] for k in parts.leaves[i].state] for i, *_ in kinds])
-    sent = totals.bytes_of(parts.totals, workers)
+    sent = sharded_totals.bytes_of(parts.totals, workers)
     return Plan(rows, structure.unflatten(pieces), even, kinds, of_params, of_state, sent)
 
 

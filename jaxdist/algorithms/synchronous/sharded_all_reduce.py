@@ -8,18 +8,16 @@ import jax.numpy as jnp
 import optax
 
 from jaxdist import worker
-from jaxdist.algorithms import totals
 from jaxdist.algorithms.base import (
     Algorithm,
     MeanUpdate,
-    Params,
-    PyTree,
     Resize,
     State,
     check_rule,
     refuse_others,
     size_bytes,
 )
+from jaxdist.algorithms.optax_tools import sharded_totals
 from jaxdist.algorithms.resize_rules import recut
 from jaxdist.algorithms.synchronous import sharded_elements, sharded_matrices
 from jaxdist.algorithms.synchronous.sharded_matrices import MatricesLocal, by_matrices
@@ -28,6 +26,7 @@ from jaxdist.compress import Compressor
 from jaxdist.errors import Refused
 from jaxdist.reduction.shards import gathered, rows, scattered_mean, share, unrow
 from jaxdist.simulation import waiting
+from jaxdist.type_aliases import Params, PyTree
 from jaxdist.worker.shapes import shapes_of
 
 Unit = Literal["element", "leaf"]
@@ -153,9 +152,9 @@ def _by_elements(inner: optax.GradientTransformation, dtype: Any) -> dict[str, A
     matrices = by_matrices(inner, dtype)
     by_leaf: MeanUpdate = matrices["update"]
     # `init` is traced several times; each structure is analyzed once.
-    analyzed: dict[Any, list[totals.Total] | None] = {}
+    analyzed: dict[Any, list[sharded_totals.Total] | None] = {}
 
-    def totals_of(params: Params) -> list[totals.Total] | None:
+    def totals_of(params: Params) -> list[sharded_totals.Total] | None:
         leaves, structure = jax.tree.flatten(params)
         kind = structure, *((x.shape, x.dtype) for x in leaves), worker.count()
         if kind not in analyzed:
@@ -194,7 +193,11 @@ def _by_elements(inner: optax.GradientTransformation, dtype: Any) -> dict[str, A
             lambda x: jax.ShapeDtypeStruct(x.shape, dtype or worker.accumulation_dtype(x.dtype)),
             filled,
         )
-        return size_bytes(wide) + size_bytes(filled) // workers + totals.bytes_of(needed, workers)
+        return (
+            size_bytes(wide)
+            + size_bytes(filled) // workers
+            + sharded_totals.bytes_of(needed, workers)
+        )
 
     summary = "shared state is kept; the optimizer state is split over the new workers"
     return {

@@ -8,18 +8,19 @@ import jax.numpy as jnp
 import optax
 
 from jaxdist import worker
-from jaxdist.algorithms import totals
-from jaxdist.algorithms.base import Params, PyTree, apply
-from jaxdist.algorithms.elementwise import UNFIT, difference, is_same_on_shards, traced
-from jaxdist.algorithms.jaxprs import cutting
+from jaxdist.algorithms.base import apply
+from jaxdist.algorithms.optax_tools import sharded_totals
+from jaxdist.algorithms.optax_tools.elementwise import UNFIT, difference, is_same_on_shards, traced
+from jaxdist.algorithms.optax_tools.jaxprs import cutting
 from jaxdist.reduction import shards
-from jaxdist.worker.isolated import isolated
+from jaxdist.type_aliases import Params, PyTree
+from jaxdist.worker.sequential_vmap import isolated
 from jaxdist.worker.shapes import shapes_of
 
 
 def totals_of(
     inner: optax.GradientTransformation, params: Params, workers: int
-) -> list[totals.Total] | None:
+) -> list[sharded_totals.Total] | None:
     """The totals that an optimizer needs to run on shards; None if it needs whole leaves."""
     rows = shapes_of(shards.rows, params, workers)
     part = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape[1:], x.dtype), rows)
@@ -31,7 +32,7 @@ def totals_of(
             return None
         if difference(whole, on_shards, params, range(len(whole.shapes))) is None:
             return []
-        a, b = (totals.separated(x, every=True) for x in (whole, on_shards))
+        a, b = (sharded_totals.separated(x, every=True) for x in (whole, on_shards))
     same = a.totals == b.totals and is_same_on_shards(a.rule, b.rule, [x.leaf for x in a.totals])
     return a.totals if same and a.totals else None
 
@@ -73,7 +74,7 @@ def _update_with_totals(
     value: jax.Array | None,
 ) -> tuple[PyTree, PyTree]:
     program = traced(inner, x, state, with_loss=value is not None)
-    rule, needed, _ = totals.separated(program, every=True)
+    rule, needed, _ = sharded_totals.separated(program, every=True)
     cut, n = cutting(rule.update), len(rule.shapes)
     given = jax.tree.leaves((x, mean, jnp.zeros(()), state))
     count = len(given) - n - 1  # of the updates and the leaves of the state
@@ -95,7 +96,7 @@ def _update_with_totals(
 
         return isolated(reduced)(dict(enumerate([*given, *known])), real)
 
-    known = totals.completed(needed, of_stage)
+    known = sharded_totals.completed(needed, of_stage)
     # `jax.jit` needs a weak reference to the function, which a tuple does not allow.
     results = isolated(partial(cut(range(count))))(dict(enumerate([*given, *known])))
     return jax.tree.structure((x, state)).unflatten(results)

@@ -11,13 +11,14 @@ import optax
 from jax import lax
 
 from jaxdist import worker
-from jaxdist.algorithms import leafwise, totals
-from jaxdist.algorithms.base import MeanUpdate, Params, PyTree, Resize, State
+from jaxdist.algorithms.base import MeanUpdate, Resize, State
+from jaxdist.algorithms.optax_tools import leafwise, sharded_totals
 from jaxdist.algorithms.synchronous.matrix_plan import Plan, plan_of
 from jaxdist.reduction import shards
-from jaxdist.reduction.dealing import Buffers
-from jaxdist.worker.isolated import isolated
+from jaxdist.reduction.leaf_assignment import Buffers
+from jaxdist.type_aliases import Params, PyTree
 from jaxdist.worker.precision import widened
+from jaxdist.worker.sequential_vmap import isolated
 from jaxdist.worker.shapes import shapes_of, size_bytes
 
 
@@ -115,7 +116,7 @@ def _step(
         mine = _reduced(plan, parts, indices, leaves, given, each, buffers)
         return [mine[k] for k in indices]
 
-    common = parts.with_totals(common, totals.completed(parts.totals, of_stage))
+    common = parts.with_totals(common, sharded_totals.completed(parts.totals, of_stage))
 
     def moved(i: int, common: dict[int, Any], x: jax.Array, g: jax.Array, old: list[Any]) -> Any:
         u, *new = parts.leaves[i].update(_arguments(parts, i, common, x, g, old))

@@ -10,8 +10,8 @@ import numpy as np
 
 from jaxdist.arguments import is_count
 from jaxdist.errors import Refused
+from jaxdist.type_aliases import PyTree
 
-PyTree = Any
 Read = Callable[[int], PyTree]
 
 

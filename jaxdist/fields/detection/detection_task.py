@@ -18,12 +18,12 @@ from jaxdist.fields.detection.detection_loss import detection_loss, mirrored
 from jaxdist.fields.detection.detector import found_boxes
 from jaxdist.fields.detection.drawn_boxes import pairs
 from jaxdist.fields.detection.prepared_boxes import PreparedBoxes
-from jaxdist.fields.pictures.classifier import classifier
-from jaxdist.fields.pictures.images_task import Split, shards_of
-from jaxdist.fields.pictures.pretrained_classifier import pretrained_classifier
+from jaxdist.fields.images.classifier import classifier
+from jaxdist.fields.images.images_task import Split, shards_of
+from jaxdist.fields.images.pretrained_classifier import pretrained_classifier
 from jaxdist.tasks.base import Evaluation, Stream, Task
+from jaxdist.type_aliases import Params
 
-Params = Any
 Path = str | os.PathLike[str]
 # The side in pixels of composed pages, and of pictures; test pages; pictures in `samples/`.
 PAGE_SIDE, SIDE = 64, 256

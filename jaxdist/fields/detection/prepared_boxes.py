@@ -12,7 +12,7 @@ import numpy as np
 
 from jaxdist.errors import Refused
 from jaxdist.fields.detection import boxes
-from jaxdist.fields.pictures import photographs
+from jaxdist.fields.images import photographs
 
 # COCO has at most 93 boxes in a picture, and VOC 42.
 MOST = 100

@@ -13,8 +13,8 @@ import jax.numpy as jnp
 import numpy as np
 
 from jaxdist.tasks.base import Evaluation
+from jaxdist.type_aliases import Params
 
-Params = Any
 CHANNELS, SQUARES, FEATURES = 32, 4, 64
 
 

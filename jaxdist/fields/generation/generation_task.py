@@ -14,10 +14,10 @@ from jaxdist import data, models
 from jaxdist.errors import Refused
 from jaxdist.fields.generation.frechet import frechet_distance
 from jaxdist.fields.generation.generative_models import Generator, diffusion, gan
-from jaxdist.fields.pictures.images_task import Split, shards_of
+from jaxdist.fields.images.images_task import Split, shards_of
 from jaxdist.tasks.base import Task
+from jaxdist.type_aliases import Params
 
-Params = Any
 SHEET = 8  # rows and columns of the sheet of samples
 
 

@@ -6,7 +6,8 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-Params = Any
+from jaxdist.type_aliases import Params
+
 STEPS = 20  # of a diffusion model from noise to an image, by Heun's method
 NUMBERS = 64  # out of which a GAN makes an image
 PENALTY = 1.0

@@ -8,10 +8,10 @@ from typing import Any, NamedTuple
 
 from jaxdist import limits
 from jaxdist.errors import Refused
-from jaxdist.reading import table_files
-from jaxdist.reading.cells import Cells, from_objects, is_cell, plain
-from jaxdist.reading.encodings import as_utf8
-from jaxdist.reading.sheet import (
+from jaxdist.readers import table_files
+from jaxdist.readers.cells import Cells, from_objects, is_cell, plain
+from jaxdist.readers.encodings import as_utf8
+from jaxdist.readers.sheet import (
     Rows,
     Sheet,
     column_names,
@@ -20,7 +20,7 @@ from jaxdist.reading.sheet import (
     no_column,
     titles,
 )
-from jaxdist.reading.totals import without_totals
+from jaxdist.readers.totals import without_totals
 
 FIRST = 100  # the rows in which a header is looked for
 NAMELESS = re.compile(r"column \d+")

@@ -12,7 +12,7 @@ from jaxdist.errors import Refused
 from jaxdist.fields.predictions.results import Results, spread
 from jaxdist.fields.tables.label import Label
 from jaxdist.fields.tables.predicting import outputs_of
-from jaxdist.reading.cells import spelling
+from jaxdist.readers.cells import spelling
 
 BATCH = 64  # files in memory at a time
 Progress = Callable[[int, int], None]
@@ -20,7 +20,7 @@ Progress = Callable[[int, int], None]
 
 def of_pictures(model: Any, path: Path, progress: Progress) -> Results:
     """The class of a picture, or of each below a folder; its true one is the name of a folder above it."""
-    from jaxdist.fields.pictures import decoding, photographs
+    from jaxdist.fields.images import decoding, photographs
 
     files = _files(path, decoding.is_picture, "images")
     label, side = Label("class", tuple(model.metadata["classes"])), model.metadata["side"]
@@ -77,7 +77,7 @@ def of_sounds(
 
 
 def _files(path: Path, is_wanted: Callable[[str], bool], what: str) -> list[Path]:
-    from jaxdist.fields.pictures.image_files import files_below
+    from jaxdist.fields.images.image_files import files_below
 
     if path.is_file():
         return [path]

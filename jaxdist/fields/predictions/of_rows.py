@@ -18,11 +18,11 @@ from jaxdist.fields.tables.joined import WORDS, same_unit
 from jaxdist.fields.tables.label import Label
 from jaxdist.fields.tables.predicting import BATCH, outputs_of
 from jaxdist.fields.text import text_models
-from jaxdist.reading.cells import Cells
-from jaxdist.reading.dates import day
-from jaxdist.reading.meaning import CODE, TRUTH, Style, meanings, value_of, without_marks
-from jaxdist.reading.numerals import numeral
-from jaxdist.reading.sheet import finder
+from jaxdist.readers.cells import Cells
+from jaxdist.readers.dates import day
+from jaxdist.readers.numerals import numeral
+from jaxdist.readers.sheet import finder
+from jaxdist.readers.type_inference import CODE, TRUTH, Style, meanings, value_of, without_marks
 
 
 class Options(NamedTuple):

@@ -11,7 +11,7 @@ import numpy as np
 from jaxdist.errors import Refused
 from jaxdist.fields.tables import quality
 from jaxdist.fields.tables.label import Label, probabilities
-from jaxdist.reading.sheet import titles
+from jaxdist.readers.sheet import titles
 
 SHOWN = 8  # kinds of problems, and unknown labels
 QUOTED = re.compile(r""" ('(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*")""")

@@ -21,10 +21,10 @@ from jaxdist.fields.tables.joined import Joined, common_kinds, join, possible_ki
 from jaxdist.fields.tables.label import Label
 from jaxdist.fields.tables.workers import without_branches
 from jaxdist.fields.text import text_hashes
-from jaxdist.reading import table_files as files
-from jaxdist.reading.cells import Cells, plain
-from jaxdist.reading.meaning import Style, as_text, meanings
-from jaxdist.reading.sheet import Sheet, finder
+from jaxdist.readers import table_files as files
+from jaxdist.readers.cells import Cells, plain
+from jaxdist.readers.sheet import Sheet, finder
+from jaxdist.readers.type_inference import Style, as_text, meanings
 
 DOWNLOAD = "pip download --no-deps --no-binary :all: vaderSentiment"
 # The files of the paper by the name of the source, in an archive that is in the package's.

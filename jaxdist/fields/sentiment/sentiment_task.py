@@ -20,8 +20,8 @@ from jaxdist.fields.tables.predicting import Model
 from jaxdist.fields.text import text_models
 from jaxdist.tasks import evaluation
 from jaxdist.tasks.base import Direction, Evaluation, Task
+from jaxdist.type_aliases import Params
 
-Params = Any
 SHOWN = 12  # held-out texts in the samples
 
 

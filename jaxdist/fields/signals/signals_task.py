@@ -4,7 +4,7 @@ from typing import Any, Literal, get_args
 
 from jaxdist import data, models
 from jaxdist.errors import Refused
-from jaxdist.fields.pictures.images_task import Split, images
+from jaxdist.fields.images.images_task import Split, images
 from jaxdist.tasks.base import Task
 
 Model = Literal["linear", "mlp", "cnn", "gru"]

@@ -13,8 +13,7 @@ from jaxdist import data, models
 from jaxdist.fields.tables.tabular import Table
 from jaxdist.tasks import evaluation
 from jaxdist.tasks.base import Task
-
-Params = Any
+from jaxdist.type_aliases import Params
 
 
 class Model(NamedTuple):

@@ -7,10 +7,18 @@ import numpy as np
 
 from jaxdist.errors import Refused
 from jaxdist.fields.tables.joined import WORDS, cells_as, same_unit
-from jaxdist.reading import table_files as files
-from jaxdist.reading.cells import Cells, Kind, spelling
-from jaxdist.reading.meaning import Column, Place, Style, as_text, meanings, value_of, yes_or_no
-from jaxdist.reading.sheet import Sheet, finder, no_column
+from jaxdist.readers import table_files as files
+from jaxdist.readers.cells import Cells, Kind, spelling
+from jaxdist.readers.sheet import Sheet, finder, no_column
+from jaxdist.readers.type_inference import (
+    Column,
+    Place,
+    Style,
+    as_text,
+    meanings,
+    value_of,
+    yes_or_no,
+)
 
 # In standard deviations from the mean: a slip of the pen in one cell decides nothing.
 FARTHEST = 10.0

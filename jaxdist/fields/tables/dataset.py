@@ -19,11 +19,11 @@ from jaxdist.fields.tables.joined import (
 )
 from jaxdist.fields.tables.label import Label
 from jaxdist.fields.tables.workers import Shares, shares, strata_of, without_branches
-from jaxdist.reading import table_files as files
-from jaxdist.reading.cells import Kind, from_texts
-from jaxdist.reading.meaning import MANY, Column, Style, common_style, meanings
-from jaxdist.reading.sheet import Sheet, finder, no_column
-from jaxdist.reading.totals import without_totals
+from jaxdist.readers import table_files as files
+from jaxdist.readers.cells import Kind, from_texts
+from jaxdist.readers.sheet import Sheet, finder, no_column
+from jaxdist.readers.totals import without_totals
+from jaxdist.readers.type_inference import MANY, Column, Style, common_style, meanings
 
 # `exchange(name, value)` -> the values, as JSON, of all processes that read files of their own.
 Exchange = Callable[[str, Any], list[Any]]

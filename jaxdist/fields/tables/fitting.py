@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 
 from jaxdist.fields.tables.columns import Feature
-from jaxdist.reading.cells import Cells, merged
+from jaxdist.readers.cells import Cells, merged
 
 # What a site knows of fewer training rows it keeps to itself: their mean could be that of a single one, and a
 # text a person's name.

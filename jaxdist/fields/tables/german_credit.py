@@ -10,8 +10,8 @@ import numpy as np
 
 from jaxdist.errors import Refused
 from jaxdist.fields.tables.tabular import Table, table
-from jaxdist.reading import table_files as files
-from jaxdist.reading.texts import texts_of
+from jaxdist.readers import table_files as files
+from jaxdist.readers.texts import texts_of
 
 LABEL = "creditability"
 # Lenders may not use them in many countries. In this copy of the data the first one is also not that of UCI.

@@ -6,9 +6,9 @@ from typing import NamedTuple
 import numpy as np
 
 from jaxdist.errors import Refused
-from jaxdist.reading.cells import Cells, Kind, from_texts
-from jaxdist.reading.meaning import MANY, Column, Place, as_text
-from jaxdist.reading.sheet import Sheet, finder, no_column
+from jaxdist.readers.cells import Cells, Kind, from_texts
+from jaxdist.readers.sheet import Sheet, finder, no_column
+from jaxdist.readers.type_inference import MANY, Column, Place, as_text
 
 # What the cells of a column are if they can be several.
 ORDER: tuple[Kind, ...] = ("yes_no", "date", "number", "text")

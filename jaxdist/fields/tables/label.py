@@ -7,8 +7,8 @@ import numpy as np
 
 from jaxdist.errors import Refused
 from jaxdist.fields.tables import fitting
-from jaxdist.reading.cells import Cells, merged, spelling
-from jaxdist.reading.meaning import MANY
+from jaxdist.readers.cells import Cells, merged, spelling
+from jaxdist.readers.type_inference import MANY
 
 
 class Label(NamedTuple):

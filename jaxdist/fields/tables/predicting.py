@@ -12,10 +12,10 @@ import numpy as np
 from jaxdist.fields.tables.columns import FARTHEST, Columns
 from jaxdist.fields.tables.label import Label
 from jaxdist.fields.tables.workers import FILE
-from jaxdist.reading import table_files
-from jaxdist.reading.cells import Cells, plain, spelling
-from jaxdist.reading.meaning import Style, as_names, without_marks
-from jaxdist.reading.sheet import Sheet, finder
+from jaxdist.readers import table_files
+from jaxdist.readers.cells import Cells, plain, spelling
+from jaxdist.readers.sheet import Sheet, finder
+from jaxdist.readers.type_inference import Style, as_names, without_marks
 
 BATCH = 256
 FRACTION = re.compile(r"-?\d+e-\d+")

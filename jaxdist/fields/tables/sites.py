@@ -9,7 +9,7 @@ from jaxdist.fields.tables import dataset
 from jaxdist.fields.tables.dataset import COLUMNS, KINDS, Dataset
 from jaxdist.fields.tables.joined import WORDS
 from jaxdist.fields.tables.summary import shown
-from jaxdist.reading.cells import spelling
+from jaxdist.readers.cells import spelling
 from jaxdist.tasks.base import Site, Task
 
 # The fields of a task that follow from the encoding, besides its stream and its evaluations.

@@ -8,7 +8,7 @@ import numpy as np
 from jaxdist.fields.tables.columns import Feature
 from jaxdist.fields.tables.joined import Joined
 from jaxdist.fields.tables.label import Label
-from jaxdist.reading.sheet import Sheet
+from jaxdist.readers.sheet import Sheet
 
 SHOWN = 5  # names in a line
 

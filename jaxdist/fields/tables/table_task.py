@@ -16,13 +16,7 @@ from jaxdist.arguments import check_count
 from jaxdist.errors import Refused
 from jaxdist.fields.tables import dataset
 from jaxdist.fields.tables import sites as among_sites
-from jaxdist.fields.tables.binary_classifier import (
-    Model,
-    Params,
-    binary_losses,
-    model,
-    weighted_stream,
-)
+from jaxdist.fields.tables.binary_classifier import Model, binary_losses, model, weighted_stream
 from jaxdist.fields.tables.columns import Columns
 from jaxdist.fields.tables.dataset import Dataset, Options
 from jaxdist.fields.tables.label import Label
@@ -31,6 +25,7 @@ from jaxdist.processes import coordinator
 from jaxdist.tasks import evaluation
 from jaxdist.tasks.base import Evaluation, Site, Task
 from jaxdist.tasks.named_means import named_means
+from jaxdist.type_aliases import Params
 
 
 def table(

@@ -9,9 +9,9 @@ import numpy as np
 from jaxdist import limits
 from jaxdist.data import split
 from jaxdist.errors import Refused
-from jaxdist.reading.cells import Cells, from_texts
-from jaxdist.reading.meaning import MANY, as_names
-from jaxdist.reading.sheet import Sheet, finder, no_column
+from jaxdist.readers.cells import Cells, from_texts
+from jaxdist.readers.sheet import Sheet, finder, no_column
+from jaxdist.readers.type_inference import MANY, as_names
 
 FILE = "file"  # with this value of `by` each file is a worker, if no column has the name
 # Of so many rows one is for testing, but hardly more than so many of a worker.

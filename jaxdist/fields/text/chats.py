@@ -13,9 +13,10 @@ import numpy as np
 from jaxdist.errors import Refused
 from jaxdist.fields.text import tokens
 from jaxdist.fields.text.chat_templates import BEGIN, END, PLAIN, ChatTemplate, Message, Span
-from jaxdist.fields.text.documents import StrPath, json_lines, pieces
+from jaxdist.fields.text.documents import json_lines, pieces
 from jaxdist.fields.text.row_stream import Arrays, Rows
 from jaxdist.models.pretrained import tokenizer_settings
+from jaxdist.type_aliases import StrPath
 
 EXAMPLE = (
     '{"messages": [{"role": "user", "content": "Hi"}, {"role": "assistant", "content": "Hello"}]}'

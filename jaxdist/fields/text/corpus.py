@@ -10,8 +10,9 @@ import numpy as np
 from jaxdist import data
 from jaxdist.errors import Refused
 from jaxdist.fields.text import chats, shards, text, tokens
-from jaxdist.fields.text.documents import StrPath, find
+from jaxdist.fields.text.documents import find
 from jaxdist.fields.text.row_stream import Arrays, Rows
+from jaxdist.type_aliases import StrPath
 
 Files = StrPath | Sequence[StrPath]
 TEST_ROWS = 1024  # at most so many are held out of a source of windows, and evaluated by default

@@ -13,11 +13,11 @@ from typing import Any, NamedTuple
 
 from jaxdist import limits
 from jaxdist.errors import Refused
-from jaxdist.reading.encodings import readings
-from jaxdist.reading.text_files import marked_encoding
+from jaxdist.readers.encodings import readings
+from jaxdist.readers.text_files import marked_encoding
 from jaxdist.storage import home
+from jaxdist.type_aliases import StrPath
 
-StrPath = str | os.PathLike[str]
 CHARACTERS = 1 << 16
 MARK = "\ufeff"  # at the beginning of a file, and where files were joined
 # All of a piece up to the last white space that follows something else: a tokenizer cuts there too.

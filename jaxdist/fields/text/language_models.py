@@ -14,8 +14,8 @@ from jaxdist.errors import Refused
 from jaxdist.models import GPT, Llama, decoder, lora
 from jaxdist.models.cross_entropy import TILE, tiled_cross_entropy
 from jaxdist.tasks.perplexity import evaluated
+from jaxdist.type_aliases import Params
 
-Params = Any
 # The arguments that a model may take besides its tokens, by the names that are in use for them.
 SEGMENTS, MASKS = ("segments", "segment_ids"), ("mask", "attention_mask")
 POSITIONS = "positions", "position_ids"

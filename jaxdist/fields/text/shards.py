@@ -9,8 +9,9 @@ from typing import BinaryIO, NamedTuple
 import numpy as np
 
 from jaxdist.errors import Refused
-from jaxdist.fields.text.documents import StrPath, find
+from jaxdist.fields.text.documents import find
 from jaxdist.fields.text.row_stream import Arrays, Rows
+from jaxdist.type_aliases import StrPath
 
 # llm.c writes 256 int32 first: a magic number, a version and the number of tokens.
 LLMC_BYTES, LLMC = 1024, {20240520: (1, "<u2"), 20240801: (7, "<u4")}

@@ -12,8 +12,9 @@ from jaxdist import limits
 from jaxdist.arguments import is_count
 from jaxdist.errors import Refused
 from jaxdist.fields.text import shards, tokens
-from jaxdist.fields.text.documents import StrPath, find
-from jaxdist.reading.text_files import as_utf8
+from jaxdist.fields.text.documents import find
+from jaxdist.readers.text_files import as_utf8
+from jaxdist.type_aliases import StrPath
 
 
 class Text(NamedTuple):

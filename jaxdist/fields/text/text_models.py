@@ -15,8 +15,7 @@ from jaxdist.fields.text.gpt_features import last_states
 from jaxdist.fields.text.subwords import padded
 from jaxdist.fields.text.text_hashes import hashed
 from jaxdist.models.pretrained import hub
-
-Params = Any
+from jaxdist.type_aliases import Params
 
 
 class TextModel(NamedTuple):

@@ -14,7 +14,7 @@ from jaxdist.arguments import is_count
 from jaxdist.errors import Refused
 from jaxdist.fields.text import chats, corpus, language_models
 from jaxdist.fields.text.chat_templates import PLAIN
-from jaxdist.fields.text.documents import StrPath, find
+from jaxdist.fields.text.documents import find
 from jaxdist.fields.text.language_models import LanguageModel
 from jaxdist.fields.text.row_stream import Arrays, RowStream
 from jaxdist.fields.text.text_samples import BYTES, continued, written
@@ -23,6 +23,7 @@ from jaxdist.models import GPT, Llama, pretrained
 from jaxdist.tasks import evaluation
 from jaxdist.tasks.base import Task
 from jaxdist.tasks.perplexity import perplexity
+from jaxdist.type_aliases import StrPath
 
 SMALL = GPT(vocabulary=BYTES, context=64, layers=2, heads=4, width=128)
 # At most so many logits in a batch of an evaluation, 256 MB: those of tokens are 50,257 for each.

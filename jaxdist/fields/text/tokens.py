@@ -14,9 +14,10 @@ from typing import Any
 import numpy as np
 
 from jaxdist.errors import Refused
-from jaxdist.fields.text.documents import StrPath, find, pieces
+from jaxdist.fields.text.documents import find, pieces
 from jaxdist.storage import home, paths
 from jaxdist.storage.array_cache import cached
+from jaxdist.type_aliases import StrPath
 
 # What ends a document, in the vocabularies of known models.
 ENDS = ("<|endoftext|>", "</s>", "<|end_of_text|>", "<eos>", "<|im_end|>", "[SEP]")

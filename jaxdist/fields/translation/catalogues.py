@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from jaxdist import limits
 from jaxdist.errors import Refused
-from jaxdist.reading.encodings import as_utf8
+from jaxdist.readers.encodings import as_utf8
 from jaxdist.storage import home
 
 KINDS = (".mo", ".po", ".json")

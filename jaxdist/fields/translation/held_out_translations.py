@@ -15,8 +15,8 @@ from jaxdist.fields.text.subwords import Subwords
 from jaxdist.fields.translation.parallel_texts import ParallelTexts
 from jaxdist.tasks import evaluation
 from jaxdist.tasks.base import Evaluation
+from jaxdist.type_aliases import Params
 
-Params = Any
 SHOWN = 10  # texts in the samples
 
 

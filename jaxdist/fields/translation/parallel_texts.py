@@ -12,12 +12,12 @@ from jaxdist.data import tfds
 from jaxdist.errors import Refused
 from jaxdist.fields.translation import catalogues
 from jaxdist.fields.translation.catalogues import Catalogue
-from jaxdist.reading import table_files as files
-from jaxdist.reading.encodings import as_utf8
-from jaxdist.reading.texts import texts_of
+from jaxdist.readers import table_files as files
+from jaxdist.readers.encodings import as_utf8
+from jaxdist.readers.texts import texts_of
 from jaxdist.storage import home
+from jaxdist.type_aliases import StrPath
 
-StrPath = str | os.PathLike[str]
 PACKAGES = "django django-oscar wagtail indico"
 FOLDER = "catalogues"
 DOWNLOAD = f"pip download --no-deps -d {FOLDER} {PACKAGES}"

@@ -1,7 +1,6 @@
 """Translation into several languages by one model, learned from workers that each have one language."""
 
 import itertools
-import os
 from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any
@@ -24,9 +23,7 @@ from jaxdist.fields.translation.beam_search import beam_search
 from jaxdist.fields.translation.encoder_decoder import EncoderDecoder
 from jaxdist.fields.translation.parallel_texts import words
 from jaxdist.tasks.base import Task
-
-Params = Any
-StrPath = str | os.PathLike[str]
+from jaxdist.type_aliases import Params, StrPath
 
 
 def translation(

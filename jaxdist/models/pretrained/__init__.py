@@ -29,8 +29,8 @@ from jaxdist.models.pretrained.hub import TOKENIZER
 from jaxdist.models.pretrained.tensor_files import INDEX, WEIGHTS, tensors
 from jaxdist.models.resnet import ResNet
 from jaxdist.models.vit import ViT
+from jaxdist.type_aliases import Params
 
-Params = Any
 Pixels = tuple[Sequence[float], Sequence[float]]
 CONFIG, PREPROCESSOR = "config.json", "preprocessor_config.json"
 # How transformers writes texts. Its special tokens take precedence over those of the config.

@@ -15,6 +15,7 @@ from jaxdist.execution.trainer import Trainer
 from jaxdist.processes import coordinator
 from jaxdist.processes.equal_values import digest
 from jaxdist.processes.global_arrays import gather_rows, local_rows
+from jaxdist.run.eval_step import Measure, measure_on
 from jaxdist.run.evaluation_checks import checked_metrics, direction
 from jaxdist.run.experiment import Experiment
 from jaxdist.run.loop.memory import is_large
@@ -25,12 +26,9 @@ from jaxdist.run.loop.merged_results import (
     merge_batches,
     sum_workers,
 )
-from jaxdist.run.measure import Measure, measure_on
-from jaxdist.storage.metric_lines import DISTANCE, worst_of
+from jaxdist.storage.metric_records import DISTANCE, worst_of
 from jaxdist.tasks.base import Evaluation
-
-PyTree = Any
-Params = Any
+from jaxdist.type_aliases import Log, Params, PyTree
 
 
 class Evaluator(NamedTuple):
@@ -117,7 +115,7 @@ def _from_state(
 
 
 def drop_non_finite(
-    step: int, numbers: Mapping[str, float], say: Callable[[str], None], undefined: set[str]
+    step: int, numbers: Mapping[str, float], log: Log, undefined: set[str]
 ) -> dict[str, float]:
     """Removes numbers that are not finite, which JSON can not represent; reports each name once.
 
@@ -127,7 +125,7 @@ def drop_non_finite(
     Args:
       step: the step of the numbers.
       numbers: by name.
-      say: called with each line for the user.
+      log: called with each line for the user.
       undefined: the names that were reported before; new ones are added.
 
     >>> drop_non_finite(8, {"test/auc": float("nan"), "test/loss": 2.0}, print, set())
@@ -137,7 +135,7 @@ def drop_non_finite(
     for name, value in numbers.items():
         if not math.isfinite(value) and name not in undefined:
             undefined.add(name)
-            say(f"step {step}: {name} is {value}; it is not recorded while it is not finite")
+            log(f"step {step}: {name} is {value}; it is not recorded while it is not finite")
     return {name: value for name, value in numbers.items() if math.isfinite(value)}
 
 

@@ -1,17 +1,15 @@
 """The evaluations and checkpoints of a run: when it ends, and which checkpoints are saved and kept."""
 
 from collections.abc import Callable, Collection, Mapping
-from contextlib import AbstractContextManager
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-from jaxdist.checkpoint import async_save
 from jaxdist.checkpoint.retention import kept
 from jaxdist.processes import coordinator
 from jaxdist.run.experiment import Experiment, better_of
 from jaxdist.storage import manifest
-from jaxdist.storage.metric_lines import is_evaluated, may_be_evaluated, stream_metrics
+from jaxdist.storage.metric_records import is_evaluated, may_be_evaluated, stream_metrics
 
 History = list[dict[str, float]]
 Stay = Callable[[list[int]], Collection[int]]
@@ -52,23 +50,6 @@ def stops_early(experiment: Experiment, history: History) -> bool:
     first = coordinator.is_first()
     now = first and bool(experiment.stop(history, partial(better_of, experiment)))
     return bool(coordinator.everyone("stop", now)[0])
-
-
-def saving(
-    experiment: Experiment,
-    saves: Path,
-    *,
-    check: Callable[[], None],
-    moved: Callable[[], None] = lambda: None,
-) -> AbstractContextManager[async_save.Saver]:
-    """Saves the checkpoints of a run during the `with` block; see `async_save.saving`."""
-    return async_save.saving(
-        saves,
-        keep=retention(experiment, saves),
-        method=experiment.algorithm.name,
-        check=check,
-        moved=moved,
-    )
 
 
 def retention(experiment: Experiment, saves: Path) -> Stay:

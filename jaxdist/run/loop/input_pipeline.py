@@ -16,10 +16,10 @@ from jaxdist.data import aligned_arrays
 from jaxdist.execution.placement import Rows, local_examples, put_batch
 from jaxdist.execution.trainer import Trainer
 from jaxdist.run import batch_loading
-from jaxdist.run.loop import calls
-from jaxdist.run.loop.preparing import Start
+from jaxdist.run.loop import call_sizes
+from jaxdist.run.loop.preparing import PreparedRun
+from jaxdist.type_aliases import PyTree
 
-PyTree = Any
 Parts = list[tuple[range, PyTree]]  # see `batch_loading.batches_of`
 
 
@@ -37,7 +37,7 @@ def batches(
     Args:
       stream: has `batch(step)`; with `resident` it must be a `jd.data.Stream`.
       trainer: determines the sharding of the batches.
-      call: `call(number)` -> the steps of a call, see `calls.steps_of_call`.
+      call: `call(number)` -> the steps of a call, see `call_sizes.steps_of_call`.
       resident: whether to put all examples on every device once, and then transfer only indices. The batches
         are the same, bit for bit.
       loaded: called with the seconds that each batch took to load.
@@ -83,18 +83,18 @@ def batches(
 
 @contextlib.contextmanager
 def batches_of_run(
-    start: Start, *, loaded: Callable[[float], None]
+    run: PreparedRun, *, loaded: Callable[[float], None]
 ) -> Iterator[Callable[[int], Iterator[tuple[range, Any]]]]:
     """Yields `batches_from(step)` -> the `batches` of a run from a step on; ends those before."""
-    experiment, size = start.config.experiment, start.cadence.steps_per_call
+    experiment, size = run.experiment, run.cadence.steps_per_call
     stream, resident = experiment.task.stream, experiment.resident
     with contextlib.ExitStack() as opened:
 
         def batches_from(step: int) -> Iterator[tuple[range, Any]]:
             opened.close()
-            call = partial(calls.steps_of_call, begin=step, end=experiment.steps, size=size)
+            call = partial(call_sizes.steps_of_call, begin=step, end=experiment.steps, size=size)
             return opened.enter_context(
-                batches(stream, start.trainer, call, resident=resident, loaded=loaded)
+                batches(stream, run.trainer, call, resident=resident, loaded=loaded)
             )
 
         yield batches_from

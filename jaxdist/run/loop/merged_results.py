@@ -11,10 +11,9 @@ from jax.sharding import Mesh
 from jaxdist.errors import Refused
 from jaxdist.execution.state_sharding import model_axes
 from jaxdist.processes.global_arrays import gather_processes
-from jaxdist.run.measure import Measure
+from jaxdist.run.eval_step import Measure
 from jaxdist.tasks.base import Evaluation
-
-PyTree = Any
+from jaxdist.type_aliases import PyTree
 
 
 def merge_batches(

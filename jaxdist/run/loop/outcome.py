@@ -15,15 +15,16 @@ from jaxdist.errors import Refused
 from jaxdist.execution.model_calls import of_model, to_evaluate
 from jaxdist.processes import coordinator
 from jaxdist.processes.global_arrays import on_host
+from jaxdist.run.context import RunContext
 from jaxdist.run.evaluation_checks import directions
-from jaxdist.run.exported_model import load_model, shape_of
+from jaxdist.run.export.exported_model import load_model, shape_of
 from jaxdist.run.loop import samples
-from jaxdist.run.loop.preparing import Say, Start
+from jaxdist.run.loop.preparing import PreparedRun
 from jaxdist.run.reports.quality_section import QUALITY
 from jaxdist.run.reports.sample import read_sample
 from jaxdist.storage import paths
-from jaxdist.storage.metric_lines import may_be_evaluated, stream_metrics
-from jaxdist.supervise.terminal import printable
+from jaxdist.storage.metric_records import may_be_evaluated, stream_metrics
+from jaxdist.terminal import printable
 
 PLOT = "run.png"  # in the run's folder
 
@@ -93,19 +94,25 @@ class Outcome(NamedTuple):
 
 
 def finish_run(
-    start: Start, state: Any, step: int, *, finished: bool, say: Say, draw: bool = True
+    run: PreparedRun,
+    context: RunContext,
+    state: Any,
+    step: int,
+    *,
+    finished: bool,
+    draw: bool = True,
 ) -> Outcome:
     """Draws the metrics of a run that ends or stops, and saves samples if it is finished.
 
     Args:
-      start: of the run.
+      run: the result of `prepare`.
+      context: the folder and the log.
       state: the last state.
       step: the last step.
       finished: whether the run is complete.
-      say: called with each line for the user.
       draw: whether to draw the metrics.
     """
-    config, folder = start.config, start.folder
+    config, folder, log = run.config, context.folder, context.log
     experiment, first = config.experiment, coordinator.is_first()
     if draw and first and (lines := read_sample(folder)):
         # Imports matplotlib, which a restart need not wait for.
@@ -115,28 +122,28 @@ def finish_run(
         try:
             plots.draw_run(lines, folder / PLOT, title=(config.path or folder).name, better=better)
         except OSError as error:  # not a reason to fail the run
-            say(f"{PLOT} was not drawn: {error}")
+            log(f"{PLOT} was not drawn: {error}")
     if finished and experiment.task.samples is not None:
         # In every process, because the readout may be sharded over the devices of all.
-        made = of_model(experiment.task.samples, start.trainer.spec.axes)(
-            start.trainer.programs.readout(state), jax.random.key(experiment.seed)
+        made = of_model(experiment.task.samples, run.trainer.spec.axes)(
+            run.trainer.programs.readout(state), jax.random.key(experiment.seed)
         )
         if first:
             try:
                 samples.write_samples(made, folder / "samples")
             except (Refused, OSError) as error:  # the run is complete, and stays so
-                say(f"the samples were not saved: {error}")
+                log(f"the samples were not saved: {error}")
     if finished and draw and experiment.task.report is not None:
-        _report(start, state, say)
+        _report(run, context, state)
     evaluated = deque(stream_metrics(folder, wanted=may_be_evaluated), maxlen=1)
     last = evaluated.pop() if evaluated else {}
-    module = Shapes(jax.tree.map(shape_of, jax.eval_shape(start.trainer.programs.readout, state)))
+    module = Shapes(jax.tree.map(shape_of, jax.eval_shape(run.trainer.programs.readout, state)))
     return Outcome(step, finished, last, folder, module)
 
 
-def _report(start: Start, state: Any, say: Say) -> None:
+def _report(run: PreparedRun, context: RunContext, state: Any) -> None:
     """Says and saves what the task says of the trained model; all processes gather it."""
-    task, trainer = start.config.experiment.task, start.trainer
+    task, trainer = run.experiment.task, run.trainer
     assert task.report is not None
     is_personal = bool(task.untrained.personal)
     read = trainer.programs.evaluated_at if is_personal else trainer.programs.readout
@@ -149,8 +156,8 @@ def _report(start: Start, state: Any, say: Say) -> None:
 
     if coordinator.is_first() and (made := task.report(params_of)):
         for line in made["text"].splitlines():
-            say(printable(line))
+            context.log(printable(line))
         try:
-            samples.write_samples(made, start.folder / QUALITY)
+            samples.write_samples(made, context.folder / QUALITY)
         except (Refused, OSError) as error:  # the run is complete, and stays so
-            say(f"{QUALITY} was not saved: {error}")
+            context.log(f"{QUALITY} was not saved: {error}")

@@ -1,8 +1,7 @@
 """Prepares a run before its loop: checks shapes, creates shardings, restores the state."""
 
 from collections import Counter
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -11,85 +10,84 @@ import jax.numpy as jnp
 
 from jaxdist.adapter.split_model import entries_of
 from jaxdist.adapter.structure import Role
-from jaxdist.checkpoint import checkpoint, step_folders
+from jaxdist.checkpoint import step_folders
 from jaxdist.execution import state_sharding
-from jaxdist.execution.traced_params import exist
+from jaxdist.execution.sharded_init import exist
 from jaxdist.execution.trainer import Trainer
 from jaxdist.features.partition import trained_shapes, with_frozen
 from jaxdist.processes import barriers, coordinator
-from jaxdist.run import changed_runs, handshake, how_read, saved_state, warm_start
+from jaxdist.run import changed_runs, data_summary, handshake, saved_state, warm_start
 from jaxdist.run.batch_loading import redundant_reads, resumed_batch
-from jaxdist.run.config_file import Config, record_fields
+from jaxdist.run.config.config_file import Config, record_fields
+from jaxdist.run.context import RunContext
 from jaxdist.run.evaluation_checks import directions
-from jaxdist.run.experiment import trainer_of
-from jaxdist.run.jobs import joint_record, outer_steps
-from jaxdist.run.jobs.position import ALONE, Position
+from jaxdist.run.experiment import Experiment, trainer_of
+from jaxdist.run.export.stablehlo_export import renew_programs, write_programs
 from jaxdist.run.loop import memory
-from jaxdist.run.loop.calls import Cadence, cadence
+from jaxdist.run.loop.call_sizes import Cadence, cadence
 from jaxdist.run.loop.evaluate import Evaluator, check_first_data, evaluator_of
-from jaxdist.run.loop.first_state import (
-    FirstState,
-    Resume,
-    Say,
-    restored_state,
-)
 from jaxdist.run.loop.history import History, recorded_evaluations, stops_early
+from jaxdist.run.loop.hooks import Hook
 from jaxdist.run.loop.profiling import check_folder
+from jaxdist.run.loop.restore_or_init import InitialState, Origin, Resume, restore_or_init
 from jaxdist.run.loop.throughput import Meter, meter_of
-from jaxdist.run.model_programs import renew_programs, write_programs
-from jaxdist.run.record import more_steps, run_folder
+from jaxdist.run.record import extend_run, run_folder
 from jaxdist.run.sent_bytes import Sent, sent_bytes
 from jaxdist.run.task_checks import Checked, check_next_step, check_start
 from jaxdist.run.warm_start import NOTHING, InitFrom
 from jaxdist.storage import paths
-from jaxdist.storage.metric_lines import Sums
+from jaxdist.storage.metric_records import Sums
 from jaxdist.storage.truncated_metrics import truncate_metrics
-from jaxdist.supervise.watchdog import Watch
 
 
-class Start(NamedTuple):
-    """Everything that the training loop starts from.
+class PreparedRun(NamedTuple):
+    """A run that has passed its checks and has its state: everything that the training loop starts from.
 
     Attributes:
-      config: of the run.
-      folder: of the run.
-      trainer: of the run.
+      config: the experiment and the options that it was made with.
+      trainer: has the compiled step.
       params: the shapes of the trained parameters.
-      evaluations: of the run.
-      meter: measures throughput.
-      state: the state at step `begin`.
-      begin: the step that the run starts or resumes from.
-      cadence: steps per call and per report.
-      sent: the bytes that one worker sends at each of some steps.
+      evaluator: runs the evaluations.
+      meter: measures the throughput.
+      state: the state at `first_step`.
+      first_step: the step that the run starts or resumes from.
+      origin: where the state comes from.
+      extra: what its checkpoint holds besides the state; empty without a checkpoint.
+      cadence: the steps per call and per report.
+      bytes_sent: returns the bytes that one worker sends at each of some steps.
       sums: the totals so far.
-      history: the evaluations so far; empty if the run has no `stop`.
-      ended: whether the run is already complete.
-      position: between the outer steps with other jobs.
+      history: the evaluations so far; empty if the experiment has no stopping criterion.
+      is_complete: whether no step is left to take.
     """
 
     config: Config
-    folder: Path
     trainer: Trainer
     params: Any
-    evaluations: Evaluator
+    evaluator: Evaluator
     meter: Meter
     state: Any
-    begin: int
+    first_step: int
+    origin: Origin
+    extra: Mapping[str, Any]
     cadence: Cadence
-    sent: Sent
+    bytes_sent: Sent
     sums: Sums
     history: History
-    ended: bool
-    position: Position = ALONE
+    is_complete: bool
+
+    @property
+    def experiment(self) -> Experiment:
+        """The experiment of the config."""
+        return self.config.experiment
 
 
 class Compiled(NamedTuple):
-    """What a run of a sweep shares with other runs.
+    """The compiled programs that the runs of a sweep share.
 
     Attributes:
-      trainer: of the run.
-      evaluations: of the run.
-      init: `init(params)` -> the initial state, without the checks of `trainer.init`.
+      trainer: has the step.
+      evaluations: runs the evaluations.
+      init: `init(params)` returns the initial state, without the checks of `trainer.init`.
     """
 
     trainer: Trainer
@@ -99,165 +97,200 @@ class Compiled(NamedTuple):
 
 def prepare(
     config: Config,
-    folder: Path,
+    context: RunContext,
+    hooks: Sequence[Hook] = (),
     *,
-    check: Callable[[], None],
     resume: Resume,
-    say: Say,
-    watch: Watch,
     compiled: Compiled | None = None,
     init_from: InitFrom = NOTHING,
-) -> Start:
+) -> PreparedRun:
     """Checks the experiment and restores its state, and only then writes to the folder.
 
     Args:
-      config: of the run.
-      folder: the run's folder, locked by this process.
-      check: raises an error if the lock was lost.
-      resume: see `train`.
-      say: called with each line for the user.
-      watch: is notified of each phase.
-      compiled: the trainer and the evaluations; None: those of the experiment.
-      init_from: see `train`.
+      config: the experiment to train.
+      context: has the run folder, which this process has locked.
+      hooks: may reject the run too.
+      resume: `"must"` rejects a folder without a checkpoint, `"never"` a folder with one.
+      compiled: the programs of a sweep; None builds those of the experiment.
+      init_from: another run, from whose newest checkpoint a new run starts.
 
     Raises:
-      Refused: see `train`. Nothing was written, and no step was compiled.
+      Refused: the run cannot be trained in this folder. Nothing was written, and no step was compiled.
     """
-    # Shapes.
-    watch.enter("init", 0)
-    experiment, task = config.experiment, config.experiment.task
-    record = run_folder.check(folder, **record_fields(config), say=say)
-    check_folder(folder, experiment.profile)
+    folder, watch, experiment, task = (
+        context.folder,
+        context.watch,
+        config.experiment,
+        config.experiment.task,
+    )
 
-    # Shardings. The trainer distributes the workers over the devices of all processes.
+    # Check what can be checked from shapes.
+    watch.enter("init", 0)
+    record = run_folder.check(folder, **record_fields(config), log=context.log)
+    check_folder(folder, experiment.profile)
     trainer = compiled.trainer if compiled else trainer_of(experiment)
     state, origin = None, ""
     if source := warm_start.source_of(folder, init_from.folder, resume=resume):
-        # First, because parameters of other shapes would fail in the task, with a traceback.
+        # This comes first, because parameters of other shapes would fail in the task, with a traceback.
         state, origin = warm_start.inherited(
-            config, trainer, source, named=init_from.config, say=say, moved=watch.moved
+            config, trainer, source, context, named=init_from.config
         )
     checked = check_start(task, trainer, seed=experiment.seed)
-    params, shapes, batch = checked.params, checked.trained, checked.batch
     has_begun = bool(record and step_folders.steps(folder / saved_state.CHECKPOINTS))
     verdict = changed_runs.checked_everywhere(config, folder, record, checked, has_begun=has_begun)
     check_first_data(task.evaluations)
-    joint_record.check(experiment, shapes, folder, is_new=not record)
-    evaluations = compiled.evaluations if compiled else evaluator_of(experiment, trainer)
-    meter = meter_of(trainer, params, batch, task.tokens_per_example, experiment.peak_flops)
+    for hook in hooks:
+        hook.check(checked.trained, is_new=not record)
+    evaluator = compiled.evaluations if compiled else evaluator_of(experiment, trainer)
+    meter = meter_of(
+        trainer, checked.params, checked.batch, task.tokens_per_example, experiment.peak_flops
+    )
 
-    # Arrays: the initial state, that of the newest checkpoint, or that of another run.
+    # Get the state: that of another run, that of the newest checkpoint, or the initial one.
     watch.enter("restore", 0)
     if state is not None:
-        first = FirstState(state, int(state.step), Sums(began=int(state.step)), origin="other run")
+        initial = InitialState(state, int(state.step), Sums(began=int(state.step)), "other run")
     else:
         make = compiled.init if compiled else None
-        first = restored_state(
-            folder, trainer, checked.initial, make, resume=resume, say=say, moved=watch.moved
-        )
-    state, begin = first.state, first.begin
-    barriers.check_same_step(begin)
-    history = recorded_evaluations(experiment, folder, begin)
-    over = begin >= experiment.steps or stops_early(experiment, history)
-    if not over:
-        watch.enter("data", begin)  # may take long: some sources are read from their start
-        next_batch = (
-            resumed_batch(task.stream, trainer, begin, first.extra) if begin else checked.loaded
-        )
-        watch.enter("compile", begin)  # traces the loss, which may take long too
-        check_next_step(next_batch, trainer, state)
-    # Traces the gradient, which can fail where the loss by itself does not.
-    pace = Cadence(1, 1) if over else cadence(experiment, trainer, params, batch)
-    changing = () if over else with_frozen(state, {})
-    run_folder.check_disk_space(folder, changing, kept=experiment.keep.newest)
-    sent = sent_bytes(trainer, params)
-    so_far = sent, _sums(first, trainer, sent), history, over, first.position
-    named = trained_shapes(params, state)
-    start = Start(config, folder, trainer, named, evaluations, meter, state, begin, pace, *so_far)
+        initial = restore_or_init(context, trainer, checked.initial, make, resume=resume)
+    run = _with_state(config, context, checked, initial, evaluator=evaluator, meter=meter)
 
-    # The folder. It is written from here on, so all checks that may refuse the run must come before.
-    begins, position = first.origin != "checkpoint", first.position
-    joint_record.write(experiment, shapes, trainer, state, folder, begins=begins, position=position)
-    is_new = first.origin == "other run"
-    renewed = changed_runs.fields(verdict, config, record, begin=begin, is_over=over)
-    _write_folder(start, source, record, renewed, is_new, check=check, say=say, moved=watch.moved)
+    # Write the folder. Every check that may reject the run has to come before this.
+    for hook in hooks:
+        hook.register(run, checked.trained)
+    renewed = changed_runs.fields(
+        verdict, config, record, begin=run.first_step, is_over=run.is_complete
+    )
+    _write_folder(run, context, source, record, renewed)
+    if coordinator.is_first():
+        skips = any(hook.skips_steps for hook in hooks)
+        truncate_metrics(folder, run.first_step, run.sums.began, log=context.log, skips=skips)
     if not paths.is_remote(folder):
         watch.follow(folder)
-    _tell_changes(start, verdict, record, say)
-    _say_first_lines(start, checked, record, origin, is_swept=bool(compiled), say=say)
-    return start
+    _log_changes(run, context, verdict, record)
+    _log_start(run, context, checked, record, origin, is_swept=bool(compiled))
+    return run
 
 
-def _tell_changes(
-    start: Start, verdict: changed_runs.Verdict, record: dict[str, Any], say: Say
+def _with_state(
+    config: Config,
+    context: RunContext,
+    checked: Checked,
+    initial: InitialState,
+    *,
+    evaluator: Evaluator,
+    meter: Meter,
+) -> PreparedRun:
+    """Runs the checks that need the state, and chooses how many steps go into a call."""
+    experiment, trainer, state, step = (
+        config.experiment,
+        checked.trainer,
+        initial.state,
+        initial.step,
+    )
+    barriers.check_same_step(step)
+    history = recorded_evaluations(experiment, context.folder, step)
+    is_complete = step >= experiment.steps or stops_early(experiment, history)
+    pace = Cadence(1, 1)
+    if not is_complete:
+        context.watch.enter(
+            "data", step
+        )  # This may take long: some sources are read from their start.
+        stream = experiment.task.stream
+        batch = resumed_batch(stream, trainer, step, initial.extra) if step else checked.loaded
+        context.watch.enter("compile", step)
+        check_next_step(batch, trainer, state)
+        # This traces the gradient, which can fail where the loss by itself does not.
+        pace = cadence(experiment, trainer, checked.params, checked.batch)
+    to_save = () if is_complete else with_frozen(state, {})
+    run_folder.check_disk_space(context.folder, to_save, kept=experiment.keep.newest)
+    sent = sent_bytes(trainer, checked.params)
+    return PreparedRun(
+        config=config,
+        trainer=trainer,
+        params=trained_shapes(checked.params, state),
+        evaluator=evaluator,
+        meter=meter,
+        state=state,
+        first_step=step,
+        origin=initial.origin,
+        extra=initial.extra or {},
+        cadence=pace,
+        bytes_sent=sent,
+        sums=_sums(initial, trainer, sent),
+        history=history,
+        is_complete=is_complete,
+    )
+
+
+def _log_changes(
+    run: PreparedRun, context: RunContext, verdict: changed_runs.Verdict, record: dict[str, Any]
 ) -> None:
     """Announces a change, and renews the model of a complete run, which has no save that would write it."""
-    if start.ended and coordinator.is_first():
-        is_edited = changed_runs.may_predict_otherwise(verdict, start.config, record)
+    if run.is_complete and coordinator.is_first():
+        is_edited = changed_runs.may_predict_otherwise(verdict, run.config, record)
         write = write_programs if is_edited else renew_programs
-        if write(start.folder, start.config.experiment.task, start.trainer, start.state):
-            say(f"the program that predicts was written again, with JAX {jax.__version__}")
-    if line := changed_runs.announcement(verdict, begin=start.begin, is_over=start.ended):
-        say(line)
+        if write(context.folder, run.experiment.task, run.trainer, run.state):
+            context.log(f"the program that predicts was written again, with JAX {jax.__version__}")
+    if line := changed_runs.announcement(verdict, begin=run.first_step, is_over=run.is_complete):
+        context.log(line)
 
 
-def _say_first_lines(
-    start: Start, checked: Checked, record: dict[str, Any], origin: str, *, is_swept: bool, say: Say
+def _log_start(
+    run: PreparedRun,
+    context: RunContext,
+    checked: Checked,
+    record: dict[str, Any],
+    origin: str,
+    *,
+    is_swept: bool,
 ) -> None:
-    """Says what a run is about to do; a sweep says once for all its runs what they have in common."""
-    config, experiment = start.config, start.config.experiment
+    """Logs what a run is about to do. A sweep logs once what its runs have in common."""
+    config, experiment = run.config, run.experiment
     flags = config.keywords if config.path else ()
     common, on = [], ""
     if not is_swept:
-        common = [*how_read.lines(experiment.task, flags), _extended(start, record)]
-        common.append("" if start.ended else parameter_counts(checked.params))
-        on = f" on {state_sharding.devices_of(start.trainer.mesh)}"
-    for line in filter(None, (origin, *common, *_notes(start, checked.initial))):
-        say(line)
-    where = f"{experiment.workers} workers{on}, in {start.folder}"
-    say(f"{_kind(start.begin, start.ended)}: step {start.begin} of {experiment.steps}, {where}")
+        common = [*data_summary.lines(experiment.task, flags), _extended(run, record)]
+        common.append("" if run.is_complete else parameter_counts(checked.params))
+        on = f" on {state_sharding.devices_of(run.trainer.mesh)}"
+    for line in filter(None, (origin, *common, *_notes(run, checked.initial))):
+        context.log(line)
+    where = f"{experiment.workers} workers{on}, in {context.folder}"
+    context.log(
+        f"{_kind(run.first_step, run.is_complete)}: step {run.first_step} of {experiment.steps}, {where}"
+    )
 
 
-def with_other_jobs(
-    start: Start, **given: Any
-) -> AbstractContextManager[outer_steps.OuterSteps | None]:
-    """The outer steps of a run that has not ended; see `outer_steps.taking`."""
-    if start.ended:
-        return nullcontext()
-    experiment, given["examples"] = start.config.experiment, start.meter.examples
-    return outer_steps.taking(experiment, start.trainer, start.folder, start.position, **given)
-
-
-def _sums(first: FirstState, trainer: Trainer, sent: Sent) -> Sums:
+def _sums(first: InitialState, trainer: Trainer, sent: Sent) -> Sums:
     """The totals so far; earlier releases recorded 0 bytes for a method that does not declare them."""
     if trainer.algorithm.bytes_per_step is not None:
         return first.sums
-    (size,) = sent([first.begin])
-    return first.sums._replace(bytes_sent=size and size * (first.begin - first.sums.began))
+    (size,) = sent([first.step])
+    return first.sums._replace(bytes_sent=size and size * (first.step - first.sums.began))
 
 
-def _extended(start: Start, record: dict[str, Any]) -> str:
+def _extended(run: PreparedRun, record: dict[str, Any]) -> str:
     """A line for the user if the run has more steps than its record; else empty."""
-    config = start.config
-    if not start.begin or not (earlier := more_steps.earlier(record, config.keywords)):
+    config = run.config
+    if not run.first_step or not (earlier := extend_run.earlier(record, config.keywords)):
         return ""
-    return f"the run is {more_steps.note(earlier, config.experiment.steps, config.source)}"
+    return f"the run is {extend_run.note(earlier, config.experiment.steps, config.source)}"
 
 
-def _notes(start: Start, initial: Any) -> Iterator[str]:
+def _notes(run: PreparedRun, initial: Any) -> Iterator[str]:
     """Lines for the user about what a run needs, and about work of which a share would be enough."""
-    yield redundant_reads(start.config.experiment.task.stream, start.trainer)
-    if not start.ended:
-        kept = start.config.experiment.keep.newest + 1
-        yield memory.announcement(start.trainer, start.state, kept=kept)
-    if any(x.dtype == jnp.bfloat16 for x in jax.tree.leaves(start.params)):
+    yield redundant_reads(run.experiment.task.stream, run.trainer)
+    if not run.is_complete:
+        kept = run.experiment.keep.newest + 1
+        yield memory.announcement(run.trainer, run.state, kept=kept)
+    if any(x.dtype == jnp.bfloat16 for x in jax.tree.leaves(run.params)):
         yield (
             "warning: the trained weights are bfloat16, which rounds away every update below about 0.3 % of "
             "a weight; keep them in float32, and write jd.Execution(compute_dtype=jnp.bfloat16)"
         )
-    if why := getattr(start.config.experiment.task.stream, "not_resumable", ""):
+    if why := getattr(run.experiment.task.stream, "not_resumable", ""):
         yield f"this run cannot be resumed if it is stopped: {why}"
-    task = start.config.experiment.task
+    task = run.experiment.task
     if task.untrained.personal and (
         names := [name for name, x in task.evaluations.items() if not x.per_worker]
     ):
@@ -265,12 +298,12 @@ def _notes(start: Start, initial: Any) -> Iterator[str]:
             f"{', '.join(names)}: evaluated with the mean of the workers' personal parameters; for each "
             "worker's model on its examples write per_worker=True"
         )
-    if start.sent([start.begin]) == [None]:
+    if run.bytes_sent([run.first_step]) == [None]:
         yield (
             "the bytes that a worker sends are not recorded, because the algorithm sends them in a branch "
             "or a loop; write Algorithm(..., bytes_per_step=lambda params, step: ...)"
         )
-    if state_sharding.model_axes(start.trainer.mesh) and exist(initial):
+    if state_sharding.model_axes(run.trainer.mesh) and exist(initial):
         yield (
             "every process makes all initial parameters, because the task's init(key) does not draw them "
             "with JAX; write it as for jax.jit, and each device makes only its own part"
@@ -297,24 +330,20 @@ def parameter_counts(params: Any) -> str:
 
 
 def _write_folder(
-    start: Start,
+    run: PreparedRun,
+    context: RunContext,
     source: Path | None,
     record: dict[str, Any],
     renewed: dict[str, Any],
-    new_state: bool,
-    *,
-    check: Callable[[], None],
-    say: Say,
-    moved: Callable[[], None],
 ) -> None:
     """Writes the record of a run, and a checkpoint of a state from elsewhere; removes what is newer."""
-    config, folder, begin = start.config, start.folder, start.begin
+    config, folder, begin = run.config, context.folder, run.first_step
     experiment, saves = config.experiment, folder / saved_state.CHECKPOINTS
     # Without a config the keywords have it already, and another one was refused.
     compared = config.path is not None and coordinator.is_first()
     data = handshake.data_fingerprint(experiment.task.stream) if compared else ""
     if record.get("data", data) != data:
-        say(
+        context.log(
             "the first batch differs from the one that this run began with: the model may have seen test "
             "data"
         )
@@ -332,17 +361,14 @@ def _write_folder(
         before=record,
         renewed=renewed,
     )
-    saved_state.write_frozen(folder, start.state, check=check, moved=moved)
-    if new_state:
-        extra, method = start.sums.as_extra(), experiment.algorithm.name
-        changing = with_frozen(start.state, {})
-        ready = checkpoint.ready(changing, extra=extra, method=method)
-        checkpoint.write(saves, begin, ready, check=check, moved=moved)
-    for line in step_folders.set_aside(saves, after=begin):
-        say(line)
-    if coordinator.is_first():
-        skips = experiment.joint is not None  # steps that only the other jobs have taken
-        truncate_metrics(folder, begin, start.sums.began, say=say, skips=skips)
+    saved_state.write_frozen(context, run.state)
+    if run.origin == "other run":
+        with saved_state.saving(
+            context, algorithm=experiment.algorithm.name, asynchronously=False
+        ) as saver:
+            saver.save(begin, with_frozen(run.state, {}), run.sums.as_extra())
+    for message in step_folders.set_aside(saves, after=begin):
+        context.log(message)
 
 
 def _kind(begin: int, over: bool) -> str:

@@ -12,9 +12,10 @@ from typing import Any
 import jax
 
 from jaxdist.errors import Refused
+from jaxdist.lifecycle import heartbeats
 from jaxdist.processes import coordinator
 from jaxdist.storage import paths
-from jaxdist.supervise import heartbeats, trace_request
+from jaxdist.supervise import trace_request
 
 Steps = tuple[int, int]
 LOOK_SECONDS = 0.5  # between two looks for a request

@@ -5,15 +5,16 @@ import sys
 import time
 from collections.abc import Iterator, Sequence
 
+from jaxdist import terminal
 from jaxdist.errors import Refused
+from jaxdist.lifecycle import tracebacks
 from jaxdist.processes import coordinator
 from jaxdist.run.loop.throughput import NO_METER, Meter
 from jaxdist.run.writers.base import Line, Open, Run, Writer
 from jaxdist.run.writers.jsonl import jsonl
 from jaxdist.run.writers.progress_bar import ProgressLines, shown
 from jaxdist.storage import manifest
-from jaxdist.storage.metric_lines import NOTHING, SENT, Sums, is_evaluated
-from jaxdist.supervise import terminal, tracebacks
+from jaxdist.storage.metric_records import NOTHING, SENT, Sums, is_evaluated
 
 
 class Recorder:
@@ -61,7 +62,7 @@ class Recorder:
             self._bar.reach(step)
 
     def restart_rates(self) -> None:
-        """See `TrackedRun`."""
+        """Starts a new measurement of the throughput, which leaves out the steps before."""
         self._meter.restart()
         if self._bar:
             self._bar.restart_rate()
@@ -120,7 +121,7 @@ def disabled_on_error(open_: Open, run: Run) -> Iterator[Writer]:
 
     def disable(when: str, error: Exception) -> None:
         line = f"jaxdist: writer {name} failed {when} and is disabled: {manifest.line(error)}"
-        terminal.say(tracebacks.redacted(line), sys.stderr)
+        terminal.print_line(tracebacks.redacted(line), sys.stderr)
         tracebacks.keep(run.folder, tracebacks.of(error), process=0)
         if writers:
             writers.clear()

@@ -12,11 +12,10 @@ import numpy as np
 from jaxdist.audit.jaxpr_flops import flops
 from jaxdist.execution import batch_axes, worker_traces
 from jaxdist.execution.trainer import Trainer
+from jaxdist.lifecycle.rates import MEAN_SECONDS
+from jaxdist.lifecycle.watchdog import Watch
 from jaxdist.plan.chips import peak_of
-from jaxdist.supervise.rates import MEAN_SECONDS
-from jaxdist.supervise.watchdog import Watch
-
-PyTree = Any
+from jaxdist.type_aliases import PyTree
 
 # The phases of the loop, with their names for the user. While metrics are recorded, the devices execute the
 # next call.
@@ -150,7 +149,7 @@ def phase_seconds(
     """The same watch, and a function that returns the seconds spent in each phase since then.
 
     Example:
-      >>> from jaxdist.supervise.watchdog import NOBODY
+      >>> from jaxdist.lifecycle.watchdog import NOBODY
       >>> watch, seconds = phase_seconds(NOBODY, clock=iter([0.0, 0.0, 1.0, 4.0]).__next__)
       >>> watch.enter("data", 0)
       >>> watch.enter("step", 0)

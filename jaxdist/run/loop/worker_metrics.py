@@ -13,9 +13,9 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from jaxdist.errors import NotFinite
 from jaxdist.execution.trainer import Trainer
 from jaxdist.run.loop.memory import is_large
-from jaxdist.storage.metric_lines import ALWAYS, DISTANCE, MEASURED, SENT
+from jaxdist.storage.metric_records import ALWAYS, DISTANCE, MEASURED, SENT
+from jaxdist.type_aliases import PyTree
 
-PyTree = Any
 # The metrics returned by `trainer.step` with `metrics="workers"` and `finite=True`. Those of `trainer.steps`
 # have a leading axis of steps.
 Metrics = Mapping[str, Any]

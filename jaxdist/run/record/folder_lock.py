@@ -9,6 +9,7 @@ from jaxdist.errors import Refused
 from jaxdist.processes import barriers, coordinator
 from jaxdist.run.record.run_folder import RECORD
 from jaxdist.storage import file_lock, lease, paths
+from jaxdist.type_aliases import Log
 
 LOCK = lease.LOCK
 
@@ -17,7 +18,7 @@ LOCK = lease.LOCK
 def locked(
     folder: Path,
     *,
-    say: Callable[[str], None] = print,
+    log: Log = print,
     now: Callable[[], tuple[str, int]] = lambda: ("", 0),
 ) -> Iterator[Callable[[], None]]:
     """Locks the folder of a run during the `with` block.
@@ -27,11 +28,11 @@ def locked(
 
     Args:
       folder: the run's folder; created if missing.
-      say: called with a line for the user before a wait.
+      log: called with a line for the user before a wait.
       now: `now()` -> the phase and the step, which `jaxdist status` reads from a lease.
 
     Yields:
-      `check()`: raises an OSError if the lock was lost; call it before each commit.
+      `assert_lock_held()`: raises an OSError if the lock was lost; call it before each commit.
 
     Raises:
       Refused: another process holds the lock, the folder is not writable, or some hosts do not see it. All
@@ -39,28 +40,28 @@ def locked(
     """
     paths.check_for_checkpoints(folder)
     with contextlib.ExitStack() as held:
-        refused, check = None, _nothing
+        refused, assert_lock_held = None, _nothing
         if coordinator.is_first():
             try:
-                lock = _lock(folder, say, now)
-                check = held.enter_context(lock)
+                lock = _lock(folder, log, now)
+                assert_lock_held = held.enter_context(lock)
             except Refused as error:
                 refused = error
         barriers.refuse_everywhere("lock", refused)
         _check_shared(folder)
-        yield check
+        yield assert_lock_held
 
 
 def _lock(
-    folder: Path, say: Any, now: Any
+    folder: Path, log: Any, now: Any
 ) -> contextlib.AbstractContextManager[Callable[[], None]]:
     if paths.is_remote(folder):
-        return lease.held(folder, say=say, now=now)
+        return lease.held(folder, log=log, now=now)
     return file_lock.held(folder / LOCK, of=folder, keeps=(folder / RECORD).exists)
 
 
 def _nothing() -> None:
-    """The `check` of all processes but the first, which holds the lock."""
+    """The `assert_lock_held` of all processes but the first, which holds the lock."""
 
 
 def _check_shared(folder: Path) -> None:

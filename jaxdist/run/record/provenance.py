@@ -32,8 +32,8 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from jaxdist.reading import text_files
-from jaxdist.run.record import same_program
+from jaxdist.readers import text_files
+from jaxdist.run.record import config_diff
 from jaxdist.storage import home
 
 KEY_BYTES = 32
@@ -63,7 +63,7 @@ def modules(file: Path) -> dict[str, str]:
       file: the config file, which has just been executed.
 
     Returns:
-      The `same_program.checksums` of each module, by its name.
+      The `config_diff.checksums` of each module, by its name.
     """
     sums: dict[str, str] = {}
     places = {file.resolve().parent, Path.cwd().resolve()}
@@ -72,7 +72,7 @@ def modules(file: Path) -> dict[str, str]:
         for name in _imports(left.pop()):
             module = sys.modules.get(name)
             if name not in sums and (path := _uninstalled_file(module, places)):
-                sums[name] = same_program.checksums(path.read_bytes())
+                sums[name] = config_diff.checksums(path.read_bytes())
                 left.append(path)
     # A name with a colon begins with the path of the config's folder, as the package of its relative imports.
     shown = {name: f".{name.partition('.')[2]}" if ":" in name else name for name in sums}
@@ -94,9 +94,9 @@ def changed(then: Mapping[str, Any], now: Mapping[str, Any]) -> list[str]:
     """
     lines = []
     if (text := now.get("source", then.get("source"))) != then.get("source"):
-        same = same_program.same_program(then["source"], text)
+        same = config_diff.same_program(then["source"], text)
         what = "in comments or layout only" if same else "as a program"
-        line = same_program.difference(then["source"], text)
+        line = config_diff.difference(then["source"], text)
         lines.append(f"the config has changed {what}, {line}")
     for field in ("modules", "versions"):
         old, new = then.get(field), now.get(field)
@@ -107,7 +107,7 @@ def changed(then: Mapping[str, Any], now: Mapping[str, Any]) -> list[str]:
             a, b = old.get(name), new.get(name)
             word = "" if field == "versions" else "file " if name.startswith("./") else "module "
             if field == "modules" and a and b:
-                if not same_program.same_checksums(a, b):
+                if not config_diff.same_checksums(a, b):
                     lines.append(f"{word}{name} has changed")
             elif a != b:
                 lines.append(f"{word}{name} was {_short(a)} and is {_short(b)}")
@@ -125,7 +125,7 @@ def edits(then: Mapping[str, Any], now: Mapping[str, Any]) -> list[str]:
     >>> edits({"source": "x = 1", "modules": {"a": "1"}}, {"source": "x = 1  # one", "modules": {"a": "2"}})
     ['module a has changed']
     """
-    is_same = same_program.same_program(then["source"], now["source"])
+    is_same = config_diff.same_program(then["source"], now["source"])
     lines = [] if is_same else changed(then, {"source": now["source"]})
     old, new = then.get("modules"), now.get("modules")
     if isinstance(old, Mapping) and isinstance(new, Mapping):

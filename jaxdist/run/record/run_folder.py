@@ -1,11 +1,11 @@
 """The folder of a run: its record, and the checks before a run is resumed.
 
 experiment.json   the record: keywords, text and imports of the config, versions, devices, the direction of
-                  each metric; signed (`provenance.py`), and without the user's folders (`private_folders.py`)
+                  each metric; signed (`provenance.py`), and without the user's folders (`redact_paths.py`)
 experiment.first-release.json   the record as the first release wrote it, if a later one has resumed the run
 joint.json        of one of several jobs: the training to which it belongs, see `jaxdist/joint/agreement.py`
 joint_folder.txt  where these jobs meet, for `jaxdist status`; joint_key_file.txt has the path of their key
-joint_inputs.json the summaries to which they have fitted their inputs, see `jaxdist/run/site_inputs.py`
+joint_inputs.json the summaries to which the sites have fitted their inputs
 config.py.txt     the text of the config, for reading; it is never executed
 config.N.py.txt   its earlier texts, from 1 on, if it was edited and the run still computed the same
 metrics.jsonl     one JSON object per step: step, loss, bytes_sent, seconds (wall time); evaluations add
@@ -15,7 +15,7 @@ metrics.jsonl     one JSON object per step: step, loss, bytes_sent, seconds (wal
                   these it waited for the others: outer_waiting_seconds. With a quorum or round_seconds also
                   outer_local_steps, and outer_share, its weight; 0 if it is late, and counts in a later one
 checkpoints/      the newest two (see `Experiment.keep`), with checksums and the totals of the metrics
-model/            what `jd.load_model` needs besides a checkpoint; see `jaxdist/run/exported_model.py`
+model/            what `jd.load_model` needs besides a checkpoint; see `jaxdist/run/export/exported_model.py`
 frozen/           entries of the parameters that never change (see `Task.frozen`)
 events/           for TensorBoard, if tensorboardX is installed
 compiled/         compiled programs, so that a restart is faster; see `compiled_programs.py`
@@ -46,13 +46,14 @@ import jax
 
 from jaxdist import limits
 from jaxdist.errors import NoRoom, NotFinite, Refused
-from jaxdist.joint import agreement
+from jaxdist.joint.settings import RUN_FILES
+from jaxdist.lifecycle import exits, goodput, protocol, tracebacks
 from jaxdist.processes import barriers, coordinator
-from jaxdist.run.record import more_steps, private_folders, provenance, same_program
+from jaxdist.run.record import config_diff, extend_run, provenance, redact_paths
 from jaxdist.storage import lease, manifest, paths
 from jaxdist.storage.manifest import JSON_BYTES
-from jaxdist.supervise import exits, goodput, protocol, tracebacks
-from jaxdist.supervise.identity import versions as versions
+from jaxdist.supervise.elastic.identity import versions as versions
+from jaxdist.type_aliases import Log
 
 RECORD = "experiment.json"
 SOURCE = "config.py.txt"
@@ -71,7 +72,7 @@ def check(
     source: str,
     modules: dict[str, str] | None = None,
     complete: Callable[[dict[str, Any]], dict[str, Any]] = dict,
-    say: Callable[[str], None] = lambda line: None,
+    log: Log = lambda line: None,
     config: Path | None = None,
     may_be_edited: bool = False,
 ) -> dict[str, Any]:
@@ -83,7 +84,7 @@ def check(
       source: the text of the config.
       modules: see `provenance.modules`; None skips their comparison.
       complete: adds keywords that did not exist when a record was written.
-      say: called with a line about changes that are allowed: comments, versions, modules.
+      log: called with a line about changes that are allowed: comments, versions, modules.
       config: the path of the config.
       may_be_edited: whether another text is accepted if there is a fingerprint for the caller to compare.
 
@@ -99,7 +100,7 @@ def check(
     if coordinator.is_first():
         try:
             if before := _record_of(folder, config, keywords, source, complete, may_be_edited):
-                is_same = same_program.same_program(before["source"], source)
+                is_same = config_diff.same_program(before["source"], source)
                 now = {
                     # Otherwise the fingerprints decide.
                     "source": source if is_same else before["source"],
@@ -108,7 +109,7 @@ def check(
                     "processes": coordinator.place()[1],
                 }
                 if lines := provenance.changed(before, now):
-                    say(f"changed since {folder} was created: {'; '.join(lines)}")
+                    log(f"changed since {folder} was created: {'; '.join(lines)}")
         except Refused as error:
             refused = error
     barriers.refuse_everywhere("check", refused)
@@ -135,10 +136,10 @@ def _record_of(
         made = f"a run of {before['config']}" if before["source"] else "a run of jd.train"
         raise Refused(f"--workdir {folder} holds {made}: resume that run, or choose another folder")
     can_be_compared = may_be_edited and isinstance(before.get(FINGERPRINT), dict)
-    if not can_be_compared and not same_program.same_program(before["source"], source):
+    if not can_be_compared and not config_diff.same_program(before["source"], source):
         raise Refused(
             f"--workdir {folder} holds a run of {before['config']}, which has changed since then "
-            f"({same_program.difference(before['source'], source)}): restore the config from {SOURCE} in "
+            f"({config_diff.difference(before['source'], source)}): restore the config from {SOURCE} in "
             f"that folder, or start a new run from its checkpoint: --workdir NEW --init-from {folder}"
             + may_be_edited
             * ". After one start with the restored config, edits that do not affect this run are accepted"
@@ -150,7 +151,7 @@ def _record_of(
             + f"{then!r} there and {now!r} here"
             for name, (then, now) in changed.items()
         )
-        if [*changed] == ["steps"] and more_steps.earlier(
+        if [*changed] == ["steps"] and extend_run.earlier(
             {"keywords": keywords}, before["keywords"]
         ):
             steps = changed["steps"][0]
@@ -183,7 +184,7 @@ def _unknown_files(folder: Path) -> list[str]:
     known = (
         lease.LOCK,
         SOURCE,
-        *agreement.IN_RUN,
+        *RUN_FILES,
         protocol.STATUS,
         protocol.ERROR,
         tracebacks.ERRORS,
@@ -261,7 +262,7 @@ def write_record(
     paths.unlink(folder / protocol.ERROR, missing_ok=True)
     if not paths.is_remote(folder) and not exits.supervised():  # otherwise the supervisor does it
         goodput.forget(folder)
-    earlier = more_steps.earlier(before or {}, keywords)
+    earlier = extend_run.earlier(before or {}, keywords)
     if before and "signature" in before and not earlier:
         if renewed or DIVERGED in before:
             rest = {name: value for name, value in before.items() if name != DIVERGED}
@@ -290,7 +291,7 @@ def write_record(
             paths.replace(folder / FIRST_RECORD, paths.read(folder / RECORD).decode("utf-8"))
         record |= {name: before[name] for name in then if name in before}
         if earlier:
-            record[more_steps.EXTENDED] = [*before.get(more_steps.EXTENDED, ()), earlier]
+            record[extend_run.EXTENDED] = [*before.get(extend_run.EXTENDED, ()), earlier]
     record |= renewed or {}
     _write_signed(record, folder, before)
 
@@ -313,7 +314,7 @@ def recorded_changes(record: Mapping[str, Any]) -> list[dict[str, Any]]:
 def _write_signed(
     record: Mapping[str, Any], folder: Path, before: Mapping[str, Any] | None
 ) -> None:
-    if before and not same_program.same_program(before["source"], record["source"]):
+    if before and not config_diff.same_program(before["source"], record["source"]):
         files = (folder / f"config.{number}.py.txt" for number in itertools.count(1))
         paths.replace(next(x for x in files if not paths.exists(x)), before["source"])
     paths.replace(folder / SOURCE, record["source"])
@@ -321,7 +322,7 @@ def _write_signed(
 
 
 def _write(record: Mapping[str, Any], folder: Path) -> None:
-    paths.replace(folder / RECORD, json.dumps(private_folders.hidden(record), indent=1) + "\n")
+    paths.replace(folder / RECORD, json.dumps(redact_paths.hidden(record), indent=1) + "\n")
 
 
 @contextlib.contextmanager
@@ -341,7 +342,7 @@ def mark_diverged(folder: Path, error: NotFinite) -> None:
 
 
 def read_record(folder: Path, *, near: Any = None) -> dict[str, Any]:
-    """Reads the record of a run; for `near` see `private_folders.revealed`.
+    """Reads the record of a run; for `near` see `redact_paths.revealed`.
 
     Raises:
       Refused: the folder does not hold a run.
@@ -353,7 +354,7 @@ def read_record(folder: Path, *, near: Any = None) -> dict[str, Any]:
             raise Refused(f"{file} has {size} bytes, at most {JSON_BYTES} are read")
         record = limits.parsed_json(paths.read(file).decode("utf-8"), file)
         if isinstance(record, dict):
-            record = private_folders.revealed(record, near=[folder, near])
+            record = redact_paths.revealed(record, near=[folder, near])
     except NoRoom:  # the store has failed for minutes
         raise
     except (OSError, ValueError, RecursionError):

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import Any
 
-from jaxdist.run.record import more_steps, provenance
+from jaxdist.run.record import extend_run, provenance
 from jaxdist.run.record.run_folder import FINGERPRINT, recorded_changes
 
 Record = Mapping[str, Any]
@@ -44,8 +44,8 @@ def notes(records: Mapping[str, Record]) -> list[str]:
         first = firsts.setdefault(record.get("config", ""), name)
         for change in provenance.edits(records[first], record):
             lines.setdefault(change, f"{change} between {first} and {name}")
-        is_extended = record.get(more_steps.EXTENDED) and record["source"]
-        if is_extended and (warning := more_steps.warning(record["source"])):
+        is_extended = record.get(extend_run.EXTENDED) and record["source"]
+        if is_extended and (warning := extend_run.warning(record["source"])):
             lines.setdefault(warning, f"{name} was extended, and {warning}")
         for change in recorded_changes(record):
             line = f"changed after step {change['step']}: {change['changed']}"

@@ -6,10 +6,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from jaxdist.lifecycle.goodput import Goodput
 from jaxdist.run.record.run_folder import DIVERGED
-from jaxdist.storage.metric_lines import as_text, better_of, metric_names, worst_of
-from jaxdist.supervise.goodput import Goodput
-from jaxdist.supervise.terminal import printable
+from jaxdist.storage.metric_records import as_text, better_of, metric_names, worst_of
+from jaxdist.terminal import printable
 from jaxdist.text_tables import aligned
 
 

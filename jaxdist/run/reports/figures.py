@@ -17,8 +17,8 @@ from jaxdist.run.reports.plots import literal
 from jaxdist.run.reports.ranking import runs_of
 from jaxdist.run.reports.seeds import Curve, Group, curve
 from jaxdist.run.reports.short_names import Names, short_names
-from jaxdist.storage.metric_lines import DISTANCE, metric_names
-from jaxdist.supervise.terminal import printable
+from jaxdist.storage.metric_records import DISTANCE, metric_names
+from jaxdist.terminal import printable
 
 MOST = 6  # metrics in an overview
 COLUMN_INCHES, PAGE_INCHES = 3.25, 6.75  # of a paper with two columns

@@ -12,8 +12,8 @@ from rich.table import Table
 from rich.text import Text
 
 from jaxdist.run.reports.progress import Progress
-from jaxdist.storage.metric_lines import as_text, metric_names
-from jaxdist.supervise.terminal import printable
+from jaxdist.storage.metric_records import as_text, metric_names
+from jaxdist.terminal import printable
 from jaxdist.text_tables import aligned
 
 BLOCKS = "▁▂▃▄▅▆▇█"

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from jaxdist.errors import Refused
 from jaxdist.simulation.network import PRESETS, Network
-from jaxdist.storage.metric_lines import SENT
+from jaxdist.storage.metric_records import SENT
 
 SITES_SECONDS = 0.02  # the latency of a network of which only the bandwidth is known
 

@@ -16,7 +16,7 @@ from jaxdist.run.reports.comparison import Run, direction
 from jaxdist.run.reports.plots import label_of
 from jaxdist.run.reports.seeds import Curve, Group, curve, grouped, labels
 from jaxdist.storage import paths
-from jaxdist.storage.metric_lines import DISTANCE, metric_names
+from jaxdist.storage.metric_records import DISTANCE, metric_names
 
 OF_WORKERS = (DISTANCE, "mean_staleness")  # curves that show how far workers are apart
 COSTS = {
@@ -71,7 +71,7 @@ def texts(
       target: `METRIC=VALUE`: the table is sorted by the steps until then.
       link: the network for which `network_time.timer` has added fields to all lines, for one more axis.
       version: see `page`.
-      sites: the section with the tables of sites, see `jobs_table.section`.
+      sites: the section with the tables of sites, see `sites_table.section`.
 
     Raises:
       Refused: the target can not be read.

@@ -11,7 +11,7 @@ from jaxdist.run.reports.comparison import final_values
 from jaxdist.run.reports.network_time import Link
 from jaxdist.run.reports.seeds import Group, curve
 from jaxdist.run.reports.short_names import Names
-from jaxdist.storage.metric_lines import ALWAYS, SENT, Target, metric_names
+from jaxdist.storage.metric_records import ALWAYS, SENT, Target, metric_names
 
 FIGURES, TABLES = (".pdf", ".svg", ".png"), (".tex", ".csv", ".md")
 # The values of --against, and their fields.

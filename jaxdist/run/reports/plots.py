@@ -10,8 +10,8 @@ from matplotlib.collections import LineCollection
 from matplotlib.figure import Figure
 
 from jaxdist.storage import paths
-from jaxdist.storage.metric_lines import better_of, metric_names, worst_of
-from jaxdist.supervise.terminal import printable
+from jaxdist.storage.metric_records import better_of, metric_names, worst_of
+from jaxdist.terminal import printable
 from jaxdist.topology import Round, Topology
 
 PANELS = 8  # metrics in the plot of a run

@@ -6,9 +6,10 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from jaxdist.errors import Refused
+from jaxdist.lifecycle import heartbeats, protocol
 from jaxdist.run.reports.sample import read_sample
 from jaxdist.storage import file_lock, lease, paths
-from jaxdist.supervise import heartbeats, protocol, status
+from jaxdist.supervise import status
 
 LEAST_SECONDS = 1.0  # a shorter time says nothing of the speed
 RATE_SECONDS = 10.0  # the speed is a mean over at least this time, if the run has taken as long

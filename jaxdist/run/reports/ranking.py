@@ -9,11 +9,11 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from jaxdist.errors import Refused
+from jaxdist.lifecycle.goodput import TRAINING
 from jaxdist.run.reports.comparison import Run, deviation, direction, final_values, spread
 from jaxdist.run.reports.seeds import Group
-from jaxdist.storage.metric_lines import Target, as_text, metric_names, read_target
-from jaxdist.supervise.goodput import TRAINING
-from jaxdist.supervise.terminal import printable
+from jaxdist.storage.metric_records import Target, as_text, metric_names, read_target
+from jaxdist.terminal import printable
 from jaxdist.text_tables import aligned
 
 Form = Callable[[float], str]

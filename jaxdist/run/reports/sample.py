@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
-from jaxdist.storage.metric_lines import (
+from jaxdist.storage.metric_records import (
     BEGIN,
     Target,
     is_evaluated,
@@ -13,6 +13,7 @@ from jaxdist.storage.metric_lines import (
     parsed,
     stream_metrics,
 )
+from jaxdist.type_aliases import Log
 
 Line = Mapping[str, Any]
 AddFields = Callable[[Line], Line]
@@ -122,11 +123,11 @@ def read_sample(
     *,
     target: Target | None = None,
     add_fields: AddFields | None = None,
-    say: Callable[[str], None] = lambda line: None,
+    log: Log = lambda line: None,
 ) -> list[Line]:
-    """A `Sample` of the metrics in a run's folder; for `say` see `stream_metrics`."""
+    """A `Sample` of the metrics in a run's folder; for `log` see `stream_metrics`."""
     sample = Sample(target=target, add_fields=add_fields)
-    for line in stream_metrics(folder, wanted=sample.wants, say=say):
+    for line in stream_metrics(folder, wanted=sample.wants, log=log):
         sample.add(line)
     return sample.lines
 

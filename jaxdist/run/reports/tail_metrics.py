@@ -7,10 +7,12 @@ from pathlib import Path
 from typing import Any
 
 from jaxdist.errors import Refused
-from jaxdist.run.reports.jobs_table import STORE_SECONDS
+from jaxdist.lifecycle import protocol
 from jaxdist.run.reports.sample import Sample
-from jaxdist.storage import metric_lines, paths
-from jaxdist.supervise import protocol, status
+from jaxdist.storage import metric_records, paths
+from jaxdist.supervise import status
+
+STORE_SECONDS = 30.0  # between two looks at a store, whose requests cost money
 
 DEPTH = 3  # `runs/` may hold sweeps, and a folder of projects several `runs/`
 
@@ -72,10 +74,10 @@ def follow(folder: Path) -> Callable[[], Lines]:
         before = sample, size
         if not _continues(folder, size, last):
             sample, size, last = Sample(), 0, b""
-        for block in metric_lines.read_blocks(folder, size):
+        for block in metric_records.read_blocks(folder, size):
             size += len(block)
             for last in block.splitlines(keepends=True):
-                if sample.wants(last) and (line := metric_lines.parsed(last)):
+                if sample.wants(last) and (line := metric_records.parsed(last)):
                     sample.add(line)
         if (sample, size) != before:
             lines = sample.lines
@@ -86,7 +88,7 @@ def follow(folder: Path) -> Callable[[], Lines]:
 
 def _continues(folder: Path, size: int, last: bytes) -> bool:
     """Whether the metrics still have a line that ended at `size`; a resumed run removes what it repeats."""
-    file = folder / metric_lines.METRICS
+    file = folder / metric_records.METRICS
     try:
         if paths.is_remote(folder):
             # A request for what is behind the last byte fails.

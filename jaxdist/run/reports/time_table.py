@@ -4,8 +4,8 @@ import html
 from collections import Counter
 from collections.abc import Sequence
 
+from jaxdist.lifecycle.goodput import TRAINING, duration, label
 from jaxdist.run.reports.seeds import Group
-from jaxdist.supervise.goodput import TRAINING, duration, label
 
 
 def section(groups: Sequence[Group]) -> str:

@@ -10,13 +10,14 @@ import jax
 from jaxdist.adapter.abstract import made_by
 from jaxdist.execution import checks, program, state_sharding
 from jaxdist.execution.trainer import Trainer
-from jaxdist.run.config_file import Config
+from jaxdist.run.config.config_file import Config
 from jaxdist.run.experiment import Experiment, initializer, intervals, model_shapes, trainer_of
 from jaxdist.run.loop.evaluate import evaluator, measures_of
 from jaxdist.run.loop.preparing import Compiled
 from jaxdist.run.sweeps import hoisted_constants, run_axis
 from jaxdist.run.sweeps.progress_lines import counted
 from jaxdist.run.writers.tensorboard import where_installed
+from jaxdist.type_aliases import Log
 
 
 class Group(NamedTuple):
@@ -61,17 +62,15 @@ def why_not_grouped(experiment: Experiment) -> str:
     return ""
 
 
-def group_by_program(
-    configs: Sequence[Config], say: Callable[[str], None] = lambda line: None
-) -> list[Group]:
+def group_by_program(configs: Sequence[Config], log: Log = lambda line: None) -> list[Group]:
     """Groups runs by their programs, in order; a run that is unlike all others is a group by itself.
 
     Args:
       configs: of runs without a `why_not_grouped`.
-      say: called with lines about the progress.
+      log: called with lines about the progress.
     """
     trainers, by_program = [], {}
-    for place, config in enumerate(counted(configs, "tracing the step of each run", say)):
+    for place, config in enumerate(counted(configs, "tracing the step of each run", log)):
         experiment = config.experiment
         trainer, step = _traced(experiment)
         trainers.append(trainer)

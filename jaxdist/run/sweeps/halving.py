@@ -7,7 +7,7 @@ arXiv:1502.07943.
 import dataclasses
 import itertools
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
@@ -16,22 +16,21 @@ import numpy as np
 
 from jaxdist.checkpoint import step_folders
 from jaxdist.errors import Refused
-from jaxdist.run.config_file import Config
+from jaxdist.run.config.config_file import Config
 from jaxdist.run.early_stopping import stop_after
 from jaxdist.run.evaluation_checks import directions
 from jaxdist.run.experiment import Experiment, better_of
 from jaxdist.run.loop.history import evaluation_line
 from jaxdist.run.sweeps import results_table, sweep
 from jaxdist.run.sweeps.sweep import Member
-from jaxdist.storage.metric_lines import (
+from jaxdist.storage.metric_records import (
     as_text,
     is_evaluated,
     may_be_evaluated,
     metric_names,
     stream_metrics,
 )
-
-Say = Callable[[str], None]
+from jaxdist.type_aliases import Log
 
 
 class Trial(NamedTuple):
@@ -86,7 +85,7 @@ def run_all(
     *,
     metric: str | None = None,
     one_by_one: bool = False,
-    say: Say = print,
+    log: Log = print,
 ) -> dict[str, End] | None:
     """Trains all settings for a few steps, and the better half for twice as many, until the last step.
 
@@ -100,7 +99,7 @@ def run_all(
       runs: the result of `sweep.members`.
       metric: by which settings are compared, with its evaluation; None: the first one with a direction.
       one_by_one: see `sweep.run_all`.
-      say: called with each line for the user.
+      log: called with each line for the user.
 
     Returns:
       The end of each setting, best first; None after Ctrl-C.
@@ -110,17 +109,17 @@ def run_all(
         is no evaluation before the last step.
     """
     settings: dict[str, list[Trial]] = {}
-    for run, config in zip(runs, sweep.read_all(path, arguments, runs, say), strict=True):
+    for run, config in zip(runs, sweep.read_all(path, arguments, runs, log), strict=True):
         settings.setdefault(run.group, []).append(Trial(run, config, folder / run.name))
     steps = _comparisons(settings, metric)
     every = [*itertools.chain(*settings.values())]
-    sweep.check_folders([x.config for x in every], [x.folder for x in every], say)
+    sweep.check_folders([x.config for x in every], [x.folder for x in every], log)
     left, ends = list(settings), {}
     for step in steps:
-        say(f"halving: {len(left)} of {len(settings)} settings until step {step} of {steps[-1]}")
+        log(f"halving: {len(left)} of {len(settings)} settings until step {step} of {steps[-1]}")
         trials = {name: settings[name] for name in left}
         every = [*itertools.chain(*trials.values())]
-        if not _train(every, step, folder=folder, one_by_one=one_by_one, say=say):
+        if not _train(every, step, folder=folder, one_by_one=one_by_one, log=log):
             return None
         metric = metric or _metric(trials)
         ranked = _ranked(trials, metric, step)
@@ -180,7 +179,7 @@ def _comparisons(settings: Mapping[str, Sequence[Trial]], metric: str | None) ->
     return budgets(steps, settings=len(settings), every=every)
 
 
-def _train(trials: Sequence[Trial], step: int, *, folder: Path, one_by_one: bool, say: Say) -> bool:
+def _train(trials: Sequence[Trial], step: int, *, folder: Path, one_by_one: bool, log: Log) -> bool:
     """Trains runs until a step; those that are further already are left out."""
     left = [trial for trial in trials if _saved(trial) < step]
     configs = []
@@ -191,7 +190,7 @@ def _train(trials: Sequence[Trial], step: int, *, folder: Path, one_by_one: bool
             experiment = dataclasses.replace(experiment, stop=stop)
         configs.append(trial.config._replace(experiment=experiment))
     runs = [trial.member for trial in left]
-    return not left or sweep.train_all(configs, folder, runs, one_by_one=one_by_one, say=say)
+    return not left or sweep.train_all(configs, folder, runs, one_by_one=one_by_one, log=log)
 
 
 def _saved(trial: Trial) -> int:

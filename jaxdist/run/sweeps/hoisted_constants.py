@@ -13,9 +13,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jaxdist.run.sweeps.equations import Equations, as_numpy, evaluate, separated
-
-PyTree = Any
+from jaxdist.run.sweeps.jaxpr_interpreter import Equations, as_numpy, evaluate, separated
+from jaxdist.type_aliases import PyTree
 
 
 class Traced(NamedTuple):

@@ -1,14 +1,16 @@
 """Tells the user how far the preparation of many runs is: a line at once, then one every few seconds."""
 
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import TypeVar
+
+from jaxdist.type_aliases import Log
 
 SECONDS = 5.0
 Item = TypeVar("Item")
 
 
-def counted(items: Sequence[Item], doing: str, say: Callable[[str], None]) -> Iterator[Item]:
+def counted(items: Sequence[Item], doing: str, log: Log) -> Iterator[Item]:
     """Yields the items in order, and says how many are done.
 
     >>> [*counted([1, 2], "reading the config of each run", print)]
@@ -19,5 +21,5 @@ def counted(items: Sequence[Item], doing: str, say: Callable[[str], None]) -> It
     for done, item in enumerate(items):
         if not done or time.monotonic() - latest >= SECONDS:
             latest = time.monotonic()
-            say(f"{doing}: {done} of {len(items)}")
+            log(f"{doing}: {done} of {len(items)}")
         yield item

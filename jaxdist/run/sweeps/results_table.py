@@ -12,8 +12,8 @@ from jaxdist.run.reports import code_versions
 from jaxdist.run.reports.comparison import Run, best_of, direction, final_values, spread
 from jaxdist.run.reports.sample import read_sample
 from jaxdist.run.sweeps.sweep import Member
-from jaxdist.storage.metric_lines import Target, metric_names
-from jaxdist.supervise.terminal import printable
+from jaxdist.storage.metric_records import Target, metric_names
+from jaxdist.terminal import printable
 from jaxdist.text_tables import aligned
 
 NO_COLUMNS: Mapping[str, Mapping[str, str]] = {}

@@ -10,8 +10,7 @@ from jax import lax
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jaxdist.algorithms.base import State
-
-PyTree = Any
+from jaxdist.type_aliases import PyTree
 
 # The axis of runs in a state; all runs are at the same step.
 AXES = State._make((None, 0, 0))

@@ -8,9 +8,9 @@ from typing import Any, NamedTuple
 from jaxdist.any_mesh import under_any_mesh
 from jaxdist.errors import Refused
 from jaxdist.processes import signals
-from jaxdist.run.config_file import Config
+from jaxdist.run.config.config_file import Config
+from jaxdist.run.entry.script import as_config
 from jaxdist.run.experiment import Experiment
-from jaxdist.run.loop.script import as_config
 from jaxdist.run.record.as_json import as_json
 from jaxdist.run.record.run_folder import read_record
 from jaxdist.run.reports.comparison import Run
@@ -105,7 +105,7 @@ def sweep(
     runs = [member for member, _ in varied]
     with of_configs.sweep_lock(folder):
         of_configs.check_folders(configs, [folder / run.name for run in runs], say)
-        finished = of_configs.train_all(configs, folder, runs, one_by_one=one_by_one, say=say)
+        finished = of_configs.train_all(configs, folder, runs, one_by_one=one_by_one, log=say)
     if not finished:
         say("stopped before all runs have ended: the same call continues the sweep")
     return Sweep(

@@ -8,27 +8,29 @@ import dataclasses
 import itertools
 import math
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from jaxdist import limits
 from jaxdist.arguments import is_count
 from jaxdist.errors import NotFinite, Refused
-from jaxdist.run import changed_runs, config_file
-from jaxdist.run.config_file import Config, record_fields
+from jaxdist.lifecycle import protocol
+from jaxdist.run import changed_runs
+from jaxdist.run.config import config_file
+from jaxdist.run.config.config_file import Config, record_fields
 from jaxdist.run.early_stopping import stop_at
+from jaxdist.run.entry.train import train
 from jaxdist.run.experiment import initializer, trainer_of
-from jaxdist.run.loop.train import train
-from jaxdist.run.model_programs import write_programs
-from jaxdist.run.record import more_steps, provenance, run_folder
+from jaxdist.run.export.stablehlo_export import write_programs
+from jaxdist.run.record import extend_run, provenance, run_folder
 from jaxdist.run.sweeps.folder_names import folder_name
 from jaxdist.run.sweeps.groups import group_by_program, why_not_grouped
 from jaxdist.run.sweeps.progress_lines import counted
 from jaxdist.run.sweeps.train_together import train_together
 from jaxdist.storage import file_lock, manifest, paths
-from jaxdist.storage.metric_lines import Target
-from jaxdist.supervise import protocol
+from jaxdist.storage.metric_records import Target
+from jaxdist.type_aliases import Log
 
 SEED = "seed"
 
@@ -122,7 +124,7 @@ def run_all(
     *,
     until: Target | None = None,
     one_by_one: bool = False,
-    say: Callable[[str], None] = print,
+    log: Log = print,
 ) -> bool:
     """Trains each run in a folder named for its values; a run that is finished already is not repeated.
 
@@ -133,7 +135,7 @@ def run_all(
       runs: the result of `members`.
       until: each run ends when it has reached this value; None: after all steps.
       one_by_one: whether to train one run after another, which needs the memory of a single run.
-      say: called with each line for the user.
+      log: called with each line for the user.
 
     Returns:
       Whether all runs ended; False after Ctrl-C. A run whose loss or parameters are no longer finite has
@@ -142,18 +144,16 @@ def run_all(
     Raises:
       Refused: the config refuses the values of one of the runs, or see `check_folders`. No run has started.
     """
-    configs = [_ending_at(config, until) for config in read_all(path, arguments, runs, say)]
-    check_folders(configs, [folder / run.name for run in runs], say)
-    return train_all(configs, folder, runs, one_by_one=one_by_one, say=say)
+    configs = [_ending_at(config, until) for config in read_all(path, arguments, runs, log)]
+    check_folders(configs, [folder / run.name for run in runs], log)
+    return train_all(configs, folder, runs, one_by_one=one_by_one, log=log)
 
 
-def read_all(
-    path: str, arguments: Sequence[str], runs: Sequence[Member], say: Callable[[str], None]
-) -> list[Config]:
+def read_all(path: str, arguments: Sequence[str], runs: Sequence[Member], log: Log) -> list[Config]:
     """The config of each run; see `run_all`."""
     return [
         config_file.read(path, [*arguments, *run.arguments])
-        for run in counted(runs, f"reading {path} for each run", say)
+        for run in counted(runs, f"reading {path} for each run", log)
     ]
 
 
@@ -163,7 +163,7 @@ def train_all(
     runs: Sequence[Member],
     *,
     one_by_one: bool,
-    say: Callable[[str], None],
+    log: Log,
 ) -> bool:
     """Trains the runs of some configs, whose folders `check_folders` has accepted; see `run_all`."""
     if any(config.experiment.joint for config in configs):
@@ -171,7 +171,7 @@ def train_all(
             "a sweep of an experiment with joint: its runs would meet in one folder; write joint=None, or "
             "jaxdist train for each run, with a folder of its own"
         )
-    complete = _complete(configs, [folder / run.name for run in runs], say)
+    complete = _complete(configs, [folder / run.name for run in runs], log)
     # They would be compiled again only to find that nothing is left to do.
     configs = [config for config, done in zip(configs, complete, strict=True) if not done]
     runs = [run for run, done in zip(runs, complete, strict=True) if not done]
@@ -179,32 +179,30 @@ def train_all(
         "--one-by-one" if one_by_one else why_not_grouped(config.experiment) for config in configs
     ]
     for reason in sorted({*filter(None, reasons)}):
-        say(f"{reasons.count(reason)} of {len(runs)} runs are trained one by one: {reason}")
+        log(f"{reasons.count(reason)} of {len(runs)} runs are trained one by one: {reason}")
     able, left = [place for place, reason in enumerate(reasons) if not reason], {*range(len(runs))}
-    for group in group_by_program([configs[place] for place in able], say) if len(able) > 1 else []:
+    for group in group_by_program([configs[place] for place in able], log) if len(able) > 1 else []:
         places = [able[place] for place in group.places]
         if len(places) == 1:
-            say(f"{runs[places[0]].name} is trained by itself: no other run has the same program")
+            log(f"{runs[places[0]].name} is trained by itself: no other run has the same program")
             continue
         names = " to ".join(runs[place].name for place in (places[0], places[-1]))
-        say(f"{len(places)} of {len(runs)} runs are trained together, in one program: {names}")
+        log(f"{len(places)} of {len(runs)} runs are trained together, in one program: {names}")
         folders = [folder / runs[place].name for place in places]
-        if not train_together(group, [configs[place] for place in places], folders, say=say):
+        if not train_together(group, [configs[place] for place in places], folders, log=log):
             return False
         left.difference_update(places)
     for place in sorted(left):
-        say(f"run {place + 1} of {len(runs)}: {runs[place].name}")
+        log(f"run {place + 1} of {len(runs)}: {runs[place].name}")
         try:
-            if not train(configs[place], folder / runs[place].name, say=say).finished:
+            if not train(configs[place], folder / runs[place].name, log=log).finished:
                 return False
         except NotFinite as error:
-            say(f"{runs[place].name} ended: {error}")
+            log(f"{runs[place].name} ended: {error}")
     return True
 
 
-def _complete(
-    configs: Sequence[Config], folders: Sequence[Path], say: Callable[[str], None]
-) -> list[bool]:
+def _complete(configs: Sequence[Config], folders: Sequence[Path], log: Log) -> list[bool]:
     """Whether each run has saved its last step; says which are extended."""
     complete: list[bool] = []
     extended: Counter[str] = Counter()
@@ -212,18 +210,16 @@ def _complete(
         saved, steps = manifest.saved(folder / "checkpoints"), config.experiment.steps
         complete.append(steps in saved)
         record = run_folder.read_record(folder) if saved else {}
-        if earlier := more_steps.earlier(record, config.keywords):
-            extended[more_steps.note(earlier, steps, config.source)] += 1
+        if earlier := extend_run.earlier(record, config.keywords):
+            extended[extend_run.note(earlier, steps, config.source)] += 1
     if any(complete):
-        say(f"{sum(complete)} of {len(folders)} runs are complete already")
+        log(f"{sum(complete)} of {len(folders)} runs are complete already")
     for note, count in extended.items():
-        say(f"{count} of {len(folders)} runs are {note}")
+        log(f"{count} of {len(folders)} runs are {note}")
     return complete
 
 
-def check_folders(
-    configs: Sequence[Config], folders: Sequence[Path], say: Callable[[str], None]
-) -> None:
+def check_folders(configs: Sequence[Config], folders: Sequence[Path], log: Log) -> None:
     """Refuses a sweep if one of its runs has computed something else than its config does now.
 
     The records of the other runs take the present code, so that all runs of the sweep have the same.
@@ -235,11 +231,11 @@ def check_folders(
     ]
     changed: dict[str, list[str]] = {}
     renewals, files = [], set()
-    for config, folder, record in counted(runs, "comparing each run with its record", say):
+    for config, folder, record in counted(runs, "comparing each run with its record", log):
         saved, now = manifest.saved(folder / "checkpoints"), changed_runs.fingerprint_of(config)
         given = config, folder, record, now
         verdict = changed_runs.compared(*given, has_begun=bool(saved), is_swept=True)
-        if more_steps.earlier(record, config.keywords) or not saved:
+        if extend_run.earlier(record, config.keywords) or not saved:
             continue  # its start renews the record
         lines = [f"{verdict.changed} has changed"] if verdict.changed else []
         edits = provenance.edits(record, {"source": config.source, "modules": config.modules})
@@ -258,10 +254,10 @@ def check_folders(
             write_programs(folder, made.task, trainer, trainer.abstract_state(initializer(made)))
         run_folder.renew(folder, record, fields)
     for edit in sorted(files):
-        say(f"{edit}; the runs are kept, because their fingerprints are the same")
+        log(f"{edit}; the runs are kept, because their fingerprints are the same")
     for change, names in changed.items():
         more = f" and {len(names) - 1} more" if len(names) > 1 else ""
-        say(
+        log(
             f"{change} since {names[0]}{more} ended, and the results so far date from before that: to train "
             "from scratch, choose another folder"
         )

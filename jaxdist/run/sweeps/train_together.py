@@ -6,37 +6,32 @@ runs are split over the devices; all workers of a run share one device.
 
 import contextlib
 import itertools
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import jax
 import numpy as np
 from jax.sharding import Mesh
 
 from jaxdist import data
-from jaxdist.algorithms.base import State
-from jaxdist.errors import NotFinite
 from jaxdist.processes import signals
 from jaxdist.run import batch_loading
-from jaxdist.run.config_file import Config
-from jaxdist.run.loop import calls, outcome
-from jaxdist.run.loop.calls import DeviceWork
-from jaxdist.run.loop.preparing import Start, prepare
-from jaxdist.run.loop.tracked_run import TrackedRun, tracked
-from jaxdist.run.loop.train import train_loop
-from jaxdist.run.record import folder_lock, run_folder
+from jaxdist.run.config.config_file import Config
+from jaxdist.run.context import RunContext
+from jaxdist.run.loop import call_sizes
+from jaxdist.run.loop.preparing import PreparedRun, prepare
+from jaxdist.run.loop.stacked_runs import StackedTracker, StackedTrainer
+from jaxdist.run.loop.tracker import Tracker, tracking
+from jaxdist.run.loop.training_loop import TrainingLoop
+from jaxdist.run.record import folder_lock
 from jaxdist.run.sweeps import run_axis
 from jaxdist.run.sweeps.groups import Group
-from jaxdist.supervise.watchdog import NOBODY
-
-PyTree = Any
-Say = Callable[[str], None]
+from jaxdist.type_aliases import Log, PyTree
 
 
 def train_together(
-    group: Group, configs: Sequence[Config], folders: Sequence[Path], *, say: Say = print
+    group: Group, configs: Sequence[Config], folders: Sequence[Path], *, log: Log = print
 ) -> bool:
     """Trains all runs of a group, or resumes each from its newest checkpoint.
 
@@ -44,7 +39,7 @@ def train_together(
       group: of `groups.group_by_program`.
       configs: of the runs of the group.
       folders: of the runs, created if missing.
-      say: called with each line for the user.
+      log: called with each line for the user.
 
     Returns:
       Whether all runs ended; False after Ctrl-C. A run whose loss or parameters are no longer finite has
@@ -53,120 +48,58 @@ def train_together(
     Raises:
       Refused: see `train`.
     """
-    with contextlib.ExitStack() as held:
-        checks = [held.enter_context(folder_lock.locked(folder, say=say)) for folder in folders]
-        stop_requested = held.enter_context(signals.stop_requested(say))
-        starts = [
-            prepare(
-                config,
-                folder,
-                check=check,
-                resume="auto",
-                say=say,
-                watch=NOBODY,
-                compiled=compiled,
-            )
-            for config, folder, check, compiled in zip(
-                configs, folders, checks, group.compiled, strict=True
-            )
+    with contextlib.ExitStack() as stack:
+        locks = [stack.enter_context(folder_lock.locked(folder, log=log)) for folder in folders]
+        stop_requested = stack.enter_context(signals.stop_requested(log))
+        contexts = [
+            RunContext(folder, log, assert_lock_held=lock, stop_requested=stop_requested)
+            for folder, lock in zip(folders, locks, strict=True)
         ]
-        waiting = [row for row, start in enumerate(starts) if not start.ended]
+        runs = [
+            prepare(config, context, resume="auto", compiled=compiled)
+            for config, context, compiled in zip(configs, contexts, group.compiled, strict=True)
+        ]
+        waiting = [row for row, run in enumerate(runs) if not run.is_complete]
         # After an interruption between two saves, some runs are a save ahead of the others.
-        for begin in sorted({starts[row].begin for row in waiting}):
-            rows = [row for row in waiting if starts[row].begin == begin]
+        for step in sorted({runs[row].first_step for row in waiting}):
+            rows = [row for row in waiting if runs[row].first_step == step]
             if stop_requested():
                 break
             with contextlib.ExitStack() as opened:
-                runs = [
+                trackers = [
                     opened.enter_context(
-                        tracked(starts[row], check=checks[row], say=say, progress=row == rows[0])
+                        tracking(runs[row], contexts[row], progress=row == rows[0])
                     )
                     for row in rows
                 ]
-                _train(group, rows, [starts[row] for row in rows], runs, stop_requested, say)
+                _train(group, rows, trackers)
         return not stop_requested()
 
 
-def _train(
-    group: Group,
-    rows: Sequence[int],
-    starts: Sequence[Start],
-    runs: Sequence[TrackedRun],
-    stop_requested: Callable[[], bool],
-    say: Say,
-) -> None:
+def _train(group: Group, rows: Sequence[int], trackers: Sequence[Tracker]) -> None:
     """Trains the runs in some rows of a group, which are at the same step."""
-    mesh = run_axis.mesh_of(len(runs))
+    runs, mesh = [tracker.run for tracker in trackers], run_axis.mesh_of(len(trackers))
     constants = run_axis.put([x[np.array(rows)] for x in group.constants], mesh)
-    state = run_axis.stacked([start.state for start in starts], mesh)
-    step, steps = (partial(program, constants) for program in run_axis.programs(group.step))
-    with _batches(starts, mesh) as batches:
-        program = DeviceWork(step, steps, state, lambda begin: batches)
-        train_loop(program, _as_one_run(runs, starts, say), starts[0], stop_requested)
-
-
-def _as_one_run(runs: Sequence[TrackedRun], starts: Sequence[Start], say: Say) -> TrackedRun:
-    """Several runs as one: each leaf of its state and its metrics has a leading axis of runs.
-
-    A run that is over is finished after its last save, and one that is no longer finite just ends. The others
-    go on.
-    """
-    active = dict(enumerate(runs))
-
-    def each(act: Callable[[int, TrackedRun], None]) -> None:
-        for row, run in [*active.items()]:
-            try:
-                act(row, run)
-            except NotFinite as error:
-                say(f"{starts[row].folder.name} ended: {error}")
-                run_folder.mark_diverged(starts[row].folder, error)
-                del active[row]
-
-    def report(calls: dict[int, PyTree], step: int) -> None:
-        metrics = jax.device_get(calls)
-        each(lambda row, run: run.report(jax.tree.map(lambda x: x[row], metrics), step))
-        calls.clear()
-
-    def evaluate(state: State, step: int, names: Sequence[str]) -> None:
-        each(lambda row, run: run.evaluate(run_axis.state_of(state, row), step, names))
-
-    def save_due(step: int) -> bool:
-        return any(run.save_due(step) for run in active.values())
-
-    def save(state: State, step: int) -> None:
-        every = not save_due(step)  # the user has stopped them
-
-        def save_run(row: int, run: TrackedRun) -> None:
-            if every or run.save_due(step):
-                state_of_run = run_axis.state_of(state, row)
-                run.save(state_of_run, step)
-                if run.is_over():
-                    # A plot takes as long as hundreds of small steps; `jaxdist compare` draws all runs.
-                    outcome.finish_run(
-                        starts[row], state_of_run, step, finished=True, say=say, draw=False
-                    )
-                    del active[row]
-
-        each(save_run)
-
-    return TrackedRun(
-        reach=lambda step: each(lambda row, run: run.reach(step)),
-        report=report,
-        evaluate=evaluate,
-        save_due=save_due,
-        save=save,
-        is_over=lambda: not active,
+    state = run_axis.stacked([run.state for run in runs], mesh)
+    trainer = StackedTrainer(
+        *(partial(program, constants) for program in run_axis.programs(group.step))
     )
+    tracker, first = StackedTracker(trackers, run_axis.state_of), runs[0]
+    with _batches(runs, mesh) as batches:
+        context = trackers[0].context
+        TrainingLoop(
+            first, context, trainer, tracker, lambda step: batches, state, first.first_step
+        ).train()
 
 
 @contextlib.contextmanager
-def _batches(starts: Sequence[Start], mesh: Mesh) -> Iterator[Iterator[tuple[range, PyTree]]]:
+def _batches(runs: Sequence[PreparedRun], mesh: Mesh) -> Iterator[Iterator[tuple[range, PyTree]]]:
     """Prefetches the batches of all runs: leaves `[runs, workers, ...]` or `[runs, steps, workers, ...]`."""
-    first, streams = starts[0], [start.config.experiment.task.stream for start in starts]
+    first, streams = runs[0], [run.experiment.task.stream for run in runs]
     end, size = first.config.experiment.steps, first.cadence.steps_per_call
 
     def load(number: int) -> list[tuple[range, PyTree]]:
-        steps = calls.steps_of_call(number, begin=first.begin, end=end, size=size)
+        steps = call_sizes.steps_of_call(number, begin=first.first_step, end=end, size=size)
         parts = zip(*(batch_loading.batches_of(stream, steps) for stream in streams), strict=True)
         return [
             (part[0][0], run_axis.put(jax.tree.map(run_axis.stack, *(b for _, b in part)), mesh))

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from jaxdist import limits
 from jaxdist.errors import Refused
 from jaxdist.storage import paths
-from jaxdist.storage.metric_lines import stream_metrics
+from jaxdist.storage.metric_records import stream_metrics
 
 Line = Mapping[str, float]
 MEMORY = "writers"  # a folder in the run's folder, for the state of writers between starts

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from jaxdist.errors import NoRoom
 from jaxdist.run.writers.base import Line, Run, Writer
 from jaxdist.storage import paths
-from jaxdist.storage.metric_lines import METRICS
+from jaxdist.storage.metric_records import METRICS
 
 # How long lines are collected before they are written: each write first checks the lock of the folder.
 WAIT_SECONDS = 0.2

@@ -10,10 +10,11 @@ from rich.console import Console
 from rich.filesize import decimal
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
+from jaxdist import terminal
+from jaxdist.lifecycle.rates import Rates
 from jaxdist.run.writers.base import Line, Run
-from jaxdist.storage.metric_lines import DISTANCE, as_text, is_evaluated, metric_names
-from jaxdist.supervise import terminal
-from jaxdist.supervise.rates import Rates
+from jaxdist.storage.metric_records import DISTANCE, as_text, is_evaluated, metric_names
+from jaxdist.type_aliases import Log
 
 SHOWN = 2  # metrics shown after the loss
 LINE_SECONDS = 9.5  # maximum time between two lines, unless a step takes longer
@@ -29,8 +30,8 @@ def shown(run: Run) -> Iterator["ProgressLines"]:
     console = Console(file=terminal.survived(sys.stderr))
     with Progress(*columns, TimeRemainingColumn(), console=console, transient=True) as bar:
         task = bar.add_task("compiling", total=run.steps, completed=run.begin)
-        say = partial(bar.console.print, markup=False, highlight=False)
-        yield ProgressLines(run, say=say, update_bar=partial(bar.update, task))
+        log = partial(bar.console.print, markup=False, highlight=False)
+        yield ProgressLines(run, log=log, update_bar=partial(bar.update, task))
 
 
 def words(newest: dict[str, float]) -> str:
@@ -51,13 +52,13 @@ class ProgressLines:
 
     Args:
       run: the run to show.
-      say: called with each line.
+      log: called with each line.
       clock: `clock()` -> seconds.
       update_bar: called with `completed` or `description`; None: there is no bar.
 
     Example:
       >>> run, clock = Run("runs/a", begin=0, steps=30), iter(range(0, 99, 4)).__next__
-      >>> progress = ProgressLines(run, say=print, clock=clock)
+      >>> progress = ProgressLines(run, log=print, clock=clock)
       >>> progress.reach(1)  # compiled
       >>> progress.write(1, {"loss": 0.25})
       >>> progress.reach(17)
@@ -70,11 +71,11 @@ class ProgressLines:
         self,
         run: Run,
         *,
-        say: Callable[[str], None] = lambda line: terminal.say(line, sys.stderr),
+        log: Log = lambda line: terminal.print_line(line, sys.stderr),
         clock: Callable[[], float] = time.monotonic,
         update_bar: Callable[..., None] | None = None,
     ) -> None:
-        self._steps, self._say, self._clock, self._update_bar = run.steps, say, clock, update_bar
+        self._steps, self._say, self._clock, self._update_bar = run.steps, log, clock, update_bar
         self._newest: dict[str, float] = {}
         self._of_loss: set[str] = set()  # names with a slash that the loss returns in every line
         self._compiled: set[str] = set()  # the metrics of evaluations so far

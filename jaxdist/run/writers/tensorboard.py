@@ -11,7 +11,7 @@ from typing import Any
 
 from jaxdist.run.writers.base import Line, Open, Run, Writer, check_installed
 from jaxdist.storage import paths
-from jaxdist.storage.metric_lines import is_evaluated
+from jaxdist.storage.metric_records import is_evaluated
 
 FLUSH_SECONDS = 10.0
 # TensorBoard shows a sample of 1,000 points of each curve unless told otherwise, and an event takes as long

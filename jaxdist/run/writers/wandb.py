@@ -9,6 +9,7 @@ from importlib import metadata
 from pathlib import Path
 from typing import Any
 
+from jaxdist import terminal
 from jaxdist.errors import Refused
 from jaxdist.run.writers.base import (
     Line,
@@ -21,7 +22,6 @@ from jaxdist.run.writers.base import (
     remembered,
 )
 from jaxdist.storage import paths
-from jaxdist.supervise import terminal
 
 NAME = "wandb"
 # The first release whose `wandb sync` joins the offline folders of a run; pyproject.toml requires it.
@@ -61,7 +61,7 @@ def _written(run: Run, init: dict[str, Any]) -> Iterator[Writer]:
     import wandb
 
     if line := outdated(metadata.version("wandb")):
-        terminal.say(f"jaxdist: {line}", sys.stderr)
+        terminal.print_line(f"jaxdist: {line}", sys.stderr)
     before = remembered(run.folder, NAME)
     given = {
         "name": run.folder.name,

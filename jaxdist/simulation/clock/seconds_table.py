@@ -3,9 +3,9 @@
 from pathlib import Path
 
 from jaxdist.errors import Refused
-from jaxdist.reading import table_files
-from jaxdist.reading.numerals import Numeral, numeral
-from jaxdist.reading.sheet import Rows
+from jaxdist.readers import table_files
+from jaxdist.readers.numerals import Numeral, numeral
+from jaxdist.readers.sheet import Rows
 
 
 def read_seconds(path: Path, *, encoding: str | None, sheet: str | None) -> list[list[float]]:

@@ -12,9 +12,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jaxdist.errors import Refused
-from jaxdist.reading.text_files import as_text
 from jaxdist.simulation.clock.base import Clock, check_seconds
-from jaxdist.simulation.clock.seconds_table import read_seconds
 
 # Limited, because a trace becomes a constant of the compiled program.
 TRACE_BYTES = 16 * 2**20
@@ -46,6 +44,9 @@ def recorded(file: str | Path, *, encoding: str | None = None, sheet: str | None
       recorded(seconds.csv, 2 rows of 2 workers)
     """
     path = Path(file)
+    # Every step imports the clocks, and few read a file.
+    from jaxdist.simulation.clock.seconds_table import read_seconds
+
     tables = dict.fromkeys(TABLES, partial(read_seconds, encoding=encoding, sheet=sheet))
     read = {".json": _json, ".npy": _npy, **tables}.get(path.suffix.lower())
     if read is None:
@@ -167,6 +168,8 @@ def with_messages(clock: Clock, seconds: float) -> Clock:
 
 
 def _json(path: Path) -> np.ndarray:
+    from jaxdist.readers.text_files import as_text
+
     return np.asarray(json.loads(as_text(path.read_bytes(), str(path))))
 
 

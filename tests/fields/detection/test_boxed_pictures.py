@@ -9,7 +9,7 @@ from PIL import Image
 
 import jaxdist as jd
 from jaxdist.fields.detection import boxes, coco
-from jaxdist.fields.pictures import photographs
+from jaxdist.fields.images import photographs
 
 SIDE = 64
 # Each picture is dark, with a bright thing at this place: left and upper side, width and height.

@@ -19,7 +19,7 @@ import jaxdist as jd
 from jaxdist.cli import table_writing
 from jaxdist.cli.main import main
 from jaxdist.fields.tables import Columns, Feature, Label
-from jaxdist.run import exported_model
+from jaxdist.run.export import exported_model
 
 COLUMNS = Columns(
     (Feature("income", "number", 2.0, 1.0), Feature("use", "text", texts=("car", "TV")))

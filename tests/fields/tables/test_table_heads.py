@@ -7,7 +7,7 @@ from safetensors.numpy import load_file
 
 import jaxdist as jd
 from jaxdist.cli import export
-from jaxdist.run import config_file
+from jaxdist.run.config import config_file
 
 
 def written(path, branches, *, words=("no", "yes")):

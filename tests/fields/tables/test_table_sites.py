@@ -15,10 +15,11 @@ import jaxdist as jd
 from jaxdist.cli.main import main
 from jaxdist.joint import presence, summaries
 from jaxdist.joint.shared_folder import Shared
-from jaxdist.run import config_file
-from jaxdist.run.job_share import share_of_job
-from jaxdist.run.jobs import own_inputs
-from jaxdist.run.loop import train as loop
+from jaxdist.run.config import config_file
+from jaxdist.run.context import RunContext
+from jaxdist.run.entry import train as loop
+from jaxdist.run.joint import input_encoding
+from jaxdist.run.joint.site_experiment import share_of_job
 
 AGES = [np.random.default_rng(job).normal(40 + 30 * job, 15, 40).round() for job in range(3)]
 
@@ -38,8 +39,7 @@ def agreed(root, job, table=None, *, jobs=2, deadline=60.0, change=lambda task: 
     given = {"steps": 1, "workers": task.stream.workers, "joint": joint}
     made = share_of_job(jd.Experiment(algorithm=algorithm, task=change(task), **given))
     config = config_file.Config(made, {}, "", None, {})
-    with own_inputs.agreed(config, root / str(job), say=print, moved=lambda: None) as fitted:
-        return fitted.experiment.task
+    return input_encoding.agree(joint, config, RunContext(root / str(job))).experiment.task
 
 
 def test_the_encoding_is_that_of_all_rows_and_a_later_site_adopts_it(tmp_path):
@@ -159,7 +159,7 @@ def test_the_config_of_tables_trains_one_model_that_is_evaluated_without_the_fol
         words = f"--file {file} --job {job} {options}"
         words += f" --folder {tmp_path / 'joint'} --key-file {tmp_path / 'key'}"
         config = config_file.read(str(path), words.split())
-        return lambda: loop.train(config, tmp_path / str(job), say=print)
+        return lambda: loop.train(config, tmp_path / str(job), log=print)
 
     assert main(["key", str(tmp_path / "key")]) == 0
     joint_jobs.together(trained(0), trained(1))

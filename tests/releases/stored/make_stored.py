@@ -66,7 +66,7 @@ def stop_after(calls):
     """Lets each run of this process stop after so many calls of its program, as if a signal had come."""
     from jaxdist.processes import signals
 
-    def stop_requested(say):
+    def stop_requested(log):
         asked = itertools.count()
         return contextlib.nullcontext(lambda: next(asked) >= calls)
 

@@ -32,7 +32,7 @@ from jax.sharding import PartitionSpec as P
 from joint_jobs import together
 
 import jaxdist as jd
-from jaxdist.storage.metric_lines import MEASURED, read_metrics
+from jaxdist.storage.metric_records import MEASURED, read_metrics
 
 HERE = Path(__file__).parent
 RELEASES = sorted(path.parent.name for path in HERE.glob("*/expected.json"))

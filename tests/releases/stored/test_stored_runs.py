@@ -24,7 +24,8 @@ from stored_runs import (
 
 import jaxdist
 from jaxdist.errors import Refused
-from jaxdist.run import config_file, restored
+from jaxdist.run import restored
+from jaxdist.run.config import config_file
 from jaxdist.run.record import run_folder
 from jaxdist.storage import manifest, paths
 
@@ -42,7 +43,7 @@ def _as_users_have_it():
 def test_a_checkpoint_holds_the_parameters_that_it_held(release, place, tmp_path):
     run, config = unpack(release, "gossip", tmp_path)
     folder = run if place == "disk" else paths.folder(f"file://{run}")
-    result = restored.restore(folder, config=str(config), say=print)
+    result = restored.restore(folder, config=str(config), log=print)
     assert result.step == STOP
     params = dict(sorted(result.trainer.readout(result.state).items()))
     assert_same(expected(release)["gossip"]["params"], jax.tree.map(np.asarray, params))

@@ -12,10 +12,10 @@ from PIL import Image
 
 from jaxdist.cli import main
 from jaxdist.processes import signals
-from jaxdist.run.loop import calls
+from jaxdist.run.loop import call_sizes
 from jaxdist.run.record import run_folder
 from jaxdist.run.reports import comparison, plots
-from jaxdist.storage import metric_lines
+from jaxdist.storage import metric_records
 
 # Log densities of a Gaussian: its loss, the negative of them, is below zero where the data are narrow.
 DENSITY = '''"""Four workers fit a narrow Gaussian."""
@@ -126,12 +126,12 @@ def test_a_resumed_run_keeps_its_cadences_and_its_numbers(density, tmp_path, mon
     folder = tmp_path / "run"
 
     @contextlib.contextmanager
-    def stopped(say):
+    def stopped(log):
         steps = itertools.count()
         yield lambda: next(steps) >= 14
 
     with monkeypatch.context() as patch:
-        patch.setattr(calls, "default_steps_per_call", lambda *given: 1)
+        patch.setattr(call_sizes, "default_steps_per_call", lambda *given: 1)
         patch.setattr(signals, "stop_requested", stopped)
         main.main(["train", str(config), "--workdir", str(folder)])
     assert [line["step"] for line in runs.lines(folder)] == list(range(1, 15))
@@ -146,7 +146,7 @@ def test_a_run_that_is_stopped_before_its_first_step_claims_no_checkpoint(
     density, tmp_path, monkeypatch, capsys
 ):
     @contextlib.contextmanager
-    def stopped(say):
+    def stopped(log):
         yield lambda: True
 
     monkeypatch.setattr(signals, "stop_requested", stopped)
@@ -209,7 +209,7 @@ def test_a_negative_loss_has_no_logarithmic_axis(density, tmp_path, monkeypatch)
         drawn.append((axes, fields.get("yscale")))
         return save(axes, **fields)
 
-    lines = metric_lines.read_metrics(fast)
+    lines = metric_records.read_metrics(fast)
     monkeypatch.setattr(matplotlib.axes.Axes, "set", seen)
     plots.draw_run(lines, tmp_path / "a.png", title="run", better={"train": "lower"})
     assert drawn[0][1] == "linear"

@@ -14,9 +14,10 @@ import jaxdist
 from jaxdist import checkpoint
 from jaxdist.cli import main
 from jaxdist.errors import NoRoom
-from jaxdist.run import config_file, experiment
+from jaxdist.lifecycle import watchdog
+from jaxdist.run import experiment
+from jaxdist.run.config import config_file
 from jaxdist.storage import paths
-from jaxdist.supervise import watchdog
 
 # Something happens when a batch is asked for.
 HOOK = runs.SMALL.replace(

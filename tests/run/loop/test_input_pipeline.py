@@ -9,7 +9,7 @@ from jax.sharding import AxisType
 
 import jaxdist as jd
 from jaxdist.cli import main
-from jaxdist.run import config_file
+from jaxdist.run.config import config_file
 from jaxdist.run.loop import input_pipeline
 
 

@@ -10,7 +10,8 @@ import pytest
 import runs
 
 from jaxdist import checkpoint
-from jaxdist.run import config_file, experiment
+from jaxdist.run import experiment
+from jaxdist.run.config import config_file
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 

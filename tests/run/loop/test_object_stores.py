@@ -14,7 +14,7 @@ import runs
 
 from jaxdist.cli import main
 from jaxdist.run.reports import tail_metrics
-from jaxdist.storage import lease, manifest, metric_lines, paths, scratch
+from jaxdist.storage import lease, manifest, metric_records, paths, scratch
 
 
 @pytest.fixture(scope="module")
@@ -43,7 +43,7 @@ def test_a_folder_of_a_store_is_empty_until_there_is_an_object_in_it(folder):
     assert paths.children(folder) == []
     with pytest.raises(FileNotFoundError):
         paths.read(folder / "c" / "b")
-    assert metric_lines.read_metrics(folder) == []
+    assert metric_records.read_metrics(folder) == []
 
 
 def test_a_misspelled_bucket_is_refused_and_not_made(s3, capsys, tmp_path):
@@ -84,10 +84,10 @@ def test_a_store_that_creates_over_what_is_there_has_one_writer_all_the_same(fol
         return True
 
     monkeypatch.setattr(paths, "create", create)
-    with lease.held(folder, say=print) as check:
+    with lease.held(folder, log=print) as check:
         with (
             pytest.raises(ValueError, match=f"written to by process {os.getpid()} on"),
-            lease.held(folder, say=print),
+            lease.held(folder, log=print),
         ):
             pass
         check()
@@ -138,7 +138,7 @@ def test_a_run_is_killed_goes_on_and_is_looked_at(tmp_path, capsys):
         assert code == 0, err
         assert f"resuming: step {saved} of 40" in out
         assert list(temporary.iterdir()) == []
-        lines = metric_lines.read_metrics(folder)
+        lines = metric_records.read_metrics(folder)
         assert [line["step"] for line in lines] == list(range(1, 41))
         assert lines[-1]["bytes_sent"] == 32 * 40
         assert main.main(["eval", url]) == 0

@@ -14,7 +14,7 @@ import jaxdist as jd
 from jaxdist import audit
 from jaxdist.audit.jaxpr_flops import flops
 from jaxdist.models import MLP, ConvNet
-from jaxdist.run.config_file import read
+from jaxdist.run.config.config_file import read
 from jaxdist.run.experiment import trainer_of
 from jaxdist.run.loop import throughput
 from jaxdist.run.loop.recorder import recording

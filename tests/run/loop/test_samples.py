@@ -12,7 +12,7 @@ from PIL import Image
 
 import jaxdist as jd
 from jaxdist import errors
-from jaxdist.run.config_file import read
+from jaxdist.run.config.config_file import read
 from jaxdist.run.loop import samples
 
 

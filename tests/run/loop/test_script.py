@@ -18,7 +18,7 @@ from PIL import Image
 
 import jaxdist as jd
 from jaxdist.cli import main
-from jaxdist.run.config_file import read
+from jaxdist.run.config.config_file import read
 from jaxdist.run.loop.outcome import Outcome
 from jaxdist.storage import file_lock
 

@@ -11,8 +11,9 @@ import pytest
 
 import jaxdist as jd
 from jaxdist.cli import main
-from jaxdist.run import changed_runs, config_file, experiment, fingerprint, task_checks
-from jaxdist.run.loop import script
+from jaxdist.run import changed_runs, experiment, fingerprint, task_checks
+from jaxdist.run.config import config_file
+from jaxdist.run.entry import script
 from jaxdist.run.record import digests, run_folder
 from jaxdist.run.reports import seeds
 from jaxdist.run.reports.comparison import Run

@@ -15,7 +15,7 @@ from jaxdist import checkpoint
 from jaxdist.cli import doctor, main
 from jaxdist.data import check_batch, preparing
 from jaxdist.processes import coordinator
-from jaxdist.run import config_file
+from jaxdist.run.config import config_file
 from jaxdist.run.record import folder_lock, run_folder
 
 SECRET = "not-to-be-seen-7c1"

@@ -13,7 +13,7 @@ import runs
 
 from jaxdist.cli import main
 from jaxdist.errors import Refused
-from jaxdist.run import config_file
+from jaxdist.run.config import config_file
 from jaxdist.run.record import provenance, run_folder
 
 HELPED = runs.SMALL.replace("import jaxdist as jd\n", "import jaxdist as jd\nimport the_helper\n")

@@ -9,7 +9,7 @@ import runs
 
 import jaxdist as jd
 from jaxdist.cli import main
-from jaxdist.run.config_file import read
+from jaxdist.run.config.config_file import read
 
 STEPS = 16  # 14 and 16 are kept
 

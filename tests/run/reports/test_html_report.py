@@ -16,10 +16,10 @@ from recorded_runs import run, save
 
 from jaxdist.cli import main
 from jaxdist.errors import Refused
+from jaxdist.lifecycle.goodput import Goodput
 from jaxdist.run.reports import network_time, page, plots, svg_curves
 from jaxdist.run.reports.comparison import Run
 from jaxdist.run.reports.sample import sampled
-from jaxdist.supervise.goodput import Goodput
 
 EVIL = '"></script></title><script>alert(1)</script><img src=x onerror=alert(1)>'
 

@@ -71,7 +71,7 @@ def run_all(config, folder, values=RATES, *, seeds=0, arguments=(), **more):
     """Runs the sweep; returns the ends of all settings and the messages."""
     messages = []
     chosen = sweep.members(values, seeds)
-    ends = halving.run_all(config, arguments, folder, chosen, say=messages.append, **more)
+    ends = halving.run_all(config, arguments, folder, chosen, log=messages.append, **more)
     return ends, messages
 
 
@@ -100,7 +100,7 @@ def test_the_better_half_goes_on_with_twice_the_steps(whole):
 def test_settings_that_ended_can_be_trained_to_the_end(config, whole, tmp_path):
     shutil.copytree(whole[0], tmp_path, dirs_exist_ok=True)
     chosen, messages = sweep.members(RATES, 0), []
-    assert sweep.run_all(config, [], tmp_path, chosen, say=messages.append)
+    assert sweep.run_all(config, [], tmp_path, chosen, log=messages.append)
     assert not [line for line in messages if "fresh run" in line]
     for run in chosen:
         rate = float(run.name.partition("=")[2])
@@ -121,7 +121,7 @@ def test_an_interrupted_sweep_goes_on_where_it_was(config, whole, tmp_path, monk
     with monkeypatch.context() as patch:
         answers = iter([False] * calls)
         asked = contextlib.nullcontext(lambda: next(answers, True))
-        patch.setattr(train_together.signals, "stop_requested", lambda say: asked)
+        patch.setattr(train_together.signals, "stop_requested", lambda log: asked)
         ends, _ = run_all(config, tmp_path / "cut")
     assert ends is None
     ends, messages = run_all(config, tmp_path / "cut")

@@ -8,7 +8,7 @@ from jaxdist.errors import Refused
 from jaxdist.run.record.run_folder import read_record
 from jaxdist.run.reports.comparison import Run
 from jaxdist.run.reports.seeds import grouped
-from jaxdist.storage.metric_lines import read_metrics
+from jaxdist.storage.metric_records import read_metrics
 
 PNG = b"\x89PNG"
 
@@ -25,9 +25,9 @@ def experiment(*, learning_rate=0.1, workers=2, seed=0):
 
 @pytest.mark.medium
 def test_runs_are_grouped_by_their_values_and_a_finished_sweep_trains_nothing(tmp_path):
-    def sweep(say):
+    def sweep(log):
         return jd.sweep(
-            experiment, tmp_path, values={"learning_rate": [0.1, 0.2]}, seeds=2, say=say
+            experiment, tmp_path, values={"learning_rate": [0.1, 0.2]}, seeds=2, say=log
         )
 
     first = sweep(lambda line: None)

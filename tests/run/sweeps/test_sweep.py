@@ -19,7 +19,7 @@ def trained(monkeypatch):
     """Records the folders that would be trained; a learning rate above 1 diverges."""
     folders = []
 
-    def train(config, folder, *, say):
+    def train(config, folder, *, log):
         folders.append(folder.name)
         if config.keywords["learning_rate"] > 1:
             raise NotFinite("step 3: worker 0 has a loss that is not finite")
@@ -33,7 +33,7 @@ def test_all_combinations_are_trained_although_one_diverges(tmp_path, trained):
     chosen = sweep.members(["learning_rate=0.1,9", "workers=4"], seeds=2)
     messages = []
     options = ["--steps", "2"]
-    assert sweep.run_all(DIGITS, options, tmp_path, chosen, one_by_one=True, say=messages.append)
+    assert sweep.run_all(DIGITS, options, tmp_path, chosen, one_by_one=True, log=messages.append)
     assert trained == [
         f"learning_rate={rate},workers=4,seed={seed}" for rate in ("0.1", "9") for seed in (0, 1)
     ]
@@ -42,7 +42,7 @@ def test_all_combinations_are_trained_although_one_diverges(tmp_path, trained):
 
 def test_a_run_that_is_stopped_stops_the_sweep(tmp_path, trained):
     chosen = sweep.members([], seeds=4)
-    assert not sweep.run_all(DIGITS, [], tmp_path, chosen, one_by_one=True, say=lambda line: None)
+    assert not sweep.run_all(DIGITS, [], tmp_path, chosen, one_by_one=True, log=lambda line: None)
     assert trained == ["seed=0", "seed=1", "seed=2"]
 
 

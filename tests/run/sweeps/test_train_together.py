@@ -10,10 +10,10 @@ import runs
 
 from jaxdist.checkpoint import step_folders
 from jaxdist.errors import Refused
-from jaxdist.run import config_file
+from jaxdist.run.config import config_file
 from jaxdist.run.sweeps import results_table, sweep, train_together
 from jaxdist.run.sweeps.groups import group_by_program
-from jaxdist.storage.metric_lines import MEASURED, Target
+from jaxdist.storage.metric_records import MEASURED, Target
 
 CONFIG = '''"""Two workers fit a line."""
 
@@ -80,9 +80,9 @@ def check_equal(folder, other):
 @pytest.mark.slow
 def test_two_rates_with_two_seeds_equal_runs_one_by_one(config, tmp_path):
     chosen, messages = sweep.members(["rate=0.05,0.1"], seeds=2), []
-    assert sweep.run_all(config, [], tmp_path / "all", chosen, say=messages.append)
+    assert sweep.run_all(config, [], tmp_path / "all", chosen, log=messages.append)
     assert sweep.run_all(
-        config, [], tmp_path / "each", chosen, one_by_one=True, say=messages.append
+        config, [], tmp_path / "each", chosen, one_by_one=True, log=messages.append
     )
     assert any("4 of 4 runs are trained together" in line for line in messages)
     for run in chosen:
@@ -92,7 +92,7 @@ def test_two_rates_with_two_seeds_equal_runs_one_by_one(config, tmp_path):
 @pytest.mark.medium
 def test_a_run_that_diverges_ends_and_the_others_go_on(config, tmp_path):
     chosen, messages = sweep.members(["rate=0.05,1e30"], seeds=0), []
-    assert sweep.run_all(config, [], tmp_path, chosen, say=messages.append)
+    assert sweep.run_all(config, [], tmp_path, chosen, log=messages.append)
     assert [line for line in messages if "rate=1e30 ended: step" in line]
     assert len(recorded(tmp_path / "rate=0.05")) == 8
     assert len(recorded(tmp_path / "rate=1e30")) < 8
@@ -125,7 +125,7 @@ def test_an_interrupted_group_resumes_each_run_from_its_newest_checkpoint(
         # Stops in the middle.
         answers = iter([False, False, False, False])
         asked = contextlib.nullcontext(lambda: next(answers, True))
-        patch.setattr(train_together.signals, "stop_requested", lambda say: asked)
+        patch.setattr(train_together.signals, "stop_requested", lambda log: asked)
         assert not sweep.run_all(config, [], tmp_path / "cut", chosen)
     saves = tmp_path / "cut" / "seed=1" / "checkpoints"
     newest = step_folders.latest(saves)
@@ -133,7 +133,7 @@ def test_an_interrupted_group_resumes_each_run_from_its_newest_checkpoint(
     # As after an interruption between the saves of two runs.
     shutil.rmtree(saves / str(newest))
     messages = []
-    assert sweep.run_all(config, [], tmp_path / "cut", chosen, say=messages.append)
+    assert sweep.run_all(config, [], tmp_path / "cut", chosen, log=messages.append)
     assert sum("resuming: step 6" in line for line in messages) == 2
     assert sum("resuming: step 4" in line for line in messages) == 1
     for run in chosen:
@@ -153,7 +153,7 @@ def test_a_config_that_can_not_share_a_program_is_trained_one_by_one(config, tmp
     Path(config).write_text(text.replace("writers=()", "writers=(), profile=(2, 2)"))
     messages = []
     assert sweep.run_all(
-        config, ["--steps", "2"], tmp_path / "all", sweep.members([], 2), say=messages.append
+        config, ["--steps", "2"], tmp_path / "all", sweep.members([], 2), log=messages.append
     )
     assert "2 of 2 runs are trained one by one: the config sets profile" in messages
 

@@ -13,7 +13,7 @@ import pytest
 import runs
 
 import jaxdist as jd
-from jaxdist.run.config_file import read
+from jaxdist.run.config.config_file import read
 from jaxdist.run.loop.recorder import recording
 from jaxdist.run.writers import base, progress_bar
 from jaxdist.run.writers.base import Run, Writer, in_batches
@@ -228,12 +228,12 @@ def test_a_long_run_writes_some_events_and_all_evaluations(tmp_path):
 def test_without_a_terminal_there_is_a_line_every_ten_seconds_and_at_each_evaluation(tmp_path):
     messages, now, spoke = [], [0.0], [0.0]
 
-    def say(line):
+    def log(line):
         messages.append(line)
         spoke.append(now[0])
 
     run = Run(tmp_path, 0, 100)
-    shown = progress_bar.ProgressLines(run, say=say, clock=lambda: now[0])
+    shown = progress_bar.ProgressLines(run, log=log, clock=lambda: now[0])
     for step in range(1, 101):
         shown.reach(step)
         now[0] += 0.5
@@ -250,7 +250,7 @@ def test_a_step_that_has_only_begun_does_not_change_the_rate(tmp_path):
     """The last step begins right after a line; its metrics come when it has ended."""
     messages, now = [], [0.0]
     shown = progress_bar.ProgressLines(
-        Run(tmp_path, 0, 20), say=messages.append, clock=lambda: now[0]
+        Run(tmp_path, 0, 20), log=messages.append, clock=lambda: now[0]
     )
     for step in range(1, 20):
         now[0] += 10.0
@@ -266,7 +266,7 @@ def test_the_rate_is_that_of_the_last_seconds_without_compiling(tmp_path):
     """The first evaluation is compiled for 30 seconds; then 100 steps a second, and 1,000 from step 2,000."""
     messages, now = [], [0.0]
     shown = progress_bar.ProgressLines(
-        Run(tmp_path, 0, 10_000), say=messages.append, clock=lambda: now[0]
+        Run(tmp_path, 0, 10_000), log=messages.append, clock=lambda: now[0]
     )
     for step in range(10, 10_010, 10):
         shown.reach(step)
@@ -281,7 +281,7 @@ def test_the_rate_is_that_of_the_last_seconds_without_compiling(tmp_path):
 def test_the_rate_does_not_include_the_first_checkpoint(tmp_path):
     messages, now = [], [0.0]
     shown = progress_bar.ProgressLines(
-        Run(tmp_path, 0, 2000), say=messages.append, clock=lambda: now[0]
+        Run(tmp_path, 0, 2000), log=messages.append, clock=lambda: now[0]
     )
     for step in range(10, 2010, 10):
         shown.reach(step)
@@ -296,7 +296,7 @@ def test_the_rate_does_not_include_the_first_checkpoint(tmp_path):
 
 def test_a_metric_of_the_loss_with_a_slash_prints_no_line_at_every_step(tmp_path):
     messages = []
-    shown = progress_bar.ProgressLines(Run(tmp_path, 0, 99), say=messages.append)
+    shown = progress_bar.ProgressLines(Run(tmp_path, 0, 99), log=messages.append)
     for step in range(1, 100):
         shown.reach(step)
         evaluated = AUC if step % 50 == 0 else {}
@@ -310,7 +310,7 @@ def test_no_loss_is_shown_under_the_next_step(tmp_path):
     """Each call takes 100 steps in six seconds, evaluations follow."""
     messages, now = [], [0.0]
     run = Run(tmp_path, 0, 500)
-    shown = progress_bar.ProgressLines(run, say=messages.append, clock=lambda: now[0])
+    shown = progress_bar.ProgressLines(run, log=messages.append, clock=lambda: now[0])
     for step in range(100, 600, 100):
         shown.reach(step)
         now[0] += 6.0
@@ -327,12 +327,12 @@ def test_no_two_lines_are_more_than_ten_seconds_apart_and_the_first_rate_after_a
     now, spoke = [0.0], [0.0]
     first: list[str] = []
 
-    def say(line):
+    def log(line):
         first.append(line)
         spoke.append(now[0])
 
     run = Run(tmp_path, 5000, 10_000)
-    shown = progress_bar.ProgressLines(run, say=say, clock=lambda: now[0])
+    shown = progress_bar.ProgressLines(run, log=log, clock=lambda: now[0])
     for step in range(5001, 5001 + int(60 / seconds)):
         now[0] += seconds
         shown.reach(step)

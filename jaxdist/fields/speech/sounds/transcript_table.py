@@ -8,9 +8,9 @@ from typing import NamedTuple
 
 from jaxdist import limits
 from jaxdist.errors import Refused
-from jaxdist.reading import table_files
-from jaxdist.reading.encodings import as_utf8
-from jaxdist.reading.sheet import Rows, header_row, no_column, same_name
+from jaxdist.readers import table_files
+from jaxdist.readers.encodings import as_utf8
+from jaxdist.readers.sheet import Rows, header_row, no_column, same_name
 
 # What the column of the texts is called, from the most precise name on.
 HEADERS = ("normalized_text", "sentence", "transcript", "transcription", "text", "utterance")

@@ -1,0 +1,89 @@
+"""The arguments that some optax rules need beside gradients: the loss, and functions of the parameters."""
+
+import re
+from collections.abc import Callable
+from typing import Any
+
+import jax
+import optax
+
+from jaxdist.errors import Refused
+from jaxdist.type_aliases import Params, PyTree
+
+
+def update(
+    rule: optax.GradientTransformation,
+    grads: PyTree,
+    state: PyTree,
+    params: Params,
+    *,
+    value: jax.Array | None,
+    objective: Callable[[Params], jax.Array] | None,
+) -> tuple[PyTree, PyTree]:
+    """`rule.update` with the extra arguments that it takes, under the names that optax gives them.
+
+    Args:
+      rule: an optax rule.
+      grads: the gradient.
+      state: of the rule.
+      params: the parameters.
+      value: the loss; None: the method does not have it.
+      objective: the loss as a function of the parameters, a `Partial` if it is that of a single worker; None:
+        the method does not have it.
+
+    Raises:
+      Refused: the rule needs an argument that the method does not have.
+    """
+    known: dict[str, Any] = {"grad": grads} if value is None else {"grad": grads, "value": value}
+    others: dict[str, Any] = {}  # which most rules refuse
+    if objective is not None:
+        gradient = jax.grad(objective)
+        known["value_fn"] = objective
+        others["grad_fn"] = lambda params, _: gradient(params)
+    if isinstance(objective, jax.tree_util.Partial):
+        # The mean loss of all workers has no second derivatives, for which rules take this.
+        others["obj_fn"] = objective
+    extended = optax.with_extra_args_support(rule)
+    while True:
+        try:
+            return extended.update(grads, state, params, **known)
+        except (TypeError, ValueError) as error:
+            text = str(error)
+            refused = re.search(r"unexpected keyword argument '(\w+)'", text)
+            missing = re.search(r"(\w+) must be provided", text)
+            if refused and refused[1] in known:
+                del known[refused[1]]
+            elif missing and missing[1] in others:
+                known[missing[1]] = others.pop(missing[1])
+            elif missing or "required keyword-only arg" in text:
+                instead = (
+                    "all_reduce(optimizer)"
+                    if objective is None
+                    else "local_sgd(optimizer, period=20)"
+                )
+                raise Refused(
+                    f"an optax optimizer of this algorithm needs more than gradients: {text}; use an "
+                    "optimizer that needs only gradients, for example optax.adam(0.1), or run it in "
+                    f"jd.{instead}"
+                ) from error
+            else:
+                raise
+
+
+def refuse_restored_params(state: PyTree) -> None:
+    """Refuses `optax.contrib.sam` as the rule of a worker that exchanges parameters with others.
+
+    After each ascent it returns to the parameters from before, and would undo the exchange.
+
+    Args:
+      state: the initial state of the rule.
+    """
+
+    def restores(x: Any) -> bool:
+        return isinstance(x, optax.contrib.SAMState) and x.cache is not None
+
+    if any(map(restores, jax.tree.leaves(state, is_leaf=restores))):
+        raise Refused(
+            "optax.contrib.sam returns to the parameters of an earlier step, which would undo what workers "
+            "have exchanged since; write optax.contrib.sam(optimizer, ascent, opaque_mode=True)"
+        )

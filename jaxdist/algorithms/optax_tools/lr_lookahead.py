@@ -1,0 +1,50 @@
+"""How much a learning rate is about to rise while a momentum still remembers the present step."""
+
+import math
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from jaxdist.type_aliases import Schedule
+
+# What a momentum has forgotten to this share no longer counts.
+FORGOTTEN = 1e-8
+
+
+def stays_small(
+    learning_rate: float | Schedule,
+    step: jax.Array,
+    *,
+    momentum: float,
+    most: float,
+    every: int = 1,
+) -> jax.Array:
+    """Whether a displacement divided by the learning rate of this step may be added to a momentum.
+
+    The momentum is later multiplied by the learning rates of the following steps. If a schedule restarts,
+    they are millions of times larger than the one before. The quotient, whose numerator has the rounding
+    errors of the parameters, would then be multiplied by that factor.
+
+    Args:
+      learning_rate: a number, or a schedule.
+      step: the step whose learning rate is the divisor.
+      momentum: the decay of the momentum from one displacement to the next.
+      most: the largest factor between the two learning rates, the later one weighted by what the momentum
+        still remembers.
+      every: steps from one displacement to the next.
+
+    Returns:
+      bool (); false also if the learning rate is 0.
+
+    >>> restarts = lambda step: jnp.where(step % 10 == 9, 1e-6, 0.1)
+    >>> [bool(stays_small(restarts, jnp.int32(t), momentum=0.5, most=100.0)) for t in (0, 8, 9)]
+    [True, True, False]
+    """
+    if not callable(learning_rate):
+        return jnp.asarray(learning_rate) > 0
+    count = 1 + (math.ceil(math.log(FORGOTTEN) / math.log(momentum)) if momentum > 0 else 0)
+    steps = step + every * jnp.arange(count, dtype=step.dtype)
+    rates = jax.vmap(lambda step: jnp.asarray(learning_rate(step), float))(steps)
+    remembered = jnp.asarray(momentum ** np.arange(count), rates.dtype)
+    return (rates[0] > 0) & ((remembered * rates).max() <= most * rates[0])

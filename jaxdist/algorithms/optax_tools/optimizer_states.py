@@ -1,0 +1,185 @@
+"""What an optax rule keeps in the leaves of its state, decided by their shapes and their use."""
+
+from collections.abc import Callable
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+from jax.extend.core import ClosedJaxpr, Literal
+
+from jaxdist.algorithms.optax_tools import extra_arguments
+from jaxdist.algorithms.optax_tools.elementwise import UNFIT
+from jaxdist.algorithms.optax_tools.jaxprs import CALLED, CALLS
+from jaxdist.errors import Refused
+from jaxdist.type_aliases import PyTree
+from jaxdist.worker.shapes import shapes_of
+
+# How many uint32 a raw key has: 2 with threefry2x32, 4 with rbg.
+WORDS = (2, 4)
+# These operations return parts of an array, or the array in another shape.
+MOVES = """
+    slice dynamic_slice gather squeeze reshape broadcast_in_dim transpose copy unstack
+"""
+PARTS = frozenset(MOVES.split())
+
+
+def moments(rule: optax.GradientTransformation, params: PyTree) -> PyTree:
+    """Which leaves of the state are moments: floating-point numbers, as many as the parameters have.
+
+    Counts, masks, keys and single numbers such as a current learning rate are none.
+
+    Returns:
+      A pytree like the state, of bools.
+
+    >>> moments(optax.adam(0.1), {"w": jnp.zeros(3)})[0]
+    ScaleByAdamState(count=False, mu={'w': True}, nu={'w': True})
+    >>> moments(optax.inject_hyperparams(optax.sgd)(0.1, momentum=0.9), jnp.zeros(())).hyperparams
+    {'learning_rate': False, 'momentum': False}
+    """
+    state = shapes_of(rule.init, params)
+    # A moment of a scalar parameter is a scalar too. It is found by asking for two such parameters.
+    try:
+        two = shapes_of(rule.init, jax.tree.map(_not_scalar, params))
+    except UNFIT:
+        two = None
+    if jax.tree.structure(two) != jax.tree.structure(state):
+        two = jax.tree.map(_not_scalar, state)
+
+    def is_moment(x: Any, wider: Any) -> bool:
+        return jnp.issubdtype(x.dtype, jnp.floating) and (x.ndim > 0 or x.shape != wider.shape)
+
+    return jax.tree.map(is_moment, state, two)
+
+
+def _not_scalar(x: Any) -> jax.ShapeDtypeStruct:
+    return jax.ShapeDtypeStruct(x.shape or (2,), x.dtype)
+
+
+def remembers(rule: optax.GradientTransformation, params: PyTree) -> bool:
+    """Whether the updates of a rule depend on earlier gradients.
+
+    >>> [remembers(rule, jnp.zeros(3)) for rule in (optax.sgd(0.1), optax.sgd(0.1, momentum=0.9))]
+    [False, True]
+    """
+    return any(jax.tree.leaves(moments(rule, params)))
+
+
+def by_state(
+    rule: optax.GradientTransformation, params: PyTree, choose: Callable[[Any, bool], bool]
+) -> PyTree:
+    """A decision for each part of the state of a rule, as optax composes rules of several.
+
+    Args:
+      rule: an optax rule.
+      params: its parameters, or their shapes.
+      choose: `choose(state, has_moments)` for each NamedTuple in the state, without those inside it.
+
+    Returns:
+      A pytree like the state: for every leaf the decision for the part that it belongs to.
+
+    >>> rule = optax.chain(optax.scale_by_adam(), optax.scale_by_schedule(lambda count: 0.1))
+    >>> by_state(rule, jnp.zeros(3), lambda state, has_moments: has_moments)
+    (ScaleByAdamState(count=True, mu=True, nu=True), ScaleByScheduleState(count=False))
+    """
+    like = jax.tree.structure(params)
+
+    def is_state(x: Any) -> bool:
+        # Parameters may be NamedTuples too, and so are the moments of such parameters.
+        named = isinstance(x, tuple) and hasattr(x, "_fields") and not _is_masked(x)
+        return named and jax.tree.structure(x, is_leaf=_is_masked) != like
+
+    def decided(state: Any) -> Any:
+        parts, structure = jax.tree.flatten(state, is_leaf=lambda x: x is not state and is_state(x))
+        decision = choose(state, any(x is True for x in parts))
+        return structure.unflatten([decided(x) if is_state(x) else decision for x in parts])
+
+    return decided(moments(rule, params))
+
+
+def _is_masked(x: Any) -> bool:
+    return isinstance(x, optax.MaskedNode)
+
+
+def raw_keys(rule: optax.GradientTransformation, params: PyTree) -> PyTree:
+    """Which leaves of the state are raw random keys, `jax.random.PRNGKey`: uint32 that JAX draws from.
+
+    A raw key has no dtype of its own, so the update of the rule is traced: a key is what it wraps as one.
+    Other leaves of the same shape, for example pairs of counts, are none.
+
+    Returns:
+      A pytree like the state, of bools.
+
+    >>> def update(grads, state, params=None):
+    ...     key, now = jax.random.split(state["key"])
+    ...     return grads + jax.random.normal(now, grads.shape), {"key": key, "counts": state["counts"] + 1}
+    >>> start = {"key": jax.random.PRNGKey(0), "counts": jnp.zeros(2, jnp.uint32)}
+    >>> raw_keys(optax.GradientTransformation(lambda params: start, update), jnp.zeros(3))
+    {'counts': False, 'key': True}
+    """
+    like = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), params)
+    state = shapes_of(rule.init, like)
+    none = jax.tree.map(lambda x: False, state)
+    if not any(may_be_raw_key(x) for x in jax.tree.leaves(state)):
+        return none
+
+    def update(grads: PyTree, state: PyTree, params: PyTree) -> PyTree:
+        value = jnp.zeros(())
+        objective = jax.tree_util.Partial(lambda value, params: value, value)
+        return extra_arguments.update(rule, grads, state, params, value=value, objective=objective)
+
+    # Without the axis of the workers, because JAX caches parts of the program for later traces.
+    with jax.sharding.use_abstract_mesh(jax.sharding.AbstractMesh((), ())):
+        try:
+            program = jax.make_jaxpr(update)(like, state, like)
+        except (TypeError, Refused):
+            return none  # The rule needs more arguments; the first step refuses it by name.
+    before, leaves = len(jax.tree.leaves(like)), jax.tree.leaves(state)
+    sources = [{i - before} for i in range(len(program.jaxpr.invars))]
+    wrapped: set[int] = set()
+    _follow(program, sources, wrapped)
+    return jax.tree.unflatten(
+        jax.tree.structure(state),
+        [may_be_raw_key(x) and i in wrapped for i, x in enumerate(leaves)],
+    )
+
+
+def may_be_raw_key(x: Any) -> bool:
+    """Whether an array has the dtype and shape of a raw key, or of several."""
+    return x.dtype == np.uint32 and x.ndim > 0 and x.shape[-1] in WORDS
+
+
+def _follow(program: Any, given: list[set[int]], wrapped: set[int]) -> list[set[int]]:
+    """Finds the arguments that a program wraps as keys.
+
+    Args:
+      program: a jaxpr.
+      given: for each of its arguments, the arguments of the whole program that it is part of.
+      wrapped: the arguments of the whole program that were wrapped so far; more are added.
+
+    Returns:
+      For each of its results, the arguments of the whole program that it is part of.
+    """
+    jaxpr = program.jaxpr if isinstance(program, ClosedJaxpr) else program
+    known = dict(zip(jaxpr.invars, given, strict=True))
+
+    def of(atom: Any) -> set[int]:
+        return set() if isinstance(atom, Literal) else known.get(atom, set())
+
+    for eqn in jaxpr.eqns:
+        name, args = eqn.primitive.name, [of(atom) for atom in eqn.invars]
+        made = [set() for _ in eqn.outvars]
+        if name == "random_wrap":
+            wrapped |= args[0]
+        elif name in PARTS:
+            made = [args[0] for _ in eqn.outvars]
+        elif name in CALLS or name == "scan":
+            made = _follow(next(eqn.params[x] for x in CALLED if x in eqn.params), args, wrapped)
+        elif name == "cond":
+            ends = [_follow(branch, args[1:], wrapped) for branch in eqn.params["branches"]]
+            made = [set().union(*parts) for parts in zip(*ends, strict=True)]
+        elif name == "while":
+            made = _follow(eqn.params["body_jaxpr"], args[eqn.params["cond_nconsts"] :], wrapped)
+        known |= dict(zip(eqn.outvars, made, strict=True))
+    return [of(atom) for atom in jaxpr.outvars]

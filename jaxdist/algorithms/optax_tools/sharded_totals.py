@@ -1,0 +1,241 @@
+"""Lets an optimizer on shards use totals of whole leaves, such as the sums of squares in a global norm.
+
+A total is the reduction of a leaf to a scalar. Totals are cut out of the jaxpr of `update`, which then
+returns their operands and takes their results as arguments. Each worker reduces its part of the operands, and
+one all-reduce completes all totals that do not depend on each other. So no message stands in a branch.
+"""
+
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax.extend.core import ClosedJaxpr, Literal
+
+from jaxdist import worker
+from jaxdist.algorithms.optax_tools.elementwise import TracedRule
+from jaxdist.algorithms.optax_tools.jaxprs import inlined, pruned
+
+REDUCTIONS: dict[str, Callable[..., jax.Array]] = {
+    "reduce_sum": jnp.sum,
+    "reduce_prod": jnp.prod,
+    "reduce_max": jnp.max,
+    "reduce_min": jnp.min,
+    "reduce_and": jnp.all,
+    "reduce_or": jnp.any,
+}
+
+
+class Total(NamedTuple):
+    """The reduction of an array that belongs to one leaf.
+
+    Attributes:
+      primitive: one of `REDUCTIONS`.
+      dtype: of its operand and its result.
+      leaf: the index of that leaf.
+      stage: how many all-reduces have to end before its operand is known.
+    """
+
+    primitive: str
+    dtype: Any
+    leaf: int
+    stage: int
+
+    @property
+    def wide(self) -> Any:
+        """The dtype of a worker's part: numbers have at least 32 bits."""
+        if jnp.issubdtype(self.dtype, jnp.inexact):
+            return worker.accumulation_dtype(self.dtype)
+        is_small = self.dtype != bool and self.dtype.itemsize < 4
+        return jnp.dtype(jnp.int32) if is_small else self.dtype
+
+    def of(self, x: jax.Array, where: jax.Array | None = None) -> jax.Array:
+        """The reduction of some elements, of which `where` selects along the leading axis."""
+        wide = self.wide
+        options: dict[str, Any] = {}
+        if where is not None:
+            options["where"] = jnp.expand_dims(where, range(1, x.ndim))
+        if self.primitive in ("reduce_max", "reduce_min"):
+            integer = jnp.issubdtype(wide, jnp.integer)
+            ends = (jnp.iinfo(wide).min, jnp.iinfo(wide).max) if integer else (-np.inf, np.inf)
+            options["initial"] = np.asarray(ends[self.primitive == "reduce_min"], wide)
+        return REDUCTIONS[self.primitive](x.astype(wide), **options).astype(wide)
+
+
+class Separated(NamedTuple):
+    """An optimizer without its totals.
+
+    Attributes:
+      rule: its `update` also takes the totals, and also returns their operands, both at the end.
+      totals: in that order.
+      scalars: the variables of `update` that depend on totals and on no leaf otherwise, such as a norm.
+    """
+
+    rule: TracedRule
+    totals: list[Total]
+    scalars: list[Any]
+
+
+class _Origin(NamedTuple):
+    """The leaves on which a variable depends; if only through reductions, the equations of these."""
+
+    leaves: frozenset[int] = frozenset()
+    reductions: frozenset[int] = frozenset()
+
+
+def separated(rule: TracedRule, *, every: bool) -> Separated:
+    """Cuts the totals out of an optimizer.
+
+    Args:
+      rule: the optimizer.
+      every: cut out all of them. If false, only those that reach another leaf, so not a trust ratio.
+
+    >>> import optax
+    >>> from jaxdist.algorithms.optax_tools.elementwise import traced
+    >>> optimizer = optax.chain(optax.clip_by_global_norm(1.0), optax.clip_by_block_rms(1.0))
+    >>> rule = traced(optimizer, [jnp.ones(3)] * 2)
+    >>> [[x.stage for x in separated(rule, every=every).totals] for every in (False, True)]
+    [[0, 0], [0, 0, 1, 1]]
+    """
+    program = inlined(rule.update, lambda _: every)
+    while True:
+        program = _without_dead_code(program)
+        leaf_of, origins, branching = _located(rule._replace(update=program), every)
+        if branching is None:
+            break
+        program = inlined(program, lambda equation, cond=branching: equation is cond)
+    jaxpr, totals, scalars = program.jaxpr, [], []
+    waits: dict[Any, int] = {}  # the number of all-reduces before a variable is known
+    for i, equation in enumerate(jaxpr.eqns):
+        stage = max((waits.get(x, 0) for x in _variables(equation.invars)), default=0)
+        if i in leaf_of:
+            dtype = equation.outvars[0].aval.dtype
+            totals.append(Total(equation.primitive.name, dtype, leaf_of[i], stage))
+        elif stage:
+            shared = [x for x in equation.outvars if not origins[x].leaves and not x.aval.shape]
+            if len(equation.outvars) == 1:
+                scalars += [x for x in shared if origins[x].reductions <= leaf_of.keys()]
+        waits |= dict.fromkeys(equation.outvars, stage + (i in leaf_of))
+    cut = [jaxpr.eqns[i] for i in sorted(leaf_of)]
+    opened = jaxpr.replace(
+        invars=[*jaxpr.invars, *(x.outvars[0] for x in cut)],
+        outvars=[*jaxpr.outvars, *(x.invars[0] for x in cut)],
+        eqns=[x for i, x in enumerate(jaxpr.eqns) if i not in leaf_of],
+        debug_info=jaxpr.debug_info.with_unknown_names(),
+    )
+    return Separated(rule._replace(update=ClosedJaxpr(opened, program.consts)), totals, scalars)
+
+
+def _without_dead_code(program: ClosedJaxpr) -> ClosedJaxpr:
+    smaller, _ = pruned(program, [True] * len(program.jaxpr.outvars))
+    names = program.jaxpr.debug_info.with_unknown_names()
+    return ClosedJaxpr(
+        smaller.jaxpr.replace(invars=program.jaxpr.invars, debug_info=names), smaller.consts
+    )
+
+
+def _variables(atoms: Sequence[Any]) -> list[Any]:
+    return [x for x in atoms if not isinstance(x, Literal)]
+
+
+def _located(rule: TracedRule, every: bool) -> tuple[dict[int, int], dict[Any, _Origin], Any]:
+    """The leaf of each total by the index of its equation, and the origins of all variables.
+
+    The third result is a conditional that spans several leaves, if one has to be inlined first.
+    """
+    jaxpr, n = rule.update.jaxpr, len(rule.shapes)
+    of_params = [_Origin(frozenset({i})) for i in range(n)]
+    init = inlined(rule.init, lambda _: False).jaxpr
+    first = dict(zip(init.invars, of_params, strict=True))
+    for equation in init.eqns:
+        given = [first.get(x, _Origin()).leaves for x in _variables(equation.invars)]
+        first |= dict.fromkeys(equation.outvars, _Origin(frozenset().union(*given)))
+    start = [_Origin() if isinstance(x, Literal) else first.get(x, _Origin()) for x in init.outvars]
+    leaf_of: dict[int, int] = {}
+    state = start
+    while True:
+        origins = dict(zip(jaxpr.invars, [*of_params, *of_params, _Origin(), *state], strict=True))
+        count, local = len(leaf_of), {}
+        for i, equation in enumerate(jaxpr.eqns):
+            given = [origins.get(x, _Origin()) for x in _variables(equation.invars)]
+            leaves = frozenset().union(*(x.leaves for x in given))
+            pending = {k for x in given for k in x.reductions if k not in leaf_of}
+            if len(leaves.union(local[k] for k in pending)) > 1:
+                leaf_of |= {k: local[k] for k in pending}
+                pending = set()
+            if len(leaves) > 1 and equation.primitive.name == "cond":
+                return leaf_of, origins, equation
+            made = _Origin(leaves) if leaves else _Origin(reductions=frozenset(pending))
+            reduces = equation.primitive.name in REDUCTIONS and not equation.outvars[0].aval.shape
+            if reduces and len(leaves) == 1:
+                (local[i],) = leaves
+                made = _Origin(reductions=frozenset({i}))
+                if every:
+                    leaf_of[i] = local[i]
+            origins |= dict.fromkeys(equation.outvars, made)
+        after = []
+        for old, x in zip(state, jaxpr.outvars[n:], strict=True):
+            new = _Origin() if isinstance(x, Literal) else origins.get(x, _Origin())
+            pending = {local[k] for k in new.reductions if k not in leaf_of}
+            after.append(_Origin(old.leaves | new.leaves | pending))
+        if len(leaf_of) == count and after == state:
+            return leaf_of, origins, None
+        # State that holds a new total belongs to no leaf any more.
+        state = after if len(leaf_of) == count else start
+
+
+def completed(
+    totals: Sequence[Total], parts: Callable[[list[int], list[jax.Array]], list[jax.Array]]
+) -> list[jax.Array]:
+    """The totals over all workers.
+
+    Args:
+      totals: which.
+      parts: `parts(indices, known)` -> `Total.of` this worker's elements, for the totals of one stage.
+        `known` has all totals, with zeros for those of this stage and later ones.
+    """
+    known = [jnp.zeros((), x.dtype) for x in totals]
+    for stage in sorted({x.stage for x in totals}):
+        indices = [i for i, x in enumerate(totals) if x.stage == stage]
+        by_dtype: dict[str, dict[int, jax.Array]] = {}
+        for i, x in zip(indices, parts(indices, known), strict=True):
+            term = _term(totals[i], x)
+            by_dtype.setdefault(str(term.dtype), {})[i] = term
+        sums = worker.sum({name: jnp.concatenate([*x.values()]) for name, x in by_dtype.items()})
+        for name, terms in by_dtype.items():
+            ends = np.cumsum([len(x) for x in terms.values()])[:-1].tolist()
+            for i, x in zip(terms, jnp.split(sums[name], ends), strict=True):
+                known[i] = _result(totals[i], x)
+    return known
+
+
+def _term(total: Total, x: jax.Array) -> jax.Array:
+    """A worker's part of a total, as a vector that can be summed with those of the others."""
+    if total.primitive == "reduce_sum":
+        return x[None]
+    if total.dtype == bool:  # counts the workers that decide it
+        return (x != (total.primitive == "reduce_and")).astype(jnp.float32)[None]
+    return jnp.where(
+        jnp.arange(worker.count(), dtype=jnp.int32) == worker.index(), x, jnp.zeros_like(x)
+    )
+
+
+def _result(total: Total, summed: jax.Array) -> jax.Array:
+    if total.dtype == bool:
+        return (summed[0] > 0) != (total.primitive == "reduce_and")
+    return (
+        total.of(summed).astype(total.dtype) if len(summed) > 1 else summed[0].astype(total.dtype)
+    )
+
+
+def bytes_of(totals: Sequence[Total], workers: int) -> int:
+    """What a worker sends in `completed`."""
+
+    def size(total: Total) -> int:
+        if total.dtype == bool:
+            return 4
+        length = 1 if total.primitive == "reduce_sum" else workers
+        return length * jnp.dtype(total.wide).itemsize
+
+    return sum(map(size, totals))

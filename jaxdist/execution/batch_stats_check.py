@@ -1,0 +1,124 @@
+"""Refuses a loss that updates the running statistics of a Flax model and loses them; warns of lost weights.
+
+`nnx.merge(..., copy=True)` makes new variables at each call, and `nnx.BatchNorm` writes its statistics into
+these, which nobody keeps. A Linen model that is applied with `mutable=` returns them beside its output.
+"""
+
+import contextlib
+import functools
+import sys
+import warnings
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+
+from jaxdist.adapter.leaves import is_module, text_of
+from jaxdist.adapter.split_model import Layout
+from jaxdist.adapter.structure import Role, flatten
+from jaxdist.errors import Refused
+from jaxdist.type_aliases import PyTree
+
+# The collection in which Linen has the statistics.
+STATISTICS = "batch_stats"
+
+
+@contextlib.contextmanager
+def written_statistics() -> Iterator[list[Any]]:
+    """Collects the running statistics that models of Flax write in the block."""
+    written: list[Any] = []
+
+    def of_nnx(variable: Any, value: Any, **_: Any) -> None:
+        written.append(value)
+
+    def of_linen(scope: Any, collection: str, name: str, value: Any) -> None:
+        if collection == STATISTICS:
+            written.append(value)
+
+    with contextlib.ExitStack() as stack:
+        # Whoever uses a library has imported it. Flax has no hook for this that is not deprecated.
+        if nnx := sys.modules.get("flax.nnx"):
+            stack.enter_context(_heard(nnx.BatchStat, "set_value", of_nnx))
+        if scope := sys.modules.get("flax.core.scope"):
+            stack.enter_context(_heard(scope.Scope, "put_variable", of_linen))
+        yield written
+
+
+@contextlib.contextmanager
+def _heard(kind: Any, method: str, listener: Callable[..., None]) -> Iterator[None]:
+    """Calls a listener before each call of a method."""
+    original = getattr(kind, method)
+
+    def with_listener(*args: Any, **options: Any) -> Any:
+        listener(*args, **options)
+        return original(*args, **options)
+
+    setattr(kind, method, with_listener)
+    try:
+        yield
+    finally:
+        setattr(kind, method, original)
+
+
+def warning_of_writes(loss_fn: Callable[..., Any], layout: Layout | None) -> Callable[..., Any]:
+    """The same loss, which warns if it writes to a trained `nnx.Param` of its model; NNX would keep that."""
+    if (nnx := sys.modules.get("flax.nnx")) is None:
+        return loss_fn
+
+    @functools.wraps(loss_fn)
+    def loss(model: Any, *args: Any) -> Any:
+        if not any(map(is_module, jax.tree.leaves(model, is_module))):
+            return loss_fn(model, *args)
+        flat, written = flatten(model), set()
+        with _heard(nnx.Param, "set_value", lambda variable, *_, **__: written.add(id(variable))):
+            result = loss_fn(model, *args)
+        for entry, leaf in zip(
+            layout.entries if layout else flat.entries, flat.leaves, strict=True
+        ):
+            if id(leaf.box) in written and entry.role in (Role.TRAINED, Role.PERSONAL):
+                path = text_of(entry.path)
+                warnings.warn(
+                    f"the loss writes to the weight {path!r}: only the optimizer changes weights, so the "
+                    f"next step does not see it; if the array is not to be trained, write mutable={path!r}",
+                    stacklevel=2,
+                )
+                break
+        return result
+
+    return loss
+
+
+def check_returned(name: str, written: list[Any], kept: PyTree, trained: PyTree) -> None:
+    """Refuses statistics that the loss `name` has written, unless they are kept.
+
+    Args:
+      name: of the loss.
+      written: the result of `written_statistics`.
+      kept: what the loss returns, and statistics that are frozen.
+      trained: the parameters that are trained, which must not have the statistics.
+    """
+    if written and isinstance(trained, Mapping) and STATISTICS in trained:
+        raise Refused(
+            f"{name} updates {STATISTICS!r}, which is a collection of the parameters and would be trained "
+            f'as weights; write mutable=["{STATISTICS}"], and return the updates in aux under this name'
+        )
+    returned = {jnp.shape(x) for x in jax.tree.leaves(kept)}
+    if not all(
+        any(_is_slice(jnp.shape(x), shape) for shape in returned) for x in jax.tree.leaves(written)
+    ):
+        raise Refused(
+            f"{name} updates the running statistics of a BatchNorm, and drops them, so that evaluations "
+            f'would use those of the start; write mutable=["{STATISTICS}"], and return the updates in aux '
+            "under this name (docs/models.md)"
+        )
+
+
+def _is_slice(shape: tuple[int, ...], stacked: tuple[int, ...]) -> bool:
+    """Whether a shape is another without some axes, as that of one layer under `scan` or `vmap`.
+
+    >>> _is_slice((8,), (2, 8)), _is_slice((8,), (8,)), _is_slice((8,), ())
+    (True, True, False)
+    """
+    sizes = iter(stacked)
+    return all(size in sizes for size in shape)

@@ -1,0 +1,173 @@
+"""Parameters that are made where they live: their function is traced first, and compiled with shardings.
+
+No device and no process then holds a model whose workers are spread over several devices.
+"""
+
+import math
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+import jax
+import numpy as np
+from jax.extend.core import ClosedJaxpr, Literal, jaxpr_as_fun
+from jax.sharding import Mesh, NamedSharding, PartitionSpec
+
+from jaxdist.adapter.abstract import made_by
+from jaxdist.adapter.roles import NOTHING, Untrained
+from jaxdist.adapter.split_model import split
+from jaxdist.algorithms.base import State
+from jaxdist.any_mesh import explicit
+from jaxdist.arguments import check_function
+from jaxdist.errors import Refused
+from jaxdist.execution import checks
+from jaxdist.execution.placement import put_whole
+from jaxdist.execution.state_sharding import largest_axis, model_axes
+from jaxdist.execution.worker_axes import NO_AXES, NO_MESH, WorkerAxes
+from jaxdist.keys import is_key
+from jaxdist.type_aliases import PyTree
+
+
+@dataclass(frozen=True, eq=False)
+class TracedParams:
+    """Parameters that do not exist yet.
+
+    Attributes:
+      shapes: the split model, with `jax.ShapeDtypeStruct` for arrays.
+      program: the traced function that makes them.
+    """
+
+    shapes: PyTree
+    program: ClosedJaxpr
+
+    @property
+    def constants(self) -> list[Any]:
+        """The arrays that the function had before it was traced: random keys, or parameters from a file."""
+        return self.program.consts
+
+    @property
+    def numbers(self) -> list[Any]:
+        """What the function computes from: its constants, and the scalars in its program, such as seeds."""
+        given = [x for equation in self.program.eqns for x in equation.invars]
+        return [*self.constants, *(x.val for x in given if isinstance(x, Literal))]
+
+    def make(self, *constants: Any) -> PyTree:
+        """The parameters, from the placed constants; called under `jax.jit`."""
+        program = self.program.replace(consts=[*constants])
+        return jax.tree.unflatten(jax.tree.structure(self.shapes), jaxpr_as_fun(program)())
+
+
+def initial(function: Callable[[], Any], untrained: Untrained, axes: WorkerAxes) -> Any:
+    """The model of a function; it is only traced if a worker is spread over several devices.
+
+    Compiled, its numbers would differ from those of earlier releases in the last bit.
+    """
+    assert axes.mesh is not None
+    if not model_axes(axes.mesh):
+        try:
+            return made_by(function)
+        except (ValueError, RuntimeError) as error:
+            if not any(text in str(error) for text in NO_MESH):
+                raise
+    with jax.set_mesh(axes.mesh):
+        return traced(function, untrained, axes)
+
+
+def traced(
+    function: Callable[[], PyTree], untrained: Untrained = NOTHING, axes: WorkerAxes = NO_AXES
+) -> PyTree | TracedParams:
+    """Traces a function that makes parameters; the parameters themselves if it can not be traced.
+
+    A function that can be traced is called once, so that its side effects happen once.
+
+    >>> traced(lambda: {"w": jax.numpy.ones((2, 3))}).shapes
+    {'w': ShapeDtypeStruct(shape=(2, 3), dtype=float32)}
+    >>> traced(lambda: {"w": np.ones(int(jax.numpy.int32(2) + 1))})
+    {'w': array([1., 1., 1.])}
+    """
+    check_function("params", function)
+    types = []
+
+    def make(_: None) -> PyTree:
+        params = checks.as_params(made_by(function), untrained)
+        types[:] = [jax.typeof(x).sharding.spec for x in jax.tree.leaves(params)]
+        return params
+
+    try:
+        program, shapes = jax.make_jaxpr(lambda: axes.call(make, None), return_shape=True)()
+    except Refused:
+        raise
+    except Exception:  # Any library may raise it that gets a tracer.
+        return made_by(function)
+    # On explicit axes the type of an array says how it is split.
+    typed = [NamedSharding(explicit(axes.mesh), x) if axes.mesh and any(x) else None for x in types]
+    return TracedParams(_with_given_shardings(shapes, program, typed), program)
+
+
+def _with_given_shardings(shapes: PyTree, program: ClosedJaxpr, typed: list[Any]) -> PyTree:
+    """Adds the shardings of parameters that the function makes by `jax.jit(..., out_shardings=...)`."""
+    given = {
+        id(result): where
+        for equation in program.eqns
+        for result, where in zip(
+            equation.outvars, equation.params.get("out_shardings", ()), strict=False
+        )
+        if isinstance(where, NamedSharding)
+    }
+    leaves, structure = jax.tree.flatten(shapes)
+    placed = [
+        jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=given.get(id(result), where))
+        for x, result, where in zip(leaves, program.jaxpr.outvars, typed, strict=True)
+    ]
+    return jax.tree.unflatten(structure, placed)
+
+
+def put_constants(params: TracedParams, mesh: Mesh) -> list[Any]:
+    """Puts the constants of a traced function on the devices; large ones are split over those of a worker."""
+    rules = [largest_axis(axis, mesh.shape[axis]) for axis in model_axes(mesh)]
+
+    def put(x: Any) -> Any:
+        if _is_split(x):  # the host must not gather it
+            if x.sharding.mesh == mesh:
+                return x
+            return jax.device_put(
+                x, NamedSharding(mesh, rules[0]("", x.shape) if rules else PartitionSpec())
+            )
+        if is_key(x) or not rules:
+            return put_whole(x, NamedSharding(mesh, PartitionSpec()))
+        return put_whole(np.asarray(x), NamedSharding(mesh, rules[0]("", x.shape)))
+
+    return [put(x) for x in params.constants]
+
+
+def _is_split(x: Any) -> bool:
+    """Whether an array lies on a mesh of several devices, as after `load_pretrained(name, mesh=mesh)`."""
+    where = getattr(x, "sharding", None)
+    return isinstance(where, NamedSharding) and where.mesh.size > 1 and not is_key(x)
+
+
+def exist(params: PyTree | TracedParams) -> bool:
+    """Whether every process holds the parameters, or most of their numbers, before they are distributed."""
+    if not isinstance(params, TracedParams):
+        return True
+    held = sum(math.prod(x.shape) for x in params.constants if not _is_split(x))
+    return 2 * held > sum(math.prod(x.shape) for x in jax.tree.leaves(params.shapes))
+
+
+def shapes_of(params: PyTree | TracedParams, untrained: Untrained = NOTHING) -> PyTree:
+    """The split model with the shapes and dtypes of its arrays, which need not exist."""
+    if isinstance(params, TracedParams):
+        return params.shapes
+    if isinstance(params, State):
+        return checks.as_params(params)  # refuses it
+    leaves, structure = jax.tree.flatten(split(params, untrained))
+    shapes = {
+        i: jax.ShapeDtypeStruct(x.shape, x.dtype)
+        for i, x in enumerate(leaves)
+        if isinstance(x, jax.Array | jax.ShapeDtypeStruct)
+    }
+
+    def converted(arrays: dict[int, jax.Array]) -> PyTree:
+        return checks.as_params(structure.unflatten(arrays.get(i, x) for i, x in enumerate(leaves)))
+
+    return jax.eval_shape(converted, shapes)

@@ -1,0 +1,172 @@
+"""Checks that an algorithm keeps per-worker values out of `State.shared`, by tracing it once."""
+
+import functools
+from collections.abc import Callable
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+from jax import lax
+from jax.sharding import AbstractMesh, AxisType, Mesh
+
+from jaxdist import keys, worker
+from jaxdist.algorithms.base import Algorithm, MeanUpdate, State
+from jaxdist.errors import Refused
+from jaxdist.type_aliases import Params, PyTree
+
+# The worker axis has this name during the check, so that an algorithm cannot name it.
+HIDDEN_AXIS = "axis of workers, whose name is jaxdist's own"
+
+
+def check_rooms(
+    algorithm: Algorithm,
+    params: Params,
+    *,
+    workers: int,
+    mesh: Mesh,
+    over_workers: Callable[..., Any],
+) -> None:
+    """Traces init, one update and readout with at least two workers on every device.
+
+    With one worker per device, JAX does not track control flow: a `cond` on a per-worker predicate could
+    write different values into `State.shared` unnoticed. With several workers per device, `vmap` reveals
+    the per-worker value.
+
+    Also refuses an update that changes a shape or dtype of the state, and an algorithm that passes the
+    axis name to a JAX collective. Such a collective runs over devices, which are not workers. The check
+    finds it because the axis has another name here.
+    """
+    lanes = next((v for v in range(2, workers + 1) if workers % v == 0), 1)
+
+    def one_worker(params: Params) -> jax.Array:
+        state = algorithm.init(params)
+        _check_shared("init", state, lanes)
+        index = worker.vary(worker.index())
+
+        @functools.cache
+        def zeros(shape: tuple[int, ...], dtype: Any) -> jax.Array:
+            return lax.broadcast((index * 0).astype(dtype), shape)
+
+        def varying(x: jax.Array) -> jax.Array:
+            # Functions of jax.numpy take ten times as long to trace, and there is one call for each array.
+            return lax.add(x, zeros(x.shape, x.dtype))
+
+        point, update = algorithm.gradient_at(state), algorithm.update
+        alike = not any(worker.are_per_worker(jax.tree.leaves(point)))
+        if isinstance(update, MeanUpdate) and not update.sharded and alike:
+            # All workers share the mean gradient too. Taking it doubles the time of this check.
+            update, grads = update.step, point
+        else:
+            grads = jax.tree.map(varying, point)
+        value = index.astype(worker.accumulation_dtype(jnp.result_type(float)))
+        new = update(
+            grads,
+            State(
+                state.step, state.shared, jax.tree.map(_varying_unless_key(varying), state.local)
+            ),
+            key=keys.key(0),
+            value=value,
+            objective=jax.tree_util.Partial(_total, value),
+        )
+        _check_shared("update", new, lanes)
+        _check_types(state, new)
+        _check_private("readout", algorithm.readout(new), lanes, "worker.mean(...) it")
+        if algorithm.active is not None:
+            algorithm.active(state)
+        if algorithm.report is not None:
+            report = algorithm.report(new)
+            _check_private("report", report, lanes, "worker.mean(...) it")
+        return jnp.zeros(())
+
+    def trace(axis: str) -> None:
+        sizes = [workers // lanes if n == worker.AXIS else mesh.shape[n] for n in mesh.axis_names]
+        names = [axis if n == worker.AXIS else n for n in mesh.axis_names]
+        abstract = AbstractMesh(
+            tuple(sizes), tuple(names), axis_types=(AxisType.Auto,) * len(sizes)
+        )
+        mapped = over_workers(one_worker, (None,), None, mesh=abstract, axis=axis)
+        jax.eval_shape(mapped, params)
+
+    _trace_hidden(trace)
+
+
+def _total(value: jax.Array, params: Params) -> jax.Array:
+    """Some function of the parameters, in the place of a loss."""
+    return sum((x.sum().astype(value.dtype) for x in jax.tree.leaves(params)), start=value)
+
+
+def _trace_hidden(trace: Callable[[str], None]) -> None:
+    """Traces with the worker axis under a name that no algorithm uses."""
+    try:
+        trace(HIDDEN_AXIS)
+    except (NameError, AssertionError) as error:
+        # For an unknown axis JAX may raise an AssertionError before the NameError. If tracing succeeds under
+        # the public axis name, the hidden name was the cause; else this call raises the user's own error.
+        if not worker.is_unbound(error):
+            trace(worker.AXIS)
+        raise Refused(
+            f"the algorithm names the axis {worker.AXIS!r} in a call of jax.lax, which would run over "
+            "devices, not workers. Write jd.mean(tree) for jax.lax.pmean, jd.worker.sum for psum, gather "
+            "for all_gather, permute or shift for ppermute, index() for axis_index, count() for axis_size"
+        ) from error
+
+
+def _varying_unless_key(
+    varying: Callable[[jax.Array], jax.Array],
+) -> Callable[[jax.Array], jax.Array]:
+    def of(x: jax.Array) -> jax.Array:
+        plain = jnp.issubdtype(x.dtype, jnp.number)
+        return varying(x) if plain else worker.vary(x)
+
+    return of
+
+
+def _check_shared(where: str, state: Any, lanes: int) -> None:
+    if not isinstance(state, State):
+        raise Refused(
+            f"the algorithm's {where} returned {type(state).__name__}, expected State(step, shared, local)"
+        )
+    step = state.step
+    if getattr(step, "shape", None) != () or step.dtype != jnp.int32:
+        raise Refused(
+            f"the algorithm's {where} returned step {step!r}, expected an int32 of shape (); "
+            "write jnp.int32(0) in init and state.step + 1 in update"
+        )
+    _check_private(
+        where,
+        {"step": step, "shared": state.shared},
+        lanes,
+        "move it to local, or worker.mean(...) it",
+    )
+
+
+def _check_private(where: str, tree: PyTree, lanes: int, cure: str) -> None:
+    if lanes == 1:  # with a single worker every value is shared
+        return
+    leaves = jax.tree_util.tree_leaves_with_path(tree)
+    differ = worker.are_per_worker([x for _, x in leaves])
+    private = [
+        jax.tree_util.keystr(path) for (path, _), of in zip(leaves, differ, strict=True) if of
+    ]
+    if private:
+        raise Refused(
+            f"the algorithm's {where} returned a per-worker value where all workers share one copy: "
+            f"{', '.join(private)}; {cure}"
+        )
+
+
+def _check_types(old: State, new: State) -> None:
+    before, after = (
+        jax.tree_util.tree_flatten_with_path(jax.tree.map(jnp.asarray, s)) for s in (old, new)
+    )
+    if before[1] != after[1]:
+        raise Refused(
+            f"the algorithm's update changed the structure of the state from {before[1]} to {after[1]}; "
+            "return the same pytree that init returns"
+        )
+    for (path, a), (_, b) in zip(before[0], after[0], strict=True):
+        if a.shape != b.shape or a.dtype != b.dtype:
+            raise Refused(
+                f"the algorithm's update turned state{jax.tree_util.keystr(path)} from {a.dtype}"
+                f"{list(a.shape)} into {b.dtype}{list(b.shape)}; cast it back: a step is compiled once"
+            )

@@ -1,0 +1,108 @@
+"""The functions of a classifier that a task needs: parameters, logits and the cross-entropy."""
+
+import inspect
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+from jax.core import Tracer
+
+from jaxdist.fields.images.augment import Augmentation
+from jaxdist.type_aliases import Params
+
+
+class Classifier(NamedTuple):
+    """Functions of the parameters of a model that classifies.
+
+    Attributes:
+      init: `init(key)` -> the initial parameters.
+      predict: `predict(params, inputs)` -> logits [examples, classes].
+      logits: `logits(params, batch)` -> the same for the inputs of a batch.
+      loss_fn: the mean cross-entropy of a batch, as in `Task`.
+      mutable: the entries of the parameters that the loss updates, as in `Task`.
+    """
+
+    init: Callable[[jax.Array], Params]
+    predict: Callable[[Params, Any], jax.Array]
+    logits: Callable[[Params, Any], jax.Array]
+    loss_fn: Callable[[Params, Any, jax.Array], tuple[jax.Array, dict[str, Any]]]
+    mutable: tuple[str, ...] = ()
+
+
+def classifier(
+    model: Any,
+    shape: tuple[int, ...],
+    *,
+    field: str,
+    white: int,
+    mean: Sequence[float] = (),
+    std: Sequence[float] = (),
+    augment: Sequence[Augmentation] = (),
+    params: Params = None,
+) -> Classifier:
+    """Makes the functions from a Flax module.
+
+    Args:
+      model: a Flax module from inputs to logits. If it takes `train`, it may have batch norms and dropout:
+        then the parameters are all of its variables, `params` and `batch_stats`.
+      shape: of an input without the axis of the examples.
+      field: the key of the inputs in a batch; that of the labels is `label`.
+      white: the largest value; inputs are divided by it on the device.
+      mean: of each channel, between 0 and 1; it is subtracted after that. Empty: nothing is.
+      std: of each channel; the result is divided by it. Empty: by nothing.
+      augment: functions of the inputs and a key, applied one after the other to the batches of training.
+      params: the initial parameters, of a pretrained model; None: those of the module.
+    """
+
+    in_training = "train" in inspect.signature(type(model).__call__).parameters
+    testing = {"train": False} if in_training else {}
+
+    def parameters(key: jax.Array) -> Params:
+        variables = model.init(key, jnp.zeros((1, *shape)), **testing)
+        return variables if in_training else variables["params"]
+
+    mutable = ()
+    if in_training:
+        mutable = tuple(sorted({*jax.eval_shape(parameters, jax.random.key(0))} - {"params"}))
+
+    def init(key: jax.Array) -> Params:
+        if isinstance(key, Tracer):
+            return parameters(key)
+        # LLVM would optimise a program that runs once: 18 s of CPU time for a small ResNet, 3 s without.
+        cpu = jax.default_backend() == "cpu"
+        options = {"xla_backend_optimization_level": 0} if cpu else None
+        return jax.jit(parameters, compiler_options=options)(key)
+
+    def apply(params: Params, inputs: Any, **options: Any) -> Any:
+        x = inputs.astype(jnp.float32) / white
+        # Ranks are equal, for JAX may refuse to promote them.
+        x = x - np.reshape(np.asarray(mean, np.float32), (1,) * len(shape) + (-1,)) if mean else x
+        x = x / np.reshape(np.asarray(std, np.float32), (1,) * len(shape) + (-1,)) if std else x
+        variables = params if in_training else {"params": params}
+        # Integers do not follow `compute_dtype`, and float32 inputs would make every layer float32.
+        x = x.astype(jax.tree.leaves(variables["params"])[0].dtype)
+        return model.apply(variables, x, **options)
+
+    def predict(params: Params, inputs: Any) -> jax.Array:
+        return apply(params, inputs, **testing)
+
+    def logits(params: Params, batch: Any) -> jax.Array:
+        return predict(params, batch[field])
+
+    def loss_fn(params: Params, batch: Any, key: jax.Array) -> tuple[jax.Array, dict[str, Any]]:
+        inputs, updated = batch[field], {}
+        for i, change in enumerate(augment):
+            inputs = change(inputs, jax.random.fold_in(key, i))
+        if in_training:
+            rngs = {"dropout": jax.random.fold_in(key, len(augment))}
+            scores, updated = apply(params, inputs, train=True, mutable=[*mutable], rngs=rngs)
+        else:
+            scores = predict(params, inputs)
+        losses = optax.softmax_cross_entropy_with_integer_labels(scores, batch["label"])
+        return losses.mean(), dict(updated)
+
+    init = init if params is None else lambda key: params
+    return Classifier(init, predict, logits, loss_fn, mutable)

@@ -1,0 +1,148 @@
+"""Text in any encoding: a code page that nothing tells is never guessed."""
+
+import re
+import unicodedata
+from itertools import pairwise
+
+from jaxdist.errors import Refused
+from jaxdist.readers import text_files
+
+# In which spreadsheets save, from the most common one on.
+CODE_PAGES = (
+    *("cp1252", "cp1250", "cp1251", "cp1254", "cp1257", "gb18030", "cp932", "cp949", "cp950"),
+    *("mac_roman", "cp850", "cp1253", "cp1255", "cp1256", "cp874"),
+)
+SHOWN = 7  # in a message
+# Of Western, Central and Northern Europe, and Turkey. They agree on most letters of German, for example.
+EUROPEAN = ("cp1252", "cp1250", "cp1254", "cp1257")
+ASCII = {*map(chr, range(128))}
+HIGH = re.compile(rb"[\x80-\xff]+")
+TELLING = re.compile(
+    b"[%s]"
+    % bytes(
+        x for x in range(128, 256) if len({bytes([x]).decode(e, "replace") for e in EUROPEAN}) > 1
+    )
+)
+SIGNS = "€\u00a0°§µ"
+IN_WORD = re.compile(rb"[A-Za-z][\x80\xa0]|(?<!\d)[\x80\xa0][A-Za-z]")
+
+
+def as_utf8(content: bytes, name: str, encoding: str | None = None) -> bytes:
+    """The text in UTF-8, with the line ends of Unix and no byte-order mark.
+
+    Without a mark and an encoding it is in UTF-8, or in a European code page if all of these agree.
+
+    Args:
+      content: of the file.
+      name: of the file, for messages.
+      encoding: as Python names it; None: found from the text.
+
+    Raises:
+      Refused: the encoding is unknown or wrong, or several are possible. The message shows what the text
+        would be in each.
+
+    >>> as_utf8("Köln;5\\r\\n".encode("cp1252"), "towns.csv").decode()
+    'Köln;5\\n'
+    >>> as_utf8("Genève;5".encode("cp1252"), "towns.csv")
+    Traceback (most recent call last):
+    jaxdist.Refused: towns.csv, line 1 is not in UTF-8; write encoding='cp1252' if it says 'Genève;5', ...
+    """
+    if encoding is not None and not content.startswith(tuple(text_files.MARKS)):
+        try:
+            return text_files.as_utf8(content.decode(encoding).encode())
+        except (LookupError, UnicodeError):
+            raise Refused(
+                f"{name} is not in the encoding {encoding!r}; write encoding='utf-8'"
+            ) from None
+    content = text_files.as_utf8(content)
+    try:
+        content.decode()
+    except UnicodeDecodeError as error:
+        shown = content.decode("utf-8", "replace")
+        if sum(x not in ASCII for x in shown) >= 2 * shown.count("\ufffd"):  # others are in UTF-8
+            place = shown.index("\ufffd")
+            near = " ".join(shown[max(0, place - 12) : place + 12].split())
+            number = content.count(b"\n", 0, error.start) + 1
+            raise Refused(
+                f"{name}, line {number} holds a damaged character, {near!r}; type it again"
+            ) from None
+        if (text := _european(content)) is not None:
+            return text.encode()
+        raise Refused(_readings(content, error.start, name)) from None
+    return content
+
+
+def _european(content: bytes) -> str | None:
+    """The text, if it is the same in all European code pages."""
+    high = bytes({byte for byte in content if byte > 0x7F})
+    text, *others = {high.decode(encoding, "replace") for encoding in EUROPEAN}
+    # The euro and the fixed space are letters in DOS and on old Macs, whose other letters lie below them.
+    if (
+        others
+        or _has_words(content)
+        or min(high.replace(b"\x80", b"") or b"\xff") < 0xA0
+        or IN_WORD.search(content)
+    ):
+        return None
+    return content.decode("cp1252") if all(x.isalpha() or x in SIGNS for x in text) else None
+
+
+def _readings(content: bytes, start: int, name: str) -> str:
+    """Which line is not in UTF-8, and what it would be in the common code pages.
+
+    It is the first line whose letters tell the European code pages apart, or else the one at `start`.
+    """
+    telling = TELLING.search(content, start)
+    start = telling.start() if telling else start
+    begin = content.rfind(b"\n", 0, start) + 1
+    line = content[begin : content.find(b"\n", start) % (len(content) + 1)]
+    number = content.count(b"\n", 0, start) + 1
+    return f"{name}, line {number} is not in UTF-8; write {readings(line)}"
+
+
+def readings(line: bytes) -> str:
+    """What a line that is not in UTF-8 says in the common code pages, with the argument for each.
+
+    >>> readings("Genève".encode("cp1252")).split(", ")[0]
+    "encoding='cp1252' if it says 'Genève'"
+    """
+    shown: dict[str, str] = {}
+    for encoding in CODE_PAGES:
+        try:
+            text = line.decode(encoding)
+        except UnicodeDecodeError:
+            continue
+        place = next((i for i, letter in enumerate(text) if not letter.isascii()), 0)
+        part = (
+            text[max(0, place - 12) : place + 12].replace("\u00a0", " ").replace("\t", " ").strip()
+        )
+        if part.isprintable():
+            shown.setdefault(part, encoding)
+    likely = sorted(shown, key=_oddities)
+    options = [f"encoding={shown[text]!r} if it says {text!r}" for text in likely]
+    return ", ".join(options[:SHOWN]) or "its encoding"
+
+
+def _has_words(content: bytes) -> bool:
+    """Whether most letters that are not in ASCII stand beside others, as in Greek and Chinese."""
+    runs = [*map(len, HIGH.findall(content))]
+    return sum(length for length in runs if length > 1) > sum(runs) / 2
+
+
+def _oddities(text: str) -> int:
+    """How much in a text is as in none, but in one that was read in a wrong encoding.
+
+    >>> _oddities("GenŽve"), _oddities("Gen鑦e"), _oddities("Genève"), _oddities("売り上げ")
+    (1, 2, 0, 0)
+    """
+    odd = sum(not x.isascii() and unicodedata.category(x)[0] in "SCN" for x in text)
+    for x, y in pairwise(text):
+        if not (x + y).isascii() and x.isalpha() and y.isalpha():
+            odd += (x.islower() and y.isupper()) or _script(x) != _script(y)
+    return odd
+
+
+def _script(letter: str) -> str:
+    """The script of a letter; the three of Japanese are one."""
+    script = unicodedata.name(letter, "").split(" ")[0]
+    return "CJK" if script in ("HIRAGANA", "KATAKANA") else script

@@ -1,0 +1,172 @@
+"""The mean of compressed payloads, by the route that their compressor declares.
+
+`sum`: payloads that may be added, as those drawn with the same key, are summed by an all-reduce. `gather`:
+every worker gathers all payloads and sums them. `exchange`: every worker receives one part of all arrays
+(all-to-all), averages it in at least float32, compresses the mean again, and sends it to all (all-gather).
+Integers are never summed by a collective, where they could overflow.
+"""
+
+from functools import partial
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import lax
+
+from jaxdist import keys, worker
+from jaxdist.compress.base import Compressor, decode_leaves, encode_leaves, size_bytes
+from jaxdist.reduction.base import mean, mean_bytes, wide_shape
+from jaxdist.reduction.parts import Parts, cut, decode_each, decode_part, encode_each, encode_part
+from jaxdist.simulation import faults
+from jaxdist.type_aliases import PyTree
+from jaxdist.worker import buckets
+from jaxdist.worker.precision import widened
+from jaxdist.worker.shapes import shapes_of
+
+# Folded into the keys of the second compression. No leaf has this index, so its keys differ from the first
+# ones.
+SECOND = np.uint32(2**32 - 1)
+
+
+class Average(NamedTuple):
+    """A mean of payloads.
+
+    Attributes:
+      mean: the mean, the same for every worker.
+      decoded: this worker's payload, decoded.
+      residual: the error of the second compression, for this worker's part.
+    """
+
+    mean: PyTree
+    decoded: PyTree
+    residual: PyTree
+
+
+def average(
+    tree: PyTree, compressor: Compressor, *, key: jax.Array, residual: PyTree = ()
+) -> Average:
+    """The mean of the decoded payloads of all workers.
+
+    Args:
+      tree: this worker's arrays, floating point. Every leaf is compressed separately.
+      compressor: compresses the messages.
+      key: the same for every worker.
+      residual: the error of the second compression, see `second_residual`; (): it is not kept.
+
+    Communication:
+      See `average_bytes`. Payloads of small leaves are sent together.
+    """
+    if compressor.route == "sum":
+        return _summed(tree, compressor, key)
+    worker_key = jax.random.fold_in(key, worker.index())
+    if compressor.route == "gather":
+        return _gathered(tree, compressor, worker_key)
+    faults.refuse_away(
+        f"with {compressor!r} every worker averages one part for all others",
+        "leave the compressor out, or write jd.compress.top_k(0.01), whose payloads are sent to every worker",
+    )
+    return _exchanged(tree, compressor, worker_key, residual)
+
+
+def average_bytes(tree: PyTree, compressor: Compressor) -> int:
+    """The bytes that one worker sends in `average`: the operands of its collectives."""
+    if compressor.route == "sum":  # summed in at least float32; the seed is known to all
+        payloads = jax.tree.leaves(shapes_of(_encoded, tree, compressor))
+        values = [x for x in payloads if _floating(x)]
+        return mean_bytes(values) if compressor.sum_dtype is None else size_bytes(values)
+    if compressor.route == "gather":
+        return compressor.bytes(tree)
+    workers = worker.count()
+    parts = [cut(x, workers).like for x in jax.tree.leaves(tree)]
+    return workers * compressor.bytes(parts) + compressor.bytes([wide_shape(p) for p in parts])
+
+
+def _encoded(tree: PyTree, compressor: Compressor) -> list[PyTree]:
+    return encode_leaves(compressor, keys.key(0), tree)
+
+
+def second_residual(tree: PyTree, compressor: Compressor) -> PyTree:
+    """The initial error of the second compression, zeros; () if the compressor's route has none."""
+    if compressor.route != "exchange":
+        return ()
+    parts = [wide_shape(cut(x, worker.count()).like) for x in jax.tree.leaves(tree)]
+    return [jnp.zeros(p.shape, p.dtype) for p in parts]
+
+
+def _summed(tree: PyTree, compressor: Compressor, key: jax.Array) -> Average:
+    payloads = encode_leaves(compressor, key, tree)
+    leaves, structure = jax.tree.flatten(payloads)
+    values = [x for x in leaves if _floating(x)]
+    if compressor.sum_dtype is not None:
+        values = [*map(widened, values)]  # only the sum is rounded, not the mean
+    means = iter(mean(values, compressor.sum_dtype))
+    summed = jax.tree.unflatten(structure, [next(means) if _floating(x) else x for x in leaves])
+    means, decoded = (decode_leaves(compressor, p, tree) for p in (summed, payloads))
+    return Average(means, decoded, ())
+
+
+def _gathered(tree: PyTree, compressor: Compressor, key: jax.Array) -> Average:
+    payloads = encode_leaves(compressor, key, tree)
+    buffers, restore = buckets.pack(payloads)
+
+    def add(total: PyTree, sent: tuple[jax.Array, list[jax.Array]]) -> tuple[PyTree, None]:
+        present, buffers = sent
+        decoded = decode_leaves(compressor, restore(buffers), tree)
+        return jax.tree.map(
+            lambda t, x: t + jnp.where(present, x.astype(t.dtype), 0), total, decoded
+        ), None
+
+    # Decode one worker at a time: all payloads decoded at once would need W times the memory of the
+    # parameters.
+    zeros = jax.tree.map(lambda x: jnp.zeros(x.shape, wide_shape(x).dtype), tree)
+    total, _ = lax.scan(add, zeros, (worker.present(), worker.all_gather(buffers)))
+    n = jnp.maximum(worker.present_count(), 1)
+    means = jax.tree.map(lambda t, x: (t / n.astype(t.dtype)).astype(x.dtype), total, tree)
+    return Average(means, decode_leaves(compressor, payloads, tree), ())
+
+
+def _exchanged(tree: PyTree, compressor: Compressor, key: jax.Array, residual: PyTree) -> Average:
+    workers, me = worker.count(), worker.index()
+    leaves, structure = jax.tree.flatten(tree)
+    cuts = [cut(x, workers) for x in leaves]
+    owned = [c.astype(wide_shape(x).dtype) for c, x in zip(cuts, leaves, strict=True)]
+
+    def whole(payloads: list[PyTree], cuts: list[Parts]) -> PyTree:
+        """Decodes the payloads of all parts."""
+        decoded = [decode_each(compressor, p, c) for p, c in zip(payloads, cuts, strict=True)]
+        shaped = [f.reshape(x.shape).astype(x.dtype) for f, x in zip(decoded, leaves, strict=True)]
+        return jax.tree.unflatten(structure, shaped)
+
+    def decoded_part(payload: PyTree, parts: Parts) -> jax.Array:
+        return decode_part(compressor, payload, parts, me)
+
+    payloads = [
+        encode_each(compressor, jax.random.split(jax.random.fold_in(key, i), workers), x, parts)
+        for i, (x, parts) in enumerate(zip(leaves, cuts, strict=True))
+    ]
+    buffers, restore = buckets.pack(payloads, leading=1)
+    received = restore(worker.all_to_all(buffers))
+    means = [
+        worker.ordered_sum(jax.vmap(partial(decoded_part, parts=parts))(p)) / workers
+        for p, parts in zip(received, owned, strict=True)
+    ]
+    if residual:
+        means = [m + r for m, r in zip(means, residual, strict=True)]
+
+    second = jax.random.fold_in(key, SECOND)
+    again = [
+        encode_part(compressor, jax.random.fold_in(second, i), m, parts, me)
+        for i, (m, parts) in enumerate(zip(means, owned, strict=True))
+    ]
+    if residual:
+        residual = [
+            m - decoded_part(p, parts) for m, p, parts in zip(means, again, owned, strict=True)
+        ]
+    buffers, restore = buckets.pack(again)
+    gathered = restore(worker.all_gather(buffers))
+    return Average(whole(gathered, owned), whole(payloads, cuts), residual)
+
+
+def _floating(x: Any) -> bool:
+    return jnp.issubdtype(x.dtype, jnp.floating)

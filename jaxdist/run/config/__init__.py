@@ -1,0 +1,1 @@
+"""Configs: reads an experiment from a Python file and a command line."""

@@ -1,0 +1,268 @@
+"""Reads an experiment from a config file and a command line, or from the record of a run."""
+
+import contextlib
+import math
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from jaxdist import limits
+from jaxdist.errors import Refused
+from jaxdist.run.config import command_line, flag_names
+from jaxdist.run.config.config_module import load, source_of
+from jaxdist.run.experiment import Experiment
+from jaxdist.run.record import (
+    config_dependencies,
+    config_diff,
+    extend_run,
+    provenance,
+    run_folder,
+    unsigned_records,
+)
+from jaxdist.run.record.as_json import as_json, with_defaults
+from jaxdist.storage import home, paths
+from jaxdist.type_aliases import Log
+
+
+class Config(NamedTuple):
+    """An experiment with everything that is recorded about its config.
+
+    Attributes:
+      experiment: the result of the config's function.
+      keywords: all keywords of the function with their values, including defaults, as JSON.
+      source: the text of the file; empty if there is no file, see `jaxdist/run/entry/script.py`.
+      path: the path of the file.
+      modules: checksums of imported modules (`provenance.modules`) and of the files that the config reads.
+      arguments: the command line of the keywords, from which they can be parsed again with their types.
+      renewed: converts the recorded keywords of an earlier release.
+      function: the function of the file, whose parameters are the flags; None if there is no file.
+      stop: the stopping criterion as the user wrote it; a sweep may add to that of `experiment`.
+    """
+
+    experiment: Experiment
+    keywords: dict[str, Any]
+    source: str
+    path: Path | None
+    modules: dict[str, str]
+    arguments: tuple[str, ...] = ()
+    renewed: Callable[[dict[str, Any]], dict[str, Any]] = dict
+    function: Callable[..., Any] | None = None
+    stop: Any = None
+
+
+def naming_flags(config: Config) -> contextlib.AbstractContextManager[None]:
+    """A context in which a `Refused` names the options of the config as flags."""
+    return flag_names.of(config.function) if config.function else contextlib.nullcontext()
+
+
+def record_fields(config: Config) -> dict[str, Any]:
+    """The part of a config that `run_folder.check` compares with the record of a run."""
+    return {
+        "keywords": config.keywords,
+        "source": config.source,
+        "modules": config.modules,
+        "config": config.path,
+        # The outer step between jobs is not part of a fingerprint.
+        "may_be_edited": config.experiment.joint is None,
+        "complete": lambda then: with_defaults(
+            config.renewed(then) | _meeting(config) | _longer(config, then),
+            config.experiment,
+            config.keywords,
+        ),
+    }
+
+
+def _longer(config: Config, then: dict[str, Any]) -> dict[str, Any]:
+    """The keyword `steps` if it has grown."""
+    steps = config.experiment.steps
+    is_length = config.keywords.get("steps") == steps
+    return (
+        {"steps": steps}
+        if is_length and extend_run.earlier({"keywords": then}, config.keywords)
+        else {}
+    )
+
+
+def _meeting(config: Config) -> dict[str, Any]:
+    """The keywords that only say where and how long a job waits for others: they may change in a run.
+
+    They have the names of the fields of `jd.Joint` to which they are given.
+    """
+    joint = config.experiment.joint
+    names = "folder", "deadline_seconds", "quorum", "round_seconds", "key_file"
+    given = {name: as_json(getattr(joint, name, None)) for name in names}
+    return {name: x for name, x in given.items() if joint and config.keywords.get(name) == x}
+
+
+def read(
+    path: str, arguments: Sequence[str] = (), *, keywords: Mapping[str, Any] | None = None
+) -> Config:
+    """Runs a config file and calls its function `experiment`.
+
+    Args:
+      path: a Python file that defines `experiment(*, ...) -> Experiment` with typed keywords.
+      arguments: command-line options for these keywords: `["--workers", "16"]`.
+      keywords: values from the record of a run, which take precedence over `arguments`.
+
+    Raises:
+      Refused: the file or its function does not exist, a keyword is unknown or has the wrong type, a keyword
+        named ...learning_rate is not positive, one named ...momentum is outside [0, 1), or the config itself
+        raises `Refused`.
+    """
+    file = home.expanded(path)
+    if not file.is_file():
+        near = sorted(str(p) for p in file.parent.glob("*.py")) if file.parent.is_dir() else []
+        cure = (
+            f"there are: {', '.join(near)}"
+            if near
+            else "configs/ is part of the repository; run jaxdist new mine to create a config"
+        )
+        raise Refused(f"{path}: no such config; {cure}")
+    limits.check(limits.SMALL_FILE_BYTES, file.stat().st_size, path)
+    # Restores the working directory: a config that changes it must not move the run's folder.
+    with contextlib.chdir("."), config_dependencies.recording_opened_files() as opened:
+        build = getattr(load(file), "experiment", None)
+        if not callable(build):
+            raise Refused(
+                f"{path} defines no experiment(); write def experiment(*, workers: int = 8)"
+            )
+        called = command_line.read(build, arguments, program=f"jaxdist train {path}").arguments
+        if keywords is not None:
+            called = _as_recorded(called, keywords)
+        # A user who did not write this command line has no flags to change.
+        with flag_names.of(build) if keywords is None else contextlib.nullcontext():
+            _check_values(path, called)
+            experiment = build(**called)
+    if not isinstance(experiment, Experiment):
+        raise Refused(
+            f"{path}: experiment() returned {type(experiment).__name__}: expected a jd.Experiment"
+        )
+    modules = {**provenance.modules(file), **config_dependencies.checksums(opened, file)}
+    source = source_of(file)
+    share = of_this_site(experiment)
+    given = as_json(called), source, file, modules, tuple(arguments)
+    return Config(share, *given, function=build, stop=share.stop)
+
+
+def _as_recorded(called: Mapping[str, Any], keywords: Mapping[str, Any]) -> dict[str, Any]:
+    """The recorded keywords, with the types of the parsed command line where the values are equal."""
+    return {
+        name: called[name] if name in called and as_json(called[name]) == value else value
+        for name, value in keywords.items()
+    }
+
+
+def _check_values(path: str, called: Mapping[str, Any]) -> None:
+    """Refuses NaN, and values out of range or past the limit for a keyword's name."""
+    for name, value in called.items():
+        if isinstance(value, float) and value != value:
+            raise Refused(f"{path}: {name}={value} is not a number; --help shows all options")
+        _check_range(path, name, value)
+        for size in value if isinstance(value, tuple | list) else [value]:
+            if name in limits.OPTIONS and type(size) is int:
+                limits.check(limits.OPTIONS[name], size, f"--{name.replace('_', '-')}")
+
+
+def _check_range(path: str, name: str, value: Any) -> None:
+    """Refuses learning rates and momenta out of range, which optax accepts."""
+    number = isinstance(value, int | float) and not isinstance(value, bool)
+    if number and name.endswith("learning_rate") and not 0 < value < math.inf:
+        raise Refused(f"{path}: {name}={value}: expected more than 0 and finite; write {name}=0.1")
+    if number and name.endswith("momentum") and not 0 <= value < 1:
+        raise Refused(
+            f"{path}: {name}={value}: expected at least 0 and less than 1; write {name}=0.9"
+        )
+
+
+def read_recorded(
+    folder: Path, *, config: str | None = None, log: Log = lambda line: None
+) -> Config:
+    """Reads the config of an existing run, and calls it with the run's keywords.
+
+    No file in the run's folder is ever executed; `jaxdist/run/record/provenance.py` explains the rules.
+
+    Args:
+      folder: the run's folder.
+      config: the config file given by the user. None: the file named in the record, if this user has signed
+        the record and the program in the file has not changed.
+      log: called with a line for the user if modules or versions have changed.
+
+    Raises:
+      Refused: the folder does not hold a run, its record was not written by this user, the config has changed
+        or is missing, or the config is inside the folder. Nothing was executed.
+    """
+    record = run_folder.read_record(folder, near=config)
+    path, keywords = config or record["config"], record["keywords"]
+    if not record["config"]:
+        if not config:
+            raise Refused(
+                f"{folder} was written by jd.train, which has no config file; write --config FILE with a "
+                "config whose experiment() returns the same experiment by default"
+            )
+        keywords = {}
+    if not paths.is_remote(folder) and Path(path).resolve().is_relative_to(folder.resolve()):
+        raise Refused(
+            f"{path} is inside {folder}, and files in a run's folder are never executed: read it, copy it "
+            "to another folder, and write --config FILE"
+        )
+    if config is None:
+        _check_signed_by_user(folder, record)
+    made = read(path, _recorded_arguments(record), keywords=keywords)
+    made = with_inputs_of(made, folder)
+    now = {
+        "source": made.source,
+        "modules": made.modules,
+        "versions": run_folder.environment_versions(),
+    }
+    if lines := provenance.changed(record, now):
+        log(f"changed since {folder} was created: {'; '.join(lines)}")
+    return made
+
+
+def of_this_site(experiment: Experiment) -> Experiment:
+    """The share of an experiment that this site trains; without `joint`, the whole experiment."""
+    if experiment.joint is None:
+        return experiment
+    from jaxdist.run.joint.site_experiment import share_of_job
+
+    return share_of_job(experiment)
+
+
+def with_inputs_of(config: Config, folder: Path) -> Config:
+    """The config of a site with the encoding of the inputs that its run has; any other config as it is."""
+    if config.experiment.joint is None:
+        return config
+    from jaxdist.run.joint import site_experiment
+
+    if not site_experiment.is_fitted(config.experiment):
+        return config
+    fitted = site_experiment.fitted(config.experiment, site_experiment.stored(folder))
+    return config._replace(experiment=fitted)
+
+
+def _recorded_arguments(record: Mapping[str, Any]) -> list[str]:
+    """The command line in a record, which is not trusted: empty if it has other options than keywords."""
+    words = record.get("arguments")
+    if not isinstance(words, list) or not all(isinstance(word, str) for word in words):
+        return []
+    asks = any(word in command_line.HELP or word.startswith("--tyro") for word in words)
+    return [] if asks else words
+
+
+def _check_signed_by_user(folder: Path, record: dict[str, Any]) -> None:
+    path = record["config"]
+    unsigned = "signature" not in record and unsigned_records.written_here(folder)
+    if not (unsigned or provenance.is_signed_by_user(record)):
+        raise Refused(
+            f"{folder} was not created by you on this machine, so its config {path} is not executed: read "
+            "that file, and write --config FILE to run it"
+        )
+    try:
+        text = source_of(Path(path))
+    except (OSError, ValueError, SyntaxError):
+        raise Refused(f"the config of {folder}, {path}, is missing: write --config FILE") from None
+    if not config_diff.same_program(record["source"], text):
+        raise Refused(
+            f"{path} has changed since {folder} was created "
+            f"({config_diff.difference(record['source'], text)}); write --config {path} to run it as it is"
+        )

@@ -1,0 +1,85 @@
+"""Trains a config in a folder: locks the folder, prepares the run, and runs the training loop."""
+
+import contextlib
+from pathlib import Path
+
+from jaxdist.lifecycle.watchdog import NOBODY, Watch
+from jaxdist.processes import signals
+from jaxdist.run.config.config_file import Config
+from jaxdist.run.context import RunContext
+from jaxdist.run.loop import input_pipeline, outcome, throughput
+from jaxdist.run.loop.hooks import Hook
+from jaxdist.run.loop.outcome import Outcome
+from jaxdist.run.loop.preparing import prepare
+from jaxdist.run.loop.restore_or_init import Resume
+from jaxdist.run.loop.tracker import tracking
+from jaxdist.run.loop.training_loop import TrainingLoop
+from jaxdist.run.record import compiled_programs, folder_lock, run_folder
+from jaxdist.run.warm_start import NOTHING, InitFrom
+from jaxdist.type_aliases import Log
+
+
+def train(
+    config: Config,
+    folder: Path,
+    *,
+    resume: Resume = "auto",
+    log: Log = print,
+    watch: Watch = NOBODY,
+    init_from: InitFrom = NOTHING,
+) -> Outcome:
+    """Trains an experiment, or resumes it from the newest checkpoint in its folder.
+
+    Args:
+      config: the result of `config_file.read`.
+      folder: the run's folder (see `jaxdist/storage/paths.py`), created if missing. Its files are listed in
+        `jaxdist/run/record/run_folder.py`.
+      resume: `"must"` rejects a folder without a checkpoint, `"never"` a folder with one.
+      log: shows a message to the user.
+      watch: is notified of each phase of the loop.
+      init_from: another run, from whose newest checkpoint a new run starts.
+
+    Raises:
+      Refused: the folder holds another experiment or is in use, or the first batch is not fit for training.
+        Nothing was changed.
+      NotFinite: a loss, a gradient or a parameter is not finite; the message names step, worker and leaf.
+        Earlier checkpoints are kept.
+      NoRoom: the disk is full, or the folder was removed.
+    """
+    with contextlib.ExitStack() as stack:
+        assert_lock_held = stack.enter_context(folder_lock.locked(folder, log=log, now=watch.now))
+        context = RunContext(folder, log, watch, assert_lock_held)
+        hooks: list[Hook] = []
+        if (joint := config.experiment.joint) is not None:
+            from jaxdist.run.joint.site import joining
+
+            site = stack.enter_context(joining(joint, config, context))
+            config, hooks = site.config, [site]
+        stop_requested = stack.enter_context(signals.stop_requested(log))
+        store_programs = stack.enter_context(compiled_programs.cached_in(folder))
+        stack.enter_context(run_folder.marking_divergence(folder))
+
+        run = prepare(config, context, hooks, resume=resume, init_from=init_from)
+        hooks = [] if run.is_complete else hooks
+        watch, seconds = throughput.phase_seconds(watch)
+        context = context._replace(watch=watch, stop_requested=stop_requested)
+        with contextlib.ExitStack() as training:
+            tracker = training.enter_context(
+                tracking(run, context, hooks, after_write=store_programs)
+            )
+            batches = training.enter_context(
+                input_pipeline.batches_of_run(run, loaded=watch.loaded)
+            )
+            for hook in hooks:
+                training.enter_context(hook.running(run))
+            loop = TrainingLoop(
+                run, context, run.trainer, tracker, batches, run.state, run.first_step, hooks
+            )
+            loop.train()
+
+        watch.enter("end", loop.step)
+        result = outcome.finish_run(run, context, loop.state, loop.step, finished=tracker.is_over())
+        store_programs()
+    if loop.step > run.first_step:
+        log(throughput.phase_summary(seconds()))
+    return result

@@ -1,0 +1,138 @@
+"""Compiles the measure of an evaluation: for one model, or for each worker's model."""
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import jax
+import numpy as np
+from jax import lax
+from jax.sharding import Mesh, NamedSharding, PartitionSpec, make_single_device_sharding
+
+from jaxdist import keys, worker
+from jaxdist.execution import worker_map
+from jaxdist.execution.model_calls import of_model
+from jaxdist.execution.placement import local_workers, put_batch, rows_in
+from jaxdist.execution.worker_axes import NO_AXES, WorkerAxes
+from jaxdist.type_aliases import Params, PyTree
+
+# Keys of measures are folded with this number first. No run has so many steps, so no step uses such a key.
+MEASURE = np.uint32(2**32 - 1)
+
+
+def traced_measure(
+    measure: Callable[[Params, PyTree, jax.Array], PyTree],
+    params: Params,
+    batch: PyTree,
+    *,
+    per_worker: bool = False,
+    axes: WorkerAxes = NO_AXES,
+) -> Any:
+    """The jaxpr of a measure for one model.
+
+    Args:
+      measure: as for `measure_on`.
+      params: parameters of one model, as arrays or shapes.
+      batch: arrays or shapes.
+      per_worker: whether the first axis of the batch is the worker axis.
+      axes: those over which a worker is spread.
+
+    Example:
+      >>> traced_measure(lambda params, batch, key: batch.sum(), np.ones(3), np.ones((4, 3))).out_avals
+      [ShapedArray(float32[])]
+    """
+
+    def shape(x: Any) -> jax.ShapeDtypeStruct:
+        whole = jax.eval_shape(lambda: x) if np.isscalar(x) else x
+        dtype = jax.dtypes.canonicalize_dtype(whole.dtype, allow_extended_dtype=True)
+        return jax.ShapeDtypeStruct(whole.shape[per_worker:], dtype)
+
+    key = jax.eval_shape(lambda: keys.key(0))
+    return jax.make_jaxpr(of_model(measure, axes))(params, jax.tree.map(shape, batch), key)
+
+
+class Measure(NamedTuple):
+    """The jitted functions of a measure on a mesh.
+
+    The results of a worker stay on that worker's devices, so processes do not wait for each other and may be
+    at different batches. They wait only if the parameters of one worker are spread over several processes.
+
+    Attributes:
+      put: `put(batch)` -> the batch on the devices, for `readout` and `workers`. With `per_worker` it may
+        have the rows of this process's workers only.
+      readout: `readout(params, batch, index)` -> the measure of one model. With `per_worker`, one measure for
+        the examples of each worker: leaves `[workers, ...]`.
+      workers: `workers(points, batch, index)` -> the measure of each worker's model, leaves `[workers, ...]`.
+      sharding: the sharding of leaves `[workers, ...]`.
+      alone: `alone(params, batch, index)` -> `readout` on one device of this process, of a batch on the host.
+    """
+
+    put: Callable[[PyTree], PyTree]
+    readout: Callable[[Params, PyTree, np.int32], PyTree]
+    workers: Callable[[Params, PyTree, np.int32], PyTree]
+    sharding: NamedSharding
+    alone: Callable[[Params, PyTree, np.int32], PyTree]
+
+
+def measure_on(
+    mesh: Mesh,
+    measure: Callable[[Params, PyTree, jax.Array], PyTree],
+    *,
+    workers: int,
+    seed: int,
+    per_worker: bool = False,
+    axes: WorkerAxes = NO_AXES,
+) -> Measure:
+    """Compiles a measure for a mesh, once for each shape of a batch.
+
+    Args:
+      mesh: the mesh of a trainer.
+      measure: `measure(params, batch, key)` -> a pytree of arrays, for one model. It must not communicate.
+      workers: number of workers.
+      seed: seed of the keys. Batch number `index` gets the same key at every evaluation and for every worker.
+      per_worker: whether each worker has its own examples: leaves `[workers, examples, ...]`.
+      axes: those over which a worker is spread.
+
+    Example:
+      >>> import jax.numpy as jnp, jaxdist as jd
+      >>> mesh = jax.make_mesh((2,), ("worker",), axis_types=(jax.sharding.AxisType.Auto,))
+      >>> error = measure_on(mesh, lambda x, batch, key: jnp.sum(batch - x), workers=4, seed=0)
+      >>> batch = error.put(np.float32([1, 2, 3]))
+      >>> float(error.readout(jnp.float32(1.0), batch, np.int32(0)))
+      3.0
+      >>> error.workers(jnp.float32([0, 1, 2, 3]), batch, np.int32(0)).tolist()
+      [6.0, 3.0, 0.0, -3.0]
+    """
+    replicated = NamedSharding(mesh, PartitionSpec())
+    of_workers = NamedSharding(mesh, PartitionSpec(worker.AXIS))
+    where = of_workers if per_worker else replicated
+
+    def keyed(params: Params, batch: PyTree, index: jax.Array) -> PyTree:
+        key = jax.random.fold_in(jax.random.fold_in(keys.key(seed), MEASURE), index)
+        return of_model(measure, axes)(params, batch, key)
+
+    def over_workers(axis_of_params: int | None) -> Callable[..., PyTree]:
+        in_axes = (axis_of_params, 0 if per_worker else None, None)
+        return worker_map.over_workers(keyed, in_axes, 0, workers=workers, mesh=mesh)
+
+    def jitted(function: Callable[..., PyTree], result: NamedSharding) -> Callable[..., PyTree]:
+        return jax.jit(lambda *args: lax.with_sharding_constraint(function(*args), result))
+
+    held = local_workers(mesh, workers)
+
+    def put(batch: PyTree) -> PyTree:
+        rows = rows_in(batch, held, workers=workers, axis=0) if per_worker else None
+        return put_batch(batch, jax.tree.map(lambda _: where, batch), rows)
+
+    jitted_alone = jax.jit(keyed)
+
+    def alone(params: Params, batch: PyTree, index: np.int32) -> PyTree:
+        device = make_single_device_sharding(mesh.local_devices[0])
+        return jitted_alone(params, put_batch(batch, jax.tree.map(lambda _: device, batch)), index)
+
+    return Measure(
+        put=put,
+        readout=jitted(over_workers(None), of_workers) if per_worker else jitted(keyed, replicated),
+        workers=jitted(over_workers(0), of_workers),
+        sharding=of_workers,
+        alone=alone,
+    )

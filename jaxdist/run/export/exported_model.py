@@ -1,0 +1,485 @@
+"""The trained model of a run, for whoever does not have the program that trained it.
+
+A run writes at each start into model/ of its folder:
+
+    model.json          how the parameters follow from a checkpoint, their names, and `Task.metadata`
+    predict.stablehlo   a program from parameters and inputs to the model's output
+    readout.stablehlo   a program from a checkpoint to the parameters, where `readout_ir` do not suffice
+    client.stablehlo    the same for the model of one client, if it has personal parameters
+
+`jaxdist export RUN --to FOLDER` writes the parameters themselves, as params.safetensors.
+"""
+
+import json
+import os
+import re
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import cache, cached_property
+from pathlib import Path
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax.sharding import make_single_device_sharding
+from jax.tree_util import GetAttrKey
+from safetensors import deserialize
+from safetensors import numpy as safetensors
+
+from jaxdist import limits
+from jaxdist.adapter.abstract import abstract_model
+from jaxdist.adapter.filling import filled
+from jaxdist.adapter.leaves import name_of, path_of, text_of
+from jaxdist.any_mesh import under_any_mesh
+from jaxdist.checkpoint import orbax_arrays
+from jaxdist.checkpoint.reading import read_arrays
+from jaxdist.data import aligned_arrays
+from jaxdist.errors import NoRoom, Refused
+from jaxdist.processes import coordinator
+from jaxdist.processes.global_arrays import host_device
+from jaxdist.run.export import readout_ir
+from jaxdist.run.saved_state import CHECKPOINTS, FROZEN
+from jaxdist.storage import paths
+from jaxdist.type_aliases import PyTree
+
+Name = list[str | int]
+
+FOLDER, ABOUT = "model", "model.json"
+READOUT, PREDICT, PARAMS = "readout.stablehlo", "predict.stablehlo", "params.safetensors"
+OF_CLIENT = "client.stablehlo"
+# JAX can lower for all of these without having the devices, and the file is hardly larger for it.
+PLATFORMS = ("cpu", "cuda", "tpu")
+# The types of safetensors that have the names of NumPy, and those that NumPy alone does not know.
+TYPES = {
+    f"{kind[0].upper()}{bits}": f"{kind}{bits}"
+    for kind in ("int", "uint")
+    for bits in (8, 16, 32, 64)
+}
+TYPES |= {"F16": "float16", "F32": "float32", "F64": "float64", "C64": "complex64", "BOOL": "bool"}
+TYPES |= {"BF16": "bfloat16", "F8_E4M3": "float8_e4m3fn", "F8_E5M2": "float8_e5m2"}
+TYPES |= {f"F8_{kind}FNUZ": f"float8_{kind.lower()}fnuz" for kind in ("E4M3", "E5M2")}
+TYPES |= {"F8_E8M0": "float8_e8m0fnu"}
+# The option of JAX with a pattern of what to remove from the names of source files.
+SOURCES = "jax_hlo_source_file_canonicalization_regex"
+# Where a state has its frozen entries.
+ONCE = "shared.frozen"
+
+
+@dataclass(frozen=True, eq=False, repr=False)
+class Model:
+    """A trained model; made by `jd.load_model`.
+
+    Attributes:
+      step: the step at which the parameters were saved.
+      method: the name of the algorithm that trained them.
+      metadata: that of the task: names of classes, columns, a tokenizer.
+      names: the path of each parameter.
+      data: the parameters in this order.
+      program: the serialized function of `predict`; empty if there is none.
+      merged: the parameters in a model of the type of `like`; None if `jd.load_model` was given none.
+      ties: for each further path of a tied parameter, its name in `names` and the name of that path.
+      worker: whose personal parameters these are; None means their mean, or that the model has none.
+      head_of: `head_of(worker)` -> that worker's model, or None if the folder does not have it. It is None
+        itself if the caller has chosen a worker, or if there are no personal parameters.
+    """
+
+    step: int
+    method: str
+    metadata: dict[str, Any]
+    names: Sequence[Name]
+    data: Sequence[Any]
+    program: bytes
+    merged: Any = None
+    ties: Sequence[Any] = ()
+    worker: int | str | None = None
+    head_of: "Callable[[str], Model | None] | None" = None
+
+    def __repr__(self) -> str:
+        count = sum(x.size for x in self.data)
+        return f"Model({count:,} parameters at step {self.step}, metadata={[*self.metadata]})"
+
+    @cached_property
+    def params(self) -> PyTree:
+        """The parameters: a model of the type of `like`, or without it nested dicts as those of Flax."""
+        return tree_of(self.names, self.data) if self.merged is None else self.merged
+
+    @under_any_mesh
+    def predict(self, inputs: PyTree) -> PyTree:
+        """The model's output for inputs `[examples, ...]`, as `Task.predict`.
+
+        Raises:
+          Refused: the model has no program.
+        """
+        # JAX would read the arrays of the caller later, who may write the next inputs into them.
+        return self._call([*self.data], jax.tree.map(aligned_arrays.constant, inputs))
+
+    @cached_property
+    def _call(self) -> Callable[..., PyTree]:
+        return jax.jit(self._exported().call)
+
+    def _exported(self) -> Any:
+        if not self.program:
+            raise Refused(
+                "the task has no predict or no example, or predict depends on the number of examples; write "
+                "jd.tasks.Task(..., predict=lambda params, inputs: model.apply(params, inputs), "
+                "example=inputs[:1]), or use the parameters: jaxdist export RUN --to model.safetensors"
+            )
+        return _deserialized(self.program)
+
+    @under_any_mesh
+    def bound_program(self) -> bytes:
+        """The program with the parameters as constants, in the portable format of `jax.export`."""
+        exported = self._exported()
+        (_, inputs), _ = jax.tree.unflatten(exported.in_tree, map(shape_of, exported.in_avals))
+        data = jax.device_get([*self.data])
+
+        def bound(inputs: PyTree) -> PyTree:
+            return exported.call(data, inputs)
+
+        return portable(bound, inputs)
+
+
+def load_model(
+    folder: str | os.PathLike[str],
+    *,
+    step: int | None = None,
+    worker: int | str | None = None,
+    like: Any = None,
+) -> Model:
+    """Loads a trained model, without the program that trained it.
+
+    Args:
+      folder: a run's folder, or one that `jaxdist export RUN --to FOLDER` has written; a path or a URL.
+      step: the step of the checkpoint. None means the newest intact one.
+      worker: in a run with `Task.personal`, whose model to load, as it was evaluated: the index of a worker
+        of this run or of a client, or a name in `metadata["workers"]`. None means the readout.
+      like: a model of the type that `params` is to have, such as an NNX or Equinox module; it is not changed.
+        It may have shapes for arrays, or be a function that makes the model from no argument or from a key,
+        which is only traced. Arrays are matched by path, and are sharded like its own, or as it annotates
+        them if a mesh is set. Random keys are not stored: they are those of `like`, or else new ones.
+
+    Raises:
+      Refused: the folder has no model, no checkpoint yet, or no personal parameters of this worker; or `like`
+        has other paths, shapes or dtypes.
+
+    Example:
+      >>> import tempfile, optax, jaxdist as jd
+      >>> task = jd.tasks.digits(2)
+      >>> experiment = jd.Experiment(
+      ...     algorithm=jd.all_reduce(optax.adam(0.01)), task=task, steps=2, workers=2
+      ... )
+      >>> with tempfile.TemporaryDirectory() as folder:
+      ...     _ = jd.train(experiment, folder, say=lambda line: None)
+      ...     model = jd.load_model(folder)
+      >>> model.predict(task.example).shape, sorted(model.params)
+      ((1, 10), ['Dense_0', 'Dense_1'])
+    """
+    model = _stored(paths.folder(folder), step, worker)
+    if like is None:
+        return model
+    stored = dict(zip(map(name_of, model.names), model.data, strict=True))
+    return replace(model, merged=filled(abstract_model(like), stored, ties=model.ties))
+
+
+@under_any_mesh
+def _stored(root: Path, step: int | None, worker: int | str | None) -> Model:
+    exported = paths.exists(root / ABOUT)
+    source = root if exported else root / FOLDER
+    try:
+        about = read_about(source)
+    except (NoRoom, Refused):  # the store has failed for minutes, or the file is too large
+        raise
+    except (OSError, ValueError):
+        raise Refused(
+            f"{root} has no trained model: expected the folder of a run that has saved a checkpoint, or one "
+            "that `jaxdist export RUN --to FOLDER` has written"
+        ) from None
+    has_heads = bool({"clients", "personal"} & about.keys())
+    if worker is not None and not has_heads:
+        raise Refused(
+            f"worker={worker!r}, but {root} is not a run with personal parameters: all workers have the "
+            "same model; leave it out"
+        )
+    if exported:
+        stored = _arrays_of(paths.read(root / PARAMS))
+        data, at = [stored[str(i)] for i in range(len(stored))], about["step"]
+    elif worker is not None and (clients := about.get("clients")):
+        index = _client(root, about, worker, clients["count"])
+        readout = clients["readout"] or paths.read(program_in(source, OF_CLIENT, about))
+        place = [*map(np.int32, divmod(index, clients["count"] // clients["workers"]))]
+        data, at = _read_data(root, clients["arrays"], readout, step, about["format"], place)
+    else:
+        readout = about.get("readout") or paths.read(program_in(source, READOUT, about))
+        data, at = _read_data(root, about["arrays"], readout, step, about.get("format", 3))
+        if worker is not None:
+            data = _with_personal(root, about, data, worker, step=at)
+    method, metadata, names = about["method"], about["metadata"], about["parameters"]
+    program = paths.read(program_in(source, PREDICT, about))
+    whose = about.get("worker") if worker is None else worker
+    model = Model(
+        at, method, metadata, names, data, program, ties=about.get("ties", ()), worker=whose
+    )
+    if exported and whose is not None:  # it has one head, and rows of other workers are to say so
+        names = metadata.get("workers", [])
+        name = (
+            whose
+            if whose in names or not str(whose).isdecimal()
+            else dict(enumerate(names)).get(int(whose))
+        )
+        return replace(model, worker=name or whose, head_of={name: model}.get)
+    if worker is not None or not has_heads:
+        return model
+
+    @cache
+    def head_of(name: str) -> Model | None:
+        if name not in metadata.get("workers", ()):
+            return None
+        try:
+            return _stored(root, at, name)
+        except Refused:  # that of another site
+            return None
+
+    return replace(model, head_of=head_of)
+
+
+def _client(root: Path, about: Mapping[str, Any], worker: int | str, count: int) -> int:
+    """The index of one of the `count` clients of a run."""
+    # A site of `jd.Joint` has only some of the workers.
+    names = about["metadata"].get("workers", [])[about.get("first", 0) :][:count]
+    if (
+        worker not in names
+        and str(worker) in names
+        and str(names.index(str(worker))) != str(worker)
+        and worker in range(count)
+    ):
+        raise Refused(
+            f"worker={worker!r} may be the worker named {str(worker)!r}, or that at this index, "
+            f"{names[int(worker)]!r}: write its name in quotes"
+        )
+    index = names.index(str(worker)) if str(worker) in names else str(worker)
+    if str(index) not in map(str, range(count)):
+        known = f", or one of {names}" if names else ""
+        raise Refused(
+            f"worker={worker!r} is not in {root}; write a number from 0 to {count - 1}{known}"
+        )
+    return int(index)
+
+
+@coordinator.alone()
+def _with_personal(
+    root: Path, about: Mapping[str, Any], data: list[Any], worker: int | str, *, step: int
+) -> list[Any]:
+    """The readout with a worker's personal parameters. Runs of release 0.2.0 know no more of its model."""
+    personal = about["personal"]
+    cpu = make_single_device_sharding(host_device())
+    like = [
+        (name, jax.ShapeDtypeStruct(tuple(shape), jnp.dtype(dtype), sharding=cpu))
+        for _, (name, shape, dtype) in personal
+    ]
+    count = like[0][1].size // data[personal[0][0]].size
+    index = _client(root, about, worker, count)
+    restored = read_arrays(root / CHECKPOINTS, like, step=step, partial=about["format"])
+    assert restored is not None, "a named step is read or refused"
+    mine = {
+        i: x.reshape(count, *data[i].shape)[index]
+        for (i, _), x in zip(personal, restored.state, strict=True)
+    }
+    return [mine.get(i, x) for i, x in enumerate(data)]
+
+
+def read_about(source: Path) -> dict[str, Any]:
+    """The description of the model in a folder."""
+    limits.check(limits.SMALL_FILE_BYTES, paths.size(source / ABOUT), source / ABOUT)
+    return limits.parsed_json(paths.read(source / ABOUT), source / ABOUT)
+
+
+def program_in(source: Path, name: str, about: Mapping[str, Any]) -> Path:
+    """The file of a program. Those of a run that was started again stand beside the earlier ones."""
+    return source / f"{about.get('prefix', '')}{name}"
+
+
+def is_in(folder: Path) -> bool:
+    """Whether a run has what `load_model` needs; runs of earlier releases do not."""
+    return paths.exists(folder / FOLDER / ABOUT)
+
+
+def write_model(folder: Path, model: Model) -> int:
+    """Writes a model into a folder, and returns its size in bytes."""
+    about = {
+        "step": model.step,
+        "method": model.method,
+        "metadata": model.metadata,
+        "parameters": [*model.names],
+        "ties": [*model.ties],
+        "worker": model.worker if model.worker is None else str(model.worker),
+    }
+    check_dtypes(model)
+    arrays = {str(i): np.asarray(x, order="C") for i, x in enumerate(model.data)}
+    files = {
+        PARAMS: safetensors.save(arrays),
+        PREDICT: model.program,
+        ABOUT: json.dumps(about).encode(),  # last: without it the folder has no model
+    }
+    with paths.explain_os_errors(folder.parent, folder.name):
+        paths.make(folder)
+        for name, data in files.items():
+            paths.write(folder / name, data)
+    return sum(map(len, files.values()))
+
+
+def check_dtypes(model: Model) -> None:
+    """Refuses a model that a safetensors file cannot hold."""
+    for name, x in zip(model.names, model.data, strict=True):
+        if str(x.dtype) not in TYPES.values():
+            raise Refused(
+                f"the parameter {text_of(name)} is {x.dtype}, which safetensors cannot store; use the model "
+                "with jd.load_model(RUN), or export a program: --to model.stablehlo"
+            )
+
+
+def _arrays_of(file: bytes) -> dict[str, np.ndarray]:
+    """The arrays in a safetensors file, also of types that its own reader for NumPy lacks."""
+    return {
+        name: np.frombuffer(x["data"], jnp.dtype(TYPES[x["dtype"]])).reshape(x["shape"])
+        for name, x in deserialize(file)
+    }
+
+
+@coordinator.alone()
+def _read_data(
+    root: Path,
+    wanted: list[Any],
+    readout: bytes | dict[str, Any],
+    step: int | None,
+    form: int,
+    indices: Sequence[Any] = (),
+) -> tuple[list[Any], int]:
+    """The parameters of a run at a step, and that step.
+
+    Args:
+      root: the run's folder.
+      wanted: the arrays of a state that the readout needs.
+      readout: from these to the parameters.
+      step: of the checkpoint.
+      form: the format of checkpoints (`manifest.FORMAT`) in which the arrays have these names.
+      indices: further arguments of `readout`, which it also returns last.
+    """
+    cpu = make_single_device_sharding(host_device())
+    like = {
+        name: jax.ShapeDtypeStruct(tuple(shape), jnp.dtype(dtype), sharding=cpu)
+        for name, shape, dtype in wanted
+    }
+    # Frozen entries are stored once for all checkpoints.
+    frozen = {name: x for name, x in like.items() if name.startswith(ONCE)}
+    changing = [(name, x) for name, x in like.items() if name not in frozen]
+    restored = read_arrays(root / CHECKPOINTS, changing, step=step, partial=form)
+    if restored is None:
+        raise Refused(f"{root} has no checkpoint yet; run jaxdist train first")
+    arrays = {name: x for (name, _), x in zip(changing, restored.state, strict=True)}
+    if frozen:
+        stored = [(name.removeprefix(ONCE).lstrip("."), x) for name, x in frozen.items()]
+        entries = read_arrays(root / FROZEN, stored, partial=form)
+        if entries is None:
+            raise Refused(f"{root / FROZEN} is gone, which holds parameters of this run")
+        arrays |= dict(zip(frozen, entries.state, strict=True))
+    data = [*(arrays[name] for name in like), *indices]
+    if isinstance(readout, bytes):
+        results = [*_deserialized(readout).call(*data)]
+    else:
+        results = readout_ir.taken(readout, data)
+    return results[: len(results) - len(indices)], restored.step
+
+
+def portable(function: Callable[..., PyTree], *shapes: PyTree) -> bytes:
+    """A function in the portable format of `jax.export`, for arguments of these shapes.
+
+    JAX writes into it where each operation stands in the sources. Whoever publishes a model would name the
+    folders of its authors, so the files have no names here.
+    """
+    before = getattr(jax.config, SOURCES)
+    jax.config.update(SOURCES, ".*")
+    try:
+        exported = jax.export.export(jax.jit(function), platforms=PLATFORMS)(*shapes)
+        return bytes(exported.serialize())
+    finally:
+        jax.config.update(SOURCES, before)
+
+
+def is_readable(program: bytes) -> bool:
+    """Whether this JAX can read a stored program; true if there is none."""
+    try:
+        return not program or bool(_deserialized(program))
+    except Refused:
+        return False
+
+
+def _deserialized(program: bytes) -> Any:
+    """A program from a file, which somebody else may have written: it may compute, but not call Python.
+
+    Raises:
+      Refused: it calls a function of the host, or this JAX cannot read it.
+    """
+    try:
+        exported = jax.export.deserialize(bytearray(program))
+        text = exported.mlir_module()
+    except Exception as error:  # Flatbuffers raises several types for a damaged file.
+        why = (
+            "reads programs for six months, and that of this model is older"
+            if "older than" in str(error)
+            else "cannot read the model's program, which is damaged, or of an older JAX, or of a newer one "
+            "(then run pip install -U jax)"
+        )
+        raise Refused(
+            f"JAX {jax.__version__} {why}. To renew it, repeat the jaxdist train or jd.train that made the "
+            "run, which trains nothing again, and export it again if this is an export. The parameters need "
+            "no program: jaxdist export RUN --to model.safetensors"
+        ) from error
+    if calls := sorted({*re.findall(r"custom_call @(\w*callback\w*)", text)}):
+        raise Refused(
+            f"the model's program calls {calls[0]}, a function of the host: it is not run"
+        )
+    return exported
+
+
+def shape_of(x: Any) -> jax.ShapeDtypeStruct:
+    """Shape and dtype of an array, without its sharding."""
+    return jax.ShapeDtypeStruct(x.shape, x.dtype)
+
+
+def without_keys(params: PyTree) -> list[tuple[Any, Any]]:
+    """The parameters with their paths, without random keys."""
+    flat = jax.tree_util.tree_leaves_with_path(params)
+    return [(path, x) for path, x in flat if not (hasattr(x, "dtype") and orbax_arrays.is_key(x))]
+
+
+def names_of(flat: Sequence[tuple[Any, Any]]) -> list[Name]:
+    """Keys, fields and positions of each path, without those inside boxes of Flax, such as `nnx.Param`."""
+    names = [path_of(path) for path, _ in flat]
+    below = Counter(name[:n] for name in names for n in range(len(name)))
+    # A field "value" beside others is no box.
+    boxed = [path[-1:] == (GetAttrKey("value"),) for path, _ in flat]
+    return [
+        [*(name[:-1] if is_boxed and below[name[:-1]] == 1 else name)]
+        for name, is_boxed in zip(names, boxed, strict=True)
+    ]
+
+
+def tree_of(names: Sequence[Name], leaves: Sequence[Any]) -> PyTree:
+    """The leaves in nested dicts, by their paths.
+
+    >>> tree_of([["a", "b"], ["a", "c"], ["d"]], [1, 2, 3])
+    {'a': {'b': 1, 'c': 2}, 'd': 3}
+    >>> tree_of([[]], [1])
+    1
+    """
+    if [*names] == [[]]:
+        return leaves[0]
+    tree: dict[Any, Any] = {}
+    for (*path, last), leaf in zip(names, leaves, strict=True):
+        inside = tree
+        for name in path:
+            inside = inside.setdefault(name, {})
+        inside[last] = leaf
+    return tree

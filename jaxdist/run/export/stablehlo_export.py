@@ -1,0 +1,253 @@
+"""Writes the model of a run as programs, so that `jd.load_model` needs none of the user's."""
+
+import json
+from collections.abc import Callable, Mapping
+from functools import partial
+from itertools import compress
+from pathlib import Path
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import jax
+import jax.numpy as jnp
+from jax import lax
+from jax.extend.core import jaxpr_as_fun
+from jax.sharding import Mesh
+
+from jaxdist.adapter.filling import new_key, ties_of
+from jaxdist.algorithms.base import State
+from jaxdist.algorithms.optax_tools.jaxprs import pruned
+from jaxdist.checkpoint import orbax_arrays
+from jaxdist.execution import program
+from jaxdist.execution.model_calls import of_model
+from jaxdist.execution.state_sharding import default_mesh
+from jaxdist.execution.step import StepSpec
+from jaxdist.execution.trainer import Trainer
+from jaxdist.execution.worker_axes import WorkerAxes
+from jaxdist.features.personal import with_one_client
+from jaxdist.processes.global_arrays import host_device
+from jaxdist.run.export import readout_ir
+from jaxdist.run.export.exported_model import (
+    ABOUT,
+    FOLDER,
+    OF_CLIENT,
+    PREDICT,
+    READOUT,
+    Model,
+    is_readable,
+    names_of,
+    portable,
+    program_in,
+    read_about,
+    shape_of,
+    without_keys,
+)
+from jaxdist.storage import manifest, paths
+from jaxdist.tasks.base import Task
+from jaxdist.type_aliases import PyTree
+
+# The folders with the model of a trainer. Each start of a run has a trainer, which several runs may share.
+_WRITTEN: WeakKeyDictionary[Trainer, set[Path]] = WeakKeyDictionary()
+
+
+def write_programs(folder: Path, task: Task, trainer: Trainer, state: State) -> bool:
+    """Writes what `load_model` needs besides a checkpoint, once for each start of a run.
+
+    A run that goes on may have another `predict` and other names of classes than before, or a state whose
+    arrays have new names.
+
+    Args:
+      folder: the run's folder.
+      task: of the run.
+      trainer: of the run.
+      state: a state of the run, or its shapes.
+
+    Returns:
+      Whether the folder had another model, or none.
+    """
+    written = _WRITTEN.setdefault(trainer, set())
+    if folder in written:
+        return False
+    params = jax.eval_shape(trainer.programs.readout, state)
+    try:
+        readout, arrays = _from_state(trainer, params, _readout)
+        of_client = _from_state(trainer, params, _of_client, 2) if task.untrained.personal else None
+    except (
+        Exception
+    ):  # A readout may call the host. The run continues, and export needs its config.
+        written.add(folder)
+        return False
+    about = {
+        "method": trainer.algorithm.name,
+        "metadata": dict(task.metadata),
+        "read": [*task.read],
+        "parameters": names_of(without_keys(params)),
+        "ties": ties_of(params),
+        "arrays": arrays,
+        "format": manifest.FORMAT,
+        "readout": None if isinstance(readout, bytes) else readout,
+    }
+    programs = {PREDICT: _predict(task, params, trainer.spec.axes.names), READOUT: readout}
+    if of_client is not None:
+        programs[OF_CLIENT], arrays = of_client
+        bank, steps = trainer.algorithm.bank, programs[OF_CLIENT]
+        about["first"] = trainer.spec.first
+        about["clients"] = {
+            "count": bank.clients if bank else trainer.workers,
+            "workers": trainer.workers,
+            "arrays": arrays,
+            "readout": None if isinstance(steps, bytes) else steps,
+        }
+    programs = {name: x for name, x in programs.items() if isinstance(x, bytes)}
+    with paths.explain_os_errors(folder, FOLDER):
+        is_new = _replace(folder / FOLDER, about, programs)
+    written.add(folder)
+    return is_new
+
+
+def renew_programs(folder: Path, task: Task, trainer: Trainer, state: State) -> bool:
+    """Writes the model of a complete run again if this JAX cannot read its programs; returns whether."""
+    if not paths.exists(folder / FOLDER / ABOUT):
+        return False
+    about = read_about(folder / FOLDER)
+    names = [PREDICT] if about.get("readout") else [PREDICT, READOUT]
+    names += [OF_CLIENT] if "clients" in about and not about["clients"]["readout"] else []
+    if all(is_readable(paths.read(program_in(folder / FOLDER, x, about))) for x in names):
+        return False
+    return write_programs(folder, task, trainer, state)
+
+
+def _replace(target: Path, about: dict[str, Any], programs: Mapping[str, bytes]) -> bool:
+    """Writes a model unless it is there, so that at every moment the old or the new one can be loaded."""
+    prefix = ""
+    if paths.exists(target / ABOUT):
+        old = read_about(target)
+        prefix = old.get("prefix", "")
+        same = old == json.loads(json.dumps({**about, "prefix": prefix}))
+        if same and all(
+            paths.read(program_in(target, name, old)) == content
+            for name, content in programs.items()
+        ):
+            return False
+        prefix = "" if prefix else "new_"
+    about["prefix"] = prefix
+    paths.make(target)
+    for name, content in programs.items():
+        paths.write(program_in(target, name, about), content)
+    paths.write(target / ABOUT, json.dumps(about))
+    return True
+
+
+def _readout(spec: StepSpec, mesh: Mesh, state: State) -> PyTree:
+    return program.build(spec, mesh).readout(state)
+
+
+def _of_client(spec: StepSpec, mesh: Mesh, state: State, row: jax.Array, slot: jax.Array) -> PyTree:
+    """The model of a worker, with the personal parameters of one of its clients."""
+    if spec.algorithm.bank is not None:
+        state = with_one_client(state, slot)
+    pick = partial(lax.dynamic_index_in_dim, keepdims=False, allow_negative_indices=False)
+    return jax.tree.map(lambda x: pick(x, row), program.build(spec, mesh).evaluated_at(state))
+
+
+def _from_state(
+    trainer: Trainer, params: PyTree, read: Callable[..., PyTree], indices: int = 0
+) -> tuple[bytes | dict[str, Any], list[Any]]:
+    """A function from a state to a model, as steps or as a program, and the arrays that it reads.
+
+    Args:
+      trainer: of the run.
+      params: the shapes of the model.
+      read: `read(spec, mesh, state, *indices)` -> a model.
+      indices: the number of int32 scalars that it takes; the result takes them after the arrays.
+    """
+    mesh = default_mesh(trainer.workers, [host_device()])
+    execution = trainer.spec.execution._replace(sharding=None)  # it names axes that this mesh lacks
+    spec = trainer.spec._replace(alone=trainer.workers == 1, execution=execution)
+    state = jax.tree.map(shape_of, program.abstract_state(spec, mesh, params, ()))
+    leaves, structure = jax.tree.flatten(state)
+
+    def model(data: list[jax.Array], *given: jax.Array) -> list[jax.Array]:
+        made = jax.tree.unflatten(structure, map(_as_before, leaves, data))
+        return [*(x for _, x in without_keys(read(spec, mesh, made, *given))), *given]
+
+    data = [jax.eval_shape(jax.random.key_data, x) if orbax_arrays.is_key(x) else x for x in leaves]
+    # The indices are also results, so that the program keeps them as arguments if it does not need them.
+    given = [jax.ShapeDtypeStruct((), jnp.int32)] * indices
+    closed = jax.make_jaxpr(model)(data, *given)
+    closed, used = pruned(closed, [True] * len(closed.jaxpr.outvars))
+    signature = orbax_arrays.signature(orbax_arrays.named(state))
+    made = None if closed.consts else readout_ir.steps_of(closed.jaxpr)
+    if made is None:
+        made = portable(jaxpr_as_fun(closed), *compress(data + given, used))
+    return made, [*compress(signature, used)]
+
+
+def model_of(
+    task: Task, params: PyTree, *, step: int, method: str, axes: tuple[str, ...] = ()
+) -> Model:
+    """The model of a run whose program is known, and whose workers are spread over these axes."""
+    flat = without_keys(params)
+    names = names_of(flat)
+    data = [x for _, x in flat]
+    return Model(
+        step,
+        method,
+        dict(task.metadata),
+        names,
+        data,
+        _predict(task, params, axes),
+        ties=ties_of(params),
+    )
+
+
+def _predict(task: Task, params: PyTree, axes: tuple[str, ...]) -> bytes:
+    """The model as a program of its parameters and inputs; empty if the task does not say what it is."""
+    if task.predict is None or task.example is None:
+        return b""
+    leaves, structure = jax.tree.flatten(params)
+    predict = of_model(task.predict, WorkerAxes(axes))
+
+    def model(data: list[jax.Array], inputs: PyTree) -> PyTree:
+        given = iter(data)
+        whole = [new_key(x, 0) if orbax_arrays.is_key(x) else next(given) for x in leaves]
+        return predict(jax.tree.unflatten(structure, whole), inputs)
+
+    data = [shape_of(x) for x in leaves if not orbax_arrays.is_key(x)]
+    try:
+        return for_any_number(model, task.example, data)
+    except Exception:  # It may call the host, or need a GPU.
+        return b""
+
+
+def for_any_number(model: Callable[..., PyTree], example: PyTree, *given: PyTree) -> bytes:
+    """Exports `model(*given, inputs)` as a program for inputs with any number of examples.
+
+    Args:
+      model: its output for an example depends on this example alone.
+      example: inputs, leaves `[examples, ...]`, or their shapes.
+      *given: shapes of the arguments before the inputs.
+    """
+
+    def one_by_one(*args: PyTree) -> PyTree:
+        def of_one(x: PyTree) -> PyTree:
+            made = model(*args[:-1], jax.tree.map(lambda x: x[None], x))
+            return jax.tree.map(lambda y: jnp.squeeze(y, 0), made)
+
+        return jax.vmap(of_one)(args[-1])
+
+    (batch,) = jax.export.symbolic_shape("batch")
+    inputs = jax.tree.map(lambda x: jax.ShapeDtypeStruct((batch, *x.shape[1:]), x.dtype), example)
+    try:
+        return portable(model, *given, inputs)
+    except Exception:  # It may have to know how many examples there are, as for `len(x)`.
+        return portable(one_by_one, *given, inputs)
+
+
+def _as_before(like: jax.ShapeDtypeStruct, data: jax.Array) -> jax.Array:
+    """The array of a state, from the data that a checkpoint has: random keys are stored as integers."""
+    if not orbax_arrays.is_key(like):
+        return data
+    impl: list[Any] = []
+    jax.eval_shape(lambda key: impl.append(jax.random.key_impl(key)), like)
+    return jax.random.wrap_key_data(data, impl=impl[0])

@@ -1,0 +1,88 @@
+"""The numbers and the formulas of the optimizers of an algorithm, to compare those of several sites."""
+
+import math
+from collections.abc import Callable
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from jaxdist import reduction
+from jaxdist.algorithms.base import State
+from jaxdist.execution import program, state_sharding
+from jaxdist.execution.jit_cache_key import constants_in
+from jaxdist.execution.step import Execution
+from jaxdist.execution.trainer import Trainer
+from jaxdist.run.joint.outer_programs import OuterPrograms
+from jaxdist.run.record import digests
+
+
+def rule_numbers(trainer: Trainer, programs: OuterPrograms, state: State) -> list[float]:
+    """All numbers in the programs of the local and the outer rule, sorted, on any number of devices.
+
+    Args:
+      trainer: of a method with an `outer_step`.
+      programs: of its outer steps.
+      state: of the trainer, or its shapes.
+    """
+    over_workers = program.mapping(trainer.spec, trainer.mesh)
+    mean = jax.eval_shape(programs.message, state)[0].mean
+    agreed = jax.eval_shape(programs.agreed, state)
+    traced = (
+        *_local(trainer, over_workers, jax.eval_shape(trainer.programs.readout, state), state),
+        jax.make_jaxpr(programs.follow, static_argnums=2)(agreed, mean, 1.0),
+    )
+    numbers = (x for x in constants_in(traced) if np.ndim(x) == 0)
+    floats = (x for x in numbers if jnp.issubdtype(jnp.result_type(x), jnp.floating))
+    # NaN, which some optimizers have as a placeholder, is unequal to itself.
+    return sorted({float(f"{float(x):.6g}") for x in floats if not math.isnan(x)})
+
+
+def formulas(trainer: Trainer, state: State) -> dict[str, str]:
+    """The digests of what the optimizers compute, by their names; they also show the role of each number.
+
+    They are traced for one device and the first site, so that they are the same at every site.
+    """
+    outer = trainer.algorithm.outer_step
+    assert outer is not None, "the experiment has checked it"
+    spec = trainer.spec._replace(first=0, execution=Execution())
+    over_workers = program.mapping(
+        spec, state_sharding.default_mesh(spec.workers, jax.devices()[:1])
+    )
+
+    def outer_step(state: State) -> Any:
+        return outer.step(reduction.mean(outer.displacement(state)), outer.agreed(state))
+
+    given = jax.eval_shape(trainer.programs.readout, state), state
+    params, shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), given)
+    try:
+        init, update = _local(trainer, over_workers, params, shapes)
+        step = jax.make_jaxpr(over_workers(outer_step, (program.ROOMS,), 0))(shapes)
+    except NotImplementedError:  # an operation that cannot be mapped over the workers of one device
+        return {}
+    traced = {"local optimizer": update, "outer optimizer": step, "initial state": init}
+    return {name: digests.of_program(x) for name, x in traced.items()}
+
+
+def _local(
+    trainer: Trainer, over_workers: Callable[..., Any], params: Any, state: State
+) -> tuple[Any, Any]:
+    """The jaxprs of the initial state, and of a local step."""
+    algorithm, outer, rooms = trainer.algorithm, trainer.algorithm.outer_step, program.ROOMS
+    assert outer is not None, "the experiment has checked it"
+
+    def init(params: Any) -> State:
+        return algorithm.init(params)
+
+    def update(state: State) -> State:
+        grads = jax.tree.map(jnp.zeros_like, algorithm.gradient_at(state))
+        nothing = jnp.float32(0)
+        return outer.update(
+            grads, state, key=jax.random.key(0), value=nothing, objective=lambda params: nothing
+        )
+
+    return (
+        jax.make_jaxpr(over_workers(init, (None,), rooms))(params),
+        jax.make_jaxpr(over_workers(update, (rooms,), rooms))(state),
+    )

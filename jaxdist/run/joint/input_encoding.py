@@ -1,0 +1,99 @@
+"""Fits the inputs of a site to the summaries of all sites, before its run begins; see `Task.for_site`."""
+
+import contextlib
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from jaxdist.errors import Refused
+from jaxdist.joint import agreement, summaries
+from jaxdist.joint.settings import Joint
+from jaxdist.processes import barriers, coordinator, keepalive
+from jaxdist.run.config.config_file import Config
+from jaxdist.run.context import RunContext
+from jaxdist.run.experiment import Experiment
+from jaxdist.run.joint import site_experiment
+from jaxdist.run.joint.joint_record import shared_of
+from jaxdist.run.record import run_folder
+from jaxdist.storage import paths
+
+
+def agree(joint: Joint, config: Config, context: RunContext) -> Config:
+    """Returns the config with the encoding of all sites, if its task has data of its own and can fit one.
+
+    Raises:
+      Refused: the key is wrong, or the inputs of this site do not fit those of the others.
+    """
+    shared_of(joint)  # A wrong key is reported first.
+    if not site_experiment.is_fitted(config.experiment):
+        return config
+    known = _by_first(context.heartbeat, lambda: _known(joint, context.folder))
+    if known is None:
+        known = _exchanged(config.experiment, joint, context)
+    if known and str(joint.job) not in next(iter(known.values())):
+        context.log(
+            "this site uses the encoding of the inputs on which the others have agreed before"
+        )
+    return config._replace(experiment=site_experiment.fitted(config.experiment, known))
+
+
+def _known(joint: Joint, folder: Path) -> summaries.Agreed | None:
+    """The summaries of the training; None if there are none yet, and empty if it has begun without."""
+    stored = site_experiment.stored(folder)
+    if stored or paths.exists(folder / run_folder.RECORD):
+        return stored
+    shared, facts = agreement.opened(joint.root, joint.key)
+    return summaries.agreed(shared) or ({} if "jobs" in facts else None)
+
+
+def _exchanged(experiment: Experiment, joint: Joint, context: RunContext) -> summaries.Agreed:
+    """The summaries of the sites that come in time. Nothing is agreed unless an encoding fits them."""
+    heartbeat = context.heartbeat
+    _by_first(heartbeat, lambda: agreement.begin(joint.root, joint.key).training)
+    shared, current = shared_of(joint), [heartbeat]
+
+    def pause(seconds: float) -> None:
+        current[0]()
+        time.sleep(seconds)
+
+    exchange = summaries.Exchange(shared, joint, log=context.log, pause=pause)
+
+    def stage(name: str, value: Any) -> dict[str, Any]:
+        def sent() -> dict[str, Any] | None:
+            with contextlib.suppress(summaries.Changed):
+                return exchange.stage(name, value)
+
+        if (values := _by_first(heartbeat, sent, current)) is None:
+            raise summaries.Changed
+        return values
+
+    try:
+        while (known := _by_first(heartbeat, lambda: summaries.agreed(shared))) is None:
+            exchange.begin()
+            with contextlib.suppress(summaries.Changed):
+                site_experiment.fitted_by(experiment, stage)
+                return _by_first(heartbeat, exchange.conclude)
+        return known
+    except Refused as error:
+        raise exchange.explained(error) from None
+    finally:
+        if coordinator.is_first():
+            exchange.end()
+
+
+def _by_first(
+    heartbeat: Callable[[], None], function: Callable[[], Any], tells: list[Any] | None = None
+) -> Any:
+    """The result of a function of the first process, or its `Refused`; `tells` gets its progress report."""
+    others, result, refused = keepalive.exchange("inputs", heartbeat), None, None
+    others.collect(None)
+    if tells is not None:
+        tells[:] = [others.tell]
+    try:
+        result = function() if coordinator.is_first() else None
+    except Refused as error:
+        refused = error
+    result = others.announce(result)
+    barriers.refuse_everywhere("inputs", refused)
+    return result

@@ -1,0 +1,210 @@
+"""Compares the experiment of a job with those of the other jobs that train the same model."""
+
+import math
+import os
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from jaxdist.adapter.leaves import path_of, text_of
+from jaxdist.algorithms.base import OuterStep, State
+from jaxdist.errors import Refused
+from jaxdist.execution.trainer import Trainer
+from jaxdist.joint import agreement, summaries
+from jaxdist.joint.settings import Joint
+from jaxdist.joint.shared_folder import Shared
+from jaxdist.processes import barriers, coordinator
+from jaxdist.processes.global_arrays import whole_array
+from jaxdist.run import fingerprint
+from jaxdist.run.experiment import Experiment
+from jaxdist.run.joint import fixed_arrays, site_experiment
+from jaxdist.run.joint.hyperparameter_fingerprint import formulas, rule_numbers
+from jaxdist.run.joint.outer_programs import outer_programs
+from jaxdist.run.joint.round_state import Position
+from jaxdist.run.joint.task_signature import meaning_of
+from jaxdist.run.record import digests
+from jaxdist.run.record.as_json import shapes_text
+from jaxdist.storage import home
+
+# The norm of the first parameters. Other devices may draw them with other last digits.
+NORM, SAME = "norm", 1e-3
+FIXED, INITIAL = "frozen and plain arrays", "initial arrays"
+SAME_ARRAY = 1e-2  # for the sketch of an initial array
+
+
+def shared_of(joint: Joint) -> Shared:
+    """The folder of the jobs with their key; all processes call this function.
+
+    Raises:
+      Refused: a process has no key or a wrong one.
+    """
+    shared, refused = Shared(joint.root), None
+    try:
+        shared = agreement.opened(joint.root, joint.key)[0]
+    except Refused as error:
+        refused = error
+    barriers.refuse_everywhere("key", refused)
+    return shared
+
+
+def check(experiment: Experiment, params: Any, folder: Path, *, is_new: bool) -> None:
+    """Refuses a folder in which other jobs train another experiment, or another model; writes nothing.
+
+    Args:
+      experiment: the share of this job.
+      params: the shapes of the trained parameters.
+      folder: of the run.
+      is_new: whether the run has not begun yet; only the first process has to know it.
+
+    Raises:
+      Refused: names the differences, in all processes.
+    """
+
+    def compare(joint: Joint, facts: dict[str, Any]) -> None:
+        agreement.check(
+            joint.root, facts, key=joint.key, may_extend=agreement.belongs(joint.root, folder)
+        )
+        agreement.check_training(joint.root, folder, joint.job, is_new=is_new, key=joint.key)
+
+    _by_first(experiment, params, compare)
+
+
+def write(
+    experiment: Experiment,
+    params: Any,
+    trainer: Trainer,
+    state: State,
+    folder: Path,
+    *,
+    begins: bool,
+    position: Position,
+) -> None:
+    """Records the experiment in the folder of the jobs if this one is the first; else compares again.
+
+    Args:
+      experiment: the share of this job.
+      params: the shapes of the trained parameters.
+      trainer: of the run.
+      state: that with which the run begins.
+      folder: of the run.
+      begins: whether that state is from no checkpoint of this run.
+      position: of that state.
+
+    Raises:
+      Refused: see `check`; or a job that begins anew has other parameters than the first one had, or some
+        option refuses jobs.
+    """
+    joint, outer = experiment.joint, experiment.algorithm.outer_step
+    if joint is None or outer is None:
+        return
+    programs = outer_programs(trainer, joint.compressor)
+    jax.eval_shape(programs.message, state)
+    more: dict[str, Any] = {FIXED: fixed_arrays.sketches_of(state, is_initial=begins)}
+    more |= _initial(trainer, state) if begins else {}
+
+    def record(joint: Joint, facts: dict[str, Any]) -> None:
+        # Other versions may compute the same with other numbers, and have another name for them.
+        versions = f"JAX {jax.__version__} and optax {optax.__version__}"
+        numbers = rule_numbers(trainer, outer_programs(trainer, by_mean=True), state)
+        facts |= {f"{agreement.NUMBERS} of {versions}": numbers}
+        tracing = digests.of_texts(sorted(fingerprint.versions().items()))
+        for name, digest in formulas(trainer, state).items():
+            facts[f"{agreement.FORMULA}{name}, traced by {tracing}"] = digest
+        root, key = joint.root, joint.key
+        may_extend = agreement.belongs(root, folder)
+        # Once before the training is extended, and again because another site may be faster.
+        _compare_arrays(root, agreement.opened(root, key)[1], more)
+        _compare_arrays(
+            root, agreement.record(root, facts, more=more, key=key, may_extend=may_extend), more
+        )
+        taken = position.with_round(int(state.step), outer.period).round[0] + position.is_due
+        key_file = home.expanded(os.fspath(joint.key_file)) if joint.key_file else None
+        agreement.join(root, folder, taken=taken, version=position.version, key_file=key_file)
+        _keep_summaries(agreement.opened(root, key)[0], folder)
+
+    _by_first(experiment, params, record)
+
+
+def _compare_arrays(root: Path, known: dict[str, Any], mine: dict[str, Any]) -> None:
+    """Refuses a job whose first parameters or fixed arrays differ from those of the first job."""
+    cure = "start all sites with the same seed, the same files and the same --init-from"
+    if NORM in known and NORM in mine and not math.isclose(mine[NORM], known[NORM], rel_tol=SAME):
+        raise Refused(
+            f"this site begins with other parameters than the first site in {root} (of norm "
+            f"{mine[NORM]:.4g} and {known[NORM]:.4g}): {cure}"
+        )
+    for kind, same, what in (
+        (INITIAL, SAME_ARRAY, "begins with other parameters"),
+        (FIXED, fixed_arrays.SAME, "has other frozen weights or constants"),
+    ):
+        if names := fixed_arrays.differing(known.get(kind, {}), mine.get(kind, {}), same=same):
+            more = f" and {len(names) - 3} more" if len(names) > 3 else ""
+            raise Refused(
+                f"this site {what} than the first site in {root} ({', '.join(names[:3])}{more}): {cure}"
+            )
+
+
+def _keep_summaries(shared: Shared, folder: Path) -> None:
+    """Copies the summaries of the inputs to the run, or back to a shared folder that has lost them."""
+    if stored := site_experiment.stored(folder):
+        shared.create_json(summaries.AGREED, stored)
+    elif agreed := summaries.agreed(shared):
+        site_experiment.store(folder, agreed)
+
+
+def _initial(trainer: Trainer, state: State) -> dict[str, Any]:
+    """The norm of the trained parameters of all workers, and the sketch of each of their arrays."""
+    names: list[str] = []
+
+    @jax.jit  # one program, because a large model has no room for a copy of its parameters
+    def numbers(state: State) -> tuple[jax.Array, jax.Array]:
+        params = trainer.programs.gradient_at(state)
+        leaves = jax.tree.leaves_with_path(params)
+        names[:] = [text_of(path_of(path)) or "the only array" for path, _ in leaves]
+        sketches = [fixed_arrays.sketch_of_trained(x) for _, x in leaves]
+        return optax.tree.norm(params), jnp.stack(sketches)
+
+    norm, sketches = map(whole_array, numbers(state))
+    return {NORM: float(norm), INITIAL: dict(zip(names, sketches.tolist(), strict=True))}
+
+
+def _by_first(
+    experiment: Experiment, params: Any, function: Callable[[Joint, dict[str, Any]], Any]
+) -> None:
+    """Calls a function with the facts that must be equal in all jobs, in the first process."""
+    joint = experiment.joint
+    if joint is None:
+        return
+    refused, meaning = None, meaning_of(experiment.task)
+    if coordinator.is_first():
+        outer = experiment.algorithm.outer_step
+        assert isinstance(outer, OuterStep), "the experiment has checked it"
+        facts = {
+            "jobs": joint.jobs,
+            "workers": joint.workers,
+            "algorithm": experiment.algorithm.name,
+            "period": outer.period,
+            "decay of the EMA": experiment.algorithm.features.decay,
+            agreement.STEPS: experiment.steps,
+            "seed": experiment.seed,
+            # Before the parameters, whose shapes follow from it.
+            **{f"{agreement.MEANING}{name}": x for name, x in meaning.items()},
+            "parameters": shapes_text(params),
+            "compressor": repr(joint.compressor),
+            "reducer": repr(outer.reducer),
+            "personal": sorted(
+                x if isinstance(x, str) else "a filter" for x in experiment.task.untrained.personal
+            ),
+            "topology": repr(joint.topology),
+            "quorum below jobs or round_seconds": not joint.is_lockstep,
+            "round_seconds given": joint.round_seconds is not None,
+        }
+        try:
+            function(joint, facts)
+        except Refused as error:
+            refused = error
+    barriers.refuse_everywhere("joint", refused)

@@ -1,0 +1,281 @@
+"""The jitted programs of an outer step whose mean comes from several jobs; see `OuterStep`."""
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+from jax.sharding import NamedSharding
+
+from jaxdist import keys, reduction
+from jaxdist.algorithms.base import UPDATE, State
+from jaxdist.compress import Compressor, Feedback
+from jaxdist.compress.base import decode_leaves, encode_leaves
+from jaxdist.errors import Refused
+from jaxdist.execution import program, state_sharding
+from jaxdist.execution.trainer import Trainer
+from jaxdist.features.ema import Averaged, WithAverages
+from jaxdist.features.partitioned_algorithm import WithStatistics
+from jaxdist.reduction import robust, shards
+from jaxdist.reduction.robust_sharded import combined
+from jaxdist.type_aliases import PyTree
+
+# Messages and outer states that have values beside those of the algorithm, which are no changes.
+WITH_VALUES = WithStatistics, WithAverages
+
+
+class Message(NamedTuple):
+    """What a job contributes to an outer step.
+
+    Attributes:
+      mean: of the displacements of its workers, compressed if the jobs compress it.
+      schedules: `OuterStep.schedules` of each worker, leaves `[workers]`.
+    """
+
+    mean: PyTree
+    schedules: list[jax.Array]
+
+
+class OuterPrograms(NamedTuple):
+    """The parts of an outer step; each compiles at its first call.
+
+    Attributes:
+      message: `message(state, error=None)` -> the `Message` of this job, whether all its numbers are finite,
+        and the `error` of compression for the next one, None without feedback. Call it before the others:
+        they need its shapes.
+      add: `add(total, mean, weight=1.0, is_same_site=False)` -> the sum with the weighted `mean` of a
+        message; donates `total`, which may be None. With a reducer `total` is a list with one vote for each
+        site instead, and a message of the same site as the one before is merged with that.
+      take: `take(state, total, weight, step=None)` -> the state after the outer step along `total / weight`;
+        donates `state`. `step` is that of the training, if it is not that of the state.
+      agreed: `agreed(state)` -> what all workers have in common after an outer step.
+      follow: `follow(agreed, total, weight, step)` -> the same after an outer step that this job has missed.
+      rejoin: `rejoin(state, agreed, schedules, step)` -> the state of a job that comes back at `step`;
+        donates `state`.
+      schedules: `schedules(state)` -> those of its `Message`.
+      skip: `skip(state, schedules, step)` -> the same state at a later step; donates `state`.
+    """
+
+    message: Callable[..., tuple[Message, jax.Array, PyTree]]
+    add: Callable[..., PyTree]
+    take: Callable[..., State]
+    agreed: Callable[[State], PyTree]
+    follow: Callable[..., PyTree]
+    rejoin: Callable[[State, PyTree, list[jax.Array], int], State]
+    schedules: Callable[[State], list[jax.Array]]
+    skip: Callable[[State, list[jax.Array], int], State]
+
+
+class Layout(NamedTuple):
+    """Where the arrays of an outer step are.
+
+    Attributes:
+      of_state: `of_state(state)` -> the shardings that the state keeps; (): a worker has one device, and XLA
+        keeps them.
+      shared: `shared(tree)` -> what all workers have in common, split over the devices of a worker.
+    """
+
+    of_state: Callable[[State], tuple[NamedSharding, ...]]
+    shared: Callable[[PyTree], PyTree]
+
+
+def outer_programs(
+    trainer: Trainer, compressor: Compressor | Feedback | None = None, *, by_mean: bool = False
+) -> OuterPrograms:
+    """The programs of a trainer whose algorithm has an `outer_step`.
+
+    Args:
+      trainer: of the run.
+      compressor: compresses the mean displacement of each job.
+      by_mean: whether to leave out the method's reducer.
+
+    Raises:
+      Refused: the algorithm has no outer step.
+    """
+    outer = trainer.algorithm.outer_step
+    if outer is None:
+        raise Refused(f"{trainer.algorithm!r} has no outer step; write jd.diloco or jd.local_sgd")
+    over_workers, rooms = program.mapping(trainer.spec, trainer.mesh), program.ROOMS
+    layout = _layout(trainer)
+    message, add = _messages(trainer, compressor, layout)
+
+    def after(agreed: PyTree, total: PyTree, weight: Any, step: Any) -> PyTree:
+        mean = jax.tree.map(lambda x: x / weight.astype(x.dtype), total)
+        return outer.step(mean, outer.advance(agreed, step))
+
+    def stepped(state: State, total: PyTree, weight: Any, step: Any) -> State:
+        step = state.step if step is None else step
+        return outer.restart(after(outer.agreed(state), total, weight, step), state)
+
+    def skipped(state: State, schedules: list[jax.Array], step: Any) -> State:
+        return outer.with_schedules(schedules, state)._replace(step=step)
+
+    def rejoined(state: State, agreed: PyTree, schedules: list[jax.Array], step: Any) -> State:
+        return outer.restart(agreed, outer.with_schedules(schedules, state))._replace(step=step)
+
+    def changing(function: Callable[..., State], *axes: int | None) -> Callable[..., State]:
+        @partial(jax.jit, static_argnums=0, donate_argnums=1)
+        def changed(where: Any, state: State, *given: Any) -> State:
+            new = over_workers(function, (rooms, *axes), rooms)(state, *given)
+            return program.constrain_shardings(new, where)
+
+        return lambda state, *given: changed(layout.of_state(state), state, *given)
+
+    take, skip = changing(stepped, None, None, None), changing(skipped, 0, None)
+    rejoin = changing(rejoined, None, 0, None)
+    follow = jax.jit(lambda *given: layout.shared(over_workers(after, (None,) * 4, None)(*given)))
+    agreed = over_workers(outer.agreed, (rooms,), None)
+    programs = OuterPrograms(
+        message,
+        add,
+        take=lambda state, total, weight, step=None: take(
+            state, total, float(weight), None if step is None else np.int32(step)
+        ),
+        agreed=jax.jit(lambda state: layout.shared(agreed(state))),
+        follow=lambda old, total, weight, step=0: follow(old, total, float(weight), np.int32(step)),
+        rejoin=lambda state, new, schedules, step: rejoin(state, new, schedules, np.int32(step)),
+        schedules=jax.jit(over_workers(outer.schedules, (rooms,), 0)),
+        skip=lambda state, schedules, step: skip(state, schedules, np.int32(step)),
+    )
+    if by_mean or outer.reducer is None:
+        return programs
+    return _guarded(programs, outer.reducer, over_workers)
+
+
+def _guarded(
+    plain: OuterPrograms, rule: reduction.Robust, over_workers: Callable[..., Any]
+) -> OuterPrograms:
+    """The programs with a robust rule in place of the mean; each worker keeps its share of every message."""
+    share = jax.jit(over_workers(shards.share, (None,), 0))
+
+    def of_worker(each: list[PyTree], weights: jax.Array, agreed: PyTree) -> PyTree:
+        stacked = jax.tree.map(lambda *x: jnp.stack(x), *each)
+        if isinstance(agreed, Averaged):
+            return of_worker(each, weights, agreed.algorithm)
+        if not isinstance(agreed, WITH_VALUES):
+            return combined(rule, stacked, weights, agreed.params, agreed.residual)
+        # Statistics are no changes, so that no norm bounds them.
+        statistics = combined(robust.median(), stacked.statistics, weights, agreed.statistics, ())
+        return type(agreed)(
+            of_worker([x.algorithm for x in each], weights, agreed.algorithm), statistics
+        )
+
+    reduce = jax.jit(over_workers(of_worker, (0, None, None), None))
+
+    def result(total: list[tuple[PyTree, float]], agreed: PyTree) -> PyTree:
+        return reduce([x for x, _ in total], np.array([weight for _, weight in total]), agreed)
+
+    merged = jax.jit(lambda a, b, part: jax.tree.map(lambda x, y: (1 - part) * x + part * y, a, b))
+
+    def add(total: Any, mean: PyTree, weight: float = 1.0, is_same_site: bool = False) -> Any:
+        votes, vote, weight = [*(total or [])], share(plain.add(None, mean)), float(weight)
+        if is_same_site:
+            earlier, before = votes.pop()
+            vote, weight = merged(earlier, vote, weight / (before + weight)), before + weight
+        return [*votes, (vote, weight)]
+
+    def take(state: State, total: Any, _: float, *step: int) -> State:
+        return plain.take(state, result(total, plain.agreed(state)), 1.0, *step)
+
+    def follow(agreed: PyTree, total: Any, _: float, *step: int) -> PyTree:
+        return plain.follow(agreed, result(total, agreed), 1.0, *step)
+
+    return plain._replace(add=add, take=take, follow=follow)
+
+
+def _layout(trainer: Trainer) -> Layout:
+    spec, mesh = trainer.spec, trainer.mesh
+    if not state_sharding.model_axes(mesh):
+        return Layout(lambda state: (), lambda tree: tree)
+    rule = program.sharding_rule(spec, mesh)
+
+    def of_state(state: State) -> tuple[NamedSharding, ...]:
+        return state_sharding.lies(
+            state, lambda: program.state_shardings(spec, mesh, state, ()), mesh
+        )
+
+    def shared(tree: PyTree) -> PyTree:
+        where = state_sharding.shardings(tree, mesh, annotated=(), rule=rule, local=False)
+        return jax.lax.with_sharding_constraint(tree, where)
+
+    return Layout(of_state, shared)
+
+
+def _of_changes(function: Callable[..., PyTree], mean: PyTree, *like: PyTree) -> PyTree:
+    """Applies a function to the displacement in a mean; statistics are no changes, and stay exact."""
+    if not isinstance(mean, WITH_VALUES):
+        return function(mean, *like)
+    inside = (x.algorithm for x in like)
+    return mean._replace(algorithm=_of_changes(function, mean.algorithm, *inside))
+
+
+def _is_finite(mean: PyTree) -> jax.Array:
+    """Whether a mean can be sent. A mutable array may be infinite, as a mask is."""
+    if not isinstance(mean, WITH_VALUES):
+        return jnp.stack([jnp.isfinite(x).all() for x in jax.tree.leaves(mean)]).all()
+    numbers = (~jnp.isnan(x).any() for x in jax.tree.leaves(mean.statistics))
+    return jnp.stack([_is_finite(mean.algorithm), *numbers]).all()
+
+
+def _messages(
+    trainer: Trainer, how: Compressor | Feedback | None, layout: Layout
+) -> tuple[Callable[..., Any], Callable[..., PyTree]]:
+    """`message` and `add` of `OuterPrograms`."""
+    spec, outer = trainer.spec, trainer.algorithm.outer_step
+    over_workers = program.mapping(spec, trainer.mesh)
+    shapes: list[PyTree] = []  # of the displacement, which a payload does not tell
+    compressor = how.compressor if isinstance(how, Feedback) else how
+
+    def of_worker(state: State) -> tuple[PyTree, list[jax.Array]]:
+        assert outer is not None
+        return reduction.mean(outer.displacement(state)), outer.schedules(state)
+
+    @jax.jit
+    def encoded(state: State, error: PyTree) -> tuple[Message, jax.Array, PyTree]:
+        mean, schedules = over_workers(of_worker, (program.ROOMS,), (None, 0))(state)
+        mean = layout.shared(mean)
+        finite = _is_finite(mean)
+        shapes[:] = [jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), mean)]
+        if compressor is None:
+            return Message(mean, schedules), finite, None
+        if isinstance(how, Feedback) and error is not None:
+            decay = how.decay
+            mean = _of_changes(lambda x, e: optax.tree.add_scale(x, decay, e), mean, error)
+        # The same at every start of this job, and different in each job.
+        key = jax.random.fold_in(keys.key(spec.seed), state.step)
+        key = jax.random.fold_in(jax.random.fold_in(key, UPDATE), spec.first)
+        payload = _of_changes(partial(encode_leaves, compressor, key), mean)
+        if isinstance(how, Feedback):
+            error = layout.shared(_of_changes(optax.tree.sub, mean, decoded(payload)))
+        return Message(payload, schedules), finite, error
+
+    @partial(jax.jit, keep_unused=True)
+    def no_error(state: State) -> PyTree:
+        return layout.shared(optax.tree.zeros_like(jax.eval_shape(encoded, state, None)[2]))
+
+    def message(state: State, error: PyTree = None) -> tuple[Message, jax.Array, PyTree]:
+        # With None the second round would compile the compressor again, and be late.
+        is_first = error is None and isinstance(how, Feedback)
+        return encoded(state, no_error(state) if is_first else error)
+
+    def decoded(mean: PyTree) -> PyTree:
+        if compressor is None:
+            return mean
+        return _of_changes(partial(decode_leaves, compressor), mean, shapes[0])
+
+    def weighted(mean: PyTree, weight: Any) -> PyTree:
+        return jax.tree.map(lambda x: weight.astype(x.dtype) * x, decoded(mean))
+
+    @partial(jax.jit, donate_argnums=0)
+    def added(total: PyTree, mean: PyTree, weight: Any) -> PyTree:
+        return layout.shared(jax.tree.map(jnp.add, total, weighted(mean, weight)))
+
+    first = jax.jit(lambda mean, weight: layout.shared(weighted(mean, weight)))
+
+    def add(total: PyTree, mean: PyTree, weight: float = 1.0, is_same_site: bool = False) -> PyTree:
+        return first(mean, weight) if total is None else added(total, mean, weight)
+
+    return message, add

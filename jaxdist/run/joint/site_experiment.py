@@ -1,0 +1,172 @@
+"""The experiment as one site trains it: its share of the workers, with the inputs that all agreed on."""
+
+import dataclasses
+import inspect
+import json
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import jax
+
+from jaxdist import data, limits
+from jaxdist.errors import Refused
+from jaxdist.joint.agreement import SUMMARIES
+from jaxdist.joint.summaries import Agreed
+from jaxdist.run.experiment import Experiment
+from jaxdist.storage import paths
+from jaxdist.tasks.base import Evaluation, Site
+from jaxdist.type_aliases import PyTree
+
+
+class StreamOfJob(NamedTuple):
+    """The batches of some workers of a stream.
+
+    Attributes:
+      workers: the number of these workers.
+      batch: see `jd.tasks.Stream`; it takes the keywords that the whole stream takes.
+      name: of the whole stream.
+      reads_all: whether the whole stream always reads the rows of all workers.
+      has_state: whether the whole stream has a state for checkpoints.
+      get_state: of the whole stream.
+      set_state: of the whole stream.
+    """
+
+    workers: int
+    batch: Callable[..., PyTree]
+    name: str
+    reads_all: bool
+    has_state: bool = False
+    get_state: Any = None
+    set_state: Any = None
+
+
+def share_of_job(experiment: Experiment) -> Experiment:
+    """The experiment as this job trains it: its workers, their data, and their local steps.
+
+    An experiment without `joint` is returned as it is, and so is a share.
+    """
+    joint = experiment.joint
+    if joint is None or joint.workers is not None:
+        return experiment
+    workers = experiment.workers // joint.jobs
+    mine = range(joint.job * workers, (joint.job + 1) * workers)
+    task, outer = experiment.task, experiment.algorithm.outer_step
+    assert outer is not None, "the experiment has checked it"
+    evaluations = {name: _of_workers(each, mine) for name, each in task.evaluations.items()}
+    return dataclasses.replace(
+        experiment,
+        algorithm=experiment.algorithm._replace(
+            init=lambda params: outer.start(experiment.algorithm.init(params)),
+            update=outer.update,
+            outer_step=outer,
+        ),
+        task=task._replace(stream=stream_of(task.stream, mine), evaluations=evaluations),
+        workers=workers,
+        joint=dataclasses.replace(joint, workers=experiment.workers),
+    )
+
+
+def stream_of(stream: Any, mine: range) -> Any:
+    """The batches of some workers; only their rows are read if the stream can do so.
+
+    >>> import numpy as np
+    >>> stream = data.Stream(np.arange(4), [[0], [1], [2], [3]], batch_size=1, seed=0)
+    >>> stream_of(stream, range(2, 4)).batch(0).tolist()
+    [[2], [3]]
+    """
+    if isinstance(stream, data.ProcessLocal):  # has the rows of this job only
+        return dataclasses.replace(stream, workers=len(mine))
+    if type(stream) is data.Stream:
+        shards = stream.visit or (lambda step: range(len(stream.shards)))
+        return dataclasses.replace(stream, visit=lambda step: shards(step)[mine.start : mine.stop])
+    keywords = inspect.signature(stream.batch).parameters
+
+    def rows(step: int) -> PyTree:
+        return jax.tree.map(lambda x: x[mine.start : mine.stop], stream.batch(step))
+
+    def batch(step: int, *, workers: Sequence[int] | None = None) -> PyTree:
+        chosen = mine if workers is None else [mine[worker] for worker in workers]
+        return stream.batch(step, workers=chosen)
+
+    def part(
+        step: int, *, workers: Sequence[int] | None = None, examples: slice | None = None
+    ) -> PyTree:
+        chosen = mine if workers is None else [mine[worker] for worker in workers]
+        return stream.batch(step, workers=chosen, examples=examples)
+
+    reads = rows if "workers" not in keywords else part if "examples" in keywords else batch
+    name, reads_all = getattr(stream, "name", ""), getattr(stream, "reads_all", False)
+    state = (
+        (True, stream.get_state, stream.set_state) if getattr(stream, "has_state", False) else ()
+    )
+    return StreamOfJob(len(mine), reads, name, reads_all, *state)
+
+
+def _of_workers(evaluation: Evaluation, mine: range) -> Evaluation:
+    """The evaluation of some workers, which may have their own examples; perhaps only theirs can be read."""
+    if not evaluation.per_worker:
+        return evaluation
+
+    def rows(x: Any) -> Any:
+        return x if len(x) == len(mine) else x[mine.start : mine.stop]
+
+    def batches() -> Any:
+        for batch in evaluation.batches():
+            yield jax.tree.map(rows, batch)
+
+    return evaluation._replace(batches=batches)
+
+
+def is_fitted(experiment: Experiment) -> bool:
+    """Whether this is a site with data of its own, whose task fits its inputs to those of all sites."""
+    task = experiment.task
+    has_own_data = isinstance(task.stream, data.ProcessLocal)
+    return experiment.joint is not None and has_own_data and task.for_site is not None
+
+
+def fitted_by(experiment: Experiment, exchange: Callable[[str, Any], dict[str, Any]]) -> Experiment:
+    """The share of a site, with the task that an exchange gives; see `Site`."""
+    joint, task = experiment.joint, experiment.task
+    assert joint is not None, "see is_fitted"
+    assert task.for_site is not None
+
+    def by_number(name: str, value: Any) -> dict[int, Any]:
+        return {int(job): x for job, x in exchange(name, value).items()}
+
+    fitted = task.for_site(task, Site(joint.job, joint.jobs, by_number))
+    return dataclasses.replace(experiment, task=fitted._replace(for_site=None))
+
+
+def fitted(experiment: Experiment, agreed: Agreed) -> Experiment:
+    """The share of a site with the encoding of some summaries; the same experiment if there are none."""
+    if not agreed or not is_fitted(experiment):
+        return experiment
+
+    def known(name: str, value: Any) -> dict[str, Any]:
+        if name not in agreed:
+            raise Refused(
+                f"this site needs the {name} of the others, which have not exchanged them: start all sites "
+                "with the same options, or choose another folder"
+            )
+        return agreed[name]
+
+    return fitted_by(experiment, known)
+
+
+def stored(folder: Path) -> Agreed:
+    """The summaries with which a run has begun; empty if it has none."""
+    try:
+        agreed = limits.parsed_json(paths.read(folder / SUMMARIES), folder / SUMMARIES)
+    except FileNotFoundError:
+        return {}
+    except ValueError:
+        agreed = None
+    if not isinstance(agreed, dict):
+        raise Refused(f"{folder / SUMMARIES} is damaged: copy it from the run of another site")
+    return agreed
+
+
+def store(folder: Path, agreed: Agreed) -> None:
+    """Writes the summaries to a run, whose config then gives the same task without the other sites."""
+    paths.replace(folder / SUMMARIES, json.dumps(agreed))

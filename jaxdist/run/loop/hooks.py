@@ -1,0 +1,71 @@
+"""The interface by which a feature takes part in a run without the training loop knowing it."""
+
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+
+from jaxdist.algorithms.base import State
+from jaxdist.type_aliases import PyTree
+
+if TYPE_CHECKING:
+    from jaxdist.run.loop.preparing import PreparedRun
+
+StopRequested = Callable[[], bool]
+
+
+class HookResult(NamedTuple):
+    """Where the loop continues after a hook has had the state.
+
+    Attributes:
+      state: the state at `step`.
+      step: the current step. A hook may skip ahead, for example to catch up with other sites.
+      metrics: numbers to add to the record of the step at which the hook was called.
+      is_stopped: whether a stop request has interrupted the hook. The loop then saves and ends.
+    """
+
+    state: State
+    step: int
+    metrics: Mapping[str, float] = {}
+    is_stopped: bool = False
+
+
+class Hook(Protocol):
+    """A feature that works on the host between steps. All processes call its methods, in the order below.
+
+    Attributes:
+      phase: the watchdog's name for the time in `on_start` and `after_step`.
+      skips_steps: whether the metrics of the run may lack steps because the hook has skipped them.
+      bytes_metric: the metric of the hook that counts the bytes sent, in place of the algorithm's count.
+    """
+
+    phase: str
+    skips_steps: bool
+    bytes_metric: str | None
+
+    def check(self, shapes: PyTree, *, is_new: bool) -> None:
+        """Rejects a run whose trained parameters have these shapes, before anything is restored."""
+        ...
+
+    def register(self, run: "PreparedRun", shapes: PyTree) -> None:
+        """Records the run elsewhere. This is the last chance to reject it before its folder is written."""
+        ...
+
+    def running(self, run: "PreparedRun") -> AbstractContextManager[object]:
+        """Holds the hook's resources while the loop runs. It is not entered for a complete run."""
+        ...
+
+    def on_start(self, state: State, step: int, stop: StopRequested) -> HookResult:
+        """Runs before the first step. The state is donated."""
+        ...
+
+    def is_due(self, step: int) -> bool:
+        """Whether to call `after_step` now; the loop asks once after each call of the compiled step."""
+        ...
+
+    def after_step(self, state: State, step: int, stop: StopRequested) -> HookResult:
+        """Runs before the evaluation and the checkpoint of a step. The state is donated."""
+        ...
+
+    def checkpoint_extra(self) -> dict[str, Any]:
+        """What a checkpoint stores for the hook, as JSON. It comes back as `PreparedRun.extra`."""
+        ...

@@ -1,0 +1,78 @@
+"""The state that a run begins with: that of its newest checkpoint, or the initial one."""
+
+from collections.abc import Callable, Mapping
+from typing import Any, Literal, NamedTuple
+
+from jaxdist.errors import Refused
+from jaxdist.execution.trainer import Trainer
+from jaxdist.run import saved_state
+from jaxdist.run.context import RunContext
+from jaxdist.storage import metric_records
+from jaxdist.storage.metric_records import Sums
+
+Resume = Literal["auto", "must", "never"]
+
+
+Origin = Literal["init", "checkpoint", "other run"]
+
+
+class InitialState(NamedTuple):
+    """The state that a run begins or resumes with.
+
+    Attributes:
+      state: the state at `step`.
+      step: the number of steps taken so far.
+      sums: the totals so far, such as the bytes sent.
+      origin: where the state comes from. The run has no checkpoint yet of a state of another run.
+      extra: what its checkpoint holds besides the state.
+    """
+
+    state: Any
+    step: int
+    sums: Sums
+    origin: Origin = "init"
+    extra: Mapping[str, Any] | None = None
+
+
+def restore_or_init(
+    context: RunContext,
+    trainer: Trainer,
+    initial: Any,
+    make: Callable[[Any], Any] | None,
+    *,
+    resume: Resume,
+) -> InitialState:
+    """Restores the newest intact checkpoint of a run, or else makes the initial state.
+
+    Args:
+      context: has the run folder. Each damaged checkpoint is logged.
+      trainer: gives the state its shardings.
+      initial: the initial parameters, or the function that makes them.
+      make: `make(initial)` returns the initial state, which is also the template for a restored one. None
+        means `trainer.init`, which is only called if there is no checkpoint.
+      resume: `"must"` rejects a folder without a checkpoint, `"never"` a folder with one.
+
+    Raises:
+      Refused: because of `resume`, or no checkpoint is intact, or the newest one holds the state of another
+        step than its name says.
+    """
+    folder = context.folder
+    state = make(initial) if make else trainer.abstract_state(initial)
+    restored = saved_state.read(folder, state, heartbeat=context.heartbeat)
+    if resume == "must" and restored is None:
+        raise Refused(f"--resume must: {folder} has no checkpoint; write --resume auto")
+    if resume == "never" and restored is not None:
+        raise Refused(
+            f"--resume never: {folder} has a checkpoint of step {restored.step}; choose another folder"
+        )
+    if restored is None:
+        return InitialState(state if make else trainer.init(initial), 0, metric_records.NOTHING)
+    if (step := int(restored.state.step)) != restored.step:
+        raise Refused(
+            f"{folder}/checkpoints/{restored.step} holds the state of step {step}: expected that of step "
+            f"{restored.step}; rename the folder to {step}"
+        )
+    for line in restored.refused:
+        context.log(line)
+    sums = metric_records.sums(restored.extra, folder, restored.step)
+    return InitialState(restored.state, restored.step, sums, "checkpoint", restored.extra)

@@ -1,0 +1,86 @@
+"""Presents several runs of a sweep to the training loop as one, whose arrays have a leading axis of runs."""
+
+import contextlib
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+import jax
+
+from jaxdist.algorithms.base import State
+from jaxdist.errors import NotFinite
+from jaxdist.run.loop import outcome
+from jaxdist.run.loop.tracker import Tracker
+from jaxdist.run.loop.worker_metrics import Metrics
+from jaxdist.run.record import run_folder
+from jaxdist.type_aliases import PyTree
+
+
+class StackedTrainer(NamedTuple):
+    """`Trainer.step` and `Trainer.steps`, mapped over the runs."""
+
+    step: Callable[[State, PyTree], tuple[State, Metrics]]
+    steps: Callable[[State, PyTree], tuple[State, Metrics]]
+
+
+class StackedTracker:
+    """Passes each run's row of the state and the metrics to its `Tracker`, whose methods this class has.
+
+    A run drops out after its last save, or when it is no longer finite. The others continue.
+    """
+
+    def __init__(self, trackers: Sequence[Tracker], unstack: Callable[[State, int], State]) -> None:
+        self._active, self._unstack = dict(enumerate(trackers)), unstack
+
+    def is_over(self) -> bool:
+        """Whether all runs have dropped out."""
+        return not self._active
+
+    def is_save_due(self, step: int) -> bool:
+        """Whether any run is due for a checkpoint."""
+        return any(tracker.is_save_due(step) for tracker in self._active.values())
+
+    def reach(self, step: int, *, has_skipped: bool = False) -> None:
+        """Notes in all runs that a step has been dispatched."""
+        for tracker in self._active.values():
+            tracker.reach(step, has_skipped=has_skipped)
+
+    def add_metrics(self, step: int, metrics: Mapping[str, float]) -> None:
+        """Adds the same metrics to the records of all runs."""
+        for tracker in self._active.values():
+            tracker.add_metrics(step, metrics)
+
+    def report(self, calls: dict[int, Metrics], last_step: int) -> None:
+        """Fetches the metrics of all runs at once, and records them in each."""
+        metrics = jax.device_get(calls)
+        for row, tracker in [*self._active.items()]:
+            with self._ending_if_diverged(row):
+                tracker.report(jax.tree.map(lambda x, row=row: x[row], metrics), last_step)
+        calls.clear()
+
+    def evaluate(self, state: State, step: int, names: Sequence[str]) -> None:
+        """Evaluates one run after the other."""
+        for row, tracker in [*self._active.items()]:
+            with self._ending_if_diverged(row):
+                tracker.evaluate(self._unstack(state, row), step, names)
+
+    def save(self, state: State, step: int) -> None:
+        """Saves the runs that are due. If none is due, the loop is stopping, and all are saved."""
+        due = {row: x for row, x in self._active.items() if x.is_save_due(step)}
+        for row, tracker in (due or {**self._active}).items():
+            with self._ending_if_diverged(row):
+                tracker.save(mine := self._unstack(state, row), step)
+                if tracker.is_over():
+                    # A plot takes as long as hundreds of small steps, and `jaxdist compare` draws all runs.
+                    outcome.finish_run(
+                        tracker.run, tracker.context, mine, step, finished=True, draw=False
+                    )
+                    del self._active[row]
+
+    @contextlib.contextmanager
+    def _ending_if_diverged(self, row: int) -> Iterator[None]:
+        try:
+            yield
+        except NotFinite as error:
+            context = self._active.pop(row).context
+            context.log(f"{context.folder.name} ended: {error}")
+            run_folder.mark_diverged(context.folder, error)

@@ -1,0 +1,168 @@
+"""Records the metrics of a run, evaluates it and saves it; the training loop decides when."""
+
+import contextlib
+import itertools
+from collections.abc import Callable, Iterator, Mapping, Sequence
+
+from jaxdist.algorithms.base import State
+from jaxdist.checkpoint.async_save import Saver
+from jaxdist.features.partition import with_frozen
+from jaxdist.processes import coordinator, host_memory
+from jaxdist.run import saved_state
+from jaxdist.run.batch_loading import stream_extra
+from jaxdist.run.context import RunContext
+from jaxdist.run.export import stablehlo_export
+from jaxdist.run.loop import worker_metrics
+from jaxdist.run.loop.evaluate import drop_non_finite
+from jaxdist.run.loop.history import EVALUATION, evaluation_line, retention, stops_early
+from jaxdist.run.loop.hooks import Hook
+from jaxdist.run.loop.memory import is_large
+from jaxdist.run.loop.preparing import PreparedRun
+from jaxdist.run.loop.recorder import Recorder, recording
+from jaxdist.run.loop.worker_metrics import Metrics
+from jaxdist.run.schedules import at_steps
+from jaxdist.run.writers import Run
+
+# A step, its metrics, and the bytes that a worker sent in it.
+StepRecord = tuple[int, dict[str, float], int | None]
+
+
+@contextlib.contextmanager
+def tracking(
+    run: PreparedRun,
+    context: RunContext,
+    hooks: Sequence[Hook] = (),
+    *,
+    after_write: Callable[[], None] = lambda: None,
+    progress: bool = True,
+) -> Iterator["Tracker"]:
+    """Opens the metrics and the checkpoints of a run. Both are on disk when the block ends.
+
+    Args:
+      run: the result of `prepare`.
+      context: the folder and its lock.
+      hooks: their state goes into the checkpoints.
+      after_write: called after each report and each save.
+      progress: whether to show progress on stderr.
+    """
+    if is_large(run.trainer, run.state):
+        host_memory.release()  # The initial parameters are no longer needed.
+    experiment, folder = run.experiment, context.folder
+    for_writers = Run(
+        folder, run.first_step, experiment.steps, run.config.keywords, context.assert_lock_held
+    )
+    keep = retention(experiment, folder / saved_state.CHECKPOINTS)
+    with (
+        recording(
+            for_writers,
+            sums=run.sums,
+            writers=experiment.writers,
+            meter=run.meter,
+            progress=progress,
+        ) as recorder,
+        saved_state.saving(context, algorithm=experiment.algorithm.name, keep=keep) as saver,
+    ):
+        yield Tracker(run, context, hooks, recorder=recorder, saver=saver, after_write=after_write)
+
+
+class Tracker:
+    """The work of the host for one run; `tracking` makes it."""
+
+    def __init__(
+        self,
+        run: PreparedRun,
+        context: RunContext,
+        hooks: Sequence[Hook],
+        *,
+        recorder: Recorder,
+        saver: Saver,
+        after_write: Callable[[], None],
+    ) -> None:
+        self.run, self.context = run, context
+        self._hooks, self._recorder, self._saver = hooks, recorder, saver
+        self._after_write = after_write
+        self._is_over = run.is_complete
+        self._finite_check = worker_metrics.finite_check(run.trainer)
+        evaluations = (f"{name}/" for name in run.experiment.task.evaluations)
+        self._reserved = {*worker_metrics.RESERVED_NAMES, *run.experiment.schedules, *evaluations}
+        self._bytes_metric = next((x.bytes_metric for x in hooks if x.bytes_metric), None)
+        # These two wait, by step, until the training metrics of their step are reported.
+        self._evaluated: dict[int, Mapping[str, float]] = {}
+        self._added: dict[int, Mapping[str, float]] = {}
+        # The newest evaluation, by its step, which a checkpoint of that step stores.
+        self._newest: dict[int, Mapping[str, float]] = {}
+        self._last_loss: float | None = None
+        self._warned: set[str] = set()
+
+    def is_over(self) -> bool:
+        """Whether the run has reached its last step, or `Experiment.stop` has ended it."""
+        return self._is_over
+
+    def is_save_due(self, step: int) -> bool:
+        """Whether a checkpoint is due after a step."""
+        return self._is_over or step % self.run.experiment.save_every == 0
+
+    def reach(self, step: int, *, has_skipped: bool = False) -> None:
+        """Notes that a step has been dispatched. Skipped steps do not count toward the throughput."""
+        if has_skipped:
+            self._recorder.restart_rates()
+        self._is_over = step == self.run.experiment.steps
+        self._recorder.reach(step)
+
+    def add_metrics(self, step: int, metrics: Mapping[str, float]) -> None:
+        """Adds metrics to the record of a step that has not been reported yet."""
+        self._added[step] = metrics
+
+    def report(self, calls: dict[int, Metrics], last_step: int) -> None:
+        """Records every step of the calls, which are keyed by their first step, and clears them."""
+        # A step to which a hook has skipped has an evaluation, but no training metrics.
+        first_step = min(calls, default=last_step + 1)
+        skipped: list[StepRecord] = [(step, {}, 0) for step in self._evaluated if step < first_step]
+        for step, metrics, sent in itertools.chain(skipped, self._records(calls, last_step)):
+            metrics = {**metrics, **self._added.pop(step, {}), **self._evaluated.pop(step, {})}
+            if self._bytes_metric:
+                sent = int(metrics.get(self._bytes_metric, 0))
+            metrics = self._finite(step, metrics)
+            # A step that the optimizer skips may have no finite loss. It repeats the loss before it.
+            self._last_loss = metrics.get("loss", self._last_loss)
+            if self._last_loss is not None:
+                self._recorder.write(step, {**metrics, "loss": self._last_loss}, sent)
+        calls.clear()
+        self._after_write()
+
+    def evaluate(self, state: State, step: int, names: Sequence[str]) -> None:
+        """Runs the evaluations with these names, and applies the stopping criterion."""
+        metrics = self._finite(step, self.run.evaluator.measure(state, names))
+        self._evaluated[step], self._newest = metrics, {step: metrics}
+        self.run.history.append(evaluation_line(step, metrics))
+        self._is_over = self._is_over or stops_early(self.run.experiment, self.run.history)
+
+    def save(self, state: State, step: int) -> None:
+        """Syncs the metrics to disk, and then writes a checkpoint if the parameters are finite."""
+        trainer, task = self.run.trainer, self.run.experiment.task
+        finite = worker_metrics.fetch_global(self._finite_check(state), trainer)
+        worker_metrics.check_finite(step, finite, self.run.params, of="parameters")
+        self._recorder.sync()
+        extra = {**self._recorder.sums().as_extra(), EVALUATION: self._newest.get(step, {})}
+        for hook in self._hooks:
+            extra |= hook.checkpoint_extra()
+        extra |= stream_extra(task.stream, step)
+        self._saver.save(step, with_frozen(state, {}), extra)
+        if coordinator.is_first():
+            stablehlo_export.write_programs(self.context.folder, task, trainer, state)
+        self._after_write()
+
+    def _finite(self, step: int, metrics: Mapping[str, float]) -> dict[str, float]:
+        return drop_non_finite(step, metrics, log=self.context.log, undefined=self._warned)
+
+    def _records(self, calls: Mapping[int, Metrics], last_step: int) -> Iterator[StepRecord]:
+        """Fetches the metrics of some calls, and adds the values of the schedules and the bytes sent."""
+        if not calls:
+            return
+        run, first_step, capacity = self.run, min(calls), self.run.cadence.report_every
+        rates = at_steps(run.experiment.schedules, range(first_step, last_step + 1), room=capacity)
+        sent = run.bytes_sent(range(first_step - 1, last_step))
+        for step, metrics in worker_metrics.lines(
+            calls, run.trainer, run.params, room=capacity, taken=self._reserved
+        ):
+            yield step, {**metrics, **rates[step]}, sent[step - first_step]

@@ -1,0 +1,128 @@
+"""The training loop: it steps, reports, evaluates and saves, and can be killed and resumed at any step."""
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+
+import jax
+
+from jaxdist.algorithms.base import State
+from jaxdist.execution.trainer import Trainer
+from jaxdist.processes import barriers
+from jaxdist.run.context import RunContext
+from jaxdist.run.loop import call_sizes
+from jaxdist.run.loop.evaluate import evaluations_due
+from jaxdist.run.loop.hooks import Hook, HookResult, StopRequested
+from jaxdist.run.loop.preparing import PreparedRun
+from jaxdist.run.loop.profiling import Profiler
+from jaxdist.run.loop.stacked_runs import StackedTracker, StackedTrainer
+from jaxdist.run.loop.tracker import Tracker
+from jaxdist.run.loop.worker_metrics import Metrics
+from jaxdist.type_aliases import PyTree
+
+
+@dataclass
+class TrainingLoop:
+    """Trains one run, or several runs of a sweep that are stacked in one program.
+
+    The host stays one call ahead of its devices. It waits for other processes only at reports, evaluations,
+    saves and hooks.
+
+    Attributes:
+      run: the experiment and its settings; for stacked runs, the first of them.
+      context: the folder, the watchdog and the stop request.
+      trainer: has the compiled step.
+      tracker: records metrics, evaluates and writes checkpoints.
+      batches_from: `batches_from(step)` yields the steps and the batch of each call, from that step on.
+      state: the current state.
+      step: the number of steps that the state has taken.
+      hooks: features that get the state between steps.
+    """
+
+    run: PreparedRun
+    context: RunContext
+    trainer: Trainer | StackedTrainer
+    tracker: Tracker | StackedTracker
+    batches_from: Callable[[int], Iterator[tuple[range, PyTree]]]
+    state: State
+    step: int
+    hooks: Sequence[Hook] = ()
+    _is_stopped: bool = False
+    # The metrics that are still on the devices, by the first step of their call.
+    _pending: dict[int, Metrics] = field(default_factory=dict)
+
+    def train(self) -> None:
+        """Trains until the run is over or is asked to stop. The last step is always saved."""
+        watch, tracker = self.context.watch, self.tracker
+        is_report_due = call_sizes.report_due(self.run.cadence.report_every, self.step)
+        for hook in self.hooks:
+            if self._call_hook(hook, hook.on_start) and tracker.is_over():
+                self._evaluate_and_save(range(self.step, self.step + 1))
+
+        with Profiler(self.context.folder, self.run.experiment.profile) as profiler:
+            batches, first_step = self.batches_from(self.step), self.step
+            while not (self._is_stopped or tracker.is_over() or self.context.stop_requested()):
+                profiler.before_step(self.step, self.state)
+                watch.enter("data", self.step)
+                steps, batch = next(batches)
+
+                watch.enter("step" if self.step > first_step else "compile", self.step)
+                # Only this direction is forbidden, because a host callback may send to a device.
+                with jax.transfer_guard_device_to_host("disallow"):
+                    if len(steps) == 1:
+                        self.state, metrics = self.trainer.step(self.state, batch)
+                    else:
+                        self.state, metrics = self.trainer.steps(self.state, batch)
+
+                # The devices work on this call while the host waits for the one before and reports it.
+                jax.block_until_ready([*self._pending.values()][-1:])
+                if is_report_due(self.step):
+                    watch.enter("report", self.step)
+                    tracker.report(self._pending, self.step)
+                self.step += len(steps)
+                tracker.reach(self.step)
+                self._pending[steps[0] + 1] = metrics
+
+                for hook in self.hooks:
+                    if hook.is_due(self.step) and self._call_hook(hook, hook.after_step):
+                        batches = self.batches_from(self.step)
+                if not self._is_stopped:
+                    self._evaluate_and_save(range(steps[-1] + 1, self.step + 1))
+
+            if self.step > self.run.first_step and (self._is_stopped or not tracker.is_over()):
+                self._save()
+
+    def _evaluate_and_save(self, passed: range) -> None:
+        """Does what is due at the current step, or at any step that a hook has just skipped."""
+        due = evaluations_due(self.run.evaluator, passed, self.run.experiment.steps)
+        if due is not None:
+            self._barrier("evaluate")
+            self.tracker.evaluate(self.state, self.step, due)
+        if any(map(self.tracker.is_save_due, passed)):
+            self._save()
+
+    def _save(self) -> None:
+        self._barrier("save")
+        self.tracker.report(self._pending, self.step)
+        self.tracker.save(self.state, self.step)
+
+    def _call_hook(
+        self, hook: Hook, method: Callable[[State, int, StopRequested], HookResult]
+    ) -> bool:
+        """Hands the state to a hook, and returns whether the hook has skipped ahead."""
+        self._barrier(hook.phase)
+        # After the last step a stop request is ignored, or the run could never be completed.
+        is_last = self.step == self.run.experiment.steps
+        result = method(
+            self.state, self.step, (lambda: False) if is_last else self.context.stop_requested
+        )
+        self.tracker.add_metrics(self.step, result.metrics)
+        has_skipped = result.step > self.step
+        if has_skipped:
+            self.tracker.report(self._pending, self.step)
+            self.tracker.reach(result.step, has_skipped=True)
+        self.state, self.step, self._is_stopped = result.state, result.step, result.is_stopped
+        return has_skipped
+
+    def _barrier(self, phase: str) -> None:
+        self.context.watch.enter(phase, self.step)
+        barriers.wait_for_all(phase, self.step, folder=self.context.folder)

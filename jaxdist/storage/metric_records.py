@@ -1,0 +1,301 @@
+"""Reads metrics.jsonl, skipping damaged lines, and keeps totals that do not depend on lost lines."""
+
+import io
+import json
+import math
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any, Literal, NamedTuple
+
+from jaxdist.errors import Refused
+from jaxdist.storage import paths
+from jaxdist.type_aliases import Log
+
+METRICS = "metrics.jsonl"
+# The fields of every line; all fields are numbers.
+ALWAYS = ("step", "loss", "seconds")
+SENT = "bytes_sent"  # in every line of a run, unless it is unknown
+REQUIRED, NUMBERS = frozenset(ALWAYS), frozenset((int, float))
+DECODER = json.JSONDecoder()
+BEGIN = b'{"step": '  # of every line
+BLOCK_BYTES = 1 << 20
+# Measurements of the machine's speed: they differ between two equal runs.
+MEASURED = (
+    *("seconds", "examples_per_second", "tokens_per_second", "mfu"),
+    *("outer_seconds", "outer_waiting_seconds"),
+)
+SUMS = "sums"  # the key of the totals in a checkpoint's `extra`
+DISTANCE = "consensus_distance"  # how far the workers are apart
+EVALUATED = DISTANCE.encode()
+WORST = "worst_"  # prefix of a metric's value for the worst worker
+# The metrics of the first release, with their present names.
+FIRST_NAMES = {
+    "accuracy": "test/accuracy",
+    "worst_accuracy": "test/worst_accuracy",
+    "consensus_distance": "consensus_distance",
+}
+NAMED = 5  # how many damaged lines or missing spans a message lists
+
+
+class Sums(NamedTuple):
+    """The running totals of a run, stored in every checkpoint.
+
+    Attributes:
+      began: the step before the first line: 0, or the step of the run that this one was started from.
+      bytes_sent: bytes sent by each worker since `began`; None: unknown.
+      seconds: wall time since `began`, including earlier starts of the run.
+    """
+
+    began: int = 0
+    bytes_sent: int | None = 0
+    seconds: float = 0.0
+
+    def as_extra(self) -> dict[str, Any]:
+        """The totals as `extra` of a checkpoint."""
+        return {SUMS: self._asdict()}
+
+
+NOTHING = Sums()
+
+
+def read_blocks(folder: Path, start: int = 0) -> Iterator[bytes]:
+    """Reads the whole lines of a run's metrics, about a megabyte at a time.
+
+    Args:
+      folder: the run's folder.
+      start: where to begin, in bytes. A last line without its newline is left out.
+    """
+    file = folder / METRICS
+    try:
+        if paths.is_remote(folder):
+            # A request for what is behind the last byte fails.
+            handle = io.BytesIO(paths.read(file, start=max(start - 1, 0))[bool(start) :])
+        else:
+            handle = file.open("rb")
+            handle.seek(start)
+    except FileNotFoundError:
+        return
+    with handle:
+        rest = b""
+        while data := handle.read(BLOCK_BYTES):
+            lines, newline, rest = (rest + data).rpartition(b"\n")
+            if newline:
+                yield lines + newline
+
+
+def read_texts(folder: Path, start: int = 0) -> Iterator[bytes]:
+    """The lines of `read_blocks` one by one, without their newlines."""
+    for block in read_blocks(folder, start):
+        yield from block[:-1].split(b"\n")
+
+
+def stream_metrics(
+    folder: Path,
+    *,
+    wanted: Callable[[bytes], bool] = lambda text: True,
+    log: Log = lambda line: None,
+) -> Iterator[dict[str, Any]]:
+    """Yields the intact lines of a run's metrics; the file is never whole in memory.
+
+    Args:
+      folder: the run's folder.
+      wanted: `wanted(text)` -> whether to parse a line and to yield it.
+      log: called with a line for the user at the end if some lines are damaged.
+    """
+    count, damaged = 0, []
+    for count, text in enumerate(read_texts(folder), 1):
+        if wanted(text):
+            if line := parsed(text):
+                yield line
+            else:
+                damaged.append(count)
+    if damaged:
+        log(damaged_lines(folder, damaged, count))
+
+
+def read_metrics(folder: Path, *, log: Log = lambda line: None) -> list[dict[str, Any]]:
+    """All lines of `stream_metrics`; those of a long run take gigabytes."""
+    return [*stream_metrics(folder, log=log)]
+
+
+def metric_names(lines: Iterable[Mapping[str, Any]]) -> list[str]:
+    """The names `EVALUATION/METRIC` in some lines, in order of appearance, without those of worst workers.
+
+    >>> metric_names([{"step": 1, "loss": 2.0}, {"test/auc": 0.5, "test/worst_auc": 0.4}])
+    ['test/auc']
+    """
+    names = dict.fromkeys(name for line in lines for name in line if "/" in name)
+    return [name for name in names if best_of(name) not in names]
+
+
+def is_evaluated(line: Mapping[str, Any]) -> bool:
+    """Whether a line has metrics of an evaluation. A name with a slash may also be one that the loss returns.
+
+    >>> is_evaluated({"test/auc": 0.5, "consensus_distance": 0.0}), is_evaluated({"head/auc": 0.5})
+    (True, False)
+    """
+    return DISTANCE in line and bool(metric_names([line]))
+
+
+def may_be_evaluated(text: bytes) -> bool:
+    """Whether the text of a line has what all lines with an evaluation have."""
+    return EVALUATED in text
+
+
+def best_of(name: str) -> str:
+    """The inverse of `worst_of`; empty if the name is not that of a worst worker's metric.
+
+    >>> best_of("test/worst_auc"), best_of("test/auc"), worst_of("test/auc")
+    ('test/auc', '', 'test/worst_auc')
+    """
+    evaluation, _, metric = name.partition("/")
+    return f"{evaluation}/{metric[len(WORST) :]}" if metric.startswith(WORST) else ""
+
+
+def worst_of(name: str) -> str:
+    """The name under which a metric of the worst worker is recorded."""
+    evaluation, _, metric = name.partition("/")
+    return f"{evaluation}/{WORST}{metric}"
+
+
+class Target(NamedTuple):
+    """A value that a metric has to reach.
+
+    Attributes:
+      metric: `EVALUATION/METRIC`, or `loss`.
+      value: the value.
+      end: whether higher or lower values are better; empty: not known yet.
+    """
+
+    metric: str
+    value: float
+    end: str = ""
+
+    def __str__(self) -> str:
+        """A phrase: `test/accuracy of at least 0.95`."""
+        return f"{self.metric} of at {'least' if self.end == 'higher' else 'most'} {self.value:g}"
+
+    def first_line(self, lines: Iterable[Mapping[str, Any]]) -> Mapping[str, Any]:
+        """The first line with this value or a better one; empty if there is none.
+
+        >>> lines = [{"step": 10, "test/loss": 2.0}, {"step": 20, "test/loss": 0.5}]
+        >>> Target("test/loss", 1.0, "lower").first_line(lines)["step"]
+        20
+        """
+        sign = 1 if self.end == "higher" else -1
+        for line in lines:
+            if sign * line.get(self.metric, math.nan) >= sign * self.value:
+                return line
+        return {}
+
+
+def read_target(option: str, text: str, *, example: str = "test/accuracy") -> Target:
+    """Reads the value of an option that has the form METRIC=VALUE.
+
+    Raises:
+      Refused: the text has another form; the message has the `example` of a metric.
+
+    >>> read_target("--until", "test/accuracy=0.95")
+    Target(metric='test/accuracy', value=0.95, end='')
+    """
+    metric, _, number = text.rpartition("=")
+    try:
+        value = float(number)
+    except ValueError:
+        value = math.nan
+    if not metric or not math.isfinite(value):
+        raise Refused(
+            f"{option} {text}: expected a metric and a number; write {option} {example}=0.95"
+        )
+    return Target(metric, value)
+
+
+def better_of(record: Mapping[str, Any], name: str) -> Literal["higher", "lower", ""]:
+    """Whether higher or lower values of a metric are better, from a run's record; empty if not recorded.
+
+    >>> record = {"better": {"test": {"auc": "higher"}, "text": "lower"}}
+    >>> [better_of(record, name) for name in ("test/auc", "test/f1", "text/worst_loss", "loss")]
+    ['higher', '', 'lower', '']
+    """
+    evaluation, _, metric = (best_of(name) or name).partition("/")
+    ends = record.get("better")
+    end = ends.get(evaluation) if isinstance(ends, Mapping) else None
+    if isinstance(end, Mapping):
+        end = end.get(metric)
+    return end if end in ("higher", "lower") else ""
+
+
+def as_text(value: float) -> str:
+    """Formats a metric: four decimals, or scientific notation if it is very small or large.
+
+    >>> [as_text(x) for x in (0.97784, -3.5, 0.0, 1.5e-5, 1234567.0)]
+    ['0.9778', '-3.5000', '0.0000', '1.500e-05', '1.235e+06']
+    """
+    plain = value == 0 or 1e-3 <= abs(value) < 1e5
+    return format(value, ".4f" if plain else ".3e")
+
+
+def sums(extra: dict[str, Any], folder: Path, step: int) -> Sums:
+    """The totals stored in a checkpoint.
+
+    Args:
+      extra: the `extra` of the checkpoint. Checkpoints of older versions, and those saved by hand, have no
+        totals: then they are taken from the newest line up to the checkpoint's step.
+      folder: the run's folder.
+      step: the step of the checkpoint.
+    """
+    given = extra.get(SUMS)
+    if isinstance(given, dict) and given:
+        return Sums(**{name: value for name, value in given.items() if name in Sums._fields})
+    first, last = None, {}
+    for line in stream_metrics(folder):
+        if line["step"] <= step:
+            first, last = first or line, line
+    if first is None:
+        return Sums(began=step)
+    return Sums(first["step"] - 1, last.get(SENT), last["seconds"])
+
+
+def spans(numbers: Iterable[int]) -> str:
+    """Formats ascending numbers as ranges.
+
+    >>> spans([1, 2, 3, 7, 9, 10])
+    '1 to 3, 7, 9 to 10'
+    """
+    ends: list[list[int]] = []
+    for number in numbers:
+        if ends and number == ends[-1][1] + 1:
+            ends[-1][1] = number
+        else:
+            ends.append([number, number])
+    ranges = [f"{a} to {b}" if a < b else str(a) for a, b in ends]
+    return ", ".join([*ranges[:NAMED], *(["..."] if len(ranges) > NAMED else [])])
+
+
+def parsed(text: bytes) -> dict[str, Any] | None:
+    """Parses a line; None if it is damaged."""
+    # This takes half as long as json.loads.
+    try:
+        json_text = text.decode("utf-8").strip()
+        line, end = DECODER.raw_decode(json_text)
+    except (ValueError, RecursionError):
+        return None
+    if end < len(json_text) or not isinstance(line, dict) or not line.keys() >= REQUIRED:
+        return None
+    numbers = NUMBERS.issuperset(map(type, line.values()))
+    return _renamed(line) if numbers and type(line["step"]) is int else None
+
+
+def _renamed(line: dict[str, Any]) -> dict[str, Any]:
+    """The line with present names; a line of the first release has all of its metrics or none."""
+    if not FIRST_NAMES.keys() <= line.keys():
+        return line
+    return {FIRST_NAMES.get(name, name): value for name, value in line.items()}
+
+
+def damaged_lines(folder: Path, damaged: Sequence[int], count: int) -> str:
+    """A line for the user: the numbers of the damaged lines of a file, and how many lines it has."""
+    return (
+        f"{folder / METRICS}: {len(damaged)} of {count} lines {'is' if len(damaged) == 1 else 'are'} "
+        f"damaged and skipped (line {spans(damaged)})"
+    )

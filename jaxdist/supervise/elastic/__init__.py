@@ -1,0 +1,1 @@
+"""Elastic jobs, which continue with the hosts that are available."""

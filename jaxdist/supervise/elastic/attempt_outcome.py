@@ -1,0 +1,106 @@
+"""Finds out how an attempt of an elastic job has ended, from what its launchers report."""
+
+import signal
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple, cast
+
+from jaxdist.lifecycle import protocol
+from jaxdist.supervise import diagnosis
+from jaxdist.supervise.diagnosis import End, Process
+from jaxdist.supervise.elastic import attempts, launchers
+from jaxdist.supervise.elastic.attempts import Attempt
+from jaxdist.supervise.elastic.launchers import Launcher
+
+Living = Mapping[str, Launcher]
+
+
+class Remote(NamedTuple):
+    """A process of any launcher, as that has reported it.
+
+    Attributes:
+      folder: the run folder.
+      token: the launcher.
+      place: its place among those of the launcher.
+    """
+
+    folder: Path
+    token: str
+    place: int
+
+    def poll(self) -> int | None:
+        """The exit code; None: runs."""
+        launcher = launchers.read(self.folder, self.token)
+        if launcher is None:  # it has left, and killed its processes
+            return protocol.GO_ON
+        return launcher.codes[self.place] if self.place < len(launcher.codes) else None
+
+
+def codes(attempt: Attempt, living: Living) -> list[int | None]:
+    """The exit codes of all processes of an attempt, by process; None: runs, or has not been started yet."""
+    reported: list[int | None] = []
+    for token, (_, count) in attempt.ranks.items():
+        launcher = living.get(token)
+        known = launcher.codes if launcher and launcher.attempt == attempt.key else ()
+        reported += [*known, *[None] * (count - len(known))]
+    return reported
+
+
+def is_over(attempt: Attempt, living: Living) -> bool:
+    """Whether all processes have ended, or some failed, froze or were lost with their launcher."""
+    ended = codes(attempt, living)
+    return (
+        any(ended)
+        or None not in ended
+        or any(token not in living or living[token].frozen for token in attempt.ranks)
+    )
+
+
+def lost(attempt: Attempt, living: Living, known: Living) -> End | None:
+    """The end of an attempt of which a launcher is gone; None: all live.
+
+    Args:
+      attempt: the attempt.
+      living: the launchers that live.
+      known: all launchers that were ever seen.
+    """
+    gone = [token for token in attempt.ranks if token not in living]
+    if not gone:
+        return None
+    hosts = ", ".join(known[token].host if token in known else "unknown" for token in gone)
+    count = sum(attempt.ranks[token][1] for token in gone)
+    cause = f"lost {hosts}, with {count} of {attempt.processes} processes"
+    return End(protocol.GO_ON, cause, True)
+
+
+def end(
+    folder: Path, attempt: Attempt, living: Living, *, local: Mapping[str, Sequence[Process]]
+) -> End:
+    """How an attempt has ended whose launchers all live.
+
+    Args:
+      folder: the run folder.
+      attempt: the attempt.
+      living: the launchers that live.
+      local: by launcher, processes that can be asked directly.
+    """
+    frozen = [living[token].frozen for token in attempt.ranks if living[token].frozen]
+    if frozen:
+        return End(*cast(Any, frozen[0]))
+    errors, ended = attempts.errors_folder(folder, attempt.number), codes(attempt, living)
+    if not any(ended):
+        return diagnosis.of_done(errors, [signal.SIGTERM] if attempt.stop else [])
+    started = [
+        process
+        for token, (_, count) in attempt.ranks.items()
+        for process in local.get(token) or [Remote(folder, token, n) for n in range(count)]
+    ]
+    return diagnosis.of_failed(started, ended, errors, [])
+
+
+def launcher_of(attempt: Attempt, process: int | None) -> str:
+    """The launcher of a process; empty if it is unknown which process it was."""
+    for token, (first, count) in attempt.ranks.items():
+        if process is not None and first <= process < first + count:
+            return token
+    return ""

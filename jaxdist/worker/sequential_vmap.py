@@ -1,0 +1,100 @@
+"""Computes a function of one worker apart from the other workers of its device, where that matters.
+
+XLA rounds matrix products differently if it computes those of several workers at once, and sums if it fuses
+them with what stands around them. Where results must have the same bits on any layout of the workers, those
+of a device are computed one after the other. A loop whose length XLA does not know has the same body for any
+number of workers, even for one.
+"""
+
+from collections.abc import Callable
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+from jax import lax
+from jax.custom_batching import custom_vmap
+from jax.extend.core import jaxpr_as_fun
+
+from jaxdist.type_aliases import PyTree
+from jaxdist.worker import devices
+from jaxdist.worker.scope import current
+
+
+def isolated(function: Callable[..., PyTree]) -> Callable[..., PyTree]:
+    """The same function of one worker, which may not communicate.
+
+    With `reproducible` it has no derivative. All arrays that differ between workers have to be arguments.
+    """
+
+    def call(*args: PyTree) -> PyTree:
+        if current().reproducible:
+            return _in_turn(function, args)
+        return devices.untyped(function, args) if devices.is_typed() else function(*args)
+
+    return call
+
+
+def _in_turn(function: Callable[..., PyTree], args: PyTree) -> PyTree:
+    """The function of each worker of this device, one after the other."""
+    program, result = jax.make_jaxpr(function, return_shape=True)(*args)
+    run = jaxpr_as_fun(program)
+
+    @custom_vmap
+    def alone(_me: jax.Array, *leaves: jax.Array) -> list[jax.Array]:
+        return run(*leaves)  # only determines shapes
+
+    @alone.def_vmap
+    def _(_lanes: int, is_batched: list[bool], workers: jax.Array, *leaves: jax.Array) -> Any:
+        results = _looped(run, workers, leaves, is_batched[1:])
+        return results, [True] * len(results)
+
+    return jax.tree.unflatten(
+        jax.tree.structure(result), alone(current().me, *jax.tree.leaves(args))
+    )
+
+
+def _looped(
+    function: Callable[..., list[jax.Array]],
+    workers: jax.Array,
+    leaves: tuple[jax.Array, ...],
+    is_stacked: list[bool],
+) -> list[jax.Array]:
+    """The results for all workers of a device, stacked; the others of the arguments are the same for all."""
+    given = [_generator(x) for x in leaves]
+    made: list[Any] = []  # the generators of the results
+
+    def of_worker(i: Any, *arrays: jax.Array) -> list[jax.Array]:
+        row = [
+            lax.dynamic_index_in_dim(x, i, keepdims=False) if stacked else x
+            for x, stacked in zip(arrays, is_stacked, strict=True)
+        ]
+        results = function(*map(_key_or_array, lax.optimization_barrier(row), given))
+        made[:] = map(_generator, results)
+        return lax.optimization_barrier([*map(_data, results)])
+
+    def body(i: Any, results: list[jax.Array]) -> list[jax.Array]:
+        return [
+            lax.dynamic_update_index_in_dim(every, x, i, 0)
+            for every, x in zip(results, of_worker(i, *arrays), strict=True)
+        ]
+
+    arrays = [*map(_data, leaves)]
+    zeros = [
+        jnp.zeros((len(workers), *x.shape), x.dtype) for x in jax.eval_shape(of_worker, 0, *arrays)
+    ]
+    # No index is negative, which XLA does not know.
+    length = jnp.where(workers[0] >= 0, len(workers), 0)
+    return [*map(_key_or_array, lax.fori_loop(0, length, body, zeros), made)]
+
+
+def _generator(x: jax.Array) -> Any:
+    """The generator of random keys; None for other arrays."""
+    return jax.random.key_impl(x) if jnp.issubdtype(x.dtype, jax.dtypes.prng_key) else None
+
+
+def _data(x: jax.Array) -> jax.Array:
+    return x if _generator(x) is None else jax.random.key_data(x)
+
+
+def _key_or_array(data: jax.Array, generator: Any) -> jax.Array:
+    return data if generator is None else jax.random.wrap_key_data(data, impl=generator)

@@ -1,0 +1,55 @@
+"""A program imports and runs only the parts of jaxdist that it uses."""
+
+import subprocess
+import sys
+
+import pytest
+import runs
+
+EXECUTE = """
+import sys, numpy as np, optax, jaxdist as jd
+
+trainer = jd.execute(jd.all_reduce(optax.sgd(1.0)), lambda w, x, key: ((w * x).sum(), {}), workers=2)
+trainer.step(trainer.init(np.float32(0)), np.float32([[1], [3]]))
+print(*sys.modules)
+"""
+TRAIN = """
+import sys
+from jaxdist.cli.main import main
+
+assert main(["train", sys.argv[1], "--workdir", sys.argv[2], "--steps", "2"]) == 0
+print(*sys.modules)
+"""
+
+
+def imported(program, *arguments):
+    """The modules of jaxdist that a program has imported at its end, without the prefix."""
+    command = [sys.executable, "-c", program, *map(str, arguments)]
+    done = subprocess.run(
+        command, env=runs.environment(), capture_output=True, text=True, check=True
+    )
+    names = done.stdout.splitlines()[-1].split()
+    return {name.removeprefix("jaxdist.") for name in names if name.startswith("jaxdist.")}
+
+
+@pytest.mark.medium
+@pytest.mark.processes
+@pytest.mark.fresh_interpreter
+def test_execute_imports_neither_the_supervisor_nor_the_file_readers():
+    packages = {name.partition(".")[0] for name in imported(EXECUTE)}
+    assert "execution" in packages
+    assert not packages & {"supervise", "readers", "run", "joint", "checkpoint", "fields", "cli"}
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.fresh_interpreter
+def test_a_plain_run_imports_nothing_of_cross_site_training_but_its_settings(tmp_path):
+    modules = imported(TRAIN, runs.small(tmp_path), tmp_path / "run")
+    assert "run.loop.training_loop" in modules
+    # `Experiment.joint` has the type `Joint`, which checks its key.
+    assert {x for x in modules if "joint" in x.split(".")} == {
+        "joint",
+        "joint.settings",
+        "joint.sealing",
+    }
