@@ -40,7 +40,7 @@ def trained(name, start, *, frozen=False, **options):
     return trainer, state
 
 
-def test_it_trains_and_is_evaluated(name):
+def test_any_model_trains_and_is_evaluated(name):
     kind = kind_of(name)
     start = kind.init(model_kinds.key())
     before = model_kinds.arrays(start)
@@ -51,7 +51,7 @@ def test_it_trains_and_is_evaluated(name):
     np.testing.assert_equal(model_kinds.arrays(start), before)
 
 
-def test_a_part_is_frozen_while_it_is_sharded(name):
+def test_a_subtree_is_frozen_while_it_is_sharded(name):
     def rule(path, shape):
         return PartitionSpec("fsdp") if shape == (model_kinds.D,) * 2 else PartitionSpec()
 
@@ -93,7 +93,7 @@ def test_a_run_is_resumed_loaded_and_exported(name, frozen, tmp_path):
     )
 
 
-def test_two_sites_train_it(name, tmp_path):
+def test_two_sites_train_any_model(name, tmp_path):
     def site(job):
         made = model_kinds.experiment(name, joint=jd.Joint(tmp_path / "joint", job=job, jobs=2))
 
@@ -122,7 +122,7 @@ np.savez(f"{folder}/{jax.process_index()}.npz", **model_kinds.arrays(model))
 
 
 @pytest.mark.processes
-def test_two_processes_train_it_and_both_get_it(name, tmp_path):
+def test_two_processes_train_any_model_and_both_get_the_result(name, tmp_path):
     kind_of(name)  # skips it if its library is missing
     (script := tmp_path / "train.py").write_text(SCRIPT)
     given = str(script), str(runs.ROOT / "tests"), name, str(tmp_path)

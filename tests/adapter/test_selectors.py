@@ -97,7 +97,7 @@ def test_a_collection_without_arrays_may_be_named():
         ({"output": True}, "true at 'output', which the model does not have"),
     ],
 )
-def test_a_selector_that_matches_nothing_is_refused(selector, message):
+def test_a_selector_that_matches_nothing_is_rejected(selector, message):
     with pytest.raises(jd.Refused, match=message):
         having("frozen", Net(), frozen=selector)
 
@@ -145,7 +145,7 @@ def test_the_masks_that_users_of_nnx_write_fit(mask, stateful):
     assert decayed(decay(MASKS[mask](nnx.state(model, nnx.Param))), model) == KERNELS
 
 
-def test_select_refuses_an_array_without_a_label_and_another_model():
+def test_select_rejects_an_array_without_a_label_and_another_model():
     model = {"a": jnp.ones(1), "b": jnp.ones(1)}
     with pytest.raises(jd.Refused, match="the array 'b' has no label"):
         jd.select(model, first="a")(model)

@@ -37,7 +37,7 @@ def equal_paths(reference, *others, workers, devices=2, steps=10):
 
 
 @pytest.mark.slow
-def test_the_mean_staleness_goes_on_beyond_what_float32_counts():
+def test_the_mean_staleness_continues_beyond_what_float32_counts():
     workers = 4
     algorithm = jd.downpour(optax.sgd(0.0), clock=jd.clock.constant(workers))
     trainer = jd.execute(algorithm, bowl, workers=workers, mesh=mesh_of(1))
@@ -77,7 +77,7 @@ def test_a_bound_of_zero_and_a_delay_of_zero_are_all_reduce(x64):
 
 
 @pytest.mark.slow
-def test_without_their_terms_they_are_downpour(x64):
+def test_server_variants_without_their_extra_terms_equal_downpour(x64):
     rule, clock = optax.adagrad(0.1), jd.clock.speeds([4.0, 1.0, 2.3, 0.7])
     equal_paths(
         jd.downpour(rule, clock=clock),
@@ -89,7 +89,7 @@ def test_without_their_terms_they_are_downpour(x64):
 
 
 @pytest.mark.slow
-def test_one_worker_alone_is_its_inner_rule(x64):
+def test_one_worker_alone_is_its_inner_optimizer(x64):
     rule, clock = optax.sgd(0.1, momentum=0.9), jd.clock.constant(1)
     equal_paths(
         jd.all_reduce(rule),
@@ -190,7 +190,7 @@ DURATIONS = st.lists(
 @pytest.mark.slow
 @settings(max_examples=4)
 @given(DURATIONS, st.sampled_from([None, 0, 1, 2]))
-def test_arrivals_are_those_of_the_event_queue_and_nobody_leads_by_more(seconds, bound):
+def test_arrivals_are_those_of_the_event_queue_and_no_lead_exceeds_the_bound(seconds, bound):
     clock, steps, W = table(seconds), 25, 3
     rule = optax.sgd(1e-3)
     if bound is None:
@@ -211,7 +211,7 @@ def test_arrivals_are_those_of_the_event_queue_and_nobody_leads_by_more(seconds,
 
 
 @pytest.mark.medium
-def test_workers_of_equal_speed_are_stale_by_all_others():
+def test_workers_of_equal_speed_have_a_staleness_of_the_number_of_other_workers():
     W, steps = 4, 50
     _, metrics = after(jd.downpour(optax.sgd(0.01), clock=jd.clock.constant(W)), steps, workers=W)
     expected = np.zeros(4 * W, int)
@@ -225,7 +225,7 @@ def test_workers_of_equal_speed_are_stale_by_all_others():
 
 
 @pytest.mark.slow
-def test_a_slow_worker_holds_up_nobody_but_under_a_bound_everybody():
+def test_a_straggler_blocks_the_others_only_under_a_staleness_bound():
     clock, rule = jd.clock.speeds([1.0, 1.0, 1.0, 0.25]), optax.sgd(0.01)
     for algorithm, a_step in (
         (jd.pairwise(rule, jd.topology.ring(4), clock=clock), 1.0),
@@ -271,7 +271,7 @@ def test_an_idle_worker_with_a_device_of_its_own_computes_no_gradient(devices):
 
 
 @pytest.mark.slow
-def test_a_sharded_server_takes_less_of_every_device():
+def test_a_sharded_server_takes_less_memory_per_device():
     W, n = 8, 40_000
     clock, sizes, kinds = jd.clock.constant(W), {}, {}
     for server in ("replicated", "sharded"):
@@ -338,7 +338,7 @@ def test_a_sharded_server_takes_any_pytree(x64):
         (lambda: after(jd.downpour(optax.sgd(0.1), clock=CLOCK), 1, workers=2), "is for 4 workers"),
     ],
 )
-def test_what_cannot_work_is_refused_with_the_line_to_write(make, message):
+def test_invalid_settings_are_rejected_with_a_suggested_fix(make, message):
     with pytest.raises(ValueError, match=re.escape(message)):
         make()
 
@@ -346,7 +346,7 @@ def test_what_cannot_work_is_refused_with_the_line_to_write(make, message):
 CLOCK = jd.clock.constant(4)
 
 
-def test_a_server_refuses_a_rule_that_needs_the_loss(standard_promotion):
+def test_a_server_rejects_an_optimizer_that_needs_the_loss(standard_promotion):
     """Workers push gradients only."""
     rule = optax.chain(optax.sgd(0.1), optax.contrib.reduce_on_plateau(0.5, 1))
     with pytest.raises(
@@ -360,5 +360,5 @@ def test_a_server_refuses_a_rule_that_needs_the_loss(standard_promotion):
     [optax.sgd(0.1, momentum=0.9), optax.adagrad(0.1), optax.adam(0.1), optax.lion(0.1)],
     ids=["momentum", "adagrad", "adam", "lion"],
 )
-def test_elementwise_rules_are_let_through_by_a_sharded_server(rule):
+def test_elementwise_optimizers_are_accepted_by_a_sharded_server(rule):
     jd.downpour(rule, clock=CLOCK, server="sharded")

@@ -104,7 +104,7 @@ def test_single_steps_of_plain_sgd_are_downpour(x64):
 
 @pytest.mark.medium
 @pytest.mark.parametrize("grace", cases.sample([0.0, 0.5], [0.0]))
-def test_a_quorum_waits_for_nobody_who_is_away_and_takes_them_in_again(grace):
+def test_a_quorum_waits_for_no_absent_worker_and_readmits_it(grace):
     clock = jd.clock.speeds([1.0, 1.0, 2.0, 0.25])
     algorithm = jd.asynchronous_local(
         optax.sgd(0.1), optax.sgd(1.0), clock=clock, local_steps=2, buffer=4, wait=True, grace=grace
@@ -118,7 +118,7 @@ def test_a_quorum_waits_for_nobody_who_is_away_and_takes_them_in_again(grace):
     assert state.shared.params == pytest.approx(1.5, abs=1e-3)
 
 
-def test_a_delayed_momentum_of_one_delivery_is_nesterovs(x64):
+def test_a_delayed_momentum_of_one_update_is_nesterovs(x64):
     rules = jd.delayed_nesterov(0.7, 0.9, every=1), OUTER
     states = [rule.init(jnp.zeros(3)) for rule in rules]
     for d in np.random.default_rng(0).normal(size=(4, 3)):
@@ -162,6 +162,6 @@ def test_steps_follow_speeds():
         (dict(merge="median"), "mean, directions"),
     ],
 )
-def test_arguments_that_can_not_work_are_refused(options, words):
+def test_arguments_that_cannot_work_are_rejected(options, words):
     with pytest.raises(jd.Refused, match=words):
         jd.asynchronous_local(INNER, OUTER, **{"clock": TOY, "local_steps": 2, **options})

@@ -55,7 +55,7 @@ def ran(rule, steps, x, **options):
 
 @pytest.mark.medium
 @pytest.mark.parametrize("name", cases.sample(SHRINKING, ["weight decay"]))
-def test_a_schedule_goes_on_over_rounds_whatever_state_counts_its_steps(standard_promotion, name):
+def test_a_schedule_continues_over_rounds_whatever_state_counts_its_steps(standard_promotion, name):
     steps = 3 * ROUND
     for schedule, counts in (("global", range(steps)), ("round", [*range(ROUND)] * 3)):
         expected = np.prod([1 - 0.01 * t for t in counts])

@@ -110,14 +110,14 @@ LOSSLESS = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", cases.sample(LOSSLESS, ["error_feedback", "dgc"]))
-def test_a_memory_with_nothing_left_out_is_all_reduce(x64, name):
+def test_error_feedback_without_compression_error_equals_all_reduce(x64, name):
     rule = optax.sgd(0.1, momentum=0.5)
     exact, same = (path(make(rule), QUIET) for make in (jd.all_reduce, LOSSLESS[name]))
     np.testing.assert_allclose(same, exact, rtol=0, atol=1e-10)
 
 
 @pytest.mark.medium
-def test_every_route_hands_over_what_its_compressor_made():
+def test_every_reduction_delivers_the_output_of_its_compressor():
     """Integers and bits are exchanged and gathered, never added up on the wire."""
     routes = {
         "int8": [
@@ -150,7 +150,7 @@ SIGNS = ["plain", "error_feedback", "ef21", "one_bit_adam"]
 
 @pytest.mark.medium
 @pytest.mark.parametrize("memory", cases.sample(SIGNS, ["ef21", "one_bit_adam"]))
-def test_signs_of_parts_of_many_numbers_are_the_recursion(x64, memory):
+def test_sign_compression_of_large_shards_equals_its_recursion(x64, memory):
     """A scaled sign loses nothing of one number; eleven on four workers are parts of three, filled up."""
     data, parts = twins.quadratic(W, 11, seed=3, noise=0.3), twins.compressed
     if memory == "one_bit_adam":
@@ -184,7 +184,7 @@ def test_compressed_push_sum_loses_nothing(x64):
 
 
 @pytest.mark.slow
-def test_rounding_moves_compressed_push_sum_by_less_than_a_last_place_a_step():
+def test_rounding_moves_compressed_push_sum_by_less_than_one_ulp_per_step():
     algorithm = jd.push_sum(optax.sgd(0.0), one_way(W), compressor=C.int8(4))
     trainer = jd.execute(algorithm, cases.loss, workers=W, mesh=mesh_of(1))
     batch = {
@@ -278,7 +278,7 @@ def test_power_sgd_sends_what_it_declares():
 
 
 @pytest.mark.slow
-def test_the_residual_follows_a_learning_rate_that_moves(x64, standard_promotion):
+def test_the_residual_follows_a_learning_rate_that_changes(x64, standard_promotion):
     """With the schedule given, it is error feedback with the learning rate inside the residual."""
 
     def rate(t):
@@ -306,7 +306,7 @@ def path_end(algorithm, steps):
 
 
 @pytest.mark.slow
-def test_the_random_ones_are_alike_on_lanes_and_devices(x64):
+def test_random_compressors_agree_with_workers_vectorized_or_on_separate_devices(x64):
     for algorithm in (
         jd.all_reduce(optax.sgd(0.1), compressor=C.int8(4)),
         jd.choco(optax.sgd(0.1), jd.topology.ring(W), C.random_k(0.4), consensus_step=0.3),
@@ -345,7 +345,7 @@ def test_one_bit_adam_is_adam_while_it_warms_up(x64, standard_promotion):
 
 
 @pytest.mark.slow
-def test_a_number_that_had_no_gradient_in_the_warm_up_stays_under_one_bit_adam(x64):
+def test_an_element_that_had_no_gradient_in_the_warm_up_stays_under_one_bit_adam(x64):
     """As an embedding row that nobody has used: a bit gives it a momentum, and nothing to divide it by."""
     data = twins.quadratic(W, 11, seed=3, noise=0.3)
     data.A[:, 4:7, :] = data.A[:, :, 4:7] = 0.0
@@ -399,7 +399,7 @@ RING, SGD = jd.topology.ring(4), optax.sgd(0.1)
         ),
     ],
 )
-def test_a_wrong_argument_is_refused_with_the_line_to_write(make, message):
+def test_a_wrong_argument_is_rejected_with_a_suggested_fix(make, message):
     with pytest.raises(ValueError, match=message.replace("(", r"\(").replace(")", r"\)")):
         make()
 
@@ -411,7 +411,7 @@ def test_bytes_that_depend_on_the_number_of_workers_ask_for_it():
 
 @pytest.mark.slow
 @REMEMBERED
-def test_what_is_remembered_is_in_checkpoints(tmp_path, name):
+def test_compression_state_is_in_checkpoints(tmp_path, name):
     """A run that goes on from the disk goes on bit for bit; without its memory it would not."""
     trainer = jd.execute(REMEMBERING[name](W), matrix_loss, workers=W, mesh=mesh_of(2))
     state = matrix_steps(trainer, None, 7)

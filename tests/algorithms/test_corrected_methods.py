@@ -63,7 +63,7 @@ def bent(rate):
 
 
 @pytest.mark.slow
-def test_a_rule_that_is_not_linear_keeps_only_tracking_exact(x64):
+def test_an_optimizer_that_is_not_linear_keeps_only_tracking_exact(x64):
     tracked = after(jd.gradient_tracking(bent(0.05), RING), 2500, jnp.float64)
     np.testing.assert_allclose(tracked, np.tile(QUIET.minimiser, (W, 1)), rtol=0, atol=1e-9)
     for method in (jd.exact_diffusion, jd.d2, jd.extra):
@@ -98,7 +98,7 @@ def _mixed_thrice(x, topology):
     "topology",
     [pytest.param(RING, id="doubly", marks=pytest.mark.slow), pytest.param(ONE_WAY, id="column")],
 )
-def test_change_is_what_mix_adds_and_arriving_is_its_other_part(x64, topology):
+def test_change_equals_the_mixing_increment_and_arriving_equals_the_received_part(x64, topology):
     mesh = jax.sharding.Mesh(np.array(jax.devices()[:1]), ("worker",))
     values = np.random.default_rng(0).normal(size=(W, 3))
     t = jnp.int32(0)
@@ -178,7 +178,7 @@ def test_messages_have_the_precision_of_the_parameters_and_travel_in_one_bucket(
         ),
     ],
 )
-def test_what_can_not_work_is_refused_with_the_line_to_write(make, words):
+def test_invalid_settings_are_rejected_with_a_suggested_fix(make, words):
     pattern = ".*".join(map(re.escape, words))
     with pytest.raises(ValueError, match=pattern):
         make()

@@ -174,7 +174,7 @@ def moved(rule, x, gradients):
         *(pytest.param(n, "server", marks=() if n in FIRST else pytest.mark.slow) for n in RULES),
     ],
 )
-def test_on_shares_a_rule_of_optax_is_exact_or_refused(x64, standard_promotion, name, placed):
+def test_on_shards_an_optax_optimizer_is_exact_or_rejected(x64, standard_promotion, name, placed):
     draw = np.random.default_rng(0)
     x = jax.tree.map(jnp.asarray, numbers(draw))
     gradients = [numbers(draw) for _ in range(30)]
@@ -207,7 +207,7 @@ EXACT = ("adam", "lion", "sgd", "adamw", "without NaN", "one cycle", "MultiSteps
 
 
 @pytest.mark.parametrize("name", EXACT)
-def test_elementwise_rules_are_not_refused(standard_promotion, name):
+def test_elementwise_optimizers_are_not_rejected(standard_promotion, name):
     rule = RULES[name] if name in RULES else lambda: getattr(optax, name)(LR)
     whole = {k: jax.ShapeDtypeStruct(s, jnp.float32) for k, s in SHAPES.items()}
     part = [jax.ShapeDtypeStruct((15,), jnp.float32)]
@@ -240,7 +240,7 @@ HELD = {
 
 
 @pytest.mark.parametrize("name", HELD)
-def test_a_sharded_server_refuses_by_name_what_it_would_run_as_another_rule(
+def test_a_sharded_server_rejects_by_name_what_it_would_run_as_another_optimizer(
     standard_promotion, name
 ):
     rule, message = HELD[name]

@@ -58,7 +58,7 @@ def plain_loop(rule, target, *, steps):
 @pytest.mark.medium
 @pytest.mark.parametrize("devices", sample([1, 2], [1]))
 @pytest.mark.parametrize("name", sample(RULES, [*RULES][:2]))
-def test_a_local_rule_takes_the_steps_of_a_plain_loop(standard_promotion, name, devices):
+def test_a_local_optimizer_takes_the_steps_of_a_plain_loop(standard_promotion, name, devices):
     mesh = jax.sharding.Mesh(np.array(jax.devices()[:devices]), ("worker",))
     trainer = jd.execute(jd.local_sgd(RULES[name], period=100), loss, workers=W, mesh=mesh)
     state = trainer.init(jnp.zeros(3))
@@ -69,7 +69,9 @@ def test_a_local_rule_takes_the_steps_of_a_plain_loop(standard_promotion, name, 
 
 
 @pytest.mark.parametrize("name", sample([*RULES][:-1], ["sam"]))
-def test_a_rule_for_all_workers_takes_the_steps_of_one_with_all_data(standard_promotion, name):
+def test_an_optimizer_for_all_workers_takes_the_steps_of_one_with_all_data(
+    standard_promotion, name
+):
     trainer = jd.execute(jd.all_reduce(RULES[name]), loss, workers=W)
     state = trainer.init(jnp.zeros(3))
     for _ in range(4):
@@ -82,7 +84,9 @@ VISIBLE = optax.contrib.sam(optax.sgd(0.02), ASCENT)
 
 
 @pytest.mark.medium
-def test_an_ascent_that_others_see_is_refused_where_workers_exchange_parameters(standard_promotion):
+def test_an_ascent_that_others_see_is_rejected_where_workers_exchange_parameters(
+    standard_promotion,
+):
     with pytest.raises(jd.Refused, match="sam returns to .* write .*opaque_mode=True"):
         jd.execute(jd.gossip(VISIBLE, jd.topology.ring(W)), loss, workers=W).init(jnp.zeros(3))
     trainer = jd.execute(jd.all_reduce(VISIBLE), loss, workers=W)
@@ -99,12 +103,12 @@ def test_an_ascent_that_others_see_is_refused_where_workers_exchange_parameters(
         (lambda rule: jd.diloco(optax.sgd(0.1), rule, period=2), "missing"),
     ],
 )
-def test_a_method_without_the_loss_refuses_a_line_search(standard_promotion, make, message):
+def test_a_method_without_the_loss_rejects_a_line_search(standard_promotion, make, message):
     with pytest.raises(jd.Refused, match=f"needs more than gradients: .*({message})"):
         jd.execute(make(optax.lbfgs()), loss, workers=W).init(jnp.zeros(3))
 
 
-def test_second_derivatives_of_the_mean_loss_are_refused(standard_promotion):
+def test_second_derivatives_of_the_mean_loss_are_rejected(standard_promotion):
     with pytest.raises(
         jd.Refused, match=r"obj_fn must be provided.* run it in jd.local_sgd\(optimizer"
     ):

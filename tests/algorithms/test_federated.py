@@ -19,7 +19,7 @@ ROUND = 3
 @pytest.mark.medium
 @pytest.mark.parametrize("correction", cases.sample(["fedprox", "scaffold"], ["scaffold"]))
 @pytest.mark.parametrize("devices", cases.sample([1, 4], [4]))
-def test_a_bank_of_clients_equals_the_twin_in_which_each_is_a_worker(x64, correction, devices):
+def test_a_client_pool_equals_the_reference_in_which_each_is_a_worker(x64, correction, devices):
     clients, workers, steps = 12, 4, 8 * ROUND
     data = twins.quadratic(clients, 5, seed=2, noise=0.3)
     drawn = jd.cohort(clients, workers, 5, clients_per_round=3)
@@ -127,7 +127,7 @@ def test_a_stream_feeds_each_worker_the_client_that_it_drew():
         (dict(outer=jd.topology.ring(4)), "outer="),
     ],
 )
-def test_what_can_not_work_is_refused_with_its_cure(options, message):
+def test_invalid_settings_are_rejected_with_a_suggested_fix(options, message):
     def start():
         algorithm = jd.federated(optax.sgd(0.1), **{"local_steps": 2, **options})
         jd.execute(algorithm, cases.loss, workers=4).init(jnp.ones(5))
@@ -137,7 +137,7 @@ def test_what_can_not_work_is_refused_with_its_cure(options, message):
 
 
 @pytest.mark.medium
-def test_random_keys_of_the_inner_rule_go_on_from_round_to_round(standard_promotion):
+def test_random_keys_of_the_inner_optimizer_continue_from_round_to_round(standard_promotion):
     rule = optax.chain(optax.add_noise(1.0, 0.0, key=0), optax.sgd(0.1))
     trainer = jd.execute(jd.federated(rule, local_steps=1), cases.loss, workers=4)
     state, zeros = trainer.init(jnp.zeros(5)), {"A": np.zeros((4, 5, 5)), "b": np.zeros((4, 5))}
@@ -172,7 +172,7 @@ def test_a_schedule_counts_the_steps_of_all_rounds_or_of_each(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("devices", cases.sample([1, 8], [1]))
-def test_a_step_copies_no_bank_of_clients(devices):
+def test_a_step_copies_no_client_pool(devices):
     mesh = jax.sharding.Mesh(np.array(jax.devices())[:devices], ("worker",))
     extra = []
     for clients in (16, 1024):
@@ -191,7 +191,7 @@ def test_a_step_copies_no_bank_of_clients(devices):
 
 @pytest.mark.medium
 @pytest.mark.parametrize("begin", [0.0, 1e-6])
-def test_fedadam_takes_the_steps_of_the_paper_for_any_displacement(x64, begin):
+def test_fedadam_takes_the_steps_of_the_paper_for_any_pseudo_gradient(x64, begin):
     """Reddi et al. 2021, Algorithm 2: small displacements too, beside eps = 0.001."""
     rate, targets = 0.1, np.array([1e-5, 1e-3, 5e-3, 0.1, 5.0, 1e3])
     server = jd.fedadam(rate, initial_accumulator_value=begin)

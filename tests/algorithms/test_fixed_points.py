@@ -183,7 +183,7 @@ EXACT = {
 }
 
 
-def test_every_method_that_talks_to_neighbors_has_a_place_to_rest():
+def test_every_method_that_talks_to_neighbors_has_a_known_fixed_point():
     assert {name.split(",")[0] for name in {**BIASED, **EXACT}} == {*decentralized.ENTRIES}
 
 
@@ -191,7 +191,7 @@ def test_every_method_that_talks_to_neighbors_has_a_place_to_rest():
 @pytest.mark.parametrize(
     "name", sample(BIASED, ["gossip, ring", "event_triggered, ring", "push_sum, delay 1"])
 )
-def test_a_biased_method_stops_where_a_linear_solve_says(x64, name):
+def test_a_biased_method_stops_where_a_linear_solve_predicts(x64, name):
     algorithm, solve = BIASED[name]
     points, readout = solve()
     steps = 480  # a multiple of every period

@@ -85,7 +85,7 @@ def test_the_gain_is_one_for_equal_gradients_and_the_workers_for_noise():
 
 
 @pytest.mark.slow
-def test_steps_worth_of_one_worker_take_as_far_with_eight(x64):
+def test_scale_invariant_steps_make_the_same_progress_with_one_and_eight_workers(x64):
     """Noise far above the signal: 8 workers do 8 steps' worth in one, with the rate of one worker."""
     draw, d, steps = np.random.default_rng(1), 50, 400
 
@@ -108,7 +108,7 @@ def test_steps_worth_of_one_worker_take_as_far_with_eight(x64):
     assert 0.5 < near / far < 2
 
 
-def test_scaled_rates_start_at_one_workers_and_end_at_the_rules(standard_promotion):
+def test_scaled_rates_go_from_that_of_one_worker_to_that_of_the_scaling_formula(standard_promotion):
     for rule, factor in ((jd.learning_rates.linear, 9), (jd.learning_rates.square_root, 3)):
         rate = rule(0.2, 9, warmup_steps=40)
         ramp = 0.2 * (1 + (factor - 1) * np.minimum(np.arange(60) / 40, 1))
@@ -136,12 +136,12 @@ def test_scaled_rates_start_at_one_workers_and_end_at_the_rules(standard_promoti
         ),
     ],
 )
-def test_what_is_no_scale_is_refused(call, message):
+def test_an_invalid_scale_is_rejected(call, message):
     with pytest.raises(ValueError, match=message):
         call()
 
 
-def test_one_worker_has_nobody_to_differ_from():
+def test_noise_scale_rejects_a_single_worker():
     trainer = jd.execute(jd.noise_scale(optax.sgd(0.1)), loss, workers=1)
     with pytest.raises(ValueError, match="there is one worker; write workers=2"):
         trainer.init(jnp.ones(5))

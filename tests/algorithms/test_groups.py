@@ -37,7 +37,7 @@ def test_a_group_has_its_mean_on_any_layout(groups, devices, reproducible):
 
 
 @pytest.mark.medium
-def test_a_group_averages_and_waits_for_those_of_it_that_are_present():
+def test_a_group_averages_and_waits_for_its_present_members():
     algorithm = jd.local_sgd(optax.sgd(1.0), period=(1, 2), groups=4)
     algorithm = jd.faulty(algorithm, jd.faults.workers_lost([1], stop=9))
     points, metrics = after_a_step(algorithm, devices=3, clock=jd.clock.speeds([1.0] * 11 + [0.25]))
@@ -71,6 +71,6 @@ def test_equal_periods_and_one_group_are_local_sgd(x64, given, same):
         (dict(period=2, memory_period=0), "memory_period=0"),
     ],
 )
-def test_periods_and_groups_that_do_not_fit_are_refused(options, words):
+def test_periods_and_groups_that_do_not_fit_are_rejected(options, words):
     with pytest.raises(jd.Refused, match=words):
         after_a_step(jd.local_sgd(RULE, **options), devices=1)

@@ -50,7 +50,7 @@ def scipys(x64):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("workers", [1, 2, 4, 8])
-def test_reaches_scipys_optimum_in_about_as_many_steps(scipys, workers):
+def test_lbfgs_reaches_scipys_optimum_in_about_as_many_steps(scipys, workers):
     best, steps, both = scipys
     trainer = jd.execute(jd.lbfgs(memory=10), logistic, workers=workers, mesh=mesh_of(workers))
     state, batch = trainer.init(jnp.zeros(31)), trainer.put_batch(breast_cancer(workers))
@@ -93,7 +93,7 @@ def test_every_step_satisfies_the_conditions_of_its_line_search(x64, line_search
 
 @pytest.mark.slow
 @METHODS
-def test_stays_where_it_is_once_nothing_is_lower(line_search):
+def test_lbfgs_stays_at_the_minimum(line_search):
     data = twins.quadratic(4, 5, seed=3)
     batch = {k: v.astype(np.float32) for k, v in data.arrays(0).items()}
 
@@ -112,7 +112,7 @@ def test_stays_where_it_is_once_nothing_is_lower(line_search):
 
 
 @pytest.mark.slow
-def test_a_loss_that_is_not_finite_is_stepped_back_from(x64):
+def test_the_line_search_backtracks_from_a_non_finite_loss(x64):
     def barrier(x, batch, key):
         return jnp.sum(-jnp.log(x) + batch * x), {}  # nan where x <= 0
 
@@ -147,7 +147,7 @@ def test_history_per_device_falls_as_one_over_the_workers():
 
 
 @pytest.mark.medium
-def test_only_two_numbers_travel_in_a_trial():
+def test_a_line_search_trial_sends_only_two_scalars():
     trainer = jd.execute(jd.lbfgs(), lambda x, b, key: (jnp.sum((x - b) ** 2), {}), workers=8)
     lowered = trainer.compiled.lower(trainer.init(jnp.zeros(13)), np.zeros((8, 13), np.float32))
     collectives = jd.audit.collectives(lowered)
@@ -186,6 +186,6 @@ def test_leaves_of_several_precisions_keep_theirs(x64):
         (dict(decrease=0.95), "0 < decrease < curvature < 1"),
     ],
 )
-def test_what_makes_no_search_is_refused(options, message):
+def test_invalid_search_settings_are_rejected(options, message):
     with pytest.raises(ValueError, match=message.replace("(", r"\(")):
         jd.lbfgs(**options)

@@ -21,7 +21,7 @@ CALLS = {
 
 
 @pytest.mark.parametrize("written", CALLS)
-def test_a_rule_in_place_of_a_learning_rate_is_named_in_one_line(written):
+def test_an_optimizer_in_place_of_a_learning_rate_is_rejected_with_a_one_line_error(written):
     with pytest.raises(jd.Refused) as refusal:
         CALLS[written]()
     message = str(refusal.value)

@@ -65,7 +65,7 @@ def ran(make, steps):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", LONG)
-def test_where_nothing_is_learned_the_mean_stays_however_long_it_has_been_corrected(name):
+def test_without_gradients_corrections_never_move_the_mean(name):
     (before, after), _, batches = ran(METHODS[name], STEPS)
     assert np.abs(before).max() < 2  # as the tolerance has it
     np.testing.assert_allclose(after, before, rtol=0, atol=TOLERANCE)

@@ -45,7 +45,9 @@ def test_decentlam_alone_is_sgd_with_momentum(x64):
 @pytest.mark.parametrize(
     "name", cases.sample(["quasi_global_momentum", "decentlam"], ["decentlam"])
 )
-def test_a_schedule_that_begins_and_ends_at_zero_follows_its_rule(x64, standard_promotion, name):
+def test_a_schedule_that_begins_and_ends_at_zero_follows_its_update_formula(
+    x64, standard_promotion, name
+):
     data, topology = twins.quadratic(4, 3, seed=0), jd.topology.ring(4)
     schedule = optax.linear_schedule(0.2, 0.0, 10)
     points = run(getattr(jd, name)(schedule, topology, momentum=0.5), data, 15)
@@ -87,7 +89,7 @@ def test_rounding_errors_of_tiny_steps_never_reach_a_warm_restart(standard_promo
 
 
 @pytest.mark.parametrize("method", [jd.quasi_global_momentum, jd.decentlam])
-def test_momentum_refuses_what_makes_no_sense(method):
+def test_momentum_rejects_invalid_arguments(method):
     ring = jd.topology.ring(4)
     for wrong in (0.0, -0.1, float("nan")):
         with pytest.raises(ValueError, match="learning_rate=.*positive number nor a schedule"):
@@ -104,7 +106,7 @@ def test_momentum_refuses_what_makes_no_sense(method):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("tree", [jd.topology.tree, jd.topology.star, jd.topology.chain])
-def test_relay_reaches_the_minimizer_of_data_that_differ_and_gossip_does_not(x64, tree):
+def test_relay_reaches_the_minimizer_of_non_iid_data_and_gossip_does_not(x64, tree):
     data = twins.quadratic(7, 3, seed=0)
     end = run(jd.relay(optax.sgd(0.05), tree(7)), data, 1000)[-1]
     np.testing.assert_allclose(end, np.tile(data.minimiser, (7, 1)), atol=1e-8)
@@ -113,7 +115,7 @@ def test_relay_reaches_the_minimizer_of_data_that_differ_and_gossip_does_not(x64
 
 
 @pytest.mark.slow
-def test_relay_of_two_is_all_reduce_and_of_one_its_rule(x64):
+def test_relay_of_two_is_all_reduce_and_of_one_its_optimizer(x64):
     rule = optax.sgd(0.1)
     for workers in (1, 2):
         data = twins.quadratic(workers, 3, seed=0)
@@ -122,13 +124,13 @@ def test_relay_of_two_is_all_reduce_and_of_one_its_rule(x64):
 
 
 @pytest.mark.medium
-def test_relay_with_nothing_to_learn_keeps_everybody_where_they_are():
+def test_relay_without_gradients_moves_no_worker():
     data = twins.quadratic(6, 3, seed=0)
     points = run(jd.relay(optax.sgd(0.0), jd.topology.tree(6)), data, 30, np.float32)
     np.testing.assert_allclose(points, 1.0, rtol=1e-6)
 
 
-def test_relay_refuses_what_is_no_tree():
+def test_relay_rejects_a_graph_that_is_not_a_tree():
     for wrong in (jd.topology.ring(5), jd.topology.one_peer_exponential(4)):
         with pytest.raises(ValueError, match=r"write for example jd\.topology\.tree\("):
             jd.relay(optax.sgd(0.1), wrong)
@@ -156,14 +158,14 @@ def messages(algorithm, data, steps):
 
 
 @pytest.mark.slow
-def test_without_a_threshold_everybody_speaks_and_it_is_gossip(x64):
+def test_without_a_threshold_every_worker_sends_and_it_is_gossip(x64):
     data, star, rule = twins.quadratic(5, 3, seed=0), jd.topology.star(5), optax.sgd(0.1)
     points = run(jd.event_triggered(rule, star, threshold=0.0), data, 20)
     np.testing.assert_allclose(points, run(jd.gossip(rule, star), data, 20), atol=1e-12)
 
 
 @pytest.mark.medium
-def test_the_mean_follows_the_mean_update_whoever_speaks(x64):
+def test_the_mean_follows_the_mean_update_whichever_workers_send(x64):
     data, ring = twins.quadratic(5, 3, seed=0, noise=0.3), jd.topology.ring(5)
     points = run(jd.event_triggered(optax.sgd(0.1), ring, threshold=0.5), data, 20)
     for t in range(19):
@@ -172,7 +174,7 @@ def test_the_mean_follows_the_mean_update_whoever_speaks(x64):
 
 
 @pytest.mark.slow
-def test_the_reported_messages_are_those_of_the_workers_that_spoke():
+def test_the_reported_messages_are_those_of_the_workers_that_sent():
     data, star, rule = twins.quadratic(5, 3, seed=0), jd.topology.star(5), optax.sgd(0.1)
     # Eight links one way: four out of the hub, one out of each leaf.
     parts = messages(jd.event_triggered(rule, star, threshold=0.3), data, 40)
@@ -191,7 +193,7 @@ def test_a_decaying_threshold_ends_where_gossip_does_with_fewer_messages(x64):
     np.testing.assert_allclose(*ends, atol=1e-9)
 
 
-def test_event_triggered_refuses_what_makes_no_sense():
+def test_event_triggered_rejects_invalid_arguments():
     rule, ring = optax.sgd(0.1), jd.topology.ring(4)
     with pytest.raises(ValueError, match="threshold=-1 is not a distance"):
         jd.event_triggered(rule, ring, threshold=-1)

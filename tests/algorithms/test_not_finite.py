@@ -67,7 +67,7 @@ def check(got, reached):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", LAWS)
-def test_every_reduction_hands_it_to_everybody(name):
+def test_every_reduction_propagates_nan_to_all_workers(name):
     how = reduction.reducer(WAYS[name]())
 
     def mean(tree):
@@ -79,7 +79,7 @@ def test_every_reduction_hands_it_to_everybody(name):
 
 @pytest.mark.medium
 @pytest.mark.parametrize("name", cases.sample(CATALOGUE, ["sign"]))
-def test_every_compressed_exchange_hands_it_to_the_neighbors(name):
+def test_every_compressed_exchange_propagates_nan_to_the_neighbors(name):
     path = jd.topology.path(W)
 
     def mix(tree):
@@ -91,7 +91,7 @@ def test_every_compressed_exchange_hands_it_to_the_neighbors(name):
     check(of_each(mix), np.array([True, True, True, False]))
 
 
-def test_a_vote_of_one_that_is_not_a_number_is_nobodys():
+def test_a_nan_vote_makes_the_majority_nan():
     got = of_each(reduction.majority)
     assert np.isnan(got["w"][:, 1]).all()
     assert np.isfinite(got["b"]).all()
@@ -114,7 +114,7 @@ def split_loss(params, batch, key):
 
 @pytest.mark.medium
 @pytest.mark.parametrize("method", cases.sample(METHODS | OWN, ["all_reduce", "gossip"]))
-def test_a_gradient_that_is_not_a_number_shows_in_every_methods_readout(method):
+def test_a_nan_gradient_shows_in_every_methods_readout(method):
     """From the step on at which it appears, the last of some: the memories are not empty then."""
     batch = {k: v.astype(np.float32) for k, v in twins.quadratic(8, 5, seed=1).arrays(0).items()}
     trainer = jd.execute((METHODS | OWN)[method](C.sign()), split_loss, workers=8, mesh=mesh_of(1))

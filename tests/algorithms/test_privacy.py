@@ -81,7 +81,7 @@ def length(tree):
 
 
 @pytest.mark.medium
-def test_no_displacement_is_rounded_beyond_the_norm_in_half_precision():
+def test_no_pseudo_gradient_is_rounded_beyond_the_norm_in_half_precision():
     """Next to 1, neighboring numbers of bfloat16 are 0.008 apart, and each entry may move by 0.004."""
     start = {"x": jnp.ones(1000, jnp.bfloat16), "b": jnp.linspace(-0.1, 1, 50).astype("bfloat16")}
     rule = jd.privacy.clipped(optax.sgd(0.5), norm=0.126)
@@ -100,7 +100,7 @@ WRONG = [(rule, wrong) for rule in ("clipped", "plain") for wrong in (1e6, 1e30,
 
 @pytest.mark.medium
 @pytest.mark.parametrize(("name", "wrong"), cases.sample(WRONG, [("clipped", "nan")]))
-def test_whatever_a_client_has_the_noise_is_made_for_it(standard_promotion, name, wrong):
+def test_the_influence_of_a_client_is_bounded_whatever_its_data(standard_promotion, name, wrong):
     """Two runs have the same noise, so they differ by what the client changes."""
     rule = optax.sgd(0.3)
     noise = jd.privacy.gaussian_noise(norm=NORM, multiplier=1.0, clients=WORKERS, seed=3)
@@ -137,7 +137,7 @@ def noisy(clients):
         (lambda: dict(inner=noisy(4)), "first transformation"),
     ],
 )
-def test_what_gives_a_private_client_more_influence_is_refused(make, message):
+def test_options_that_give_a_private_client_more_influence_are_rejected(make, message):
     options = {"inner": RULE, "outer": None, "local_steps": 2, **make()}
     with pytest.raises(jd.Refused, match=message):
         jd.execute(jd.federated(**options), loss, workers=WORKERS).init(jnp.zeros(3))
@@ -150,7 +150,7 @@ def test_what_gives_a_private_client_more_influence_is_refused(make, message):
         lambda: jd.streaming_diloco(optax.sgd(0.1), noisy(4), period=2, fragments=1),
     ],
 )
-def test_a_method_that_bounds_no_client_is_refused(make):
+def test_a_method_that_bounds_no_client_is_rejected(make):
     with pytest.raises(jd.Refused, match=r"write jd\.federated"):
         jd.execute(make(), loss, workers=WORKERS).init(jnp.zeros(3))
 
@@ -166,7 +166,7 @@ def test_private_clients_may_not_be_absent():
         )
 
 
-def test_numbers_that_are_not_positive_are_refused():
+def test_numbers_that_are_not_positive_are_rejected():
     with pytest.raises(jd.Refused, match=r"norm=0: expected a number above zero; write norm=1.0"):
         jd.privacy.clipped(optax.sgd(0.1), norm=0)
     with pytest.raises(jd.Refused, match="multiplier=-1"):

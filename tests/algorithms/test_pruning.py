@@ -88,6 +88,6 @@ def test_an_axis_that_groups_do_not_fill_stays_whole(standard_promotion):
         (lambda: jd.pruning.structured(optax.sgd(0.1), keep=4, of=4), "write keep=2, of=4"),
     ],
 )
-def test_impossible_numbers_are_refused(make, message):
+def test_impossible_numbers_are_rejected(make, message):
     with pytest.raises(jd.Refused, match=message):
         make()

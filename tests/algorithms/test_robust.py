@@ -45,7 +45,7 @@ def assert_follows(algorithm, twin, *, data=None, devices=3, **given):
 
 @EACH_RULE
 @pytest.mark.parametrize("devices", sample([1, 3, 6], [3]))
-def test_all_reduce_with_a_rule_equals_its_recursion(x64, rule, devices):
+def test_all_reduce_with_an_aggregator_equals_its_recursion(x64, rule, devices):
     ours, theirs = both(rule)
     assert_follows(jd.all_reduce(SGD, reducer=ours), "all_reduce", mean=theirs, devices=devices)
 
@@ -68,7 +68,7 @@ def test_multi_krum_averages_the_best_messages(x64):
 
 @pytest.mark.medium
 @pytest.mark.parametrize("rule", sample([*RULES], ["centered_clipping"]))
-def test_diloco_with_a_rule_equals_its_recursion(x64, rule):
+def test_diloco_with_an_aggregator_equals_its_recursion(x64, rule):
     ours, theirs = both(rule)
     algorithm = jd.diloco(SGD, optax.sgd(0.7), period=2, reducer=ours)
     assert_follows(algorithm, "diloco", outer=twins.sgd(0.7), period=2, mean=theirs)
@@ -99,7 +99,7 @@ def test_absent_workers_do_not_count(x64, rule):
 
 @pytest.mark.medium
 @pytest.mark.parametrize("rule", RULES)
-def test_a_message_that_is_huge_or_not_finite_spoils_nothing(rule):
+def test_a_message_that_is_huge_or_not_finite_corrupts_nothing(rule):
     algorithm = jd.all_reduce(optax.sgd(1.0), reducer=both(rule)[0])
     trainer = jd.execute(algorithm, lambda x, g, key: (x @ g, {}), workers=6, mesh=mesh_of(2))
     for lie in (np.nan, np.inf, -np.inf, 3e38, -1e18):
@@ -111,7 +111,7 @@ def test_a_message_that_is_huge_or_not_finite_spoils_nothing(rule):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("rule", RULES)
-def test_rules_obey_the_laws(rule):
+def test_aggregators_pass_the_conformance_checks(rule):
     algorithm = jd.all_reduce(SGD, reducer=both(rule)[0])
     data = problem(8)
     trainer = jd.execute(algorithm, cases.loss, workers=8)
@@ -145,7 +145,7 @@ def test_the_center_of_clipping_survives_a_resize():
 
 
 @pytest.mark.parametrize("attack", sample([*ATTACKS], ["a_little_is_enough"]))
-def test_liars_under_gossip_equal_their_recursion(x64, attack):
+def test_byzantine_workers_under_gossip_equal_their_recursion(x64, attack):
     ours, theirs = (getattr(module, attack)(ATTACKS[attack]) for module in (jd.attacks, robust))
     ring = jd.topology.ring(6)
     lying = robust.lying(problem(6), [1, 4], theirs)
@@ -154,7 +154,7 @@ def test_liars_under_gossip_equal_their_recursion(x64, attack):
 
 
 @pytest.mark.medium
-def test_each_liar_draws_other_noise_at_each_step():
+def test_each_byzantine_worker_draws_other_noise_at_each_step():
     algorithm = jd.byzantine(jd.local_sgd(optax.sgd(1.0), period=9), 2, jd.attacks.gaussian(3.0))
     trainer = jd.execute(algorithm, lambda x, _, key: (0 * x.sum(), {}), workers=4, mesh=mesh_of(2))
     state = trainer.init(jnp.zeros(4000))
@@ -166,7 +166,7 @@ def test_each_liar_draws_other_noise_at_each_step():
 
 
 @pytest.mark.slow
-def test_liars_that_know_the_others_obey_the_laws():
+def test_omniscient_byzantine_workers_pass_the_conformance_checks():
     method = jd.all_reduce(optax.sgd(0.1), reducer=jd.robust.centered_clipping(1.0))
     algorithm = jd.byzantine(method, [0], jd.attacks.a_little_is_enough())
     trainer = jd.execute(algorithm, cases.loss, workers=8)
@@ -209,6 +209,6 @@ def test_liars_that_know_the_others_obey_the_laws():
         ),
     ],
 )
-def test_what_can_not_work_is_refused(make, words):
+def test_invalid_settings_are_rejected(make, words):
     with pytest.raises(jd.Refused, match=words):
         jd.execute(make(), cases.loss, workers=4).init(cases.start())

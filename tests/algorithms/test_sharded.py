@@ -68,7 +68,9 @@ RULES = {
     "name",
     [pytest.param(name, marks=pytest.mark.slow if name == "accumulated" else ()) for name in RULES],
 )
-def test_it_is_all_reduce_for_every_elementwise_rule(standard_promotion, name):
+def test_sharded_all_reduce_equals_all_reduce_for_every_elementwise_optimizer(
+    standard_promotion, name
+):
     _, sharded = end(jd.sharded_all_reduce(RULES[name]()), workers=6, devices=2)
     _, whole = end(jd.all_reduce(RULES[name]()), workers=6, devices=2)
     jax.tree.map(
@@ -84,7 +86,7 @@ def test_it_is_all_reduce_for_every_elementwise_rule(standard_promotion, name):
 
 
 @pytest.mark.slow
-def test_workers_spread_over_devices_and_a_pmap_of_ones_own_give_the_same(standard_promotion):
+def test_workers_spread_over_devices_and_a_custom_pmap_give_the_same(standard_promotion):
     rule, scales = optax.adam(0.05), np.linspace(0.5, 2, 4, dtype=np.float32)
     _, expected = end(jd.all_reduce(rule), workers=4, devices=1, steps=1)
     mesh = jax.sharding.Mesh(np.array(jax.devices()).reshape(4, 2), ("worker", "fsdp"))
@@ -147,7 +149,7 @@ def test_gradients_are_sent_in_the_dtype_that_is_asked_for(standard_promotion):
     assert 0 < max(jax.tree.leaves(gaps)) < 2**-6
 
 
-def test_a_compressor_whose_messages_can_not_be_added_is_refused():
+def test_a_compressor_whose_messages_cannot_be_added_is_rejected():
     with pytest.raises(jd.Refused, match=re.escape("cast(jnp.bfloat16, summed=True)")):
         jd.sharded_all_reduce(optax.sgd(0.1), compressor=jd.compress.int8())
     with pytest.raises(jd.Refused, match="range"):
@@ -158,7 +160,7 @@ LEAVES = [(), (1,), (5,), (12,), (4, 6), (3, 4), (6, 4, 2), (12, 4, 6), (5, 7), 
 
 
 @pytest.mark.parametrize(("before", "after"), [(1, 4), (4, 6), (6, 2), (3, 4), (4, 1), (2, 8)])
-def test_parts_of_any_array_are_those_of_the_new_workers(before, after):
+def test_a_resize_reshards_arrays_of_any_shape(before, after):
     draw = np.random.default_rng(0)
     arrays = [draw.normal(size=shape).astype(np.float32) for shape in LEAVES]
     parts, wanted = (shards.rows(arrays, workers) for workers in (before, after))
@@ -193,7 +195,7 @@ def test_more_and_fewer_workers_continue_as_if_nothing_had_changed(standard_prom
 
 
 @pytest.mark.medium
-def test_flat_parts_of_earlier_releases_are_read(standard_promotion, tmp_path):
+def test_flat_shards_of_earlier_releases_are_read(standard_promotion, tmp_path):
     params = {"w": jnp.ones((6, 4)), "deep": {"w": jnp.ones((5, 8)), "b": jnp.ones(3)}}
     trainer = jd.execute(jd.sharded_all_reduce(optax.adam(0.1)), loss, workers=4)
     state, _ = trainer.step(trainer.init(params), np.linspace(0.5, 2, 4, dtype=np.float32))
@@ -254,7 +256,9 @@ NOT_ELEMENTWISE = {
 
 @pytest.mark.medium
 @pytest.mark.parametrize("name", NOT_ELEMENTWISE)
-def test_it_is_all_reduce_for_rules_that_see_more_than_an_element(x64, standard_promotion, name):
+def test_sharded_all_reduce_equals_all_reduce_for_optimizers_that_see_more_than_an_element(
+    x64, standard_promotion, name
+):
     ends = [
         end(make(NOT_ELEMENTWISE[name]()), workers=4, devices=2, params=start(float))[1]
         for make in (jd.sharded_all_reduce, jd.all_reduce)
@@ -263,13 +267,15 @@ def test_it_is_all_reduce_for_rules_that_see_more_than_an_element(x64, standard_
 
 
 @pytest.mark.parametrize("rule", [optax.contrib.dog(1.0), optax.flatten(optax.lamb(0.1))])
-def test_a_rule_that_joins_leaves_is_refused_before_anything_is_compiled(standard_promotion, rule):
+def test_an_optimizer_that_couples_leaves_is_rejected_before_anything_is_compiled(
+    standard_promotion, rule
+):
     with pytest.raises(jd.Refused, match=re.escape("or jd.all_reduce(optimizer)")):
         jd.execute(jd.sharded_all_reduce(rule), loss, workers=4).init(start())
 
 
 @pytest.mark.medium
-def test_workers_that_may_be_away_are_refused_and_lost_messages_change_nothing():
+def test_worker_dropouts_are_rejected_and_lost_messages_change_nothing():
     plain = jd.sharded_all_reduce(optax.sgd(0.1))
     lossy = jd.faulty(plain, jd.faults.link_loss(0.5, seed=0))
     ends = [end(algorithm, workers=4, devices=4)[1] for algorithm in (plain, lossy)]

@@ -104,13 +104,13 @@ RULES = {
 
 
 @pytest.mark.parametrize("rule", sample([*RULES], ["lamb"]))
-def test_any_rule_of_single_leaves_takes_the_steps_of_all_reduce(x64, rule):
+def test_any_optimizer_of_single_leaves_takes_the_steps_of_all_reduce(x64, rule):
     trainers = [trainer_of(make(RULES[rule]), 4, 2) for make in (sharded, jd.all_reduce)]
     left, right = (vector(trained(x, x.init(start()), range(4))) for x in trainers)
     np.testing.assert_allclose(left, right, rtol=0, atol=1e-10)
 
 
-def test_scanned_layers_are_dealt_singly_by_their_cost():
+def test_scanned_layers_are_assigned_individually_by_their_cost():
     shapes = {
         "embedding": (1001, 64),
         "up": (6, 64, 256),
@@ -174,7 +174,7 @@ def test_the_gradient_norm_is_that_of_the_mean(x64):
 
 
 @pytest.mark.slow
-def test_it_obeys_the_laws():
+def test_sharding_by_leaf_passes_the_conformance_checks():
     assert jd.testing.check(sharded(muon()), workers=4, params=start())
 
 
@@ -188,7 +188,7 @@ def test_it_obeys_the_laws():
         (jd.faulty(sharded(optax.sgd(0.1)), jd.faults.workers_lost([1])), "on one worker only"),
     ],
 )
-def test_what_can_not_work_is_refused(algorithm, words):
+def test_invalid_settings_are_rejected(algorithm, words):
     with pytest.raises(jd.Refused, match=words):
         trainer_of(algorithm, 4, 2).init(start())
 
@@ -207,7 +207,7 @@ def test_the_learning_rate_may_be_traced(unit):
 
 
 @pytest.mark.medium
-def test_no_message_stands_in_a_branch_if_a_worker_has_several_devices():
+def test_no_collective_is_inside_a_branch_if_a_worker_has_several_devices():
     """Workers take different branches, and would wait for each other for ever."""
     mesh = jax.make_mesh((4, 2), ("worker", "fsdp"))
     params = start({"a": (3, 64, 64), "b": (3, 64, 128)})

@@ -82,6 +82,6 @@ def test_a_lasting_change_is_accepted_and_nan_does_not_blind_the_window():
 @pytest.mark.parametrize(
     "options", [{"window": 1}, {"deviations": 0}, {"deviations": float("nan")}]
 )
-def test_bad_settings_are_refused(options):
+def test_bad_settings_are_rejected(options):
     with pytest.raises(jd.Refused, match=f"{next(iter(options))}=.* of skip_spikes: expected"):
         jd.skip_spikes(optax.sgd(0.1), **options)

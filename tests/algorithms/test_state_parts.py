@@ -28,7 +28,7 @@ def state_of(algorithm, parts=()):
 
 
 @by_default(FIRST_OF_FAMILIES, FIRST)
-def test_rooms_are_what_the_method_says_and_every_leaf_has_a_name(name, label):
+def test_shared_and_local_state_are_as_declared_and_every_leaf_has_a_name(name, label):
     case = cases.case(name, label)
     algorithm = case.make(W)
     state = state_of(algorithm, case.parts)
@@ -40,7 +40,7 @@ def test_rooms_are_what_the_method_says_and_every_leaf_has_a_name(name, label):
 
 
 @pytest.mark.medium
-def test_a_leaf_of_a_checkpoint_and_a_nan_in_it_are_called_what_they_are(tmp_path):
+def test_a_leaf_of_a_checkpoint_and_a_nan_in_it_have_descriptive_names(tmp_path):
     algorithm = jd.timed(
         jd.gossip(optax.sgd(0.1, momentum=0.9), jd.topology.ring(8)), jd.clock.constant(8)
     )
@@ -100,7 +100,7 @@ def test_a_method_inside_another_keeps_every_field(name):
     assert made.bytes_per_step(jnp.ones(5), 0) == full().bytes_per_step(jnp.ones(5), 0) == 20
 
 
-def test_a_method_says_what_it_is():
+def test_a_method_has_a_descriptive_repr():
     ring = jd.gossip(optax.sgd(0.1), jd.topology.ring(8))
     assert repr(ring) == "Algorithm('gossip', shared: nothing, local: params, inner, compensation)"
     assert repr(jd.timed(ring, jd.clock.constant(8))) == (
@@ -116,7 +116,7 @@ def test_a_method_says_what_it_is():
     assert repr(algorithm) == "Algorithm('mine')"
 
 
-def test_a_method_without_a_name_is_refused():
+def test_a_method_without_a_name_is_rejected():
     nameless = jd.gossip(optax.sgd(0.1), jd.topology.ring(8))._replace(name="")
     with pytest.raises(jd.Refused, match=r"name='': .*name=\"my_method\""):
         jd.execute(nameless, cases.loss, workers=8)

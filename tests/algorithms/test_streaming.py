@@ -48,7 +48,7 @@ CHOOSING = {
 
 @pytest.mark.medium
 @pytest.mark.parametrize("name", cases.sample(CHOOSING, ["labels by path", "a pytree of labels"]))
-def test_an_outer_rule_sees_the_names_of_the_parameters(name):
+def test_an_outer_optimizer_sees_the_names_of_the_parameters(name):
     def loss(x, target, key):
         return sum(jnp.sum((leaf - target) ** 2) for leaf in jax.tree.leaves(x)), {}
 
@@ -78,7 +78,7 @@ def test_an_outer_rule_sees_the_names_of_the_parameters(name):
         (dict(fragments=0), "fragments=0"),
     ],
 )
-def test_fragments_that_can_not_work_are_refused(options, message):
+def test_fragments_that_cannot_work_are_rejected(options, message):
     def start():
         arguments = {"period": 4, "fragments": 2, **options}
         algorithm = jd.streaming_diloco(optax.sgd(0.1), optax.sgd(0.7), **arguments)
@@ -170,7 +170,7 @@ def test_a_scanned_model_follows_the_unrolled_one(x64, delay):
         (("blocks", 4), r"blocks/w has the shape \(3, 2\)"),
     ],
 )
-def test_layers_that_are_not_there_are_refused(fragments, words):
+def test_layers_that_are_not_there_are_rejected(fragments, words):
     algorithm = jd.streaming_diloco(
         optax.sgd(0.1), optax.sgd(1.0), period=4, fragments=jd.layers(*fragments)
     )

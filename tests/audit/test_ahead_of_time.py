@@ -57,7 +57,7 @@ def permutes(inspection):
 
 
 @pytest.mark.parametrize("target", [*TPUS, "h100:8"])
-def test_gossip_sends_the_parameters_to_its_neighbors_and_hides_it(target):
+def test_gossip_overlaps_its_neighbor_exchange_with_compute(target):
     mesh = mesh_of(target)
     lowered = lower(d_psgd, mesh)
     inspection = jd.audit.inspect(lowered)
@@ -81,7 +81,7 @@ def test_gossip_sends_the_parameters_to_its_neighbors_and_hides_it(target):
 
 
 @pytest.mark.parametrize("target", [*TPUS, "h100:8"])
-def test_an_all_reduce_is_the_parameters_and_the_loss(target):
+def test_an_all_reduce_sends_the_parameters_and_the_loss(target):
     inspection = jd.audit.inspect(
         lower(lambda workers: jd.all_reduce(optax.sgd(0.1)), mesh_of(target))
     )
@@ -275,7 +275,7 @@ def test_streaming_diloco_hides_its_fragment_on_the_way_to_another_slice():
             assert not any(transfer.hidden_operations for transfer in across)
 
 
-def test_a_model_that_does_not_fit_says_so_with_the_numbers():
+def test_a_model_that_does_not_fit_reports_it_with_the_numbers():
     mesh = mesh_of("v5e:2x2")
     trainer = jd.execute(d_psgd(4), loss, workers=4, mesh=mesh)
     params = [jax.ShapeDtypeStruct((32768, 32768), jnp.float32)] * 6

@@ -36,7 +36,7 @@ def test_a_step_lowered_from_shapes_is_the_step_that_runs():
 
 
 @pytest.mark.parametrize("hops", [1, 3])
-def test_permutes_of_gossip_are_the_parameters_and_their_pairs_the_topology(hops):
+def test_gossip_permutes_send_the_parameters_along_the_topology(hops):
     W = np.eye(8) * 0.5 + np.roll(np.eye(8), hops, axis=0) * 0.5
     program = lowered(jd.gossip(optax.sgd(0.1), jd.topology.from_matrix(W)))
     inspection = jd.audit.inspect(program)
@@ -50,7 +50,7 @@ def test_permutes_of_gossip_are_the_parameters_and_their_pairs_the_topology(hops
     )  # the loss
 
 
-def test_an_all_reduce_is_the_parameters_and_the_loss():
+def test_an_all_reduce_sends_the_parameters_and_the_loss():
     inspection = jd.audit.inspect(lowered(jd.all_reduce(optax.sgd(0.1))))
     assert {transfer.kind for transfer in inspection.transfers} == {"all_reduce"}
     assert sum(transfer.bytes for transfer in inspection.transfers) == 4 * 32 * 32 * 4 + 4
@@ -58,7 +58,7 @@ def test_an_all_reduce_is_the_parameters_and_the_loss():
     assert inspection.sent() == pytest.approx(2 * 7 / 8 * (4 * 32 * 32 * 4 + 4), rel=0.01)
 
 
-def test_what_is_sent_every_so_often_sits_in_a_branch():
+def test_periodic_collectives_are_inside_a_branch():
     inspection = jd.audit.inspect(lowered(jd.local_sgd(optax.sgd(0.1), period=3)))
     assert inspection.sent() < 10  # the loss
     branches = {transfer.branch for transfer in inspection.transfers if transfer.branch}
@@ -260,7 +260,7 @@ def test_every_form_that_xla_prints_is_read():
     assert not any(transfer.across for transfer in transfers[:-1])
 
 
-def test_text_without_a_program_is_refused():
+def test_text_without_a_program_is_rejected():
     with pytest.raises(ValueError, match="no ENTRY"):
         hlo.parse("nothing")
 

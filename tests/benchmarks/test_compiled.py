@@ -13,7 +13,7 @@ from jaxdist.errors import Refused
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", compiled.JOBS)
-def test_a_step_by_hand_is_that_of_jaxdist(name, standard_promotion, monkeypatch):
+def test_a_baseline_step_equals_that_of_jaxdist(name, standard_promotion, monkeypatch):
     # Adam would take the same step along twice the gradient.
     monkeypatch.setattr(compiled, "RULE", optax.sgd(0.5, momentum=0.9))
     monkeypatch.setattr(compiled, "EXAMPLES", 1)
@@ -45,7 +45,7 @@ def test_a_step_by_hand_is_that_of_jaxdist(name, standard_promotion, monkeypatch
 @pytest.mark.tpu
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(("name", "size"), [("diloco", "tiny"), ("sharded_all_reduce", "1B")])
-def test_a_step_costs_no_more_than_by_hand(name, size):
+def test_a_step_costs_no_more_than_the_baseline(name, size):
     try:
         ours, theirs = compiled.compared("v5e:2x2", name, size=size)
     except Refused as error:
@@ -75,5 +75,5 @@ def test_a_job_that_fails_does_not_lose_the_others(monkeypatch):
         compiled.measure(targets=("h100:8",), jobs=("fsdp",))
 
 
-def test_the_examples_hold():
+def test_the_doctests_pass():
     assert doctest.testmod(compiled).failed == 0

@@ -19,7 +19,7 @@ MANY = {f"{name}_{number}": seeds for name, seeds in CURVES.items() for number i
 
 @pytest.mark.medium
 @pytest.mark.parametrize("shown", [CURVES, MANY])
-def test_a_picture_names_every_config_and_does_not_change_by_itself(tmp_path, shown):
+def test_a_plot_names_every_config_and_does_not_change_by_itself(tmp_path, shown):
     files = [tmp_path / "first.svg", tmp_path / "second.svg"]
     for file in files:
         curves.draw(shown, file, metric="test/accuracy")
@@ -29,7 +29,7 @@ def test_a_picture_names_every_config_and_does_not_change_by_itself(tmp_path, sh
 
 
 @given(st.lists(st.floats(0, 1), min_size=1, max_size=10))
-def test_labels_keep_their_order_and_distance_and_stay_in_the_picture(places):
+def test_labels_keep_their_order_and_distance_and_stay_in_the_plot(places):
     moved = spaced(sorted(places), 0, 1, gap=0.1)
     assert np.all(np.diff(moved) >= 0.1 - 1e-9)
     assert min(moved) >= 0

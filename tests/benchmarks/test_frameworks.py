@@ -39,7 +39,7 @@ def test_a_program_answers_once_for_each_turn_and_then_waits():
     assert program.process.returncode == 0
 
 
-def test_a_program_that_fails_is_refused_with_its_last_line():
+def test_a_program_that_fails_is_rejected_with_its_last_line():
     program = started(source="raise ValueError('no such device')")
     with pytest.raises(Refused, match="no such device"):
         program_process.answer(program)
@@ -47,7 +47,7 @@ def test_a_program_that_fails_is_refused_with_its_last_line():
 
 
 @pytest.mark.parametrize("names", [{"frameworks": ("kears",)}, {"workloads": ("mlp",)}])
-def test_unknown_names_are_refused_before_anything_is_installed(monkeypatch, names):
+def test_unknown_names_are_rejected_before_anything_is_installed(monkeypatch, names):
     monkeypatch.setattr(environments, "interpreter", lambda name: pytest.fail(f"installs {name}"))
     with pytest.raises(Refused, match="expected some of"):
         frameworks.measure(**names)

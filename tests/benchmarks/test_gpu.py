@@ -29,7 +29,7 @@ def test_a_tiny_transformer_is_measured(standard_promotion):
     assert cells[3:5] == ["unknown", "unknown"], "the peak rate of a CPU is not known"
 
 
-def test_without_a_gpu_it_is_refused_with_what_to_write():
+def test_without_a_gpu_it_is_rejected_with_a_suggested_fix():
     with pytest.raises(Refused, match="only cpu devices.*--platform cpu"):
         gpu.measure()
     with pytest.raises(Refused, match="gosip"):
@@ -37,13 +37,13 @@ def test_without_a_gpu_it_is_refused_with_what_to_write():
 
 
 @pytest.mark.medium
-def test_the_examples_of_the_module_hold():
+def test_the_doctests_pass():
     assert doctest.testmod(gpu).failed == 0
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", gpt_steps.METHODS)
-def test_hand_written_steps_equal_those_of_jaxdist(name, standard_promotion):
+def test_baseline_steps_equal_those_of_jaxdist(name, standard_promotion):
     model = GPT(**TINY)
     loss = partial(gpt_steps.loss, model)
     pair = gpt_steps.METHODS[name](loss)

@@ -16,7 +16,7 @@ def test_every_method_is_measured_or_says_why_not():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", METHODS)
-def test_a_method_by_hand_takes_the_steps_of_jaxdist(name, standard_promotion):
+def test_a_baseline_method_takes_the_steps_of_jaxdist(name, standard_promotion):
     pair = by_hand.METHODS[name]()
     assert pair.algorithm.name == name
     assert methods.difference(pair, methods.programs(pair), width=16) < methods.ROUNDING
@@ -24,13 +24,13 @@ def test_a_method_by_hand_takes_the_steps_of_jaxdist(name, standard_promotion):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["gradient_tracking", "one_bit_adam"])
-def test_with_what_jaxdist_does_beside_it_also_takes_the_same_steps(name, standard_promotion):
+def test_a_baseline_with_the_extra_work_of_jaxdist_takes_the_same_steps(name, standard_promotion):
     pair = by_hand.ALIKE[name]()
     assert pair.algorithm.name == name
     assert methods.difference(pair, methods.programs(pair), width=16) < methods.ROUNDING
 
 
 @pytest.mark.slow
-def test_another_step_is_noticed(standard_promotion):
+def test_a_baseline_with_a_different_step_is_detected(standard_promotion):
     pair = by_hand.METHODS["gossip"]()._replace(algorithm=by_hand.METHODS["all_reduce"]().algorithm)
     assert methods.difference(pair, methods.programs(pair), width=16) > methods.ROUNDING

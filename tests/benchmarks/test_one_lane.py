@@ -115,14 +115,14 @@ def summary(lowered):
 
 
 @pytest.mark.medium
-def test_the_collectives_are_those_of_the_hand_written_step(both):
+def test_the_collectives_are_those_of_the_baseline_step(both):
     ours, hand, _ = both
     assert summary(ours) == summary(hand)
     assert len(summary(ours)) > 1
 
 
 @pytest.mark.medium
-def test_memory_and_donation_are_those_of_the_hand_written_step(both):
+def test_memory_and_donation_are_those_of_the_baseline_step(both):
     ours, hand, held = both
     mine, theirs = ours.compile().memory_analysis(), hand.compile().memory_analysis()
     assert mine.alias_size_in_bytes == theirs.alias_size_in_bytes == held

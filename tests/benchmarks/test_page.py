@@ -30,5 +30,5 @@ def test_the_page_has_a_place_for_every_benchmark():
     assert text.count(page.END) == len(BENCHMARKS)
 
 
-def test_the_examples_of_the_module_hold():
+def test_the_doctests_pass():
     assert doctest.testmod(alternating).failed == 0

@@ -7,10 +7,10 @@ from runs import CONFIGS
 from benchmarks import results
 
 
-def test_the_examples_of_the_module_hold():
+def test_the_doctests_pass():
     assert doctest.testmod(results).failed == 0
 
 
-def test_every_config_without_a_download_belongs_to_a_field():
+def test_every_config_without_a_download_belongs_to_an_application_area():
     names = {file.stem.partition("_")[0] for file in CONFIGS.glob("*.py")}
     assert names - {"mnist", "image", "table"} == {*results.FIELDS}

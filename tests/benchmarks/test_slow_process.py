@@ -26,7 +26,7 @@ def test_a_process_that_is_stopped_half_of_the_time_costs_steps(capfd):
     assert line["kept"]["now_and_then"] > 0
 
 
-def test_every_method_of_it_is_an_experiment():
+def test_every_benchmarked_method_is_an_experiment():
     for method in slow_process.METHODS:
         made = slow_process.experiment(method=method, milliseconds=0.0)
         assert made.task.stream.workers == made.workers

@@ -35,7 +35,7 @@ def heard(*, lost=0.0):
     }
 
 
-def test_the_seconds_of_two_lives_add_up_and_lost_steps_are_not_useful():
+def test_the_seconds_of_two_attempts_add_up_and_lost_steps_are_not_useful():
     seconds = soak.causes(EVENTS, heard())
     assert seconds == {"useful": 18.0, "redone": 4.0, "starting": 10.0, "unseen": 8.0, "pause": 1.0}
     assert sum(seconds.values()) == 41.0
@@ -47,7 +47,7 @@ def test_seconds_that_nobody_counted_are_missing_in_the_sum():
     assert sum(soak.causes(EVENTS, of_one).values()) == 21.0
 
 
-def test_a_life_begins_where_its_first_status_says_and_ends_with_its_last(tmp_path):
+def test_an_attempt_begins_where_its_first_status_says_and_ends_with_its_last(tmp_path):
     (tmp_path / "status").mkdir()
     lives = {}
     for process, attempt, now, seconds in (
@@ -68,7 +68,7 @@ def test_a_life_begins_where_its_first_status_says_and_ends_with_its_last(tmp_pa
     assert [status["process"] for status in statuses] == [0, 1]
 
 
-def test_whoever_is_killed_is_due_or_its_life_is_at_the_chosen_phase():
+def test_a_kill_comes_when_it_is_due_or_at_the_chosen_phase():
     def statuses(*phases):
         return [{"phase": phase, "seconds": {phase: 1.0}} for phase in phases]
 
@@ -92,7 +92,7 @@ def commands():
 @pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.fresh_interpreter  # it looks for the command lines
-def test_a_soak_that_is_stopped_leaves_nobody(tmp_path):
+def test_a_soak_that_is_stopped_leaves_no_process(tmp_path):
     script = str(runs.ROOT / "benchmarks" / "soak.py")
     environment = {**os.environ, "PYTHONPATH": str(runs.ROOT), "TMPDIR": str(tmp_path)}
     process = subprocess.Popen([sys.executable, script, "--methods", "gossip"], env=environment)
@@ -112,7 +112,7 @@ def test_a_soak_that_is_stopped_leaves_nobody(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.processes
-def test_three_kills_change_no_bit_and_all_seconds_are_accounted_for(capfd):
+def test_three_kills_give_bit_identical_results_and_all_seconds_are_accounted_for(capfd):
     short = "--kills 3 --methods diloco --steps 1200 --every 1 --processes 2 --workers 4"
     assert soak.main(short.split()) == 0
     line = json.loads(capfd.readouterr().out.strip().splitlines()[-1])

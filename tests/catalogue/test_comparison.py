@@ -38,7 +38,7 @@ def test_fifteen_algorithms_are_recommended_first():
     assert sum(entry.tier == 1 for entry in CATALOGUE.values()) == 15
 
 
-def test_never_best_is_who_is_near_the_least_of_no_column():
+def test_never_best_lists_the_methods_that_are_near_the_best_in_no_column():
     costs = {"a": [4, 9, math.inf], "b": [5, 1, math.inf], "c": [6, math.inf, math.inf]}
     assert comparison.among_the_best(costs)["b"] == [True, True, False]
     assert comparison.never_best(costs) == ["c"]

@@ -65,17 +65,17 @@ def check_twin(name, label, trainer, *, steps):
 
 
 @by_default(COMPILED, cases.ALL)
-def test_equals_its_dense_matrix_recursion(x64, name, label):
+def test_a_method_equals_its_dense_matrix_recursion(x64, name, label):
     check_twin(name, label, shared_trainer(name, label, workers=6, devices=3), steps=13)
 
 
 @THREE_THEN_FIRST
-def test_equals_its_dense_matrix_recursion_with_a_device_each(x64, name, label):
+def test_a_method_equals_its_dense_matrix_recursion_with_a_device_each(x64, name, label):
     check_twin(name, label, shared_trainer(name, label, workers=8, devices=8), steps=9)
 
 
 @ONE_THEN_FAMILIES
-def test_equals_its_dense_matrix_recursion_on_one_device(x64, name, label):
+def test_a_method_equals_its_dense_matrix_recursion_on_one_device(x64, name, label):
     check_twin(name, label, shared_trainer(name, label, workers=6, devices=1), steps=9)
 
 
@@ -106,7 +106,7 @@ def test_the_recursion_differs_where_workers_do_not_communicate(x64, lost):
 
 @pytest.mark.slow
 @by_default(SERVERS, FIRST_OF_FAMILIES)
-def test_a_leaf_without_numbers_changes_nothing(name, label):
+def test_an_empty_leaf_changes_nothing(name, label):
     data, workers = problem(4), 4
     trainers = [
         jd.execute(cases.case(name, label).make(workers), loss, workers=workers, mesh=mesh_of(2))
@@ -156,7 +156,7 @@ def test_reproducible_is_bit_for_bit_on_one_device_and_on_others_in_another_orde
 
 
 @THREE_THEN_FIRST
-def test_compiles_once_and_keeps_its_types(name, label):
+def test_a_method_compiles_once_and_keeps_its_types(name, label):
     data, case = problem(8), cases.case(name, label)
     trainer = shared_trainer(name, label, workers=8, devices=8)
     state = trainer.init(cases.start(parts=case.parts))
@@ -186,7 +186,7 @@ def test_a_scan_of_steps_is_the_steps(x64, name, label):
 
 
 @TWO_THEN_FAMILIES
-def test_a_state_saved_as_arrays_and_put_back_goes_on_identically(name, label):
+def test_a_state_saved_as_arrays_and_put_back_resumes_identically(name, label):
     data, case = problem(8), cases.case(name, label)
     trainer = shared_trainer(name, label, workers=8, devices=8)
     state = trainer.init(cases.start(parts=case.parts))
@@ -261,7 +261,7 @@ def check_same_path(algorithms, *, workers, steps=20):
 
 
 @pytest.mark.slow
-def test_what_is_all_reduce_with_full_communication_equals_it(x64):
+def test_methods_that_reduce_to_all_reduce_with_full_communication_equal_it(x64):
     rule = optax.sgd(0.1)
     complete = jd.topology.complete(6)
     algorithms = (
@@ -286,7 +286,7 @@ def test_what_is_all_reduce_with_full_communication_equals_it(x64):
 @pytest.mark.parametrize(
     "rule", [optax.sgd(0.1, momentum=0.9), optax.adam(0.05)], ids=["sgd", "adam"]
 )
-def test_one_worker_is_its_inner_rule(x64, standard_promotion, rule):
+def test_one_worker_is_its_inner_optimizer(x64, standard_promotion, rule):
     data = problem(1)
     x, inner = jnp.ones(5), rule.init(jnp.ones(5))
     alone = [x]
@@ -326,7 +326,7 @@ def test_the_workers_mean_follows_the_mean_update(x64):
 
 
 @pytest.mark.slow
-def test_local_sgd_can_average_its_memory(x64):
+def test_local_sgd_can_average_its_optimizer_state(x64):
     data, rule = problem(6), optax.sgd(0.1, momentum=0.9)
     averaged = jd.local_sgd(rule, period=1, memory="averaged")
     check_same_path((averaged, jd.all_reduce(rule)), workers=6)
@@ -368,7 +368,7 @@ AROUND = {
         if around == "gossip" or rule == "adam"
     ],
 )
-def test_any_optax_rule_runs_inside_alike_on_lanes_and_devices(
+def test_any_optax_optimizer_runs_inside_alike_with_workers_vectorized_or_on_separate_devices(
     x64, standard_promotion, rule, around
 ):
     data, algorithm = problem(4), AROUND[around](RULES[rule])

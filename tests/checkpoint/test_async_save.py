@@ -32,7 +32,7 @@ def bits(state):
 
 
 @pytest.mark.slow
-def test_what_is_saved_is_the_state_of_the_call_though_the_loop_goes_on(
+def test_a_save_holds_the_state_at_the_call_although_the_loop_continues(
     tmp_path, monkeypatch, standard_promotion
 ):
     def loss(params, batch, key):
@@ -89,7 +89,9 @@ def test_the_loop_waits_only_for_the_save_before(tmp_path, monkeypatch):
         assert goes_on.is_set()
 
 
-def test_a_step_that_is_there_is_left_and_an_error_comes_with_the_next_call(tmp_path, monkeypatch):
+def test_an_existing_step_is_kept_and_a_save_error_is_raised_by_the_next_call(
+    tmp_path, monkeypatch
+):
     good, bad = {"w": jnp.ones(3)}, {"w": jnp.full(3, np.nan)}
     with saving(tmp_path) as saver:
         saver.save(1, good)
@@ -125,7 +127,7 @@ def largest_file(size):
         resource.setrlimit(resource.RLIMIT_FSIZE, before)
 
 
-def test_a_full_disk_is_said_with_numbers_and_spoils_nothing(tmp_path):
+def test_a_full_disk_is_reported_with_numbers_and_corrupts_nothing(tmp_path):
     state = {"w": jnp.asarray(np.random.default_rng(0).normal(size=2**18), jnp.float32)}
     checkpoint.save(tmp_path, 1, state)
     with largest_file(2**16), pytest.raises(OSError, match="step 2 was not saved") as raised:
@@ -143,7 +145,7 @@ def test_a_full_disk_is_said_with_numbers_and_spoils_nothing(tmp_path):
 
 
 @pytest.mark.medium
-def test_of_many_arrays_that_a_full_disk_does_not_take_one_error_is_seen(tmp_path, capfd, caplog):
+def test_a_full_disk_gives_one_error_for_many_arrays(tmp_path, capfd, caplog):
     draw = np.random.default_rng(0)
     state = {f"w{i}": jnp.asarray(draw.normal(size=2**12), jnp.float32) for i in range(40)}
     checkpoint.save(tmp_path, 1, state)
@@ -160,9 +162,7 @@ def test_of_many_arrays_that_a_full_disk_does_not_take_one_error_is_seen(tmp_pat
     ("error", "logged"),
     [(ValueError('OUT_OF_RANGE: Error writing "11/0"'), 0), (ValueError("a bug"), 1)],
 )
-def test_of_writes_that_nobody_waited_for_only_those_of_a_save_are_left_out(
-    tmp_path, caplog, error, logged
-):
+def test_only_unawaited_writes_of_a_save_are_silenced(tmp_path, caplog, error, logged):
     checkpoint.save(tmp_path, 1, {"w": jnp.ones(3)})
     loop = asyncio.new_event_loop()
     future = loop.create_future()
@@ -178,7 +178,7 @@ async def async_serialize_from_host():
 
 
 @pytest.mark.medium
-def test_of_writes_that_had_not_begun_nothing_is_said(tmp_path):
+def test_writes_that_had_not_begun_are_not_reported(tmp_path):
     checkpoint.save(tmp_path, 1, {"w": jnp.ones(3)})
     async_serialize_from_host()  # a warning is an error here
     gc.collect()
@@ -197,7 +197,7 @@ def test_a_folder_that_is_removed_while_a_run_writes_to_it_ends_the_run(tmp_path
 
 
 @pytest.mark.slow
-def test_every_bit_that_is_flipped_in_any_file_is_seen(tmp_path):
+def test_every_bit_that_is_flipped_in_any_file_is_detected(tmp_path):
     """One bit of every byte of every file of a step."""
     checkpoint.save(tmp_path, 1, {"w": jnp.arange(3.0), "n": jnp.int32(1)})
     step, draw, seen = tmp_path / "1", np.random.default_rng(0), 0

@@ -105,14 +105,14 @@ def test_a_round_trip_is_bit_for_bit(tmp_path):
     assert_same(restored.state, state)
 
 
-def test_nothing_there_is_none(tmp_path):
+def test_an_empty_folder_restores_none(tmp_path):
     assert checkpoint.restore(tmp_path, state_of()) is None
     assert checkpoint.restore(tmp_path / "nowhere", state_of()) is None
     assert not (tmp_path / "nowhere").exists()
 
 
 @pytest.mark.slow
-def test_the_target_decides_on_which_devices_a_state_lies(tmp_path):
+def test_the_target_decides_on_which_devices_a_state_is_placed(tmp_path):
     state = state_of()
     checkpoint.save(tmp_path, 1, placed(state, jax.devices()[:8]))
     like = placed(state_of(5), jax.devices()[:2])
@@ -124,7 +124,7 @@ def test_the_target_decides_on_which_devices_a_state_lies(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_run_goes_on_on_other_devices(tmp_path):
+def test_a_run_resumes_on_other_devices(tmp_path):
     def loss(params, batch, key):
         return jnp.mean((batch @ params - 1.0) ** 2), {}
 
@@ -158,7 +158,7 @@ def two_steps(tmp_path_factory):
 
 @pytest.mark.medium
 @pytest.mark.parametrize("kind", sample(KINDS, ["flipped", "deleted"]))
-def test_any_damage_to_any_file_is_seen_and_the_older_step_is_taken(two_steps, tmp_path, kind):
+def test_any_damage_to_any_file_is_detected_and_the_older_step_is_taken(two_steps, tmp_path, kind):
     saved, state = two_steps
     names = [p.relative_to(saved) for p in files_of(saved / "2")]
     assert len(names) >= 6
@@ -196,13 +196,13 @@ def test_every_bit_of_the_manifest_is_guarded(two_steps, tmp_path):
         assert harmless or manifest.fault(tmp_path / "2")
 
 
-def test_a_file_that_nobody_listed_is_refused(two_steps, tmp_path):
+def test_a_file_outside_the_manifest_is_rejected(two_steps, tmp_path):
     shutil.copytree(two_steps[0] / "1", tmp_path / "1")
     (tmp_path / "1" / "state" / "d" / "more").write_bytes(b"x")
     assert "more is not in manifest.json" in manifest.fault(tmp_path / "1")
 
 
-def test_all_corrupt_is_an_error_that_lists_them(two_steps, tmp_path):
+def test_only_corrupt_steps_give_an_error_that_lists_them(two_steps, tmp_path):
     root = tmp_path / "run"
     shutil.copytree(two_steps[0], root)
     for step in ("1", "2"):
@@ -213,7 +213,7 @@ def test_all_corrupt_is_an_error_that_lists_them(two_steps, tmp_path):
         checkpoint.restore(root, two_steps[1])
 
 
-def test_a_step_that_one_process_can_not_read_is_taken_by_none(two_steps, monkeypatch):
+def test_a_step_that_one_process_cannot_read_is_taken_by_none(two_steps, monkeypatch):
     faults = iter(["its disk", "", "", ""])
 
     def exchange(name, moved):
@@ -224,7 +224,7 @@ def test_a_step_that_one_process_can_not_read_is_taken_by_none(two_steps, monkey
     assert (restored.step, restored.refused) == (1, ("step 2 refused: its disk",))
 
 
-def test_a_step_that_is_asked_for_is_taken_or_nothing(two_steps, tmp_path):
+def test_a_requested_step_has_no_fallback(two_steps, tmp_path):
     root = tmp_path / "run"
     shutil.copytree(two_steps[0], root)
     assert checkpoint.restore(root, two_steps[1], step=1).step == 1
@@ -256,7 +256,7 @@ def test_a_step_without_manifest_is_skipped(two_steps, tmp_path):
     assert "its save was interrupted" in restored.refused[0]
 
 
-def test_what_a_killed_save_left_is_ignored_and_then_removed(two_steps, tmp_path):
+def test_leftovers_of_a_killed_save_are_ignored_and_then_removed(two_steps, tmp_path):
     root = tmp_path / "run"
     shutil.copytree(two_steps[0], root)
     left = root / "3.orbax-checkpoint-tmp"
@@ -340,7 +340,7 @@ def test_nan_of_one_worker_is_named_with_it(tmp_path):
 @pytest.mark.parametrize(
     "extra", [{"a": float("nan")}, {"a": {1}}, {1: 2}, {"a": (1,)}, [1], {"a": "x" * 2**24}]
 )
-def test_extra_comes_back_as_it_was_or_is_refused(two_steps, tmp_path, extra):
+def test_extra_comes_back_as_it_was_or_is_rejected(two_steps, tmp_path, extra):
     with pytest.raises(ValueError, match="extra"):
         checkpoint.save(tmp_path / "run", 3, two_steps[1], extra=extra)
     assert not (tmp_path / "run").exists()
@@ -362,7 +362,7 @@ def test_json_that_is_too_large_is_not_read(two_steps, tmp_path):
 @pytest.mark.parametrize(
     ("field", "value"), [("shape", (4, 4)), ("shape", (2, 4)), ("dtype", jnp.bfloat16)]
 )
-def test_a_step_that_lies_about_its_arrays_is_not_believed(two_steps, tmp_path, field, value):
+def test_a_step_with_false_array_metadata_is_rejected(two_steps, tmp_path, field, value):
     shutil.copytree(two_steps[0] / "1", tmp_path / "1")
     about = tmp_path / "1" / "about" / "metadata"
     metadata = json.loads(about.read_bytes())
@@ -380,7 +380,7 @@ def test_a_step_that_lies_about_its_arrays_is_not_believed(two_steps, tmp_path, 
         checkpoint.restore(tmp_path, like)
 
 
-def test_keep_leaves_the_newest_and_never_counts_a_future_that_was_given_up(two_steps, tmp_path):
+def test_keep_retains_the_newest_and_ignores_abandoned_later_steps(two_steps, tmp_path):
     state = two_steps[1]
     for step in (1, 2, 10):
         shutil.copytree(two_steps[0] / "1", tmp_path / str(step))
@@ -391,12 +391,12 @@ def test_keep_leaves_the_newest_and_never_counts_a_future_that_was_given_up(two_
 
 
 @pytest.mark.parametrize(("step", "keep"), [(-1, None), (True, None), (1.0, None), (1, 0)])
-def test_numbers_that_are_none_are_refused(two_steps, tmp_path, step, keep):
+def test_invalid_numbers_are_rejected(two_steps, tmp_path, step, keep):
     with pytest.raises(ValueError, match="not a number of steps"):
         checkpoint.save(tmp_path, step, two_steps[1], keep=keep)
 
 
-def test_a_scheme_that_nothing_reads_is_refused_with_what_to_install(two_steps, monkeypatch):
+def test_a_scheme_that_nothing_reads_is_rejected_and_the_package_is_named(two_steps, monkeypatch):
     monkeypatch.setitem(sys.modules, "gcsfs", None)
     monkeypatch.delitem(_registry, "gs", raising=False)  # another test may have used it
     with pytest.raises(

@@ -42,7 +42,7 @@ def test_an_asynchronous_save_makes_no_array_on_the_devices(tmp_path, monkeypatc
     ("free", "variable", "waits"),
     [(10**6, "", False), (30_000, "", True), (10**6, "0", True), (30_000, "1", False)],
 )
-def test_a_save_is_synchronous_if_the_host_is_full_or_the_user_says_so(
+def test_a_save_is_synchronous_if_the_host_is_full_or_the_user_asks_for_it(
     tmp_path, monkeypatch, free, variable, waits
 ):
     threads = []

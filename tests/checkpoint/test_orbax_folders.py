@@ -70,7 +70,7 @@ def test_a_table_whose_number_of_rows_is_a_prime_gets_few_chunks(tmp_path, monke
     np.testing.assert_array_equal(restored.state["table"], table["table"])
 
 
-def test_an_index_of_large_nodes_is_written_anew_beside_the_step(tmp_path, monkeypatch):
+def test_an_index_of_large_nodes_is_rewritten_next_to_the_step(tmp_path, monkeypatch):
     """So were the steps of earlier releases, with a chunk for each row of some tables."""
     state = jax.tree.map(jnp.asarray, STATE)
     with monkeypatch.context() as before:
@@ -87,7 +87,7 @@ def test_an_index_of_large_nodes_is_written_anew_beside_the_step(tmp_path, monke
 
 @pytest.mark.slow
 @pytest.mark.processes
-def test_two_processes_that_are_killed_in_such_a_folder_go_on(tmp_path):
+def test_two_processes_that_are_killed_in_such_a_folder_resume(tmp_path):
     config, folder = runs.small(tmp_path), tmp_path / "job[1]" / "hidden=[64, 64]"
     code, _, err = runs.ended(runs.launch(config, folder, "--steps", "12", plan="kill:1@step=9"))
     assert code == 0, err

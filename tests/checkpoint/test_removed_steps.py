@@ -60,7 +60,9 @@ MOMENTS = {
 
 @pytest.mark.parametrize("moment", MOMENTS)
 @pytest.mark.parametrize("change", [step_folders.discard, remove_arrays, replace])
-def test_a_snapshot_that_changes_while_it_is_read_is_refused(tmp_path, monkeypatch, moment, change):
+def test_a_snapshot_that_changes_while_it_is_read_is_rejected(
+    tmp_path, monkeypatch, moment, change
+):
     jd.checkpoint.save(tmp_path, 8, state_of(1))
     before(monkeypatch, *MOMENTS[moment], lambda: change(tmp_path / "8"))
     with pytest.raises(jd.Refused, match="step 8 refused"):
@@ -90,7 +92,7 @@ def test_an_error_with_intact_files_keeps_its_traceback(tmp_path, monkeypatch, k
 
 
 @pytest.mark.parametrize("moment", MOMENTS)
-def test_the_reader_of_a_run_that_goes_on_gets_its_newer_step(tmp_path, monkeypatch, moment):
+def test_the_reader_of_a_running_run_gets_its_newer_step(tmp_path, monkeypatch, moment):
     jd.checkpoint.save(tmp_path, 1, state_of(1))
     before(
         monkeypatch, *MOMENTS[moment], lambda: jd.checkpoint.save(tmp_path, 2, state_of(2), keep=1)

@@ -26,7 +26,7 @@ STATE = {"w": jnp.ones(3)}
     scores=st.dictionaries(st.integers(1, 60), st.floats(-9, 9)),
     better=st.sampled_from(["higher", "lower"]),
 )
-def test_what_stays_is_newest_every_and_best_and_nothing_else(steps, newest, every, scores, better):
+def test_only_the_newest_periodic_and_best_steps_are_kept(steps, newest, every, scores, better):
     keep = Keep(newest=newest, every=every, best="test/x")
     stay = retention.kept(keep, steps, scores=scores, better=better)
     known = [scores[s] for s in steps if s in scores]
@@ -37,7 +37,7 @@ def test_what_stays_is_newest_every_and_best_and_nothing_else(steps, newest, eve
 
 
 @pytest.mark.parametrize("place", ["disk", "url"])
-def test_a_step_goes_only_when_a_newer_one_is_verified(tmp_path, monkeypatch, place):
+def test_a_step_is_deleted_only_when_a_newer_one_is_verified(tmp_path, monkeypatch, place):
     folder = tmp_path / "saves" if place == "disk" else paths.folder("memory://retention/saves")
     asked = []
 
@@ -62,7 +62,7 @@ def test_a_step_goes_only_when_a_newer_one_is_verified(tmp_path, monkeypatch, pl
     assert len(asked) == 3
 
 
-def test_the_step_that_is_saved_stays_whatever_is_asked(tmp_path):
+def test_the_step_that_is_saved_is_always_kept(tmp_path):
     checkpoint.write(tmp_path, 1, checkpoint.ready(STATE), keep=lambda steps: [])
     assert step_folders.steps(tmp_path) == [1]
 
@@ -126,7 +126,7 @@ def test_a_run_keeps_its_best_across_a_restart(tmp_path, made, metrics):
     ],
     ids=str,
 )
-def test_what_can_not_be_kept_is_refused(made, keep, message):
+def test_invalid_retention_settings_are_rejected(made, keep, message):
     ends = made.task.evaluations["test"]._replace(better={"accuracy": "higher"})
     task = made.task._replace(evaluations={"test": ends})
     with pytest.raises(jd.Refused, match=message):

@@ -9,7 +9,7 @@ from jaxdist.cli import accelerators
 
 
 @pytest.mark.slow
-def test_a_plugin_of_jax_that_can_not_start_is_one_line(tmp_path):
+def test_a_plugin_of_jax_that_cannot_start_gives_a_one_line_error(tmp_path):
     plugin = tmp_path / "jax_plugins" / "broken" / "__init__.py"
     plugin.parent.mkdir(parents=True)
     plugin.write_text("def initialize():\n    raise RuntimeError('no 100% GPU\\nhere')\n")

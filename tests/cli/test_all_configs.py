@@ -64,7 +64,7 @@ TRAINED = {*SHORT, *FIELDS.values()}
 
 @pytest.mark.medium
 @pytest.mark.parametrize("name", sample(CONFIGS, SHORT))
-def test_every_config_is_valid_and_one_of_each_field_takes_two_steps(
+def test_every_config_is_valid_and_one_of_each_application_area_takes_two_steps(
     tmp_path, capsys, monkeypatch, sets, standard_promotion, name
 ):
     monkeypatch.setenv("TFDS_DATA_DIR", str(sets))

@@ -45,11 +45,11 @@ Runtime = jax.errors.JaxRuntimeError
     ],
     ids=repr,
 )
-def test_the_type_of_an_error_says_its_exit_code(error, code):
+def test_the_type_of_an_error_determines_its_exit_code(error, code):
     assert printing.exit_code(error) == code
 
 
-def test_where_an_error_was_raised_says_nothing():
+def test_the_exit_code_does_not_depend_on_where_an_error_was_raised():
     with pytest.raises(errors.Refused, match="clients=0") as refused:
         cohort(0, 1)
     with pytest.raises(TypeError) as mistaken:
@@ -58,7 +58,7 @@ def test_where_an_error_was_raised_says_nothing():
     assert printing.exit_code(mistaken.value) == 0
 
 
-def test_the_package_raises_no_type_that_says_nothing():
+def test_the_package_raises_no_error_type_without_an_exit_code():
     """One that also JAX, NumPy or a user's function may raise: see `jaxdist/errors.py`."""
     vague = "ValueError|TypeError|OSError|MemoryError|FloatingPointError"
     raised = [
@@ -70,7 +70,7 @@ def test_the_package_raises_no_type_that_says_nothing():
     assert raised == []
 
 
-def test_what_is_started_again_is_no_final_code():
+def test_restartable_exit_codes_are_not_final():
     again = {protocol.FAILED, protocol.GO_ON}
     assert not again & {*protocol.REFUSED}
     assert not again & {*schedulers.FINAL}
@@ -105,7 +105,7 @@ MISTAKES = {
 
 
 @pytest.mark.parametrize("name", MISTAKES)
-def test_a_mistake_in_what_a_config_holds_keeps_its_traceback(tmp_path, capsys, name):
+def test_an_error_in_a_function_of_a_config_keeps_its_traceback(tmp_path, capsys, name):
     old, new, kind = MISTAKES[name]
     config = tmp_path / "mistaken.py"
     assert old in runs.SMALL
@@ -180,7 +180,7 @@ def injected(folder, kind, where):
         [(where, "TypeError" if where == "stream" else "ValueError") for where in INJECTED],
     ),
 )
-def test_what_a_user_raises_is_70_and_its_traceback_is_kept(tmp_path, capsys, kind, where):
+def test_a_user_exception_exits_with_70_and_its_traceback_is_kept(tmp_path, capsys, kind, where):
     given = [*injected(tmp_path, kind, where), "--workdir", str(tmp_path / "run")]
     assert main.main(given) == protocol.FAILED
     err = capsys.readouterr().err
@@ -199,7 +199,7 @@ def test_what_a_user_raises_is_70_and_its_traceback_is_kept(tmp_path, capsys, ki
 @pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize("kind", ["ValueError", "TypeError"])
-def test_what_a_user_raises_is_70_for_the_shell_as_well(tmp_path, kind):
+def test_a_user_exception_exits_with_70_for_the_shell_as_well(tmp_path, kind):
     given = [*injected(tmp_path, kind, "stream"), "--workdir", str(tmp_path / "run")]
     code, _, err = runs.ended(runs.start(*given))
     assert (code, err.splitlines()[-1]) == (70, f"{kind}: mine")
@@ -209,7 +209,7 @@ def test_what_a_user_raises_is_70_for_the_shell_as_well(tmp_path, kind):
 
 
 @pytest.mark.slow
-def test_an_error_of_an_evaluation_by_hand_is_kept_too(tmp_path, capsys):
+def test_an_error_of_a_manual_evaluation_is_kept_too(tmp_path, capsys):
     config = runs.small(tmp_path)
     assert main.main(["train", config, "--workdir", str(tmp_path / "run"), "--steps", "2"]) == 0
     text = runs.SMALL.replace(
@@ -222,7 +222,7 @@ def test_an_error_of_an_evaluation_by_hand_is_kept_too(tmp_path, capsys):
 
 
 @pytest.mark.medium
-def test_a_refusal_keeps_no_traceback(tmp_path, capsys):
+def test_a_rejection_keeps_no_traceback(tmp_path, capsys):
     config = runs.small(tmp_path)
     given = ["train", config, "--workdir", str(tmp_path / "run"), "--steps", "2"]
     assert main.main(given) == 0
@@ -287,7 +287,7 @@ def called_back(folder, callback):
 
 
 @pytest.mark.slow
-def test_alone_a_host_callback_that_raises_keeps_its_traceback(tmp_path, capsys):
+def test_in_a_single_process_a_host_callback_that_raises_keeps_its_traceback(tmp_path, capsys):
     config = called_back(tmp_path, "pure")
     # One worker, on one device: others would wait for it in an exchange.
     given = ["--workers", "1", "--topology", "1", "--steps", "60"]

@@ -91,13 +91,13 @@ def test_names_types_and_shapes_stay(tree, tmp_path):
         )  # fmt: skip
 
 
-def test_what_is_no_dict_has_names_too():
+def test_leaves_of_any_pytree_have_names():
     assert [*export.named((jnp.ones(2), [jnp.ones(3)]))] == ["0", "1/0"]
     assert [*export.named(jnp.ones(2))] == ["params"]
 
 
 @pytest.mark.medium
-def test_boxes_of_flax_have_no_part_in_a_name():
+def test_flax_boxes_do_not_appear_in_names():
     ones = nn.with_partitioning(nn.initializers.ones, (None, "x"))
     boxed = nn.Dense(3, kernel_init=ones).init(jax.random.key(0), jnp.ones((1, 2)))["params"]
     assert isinstance(boxed["kernel"], nn.Partitioned)
@@ -123,7 +123,7 @@ def test_the_same_model_is_the_same_file():
 @pytest.mark.parametrize(
     "tree", [{"a": {"b": jnp.ones(2)}, "a/b": jnp.ones(2)}, [{"0/1": jnp.ones(2), "0": [0, 1]}]]
 )
-def test_names_that_collide_are_refused(tree):
+def test_names_that_collide_are_rejected(tree):
     with pytest.raises(jd.Refused, match=r"would both be named '.*/.*': expected different names"):
         export.named(tree)
 
@@ -157,14 +157,14 @@ def test_a_program_needs_to_know_how_the_model_is_called(lacks):
         ([], "Missing from jaxdist export: --to FOLDER"),
     ],
 )
-def test_refusals(finished, tmp_path, monkeypatch, capsys, arguments, reason):
+def test_invalid_arguments_are_rejected(finished, tmp_path, monkeypatch, capsys, arguments, reason):
     monkeypatch.chdir(tmp_path)
     assert main.main(["export", str(finished), *arguments]) == 2
     assert reason in capsys.readouterr().err
     assert not [*tmp_path.iterdir()]
 
 
-def test_a_run_without_a_checkpoint_is_refused(finished, tmp_path, capsys):
+def test_a_run_without_a_checkpoint_is_rejected(finished, tmp_path, capsys):
     (tmp_path / "checkpoints").mkdir()
     record = (finished / "experiment.json").read_bytes()
     (tmp_path / "experiment.json").write_bytes(record)

@@ -32,7 +32,7 @@ def restarts(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("words", [SCRIPT, MODULE])
-def test_it_restarts_with_the_same_words(restarts, words):
+def test_the_command_restarts_with_the_same_arguments(restarts, words):
     assert restarts(words) == ([sys.executable, *words], "glibc.malloc.hugetlb=1")
 
 
@@ -50,5 +50,5 @@ def test_other_settings_of_malloc_stay(restarts):
         {"words": ["-m", "pdb", "-m", "jaxdist", *SCRIPT[1:]]},
     ],
 )
-def test_otherwise_it_goes_on(restarts, given):
+def test_the_command_does_not_restart_otherwise(restarts, given):
     assert restarts(**given) is None

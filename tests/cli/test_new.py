@@ -66,7 +66,7 @@ def test_a_file_is_never_overwritten(tmp_path, capsys):
     assert (tmp_path / "mine.py").read_text() == "precious"
 
 
-def test_an_unknown_field_is_refused_and_writes_nothing(tmp_path, capsys):
+def test_an_unknown_application_area_is_rejected_and_writes_nothing(tmp_path, capsys):
     assert main.main(["new", str(tmp_path / "mine"), "--from", "art"]) == 2
     assert ", ".join(new.FIELDS) in capsys.readouterr().err
     assert not [*tmp_path.iterdir()]

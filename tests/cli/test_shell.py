@@ -67,7 +67,7 @@ def test_a_command_without_a_config_shows_its_help(command, capsys):
     assert f"usage: jaxdist {command}" in capsys.readouterr().out
 
 
-def test_a_config_shows_its_keywords_and_a_command_without_one_its_own(tmp_path, capsys):
+def test_a_config_shows_its_config_options_and_a_command_without_one_its_own(tmp_path, capsys):
     config = runs.small(tmp_path)
     for arguments, shown in (([config, "--help"], "--spoiled INT"), (["--help"], "--resume")):
         with pytest.raises(SystemExit) as ended:
@@ -99,7 +99,7 @@ def test_options_stand_before_a_config_or_after_it(tmp_path, shell, before):
 @pytest.mark.parametrize(
     "command", sample(["--help", "topology ring", "train small.py"], ["--help"])
 )
-def test_nobody_has_to_read_all_of_the_output(tmp_path, command, unbuffered):
+def test_a_closed_output_pipe_is_no_error(tmp_path, command, unbuffered):
     """As after `| head -1`, which closes the pipe while much is still to be written."""
     words = command.replace("small.py", runs.small(tmp_path)).split()
     if words[0] != "--help":
@@ -114,13 +114,13 @@ def test_nobody_has_to_read_all_of_the_output(tmp_path, command, unbuffered):
     assert not (tmp_path / "run" / "errors").exists()
 
 
-def test_the_loop_can_be_read_in_one_go():
+def test_the_training_loop_is_short():
     loop = runs.ROOT / "jaxdist" / "run" / "loop" / "training_loop.py"
     assert len(loop.read_text().splitlines()) <= 150
 
 
 @pytest.mark.medium
-def test_what_a_run_leaves(finished):
+def test_a_run_writes_the_documented_files(finished):
     _, folder = finished
     assert sorted(p.name for p in folder.iterdir()) == [
         "checkpoints", "config.py.txt", "events", "experiment.json", "lock", "metrics.jsonl", "model",
@@ -155,7 +155,7 @@ def test_check_counts_the_bytes_of_what_is_trained_alone(tmp_path, shell):
 
 
 @pytest.mark.medium
-def test_simulated_seconds_stand_beside_those_on_the_wall(tmp_path, shell):
+def test_simulated_seconds_are_shown_next_to_wall_clock_seconds(tmp_path, shell):
     config = tmp_path / "timed.py"
     clock = "execution=jd.Execution(clock=jd.clock.speeds([1.0, 1.0, 0.5, 1.0]), "
     clock += 'network=jd.network.PRESETS["ethernet_1g"]), algorithm='
@@ -170,7 +170,7 @@ def test_simulated_seconds_stand_beside_those_on_the_wall(tmp_path, shell):
 
 
 @pytest.mark.medium
-def test_a_finished_run_says_so_and_is_evaluated(finished, shell):
+def test_a_finished_run_reports_it_and_is_evaluated(finished, shell):
     config, folder = finished
     before = (folder / "metrics.jsonl").read_bytes()
     code, out, _ = shell("train", config, "--workdir", folder)
@@ -199,7 +199,7 @@ def test_a_finished_run_says_so_and_is_evaluated(finished, shell):
         (["--workdir", "nothing://bucket/run"], "'nothing'; write a path, or gs://"),
     ],
 )
-def test_a_mistake_is_one_line_and_starts_nothing(tmp_path, shell, change, message):
+def test_a_mistake_gives_a_one_line_error_and_starts_nothing(tmp_path, shell, change, message):
     code, out, err = shell("train", runs.small(tmp_path), "--workdir", tmp_path / "run", *change)
     assert code == 2, err
     assert message in err
@@ -235,7 +235,7 @@ def test_a_mistake_is_one_line_and_starts_nothing(tmp_path, shell, change, messa
         (["check", "configs/mnist_mlp.py"], "'jaxdist[prepare]' and jaxdist data prepare mnist"),
     ],
 )
-def test_other_mistakes(monkeypatch, tmp_path, shell, arguments, message):
+def test_other_invalid_arguments_are_rejected(monkeypatch, tmp_path, shell, arguments, message):
     monkeypatch.chdir(runs.ROOT)
     monkeypatch.setenv("TFDS_DATA_DIR", str(tmp_path))
     code, _, err = shell(*arguments)
@@ -279,7 +279,7 @@ def test_eval_and_check_take_the_folder_by_name(finished, shell):
     assert "--rate is 0.05 there and 0.01 here" in err
 
 
-def test_a_folder_that_is_none_or_has_no_room_is_refused(tmp_path, monkeypatch, shell):
+def test_a_folder_that_is_invalid_or_full_is_rejected(tmp_path, monkeypatch, shell):
     config = runs.small(tmp_path)
     code, _, err = shell("train", config, "--workdir", config)
     assert (code, err.count("\n")) == (2, 1)
@@ -293,7 +293,7 @@ def test_a_folder_that_is_none_or_has_no_room_is_refused(tmp_path, monkeypatch, 
 
 
 @pytest.mark.medium
-def test_what_is_saved_already_needs_no_more_room(tmp_path, monkeypatch, shell):
+def test_an_existing_checkpoint_needs_no_more_disk_space(tmp_path, monkeypatch, shell):
     config, folder = runs.small(tmp_path), tmp_path / "run"
     assert shell("train", config, "--workdir", folder, "--steps", "21")[0] == 0
     newest = folder / "checkpoints" / "21"
@@ -312,7 +312,7 @@ def test_what_is_saved_already_needs_no_more_room(tmp_path, monkeypatch, shell):
     assert (code, "already complete" in out) == (0, True)
 
 
-def test_what_a_kill_left_unfinished_refuses_no_run(tmp_path):
+def test_leftovers_of_a_kill_do_not_block_a_run(tmp_path):
     (tmp_path / "experiment.json.tmp").write_text("{")
     run_folder.check(tmp_path, keywords={}, source="")
     (tmp_path / "mine.tmp").write_text("")
@@ -342,7 +342,7 @@ def test_columns_that_were_not_scaled_are_named(tmp_path, shell):
 
 @pytest.mark.medium
 @pytest.mark.parametrize("spoiled", [12, 40])
-def test_a_value_that_is_not_finite_stops_the_run_and_spoils_nothing(tmp_path, shell, spoiled):
+def test_a_value_that_is_not_finite_stops_the_run_and_corrupts_nothing(tmp_path, shell, spoiled):
     arguments = ["train", runs.small(tmp_path), "--spoiled", spoiled, "--workdir", tmp_path / "run"]
     code, _, err = shell(*arguments)
     assert code == 1
@@ -388,7 +388,7 @@ def test_doctor_names_what_a_run_would_find(finished, shell, monkeypatch, tmp_pa
 
 @pytest.mark.medium
 @pytest.mark.parametrize("platform", ["tpu", pytest.param("cuda", marks=pytest.mark.slow)])
-def test_a_backend_that_is_not_there_is_one_line(platform):
+def test_a_backend_that_is_not_there_gives_a_one_line_error(platform):
     code = "import sys; from jaxdist.cli.main import main; sys.exit(main())"
     config = str(runs.CONFIGS / "digits_gossip.py")
     done = subprocess.run(
@@ -417,7 +417,7 @@ def test_data_is_prepared_and_listed(shell, tmp_path):
 
 
 @pytest.mark.slow
-def test_runs_stand_side_by_side(finished, tmp_path, shell):
+def test_compare_shows_runs_side_by_side(finished, tmp_path, shell):
     config, folder = finished
     other, picture = tmp_path / "other", tmp_path / "both.png"
     assert shell("train", config, "--rate", 0.01, "--steps", 20, "--workdir", other)[0] == 0

@@ -97,7 +97,7 @@ def test_the_phase_and_the_stragglers_of_a_run_are_shown(tmp_path, capsys):
     assert (row["step"], row["phase"], row["left"]) == ("7/100", "save", "0:46")
 
 
-def test_new_runs_and_new_lines_are_read_and_removed_lines_forgotten(tmp_path):
+def test_new_runs_and_new_records_are_read_and_removed_records_forgotten(tmp_path):
     write(tmp_path / "a", 1, 2)
     read = tail_metrics.followed([tmp_path])
 
@@ -115,7 +115,7 @@ def test_new_runs_and_new_lines_are_read_and_removed_lines_forgotten(tmp_path):
     assert steps()["a"] == [1, 2, 3, 4, 5] == [line["step"] for line in runs.lines(tmp_path / "a")]
 
 
-def test_only_new_lines_are_read(tmp_path):
+def test_only_new_records_are_read(tmp_path):
     write(tmp_path, *range(1, 51))
     read = tail_metrics.follow(tmp_path)
     assert len(read()) == 50
@@ -158,7 +158,7 @@ def test_on_a_terminal_it_draws_until_the_runs_have_ended(tmp_path, monkeypatch,
         (["run", "--http", "192.0.2.1:8000"], "write --http 127.0.0.1:8000"),
     ],
 )
-def test_what_can_not_be_watched_is_refused_in_a_line(
+def test_invalid_watch_arguments_are_rejected_with_a_one_line_error(
     tmp_path, monkeypatch, capsys, words, message
 ):
     monkeypatch.chdir(tmp_path)
@@ -227,7 +227,7 @@ def test_the_page_shows_new_steps_and_new_runs_and_says_that_it_is_new(served):
     assert "2 runs of jaxdist" in ask()[2]
 
 
-def test_the_page_is_not_made_anew_for_each_request(served, monkeypatch):
+def test_the_page_is_not_rebuilt_for_each_request(served, monkeypatch):
     monkeypatch.setattr(live_page, "LEAST_SECONDS", 60.0)
     reads = []
     ask = served(lambda: reads.append(1) or {"runs/a": made(len(reads))})
@@ -261,7 +261,7 @@ def test_the_browser_stores_nothing_and_runs_only_the_script_of_the_page(served)
         ("DELETE", "/", "localhost", 501),
     ],
 )
-def test_only_the_page_is_served_and_only_to_who_names_this_server(
+def test_only_the_page_is_served_and_only_for_the_right_host_header(
     served, method, path, host, status
 ):
     answer = served(lambda: {"runs/secret": made(9)})(method, path, host)
@@ -298,7 +298,7 @@ def test_an_error_of_the_server_itself_is_printed(served, capfd):
     assert "AttributeError" in capfd.readouterr().err
 
 
-def test_a_port_in_use_is_refused_with_another(served):
+def test_a_port_in_use_is_rejected_and_another_is_suggested(served):
     with server.bound(("127.0.0.1", 0), {}) as listening:
         port = listening.server_port
         with pytest.raises(

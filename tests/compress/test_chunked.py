@@ -43,7 +43,7 @@ def test_the_largest_of_each_chunk_are_kept(k, chunk, size):
 
 
 @pytest.mark.parametrize("bits", [1, 2, 5])
-def test_values_are_rounded_by_the_stated_rule_also_beside_an_outlier(x64, bits):
+def test_values_are_rounded_as_documented_even_next_to_an_outlier(x64, bits):
     x = np.random.default_rng(1).standard_cauchy(size=203)
     result = back(jd.compress.chunked_top_k(8, chunk=50, bits=bits), x)
     np.testing.assert_allclose(result, in_chunks(rounded(8, bits), 50)(x), rtol=1e-12)
@@ -71,6 +71,6 @@ def test_the_compiled_step_sends_112_bytes_and_a_scale_for_a_chunk():
         (lambda: jd.compress.error_feedback(PAPER, decay=1.5), "write decay=0.95"),
     ],
 )
-def test_numbers_out_of_range_are_refused(make, words):
+def test_numbers_out_of_range_are_rejected(make, words):
     with pytest.raises(jd.Refused, match=words):
         make()

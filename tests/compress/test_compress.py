@@ -74,7 +74,7 @@ SOME = sample(CATALOGUE, ["cast to float8", "int8", "sign", "top_k", "dct_top_k"
 @pytest.mark.parametrize("name", SOME)
 @settings(max_examples=10)
 @given(x=arrays())
-def test_it_is_unbiased_or_contracts_as_declared(name, x):
+def test_a_compressor_is_unbiased_or_contracts_as_declared(name, x):
     compressor = CATALOGUE[name]()
     y, x = draws_of(name, x), x.astype(np.float64)
     assert np.isfinite(y).all()
@@ -99,7 +99,7 @@ def test_it_is_unbiased_or_contracts_as_declared(name, x):
 @pytest.mark.parametrize(
     "name", sample([n for n, make in CATALOGUE.items() if make().unbiased], ["int8"])
 )
-def test_an_unbiased_one_is_random_where_it_can_not_be_exact(name):
+def test_an_unbiased_compressor_is_random_where_it_cannot_be_exact(name):
     x = np.random.default_rng(0).normal(size=24).astype(np.float32)
     y = draws_of(name, x)
     assert (y.std(0) > 0).sum() > 12
@@ -134,7 +134,7 @@ def test_shape_and_type_come_back_and_the_payload_has_the_declared_bytes(x64, na
 @pytest.mark.parametrize("name", SOME)
 @settings(max_examples=15)
 @given(x=arrays(), bad=st.sampled_from([np.nan, np.inf, -np.inf]), seed=st.integers(0, 99))
-def test_what_is_not_finite_does_not_come_back_finite(name, x, bad, seed):
+def test_non_finite_values_stay_non_finite(name, x, bad, seed):
     where = np.random.default_rng(seed).random(x.size) < 0.3
     where[seed % x.size] = True
     y = draws_of(name, np.where(where, np.float32(bad), x))
@@ -164,7 +164,7 @@ def test_bits_are_packed_without_loss():
 
 
 @pytest.mark.medium
-def test_the_rules_by_hand():
+def test_compressors_match_worked_examples():
     x = jnp.array([3.0, -1.0, 0.0, -4.0, 0.5])
     np.testing.assert_array_equal(row(jd.compress.top_k(0.4), x), [3, 0, 0, -4, 0])
     np.testing.assert_allclose(
@@ -236,14 +236,14 @@ def test_payloads_are_small():
         (lambda: jd.compress.dct_top_k(9, chunk=8), "from 1 to 8"),
     ],
 )
-def test_a_wrong_argument_is_refused_with_the_line_to_write(make, message):
+def test_a_wrong_argument_is_rejected_with_a_suggested_fix(make, message):
     with pytest.raises(ValueError, match=message.replace("(", r"\(").replace(")", r"\)")):
         make()
 
 
 @EVERY
 @pytest.mark.parametrize("x", [np.array([1 + 2j], np.complex64), np.array([3, -2], np.int32)])
-def test_what_is_not_floating_point_is_refused_by_name(name, x):
+def test_non_float_arrays_are_rejected_by_name(name, x):
     compressor = CATALOGUE[name]()
     with pytest.raises(jd.Refused, match=rf"{re.escape(repr(compressor))} was given {x.dtype}"):
         compressor.encode(jax.random.key(0), jnp.asarray(x))

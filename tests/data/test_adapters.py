@@ -183,7 +183,7 @@ def test_the_generator_of_a_loader_is_left_as_it_was():
     assert xs(jd.data.from_torch(loader_of(RandomSampler(random)), workers=4), range(6)) == first
 
 
-def test_batches_can_not_be_written_to():
+def test_batches_cannot_be_written_to():
     batch = STREAMS["stateful"]().batch(0)
     with pytest.raises(ValueError, match="read-only"):
         batch["x"][0, 0] = 1
@@ -235,7 +235,7 @@ def trainer():
 
 
 @pytest.mark.medium
-def test_a_loop_that_goes_on_ends_where_the_uninterrupted_ends(name, trainer):
+def test_a_loop_that_resumes_ends_where_the_uninterrupted_ends(name, trainer):
     def loop(state, stream, steps):
         for step in steps:
             state, _ = trainer.step(state, stream.batch(step))
@@ -283,7 +283,7 @@ def experiment(*, once: int = 0) -> jd.Experiment:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("once", [0, 1])
-def test_the_shell_goes_on_with_a_grain_data_set_and_refuses_a_generator(tmp_path, capsys, once):
+def test_the_shell_resumes_with_a_grain_data_set_and_rejects_a_generator(tmp_path, capsys, once):
     config, folder = tmp_path / "config.py", tmp_path / "run"
     config.write_text(CONFIG)
     command = ["train", str(config), "--once", str(once), "--workdir", str(folder)]

@@ -29,7 +29,7 @@ def uneven_stream(*, batch_size=3, seed=0):
     )
 
 
-def test_the_digits_are_what_they_say():
+def test_the_digits_have_the_documented_shapes_and_values():
     data = digits.load()
     assert data.train_images.shape == (1437, 8, 8, 1)
     assert data.test_images.shape == (360, 8, 8, 1)
@@ -55,7 +55,7 @@ def test_the_default_split_of_the_digits_never_changes():
     assert digest.startswith("242f707868cff26f")
 
 
-def test_the_digits_can_not_be_written_to():
+def test_the_digits_cannot_be_written_to():
     with pytest.raises(ValueError, match="read-only"):
         digits.load().train_images[0] = 0
 
@@ -143,7 +143,7 @@ def test_dirichlet_goes_from_alike_to_unlike():
         ),
     ],
 )
-def test_a_split_refuses_with_the_cure(call, message):
+def test_a_split_rejects_with_a_suggested_fix(call, message):
     with pytest.raises(ValueError, match=message):
         call()
 
@@ -186,7 +186,7 @@ def test_many_steps_at_once_equal_steps_one_by_one(batch_size):
     assert (together["y"] == -one_by_one).all()
 
 
-def test_iterating_goes_on_for_ever_and_from_anywhere():
+def test_iterating_continues_forever_and_from_anywhere():
     stream = uneven_stream()
     for step, batch in enumerate(itertools.islice(stream, 12)):
         assert (batch["x"] == stream.batch(step)["x"]).all()
@@ -262,30 +262,30 @@ def test_a_stream_remembers_two_orders_a_worker_at_most():
         ({"seed": -3}, "seed=-3"),
     ],
 )
-def test_a_stream_refuses_with_the_cure(change, message):
+def test_a_stream_rejects_with_a_suggested_fix(change, message):
     good = {"examples": {"x": np.arange(10)}, "shards": [[0, 1]], "batch_size": 1, "seed": 0}
     made = good | change
     with pytest.raises(ValueError, match=message):
         Stream(made.pop("examples"), made.pop("shards"), **made)
 
 
-def test_a_step_before_the_first_is_refused():
+def test_a_step_before_the_first_is_rejected():
     with pytest.raises(ValueError, match=r"start=-1.*stream.batches\(0, 10\)"):
         uneven_stream().batch(-1)
 
 
 @pytest.mark.parametrize("size", [0, True, 2.0, "8"])
-def test_a_batch_size_that_is_no_count_is_refused(size):
+def test_a_batch_size_that_is_no_count_is_rejected(size):
     with pytest.raises(Refused, match=r"expected one or more examples.*write batch_size=32"):
         Stream({"x": np.arange(4)}, [np.arange(4)], batch_size=size, seed=0)
 
 
 @pytest.mark.parametrize("workers", [0, True, 2.0])
-def test_a_number_of_workers_that_is_no_count_is_refused_by_a_split(workers):
+def test_a_number_of_workers_that_is_no_count_is_rejected_by_a_split(workers):
     with pytest.raises(Refused, match="write workers=1"):
         split.iid(8, workers, seed=0)
 
 
-def test_counts_of_numpy_are_counts_of_data():
+def test_numpy_integers_are_accepted_as_counts():
     shards = split.iid(np.int64(8), np.int64(2), seed=np.int64(0))
     assert Stream({"x": np.arange(8)}, shards, batch_size=np.int64(4), seed=0)

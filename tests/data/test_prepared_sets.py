@@ -57,7 +57,7 @@ def test_preparing_again_does_nothing(digits):
 
 
 @pytest.mark.medium
-def test_slices_take_what_they_say(digits):
+def test_slices_select_the_requested_examples(digits):
     whole = data.tfds.load("tfds:digits", "train", data_dir=digits)["label"]
     slices = {"train[:80%]": whole[:1150], "train[80%:]": whole[1150:], "train[5:9]": whole[5:9]}
     for split, wanted in slices.items():
@@ -85,7 +85,7 @@ def test_slices_take_what_they_say(digits):
         ("tfds:digits/../..", "train", "is not a data set"),
     ],
 )
-def test_what_is_not_there_is_named_with_its_cure(digits, name, split, message):
+def test_a_missing_data_set_is_named_with_a_suggested_fix(digits, name, split, message):
     with pytest.raises(ValueError, match=message) as error:
         data.tfds.load(name, split, data_dir=digits)
     assert "\n" not in str(error.value)
@@ -164,7 +164,7 @@ def test_arrays_that_a_release_has_cached_are_read(mnist):
     assert data.tfds.load("tfds:mnist", "test[:3]", data_dir=mnist).keys() == {"image", "label"}
 
 
-def test_a_folder_that_was_copied_is_used_and_one_that_can_not_be_written_does_no_harm(tmp_path):
+def test_a_folder_that_was_copied_is_used_and_one_that_cannot_be_written_does_no_harm(tmp_path):
     made = []
 
     def make():
@@ -180,7 +180,7 @@ def test_a_folder_that_was_copied_is_used_and_one_that_can_not_be_written_does_n
     assert not kept.flags.writeable
 
 
-def test_a_set_in_a_format_for_tensorflow_is_refused(tmp_path):
+def test_a_set_in_a_format_for_tensorflow_is_rejected(tmp_path):
     path = tmp_path / "mnist" / "3.0.1"
     path.mkdir(parents=True)
     (path / "dataset_info.json").write_text(json.dumps({"fileFormat": "tfrecord"}))
@@ -204,7 +204,7 @@ def test_the_newest_version_and_the_configs_are_found(tmp_path):
     ]  # fmt: skip
 
 
-def test_an_unknown_name_has_near_ones(tmp_path):
+def test_an_unknown_name_gets_suggestions(tmp_path):
     with pytest.raises(ValueError, match="no data set 'mnits'; did you mean mnist"):
         data.prepare("mnits", data_dir=tmp_path)
 

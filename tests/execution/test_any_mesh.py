@@ -58,7 +58,7 @@ def test_the_mesh_that_is_set_may_be_that_of_the_trainer(kind):
 
 
 @pytest.mark.parametrize("kind", TYPES)
-def test_a_run_is_the_same(kind, tmp_path):
+def test_a_run_is_the_same_under_any_mesh(kind, tmp_path):
     def params(folder):
         experiment = jd.Experiment(
             algorithm=jd.all_reduce(optax.sgd(0.1)), task=jd.tasks.digits(W), workers=W, steps=4

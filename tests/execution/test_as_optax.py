@@ -60,7 +60,7 @@ def trainers(trainer, data, steps, *, parts=()):
 # Those who do not deliver have a gradient all the same in a loop of one's own: it may not be pushed.
 @pytest.mark.slow
 @pytest.mark.parametrize(("name", "label"), [("downpour", "sums"), *cases.FIRST_OF_FAMILIES])
-def test_as_optax_goes_where_the_trainer_goes(x64, name, label):
+def test_as_optax_takes_the_steps_of_the_trainer(x64, name, label):
     case, data = cases.case(name, label), problem(W)
     trainer = shared_trainer(name, label, workers=W, devices=W)
     expected = trainers(trainer, data, 10, parts=case.parts)
@@ -81,7 +81,7 @@ def test_as_optax_draws_what_the_trainer_draws(x64):
 
 
 @pytest.mark.slow
-def test_as_optax_of_faulty_leaves_out_who_is_away(x64):
+def test_as_optax_of_faulty_leaves_out_absent_workers(x64):
     lost = jd.faults.workers_lost([2, 5], stop=10**6)
     algorithm, data = jd.faulty(jd.local_sgd(optax.sgd(0.1), period=2), lost), problem(W)
     trainer = jd.execute(algorithm, cases.loss, workers=W, mesh=mesh_of(W))
@@ -90,14 +90,14 @@ def test_as_optax_of_faulty_leaves_out_who_is_away(x64):
     assert np.ptp(points[:, [2, 5]], axis=0).max() == 0
 
 
-def test_a_search_along_the_loss_asks_for_the_loss(x64):
+def test_a_line_search_requires_the_loss(x64):
     with pytest.raises(Refused, match=r"jd.lbfgs .* value=loss, value_fn=loss_of_params"):
         own_loop(jd.lbfgs(), problem(W), 1, value=False)
 
 
 @pytest.mark.medium
 @cases.by_default(cases.FIRST, cases.FIRST_OF_FAMILIES)
-def test_workers_of_a_vmap_go_where_those_of_devices_go(x64, name, label):
+def test_workers_under_vmap_match_workers_on_devices(x64, name, label):
     case, data = cases.case(name, label), problem(W)
     points = [
         own_loop(case.make(W), data, 6, parts=case.parts, mapped=mapped) for mapped in MAPS.values()

@@ -41,13 +41,13 @@ def trained(batch, **options):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("parts", [2, 4])
-def test_class_weights_are_whole_in_every_part(parts):
+def test_class_weights_are_whole_in_every_microbatch(parts):
     expected = trained(examples())
     params = trained(examples(), accumulate=parts, batch_axes={"weights": None})
     jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, rtol=1e-5), params, expected)
 
 
-def test_leaves_of_which_it_is_not_said_what_they_hold_are_refused():
+def test_leaves_with_undeclared_batch_axes_are_rejected():
     with pytest.raises(jd.Refused, match=r"batch\['weights'\] \[4\].*batch_axes=\{'NAME': None\}"):
         trained(examples(), accumulate=2)
     with pytest.raises(jd.Refused, match=r"compute_dtype casts .*batch\['weights'\] \[4\]"):
@@ -63,7 +63,7 @@ def test_leaves_of_which_it_is_not_said_what_they_hold_are_refused():
         ({"x": True}, "batch_axes=True where the batch is"),
     ],
 )  # fmt: skip
-def test_axes_that_the_batch_does_not_have_are_refused(axes, message):
+def test_axes_that_the_batch_does_not_have_are_rejected(axes, message):
     with pytest.raises(jd.Refused, match=message):
         trained(examples(), accumulate=2, batch_axes=axes)
 
@@ -154,7 +154,7 @@ def chosen(params, batch, key):
         (np.int64([[-(2**31) - 1], [1]]), -(2**31) - 1),
     ],
 )
-def test_ids_that_32_bits_do_not_hold_are_refused_at_every_step(ids, value):
+def test_ids_that_32_bits_do_not_hold_are_rejected_at_every_step(ids, value):
     trainer = jd.execute(jd.all_reduce(optax.sgd(0.1)), chosen, workers=2)
     state, _ = trainer.step(trainer.init(jnp.zeros(8)), {"id": np.int64([[5], [1]])})
     with pytest.raises(
@@ -177,7 +177,7 @@ def test_ids_of_64_bits_are_taken_where_jax_has_them(x64):
     assert float(metrics["loss"]) == (2**33 + 5) % 7
 
 
-def test_resident_examples_with_such_ids_are_refused():
+def test_resident_examples_with_such_ids_are_rejected():
     shards = [np.arange(4), np.arange(4, 8)]
     stream = jd.data.Stream({"id": np.arange(8) + 2**33}, shards, batch_size=2, seed=0)
     task = jd.tasks.Task(init=lambda key: jnp.ones(3), loss_fn=chosen, stream=stream)

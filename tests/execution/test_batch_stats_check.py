@@ -27,7 +27,7 @@ def step(norm, *, returned=False, **merged):
     return trainer.step(trainer.init(params), BATCH)[1]
 
 
-def test_a_loss_that_drops_batch_statistics_is_refused(standard_promotion):
+def test_a_loss_that_drops_batch_statistics_is_rejected(standard_promotion):
     norm = nnx.BatchNorm(3, rngs=nnx.Rngs(0))
     with pytest.raises(jd.Refused, match="loss updates the running statistics of a BatchNorm"):
         step(norm, copy=True)
@@ -52,7 +52,7 @@ def linen_step(params, loss, **options):
 
 
 @pytest.mark.medium
-def test_a_linen_loss_returns_them_or_is_refused(standard_promotion):
+def test_a_linen_loss_returns_them_or_is_rejected(standard_promotion):
     variables = NORM.init(jax.random.key(0), BATCH[0])
 
     def kept(variables, batch, key):

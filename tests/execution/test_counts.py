@@ -39,14 +39,14 @@ def program(algorithm, n, **more):
 @pytest.mark.medium
 @pytest.mark.parametrize("kind", sample(KINDS, ["jnp.array"]))
 @pytest.mark.parametrize("name", sample(ALGORITHMS, [*ALGORITHMS][::3]))
-def test_the_program_of_a_step_is_the_same(name, kind):
+def test_numpy_counts_give_the_same_program(name, kind):
     make, n = ALGORITHMS[name], KINDS[kind]
     assert program(make(n), n, accumulate=n(2)) == program(make(int), int, accumulate=2)
 
 
 @pytest.mark.medium
 @pytest.mark.parametrize("kind", sample(KINDS, ["jnp.array"]))
-def test_a_run_and_its_record_are_the_same(tmp_path, kind):
+def test_numpy_counts_give_the_same_run_and_record(tmp_path, kind):
     def train(folder, n):
         task = jd.tasks.digits(n(2), batch_size=n(4), seed=n(0))
         experiment = jd.Experiment(
@@ -70,6 +70,6 @@ def test_a_run_and_its_record_are_the_same(tmp_path, kind):
 
 
 @pytest.mark.parametrize("wrong", [True, np.True_, 4.0, np.float64(4), np.array([4]), "4", None])
-def test_anything_else_is_no_count(wrong):
+def test_non_integer_counts_are_rejected(wrong):
     with pytest.raises(jd.Refused, match="is not a number of steps"):
         jd.local_sgd(SGD, period=wrong)

@@ -82,7 +82,7 @@ def test_a_line_search_sees_the_clipped_gradient_of_every_microbatch():
 
 @pytest.mark.parametrize("dtype", [jnp.float16, jnp.float8_e5m2])
 @pytest.mark.parametrize("devices", [1, 4])
-def test_small_slopes_in_half_precision_do_not_depend_on_the_layout(dtype, devices):
+def test_small_gradients_in_half_precision_do_not_depend_on_the_layout(dtype, devices):
     """The slope of a mean over the workers of a device would be too small for these numbers."""
     least = float(jnp.finfo(dtype).smallest_subnormal)
 

@@ -98,7 +98,7 @@ def test_workers_with_the_data_of_their_process_keep_its_order():
     assert [x.process_index for x in grid] == sorted([0, 1, 2, 3] * 4)
 
 
-def test_too_few_devices_are_refused():
+def test_too_few_devices_are_rejected():
     with pytest.raises(jd.Refused, match="needs 6 devices, and there are 4"):
         hosts_of((3, 2), chips(1, 1))
 

@@ -25,7 +25,7 @@ SGD = optax.sgd(0.1)
 
 
 @pytest.mark.parametrize("workers", [0, -1, 2.5, True, "8"])
-def test_a_number_of_workers_that_is_none_is_refused(workers):
+def test_an_invalid_number_of_workers_is_rejected(workers):
     with pytest.raises(ValueError, match=r"is not a number of workers; write"):
         jd.execute(jd.all_reduce(SGD), pull, workers=workers)
 
@@ -41,33 +41,33 @@ SEEDED = {
 
 
 @pytest.mark.parametrize("name", SEEDED)
-def test_a_seed_that_would_be_another_one_is_refused(name):
+def test_a_seed_that_would_be_truncated_is_rejected(name):
     SEEDED[name](np.int64(2**32 - 1))
     for seed in (2**32, -1, 1.5, True):
         with pytest.raises(jd.Refused, match=f"seed={seed!r}: expected an integer from 0 to 2"):
             SEEDED[name](seed)
 
 
-def test_workers_that_do_not_fit_the_devices_are_refused():
+def test_workers_that_do_not_fit_the_devices_are_rejected():
     with pytest.raises(
         ValueError, match=r"workers=9 cannot be shared evenly by 8 devices.*workers=16"
     ):
         jd.execute(jd.all_reduce(SGD), pull, workers=9, mesh=mesh_of(8))
 
 
-def test_a_mesh_without_a_worker_axis_is_refused():
+def test_a_mesh_without_a_worker_axis_is_rejected():
     mesh = jax.sharding.Mesh(np.array(jax.devices()), ("data",))
     with pytest.raises(ValueError, match=r"none named 'worker'; write jd.make_mesh"):
         jd.execute(jd.all_reduce(SGD), pull, workers=8, mesh=mesh)
 
 
-def test_a_topology_of_another_size_is_refused():
+def test_a_topology_of_another_size_is_rejected():
     trainer = jd.execute(jd.gossip(SGD, jd.topology.ring(6)), pull, workers=8)
     with pytest.raises(ValueError, match=r"connects 6 workers and the run has 8; give"):
         trainer.init(jnp.zeros(3))
 
 
-def test_an_optax_rule_in_place_of_an_algorithm_is_refused():
+def test_an_optax_optimizer_in_place_of_an_algorithm_is_rejected():
     with pytest.raises(ValueError, match=r"write jd.execute\(jd.all_reduce\(optimizer\)"):
         jd.execute(SGD, pull, workers=8)
 
@@ -91,7 +91,7 @@ def test_an_optax_rule_in_place_of_an_algorithm_is_refused():
     ],
     ids=["vector", "no aux", "aux not a dict", "aux loss", "integer", "mean", "pmean"],
 )
-def test_a_loss_that_is_not_one_is_refused_before_compiling(loss, message):
+def test_an_invalid_loss_is_rejected_before_compiling(loss, message):
     trainer = jd.execute(jd.all_reduce(SGD), loss, workers=8)
     state = trainer.init(jnp.zeros(3))
     with compilations() as compiled, pytest.raises(ValueError, match=message):
@@ -108,7 +108,7 @@ def test_a_loss_that_is_not_one_is_refused_before_compiling(loss, message):
         ({}, "holds no arrays"),
     ],
 )
-def test_a_batch_that_does_not_lead_with_the_workers_is_refused(batch, message):
+def test_a_batch_that_does_not_lead_with_the_workers_is_rejected(batch, message):
     trainer = jd.execute(jd.all_reduce(SGD), pull, workers=8)
     state = trainer.init(jnp.zeros(3))
     with pytest.raises(ValueError, match=message):
@@ -117,19 +117,19 @@ def test_a_batch_that_does_not_lead_with_the_workers_is_refused(batch, message):
         trainer.steps(state, TARGETS)
 
 
-def test_parts_that_do_not_divide_the_examples_are_refused():
+def test_microbatches_that_do_not_divide_the_examples_are_rejected():
     trainer = jd.execute(jd.all_reduce(SGD), pull, workers=8, accumulate=2)
     with pytest.raises(ValueError, match=r"accumulate=2 does not divide"):
         trainer.step(trainer.init(jnp.zeros(3)), TARGETS)
 
 
 @pytest.mark.parametrize("params", [{}, {"a": "text"}, None])
-def test_parameters_that_are_not_arrays_are_refused(params):
+def test_parameters_that_are_not_arrays_are_rejected(params):
     with pytest.raises(ValueError, match=r"holds no arrays|expected an array of numbers"):
         jd.execute(jd.all_reduce(SGD), pull, workers=8).init(params)
 
 
-def test_methods_refuse_the_topology_and_numbers_they_cannot_use():
+def test_methods_reject_the_topology_and_numbers_they_cannot_use():
     push = jd.topology.from_matrix([[0.5, 0.25, 0.0], [0.5, 0.5, 0.5], [0.0, 0.25, 0.5]])
     assert push.stochastic == "column"
     with pytest.raises(ValueError, match=r"column-stochastic; jd.push_sum takes"):
@@ -149,7 +149,7 @@ def test_methods_refuse_the_topology_and_numbers_they_cannot_use():
         jd.local_sgd(SGD, period=0)
 
 
-def test_a_topology_given_to_a_method_that_has_none_is_refused():
+def test_a_topology_given_to_a_method_that_has_none_is_rejected():
     ring = jd.topology.ring(8)
     for give in (
         lambda: jd.all_reduce(SGD, ring),
@@ -194,7 +194,7 @@ def by_step(grads, state, **_):
 
 @pytest.mark.parametrize("update", [by_cond, by_switch_on_constants, by_value, by_step])
 @pytest.mark.parametrize("devices", [1, 8])
-def test_a_per_worker_value_in_the_shared_room_is_refused(update, devices):
+def test_a_per_worker_value_in_the_shared_state_is_rejected(update, devices):
     trainer = jd.execute(sharing(update), pull, workers=8, mesh=mesh_of(devices))
     with pytest.raises(ValueError, match=r"per-worker value"):
         trainer.init(jnp.zeros(3))
@@ -213,7 +213,7 @@ def test_jax_alone_does_not_see_the_cond_with_a_device_each():
     assert set(shards) == {0.0, 1.0}
 
 
-def test_a_state_that_changes_type_is_refused():
+def test_a_state_that_changes_type_is_rejected():
     def widened(grads, state, **_):
         return state._replace(step=state.step + 1, shared=state.shared.astype(jnp.float16))
 
@@ -330,7 +330,7 @@ def test_every_worker_and_step_has_a_key_of_its_own_on_any_layout():
 
 @pytest.mark.medium
 @pytest.mark.parametrize("devices", cases.one_in(2, [2, 8]))
-def test_parts_add_up_to_one_big_batch(x64, devices):
+def test_microbatches_add_up_to_one_big_batch(x64, devices):
     draw = np.random.default_rng(0)
     data = {"x": draw.normal(size=(8, 12, 4)), "y": draw.normal(size=(8, 12))}
 
@@ -429,7 +429,7 @@ IN_A_PMAP = {
 
 @pytest.mark.medium
 @pytest.mark.parametrize("name", cases.one_in(3, IN_A_PMAP))
-def test_an_algorithm_runs_inside_a_pmap_of_ones_own(name):
+def test_an_algorithm_runs_inside_a_custom_pmap(name):
     algorithm = IN_A_PMAP[name]
     start = jax.pmap(lambda _: algorithm.init(jnp.zeros(3)), axis_name="worker")(TARGETS)
 

@@ -29,7 +29,7 @@ def test_the_norm_of_a_complex_gradient_is_that_of_its_magnitudes():
 
 
 @pytest.mark.parametrize("devices", cases.sample([1, 4], [4]))
-def test_every_worker_says_of_its_own_gradient_whether_it_is_finite(devices):
+def test_every_worker_reports_whether_its_gradient_is_finite(devices):
     def loss(params, slope, key):
         return (params["a"] * slope[0]).sum() + params["b"] * slope[1], {}
 

@@ -38,14 +38,14 @@ def gradient(workers, dtype, method=jd.all_reduce):
 
 @pytest.mark.parametrize("dtype", [jnp.bfloat16, jnp.float16])
 @pytest.mark.parametrize("workers", [1, 4])
-def test_slopes_summed_over_all_tokens_lose_none(workers, dtype):
+def test_gradients_summed_over_all_tokens_lose_no_terms(workers, dtype):
     """XLA on CPU would add only the first 256 of them to a sum in bfloat16."""
     half, expected = gradient(workers, dtype), gradient(workers, None)
     np.testing.assert_allclose(expected["bias"], 1)
     jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, rtol=0.01), half, expected)
 
 
-def test_windows_of_a_pooling_layer_lose_none(standard_promotion):
+def test_pooling_windows_lose_no_terms(standard_promotion):
     def pooled(params, batch, key):
         mean = flax.linen.avg_pool((params * batch)[None, :, :, None], (32, 32))
         return mean.astype(jnp.float32).sum(), {}

@@ -35,13 +35,13 @@ def test_a_step_on_one_device_transfers_its_batch_with_the_call(monkeypatch):
 
 
 @pytest.mark.parametrize("devices", [1, W])
-def test_a_step_may_transfer_where_jax_refuses_unintended_transfers(devices):
+def test_a_step_may_transfer_where_jax_rejects_unintended_transfers(devices):
     trainer, state = started(devices)
     with jax.transfer_guard("disallow"):
         trainer.step(state, BATCH)
 
 
-def test_a_step_on_one_device_refuses_ids_that_32_bits_do_not_hold():
+def test_a_step_on_one_device_rejects_ids_that_32_bits_do_not_hold():
     trainer, state = started(1)
     with pytest.raises(jd.Refused, match=r"batch\['id'\] holds 8589934592, which JAX truncates"):
         trainer.step(state, {**BATCH, "id": np.array([0, 2**33])})

@@ -47,7 +47,7 @@ def test_a_lambda_in_a_loop_is_traced_once():
         assert (not compiled) == known
 
 
-def test_a_function_that_reads_another_value_is_another(monkeypatch):
+def test_a_function_that_reads_another_value_has_another_key(monkeypatch):
     def scaled(by):
         return same(lambda p, b: by * total(p, b), 1.0, 1.0)
 

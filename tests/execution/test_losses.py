@@ -248,7 +248,7 @@ def test_what_a_loss_closes_over_stays_a_value_of_its_own():
 
 
 @pytest.mark.parametrize("parts", sample([1, 512, 1024], [1024]))
-def test_gradients_of_parts_are_summed_in_float32(parts):
+def test_gradients_of_microbatches_are_summed_in_float32(parts):
     """In bfloat16 the sum of 1,024 ones is 256."""
     loss = of_worker(lambda p, x: jnp.mean(p * x))
     trainer = jd.execute(jd.all_reduce(optax.sgd(1.0)), loss, workers=1, accumulate=parts)
@@ -259,7 +259,7 @@ def test_gradients_of_parts_are_summed_in_float32(parts):
 
 
 @pytest.mark.medium
-def test_the_objective_of_parts_has_the_gradient_of_the_whole():
+def test_the_objective_of_microbatches_has_the_gradient_of_the_whole():
     """Its slope is summed in float32 as well."""
 
     def update(grads, state, *, key, value, objective):
@@ -280,7 +280,7 @@ def test_the_objective_of_parts_has_the_gradient_of_the_whole():
     assert float(trainer.readout(state)) == -1.0
 
 
-def test_complex_aux_keeps_its_imaginary_part_over_parts():
+def test_complex_aux_keeps_its_imaginary_part_over_microbatches():
     def loss(p, x, key):
         return jnp.mean(p * x), {"z": jax.lax.complex(0.0 * p, jnp.mean(x))}
 

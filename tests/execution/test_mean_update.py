@@ -62,7 +62,7 @@ SHARED = [(parts, d, method) for parts in (1, 2) for d in (1, 2, 8) for method i
     ("accumulate", "devices", "method"),
     sample(SHARED, [(2, 2, "all_reduce")]),
 )
-def test_one_gradient_for_all_moves_them_as_one_each_does(method, devices, accumulate):
+def test_one_shared_gradient_gives_the_step_of_per_worker_gradients(method, devices, accumulate):
     algorithm = BY_MEAN[method]()
     assert isinstance(algorithm.update, MeanUpdate)
     together = end(trainer(algorithm, devices, accumulate=accumulate, metrics="workers"))
@@ -115,7 +115,7 @@ def test_the_norm_of_any_other_method_is_that_of_each_worker(devices):
 
 @pytest.mark.parametrize("method", sample(BY_MEAN, ["all_reduce"]))
 @pytest.mark.parametrize("devices", sample([1, 2, 8], [2, 8]))
-def test_whose_gradient_is_not_finite_is_reported_where_its_loss_is(method, devices):
+def test_a_non_finite_gradient_is_attributed_to_the_worker_with_a_non_finite_loss(method, devices):
     def root(params, batch, key):
         return jnp.sqrt(jnp.sum(batch * params["w"] ** 2)) + jnp.sum(params["b"] ** 2), {}
 
@@ -140,7 +140,7 @@ def test_large_numbers_are_finite():
     assert metrics["finite"].all()
 
 
-def test_a_mean_of_gradients_at_unlike_points_is_refused():
+def test_a_mean_of_gradients_at_unlike_points_is_rejected():
     gossip = GOSSIP["gossip"]()
     wrong = gossip._replace(update=MeanUpdate(gossip.update))
     made = trainer(wrong, 1)
@@ -149,7 +149,7 @@ def test_a_mean_of_gradients_at_unlike_points_is_refused():
         made.step(state, batches(1)[0])
 
 
-def test_the_refusal_names_the_unlike_points_where_the_parameters_are_shared():
+def test_the_error_names_the_unlike_points_where_the_parameters_are_shared():
     def shifted(state):
         return jax.tree.map(lambda x: x + jd.worker.index().astype(x.dtype), state.shared.params)
 

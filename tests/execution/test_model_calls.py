@@ -71,7 +71,7 @@ def test_weights_of_a_module_that_are_mutable_are_updated_in_place():
 
 
 @pytest.mark.parametrize("rule", ["custom_vjp", "custom_jvp"])
-def test_a_collective_in_a_custom_derivative_is_refused(rule):
+def test_a_collective_in_a_custom_derivative_is_rejected(rule):
     same = getattr(jax, rule)(lambda x: x)
     if rule == "custom_vjp":
         same.defvjp(lambda x: (x, None), lambda _, g: (jax.lax.psum(g, "worker"),))
@@ -208,7 +208,7 @@ def test_a_run_of_such_a_model_is_evaluated_sampled_and_exported(size, tmp_path)
     np.testing.assert_allclose(jd.load_model(tmp_path).predict(X[0]), output, rtol=1e-4, atol=1e-6)
 
 
-def test_an_explicit_axis_that_the_mesh_lacks_is_refused_with_the_cure():
+def test_an_explicit_axis_that_the_mesh_lacks_is_rejected_with_a_suggested_fix():
     def loss(w, x, key):
         return jnp.dot(x, w, out_sharding=P(None, "tp")).sum(), {}
 
@@ -218,7 +218,7 @@ def test_an_explicit_axis_that_the_mesh_lacks_is_refused_with_the_cure():
 
 
 @pytest.mark.medium
-def test_privacy_refuses_statistics_of_the_examples_but_not_dropout(standard_promotion):
+def test_privacy_rejects_statistics_of_the_examples_but_not_dropout(standard_promotion):
     def check(layer):
         model = nnx.Sequential(nnx.Linear(8, 8, rngs=nnx.Rngs(0)), layer)
         client = jd.privacy.clipped(optax.sgd(0.5), norm=0.5)

@@ -58,7 +58,7 @@ def arrays(model):
 
 
 @pytest.mark.parametrize("devices", [1, 4])
-def test_it_trains_as_a_loop_written_by_hand(devices):
+def test_a_module_trains_as_a_plain_loop(devices):
     models = [Net(nnx.Rngs(0)) for _ in range(W)]
     for batch in X:
         grads = [
@@ -79,7 +79,7 @@ def test_it_trains_as_a_loop_written_by_hand(devices):
 
 @pytest.mark.parametrize("method", METHODS)
 @pytest.mark.parametrize("options", [{}, {"accumulate": 2}, {"average_mutable": True}])
-def test_every_method_trains_it_on_any_layout(method, options):
+def test_every_method_trains_a_module_on_any_layout(method, options):
     runs = [trained(Net(nnx.Rngs(0), dropout=0.5), method, devices=d, **options) for d in (1, 4)]
     first, second = (arrays(trainer.readout(state)) for trainer, state in runs)
     assert first.keys() == second.keys()
@@ -130,7 +130,7 @@ def test_frozen_parts_have_the_names_of_their_attributes():
         trained(start, frozen=["encodr"])
 
 
-def test_a_metric_sees_it_without_dropout_and_with_running_statistics():
+def test_a_metric_sees_a_module_without_dropout_and_with_running_statistics():
     trainer, state = trained(Net(nnx.Rngs(0), dropout=0.5))
     model = trainer.readout(state)
     assert not model.dropout.deterministic
@@ -139,7 +139,7 @@ def test_a_metric_sees_it_without_dropout_and_with_running_statistics():
     np.testing.assert_allclose(result.readout, model(X[0, 0]), rtol=1e-5, atol=1e-6)
 
 
-def test_its_state_goes_through_a_checkpoint(tmp_path):
+def test_module_state_goes_through_a_checkpoint(tmp_path):
     trainer, state = trained(Net(nnx.Rngs(0), dropout=0.5), "gossip", batches=X[:3])
     jd.checkpoint.save(tmp_path, 3, state)
     restored = jd.checkpoint.restore(
@@ -196,7 +196,7 @@ def test_a_run_that_is_stopped_ends_with_the_same_module(tmp_path):
 
 
 @pytest.mark.parametrize("how", ["where the mesh is set", "by the trainer"])
-def test_its_annotations_split_it(how):
+def test_annotations_shard_a_module(how):
     class Split(nnx.Module):
         def __init__(self):
             ones = nnx.with_partitioning(nnx.initializers.ones, (None, "fsdp"))

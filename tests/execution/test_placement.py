@@ -71,7 +71,7 @@ def test_a_default_generator_changes_no_trajectory():
         np.testing.assert_array_equal(trajectory(METHODS["gossip"](), 2), expected)
 
 
-def test_keys_of_an_inner_rule_that_follow_the_layout_are_refused(generator):
+def test_keys_of_an_inner_optimizer_that_follow_the_layout_are_rejected(generator):
     noisy = optax.add_noise(0.1, 0.5, jax.random.key(0))
     trainer = jd.execute(
         jd.gossip(optax.chain(noisy, optax.sgd(0.1)), jd.topology.ring(W)), dropout, workers=W
@@ -128,7 +128,7 @@ def momentum():
 
 @pytest.mark.medium
 @pytest.mark.parametrize("name", sample(GIVEN, ["other"]))
-def test_parameters_whose_paths_end_alike_lie_where_each_is_said_to(name):
+def test_parameters_whose_paths_end_alike_get_their_declared_shardings(name):
     sharding, expected = GIVEN[name]
     trainer = jd.execute(momentum(), pull, workers=W, mesh=split_mesh(), sharding=sharding)
     state = trainer.init(PARAMS)

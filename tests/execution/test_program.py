@@ -91,7 +91,7 @@ def test_the_abstract_state_is_the_state_that_init_makes(standard_promotion, met
         assert shape.sharding.is_equivalent_to(x.sharding, x.ndim)
 
 
-def test_a_trainer_says_what_it_is():
+def test_a_trainer_has_a_descriptive_repr():
     assert "workers=2, mesh=2 worker x 4 fsdp of " in repr(spread("gossip"))
 
 
@@ -105,12 +105,12 @@ def test_a_trainer_says_what_it_is():
         ([("fsdp", 0)], "not an axis with its size"),
     ],
 )
-def test_axes_that_can_not_be_are_refused(axes, reason):
+def test_invalid_axes_are_rejected(axes, reason):
     with pytest.raises(jd.Refused, match=reason):
         default_mesh(2, model_axes=axes)
 
 
-def test_an_axis_that_the_mesh_lacks_is_refused_by_name():
+def test_an_axis_that_the_mesh_lacks_is_rejected_by_name():
     trainer = jd.execute(jd.all_reduce(optax.sgd(0.1)), loss, workers=W, sharding=GIVEN)
     with pytest.raises(jd.Refused, match=r"\['w'\].* over \['fsdp'\].*add the axis"):
         trainer.init(params())

@@ -47,7 +47,7 @@ def batches(data, first, steps):
 
 @pytest.mark.medium
 @pytest.mark.parametrize(("name", "label", "workers"), CHANGES)
-def test_the_readout_is_kept_and_training_goes_on(x64, name, label, workers):
+def test_the_readout_is_kept_and_training_continues(x64, name, label, workers):
     case = cases.case(name, label)
     # At the rates of the cases a server, which adds up what all push, does not settle.
     loss, steps = (gentle, 120) if name in SERVED else (cases.loss, 60)
@@ -164,7 +164,7 @@ for donate in (True, False):
 
 
 @pytest.mark.medium
-def test_a_donated_state_makes_room_for_the_new_one():
+def test_a_donated_state_frees_memory_for_the_new_one():
     """Old and new leaves are never all in memory together."""
     places = {"JAX_PLATFORMS": "cpu", "JAX_NUM_CPU_DEVICES": "1"}
     environment = {**os.environ, **places, "MALLOC_MMAP_THRESHOLD_": "1000000"}
@@ -207,7 +207,7 @@ def test_means_of_residuals_trackers_corrections_and_weights_are_kept(x64, name,
 
 @pytest.mark.medium
 @REMEMBERED
-def test_what_compression_has_left_out_keeps_its_mean(x64, name):
+def test_the_compression_residual_keeps_its_mean(x64, name):
     """Residuals, copies, estimates, velocities: their mean, or of shares of one array, all of it."""
     before, after = (on_one(REMEMBERING[name](W), W, loss=matrix_loss) for W in (8, 6))
     state = matrix_steps(before, None, 12)
@@ -244,7 +244,7 @@ def test_what_compression_has_left_out_keeps_its_mean(x64, name):
 
 
 @pytest.mark.medium
-def test_what_a_sharded_server_has_not_been_sent_keeps_its_sum(x64):
+def test_the_unsent_update_of_a_sharded_server_keeps_its_sum(x64):
     def trainer(workers):
         clock = jd.clock.speeds([1.0 + i / 7 for i in range(workers)])
         rule = jd.downpour(optax.adagrad(0.1), clock=clock, push_every=3, server="sharded")
@@ -264,7 +264,7 @@ def test_what_a_sharded_server_has_not_been_sent_keeps_its_sum(x64):
 
 
 @pytest.mark.medium
-def test_every_client_of_a_bank_keeps_its_control_variate():
+def test_every_client_of_a_pool_keeps_its_control_variate():
     def trainer(workers):
         rule = jd.federated(
             optax.sgd(0.1), local_steps=2, clients=24, correction=jd.scaffold(), seed=1
@@ -295,7 +295,7 @@ def test_random_keys_stay_different(standard_promotion):
 
 
 @pytest.mark.medium
-def test_simulated_seconds_go_on():
+def test_simulated_seconds_continue():
     def trainer(workers):
         rule = jd.timed(jd.all_reduce(optax.sgd(0.1)), jd.clock.constant(workers, seconds=2.0))
         return on_one(rule, workers)
@@ -308,7 +308,7 @@ def test_simulated_seconds_go_on():
 
 
 @pytest.mark.medium
-def test_what_can_not_be_resized_is_named():
+def test_a_state_that_cannot_be_resized_is_named():
     ring = [on_one(jd.gossip(optax.sgd(0.1), jd.topology.ring(W)), W) for W in (8, 6)]
     state = ring[0].init(jnp.ones(5))
     with pytest.raises(ValueError, match="state has 8 workers and before has 6"):
@@ -353,7 +353,7 @@ def test_every_method_of_the_catalogue_has_its_name_whatever_its_arguments():
         ),
     ],
 )
-def test_two_methods_that_keep_alike_arrays_are_refused_by_name(first, other):
+def test_two_methods_that_keep_alike_arrays_are_rejected_by_name(first, other):
     before, after = on_one(first(8), 8), on_one(other(6), 6)
     state = before.init(jnp.ones(5))
     alike = after.init(jnp.ones(5))
@@ -366,7 +366,7 @@ def test_two_methods_that_keep_alike_arrays_are_refused_by_name(first, other):
 
 
 @pytest.mark.medium
-def test_one_method_with_other_arguments_and_in_other_hands_is_accepted():
+def test_one_method_with_other_arguments_or_wrappers_is_accepted():
     def under_faults(made):
         return jd.faulty(made, jd.faults.link_loss(0.1, seed=0))
 
@@ -394,7 +394,7 @@ def test_one_method_with_other_arguments_and_in_other_hands_is_accepted():
         np.testing.assert_array_equal(trainers[1].readout(new), jnp.ones(5))
 
 
-def test_a_method_without_a_rule_begins_anew_at_its_parameters():
+def test_a_method_without_a_resize_function_restarts_from_its_parameters():
     rules = [jd.gossip(optax.sgd(0.1), jd.topology.ring(W))._replace(resize=None) for W in (8, 6)]
     before, after = (on_one(rule, W) for rule, W in zip(rules, (8, 6), strict=True))
     state = before.init(jnp.arange(5.0))._replace(step=jnp.int32(7))

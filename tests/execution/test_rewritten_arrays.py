@@ -59,7 +59,7 @@ def init(trainer, x):
     ("call", "devices"),
     [(step, 1), (step, 2), (steps, 1), (put_batch, 1), (evaluate, 1), (init, 1)],
 )
-def test_a_call_uses_what_its_arrays_held(call, offset, devices):
+def test_a_call_uses_the_values_that_its_arrays_had_when_it_began(call, offset, devices):
     memory = aligned_arrays.empty((4 * W * NUMBERS + 64,), np.dtype(np.uint8))
     x = memory[offset : offset - 64].view(np.float32).reshape(W, NUMBERS)
     trainer = trainer_on(devices)

@@ -111,7 +111,7 @@ def test_a_state_is_restored_from_shapes_alone(tmp_path):
 
 
 @pytest.mark.parametrize("params", [lambda key: drawn(), nn.Dense(3)])
-def test_a_function_that_needs_arguments_is_refused(params):
+def test_a_function_that_needs_arguments_is_rejected(params):
     with pytest.raises(jd.Refused, match=r"expected a function that is called as params\(\)"):
         trainer(fsdp=4).init(params)
 

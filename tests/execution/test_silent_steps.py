@@ -68,7 +68,7 @@ def test_a_scan_of_a_whole_round_keeps_the_conditionals_and_reports_once(name):
     check(compiled_steps.read(text), case, algorithm, always=12 * reported(algorithm))
 
 
-def test_the_law_can_fail():
+def test_the_check_can_fail():
     data, case = problem(8), cases.case("local_sgd", "period 3")
     trainer = jd.execute(jd.all_reduce(optax.sgd(0.1)), cases.loss, workers=8)
     compiled = trainer.compiled.lower(trainer.init(cases.start()), batch(data, 0, np.float32))

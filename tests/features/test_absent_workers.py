@@ -92,7 +92,7 @@ def alone(case, name, data, rest, steps):
 
 @pytest.mark.medium
 @by_default(BY_DEFAULT, GOES_ON)
-def test_with_a_worker_away_a_method_is_what_it_is_with_the_others_alone(x64, speeds, name, label):
+def test_an_absent_worker_gives_the_result_of_training_without_it(x64, speeds, name, label):
     case, data = cases.case(name, label), problem(W)
     rest, away = others_of(name)
     speeds(rest)
@@ -109,7 +109,7 @@ def test_with_a_worker_away_a_method_is_what_it_is_with_the_others_alone(x64, sp
 
 @pytest.mark.medium
 @pytest.mark.parametrize(("name", "label"), REFUSED)
-def test_a_method_that_keeps_something_for_all_refuses_workers_that_are_away(name, label):
+def test_a_method_that_has_shared_state_rejects_absent_workers(name, label):
     case, lost = cases.case(name, label), jd.faults.workers_lost([2], stop=10**6)
     trainer = jd.execute(jd.faulty(case.make(W), lost), cases.loss, workers=W)
     with pytest.raises(Refused, match=rf"{name} cannot .*{REFUSED[name, label]}"):
@@ -155,7 +155,7 @@ REPORTING = {
 
 @pytest.mark.medium
 @pytest.mark.parametrize("name", cases.sample(REPORTING, ["polyak", "power_sgd", "messages"]))
-def test_what_is_reported_is_what_the_others_report_alone(x64, standard_promotion, name):
+def test_metrics_leave_out_absent_workers(x64, standard_promotion, name):
     make = REPORTING[name]
     read, metrics = run(jd.faulty(make(4), LOST), TARGETS)
     expected_read, expected = run(make(3), TARGETS[REST])
@@ -168,7 +168,7 @@ def test_what_is_reported_is_what_the_others_report_alone(x64, standard_promotio
 
 
 @pytest.mark.slow
-def test_a_clock_around_faults_times_those_who_are_there(x64):
+def test_a_clock_around_faults_times_the_present_workers(x64):
     """As one inside them does."""
     algorithm = jd.faulty(jd.all_reduce(optax.sgd(0.1)), LOST)
     _, metrics = run(algorithm, TARGETS, clock=LATE[4])
@@ -184,7 +184,7 @@ def test_a_clock_around_faults_times_those_who_are_there(x64):
         pytest.param(lambda: jd.downpour(ADAM, clock=CLOCK[4]), marks=pytest.mark.slow),
     ],
 )
-def test_faults_around_faults_all_strike(x64, standard_promotion, make):
+def test_nested_faults_all_apply(x64, standard_promotion, make):
     first, other = ([0], [2])
     lost = [
         jd.faults.workers_lost(workers, stop=10**6) for workers in (first, other, first + other)
@@ -199,7 +199,7 @@ def test_faults_around_faults_all_strike(x64, standard_promotion, make):
 
 
 @pytest.mark.slow
-def test_lost_links_and_lost_workers_strike_together(x64):
+def test_lost_links_and_lost_workers_apply_together(x64):
     ring, link = jd.topology.ring(4), jd.faults.link_loss(0.4, seed=1)
     worker = jd.faults.worker_loss(0.3, seed=2)
     gossip = jd.gossip(optax.sgd(0.1), ring)
@@ -212,7 +212,7 @@ def test_lost_links_and_lost_workers_strike_together(x64):
 
 
 @pytest.mark.medium
-def test_where_nobody_is_there_nothing_moves_and_the_loss_is_that_of_all(x64):
+def test_with_all_workers_absent_nothing_moves_and_the_loss_is_that_of_all(x64):
     half = [jd.faults.workers_lost(workers, start=2, stop=5) for workers in ([0, 1], [2, 3])]
     algorithm = jd.faulty(jd.faulty(jd.all_reduce(optax.sgd(0.1, momentum=0.5)), half[0]), half[1])
     trainer = jd.execute(algorithm, pull, workers=4)
@@ -224,7 +224,7 @@ def test_where_nobody_is_there_nothing_moves_and_the_loss_is_that_of_all(x64):
     assert points[2] == points[3] == points[4] == points[5] != float(trainer.readout(state))
 
 
-def test_faults_that_leave_nobody_for_ever_are_refused():
+def test_faults_that_remove_all_workers_forever_are_rejected():
     lost = jd.faults.workers_lost([0, 1]), jd.faults.workers_lost([2, 3])
     algorithm = jd.faulty(jd.faulty(jd.all_reduce(optax.sgd(0.1)), lost[0]), lost[1])
     with pytest.raises(Refused, match=r"\[0, 1, 2, 3\] never come back.*name fewer"):
@@ -238,7 +238,7 @@ class Known(NamedTuple):
 
 
 @pytest.mark.medium
-def test_a_method_of_ones_own_counts_only_those_who_are_there(x64):
+def test_a_custom_method_counts_only_the_present_workers(x64):
     def update(grads, state, *, key, value, objective):
         total, scattered = worker.sum(grads), worker.reduce_scatter(jnp.full(4, 1.0) * grads)
         mean = worker.mean(grads)
@@ -261,7 +261,7 @@ def test_a_method_of_ones_own_counts_only_those_who_are_there(x64):
 
 
 @pytest.mark.slow
-def test_who_comes_back_to_a_bounded_server_is_one_of_the_slowest_and_holds_nobody_up(x64):
+def test_a_worker_that_rejoins_a_bounded_server_counts_as_slowest_and_blocks_no_other(x64):
     clock, bound = jd.clock.constant(3), 1
     times, counts = clock.start(), []
     for t in range(60):

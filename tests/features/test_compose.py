@@ -161,7 +161,7 @@ def test_the_order_of_wrappers_does_not_matter(order):
 
 
 @pytest.mark.medium
-def test_while_all_workers_are_away_the_readout_stays():
+def test_while_all_workers_are_absent_the_readout_stays():
     away = jd.faults.workers_lost(range(4), start=2, stop=4)
     trainer = trainer_of(jd.faulty(jd.local_sgd(SGD, period=3), away), mutable=["seen"])
     readouts = [

@@ -90,7 +90,7 @@ def test_a_run_exports_the_ema(tmp_path):
 
 
 @pytest.mark.slow
-def test_an_ema_obeys_the_laws():
+def test_an_ema_passes_the_conformance_checks():
     report = jd.testing.check(
         jd.averaged(jd.diloco(SGD, optax.sgd(0.7), period=2), decay=0.5), workers=4
     )
@@ -104,6 +104,6 @@ def test_an_ema_obeys_the_laws():
         (jd.all_reduce(SGD), 1),
     ],
 )
-def test_refusals_name_the_ema(algorithm, decay):
+def test_errors_name_the_ema(algorithm, decay):
     with pytest.raises(jd.Refused, match="the EMA .* write jd"):
         jd.averaged(algorithm, decay=decay)

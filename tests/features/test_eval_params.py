@@ -31,7 +31,7 @@ def stepped(algorithm, steps=5, **how):
 @pytest.mark.slow
 @pytest.mark.parametrize("devices", cases.one_in(2, [4, 1]))
 @pytest.mark.parametrize("name", METHODS)
-def test_readout_and_evaluations_of_a_schedule_free_rule_are_at_x(
+def test_readout_and_evaluations_of_a_schedule_free_optimizer_are_at_x(
     standard_promotion, name, devices
 ):
     algorithm = METHODS[name](optax.contrib.schedule_free_sgd(0.05))
@@ -52,7 +52,7 @@ def test_readout_and_evaluations_of_a_schedule_free_rule_are_at_x(
 
 
 @pytest.mark.medium
-def test_it_holds_with_a_clock_and_faults_around(standard_promotion):
+def test_evaluation_parameters_work_under_a_clock_and_faults(standard_promotion):
     algorithm = jd.with_eval_params(jd.all_reduce(optax.contrib.schedule_free_sgd(0.05)), X_OF)
     expected = stepped(algorithm)
     around = jd.faulty(algorithm, jd.faults.link_loss(0.0, seed=0))
@@ -64,7 +64,7 @@ def test_it_holds_with_a_clock_and_faults_around(standard_promotion):
 
 
 @pytest.mark.parametrize("name", ["diloco", "push_sum", "elastic_averaging"])
-def test_methods_that_have_no_such_point_are_refused(name):
+def test_methods_that_have_no_such_point_are_rejected(name):
     rule = optax.contrib.schedule_free_sgd(0.05)
     algorithm = {
         "diloco": lambda: jd.diloco(rule, optax.sgd(1.0), period=2),

@@ -142,7 +142,7 @@ def test_microbatches_and_half_precision_leave_the_state_exact(method):
 
 
 @pytest.mark.medium
-def test_a_frozen_entry_is_in_the_state_once_and_no_constant(standard_promotion):
+def test_a_frozen_subtree_is_in_the_state_once_and_no_constant(standard_promotion):
     width = 300
     params = {
         "params": {
@@ -170,7 +170,7 @@ def test_a_frozen_entry_is_in_the_state_once_and_no_constant(standard_promotion)
 
 
 @pytest.mark.slow
-def test_a_frozen_entry_is_split_over_the_devices_of_a_worker():
+def test_a_frozen_subtree_is_split_over_the_devices_of_a_worker():
     width = 256
     x = np.random.default_rng(0).normal(size=(2, 4, width)).astype(np.float32)
 
@@ -233,7 +233,7 @@ def test_an_nnx_model_trains_with_statistics_and_dropout(standard_promotion):
 
 
 @pytest.mark.medium
-def test_a_state_is_resized_with_its_entries():
+def test_a_state_is_resized_with_its_subtrees():
     def trainer(workers):
         algorithm = jd.gossip(optax.sgd(0.1), jd.topology.ring(workers))
         return jd.execute(algorithm, loss, workers=workers, mutable="stats", frozen="shift")
@@ -260,12 +260,12 @@ def test_a_state_is_resized_with_its_entries():
         ({"average_mutable": "yes"}, "average_mutable='yes': expected True or False"),
     ],
 )
-def test_names_that_do_not_fit_are_refused(options, message):
+def test_names_that_do_not_fit_are_rejected(options, message):
     with pytest.raises(jd.Refused, match=message):
         jd.execute(jd.all_reduce(optax.sgd(0.1)), loss, workers=W, **options).init(start())
 
 
-def test_a_loss_that_returns_other_arrays_is_refused():
+def test_a_loss_that_returns_other_arrays_is_rejected():
     def wrong(params, rows, key):
         return loss(params, rows, key)[0], {"stats": {"mean": jnp.zeros(2)}}
 
@@ -284,7 +284,7 @@ def test_a_loss_that_returns_other_arrays_is_refused():
         lambda tree: optax.partition({True: optax.sgd(0.1), False: optax.sgd(0.2)}, tree),
     ],
 )
-def test_a_rule_with_a_tree_of_all_parameters_is_refused_by_name(rule, standard_promotion):
+def test_an_optimizer_with_a_tree_of_all_parameters_is_rejected_by_name(rule, standard_promotion):
     every = jax.tree.map(lambda x: x.ndim > 0, start())
     options = {"workers": W, "mutable": "stats", "frozen": "shift"}
     with pytest.raises(jd.Refused, match=r"gets only those that are trained: .* mask=jd.select"):

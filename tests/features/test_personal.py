@@ -58,7 +58,7 @@ def bank():
 
 
 @pytest.mark.medium
-def test_a_bank_keeps_the_heads_of_absent_clients_also_for_other_workers(x64):
+def test_a_client_pool_keeps_the_heads_of_absent_clients_also_for_other_workers(x64):
     drawn, six, four = (
         jd.cohort(12, 6, 5, clients_per_round=3),
         trainer_of(bank()),
@@ -92,7 +92,7 @@ WITH_A_RULE = [
 
 @pytest.mark.medium
 @cases.by_default(WITH_A_RULE[:1], WITH_A_RULE)
-def test_the_body_of_any_method_does_not_notice_a_head_and_the_head_no_method(x64, name, label):
+def test_shared_and_personal_parameters_train_independently(x64, name, label):
     """With a loss in two separate terms, the body follows the method, and each head its rule alone."""
     case, data = cases.case(name, label), problem(6)
 
@@ -166,7 +166,7 @@ def test_bytes_fall_by_the_size_of_the_part_and_no_names_change_nothing():
 
 
 @pytest.mark.medium
-def test_the_head_of_an_absent_worker_rests(x64):
+def test_the_head_of_an_absent_worker_is_unchanged(x64):
     trainer = trainer_of(jd.faulty(jd.all_reduce(SGD), jd.faults.workers_lost([1])))
     heads = followed(trainer, 2)[0][-1, :, 3:]
     assert (heads != 1).all(1).tolist() == [True, False, True, True, True, True]
@@ -196,6 +196,6 @@ def test_a_part_of_a_module_is_named_by_its_attribute():
         (jd.lbfgs(), {}, "has no optax optimizer"),
     ],
 )
-def test_what_can_not_work_is_refused(algorithm, options, words):
+def test_invalid_settings_are_rejected(algorithm, options, words):
     with pytest.raises(jd.Refused, match=words):
         trainer_of(algorithm, **options).init(start())

@@ -148,7 +148,7 @@ def test_seconds_are_those_of_the_discrete_event_simulation(x64, name, link):
 
 @pytest.mark.medium
 @pytest.mark.parametrize("name", cases.sample(["local_sgd", "one_peer"], ["one_peer"]))
-def test_a_run_reports_them(name):
+def test_a_run_reports_simulated_seconds(name):
     algorithm, clock = METHODS[name][0], table_clock(TABLE)
     seconds, state = simulated(algorithm, clock, LINK, 9, devices=2)
     every = ends(algorithm, clock, LINK, 9)
@@ -205,7 +205,7 @@ def test_stragglers_hold_up_all_reduce_more_than_neighbors_or_local_steps():
     assert ends(jd.gossip(SGD, jd.topology.ring(8)), in_turn, None, 32)[-1].max() == 32 * 10
 
 
-def test_a_worker_that_stops_for_ever_stops_those_who_wait_for_it():
+def test_a_worker_that_stops_forever_stops_those_who_wait_for_it():
     clock = jd.clock.failures(jd.clock.constant(4), [(0, 2.5, math.inf)])
     every = ends(jd.all_reduce(SGD), clock, None, 6)
     assert every.max(1).tolist() == [1.0, 2.0, *[math.inf] * 4]
@@ -216,7 +216,7 @@ def test_a_worker_that_stops_for_ever_stops_those_who_wait_for_it():
 
 
 @pytest.mark.slow
-def test_what_a_method_computes_and_sends_is_what_it_was():
+def test_a_clock_changes_neither_results_nor_messages():
     algorithm, clock = METHODS["ring"][0], jd.clock.lognormal(6, sigma=1.0, seed=0)
     mesh = jax.sharding.Mesh(np.array(jax.devices()[:3]), ("worker",))
     batch = {"A": np.tile(np.eye(5, dtype=np.float32), (6, 1, 1))}
@@ -248,7 +248,7 @@ def test_more_bandwidth_and_less_latency_take_less_time():
     assert last[-1] == 3.0
 
 
-def test_mistakes_are_refused_with_the_line_to_write():
+def test_mistakes_are_rejected_with_a_suggested_fix():
     clock, rule = jd.clock.constant(4), jd.all_reduce(SGD)
     with pytest.raises(ValueError, match=r"clock for 2 workers, or workers=4"):
         jd.execute(rule, loss, workers=2, clock=clock)

@@ -185,7 +185,7 @@ FIELDS = {
 
 
 @pytest.mark.parametrize("field", FIELDS)
-def test_nothing_is_in_both_parts(field, tmp_path):
+def test_no_example_is_in_both_splits(field, tmp_path):
     parts = FIELDS[field]
     train, test = parts(tmp_path) if parts.__code__.co_argcount else parts()
     assert len(train) > len(test) > 0

@@ -80,7 +80,7 @@ def test_a_sealed_message_is_valid_only_as_and_where_it_was_written(tmp_path, ch
         messages.read(shared, "messages/0", 2, MESSAGE)
 
 
-def test_a_forged_head_is_named_once_and_the_real_one_counts(tmp_path):
+def test_a_forged_header_is_named_once_and_the_real_one_counts(tmp_path):
     shared, lines = Shared(tmp_path, KEY, "a"), []
     inbox = Inbox(shared, lines.append)
     joint_jobs.write(Shared(tmp_path), 1, 2, MESSAGE)

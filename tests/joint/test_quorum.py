@@ -56,7 +56,7 @@ def running(shared, job):
     return file_lock.held(folder / lease.LOCK, of=folder)
 
 
-def test_a_quorum_gives_a_grace_and_waits_once_for_a_job_that_is_gone(shared):
+def test_a_quorum_gives_a_grace_and_waits_once_for_a_site_that_is_gone(shared):
     options = {"quorum": 2, "round_seconds": 100.0}
     looks = looking(shared, 1, 50, 60, 64, 66, **options)
     assert next(looks) is None
@@ -138,7 +138,7 @@ def test_a_site_with_little_weight_is_warned_only_if_it_was_late(late):
     assert ["write round_seconds=4" in line for line in lines] == [True] * bool(late)
 
 
-def test_who_wakes_up_after_its_round_was_removed_decides_nothing(shared):
+def test_a_site_that_wakes_up_after_its_round_was_removed_decides_nothing(shared):
     rounds.decide(shared, 90, Round([1]))
     assert next(looking(shared, 7, 0, quorum=1)).jobs == []
     assert rounds.conclude(shared, 7, Round([0])).jobs == []

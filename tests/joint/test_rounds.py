@@ -49,7 +49,7 @@ def deciding(root, number, seconds, job=0, jobs=3, version="", **given):
     return look
 
 
-def test_all_jobs_are_waited_for_in_the_first_round(root):
+def test_all_sites_are_waited_for_in_the_first_round(root):
     look = deciding(root, 1, [1, 2, 3])
     assert look() is None
     contribute(root, 2, 1)
@@ -58,7 +58,7 @@ def test_all_jobs_are_waited_for_in_the_first_round(root):
     assert look() == [0, 1, 2]
 
 
-def test_a_job_is_left_out_after_the_deadline_and_not_waited_for_again(root):
+def test_a_site_is_left_out_after_the_deadline_and_not_waited_for_again(root):
     contribute(root, 1, 1)
     look = deciding(root, 1, [9, 10])
     assert look() is None
@@ -73,7 +73,7 @@ def test_a_site_whose_message_was_ignored_is_waited_for_in_the_next_round(root):
     assert rounds.Lockstep(root, 2, **given).look() is None
 
 
-def test_the_user_hears_once_for_whom_a_job_waits(root):
+def test_a_site_logs_once_which_sites_it_waits_for(root):
     contribute(root, 1, 1)
     lines = []
     look = deciding(root, 1, [9, 11, 12], jobs=4, deadline_seconds=600, log=lines.append)
@@ -82,7 +82,7 @@ def test_the_user_hears_once_for_whom_a_job_waits(root):
 
 
 @pytest.mark.parametrize("number", [3, 5])
-def test_a_job_that_is_back_is_waited_for_also_if_the_others_have_gone_on(root, number):
+def test_a_site_that_is_back_is_waited_for_also_if_the_others_have_continued(root, number):
     decide(root, 4, "[0, 1]")
     contribute(root, 1, 5)
     rounds.ask(root, 2, number)
@@ -93,7 +93,7 @@ def test_a_job_that_is_back_is_waited_for_also_if_the_others_have_gone_on(root, 
     assert rounds.asked(root) == {}
 
 
-def test_a_job_that_is_back_and_does_not_come_is_waited_for_once(root):
+def test_a_site_that_is_back_and_does_not_come_is_waited_for_once(root):
     decide(root, 4, "[0]")
     rounds.ask(root, 1, 5)
     assert deciding(root, 5, [10])() == [0]
@@ -101,7 +101,7 @@ def test_a_job_that_is_back_and_does_not_come_is_waited_for_once(root):
     assert deciding(root, 6, [1])() == [0]
 
 
-def test_a_job_that_needs_the_outer_state_is_not_waited_for_before_it_is_stored(root):
+def test_a_site_that_needs_the_outer_state_is_not_waited_for_before_it_is_stored(root):
     decide(root, 4, "[0, 1, 2]")
     contribute(root, 1, 5)
     rounds.ask(root, 2, 6)
@@ -125,13 +125,13 @@ def test_rounds_of_earlier_and_later_releases_are_read(root):
     assert rounds.read(root, 2) == rounds.Round([1], version="a")
 
 
-def test_what_one_job_has_decided_holds_for_one_that_comes_later(root):
+def test_what_one_site_has_decided_holds_for_one_that_comes_later(root):
     assert deciding(root, 1, [10])() == [0]
     contribute(root, 1, 1)
     assert deciding(root, 1, [10], job=1)() == [0]
 
 
-def test_jobs_that_decide_at_the_same_time_get_the_same_members(tmp_path):
+def test_sites_that_decide_at_the_same_time_get_the_same_members(tmp_path):
     for number in range(1, 21):
         start, chosen = threading.Barrier(4), []
 
@@ -159,7 +159,7 @@ def test_old_rounds_are_forgotten(root):
     assert rounds.decided(root) == [10, 11]
 
 
-def test_a_damaged_list_of_members_is_refused(root):
+def test_a_damaged_list_of_members_is_rejected(root):
     paths.make(root.path(rounds.MEMBERS))
     for text in ("", "[]", "{}", '["a"]', "[true]"):
         paths.write(root.path("members/1"), text)
@@ -173,7 +173,7 @@ def test_pauses_grow_up_to_a_limit(root):
     assert pauses[-1] == (5.0 if paths.is_remote(root.root) else 1.0)
 
 
-def test_another_experiment_is_refused_and_changes_nothing(root):
+def test_another_experiment_is_rejected_and_changes_nothing(root):
     root, facts = root.root, {"steps": 100, "jobs": 2}
     assert agreement.check(root, facts) == {}
     assert agreement.record(root, facts, more={"norm": 1.5})["norm"] == 1.5
@@ -200,6 +200,6 @@ def test_another_experiment_is_refused_and_changes_nothing(root):
         ({"job": 0, "jobs": 2, "deadline_seconds": "60"}, "deadline_seconds='60'"),
     ],
 )
-def test_impossible_places_are_refused(given, message):
+def test_invalid_site_indices_are_rejected(given, message):
     with pytest.raises(Refused, match=message):
         Joint(**{"folder": "model", **given})

@@ -65,7 +65,7 @@ def test_each_process_leaves_its_time_to_the_next_and_a_torn_line_is_left_out(tm
 
 
 @pytest.mark.medium
-def test_the_status_of_a_run_has_it(tmp_path, capsys):
+def test_the_status_of_a_run_shows_its_goodput(tmp_path, capsys):
     config, folder = runs.small(tmp_path), tmp_path / "run"
     assert main.main(["train", config, "--steps", "2", "--workdir", str(folder)]) == 0
     shown = runs.status_rows(folder)["trained"]

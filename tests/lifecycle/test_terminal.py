@@ -88,7 +88,7 @@ def test_a_closed_terminal_saves_and_stops(tmp_path, command):
 @slow
 @processes
 @pytest.mark.parametrize("command", [ALONE, SUPERVISED], ids=["alone", "launch"])
-def test_under_nohup_a_run_goes_on_without_its_terminal(tmp_path, command):
+def test_under_nohup_a_run_continues_without_its_terminal(tmp_path, command):
     config, folder = runs.small(tmp_path), tmp_path / "run"
     given = (*command, config, "--workdir", folder, "--slow", "0.1")
     with on_a_terminal(*given, ignoring=True) as (process, close):
@@ -101,7 +101,7 @@ def test_under_nohup_a_run_goes_on_without_its_terminal(tmp_path, command):
 
 @slow
 @processes
-def test_ctrl_c_on_several_that_nobody_supervises_saves(tmp_path):
+def test_ctrl_c_on_unsupervised_processes_saves(tmp_path):
     """The terminal sends SIGINT to all of them, and what has started them SIGTERM besides."""
     config, folder, port = runs.small(tmp_path), tmp_path / "run", runs.free_port()
     # So many steps that a busy machine hears the signal before the last one.
@@ -120,7 +120,7 @@ def test_ctrl_c_on_several_that_nobody_supervises_saves(tmp_path):
 
 @slow
 @processes
-def test_of_several_that_nobody_supervises_all_save_when_one_hears_it(tmp_path):
+def test_unsupervised_processes_all_save_when_one_gets_a_signal(tmp_path):
     config, folder, port = runs.small(tmp_path), tmp_path / "run", runs.free_port()
     # So many steps that a busy machine hears the signal before the last one.
     given = "--slow", "0.2", "--steps", "400"
@@ -133,7 +133,7 @@ def test_of_several_that_nobody_supervises_all_save_when_one_hears_it(tmp_path):
     assert int(ends[0][1].split("saved step ")[1].split(";")[0]) < 400
 
 
-def test_nothing_more_is_said_to_a_terminal_that_is_gone():
+def test_nothing_more_is_written_to_a_terminal_that_is_gone():
     keyboard, screen = os.openpty()
     with os.fdopen(screen, "w") as stream:
         terminal.print_line("heard", stream)
@@ -144,7 +144,7 @@ def test_nothing_more_is_said_to_a_terminal_that_is_gone():
         print("nor this", file=stream)
 
 
-def test_another_error_of_a_stream_is_one():
+def test_other_stream_errors_are_raised():
     read, write = os.pipe()
     os.close(read)
     stream = os.fdopen(write, "w")

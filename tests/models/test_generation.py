@@ -38,7 +38,7 @@ def test_each_token_is_the_likeliest_after_all_before_it(params):
     np.testing.assert_array_equal(only, made)
 
 
-def test_a_text_that_does_not_fit_is_refused(params):
+def test_a_text_that_does_not_fit_is_rejected(params):
     with pytest.raises(jd.Refused, match="at most 10 together"):
         jd.models.generate(MODEL, params, START, length=8, key=jax.random.key(0))
 
@@ -67,7 +67,7 @@ def test_layers_for_lora_can_be_named(params):
 
 
 @pytest.mark.parametrize("stored", [jnp.float32, jnp.bfloat16])
-def test_lora_reaches_its_aim_in_a_model_that_computes_in_half_precision(stored):
+def test_lora_reaches_its_target_in_a_model_that_computes_in_half_precision(stored):
     model = nn.Dense(1, use_bias=False, dtype=jnp.bfloat16)
     x, kernel = jnp.ones((1, 1)), jnp.zeros((1, 1), stored)
     params = lora.init(model, {"kernel": kernel}, x, rank=1, key=jax.random.key(0))

@@ -219,6 +219,6 @@ def test_over_fsdp_parameters_travel_and_activations_do_not():
         ({"heads": 3}, jnp.zeros((1, 4), jnp.int32), "width=192"),
     ],
 )
-def test_impossible_inputs_are_refused_with_the_line_to_write(fields, x, message):
+def test_impossible_inputs_are_rejected_with_a_suggested_fix(fields, x, message):
     with pytest.raises(jd.Refused, match=message):
         GPT(**{**SMALL, **fields}).init(jax.random.key(0), x)

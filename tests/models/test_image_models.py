@@ -38,7 +38,7 @@ def operands(jaxpr):
 
 
 @each_kind
-def test_a_model_has_logits_of_float32_and_no_state_beside_its_parameters(kind):
+def test_a_model_has_logits_of_float32_and_no_state_besides_its_parameters(kind):
     for shape in ((5, 8, 8, 1), (5, 32, 16, 3)):
         init = kind().init_with_output
         logits, variables = jax.eval_shape(init, jax.random.key(0), jnp.zeros(shape))
@@ -79,7 +79,7 @@ def test_a_vision_transformer_without_positions_ignores_the_order_of_patches():
 
 
 @each_kind
-def test_integer_images_are_refused_with_the_line_to_write(kind):
+def test_integer_images_are_rejected_with_a_suggested_fix(kind):
     with pytest.raises(ValueError, match=r"uint8.*astype\(jnp.float32\)"):
         kind().init(jax.random.key(0), jnp.zeros((1, 8, 8, 1), jnp.uint8))
 
@@ -94,6 +94,6 @@ def test_integer_images_are_refused_with_the_line_to_write(kind):
         (VIT(heads=3), (1, 8, 8, 1), "width=16 and heads=3"),
     ],
 )
-def test_impossible_shapes_are_refused_with_the_cure(model, shape, message):
+def test_impossible_shapes_are_rejected_with_a_suggested_fix(model, shape, message):
     with pytest.raises(ValueError, match=message):
         model.init(jax.random.key(0), jnp.zeros(shape))

@@ -73,7 +73,7 @@ PARAMS = random_params(MODEL)
 
 @pytest.mark.medium
 @pytest.mark.parametrize("kind", KINDS)
-def test_what_is_written_is_read_again_with_its_chat_template(tmp_path, kind):
+def test_a_saved_model_loads_again_with_its_chat_template(tmp_path, kind):
     model, params = KINDS[kind], random_params(KINDS[kind])
     (tmp_path / "chat_template.jinja").write_text("of an earlier model")
     jd.models.save_pretrained(tmp_path, model, params, tokenizer())

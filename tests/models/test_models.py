@@ -46,7 +46,7 @@ CASES = [
 
 
 @pytest.mark.parametrize(("model", "shape", "count"), CASES)
-def test_shapes_and_parameter_counts(model, shape, count):
+def test_models_have_the_expected_shapes_and_parameter_counts(model, shape, count):
     init = model.init_with_output
     logits, variables = jax.eval_shape(init, jax.random.key(0), jnp.zeros((5, *shape)))
     classes = model.features[-1] if isinstance(model, MLP) else model.classes
@@ -101,7 +101,7 @@ def test_one_example_does_not_see_the_others_in_its_batch(kind):
     assert jnp.abs(among_others[1:] - together[1:]).min(axis=1).max() > 0.01
 
 
-def test_batch_norm_would_fail_the_law_above():
+def test_batch_norm_would_fail_the_check_above():
     x = inputs(MLP, 6)
     norm = nn.BatchNorm(use_running_average=False)
     apply = jax.jit(lambda params, x: norm.apply(params, x, mutable=["batch_stats"])[0])
@@ -115,7 +115,7 @@ def test_batch_norm_would_fail_the_law_above():
     ("kind", "rate", "steps", "at_least"),
     [(MLP, 0.01, 150, 0.93), pytest.param(ConvNet, 0.01, 80, 0.9, marks=pytest.mark.slow)],
 )
-def test_it_learns_the_digits(kind, rate, steps, at_least, standard_promotion):
+def test_a_model_learns_the_digits(kind, rate, steps, at_least, standard_promotion):
     data, model = digits.load(), kind()
     scale = jnp.float32(1 / 16)
     x, y = jnp.asarray(data.train_images, jnp.float32) * scale, jnp.asarray(data.train_labels)
@@ -141,7 +141,7 @@ def test_it_learns_the_digits(kind, rate, steps, at_least, standard_promotion):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_integer_images_are_refused_with_the_line_to_write(kind):
+def test_integer_images_are_rejected_with_a_suggested_fix(kind):
     with pytest.raises(ValueError, match=r"uint8.*astype\(jnp.float32\)"):
         kind().init(jax.random.key(0), jnp.zeros((1, 8, 8, 1), jnp.uint8))
 
@@ -156,7 +156,7 @@ def test_integer_images_are_refused_with_the_line_to_write(kind):
         (MLP(features=()), (1, 8, 8, 1), r"MLP\(features=\(64, 10\)\)"),
     ],
 )
-def test_impossible_shapes_are_refused_with_the_cure(model, shape, message):
+def test_impossible_shapes_are_rejected_with_a_suggested_fix(model, shape, message):
     with pytest.raises(ValueError, match=message):
         model.init(jax.random.key(0), jnp.zeros(shape))
 

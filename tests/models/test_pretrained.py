@@ -49,7 +49,7 @@ def made(name):
 
 @pytest.mark.medium
 @pytest.mark.parametrize("name", MODELS)
-def test_what_is_written_is_read_again(tmp_path, name):
+def test_a_saved_model_loads_again(tmp_path, name):
     model, params, logits = made(name)
     of_pictures = not name.startswith("gpt2")
     pixels, classes = (COLOURS, ("würfel", "ball", "cone")) if of_pictures else (None, None)
@@ -64,7 +64,7 @@ def test_what_is_written_is_read_again(tmp_path, name):
     np.testing.assert_allclose(again, logits, rtol=1e-4, atol=1e-5)
 
 
-def test_pictures_get_the_size_that_the_model_takes(tmp_path):
+def test_images_get_the_size_that_the_model_takes(tmp_path):
     model, params, _ = made("vit")
     jd.models.save_pretrained(tmp_path, model, params, pixels=COLOURS)
     about = json.loads((tmp_path / "preprocessor_config.json").read_text("utf-8"))
@@ -149,7 +149,7 @@ def test_an_interrupted_save_leaves_the_old_or_the_new_model(tmp_path, monkeypat
 
 
 @pytest.mark.medium
-def test_what_is_no_model_is_refused_in_a_line(tmp_path, monkeypatch):
+def test_a_folder_without_a_model_is_rejected_with_a_one_line_error(tmp_path, monkeypatch):
     def refused(message):
         with pytest.raises(jd.Refused, match=message):
             jd.models.load_pretrained(tmp_path)
@@ -175,7 +175,7 @@ def test_what_is_no_model_is_refused_in_a_line(tmp_path, monkeypatch):
         jd.models.load_pretrained("no folder")
 
 
-def test_weights_that_the_model_would_leave_out_are_refused(tmp_path):
+def test_weights_that_the_model_would_leave_out_are_rejected(tmp_path):
     model, params, _ = made("gpt2_with_output_weights")
     jd.models.save_pretrained(tmp_path, model, params)
     config = json.loads((tmp_path / "config.json").read_text("utf-8"))

@@ -105,12 +105,12 @@ def test_seconds_of_a_step_are_those_of_the_simulation(name):
         ({"split": "dirichlet"}, "was not measured"),
     ],
 )
-def test_what_was_not_measured_is_refused(options, message):
+def test_unmeasured_settings_are_rejected(options, message):
     with pytest.raises(jd.Refused, match=message):
         advised("ethernet_10g", **options)
 
 
-def test_every_start_is_a_line_that_works_wherever_jaxdist_is_installed():
+def test_every_suggestion_is_a_command_that_works_wherever_jaxdist_is_installed():
     for start in advise.STARTS.values():
         scope = {"jd": jd, "optax": optax, "workers": 8}
         assert isinstance(eval(start.begin, scope), jd.Algorithm)
@@ -158,7 +158,7 @@ def test_the_command_takes_a_config_or_numbers(capsys):
         ),
     ],
 )
-def test_a_command_without_what_it_needs_is_refused(words, message, capsys):
+def test_a_command_without_what_it_needs_is_rejected(words, message, capsys):
     assert main.main(["advise", *words]) == 2
     assert message in capsys.readouterr().err
 

@@ -91,7 +91,7 @@ def table(tmp_path):
     ],
     ids=["all_reduce", "sharded_all_reduce", "gossip", "diloco"],
 )
-def test_a_state_takes_on_each_device_what_its_shapes_say(method, fsdp):
+def test_a_state_takes_on_each_device_the_bytes_of_its_shapes(method, fsdp):
     def loss(params, batch, key):
         return jnp.mean((batch @ params["w"]) ** 2) + jnp.sum(params["b"] ** 2), {}
 
@@ -133,7 +133,7 @@ def on_small_hosts(workers, *, chips=1):
     ],
     ids=["all_reduce", "gossip", "fsdp"],
 )
-def test_real_processes_need_what_is_predicted(tmp_path, table, words):
+def test_real_processes_use_the_predicted_memory(tmp_path, table, words):
     def run(name, *words):
         """The most memory that a process has needed, and the most that one has written."""
         (tmp_path / name).mkdir()
@@ -198,7 +198,7 @@ def test_a_job_reads_and_saves_in_the_time_that_its_bytes_take(table):
         ({"save_seconds": 90.0}, "saving: a checkpoint of 1.00 MB takes 90.0 s", "save_every"),
     ],
 )
-def test_what_does_not_fit_is_one_line_with_its_place_and_a_cure(change, place, cure):
+def test_a_job_that_does_not_fit_gives_a_one_line_error_with_a_suggested_fix(change, place, cure):
     layout = costs.lay_out("v5e:2x4", 8)
     given = {"store_bandwidth": 1e9, "reads_store": True, "save_every_seconds": 60.0}
     assert not [*fit.misfits(NEEDS, layout, **given)]
@@ -229,7 +229,7 @@ def test_what_does_not_fit_is_one_line_with_its_place_and_a_cure(change, place, 
         ),
     ],
 )
-def test_check_refuses_what_does_not_fit_before_it_compiles(
+def test_check_rejects_a_job_that_does_not_fit_before_it_compiles(
     capsys, monkeypatch, table, words, line
 ):
     monkeypatch.delattr(targets, "devices")
@@ -242,7 +242,7 @@ def test_check_refuses_what_does_not_fit_before_it_compiles(
 
 @pytest.mark.tpu
 @pytest.mark.slow
-def test_check_compiles_what_fits_and_says_so(capsys, table):
+def test_check_compiles_a_job_that_fits_and_reports_it(capsys, table):
     try:
         targets.devices("v5e:2x4")
     except ValueError as error:

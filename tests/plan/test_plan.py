@@ -71,7 +71,7 @@ def test_a_chip_of_tpu7x_is_two_devices():
     assert (2 * layout.chip.peak, 2 * layout.chip.memory_bytes) == (2307e12, 192 * 2**30)
 
 
-def test_what_leaves_a_slice_takes_the_other_network():
+def test_traffic_between_slices_takes_the_other_network():
     inside = costs.neighbors_seconds(costs.lay_out("v5e:16x16", 256), shift(256, 1), 1e9)
     across = costs.neighbors_seconds(costs.lay_out("v5e:16x16", 512), shift(512, 1), 1e9)
     assert across == pytest.approx(5e-5 + 1e9 / 3.125e9)
@@ -82,7 +82,7 @@ def test_what_leaves_a_slice_takes_the_other_network():
     assert slower == pytest.approx(2 * (5e-5 + 1e8 / 256 / 2 / 3.125e9), rel=1e-3)
 
 
-def test_a_method_is_paid_for_what_it_sends_and_how_often():
+def test_the_cost_of_a_method_follows_its_bytes_and_period():
     often, seldom = (predicted(jd.local_sgd(optax.sgd(0.1), period=p), 64) for p in (1, 10))
     assert often.bytes == 10 * seldom.bytes == 1e8
     assert often.exchange_seconds == pytest.approx(10 * seldom.exchange_seconds)
@@ -167,12 +167,12 @@ def test_operations_are_those_of_the_products():
         ("v5e:16x16", 64, 3, "chips_per_worker=3"),
     ],
 )
-def test_what_cannot_be_laid_out_is_refused(target, workers, chips, message):
+def test_an_impossible_layout_is_rejected(target, workers, chips, message):
     with pytest.raises(ValueError, match=message):
         costs.lay_out(target, workers, chips=chips)
 
 
-def test_a_method_with_a_clock_is_refused():
+def test_a_method_with_a_clock_is_rejected():
     with pytest.raises(ValueError, match="simulate it with jd.execute"):
         predicted(jd.downpour(optax.sgd(0.1), clock=jd.clock.constant(4)), 4)
 

@@ -52,7 +52,7 @@ def test_no_other_interval_has_a_higher_goodput(per_hour):
     assert max(shares) == shares[1]
 
 
-def test_saves_wait_for_the_store_and_hopeless_jobs_reach_nothing():
+def test_saves_wait_for_the_object_store_and_hopeless_jobs_reach_nothing():
     assert goodput.best_interval(Failures(), per_hour=1, stored_seconds=900) == 900
     assert goodput.goodput(1e9, Failures(), per_hour=10) == 0
     assert goodput.goodput(60, Failures(save_seconds=0), per_hour=0) == 1
@@ -86,7 +86,7 @@ def test_a_small_job_is_planned_at_its_size_and_without_alarm(capsys, tmp_path):
 
 
 @pytest.mark.medium
-def test_a_long_job_has_its_goodput_unasked(capsys):
+def test_a_long_job_shows_its_goodput_by_default(capsys):
     slow = ["--target", "l40s:2*2", "--utilisation", "1e-7", "--steps", "100000"]
     assert main(["plan", "configs/digits_gossip.py", *slow]) == 0
     out = capsys.readouterr().out

@@ -20,7 +20,7 @@ from jaxdist.plan import chips, costs, fit, target_names
         ("v5p-256", "v5p:4x4x8"),
     ],
 )
-def test_a_name_of_google_is_the_slice_that_google_gives(name, same):
+def test_a_cloud_tpu_name_maps_to_its_slice(name, same):
     assert target_names.read(name).slice_name == same
 
 
@@ -36,7 +36,7 @@ def test_a_name_of_google_is_the_slice_that_google_gives(name, same):
         ("k80:8", "a100, a100-40gb, l4, l40s, h100, h200, b200"),
     ],
 )
-def test_a_name_that_can_not_be_planned_for_says_what_to_write(name, words):
+def test_a_name_that_cannot_be_planned_for_suggests_a_fix(name, words):
     with pytest.raises(jd.Refused, match=words):
         costs.lay_out(name, 4)
 

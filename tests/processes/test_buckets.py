@@ -19,7 +19,7 @@ SHARE = 4_000_000  # bytes of a process
 OUTAGE = 10  # seconds
 
 
-def test_launched_processes_are_killed_while_they_upload_and_go_on(tmp_path, monkeypatch):
+def test_launched_processes_are_killed_while_they_upload_and_resume(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     with object_stores.serving("gs") as environment:
         killed_while_they_upload(runs.small(tmp_path), object_stores.fresh("gs"), environment)
@@ -94,7 +94,7 @@ def test_each_process_sends_and_fetches_its_shards_only():
             assert all(share <= size < share + slack for size in fetched), fetched
 
 
-def test_a_slow_store_and_one_that_fails_for_a_while_hold_up_no_step():
+def test_a_slow_object_store_and_one_that_fails_for_a_while_hold_up_no_step():
     traffic = object_stores.Traffic()
     with object_stores.serving("s3", traffic) as environment:
         url, failed = object_stores.fresh("s3"), []

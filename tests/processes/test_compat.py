@@ -130,7 +130,7 @@ def test_two_processes_train_save_and_resume_without_any_private_name_of_jax(tmp
 
 @pytest.mark.slow
 @pytest.mark.processes
-def test_two_processes_that_cannot_reach_their_coordinator_say_what_to_do():
+def test_two_processes_that_cannot_reach_their_coordinator_suggest_a_fix():
     ask = """
 from jaxdist.errors import Refused
 from jaxdist.processes import coordinator
@@ -146,7 +146,7 @@ except Refused as error:
         assert "run a single process, upgrade jaxdist" in out
 
 
-def test_a_check_that_cannot_count_compilations_says_so(monkeypatch):
+def test_a_check_that_cannot_count_compilations_reports_it(monkeypatch):
     monkeypatch.setattr(jax, "jit", lambda function: function)
     compat.jit_cache_size.cache_clear()
     try:

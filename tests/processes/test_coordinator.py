@@ -17,7 +17,7 @@ def test_this_jax_has_the_private_methods_that_cluster_calls(name):
     )
 
 
-def test_alone_everyone_is_this_process_and_a_barrier_is_open():
+def test_a_single_process_gathers_only_itself_and_passes_barriers():
     assert coordinator.place() == (0, 1)
     assert coordinator.everyone("x", {"a": 1}) == [{"a": 1}]
     coordinator.barrier("x", 0)

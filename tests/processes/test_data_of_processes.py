@@ -136,7 +136,7 @@ def test_of_a_worker_that_spans_processes_each_reads_its_share(folder):
         assert (np.sort(steps) == np.arange(24)).all()
 
 
-def test_every_kind_trains_the_model_of_one_process(folder):
+def test_every_kind_of_source_trains_the_model_of_one_process(folder):
     """By position, each example has another weight: a row in the wrong place changes the loss."""
     for kind in KINDS:
         given = ["train", str(folder / "mean.py"), "--kind", kind, "--workdir"]

@@ -95,7 +95,7 @@ UNLIKE = """
     return jd.Experiment("""
 
 
-def test_processes_that_read_unlike_numbers_of_batches_are_refused_and_do_not_hang(tmp_path):
+def test_processes_that_read_unlike_numbers_of_batches_are_rejected_and_do_not_hang(tmp_path):
     config = tmp_path / "unlike.py"
     text = runs.SMALL.replace("\n    return jd.Experiment(", UNLIKE)
     start = text.index("            evaluations={")

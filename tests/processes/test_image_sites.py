@@ -7,7 +7,7 @@ import runs
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 
-def test_sites_with_different_classes_and_numbers_of_pictures_train_together(tmp_path):
+def test_sites_with_different_classes_and_numbers_of_images_train_together(tmp_path):
     """As on different computers the folders have one name, `~/pictures`."""
     prepared_sets.write_vit(tmp_path / "vit")
     # The second has two batches of test pictures, the first one.

@@ -78,7 +78,7 @@ fsspec.implementations.local.LocalFileSystem.put_file = slow
 
 
 @pytest.mark.parametrize("seconds", [9, 1000])
-def test_a_slow_upload_comes_to_its_end_and_a_stuck_one_is_ended(tmp_path, monkeypatch, seconds):
+def test_a_slow_upload_completes_and_a_stuck_one_is_aborted(tmp_path, monkeypatch, seconds):
     """Seven files, four at a time: longer than the stall timeout of whoever waits, 20 s and 10 s."""
     config, port, folder = tmp_path / "slow.py", runs.free_port(), tmp_path / "run"
     config.write_text(runs.SMALL + SLOW_STORE.format(seconds=seconds))
@@ -97,7 +97,7 @@ def test_a_slow_upload_comes_to_its_end_and_a_stuck_one_is_ended(tmp_path, monke
         assert not checkpoint.steps(folder / "checkpoints")
 
 
-def test_hosts_that_do_not_share_the_folder_are_told(tmp_path):
+def test_hosts_that_do_not_share_the_folder_get_an_error(tmp_path):
     config, port = runs.small(tmp_path), runs.free_port()
     together = [
         start(i, 2, port, "train", config, "--workdir", tmp_path / f"host{i}") for i in range(2)
@@ -143,12 +143,12 @@ def from_to(folder, before, after):
     assert checkpoint.steps(folder / f"again{after[0]}" / "disk") == [7, 8]
 
 
-def test_a_job_of_two_restarts_as_one_of_one(tmp_path):
+def test_a_run_of_two_processes_resumes_in_one(tmp_path):
     from_to(tmp_path, [2], [1])
 
 
 @pytest.mark.timeout(900)  # ten processes
-def test_jobs_of_one_and_three_restart_as_jobs_of_four_and_two(tmp_path):
+def test_runs_of_one_and_three_processes_resume_in_four_and_two(tmp_path):
     from_to(tmp_path, [1, 3], [4, 2])
 
 
@@ -220,7 +220,7 @@ def test_processes_behind_a_url_are_one_run_and_one_writer(tmp_path):
     assert "already complete: step 20 of 20" in finished([start(0, 1, port, *arguments)])[0][0]
 
 
-def test_workers_that_leave_a_process_without_any_are_refused(tmp_path):
+def test_workers_that_leave_a_process_without_any_are_rejected(tmp_path):
     config, port = runs.small(tmp_path), runs.free_port()
     together = [start(i, 3, port, "train", config, "--workdir", tmp_path / "run") for i in range(3)]
     for process, (_, err) in zip(together, finished(together), strict=True):

@@ -38,7 +38,7 @@ def test_a_pod_trains_alone_unless_it_may_have_others(tmp_path, more, expected):
         assert "fresh run: step 0 of 4, 4 workers on 1 x cpu" in out
 
 
-def test_a_pod_of_an_indexed_job_without_the_package_is_refused(tmp_path):
+def test_a_pod_of_an_indexed_job_without_the_package_is_rejected(tmp_path):
     """JAX only warns, and each pod would train a model of its own."""
     (tmp_path / "kubernetes.py").write_text("raise ModuleNotFoundError('kubernetes')")
     pod = {"KUBERNETES_SERVICE_HOST": "127.0.0.1", "PYTHONPATH": f"{tmp_path}:{runs.ROOT}"}

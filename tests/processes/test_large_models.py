@@ -119,7 +119,7 @@ def peaks(folder):
 @pytest.mark.optimized
 @pytest.mark.fresh_interpreter  # it measures their memory
 @pytest.mark.parametrize("workers", [1, 2])
-def test_no_process_ever_holds_a_model_that_is_split_over_four(tmp_path, workers):
+def test_no_process_holds_the_whole_of_a_model_sharded_over_four(tmp_path, workers):
     rows = 1 << 17
     model = 8 * rows * 64 * 4
     began = output(launched(tmp_path, "began", rows))

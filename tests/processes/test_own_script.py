@@ -47,7 +47,7 @@ def execute():
 
 @pytest.mark.processes
 @pytest.mark.slow
-def test_with_the_line_two_processes_train_one_model(tmp_path):
+def test_with_the_join_call_two_processes_train_one_model(tmp_path):
     code, out, err = runs.ended(launched(tmp_path, line=2 * LINE))
     assert code == 0, err
     assert re.findall("model .*", out) == ["model 1.500"] * 2
@@ -56,7 +56,7 @@ def test_with_the_line_two_processes_train_one_model(tmp_path):
 
 @pytest.mark.processes
 @pytest.mark.slow
-def test_without_the_line_each_process_trains_its_own_and_says_so(tmp_path):
+def test_without_the_join_call_each_process_trains_its_own_and_reports_it(tmp_path):
     code, out, err = runs.ended(launched(tmp_path, line=""))
     assert code == 0, err
     assert sorted(out.splitlines()) == ["model 1.000", "model 2.000"]
@@ -77,7 +77,7 @@ def test_an_error_of_one_process_ends_all_at_once(tmp_path):
 
 @pytest.mark.processes
 @pytest.mark.slow
-def test_one_ctrl_c_ends_a_loop_that_asks_nobody(tmp_path):
+def test_one_ctrl_c_ends_a_loop_that_checks_no_stop_signal(tmp_path):
     mark = tmp_path / "training"
     job = launched(tmp_path, steps=10**9, each_step=f"open({str(mark)!r}, 'w').close()")
     runs.until(mark.exists, seconds=200, job=job)
@@ -137,7 +137,7 @@ def test_one_of_several_processes_that_trains_alone_warns_unless_it_is_meant_to(
     execute()  # warnings are errors
 
 
-def test_the_line_is_refused_after_jax_was_used_if_there_are_others(monkeypatch):
+def test_the_join_call_is_rejected_after_jax_was_used_if_there_are_others(monkeypatch):
     execute()
     jd.processes.initialize()
     monkeypatch.setenv("JAX_NUM_PROCESSES", "2")
@@ -154,7 +154,7 @@ def test_the_line_is_refused_after_jax_was_used_if_there_are_others(monkeypatch)
         ({"JAX_COORDINATOR_ADDRESS": "127.0.0.1:1"}, "set all of JAX_COORDINATOR_ADDRESS, JAX_NUM"),
     ],
 )
-def test_some_of_the_variables_without_the_others_are_refused(tmp_path, variables, words):
+def test_some_of_the_variables_without_the_others_are_rejected(tmp_path, variables, words):
     given = ("train", runs.small(tmp_path), "--workdir", str(tmp_path / "run"))
     code, _, err = runs.ended(runs.start(*given, **variables))
     assert code == 2

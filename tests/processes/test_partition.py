@@ -74,7 +74,7 @@ def start(process, namespace, folder, *arguments, stall_seconds):
     return started
 
 
-def test_a_job_goes_on_without_a_lost_host_and_with_it_when_it_is_back(tmp_path, cable):
+def test_a_job_continues_without_a_lost_host_and_with_it_when_it_is_back(tmp_path, cable):
     names, _ = cable
     config, folder = tmp_path / "config.py", tmp_path / "run"
     config.write_text(runs.REPRODUCIBLE)
@@ -101,7 +101,7 @@ def test_a_job_goes_on_without_a_lost_host_and_with_it_when_it_is_back(tmp_path,
     assert [line["loss"] for line in runs.lines(calm)] == losses
 
 
-def test_both_sides_of_a_cut_end_and_the_mended_run_changes_no_bit(tmp_path, cable):
+def test_both_sides_of_a_cut_end_and_the_resumed_run_gives_bit_identical_results(tmp_path, cable):
     names, set_cable = cable
     config = runs.small(tmp_path)
 

@@ -68,7 +68,7 @@ def ended(cluster, number, *, seconds=120):
     return job, (cluster.folder / f"slurm-{number}.out").read_text()
 
 
-def test_a_job_is_requeued_when_a_process_is_killed_and_changes_no_bit(cluster):
+def test_a_job_is_requeued_when_a_process_is_killed_and_gives_bit_identical_results(cluster):
     for name in ("killed", "calm"):
         (cluster.folder / f"{name}.py").write_text(runs.SMALL)
     number, folder = submit(cluster, "killed", "--slow", "0.1")
@@ -86,7 +86,7 @@ def test_a_job_is_requeued_when_a_process_is_killed_and_changes_no_bit(cluster):
     assert runs.recorded(folder) == runs.recorded(calm)
 
 
-def test_an_elastic_job_goes_on_with_the_node_that_is_left(cluster):
+def test_an_elastic_job_continues_with_the_node_that_is_left(cluster):
     (cluster.folder / "elastic.py").write_text(runs.REPRODUCIBLE)
     given = ("--steps", "600", "--slow", "0.1")
     number, folder = submit(cluster, "elastic", *given, launch=("--min", "1", "--max", "2"))
@@ -105,7 +105,7 @@ def test_an_elastic_job_goes_on_with_the_node_that_is_left(cluster):
     assert runs.lines(folder)[-1]["step"] == 600
 
 
-def test_a_job_saves_before_its_time_limit_and_goes_on_after_it(cluster):
+def test_a_job_saves_before_its_time_limit_and_resumes_after_it(cluster):
     (cluster.folder / "limited.py").write_text(runs.SMALL)
     # SLURM sends the signal, 120 s before the end, up to a minute early.
     given = ("--steps", "300", "--slow", "0.2")

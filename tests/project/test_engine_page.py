@@ -9,7 +9,7 @@ PAGE = (ROOT / "docs" / "engine.md").read_text("utf-8")
 
 
 @pytest.mark.medium
-def test_the_engine_in_small_prints_what_the_page_says(capsys):
+def test_the_minimal_engine_prints_what_the_page_says(capsys):
     (program,) = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
     exec(program, {})
     assert capsys.readouterr().out.strip() == program.rpartition("# ")[2].strip()

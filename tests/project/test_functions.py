@@ -95,7 +95,7 @@ LAWS = [short_bodies, rooms_by_name, wrappers_replace, algorithms_by_keyword, on
 
 
 @pytest.mark.parametrize("law", LAWS, ids=lambda law: law.__name__)
-def test_the_package_keeps_the_law(law):
+def test_the_package_passes_every_check(law):
     report([wrong for path, text in python_files("jaxdist").items() for wrong in law(path, text)])
 
 
@@ -103,7 +103,7 @@ def test_the_package_keeps_the_law(law):
 @pytest.mark.parametrize(
     "law", [rooms_by_name, algorithms_by_keyword], ids=lambda law: law.__name__
 )
-def test_so_do_those_who_show_how_to_use_it(law):
+def test_the_example_code_passes_every_check(law):
     files = python_files("tests", "examples", "benchmarks", "configs")
     # Programs of earlier releases keep their forms, whatever is written today.
     today = {path: text for path, text in files.items() if not path.startswith("tests/releases/")}
@@ -142,14 +142,14 @@ GOOD = [
 
 
 @pytest.mark.parametrize(("law", "path", "source"), BAD)
-def test_every_law_can_fail(law, path, source):
+def test_every_check_can_fail(law, path, source):
     assert law(path, source)
 
 
 @pytest.mark.parametrize(("law", "path", "source"), GOOD)
-def test_every_law_lets_the_right_thing_through(law, path, source):
+def test_every_check_accepts_valid_code(law, path, source):
     assert law(path, source) == []
 
 
-def test_every_law_is_shown_to_fail():
+def test_every_check_is_shown_to_fail():
     assert set(LAWS) == {law for law, _, _ in BAD}

@@ -125,13 +125,13 @@ def test_a_huge_size_is_rejected_before_anything_is_built(make):
         make()
 
 
-def test_a_failed_allocation_is_one_line(tmp_path, capsys):
+def test_a_failed_allocation_gives_a_one_line_error(tmp_path, capsys):
     (tmp_path / "huge.py").write_text("def experiment():\n    raise MemoryError('8 TiB')\n")
     assert main.main(["check", str(tmp_path / "huge.py")]) == 2
     assert capsys.readouterr().err.startswith("jaxdist: this host is out of memory (8 TiB)")
 
 
-def test_a_command_says_a_limit_in_one_line_and_a_variable_lifts_it(capsys, monkeypatch):
+def test_a_command_reports_a_limit_in_a_one_line_error_and_a_variable_lifts_it(capsys, monkeypatch):
     assert main.main(["check", str(runs.CONFIGS / "digits_gossip.py"), "--workers", "1e7"]) == 2
     assert (
         capsys.readouterr().err

@@ -8,7 +8,7 @@ from jaxdist import deprecated
 
 
 @pytest.mark.parametrize("name", [*deprecated.ELSEWHERE, "FedAvg", "Power_SGD"])
-def test_the_error_has_a_line_that_works(name):
+def test_the_error_suggests_code_that_works(name):
     with pytest.raises(AttributeError, match=rf"there is no jd\.{name}; .* write jd\.") as error:
         getattr(jd, name)
     line = str(error.value).partition("write ")[2]

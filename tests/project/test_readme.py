@@ -18,7 +18,7 @@ ALGORITHMS = re.findall(r"^(?:# )?(algorithm = .*)$", EXAMPLE, re.M)
 PAGES = {path: text for path, text in tracked_files().items() if path.endswith(".md")}
 
 
-def test_the_readme_is_short_and_names_what_there_is():
+def test_the_readme_is_short_and_names_only_what_exists():
     assert len(TEXT.splitlines()) <= 150, "move it to a page of docs/"
     assert f"**{len(CATALOGUE)} algorithms**" in TEXT
     commands = set(
@@ -89,7 +89,7 @@ def test_the_pages_that_programs_name_exist():
     ]
 
 
-def test_the_picture_is_what_its_script_draws():
+def test_the_plot_is_what_its_script_draws():
     shown = (ROOT / "docs" / "overview.svg").read_text()
     assert shown == runpy.run_path(str(ROOT / "docs" / "overview.py"))["picture"]() + "\n"
 

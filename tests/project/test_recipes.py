@@ -27,7 +27,7 @@ from jaxdist.models import MLP, ConvNet
 
 
 @pytest.mark.medium
-def test_pytree_of_arrays():
+def test_the_recipe_for_pytree_of_arrays_works():
     target = np.linspace(-1.0, 1.0, WORKERS, dtype=np.float32)
     batch = {
         "x": np.random.default_rng(0).normal(size=(WORKERS, 16, 3)).astype(np.float32),
@@ -53,7 +53,7 @@ def test_pytree_of_arrays():
 
 
 @pytest.mark.medium
-def test_bare_scalar():
+def test_the_recipe_for_bare_scalar_works():
     targets = np.arange(8.0, dtype=np.float32)  # one number for each worker
 
     def loss_fn(x, target, key):
@@ -77,7 +77,7 @@ def test_bare_scalar():
 @pytest.mark.parametrize(
     "model", [MLP(features=(32, 10)), pytest.param(ConvNet(features=(8,)), marks=pytest.mark.slow)]
 )
-def test_flax_linen(model):
+def test_the_recipe_for_flax_linen_works(model):
     stream = digit_stream()
 
     params = model.init(jax.random.key(0), jnp.zeros((1, 8, 8, 1)))
@@ -102,7 +102,7 @@ def test_flax_linen(model):
 
 
 @pytest.mark.slow
-def test_flax_nnx():
+def test_the_recipe_for_flax_nnx_works():
     stream = digit_stream()
 
     class Model(nnx.Module):
@@ -135,7 +135,7 @@ def test_flax_nnx():
 
 
 @pytest.mark.slow
-def test_batch_statistics():
+def test_the_recipe_for_batch_statistics_works():
     stream = digit_stream()
 
     class Normed(nn.Module):
@@ -198,7 +198,7 @@ def mlp_problem():
 
 
 @pytest.mark.slow
-def test_accumulate():
+def test_the_recipe_for_gradient_accumulation_works():
     params, loss_fn, batches = mlp_problem()
     algorithm = jd.all_reduce(optax.sgd(0.1, momentum=0.9))
 
@@ -216,7 +216,7 @@ def test_accumulate():
 
 
 @pytest.mark.slow
-def test_compute_in_bfloat16():
+def test_the_recipe_for_mixed_precision_works():
     params, loss_fn, batches = mlp_problem()
     algorithm = jd.all_reduce(optax.sgd(0.1, momentum=0.9))
 
@@ -236,7 +236,7 @@ def test_compute_in_bfloat16():
 
 
 @pytest.mark.slow
-def test_evaluate():
+def test_the_recipe_for_evaluation_works():
     params, loss_fn, batches = mlp_problem()
     model, data = MLP(features=(32, 10)), digits.load()
 
@@ -264,7 +264,7 @@ def test_evaluate():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["all_reduce", "gossip"])
-def test_donation(name):
+def test_the_recipe_for_donation_works(name):
     params, loss_fn, batches = mlp_problem()
     rule, ring = optax.sgd(0.1, momentum=0.9), jd.topology.ring(8)
     algorithm = jd.all_reduce(rule) if name == "all_reduce" else jd.gossip(rule, ring)

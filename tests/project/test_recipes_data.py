@@ -26,7 +26,7 @@ def assert_goes_on(make):
             np.testing.assert_array_equal(leaf, whole[step][name])
 
 
-def test_grain():
+def test_the_recipe_for_grain_works():
     data = DATA
 
     def make():
@@ -42,7 +42,7 @@ def test_grain():
 
 
 @pytest.mark.slow
-def test_a_source_for_each_worker():
+def test_the_recipe_for_a_source_for_each_worker_works():
     data = DATA
     examples = [
         {"image": image, "label": label}
@@ -66,7 +66,7 @@ def test_a_source_for_each_worker():
 
 
 @pytest.mark.interop
-def test_torch():
+def test_the_recipe_for_torch_works():
     torch = pytest.importorskip("torch", reason="torch is not installed")
     data = DATA
 
@@ -83,7 +83,7 @@ def test_torch():
 
 
 @pytest.mark.interop
-def test_hugging_face():
+def test_the_recipe_for_hugging_face_works():
     datasets = pytest.importorskip("datasets", reason="datasets is not installed")
 
     def make():
@@ -100,7 +100,7 @@ def test_hugging_face():
     assert_goes_on(make)
 
 
-def test_a_function_of_the_epoch():
+def test_the_recipe_for_a_function_of_the_epoch_works():
     data = DATA
 
     def make():
@@ -129,7 +129,7 @@ def sentences():
     ("workers", "accumulate"),
     sample([(1, 1), (1, 4), (2, 1), (2, 2), (4, 1), (8, 1)], [(2, 2)]),
 )
-def test_sentences_of_any_length(workers, accumulate):
+def test_the_recipe_for_sentences_of_any_length_works(workers, accumulate):
     table = jax.random.normal(jax.random.key(0), (5, 5))  # the logits of the next word by this one
     tokens = np.concatenate([sentences()] * 2)
 

@@ -11,7 +11,7 @@ from jaxdist import checkpoint
 
 
 @pytest.mark.slow
-def test_a_run_from_a_script(tmp_path, monkeypatch):
+def test_the_recipe_for_a_run_from_a_script_works(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
     experiment = jd.Experiment(
@@ -32,7 +32,7 @@ def test_a_run_from_a_script(tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
-def test_writers_keep_and_stop(tmp_path, monkeypatch, standard_promotion):
+def test_the_recipe_for_writers_keep_and_stop_works(tmp_path, monkeypatch, standard_promotion):
     monkeypatch.chdir(tmp_path)
 
     @contextlib.contextmanager

@@ -52,7 +52,7 @@ def moved_shapes(trainer, state, batch):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("workers", "said_by"), [(4, "model"), (8, "user")])
-def test_a_worker_spread_over_devices(workers, said_by):
+def test_the_recipe_for_a_worker_spread_over_devices_works(workers, said_by):
     stream = digit_stream(workers)
     batches = [stream.batch(t) for t in range(6)]
     loss_fn, topology = annotated_loss, jd.topology.ring(workers)
@@ -97,7 +97,7 @@ def test_a_worker_spread_over_devices(workers, said_by):
 
 
 @pytest.mark.slow
-def test_a_worker_axis_of_one():
+def test_the_recipe_for_a_worker_axis_of_one_works():
     workers = 4
     stream = digit_stream(workers)
     batches = [stream.batch(t) for t in range(6)]
@@ -129,7 +129,7 @@ def test_a_worker_axis_of_one():
 
 
 @pytest.mark.slow
-def test_shared_state_spread_over_devices():
+def test_the_recipe_for_shared_state_spread_over_devices_works():
     stream = digit_stream(4)
     batches = [stream.batch(t) for t in range(4)]
     algorithm = jd.all_reduce(optax.sgd(0.1, momentum=0.9))

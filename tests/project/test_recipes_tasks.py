@@ -16,7 +16,7 @@ from jaxdist.run.loop.evaluate import evaluator_of
 
 
 @pytest.mark.slow
-def test_a_task_with_three_evaluations():
+def test_the_recipe_for_a_task_with_three_evaluations_works():
     model, data, stream = MLP(features=(32, 10)), digits.load(), digit_stream()
     train = {"image": data.train_images, "label": data.train_labels}
     test = {"image": data.test_images, "label": data.test_labels}
@@ -81,7 +81,7 @@ def test_a_task_with_three_evaluations():
 
 
 @pytest.mark.slow
-def test_lottery_ticket(standard_promotion):
+def test_the_recipe_for_lottery_ticket_works(standard_promotion):
     workers = WORKERS
     stream, test = digit_stream(), jd.data.digits.load()
     model = jd.models.MLP()

@@ -46,7 +46,7 @@ CALLS = {
 
 @pytest.mark.parametrize("seed", [-1, 0.5, True])
 @pytest.mark.parametrize("name", CALLS)
-def test_a_wrong_seed_is_refused_at_once(name, seed):
+def test_a_wrong_seed_is_rejected_at_once(name, seed):
     CALLS[name](int(seed is True))  # True equals 1, which a cache may have seen
     with pytest.raises(jd.Refused, match="seed"):
         CALLS[name](seed)

@@ -292,7 +292,7 @@ PACKAGE_LAWS = [
 
 
 @pytest.mark.parametrize("law", PACKAGE_LAWS, ids=lambda law: law.__name__)
-def test_the_package_keeps_the_law(law):
+def test_the_package_passes_every_check(law):
     report([wrong for path, text in python_files("jaxdist").items() for wrong in law(path, text)])
 
 
@@ -323,7 +323,7 @@ def test_packages_import_only_from_those_that_stand_before_them():
 
 
 @pytest.mark.medium
-def test_nothing_is_allowed_that_nobody_needs():
+def test_nothing_is_allowed_that_is_unused():
     used = {name: set() for name in PACKAGES}
     for path, source in python_files("jaxdist").items():
         _, *parts = module_of(path)
@@ -472,23 +472,23 @@ GOOD = [
 
 
 @pytest.mark.parametrize(("law", "path", "source"), BAD)
-def test_every_law_can_fail(law, path, source):
+def test_every_check_can_fail(law, path, source):
     complaints = law(path, source)
     assert complaints
     assert all(complaint.startswith(path) for complaint in complaints)
 
 
-def test_the_median_can_fail():
+def test_the_median_length_check_can_fail():
     assert median_length({"a.py": "\n" * 299, "b.py": "\n" * 400})
     assert not median_length({"a.py": "\n" * 100, "b.py": "\n" * 400})
 
 
 @pytest.mark.parametrize(("law", "path", "source"), GOOD)
-def test_every_law_lets_the_right_thing_through(law, path, source):
+def test_every_check_accepts_valid_code(law, path, source):
     assert law(path, source) == []
 
 
-def test_every_law_is_shown_to_fail():
+def test_every_check_is_shown_to_fail():
     assert {*PACKAGE_LAWS, length, no_test_imports_another, nothing_private} == {
         law for law, _, _ in BAD
     }

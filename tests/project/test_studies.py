@@ -16,7 +16,7 @@ SMALL = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", SMALL)
-def test_a_study_draws_its_picture(tmp_path, name):
+def test_a_study_draws_its_plot(tmp_path, name):
     picture = tmp_path / "picture.png"
     file = ROOT / "configs" / "studies" / f"{name}.py"
     command = [sys.executable, str(file), *SMALL[name].split(), "--picture", str(picture)]

@@ -86,7 +86,7 @@ def test_spot_is_asked_for_and_stages_keep_their_order(script, capsys):
     assert commands[0][-1] == "--spot"
 
 
-def test_a_config_outside_the_checkout_is_refused(script):
+def test_a_config_outside_the_checkout_is_rejected(script):
     for config in ("/etc/config.py", "../config.py"):
         with pytest.raises(SystemExit, match="inside the checkout"):
             script.main([*GIVEN, "--dry-run", "--config", config])

@@ -52,7 +52,7 @@ def plain_words(path: str, source: str) -> list[str]:
 
 
 @pytest.mark.medium
-def test_every_python_file_keeps_the_law():
+def test_no_python_file_has_a_vague_identifier():
     files = {
         path: text
         for path, text in tracked_files().items()
@@ -93,16 +93,16 @@ GOOD = [
 
 
 @pytest.mark.parametrize(("path", "source"), BAD)
-def test_the_law_can_fail(path, source):
+def test_the_check_can_fail(path, source):
     assert plain_words(path, source)
 
 
 @pytest.mark.parametrize(("path", "source"), GOOD)
-def test_the_law_lets_the_right_thing_through(path, source):
+def test_the_check_accepts_valid_code(path, source):
     assert plain_words(path, source) == []
 
 
 @pytest.mark.parametrize("word", VAGUE)
-def test_every_word_of_the_law_is_refused(word):
+def test_every_vague_word_is_rejected(word):
     assert plain_words(PATH, f"x = {word}")
     assert plain_words(PATH, f"x.{word} = 1")

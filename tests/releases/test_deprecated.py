@@ -41,12 +41,12 @@ def test_an_old_module_can_be_imported(old, new, monkeypatch):
     assert module is (attrgetter(new)(jd) if new else jd)
 
 
-def test_a_module_that_never_was_is_not_found():
+def test_a_module_that_never_existed_is_not_found():
     with pytest.raises(ModuleNotFoundError):
         importlib.import_module("jaxdist.no_such_module")
 
 
-def test_an_installed_script_of_before_runs_commands(capsys):
+def test_an_installed_script_of_an_earlier_release_runs_commands(capsys):
     from jaxdist.cli import main
 
     with pytest.warns(DeprecationWarning, match="from jaxdist.cli.main import main"):
@@ -55,7 +55,7 @@ def test_an_installed_script_of_before_runs_commands(capsys):
 
 
 @pytest.mark.filterwarnings("ignore:.* is deprecated; write:DeprecationWarning")
-def test_an_algorithm_of_before_equals_that_of_today():
+def test_an_algorithm_of_an_earlier_release_equals_that_of_this_release():
     today = jd.Algorithm("mine", *FUNCTIONS, bytes_per_step=len)
     assert jd.Algorithm(*FUNCTIONS, None, len, method="mine") == today
     keywords = dict(zip(("init", "gradient_at", "update", "readout"), FUNCTIONS, strict=True))
@@ -72,7 +72,7 @@ def test_an_algorithm_without_a_name_has_that_of_its_function():
     assert algorithm.name.endswith("my_method")
 
 
-def test_the_forms_of_today_do_not_warn():
+def test_the_forms_of_this_release_do_not_warn():
     algorithm = jd.Algorithm("mine", *FUNCTIONS)
     assert pickle.loads(pickle.dumps(algorithm)) == copy.copy(algorithm) == algorithm
     assert isinstance(algorithm._replace(name="other"), jd.Algorithm)

@@ -40,7 +40,7 @@ def test_a_program_runs_as_it_did(program, tmp_path):
     assert output(program, folder=tmp_path).endswith("OK\n")
 
 
-def test_a_config_of_before_trains_as_it_did(tmp_path):
+def test_a_config_of_an_earlier_release_trains_as_it_did(tmp_path):
     config = HERE / "programs" / "bf92eb5" / "old_config.py"
     output("-m", "jaxdist", "train", config, "--workdir", "run", folder=tmp_path)
     last = json.loads((tmp_path / "run" / "metrics.jsonl").read_text("utf-8").splitlines()[-1])

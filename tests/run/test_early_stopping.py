@@ -18,7 +18,7 @@ from jaxdist.run.loop.history import recorded_evaluations
     patience=st.integers(1, 4),
     better=st.sampled_from(["higher", "lower"]),
 )
-def test_it_stops_as_many_evaluations_after_the_best_as_it_is_patient(values, patience, better):
+def test_training_stops_patience_evaluations_after_the_best(values, patience, better):
     stop = jd.early_stopping("test/x", patience=patience)
     lines = [{"step": n, "test/x": value} for n, value in enumerate(values)]
     best = values.index({"higher": max, "lower": min}[better](values))
@@ -71,7 +71,7 @@ def test_a_resumed_run_knows_the_evaluations_and_no_metrics_of_the_loss(tmp_path
 
 
 @pytest.mark.medium
-def test_a_run_ends_there_and_is_finished_and_stays_so(tmp_path, made):
+def test_an_early_stopped_run_is_finished_and_stays_so(tmp_path, made):
     messages = []
     outcome = jd.train(made, tmp_path / "run", say=messages.append)
     assert (outcome.step, outcome.finished) == (20, True)
@@ -83,7 +83,7 @@ def test_a_run_ends_there_and_is_finished_and_stays_so(tmp_path, made):
 
 
 @pytest.mark.slow
-def test_a_run_that_goes_on_ends_at_the_same_step(tmp_path, made):
+def test_a_run_that_resumes_ends_at_the_same_step(tmp_path, made):
     class Failing:
         workers = made.workers
 
@@ -99,7 +99,7 @@ def test_a_run_that_goes_on_ends_at_the_same_step(tmp_path, made):
     assert (outcome.step, outcome.finished) == (20, True)
 
 
-def test_a_metric_that_nobody_measures_is_refused_before_anything_runs(made):
+def test_a_metric_that_no_evaluation_has_is_rejected_before_anything_runs(made):
     for name in ("test/loss", "other/accuracy", "accuracy"):
         of = made.task.evaluations["test"]._replace(better={"accuracy": "higher"})
         task = made.task._replace(evaluations={"test": of})

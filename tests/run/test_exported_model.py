@@ -114,7 +114,7 @@ def test_the_model_is_loaded_from_any_checkpoint(finished, standard_promotion):
 
 
 @pytest.mark.medium
-def test_what_is_frozen_is_saved_once_and_a_run_goes_on_with_it(
+def test_frozen_weights_are_saved_once_and_a_run_resumes_with_them(
     finished, tmp_path, standard_promotion
 ):
     stored = finished.folder / saved_state.CHECKPOINTS
@@ -187,7 +187,7 @@ def test_parameters_that_need_a_program_have_one(tmp_path, standard_promotion):
 
 
 @pytest.mark.medium
-def test_a_run_that_goes_on_has_the_model_of_its_last_start(finished, tmp_path, standard_promotion):
+def test_a_run_that_resumes_has_the_model_of_its_last_start(finished, tmp_path, standard_promotion):
     """Whatever was corrected in between, and though `predict` could not be exported at first."""
     copy = tmp_path / "run"
     shutil.copytree(finished.folder, copy)
@@ -239,7 +239,7 @@ def same(a, b):
     jax.tree.map(np.testing.assert_array_equal, a, b)
 
 
-def test_a_folder_without_a_model_is_refused(tmp_path):
+def test_a_folder_without_a_model_is_rejected(tmp_path):
     with pytest.raises(jd.Refused, match="has no trained model: expected the folder of a run"):
         jd.load_model(tmp_path)
     with pytest.raises(jd.Refused, match="the run has no folder"):
@@ -336,7 +336,7 @@ def test_a_prediction_is_that_of_the_inputs_at_the_call(finished):
         np.testing.assert_allclose(predicted[-1:], expected, rtol=1e-4, atol=1e-4)
 
 
-def test_a_program_that_this_jax_can_not_read_is_refused_by_name(finished, tmp_path):
+def test_a_program_that_this_jax_cannot_read_is_rejected_by_name(finished, tmp_path):
     copy = tmp_path / "run"
     shutil.copytree(finished.folder, copy)
     program = copy / exported_model.FOLDER / exported_model.PREDICT

@@ -40,7 +40,7 @@ def test_another_config_in_one_process_is_a_table_that_both_print(tmp_path):
         ),
     ],
 )
-def test_another_count_or_version_in_one_process_is_refused_by_both(tmp_path, more, words):
+def test_another_count_or_version_in_one_process_is_rejected_by_both(tmp_path, more, words):
     config, port = runs.small(tmp_path), runs.free_port()
     ends = both(
         runs.join(0, port, config, tmp_path / "run"),
@@ -51,7 +51,7 @@ def test_another_count_or_version_in_one_process_is_refused_by_both(tmp_path, mo
         assert f"the processes differ in {words} (table above)" in err
 
 
-def test_a_missing_process_is_waited_for_aloud_and_not_for_ever(tmp_path):
+def test_a_missing_process_is_waited_for_with_a_message_and_not_forever(tmp_path):
     config, port = runs.small(tmp_path), runs.free_port()
     present = [
         runs.join(i, port, config, tmp_path / "run", processes=3, JAXDIST_START_SECONDS="40")
@@ -68,7 +68,7 @@ def test_a_missing_process_is_waited_for_aloud_and_not_for_ever(tmp_path):
             assert re.search(r" of 3 processes connected .* in 40 s: start the same", err)
 
 
-def test_a_process_that_is_missing_under_a_supervisor_may_come_in_the_next_life(tmp_path):
+def test_a_process_that_is_missing_under_a_supervisor_may_come_in_the_next_attempt(tmp_path):
     config, errors = runs.small(tmp_path), tmp_path / "errors"
     errors.mkdir()
     more = {"JAXDIST_START_SECONDS": "5", "JAXDIST_ERRORS": str(errors)}
@@ -80,7 +80,7 @@ def test_a_process_that_is_missing_under_a_supervisor_may_come_in_the_next_life(
     assert "[process 0] 1 of 2 processes connected (127.0.0.1) in 5 s: start the same" in err
 
 
-def test_a_port_in_use_is_a_sentence(tmp_path):
+def test_a_port_in_use_gives_a_one_line_error(tmp_path):
     config = runs.small(tmp_path)
     with socket.create_server(("127.0.0.1", 0)) as other:
         port = other.getsockname()[1]

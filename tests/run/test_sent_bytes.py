@@ -45,7 +45,7 @@ def train(folder, algorithm):
 
 
 @cases.by_default(cases.FIRST, cases.FIRST_OF_FAMILIES)
-def test_what_is_counted_is_what_the_method_would_declare(name, label, standard_promotion):
+def test_counted_bytes_equal_declared_bytes(name, label, standard_promotion):
     algorithm = cases.case(name, label).make(8)
     trainer = jd.execute(undeclared(algorithm), loss, workers=8)
     declared = {bytes_sent(algorithm, PARAMS, step, workers=8) for step in range(12)}
@@ -72,7 +72,7 @@ def test_a_run_that_an_earlier_release_recorded_with_0_bytes_resumes_with_all_of
     assert [line["bytes_sent"] for line in lines[3:]] == [line["bytes_sent"] for line in known[3:]]
 
 
-def test_bytes_that_can_not_be_known_enter_no_comparison(tmp_path):
+def test_bytes_that_cannot_be_known_enter_no_comparison(tmp_path):
     algorithm = jd.local_sgd(optax.sgd(0.1), period=2)
     known, _ = train(tmp_path / "known", algorithm)
     lines, messages = train(tmp_path / "mine", undeclared(algorithm))

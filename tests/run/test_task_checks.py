@@ -79,7 +79,7 @@ WRONG = {
 
 
 @pytest.mark.parametrize("name", WRONG)
-def test_what_is_wrong_in_a_task_is_refused_before_the_run_begins(name, tmp_path):
+def test_an_invalid_task_is_rejected_before_the_run_begins(name, tmp_path):
     fields, message = WRONG[name]
     with pytest.raises(jd.Refused, match=message):
         jd.train(experiment(**fields), tmp_path, say=lambda line: None)
@@ -89,7 +89,7 @@ def test_what_is_wrong_in_a_task_is_refused_before_the_run_begins(name, tmp_path
 @pytest.mark.parametrize(
     "schedule", [lambda count: "slow", lambda count: None, lambda count: jnp.ones(2), lambda _: 1j]
 )
-def test_a_schedule_that_returns_no_number_is_refused_at_once(schedule):
+def test_a_schedule_that_returns_no_number_is_rejected_at_once(schedule):
     made = experiment()
     with pytest.raises(jd.Refused, match="the schedule 'learning_rate' returned .*one number"):
         dataclasses.replace(made, schedules={"learning_rate": schedule})
@@ -106,7 +106,7 @@ def test_a_task_that_changes_the_working_directory_does_not_move_the_run(tmp_pat
     assert (tmp_path / "run" / "checkpoints" / "2").is_dir()
 
 
-def test_a_batch_of_another_shape_is_said_once_for_it_compiles_anew():
+def test_a_batch_of_another_shape_is_reported_once_for_it_recompiles():
     trainer = jd.execute(jd.all_reduce(optax.sgd(0.1)), loss, workers=W)
     state = trainer.init(jnp.zeros(3))
     trainer.check(state, {"x": np.ones((W, 8, 3), np.float32)})
@@ -149,7 +149,7 @@ def experiment(*, steps: int = 1) -> jd.Experiment:
 
 
 @pytest.mark.parametrize("change", ["evaluations={'test': test}", "loss_fn=loss_fn"])
-def test_check_refuses_what_train_refuses_in_the_same_words(change, tmp_path, capsys):
+def test_check_rejects_what_train_rejects_in_the_same_words(change, tmp_path, capsys):
     config = tmp_path / "config.py"
     config.write_text(CONFIG.replace("CHANGE", change))
     refusals = []

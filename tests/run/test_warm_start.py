@@ -37,7 +37,7 @@ def readout(folder, step):
 
 
 @pytest.mark.medium
-def test_other_workers_go_on_at_the_same_step(finished, tmp_path, capsys):
+def test_other_workers_resume_at_the_same_step(finished, tmp_path, capsys):
     config, source = finished
     before = {p: p.read_bytes() for p in source.rglob("*") if p.is_file()}
     expected = readout(source, 14)
@@ -122,7 +122,7 @@ def test_a_run_that_was_killed_before_its_first_checkpoint_inherits_again(
 
 
 @pytest.mark.medium
-def test_what_can_not_be_inherited_is_one_line(finished, tmp_path, capsys):
+def test_an_impossible_warm_start_gives_a_one_line_error(finished, tmp_path, capsys):
     config, source = finished
     other = tmp_path / "other.py"
     other.write_text(runs.TWO_METHODS.replace('{"w": jnp.zeros(3)', '{"w": jnp.zeros((3, 1))'))

@@ -305,14 +305,14 @@ def test_a_workbook_is_read_like_a_text(tmp_path):
 
 
 @pytest.mark.parametrize("name", BAD)
-def test_bad_traces_are_refused_by_name_with_the_cure(tmp_path, name):
+def test_bad_traces_are_rejected_by_name_with_a_suggested_fix(tmp_path, name):
     file = tmp_path / name
     file.write_text(BAD[name], "latin-1")
     with pytest.raises(ValueError, match=rf"{name}.*(write|rename)"):
         jd.clock.recorded(file)
 
 
-def test_large_missing_and_dishonest_traces_are_refused(tmp_path, monkeypatch):
+def test_large_missing_and_dishonest_traces_are_rejected(tmp_path, monkeypatch):
     with pytest.raises(ValueError, match="no such file"):
         jd.clock.recorded(tmp_path / "none.json")
     np.save(tmp_path / "objects.npy", np.asarray([[{}]], object), allow_pickle=True)
@@ -353,6 +353,6 @@ def test_large_missing_and_dishonest_traces_are_refused(tmp_path, monkeypatch):
         (lambda: jd.clock.failures(3, []), "expected a clock"),
     ],
 )
-def test_bad_arguments_are_refused_by_value(make, message):
+def test_bad_arguments_are_rejected_by_value(make, message):
     with pytest.raises(ValueError, match=message):
         make()

@@ -71,7 +71,7 @@ def test_mix_gives_the_weight_of_a_lost_message_to_one_end(x64, monkeypatch, nam
 
 @pytest.mark.medium
 @pytest.mark.parametrize("name", cases.sample(["ring", "star", "base_k"], ["star"]))
-def test_the_mean_of_those_who_are_there_is_preserved(name):
+def test_the_mean_of_the_present_workers_is_preserved(name):
     topology, draw = GRAPHS[name], np.random.default_rng(1)
     x = draw.normal(size=(6, 3)).astype(np.float32)
     for t in range(3):
@@ -84,7 +84,7 @@ def test_the_mean_of_those_who_are_there_is_preserved(name):
 
 
 @pytest.mark.medium
-def test_what_the_sender_keeps_is_lost_to_nobody(x64):
+def test_mass_that_the_sender_keeps_is_conserved(x64):
     links = np.eye(5) + np.roll(np.eye(5), 1, 0)
     links[3, 0] = links[1, 4] = 1
     topology = jd.topology.from_matrix(links / links.sum(0))
@@ -124,7 +124,7 @@ def walk(algorithm, data, happens, steps, devices=2):
         ("decentlam", "star"),
     ],
 )
-def test_under_lost_links_a_method_is_its_recursion_with_the_struck_matrix(x64, name, label):
+def test_under_lost_links_a_method_is_its_recursion_with_the_masked_matrix(x64, name, label):
     data, case = problem(6), cases.case(name, label)
     arguments, masks = case.twin(6), list(draws(LOSSES["links"], 6, 16))
     matrix = arguments["matrix"]
@@ -136,7 +136,7 @@ def test_under_lost_links_a_method_is_its_recursion_with_the_struck_matrix(x64, 
 
 @pytest.mark.medium
 @pytest.mark.parametrize("devices", cases.sample([1, 6], [1]))
-def test_a_worker_that_is_away_stands_still_and_the_others_go_on(x64, devices):
+def test_an_absent_worker_stands_still_and_the_others_continue(x64, devices):
     data, ring = problem(6), jd.topology.ring(6)
     points = walk(jd.gossip(optax.sgd(0.1), ring), data, LOSSES["workers"], 15, devices)
     X = np.ones((6, 5))
@@ -147,7 +147,7 @@ def test_a_worker_that_is_away_stands_still_and_the_others_go_on(x64, devices):
 
 
 @pytest.mark.medium
-def test_reductions_are_over_those_who_are_there(x64):
+def test_reductions_are_over_the_present_workers(x64):
     data, lost = problem(4), jd.faults.workers_lost([1], start=3)
     points = walk(jd.all_reduce(optax.sgd(0.1)), data, lost, 10)
     x, rest = np.ones(5), [0, 2, 3]
@@ -158,7 +158,7 @@ def test_reductions_are_over_those_who_are_there(x64):
 
 
 @pytest.mark.medium
-def test_the_readout_is_the_mean_of_those_who_are_there(x64):
+def test_the_readout_is_the_mean_of_the_present_workers(x64):
     data = problem(4)
     algorithm = jd.faulty(
         jd.gossip(optax.sgd(0.1), jd.topology.ring(4)), jd.faults.workers_lost([2], start=2)
@@ -203,7 +203,7 @@ def test_relay_uses_the_message_before_a_lost_one(x64):
 
 
 @pytest.mark.medium
-def test_faults_depend_on_the_seed_and_the_step_only_and_are_as_frequent_as_said():
+def test_faults_depend_on_the_seed_and_the_step_only_and_are_as_frequent_as_requested():
     for make in (jd.faults.link_loss, jd.faults.worker_loss):
         first, again, other = (list(draws(make(0.2, seed=s), 12, 60)) for s in (0, 0, 1))
         for number in (0, 1):
@@ -220,7 +220,7 @@ def test_faults_depend_on_the_seed_and_the_step_only_and_are_as_frequent_as_said
     assert all(a.any() for a, _ in draws(jd.faults.worker_loss(1.0, seed=0), 3, 5))
 
 
-def test_survivors_that_never_hear_of_each_other_are_refused():
+def test_survivors_that_never_hear_of_each_other_are_rejected():
     data, chain = problem(4), jd.topology.chain(4)
     for method in (jd.gossip, jd.relay):
         with pytest.raises(
@@ -231,7 +231,7 @@ def test_survivors_that_never_hear_of_each_other_are_refused():
         walk(jd.gossip(optax.sgd(0.1), chain), data, jd.faults.workers_lost([7], stop=3), 1)
 
 
-def test_faults_refuse_what_makes_no_sense():
+def test_faults_reject_invalid_arguments():
     for make in (jd.faults.link_loss, jd.faults.worker_loss):
         with pytest.raises(ValueError, match=r"probability=1.5 of .* write .*\(0.01, seed=0\)"):
             make(1.5, seed=0)

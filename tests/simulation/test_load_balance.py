@@ -41,7 +41,7 @@ CLOCKS = {
 
 
 @pytest.mark.parametrize("clock", CLOCKS.values(), ids=CLOCKS)
-def test_portions_are_all_done_once_and_backups_never_cost_time(clock):
+def test_work_chunks_are_all_done_once_and_backups_never_cost_time(clock):
     for count in (1, 3, 4, 29):
         dealt, plain = jd.portions(clock, count), jd.portions(clock, count, backups=False)
         assert dealt.worker.shape == (count,)
@@ -53,7 +53,7 @@ def test_portions_are_all_done_once_and_backups_never_cost_time(clock):
         assert len(set(zip(dealt.worker.tolist(), dealt.finished.tolist(), strict=True))) == count
 
 
-def test_portions_at_fixed_speeds_are_those_counted_by_hand():
+def test_work_chunks_at_fixed_speeds_match_a_worked_example():
     # Worker 1 takes 2.5 s a portion. 0: 1 2 3 4 5, 1: 2.5 5; of 6 portions the last is begun at 4.
     clock = jd.clock.speeds([1.0, 0.4])
     plain = jd.portions(clock, 5, backups=False)
@@ -66,7 +66,7 @@ def test_portions_at_fixed_speeds_are_those_counted_by_hand():
     assert dealt.seconds == 4.0
 
 
-def test_more_portions_leave_less_to_wait_for():
+def test_more_work_chunks_leave_less_to_wait_for():
     clock = jd.clock.speeds([1.0, 1.0, 1.0, 0.1])
     # Seconds for the same batch: a portion of 1/count of it takes 1/count as long.
     seconds = [jd.portions(clock, count).seconds / count for count in (4, 16, 64, 256)]
@@ -126,7 +126,7 @@ def test_uneven_shares_give_the_gradient_of_the_union(name, devices):
 
 
 @pytest.mark.slow
-def test_lbfgs_goes_the_same_way_however_its_batch_was_dealt_out(x64):
+def test_lbfgs_takes_the_same_steps_however_its_batch_was_split(x64):
     whole = {k: v.astype(np.float64) for k, v in union().items()}
     ends = []
     for shares in (SHARES["by speed"], SHARES["portions"], [23]):
@@ -157,6 +157,6 @@ def test_lbfgs_goes_the_same_way_however_its_batch_was_dealt_out(x64):
         (lambda: jd.data.mask_weights([1, -100]), "the mask holds -100.0: expected true for"),
     ],
 )
-def test_what_can_not_be_shared_out_is_refused(call, message):
+def test_impossible_splits_are_rejected(call, message):
     with pytest.raises(ValueError, match=message):
         call()

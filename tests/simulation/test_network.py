@@ -104,6 +104,6 @@ def test_presets_are_in_the_order_of_their_classes():
         (0.0, math.nan, "bytes_per_second=nan"),
     ],
 )
-def test_impossible_links_are_refused_by_value(latency, rate, message):
+def test_impossible_links_are_rejected_by_value(latency, rate, message):
     with pytest.raises(ValueError, match=message):
         Network("bad", latency, rate, "")

@@ -56,7 +56,7 @@ def unshared(monkeypatch):
 
 
 @pytest.mark.parametrize("change", ["another", "removed", "replaced", "linked"])
-def test_a_lock_that_is_not_ours_any_more_is_seen_before_a_commit(tmp_path, unshared, change):
+def test_a_lock_that_is_not_ours_any_more_is_detected_before_a_commit(tmp_path, unshared, change):
     with folder_lock.locked(tmp_path) as check:
         check()
         lock = tmp_path / "lock"
@@ -140,7 +140,7 @@ def test_a_lock_is_no_link_and_no_device(tmp_path, lock):
 
 
 @pytest.mark.medium
-def test_a_folder_that_is_refused_keeps_no_lock(tmp_path, capsys):
+def test_a_folder_that_is_rejected_keeps_no_lock(tmp_path, capsys):
     config, full = runs.small(tmp_path), tmp_path / "full"
     full.mkdir()
     (full / "mine").write_text("mine")
@@ -157,7 +157,7 @@ def test_a_folder_that_is_refused_keeps_no_lock(tmp_path, capsys):
     assert (run / "experiment.json").exists()
 
 
-def test_a_lock_that_was_removed_by_a_refusal_has_one_owner_after_it(tmp_path):
+def test_a_lock_that_was_removed_by_a_rejection_has_one_owner_after_it(tmp_path):
     """Many take and give back one file that is removed each time: never two at once."""
     file, inside, most = tmp_path / "run" / "lock", [], []
 

@@ -60,7 +60,7 @@ def test_a_job_script_looks_into_the_folder_of_its_run(tmp_path, monkeypatch, ca
     assert f"rm -f {tmp_path}/run/status/refused.*" in capsys.readouterr().out
 
 
-def test_a_user_without_a_home_folder_is_told_and_gets_none(homeless, tmp_path):
+def test_a_user_without_a_home_folder_is_informed_and_gets_none(homeless, tmp_path):
     with pytest.raises(
         jd.Refused, match="~/runs: this user has no home folder: set HOME, or write"
     ):
@@ -106,7 +106,7 @@ def test_a_current_folder_that_was_removed_is_named(tmp_path, monkeypatch, capsy
         jd.train(made, tmp_path / "run")
 
 
-def test_a_name_that_is_no_utf8_is_refused_and_can_be_printed(tmp_path, monkeypatch, capsys):
+def test_a_name_that_is_no_utf8_is_rejected_and_can_be_printed(tmp_path, monkeypatch, capsys):
     folder = os.path.join(tmp_path, os.fsdecode(b"\xff"))
     config = runs.small(tmp_path)
     assert main.main(["train", config, "--workdir", folder]) == 2

@@ -52,7 +52,9 @@ def stopped(tmp_path, monkeypatch, capsys):
 
 
 @pytest.mark.medium
-def test_sums_are_those_of_all_steps_though_lines_are_lost_and_each_hole_is_said(stopped, capsys):
+def test_sums_are_those_of_all_steps_though_records_are_lost_and_each_hole_is_reported(
+    stopped, capsys
+):
     command, folder = stopped
     file = folder / "metrics.jsonl"
     file.write_bytes(b"".join(file.read_bytes().splitlines(keepends=True)[:10]))
@@ -75,7 +77,7 @@ def test_sums_are_those_of_all_steps_though_lines_are_lost_and_each_hole_is_said
 
 
 @pytest.mark.medium
-def test_without_its_metrics_a_run_goes_on_with_its_sums(stopped, capsys):
+def test_without_its_metrics_a_run_resumes_with_its_sums(stopped, capsys):
     command, folder = stopped
     (folder / "metrics.jsonl").unlink()
     code, out, _ = shell(capsys, *command)
@@ -85,7 +87,7 @@ def test_without_its_metrics_a_run_goes_on_with_its_sums(stopped, capsys):
 
 
 @pytest.mark.medium
-def test_a_checkpoint_that_was_given_another_number_is_not_gone_on_from(stopped, capsys):
+def test_a_checkpoint_that_was_given_another_number_is_not_continued_from(stopped, capsys):
     command, folder = stopped
     (folder / "checkpoints" / "21").rename(folder / "checkpoints" / "35")
     before = (folder / "metrics.jsonl").read_bytes()
@@ -96,7 +98,7 @@ def test_a_checkpoint_that_was_given_another_number_is_not_gone_on_from(stopped,
 
 
 @pytest.mark.slow
-def test_damaged_lines_stop_no_run_and_no_comparison(stopped, tmp_path, capsys):
+def test_damaged_records_stop_no_run_and_no_comparison(stopped, tmp_path, capsys):
     command, folder = stopped
     file = folder / "metrics.jsonl"
     texts = file.read_bytes().splitlines(keepends=True)
@@ -147,14 +149,14 @@ def test_a_kill_before_the_first_checkpoint_says_what_is_done_again(tmp_path, mo
 
 
 @pytest.mark.medium
-def test_killed_and_resumed_it_adds_up_to_the_same(stopped, tmp_path, capsys):
+def test_a_killed_and_resumed_run_has_the_same_sums(stopped, tmp_path, capsys):
     command, folder = stopped
     assert shell(capsys, *command)[0] == 0
     assert shell(capsys, *command[:3], tmp_path / "whole")[0] == 0
     assert runs.recorded(folder) == runs.recorded(tmp_path / "whole")
 
 
-def test_a_checkpoint_that_remembers_no_sums_takes_those_of_the_lines(tmp_path):
+def test_a_checkpoint_that_remembers_no_sums_takes_those_of_the_records(tmp_path):
     written(tmp_path, *range(3, 20))
     assert metric_records.sums({}, tmp_path, 15) == Sums(began=2, bytes_sent=120, seconds=0.1)
     assert metric_records.sums({}, tmp_path, 2) == Sums(began=2)
@@ -193,14 +195,14 @@ def test_the_metrics_of_a_long_run_are_read_in_the_memory_of_a_short_one(tmp_pat
 
 @pytest.mark.medium
 @pytest.mark.parametrize("target", [None, metric_records.Target("loss", 0.5)])
-def test_a_sample_of_a_file_is_that_of_all_its_lines(tmp_path, target):
+def test_a_sample_of_a_file_is_that_of_all_its_records(tmp_path, target):
     written(tmp_path, *range(1, 20_003))
     expected = sampled(metric_records.read_metrics(tmp_path), target=target)
     assert read_sample(tmp_path, target=target) == expected == tail_metrics.follow(tmp_path)()
     assert [expected[0]["step"], expected[-1]["step"]] == [1, 20_002]
 
 
-def test_a_restart_removes_the_lines_behind_its_checkpoint_and_parses_no_others(tmp_path):
+def test_a_restart_removes_the_records_behind_its_checkpoint_and_parses_no_others(tmp_path):
     file, messages = written(tmp_path, *range(1, 101)), []
     text = file.read_bytes().replace(b"0.5", b"0,5", 1)  # which only a parser can see
     file.write_bytes(text + b'{"step": 101')
@@ -211,7 +213,7 @@ def test_a_restart_removes_the_lines_behind_its_checkpoint_and_parses_no_others(
 
 @pytest.mark.parametrize("damage", [b"\0" * 40 + b"\n", b"{}\n", b""])
 @pytest.mark.parametrize("place", [0, 49, 94])
-def test_a_restart_finds_a_damaged_line_wherever_it_is(tmp_path, damage, place):
+def test_a_restart_finds_a_damaged_record_wherever_it_is(tmp_path, damage, place):
     file, messages = written(tmp_path, *range(1, 101)), []
     lines = file.read_bytes().splitlines(keepends=True)
     lines[place] = damage

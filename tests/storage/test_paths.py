@@ -67,7 +67,7 @@ def names(url):
 
 
 @pytest.mark.medium
-def test_a_round_trip_is_bit_for_bit_and_old_steps_go(url):
+def test_a_round_trip_is_bit_for_bit_and_old_steps_are_deleted(url):
     assert checkpoint.restore(url, state_of(0)) is None
     for step in (1, 2, 3):
         checkpoint.save(url, step, state_of(step), extra={"at": step}, keep=2)
@@ -90,7 +90,7 @@ def test_a_folder_named_like_a_pattern_is_removed_without_those_that_match_it(ur
 
 @pytest.mark.medium
 @pytest.mark.parametrize("kind", ["flipped", "cut", "deleted"])
-def test_any_damage_to_any_object_is_seen_and_the_older_step_is_taken(url, kind):
+def test_any_damage_to_any_object_is_detected_and_the_older_step_is_taken(url, kind):
     for step in (1, 2):
         checkpoint.save(url, step, state_of(step))
     listed = {**files_of(url, 2), manifest.MANIFEST: paths.folder(url) / "2" / manifest.MANIFEST}
@@ -115,7 +115,7 @@ def test_any_damage_to_any_object_is_seen_and_the_older_step_is_taken(url, kind)
 
 
 @pytest.mark.medium
-def test_all_corrupt_is_refused_and_a_broken_step_is_set_aside(url):
+def test_a_run_with_only_corrupt_steps_is_rejected_and_a_broken_step_is_set_aside(url):
     checkpoint.save(url, 1, state_of(1))
     (paths.folder(url) / "1" / "about" / "metadata").write_text("{")
     with pytest.raises(checkpoint.NothingIntact, match="step 1 refused: about/metadata has"):
@@ -125,7 +125,7 @@ def test_all_corrupt_is_refused_and_a_broken_step_is_set_aside(url):
     assert bits(checkpoint.restore(url, state_of(0)).state) == bits(state_of(2))
 
 
-def test_a_copy_tells_that_it_gets_on_also_inside_a_file(url, monkeypatch):
+def test_a_copy_reports_progress_inside_a_file(url, monkeypatch):
     moved = []
     checkpoint.write(url, 1, checkpoint.ready(state_of(1)), heartbeat=lambda: moved.append(1))
     files = len(files_of(url, 1)) + 1
@@ -174,7 +174,7 @@ def test_a_kill_while_an_old_step_is_removed_leaves_nothing_behind(url, monkeypa
     assert names(url) == ["3"]
 
 
-def test_a_store_that_fails_is_said_and_the_older_step_stays(url, monkeypatch):
+def test_an_object_store_that_fails_is_reported_and_the_older_step_stays(url, monkeypatch):
     def failing(*given, **named):
         raise LookupError("quota exceeded")  # a package of a store has errors of its own
 
@@ -188,7 +188,7 @@ def test_a_store_that_fails_is_said_and_the_older_step_stays(url, monkeypatch):
     assert checkpoint.restore(url, state_of(0)).step == 1
 
 
-def test_a_store_that_fails_for_a_while_loses_no_step(monkeypatch, capsys):
+def test_an_object_store_that_fails_for_a_while_loses_no_step(monkeypatch, capsys):
     """Each kind of request fails once, while a step is saved and while it is restored."""
     url = f"memory://bucket/{next(COUNT)}"
     fs, failed = paths.is_remote(paths.folder(url)), []
@@ -216,7 +216,7 @@ def test_a_store_that_fails_for_a_while_loses_no_step(monkeypatch, capsys):
 
 
 @pytest.mark.medium
-def test_a_store_that_fails_hides_nothing(monkeypatch):
+def test_an_object_store_that_fails_hides_nothing(monkeypatch):
     kind, errors = fsspec.get_filesystem_class("gs"), []
     whole = kind._info
 
@@ -242,7 +242,7 @@ def test_a_store_that_fails_hides_nothing(monkeypatch):
             assert not errors
 
 
-def test_a_store_that_fails_refuses_no_restarted_job(monkeypatch):
+def test_an_object_store_that_fails_does_not_block_a_restarted_job(monkeypatch):
     def failing(*given, **named):
         raise OSError("503 Slow Down")
 
@@ -255,7 +255,7 @@ def test_a_store_that_fails_refuses_no_restarted_job(monkeypatch):
 
 
 @pytest.mark.slow
-def test_of_two_who_create_an_object_one_is_told_so_by_any_store():
+def test_one_of_two_concurrent_creators_fails_on_any_object_store():
     """SeaweedFS does not name the condition that failed."""
     traffic, condition = object_stores.Traffic(), b"<Condition>If-None-Match</Condition>"
     traffic.answer = lambda body: body.replace(condition, b" " * len(condition))
@@ -278,7 +278,7 @@ def locks(url, messages):
     return lease.held(paths.folder(url), log=messages.append)
 
 
-def test_a_second_writer_is_refused_and_told_who_the_first_is(url, quick):
+def test_a_second_writer_is_rejected_and_told_who_the_first_is(url, quick):
     messages = []
     with locks(url, messages) as check:
         with (
@@ -294,7 +294,7 @@ def test_a_second_writer_is_refused_and_told_who_the_first_is(url, quick):
 
 
 @pytest.mark.parametrize("folder", ["file://{}", "memory:/{}"])
-def test_two_who_write_a_file_at_the_same_time_both_succeed(tmp_path, folder):
+def test_two_concurrent_writers_of_a_file_both_succeed(tmp_path, folder):
     file = paths.folder(folder.format(tmp_path)) / "lock"
     paths.make(file.parent)
     with concurrent.futures.ThreadPoolExecutor(4) as pool:
@@ -318,7 +318,7 @@ def test_a_lock_is_taken_over_when_its_writer_is_gone_or_silent(url, quick, gone
     assert len(messages) == (0 if gone else 1)  # it says so before it waits
 
 
-def test_who_was_taken_for_dead_commits_nothing(url, quick):
+def test_a_writer_whose_lock_was_taken_over_commits_nothing(url, quick):
     state, folder = state_of(1), paths.folder(url)
     with locks(url, []) as check, saving(url, keep=2, assert_lock_held=check) as saver:
         saver.save(1, state)
@@ -341,7 +341,7 @@ def test_who_was_taken_for_dead_commits_nothing(url, quick):
 
 
 @pytest.mark.slow
-def test_a_run_behind_a_url_goes_on_and_is_the_run_of_a_disk(url, tmp_path, capsys, quick):
+def test_a_run_behind_a_url_resumes_and_equals_a_local_run(url, tmp_path, capsys, quick):
     config = runs.small(tmp_path)
 
     def train(where, *arguments):
@@ -397,7 +397,7 @@ def test_a_run_behind_a_url_goes_on_and_is_the_run_of_a_disk(url, tmp_path, caps
     assert (code, "was not written by jaxdist" in err) == (2, True)
 
 
-def test_what_is_not_for_a_url_says_so(capsys):
+def test_local_only_features_reject_a_url(capsys):
     for arguments, message in (
         (
             ["doctor", "--workdir", "memory://a/b"],
@@ -413,7 +413,7 @@ def test_what_is_not_for_a_url_says_so(capsys):
 
 @pytest.mark.slow
 @pytest.mark.processes
-def test_a_second_run_is_refused_and_after_a_kill_the_next_goes_on_at_once(tmp_path):
+def test_a_second_run_is_rejected_and_after_a_kill_the_next_resumes_at_once(tmp_path):
     config, folder = runs.small(tmp_path), tmp_path / "run"
     arguments = ["train", config, "--slow", "1.0", "--workdir", f"file://{folder}"]
     first = runs.start(*arguments)

@@ -40,7 +40,7 @@ def bucket():
 
 
 @pytest.mark.medium
-def test_a_bucket_that_forbids_deleting_or_all_is_refused_before_anything_is_written(bucket):
+def test_a_bucket_that_forbids_deleting_or_all_is_rejected_before_anything_is_written(bucket):
     folder, bucket.denied = paths.folder(object_stores.fresh("s3")), ["DELETE"]
     with (
         pytest.raises(jd.Refused, match="you may not delete .* s3:DeleteObject"),
@@ -67,7 +67,7 @@ def test_a_read_is_one_request_and_a_save_with_its_pruning_few(bucket):
     assert bucket.requests == ["GET"]
 
 
-def test_forbidden_is_not_tried_again(monkeypatch):
+def test_a_permission_error_is_not_retried(monkeypatch):
     def forbidden(path):
         raise OSError("Forbidden: b/bucket/o\nsomebody does not have storage.objects.create access")
 
@@ -76,7 +76,7 @@ def test_forbidden_is_not_tried_again(monkeypatch):
         retries.repeated(lambda path: True, forbidden)("gs://bucket/run")
 
 
-def test_a_zonal_bucket_is_refused():
+def test_a_zonal_bucket_is_rejected():
     from gcsfs import extended_gcsfs as gcs
 
     # Not initialized, so it asks no server. The answers are those of the installed version.

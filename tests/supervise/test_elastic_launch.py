@@ -53,7 +53,7 @@ def same_losses(calm, folder):
     return True
 
 
-def test_a_job_goes_on_with_the_launchers_that_are_left_and_grows_again(calm, tmp_path):
+def test_a_job_continues_with_the_launchers_that_are_left_and_grows_again(calm, tmp_path):
     config, folder = calm[0], tmp_path / "run"
     first, second = join(config, folder), join(config, folder, processes=2)
     number = runs.stepping(folder, 3)
@@ -103,7 +103,7 @@ def test_a_launcher_that_is_asked_to_stop_leaves_after_a_save(calm, tmp_path):
     assert same_losses(calm, folder)
 
 
-def test_below_the_least_number_a_job_waits_for_others(calm, tmp_path):
+def test_below_the_minimum_size_a_job_waits_for_others(calm, tmp_path):
     config, folder = calm[0], tmp_path / "run"
     first = join(config, folder, least=2)
     runs.until(lambda: (folder / "status" / "supervisor.jsonl").exists())
@@ -172,7 +172,7 @@ def test_only_launchers_with_the_same_numbers_share_a_folder(calm, tmp_path):
     assert runs.ended(plain)[0] == 0
 
 
-def test_a_launcher_with_another_option_is_turned_away_and_disturbs_nothing(calm, tmp_path):
+def test_a_launcher_with_another_option_is_rejected_and_disturbs_nothing(calm, tmp_path):
     config, folder = calm[0], tmp_path / "run"
     first = join(config, folder)
     runs.stepping(folder, 1)

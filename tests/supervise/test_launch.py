@@ -67,7 +67,7 @@ def test_a_process_that_a_stop_reached_too_early_is_no_failure(tmp_path):
     ("supervisor", "restarter", "code"),
     [("", "", 0), ("", "slurm", 75), ("here", "", 0), ("here", "slurm", 0)],
 )
-def test_stopped_is_not_done(tmp_path, monkeypatch, supervisor, restarter, code):
+def test_a_stopped_run_is_not_finished(tmp_path, monkeypatch, supervisor, restarter, code):
     monkeypatch.setenv(protocol.ERRORS_FOLDER, supervisor and str(tmp_path))
     monkeypatch.setenv(protocol.RESTARTER, restarter)
     assert exits.stopped(17) == code

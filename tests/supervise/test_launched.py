@@ -115,7 +115,7 @@ def programs(folder):
     return {file: file.stat().st_ino for file in (folder / "compiled").glob("**/jit_stepped*")}
 
 
-def test_whoever_is_killed_all_start_again_at_once_and_compile_nothing(tmp_path):
+def test_after_any_kill_all_processes_restart_at_once_without_compiling(tmp_path):
     """How long it takes until the next step depends on the machine: `benchmarks/soak.py` measures it."""
     config, folder = runs.small(tmp_path), tmp_path / "run"
     workers = ("--workers", "6", "--topology", "6")
@@ -143,7 +143,7 @@ def test_whoever_is_killed_all_start_again_at_once_and_compile_nothing(tmp_path)
     assert err.count("died of SIGKILL; restart") == 2
 
 
-def test_killed_while_it_saves_the_step_before_is_restored(whole, tmp_path):
+def test_a_kill_during_a_save_restores_the_previous_step(whole, tmp_path):
     config, _ = whole
     folder = tmp_path / "run"
     process = runs.launch(config, folder, "--slow", "0.1")
@@ -202,7 +202,7 @@ def test_an_error_in_one_process_ends_all_at_once_and_its_traceback_is_last(tmp_
         ("0", 2, "small.py:{line} ended with exit code 0 before the run was done"),
     ],
 )
-def test_a_config_that_ends_one_process_ends_all_and_is_told(tmp_path, given, code, message):
+def test_a_config_that_ends_one_process_ends_all_and_is_reported(tmp_path, given, code, message):
     config, folder = runs.small(tmp_path), tmp_path / "run"
     gone = tmp_path / "gone"
     body = f"""    import os, pathlib, sys, time
@@ -223,7 +223,7 @@ def test_a_config_that_ends_one_process_ends_all_and_is_told(tmp_path, given, co
 
 
 @pytest.mark.parametrize("victims", [(1,), (0, 1)])
-def test_a_term_to_one_or_to_all_saves_one_common_step(whole, tmp_path, victims):
+def test_sigterm_to_one_or_all_processes_saves_one_common_step(whole, tmp_path, victims):
     config, folder = runs.small(tmp_path), tmp_path / "run"
     process = runs.launch(config, folder, *SLOWLY)
     runs.until(step_reached(folder, 7))
@@ -250,7 +250,7 @@ def test_a_term_to_one_or_to_all_saves_one_common_step(whole, tmp_path, victims)
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGUSR1])
-def test_a_signal_to_the_supervisor_is_passed_on_once_and_leaves_nobody(tmp_path, number):
+def test_a_signal_to_the_supervisor_is_passed_on_once_and_leaves_no_process(tmp_path, number):
     config, folder = runs.small(tmp_path), tmp_path / "run"
     process = runs.launch(config, folder, *SLOWLY)
     runs.until(step_reached(folder, 7))
@@ -301,7 +301,7 @@ def test_a_second_signal_stops_at_once(tmp_path):
 @pytest.mark.parametrize(
     ("process", "ending"), [(0, "sys.exit(0)"), (1, "raise OSError(28, 'full')")]
 )
-def test_the_sentence_of_who_ends_a_run_comes_below_the_stacks_of_the_others(
+def test_the_error_of_the_process_that_ends_a_run_is_printed_below_the_stacks_of_the_others(
     tmp_path, process, ending
 ):
     ends = f"if step == 9 and os.environ['JAX_PROCESS_ID'] == '{process}': {ending}"
@@ -316,7 +316,7 @@ def test_the_sentence_of_who_ends_a_run_comes_below_the_stacks_of_the_others(
     assert err.count(sentence) == 1
 
 
-def test_a_quit_leaves_nobody_and_no_folder(tmp_path):
+def test_sigquit_leaves_no_process_and_no_folder(tmp_path):
     config, folder, temporary = runs.small(tmp_path), tmp_path / "run", tmp_path / "temporary"
     temporary.mkdir()
     process = runs.launch(config, folder, *SLOWLY, TMPDIR=str(temporary))
@@ -330,7 +330,7 @@ def test_a_quit_leaves_nobody_and_no_folder(tmp_path):
     assert not [*temporary.glob("jaxdist-*")]
 
 
-def test_a_second_term_to_a_process_ends_it_at_once(tmp_path):
+def test_a_second_sigterm_to_a_process_ends_it_at_once(tmp_path):
     config, folder = runs.small(tmp_path), tmp_path / "run"
     process = runs.launch(config, folder, plan="hang:0@data=9", restarts=0)
     runs.until(step_reached(folder, 9))
@@ -346,7 +346,7 @@ def test_a_second_term_to_a_process_ends_it_at_once(tmp_path):
     assert "process 0 died of SIGTERM" in err
 
 
-def test_a_killed_supervisor_takes_its_processes_along_and_a_new_one_goes_on(whole, tmp_path):
+def test_a_killed_supervisor_takes_its_processes_along_and_a_new_one_resumes(whole, tmp_path):
     config, folder, temporary = whole[0], tmp_path / "run", tmp_path / "temporary"
     temporary.mkdir()
     process = runs.launch(config, folder, TMPDIR=str(temporary))
@@ -376,7 +376,7 @@ def test_a_stuck_process_is_named_and_ended_with_its_stacks(whole, tmp_path):
     assert same_as(whole, folder)
 
 
-def test_it_gives_up_after_failures_without_a_new_checkpoint(tmp_path):
+def test_the_supervisor_gives_up_after_failures_without_a_new_checkpoint(tmp_path):
     config, folder = runs.small(tmp_path), tmp_path / "run"
     process = runs.start(
         "launch", "--processes", "2", "--max-restarts", "1", "--", "train", config,
@@ -425,7 +425,7 @@ def test_reproducible_losses_are_those_of_one_process_with_one_device(tmp_path):
     assert losses[0] == losses[1]
 
 
-def test_a_process_that_stops_for_a_while_goes_on_and_one_for_ever_is_replaced(whole, tmp_path):
+def test_a_process_that_stops_for_a_while_continues_and_a_frozen_one_is_replaced(whole, tmp_path):
     config, folder = whole[0], tmp_path / "run"
     process = runs.launch(config, folder, plan="stop:1@data=9,stop:1@data=20,stop:0@data=30/1")
 
@@ -450,7 +450,7 @@ def test_a_process_that_stops_for_a_while_goes_on_and_one_for_ever_is_replaced(w
     assert same_as(whole, folder)
 
 
-def test_a_worker_lost_between_two_outer_steps_costs_what_was_not_saved(tmp_path):
+def test_a_worker_lost_between_two_outer_steps_costs_only_unsaved_steps(tmp_path):
     before = "jd.gossip(optax.sgd(rate, momentum=0.9), jd.topology.ring(topology))"
     after = "jd.diloco(optax.sgd(rate, momentum=0.9), optax.sgd(0.7, momentum=0.9), period=5)"
     assert before in runs.SMALL

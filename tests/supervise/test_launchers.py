@@ -28,7 +28,7 @@ def folder(tmp_path):
     return tmp_path
 
 
-def test_a_launcher_of_another_host_lives_as_long_as_it_writes(folder):
+def test_a_launcher_of_another_host_is_alive_as_long_as_it_writes(folder):
     look = launchers.watcher(folder)
     launchers.write(folder, launcher("far"))
     assert look(0.2) == {}, "it may be long gone"
@@ -44,7 +44,7 @@ def test_a_launcher_of_another_host_lives_as_long_as_it_writes(folder):
 
 
 @pytest.mark.medium
-def test_who_does_not_look_for_a_while_loses_nobody(folder):
+def test_a_launcher_that_was_paused_does_not_declare_others_lost(folder):
     look = launchers.watcher(folder)
     for beat in (0, 1):
         launchers.write(folder, launcher("far", beat=beat))
@@ -53,7 +53,7 @@ def test_who_does_not_look_for_a_while_loses_nobody(folder):
     assert [*look(1.0)] == ["far"]
 
 
-def test_of_a_launcher_on_this_host_the_kernel_knows_whether_it_lives(folder):
+def test_liveness_of_a_local_launcher_comes_from_the_kernel(folder):
     process = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(60)"])
     local = launchers.machine()
     launchers.write(folder, launcher("second", machine=local, pid=process.pid, joined=2.0))
@@ -143,7 +143,7 @@ def test_processes_are_left_out_only_if_enough_others_are_left():
         ("--address a", "write --min 1 --max 2"),
     ],
 )
-def test_numbers_that_make_no_sense_are_refused_in_one_line(tmp_path, capsys, options, cure):
+def test_invalid_numbers_are_rejected_with_a_one_line_error(tmp_path, capsys, options, cure):
     config = tmp_path / "config.py"
     config.write_text("")
     command = ["--", "train", str(config), "--workdir", str(tmp_path / "run")]

@@ -31,7 +31,7 @@ def test_only_a_living_process_that_is_silent_is_frozen(tmp_path):
 
 
 @pytest.mark.medium
-def test_a_clock_that_jumps_is_no_silence(tmp_path):
+def test_a_clock_that_jumps_is_not_taken_for_a_hang(tmp_path):
     look = liveness.watcher(tmp_path, [10], seconds=0.2)
     for instant in (1e9, 2e9, 5.0):  # forward and back
         write(tmp_path, 0, time=instant)
@@ -42,7 +42,7 @@ def test_a_clock_that_jumps_is_no_silence(tmp_path):
     assert look() is not None
 
 
-def test_a_process_that_can_only_touch_its_status_lives(tmp_path):
+def test_a_process_that_can_only_touch_its_status_is_alive(tmp_path):
     look = liveness.watcher(tmp_path, [10], seconds=0.2)
     write(tmp_path, 0)
     for _ in range(3):

@@ -73,7 +73,7 @@ def test_a_later_job_leaves_a_bad_host_out_unless_it_needs_it(tmp_path):
     assert later.of(again[:1]) == {"c": 1}
 
 
-def test_a_launcher_ends_if_the_disk_is_too_full_to_tell_that_a_process_has(tmp_path, monkeypatch):
+def test_a_launcher_ends_if_the_disk_is_too_full_to_record_a_process_exit(tmp_path, monkeypatch):
     def full(file, **options):
         raise OSError(errno.ENOSPC, "No space left on device")
 
@@ -103,7 +103,7 @@ def test_a_run_is_healthy_while_its_processes_are(changed, why):
         ("echo a >> events", "no shell reads"),
     ],
 )
-def test_a_hook_that_could_not_run_is_refused_before_the_start(hook, cause, capsys):
+def test_a_hook_that_could_not_run_is_rejected_before_the_start(hook, cause, capsys):
     assert main.main(["launch", "--on-event", hook, "--", "train", "missing.py"]) == 2
     assert cause in capsys.readouterr().err
 

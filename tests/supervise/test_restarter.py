@@ -11,7 +11,7 @@ from jaxdist import checkpoint
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 
-def test_a_stopped_job_ends_as_one_that_goes_on_although_the_first_to_leave_ends_all(tmp_path):
+def test_a_stopped_job_exits_as_restartable_although_the_first_to_leave_ends_all(tmp_path):
     config, folder = runs.small(tmp_path), tmp_path / "run"
 
     def job():
@@ -43,7 +43,7 @@ def test_a_stopped_job_ends_as_one_that_goes_on_although_the_first_to_leave_ends
 
 
 @pytest.mark.parametrize(("restarter", "expected"), [("gke-jobset", 75), ("", 0)])
-def test_left_alone_all_processes_leave_with_that_code(tmp_path, restarter, expected):
+def test_without_interference_all_processes_exit_as_restartable(tmp_path, restarter, expected):
     config, folder, port = runs.small(tmp_path), tmp_path / "run", runs.free_port()
     plan = {"JAXDIST_TEST_FAULTS": "1", "JAXDIST_FAULT_PLAN": "term:0@step=9,term:1@step=9"}
     more = {**plan, "JAXDIST_RESTARTER": restarter}
@@ -54,7 +54,7 @@ def test_left_alone_all_processes_leave_with_that_code(tmp_path, restarter, expe
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_one_process_that_is_stopped_goes_on_too(tmp_path, number):
+def test_one_process_that_is_stopped_is_restartable_too(tmp_path, number):
     config, folder = runs.small(tmp_path), tmp_path / "run"
     given = ("train", config, "--workdir", str(folder), "--slow", "0.2")
     process = runs.start(*given, JAXDIST_RESTARTER="slurm")
@@ -66,7 +66,7 @@ def test_one_process_that_is_stopped_goes_on_too(tmp_path, number):
 
 
 @pytest.mark.parametrize(("restarter", "expected"), [("gke-jobset", 75), ("", 2)])
-def test_a_process_that_comes_late_may_come_in_the_next_life(tmp_path, restarter, expected):
+def test_a_process_that_comes_late_may_come_in_the_next_attempt(tmp_path, restarter, expected):
     alone = runs.join(
         0, runs.free_port(), runs.small(tmp_path), tmp_path / "run", JAXDIST_START_SECONDS="3",
         JAXDIST_RESTARTER=restarter,
@@ -76,7 +76,7 @@ def test_a_process_that_comes_late_may_come_in_the_next_life(tmp_path, restarter
     assert "of 2 processes connected" in err
 
 
-def test_never_is_said_to_the_first_life_only(tmp_path):
+def test_resume_never_applies_to_the_first_attempt_only(tmp_path):
     config, folder = runs.small(tmp_path), tmp_path / "run"
     given = (config, folder, "--resume", "never")
     # One life before its first checkpoint, one after it.
@@ -90,7 +90,7 @@ def test_never_is_said_to_the_first_life_only(tmp_path):
         assert runs.ended(again)[0] == code
 
 
-def test_status_speaks_while_a_process_waits_for_the_others(tmp_path):
+def test_status_reports_while_a_process_waits_for_the_others(tmp_path):
     folder = tmp_path / "run"
     port, more = runs.free_port(), {"JAXDIST_RESTARTER": "slurm"}
     waiting = runs.join(0, port, runs.small(tmp_path), folder, **more)

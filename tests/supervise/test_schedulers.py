@@ -118,7 +118,7 @@ with exits.marking_refusal(lambda error: 74, paths.folder(sys.argv[1])):
 
 
 @pytest.mark.parametrize("workdir", ["a run", "memory://bucket/a run"])
-def test_a_refusal_of_one_task_ends_a_job_for_which_srun_says_something_else(
+def test_a_rejection_of_one_task_ends_a_job_for_which_srun_says_something_else(
     capsys, tmp_path, workdir
 ):
     text = printed(capsys, "--on", "slurm", command=["train", "c.py", "--workdir", workdir])
@@ -142,7 +142,7 @@ def test_a_refusal_of_one_task_ends_a_job_for_which_srun_says_something_else(
         assert done.stdout == ("" if refused else "again\n")
 
 
-def test_a_jobset_has_one_pod_a_process_and_fails_for_good_on_a_refusal(capsys):
+def test_a_jobset_has_one_pod_a_process_and_fails_for_good_on_a_rejection(capsys):
     more = ("--name", "demo", "--processes", "4")
     text = printed(capsys, "--on", "gke-jobset", *more, command=AFAR)
     manifest = json.loads(text)
@@ -174,7 +174,7 @@ def test_a_jobset_has_one_pod_a_process_and_fails_for_good_on_a_refusal(capsys):
     assert address == "demo-workers-0-0.demo:1234"
 
 
-def test_on_tpu_nodes_the_slice_says_who_is_who(capsys):
+def test_on_tpu_nodes_the_slice_assigns_the_process_ids(capsys):
     more = ("--topology", "4x4", "--processes", "4", "--accelerator", "tpu-v6e-slice")
     text = printed(capsys, "--on", "gke-jobset", *more, command=AFAR)
     pod = json.loads(text)["spec"]["replicatedJobs"][0]["template"]["spec"]["template"]["spec"]
@@ -207,7 +207,7 @@ def test_a_topology_has_as_many_chips_as_its_hosts(capsys, options, words):
 
 
 @pytest.mark.parametrize("workdir", [[], ["--workdir", "runs/a"], ["--workdir=file:///tmp/a"]])
-def test_pods_that_share_no_folder_are_remarked_on(capsys, workdir):
+def test_pods_that_share_no_folder_are_warned_about(capsys, workdir):
     command = ["train", "c.py", *workdir]
     for site, remarked in (("gke-jobset", True), ("slurm", False)):
         assert main.main(["launch", "--on", site, "--dry-run", "--", *command]) == 0
@@ -216,7 +216,7 @@ def test_pods_that_share_no_folder_are_remarked_on(capsys, workdir):
     assert "--workdir gs://BUCKET/run" not in capsys.readouterr().err
 
 
-def test_options_of_a_launch_here_are_remarked_on_where_they_say_nothing(capsys):
+def test_local_launch_options_are_warned_about_where_they_have_no_effect(capsys):
     given = ["--processes", "4", "--max-restarts", "2", "--on", "tpu-vm", "--dry-run"]
     assert main.main(["launch", *given, "--", *AFAR]) == 0
     output = capsys.readouterr()
@@ -244,17 +244,17 @@ def test_a_topology_says_how_many_hosts(capsys):
         (["--on", "slurm", "--max-restarts", "-1"], "--max-restarts -1: expected 0 or more"),
     ],
 )
-def test_an_option_without_effect_there_is_refused(capsys, options, words):
+def test_an_option_without_effect_there_is_rejected(capsys, options, words):
     assert words in refused(capsys, *options, "--dry-run", command=AFAR)
 
 
-def test_options_of_other_sites_are_refused_here(capsys):
+def test_options_of_other_sites_are_rejected_here(capsys):
     for option in ("--name", "--zone", "--image", "--topology", "--accelerator", "--chips"):
         line = refused(capsys, option, "4")
         assert f"{option} has no effect on this host: leave it out" in line
 
 
-def test_never_is_refused_where_nothing_tells_the_lives_apart(capsys):
+def test_resume_never_is_rejected_where_nothing_tells_the_attempts_apart(capsys):
     command = [*AFAR, "--resume", "never"]
     line = refused(capsys, "--on", "gke-jobset", "--dry-run", command=command)
     assert "--resume never: a pod does not know" in line
@@ -270,7 +270,7 @@ def test_never_is_refused_where_nothing_tells_the_lives_apart(capsys):
         (["--processes", "0"], "write --processes 2"),
     ],
 )
-def test_what_makes_no_sense_is_refused_in_one_line(capsys, options, words):
+def test_invalid_arguments_are_rejected_with_a_one_line_error(capsys, options, words):
     assert main.main(["launch", *options, "--", *NASTY]) == 2
     assert words in capsys.readouterr().err
 
@@ -316,7 +316,7 @@ def ran(text, folder, srun, **variables):
     return done.returncode, done.stdout.splitlines()
 
 
-def test_a_batch_script_asks_for_whole_nodes_or_for_what_it_is_told(capsys, tmp_path):
+def test_a_batch_script_asks_for_whole_nodes_or_for_what_is_requested(capsys, tmp_path):
     whole = {"--exclusive", "--mem=0"}
     assert whole <= asked_for(printed(capsys, "--on", "slurm"))
     assert whole <= asked_for(printed(capsys, "--on", "slurm", "--min", "1", "--max", "2"))
@@ -362,7 +362,7 @@ def test_pods_ask_for_gpus_cores_and_memory(capsys):
 
 
 @pytest.mark.parametrize("site", ["slurm", "gke-jobset"])
-def test_a_job_without_gpus_is_remarked_on_unless_that_is_meant(capsys, site):
+def test_a_job_without_gpus_is_warned_about_unless_that_is_meant(capsys, site):
     for options in ([], ["--gpus-per-node", "0"], ["--gpus-per-node", "4"]):
         assert main.main(["launch", "--on", site, "--dry-run", *options, "--", *AFAR]) == 0
         assert ("asks for no GPU" in capsys.readouterr().err) == (not options)
@@ -376,7 +376,7 @@ def test_a_job_without_gpus_is_remarked_on_unless_that_is_meant(capsys, site):
         ("tpu-vm", ["--zone", "a"], "sh"),
     ],
 )
-def test_the_last_remark_is_the_line_that_submits_this_very_job(capsys, site, options, reader):
+def test_the_last_hint_is_the_command_that_submits_this_very_job(capsys, site, options, reader):
     assert main.main(["launch", "--on", site, "--dry-run", *options, "--", *NASTY]) == 0
     output = capsys.readouterr()
     line = output.err.splitlines()[-1].removeprefix("jaxdist: to submit it: jaxdist ")
@@ -399,7 +399,7 @@ def test_the_last_remark_is_the_line_that_submits_this_very_job(capsys, site, op
         (["gke-jobset", "--topology", "4x4", "--gpus-per-node", "4"], "4x4 is for TPUs"),
     ],
 )
-def test_resources_that_a_scheduler_would_misread_are_refused(capsys, options, words):
+def test_resources_that_a_scheduler_would_misread_are_rejected(capsys, options, words):
     assert words in refused(capsys, "--dry-run", "--on", *options, command=AFAR)
 
 
@@ -442,7 +442,7 @@ def test_the_usual_name_of_a_gpu_becomes_its_node_label(capsys):
         ("--gpus-per-node rtx:4", "expected a node label of GKE"),
     ],
 )
-def test_hardware_that_gke_does_not_have_is_refused(capsys, options, words):
+def test_hardware_that_gke_does_not_have_is_rejected(capsys, options, words):
     assert words in refused(
         capsys, "--on", "gke-jobset", "--dry-run", *options.split(), command=AFAR
     )

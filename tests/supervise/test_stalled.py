@@ -38,7 +38,7 @@ def config_with(folder, before, after):
     return str(file)
 
 
-def test_slow_data_and_a_slow_process_are_named_and_ctrl_c_saves_and_leaves_nobody(tmp_path):
+def test_slow_data_and_a_slow_process_are_named_and_ctrl_c_saves_and_leaves_no_process(tmp_path):
     # Batches are made ahead, so that the others wait less than that, above all on a busy host.
     late = f"{13 * runs.crowd()} if step == 9 and {MINE} == 1 else slow"
     config = config_with(tmp_path, "time.sleep(slow)", f"time.sleep({late})")
@@ -90,7 +90,7 @@ def test_slow_data_and_a_slow_process_are_named_and_ctrl_c_saves_and_leaves_nobo
         assert re.search(pattern, err), err
 
 
-def test_a_loader_that_dies_is_an_error_and_the_run_goes_on(tmp_path):
+def test_a_loader_that_dies_is_an_error_and_the_run_resumes(tmp_path):
     config, folder = config_with(tmp_path, "time.sleep(slow)", LOADER), tmp_path / "run"
     died = tmp_path / "died"
     code, _, err = runs.ended(runs.launch(config, folder, DIED=str(died)))
@@ -103,7 +103,7 @@ def test_a_loader_that_dies_is_an_error_and_the_run_goes_on(tmp_path):
     assert runs.lines(folder)[-1]["step"] == 40
 
 
-def test_a_process_that_holds_the_interpreter_is_found_and_shows_where(tmp_path):
+def test_a_process_that_holds_the_gil_is_found_and_shows_where(tmp_path):
     config, folder = runs.small(tmp_path), tmp_path / "run"
     # Slow, so that what is saved behind the loop after step 7 is there before step 13.
     process = runs.launch(config, folder, "--slow", "0.2", plan="hold:1@data=13")
@@ -127,14 +127,14 @@ def test_a_process_that_does_not_come_to_an_evaluation_is_named_with_its_place(t
     assert "process 0 is evaluating after step 10" in last
 
 
-def test_processes_that_save_at_other_steps_are_refused_before_the_first(tmp_path):
+def test_processes_that_save_at_other_steps_are_rejected_before_the_first(tmp_path):
     config = config_with(tmp_path, "save_every=7", f"save_every=7 + {MINE}")
     code, _, err = runs.ended(runs.launch(config, tmp_path / "run"))
     assert code == 2, err
     assert "the processes differ in save_every" in err
 
 
-def test_a_busy_host_is_no_lost_process(tmp_path):
+def test_a_busy_host_is_not_taken_for_a_lost_process(tmp_path):
     config, folder = runs.small(tmp_path), tmp_path / "run"
     hogs = [subprocess.Popen([sys.executable, "-c", "while True: pass"]) for _ in range(4)]
     try:
@@ -147,7 +147,7 @@ def test_a_busy_host_is_no_lost_process(tmp_path):
     assert [e["event"] for e in runs.events(folder)] == ["start", "done"]
 
 
-def test_tracing_is_no_silence_in_one_process_either(tmp_path):
+def test_tracing_is_not_taken_for_a_hang_in_one_process_either(tmp_path):
     began = time.monotonic()
     head = "    def loss_fn(params, batch, key):\n"
     config = config_with(tmp_path, head, f"{head}        __import__('time').sleep(11)\n")
@@ -158,7 +158,7 @@ def test_tracing_is_no_silence_in_one_process_either(tmp_path):
     assert "step 0: preparing the model (" in err  # which traces the loss
 
 
-def test_importing_jax_is_no_silence(tmp_path):
+def test_importing_jax_is_not_taken_for_a_hang(tmp_path):
     (tmp_path / "jax.py").write_text("import sys, time\ntime.sleep(11)\nsys.exit(7)\n")
     path = f"{tmp_path}:{runs.ROOT}"
     others = {

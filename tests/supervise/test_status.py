@@ -30,7 +30,7 @@ def written(folder, *processes, events=()):
     (folder / "status" / "supervisor.jsonl").write_text("\n".join([*lines, '{"torn']) + "\n")
 
 
-def test_it_names_the_straggler_the_checkpoint_and_why_there_were_restarts(tmp_path, capsys):
+def test_status_names_the_straggler_the_checkpoint_and_why_there_were_restarts(tmp_path, capsys):
     written(
         tmp_path,
         {"lasted": 30.0},
@@ -63,7 +63,7 @@ def test_a_frozen_process_is_silent(tmp_path):
     assert runs.status_rows(tmp_path)["stragglers"] == "process 1: silent for 60 s"
 
 
-def test_what_the_thread_writes_is_what_is_shown(tmp_path):
+def test_status_shows_what_the_heartbeat_thread_writes(tmp_path):
     with watchdog.watching(lambda: (0, 1)) as watch:
         watch.enter("step", 17)
         watch.follow(tmp_path)
@@ -107,7 +107,7 @@ def test_supervised_processes_keep_what_they_wrote_before_the_claim(tmp_path, mo
     assert not heartbeats.read(tmp_path)
 
 
-def test_a_folder_without_a_status_is_refused(tmp_path, capsys):
+def test_a_folder_without_a_status_is_rejected(tmp_path, capsys):
     assert main.main(["status", str(tmp_path)]) == 2
     assert "holds no status" in capsys.readouterr().err
 
@@ -167,7 +167,7 @@ def test_the_rate_counts_steps_and_not_calls(tmp_path):
         ({"callback": 0.8}, "in a host callback 80 % of the time"),
     ],
 )
-def test_who_does_more_than_the_others_is_a_straggler(tmp_path, shares, reason):
+def test_a_process_that_works_longer_than_the_others_is_a_straggler(tmp_path, shares, reason):
     usual = {"data": 0.0, "loading": 0.9, "computing": 0.1, "callback": 0.0, "held": 0.05}
     written(tmp_path, {"shares": usual}, {"shares": {**usual, **shares}}, {"shares": usual})
     assert runs.status_rows(tmp_path)["stragglers"] == (
@@ -188,7 +188,7 @@ def test_a_process_whose_lock_is_free_and_that_is_gone_is_dead(tmp_path):
     assert "stragglers" not in shown
 
 
-def test_a_run_that_was_refused_under_a_supervisor_waits_for_no_restart(tmp_path):
+def test_a_run_that_was_rejected_under_a_supervisor_waits_for_no_restart(tmp_path):
     """It leaves no lock of its own, and its supervisor has ended too."""
     gone = subprocess.Popen([sys.executable, "-c", ""])
     gone.wait()
@@ -200,7 +200,7 @@ def test_a_run_that_was_refused_under_a_supervisor_waits_for_no_restart(tmp_path
     assert (shown["phase"], shown["processes"]) == ("dead", "0 of 1")
 
 
-def test_the_death_of_one_process_is_told_while_the_others_wait_for_it(tmp_path):
+def test_the_death_of_one_process_is_reported_while_the_others_wait_for_it(tmp_path):
     gone = subprocess.Popen([sys.executable, "-c", ""])
     gone.wait()
     host = {"host": socket.gethostname()}

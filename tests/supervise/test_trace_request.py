@@ -47,7 +47,7 @@ def test_a_process_traces_its_next_steps_on_request(tmp_path):
 
 
 @pytest.mark.parametrize("steps", [0, -1, 10**6])
-def test_a_trace_of_no_steps_or_too_many_is_refused(tmp_path, steps):
+def test_a_trace_of_no_steps_or_too_many_is_rejected(tmp_path, steps):
     with pytest.raises(Refused, match="write --trace 5"):
         trace_request.ask(tmp_path, steps)
 

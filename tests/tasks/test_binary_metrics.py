@@ -117,7 +117,7 @@ def test_named_workers_have_their_names_in_the_results(capsys):
             jd.tasks.evaluation.binary(logit, test, per_worker=True, worker_names=names)
 
 
-def test_what_is_no_binary_classifier_is_refused():
+def test_an_invalid_binary_classifier_is_rejected():
     test = {"x": np.ones((3, 2), np.float32), "label": np.array([0, 1, 2])}
     with pytest.raises(jd.Refused, match=r"labels \[0 1 2\]: expected 0 and 1"):
         jd.tasks.evaluation.binary(logit, test)

@@ -56,7 +56,7 @@ def test_accuracy_is_how_many_labels_are_guessed(weight):
     assert made.better == "higher"
 
 
-def test_halves_are_added_up_in_float32():
+def test_half_precision_values_are_added_up_in_float32():
     ones = np.ones((5000, 1), np.float32)
     made = tasks.evaluation.mean(lambda p, b: {"one": b[:, 0].astype(jnp.bfloat16)}, ones)
     assert whole(made, PARAMS) == {"one": 1.0}
@@ -67,7 +67,7 @@ def test_large_integers_do_not_overflow():
     assert whole(made, PARAMS) == {"size": pytest.approx(50_000)}
 
 
-def test_weights_in_half_precision_lose_none():
+def test_weights_in_half_precision_lose_no_terms():
     examples = {"size": np.ones(5000, np.int32), "weight": jnp.ones(5000, jnp.bfloat16)}
     made = tasks.evaluation.mean(lambda p, b: {"size": b["size"]}, examples, weight="weight")
     assert whole(made, PARAMS) == {"size": 1.0}
@@ -79,14 +79,14 @@ def test_an_example_without_weight_may_have_any_value():
     assert whole(made, PARAMS) == {"x": 2.0}
 
 
-def test_of_examples_without_weight_there_is_no_mean():
+def test_examples_without_weight_have_no_mean():
     made = tasks.evaluation.mean(
         per_example, {**EXAMPLES, "weight": np.zeros(23, np.float32)}, weight="weight"
     )
     assert np.isnan(whole(made, PARAMS)["right"])
 
 
-def test_examples_that_can_not_be_batched_are_refused():
+def test_examples_that_cannot_be_batched_are_rejected():
     for examples, size, message in (
         ({"x": np.ones(3), "y": np.ones(4)}, None, "the same number of examples"),
         ({}, None, "one or more arrays"),
@@ -101,7 +101,7 @@ def test_examples_that_can_not_be_batched_are_refused():
 
 
 @pytest.mark.parametrize("name", ["accuracy", "binary"])
-def test_examples_without_their_names_are_refused(name):
+def test_examples_without_their_names_are_rejected(name):
     evaluation, label = getattr(tasks.evaluation, name), EXAMPLES["label"]
     for examples in ((EXAMPLES["x"], label), {"x": EXAMPLES["x"], "y": label}):
         with pytest.raises(errors.Refused, match=r"a dict of .* with 'label'; write \{\"x\": "):
@@ -112,7 +112,7 @@ def test_examples_without_their_names_are_refused(name):
         tasks.evaluation.mean(per_example, EXAMPLES, weight="size")
 
 
-def test_a_metric_that_is_no_number_an_example_is_refused():
+def test_a_metric_that_is_not_one_number_per_example_is_rejected():
     made = tasks.evaluation.mean(lambda p, b: {"all": b["x"]}, EXAMPLES)
     with pytest.raises(errors.Refused, match=r"'all' .* has shape \(23, 3\)"):
         made.measure(PARAMS, EXAMPLES, None)
@@ -133,7 +133,7 @@ def test_top_5_accuracy_equals_that_of_numpy():
 
 
 @pytest.mark.parametrize("top", [0, 4, 2.0])
-def test_a_top_that_is_no_number_of_classes_is_refused(top):
+def test_a_top_that_is_no_number_of_classes_is_rejected(top):
     made = tasks.evaluation.accuracy(
         lambda p, b: b["x"], {"x": EXAMPLES["x"], "label": np.zeros(23, np.int32)}, top=top
     )

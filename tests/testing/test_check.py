@@ -103,7 +103,7 @@ FAULTS = {
 
 @pytest.mark.medium
 @pytest.mark.parametrize("law", FAULTS)
-def test_a_planted_fault_breaks_the_law_of_its_name(law):
+def test_a_planted_fault_fails_the_check_of_its_name(law):
     make, cure = FAULTS[law]
     with pytest.raises(jd.testing.LawBroken, match=f"^{law}: (.|\n)*{cure}") as broken:
         jd.testing.check(make(), workers=4)
@@ -121,7 +121,7 @@ def test_a_planted_fault_breaks_the_law_of_its_name(law):
     ],
     ids=lambda algorithm: algorithm.name,
 )
-def test_methods_of_all_kinds_keep_the_laws(algorithm):
+def test_methods_of_all_kinds_pass_the_conformance_checks(algorithm):
     report = jd.testing.check(algorithm)
     assert [held.law for held in report.laws] == [
         "accepted by jd.execute", "numbers stay finite", "stable state", "one compile",
@@ -131,7 +131,7 @@ def test_methods_of_all_kinds_keep_the_laws(algorithm):
 
 
 @pytest.mark.parametrize("number", [1e-3, np.nan, np.inf])
-def test_another_number_on_a_layout_is_seen_with_its_step(number):
+def test_another_number_on_a_layout_is_detected_with_its_step(number):
     runs = {1: np.zeros((5, 2)), 2: np.zeros((5, 2)), 8: np.zeros((5, 2))}
     laws.same_on_any_layout(runs, tolerance=1e-10)
     runs[2][3, 1] = number
@@ -147,7 +147,7 @@ def test_a_state_of_another_type_is_no_stable_state():
         laws.stable_state(before, state._replace(shared=jnp.zeros(3, jnp.bfloat16)))
 
 
-def test_what_a_checkpoint_loses_is_seen():
+def test_state_that_a_checkpoint_loses_is_detected():
     def loss(x, batch, key):
         return jnp.sum((x - batch) ** 2), {}
 
@@ -172,6 +172,6 @@ def forgetful(state):
     return copied._replace(shared=copied.shared._replace(inner=forgotten))
 
 
-def test_more_workers_than_devices_are_refused():
+def test_more_workers_than_devices_are_rejected():
     with pytest.raises(jd.Refused, match=r"16 and there are 8 devices: .*jax_num_cpu_devices', 16"):
         jd.testing.check(jd.all_reduce(RULE), workers=16)

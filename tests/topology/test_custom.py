@@ -135,7 +135,7 @@ TWO_PAIRS = np.kron(np.eye(2), np.full((2, 2), 0.5))
         ),
     ],
 )
-def test_a_matrix_that_can_not_work_is_refused_with_a_cure(matrix, message):
+def test_a_matrix_that_cannot_work_is_rejected_with_a_suggested_fix(matrix, message):
     with pytest.raises(ValueError, match=message) as refusal:
         topology.from_matrix(matrix, name="mine")
     assert str(refusal.value).startswith("mine")
@@ -151,7 +151,7 @@ def test_sums_are_held_to_a_millionth():
         topology.from_matrix(off(1.1e-6))
 
 
-def test_the_cure_for_an_even_ring_works():
+def test_the_suggested_fix_for_an_even_ring_works():
     assert topology.from_matrix(0.5 * np.eye(4) + 0.5 * EVEN_RING).spectral_gap > 0.4
 
 
@@ -232,7 +232,7 @@ RING = topology.ring(8)
         (lambda: topology.Topology("nothing", ()), r"nothing has no rounds"),
     ],
 )
-def test_an_argument_that_can_not_work_is_refused_with_a_cure(make, message):
+def test_an_argument_that_cannot_work_is_rejected_with_a_suggested_fix(make, message):
     with pytest.raises(ValueError, match=message) as refusal:
         make()
     assert "\n" not in str(refusal.value)

@@ -43,7 +43,7 @@ def test_every_worker_and_every_link_is_drawn_once(name, size):
         assert arrows == (linked & ~linked.T).sum()
 
 
-def test_it_says_what_it_is_and_what_is_left_out():
+def test_a_drawing_has_a_caption_that_names_what_is_left_out():
     many = jd.topology.random_matching(8, 16, seed=0)
     picture, _ = drawn(many)
     texts = [text.text for text in picture.iter(f"{SVG}text")]

@@ -75,7 +75,7 @@ def test_completion_is_a_permutation_that_keeps_what_was_given(partial):
 
 
 @given(partials)
-def test_an_idle_worker_keeps_its_own_unless_somebody_listens_to_it(partial):
+def test_an_idle_worker_keeps_its_own_unless_it_is_a_source(partial):
     order, kept = partial
     source = np.where(kept, order, -1)
     full = complete(source)
@@ -97,7 +97,7 @@ def test_completion_leaves_what_it_was_given_unchanged():
         ([0, -2, 1], r"receiver 1 has sender -2, which is not in 0\.\.2; write -1"),
     ],
 )
-def test_what_is_no_part_of_a_permutation_is_refused(source, message):
+def test_an_invalid_partial_permutation_is_rejected(source, message):
     with pytest.raises(ValueError, match=message):
         complete(source)
 
@@ -108,7 +108,7 @@ def test_a_shift_is_recognized_with_its_length(size, by):
 
 
 @given(sizes.flatmap(lambda n: st.permutations(range(n))))
-def test_what_is_called_a_shift_is_one(source):
+def test_only_true_shifts_are_recognized(source):
     by = as_shift(source)
     shifted = [[(i - k) % len(source) for i in range(len(source))] for k in range(len(source))]
     assert (by is None) == (list(source) not in shifted)

@@ -40,7 +40,7 @@ def test_permutations_reproduce_the_matrix_exactly(name, n):
 
 
 @pytest.mark.parametrize(("name", "n"), _cases(SIZES))
-def test_directed_means_that_somebody_is_not_listened_back_to(name, n):
+def test_directed_means_that_a_link_has_no_reverse(name, n):
     graph = CATALOGUE[name](n)
     linked = [graph.matrix(step) != 0 for step in _steps(graph)]
     assert graph.directed == any((links != links.T).any() for links in linked)
@@ -51,7 +51,7 @@ def test_directed_means_that_somebody_is_not_listened_back_to(name, n):
 
 
 @pytest.mark.parametrize(("name", "n"), _cases(SIZES))
-def test_degree_is_the_most_others_anybody_listens_to(name, n):
+def test_degree_is_the_largest_in_degree(name, n):
     graph = CATALOGUE[name](n)
     listening = [
         [
@@ -74,7 +74,7 @@ def test_spectral_gap_is_that_of_the_product_over_a_period(name, n):
 
 
 @pytest.mark.parametrize("name", CATALOGUE)
-def test_repeated_mixing_brings_everybody_to_the_mean(name):
+def test_repeated_mixing_brings_every_worker_to_the_mean(name):
     graph = CATALOGUE[name](8)
     x = np.arange(8.0) ** 2
     for step in range(600):
@@ -100,7 +100,7 @@ def test_the_same_call_gives_an_equal_value(name):
 
 
 @pytest.mark.parametrize("name", CATALOGUE)
-def test_what_it_hands_out_is_read_only(name):
+def test_arrays_of_a_topology_are_read_only(name):
     graph = CATALOGUE[name](4)
     sources, weights = graph.permutations(0)
     for array in (
@@ -117,7 +117,7 @@ def test_what_it_hands_out_is_read_only(name):
 
 
 @pytest.mark.parametrize("name", CATALOGUE)
-def test_it_prints_its_name_size_degree_and_period(name):
+def test_a_topology_prints_its_name_size_degree_and_period(name):
     graph = CATALOGUE[name](8)
     text = f"{graph.name}: 8 workers, degree {graph.degree}, period {graph.period}"
     assert repr(graph) == text + (", directed" if graph.directed else "")
@@ -199,7 +199,7 @@ def test_a_builder_makes_the_graph_of_its_name(built, graph):
 
 
 @pytest.mark.parametrize(("rows", "columns"), [(1, 5), (2, 2), (2, 3), (3, 2), (3, 4), (5, 1)])
-def test_grids_and_tori_link_the_cells_beside_each_other(rows, columns):
+def test_grids_and_tori_link_adjacent_cells(rows, columns):
     for builder, periodic in ((topology.grid, False), (topology.torus, True)):
         graph = nx.grid_2d_graph(rows, columns, periodic=periodic)
         graph.remove_edges_from(list(nx.selfloop_edges(graph)))
@@ -262,7 +262,7 @@ def test_groups_are_dense_inside_and_linked_by_their_first_members():
 
 
 @given(st.integers(1, 30), st.integers(0, 29), st.integers(0, 1000))
-def test_random_regular_gives_everybody_the_same_number_of_neighbors(n, degree, seed):
+def test_random_regular_gives_every_worker_the_same_number_of_neighbors(n, degree, seed):
     degree = degree % n
     if n * degree % 2 or degree < min(2, n - 1):
         return

@@ -17,38 +17,38 @@ from jaxdist.topology.matcha import activation_probabilities, matchings
 
 
 @pytest.mark.parametrize("n", one_in(4, range(3, 40)))
-def test_spectral_gap_of_ring_and_path(n):
+def test_the_spectral_gap_of_ring_and_path_matches_its_closed_form(n):
     assert topology.ring(n).spectral_gap == pytest.approx(2 / 3 * (1 - math.cos(2 * math.pi / n)))
     assert topology.path(n).spectral_gap == pytest.approx(2 / 3 * (1 - math.cos(math.pi / n)))
 
 
 @pytest.mark.parametrize("n", range(1, 20))
-def test_spectral_gap_of_complete_and_star(n):
+def test_the_spectral_gap_of_complete_and_star_matches_its_closed_form(n):
     assert topology.complete(n).spectral_gap == 1.0
     assert topology.star(n).spectral_gap == pytest.approx(1 / n if n > 2 else 1)
 
 
 @pytest.mark.parametrize("bits", range(1, 8))
-def test_spectral_gap_of_the_hypercube(bits):
+def test_the_spectral_gap_of_the_hypercube_matches_its_closed_form(bits):
     assert topology.hypercube(2**bits).spectral_gap == pytest.approx(2 / (bits + 1))
 
 
 @pytest.mark.parametrize(("rows", "columns"), [(3, 3), (3, 4), (4, 4), (3, 7), (8, 5)])
-def test_spectral_gap_of_the_torus(rows, columns):
+def test_the_spectral_gap_of_the_torus_matches_its_closed_form(rows, columns):
     longer = max(rows, columns)
     gap = topology.torus(rows, columns).spectral_gap
     assert gap == pytest.approx(2 / 5 * (1 - math.cos(2 * math.pi / longer)))
 
 
 @pytest.mark.parametrize("n", one_in(5, [*range(2, 40), 4096, 4097]))
-def test_spectral_gap_of_the_exponential_graph(n):
+def test_the_spectral_gap_of_the_exponential_graph_matches_its_closed_form(n):
     bound = 2 / ((n - 1).bit_length() + 1)
     gap = topology.exponential(n).spectral_gap
     assert gap == pytest.approx(bound) if n % 2 == 0 else gap > bound + 1e-9
 
 
 @pytest.mark.parametrize("n", one_in(5, range(2, 40)))
-def test_spectral_gap_of_one_peer_exponential(n):
+def test_the_spectral_gap_of_one_peer_exponential_matches_its_closed_form(n):
     graph = topology.one_peer_exponential(n)
     second = max(
         math.prod(abs(math.cos(math.pi * k * 2**t / n)) for t in _steps(graph)) for k in range(1, n)

@@ -60,7 +60,7 @@ def test_devices_that_sum_in_pairs_get_the_same_bits(devices, size):
 
 
 @pytest.mark.parametrize("devices", [2, 4])
-def test_a_network_changes_no_bit_of_an_exchange(devices):
+def test_a_simulated_network_does_not_change_an_exchange(devices):
     values = np.random.default_rng(0).normal(size=(8, 40_000)).astype(np.float32)
     values[:, :4] = np.nan, -0.0, np.inf, 0.0
     mesh, source = default_mesh(8, jax.devices()[:devices]), np.roll(np.arange(8), 1)

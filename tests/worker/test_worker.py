@@ -56,7 +56,7 @@ def test_permute_takes_from_its_source(devices):
 
 
 @LAYOUTS
-def test_everybody_gets_the_same_mean_total_and_stack(devices):
+def test_every_worker_gets_the_same_mean_total_and_stack(devices):
     values = table(5)
 
     def all_three(i):
@@ -105,7 +105,7 @@ def test_exchange_transposes_senders_and_receivers(devices):
 
 
 @LAYOUTS
-def test_a_constant_is_everybodys_own(devices):
+def test_a_constant_counts_once_per_worker(devices):
     def constants(i):
         ones = jnp.ones(3)
         rest = (
@@ -185,7 +185,7 @@ def test_a_permutation_needs_one_row_per_device_and_color():
                 assert sorted(senders) == list(range(W // lanes))
 
 
-def test_a_shift_under_lanes_sends_only_the_rows_that_cross():
+def test_a_shift_with_several_workers_per_device_sends_only_the_rows_that_cross():
     mesh = jax.sharding.Mesh(np.array(jax.devices()[:2]), ("worker",))
     algorithm = jd.gossip(optax.sgd(0.1), jd.topology.one_peer_exponential(8))
     trainer = jd.execute(
@@ -199,17 +199,17 @@ def test_a_shift_under_lanes_sends_only_the_rows_that_cross():
 
 
 @pytest.mark.parametrize("name", ["mean", "sum", "all_gather", "reduce_scatter", "all_to_all"])
-def test_communication_outside_the_axis_is_refused(name):
+def test_communication_outside_the_axis_is_rejected(name):
     with pytest.raises(ValueError, match=r"outside a worker axis"):
         getattr(worker, name)(jnp.ones(8))
 
 
-def test_a_partial_permutation_is_refused():
+def test_a_partial_permutation_is_rejected():
     with pytest.raises(ValueError, match=r"not a permutation of 0\.\.7"):
         run(lambda i: worker.permute(i, [0, 0, 2, 3, 4, 5, 6, 7]), 2, workers=8)
 
 
-def test_a_vmap_of_ones_own_around_communication_is_refused():
+def test_a_custom_vmap_around_communication_is_rejected():
     def mapped(i):
         return jax.vmap(worker.mean)(jnp.ones((3, 2)) * i.astype(jnp.float32))
 

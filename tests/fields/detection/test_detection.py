@@ -35,7 +35,7 @@ def perfect():
 
 
 @pytest.mark.medium
-def test_a_model_that_reaches_the_targets_has_no_loss_and_finds_every_single_thing(perfect):
+def test_a_model_that_reaches_the_targets_has_no_loss_and_finds_every_object(perfect):
     assert max(map(float, jax.jit(detection_loss)(perfect, BATCH))) < 1e-3
     result = jax.jit(found_boxes)(perfect)
     assert (result.score[0] > 0.5).sum() == 2
@@ -44,7 +44,7 @@ def test_a_model_that_reaches_the_targets_has_no_loss_and_finds_every_single_thi
     assert result.label[0, order].tolist() == [2, 0]
 
 
-def test_what_is_said_in_a_crowd_does_not_count(perfect):
+def test_predictions_in_a_crowd_region_do_not_count(perfect):
     loss = jax.jit(detection_loss)
 
     def at(row, column):
@@ -56,7 +56,7 @@ def test_what_is_said_in_a_crowd_does_not_count(perfect):
 
 
 @pytest.mark.medium
-def test_a_mirrored_picture_has_mirrored_boxes():
+def test_a_mirrored_image_has_mirrored_boxes():
     image = np.zeros((8, 10, 10, 1), np.uint8)
     image[:, 2:5, 1:4] = 255
     batch = {"image": image, "box": np.tile(np.float32([0.1, 0.2, 0.4, 0.5]), (8, 1, 1))}
@@ -73,7 +73,7 @@ def precision(box, score, label, **truth):
     return average_precision({**BATCH, **results, **truth}, classes=CLASSES)
 
 
-def test_the_average_precision_is_what_one_counts_by_hand():
+def test_the_average_precision_matches_a_worked_example():
     """Two of the classes have a single thing: each counts for a half, the crowd for nothing."""
     right, wrong = BATCH["box"][0, :2], np.float32([[0, 0.8, 0.2, 1]])
     assert precision(right, [0.9, 0.8], [2, 0]) == {"ap50": 1, "ap": 1}
@@ -88,7 +88,7 @@ def test_the_average_precision_is_what_one_counts_by_hand():
     assert np.isnan(precision(right, [0.9, 0.8], [2, 0], crowd=only_crowds)["ap"])
 
 
-def test_true_boxes_are_drawn_beside_those_that_were_found():
+def test_true_boxes_are_drawn_next_to_those_that_were_found():
     results = {
         **BATCH,
         "image": np.full((1, 32, 32, 1), 255, np.uint8),
@@ -108,7 +108,7 @@ def test_true_boxes_are_drawn_beside_those_that_were_found():
     assert [has(detected, color) for color in range(4)] == [False, True, False, False]
 
 
-def test_what_is_missing_or_contradicts_is_refused(tmp_path):
+def test_missing_or_contradictory_arguments_are_rejected(tmp_path):
     def refused(message, *args, **options):
         with pytest.raises(jd.Refused, match=message):
             jd.tasks.detection(*args, **options)

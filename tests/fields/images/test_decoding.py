@@ -56,12 +56,12 @@ SAME = {
 
 
 @pytest.mark.parametrize("name", SAME)
-def test_a_picture_is_the_same_however_it_was_saved(name):
+def test_an_image_is_the_same_however_it_was_saved(name):
     np.testing.assert_allclose(SAME[name](), PLAIN, atol=6)
 
 
 @pytest.mark.parametrize(("kind", "dtype"), [("png", np.uint16), ("tiff", np.int32)])
-def test_of_two_grey_pictures_the_brighter_one_stays_brighter(kind, dtype):
+def test_of_two_grey_images_the_brighter_one_stays_brighter(kind, dtype):
     """Whatever the brightest pixel of each is: a quarter of white, and a little more."""
     white = np.iinfo(dtype).max
     made = []
@@ -73,7 +73,7 @@ def test_of_two_grey_pictures_the_brighter_one_stays_brighter(kind, dtype):
     assert made[2:] == [pytest.approx(128, abs=1), 255]
 
 
-def test_grey_that_is_far_from_white_is_told():
+def test_grey_that_is_far_from_white_is_reported():
     """Cameras store 12 bits in 16: a scale for such a picture alone would not fit the others."""
     with pytest.warns(
         UserWarning, match="white is 65535: .* multiply .* 16 if the brightest pixel has 4095"
@@ -100,7 +100,7 @@ def test_a_large_photograph_is_reduced_before_it_is_cut():
     np.testing.assert_allclose(decoded(large, "jpeg", quality=95), PLAIN, atol=8)
 
 
-def test_the_reason_is_given_for_what_is_no_picture(tmp_path):
+def test_the_reason_is_given_for_a_non_image_file(tmp_path):
     def reason(picture):
         with pytest.raises(decoding.Unreadable) as error:
             decoding.square(picture, whole, side=16)
@@ -114,7 +114,7 @@ def test_the_reason_is_given_for_what_is_no_picture(tmp_path):
     assert reason(tmp_path / "none.png") == "No such file or directory"
 
 
-def test_a_picture_is_known_by_its_name_or_its_first_bytes(tmp_path):
+def test_an_image_is_known_by_its_name_or_its_first_bytes(tmp_path):
     for name, picture in {"a.JPG": True, "b.txt": False, "c.jpg_large": True, "d": True}.items():
         file = tmp_path / name
         file.write_bytes(saved(FULL, "jpeg") if picture else b"a note")

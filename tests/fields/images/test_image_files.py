@@ -64,7 +64,7 @@ def test_train_can_be_a_class_of_the_current_folder(tmp_path, monkeypatch):
     assert all((train.folder / file).is_file() for file in train.files)
 
 
-def test_what_is_no_picture_is_left_out(tmp_path):
+def test_a_non_image_file_is_left_out(tmp_path):
     write(tmp_path, **{"a b": 5, "cafe\u0301 %s": 5, "empty": 0, ".cache": 2, "__MACOSX": 1})
     os.mkdir(os.fsencode(tmp_path) + b"/caf\xe9")
     (tmp_path / "a b" / "notes.txt").write_text("a note")
@@ -76,7 +76,7 @@ def test_what_is_no_picture_is_left_out(tmp_path):
     assert len(parts["train"]) + len(parts["test"]) == 12
 
 
-def test_a_folder_that_can_not_be_learned_is_refused(tmp_path, monkeypatch):
+def test_a_folder_that_cannot_be_learned_is_rejected(tmp_path, monkeypatch):
     def refused(message, folder=tmp_path, **options):
         with warnings.catch_warnings(action="ignore"), pytest.raises(jd.Refused, match=message):
             image_files.load(folder, **options)

@@ -41,7 +41,7 @@ def task_of(folder, **options):
     )
 
 
-def test_a_damaged_picture_is_named_and_another_takes_its_place(folder):
+def test_a_damaged_image_is_named_and_another_takes_its_place(folder):
     stream, (file, _) = task_of(folder).stream, damaged(folder)
     with pytest.warns(UserWarning, match=f"{file} is left out: ") as caught:
         batches = [stream.batch(step) for step in range(2)]  # an epoch
@@ -56,7 +56,7 @@ def test_a_damaged_picture_is_named_and_another_takes_its_place(folder):
         np.testing.assert_array_equal(part["image"], batch["image"][1:, 1:5])
 
 
-def test_damaged_test_pictures_do_not_count_and_do_not_change_the_batches(folder):
+def test_damaged_test_images_do_not_count_and_do_not_change_the_batches(folder):
     test = task_of(folder, test_batch_size=2).evaluations["test"]
     with pytest.warns(UserWarning, match="is left out"):
         batches = [*test.batches()]
@@ -65,7 +65,7 @@ def test_damaged_test_pictures_do_not_count_and_do_not_change_the_batches(folder
         assert (batch["image"].max((1, 2, 3)) // 100 == batch["label"]).all()
 
 
-def test_workers_of_a_site_are_tested_on_its_own_pictures(folder):
+def test_workers_of_a_site_are_tested_on_its_own_images(folder):
     """With several processes see tests/processes/test_image_sites.py."""
     task = task_of(folder, local=True, classes=CLASSES, test_batch_size=2)
     assert isinstance(task.stream, jd.data.ProcessLocal)
@@ -78,7 +78,7 @@ def test_workers_of_a_site_are_tested_on_its_own_pictures(folder):
         task_of(folder, local=True)
 
 
-def test_a_worker_without_intact_pictures_is_refused(folder, tmp_path):
+def test_a_worker_without_intact_images_is_rejected(folder, tmp_path):
     for name in CLASSES[:2]:
         (tmp_path / name).mkdir()
         for i in range(5):
@@ -93,7 +93,7 @@ def test_a_worker_without_intact_pictures_is_refused(folder, tmp_path):
 
 
 @pytest.mark.medium
-def test_the_metadata_are_enough_to_name_the_class_of_a_new_picture(folder):
+def test_the_metadata_are_enough_to_name_the_class_of_a_new_image(folder):
     task = task_of(folder, workers=1, batch_size=12, augment=())
 
     @jax.jit
@@ -114,7 +114,7 @@ def test_the_metadata_are_enough_to_name_the_class_of_a_new_picture(folder):
 
 
 @pytest.mark.medium
-def test_the_config_mirrors_pictures_unless_left_and_right_differ(folder, tmp_path):
+def test_the_config_mirrors_images_unless_left_and_right_differ(folder, tmp_path):
     prepared_sets.write_vit(tmp_path / "vit")
     experiment = runpy.run_path(str(runs.ROOT / "configs" / "image_folder.py"))["experiment"]
     options = {"folder": folder, "pretrained": str(tmp_path / "vit"), "side": 16}

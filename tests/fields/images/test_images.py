@@ -111,7 +111,7 @@ def test_digits_train_each_model(model):
     assert loss.shape == ()
 
 
-def test_an_unknown_model_of_digits_is_refused_with_the_known_ones():
+def test_an_unknown_model_of_digits_is_rejected_with_the_known_ones():
     with pytest.raises(jd.Refused, match=r"model='vgg'.*mlp, resnet, vit, inception"):
         jd.tasks.digits(4, model="vgg")
 

@@ -221,12 +221,12 @@ def test_dates_yes_and_percents_of_a_workbook_are_read_as_in_training(tmp_path):
         ),
     ],
 )
-def test_a_file_that_does_not_fit_is_refused(tmp_path, rows, words):
+def test_a_file_that_does_not_fit_is_rejected(tmp_path, rows, words):
     with pytest.raises(jd.Refused, match=words):
         jd.tasks.predict_file(loans(), saved(tmp_path / "a.csv", rows))
 
 
-def test_pictures_have_their_names_and_a_broken_one_its_problem(tmp_path):
+def test_predictions_name_each_image_and_the_error_of_a_broken_one(tmp_path):
     for name, grey in {
         "dark/1.png": 0,
         "dark/2.png": 200,
@@ -252,7 +252,7 @@ def test_pictures_have_their_names_and_a_broken_one_its_problem(tmp_path):
     ]
 
 
-def test_sounds_are_written_down(tmp_path):
+def test_audio_files_are_transcribed(tmp_path):
     soundfile.write(tmp_path / "1.wav", np.sin(np.arange(4000) / 5), 8000)
     (tmp_path / "1.txt").write_text("A b")
     (tmp_path / "2.wav").write_bytes(b"RIFF")

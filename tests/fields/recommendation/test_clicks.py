@@ -21,12 +21,12 @@ def test_clicks_are_as_frequent_as_their_probabilities_say():
 
 
 @pytest.mark.parametrize("numbers", [{"train": 0}, {"rows": ()}, {"rows": (5, 0)}])
-def test_impossible_numbers_are_refused(numbers):
+def test_impossible_numbers_are_rejected(numbers):
     with pytest.raises(jd.Refused, match="expected positive numbers"):
         jd.data.clicks.synthetic(**{"train": 10, "test": 10, **numbers})
 
 
-def test_tables_smaller_than_the_data_are_refused():
+def test_tables_smaller_than_the_data_are_rejected():
     with pytest.raises(jd.Refused, match=r"rows=jd\.data\.clicks\.ROWS"):
         jd.tasks.clicks(2, model=jd.models.DLRM(rows=(3,) * 26))
 

@@ -133,6 +133,6 @@ def test_bfloat16_changes_the_logits_little_and_leaves_them_float32(standard_pro
         ((5, 3), jnp.zeros((2, 4)), jnp.zeros((2, 2)), r"astype\(jnp.int32\)"),
     ],
 )
-def test_impossible_inputs_are_refused(rows, dense, category, message):
+def test_impossible_inputs_are_rejected(rows, dense, category, message):
     with pytest.raises(jd.Refused, match=message):
         DLRM(rows).init(jax.random.key(0), dense, category)

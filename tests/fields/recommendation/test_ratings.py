@@ -22,7 +22,7 @@ def test_every_user_rates_each_item_once_in_either_set():
 
 
 @pytest.mark.parametrize("counts", [{"rated": 10, "held_out": 10}, {"rated": 500}, {"users": 0}])
-def test_impossible_numbers_are_refused(counts):
+def test_impossible_numbers_are_rejected(counts):
     with pytest.raises(Refused, match="held_out < rated <= items"):
         jd.data.ratings.synthetic(**counts)
 

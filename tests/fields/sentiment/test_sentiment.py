@@ -61,7 +61,7 @@ def test_sentences_are_held_out_by_document_and_sources_stay_apart(archive, monk
     assert [len(shard) for shard in alone.stream.shards] == [32]
 
 
-def test_metrics_compare_with_the_people_for_all_and_for_each_source(archive):
+def test_metrics_compare_with_the_labels_for_all_and_for_each_source(archive):
     task = jd.tasks.sentiment(archive)
     right = evaluated(task, lambda batch: batch["label"] / 2)
     assert right == pytest.approx(
@@ -101,7 +101,7 @@ def test_new_reviews_are_judged_by_what_was_learned_from_own_ones(label, expecte
 
 
 @pytest.mark.medium
-def test_what_a_message_says_is_an_option_of_the_config(tmp_path, capsys, standard_promotion):
+def test_options_named_in_messages_are_options_of_the_config(tmp_path, capsys, standard_promotion):
     file = tmp_path / "reviews.csv"
     rows = [f"Séjour {x}{y} à Genève;{i}" for i, (x, y) in enumerate(product("abcdefg", repeat=2))]
     file.write_text("\n".join(["text;label", *rows, "Nul;unrated"]), "cp1252")
@@ -151,7 +151,7 @@ def test_a_pretrained_model_gets_a_new_layer_and_may_stay_as_it_is(tmp_path, arc
         ({"layers": "last"}, "with a pretrained model"),
     ],
 )
-def test_what_can_not_be_read_is_one_line(tmp_path, monkeypatch, options, message):
+def test_unreadable_input_gives_a_one_line_error(tmp_path, monkeypatch, options, message):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "other.tar.gz").write_bytes(b"no archive")
     with pytest.raises(jd.Refused, match=message) as refused:

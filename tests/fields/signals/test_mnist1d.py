@@ -58,7 +58,7 @@ def test_shuffling_applies_one_permutation_to_all_signals(monkeypatch):
     np.testing.assert_array_equal(plain.test_labels, shuffled.test_labels)
 
 
-def test_the_signals_can_not_be_written_to(few):
+def test_the_signals_cannot_be_written_to(few):
     for shuffled in (False, True):
         with pytest.raises(ValueError, match="read-only"):
             mnist1d.load(shuffled=shuffled).train_signals[0] = 0

@@ -21,7 +21,7 @@ def test_every_model_takes_a_step_on_several_devices(model, standard_promotion):
     assert float(second["loss"]) < float(first["loss"])
 
 
-def test_an_unknown_model_is_refused_with_the_known_ones():
+def test_an_unknown_model_is_rejected_with_the_known_ones():
     with pytest.raises(jd.Refused, match=r"model='lstm'.*linear, mlp, cnn, gru"):
         jd.tasks.signals(4, model="lstm")
 

@@ -48,7 +48,7 @@ def test_the_loss_of_a_window_is_the_sum_of_those_of_its_recordings():
 
 
 @pytest.mark.medium
-def test_what_is_heard_in_a_recording_does_not_depend_on_those_beside_it(recordings):
+def test_the_transcript_of_a_recording_does_not_depend_on_the_rest_of_its_batch(recordings):
     task = jd.tasks.speech(recordings, workers=1, seconds=2)
     params = task.init(jax.random.key(0))
     draw = np.random.default_rng(0)
@@ -72,7 +72,7 @@ def perfect(inputs):
     return np.eye(6)[np.where(segment == 0, END, classes).astype(int)]
 
 
-def test_new_recordings_are_written_down_in_their_order(recordings):
+def test_new_recordings_are_transcribed_in_their_order(recordings):
     model = SimpleNamespace(
         metadata={"letters": LETTERS, "rate": 8000, "seconds": 2}, predict=perfect
     )
@@ -118,7 +118,7 @@ def test_texts_of_the_test_are_not_in_training_unless_they_are_commands(recordin
 
 
 @pytest.mark.slow
-def test_tones_are_learned_and_written_down_by_the_saved_model(
+def test_tones_are_learned_and_transcribed_by_the_saved_model(
     recordings, tmp_path, standard_promotion
 ):
     task = jd.tasks.speech(

@@ -87,7 +87,7 @@ def test_new_rows_have_the_names_that_columns_got_in_training(tmp_path):
     )
 
 
-def test_a_single_column_may_stand_beside_the_names_of_rows(tmp_path):
+def test_a_single_column_may_stand_next_to_the_names_of_rows(tmp_path):
     table = TABLE.set_index("shop")["rating"]
     file = saved(tmp_path, table.rename_axis(None).to_csv())
     assert columns(file) == {"column 1": ["north", "south", "west"], "rating": ["5", "3", "4"]}
@@ -141,7 +141,7 @@ REFUSED = {
 
 
 @pytest.mark.parametrize("name", REFUSED)
-def test_what_is_no_clear_table_is_refused_with_its_line(name, tmp_path):
+def test_an_ambiguous_table_is_rejected_with_its_line_number(name, tmp_path):
     text, message = REFUSED[name]
     with pytest.raises(jd.Refused, match=message):
         files.read(saved(tmp_path, text), ["rating"])
@@ -199,7 +199,7 @@ WHOLE = {
 
 
 @pytest.mark.parametrize("ending", WHOLE)
-def test_half_a_download_is_refused_by_name(ending, tmp_path):
+def test_a_truncated_download_is_rejected_by_name(ending, tmp_path):
     file = tmp_path / f"table.{ending}"
     file.write_bytes(WHOLE[ending])
     assert [float(x) for x in columns(file)["rating"]] == [5, 3, 4]
@@ -223,7 +223,7 @@ def test_merged_cells_stand_in_each_of_their_rows(tmp_path):
     }
 
 
-def test_formulas_that_no_program_has_computed_are_refused(tmp_path):
+def test_formulas_that_no_program_has_computed_are_rejected(tmp_path):
     book = openpyxl.load_workbook(io.BytesIO(excel(TABLE.assign(twice="=B2*2"))))
     book.create_sheet("notes")
     book.save(tmp_path / "table.xlsx")
@@ -233,7 +233,7 @@ def test_formulas_that_no_program_has_computed_are_refused(tmp_path):
         columns(tmp_path / "table.xlsx")
 
 
-def test_totals_are_no_rows_and_brands_are(tmp_path):
+def test_total_rows_are_dropped_and_brands_named_total_are_kept(tmp_path):
     loans = pd.DataFrame(
         {"shop": ["north", "south"] * 20, "size": range(40), "sales": range(1, 41)}
     )
@@ -338,7 +338,7 @@ def test_the_right_code_page_is_among_the_first(tmp_path, encoding, town):
     assert any(x.startswith(repr(encoding)) and town[-4:] in x for x in first)
 
 
-def test_files_that_systems_put_beside_tables_are_none(tmp_path):
+def test_files_that_systems_put_next_to_tables_are_ignored(tmp_path):
     for name in ("Thumbs.db", "desktop.ini", "_SUCCESS", ".DS_Store", "~$table.xlsx"):
         (tmp_path / name).write_bytes(b"\0\1\2")
     saved(tmp_path, TABLE.to_csv())

@@ -89,7 +89,7 @@ def test_a_number_is_predicted_in_its_unit():
     assert row["price"] == pytest.approx(1000 * (7 - 5 + 3) + 5000, rel=0.01)
 
 
-def test_new_rows_that_do_not_tell_their_style_are_read_as_told():
+def test_new_rows_with_an_ambiguous_format_are_read_in_the_given_format():
     table = {"x": [float(i % 7) for i in range(80)], "bad": [0, 1] * 40}
     made = jd.tasks.table(table, label="bad", hidden=())
     seen = []
@@ -156,7 +156,7 @@ def test_a_line_for_each_column_says_how_it_was_read(tmp_path, capsys, standard_
     assert lines[-1].endswith("missing (None)")
 
 
-def test_the_config_says_in_one_line_what_it_needs(capsys):
+def test_the_config_names_missing_options_in_a_one_line_error(capsys):
     assert main.main(["check", str(runs.CONFIGS / "table.py")]) == 2
     assert "--file loans.csv --label defaulted" in capsys.readouterr().err
 

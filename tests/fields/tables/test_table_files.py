@@ -221,7 +221,7 @@ def test_the_dash_of_amounts_in_excel_is_zero():
     assert made.columns.names == ("x",)
 
 
-def test_rooms_with_an_e_are_names_and_not_numbers():
+def test_room_numbers_with_an_e_are_names_and_not_numbers():
     rooms = [f"{floor}E{room:02}" for floor in (1, 2, 3) for room in range(1, 11)] * 7
     made = load({"room": rooms, "bad": [0, 1] * 105}, label="bad", by=None)
     assert made.columns.described[0].kind == "text"
@@ -243,7 +243,7 @@ def test_north_and_south_are_not_yes_and_no():
     )
 
 
-def test_none_is_a_class_and_na_is_one_if_told():
+def test_none_is_a_class_and_na_is_one_on_request():
     table = {"x": range(90), "damage": ["None", "roof", "NA"] * 30}
     assert load(table, label="damage", by=None).label.classes == ("None", "roof")
     made = load(table, label="damage", by=None, categories=["damage"])
@@ -278,7 +278,7 @@ def test_processes_that_tell_each_other_sums_fit_the_columns_of_all_rows(expecte
     np.testing.assert_allclose(joined, expected.features[order], atol=1e-5)
 
 
-def test_what_few_rows_have_stays_at_their_site_and_becomes_no_input():
+def test_rare_categories_stay_at_their_site_and_become_no_input():
     names = [f"customer {i}" for i in range(ROWS - 4)] + ["Meier"] * 4
     bonus = [None] * (ROWS - 4) + [4711.5] * 4
     sent = []
@@ -341,7 +341,7 @@ REFUSED = {
 
 
 @pytest.mark.parametrize("kind", REFUSED)
-def test_what_may_mean_several_things_is_refused_with_its_line(kind, tmp_path):
+def test_an_ambiguous_cell_is_rejected_with_its_line_number(kind, tmp_path):
     text, message = REFUSED[kind]
     file = tmp_path / "loans.csv"
     file.write_bytes(text if isinstance(text, bytes) else text.encode())
@@ -389,7 +389,7 @@ def test_units_must_be_the_same_in_all_files():
         columns.features({"share": "50"})
 
 
-def test_files_with_other_kinds_of_cells_are_refused():
+def test_files_with_other_kinds_of_cells_are_rejected():
     draw = np.random.default_rng(0)
     north = {"income": draw.normal(size=40), "bad": [0, 1] * 20}
     south = {"income": ["high", "low"] * 20, "bad": [0, 1] * 20}

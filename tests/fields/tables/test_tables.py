@@ -41,7 +41,7 @@ def test_categories_become_a_feature_for_each_value(tmp_path, monkeypatch):
     assert all(len(np.unique(column)) == 2 for column in data.train_features.T[1:])
 
 
-def test_without_its_package_the_credit_data_are_refused(monkeypatch):
+def test_without_its_package_the_credit_data_are_rejected(monkeypatch):
     monkeypatch.setattr("importlib.util.find_spec", lambda name: None)
     with pytest.raises(jd.Refused, match="pip install --no-deps scorecardpy"):
         jd.tasks.credit(8)

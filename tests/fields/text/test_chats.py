@@ -114,7 +114,7 @@ def test_a_malformed_line_is_named(tmp_path, line, message):
         task_of(tmp_path / "a.jsonl", template=template)
 
 
-def test_what_cannot_be_trained_on_is_refused(tmp_path):
+def test_invalid_training_data_is_rejected(tmp_path):
     file = write_chats(tmp_path / "a.jsonl", [CHAT] * 3)
     (tmp_path / "a.json").write_text(json.dumps([{"messages": CHAT}], indent=1))
     with pytest.raises(jd.Refused, match="line 1 of .*a.json is not a whole JSON object"):

@@ -46,7 +46,7 @@ def perplexity_of(params, windows):
 
 
 @pytest.mark.medium
-def test_the_perplexity_is_that_before_and_after(task_of, params):
+def test_the_perplexity_is_reported_before_and_after_fine_tuning(task_of, params):
     task = task_of(test_windows=5)
     evaluation = task.evaluations["test"]
     (batch,) = evaluation.batches()
@@ -80,7 +80,7 @@ def test_a_model_that_was_tuned_is_written_as_it_was_read(task_of, params, tmp_p
         jd.models.save_pretrained(tmp_path, SimpleNamespace(params=params, metadata={}))
 
 
-def test_what_does_not_fit_is_refused(tmp_path, task_of):
+def test_incompatible_settings_are_rejected(tmp_path, task_of):
     with pytest.raises(jd.Refused, match="a token for every token of the tokenizer; .*=287"):
         jd.tasks.text(2, tokenizer=tokenizer(), file=tmp_path / "novel.txt")
     with pytest.raises(jd.Refused, match="the model is a MLP: expected a jd.models.GPT"):

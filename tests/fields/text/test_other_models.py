@@ -135,6 +135,6 @@ def test_a_model_without_a_mask_gets_one_chat_in_each_row(tmp_path, shard):
         ({"model": Linen(), "context": None}, "write context=1024"),
     ],
 )
-def test_a_model_that_gives_no_logits_is_refused(shard, options, message):
+def test_a_model_that_gives_no_logits_is_rejected(shard, options, message):
     with pytest.raises(jd.Refused, match=message):
         jd.tasks.text(1, **{**shard, **options})

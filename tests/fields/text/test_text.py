@@ -117,7 +117,7 @@ def test_each_byte_that_is_written_follows_from_the_last_bytes_of_the_context():
     assert letters == bytes(expected[1:]).decode()
 
 
-def test_what_can_not_be_trained_on_is_refused(tmp_path, file):
+def test_invalid_training_data_is_rejected(tmp_path, file):
     with pytest.raises(jd.Refused, match="vocabulary=17.*vocabulary=256"):
         jd.tasks.text(2, model=GPT(vocabulary=17))
     with pytest.raises(jd.Refused, match="nothing' cannot be read"):
@@ -131,7 +131,7 @@ def test_what_can_not_be_trained_on_is_refused(tmp_path, file):
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-32", "utf-16-le"])
-def test_a_text_of_windows_is_that_of_unix(tmp_path, encoding):
+def test_crlf_line_endings_give_the_same_text(tmp_path, encoding):
     """Otherwise every other byte of it is zero, and no line is empty."""
     content = "Größe\n\nzwei Zeilen\nund mehr\n\n" * 20
     (tmp_path / "unix").write_bytes(content.encode())

@@ -51,7 +51,7 @@ def test_documents_follow_one_another_and_none_is_padded(tmp_path, load):
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-32", "utf-16-le", "cp1252"])
-def test_a_text_of_windows_has_the_tokens_of_one_of_unix(tmp_path, load, encoding):
+def test_crlf_line_endings_give_the_same_tokens(tmp_path, load, encoding):
     (tmp_path / "unix.txt").write_text(LETTERS, "utf-8")
     (tmp_path / "windows.txt").write_bytes(LETTERS.replace("\n", "\r\n").encode(encoding))
     given = {"encoding": encoding} if encoding == "cp1252" else {}
@@ -74,7 +74,7 @@ def test_a_broken_letter_of_utf8_can_be_replaced(tmp_path, load):
     assert load(tmp_path / "a.txt", encoding="utf-8").tolist() == of("\nGröße\n\ufffd\näöü")
 
 
-def test_what_is_no_text_is_refused(tmp_path, load):
+def test_a_non_text_file_is_rejected(tmp_path, load):
     def refused(message, file, **options):
         with pytest.raises(jd.Refused, match=message):
             load(tmp_path / file, **options)

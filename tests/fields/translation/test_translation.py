@@ -136,7 +136,7 @@ def test_held_out_texts_are_in_no_language_of_the_training(task):
     assert (rows["weight"] > 0).sum() == tokens
 
 
-def test_the_translations_of_people_have_the_best_chrf(task):
+def test_the_reference_translations_have_the_best_chrf(task):
     test = task.evaluations["test"]
     (batch,) = test.batches()
     texts = parallel_texts.held_out({"de": GERMAN, "fr": FRENCH})
@@ -237,7 +237,7 @@ def test_texts_in_a_row_and_tokens_one_by_one_have_the_logits_of_whole_texts():
         ({"file": "texts.tsv", "languages": ["de", "fr"], "workers": 3}, "one for each language"),
     ],
 )
-def test_what_can_not_be_read_is_one_line(tmp_path, monkeypatch, options, message):
+def test_unreadable_input_gives_a_one_line_error(tmp_path, monkeypatch, options, message):
     monkeypatch.chdir(tmp_path)
     write_table(tmp_path)
     (tmp_path / "a.en").write_text("Save\nDelete")

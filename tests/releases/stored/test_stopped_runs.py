@@ -44,7 +44,7 @@ def _as_users_have_it(tmp_path, monkeypatch, standard_promotion):
 
 @pytest.mark.parametrize(("release", "name"), STOPPED)
 @pytest.mark.slow
-def test_a_stopped_run_opens_and_goes_on_as_if_nobody_had_stopped_it(release, name, tmp_path):
+def test_a_stopped_run_opens_and_resumes_like_an_uninterrupted_run(release, name, tmp_path):
     run, config = unpack(release, name, tmp_path)
     then, begun = expected(release)[name], lines(run)
     assert_same(then["lines"][: len(begun)], begun)
@@ -73,7 +73,7 @@ def test_an_exported_model_of_a_table_predicts_new_rows(release, tmp_path):
 
 @pytest.mark.parametrize(("release", "folder"), JOINT)
 @pytest.mark.slow
-def test_stopped_jobs_that_meet_in_a_folder_go_on_together(release, folder, tmp_path):
+def test_stopped_sites_that_meet_in_a_folder_resume_together(release, folder, tmp_path):
     jobs = {name: unpack(release, name, tmp_path)[0] for name in MEETINGS[folder][2]}
     unpack(release, folder, tmp_path)
     for name, run in jobs.items():

@@ -70,7 +70,7 @@ def test_the_state_of_every_method_is_made_from_that_of_every_release(release, l
     assert not wrong, "a leaf has changed: add a rule to jaxdist/checkpoint/migrations.py"
 
 
-def test_a_leaf_that_is_renamed_retyped_or_added_without_a_rule_is_seen():
+def test_a_leaf_that_is_renamed_retyped_or_added_without_a_migration_is_detected():
     saved = [["step", [], "int32"], ["local.params", [8, 5], "float32"]]
     for changed in (["local.point", [8, 5], "float32"], ["local.params", [8, 5], "bfloat16"]):
         assert complaints(saved, [saved[0], changed], stored_format=2)
@@ -89,7 +89,7 @@ class Last(NamedTuple):
 
 @pytest.mark.medium
 @pytest.mark.parametrize("wrapped", [False, True], ids=["plain", "with untrained entries"])
-def test_rules_of_several_formats_follow_one_another(wrapped, tmp_path, monkeypatch):
+def test_migrations_of_several_formats_follow_one_another(wrapped, tmp_path, monkeypatch):
     """A leaf is renamed, halved and renamed again, another is added; a new step is left as it is."""
     rules = {
         **migrations.RULES,

@@ -52,7 +52,7 @@ def test_a_checkpoint_holds_the_parameters_that_it_held(release, place, tmp_path
 @pytest.mark.parametrize("release", RELEASES)
 @pytest.mark.parametrize("family", FAMILIES)
 @pytest.mark.slow
-def test_a_killed_run_goes_on_as_if_nobody_had_killed_it(release, family, tmp_path):
+def test_a_killed_run_resumes_like_an_uninterrupted_run(release, family, tmp_path):
     run, config = unpack(release, family, tmp_path)
     then = expected(release)[family]
     assert_same(then["lines"][:STOP], lines(run)[:STOP])
@@ -76,7 +76,7 @@ def test_a_killed_run_goes_on_as_if_nobody_had_killed_it(release, family, tmp_pa
 
 @pytest.mark.parametrize("release", LATER)
 @pytest.mark.slow
-def test_a_script_a_sweep_and_a_comparison_go_on(release, tmp_path):
+def test_a_script_a_sweep_and_a_comparison_resume(release, tmp_path):
     run, config = unpack(release, "script", tmp_path)
     assert script(run, config, method_name="local", steps=STEPS) == STEPS
     assert_same(expected(release)["script"], lines(run))

@@ -44,7 +44,7 @@ def job(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_job_that_comes_when_the_others_have_ended_gets_their_model(job):
+def test_a_site_that_comes_when_the_others_have_ended_gets_their_model(job):
     first = job(0, deadline=0)()
     np.testing.assert_array_equal(job(1)(), first)
 
@@ -61,7 +61,7 @@ def test_a_new_run_takes_no_steps_of_an_earlier_one(tmp_path, job):
     np.testing.assert_array_equal(job(0, jobs=1, run="new")(), job(0, jobs=1)())
 
 
-def test_a_resumed_job_may_wait_for_another_time_in_another_folder(tmp_path):
+def test_a_resumed_site_may_wait_for_another_time_in_another_folder(tmp_path):
     def compared(*options):
         made = config_file.read(str(runs.CONFIGS / "digits_joint.py"), ["--job", "1", *options])
         run_folder.check(tmp_path, **config_file.record_fields(made))
@@ -76,7 +76,7 @@ def test_a_resumed_job_may_wait_for_another_time_in_another_folder(tmp_path):
 
 
 @pytest.mark.medium
-def test_a_job_whose_folder_has_lost_the_training_is_refused(tmp_path, job):
+def test_a_site_whose_folder_has_lost_the_training_is_rejected(tmp_path, job):
     job(0, deadline=0, s6=stops)()
     (tmp_path / "joint").rename(tmp_path / "elsewhere")
     with pytest.raises(Refused, match="joint does not hold the training of .*0: mount its disk"):
@@ -87,7 +87,7 @@ def test_a_job_whose_folder_has_lost_the_training_is_refused(tmp_path, job):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("steps", [(3, 2), (2, 3), (2, 2)], ids=str)
-def test_jobs_that_were_apart_end_with_one_model(tmp_path, job, steps):
+def test_sites_that_were_apart_end_with_one_model(tmp_path, job, steps):
     """Each has a copy of the folder for a while, as if the network between their disks was cut."""
     joint_jobs.together(job(0, s3=stops), job(1, s3=stops))
     shutil.copytree(tmp_path / "joint", tmp_path / "copy")
@@ -100,7 +100,7 @@ def test_jobs_that_were_apart_end_with_one_model(tmp_path, job, steps):
 
 
 @pytest.mark.slow
-def test_of_jobs_that_began_apart_the_one_that_is_behind_takes_over_the_model(tmp_path, job):
+def test_of_sites_that_began_apart_the_one_that_is_behind_takes_over_the_model(tmp_path, job):
     job(0, deadline=0, root="unmounted", s6=stops)()
     job(1, deadline=0, s9=stops)()
     left, right = joint_jobs.together(job(0), job(1))
@@ -108,7 +108,7 @@ def test_of_jobs_that_began_apart_the_one_that_is_behind_takes_over_the_model(tm
 
 
 @pytest.mark.slow
-def test_of_jobs_that_began_apart_the_one_that_is_ahead_is_refused_or_leads(tmp_path, job):
+def test_of_sites_that_began_apart_the_one_that_is_ahead_is_rejected_or_leads(tmp_path, job):
     job(0, deadline=0, root="unmounted", s9=stops)()
     job(1, deadline=0, s6=stops)()
     with pytest.raises(Refused, match="0 has taken 3 outer steps in another training than that in"):
@@ -129,7 +129,7 @@ def test_of_jobs_that_began_apart_the_one_that_is_ahead_is_refused_or_leads(tmp_
 
 
 @pytest.mark.slow
-def test_a_damaged_message_stops_nobody(tmp_path, job):
+def test_a_damaged_message_stops_no_site(tmp_path, job):
     root, lines = tmp_path / "joint", []
 
     def damages():
@@ -154,7 +154,7 @@ def test_a_message_with_the_arrays_of_an_earlier_release_is_written_again(tmp_pa
 
 
 @pytest.mark.slow
-def test_a_folder_that_is_renamed_ends_the_jobs_which_go_on_when_it_is_back(tmp_path, job):
+def test_a_folder_that_is_renamed_ends_the_sites_which_continue_when_it_is_back(tmp_path, job):
     root = tmp_path / "joint"
     moved = tmp_path / "moved"
     with pytest.raises(NoRoom, match="the lock of .*joint/jobs/0 is gone"):
@@ -166,7 +166,7 @@ def test_a_folder_that_is_renamed_ends_the_jobs_which_go_on_when_it_is_back(tmp_
 
 
 @pytest.mark.slow
-def test_only_what_somebody_may_need_is_kept(tmp_path, job):
+def test_only_rounds_that_a_site_may_need_are_kept(tmp_path, job):
     """A killed job repeats the steps since its checkpoint, and one that was away takes an outer state."""
     root, counts, last, every = tmp_path / "joint", [], 24, 6
     given = {"steps": last * PERIOD, "save_every": every * PERIOD}
@@ -191,7 +191,7 @@ def test_only_what_somebody_may_need_is_kept(tmp_path, job):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
-def test_jobs_end_with_one_model_whatever_happens(tmp_path, job, seed):
+def test_sites_end_with_one_model_whatever_happens(tmp_path, job, seed):
     """Four jobs are killed and slow at any time, wait for each other or not, and damage messages."""
     last = 16
 

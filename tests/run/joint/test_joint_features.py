@@ -191,7 +191,7 @@ def test_sites_share_averaged_statistics_and_keep_infinite_masks(decay):
 
 
 @pytest.mark.medium
-def test_a_bad_site_that_was_late_has_one_vote_and_a_damaged_late_message_stops_nobody(tmp_path):
+def test_a_bad_site_that_was_late_has_one_vote_and_a_damaged_late_message_stops_no_site(tmp_path):
     """The test writes the messages of sites 1 to 3, and site 0 does not move by itself."""
     shared, lines = Shared(tmp_path / "joint"), []
 

@@ -49,7 +49,9 @@ def expected(members, topology):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("topology", [jd.topology.ring(JOBS), PAIRS], ids=lambda graph: graph.name)
-def test_a_trace_of_absences_equals_a_recursion(tmp_path, x64, standard_promotion, topology):
+def test_training_with_absent_sites_equals_the_reference_recursion(
+    tmp_path, x64, standard_promotion, topology
+):
     """Rounds 3 and 4 are without job 3, which is stopped and started."""
     root, every = tmp_path / "joint", range(JOBS)
     job = trains(tmp_path, topology, steps=6 * PERIOD)
@@ -77,7 +79,7 @@ def test_a_trace_of_absences_equals_a_recursion(tmp_path, x64, standard_promotio
 
 
 @pytest.mark.slow
-def test_before_the_last_round_each_job_has_a_model_of_its_own(tmp_path, x64, standard_promotion):
+def test_before_the_last_round_each_site_has_a_model_of_its_own(tmp_path, x64, standard_promotion):
     ring = jd.topology.ring(JOBS)
     job = trains(tmp_path, ring, steps=3 * PERIOD)
     joint_jobs.together(*(job(number, s6=stops) for number in range(JOBS)))
@@ -88,7 +90,7 @@ def test_before_the_last_round_each_job_has_a_model_of_its_own(tmp_path, x64, st
     assert read == [2 * 2 * 8] * 2, "two neighbors, and two numbers of each"
 
 
-def test_who_came_too_late_follows_its_neighbors_or_else_all():
+def test_a_late_site_follows_its_neighbors_or_else_all():
     joint = jd.Joint("memory://x", job=0, jobs=5, topology=jd.topology.ring(5))
     weights = neighbors.weights_of_members
     assert weights(joint, 1, [1, 2, 4], last=9) == pytest.approx({1: 1 / 3, 4: 1 / 3})
@@ -106,7 +108,7 @@ def test_who_came_too_late_follows_its_neighbors_or_else_all():
     ],
     ids=lambda graph: graph.name,
 )
-def test_whoever_is_away_the_mean_of_the_others_stays(graph):
+def test_whichever_site_is_absent_the_mean_of_the_others_stays(graph):
     for round, members in itertools.product((1, 2, 3), MEMBERS):
         total = dict.fromkeys(members, 0.0)
         for job in members:
@@ -118,7 +120,7 @@ def test_whoever_is_away_the_mean_of_the_others_stays(graph):
         assert total == pytest.approx(dict.fromkeys(members, 1.0))
 
 
-def test_a_graph_over_which_jobs_can_not_average_is_refused():
+def test_a_graph_over_which_sites_cannot_average_is_rejected():
     def refused(message, topology, algorithm=None):
         joint = jd.Joint("memory://x", job=0, jobs=4, topology=topology)
         rule = optax.sgd(0.1)

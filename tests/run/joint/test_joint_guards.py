@@ -31,7 +31,7 @@ def diloco(reducer):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("rule", "given"), [("centered_clipping", (0.2, 2)), ("krum", (1,))])
-def test_jobs_of_one_worker_take_the_robust_steps_of_one_job(tmp_path, rule, given):
+def test_sites_of_one_worker_take_the_robust_steps_of_one_run(tmp_path, rule, given):
     algorithm = diloco(getattr(jd.robust, rule)(*given))
     ends = joint_jobs.together(*(job(tmp_path, j, algorithm, jobs=WORKERS) for j in range(WORKERS)))
     rules = {"inner": inner.sgd(0.1), "outer": inner.sgd(1.0), "mean": robust.reducer(rule, *given)}
@@ -40,7 +40,7 @@ def test_jobs_of_one_worker_take_the_robust_steps_of_one_job(tmp_path, rule, giv
 
 
 @pytest.mark.slow
-def test_a_job_that_comes_late_follows_the_robust_steps(tmp_path):
+def test_a_site_that_comes_late_follows_the_robust_steps(tmp_path):
     algorithm = diloco(jd.robust.centered_clipping(0.2))
     first = job(
         tmp_path, 0, algorithm, deadline_seconds=0, events={2 * PERIOD + 1: joint_jobs.stops}
@@ -64,7 +64,7 @@ BOUNDED = {
         pytest.param("centered_clipping", 1e9, marks=pytest.mark.slow),
     ],
 )
-def test_a_strange_message_moves_the_model_no_further_than_its_bound(tmp_path, name, lie):
+def test_an_outlier_update_moves_the_model_no_further_than_its_bound(tmp_path, name, lie):
     """The test writes the message of job 1 itself."""
 
     def trained(root, value):
@@ -78,7 +78,7 @@ def test_a_strange_message_moves_the_model_no_further_than_its_bound(tmp_path, n
 
 
 @pytest.mark.medium
-def test_a_job_with_another_rule_is_refused(tmp_path):
+def test_a_site_with_another_aggregator_is_rejected(tmp_path):
     job(tmp_path, 0, diloco(jd.robust.median_norm()), steps=PERIOD, deadline_seconds=0)()
     with pytest.raises(jd.Refused, match=r"reducer='median_norm\(\)' there and 'None' here"):
         job(tmp_path, 1, diloco(None), steps=PERIOD)()
@@ -94,7 +94,7 @@ def test_too_few_sites_for_an_aggregator_are_rejected_also_in_a_quorum(tmp_path)
 
 
 @pytest.mark.slow
-def test_heads_stay_with_their_jobs(tmp_path):
+def test_heads_stay_with_their_sites(tmp_path):
     def loss(x, batch, key):
         return joint_jobs.loss(jnp.concatenate([x["body"], x["head"]]), batch, key)
 

@@ -24,7 +24,7 @@ def site(root, number, **fields):
 
 
 @pytest.mark.medium
-def test_a_site_with_another_meaning_is_rejected_with_its_name(tmp_path):
+def test_a_site_with_other_task_metadata_is_rejected_with_its_name(tmp_path):
     site(tmp_path, 0, meaning={"classes": ["cat", "dog"], "mean": np.arange(99.0)})
     with pytest.raises(jd.Refused, match='classes.*"cat", "dog".* there and .*"dog", "cat".* here'):
         site(tmp_path, 1, metadata={"classes": ["dog", "cat"], "mean": [*range(99)]})

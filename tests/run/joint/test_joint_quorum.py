@@ -55,7 +55,7 @@ def job(tmp_path, x64, standard_promotion):
 
 
 @pytest.mark.medium
-def test_a_late_delivery_counts_in_the_next_round_by_its_staleness(tmp_path, job, capsys):
+def test_a_late_update_counts_in_the_next_round_by_its_staleness(tmp_path, job, capsys):
     root, steps, begun = tmp_path / "joint", 5 * PERIOD, threading.Event()
 
     lines = []
@@ -121,7 +121,9 @@ def paced(seconds, steps):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("quorum", [1, None])
-def test_in_rounds_of_a_time_each_job_does_what_it_can(tmp_path, job, monkeypatch, quorum):
+def test_in_timed_rounds_each_site_takes_as_many_steps_as_it_can(
+    tmp_path, job, monkeypatch, quorum
+):
     """Whatever the timing was, the result is that of a recursion which knows only who took which steps."""
     monkeypatch.setattr(rounds, "forget", lambda root, before: None)
     steps, options = 420, {"quorum": quorum, "round_seconds": 2.0}
@@ -137,7 +139,7 @@ def test_in_rounds_of_a_time_each_job_does_what_it_can(tmp_path, job, monkeypatc
 
 
 @pytest.mark.medium
-def test_a_job_whose_last_steps_are_late_ends_the_training_by_a_round_without_steps(
+def test_a_site_whose_last_steps_are_late_ends_the_training_by_a_round_without_steps(
     tmp_path, job, monkeypatch
 ):
     monkeypatch.setattr(rounds, "forget", lambda root, before: None)
@@ -158,7 +160,7 @@ def test_a_job_whose_last_steps_are_late_ends_the_training_by_a_round_without_st
 
 
 @pytest.mark.slow
-def test_a_job_that_is_sixty_rounds_late_counts_again_from_its_next_delivery(tmp_path, job):
+def test_a_site_that_is_sixty_rounds_late_counts_again_from_its_next_update(tmp_path, job):
     """The rounds from which it has started are removed by then."""
     root, steps, begun = tmp_path / "joint", 64 * PERIOD, threading.Event()
 
@@ -183,7 +185,7 @@ def test_a_job_that_is_sixty_rounds_late_counts_again_from_its_next_delivery(tmp
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 @pytest.mark.parametrize("round_seconds", [None, 1.0])
-def test_jobs_that_are_killed_and_slow_at_any_time_end_with_one_model(job, seed, round_seconds):
+def test_sites_that_are_killed_and_slow_at_any_time_end_with_one_model(job, seed, round_seconds):
     steps = 40 * PERIOD
 
     def lives(number):
@@ -212,7 +214,7 @@ def test_a_quorum_of_all_is_lockstep_to_the_bit(tmp_path, job):
 
 
 @pytest.mark.medium
-def test_errors_are_fed_back_and_a_job_that_is_started_again_has_none(tmp_path, job):
+def test_errors_are_fed_back_and_a_site_that_is_started_again_has_none(tmp_path, job):
     sparse = jd.compress.error_feedback(jd.compress.chunked_top_k(1, chunk=2), decay=0.8)
     job, errors, sent = partial(job, steps=5 * PERIOD, compressor=sparse), {}, []
 
@@ -245,7 +247,7 @@ def test_errors_are_fed_back_and_a_job_that_is_started_again_has_none(tmp_path, 
         ({"quorum": 1}, r"sends parameters .* write jd.diloco\(optimizer, optax.sgd\(1.0\)"),
     ],
 )
-def test_what_can_not_work_is_refused(options, words):
+def test_invalid_settings_are_rejected(options, words):
     def make():
         joint = jd.Joint("memory://x", job=0, jobs=2, **options)
         return joint_jobs.experiment(

@@ -74,7 +74,7 @@ METHODS = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", METHODS)
-def test_two_jobs_are_one_job_with_all_workers(tmp_path, job, name):
+def test_two_sites_equal_one_run_with_all_workers(tmp_path, job, name):
     options = {"loss_fn": joint_jobs.noisy_loss}
     given = {"steps": 3 * PERIOD, "algorithm": METHODS[name](), "options": options}
     left, right = joint_jobs.together(job(0, **given), job(1, **given))
@@ -84,7 +84,7 @@ def test_two_jobs_are_one_job_with_all_workers(tmp_path, job, name):
 
 
 @pytest.mark.slow
-def test_jobs_that_compress_what_they_write_keep_the_same_parameters(tmp_path, job):
+def test_sites_that_compress_what_they_write_keep_the_same_parameters(tmp_path, job):
     """The killed job writes the same message again, though its rounding is random."""
     steps = 20 * PERIOD
     options = {"compressor": jd.compress.int8(), "save_every": 2 * PERIOD}
@@ -101,7 +101,7 @@ def test_jobs_that_compress_what_they_write_keep_the_same_parameters(tmp_path, j
 
 
 @pytest.mark.slow
-def test_a_trace_of_absences_equals_a_recursion(tmp_path, job):
+def test_training_with_absent_sites_equals_the_reference_recursion(tmp_path, job):
     """Jobs are really stopped and started; the recursion knows only who was there."""
     job, root, lines = partial(job, steps=8 * PERIOD), tmp_path / "joint", []
     # Rounds 1 and 2 have both jobs, 3 and 4 only job 0, 5 both, and 6 only job 1. In round 7 job 0 is back,
@@ -125,7 +125,7 @@ def test_a_trace_of_absences_equals_a_recursion(tmp_path, job):
 
 
 @pytest.mark.medium
-def test_a_killed_job_repeats_rounds_that_are_over_with_the_same_numbers(job):
+def test_a_killed_site_repeats_rounds_that_are_over_with_the_same_numbers(job):
     job = partial(job, steps=5 * PERIOD, options={"save_every": 2 * PERIOD})
 
     def killed():
@@ -139,7 +139,7 @@ def test_a_killed_job_repeats_rounds_that_are_over_with_the_same_numbers(job):
 
 
 @pytest.mark.slow
-def test_a_job_may_begin_when_the_first_rounds_are_not_stored_any_more(tmp_path, job):
+def test_a_site_may_begin_when_the_first_rounds_are_not_stored_any_more(tmp_path, job):
     job, root = partial(job, steps=12 * PERIOD), tmp_path / "joint"
     job(0, deadline=0, s30=stops)()
     stored = joint_jobs.stored(root, 0)
@@ -153,7 +153,7 @@ def test_a_job_may_begin_when_the_first_rounds_are_not_stored_any_more(tmp_path,
 
 
 @pytest.mark.slow
-def test_a_job_goes_on_at_the_step_of_others_that_are_ahead(tmp_path, job):
+def test_a_site_continues_at_the_step_of_others_that_are_ahead(tmp_path, job):
     """Job 1 takes the steps of round 2 so slowly that round 4 is over when it contributes."""
     job, root, lines = partial(job, steps=5 * PERIOD), tmp_path / "joint", []
     joint_jobs.together(job(0, s3=stops), job(1, s3=stops))

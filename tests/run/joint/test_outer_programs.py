@@ -70,7 +70,7 @@ def test_error_feedback_compiles_its_compressor_once(caplog):
 
 @pytest.mark.medium
 @pytest.mark.parametrize(("name", "label"), cases.sample([*METHODS], [("diloco", "nesterov")]))
-def test_two_jobs_take_the_steps_of_the_method(x64, name, label):
+def test_two_sites_take_the_steps_of_the_method(x64, name, label):
     algorithm, problem = (
         METHODS[name, label].make(WORKERS),
         quadratic(WORKERS, 5, seed=3, noise=0.1),
@@ -135,7 +135,7 @@ def test_a_worker_that_comes_back_takes_over_schedules_and_keeps_moments(standar
     assert (back[0].count, back[2].count) == (4, 12)
 
 
-def test_a_method_without_an_outer_step_is_refused():
+def test_a_method_without_an_outer_step_is_rejected():
     trainer = jd.execute(jd.all_reduce(optax.sgd(0.1)), cases.loss, workers=2)
     with pytest.raises(jd.Refused, match="has no outer step; write jd.diloco"):
         outer_programs(trainer)

@@ -71,7 +71,7 @@ def site(shared, job, clock, *, step_seconds, start, freezes):
     ("start", "freezes", "most_late"),
     [(0.0, {}, 0), (25.0, {}, 1), (100.0, {}, 2), (0.0, {1: 100.0}, 2), (0.0, {1: 175.0}, 2)],
 )
-def test_sites_fall_into_step_whatever_their_clocks_say(tmp_path, start, freezes, most_late):
+def test_sites_synchronize_despite_clock_skew(tmp_path, start, freezes, most_late):
     """The steps of the slow site are so long that it ends a round much more than the grace too early."""
     shared, now = Shared(paths.folder(f"memory://{tmp_path.name}")), 0.0
     fast = site(shared, 0, lambda: now + 1e4, step_seconds=3.0, start=start, freezes=freezes)

@@ -43,7 +43,7 @@ class Parts(Whole):
         }
 
 
-def test_a_job_has_the_batches_of_its_workers():
+def test_a_site_has_the_batches_of_its_workers():
     mine = range(2, 4)
     assert stream_of(Whole(), mine).batch(3)["x"].tolist() == [32, 33]
     part = stream_of(Parts(), mine)
@@ -134,7 +134,9 @@ def test_each_worker_keeps_its_examples_for_evaluation(tmp_path):
         (DILOCO, {"joint": "gs://bucket"}, "joint='gs://bucket': expected the place of this site"),
     ],
 )
-def test_what_jobs_can_not_train_together_is_refused(tmp_path, algorithm, more, message):
+def test_experiments_that_sites_cannot_train_together_are_rejected(
+    tmp_path, algorithm, more, message
+):
     more = dict(more)
     place = joint(tmp_path, jobs=more.pop("jobs", 2), compressor=more.pop("compressor", None))
     with pytest.raises(Refused, match=message):
@@ -142,7 +144,7 @@ def test_what_jobs_can_not_train_together_is_refused(tmp_path, algorithm, more, 
 
 
 @pytest.mark.medium
-def test_another_experiment_in_the_folder_of_the_jobs_is_refused(tmp_path):
+def test_another_experiment_in_the_folder_of_the_sites_is_rejected(tmp_path):
     """By one line, and before the run's folder is written."""
     first = joint_jobs.experiment(DILOCO, steps=PERIOD, joint=joint(tmp_path, deadline_seconds=0))
     joint_jobs.train(first, tmp_path / "0")
@@ -167,7 +169,7 @@ def test_another_experiment_in_the_folder_of_the_jobs_is_refused(tmp_path):
         assert not (tmp_path / "1").exists()
 
 
-def test_a_sweep_of_jobs_is_refused(tmp_path):
+def test_a_sweep_of_sites_is_rejected(tmp_path):
     def experiment(*, seed=0):
         return joint_jobs.experiment(DILOCO, steps=PERIOD, seed=seed, joint=joint(tmp_path))
 
@@ -175,7 +177,7 @@ def test_a_sweep_of_jobs_is_refused(tmp_path):
         jd.sweep(experiment, tmp_path / "sweep", seeds=2)
 
 
-def test_a_run_goes_on_with_another_deadline_and_another_folder(tmp_path):
+def test_a_run_resumes_with_another_deadline_and_another_folder(tmp_path):
     runs = [
         joint_jobs.experiment(DILOCO, steps=PERIOD, joint=joint(folder, deadline_seconds=seconds))
         for folder, seconds in ((tmp_path / "a", 1), (tmp_path / "b", 2))

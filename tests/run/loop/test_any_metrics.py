@@ -178,7 +178,7 @@ def test_train_and_eval_print_every_metric(density, capsys):
     assert all(row in again for row in rows)
 
 
-def test_compare_marks_the_best_by_what_the_folders_say(density, tmp_path, capsys):
+def test_compare_marks_the_best_by_the_recorded_direction(density, tmp_path, capsys):
     config, fast, slow = density
     text = config.read_text()
     config.unlink()  # a folder is compared without its config
@@ -224,7 +224,7 @@ def test_a_negative_loss_has_no_logarithmic_axis(density, tmp_path, monkeypatch)
 
 
 @pytest.mark.medium
-def test_a_picture_says_which_metrics_it_leaves_out(tmp_path, monkeypatch):
+def test_a_plot_says_which_metrics_it_leaves_out(tmp_path, monkeypatch):
     titles = []
     monkeypatch.setattr(
         plots.Figure, "suptitle", lambda figure, text: titles.append(text), raising=True
@@ -282,7 +282,7 @@ def test_a_run_without_evaluations_has_a_loss_and_a_distance(tmp_path, capsys):
     assert main.main(["eval", str(folder)]) == 0
 
 
-def test_what_the_model_makes_is_kept_in_the_folder(density):
+def test_samples_of_the_model_are_kept_in_the_folder(density):
     _, fast, _ = density
     kept = fast / "samples"
     assert sorted(file.name for file in kept.iterdir()) == [
@@ -296,7 +296,9 @@ def test_what_the_model_makes_is_kept_in_the_folder(density):
 
 
 @pytest.mark.medium
-def test_a_number_that_is_not_finite_is_said_and_the_line_stays_json(density, tmp_path, capsys):
+def test_a_number_that_is_not_finite_is_reported_and_the_record_stays_json(
+    density, tmp_path, capsys
+):
     config, _, _ = density
     folder = tmp_path / "run"
     given = ["train", str(config), "--spoiled", "1", "--steps", "8", "--workdir", str(folder)]

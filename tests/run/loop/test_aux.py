@@ -36,7 +36,7 @@ def lines_with(aux, folder):
 
 
 @pytest.mark.medium
-def test_a_name_of_the_line_gets_a_prefix_and_a_value_that_is_not_finite_is_left_out(tmp_path):
+def test_a_name_of_the_record_gets_a_prefix_and_a_value_that_is_not_finite_is_left_out(tmp_path):
     of_line = ["step", "seconds", "bytes_sent", "consensus_distance", "test/error"]
     aux = {**dict.fromkeys(of_line, 7.0), "accuracy": 0.5, "ratio": jnp.float32(jnp.nan)}
     lines, messages = lines_with(aux, tmp_path)
@@ -93,7 +93,7 @@ REFUSED = {
 
 
 @pytest.mark.parametrize("name", REFUSED)
-def test_aux_that_can_not_be_reported_is_refused_before_compiling(name):
+def test_aux_that_cannot_be_reported_is_rejected_before_compiling(name):
     aux, options, message = REFUSED[name]
     trainer = jd.execute(jd.all_reduce(optax.sgd(0.1)), loss_with(aux), workers=W, **options)
     state = trainer.init(jnp.zeros(3))

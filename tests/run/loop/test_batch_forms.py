@@ -103,7 +103,7 @@ NO_ARRAYS = {
 
 
 @pytest.mark.parametrize("name", NO_ARRAYS)
-def test_a_leaf_that_is_no_array_of_numbers_is_refused_with_the_cure(name):
+def test_a_leaf_that_is_no_array_of_numbers_is_rejected_with_a_suggested_fix(name):
     leaf, message = NO_ARRAYS[name]
     trainer = jd.execute(jd.all_reduce(optax.sgd(0.1)), lambda *_: (0.0, {}), workers=W)
     with pytest.raises(jd.Refused, match=message):
@@ -111,7 +111,7 @@ def test_a_leaf_that_is_no_array_of_numbers_is_refused_with_the_cure(name):
 
 
 @pytest.mark.medium
-def test_an_evaluation_takes_and_refuses_the_same_forms(tmp_path):
+def test_an_evaluation_takes_and_rejects_the_same_forms(tmp_path):
     def evaluated(examples, folder):
         def measure(params, batch, key):
             return (batch["x"] @ params).sum()

@@ -30,7 +30,7 @@ def usual(experiment):
 
 
 @pytest.mark.medium
-def test_the_lines_of_a_run_are_the_same_however_many_steps_a_call_takes(made, tmp_path):
+def test_the_records_of_a_run_are_the_same_however_many_steps_a_call_takes(made, tmp_path):
     assert usual(made) == 10
     for size in (1, 2, None):
         variant = dataclasses.replace(made, steps_per_call=size)
@@ -42,7 +42,7 @@ def test_the_lines_of_a_run_are_the_same_however_many_steps_a_call_takes(made, t
             assert dict(line) == pytest.approx(one_by_one, rel=1e-5)
 
 
-def test_a_run_that_goes_on_anywhere_makes_the_same_calls():
+def test_a_run_that_resumes_anywhere_makes_the_same_calls():
     whole = [call_sizes.steps_of_call(i, begin=0, end=23, size=5) for i in range(7)]
     assert [len(steps) for steps in whole] == [5, 5, 5, 5, 1, 1, 1]
     assert [step for steps in whole for step in steps] == [*range(23)]

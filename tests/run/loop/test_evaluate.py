@@ -211,7 +211,7 @@ def test_a_measure_is_compiled_once_for_each_size_of_a_batch():
     assert collections.Counter(calls) == seen, "the second evaluation traced it again"
 
 
-def test_without_a_better_end_only_the_readout_is_measured():
+def test_without_a_better_direction_only_the_readout_is_measured():
     calls = []
 
     def measure(params, batch, key):
@@ -225,7 +225,7 @@ def test_without_a_better_end_only_the_readout_is_measured():
 
 
 @pytest.mark.medium
-def test_metrics_of_one_pass_may_have_ends_of_their_own():
+def test_metrics_of_one_pass_may_have_their_own_directions():
     def compute(merged):
         return {"low": merged, "high": merged, "none": merged}
 
@@ -243,7 +243,7 @@ def test_metrics_of_one_pass_may_have_ends_of_their_own():
 
 
 @pytest.mark.medium
-def test_many_halves_and_counts_do_not_lose_what_float32_and_int32_would():
+def test_long_sums_keep_the_precision_that_float32_and_int32_would_lose():
     many = jd.tasks.Evaluation(
         lambda: [np.ones(1, np.float32)] * 5,
         lambda params, batch, key: {
@@ -264,7 +264,7 @@ def test_many_halves_and_counts_do_not_lose_what_float32_and_int32_would():
 
 
 @pytest.mark.medium
-def test_a_worker_without_a_number_is_the_worst_and_is_left_out_of_the_line(capsys):
+def test_a_worker_without_a_number_is_the_worst_and_is_left_out_of_the_record(capsys):
     made = jd.tasks.Evaluation(
         lambda: [X],
         lambda params, batch, key: params.sum(),
@@ -315,7 +315,7 @@ REFUSED = {
 
 
 @pytest.mark.parametrize("name", REFUSED)
-def test_what_can_be_known_is_refused_before_the_first_step(name):
+def test_statically_invalid_evaluations_are_rejected_before_the_first_step(name):
     make, message = REFUSED[name]
 
     def look(evaluations):
@@ -359,7 +359,7 @@ LATER = {
 
 @pytest.mark.medium
 @pytest.mark.parametrize("name", LATER)
-def test_what_comes_out_of_an_evaluation_is_refused_by_name(name):
+def test_invalid_results_of_an_evaluation_are_rejected_by_name(name):
     made, message = LATER[name]
     with pytest.raises(jd.Refused) as raised:
         measured({"mine": made})
@@ -367,7 +367,7 @@ def test_what_comes_out_of_an_evaluation_is_refused_by_name(name):
     assert "'mine'" in str(raised.value)
 
 
-def test_what_a_run_asks_for_is_looked_at_when_it_is_made():
+def test_the_evaluations_of_a_run_are_validated_at_construction():
     task = jd.tasks.digits(2)._replace(evaluations={"a/b": plain()})
     with pytest.raises(jd.Refused, match="a/b"):
         jd.Experiment(algorithm=jd.all_reduce(optax.sgd(0.1)), task=task, steps=1, workers=2)

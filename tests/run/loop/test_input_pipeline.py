@@ -24,7 +24,7 @@ def mesh(*shape):
 
 
 @pytest.mark.parametrize("shape", [(1,), (4,), (8,), (2, 2)], ids=str)
-def test_the_resident_batches_are_those_of_the_host_and_lie_where_they_would(shape):
+def test_the_resident_batches_are_those_of_the_host_and_have_the_same_sharding(shape):
     task = digits(8)
     trainer = jd.execute(jd.all_reduce(optax.sgd(0.1)), task.loss_fn, workers=8, mesh=mesh(*shape))
     with input_pipeline.batches(
@@ -57,7 +57,7 @@ def test_a_step_sends_row_numbers_and_no_examples(monkeypatch):
     assert set(sent) == {((4, 4), np.dtype(np.int32))}
 
 
-def test_moving_nothing_between_devices_is_what_the_program_does():
+def test_the_resident_program_moves_no_data_between_devices():
     task = digits(4)
     trainer = jd.execute(jd.all_reduce(optax.sgd(0.1)), task.loss_fn, workers=4, mesh=mesh(4))
     rows = trainer.put_batch(task.stream.indices(0, 1)[0].astype(np.int32))
@@ -68,7 +68,7 @@ def test_moving_nothing_between_devices_is_what_the_program_does():
         assert word not in text
 
 
-def test_a_stream_without_a_table_is_refused():
+def test_a_stream_without_a_table_is_rejected():
     task = digits(2)
 
     class Endless:
@@ -88,7 +88,7 @@ def test_a_stream_without_a_table_is_refused():
 
 
 @pytest.mark.slow
-def test_a_run_is_the_same_run_either_way(tmp_path):
+def test_resident_and_host_batches_give_the_same_run(tmp_path):
     text = (runs.CONFIGS / "digits_all_reduce.py").read_text()
     text = text.replace("seed: int = 0,\n)", "seed: int = 0,\n    resident: bool = False,\n)")
     text = text.replace(

@@ -45,7 +45,7 @@ def parameters(config, folder):
     return [np.asarray(x).tobytes() for x in jax.tree.leaves(restored.state)]
 
 
-def test_killed_at_random_steps_it_ends_bit_for_bit_where_it_would_have(tmp_path):
+def test_a_run_killed_at_random_steps_ends_bit_identical(tmp_path):
     config = runs.small(tmp_path)
     finish(runs.start("train", config, "--slow", "0.01", "--workdir", str(tmp_path / "whole")))
     folder = tmp_path / "killed"
@@ -64,7 +64,7 @@ def test_killed_at_random_steps_it_ends_bit_for_bit_where_it_would_have(tmp_path
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGUSR1])
-def test_a_stopped_run_saves_and_says_how_to_go_on(tmp_path, number):
+def test_a_stopped_run_saves_and_says_how_to_resume(tmp_path, number):
     config, folder = runs.small(tmp_path), tmp_path / "run"
     arguments = ["train", config, "--slow", "0.05", "--workdir", str(folder)]
     process = runs.start(*arguments)

@@ -29,7 +29,7 @@ def folder(s3):
 
 
 @pytest.mark.medium
-def test_a_folder_of_a_store_is_empty_until_there_is_an_object_in_it(folder):
+def test_a_folder_of_an_object_store_is_empty_until_there_is_an_object_in_it(folder):
     paths.make(folder)
     assert not folder.exists()
     assert paths.children(folder) == []
@@ -46,7 +46,7 @@ def test_a_folder_of_a_store_is_empty_until_there_is_an_object_in_it(folder):
     assert metric_records.read_metrics(folder) == []
 
 
-def test_a_misspelled_bucket_is_refused_and_not_made(s3, capsys, tmp_path):
+def test_a_misspelled_bucket_is_rejected_and_not_made(s3, capsys, tmp_path):
     config = runs.small(tmp_path)
     assert main.main(["train", config, "--workdir", "s3://buckets/run"]) == 2
     assert "s3://buckets/run: " in capsys.readouterr().err
@@ -75,7 +75,9 @@ def test_a_lock_is_read_while_it_is_renewed(folder):
     assert seen == ["x"] * 50
 
 
-def test_a_store_that_creates_over_what_is_there_has_one_writer_all_the_same(folder, monkeypatch):
+def test_an_object_store_that_creates_over_what_is_there_has_one_writer_all_the_same(
+    folder, monkeypatch
+):
     for name, seconds in (("RENEW", 0.05), ("STALE", 2.0)):
         monkeypatch.setattr(lease, f"{name}_SECONDS", seconds)
 
@@ -113,7 +115,7 @@ def test_a_temporary_folder_is_gone_after_its_process_was_killed(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.processes
-def test_a_run_is_killed_goes_on_and_is_looked_at(tmp_path, capsys):
+def test_a_run_is_killed_resumes_and_is_inspected(tmp_path, capsys):
     config, temporary = runs.small(tmp_path), tmp_path / "temporary"
     temporary.mkdir()
     with object_stores.serving("s3") as environment:

@@ -36,7 +36,7 @@ def rates(folder):
 
 
 @pytest.mark.slow
-def test_the_rate_of_a_rule_is_in_every_line_however_seldom_lines_are_gathered(
+def test_the_rate_of_an_optimizer_is_in_every_record_however_seldom_records_are_gathered(
     tmp_path, made, standard_promotion
 ):
     rule = optax.inject_hyperparams(optax.sgd)(learning_rate=SCHEDULE)
@@ -50,7 +50,7 @@ def test_the_rate_of_a_rule_is_in_every_line_however_seldom_lines_are_gathered(
 
 
 @pytest.mark.medium
-def test_a_schedule_that_is_given_by_name_is_in_every_line(tmp_path, made, standard_promotion):
+def test_a_schedule_that_is_given_by_name_is_in_every_record(tmp_path, made, standard_promotion):
     schedules = {"learning_rate": SCHEDULE, "decay": lambda count: 0.5}
     algorithm = jd.gossip(optax.sgd(SCHEDULE), jd.topology.ring(4))
     variant = dataclasses.replace(made, algorithm=algorithm, schedules=schedules, report_every=5)
@@ -75,7 +75,7 @@ def test_compiling_is_in_no_rate(made):
     assert meter.measure(3, False) == {"examples_per_second": 8.0}
 
 
-def test_the_rate_in_the_lines_is_that_of_the_last_seconds():
+def test_the_rate_in_the_records_is_that_of_the_last_seconds():
     """Reports come in pairs; the first one is late by 30 seconds, in which an evaluation is compiled."""
     times = [0.0, *(30.0 + 0.2 * n + 0.09 * (n % 2) for n in range(100))]
     meter = throughput.meter(examples=1, clock=iter(times).__next__)
@@ -85,7 +85,7 @@ def test_the_rate_in_the_lines_is_that_of_the_last_seconds():
     assert rates[10:] == pytest.approx([50.0] * len(rates[10:]), rel=0.05)
 
 
-def test_means_begin_anew_after_the_first_evaluation_and_the_first_checkpoint(tmp_path):
+def test_means_restart_after_the_first_evaluation_and_the_first_checkpoint(tmp_path):
     flags = []
     meter = throughput.Meter(lambda step: None, lambda step, first: flags.append(first) or {})
     with recording(Run(tmp_path, 0, 8), meter=meter, progress=False) as recorder:
@@ -114,7 +114,7 @@ def test_examples_of_all_workers_count_and_leaves_that_hold_none_do_not(made):
         pytest.param(ConvNet(features=(8,)), id="conv", marks=pytest.mark.slow),
     ],
 )
-def test_what_is_counted_in_a_trace_is_what_the_compiled_gradient_computes(model):
+def test_traced_flops_equal_those_of_the_compiled_gradient(model):
     params = model.init(jax.random.key(0), jnp.zeros((1, 8, 8, 1)))
 
     def loss(params, images):
@@ -127,7 +127,7 @@ def test_what_is_counted_in_a_trace_is_what_the_compiled_gradient_computes(model
     assert traced == pytest.approx(compiled, rel=0.05)
 
 
-def test_what_a_checkpoint_computes_again_does_not_count():
+def test_rematerialized_flops_do_not_count():
     def layer(x, w):
         return jnp.tanh(x @ w), None
 
@@ -169,7 +169,7 @@ def test_a_trace_of_some_steps_is_kept(tmp_path, made):
 
 
 @pytest.mark.parametrize("profile", [3, (0, 2), (5, 4), (13, 14), (1, 2, 3)], ids=str)
-def test_a_profile_of_no_steps_is_refused(made, profile):
+def test_a_profile_of_no_steps_is_rejected(made, profile):
     with pytest.raises(jd.Refused, match="profile"):
         dataclasses.replace(made, profile=profile)
 
@@ -177,11 +177,11 @@ def test_a_profile_of_no_steps_is_refused(made, profile):
 @pytest.mark.parametrize(
     "schedules", [SCHEDULE, {"a/b": SCHEDULE}, {"rate": 0.1}], ids=["bare", "slash", "number"]
 )
-def test_what_is_no_schedule_is_refused(made, schedules):
+def test_an_invalid_schedule_is_rejected(made, schedules):
     with pytest.raises(jd.Refused, match="schedules="):
         dataclasses.replace(made, schedules=schedules)
 
 
-def test_what_is_no_writer_is_refused(made):
+def test_an_invalid_writer_is_rejected(made):
     with pytest.raises(jd.Refused, match=r"writers=.*jd\.writers\.tensorboard\(\),"):
         dataclasses.replace(made, writers=jd.writers.tensorboard())

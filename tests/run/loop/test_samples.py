@@ -23,7 +23,7 @@ def made(value):
 
 
 @pytest.mark.parametrize("shape", [(3, 5), (3, 5, 1), (3, 5, 3), (3, 5, 4)])
-def test_a_picture_comes_back_as_it_was(shape):
+def test_an_image_comes_back_as_it_was(shape):
     pixels = np.random.default_rng(0).integers(0, 256, shape).astype(np.uint8)
     for given in (pixels, jnp.asarray(pixels), pixels / np.float32(255)):
         name, data = made(given)
@@ -32,13 +32,13 @@ def test_a_picture_comes_back_as_it_was(shape):
         np.testing.assert_array_equal(seen, pixels.squeeze(2) if shape[2:] == (1,) else pixels)
 
 
-def test_what_is_darker_than_black_or_brighter_than_white_is_clipped():
+def test_pixels_out_of_range_are_clipped():
     pixels = jnp.array([[-1.0, 0.0, 1.0, 7.0]], jnp.bfloat16)
     assert np.asarray(Image.open(io.BytesIO(made(pixels)[1]))).tolist() == [[0, 0, 255, 255]]
 
 
 @pytest.mark.parametrize("channels", [1, 2])
-def test_a_sound_comes_back_as_it_was(channels):
+def test_a_recording_comes_back_as_it_was(channels):
     ints = np.random.default_rng(0).integers(-32767, 32768, (9, channels)).astype(np.int16)
     given = ints[:, 0] if channels == 1 else ints
     for sound in (given, jnp.asarray(given / np.float32(32767))):
@@ -57,7 +57,7 @@ def test_a_text_that_is_no_unicode_is_saved(tmp_path):
 
 @pytest.mark.medium
 @pytest.mark.parametrize("fault", ["type", "file"])
-def test_samples_that_can_not_be_saved_fail_no_run_that_is_complete(tmp_path, fault):
+def test_samples_that_cannot_be_saved_fail_no_run_that_is_complete(tmp_path, fault):
     made = read(runs.small(tmp_path), keywords={"steps": 2}).experiment
     folder, messages = tmp_path / "run", []
 
@@ -91,7 +91,7 @@ def test_samples_that_can_not_be_saved_fail_no_run_that_is_complete(tmp_path, fa
         ({"x": np.zeros((0, 3))}, "float64[0, 3]"),
     ],
 )
-def test_what_is_no_sample_is_refused_and_nothing_is_written(tmp_path, given, message):
+def test_an_invalid_sample_is_rejected_and_nothing_is_written(tmp_path, given, message):
     folder = tmp_path / "samples"
     with pytest.raises(errors.Refused) as raised:
         samples.write_samples(

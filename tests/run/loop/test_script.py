@@ -51,7 +51,7 @@ def test_a_value_trains_as_its_config_file_does(tmp_path, made):
 
 
 @pytest.mark.medium
-def test_a_run_that_a_mistake_has_ended_goes_on_by_the_same_line(tmp_path, made):
+def test_a_run_that_a_mistake_has_ended_resumes_with_the_same_command(tmp_path, made):
     jd.train(made(), tmp_path / "whole", say=quiet)
     experiment = made()
 
@@ -121,7 +121,7 @@ def begun(tmp_path_factory, made):
 
 
 @pytest.mark.parametrize("name", OTHERS)
-def test_a_folder_with_another_experiment_is_refused_by_name(begun, name, made):
+def test_a_folder_with_another_experiment_is_rejected_by_name(begun, name, made):
     change, message = OTHERS[name]
     before = (begun / "run" / "experiment.json").read_bytes()
     with pytest.raises(jd.Refused, match=re.escape(message)):
@@ -130,7 +130,7 @@ def test_a_folder_with_another_experiment_is_refused_by_name(begun, name, made):
 
 
 @pytest.mark.medium
-def test_what_is_only_watched_may_change(begun, made):
+def test_monitoring_options_may_change(begun, made):
     other = dataclasses.replace(made(), save_every=3, report_every=2)
     assert jd.train(other, begun / "run", say=quiet).finished
 
@@ -244,6 +244,6 @@ def test_a_thread_that_is_not_the_main_one_trains_too(tmp_path, made):
     assert ends[0].finished
 
 
-def test_what_is_no_experiment_is_refused(tmp_path, made):
+def test_an_invalid_experiment_is_rejected(tmp_path, made):
     with pytest.raises(jd.Refused, match=r"was given a function.*write jd\.train\(experiment"):
         jd.train(made, tmp_path / "run")

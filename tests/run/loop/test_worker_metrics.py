@@ -38,7 +38,7 @@ def drawn(steps):
 @pytest.mark.slow
 @pytest.mark.parametrize("room", sample([5, 8], [5]))
 @pytest.mark.parametrize("devices", sample([1, 2, 8], [2]))
-def test_lines_are_the_means_that_a_step_reports(devices, room):
+def test_records_are_the_means_that_a_step_reports(devices, room):
     mesh = jax.sharding.Mesh(np.array(jax.devices()[:devices]), ("worker",))
     clock = jd.clock.speeds([1.0] * 7 + [0.5])
     for algorithm, timed in (
@@ -57,7 +57,7 @@ def test_lines_are_the_means_that_a_step_reports(devices, room):
             assert ("simulated_seconds" in expected) == bool(timed)
 
 
-def test_the_lines_before_a_value_that_is_not_finite_are_given_and_it_is_named():
+def test_the_records_before_a_value_that_is_not_finite_are_given_and_it_is_named():
     batches = drawn(4)
     batches[2, 5, 1] = np.inf
     trainer, steps = trained(jd.local_sgd(optax.sgd(0.1), period=100), batches)
@@ -67,12 +67,12 @@ def test_the_lines_before_a_value_that_is_not_finite_are_given_and_it_is_named()
         next(lines)
 
 
-def test_metrics_of_nobody_are_refused():
+def test_an_unknown_metrics_option_is_rejected():
     with pytest.raises(ValueError, match="metrics='worker': expected \"mean\""):
         jd.execute(jd.all_reduce(optax.sgd(0.1)), loss, workers=8, metrics="worker")
 
 
-def test_nothing_said_is_no_line():
+def test_no_metrics_give_no_record():
     trainer, _ = trained(every_other(), drawn(1))
     assert list(worker_metrics.lines({}, trainer, jnp.zeros(3), room=4)) == []
 

@@ -64,7 +64,7 @@ def test_a_cache_of_the_user_is_left_alone(tmp_path):
         jax.config.update("jax_compilation_cache_dir", None)
 
 
-def test_it_can_be_switched_off(tmp_path):
+def test_the_program_cache_can_be_switched_off(tmp_path):
     jax.config.update("jax_enable_compilation_cache", False)
     try:
         assert compile_in(tmp_path) == {}

@@ -76,7 +76,7 @@ def test_the_text_in_a_run_folder_is_never_run(finished, tmp_path):
         '{"config": "nowhere.py", "keywords": {"__class__": 1}, "source": ""}',
     ],
 )
-def test_a_record_that_is_none_is_one_line(tmp_path, capsys, monkeypatch, record):
+def test_an_invalid_record_gives_a_one_line_error(tmp_path, capsys, monkeypatch, record):
     monkeypatch.chdir(tmp_path)
     (tmp_path / run_folder.RECORD).write_text(record)
     assert main.main(["eval", str(tmp_path)]) == 2
@@ -126,7 +126,7 @@ def ports_and_shells(source):
 
 
 @pytest.mark.medium
-def test_only_the_option_http_opens_a_port_and_nothing_a_shell():
+def test_only_the_option_http_opens_a_port_and_nothing_starts_a_shell():
     """`--http` serves a page or numbers, on loopback unless told otherwise (tests/cli/test_watch.py)."""
     files = sorted((runs.ROOT / "jaxdist").rglob("*.py"))
     assert coordinator.__file__ in map(str, files), "the package is not where it is looked for"
@@ -215,7 +215,7 @@ def test_a_run_writes_to_the_path_that_was_written_and_nowhere_else(
     ],
 )
 @pytest.mark.parametrize("command", ["train", "eval", "status"])
-def test_a_path_that_can_not_be_is_one_line(tmp_path, inside, capsys, command, name, message):
+def test_an_invalid_path_gives_a_one_line_error(tmp_path, inside, capsys, command, name, message):
     config = runs.small(tmp_path)
     given = [config, "--steps", "1", "--workdir"] if command == "train" else []
     before = below(tmp_path)
@@ -228,7 +228,7 @@ def test_a_path_that_can_not_be_is_one_line(tmp_path, inside, capsys, command, n
     assert below(tmp_path) == before
 
 
-def test_a_first_batch_that_is_not_fit_to_train_on_is_refused():
+def test_a_first_batch_that_is_not_fit_to_train_on_is_rejected():
     image = np.zeros((2, 3, 4), np.float32)
     good = {"image": image, "label": np.zeros((2, 3), np.int32)}
     check_batch(good, classes=10)
@@ -241,7 +241,7 @@ def test_a_first_batch_that_is_not_fit_to_train_on_is_refused():
             check_batch({**good, **change}, classes=10)
 
 
-def test_a_config_with_a_keyword_it_does_not_have_is_refused(finished, tmp_path):
+def test_an_unknown_config_option_is_rejected(finished, tmp_path):
     config, folder = finished
     record = json.loads((folder / run_folder.RECORD).read_text())
     with pytest.raises(TypeError, match="warmpu"):

@@ -171,7 +171,7 @@ def test_the_key_is_this_users_alone(tmp_path, monkeypatch):
 
 
 @pytest.mark.medium
-def test_a_comment_refuses_no_run_and_a_program_does(finished, tmp_path, capsys):
+def test_a_comment_does_not_block_a_run_and_a_program_does(finished, tmp_path, capsys):
     config, folder = finished
     command = ["train", config, "--steps", 2, "--workdir", folder]
     with open(config, "w") as file:
@@ -227,7 +227,7 @@ def test_modules_that_nobody_installed_are_known_by_their_text(tmp_path, monkeyp
 
 @pytest.mark.slow
 @pytest.mark.processes
-def test_a_helper_that_has_changed_is_said(tmp_path):
+def test_a_helper_that_has_changed_is_reported(tmp_path):
     """In processes of their own: Python imports a module once."""
     config, folder, helper = tmp_path / "helped.py", tmp_path / "run", tmp_path / "the_helper.py"
     config.write_text(HELPED)
@@ -255,7 +255,7 @@ def test_a_helper_that_has_changed_is_said(tmp_path):
     assert "module the_helper has changed" in run(*command)
 
 
-def test_versions_that_have_changed_are_said(finished, capsys):
+def test_versions_that_have_changed_are_reported(finished, capsys):
     _, folder = finished
     file = folder / "experiment.json"
     record = json.loads(file.read_text())
@@ -282,7 +282,7 @@ def test_a_config_that_changes_the_working_directory_moves_nothing_of_its_run(
 
 
 @pytest.mark.slow
-def test_another_number_of_processes_and_another_jax_are_said(tmp_path, capsys):
+def test_another_number_of_processes_and_another_jax_are_reported(tmp_path, capsys):
     command = ["train", runs.small(tmp_path), "--steps", "2", "--workdir", str(tmp_path / "run")]
     assert main.main(command) == 0
     file = tmp_path / "run" / "experiment.json"

@@ -34,7 +34,7 @@ def embedded(folder):
     return json.loads(re.search(r'<script type="application/json".*?>(.*?)</script>', text)[1])
 
 
-def test_the_report_says_what_the_time_of_all_seeds_was_good_for(tmp_path):
+def test_the_report_says_the_goodput_of_all_seeds(tmp_path):
     times = [
         Goodput(100.0, {"training": 0.9, "compiling": 0.1}),
         Goodput(300.0, {"training": 0.5, "down": 0.5}),
@@ -136,7 +136,9 @@ def test_runs_without_common_metrics_and_finite_values_are_shown(tmp_path):
         ("test/accuracy=0.5", None, "do not record whether higher or lower"),
     ],
 )
-def test_a_target_without_meaning_is_refused_and_nothing_written(tmp_path, target, better, message):
+def test_a_target_without_meaning_is_rejected_and_nothing_written(
+    tmp_path, target, better, message
+):
     with pytest.raises(Refused, match=message):
         page.write({"a": run(better=better)}, tmp_path, target=target)
     assert not list(tmp_path.iterdir())
@@ -220,7 +222,7 @@ def test_the_plot_of_a_run_has_the_names_of_its_metrics_and_its_config(tmp_path,
 
 
 @pytest.mark.parametrize("count", [1, 5, 16])
-def test_names_beside_lines_do_not_overlap(count):
+def test_names_next_to_lines_do_not_overlap(count):
     places = np.random.default_rng(count).uniform(svg_curves.BOTTOM - 20, svg_curves.BOTTOM, count)
     moved = svg_curves.spaced([*places], svg_curves.TOP, svg_curves.BOTTOM)
     assert [*np.argsort(moved)] == [*np.argsort(places)]
@@ -228,7 +230,7 @@ def test_names_beside_lines_do_not_overlap(count):
     assert svg_curves.TOP <= min(moved) <= max(moved) <= svg_curves.BOTTOM
 
 
-def test_a_sweep_stands_for_all_its_runs(tmp_path, capsys):
+def test_a_sweep_expands_to_all_its_runs(tmp_path, capsys):
     for seed in range(2):
         save(tmp_path / "sweep" / f"seed={seed}", run(seed=seed))
     save(tmp_path / "sweep" / "seed=2", run(seed=2, steps=0))
@@ -253,7 +255,7 @@ def test_a_run_counts_once_however_many_links_lead_to_it(tmp_path, capsys):
     assert "needs two different runs" in capsys.readouterr().err
 
 
-def test_two_configs_of_a_name_are_refused_before_training(tmp_path, capsys):
+def test_two_configs_of_a_name_are_rejected_before_training(tmp_path, capsys):
     files = [tmp_path / folder / "small.py" for folder in "ab"]
     for file in files:
         file.parent.mkdir()

@@ -177,7 +177,9 @@ def test_the_workdir_has_the_reports_and_the_output_is_the_plot(paper, compare, 
         ("--width 85", "write --width 5.5"),
     ],
 )
-def test_a_mistake_is_one_line_and_writes_nothing(paper, compare, tmp_path, words, message):
+def test_a_mistake_gives_a_one_line_error_and_writes_nothing(
+    paper, compare, tmp_path, words, message
+):
     code, _, err = compare(paper, *words.split())
     assert (code, err.count("\n")) == (2, 1)
     assert message in err

@@ -17,7 +17,7 @@ from jaxdist.run.reports import plots
         ("complete", 40, 0),
     ],
 )
-def test_a_picture_has_all_links_of_its_rounds(tmp_path, monkeypatch, name, size, hidden):
+def test_a_plot_has_all_links_of_its_rounds(tmp_path, monkeypatch, name, size, hidden):
     drawn = []
     save = Figure.savefig
     monkeypatch.setattr(Figure, "savefig", lambda f, *a, **k: (drawn.append(f), save(f, *a, **k)))

@@ -94,7 +94,7 @@ def test_a_sweep_over_functions_trains_each_run_once(tmp_path):
 
 
 @pytest.mark.medium
-def test_a_line_comes_before_the_first_experiment_is_made_and_more_while_they_are(tmp_path):
+def test_progress_is_logged_before_the_first_experiment_is_made_and_more_while_they_are(tmp_path):
     events = []
 
     def build(*, seed):

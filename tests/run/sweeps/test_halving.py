@@ -80,7 +80,7 @@ def last_steps(folder):
 
 
 @pytest.mark.medium
-def test_the_better_half_goes_on_with_twice_the_steps(whole):
+def test_the_better_half_continues_with_twice_the_steps(whole):
     folder, ends, messages = whole
     assert {name: end.step for name, end in ends.items()} == {
         "rate=0.4": 16, "rate=0.2": 8, "rate=0.1": 4, "rate=0.01": 4,
@@ -117,7 +117,7 @@ def test_the_same_command_repeats_nothing(config, whole):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("calls", [2, 6])
-def test_an_interrupted_sweep_goes_on_where_it_was(config, whole, tmp_path, monkeypatch, calls):
+def test_an_interrupted_sweep_resumes_where_it_was(config, whole, tmp_path, monkeypatch, calls):
     with monkeypatch.context() as patch:
         answers = iter([False] * calls)
         asked = contextlib.nullcontext(lambda: next(answers, True))
@@ -191,7 +191,7 @@ def test_the_command_shows_where_and_why_each_setting_ended(config, tmp_path, ca
         (RATES, [], "other/distance", "--metric other/distance: expected a metric"),
     ],
 )
-def test_settings_that_can_not_be_compared_are_refused_before_training(
+def test_settings_that_cannot_be_compared_are_rejected_before_training(
     config, tmp_path, values, arguments, metric, message
 ):
     with pytest.raises(Refused, match=message):
@@ -206,6 +206,6 @@ def test_settings_that_can_not_be_compared_are_refused_before_training(
         (["--metric", "test/distance"], "write --halving --metric test/distance"),
     ],
 )
-def test_options_that_contradict_each_other_are_refused(config, capsys, words, message):
+def test_options_that_contradict_each_other_are_rejected(config, capsys, words, message):
     assert main.main(["sweep", config, "--set", *RATES, *words]) == 2
     assert message in capsys.readouterr().err

@@ -55,14 +55,14 @@ def test_runs_are_grouped_by_their_values_and_a_finished_sweep_trains_nothing(tm
         (lambda seed: None, {"seed": [1]}, r"returned a NoneType: expected a jd\.Experiment"),
     ],
 )
-def test_a_sweep_without_runs_is_refused(tmp_path, build, values, message):
+def test_a_sweep_without_runs_is_rejected(tmp_path, build, values, message):
     with pytest.raises(Refused, match=message):
         jd.sweep(build, tmp_path / "sweep", values=values)
     assert not (tmp_path / "sweep").exists()
 
 
 @pytest.mark.medium
-def test_a_prediction_can_be_looked_at():
+def test_a_scaling_prediction_has_a_plot_and_a_text():
     scaling = jd.predict_scaling(experiment, workers=[64])
     assert scaling._repr_png_().startswith(PNG)
     assert "this config" in str(scaling)

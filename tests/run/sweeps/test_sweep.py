@@ -46,7 +46,7 @@ def test_a_run_that_is_stopped_stops_the_sweep(tmp_path, trained):
     assert trained == ["seed=0", "seed=1", "seed=2"]
 
 
-def test_a_bad_value_is_refused_before_the_first_run(tmp_path, trained):
+def test_a_bad_value_is_rejected_before_the_first_run(tmp_path, trained):
     chosen = sweep.members(["learning_rate=0.1,-1"], seeds=0)
     with pytest.raises(Refused, match="--learning-rate -1"):
         sweep.run_all(DIGITS, [], tmp_path, chosen)
@@ -64,7 +64,7 @@ def test_a_bad_value_is_refused_before_the_first_run(tmp_path, trained):
         ([], 0, "nothing varies"),
     ],
 )
-def test_what_can_not_be_read_is_refused_with_the_line_to_write(values, seeds, message):
+def test_unreadable_sweep_arguments_are_rejected_with_a_suggested_fix(values, seeds, message):
     with pytest.raises(Refused, match=message):
         sweep.members(values, seeds)
 

@@ -90,7 +90,7 @@ def test_two_rates_with_two_seeds_equal_runs_one_by_one(config, tmp_path):
 
 
 @pytest.mark.medium
-def test_a_run_that_diverges_ends_and_the_others_go_on(config, tmp_path):
+def test_a_run_that_diverges_ends_and_the_others_continue(config, tmp_path):
     chosen, messages = sweep.members(["rate=0.05,1e30"], seeds=0), []
     assert sweep.run_all(config, [], tmp_path, chosen, log=messages.append)
     assert [line for line in messages if "rate=1e30 ended: step" in line]
@@ -99,7 +99,7 @@ def test_a_run_that_diverges_ends_and_the_others_go_on(config, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_run_that_stops_early_has_no_later_lines(config, tmp_path):
+def test_a_run_that_stops_early_has_no_later_records(config, tmp_path):
     chosen = sweep.members(["rate=0.05,0.0001"], seeds=0)
     for name, one_by_one in (("all", False), ("each", True)):
         options = ["--early"]
@@ -148,7 +148,7 @@ def test_runs_are_grouped_by_their_programs(config):
 
 
 @pytest.mark.slow
-def test_a_config_that_can_not_share_a_program_is_trained_one_by_one(config, tmp_path):
+def test_a_config_that_cannot_share_a_program_is_trained_one_by_one(config, tmp_path):
     text = Path(config).read_text()
     Path(config).write_text(text.replace("writers=()", "writers=(), profile=(2, 2)"))
     messages = []
@@ -171,7 +171,7 @@ def test_runs_end_at_a_target_and_the_first_to_reach_it_leads_the_table(config, 
     assert [row.split()[0] for row in rows] == ["run", "rate=0.1", "rate=0.0001"]
 
 
-def test_a_target_that_no_evaluation_has_is_refused_before_the_first_run(config, tmp_path):
+def test_a_target_that_no_evaluation_has_is_rejected_before_the_first_run(config, tmp_path):
     with pytest.raises(Refused, match=r"--until none/error=1: expected a metric"):
         sweep.run_all(
             config, [], tmp_path / "all", sweep.members([], 2), until=Target("none/error", 1)

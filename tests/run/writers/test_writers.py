@@ -40,7 +40,7 @@ class Killed(BaseException):
 @pytest.mark.parametrize("seconds", [0.0, math.inf])
 @pytest.mark.parametrize("saved", [0, 4, 6, 7])
 @pytest.mark.parametrize("killed", [5, 7, 8])
-def test_no_line_is_sent_twice_or_lost_by_a_kill(tmp_path, seconds, saved, killed):
+def test_no_record_is_sent_twice_or_lost_by_a_kill(tmp_path, seconds, saved, killed):
     """With a service that remembers what it has, and one that is told of what is saved only."""
     sent = []
     known = [0]
@@ -68,7 +68,7 @@ def test_no_line_is_sent_twice_or_lost_by_a_kill(tmp_path, seconds, saved, kille
     assert sent == list(range(1, 10))
 
 
-def test_a_service_that_lost_lines_gets_them_from_the_file(tmp_path):
+def test_a_service_that_lost_records_gets_them_from_the_file(tmp_path):
     record(tmp_path, range(1, 6))
     sent = []
     with in_batches(Run(tmp_path, 5, 9), sent.extend, after=2) as writer:
@@ -101,7 +101,7 @@ def broken(place, error):
     ("place", "seen"),
     [("open", []), ("write 3", [1, 2]), ("sync", [1, 2, 3, 4]), ("close", [1, 2, 3, 4, 5, 6])],
 )
-def test_a_writer_that_raises_ends_no_run_and_is_said_once(tmp_path, capsys, place, seen):
+def test_a_writer_that_raises_ends_no_run_and_is_reported_once(tmp_path, capsys, place, seen):
     mine, took = broken(place, ConnectionError("the service is down"))
     other, all_of_them = broken("nowhere", None)
     record(tmp_path, range(1, 7), mine, other, sync=(4, 6))
@@ -115,13 +115,13 @@ def test_a_writer_that_raises_ends_no_run_and_is_said_once(tmp_path, capsys, pla
     assert "ConnectionError: the service is down" in file.read_text()
 
 
-def test_what_a_writer_refuses_ends_the_run(tmp_path):
+def test_a_rejection_by_a_writer_ends_the_run(tmp_path):
     mine, _ = broken("open", jd.Refused("write something else"))
     with pytest.raises(jd.Refused, match="something else"):
         record(tmp_path, [1], mine)
 
 
-def test_a_writer_hears_of_an_error_that_ends_the_run(tmp_path):
+def test_a_writer_is_notified_of_an_error_that_ends_the_run(tmp_path):
     heard = []
 
     @contextlib.contextmanager
@@ -225,7 +225,7 @@ def test_a_long_run_writes_some_events_and_all_evaluations(tmp_path):
     assert written == sorted({7, *range(5, 101, 5)})
 
 
-def test_without_a_terminal_there_is_a_line_every_ten_seconds_and_at_each_evaluation(tmp_path):
+def test_without_a_terminal_progress_is_logged_every_ten_seconds_and_at_each_evaluation(tmp_path):
     messages, now, spoke = [], [0.0], [0.0]
 
     def log(line):
@@ -294,7 +294,7 @@ def test_the_rate_does_not_include_the_first_checkpoint(tmp_path):
     assert {*rates} <= {"compiled", "100.00 steps a second"}
 
 
-def test_a_metric_of_the_loss_with_a_slash_prints_no_line_at_every_step(tmp_path):
+def test_a_metric_of_the_loss_with_a_slash_is_not_logged_at_every_step(tmp_path):
     messages = []
     shown = progress_bar.ProgressLines(Run(tmp_path, 0, 99), log=messages.append)
     for step in range(1, 100):
@@ -321,7 +321,7 @@ def test_no_loss_is_shown_under_the_next_step(tmp_path):
 
 
 @pytest.mark.parametrize("seconds", [0.01, 2.5, 4.0, 7.0])
-def test_no_two_lines_are_more_than_ten_seconds_apart_and_the_first_rate_after_a_resume_is_right(
+def test_no_two_progress_messages_are_more_than_ten_seconds_apart_and_the_first_rate_after_a_resume_is_right(
     tmp_path, seconds
 ):
     now, spoke = [0.0], [0.0]
@@ -394,7 +394,7 @@ def recorded(folder, name):
 
 
 @pytest.mark.slow
-def test_wandb_has_every_line_once_after_a_run_went_on(tmp_path, monkeypatch):
+def test_wandb_has_every_record_once_after_a_resume(tmp_path, monkeypatch):
     pytest.importorskip("wandb", reason="the extra wandb is not installed")
     monkeypatch.setenv("WANDB_MODE", "offline")
     cut_and_go_on(tmp_path, jd.writers.wandb(project="tests"))
@@ -406,7 +406,7 @@ def test_wandb_has_every_line_once_after_a_run_went_on(tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
-def test_mlflow_has_every_line_once_after_a_run_went_on(tmp_path, monkeypatch):
+def test_mlflow_has_every_record_once_after_a_resume(tmp_path, monkeypatch):
     pytest.importorskip("mlflow", reason="the extra mlflow is not installed")
     monkeypatch.setenv("MLFLOW_ALLOW_FILE_STORE", "true")
     uri = (tmp_path / "store").as_uri()
@@ -419,7 +419,7 @@ def test_mlflow_has_every_line_once_after_a_run_went_on(tmp_path, monkeypatch):
 
 
 @pytest.mark.medium
-def test_what_was_deleted_in_mlflow_is_said_with_the_command_that_restores_it(
+def test_what_was_deleted_in_mlflow_is_reported_with_the_command_that_restores_it(
     tmp_path, monkeypatch, capsys
 ):
     mlflow = pytest.importorskip("mlflow", reason="the extra mlflow is not installed")
@@ -448,7 +448,7 @@ def test_what_was_deleted_in_mlflow_is_said_with_the_command_that_restores_it(
 
 @pytest.mark.slow
 @pytest.mark.processes
-def test_both_have_every_line_once_after_a_kill_between_saves_and_one_in_a_save(
+def test_wandb_and_mlflow_have_every_record_once_after_a_kill_between_saves_and_one_in_a_save(
     tmp_path, monkeypatch
 ):
     for package in ("wandb", "mlflow"):

@@ -118,7 +118,7 @@ def test_a_damaged_step_is_set_aside_and_written_again(tmp_path, shell):
         pytest.param(32, "step 200 was not saved in", marks=pytest.mark.slow),
     ],
 )
-def test_a_disk_that_fills_up_is_one_line_and_the_run_goes_on_later(
+def test_a_disk_that_fills_up_gives_a_one_line_error_and_the_run_resumes_later(
     tmp_path, shell, disk, room, message
 ):
     # The last files of the first save.
@@ -189,7 +189,7 @@ if step == 15 and os.environ["JAX_PROCESS_ID"] == "1":
 
 
 @NEEDS_ROOT
-def test_a_disk_that_can_only_be_read_is_refused_before_compiling(tmp_path, shell, disk):
+def test_a_disk_that_can_only_be_read_is_rejected_before_compiling(tmp_path, shell, disk):
     (disk / "run").mkdir()
     subprocess.run(["mount", "-o", "remount,ro", disk], check=True)
     config = runs.small(tmp_path)
@@ -199,7 +199,7 @@ def test_a_disk_that_can_only_be_read_is_refused_before_compiling(tmp_path, shel
         assert "Read-only file system; choose another" in line
 
 
-def test_a_folder_that_is_removed_under_a_run_ends_it_with_a_line(tmp_path, shell):
+def test_a_folder_that_is_removed_under_a_run_ends_it_with_an_error_message(tmp_path, shell):
     folder = tmp_path / "run"
     config = hooked(tmp_path, f"import shutil\nif step == 8:\n    shutil.rmtree({str(folder)!r})")
     code, _, lines = shell("train", config, "--workdir", folder)
@@ -313,7 +313,7 @@ def test_an_optimizer_that_gives_up_skipping_ends_the_run(tmp_path, shell):
     assert "step 12: worker 2 has a value that is not finite in its loss" in err[-1]
 
 
-def test_memory_that_is_not_there_is_a_line_with_three_ways_out(tmp_path, shell):
+def test_out_of_memory_gives_a_one_line_error_with_three_fixes(tmp_path, shell):
     config = tmp_path / "large.py"
     config.write_text(
         runs.SMALL.replace('{"w": jnp.zeros(3)', '{"v": jnp.zeros(2**46), "w": jnp.zeros(3)')
@@ -339,7 +339,7 @@ def test_memory_that_is_not_there_is_a_line_with_three_ways_out(tmp_path, shell)
         ),
     ],
 )
-def test_rates_that_can_not_work_are_refused_by_their_name(shell, change, message):
+def test_rates_that_cannot_work_are_rejected_by_their_name(shell, change, message):
     code, _, (line,) = shell("check", runs.CONFIGS / "digits_quasi_global.py", *change)
     assert code == 2
     assert message in line
@@ -354,7 +354,7 @@ def test_the_versions_that_are_asked_for_are_those_of_the_package():
 
 @pytest.mark.slow
 @pytest.mark.processes
-def test_killed_while_arrays_are_written_it_restores_the_step_before(tmp_path):
+def test_a_kill_while_arrays_are_written_restores_the_previous_step(tmp_path):
     """The state has some 100 MB, so that a save takes long enough to be killed in."""
     text = runs.SMALL.replace('{"w": jnp.zeros(3)', '{"v": jnp.zeros(2**21), "w": jnp.zeros(3)')
     config, folder = tmp_path / "large.py", tmp_path / "run"

@@ -27,7 +27,7 @@ MEMORIES = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", sample(MEMORIES, ["top_k"]))
-def test_with_a_memory_all_reduce_settles_where_without_it_stalls(x64, name):
+def test_with_error_feedback_all_reduce_converges_and_without_it_stalls(x64, name):
     """The workers' gradients do not vanish at the minimiser of their mean; a stall is their compression."""
     naive = C.contractive(MEMORIES[name])
     rule = optax.sgd(0.05)
@@ -72,7 +72,7 @@ def test_sums_in_bfloat16_take_float64_and_no_estimate_that_would_keep_their_err
     ("method", "name"),
     [*(("all_reduce", name) for name in OF_VECTORS), ("diloco", "int8"), ("gossip", "int8")],
 )
-def test_every_compressor_settles_with_a_memory_and_stalls_without_it(x64, method, name):
+def test_every_compressor_converges_with_error_feedback_and_stalls_without_it(x64, method, name):
     stalled, known, exact = (points(a, 1500) for a in with_memory(method, CATALOGUE[name]()))
     if (method, name) != (
         "all_reduce",
@@ -85,7 +85,7 @@ def test_every_compressor_settles_with_a_memory_and_stalls_without_it(x64, metho
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", MEMORIES)
-def test_with_a_memory_diloco_settles_where_without_it_stalls(x64, name):
+def test_with_error_feedback_diloco_converges_and_without_it_stalls(x64, name):
     naive = C.contractive(MEMORIES[name])
 
     def made(compressor):
@@ -114,21 +114,21 @@ OWED = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("method", sample(OWED, ["demo"]))
-def test_what_waits_in_a_momentum_settles_where_what_is_dropped_stalls(x64, method):
+def test_momentum_residuals_converge_where_dropping_them_stalls(x64, method):
     owed, dropped = (end(make(), 2000) for make in OWED[method])
     assert dropped > 0.3
     assert owed < dropped / 30
 
 
 @pytest.mark.slow
-def test_the_papers_mask_of_dgc_rests_beside_the_minimizer_at_any_rate(x64):
+def test_the_papers_mask_of_dgc_stops_short_of_the_minimizer_at_any_rate(x64):
     ends = [end(jd.dgc(rate, ratio=0.4, momentum=0.5), int(20 / rate)) for rate in (0.02, 0.005)]
     assert 0.05 < ends[1] < 0.2
     assert ends[1] > ends[0] / 2
 
 
 @pytest.mark.slow
-def test_one_bit_adam_settles_where_signs_without_residuals_stall(x64, monkeypatch):
+def test_one_bit_adam_converges_where_signs_without_residuals_stall(x64, monkeypatch):
     options = dict(learning_rate=0.005, warmup_steps=50, b1=0.9, b2=0.999)
     monkeypatch.setattr(twins.compressed, "error_feedback", twins.compressed.plain)
     dropped = twins.compressed.one_bit_adam(QUIET, 3000, np.ones(5), eps=1e-8, **options)
@@ -139,7 +139,7 @@ def test_one_bit_adam_settles_where_signs_without_residuals_stall(x64, monkeypat
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", MEMORIES)
-def test_choco_settles_where_compressed_gossip_stalls(x64, name):
+def test_choco_converges_where_compressed_gossip_stalls(x64, name):
     """Choco ends where it would without compression, every worker of it; gossip far from there."""
     ring, rule = jd.topology.ring(W), optax.sgd(0.02)
     exact = points(jd.gossip(rule, ring), 500)
@@ -153,7 +153,7 @@ def test_choco_settles_where_compressed_gossip_stalls(x64, name):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", sample(MEMORIES, ["sign"]))
-def test_push_sum_settles_where_it_would_without_compression(x64, name):
+def test_push_sum_converges_where_it_would_without_compression(x64, name):
     """And where the payloads alone, with no copies, stay far from it."""
     way, rule = one_way(W, move=0.5), optax.sgd(0.02)
     exact = points(jd.push_sum(rule, way), 1000)

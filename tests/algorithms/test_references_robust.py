@@ -23,7 +23,7 @@ def hop(t):
     return (np.eye(W) + np.roll(np.eye(W), t % (W - 1) + 1, 0)) / 2
 
 
-def test_the_rules_by_coordinate():
+def test_coordinatewise_aggregators_give_the_expected_values():
     assert_allclose(robust.median(MESSAGES), [3, 2])
     assert_allclose(robust.median(MESSAGES[:4]), [2, 3])
     assert_allclose(robust.trimmed_mean(MESSAGES, 1), [4, 7 / 3])
@@ -41,7 +41,7 @@ def test_krum_takes_the_least_scores_and_the_first_of_a_tie():
     assert_allclose(robust.krum(line[3:4], 1), [8])
 
 
-def test_the_rules_by_norm():
+def test_norm_based_aggregators_give_the_expected_values():
     G = np.array([[3.0, 4.0], [0.0, 1.0], [-10.0, 0.0]])
     assert_allclose(robust.median_norm(G), [-2 / 3, 5 / 3])
     assert_allclose(robust.median_norm(np.zeros((3, 2))), 0)
@@ -84,7 +84,7 @@ def test_federated_clips_before_it_reduces():
         assert_allclose(trace.readout[1], X0 - expected, rtol=0, atol=1e-14)
 
 
-def test_only_liars_lie():
+def test_only_byzantine_workers_corrupt_their_messages():
     X = np.tile(X0, (W, 1))
     G = PROBLEM.gradient(3, X)
     centre, deviation = (G[0] + G[2]) / 2, np.abs(G[0] - G[2]) / 2
@@ -99,7 +99,7 @@ def test_only_liars_lie():
         assert (problem.workers, problem.dimension) == (W, N)
 
 
-def test_the_moving_average():
+def test_the_ema_matches_a_worked_example():
     trace = Trace(list(np.array([[[0.0], [2]], [[4], [6]]])), list(np.array([[4.0], [8]])))
     assert_allclose(robust.averaged(trace, 0.75), [[4], [5]])
 
@@ -114,7 +114,7 @@ METHODS = {
 
 
 @pytest.mark.parametrize("name", METHODS)
-def test_no_head_is_the_method_and_no_body_is_separate_runs(name):
+def test_no_personal_parameters_give_the_base_method_and_all_give_separate_runs(name):
     twin, (arguments, plain) = getattr(personal, name), METHODS[name]
     same(
         twin(PROBLEM, 9, X0, inner=INNER, head=0, **arguments),
@@ -126,7 +126,7 @@ def test_no_head_is_the_method_and_no_body_is_separate_runs(name):
     assert_allclose(trace.readout[-1], alone.readout[-1], rtol=0, atol=1e-12)
 
 
-def test_a_head_and_its_state_follow_the_client_and_change_only_on_delivery():
+def test_a_head_and_its_state_follow_the_client_and_change_only_when_its_update_arrives():
     class Slopes:
         workers = 2
 
@@ -160,7 +160,7 @@ def test_muon_is_that_of_optax(shape, arguments, x64, standard_promotion):
         x = x + u
 
 
-def test_blocks_have_their_shapes_rules_and_states():
+def test_blocks_have_their_shapes_optimizers_and_states():
     muon = matrices.muon(0.1, weight_decay=0.1)
     inner = matrices.by_blocks([((), sgd(1.0)), ((2, 3), muon), ((2,), momentum(1.0, 0.5))])
     g, x = np.random.default_rng(0).normal(size=(2, 9))

@@ -99,14 +99,14 @@ def many(slope, A):
     return {name: np.broadcast_to(x, (STEPS, *x.shape)) for name, x in batch.items()}
 
 
-def test_every_method_that_talks_to_neighbors_is_in_the_law():
+def test_every_method_that_talks_to_neighbors_has_an_invariant_under_faults():
     assert {name.split(",")[0] for name in LAW} == {*decentralized.ENTRIES, "push_diging"}
 
 
 @pytest.mark.medium
 @pytest.mark.parametrize("name", sample(LAW, ["extra, ring"]))
 @pytest.mark.parametrize("percent", [pytest.param(1, marks=pytest.mark.slow), 10])
-def test_under_lost_links_a_method_keeps_what_the_law_says(x64, name, percent):
+def test_under_lost_links_a_method_keeps_its_invariant(x64, name, percent):
     kept, lost = LAW[name], jd.faults.link_loss(percent / 100, seed=1)
     trainer = jd.execute(jd.faulty(kept.algorithm, lost), loss, workers=W, mesh=mesh_of(1))
 

@@ -26,7 +26,7 @@ def problem():
     return params, loss_fn, [stream.batch(t) for t in range(STEPS)]
 
 
-def test_schedule_clipping_and_weight_decay(standard_promotion):
+def test_the_recipe_for_schedule_clipping_and_weight_decay_works(standard_promotion):
     params, loss_fn, batches = problem()
 
     schedule = optax.warmup_cosine_decay_schedule(0.0, 0.01, warmup_steps=10, decay_steps=300)

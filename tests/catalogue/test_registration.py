@@ -29,7 +29,7 @@ PLACES = (
 
 
 @pytest.mark.parametrize("name", CATALOGUE)
-def test_a_method_stands_in_all_five_places_and_is_called_the_same_in_each(name):
+def test_a_method_has_the_same_name_in_all_five_places(name):
     entry = CATALOGUE[name]
     file = Path(inspect.getfile(entry.make)).relative_to(ROOT / "jaxdist" / "algorithms")
     family = file.parts[0]
@@ -43,7 +43,7 @@ def test_a_method_stands_in_all_five_places_and_is_called_the_same_in_each(name)
         assert case.make(6).name == name
 
 
-def test_there_is_nothing_for_a_method_that_is_none():
+def test_no_entry_exists_for_an_unknown_method():
     """What is derived from the five places has nothing beside them, but recursions of some arguments."""
     assert set(cases.CASES) == set(CATALOGUE)
     more = {case.recursion for by_label in cases.CASES.values() for case in by_label.values()} - {
@@ -54,7 +54,7 @@ def test_there_is_nothing_for_a_method_that_is_none():
 
 
 @pytest.mark.medium
-def test_no_other_file_lists_the_methods_by_hand():
+def test_no_other_file_hard_codes_the_list_of_methods():
     """A list of most of them would have to be kept up; of some it is a choice."""
     listed = {}
     for path in sorted(ROOT.rglob("*")):
@@ -68,6 +68,6 @@ def test_no_other_file_lists_the_methods_by_hand():
     assert not listed, f"derive these from catalogue.CATALOGUE: {listed}"
 
 
-def test_such_a_list_is_found():
+def test_a_hard_coded_list_of_methods_is_detected():
     words = set(re.findall(r"\w+", (ROOT / "docs/reference/algorithms.md").read_text("utf-8")))
     assert len(words & set(CATALOGUE)) == len(CATALOGUE)

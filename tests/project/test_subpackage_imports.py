@@ -27,7 +27,7 @@ def complaints(path: str, source: str) -> list[str]:
 
 
 @pytest.mark.medium
-def test_every_package_imports_what_the_law_lets_it():
+def test_every_package_imports_only_what_its_layer_allows():
     report(
         [
             wrong
@@ -46,7 +46,7 @@ def test_only_parts_that_stand_before_it_may_be_imported(law):
 
 @pytest.mark.medium
 @pytest.mark.parametrize("law", PARTS.values(), ids=PARTS)
-def test_nothing_is_allowed_that_nobody_needs(law):
+def test_nothing_is_allowed_that_is_unused(law):
     used = {
         (part_of(module_of(path)), other)
         for path, text in python_files("jaxdist").items()
@@ -64,7 +64,7 @@ def test_nothing_is_allowed_that_nobody_needs(law):
         ("jaxdist/fields/tables/columns.py", "from jaxdist.fields.text import tokens"),
     ],
 )
-def test_the_law_can_fail(path, source):
+def test_the_check_can_fail(path, source):
     assert complaints(path, source)
 
 
@@ -76,5 +76,5 @@ def test_the_law_can_fail(path, source):
         ("jaxdist/fields/speech/speech_task.py", "from jaxdist.fields.text import text_hashes"),
     ],
 )
-def test_the_law_lets_the_right_thing_through(path, source):
+def test_the_check_accepts_valid_code(path, source):
     assert complaints(path, source) == []

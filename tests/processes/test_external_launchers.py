@@ -117,7 +117,7 @@ def test_processes_of_a_host_take_one_gpu_each_and_a_single_one_takes_all(starte
 
 
 @pytest.mark.parametrize("starter", [by_open_mpi_5, by_mpich])
-def test_a_starter_that_does_not_say_where_process_0_is_is_told(tmp_path, starter):
+def test_a_launcher_without_a_coordinator_address_gets_an_error(tmp_path, starter):
     variables = starter(0, 1)
     code, _, err = runs.ended(runs.start("train", runs.small(tmp_path), **variables))
     size = next(name for name in variables if name.endswith("_SIZE"))

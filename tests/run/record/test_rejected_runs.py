@@ -60,7 +60,7 @@ def made(tmp_path_factory):
         (without_a_loss, "expected one floating-point number"),
     ],
 )
-def test_a_resumed_run_that_is_refused_leaves_all_as_it_was(tmp_path, made, spoil, reason):
+def test_a_resumed_run_that_is_rejected_leaves_all_as_it_was(tmp_path, made, spoil, reason):
     folder, task = tmp_path / "run", made.task
     jd.train(made, folder, say=lambda line: None)
     # It would go on at 14, set step 16 aside, and drop the lines after 14.
@@ -71,21 +71,21 @@ def test_a_resumed_run_that_is_refused_leaves_all_as_it_was(tmp_path, made, spoi
     assert files(folder) == before
 
 
-def test_a_new_run_that_is_refused_leaves_nothing(tmp_path, made):
+def test_a_new_run_that_is_rejected_leaves_nothing(tmp_path, made):
     task = without_a_loss(made.task)
     with pytest.raises(jd.Refused):
         jd.train(dataclasses.replace(made, task=task), tmp_path / "run", say=lambda line: None)
     assert not files(tmp_path)
 
 
-def test_a_trace_behind_a_url_is_refused_before_the_run_has_a_record(tmp_path, made):
+def test_a_trace_behind_a_url_is_rejected_before_the_run_has_a_record(tmp_path, made):
     with pytest.raises(jd.Refused, match="traces are only written to a local folder"):
         jd.train(dataclasses.replace(made, profile=(1, 2)), f"file://{tmp_path}/run")
     assert "run/experiment.json" not in files(tmp_path)
 
 
 @pytest.mark.medium
-def test_a_run_that_can_not_go_on_from_another_leaves_no_record(tmp_path, capsys):
+def test_a_run_that_cannot_resume_from_another_leaves_no_record(tmp_path, capsys):
     """`--init-from` first puts the state of the other run into the folder."""
     once = """
     inner = jd.data.from_iterable(

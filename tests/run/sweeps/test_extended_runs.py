@@ -61,7 +61,7 @@ def test_a_schedule_that_depends_on_the_steps_is_named(shell, tmp_path, standard
     assert f"seed=0 was extended, and {warning}" in shell("compare paper")
 
 
-def test_a_script_goes_on_with_more_steps(tmp_path):
+def test_a_script_resumes_with_more_steps(tmp_path):
     experiment, lines = runpy.run_path(runs.small(tmp_path))["experiment"](steps=3), []
     jd.train(experiment, tmp_path / "run", say=lines.append)
     longer = dataclasses.replace(experiment, steps=5)
@@ -70,7 +70,7 @@ def test_a_script_goes_on_with_more_steps(tmp_path):
     assert any("extended from 3 to 5 steps" in line and "schedule" in line for line in lines)
 
 
-def test_a_new_baseline_joins_a_finished_sweep_which_then_goes_on(shell, tmp_path):
+def test_a_new_baseline_joins_a_finished_sweep_which_then_resumes(shell, tmp_path):
     config = tmp_path / "study.py"
     config.write_text(BEFORE)
     shell("sweep study.py --set method=gossip --seeds 1 --steps 10 --workdir paper")

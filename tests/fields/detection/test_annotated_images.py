@@ -67,7 +67,7 @@ def bright(image):
     return np.array([columns[0], rows[0], columns[-1] + 1, rows[-1] + 1]) / len(image)
 
 
-def test_a_box_stays_on_its_thing_in_every_crop(folder):
+def test_a_box_stays_on_its_object_in_every_crop(folder):
     """Also in the picture that was marked as it is stored, on its side."""
     source = coco.load(folder, folder / "instances.json")
     stream = photographs.PhotographStream(
@@ -90,7 +90,7 @@ def test_a_box_stays_on_its_thing_in_every_crop(folder):
     np.testing.assert_array_equal(part["box"], batches[3]["box"][:, 1:3])
 
 
-def test_tests_see_whole_pictures(folder):
+def test_evaluation_sees_whole_images(folder):
     source = coco.load(folder, folder / "instances.json")
     with pytest.warns(UserWarning, match=r"damaged\.png is left out"):
         (batch,) = photographs.central_batches(
@@ -101,7 +101,7 @@ def test_tests_see_whole_pictures(folder):
         np.testing.assert_allclose(bright(image), box[0], atol=1.6 / SIDE)
 
 
-def test_what_can_not_be_used_is_named_and_left_out(folder, tmp_path):
+def test_unusable_annotations_are_named_and_left_out(folder, tmp_path):
     def box(*sides, category=3, **more):
         return {"bbox": list(sides), "category_id": category, **more}
 
@@ -125,7 +125,7 @@ def test_what_can_not_be_used_is_named_and_left_out(folder, tmp_path):
     np.testing.assert_array_equal(alone["box"], first["box"])
 
 
-def test_a_file_that_is_none_of_coco_is_refused(folder, tmp_path):
+def test_a_file_that_is_not_in_coco_format_is_rejected(folder, tmp_path):
     def refused(message, file, place=folder):
         with pytest.raises(jd.Refused, match=message):
             coco.load(place, file)
@@ -144,7 +144,7 @@ def test_a_file_that_is_none_of_coco_is_refused(folder, tmp_path):
         coco.load(folder, write(tmp_path, [("plain.png", size, [])]), classes=["person"])
 
 
-def test_boxes_find_their_pictures_whatever_the_type_of_an_id(folder, tmp_path):
+def test_boxes_find_their_images_whatever_the_type_of_an_id(folder, tmp_path):
     """Some programs write numbers in one list, and text in another."""
     size, thing = (WIDTH, HEIGHT), [{"bbox": THING, "category_id": "90", "iscrowd": "0"}]
     rows = [("grey.jpg", size, []), ("plain.png", size, thing)]
@@ -157,7 +157,7 @@ def test_boxes_find_their_pictures_whatever_the_type_of_an_id(folder, tmp_path):
         assert (source.kinds().tolist(), source.crowd.tolist()) == ([2, 1], [False])
 
 
-def test_boxes_without_a_picture_are_named(folder, tmp_path):
+def test_boxes_without_an_image_are_named(folder, tmp_path):
     size, thing = (WIDTH, HEIGHT), {"bbox": THING, "category_id": 90}
     rows = [("plain.png", size, [thing])]
     lost, known = {**thing, "image_id": "plain"}, {**thing, "image_id": 0}

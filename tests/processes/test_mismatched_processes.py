@@ -58,7 +58,7 @@ def heard():
         ("evaluated", "batch['x'] holds "),
     ],
 )
-def test_numbers_that_differ_are_refused_by_name(heard, case, message):
+def test_numbers_that_differ_are_rejected_by_name(heard, case, message):
     assert heard[case].startswith(message)
     assert "expected the same in every process; draw it with the same seed" in heard[case]
 
@@ -67,7 +67,7 @@ def test_numbers_that_are_rounded_differently_are_taken(heard):
     assert heard["rounded"] == "works"
 
 
-def test_processes_may_transfer_a_batch_where_jax_refuses_unintended_transfers(heard):
+def test_processes_may_transfer_a_batch_where_jax_rejects_unintended_transfers(heard):
     assert heard["guarded"] == "works"
 
 
@@ -81,7 +81,7 @@ DATA = """
 
 
 @pytest.mark.parametrize(("batch_size", "steps"), [(3, 0), (2, 10)])
-def test_test_data_that_differ_are_refused_before_they_are_mixed(tmp_path, batch_size, steps):
+def test_differing_evaluation_data_are_rejected_before_they_are_mixed(tmp_path, batch_size, steps):
     """In the first batch before the first step, in others at the first evaluation."""
     config = tmp_path / "unlike.py"
     data = DATA.replace("SIZE", str(batch_size))

@@ -73,7 +73,7 @@ def seen():
 
 @pytest.mark.medium
 @pytest.mark.parametrize("words", ["", WORDS])
-def test_keywords_of_every_type_come_back_as_they_were(config, tmp_path, words):
+def test_config_options_of_every_type_come_back_as_they_were(config, tmp_path, words):
     made = config_file.read(str(config), words.split())
     before, folder = seen(), tmp_path / "run"
     train(made, folder, log=lambda line: None)
@@ -95,7 +95,7 @@ def test_another_value_of_any_type_is_another_experiment(config, tmp_path):
 
 
 @pytest.mark.medium
-def test_a_file_that_a_config_reads_and_that_has_changed_since_is_said(config, tmp_path):
+def test_a_file_that_a_config_reads_and_that_has_changed_since_is_reported(config, tmp_path):
     folder, lines = tmp_path / "run", []
     train(config_file.read(str(config)), folder, log=lines.append)
     (tmp_path / "rates.yaml").write_text("rate: 0.2\n")
@@ -104,7 +104,7 @@ def test_a_file_that_a_config_reads_and_that_has_changed_since_is_said(config, t
 
 
 @pytest.mark.medium
-def test_a_record_can_ask_the_command_line_for_nothing_but_keywords(config, tmp_path):
+def test_a_record_can_ask_the_command_line_for_nothing_but_config_options(config, tmp_path):
     folder = tmp_path / "run"
     train(config_file.read(str(config)), folder, log=lambda line: None)
     record = json.loads((folder / run_folder.RECORD).read_text())
@@ -128,7 +128,7 @@ def test_a_record_with_a_byte_order_mark_is_of_the_same_program():
 
 
 @pytest.mark.medium
-def test_a_run_that_goes_on_with_other_data_says_so(tmp_path, capsys):
+def test_a_run_that_resumes_with_other_data_reports_it(tmp_path, capsys):
     config = tmp_path / "study.py"
     text = """
 import jaxdist as jd, optax

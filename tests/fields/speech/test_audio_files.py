@@ -25,7 +25,7 @@ def folder(tmp_path_factory):
     return made
 
 
-def test_packing_places_each_thing_once_and_wastes_little():
+def test_packing_places_each_recording_once_and_wastes_little():
     sizes = np.append(np.random.default_rng(0).integers(1, 30, 400), 60)
     bins = windows.packed(sizes, 50)
     assert max(sizes[each].sum() for each in bins) <= 50
@@ -49,7 +49,7 @@ def test_windows_hold_each_recording_with_its_text(folder):
         assert not sound[samples == 0].any()
 
 
-def test_a_process_reads_the_sounds_of_its_own_workers_only(folder, tmp_path):
+def test_a_process_reads_the_recordings_of_its_own_workers_only(folder, tmp_path):
     recordings = jd.data.sounds.load(folder)
     shards = [np.arange(12), np.arange(12, 24)]
     missing = [*recordings.files[:12], *[tmp_path / "none.wav"] * 12]
@@ -69,7 +69,7 @@ def test_a_process_reads_the_sounds_of_its_own_workers_only(folder, tmp_path):
         part.batch(0)
 
 
-def test_what_does_not_fit_is_left_out(folder, tmp_path):
+def test_oversized_recordings_are_left_out(folder, tmp_path):
     recordings = jd.data.sounds.load(folder)
     files = [Path(shutil.copy(file, tmp_path)) for file in recordings.files[:4]]
     soundfile.write(files[3], soundfile.read(files[3])[0][:4000], 8000)
@@ -92,7 +92,7 @@ def test_what_does_not_fit_is_left_out(folder, tmp_path):
         ("x.gsm", {"format": "RAW", "subtype": "GSM610"}),
     ],
 )
-def test_any_format_sounds_the_same(tmp_path, name, options):
+def test_every_format_decodes_to_the_same_audio(tmp_path, name, options):
     rate = 8000 if options else 16000
     sound = prepared_sets.melody("abcabc", rate) / 2**15
     two = sound if options else np.stack([sound, sound], 1)
@@ -121,14 +121,14 @@ def test_a_recording_that_was_cut_off_is_left_out_by_name(tmp_path, name):
         assert not stream.read_windows(recording, [[0]], "abc", WINDOW)["text"][0, 1:].any()
 
 
-def test_a_recorder_that_did_not_know_the_length_has_made_a_whole_sound(tmp_path):
+def test_a_file_without_a_length_in_its_header_is_read_whole(tmp_path):
     soundfile.write(tmp_path / "x.wav", prepared_sets.melody("abc", 8000), 8000)
     content = (tmp_path / "x.wav").read_bytes()
     (tmp_path / "x.wav").write_bytes(content[:40] + b"\xff" * 4 + content[44:])
     assert reading.seconds(tmp_path / "x.wav") == pytest.approx(0.6)
 
 
-def test_an_mp3_without_a_header_is_as_long_as_it_is(tmp_path):
+def test_an_mp3_without_a_header_has_its_true_length(tmp_path):
     """Its frames have different sizes, and the first is no measure of the others."""
     sound = np.concatenate([np.zeros(24000, np.int16), prepared_sets.melody("abcabc", 24000)])
     for name, samples in {"quiet.mp3": sound, "loud.mp3": sound[::-1]}.items():
@@ -145,7 +145,7 @@ def test_an_mp3_without_a_header_is_as_long_as_it_is(tmp_path):
             reading.read(file, rate=8000)
 
 
-def test_offsets_and_swapped_wires_do_not_change_what_is_heard(tmp_path):
+def test_offsets_and_inverted_polarity_do_not_change_the_features(tmp_path):
     sound = prepared_sets.melody("abcabc", 16000) / 2**18
     forms = {"plain": sound, "offset": sound + 0.3, "opposite": np.stack([sound, -sound], 1)}
     forms["noise"] = forms["opposite"] * 0
@@ -215,7 +215,7 @@ def test_of_several_sheets_one_is_chosen(folder, tmp_path):
         assert jd.data.sounds.load(folder, tmp_path / "a.xlsx", sheet="June").texts == ["good bye"]
 
 
-def test_a_text_that_may_end_at_a_comma_is_refused(folder, tmp_path):
+def test_a_text_that_may_end_at_a_comma_is_rejected(folder, tmp_path):
     table = tmp_path / "texts.csv"
     table.write_text("file,text,who\n000.wav,Hello, you,ann\n017.wav,Good bye,bob\n")
     with pytest.raises(jd.Refused, match="row of 000.wav has 4 cells, and others 3: write texts"):
@@ -258,7 +258,7 @@ def test_voices_are_named_by_a_column_or_a_folder(folder, tmp_path):
     assert inside.names == ["sounds"]
 
 
-def test_folders_without_sounds_or_texts_are_refused(folder, tmp_path):
+def test_folders_without_recordings_or_texts_are_rejected(folder, tmp_path):
     def refused(message, *arguments):
         with pytest.raises(jd.Refused, match=message):
             jd.data.sounds.load(*arguments)

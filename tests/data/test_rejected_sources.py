@@ -87,7 +87,7 @@ STUCK = {
 
 
 @pytest.mark.parametrize("stuck", STUCK)
-def test_what_can_not_be_positioned_goes_on_in_order_only(stuck):
+def test_a_source_that_cannot_seek_continues_in_order_only(stuck):
     make, message = STUCK[stuck]
     stream = make()
     first = stream.batch(0)["x"].tolist()
@@ -102,7 +102,7 @@ def test_what_can_not_be_positioned_goes_on_in_order_only(stuck):
         make().batch(6)
 
 
-def test_a_source_that_shuffles_anew_is_refused_when_it_is_opened_again():
+def test_a_source_that_reshuffles_is_rejected_when_it_is_opened_again():
     stream = jd.data.from_iterable(Unsteady(), workers=4)
     for step in range(5):
         stream.batch(step)
@@ -178,6 +178,6 @@ BAD = [
 
 
 @pytest.mark.parametrize(("bad", "message"), BAD, ids=[message for _, message in BAD])
-def test_bad_sources_are_refused_by_name(bad, message):
+def test_bad_sources_are_rejected_by_name(bad, message):
     with pytest.raises(jd.errors.Refused, match=message):
         bad()

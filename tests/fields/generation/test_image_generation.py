@@ -142,7 +142,7 @@ def test_real_digits_are_near_each_other_and_noise_is_far():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("source", ["folder", "name", "gan"])
-def test_pictures_and_data_sets_are_drawn_too(source, tmp_path, standard_promotion):
+def test_images_and_data_sets_are_drawn_too(source, tmp_path, standard_promotion):
     if source != "name":
         prepared_sets.write_pictures(tmp_path / "pictures")
         given = {"folder": tmp_path / "pictures"}
@@ -163,7 +163,7 @@ def test_pictures_and_data_sets_are_drawn_too(source, tmp_path, standard_promoti
     assert outcome.last["test/frechet_distance"] > 0
 
 
-def test_what_can_not_be_drawn_is_refused(tmp_path):
+def test_invalid_generation_settings_are_rejected(tmp_path):
     with pytest.raises(jd.Refused, match="pass only one of them"):
         jd.tasks.generation(2, folder=tmp_path, name="tfds:celeb_a")
     with pytest.raises(jd.Refused, match='expected "diffusion" or "gan"'):

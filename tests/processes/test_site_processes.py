@@ -31,7 +31,7 @@ def assert_same_model(*folders):
             np.testing.assert_allclose(x, y, atol=1e-5)
 
 
-def test_jobs_with_other_devices_meet_in_a_bucket_and_one_is_killed(tmp_path):
+def test_sites_with_other_devices_meet_in_a_bucket_and_one_is_killed(tmp_path):
     alone = runs.start("train", CONFIG, *SHORT, "--jobs", "1", "--workdir", str(tmp_path / "alone"),
                        "--folder", str(tmp_path / "joint"))  # fmt: skip
     assert runs.ended(alone)[0] == 0
@@ -61,7 +61,7 @@ def test_jobs_with_other_devices_meet_in_a_bucket_and_one_is_killed(tmp_path):
     assert (last["step"], last["outer_jobs"]) == (60, 2)
 
 
-def test_a_job_that_is_stopped_while_it_waits_takes_the_outer_step_when_it_is_resumed(tmp_path):
+def test_a_site_that_is_stopped_while_it_waits_takes_the_outer_step_when_it_is_resumed(tmp_path):
     options = (*SHORT, "--folder", str(tmp_path / "joint"))
 
     def start(job, folder=None):
@@ -86,7 +86,7 @@ def test_a_job_that_is_stopped_while_it_waits_takes_the_outer_step_when_it_is_re
     assert [line["step"] for line in runs.lines(tmp_path / "0")] == [*range(1, 61)]
 
 
-def test_the_processes_of_a_job_end_a_round_of_a_time_at_the_same_step(tmp_path):
+def test_the_processes_of_a_site_end_a_timed_round_at_the_same_step(tmp_path):
     options = (
         "--steps",
         "600",

@@ -54,7 +54,7 @@ COLLECTIVES = {
 
 @pytest.mark.parametrize("devices", sample([1, 4], [4]))
 @pytest.mark.parametrize("name", COLLECTIVES)
-def test_a_collective_of_jax_over_workers_is_refused_on_any_layout(name, devices):
+def test_a_collective_of_jax_over_workers_is_rejected_on_any_layout(name, devices):
     """It would be over devices: the same method on one, two and four of them had three trajectories."""
     algorithm = mean_of_workers(COLLECTIVES[name])
     trainer = jd.execute(algorithm, loss, workers=W, mesh=mesh_of(devices))
@@ -76,7 +76,7 @@ PLACES = {
 
 
 @pytest.mark.parametrize("name", PLACES)
-def test_so_it_is_in_every_function_of_an_algorithm(name):
+def test_a_jax_collective_is_rejected_in_every_function_of_an_algorithm(name):
     trainer = jd.execute(PLACES[name](mean_of_workers(jd.mean)), loss, workers=W)
     with pytest.raises(jd.Refused, match=r"names the axis 'worker'"):
         trainer.init(jnp.zeros(()))
@@ -91,7 +91,7 @@ def test_the_mean_that_the_message_names_is_over_workers(devices):
     np.testing.assert_allclose(trainer.gradient_at(state), [0.732] * W, rtol=1e-6)
 
 
-def test_a_collective_inside_an_inner_rule_or_a_loss_is_refused():
+def test_a_collective_inside_an_inner_optimizer_or_a_loss_is_rejected():
     def update(updates, state, params=None):
         return jax.tree.map(lambda g: -0.1 * lax.pmean(g, "worker"), updates), state
 
@@ -121,7 +121,7 @@ def test_a_name_that_is_missing_in_an_algorithm_keeps_its_traceback():
     assert not isinstance(caught.value, jd.Refused)
 
 
-def test_a_collective_in_a_pmap_of_ones_own_is_allowed():
+def test_a_collective_in_a_custom_pmap_is_allowed():
     rule = jd.as_optax(mean_of_workers(lambda x: lax.pmean(x, "worker")))
     devices = jax.devices()[:W]
     start = jnp.zeros(W)
@@ -137,7 +137,7 @@ COMPLEX = {"plain": 1j, "in a dict": {"w": jnp.ones(3), "z": jnp.ones(2, jnp.com
 
 
 @pytest.mark.parametrize("name", COMPLEX)
-def test_complex_parameters_are_refused_by_name(name):
+def test_complex_parameters_are_rejected_by_name(name):
     """JAX's gradient ascends their imaginary part: 1j became 3.5j in five steps of descent."""
 
     def energy(params, target, key):
@@ -151,7 +151,7 @@ def test_complex_parameters_are_refused_by_name(name):
             call(COMPLEX[name])
 
 
-def test_they_are_in_an_optax_loop_too():
+def test_complex_parameters_are_rejected_in_an_optax_loop_too():
     rule = jd.as_optax(jd.all_reduce(optax.sgd(0.1)))
     with pytest.raises(jd.Refused, match="is complex64: expected real"):
         rule.init(jnp.ones(3, jnp.complex64))
@@ -168,7 +168,7 @@ def test_real_parts_of_a_complex_model_are_trained():
 
 
 @pytest.mark.parametrize("devices", [1, 2])
-def test_a_state_that_was_stepped_before_is_refused(devices):
+def test_a_state_that_was_stepped_before_is_rejected(devices):
     """On two devices it ended the process with a segmentation fault."""
     trainer = jd.execute(jd.all_reduce(optax.sgd(0.1)), loss, workers=W, mesh=mesh_of(devices))
     old = trainer.init(jnp.zeros(()))
@@ -192,7 +192,7 @@ def test_a_state_that_was_stepped_before_is_refused(devices):
 
 
 @pytest.mark.parametrize("derivative", [jax.grad, lambda f: lambda x: jax.jvp(f, (x,), (x,))])
-def test_a_derivative_through_a_step_is_refused_and_one_through_a_readout_is_not(derivative):
+def test_a_derivative_through_a_step_is_rejected_and_one_through_a_readout_is_not(derivative):
     trainer = jd.execute(
         jd.all_reduce(optax.sgd(0.1)), lambda p, b, _: (jnp.sum(p * b), {}), workers=2
     )
@@ -217,7 +217,7 @@ def test_the_warning_of_other_shapes_names_the_callers_line():
     assert [warning.filename for warning in caught] == [__file__]
 
 
-def test_the_shape_that_a_message_asks_for_keeps_pictures_whole():
+def test_the_shape_that_a_message_asks_for_keeps_images_whole():
     trainer = jd.execute(jd.all_reduce(optax.sgd(0.1)), loss, workers=W)
     state, pictures = trainer.init(jnp.zeros(())), np.ones((32, 28, 28, 1), np.float32)
     with pytest.raises(jd.Refused, match=r"to \(4, -1, 28, 28, 1\)$"):

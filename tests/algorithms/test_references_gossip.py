@@ -66,7 +66,7 @@ def fixed_points():
 
 
 @pytest.mark.parametrize("order", fixed_points())
-def test_gossip_stops_where_a_linear_solve_says(order):
+def test_gossip_stops_where_a_linear_solve_predicts(order):
     trace = TWINS["gossip"](QUIET, 800, X0, inner=sgd(LR), matrix=ring, order=order)
     points, readout = fixed_points()[order]
     np.testing.assert_allclose(trace.points[-1], points, atol=1e-10)
@@ -96,7 +96,7 @@ def test_momentum_that_vanishes_at_rest_keeps_the_fixed_point_of_gossip(name):
     )
 
 
-def test_quasi_global_momentum_of_one_mind_is_a_moving_average():
+def test_quasi_global_momentum_of_identical_workers_is_a_moving_average():
     # Where everyone agrees, (x - x') / lr = b m + g, so m' = b (2 - b) m + (1 - b) g.
     trace = TWINS["quasi_global_momentum"](
         NOISY, 30, X0, learning_rate=LR, matrix=everyone, momentum=0.6
@@ -175,7 +175,7 @@ EXACT = [
 
 
 @pytest.mark.parametrize(("name", "arguments"), sample(EXACT, EXACT[::3]))
-def test_exact_methods_reach_the_minimiser(name, arguments):
+def test_exact_methods_reach_the_minimizer(name, arguments):
     assert far(TWINS[name](QUIET, 900, X0, **arguments), QUIET.minimiser) < 1e-8
 
 
@@ -254,7 +254,7 @@ def test_delayed_gradients_are_stable_below_the_known_step_and_not_above(delay):
     assert above[-50:].max() > 1e3
 
 
-def test_delayed_by_nothing_is_all_reduce():
+def test_a_delay_of_zero_is_all_reduce():
     same(
         TWINS["delayed"](NOISY, 30, X0, inner=adam(LR), delay=0),
         TWINS["all_reduce"](NOISY, 30, X0, inner=adam(LR)),

@@ -23,7 +23,7 @@ def test_gradient_is_the_derivative_of_the_loss_of_the_arrays():
         np.testing.assert_allclose(NOISY.gradient(7, X)[:, k], slope, atol=1e-8)
 
 
-def test_workers_and_steps_differ_and_the_minimiser_is_the_mean_of_nobody():
+def test_workers_and_steps_differ_and_no_worker_has_the_common_minimizer():
     assert np.abs(QUIET.gradient(0, np.tile(QUIET.minimiser, (W, 1))).mean(0)).max() < 1e-14
     assert np.abs(QUIET.b - QUIET.minimiser).max(1).min() > 0.1
     assert all(np.linalg.eigvalsh(A).min() > 0.49 for A in QUIET.A)
@@ -33,7 +33,7 @@ def test_workers_and_steps_differ_and_the_minimiser_is_the_mean_of_nobody():
 
 
 @pytest.mark.parametrize("name", RULES)
-def test_inner_rules_are_those_of_optax(name, x64):
+def test_inner_optimizers_are_those_of_optax(name, x64):
     ours, theirs = RULES[name][0], RULES[name][1]()
     draw = np.random.default_rng(3)
     x = draw.normal(size=N)
@@ -77,7 +77,7 @@ def test_sharding_an_elementwise_inner_changes_nothing(rule):
     )
 
 
-def test_all_reduce_reaches_the_minimiser():
+def test_all_reduce_reaches_the_minimizer():
     assert far(TWINS["all_reduce"](QUIET, 600, X0, inner=sgd(LR)), QUIET.minimiser) < 1e-12
 
 
@@ -141,7 +141,7 @@ def test_slow_block_and_outer_momentum_are_one_method():
     same(slow, TWINS["diloco"](NOISY, 40, X0, **common, outer=momentum(0.7, 0.6)))
 
 
-def test_nesterov_block_momentum_walks_with_diloco_under_nesterov():
+def test_nesterov_block_momentum_equals_diloco_under_nesterov():
     # The model that a block begins from is the same; the readouts differ by the look-ahead.
     block = TWINS["block_momentum"](
         NOISY, 40, X0, inner=sgd(LR), period=4, momentum=0.6, block_learning_rate=0.7, nesterov=True
@@ -185,7 +185,7 @@ def test_streaming_diloco_takes_its_difference_before_the_delay():
     np.testing.assert_allclose(trace.points[4], 0.75 * z + 0.25 * local, atol=1e-14)
 
 
-def test_scaffold_reaches_the_minimiser_and_federated_averaging_does_not():
+def test_scaffold_reaches_the_minimizer_and_federated_averaging_does_not():
     arguments = dict(inner=sgd(LR), local_steps=5)
     plain = TWINS["federated"](QUIET, 1500, X0, **arguments)
     corrected = TWINS["federated"](QUIET, 1500, X0, **arguments, correction=scaffold())
@@ -212,7 +212,7 @@ def test_scaffold_with_raw_gradients_is_option_two_of_the_paper():
         np.testing.assert_allclose(trace.readout[(r + 1) * H], z, atol=1e-12)
 
 
-def test_client_weights_and_the_proximal_term():
+def test_client_weights_and_the_proximal_term_follow_their_formulas():
     weights = np.array([1.0, 2.0, 0.5, 0.0, 3.0])
     trace = TWINS["federated"](
         NOISY, 1, X0, inner=sgd(LR), local_steps=1, client_weights=weights, cohorts=[[0, 1, 4]]
