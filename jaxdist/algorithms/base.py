@@ -21,7 +21,7 @@ from jaxdist.worker.shapes import size_bytes as size_bytes
 
 T = TypeVar("T", bound=type)
 
-# The key of `update` is folded with a number that is no worker's index, so that no loss gets the same key.
+# Folded into the key of `update`. No worker has this index, so the key differs from that of every loss.
 UPDATE = np.uint32(2**32 - 1)
 
 
@@ -49,7 +49,7 @@ class Resize(NamedTuple):
       rule: `rule(state, fresh)` -> the `State` to continue with. In both arguments the leaves of `local`
         have all workers, `[workers, ...]`, and are NumPy arrays (or keys). `fresh` is the initial state of
         the new workers at the readout of `state`; the result has the shapes of `fresh`.
-      summary: the rule in one line, for logs.
+      summary: a one-line description of the conversion, for logs.
     """
 
     rule: Callable[[State, State], State]
@@ -58,7 +58,7 @@ class Resize(NamedTuple):
 
 @keep_arguments
 class Variants(NamedTuple):
-    """The variants of a step, for a method whose messages differ from step to step.
+    """The variants of a step, for an algorithm whose messages differ from step to step.
 
     Attributes:
       size: the number of variants.
@@ -109,11 +109,11 @@ class OuterStep(NamedTuple):
 
 
 class Bank(NamedTuple):
-    """Clients that take turns on the workers; each worker owns as many, of neighboring numbers.
+    """A pool of clients that take turns on the workers. Each worker owns an equal, consecutive block.
 
     Attributes:
-      clients: of all workers.
-      slot: `slot(step)` -> the index among its own clients of the one that this worker runs.
+      clients: the total number of clients.
+      slot: `slot(step)` -> the index, within this worker's block, of the client that it runs at that step.
     """
 
     clients: int
@@ -238,7 +238,7 @@ class Algorithm(NamedTuple):
         if self.rooms is None:
             return f"Algorithm({self.name!r})"
         shared, local = (
-            ", ".join(getattr(room, "_fields", ())) or "nothing" for room in self.rooms
+            ", ".join(getattr(part, "_fields", ())) or "nothing" for part in self.rooms
         )
         return f"Algorithm({self.name!r}, shared: {shared}, local: {local})"
 
@@ -293,7 +293,7 @@ class MeanReadout(NamedTuple):
 
 
 def check_real(params: Params) -> None:
-    """Refuses complex parameters: JAX returns the conjugate of the direction of steepest ascent."""
+    """Rejects complex parameters: JAX returns the conjugate of the direction of steepest ascent."""
     for path, x in jax.tree_util.tree_flatten_with_path(params)[0]:
         if jnp.issubdtype(jnp.result_type(x), jnp.complexfloating):
             raise Refused(
@@ -314,7 +314,7 @@ def widest(tree: PyTree) -> Any:
 
 
 def bytes_sent(algorithm: Algorithm, params: Params, step: int, *, workers: int) -> int:
-    """The bytes that one worker sends at a step, by a method that declares them."""
+    """The bytes that one worker sends at a step, by an algorithm that declares them."""
     return bytes_at_steps(algorithm, params, [step], workers=workers)[0]
 
 
@@ -328,20 +328,20 @@ def bytes_at_steps(
 
 
 def local_init(inner: optax.GradientTransformation, params: Params) -> PyTree:
-    """The initial state of an optax rule that every worker runs on its own.
+    """The initial state of an optax optimizer that every worker runs on its own.
 
     Random keys in the state (added noise, differential privacy) are folded with the worker's index, so
     that workers draw different noise: typed keys, and raw ones (`jax.random.PRNGKey`).
 
     Raises:
-      Refused: a key of a generator whose draws depend on how workers are placed on devices, or a rule that
-        would undo exchanges.
+      Refused: a key of a generator whose draws depend on how workers are placed on devices, or an optimizer
+        that would undo exchanges.
     """
 
     def varying(x: Any, raw: bool) -> Any:
         if raw:
             return jax.random.key_data(varying(jax.random.wrap_key_data(x), False))
-        if isinstance(x, jax.Array) and jnp.issubdtype(x.dtype, jax.dtypes.prng_key):
+        if isinstance(x, jax.Array) and keys.is_key(x):
             check_key("the inner optimizer", x)
             drawn = worker.vary(x)
             flat = jax.vmap(lambda key: jax.random.fold_in(key, worker.global_index()))(
@@ -356,7 +356,7 @@ def local_init(inner: optax.GradientTransformation, params: Params) -> PyTree:
 
 
 def check_key(name: str, key: jax.Array) -> None:
-    """Refuses a random key whose draws depend on how workers are placed on devices."""
+    """Rejects a random key whose draws depend on how workers are placed on devices."""
     if keys.follows_layout(key):
         raise Refused(
             f"{name} holds a random key of {jax.random.key_impl(key)!r}, whose draws depend on how workers "
@@ -373,30 +373,33 @@ def updates(
     value: jax.Array | None = None,
     objective: Callable[[Params], jax.Array] | None = None,
 ) -> tuple[PyTree, PyTree]:
-    """The updates of an optax rule, and its new state.
+    """The updates of an optax optimizer, and its new state.
 
-    Rules that take extra arguments also get the loss and the loss as a function, where the method has them.
+    Optimizers that take extra arguments also get the loss and the loss as a function, where the algorithm has
+    them.
 
     Raises:
-      Refused: the rule needs one of them, and the method does not have it.
+      Refused: the optimizer needs one of them, and the algorithm does not have it.
     """
 
-    # `isolated` takes all arrays that differ between workers as arguments, also those that a function reads.
-    read = objective if isinstance(objective, jax.tree_util.Partial) else None
+    # `isolated` needs all per-worker arrays as arguments, including those that the objective closes over.
+    traced_objective = objective if isinstance(objective, jax.tree_util.Partial) else None
 
     def update(
-        grads: PyTree, state: PyTree, params: Params, read: Any, value: Any
+        grads: PyTree, state: PyTree, params: Params, traced_objective: Any, value: Any
     ) -> tuple[PyTree, PyTree]:
-        loss = objective if read is None else read
+        loss = objective if traced_objective is None else traced_objective
         return extra_arguments.update(inner, grads, state, params, value=value, objective=loss)
 
     if not any(worker.are_per_worker(jax.tree.leaves(grads))):
-        return update(grads, inner_state, params, read, value)
-    # `isolated` may compute all arguments. So without this check, a rule on shards of the parameters would
-    # send the mean loss even if it does not use it.
-    if objective is None and not _uses_last(update, grads, inner_state, params, read, value):
+        return update(grads, inner_state, params, traced_objective, value)
+    # `isolated` may force all its arguments to be computed. Without this check, an optimizer on shards of the
+    # parameters would all-reduce the loss even if it does not use it.
+    if objective is None and not _uses_last(
+        update, grads, inner_state, params, traced_objective, value
+    ):
         value = None
-    return isolated(update)(grads, inner_state, params, read, value)
+    return isolated(update)(grads, inner_state, params, traced_objective, value)
 
 
 def _uses_last(function: Callable[..., Any], *args: PyTree) -> bool:
@@ -418,22 +421,24 @@ def apply(
     value: jax.Array | None = None,
     objective: Callable[[Params], jax.Array] | None = None,
 ) -> tuple[Params, PyTree]:
-    """One step of an optax rule: the new parameters and the new state."""
+    """One step of an optax optimizer: the new parameters and the new state."""
     u, inner_state = updates(inner, grads, inner_state, params, value=value, objective=objective)
     return optax.apply_updates(params, u), inner_state
 
 
-def check_rule(name: str, rule: Any) -> None:
-    """Refuses a value that is not an optax rule, before anything is traced."""
-    is_rule = callable(getattr(rule, "init", None)) and callable(getattr(rule, "update", None))
-    if isinstance(rule, Algorithm) or not is_rule:
+def check_optimizer(name: str, optimizer: Any) -> None:
+    """Rejects a value that is not an optax optimizer, before anything is traced."""
+    is_optimizer = callable(getattr(optimizer, "init", None)) and callable(
+        getattr(optimizer, "update", None)
+    )
+    if isinstance(optimizer, Algorithm) or not is_optimizer:
         raise Refused(
-            f"{name}={rule!r} is not an optax.GradientTransformation; write for example optax.sgd(0.1)"
+            f"{name}={optimizer!r} is not an optax.GradientTransformation; write for example optax.sgd(0.1)"
         )
 
 
 def refuse_others(method: str, others: tuple[Any, ...]) -> None:
-    """Refuses extra positional arguments, usually a topology, of a method that does not take any."""
+    """Rejects extra positional arguments, usually a topology, of an algorithm that does not take any."""
     if others:
         raise Refused(
             f"jd.{method} was also given {', '.join(map(repr, others))}, which it does not take: every "

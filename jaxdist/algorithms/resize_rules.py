@@ -1,4 +1,4 @@
-"""Rules that convert a state when the number of workers changes."""
+"""Conversions of an algorithm's state when the number of workers changes (`jd.resize`)."""
 
 from collections.abc import Callable
 from typing import Any
@@ -12,6 +12,7 @@ from jaxdist import worker
 from jaxdist.algorithms.base import Resize, State
 from jaxdist.algorithms.optax_tools.optimizer_states import may_be_raw_key
 from jaxdist.errors import Refused
+from jaxdist.keys import is_key
 from jaxdist.reduction import FeedbackResidual, shards
 from jaxdist.type_aliases import PyTree
 from jaxdist.worker.precision import widened
@@ -42,7 +43,7 @@ def _mean(old: Any, fresh: Any) -> Any:
         # Only keys differ between workers in an initial state.
         keys = map(jax.random.wrap_key_data, (jnp.asarray(old), jnp.asarray(fresh)))
         return np.asarray(jax.random.key_data(_mean(*keys)))
-    if jnp.issubdtype(fresh.dtype, jax.dtypes.prng_key):
+    if is_key(fresh):
         rows = np.arange(len(fresh)) % len(old)
         index = np.broadcast_to(
             np.arange(len(fresh))[(slice(None), *[None] * (old.ndim - 1))], fresh.shape
@@ -81,7 +82,7 @@ def reshard(old: PyTree, fresh: PyTree) -> PyTree:
 def recut(old: PyTree, fresh: PyTree, whole: PyTree) -> PyTree:
     """Splits arrays, of which every worker holds its row of `shards.rows`, over the new workers.
 
-    A leaf of which every worker holds all, as the count of a schedule, is handed on. Where a part is padded,
+    A leaf that every worker holds whole, such as the count of a schedule, is copied. Where a shard is padded,
     the padding is that of `fresh`.
 
     Args:
@@ -108,40 +109,40 @@ def recut(old: PyTree, fresh: PyTree, whole: PyTree) -> PyTree:
 
 
 def residuals(old: PyTree, fresh: PyTree) -> PyTree:
-    """The residuals of a compressed reduction: the first is averaged, the second (sharded) split again."""
+    """Converts the residuals of error feedback: the first is averaged, and the second is resharded."""
     if isinstance(fresh, FeedbackResidual):
         first, second = averaged(old.first, fresh.first), reshard(old.second, fresh.second)
         return FeedbackResidual(first, second)
     return averaged(old, fresh)
 
 
-def by_field(**rules: Callable[[PyTree, PyTree], PyTree]) -> Callable[[Any, Any], Any]:
-    """A rule for a NamedTuple that converts each named field by its own rule, and resets all others.
+def by_field(**conversions: Callable[[PyTree, PyTree], PyTree]) -> Callable[[Any, Any], Any]:
+    """A conversion of a NamedTuple that applies a function to each named field, and resets all others.
 
     >>> from jaxdist.algorithms.decentralized.gossip import GossipLocal
-    >>> rule = by_field(params=averaged)
-    >>> rule(GossipLocal(np.array([1.0, 3.0]), 5), GossipLocal(np.zeros(1), 0))
+    >>> convert = by_field(params=averaged)
+    >>> convert(GossipLocal(np.array([1.0, 3.0]), 5), GossipLocal(np.zeros(1), 0))
     GossipLocal(params=array([2.]), inner=0, compensation=())
     """
 
-    def rule(old: Any, fresh: Any) -> Any:
+    def convert(old: Any, fresh: Any) -> Any:
         return fresh._replace(
             **{
                 name: of_field(getattr(old, name), getattr(fresh, name))
-                for name, of_field in rules.items()
+                for name, of_field in conversions.items()
             }
         )
 
-    return rule
+    return convert
 
 
 def keep_shared(local: Callable[[PyTree, PyTree], PyTree], summary: str) -> Resize:
-    """A rule that keeps `shared` as it is, and converts `local` by `local(old, fresh)`."""
+    """A `Resize` that keeps `shared` as it is, and converts `local` by `local(old, fresh)`."""
 
-    def rule(state: State, fresh: State) -> State:
+    def convert(state: State, fresh: State) -> State:
         return State(state.step, state.shared, local(state.local, fresh.local))
 
-    return Resize(rule, summary)
+    return Resize(convert, summary)
 
 
 AVERAGED = keep_shared(

@@ -1,1 +1,1 @@
-"""Workers deliver gradients as soon as they finish them, by a simulated clock."""
+"""Asynchronous algorithms: workers send gradients as soon as they finish them, on a simulated clock."""

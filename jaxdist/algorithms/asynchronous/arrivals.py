@@ -35,7 +35,7 @@ class Book(NamedTuple):
 
 
 def check_size(clock: Clock) -> None:
-    """Refuses a clock for another number of workers. Called while the step is traced."""
+    """Rejects a clock for another number of workers. Called while the step is traced."""
     workers = worker.count()
     if clock.size != workers:
         raise Refused(
@@ -44,8 +44,8 @@ def check_size(clock: Clock) -> None:
         )
 
 
-def open_book(clock: Clock) -> Book:
-    """The record before the first arrival."""
+def initial_record(clock: Clock) -> Book:
+    """The arrival record before the first arrival."""
     check_size(clock)
     workers = clock.size
     none = jnp.zeros(workers, jnp.int32)
@@ -58,12 +58,12 @@ def arrives(clock: Clock, times: Times, *, bound: int | None = None) -> jax.Arra
     return clock.tick(times, bound=bound, alive=worker.alive())[0].active[worker.index()]
 
 
-def reopen(clock: Clock, old: Book, fresh: Book) -> Book:
+def resized_record(clock: Clock, old: Book, fresh: Book) -> Book:
     """The record after the number of workers has changed: time continues, versions and counts are reset."""
     return fresh._replace(times=clock.afresh(old.times))
 
 
-def enter(
+def record_arrivals(
     book: Book, tick: Tick, times: Times, *, pushes: jax.Array, pull_at: jax.Array
 ) -> tuple[Turn, Book]:
     """The server's work in this step, and the record after it.
@@ -80,7 +80,7 @@ def enter(
     # Pushes that arrive before worker j does, and pushes that have arrived when worker j pulls.
     before = (pushes[None] & (tick.rank[None] < tick.rank[:, None])).sum(1, dtype=jnp.int32)
     until = (pushes[None] & (tick.rank[None] <= pull_at[:, None])).sum(1, dtype=jnp.int32)
-    book = counted(book, book.version + before - book.pulled, pushes)._replace(
+    book = record_staleness(book, book.version + before - book.pulled, pushes)._replace(
         times=times,
         version=book.version + pushes.sum(dtype=jnp.int32),
         pulled=jnp.where(pull_at < workers, book.version + until, book.pulled),
@@ -89,17 +89,17 @@ def enter(
     return Turn(order, tick.active.sum(dtype=jnp.int32), pushes, pull_at), book
 
 
-def counted(book: Book, staleness: jax.Array, pushes: jax.Array) -> Book:
+def record_staleness(book: Book, staleness: jax.Array, pushes: jax.Array) -> Book:
     """The record with the staleness, int32 [W], of the workers that push."""
     bins = jnp.minimum(staleness, len(book.staleness) - 1)
     return book._replace(
         staleness=book.staleness.at[bins].add(pushes.astype(jnp.int32)),
-        stale=_added(book.stale, jnp.where(pushes, staleness, 0).sum().astype(jnp.uint32)),
+        stale=_add_uint64(book.stale, jnp.where(pushes, staleness, 0).sum().astype(jnp.uint32)),
     )
 
 
 def report(book: Book, pushes: jax.Array | None = None) -> dict[str, Any]:
-    """The metrics after a step, of the whole run so far; `pushes`: their number, unless each is a version."""
+    """The metrics of the run so far. Pass the number of `pushes` if it differs from the server version."""
     low, high = book.stale.astype(jnp.float32)
     count = jnp.maximum(book.version if pushes is None else pushes, 1).astype(jnp.float32)
     return {
@@ -110,6 +110,6 @@ def report(book: Book, pushes: jax.Array | None = None) -> dict[str, Any]:
     }
 
 
-def _added(total: jax.Array, more: jax.Array) -> jax.Array:
+def _add_uint64(total: jax.Array, more: jax.Array) -> jax.Array:
     low = total[0] + more
     return jnp.stack([low, total[1] + (low < more).astype(jnp.uint32)])

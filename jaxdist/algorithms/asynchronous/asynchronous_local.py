@@ -1,4 +1,4 @@
-"""Local steps without a barrier: workers deliver when they are done; a server steps when enough have."""
+"""Asynchronous local SGD: workers send their updates when done, and the server steps when it has enough."""
 
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, Never
@@ -19,11 +19,11 @@ from jaxdist.algorithms.base import (
     Resize,
     State,
     apply,
-    check_rule,
+    check_optimizer,
     local_init,
     refuse_others,
 )
-from jaxdist.algorithms.local_updates.outer_step import displacement
+from jaxdist.algorithms.local_updates.outer_step import model_delta
 from jaxdist.algorithms.periodic import when
 from jaxdist.algorithms.resize_rules import averaged
 from jaxdist.arguments import check_choice, check_function, check_number, check_period
@@ -157,8 +157,8 @@ def asynchronous_local(
       Decoupled DiLoCo, 2026. arXiv:2604.21428 (the quorum, and the merge of directions)
     """
     refuse_others("asynchronous_local", others)
-    check_rule("inner", inner)
-    check_rule("outer", outer)
+    check_optimizer("inner", inner)
+    check_optimizer("outer", outer)
     check_clock("asynchronous_local", clock)
     check_number("grace", grace, write="grace=0.5, in seconds")
     check_choice("merge", merge, Merge)
@@ -170,12 +170,12 @@ def asynchronous_local(
             f"buffer={buffer} with {clock.size} workers that wait for the outer step, which would never "
             f"come; write buffer={clock.size} or less"
         )
-    rules = Rules(clock, _of_each(local_steps, clock.size), buffer, wait, float(grace))
-    return _algorithm(inner, outer, rules, weight or (lambda staleness: 1.0), merge)
+    settings = Rules(clock, _steps_per_worker(local_steps, clock.size), buffer, wait, float(grace))
+    return _algorithm(inner, outer, settings, weight or (lambda staleness: 1.0), merge)
 
 
-def _of_each(local_steps: Any, workers: int) -> tuple[int, ...]:
-    """The local steps of each worker."""
+def _steps_per_worker(local_steps: Any, workers: int) -> tuple[int, ...]:
+    """Validates `local_steps`, and expands it to one number for each worker."""
     given = np.asarray(local_steps).tolist() if np.ndim(local_steps) else [local_steps] * workers
     if len(given) != workers:
         raise Refused(
@@ -188,33 +188,33 @@ def _of_each(local_steps: Any, workers: int) -> tuple[int, ...]:
 def _algorithm(
     inner: optax.GradientTransformation,
     outer: optax.GradientTransformation,
-    rules: Rules,
+    settings: Rules,
     weight: Weight,
     merge: Merge,
 ) -> Algorithm:
-    delivers = server_updates.foreseen(rules)
+    delivers = server_updates.arrival_schedule(settings)
 
     def init(params: Params) -> State:
-        arrivals.check_size(rules.clock)
+        arrivals.check_size(settings.clock)
         inner_state, outer_state = local_init(inner, params), outer.init(params)
-        progress = server_updates.start(rules.clock)
+        progress = server_updates.start(settings.clock)
         shared = AsynchronousShared(params, outer_state, merging.empty(params, merge), progress)
         return State(jnp.int32(0), shared, AsynchronousLocal(params, params, inner_state))
 
     def active(state: State) -> jax.Array:
-        steps = server_updates.advance(rules, state.shared.progress, worker.alive())[0].active
-        # If nobody steps, all report their loss, so that its mean is defined.
+        steps = server_updates.advance(settings, state.shared.progress, worker.alive())[0].active
+        # If no worker takes a step, all report their loss, so that the mean loss is defined.
         return (steps | ~steps.any())[worker.index()]
 
     def update(grads, state: State, *, key, **loss) -> State:
-        events, progress = server_updates.advance(rules, state.shared.progress, worker.alive())
+        events, progress = server_updates.advance(settings, state.shared.progress, worker.alive())
         local = state.local
         x, inner_state = apply(inner, grads, local.inner, local.params, **loss)
         stepped = AsynchronousLocal(x, local.origin, inner_state)
         local = worker.vary(optax.tree.where(events.active[worker.index()], stepped, local))
         shared, local = when(
             events.turns > 0,
-            lambda rooms: _served(outer, weight, merge, events, *rooms),
+            lambda operands: _apply_arrivals(outer, weight, merge, events, *operands),
             (state.shared._replace(progress=progress), local),
         )
         return State(state.step + 1, shared, local)
@@ -226,7 +226,7 @@ def _algorithm(
 
     def resized(state: State, fresh: State) -> State:
         old, new = state.shared.progress, fresh.shared.progress
-        book = arrivals.reopen(rules.clock, old.book, new.book)
+        book = arrivals.resized_record(settings.clock, old.book, new.book)
         book = book._replace(version=old.book.version, pulled=book.pulled + old.book.version)
         shared = state.shared._replace(progress=new._replace(book=book, buffered=old.buffered))
         local = fresh.local._replace(inner=averaged(state.local.inner, fresh.local.inner))
@@ -252,7 +252,7 @@ def _algorithm(
     )
 
 
-def _served(
+def _apply_arrivals(
     outer: optax.GradientTransformation,
     weight: Weight,
     merge: Merge,
@@ -260,8 +260,8 @@ def _served(
     shared: AsynchronousShared,
     local: AsynchronousLocal,
 ) -> tuple[AsynchronousShared, AsynchronousLocal]:
-    """Both parts of the state after the server has taken the deliveries of a tick, one after the other."""
-    buffers, restore = buckets.pack(displacement(local.origin, local.params))
+    """The shared and local state after the server has processed the updates of a tick in order of arrival."""
+    buffers, restore = buckets.pack(model_delta(local.origin, local.params))
     everyones, begins = worker.all_gather(buffers), events.begins[worker.index()]
     order = jnp.argsort(events.turn)
 

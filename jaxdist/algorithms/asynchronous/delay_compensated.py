@@ -7,8 +7,8 @@ import jax.numpy as jnp
 import optax
 
 from jaxdist.algorithms.asynchronous.parameter_server import Placement, make_server
-from jaxdist.algorithms.asynchronous.stale_workers import check_clock, served
-from jaxdist.algorithms.base import Algorithm, check_rule, refuse_others
+from jaxdist.algorithms.asynchronous.stale_workers import check_clock, server_algorithm
+from jaxdist.algorithms.base import Algorithm, check_optimizer, refuse_others
 from jaxdist.errors import Refused
 from jaxdist.simulation.clock import Clock
 from jaxdist.type_aliases import Params
@@ -77,7 +77,7 @@ def delay_compensated(
       arXiv:1609.08326
     """
     refuse_others("delay_compensated", others)
-    check_rule("inner", inner)
+    check_optimizer("inner", inner)
     check_clock("delay_compensated", clock)
     if not strength >= 0:
         raise Refused(
@@ -90,7 +90,7 @@ def delay_compensated(
 
         return jax.tree.map(of, x, grads, copy)
 
-    return served(
+    return server_algorithm(
         make_server(inner, server, workers=clock.size, gradient=compensated),
         clock,
         name="delay_compensated",

@@ -8,7 +8,14 @@ import optax
 from jax import lax
 
 from jaxdist import reduction, worker
-from jaxdist.algorithms.base import Algorithm, MeanUpdate, State, apply, check_rule, refuse_others
+from jaxdist.algorithms.base import (
+    Algorithm,
+    MeanUpdate,
+    State,
+    apply,
+    check_optimizer,
+    refuse_others,
+)
 from jaxdist.algorithms.resize_rules import AVERAGED
 from jaxdist.arguments import check_period
 from jaxdist.simulation import waiting
@@ -79,7 +86,7 @@ def delayed(inner: optax.GradientTransformation, *others: Never, delay: int) -> 
       Langford, Smola, Zinkevich, Slow Learners are Fast, NeurIPS 2009. arXiv:0911.0491
     """
     refuse_others("delayed", others)
-    check_rule("inner", inner)
+    check_optimizer("inner", inner)
     delay = check_period("delay", delay, least=0)
 
     # Slot s mod (delay + 1) holds x(s). The slot of the oldest, x(t - delay), is the one that x(t + 1)

@@ -5,8 +5,8 @@ from typing import Never
 import optax
 
 from jaxdist.algorithms.asynchronous.parameter_server import Placement, make_server
-from jaxdist.algorithms.asynchronous.stale_workers import check_clock, served
-from jaxdist.algorithms.base import Algorithm, check_rule, refuse_others
+from jaxdist.algorithms.asynchronous.stale_workers import check_clock, server_algorithm
+from jaxdist.algorithms.base import Algorithm, check_optimizer, refuse_others
 from jaxdist.arguments import check_period
 from jaxdist.simulation.clock import Clock
 
@@ -91,11 +91,11 @@ def downpour(
       Li et al., Scaling Distributed Machine Learning with the Parameter Server, OSDI 2014.
     """
     refuse_others("downpour", others)
-    check_rule("inner", inner)
+    check_optimizer("inner", inner)
     check_clock("downpour", clock)
     push_every = check_period("push_every", push_every)
     pull_every = check_period("pull_every", pull_every)
-    return served(
+    return server_algorithm(
         make_server(inner, server, workers=clock.size),
         clock,
         name="downpour",

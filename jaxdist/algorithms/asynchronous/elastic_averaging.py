@@ -12,10 +12,10 @@ from jaxdist.algorithms.asynchronous.arrivals import (
     Book,
     Turn,
     arrives,
-    enter,
-    open_book,
-    reopen,
+    initial_record,
+    record_arrivals,
     report,
+    resized_record,
 )
 from jaxdist.algorithms.asynchronous.stale_workers import check_clock
 from jaxdist.algorithms.base import (
@@ -23,7 +23,7 @@ from jaxdist.algorithms.base import (
     Resize,
     State,
     apply,
-    check_rule,
+    check_optimizer,
     local_init,
     refuse_others,
     size_bytes,
@@ -138,7 +138,7 @@ def elastic_averaging(
       arXiv:1412.6651
     """
     refuse_others("elastic_averaging", others)
-    check_rule("inner", inner)
+    check_optimizer("inner", inner)
     period = check_period("period", period)
     if not 0 < attraction <= 1:
         raise Refused(
@@ -147,7 +147,7 @@ def elastic_averaging(
         )
     if clock is not None:
         check_clock("elastic_averaging", clock)
-        return _by_arrivals(inner, clock, period, attraction)
+        return _asynchronous(inner, clock, period, attraction)
 
     def init(params: Params) -> State:
         local = ElasticAveragingLocal(params, local_init(inner, params))
@@ -157,17 +157,17 @@ def elastic_averaging(
         kept: ElasticAveragingLocal = state.local
         z, x, t = state.shared.center, kept.params, state.step
 
-        def drawn(rooms: tuple[Params, Params]) -> tuple[Params, Params]:
-            return _exchange(rooms[0], x, attraction)
+        def drawn(operands: tuple[Params, Params]) -> tuple[Params, Params]:
+            return _exchange(operands[0], x, attraction)
 
         moved, inner_state = apply(inner, grads, kept.inner, x, value=value, objective=objective)
         free = worker.vary(jax.tree.map(jnp.zeros_like, shapes_of(pulls, x)))
-        rooms = z, free
-        z, pull = every(period, t + 1, drawn, rooms)
+        operands = z, free
+        z, pull = every(period, t + 1, drawn, operands)
         return State(
             t + 1,
             ElasticAveragingShared(z),
-            ElasticAveragingLocal(_less(moved, pull), inner_state),
+            ElasticAveragingLocal(_subtract(moved, pull), inner_state),
         )
 
     def pulls(params: Params) -> Params:
@@ -191,7 +191,7 @@ def elastic_averaging(
 
 
 def _exchange(z: Params, x: Params, attraction: float) -> tuple[Params, Params]:
-    """The center after an exchange with all workers, and how far it pulls this one."""
+    """The center after an exchange with all workers, and the pull that it exerts on this worker."""
     pull = jax.tree.map(lambda x, z: _pull(x, z, attraction), x, z)
     n = jnp.asarray(worker.present_count())
 
@@ -201,12 +201,12 @@ def _exchange(z: Params, x: Params, attraction: float) -> tuple[Params, Params]:
     return jax.tree.map(moved, z, reduction.mean(pull)), worker.vary(pull)
 
 
-def _by_arrivals(
+def _asynchronous(
     inner: optax.GradientTransformation, clock: Clock, period: int, attraction: float
 ) -> Algorithm:
     def init(params: Params) -> State:
         local = ElasticAveragingLocal(params, local_init(inner, params))
-        return State(jnp.int32(0), ElasticAveragingShared(params, open_book(clock)), local)
+        return State(jnp.int32(0), ElasticAveragingShared(params, initial_record(clock)), local)
 
     def update(grads, state: State, *, key, value, objective) -> State:
         z, book = state.shared.center, state.shared.book
@@ -214,7 +214,7 @@ def _by_arrivals(
         tick, times = clock.tick(book.times, alive=worker.alive())
         exchanges = tick.active & (times.counts % period == 0)
         pull_at = jnp.where(exchanges, tick.rank, clock.size)
-        turn, book = enter(book, tick, times, pushes=exchanges, pull_at=pull_at)
+        turn, book = record_arrivals(book, tick, times, pushes=exchanges, pull_at=pull_at)
         me = worker.index()
         z, met = _exchange_in_turn(z, x, turn, exchanges, attraction)
         pull = jax.tree.map(
@@ -224,14 +224,14 @@ def _by_arrivals(
         active = tick.active[me]
         moved, inner_state = jax.tree.map(
             lambda new, old: jnp.where(active, new, old),
-            (_less(moved, pull), moved_state),
+            (_subtract(moved, pull), moved_state),
             (x, inner_state),
         )
         local = ElasticAveragingLocal(moved, inner_state)
         return State(state.step + 1, ElasticAveragingShared(z, book), local)
 
     def resized(state: State, fresh: State) -> State:
-        book = reopen(clock, state.shared.book, fresh.shared.book)
+        book = resized_record(clock, state.shared.book, fresh.shared.book)
         shared = ElasticAveragingShared(state.shared.center, book)
         return State(state.step, shared, averaged(state.local, fresh.local))
 
@@ -257,7 +257,7 @@ def _by_arrivals(
 def _exchange_in_turn(
     z: Params, x: Params, turn: Turn, exchanges: jax.Array, attraction: float
 ) -> tuple[Params, Params]:
-    """The center after the exchanges of a step, one after the other, and the center that this worker met."""
+    """The center after the sequential exchanges of a step, and the one that this worker saw in its turn."""
     me = worker.index()
     buffers, restore = buckets.pack(x)
     everyones = worker.all_gather(buffers)
@@ -272,7 +272,7 @@ def _exchange_in_turn(
             pull = jnp.where(exchanges[i], _pull(x, z, attraction), 0)
             return (z.astype(pull.dtype) + pull).astype(z.dtype)
 
-        # A leaf of size 0 comes out of jnp.where as a constant, the same for all workers.
+        # jnp.where turns a leaf of size 0 into a constant, so it has to be marked as per-worker again.
         return jax.tree.map(pulled, z, other), worker.vary(met)
 
     return lax.fori_loop(0, turn.arrivals, arrival, (z, worker.vary(z)))
@@ -284,5 +284,5 @@ def _pull(x: jax.Array, z: jax.Array, attraction: float) -> jax.Array:
     return jnp.asarray(attraction, wide) * (x.astype(wide) - z.astype(wide))
 
 
-def _less(x: Params, pull: Params) -> Params:
+def _subtract(x: Params, pull: Params) -> Params:
     return jax.tree.map(lambda x, p: (x.astype(p.dtype) - p).astype(x.dtype), x, pull)

@@ -7,8 +7,8 @@ import jax.numpy as jnp
 import optax
 
 from jaxdist.algorithms.asynchronous.parameter_server import Placement, make_server
-from jaxdist.algorithms.asynchronous.stale_workers import check_clock, served
-from jaxdist.algorithms.base import Algorithm, check_rule, refuse_others
+from jaxdist.algorithms.asynchronous.stale_workers import check_clock, server_algorithm
+from jaxdist.algorithms.base import Algorithm, check_optimizer, refuse_others
 from jaxdist.errors import Refused
 from jaxdist.simulation.clock import Clock
 from jaxdist.type_aliases import Params
@@ -76,7 +76,7 @@ def hogwild(
       Descent, NeurIPS 2011. arXiv:1106.5730
     """
     refuse_others("hogwild", others)
-    check_rule("inner", inner)
+    check_optimizer("inner", inner)
     check_clock("hogwild", clock)
     if not 0 <= missed < 1:
         raise Refused(
@@ -93,4 +93,4 @@ def hogwild(
         return jax.tree.map(of, keys, new, old)
 
     made = make_server(inner, server, workers=clock.size)
-    return served(made, clock, name="hogwild", pulled=torn, inner=inner)
+    return server_algorithm(made, clock, name="hogwild", pulled=torn, inner=inner)

@@ -1,4 +1,4 @@
-"""How a server merges the displacements in its buffer into one: by their mean, or by their directions."""
+"""Merges the model deltas in a server's buffer into one, by their mean or by their directions."""
 
 from typing import Literal, NamedTuple
 
@@ -14,12 +14,12 @@ LEAST_NORM = 1e-12
 
 
 class Sums(NamedTuple):
-    """The deliveries in a buffer, in at least float32.
+    """Running sums of the updates in the server's buffer, in at least float32.
 
     Attributes:
-      vectors: like the parameters: the weighted sum of the displacements, or of their directions.
+      vectors: like the parameters: the weighted sum of the model deltas, or of their directions.
       lengths: for each leaf the weighted sum of their norms. Empty for the mean.
-      divisor: their number, or for directions the sum of their weights.
+      divisor: the number of updates, or for directions the sum of their weights.
     """
 
     vectors: PyTree
@@ -28,14 +28,14 @@ class Sums(NamedTuple):
 
 
 def empty(params: Params, merge: Merge) -> Sums:
-    """The sums of no deliveries."""
+    """The sums of an empty buffer."""
     vectors = jax.tree.map(jnp.zeros_like, widened(params))
     lengths = jax.tree.map(lambda x: jnp.zeros((), x.dtype), vectors)
     return Sums(vectors, () if merge == "mean" else lengths, jnp.zeros((), widest(params)))
 
 
 def added(sums: Sums, d: PyTree, weight: jax.Array, merge: Merge) -> Sums:
-    """The sums with one more displacement."""
+    """Adds one model delta to the sums."""
 
     def add(total: jax.Array, x: jax.Array) -> jax.Array:
         return total + weight.astype(x.dtype) * x
@@ -51,7 +51,7 @@ def added(sums: Sums, d: PyTree, weight: jax.Array, merge: Merge) -> Sums:
 
 
 def merged(sums: Sums, merge: Merge) -> PyTree:
-    """The displacement of all deliveries in the sums.
+    """The merged model delta of all updates in the buffer.
 
     >>> sums = empty(jnp.zeros(2), "directions")
     >>> for d in ([3.0, 0.0], [0.0, 1.0]):

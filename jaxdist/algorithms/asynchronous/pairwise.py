@@ -16,11 +16,14 @@ from jaxdist.algorithms.base import (
     Resize,
     State,
     apply,
-    check_rule,
+    check_optimizer,
     local_init,
     size_bytes,
 )
-from jaxdist.algorithms.decentralized.topology_checks import check_doubly_stochastic, exchanges
+from jaxdist.algorithms.decentralized.topology_checks import (
+    check_doubly_stochastic,
+    messages_per_step,
+)
 from jaxdist.algorithms.resize_rules import averaged
 from jaxdist.errors import Refused
 from jaxdist.simulation.clock import Clock, Times
@@ -116,7 +119,7 @@ def pairwise(inner: optax.GradientTransformation, topology: Topology, *, clock: 
       Lian et al., Asynchronous Decentralized Parallel Stochastic Gradient Descent, ICML 2018.
       arXiv:1710.06952
     """
-    check_rule("inner", inner)
+    check_optimizer("inner", inner)
     pairs = _in_pairs(topology)
     check_clock("pairwise", clock)
     partners = np.stack([_partners(pairs, t) for t in range(pairs.period)])
@@ -167,7 +170,7 @@ def pairwise(inner: optax.GradientTransformation, topology: Topology, *, clock: 
             lambda state: reduction.mean(state.local.params), lambda state: state.local.params
         ),
         active=lambda state: arrives(clock, state.shared.times),
-        bytes_per_step=lambda params, step: exchanges(pairs, step) * size_bytes(params),
+        bytes_per_step=lambda params, step: messages_per_step(pairs, step) * size_bytes(params),
         report=lambda state: {
             "simulated_seconds": state.shared.times.now,
             "staleness": state.shared.staleness,

@@ -51,7 +51,7 @@ class ServerState(NamedTuple):
 
     Attributes:
       params: like the parameters; for a shard, one array `[size / W]` for each dtype.
-      inner: the state of the optax rule.
+      inner: the state of the optax optimizer.
     """
 
     params: PyTree
@@ -88,7 +88,7 @@ def make_server(
     """A server that runs `inner` once for every push.
 
     Args:
-      inner: the optax rule; it has to be elementwise if the server is sharded.
+      inner: the optax optimizer; it has to be elementwise if the server is sharded.
       placement: `"replicated"`, or `"sharded"`: every worker holds 1/W of the server.
       workers: the number of workers.
       gradient: `gradient(x, *pushed)` -> the gradient for `inner`, with x the server's parameters when the
@@ -201,7 +201,7 @@ def _in_order(
         server = lax.cond(
             turn.pushes[i], lambda server: step(server, i), lambda server: server, server
         )
-        # A leaf of size 0 comes out of jnp.where as a constant, the same for all workers.
+        # jnp.where turns a leaf of size 0 into a constant, so it has to be marked as per-worker again.
         return server, worker.vary(pull(turn.pull_at == k, server.params, copies))
 
     return lax.fori_loop(0, turn.arrivals, arrival, (server, copies))

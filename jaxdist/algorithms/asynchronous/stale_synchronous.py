@@ -5,8 +5,8 @@ from typing import Never
 import optax
 
 from jaxdist.algorithms.asynchronous.parameter_server import Placement, make_server
-from jaxdist.algorithms.asynchronous.stale_workers import check_clock, served
-from jaxdist.algorithms.base import Algorithm, check_rule, refuse_others
+from jaxdist.algorithms.asynchronous.stale_workers import check_clock, server_algorithm
+from jaxdist.algorithms.base import Algorithm, check_optimizer, refuse_others
 from jaxdist.arguments import check_period
 from jaxdist.simulation.clock import Clock
 
@@ -76,8 +76,8 @@ def stale_synchronous(
       NeurIPS 2013.
     """
     refuse_others("stale_synchronous", others)
-    check_rule("inner", inner)
+    check_optimizer("inner", inner)
     check_clock("stale_synchronous", clock)
     bound = check_period("bound", bound, least=0)
     made = make_server(inner, server, workers=clock.size)
-    return served(made, clock, name="stale_synchronous", bound=bound, inner=inner)
+    return server_algorithm(made, clock, name="stale_synchronous", bound=bound, inner=inner)

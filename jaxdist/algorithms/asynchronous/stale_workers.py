@@ -1,4 +1,4 @@
-"""The common part of all methods in which workers with stale copies push to one server."""
+"""The common part of all algorithms in which workers with stale copies push to one server."""
 
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -8,7 +8,14 @@ import jax.numpy as jnp
 import optax
 
 from jaxdist import worker
-from jaxdist.algorithms.asynchronous.arrivals import Book, arrives, enter, open_book, reopen, report
+from jaxdist.algorithms.asynchronous.arrivals import (
+    Book,
+    arrives,
+    initial_record,
+    record_arrivals,
+    report,
+    resized_record,
+)
 from jaxdist.algorithms.asynchronous.parameter_server import Server, ServerState
 from jaxdist.algorithms.base import Algorithm, MeanReadout, Resize, State
 from jaxdist.algorithms.resize_rules import averaged, reshard
@@ -45,7 +52,7 @@ class ServedLocal(NamedTuple):
 
 
 def check_clock(method: str, clock: Any) -> None:
-    """Refuses a value that is not a clock."""
+    """Rejects a value that is not a clock."""
     if not isinstance(clock, Clock):
         raise Refused(
             f"{method} needs a clock and was given {clock!r}; write for example "
@@ -53,7 +60,7 @@ def check_clock(method: str, clock: Any) -> None:
         )
 
 
-def served(
+def server_algorithm(
     server: Server,
     clock: Clock,
     *,
@@ -71,7 +78,7 @@ def served(
     Args:
       server: the parameter server.
       clock: how long each worker's gradients take.
-      name: the name of the method.
+      name: the name of the algorithm.
       parts: the number of pytrees in a push.
       bound: the number of gradients that a worker may be ahead of the slowest; None: no worker waits.
       push_every: the number of gradients that are summed into one push.
@@ -79,20 +86,20 @@ def served(
       pushed: `pushed(gradients, copy)` -> the tuple of pytrees that a worker sends.
       pulled: `pulled(key, new, old)` -> the new copy of a worker, from the server's parameters and its old
         copy.
-      inner: see `Algorithm`.
+      inner: the optimizer, for `Algorithm.inner`.
 
     Returns:
       An `Algorithm`. shared: `ServedShared`. local: `ServedLocal`.
 
     Communication:
-      The server's.
+      That of `server`.
 
     Example:
       >>> import jaxdist as jd, optax
       >>> from jaxdist.algorithms.asynchronous.parameter_server import make_server
       >>> clock = jd.clock.constant(4)
       >>> server = make_server(optax.sgd(0.1), "replicated", workers=4)
-      >>> served(server, clock, name="mine").bytes_per_step(jnp.ones(5), 0)
+      >>> server_algorithm(server, clock, name="mine").bytes_per_step(jnp.ones(5), 0)
       20
 
     References:
@@ -103,14 +110,14 @@ def served(
         shared, local = server.init(params)
         sums = jax.tree.map(jnp.zeros_like, params) if push_every > 1 else ()
         local = ServedLocal(params, sums, local)
-        return State(jnp.int32(0), ServedShared(shared, open_book(clock)), local)
+        return State(jnp.int32(0), ServedShared(shared, initial_record(clock)), local)
 
     def update(grads, state: State, *, key, value, objective) -> State:
         book, copy, sums = state.shared.book, state.local.copy, state.local.unpushed
         tick, times = clock.tick(book.times, bound=bound, alive=worker.alive())
         pushes = times.counts % push_every == 0
         pull_at = jnp.where(times.counts % pull_every == 0, tick.begins, clock.size)
-        turn, book = enter(book, tick, times, pushes=pushes, pull_at=pull_at)
+        turn, book = record_arrivals(book, tick, times, pushes=pushes, pull_at=pull_at)
         me = worker.index()
         if push_every > 1:
             grads = jax.tree.map(jnp.add, sums, grads)
@@ -128,7 +135,7 @@ def served(
         share = len(state.shared.book.pulled) / len(fresh.shared.book.pulled)
         unpushed = averaged(old.unpushed, new.unpushed)
         unpushed = jax.tree.map(lambda x: (x * share).astype(x.dtype), unpushed)
-        book = reopen(clock, state.shared.book, fresh.shared.book)
+        book = resized_record(clock, state.shared.book, fresh.shared.book)
         shared = state.shared._replace(book=book)
         local = new._replace(unpushed=unpushed, server=reshard(old.server, new.server))
         return State(state.step, shared, local)

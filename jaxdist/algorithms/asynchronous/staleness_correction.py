@@ -1,4 +1,4 @@
-"""Cures for stale deliveries: less weight, fewer steps for slow workers, and a momentum that waits.
+"""Staleness corrections: lower weights, fewer local steps for slow workers, and delayed Nesterov momentum.
 
 Xie, Koyejo, Gupta, Asynchronous Federated Optimization, 2019. arXiv:1903.03934
 Liu et al., Asynchronous Local-SGD Training for Language Modeling, 2024. arXiv:2401.09135
@@ -17,7 +17,7 @@ from jaxdist.arguments import check_fraction, check_number, check_period
 from jaxdist.simulation.clock import Clock
 from jaxdist.simulation.load_balance import mean_seconds
 
-# Durations are float32: a third of 30 steps must not be 9.
+# A tolerance for float32 durations, without which a third of 30 steps would be rounded down to 9.
 ROUNDING = 1e-6
 
 

@@ -1,1 +1,1 @@
-"""Methods that are defined by their compressed messages: signs, differences, the largest entries."""
+"""Algorithms with compressed messages: signs, differences, or the largest entries."""

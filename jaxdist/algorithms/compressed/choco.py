@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import optax
 
 from jaxdist import mixing, worker
-from jaxdist.algorithms.base import Algorithm, apply, check_rule, local_init
+from jaxdist.algorithms.base import Algorithm, apply, check_optimizer, local_init
 from jaxdist.algorithms.decentralized.on_graph import on_graph
 from jaxdist.algorithms.decentralized.topology_checks import check_doubly_stochastic
 from jaxdist.compress import Compressor, contractive
@@ -99,7 +99,7 @@ def choco(
       Koloskova, Stich, Jaggi, Decentralized Stochastic Optimization and Gossip Algorithms with
       Compressed Communication, ICML 2019. arXiv:1902.00340
     """
-    check_rule("inner", inner)
+    check_optimizer("inner", inner)
     check_doubly_stochastic("choco", topology)
     check_compressor("jd.choco", compressor)
     if topology.period != 1:

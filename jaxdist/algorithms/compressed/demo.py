@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import optax
 
 from jaxdist import reduction, worker
-from jaxdist.algorithms.base import Algorithm, State, apply, check_rule, refuse_others
+from jaxdist.algorithms.base import Algorithm, State, apply, check_optimizer, refuse_others
 from jaxdist.algorithms.resize_rules import AVERAGED
 from jaxdist.compress import dct_top_k
 from jaxdist.simulation import waiting
@@ -93,7 +93,7 @@ def demo(
       Peng, Quesnelle, Kingma, DeMo: Decoupled Momentum Optimization, 2024. arXiv:2411.19870
     """
     refuse_others("demo", others)
-    check_rule("inner", inner)
+    check_optimizer("inner", inner)
     compressor = dct_top_k(keep, chunk=chunk)
 
     def init(params: Params) -> State:

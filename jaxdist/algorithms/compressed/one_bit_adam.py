@@ -107,11 +107,11 @@ def one_bit_adam(
     check_learning_rate(learning_rate, example="jd.one_bit_adam(0.001, warmup_steps=1000)")
     warmup_steps = check_period("warmup_steps", warmup_steps)
     schedule = learning_rate if callable(learning_rate) else None
-    how = reduction.reducer(error_feedback(sign(), learning_rate=schedule))
+    reducer = reduction.reducer(error_feedback(sign(), learning_rate=schedule))
 
     def init(params: Params) -> State:
         zeros = jax.tree.map(jnp.zeros_like, params)
-        residual = how.init(params)
+        residual = reducer.init(params)
         shared = OneBitAdamShared(params, zeros, zeros, residual.shared)
         return State(jnp.int32(0), shared, OneBitAdamLocal(residual.local))
 
@@ -123,21 +123,21 @@ def one_bit_adam(
         shared: OneBitAdamShared = state.shared
         t = state.step
 
-        def exact(rooms):
-            grads, m, v, residual = rooms
+        def exact(carry):
+            grads, m, v, residual = carry
             g = reduction.mean(grads)
             v = jax.tree.map(lambda v, g: b2 * v + (1 - b2) * g * g, v, g)
             return jax.tree.map(lambda m, g: b1 * m + (1 - b1) * g, m, g), v, residual
 
-        def compressed(rooms):
-            grads, m, v, residual = rooms
+        def compressed(carry):
+            grads, m, v, residual = carry
             ahead = jax.tree.map(lambda m, g: b1 * m + (1 - b1) * g, m, grads)
-            m, residual = how.mean(ahead, residual, key=key, step=t, remembered=True)
+            m, residual = reducer.mean(ahead, residual, key=key, step=t, remembered=True)
             return m, v, residual
 
         residual = reduction.Residual(shared.residual, worker.vary(state.local.residual))
-        rooms = worker.vary(grads), shared.mu, shared.nu, residual
-        m, v, residual = lax.cond(t < warmup_steps, exact, compressed, rooms)
+        carry = worker.vary(grads), shared.mu, shared.nu, residual
+        m, v, residual = lax.cond(t < warmup_steps, exact, compressed, carry)
         rate = schedule(t) if schedule else learning_rate
         moved = partial(_moved, rate=rate, b1=b1, b2=b2, eps=eps, t=t, frozen=warmup_steps)
         params = jax.tree.map(moved, shared.params, m, v)
@@ -147,7 +147,7 @@ def one_bit_adam(
     exactly = reduction.reducer(None)
 
     def bytes_per_step(params: Params, step: int) -> int:
-        return (exactly if step < warmup_steps else how).bytes(params, step)
+        return (exactly if step < warmup_steps else reducer).bytes(params, step)
 
     return Algorithm(
         name="one_bit_adam",

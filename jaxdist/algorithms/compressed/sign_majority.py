@@ -6,7 +6,7 @@ import jax.numpy as jnp
 import optax
 
 from jaxdist import reduction, worker
-from jaxdist.algorithms.base import Algorithm, State, apply, check_rule, refuse_others
+from jaxdist.algorithms.base import Algorithm, State, apply, check_optimizer, refuse_others
 from jaxdist.algorithms.resize_rules import AVERAGED
 from jaxdist.simulation import waiting
 from jaxdist.type_aliases import Params, PyTree
@@ -67,7 +67,7 @@ def sign_majority(inner: optax.GradientTransformation, *others: Never) -> Algori
       2019. arXiv:1810.05291
     """
     refuse_others("sign_majority", others)
-    check_rule("inner", inner)
+    check_optimizer("inner", inner)
 
     def init(params: Params) -> State:
         return State(jnp.int32(0), SignMajorityShared(params, inner.init(params)), ())

@@ -1,1 +1,1 @@
-"""Workers average with their neighbors on a graph."""
+"""Decentralized algorithms: workers average with their neighbors on a graph."""

@@ -27,7 +27,7 @@ class CompressedPushSumLocal(NamedTuple):
     Attributes:
       numerator: n, like the parameters.
       weight: w, shape (), in at least float32.
-      inner: the state of the optax rule.
+      inner: the state of the optax optimizer.
       copy: h_i, the others' copy of the numerator, in at least float32.
       flow: sum_j A_ij h_j - h_i and its rounding error, in at least float32.
       compensation: the rounding error of n, in at least float32.
@@ -47,7 +47,7 @@ def compressed_push_sum(
     """`jd.push_sum(inner, topology, compressor=compressor)`, without the checks of the arguments.
 
     Args:
-      inner: the local rule.
+      inner: the local optimizer.
       topology: the communication graph; its columns sum to one, and it does not vary.
       compressor: compresses the messages.
 
@@ -101,7 +101,7 @@ def compressed_push_sum(
 
 
 def _resize(topology: Topology) -> Resize:
-    """The rule for another number of workers, on their topology."""
+    """Converts the state for another number of workers, whose graph is `topology`."""
     surplus = topology.matrix(0).sum(1) - 1
 
     # sum_j A_ij h_j - h_i on the new topology if all copies are equal to h; its sum over workers is 0.

@@ -8,8 +8,11 @@ import numpy as np
 import optax
 
 from jaxdist import mixing, reduction, worker
-from jaxdist.algorithms.base import Algorithm, State, apply, check_rule, local_init, size_bytes
-from jaxdist.algorithms.decentralized.topology_checks import check_doubly_stochastic, exchanges
+from jaxdist.algorithms.base import Algorithm, State, apply, check_optimizer, local_init, size_bytes
+from jaxdist.algorithms.decentralized.topology_checks import (
+    check_doubly_stochastic,
+    messages_per_step,
+)
 from jaxdist.algorithms.resize_rules import averaged, by_field, keep_shared
 from jaxdist.errors import Refused
 from jaxdist.mixing import compensated
@@ -109,7 +112,7 @@ def event_triggered(
       Singh et al., SPARQ-SGD: Event-Triggered and Compressed Communication in Decentralized
       Stochastic Optimization, 2019. arXiv:1910.14280 (the form that keeps the mean)
     """
-    check_rule("inner", inner)
+    check_optimizer("inner", inner)
     check_doubly_stochastic("event_triggered", topology)
     if not 0 <= threshold < float("inf"):
         raise Refused(
@@ -154,7 +157,9 @@ def event_triggered(
         gradient_at=lambda state: state.local.params,
         update=update,
         readout=lambda state: reduction.mean(state.local.params),
-        bytes_per_step=lambda params, step: exchanges(topology, step) * size_bytes(params) + 4,
+        bytes_per_step=lambda params, step: (
+            messages_per_step(topology, step) * size_bytes(params) + 4
+        ),
         synchronization=waiting.neighbors(topology),
         report=lambda state: state.shared._asdict(),
         resize=keep_shared(

@@ -14,7 +14,7 @@ import jax.numpy as jnp
 import optax
 
 from jaxdist import mixing
-from jaxdist.algorithms.base import Algorithm, check_rule, local_init, updates
+from jaxdist.algorithms.base import Algorithm, check_optimizer, local_init, updates
 from jaxdist.algorithms.decentralized.on_graph import on_graph
 from jaxdist.algorithms.decentralized.topology_checks import check_symmetric, least_eigenvalue
 from jaxdist.errors import Refused
@@ -63,8 +63,8 @@ def exact_diffusion(inner: optax.GradientTransformation, topology: Topology) -> 
       topology: the communication graph: one symmetric matrix for the whole run.
 
     Returns:
-      An `Algorithm`. Shared state: nothing. State of each worker: `ExactDiffusionLocal`, its correction x -
-      psi(t-1).
+      An `Algorithm`. Shared state: nothing. State of each worker: `ExactDiffusionLocal`, whose correction is
+      x - psi(t-1).
 
     Raises:
       Refused: `inner` is not an optax optimizer, or the topology varies or is not symmetric.
@@ -112,8 +112,8 @@ def d2(inner: optax.GradientTransformation, topology: Topology) -> Algorithm:
       topology: the communication graph: one symmetric matrix for the whole run.
 
     Returns:
-      An `Algorithm`. Shared state: nothing. State of each worker: `ExactDiffusionLocal`, its correction x -
-      x(t-1) - u(t-1).
+      An `Algorithm`. Shared state: nothing. State of each worker: `ExactDiffusionLocal`, whose correction is
+      x - x(t-1) - u(t-1).
 
     Raises:
       Refused: `inner` is not an optax optimizer, or the topology varies, is not symmetric, or has an
@@ -166,8 +166,8 @@ def extra(inner: optax.GradientTransformation, topology: Topology) -> Algorithm:
       topology: the communication graph: one symmetric matrix for the whole run.
 
     Returns:
-      An `Algorithm`. Shared state: nothing. State of each worker: `ExactDiffusionLocal`, its correction half
-      of what all exchanges so far added to this worker.
+      An `Algorithm`. Shared state: nothing. State of each worker: `ExactDiffusionLocal`, whose correction is
+      half of what all exchanges so far added to this worker.
 
     Raises:
       Refused: `inner` is not an optax optimizer, or the topology varies or is not symmetric.
@@ -217,20 +217,20 @@ def _corrected(
     *,
     overlaps: bool = False,
 ) -> Algorithm:
-    """The method that all three have in common.
+    """The implementation that exact diffusion, D2 and EXTRA share.
 
-    `combine(x, x + u + d, exchange)` returns what is added to d, and what x gets beside u and the new d.
+    `combine(x, x + u + d, exchange)` returns what is added to d, and what x gets besides u and the new d.
 
     In the terms of the papers, with W~ the matrix of `exact_diffusion` or `d2`,
 
         phi = x + u + d;   x' = phi + (W~ - I) phi;   d' = x' - (x + u) = d + (W~ - I) phi
 
     and for EXTRA d' = d + (W - I) x / 2. In this form the sum of d over workers stays zero, except for
-    rounding. Any error of that sum moves the mean at every step, so the rounding error of d is kept beside
-    it. That of x is kept too: near the fixed point the rounding errors of the workers need not cancel, and
-    may all have the same sign.
+    rounding. Any error of that sum moves the mean at every step, so the rounding error of d is stored too. So
+    is that of x: near the fixed point the rounding errors of the workers need not cancel, and may all have
+    the same sign.
     """
-    check_rule("inner", inner)
+    check_optimizer("inner", inner)
 
     def init(params: Params) -> ExactDiffusionLocal:
         d = nothing(params)

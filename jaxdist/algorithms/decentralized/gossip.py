@@ -6,9 +6,9 @@ import jax
 import optax
 
 from jaxdist import mixing, worker
-from jaxdist.algorithms.base import Algorithm, apply, check_rule, local_init, size_bytes
+from jaxdist.algorithms.base import Algorithm, apply, check_optimizer, local_init, size_bytes
 from jaxdist.algorithms.decentralized.on_graph import on_graph
-from jaxdist.algorithms.decentralized.topology_checks import check_doubly_stochastic, rounds
+from jaxdist.algorithms.decentralized.topology_checks import check_doubly_stochastic, round_variants
 from jaxdist.arguments import check_choice
 from jaxdist.compress.base import Compressor, check_compressor
 from jaxdist.mixing import compensated
@@ -101,7 +101,7 @@ def gossip(
       arXiv:1705.09056
       Sayed, Adaptation, Learning, and Optimization over Networks, 2014 (the orders and their names).
     """
-    check_rule("inner", inner)
+    check_optimizer("inner", inner)
     check_doubly_stochastic("gossip", topology)
     check_choice("order", order, Order)
     if compressor is not None:
@@ -144,4 +144,4 @@ def gossip(
         ahead=ahead,
         overlaps=early,
         inner=inner,
-    )._replace(variants=rounds(topology) if early and compressor is None else None)
+    )._replace(variants=round_variants(topology) if early and compressor is None else None)

@@ -7,10 +7,10 @@ import jax.numpy as jnp
 import optax
 
 from jaxdist import mixing
-from jaxdist.algorithms.base import Algorithm, check_rule, local_init, size_bytes, updates
+from jaxdist.algorithms.base import Algorithm, check_optimizer, local_init, size_bytes, updates
 from jaxdist.algorithms.decentralized.on_graph import on_graph
 from jaxdist.algorithms.decentralized.push_sum_weights import quotient, unit_weight, weight_bytes
-from jaxdist.algorithms.decentralized.topology_checks import check_columns, exchanges
+from jaxdist.algorithms.decentralized.topology_checks import check_columns, messages_per_step
 from jaxdist.arguments import check_choice
 from jaxdist.mixing.compensated import Sum, nothing, plus
 from jaxdist.topology import Topology
@@ -101,7 +101,7 @@ def gradient_tracking(
       Xu et al., Augmented Distributed Gradient Methods for Multi-Agent Optimization, CDC 2015.
       Pu and Nedic, Distributed Stochastic Gradient Tracking Methods, 2021. arXiv:1805.11454
     """
-    check_rule("inner", inner)
+    check_optimizer("inner", inner)
     check_columns("gradient_tracking", topology)
     check_choice("order", order, Order)
     weighted = topology.stochastic == "column"
@@ -135,9 +135,9 @@ def gradient_tracking(
         return GradientTrackingLocal(n, w, correction, inner_state)
 
     def bytes_per_step(params: Params, step: int) -> int:
-        tracker = exchanges(topology, step - 1 if order == "adapt_then_combine" else step)
+        tracker = messages_per_step(topology, step - 1 if order == "adapt_then_combine" else step)
         weight = weight_bytes(params) if weighted else 0
-        mixed = exchanges(topology, step) * (size_bytes(params) + weight)
+        mixed = messages_per_step(topology, step) * (size_bytes(params) + weight)
         return mixed + tracker * size_bytes(params)
 
     return on_graph(

@@ -13,16 +13,14 @@ from jaxdist import mixing
 from jaxdist.algorithms.base import Algorithm
 from jaxdist.algorithms.decentralized.on_graph import on_graph
 from jaxdist.algorithms.decentralized.topology_checks import check_doubly_stochastic
-from jaxdist.algorithms.optax_tools.lr_lookahead import stays_small
+from jaxdist.algorithms.optax_tools.lr_lookahead import can_divide_by_rate
 from jaxdist.arguments import check_learning_rate
 from jaxdist.errors import Refused
 from jaxdist.topology import Topology
-from jaxdist.type_aliases import Params, PyTree
+from jaxdist.type_aliases import Params, PyTree, Schedule
 from jaxdist.worker.precision import widened
 
-Schedule = Callable[[jax.Array], Any]
-
-# The largest relative error that rounding may cause in a displacement by way of the momentum.
+# The largest relative error that rounding, amplified by the momentum, may cause in a parameter update.
 ERROR = 1e-5
 
 
@@ -89,14 +87,14 @@ def quasi_global_momentum(
       Data, ICML 2021. arXiv:2102.04761
     """
 
-    def rule(x, m, g, t, lr, per_rate):
+    def formula(x, m, g, t, lr, per_rate):
         ahead = jax.tree.map(lambda x, m, g: _stepped(x, lr, momentum * m + widened(g)), x, m, g)
         new = mixing.mix(ahead, topology, t)
         moved = jax.tree.map(lambda x, new: per_rate(widened(x) - widened(new)), x, new)
         m = jax.tree.map(lambda m, moved: momentum * m + (1 - momentum) * moved, m, moved)
         return new, m
 
-    return _method("quasi_global_momentum", rule, learning_rate, topology, momentum)
+    return _momentum_algorithm("quasi_global_momentum", formula, learning_rate, topology, momentum)
 
 
 def decentlam(learning_rate: float | Schedule, topology: Topology, *, momentum: float) -> Algorithm:
@@ -148,7 +146,7 @@ def decentlam(learning_rate: float | Schedule, topology: Topology, *, momentum: 
       arXiv:2104.11981
     """
 
-    def rule(x, m, g, t, lr, per_rate):
+    def formula(x, m, g, t, lr, per_rate):
         ahead = jax.tree.map(lambda x, g: _stepped(x, lr, widened(g)), x, g)
         mixed = mixing.mix(ahead, topology, t)
         # x - lr m', without dividing by lr and multiplying with it again.
@@ -158,17 +156,17 @@ def decentlam(learning_rate: float | Schedule, topology: Topology, *, momentum: 
         q = jax.tree.map(lambda x, mixed: per_rate(widened(x) - widened(mixed)), x, mixed)
         return new, jax.tree.map(lambda m, q: momentum * m + q, m, q)
 
-    return _method("decentlam", rule, learning_rate, topology, momentum)
+    return _momentum_algorithm("decentlam", formula, learning_rate, topology, momentum)
 
 
-def _method(
+def _momentum_algorithm(
     name: str,
-    rule: Callable[..., tuple[Params, PyTree]],
+    formula: Callable[..., tuple[Params, PyTree]],
     learning_rate: float | Schedule,
     topology: Topology,
     momentum: float,
 ) -> Algorithm:
-    """The part that both methods have in common: everything except their update rule."""
+    """The implementation that both algorithms share: everything except their update formula."""
     example = f"jd.{name}(0.1, jd.topology.ring(8), momentum=0.9)"
     check_learning_rate(learning_rate, example=example)
     if not callable(learning_rate) and not 0 < learning_rate < float("inf"):
@@ -191,11 +189,11 @@ def _method(
         def per_rate(moved: jax.Array) -> jax.Array:
             """moved / lr, or 0 if the momentum would later multiply its rounding errors."""
             most = ERROR / float(jnp.finfo(moved.dtype).eps)
-            precise = stays_small(learning_rate, t, momentum=momentum, most=most)
+            precise = can_divide_by_rate(learning_rate, t, momentum=momentum, most=most)
             divisor = jnp.where(precise, lr, 1).astype(moved.dtype)
             return jnp.where(precise, moved / divisor, 0)
 
-        return NeighborMomentumLocal(*rule(kept.params, kept.momentum, grads, t, lr, per_rate))
+        return NeighborMomentumLocal(*formula(kept.params, kept.momentum, grads, t, lr, per_rate))
 
     return on_graph(name, topology, NeighborMomentumLocal, init, update)
 

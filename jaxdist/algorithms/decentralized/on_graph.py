@@ -1,4 +1,4 @@
-"""What all methods have in common whose workers talk to their neighbors on a graph."""
+"""The common part of all algorithms whose workers communicate with their neighbors on a graph."""
 
 from collections.abc import Callable
 from typing import Any
@@ -10,7 +10,7 @@ import optax
 from jaxdist import reduction
 from jaxdist.algorithms.base import Algorithm, MeanReadout, Resize, State, size_bytes
 from jaxdist.algorithms.decentralized.push_sum_weights import quotient
-from jaxdist.algorithms.decentralized.topology_checks import exchanges
+from jaxdist.algorithms.decentralized.topology_checks import messages_per_step
 from jaxdist.algorithms.resize_rules import AVERAGED
 from jaxdist.simulation import waiting
 from jaxdist.topology import Topology
@@ -31,21 +31,22 @@ def on_graph(
     resize: Resize = AVERAGED,
     inner: optax.GradientTransformation | None = None,
 ) -> Algorithm:
-    """A method whose workers share no state, and whose readout is their mean.
+    """Builds an algorithm whose workers share no state, and whose readout is their mean.
 
     Args:
-      name: of the method.
-      topology: the graph.
+      name: the name of the algorithm.
+      topology: the communication graph.
       local: the type of a worker's state.
-      init: `init(params)` -> a worker's first state.
-      update: `update(grads, kept, t, *, key, value, objective)` -> its state after step t, from that before.
+      init: `init(params)` -> a worker's initial state.
+      update: `update(grads, kept, t, *, key, value, objective)` -> a worker's state after step t; `kept` is
+        its state before.
       message: `message(params)` -> the bytes that a worker sends to one neighbor in a step.
       weighted: `weighted(kept)` -> numerators and weight, whose quotient is the worker's parameters; an empty
         weight is 1, and the mean weight is 1. None means `kept.params`.
-      ahead: step t exchanges by round `t + ahead` of the graph.
+      ahead: the exchange of step t uses round `t + ahead` of the topology.
       overlaps: whether the messages of a step do not depend on its gradient.
-      resize: see `Algorithm`.
-      inner: likewise.
+      resize: for `Algorithm.resize`.
+      inner: the local optimizer, for `Algorithm.inner`.
     """
 
     def step(grads: Params, state: State, **given: Any) -> State:
@@ -63,7 +64,7 @@ def on_graph(
         gradient_at=lambda state: quotient(*held(state)),
         update=step,
         readout=MeanReadout(readout, lambda state: held(state)[0]) if weighted else readout,
-        bytes_per_step=lambda params, t: exchanges(topology, t + ahead) * message(params),
+        bytes_per_step=lambda params, t: messages_per_step(topology, t + ahead) * message(params),
         synchronization=waiting.neighbors(topology, ahead=ahead, overlaps=overlaps),
         resize=resize,
         rooms=(tuple, local),

@@ -12,7 +12,7 @@ from jaxdist.algorithms.base import (
     Algorithm,
     MeanReadout,
     State,
-    check_rule,
+    check_optimizer,
     local_init,
     size_bytes,
     updates,
@@ -25,7 +25,7 @@ from jaxdist.algorithms.decentralized.push_sum_weights import (
     unit_weight,
     weight_bytes,
 )
-from jaxdist.algorithms.decentralized.topology_checks import check_columns, rounds
+from jaxdist.algorithms.decentralized.topology_checks import check_columns, round_variants
 from jaxdist.algorithms.resize_rules import averaged, by_field, keep_shared
 from jaxdist.arguments import check_period
 from jaxdist.compress.base import Compressor, check_compressor
@@ -137,7 +137,7 @@ def push_sum(
       Taheri, Mokhtari, Hassani, Pedarsani, Quantized Decentralized Stochastic Learning over Directed
       Graphs, ICML 2020, Algorithm 2. arXiv:2002.09964
     """
-    check_rule("inner", inner)
+    check_optimizer("inner", inner)
     delay = check_period("delay", delay, least=0)
     check_columns("push_sum", topology, keep=delay > 0)
     if compressor is None:
@@ -212,7 +212,7 @@ def _exact(inner: optax.GradientTransformation, topology: Topology, delay: int) 
             "included, with weight 1 and the workers' mean optimizer state",
         ),
         inner=inner,
-    )._replace(readout=readout, variants=rounds(topology, late=delay) if delay else None)
+    )._replace(readout=readout, variants=round_variants(topology, late=delay) if delay else None)
 
 
 def _entry(table: np.ndarray, step: jax.Array) -> jax.Array:

@@ -9,7 +9,7 @@ import numpy as np
 import optax
 
 from jaxdist import mixing, worker
-from jaxdist.algorithms.base import Algorithm, apply, check_rule, local_init, size_bytes
+from jaxdist.algorithms.base import Algorithm, apply, check_optimizer, local_init, size_bytes
 from jaxdist.algorithms.decentralized.on_graph import on_graph
 from jaxdist.algorithms.decentralized.topology_checks import check_topology
 from jaxdist.algorithms.resize_rules import averaged, by_field, keep_shared
@@ -97,7 +97,7 @@ def relay(inner: optax.GradientTransformation, tree: Topology) -> Algorithm:
       Vogels et al., RelaySum for Decentralized Deep Learning on Heterogeneous Data, NeurIPS 2021.
       arXiv:2110.04175
     """
-    check_rule("inner", inner)
+    check_optimizer("inner", inner)
     check_topology("relay", tree)
     links = sum(len(others) for others in tree.neighbors(0)) // 2
     # A topology is connected, so it is a tree if it has n - 1 links.
@@ -111,7 +111,7 @@ def relay(inner: optax.GradientTransformation, tree: Topology) -> Algorithm:
     def init(params: Params) -> RelayLocal:
         # As if all workers had always sent x0, so that every message is a sum over all workers behind it.
         messages = [
-            jax.tree.map(lambda x, row=row: widened(x) * _mine(row, widened(x).dtype), params)
+            jax.tree.map(lambda x, row=row: widened(x) * _own_entry(row, widened(x).dtype), params)
             for row in slots.behind
         ]
         return RelayLocal(params, local_init(inner, params), messages)
@@ -120,7 +120,7 @@ def relay(inner: optax.GradientTransformation, tree: Topology) -> Algorithm:
         x, inner_state = apply(inner, grads, kept.inner, kept.params, **loss)
         mixing.check_size(tree)
         h = widened(x)
-        messages = _passed_on(tree, slots, h, kept.messages)
+        messages = _relay_messages(tree, slots, h, kept.messages)
         x = jax.tree.map(
             lambda x, h, *m: (reduce(jnp.add, m, h) / tree.size).astype(x.dtype), x, h, *messages
         )
@@ -138,7 +138,9 @@ def relay(inner: optax.GradientTransformation, tree: Topology) -> Algorithm:
     return method._replace(bytes_per_step=bytes_per_step)
 
 
-def _passed_on(tree: Topology, slots: Slots, h: Params, messages: list[PyTree]) -> list[PyTree]:
+def _relay_messages(
+    tree: Topology, slots: Slots, h: Params, messages: list[PyTree]
+) -> list[PyTree]:
     """The messages that arrive in this step: h plus the previous messages of the sender's other neighbors."""
     before = jax.tree.map(lambda h, *m: reduce(jnp.add, m, h), h, *messages)
     passed = [
@@ -146,14 +148,16 @@ def _passed_on(tree: Topology, slots: Slots, h: Params, messages: list[PyTree]) 
         for p, m in zip(slots.partners, messages, strict=True)
     ]
     # Slots without a neighbor keep their zeros; if a message is lost, the previous one stays.
-    heard = [_mine(row > 0, bool) & mixing.arrives(tree, p) for p, row in zip(*slots, strict=True)]
+    heard = [
+        _own_entry(row > 0, bool) & mixing.arrives(tree, p) for p, row in zip(*slots, strict=True)
+    ]
     return [
         jax.tree.map(lambda new, old, yes=yes: jnp.where(yes, new, old), new, old)
         for yes, new, old in zip(heard, passed, messages, strict=True)
     ]
 
 
-def _mine(table: np.ndarray, dtype: Any) -> jax.Array:
+def _own_entry(table: np.ndarray, dtype: Any) -> jax.Array:
     """This worker's entry of a table with one entry for each worker."""
     return jnp.asarray(table, dtype)[worker.index()]
 

@@ -1,4 +1,4 @@
-"""The requirements that decentralized methods have of a topology."""
+"""Checks that a topology meets the requirements of a decentralized algorithm."""
 
 from typing import Any
 
@@ -12,7 +12,7 @@ from jaxdist.topology import Topology
 
 
 def check_topology(method: str, topology: Any) -> None:
-    """Refuses a value that is not a topology."""
+    """Rejects a value that is not a topology."""
     if not isinstance(topology, Topology):
         raise Refused(
             f"{method} needs a topology and was given {topology!r}; "
@@ -21,25 +21,25 @@ def check_topology(method: str, topology: Any) -> None:
 
 
 def check_doubly_stochastic(method: str, topology: Any) -> None:
-    """Refuses a topology that does not preserve the workers' mean, and names a method that can use it."""
+    """Rejects a topology that does not preserve the workers' mean, and names an algorithm that can use it."""
     check_topology(method, topology)
     if topology.stochastic == "doubly":
         return
     if topology.stochastic == "column":
-        cure = "jd.push_sum takes column-stochastic ones"
+        fix = "jd.push_sum takes column-stochastic ones"
     else:
-        cure = "transpose it for jd.push_sum, or give weights whose columns also sum to one"
+        fix = "transpose it for jd.push_sum, or give weights whose columns also sum to one"
     raise Refused(
         f"{method} keeps the mean only under a doubly stochastic matrix, and {topology.name} is "
-        f"{topology.stochastic}-stochastic; {cure}"
+        f"{topology.stochastic}-stochastic; {fix}"
     )
 
 
 def check_columns(method: str, topology: Any, *, keep: bool = False) -> None:
-    """Refuses a topology that loses push-sum weight, or leaves a worker without any.
+    """Rejects a topology that loses push-sum weight, or leaves a worker without any.
 
     Args:
-      method: the name of the method, for the message.
+      method: the name of the algorithm, for the message.
       topology: the value to check.
       keep: whether every worker must keep some of its own weight at every step.
     """
@@ -62,7 +62,7 @@ def check_columns(method: str, topology: Any, *, keep: bool = False) -> None:
 
 
 def check_symmetric(method: str, topology: Any) -> None:
-    """Refuses a topology that varies or is not symmetric, and names a method that can use it."""
+    """Rejects a topology that varies or is not symmetric, and names an algorithm that can use it."""
     check_topology(method, topology)
     if topology.period > 1:
         what = f"{topology.name} has {topology.period} rounds"
@@ -70,10 +70,10 @@ def check_symmetric(method: str, topology: Any) -> None:
         what = f"the matrix of {topology.name} is not symmetric"
     else:
         return
-    cure = "jd.gradient_tracking takes directed and varying graphs"
+    fix = "jd.gradient_tracking takes directed and varying graphs"
     if topology.stochastic == "row":
-        cure = f"transpose it for jd.gradient_tracking, or write jd.topology.ring({topology.size})"
-    raise Refused(f"{method} needs one symmetric matrix for the whole run, and {what}; {cure}")
+        fix = f"transpose it for jd.gradient_tracking, or write jd.topology.ring({topology.size})"
+    raise Refused(f"{method} needs one symmetric matrix for the whole run, and {what}; {fix}")
 
 
 def least_eigenvalue(topology: Topology) -> float:
@@ -81,13 +81,13 @@ def least_eigenvalue(topology: Topology) -> float:
     return float(np.linalg.eigvalsh(topology.matrix(0))[0])
 
 
-def exchanges(topology: Topology, step: int) -> int:
+def messages_per_step(topology: Topology, step: int) -> int:
     """How often one `mix` sends the whole pytree at this step: once per permutation, or in one all-gather."""
     return 1 if mixing.gathers(topology) else len(topology.permutations(step).sources) - 1
 
 
-def rounds(topology: Topology, *, late: int = 0) -> Variants | None:
-    """The variants of a method that mixes by round `step - late`; None: all steps are the same."""
+def round_variants(topology: Topology, *, late: int = 0) -> Variants | None:
+    """The variants of a step that mixes with round `step - late`; None if all steps are the same."""
     if mixing.gathers(topology):
         return None
     different, place = mixing.distinct_rounds(topology)

@@ -1,1 +1,1 @@
-"""Workers take local steps, and average from time to time."""
+"""Algorithms in which workers take local steps, and average periodically."""

@@ -27,7 +27,7 @@ def block_momentum(
     u_i the update of `inner`, b = `momentum` and c = `block_learning_rate`,
 
         x_i <- x_i + u_i                  every step
-        G    = 1/W sum_j x_j - y          every period steps: the displacement of the block
+        G    = 1/W sum_j x_j - y          every period steps: the model delta of the block
         D    = b D + c G;   z <- z + D
         y    = z, with nesterov z + b D;  x_i <- y
 
@@ -106,5 +106,6 @@ def block_momentum(
     filtered = optax.GradientTransformation(lambda params: optax.tree.zeros_like(params), update)
     made = diloco(inner, filtered, period=period)
     made = made._replace(name="block_momentum", readout=readout)
-    # 1 - 1 / W counts the workers of this job only.
+    # The default momentum 1 - 1 / W counts only the workers of one site, so it cannot be used with
+    # `jd.Joint`.
     return made if momentum is not None else made._replace(outer_step=None)

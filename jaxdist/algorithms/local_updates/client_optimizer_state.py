@@ -10,20 +10,21 @@ from jaxdist.algorithms.base import local_init
 from jaxdist.algorithms.optax_tools.optimizer_states import by_state, raw_keys
 from jaxdist.algorithms.optax_tools.pruning import PrunedState
 from jaxdist.errors import Refused
+from jaxdist.keys import is_key
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.worker.shapes import shapes_of
 
-# A schedule inside the rule counts steps from the start of the run, or from the start of the round.
+# Whether a schedule inside the optimizer counts steps from the start of the run or of the round.
 CountFrom = Literal["global", "round"]
-# These states hold gradients that wait for their step. If they were reset, as moments are, a rule that waits
-# for more gradients than a round has would never step.
-WAITING = (optax.MultiStepsState, optax.ApplyEvery)
-# The hyperparameters in these states may be arrays, but are no moments.
+# These states hold accumulated gradients. If they were reset like moments, an optimizer that accumulates more
+# gradients than a round has would never take a step.
+ACCUMULATING = (optax.MultiStepsState, optax.ApplyEvery)
+# The hyperparameters in these states may be arrays, but they are not moments.
 INJECTED = (optax.InjectHyperparamsState, optax.InjectStatefulHyperparamsState)
 
 
 def check_schedule(schedule: Any) -> None:
-    """Refuses a value that is not a `CountFrom`."""
+    """Rejects a value that is not a `CountFrom`."""
     if schedule not in ("global", "round"):
         raise Refused(
             f'schedule={schedule!r}: expected "global", if schedules inside `inner` count the steps of all '
@@ -38,7 +39,7 @@ def next_round(
     """The optimizer state of a client at the start of a round.
 
     Args:
-      inner: the local rule.
+      inner: the local optimizer.
       params: the parameters at the start of the round.
       old: the optimizer state at the end of the previous round.
       schedule: the argument of `jd.federated`.
@@ -46,12 +47,12 @@ def next_round(
 
     def at_start(fresh: Any, old: Any, kept: bool, raw: bool) -> Any:
         # Random keys are kept: otherwise every round would draw the same noise.
-        is_key = raw or jnp.issubdtype(old.dtype, jax.dtypes.prng_key)
-        return old if kept or is_key else fresh
+        return old if kept or raw or is_key(old) else fresh
 
     kept = kept_leaves(inner, params, schedule=schedule)
     new = jax.tree.map(at_start, local_init(inner, params), old, kept, raw_keys(inner, params))
-    # The readout needs the masks of pruning. If its steps count from zero again, it chooses new ones first.
+    # Pruning masks are kept because the readout needs them. If the step count restarts, the first step of the
+    # round chooses new masks anyway.
     return jax.tree.map(
         lambda new, old: new._replace(kept=old.kept) if _prunes(new) else new,
         new,
@@ -67,52 +68,51 @@ def _prunes(state: Any) -> bool:
 def kept_leaves(
     inner: optax.GradientTransformation, params: Params, *, schedule: CountFrom
 ) -> PyTree:
-    """Which leaves of the state of a rule go on from round to round, besides random keys.
+    """Which leaves of an optimizer state are kept from round to round, besides random keys.
 
-    A state that holds moments is reset as a whole, because its count belongs to them. All other states go on,
-    whatever their type: they hold counts of schedules, masks, or single numbers.
+    A state that holds moments is reset as a whole, because its count belongs to them. All other states are
+    kept, whatever their type: they hold counts of schedules, masks, or single numbers.
 
     Returns:
       A pytree like the state, of bools.
 
-    >>> rule = optax.chain(optax.scale_by_adam(), optax.scale_by_schedule(lambda count: 0.1))
-    >>> kept_leaves(rule, jnp.zeros(3), schedule="global")
+    >>> optimizer = optax.chain(optax.scale_by_adam(), optax.scale_by_schedule(lambda count: 0.1))
+    >>> kept_leaves(optimizer, jnp.zeros(3), schedule="global")
     (ScaleByAdamState(count=False, mu=False, nu=False), ScaleByScheduleState(count=True))
     """
 
-    def goes_on(state: Any, has_moments: bool) -> bool:
-        if isinstance(state, WAITING):
+    def is_kept(state: Any, has_moments: bool) -> bool:
+        if isinstance(state, ACCUMULATING):
             return True
         return schedule == "global" and (not has_moments or isinstance(state, INJECTED))
 
-    return by_state(inner, params, goes_on)
+    return by_state(inner, params, is_kept)
 
 
 def carries_data(
     inner: optax.GradientTransformation, params: Params, *, schedule: CountFrom
 ) -> bool:
-    """Whether anything that depends on the data of a client may go on to the next round."""
+    """Whether anything that depends on the data of a client may be carried over to the next round."""
     kept = kept_leaves(inner, params, schedule=schedule)
     injected = by_state(inner, params, lambda state, has_moments: isinstance(state, INJECTED))
 
     def is_data(x: Any, kept: bool, injected: bool) -> bool:
         is_count = jnp.issubdtype(x.dtype, jnp.integer)
-        is_key = jnp.issubdtype(x.dtype, jax.dtypes.prng_key)
-        return kept and not (is_count or is_key or injected)
+        return kept and not (is_count or is_key(x) or injected)
 
     return any(
         jax.tree.leaves(jax.tree.map(is_data, shapes_of(inner.init, params), kept, injected))
     )
 
 
-def idle(
+def hold_accumulation(
     inner: optax.GradientTransformation, params: Params, old: PyTree, new: PyTree, *, present: Any
 ) -> PyTree:
-    """The optimizer state after a step, of a client that may not take part in the round.
+    """The optimizer state after a step of a client that may be sitting out the round.
 
-    Its gradients are zeros then. Those that wait for their step stay as they are.
+    Such a client gets zeros as gradients, which must not change its accumulated gradients.
     """
-    waiting = by_state(inner, params, lambda state, has_moments: isinstance(state, WAITING))
+    waiting = by_state(inner, params, lambda state, has_moments: isinstance(state, ACCUMULATING))
     if not any(jax.tree.leaves(waiting)):
         return new
     return jax.tree.map(

@@ -50,7 +50,7 @@ class Cohort:
           round: an integer from 0, or a traced one (then the result is traced too).
         """
         clients_each = self.clients // self.workers
-        xp = _numbers(round)
+        xp = _array_module(round)
         first = clients_each * np.arange(self.workers, dtype=np.int32)
         return first + (self._hash(CLIENT, round) % np.uint32(clients_each)).astype(xp.int32)
 
@@ -62,7 +62,7 @@ class Cohort:
           alive: bool [workers], the workers to draw from; if they are fewer than `clients_per_round`, all of
             them take part. None: all workers.
         """
-        xp = _numbers(round)
+        xp = _array_module(round)
         order = xp.argsort(self._hash(WORKER, round), stable=True)
         if alive is None:
             return xp.argsort(order, stable=True) < self.clients_per_round
@@ -71,7 +71,7 @@ class Cohort:
 
     def _hash(self, purpose: int, round: Any) -> Any:
         """32 bits for each worker. The mixer is the finalizer of MurmurHash3."""
-        xp = _numbers(round)
+        xp = _array_module(round)
         h = xp.arange(self.workers, dtype=xp.uint32)
         seeds = np.uint32(self.seed % 2**32), np.uint32(self.seed >> 32)
         for number in (*seeds, np.uint32(purpose), xp.asarray(round).astype(xp.uint32)):
@@ -82,7 +82,7 @@ class Cohort:
         return h
 
 
-def _numbers(round: Any) -> Any:
+def _array_module(round: Any) -> Any:
     return jnp if isinstance(round, jax.Array) else np
 
 

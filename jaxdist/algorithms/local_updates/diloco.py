@@ -1,4 +1,4 @@
-"""DiLoCo: many local steps, then one step of an outer optimizer along their mean displacement."""
+"""DiLoCo: many local steps, then an outer step with the mean model delta as its pseudo-gradient."""
 
 from typing import NamedTuple, Never
 
@@ -12,12 +12,12 @@ from jaxdist.algorithms.base import (
     Features,
     State,
     apply,
-    check_rule,
+    check_optimizer,
     local_init,
     refuse_others,
 )
-from jaxdist.algorithms.local_updates.outer_step import guarded, outer_step, with_local
-from jaxdist.algorithms.optax_tools.optimizer_states import remembers
+from jaxdist.algorithms.local_updates.outer_step import outer_step, with_aggregator, with_local
+from jaxdist.algorithms.optax_tools.optimizer_states import keeps_moments
 from jaxdist.algorithms.periodic import every
 from jaxdist.algorithms.resize_rules import AVERAGED, averaged, by_field, keep_shared, residuals
 from jaxdist.arguments import check_period
@@ -114,14 +114,14 @@ def diloco(
       arXiv:2311.08105
     """
     refuse_others("diloco", others)
-    check_rule("inner", inner)
-    check_rule("outer", outer)
+    check_optimizer("inner", inner)
+    check_optimizer("outer", outer)
     period = check_period("period", period)
-    how = reduction.chosen("diloco", compressor, reducer)
+    reducing = reduction.chosen("diloco", compressor, reducer)
     is_robust = isinstance(reducer, reduction.Robust)
 
     def init(params: Params) -> State:
-        residual = how.init(widened(params))
+        residual = reducing.init(widened(params))
         inner_state, outer_state = local_init(inner, params), outer.init(params)
         return State(
             jnp.int32(0),
@@ -139,12 +139,12 @@ def diloco(
 
     def update(grads, state: State, *, key, **loss) -> State:
         def meet(new: State) -> State:
-            d, residual = how.mean(
+            d, residual = reducing.mean(
                 parts.displacement(new),
                 reduction.Residual(new.shared.residual, new.local.residual),
                 key=key,
                 step=state.step // period,
-                remembered=remembers(outer, new.shared.params),
+                remembered=keeps_moments(outer, new.shared.params),
             )
             shared = along(d, new.shared._replace(residual=residual.shared))
             return parts.restart(shared, with_local(new, residual=residual.local))
@@ -154,7 +154,7 @@ def diloco(
     def bytes_per_step(params: Params, step: int) -> int:
         if (step + 1) % period:
             return 0
-        return how.bytes(shapes_of(widened, params), step // period)
+        return reducing.bytes(shapes_of(widened, params), step // period)
 
     return Algorithm(
         name="diloco",
@@ -163,12 +163,16 @@ def diloco(
         update=update,
         readout=lambda state: state.shared.params,
         bytes_per_step=bytes_per_step,
-        synchronization=waiting.everyone(period=period, gathers=how.gathers, sharded=is_robust),
+        synchronization=waiting.everyone(
+            period=period, gathers=reducing.gathers, sharded=is_robust
+        ),
         resize=keep_shared(
             by_field(params=averaged, inner=averaged, residual=residuals), AVERAGED.summary
         ),
         rooms=(DilocoShared, DilocoLocal),
-        outer_step=None if compressor or isinstance(reducer, PowerSGD) else guarded(parts, reducer),
+        outer_step=None
+        if compressor or isinstance(reducer, PowerSGD)
+        else with_aggregator(parts, reducer),
         inner=inner,
         features=Features(is_robust=is_robust),
     )

@@ -1,4 +1,4 @@
-"""FedAdam, the server's rule for `federated` of Reddi et al., Adaptive Federated Optimization."""
+"""FedAdam, the server optimizer for `federated` from Reddi et al., Adaptive Federated Optimization."""
 
 from collections.abc import Callable
 from typing import Any, NamedTuple

@@ -17,36 +17,36 @@ from jaxdist.algorithms.base import (
     OuterStep,
     Resize,
     State,
-    check_rule,
+    check_optimizer,
     local_init,
 )
 from jaxdist.algorithms.local_updates.client_optimizer_state import (
     CountFrom,
     check_schedule,
-    idle,
+    hold_accumulation,
     next_round,
 )
 from jaxdist.algorithms.local_updates.client_sampling import cohort
 from jaxdist.algorithms.local_updates.federated_clients import (
     Clients,
-    check_guards,
+    check_clip_and_reducer,
     check_weights,
     next_row,
-    written,
+    write_row,
 )
 from jaxdist.algorithms.local_updates.federated_corrections import FedProx, Scaffold, corrected
 from jaxdist.algorithms.local_updates.outer_step import (
-    displacement,
-    guarded,
+    model_delta,
     outer_step,
+    with_aggregator,
     with_local,
 )
 from jaxdist.algorithms.local_updates.privacy import bounds
 from jaxdist.algorithms.local_updates.private_clients import (
-    bounded,
     check_private,
     check_round,
-    served,
+    clip_private,
+    server_step,
 )
 from jaxdist.algorithms.periodic import every
 from jaxdist.algorithms.resize_rules import averaged, by_field
@@ -83,7 +83,7 @@ class FederatedLocal(NamedTuple):
       inner: the state of the optax optimizer.
       grad_sum: the sum of the uncorrected gradients of this round. This and the following are empty without
         SCAFFOLD.
-      control: c_i of its client of this round, a copy of that row of `bank`.
+      control: c_i of the client that it runs in this round, a copy of that row of `bank`.
       bank: c_i of all its clients, leaves `[clients / workers, ...]`.
     """
 
@@ -198,9 +198,9 @@ def federated(
       Karimireddy et al., SCAFFOLD: Stochastic Controlled Averaging for Federated Learning, ICML 2020.
       arXiv:1910.06378
     """
-    check_rule("inner", inner)
+    check_optimizer("inner", inner)
     if outer is not None:
-        check_rule("outer", outer)
+        check_optimizer("outer", outer)
     local_steps = check_period("local_steps", local_steps)
     if not isinstance(correction, FedProx | Scaffold | None):
         raise Refused(
@@ -210,7 +210,7 @@ def federated(
     seed = check_seed(seed, bits=64)
     weights = None if client_weights is None else check_weights(client_weights)
     known = Clients(clients, clients_per_round, weights, seed, clip, reducer)
-    check_guards(known, controlled=isinstance(correction, Scaffold))
+    check_clip_and_reducer(known, controlled=isinstance(correction, Scaffold))
     server = optax.sgd(1.0) if outer is None else outer
     check_private(inner, server, known, correction)
     return _federated(inner, server, local_steps, known, correction, schedule)
@@ -225,7 +225,7 @@ def _federated(
     schedule: CountFrom,
 ) -> Algorithm:
     controlled = isinstance(correction, Scaffold)
-    rules = dict(inner=inner, server=server, clients=clients, schedule=schedule)
+    options = dict(inner=inner, server=server, clients=clients, schedule=schedule)
     parts = _outer_step(inner, server, local_steps, schedule, clients)
     end_round = partial(_end_of_round, parts, inner, server, clients, controlled=controlled)
 
@@ -244,7 +244,9 @@ def _federated(
         if clients.per_round is None:
             return new, dc
         x = jax.tree.map(partial(jnp.where, present), new.local.params, kept.params)
-        inner_state = idle(inner, kept.params, kept.inner, new.local.inner, present=present)
+        inner_state = hold_accumulation(
+            inner, kept.params, kept.inner, new.local.inner, present=present
+        )
         return with_local(new, params=x, inner=inner_state), dc
 
     def update(grads, state: State, **given) -> State:
@@ -252,11 +254,11 @@ def _federated(
         new, dc = local_step(grads, state, **given)
         # The bank is read inside the conditional, and one row is written after it, at every step. XLA would
         # copy the whole bank if it were a result of the conditional, or could be read after the write.
-        rooms = with_local(new, bank=()), *worker.vary((new.local.control, dc))
+        carry = with_local(new, bank=()), *worker.vary((new.local.control, dc))
         new, c_i, _ = every(
-            local_steps, new.step, partial(end_round, bank=bank, round=round), rooms
+            local_steps, new.step, partial(end_round, bank=bank, round=round), carry
         )
-        bank = jax.tree.map(partial(written, at=clients.slot(round)), bank, c_i)
+        bank = jax.tree.map(partial(write_row, at=clients.slot(round)), bank, c_i)
         return with_local(new, bank=bank)
 
     def active(state: State) -> jax.Array:
@@ -264,11 +266,15 @@ def _federated(
 
     def bytes_per_step(params: Params, step: int) -> int:
         wide = shapes_of(widened, params)
-        return (1 + controlled) * clients.how().bytes(wide, 0) * ((step + 1) % local_steps == 0)
+        return (
+            (1 + controlled)
+            * clients.chosen_reducer().bytes(wide, 0)
+            * ((step + 1) % local_steps == 0)
+        )
 
     return Algorithm(
         name="federated",
-        init=partial(_begun, correction=correction, **rules),
+        init=partial(_initial_state, correction=correction, **options),
         gradient_at=lambda state: state.local.params,
         update=update,
         readout=lambda state: state.shared.params,
@@ -299,31 +305,31 @@ def _outer_step(
     schedule: CountFrom,
     clients: Clients,
 ) -> OuterStep:
-    """The step of the server, from which all clients of the next round start."""
+    """The outer step: the server's update, from which all clients of the next round start."""
 
     def step(mean: PyTree, shared: FederatedShared) -> FederatedShared:
-        z, server_state = served(server, mean, shared.outer, shared.params)
+        z, server_state = server_step(server, mean, shared.outer, shared.params)
         return shared._replace(params=z, outer=server_state)
 
     def restart(shared: FederatedShared, state: State) -> State:
         fresh = next_round(inner, shared.params, state.local.inner, schedule=schedule)
         return with_local(state, params=shared.params, inner=fresh)._replace(shared=shared)
 
-    def of_job(state: State) -> PyTree:
+    def of_site(state: State) -> PyTree:
         if bounds(state.local.inner, state.shared.outer):
             raise Refused(
                 "joint and jd.privacy cannot be combined: while a site is missing, each remaining client has "
                 "a larger weight in the mean than the noise is calibrated for; leave out joint or "
                 "jd.privacy"
             )
-        return clients.clipped(displacement(state.shared.params, state.local.params))
+        return clients.clipped(model_delta(state.shared.params, state.local.params))
 
-    parts = outer_step(inner, local_steps, step)._replace(displacement=of_job, restart=restart)
-    clip, rule = clients.clip, clients.reducer
-    return guarded(parts, rule if clip is None else robust.clipped(clip, rule))
+    parts = outer_step(inner, local_steps, step)._replace(displacement=of_site, restart=restart)
+    clip, aggregator = clients.clip, clients.reducer
+    return with_aggregator(parts, aggregator if clip is None else robust.clipped(clip, aggregator))
 
 
-def _begun(
+def _initial_state(
     params: Params,
     *,
     inner: optax.GradientTransformation,
@@ -334,7 +340,9 @@ def _begun(
 ) -> State:
     """The initial state."""
     check_round(inner, server, params, clients=clients, correction=correction, schedule=schedule)
-    shared = FederatedShared(params, server.init(params), (), clients.how().init(params).shared)
+    shared = FederatedShared(
+        params, server.init(params), (), clients.chosen_reducer().init(params).shared
+    )
     local = FederatedLocal(params, local_init(inner, params))
     if isinstance(correction, Scaffold):
         clients_each = clients.drawn().clients // worker.count()
@@ -350,24 +358,24 @@ def _end_of_round(
     inner: optax.GradientTransformation,
     server: optax.GradientTransformation,
     clients: Clients,
-    rooms: tuple[State, PyTree, PyTree],
+    carry: tuple[State, PyTree, PyTree],
     *,
     controlled: bool,
     bank: PyTree,
     round: jax.Array,
 ) -> tuple[State, PyTree, PyTree]:
-    """The state, c_i and dc_i after the step of the server along the weighted mean displacement."""
-    state, c_i, local_dc = rooms
+    """The state, c_i and dc_i after the server's step along the weighted mean model delta."""
+    state, c_i, local_dc = carry
     z = state.shared.params
-    d = bounded(clients.clipped(displacement(z, state.local.params)), inner, server, z)
+    d = clip_private(clients.clipped(model_delta(z, state.local.params)), inner, server, z)
     is_recomputed = controlled and worker.alive() is not None
     sent = () if is_recomputed else local_dc
     if clients.reducer is None:
-        with worker.forbid_messages(""):  # the one message of a private client
+        with worker.forbid_messages(""):  # the only message that a private client may send
             d, dc = reduction.mean((clients.weighted(d, round), sent))
     else:
         center = reduction.Residual(state.shared.residual, ())
-        d, dc = clients.how().mean(d, center, among=clients.take_part(round))[0], ()
+        d, dc = clients.chosen_reducer().mean(d, center, among=clients.take_part(round))[0], ()
     shared = parts.step(d, state.shared)
     if is_recomputed:
         shared = shared._replace(control=_mean_control(bank, local_dc))
@@ -383,7 +391,7 @@ def _end_of_round(
 
 
 def _mean_control(bank: PyTree, dc: PyTree) -> PyTree:
-    """c under faults: the mean c_i after this round, of the workers that have taken part and will again."""
+    """SCAFFOLD's c under dropouts: the mean new c_i of the workers that have trained and will again."""
     present = worker.present()[worker.index()]
     gone = jnp.asarray(np.isin(np.arange(worker.count()), [*faults.current().gone]))[worker.index()]
     has_trained = jnp.stack([(x != 0).any() for x in jax.tree.leaves(bank)]).any()
@@ -393,7 +401,7 @@ def _mean_control(bank: PyTree, dc: PyTree) -> PyTree:
         total = worker.ordered_sum(widened(bank)) + jnp.where(present, widened(dc), 0)
         return jnp.where(counts, total / len(bank), 0)
 
-    # A server would remember the c_i of a client that is away.
+    # A real server would remember the c_i of a client that has dropped out, so this sum ignores the faults.
     with worker.with_faults(worker.Masks()):
         totals, n = worker.sum((jax.tree.map(of_worker, bank, dc), counts))
     n = jnp.maximum(n, 1)
@@ -417,8 +425,8 @@ def _resized(
     old, new = state.local, fresh.local
     local = by_field(params=averaged, inner=averaged, grad_sum=averaged)(old, new)
     if controlled:
-        deal = averaged if clients.total is None else clients.dealt
-        bank = deal(old.bank, new.bank)
+        reassign = averaged if clients.total is None else clients.reassigned
+        bank = reassign(old.bank, new.bank)
         workers, clients_each = jax.tree.leaves(bank)[0].shape[:2]
         # Without `clients` every worker is one client, and `clients_each` is 1.
         draw = cohort(

@@ -24,8 +24,8 @@ class Clients(NamedTuple):
       per_round: the number of workers that take part in a round; None: all.
       weights: the weight of each client, float64 [total]; None: equal weights.
       seed: the seed for drawing clients.
-      clip: the largest norm of a displacement; None: any.
-      reducer: in place of the mean; None: the mean.
+      clip: the largest norm of a model delta; None: no clipping.
+      reducer: a robust aggregator to use in place of the mean; None: the mean.
     """
 
     total: int | None
@@ -35,12 +35,12 @@ class Clients(NamedTuple):
     clip: float | None = None
     reducer: reduction.Robust | None = None
 
-    def how(self) -> reduction.Reducer:
-        """What combines the displacements."""
+    def chosen_reducer(self) -> reduction.Reducer:
+        """The reducer that combines the model deltas."""
         return reduction.chosen("federated", None, self.reducer)
 
     def clipped(self, d: Params) -> Params:
-        """A displacement within the bound."""
+        """Clips a model delta to the norm `clip`."""
         return d if self.clip is None or not jax.tree.leaves(d) else shortened(d, self.clip)
 
     def are_workers(self) -> bool:
@@ -48,7 +48,7 @@ class Clients(NamedTuple):
         return self.total is None and self.per_round is None and self.weights is None
 
     def drawn(self, workers: int | None = None) -> Cohort:
-        """The draws for this number of workers; None: the current number."""
+        """The client sampler for this number of workers; None means the current number."""
         workers = worker.count() if workers is None else workers
         sampled = cohort(
             self.total or workers, workers, self.seed, clients_per_round=self.per_round
@@ -65,12 +65,12 @@ class Clients(NamedTuple):
         return self.drawn().delivers(round, alive=worker.alive())
 
     def slot(self, round: jax.Array) -> jax.Array:
-        """The index of this worker's client of a round in its bank."""
+        """The index of the client that this worker runs in a round, among its own clients."""
         sampled = self.drawn()
         return sampled(round)[worker.index()] % (sampled.clients // sampled.workers)
 
     def weighted(self, d: Params, round: jax.Array) -> Params:
-        """This worker's displacement, scaled so that the mean over all workers is the weighted mean."""
+        """This worker's model delta, scaled so that the mean over all workers is the weighted mean."""
         if self.per_round is None and self.weights is None:
             return d
         sampled = self.drawn()
@@ -83,10 +83,10 @@ class Clients(NamedTuple):
         share = (weights * present / jnp.where(total > 0, total, 1))[worker.index()]
         return jax.tree.map(lambda d: share.astype(d.dtype) * d, d)
 
-    def dealt(self, bank: Any, fresh: Any) -> Any:
-        """The bank of the same clients for another number of workers, `[workers, clients / workers, ...]`."""
+    def reassigned(self, bank: Any, fresh: Any) -> Any:
+        """Reassigns the clients' states to another number of workers: `[workers, clients / workers, ...]`."""
 
-        def dealt(rows: Any, new: Any) -> Any:
+        def reassigned(rows: Any, new: Any) -> Any:
             if rows.shape[0] * rows.shape[1] != new.shape[0] * new.shape[1]:
                 raise Refused(
                     f"the saved state has {rows.shape[0] * rows.shape[1]} clients and "
@@ -95,21 +95,21 @@ class Clients(NamedTuple):
                 )
             return np.asarray(rows).reshape(new.shape)
 
-        return jax.tree.map(dealt, bank, fresh)
+        return jax.tree.map(reassigned, bank, fresh)
 
 
-def written(bank: jax.Array, row: jax.Array, *, at: jax.Array) -> jax.Array:
-    """The bank with the row at index `at` replaced."""
+def write_row(bank: jax.Array, row: jax.Array, *, at: jax.Array) -> jax.Array:
+    """Replaces row `at` of the clients' control variates."""
     return lax.dynamic_update_index_in_dim(bank, row, at, 0)
 
 
 def next_row(bank: jax.Array, row: jax.Array, *, now: jax.Array, then: jax.Array) -> jax.Array:
-    """Row `then` of a bank in which row `now` is about to be replaced by `row`."""
+    """Reads row `then` of the clients' control variates, as if row `now` were already replaced by `row`."""
     return jnp.where(now == then, row, lax.dynamic_index_in_dim(bank, then, keepdims=False))
 
 
 def check_weights(given: ArrayLike) -> np.ndarray:
-    """The weights of clients as float64. Refuses anything but a vector of positive numbers."""
+    """The weights of clients as float64. Rejects anything but a vector of positive numbers."""
     weights = np.asarray(given, np.float64)
     if weights.ndim != 1 or not (np.isfinite(weights) & (weights > 0)).all():
         raise Refused(
@@ -119,21 +119,21 @@ def check_weights(given: ArrayLike) -> np.ndarray:
     return weights
 
 
-def check_guards(clients: Clients, *, controlled: bool) -> None:
-    """Refuses a bad `clip` or `reducer`, and what would let a liar get around the reducer."""
+def check_clip_and_reducer(clients: Clients, *, controlled: bool) -> None:
+    """Rejects an invalid `clip` or `reducer`, and options that let a Byzantine client bypass the reducer."""
     if clients.clip is not None:
         check_number("clip", clients.clip, write="clip=1.0", zero=False)
-    if (rule := clients.reducer) is None:
+    if (aggregator := clients.reducer) is None:
         return
-    if not isinstance(rule, reduction.Robust):
+    if not isinstance(aggregator, reduction.Robust):
         raise Refused(
-            f"reducer={rule!r} is not a robust aggregator; write reducer=jd.robust.median()"
+            f"reducer={aggregator!r} is not a robust aggregator; write reducer=jd.robust.median()"
         )
     if controlled or clients.weights is not None:
         what = "correction=jd.scaffold()" if controlled else "client_weights"
         raise Refused(
-            f"reducer={rule!r} with {what}, by which a single client could still decide the result; leave "
-            "out one of them"
+            f"reducer={aggregator!r} with {what}, by which a single client could still decide the result; "
+            "leave out one of them"
         )
     if is_count(clients.per_round):
-        rule.check(clients.per_round or 0, "clients in a round")
+        aggregator.check(clients.per_round or 0, "clients in a round")

@@ -11,8 +11,8 @@ import optax
 
 from jaxdist import reduction, worker
 from jaxdist.algorithms.base import apply
-from jaxdist.algorithms.local_updates.outer_step import displacement
-from jaxdist.algorithms.optax_tools.elementwise import UNFIT
+from jaxdist.algorithms.local_updates.outer_step import model_delta
+from jaxdist.algorithms.optax_tools.elementwise import STRUCTURE_ERRORS
 from jaxdist.algorithms.periodic import when
 from jaxdist.arguments import check_count
 from jaxdist.errors import Refused
@@ -72,13 +72,13 @@ class Turns(NamedTuple):
         return (at // self.spacing - 1) // self.fragments - missed
 
 
-def in_turn(which: Any, count: int, step: Callable[[int, Any], Any], rooms: Any) -> Any:
-    """`step(p, rooms)` for fragment p = which - 1; `rooms` unchanged if `which` is 0."""
+def switch_fragment(which: Any, count: int, step: Callable[[int, Any], Any], carry: Any) -> Any:
+    """`step(p, carry)` for fragment p = which - 1; `carry` unchanged if `which` is 0."""
     if isinstance(which, int):
-        return step(which - 1, rooms) if which else rooms
+        return step(which - 1, carry) if which else carry
     for p in range(count):
-        rooms = when(which == p + 1, partial(step, p), rooms)
-    return rooms
+        carry = when(which == p + 1, partial(step, p), carry)
+    return carry
 
 
 class Layers(NamedTuple):
@@ -115,7 +115,7 @@ def layers(path_prefix: str, parts: int, *, spread: bool = False) -> Layers:
 
 
 class Piece(NamedTuple):
-    """What a fragment has of a leaf: its index in `jax.tree.leaves`, and some layers; None: all of it."""
+    """A fragment's part of one leaf: the leaf's index in `jax.tree.leaves`, and its rows (None: all)."""
 
     leaf: int
     rows: slice | None = None
@@ -175,57 +175,57 @@ def _of_layers(params: Params, prefix: str, parts: int, spread: bool) -> list[li
     return pieces
 
 
-def take(leaves: list[Any], which: list[Piece]) -> list[Any]:
-    """Some pieces of the leaves."""
+def take_pieces(leaves: list[Any], which: list[Piece]) -> list[Any]:
+    """Selects some pieces from the leaves."""
     return [leaves[i] if rows is None else leaves[i][rows] for i, rows in which]
 
 
-def shapes(leaves: list[Any], which: list[Piece]) -> list[jax.ShapeDtypeStruct]:
-    """`take` of leaves that are only shapes."""
-    pieces = take([np.broadcast_to(0, x.shape) for x in leaves], which)
+def piece_shapes(leaves: list[Any], which: list[Piece]) -> list[jax.ShapeDtypeStruct]:
+    """The shapes that `take_pieces` would return; the leaves may be shapes too."""
+    pieces = take_pieces([np.broadcast_to(0, x.shape) for x in leaves], which)
     return [
         jax.ShapeDtypeStruct(x.shape, leaves[i].dtype)
         for x, (i, _) in zip(pieces, which, strict=True)
     ]
 
 
-def put(values: list[Any], which: list[Piece], new: list[Any]) -> list[Any]:
-    """The list with some pieces replaced."""
+def put_pieces(values: list[Any], which: list[Piece], new: list[Any]) -> list[Any]:
+    """A copy of the list of leaves in which some pieces are replaced."""
     values = [*values]
     for (i, rows), value in zip(which, new, strict=True):
         values[i] = value if rows is None else values[i].at[rows].set(value)
     return values
 
 
-def displacements(z: list[jax.Array], x: list[jax.Array], which: list[Piece]) -> list[jax.Array]:
+def piece_deltas(z: list[jax.Array], x: list[jax.Array], which: list[Piece]) -> list[jax.Array]:
     """z - x of some pieces, in at least float32."""
-    return displacement(take(z, which), take(x, which))
+    return model_delta(take_pieces(z, which), take_pieces(x, which))
 
 
 def send(
     p: int,
-    rooms: Any,
+    carry: Any,
     x: list[jax.Array],
     *,
     z: list[jax.Array],
     members: list[list[Piece]],
     mean: Callable[[int, list[jax.Array], reduction.Residual], Any],
 ) -> Any:
-    """Updates the mean displacement of fragment p, and the state of its compressor."""
-    d, known, left_out = rooms
-    mine = displacements(z, x, members[p])
-    shared, residual = mean(p, mine, reduction.Residual(known[p], left_out[p]))
+    """Averages the model delta of fragment p over the workers, and updates the state of its compressor."""
+    d, shared_residual, local_residual = carry
+    mine = piece_deltas(z, x, members[p])
+    shared, residual = mean(p, mine, reduction.Residual(shared_residual[p], local_residual[p]))
     shared = [d.astype(z[i].dtype) for d, (i, _) in zip(shared, members[p], strict=True)]
-    known, left_out = (
-        put(known, [Piece(p)], [residual.shared]),
-        put(left_out, [Piece(p)], [residual.local]),
+    shared_residual, local_residual = (
+        put_pieces(shared_residual, [Piece(p)], [residual.shared]),
+        put_pieces(local_residual, [Piece(p)], [residual.local]),
     )
-    return put(d, members[p], shared), known, left_out
+    return put_pieces(d, members[p], shared), shared_residual, local_residual
 
 
 def outer_step(
     p: int,
-    rooms: Any,
+    carry: Any,
     d: list[jax.Array],
     *,
     outer: optax.GradientTransformation,
@@ -234,45 +234,48 @@ def outer_step(
     blend: float,
 ) -> Any:
     """The outer parameters, outer states and this worker's parameters after the outer step of fragment p."""
-    z, outer_states, x = rooms
-    params, displacement = (_masked(structure, leaves, members[p]) for leaves in (z, d))
+    z, outer_states, x = carry
+    params, model_delta = (_masked(structure, leaves, members[p]) for leaves in (z, d))
     state = jax.tree.unflatten(
         jax.tree.structure(shapes_of(outer.init, params)), jax.tree.leaves(outer_states[p])
     )
-    moved, state = apply(outer, displacement, state, params)
+    moved, state = apply(outer, model_delta, state, params)
     new = jax.tree.leaves(moved)
-    kept = [_blended(*pair, blend) for pair in zip(new, take(x, members[p]), strict=True)]
-    states = put(outer_states, [Piece(p)], [_stored(outer, params, state)])
-    return put(z, members[p], new), states, put(x, members[p], kept)
+    kept = [_blended(*pair, blend) for pair in zip(new, take_pieces(x, members[p]), strict=True)]
+    states = put_pieces(outer_states, [Piece(p)], [_checkpoint_structure(outer, params, state)])
+    return put_pieces(z, members[p], new), states, put_pieces(x, members[p], kept)
 
 
 def outer_init(
     outer: optax.GradientTransformation, params: Params, members: list[list[Piece]]
 ) -> list[PyTree]:
-    """The initial state of the outer rule for each fragment."""
+    """The initial state of the outer optimizer for each fragment."""
     leaves, structure = jax.tree.flatten(params)
     parts = [_masked(structure, leaves, which) for which in members]
-    return [_stored(outer, part, outer.init(part)) for part in parts]
+    return [_checkpoint_structure(outer, part, outer.init(part)) for part in parts]
 
 
 def _masked(structure: Any, leaves: list[Any], which: list[Piece]) -> Params:
-    """The parameters of a fragment at their places in the whole pytree, for rules that choose by path.
+    """The parameters of a fragment at their places in the whole pytree, for optimizers that select by path.
 
     As under `optax.masked`, there is an `optax.MaskedNode` in place of each other leaf.
     """
-    pieces = dict(zip((piece.leaf for piece in which), take(leaves, which), strict=True))
+    pieces = dict(zip((piece.leaf for piece in which), take_pieces(leaves, which), strict=True))
     return structure.unflatten([pieces.get(i, optax.MaskedNode()) for i in range(len(leaves))])
 
 
-def _stored(outer: optax.GradientTransformation, params: Params, state: PyTree) -> PyTree:
-    """The state with the paths that its leaves have in checkpoints: those for a list of the parameters.
+def _checkpoint_structure(
+    outer: optax.GradientTransformation, params: Params, state: PyTree
+) -> PyTree:
+    """Restructures an optimizer state as if the parameters were a list, which is how checkpoints store it.
 
-    It stays as it is if the rule has another state for a list, because it chooses parameters by their paths.
+    The state is returned unchanged if the optimizer has a different state for a list, because it selects
+    parameters by their paths.
     """
     leaves = jax.tree.leaves(state)
     try:
         listed = shapes_of(outer.init, jax.tree.leaves(params))
-    except UNFIT:
+    except STRUCTURE_ERRORS:
         return state
     kinds = [(x.shape, x.dtype) for x in jax.tree.leaves(listed)]
     same = kinds == [(x.shape, x.dtype) for x in leaves]

@@ -11,7 +11,7 @@ from jaxdist.algorithms.base import (
     Algorithm,
     OuterStep,
     State,
-    check_rule,
+    check_optimizer,
     local_init,
     refuse_others,
 )
@@ -104,7 +104,7 @@ def local_sgd(
       Iacob et al., DES-LOC: Desynced Low Communication Adaptive Optimizers, 2025. arXiv:2505.22549
     """
     refuse_others("local_sgd", others)
-    check_rule("inner", inner)
+    check_optimizer("inner", inner)
     start = check_period("start", start, least=0)
     check_choice("memory", memory, Memory)
     groups = check_count("groups", groups)
@@ -140,7 +140,9 @@ def local_sgd(
         return every(memory_period, t + 1, of_memory, new) if memory_period else new
 
     def bytes_per_step(params: Params, step: int) -> int:
-        sends = period if near == period or worker.count() == groups else near  # not to itself
+        sends = (
+            period if near == period or worker.count() == groups else near
+        )  # a group of one sends nothing
         of_params = (step < start) + ((step + 1) % sends == 0)
         apart = memory_period or (sends if memory == "averaged" else 0)
         moments = (
@@ -169,7 +171,7 @@ def local_sgd(
 
 
 def _periods(period: Any, groups: int) -> tuple[int, int]:
-    """The steps between two means of a group, and between two of all workers."""
+    """The period of the mean within a group, and the period of the mean over all workers."""
     if not isinstance(period, tuple | list):
         period = check_period("period", period)
         if groups > 1:
@@ -195,12 +197,12 @@ def _check_groups(groups: int, workers: int) -> None:
 
 
 def _averaged(state: State, memory: Memory) -> PyTree:
-    """What a worker averages with others."""
+    """The arrays that a worker averages with the others: its parameters, and possibly its optimizer state."""
     return state.local.params, _split(state.local.inner)[0] if memory == "averaged" else {}
 
 
 def _outer_step(inner: optax.GradientTransformation, *, period: int, memory: Memory) -> OuterStep:
-    """The average over all workers by itself."""
+    """The average over all workers as an `OuterStep`, without the means within groups."""
 
     def restart(mean: PyTree, state: State) -> State:
         params, floats = mean

@@ -1,7 +1,7 @@
-"""What methods have in common whose workers take local steps, and meet after every so many.
+"""The common part of all algorithms whose workers take local steps and synchronize periodically.
 
-A method describes its outer step once, as an `OuterStep`. Its `update` is made of these parts, and so is the
-step that several jobs take together (`jd.Joint`).
+An algorithm describes its outer step once, as an `OuterStep`. Both its `update` and the step that the sites
+of `jd.Joint` take together are built from it.
 """
 
 from collections.abc import Callable
@@ -24,12 +24,12 @@ from jaxdist.worker.precision import widened
 def outer_step(
     inner: optax.GradientTransformation, period: int, step: Callable[[PyTree, Any], Any]
 ) -> OuterStep:
-    """The outer step of shared `params`, from which all workers take the next steps of `inner`.
+    """An outer step that updates `shared.params`, from which all workers take their next local steps.
 
     Args:
-      inner: the local rule; the local state has its state as `inner`, and `params`.
+      inner: the local optimizer. The local state must have the fields `params` and `inner`.
       period: local steps from one outer step to the next.
-      step: `step(mean displacement, shared)` -> the next `shared`.
+      step: `step(mean, shared)` -> the next `shared`, from the mean model delta.
     """
 
     def update(grads: Params, state: State, *, key: Any, **loss: Any) -> State:
@@ -46,7 +46,7 @@ def outer_step(
     return OuterStep(
         period,
         update=update,
-        displacement=lambda state: displacement(state.shared.params, state.local.params),
+        displacement=lambda state: model_delta(state.shared.params, state.local.params),
         agreed=lambda state: state.shared,
         step=step,
         restart=restart,
@@ -55,20 +55,21 @@ def outer_step(
     )
 
 
-def guarded(parts: OuterStep, rule: Robust | None) -> OuterStep:
-    """The outer step of jobs whose messages a robust rule combines; its center is `shared.residual`."""
-    if rule is None or not rule.remembers:
-        return parts._replace(reducer=rule)
+def with_aggregator(parts: OuterStep, aggregator: Robust | None) -> OuterStep:
+    """Lets a robust aggregator combine the messages of the sites; its center is kept in `shared.residual`."""
+    if aggregator is None or not aggregator.remembers:
+        return parts._replace(reducer=aggregator)
     return parts._replace(
-        reducer=rule, step=lambda mean, shared: parts.step(mean, shared._replace(residual=mean))
+        reducer=aggregator,
+        step=lambda mean, shared: parts.step(mean, shared._replace(residual=mean)),
     )
 
 
 def with_local(state: State, **fields: PyTree) -> State:
-    """The state with other values in some fields of this worker's own part."""
+    """Replaces some fields of `state.local`."""
     return state._replace(local=worker.vary(state.local._replace(**fields)))
 
 
-def displacement(z: Params, x: Params) -> Params:
+def model_delta(z: Params, x: Params) -> Params:
     """z - x in at least float32: the difference of nearby bfloat16 numbers has few significant bits."""
     return jax.tree.map(lambda z, x: z - x.astype(z.dtype), widened(z), x)

@@ -14,7 +14,7 @@ import jax.numpy as jnp
 import optax
 
 from jaxdist import keys
-from jaxdist.algorithms.base import check_rule
+from jaxdist.algorithms.base import check_optimizer
 from jaxdist.arguments import check_period
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import Params, PyTree
@@ -22,7 +22,7 @@ from jaxdist.worker.precision import widened
 
 # Folded into the key of the noise, which then differs from all keys of a run with the same seed.
 NOISE = 1710
-# Shares of a clipped displacement that are tried in half precision, the largest last.
+# The fractions of a clipped model delta that are tried in half precision, in ascending order.
 SHARES = (0.0, 0.25, 0.5, 0.625, 0.75, 0.875, 0.9375, 1.0)
 
 
@@ -100,9 +100,9 @@ def clipped(inner: optax.GradientTransformation, *, norm: float) -> optax.Gradie
       >>> print(updates)
       [0.3 0.4]
     """
-    check_rule("inner", inner)
+    check_optimizer("inner", inner)
     _check_positive("norm", norm)
-    rule = optax.with_extra_args_support(inner)
+    extended = optax.with_extra_args_support(inner)
 
     def init(params: Params) -> Any:
         return ClippedState(params, inner.init(params), Bound(norm))
@@ -110,7 +110,7 @@ def clipped(inner: optax.GradientTransformation, *, norm: float) -> optax.Gradie
     def update(
         updates: PyTree, state: Any, params: Params | None = None, **extra_args: Any
     ) -> tuple[PyTree, Any]:
-        u, inner_state = rule.update(updates, state.inner, params, **extra_args)
+        u, inner_state = extended.update(updates, state.inner, params, **extra_args)
         moved = jax.tree.map(
             lambda x, u, z: widened(x) + widened(u) - widened(z), params, u, state.start
         )
@@ -121,9 +121,9 @@ def clipped(inner: optax.GradientTransformation, *, norm: float) -> optax.Gradie
 
 
 def _towards(x: Params, z: Params, moved: PyTree, norm: float) -> PyTree:
-    """The updates that take x to z + `moved`, rounded so that the displacement stays within the norm.
+    """The updates that take x to z + `moved`, rounded so that the model delta stays within the norm.
 
-    In half precision neighboring numbers are so far apart that rounding may double a small displacement.
+    In half precision neighboring numbers are so far apart that rounding may double a small model delta.
     """
 
     def updates(share: float) -> PyTree:
@@ -195,16 +195,16 @@ def gaussian_noise(
     seed = keys.check_seed(seed)
     deviation = multiplier * norm / clients
     key = jax.random.fold_in(keys.key(seed), NOISE)
-    rule = optax.add_noise(eta=deviation**2, gamma=0.0, key=key)
+    noise = optax.add_noise(eta=deviation**2, gamma=0.0, key=key)
 
     def init(params: Params) -> Any:
-        begun: Any = rule.init(params)
+        begun: Any = noise.init(params)
         return NoiseState(begun.count, begun.rng_key, Bound(norm, clients))
 
     def update(updates: PyTree, state: Any, params: Params | None = None) -> tuple[PyTree, Any]:
         before = optax.AddNoiseState(state.count, state.rng_key)
         after: Any
-        noisy, after = rule.update(updates, before, params)
+        noisy, after = noise.update(updates, before, params)
         return noisy, NoiseState(after.count, after.rng_key, state.bound)
 
     return optax.GradientTransformation(init, update)

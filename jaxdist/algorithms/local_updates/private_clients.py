@@ -1,4 +1,4 @@
-"""The bound on what one private client contributes to a round, and refusals of what would exceed it."""
+"""Bounds what one private client contributes to a round, and rejects options that would exceed the bound."""
 
 import math
 from typing import Any
@@ -16,31 +16,31 @@ from jaxdist.algorithms.local_updates.client_optimizer_state import (
 from jaxdist.algorithms.local_updates.federated_clients import Clients
 from jaxdist.algorithms.local_updates.federated_corrections import FedProx, Scaffold
 from jaxdist.algorithms.local_updates.privacy import Bound, NoiseState, bounds, shortened
-from jaxdist.algorithms.optax_tools.elementwise import UNFIT
+from jaxdist.algorithms.optax_tools.elementwise import STRUCTURE_ERRORS
 from jaxdist.errors import Refused
 from jaxdist.simulation import faults
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.worker.shapes import shapes_of
 
-Rule = optax.GradientTransformation
-# Rounding in float32 must not lengthen a displacement beyond the norm.
+Optimizer = optax.GradientTransformation
+# Clip slightly below the norm, so that rounding in float32 cannot push a model delta above it.
 MARGIN = 1e-6
 
 
 def check_private(
-    inner: Rule, server: Rule, clients: Clients, correction: FedProx | Scaffold | None
+    inner: Optimizer, server: Optimizer, clients: Clients, correction: FedProx | Scaffold | None
 ) -> None:
-    """Refuses arguments of `jd.federated` by which a private client would have more influence than stated."""
+    """Rejects arguments of `jd.federated` that would give a private client more influence than stated."""
     try:
         limits = _bounds(inner, server, jax.ShapeDtypeStruct((), jnp.float32))
-    except UNFIT:
-        return  # A rule for certain parameters; `check_round` sees them.
+    except STRUCTURE_ERRORS:
+        return  # The optimizer needs the real parameters, with which `check_round` repeats this.
     _check(limits, clients, correction)
 
 
 def check_round(
-    inner: Rule,
-    server: Rule,
+    inner: Optimizer,
+    server: Optimizer,
     params: Params,
     *,
     clients: Clients,
@@ -68,10 +68,12 @@ def check_round(
 
 
 def _check_noise(inner_state: PyTree, server_state: PyTree) -> None:
-    """Refuses noise that is not added exactly once, to the whole mean, before anything else sees that."""
+    """Rejects noise that is not added exactly once, to the whole mean, before any other transformation."""
     parts = jax.tree.leaves((inner_state, server_state), lambda x: isinstance(x, NoiseState))
     count, first = sum(isinstance(x, NoiseState) for x in parts), server_state
-    while isinstance(first, INJECTED) or (type(first) is tuple and first):  # that of `optax.chain`
+    while isinstance(first, INJECTED) or (
+        type(first) is tuple and first
+    ):  # a state of `optax.chain`
         first = first.inner_state if isinstance(first, INJECTED) else first[0]
     if count and not (count == 1 and isinstance(first, NoiseState)):
         raise Refused(
@@ -101,15 +103,15 @@ def _check(limits: list[Bound], clients: Clients, correction: FedProx | Scaffold
         )
 
 
-def _bounds(inner: Rule, server: Rule, params: Any) -> list[Bound]:
+def _bounds(inner: Optimizer, server: Optimizer, params: Any) -> list[Bound]:
     return [*bounds(shapes_of(inner.init, params)), *bounds(shapes_of(server.init, params))]
 
 
-def bounded(d: PyTree, inner: Rule, server: Rule, z: Params) -> PyTree:
-    """The displacement of a client, of at most the norm for which clipping and noise are made.
+def clip_private(d: PyTree, inner: Optimizer, server: Optimizer, z: Params) -> PyTree:
+    """Clips the model delta of a client to the norm that clipping and noise are calibrated for.
 
     Raises:
-      Refused: private clients may be absent.
+      Refused: private clients may drop out.
     """
     clipped, noise = bounds(shapes_of(inner.init, z)), bounds(shapes_of(server.init, z))
     if not clipped and not noise:
@@ -119,14 +121,14 @@ def bounded(d: PyTree, inner: Rule, server: Rule, z: Params) -> PyTree:
         "for",
         "leave out jd.privacy or the dropouts",
     )
-    # Several clipped rules have different parameters each.
+    # Several clipped optimizers cover disjoint parameters, so their norms add in quadrature.
     norms = [math.hypot(*(bound.norm for bound in clipped))] if clipped else []
     norm = min([*norms, *(bound.norm for bound in noise)])
     return shortened(d, norm * (1 - MARGIN))
 
 
-def served(server: Rule, d: PyTree, state: PyTree, z: Params) -> tuple[Params, PyTree]:
-    """The step of the server's rule along the mean displacement.
+def server_step(server: Optimizer, d: PyTree, state: PyTree, z: Params) -> tuple[Params, PyTree]:
+    """One step of the server optimizer along the mean model delta.
 
     Noise is added in at least float32: rounding before it could enlarge the influence of a client.
     """

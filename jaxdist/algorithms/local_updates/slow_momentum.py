@@ -1,4 +1,4 @@
-"""Slow momentum: a momentum step along the displacement of the workers' mean in each round."""
+"""Slow momentum: a momentum step along the model delta of the workers' mean in each round."""
 
 from collections.abc import Callable
 from typing import Any, NamedTuple, Never
@@ -9,13 +9,13 @@ import optax
 
 from jaxdist.algorithms.base import Algorithm, refuse_others
 from jaxdist.algorithms.local_updates.diloco import diloco
-from jaxdist.algorithms.optax_tools.lr_lookahead import stays_small
+from jaxdist.algorithms.optax_tools.lr_lookahead import can_divide_by_rate
 from jaxdist.arguments import check_fraction, check_learning_rate, check_period
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import Params
 
 # If the learning rate at the end of a round is lower than soon after by more than this factor, the round adds
-# nothing to u: its earlier steps had larger learning rates, and its displacement has rounding errors.
+# nothing to u: its earlier steps had larger learning rates, and its model delta has rounding errors.
 RISE = 100.0
 
 
@@ -108,7 +108,9 @@ def slow_momentum(
         rounds, u = state
         step = (rounds + 1) * period - 1
         lr = jnp.asarray(learning_rate(step) if callable(learning_rate) else learning_rate)
-        added = stays_small(learning_rate, step, momentum=slow_momentum, most=RISE, every=period)
+        added = can_divide_by_rate(
+            learning_rate, step, momentum=slow_momentum, most=RISE, every=period
+        )
 
         def moved(u: jax.Array, d: jax.Array) -> jax.Array:
             # -a lr u of the new u, without dividing by lr and multiplying with it again.
@@ -122,5 +124,5 @@ def slow_momentum(
         moves = jax.tree.map(moved, u, updates)
         return moves, SlowMomentumState(rounds + 1, jax.tree.map(gathered, u, updates))
 
-    rule = optax.GradientTransformation(init, update)
-    return diloco(inner, rule, period=period)._replace(name="slow_momentum")
+    outer = optax.GradientTransformation(init, update)
+    return diloco(inner, outer, period=period)._replace(name="slow_momentum")

@@ -14,22 +14,22 @@ from jaxdist.algorithms.base import (
     State,
     Variants,
     apply,
-    check_rule,
+    check_optimizer,
     local_init,
     refuse_others,
 )
 from jaxdist.algorithms.local_updates.fragments import (
     Layers,
     Turns,
-    displacements,
     groups,
-    in_turn,
     outer_init,
     outer_step,
+    piece_deltas,
+    piece_shapes,
     send,
-    shapes,
+    switch_fragment,
 )
-from jaxdist.algorithms.optax_tools.optimizer_states import remembers
+from jaxdist.algorithms.optax_tools.optimizer_states import keeps_moments
 from jaxdist.algorithms.resize_rules import AVERAGED, averaged, by_field, keep_shared, residuals
 from jaxdist.arguments import check_fraction, check_period, is_whole
 from jaxdist.compress import Compressor, Feedback
@@ -145,8 +145,8 @@ def streaming_diloco(
       Lunch, 2025. arXiv:2501.18512
     """
     refuse_others("streaming_diloco", others)
-    check_rule("inner", inner)
-    check_rule("outer", outer)
+    check_optimizer("inner", inner)
+    check_optimizer("outer", outer)
     period = check_period("period", period)
     delay = check_period("delay", delay, least=0)
     check_fraction("blend", blend)
@@ -178,10 +178,10 @@ def _streaming(
     blend: float,
     compressor: Compressor | Feedback | None,
 ) -> Algorithm:
-    how = reduction.reducer(compressor)
+    reducer = reduction.reducer(compressor)
 
     def update(grads, state: State, *, key, value, objective, branch=None) -> State:
-        x, left_out = worker.vary(state.local.params), worker.vary(state.local.residual)
+        x, local_residual = worker.vary(state.local.params), worker.vary(state.local.residual)
         members = groups(x, fragments)
         start, structure = jax.tree.flatten(x)
         moved, inner_state = apply(
@@ -189,11 +189,11 @@ def _streaming(
         )
         x = jax.tree.leaves(worker.vary(moved))
         step = state.step + 1
-        remembered = remembers(outer, moved)
+        remembered = keeps_moments(outer, moved)
 
         def mean(p: int, tree: list[jax.Array], residual: reduction.Residual):
             count = turns.means_before(p, state.step + turns.early)
-            return how.mean(tree, residual, key=key, step=count, remembered=remembered)
+            return reducer.mean(tree, residual, key=key, step=count, remembered=remembered)
 
         sent = partial(send, z=state.shared.params, members=members, mean=mean)
         applied = partial(
@@ -204,22 +204,35 @@ def _streaming(
             # Sends the parameters before this step's update, so that the exchange does not depend on the
             # gradient.
             sent = partial(sent, x=start)
-            shared, x, left_out = _late(turns, step, now, state.shared, x, left_out, sent, applied)
+            shared, x, local_residual = _delayed_exchange(
+                turns, step, now, state.shared, x, local_residual, sent, applied
+            )
         else:
-            shared, x, left_out = _at_once(turns, step, state.shared, x, left_out, sent, applied)
-        local = StreamingDilocoLocal(jax.tree.unflatten(structure, x), inner_state, left_out)
+            shared, x, local_residual = _immediate_exchange(
+                turns, step, state.shared, x, local_residual, sent, applied
+            )
+        local = StreamingDilocoLocal(jax.tree.unflatten(structure, x), inner_state, local_residual)
         return State(step, shared, local)
 
     def bytes_per_step(params: Params, step: int) -> int:
         p = turns.sent_after(step)
         if p is None:
             return 0
-        wide = shapes_of(widened, shapes(jax.tree.leaves(params), groups(params, fragments)[p]))
-        return how.bytes(wide, turns.means_before(p, step + turns.early))
+        wide = shapes_of(
+            widened, piece_shapes(jax.tree.leaves(params), groups(params, fragments)[p])
+        )
+        return reducer.bytes(wide, turns.means_before(p, step + turns.early))
 
     return Algorithm(
         name="streaming_diloco",
-        init=partial(_begun, inner=inner, outer=outer, turns=turns, fragments=fragments, how=how),
+        init=partial(
+            _initial_state,
+            inner=inner,
+            outer=outer,
+            turns=turns,
+            fragments=fragments,
+            reducer=reducer,
+        ),
         gradient_at=lambda state: state.local.params,
         update=update,
         readout=_readout,
@@ -227,28 +240,28 @@ def _streaming(
         resize=keep_shared(
             by_field(params=averaged, inner=averaged, residual=_each_residual), AVERAGED.summary
         ),
-        synchronization=_synchronization(turns, gathers=how.gathers),
+        synchronization=_synchronization(turns, gathers=reducer.gathers),
         variants=Variants(turns.fragments + 1, turns.sent) if turns.delay else None,
         rooms=(StreamingDilocoShared, StreamingDilocoLocal),
         inner=inner,
     )
 
 
-def _begun(
+def _initial_state(
     params: Params,
     *,
     inner: optax.GradientTransformation,
     outer: optax.GradientTransformation,
     turns: Turns,
     fragments: int | Layers | PyTree,
-    how: reduction.Reducer,
+    reducer: reduction.Reducer,
 ) -> State:
     """The initial state."""
     leaves = jax.tree.leaves(params)
     members = groups(params, fragments)
     inner_state, outer_states = local_init(inner, params), outer_init(outer, params, members)
     in_flight = [jnp.zeros_like(z) for z in leaves] if turns.delay > 1 else []
-    residuals = [how.init(displacements(leaves, leaves, which)) for which in members]
+    residuals = [reducer.init(piece_deltas(leaves, leaves, which)) for which in members]
     shared = StreamingDilocoShared(
         leaves, outer_states, in_flight, [residual.shared for residual in residuals]
     )
@@ -256,49 +269,58 @@ def _begun(
     return State(jnp.int32(0), shared, local)
 
 
-def _late(
+def _delayed_exchange(
     turns: Turns,
     step: jax.Array,
     now: Any,
     shared: StreamingDilocoShared,
     x: list[jax.Array],
-    left_out: list[PyTree],
+    local_residual: list[PyTree],
     sent: Callable[..., Any],
     applied: Callable[..., Any],
 ) -> tuple[StreamingDilocoShared, list[jax.Array], list[PyTree]]:
     """Sends the fragment that `now` selects, and applies one that was sent before."""
-    z, outer_states, in_flight, known = shared
+    z, outer_states, in_flight, shared_residual = shared
     d = in_flight or [jnp.zeros_like(leaf) for leaf in z]
-    d, known, left_out = in_turn(now, turns.fragments, sent, (d, known, left_out))
+    d, shared_residual, local_residual = switch_fragment(
+        now, turns.fragments, sent, (d, shared_residual, local_residual)
+    )
     due = now if turns.delay == 1 else turns.applied(step)
-    z, outer_states, x = in_turn(due, turns.fragments, partial(applied, d=d), (z, outer_states, x))
+    z, outer_states, x = switch_fragment(
+        due, turns.fragments, partial(applied, d=d), (z, outer_states, x)
+    )
     in_flight = d if in_flight else []
-    return StreamingDilocoShared(z, outer_states, in_flight, known), x, left_out
+    return StreamingDilocoShared(z, outer_states, in_flight, shared_residual), x, local_residual
 
 
-def _at_once(
+def _immediate_exchange(
     turns: Turns,
     step: jax.Array,
     shared: StreamingDilocoShared,
     x: list[jax.Array],
-    left_out: list[PyTree],
+    local_residual: list[PyTree],
     sent: Callable[..., Any],
     applied: Callable[..., Any],
 ) -> tuple[StreamingDilocoShared, list[jax.Array], list[PyTree]]:
     """Sends one fragment and applies it in the same step."""
-    z, outer_states, in_flight, known = shared
+    z, outer_states, in_flight, shared_residual = shared
 
-    def both(p: int, rooms: Any) -> Any:
-        z, outer_states, x, known, left_out = (
-            rooms  # not those outside, of which XLA would make copies
-        )
-        d, known, left_out = sent(p, (z, known, left_out), x, z=z)
-        return *applied(p, (z, outer_states, x), d), known, left_out
+    def both(p: int, carry: Any) -> Any:
+        # Use the carried values and not those of the closure, of which XLA would make copies.
+        z, outer_states, x, shared_residual, local_residual = carry
+        d, shared_residual, local_residual = sent(p, (z, shared_residual, local_residual), x, z=z)
+        return *applied(p, (z, outer_states, x), d), shared_residual, local_residual
 
-    rooms = z, outer_states, x, known, left_out
+    carry = z, outer_states, x, shared_residual, local_residual
     due = turns.applied(step)
-    new, outer_states, moved, known, left_out = in_turn(due, turns.fragments, both, rooms)
-    return StreamingDilocoShared(new, outer_states, in_flight, known), moved, left_out
+    new, outer_states, moved, shared_residual, local_residual = switch_fragment(
+        due, turns.fragments, both, carry
+    )
+    return (
+        StreamingDilocoShared(new, outer_states, in_flight, shared_residual),
+        moved,
+        local_residual,
+    )
 
 
 def _readout(state: State) -> Params:

@@ -1,1 +1,1 @@
-"""Optax transformations of jaxdist, and the analysis of the optimizers that users bring."""
+"""The optax transformations of jaxdist, and the analysis of users' optimizers."""

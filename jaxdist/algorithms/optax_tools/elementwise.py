@@ -1,9 +1,9 @@
-"""Checks that an optax rule is elementwise, by analysis of its jaxpr.
+"""Checks that an optax optimizer is elementwise, by analysis of its jaxpr.
 
 No values are computed. The jaxprs of `init` and `update` are read twice: for the whole parameters, and for
 one worker's shard of them. For every intermediate array the analysis tracks which leaf its elements come
-from, and which expression computes them, regardless of shapes. It finds rules that combine elements, and
-rules that depend on shapes, because their program for a shard is a different one.
+from, and which expression computes them, regardless of shapes. It finds optimizers that combine elements, and
+optimizers that depend on shapes, because their program for a shard is a different one.
 """
 
 import functools
@@ -20,11 +20,12 @@ from jax.extend.core import ClosedJaxpr, Literal
 from jaxdist.algorithms.optax_tools import extra_arguments
 from jaxdist.algorithms.optax_tools.jaxprs import CALLS, called
 from jaxdist.errors import Refused
+from jaxdist.keys import is_key
 from jaxdist.type_aliases import PyTree
 
 Term = int
-# Returns the number of an expression; equal expressions have equal numbers.
-Named = Callable[..., Term]
+# Interns an expression: returns its number, which is the same for equal expressions.
+Intern = Callable[..., Term]
 
 # The usual elementwise primitives. `is_elementwise` examines all others, which takes a few milliseconds.
 OPERATIONS = """
@@ -32,24 +33,24 @@ OPERATIONS = """
     max min mul ne neg not or pow rsqrt select_n sign sqrt square sub
 """
 ELEMENTWISE = frozenset(OPERATIONS.split())
-# Applied to an array of equal elements, these return equal elements. The first two keep the array as it is if
-# its shape does not change.
+# Primitives that only rearrange elements, so an array of equal elements stays one. The first two do nothing
+# if the shape does not change.
 MOVES = ("broadcast_in_dim", "reshape", "squeeze", "transpose", "slice", "rev")
-STILL = MOVES[:2]
-# The exceptions that a rule raises when it gets a pytree of another structure than it was made for.
-UNFIT = (TypeError, ValueError, KeyError, AttributeError, IndexError)
+NO_OPS = MOVES[:2]
+# The exceptions that an optimizer raises when it gets a pytree of another structure than it was made for.
+STRUCTURE_ERRORS = (TypeError, ValueError, KeyError, AttributeError, IndexError)
 SHAPES = ("shape", "broadcast_dimensions", "sharding", "out_sharding", "weak_type")
 
 
-class Numbers(NamedTuple):
+class Dependence(NamedTuple):
     """What the analysis knows of the elements of an array.
 
     Attributes:
       term: the expression that computes them.
       leaf: the leaf on whose element at the same position they depend, besides values that all workers know;
-        None: they depend on such values only.
+        None if they depend on such values only.
       uneven: whether elements that depend on no leaf may differ from each other.
-      mixed: the operation that made them depend on anything else; empty: none.
+      mixed: the operation that made them depend on anything else; empty if there is none.
     """
 
     term: Term
@@ -58,12 +59,12 @@ class Numbers(NamedTuple):
     mixed: str = ""
 
 
-class TracedRule(NamedTuple):
-    """The program of an optax rule for parameters of certain shapes.
+class TracedOptimizer(NamedTuple):
+    """The jaxprs of an optax optimizer for parameters of certain shapes.
 
     Attributes:
-      shapes: of the leaves.
-      dtypes: of the leaves.
+      shapes: the shapes of the parameter leaves.
+      dtypes: their dtypes.
       init: parameters -> state.
       update: parameters, gradients, loss, state -> updates, state.
       state: the shapes of the state.
@@ -86,24 +87,24 @@ def check_elementwise(
     instead: str,
     value: jax.Array | None = None,
 ) -> None:
-    """Refuses a rule whose result on a shard may differ from that on the whole parameters.
+    """Rejects an optimizer whose result on a shard may differ from that on the whole parameters.
 
     A norm, a trust ratio or a line search over one shard is not that over all parameters. A shard is also
-    flat, so rules for matrices treat it differently. And one element that is not finite must not affect the
-    others.
+    flat, so optimizers for matrices treat it differently. And one element that is not finite must not affect
+    the others.
 
     Args:
-      inner: the rule.
+      inner: the optimizer.
       like: arrays or shapes of the parameters. None: not known yet; the check uses a vector, and accepts a
-        rule that can not run on one.
-      part: shapes of the shard on which one worker runs the rule.
+        optimizer that cannot run on one.
+      part: shapes of the shard on which one worker runs the optimizer.
       of: for every leaf of `like`, the index of the leaf of `part` that holds a part of it.
-      where: the method that runs the rule on shards, for the message.
-      instead: what to write instead of that method, for the message.
-      value: a loss, if the rule gets one, the same on every worker.
+      where: the algorithm that runs the optimizer on shards, for the message.
+      instead: the alternative to suggest in the message.
+      value: the loss if the optimizer gets one; it is the same on every worker.
 
     Raises:
-      Refused: the rule is not elementwise; the message names the operation.
+      Refused: the optimizer is not elementwise; the message names the operation.
     """
     unknown = like is None
     if unknown:
@@ -111,7 +112,7 @@ def check_elementwise(
     with jax.numpy_dtype_promotion("standard"):
         try:
             whole = traced(inner, like, with_loss=value is not None)
-        except UNFIT as error:
+        except STRUCTURE_ERRORS as error:
             if unknown:
                 return
             if isinstance(error, Refused):  # it needs more than gradients
@@ -119,14 +120,16 @@ def check_elementwise(
             raise
         try:
             parts = traced(inner, part, with_loss=value is not None)
-        except UNFIT as error:
+        except STRUCTURE_ERRORS as error:
             reason = f"it needs their pytree structure ({' '.join(str(error).split())[:100]})"
             raise _refused(reason, where, instead) from error
     if reason := difference(whole, parts, like, of):
         raise _refused(reason, where, instead)
 
 
-def difference(whole: TracedRule, parts: TracedRule, like: PyTree, of: Sequence[int]) -> str | None:
+def difference(
+    whole: TracedOptimizer, parts: TracedOptimizer, like: PyTree, of: Sequence[int]
+) -> str | None:
     """Why the updates of a shard may differ from those of the parameters; see `check_elementwise`."""
     moves, of_parts = _results([whole, parts])
     for i, (path, _) in enumerate(jax.tree_util.tree_leaves_with_path(like)):
@@ -149,12 +152,12 @@ def _refused(reason: str, where: str, instead: str) -> Refused:
     )
 
 
-def is_same_on_shards(whole: TracedRule, part: TracedRule, leaves: Sequence[int]) -> bool:
-    """Whether all results of `update` for a shard of each leaf are those elements of the whole results.
+def is_same_on_shards(whole: TracedOptimizer, part: TracedOptimizer, leaves: Sequence[int]) -> bool:
+    """Whether running `update` on a shard of each leaf gives the same elements as running it on the whole.
 
     Args:
-      whole: the program for the parameters.
-      part: the program for the shards.
+      whole: the optimizer traced for the whole parameters.
+      part: the optimizer traced for the shards.
       leaves: for each result after the state, the leaf whose shape it must have.
     """
     ends, of_part = _results([whole, part])
@@ -173,8 +176,8 @@ def traced(
     state: PyTree = None,
     *,
     with_loss: bool = True,
-) -> TracedRule:
-    """The program of a rule for these shapes of the parameters and, if given, of the state."""
+) -> TracedOptimizer:
+    """Traces an optimizer for these shapes of the parameters and, if given, of the state."""
     like = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), like)
 
     def update(x: PyTree, g: PyTree, value: jax.Array, state: PyTree) -> PyTree:
@@ -187,7 +190,7 @@ def traced(
         first if state is None else jax.eval_shape(lambda: state),
     )
     leaves = jax.tree.leaves(like)
-    return TracedRule(
+    return TracedOptimizer(
         tuple(x.shape for x in leaves),
         tuple(x.dtype for x in leaves),
         init,
@@ -196,7 +199,7 @@ def traced(
     )
 
 
-def _results(programs: Sequence[TracedRule]) -> list[list[Numbers]]:
+def _results(programs: Sequence[TracedOptimizer]) -> list[list[Dependence]]:
     """The results of each program's `update`, with equal terms for equal expressions.
 
     States are compared by induction, as a fixed point: leaves of the state that start with equal expressions
@@ -205,102 +208,99 @@ def _results(programs: Sequence[TracedRule]) -> list[list[Numbers]]:
     """
     terms: dict[tuple[Any, ...], Term] = {}
 
-    def named(*what: Any) -> Term:
+    def intern(*what: Any) -> Term:
         return terms.setdefault(what, len(terms))
 
-    def numbers(program: TracedRule, name: str) -> list[Numbers]:
-        return [Numbers(named(name, x), leaf) for leaf, x in enumerate(program.dtypes)]
+    def inputs(program: TracedOptimizer, name: str) -> list[Dependence]:
+        return [Dependence(intern(name, x), leaf) for leaf, x in enumerate(program.dtypes)]
 
-    memories = [_read(p.init, numbers(p, "x"), p.shapes, named) for p in programs]
+    memories = [_analyze_jaxpr(p.init, inputs(p, "x"), p.shapes, intern) for p in programs]
     while True:
         ends, after = [], []
         for program, memory in zip(programs, memories, strict=True):
-            known = [x._replace(term=named("memory", x.term)) for x in memory]
-            g, x = numbers(program, "g"), numbers(program, "x")
+            known = [x._replace(term=intern("memory", x.term)) for x in memory]
+            g, x = inputs(program, "g"), inputs(program, "x")
             count = len(program.update.jaxpr.invars) - len(g) - len(known) - len(x)
-            loss, *totals = (Numbers(named("given", i)) for i in range(count))
-            out = _read(program.update, [*x, *g, loss, *known, *totals], program.shapes, named)
+            loss, *totals = (Dependence(intern("given", i)) for i in range(count))
+            out = _analyze_jaxpr(
+                program.update, [*x, *g, loss, *known, *totals], program.shapes, intern
+            )
             ends.append(out)
             both = zip(memory, out[len(g) : len(g) + len(memory)], strict=True)
-            after.append([_joined([old, now], named, "and then") for old, now in both])
+            after.append([_combine([old, now], intern, "and then") for old, now in both])
         if _distinct(after) == _distinct(memories):
             return ends
         memories = after
 
 
-def _distinct(memories: list[list[Numbers]]) -> tuple[int, list[Any]]:
+def _distinct(memories: list[list[Dependence]]) -> tuple[int, list[Any]]:
     """The number of different terms in the states, and everything else that is known of their leaves."""
     every = [x for memory in memories for x in memory]
     return len({x.term for x in every}), [(x.leaf, x.uneven, bool(x.mixed)) for x in every]
 
 
-def _joined(parts: Sequence[Numbers], named: Named, *how: Any) -> Numbers:
+def _combine(parts: Sequence[Dependence], intern: Intern, *how: Any) -> Dependence:
     """What is known of elements that are computed from all `parts`."""
-    term = named(*how, *[x.term for x in parts])
+    term = intern(*how, *[x.term for x in parts])
     leaves = {x.leaf for x in parts} - {None}
     mixed = next((x.mixed for x in parts if x.mixed), "")
     uneven = any(x.uneven for x in parts)
     if len(leaves) > 1 or (leaves and uneven):
         mixed = mixed or "an array that is not sharded"
-    return Numbers(term, next(iter(leaves), None), uneven, mixed)
+    return Dependence(term, next(iter(leaves), None), uneven, mixed)
 
 
-def _read(
+def _analyze_jaxpr(
     program: ClosedJaxpr,
-    given: Sequence[Numbers],
+    given: Sequence[Dependence],
     shapes: Sequence[tuple[int, ...]],
-    named: Named,
-) -> list[Numbers]:
+    intern: Intern,
+) -> list[Dependence]:
     """What is known of the results of a program, given what is known of its arguments."""
     jaxpr = program.jaxpr
-    known = dict(zip(jaxpr.constvars, (_constant(x, named) for x in program.consts), strict=True))
+    known = dict(zip(jaxpr.constvars, (_constant(x, intern) for x in program.consts), strict=True))
     known |= dict(zip(jaxpr.invars, given, strict=True))
 
-    def of(atom: Any) -> Numbers:
-        return _constant(atom.val, named) if isinstance(atom, Literal) else known[atom]
+    def of(atom: Any) -> Dependence:
+        return _constant(atom.val, intern) if isinstance(atom, Literal) else known[atom]
 
     for eqn in jaxpr.eqns:
-        made = _made(eqn, [of(atom) for atom in eqn.invars], shapes, named)
+        made = _analyze_equation(eqn, [of(atom) for atom in eqn.invars], shapes, intern)
         known |= dict(zip(eqn.outvars, made, strict=True))
     return [of(atom) for atom in jaxpr.outvars]
 
 
-def _constant(value: Any, named: Named) -> Numbers:
-    if _is_key(jnp.result_type(value)):
-        return Numbers(named("key"), mixed="noise")
+def _constant(value: Any, intern: Intern) -> Dependence:
+    if isinstance(value, jax.Array) and is_key(value):  # draws differ between elements and workers
+        return Dependence(intern("key"), mixed="noise")
     if isinstance(value, Tracer):  # a learning rate under `jax.vmap`
-        return Numbers(named("traced", id(value)), uneven=bool(value.shape))
+        return Dependence(intern("traced", id(value)), uneven=bool(value.shape))
     array = np.asarray(value)
     bits = array.tobytes()
     element = bits[: array.itemsize]
     if bits == element * max(array.size, 1):
-        return Numbers(named("constant", array.dtype, element))
-    return Numbers(named("array", array.dtype, array.shape, bits), uneven=True)
+        return Dependence(intern("constant", array.dtype, element))
+    return Dependence(intern("array", array.dtype, array.shape, bits), uneven=True)
 
 
-def _is_key(dtype: Any) -> bool:
-    """Whether a dtype is that of random keys, whose draws differ between elements and workers."""
-    return jnp.issubdtype(dtype, jax.dtypes.prng_key)
-
-
-def _made(
-    eqn: Any, given: list[Numbers], shapes: Sequence[tuple[int, ...]], named: Named
-) -> list[Numbers]:
+def _analyze_equation(
+    eqn: Any, given: list[Dependence], shapes: Sequence[tuple[int, ...]], intern: Intern
+) -> list[Dependence]:
     """What is known of the results of one operation."""
     name, outs = eqn.primitive.name, [x.aval for x in eqn.outvars]
     if name == "cond":
-        return _branched(eqn, given, shapes, named)
+        return _analyze_cond(eqn, given, shapes, intern)
     if name in CALLS:
-        return _read(called(eqn), given, shapes, named)
+        return _analyze_jaxpr(called(eqn), given, shapes, intern)
     if name == "reshard":  # it changes no value; `jnp.where` applies it to a Python number
         return given
     if name == "convert_element_type" and outs[0].dtype == eqn.invars[0].aval.dtype:
         return given
-    if any(_is_key(x.dtype) for x in outs):
-        return [Numbers(named("key"), mixed="noise") for _ in outs]
+    if any(is_key(x) for x in outs):
+        return [Dependence(intern("key"), mixed="noise") for _ in outs]
     params = [(k, str(v)) for k, v in sorted(eqn.params.items()) if k not in SHAPES]
-    ones = _joined(given, named, name, *params, *[x.dtype for x in outs])
-    still = name in STILL and not ones.uneven and eqn.params.get("dimensions") is None
+    ones = _combine(given, intern, name, *params, *[x.dtype for x in outs])
+    still = name in NO_OPS and not ones.uneven and eqn.params.get("dimensions") is None
     if still or is_elementwise(eqn):
         # A result of another shape than its leaf was broadcast: its elements depend on other positions.
         if ones.leaf is not None and outs[0].shape != shapes[ones.leaf]:
@@ -313,7 +313,7 @@ def _made(
     # These depend only on values that all workers know, so the results are equal if the shapes are.
     shapes_too = str([eqn.params, *[atom.aval for atom in eqn.invars]])
     return [
-        ones._replace(term=named(ones.term, shapes_too, i), uneven=bool(x.shape))
+        ones._replace(term=intern(ones.term, shapes_too, i), uneven=bool(x.shape))
         for i, x in enumerate(outs)
     ]
 
@@ -343,9 +343,7 @@ def _commutes_with_vmap(primitive: Any, params: tuple[Any, ...], dtypes: tuple[A
     for axis in range(len(shape)):
         try:
             (mapped,) = jax.make_jaxpr(jax.vmap(apply, axis, axis))(*operands).eqns
-        except (
-            Exception
-        ):  # it has become several equations, or its parameters do not fit this shape
+        except Exception:  # vmap has made several equations, or the parameters do not fit the shape
             return False
         same = mapped.primitive is primitive and mapped.params == dict(params)
         if not same or mapped.outvars[0].aval.shape != shape:
@@ -353,12 +351,12 @@ def _commutes_with_vmap(primitive: Any, params: tuple[Any, ...], dtypes: tuple[A
     return True
 
 
-def _branched(
-    eqn: Any, given: list[Numbers], shapes: Sequence[tuple[int, ...]], named: Named
-) -> list[Numbers]:
+def _analyze_cond(
+    eqn: Any, given: list[Dependence], shapes: Sequence[tuple[int, ...]], intern: Intern
+) -> list[Dependence]:
     which, *rest = given
-    ends = [_read(branch, rest, shapes, named) for branch in eqn.params["branches"]]
-    made = [_joined([which, *ones], named, "cond", len(ones)) for ones in zip(*ends, strict=True)]
+    ends = [_analyze_jaxpr(branch, rest, shapes, intern) for branch in eqn.params["branches"]]
+    made = [_combine([which, *ones], intern, "cond", len(ones)) for ones in zip(*ends, strict=True)]
     if which.leaf is not None:
         made = [x._replace(mixed=x.mixed or "cond") for x in made]
     return made

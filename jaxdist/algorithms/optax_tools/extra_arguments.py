@@ -1,4 +1,4 @@
-"""The arguments that some optax rules need beside gradients: the loss, and functions of the parameters."""
+"""Passes the extra arguments that some optimizers need: the loss, and functions of the parameters."""
 
 import re
 from collections.abc import Callable
@@ -12,7 +12,7 @@ from jaxdist.type_aliases import Params, PyTree
 
 
 def update(
-    rule: optax.GradientTransformation,
+    optimizer: optax.GradientTransformation,
     grads: PyTree,
     state: PyTree,
     params: Params,
@@ -20,30 +20,30 @@ def update(
     value: jax.Array | None,
     objective: Callable[[Params], jax.Array] | None,
 ) -> tuple[PyTree, PyTree]:
-    """`rule.update` with the extra arguments that it takes, under the names that optax gives them.
+    """`optimizer.update` with the extra arguments that it takes, under the names that optax gives them.
 
     Args:
-      rule: an optax rule.
+      optimizer: an optax optimizer.
       grads: the gradient.
-      state: of the rule.
+      state: the state of the optimizer.
       params: the parameters.
-      value: the loss; None: the method does not have it.
+      value: the loss; None: the algorithm does not have it.
       objective: the loss as a function of the parameters, a `Partial` if it is that of a single worker; None:
-        the method does not have it.
+        the algorithm does not have it.
 
     Raises:
-      Refused: the rule needs an argument that the method does not have.
+      Refused: the optimizer needs an argument that the algorithm does not have.
     """
     known: dict[str, Any] = {"grad": grads} if value is None else {"grad": grads, "value": value}
-    others: dict[str, Any] = {}  # which most rules refuse
+    others: dict[str, Any] = {}  # passed only on demand, as most optimizers reject them
     if objective is not None:
         gradient = jax.grad(objective)
         known["value_fn"] = objective
         others["grad_fn"] = lambda params, _: gradient(params)
     if isinstance(objective, jax.tree_util.Partial):
-        # The mean loss of all workers has no second derivatives, for which rules take this.
+        # Optimizers take second derivatives of `obj_fn`, which the mean loss over all workers does not have.
         others["obj_fn"] = objective
-    extended = optax.with_extra_args_support(rule)
+    extended = optax.with_extra_args_support(optimizer)
     while True:
         try:
             return extended.update(grads, state, params, **known)
@@ -71,12 +71,12 @@ def update(
 
 
 def refuse_restored_params(state: PyTree) -> None:
-    """Refuses `optax.contrib.sam` as the rule of a worker that exchanges parameters with others.
+    """Rejects `optax.contrib.sam` as the optimizer of a worker that exchanges parameters with others.
 
     After each ascent it returns to the parameters from before, and would undo the exchange.
 
     Args:
-      state: the initial state of the rule.
+      state: the initial state of the optimizer.
     """
 
     def restores(x: Any) -> bool:

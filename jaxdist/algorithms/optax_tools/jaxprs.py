@@ -1,4 +1,4 @@
-"""Takes traced programs apart and builds them again, alike in JAX 0.10.2 and 0.12."""
+"""Slices, inlines and rebuilds jaxprs, in a way that works from JAX 0.10.2 to 0.12."""
 
 from collections.abc import Callable, Mapping, Sequence
 from itertools import compress
@@ -18,25 +18,25 @@ CALLED = ("jaxpr", "call_jaxpr")
 
 
 class Cut(NamedTuple):
-    """The part of a program that computes some results.
+    """The slice of a jaxpr that computes some of its results.
 
     Attributes:
-      program: it takes only the arguments that it reads.
-      reads: the indices of these among all arguments.
+      program: the slice, which takes only the arguments that it reads.
+      reads: the indices of these among the arguments of the whole jaxpr.
     """
 
     program: ClosedJaxpr
     reads: list[int]
 
     def __call__(self, arguments: dict[int, jax.Array]) -> list[jax.Array]:
-        """The results, from arguments by their index."""
+        """Evaluates the slice on arguments that are keyed by their index in the whole jaxpr."""
         results = jaxpr_as_fun(self.program)(*(arguments[i] for i in self.reads))
         # A result that is a constant comes back as a Python number.
         return [jnp.asarray(x) for x in results]
 
 
 def pruned(program: ClosedJaxpr, wanted: Sequence[bool]) -> tuple[ClosedJaxpr, list[bool]]:
-    """A program with these results, and which arguments it still takes.
+    """Dead code elimination: a jaxpr with only the wanted results, and which arguments it still takes.
 
     >>> program = jax.make_jaxpr(lambda x, y: (2 * x, x * y))(1.0, 2.0)
     >>> smaller, needed = pruned(program, [True, False])
@@ -79,15 +79,15 @@ def _pruned_jit(equation: Any, wanted: Sequence[bool]) -> Any:
 
 
 def with_equations(program: Any, change: Callable[[Sequence[Any]], list[Any]]) -> Any:
-    """A program, closed or not, whose equations are `change(equations)`."""
+    """Replaces the equations of a jaxpr, closed or not, by `change(equations)`."""
     inner = getattr(program, "jaxpr", program)
-    if inner is not program:  # before JAX 0.11, a closed one
+    if inner is not program:  # a ClosedJaxpr, which wraps a Jaxpr before JAX 0.11
         return program.replace(jaxpr=with_equations(inner, change))
     return program.replace(eqns=change(program.eqns))
 
 
-def cutting(program: ClosedJaxpr) -> Callable[[Sequence[int]], Cut]:
-    """Makes `cut(results)`, whose time grows with the part and not with the whole program."""
+def slicer(program: ClosedJaxpr) -> Callable[[Sequence[int]], Cut]:
+    """Returns `cut(results)`, which slices the jaxpr in time proportional to the slice, not to the whole."""
     jaxpr = program.jaxpr
     makers = {x: i for i, equation in enumerate(jaxpr.eqns) for x in equation.outvars}
     places, names = (
@@ -119,15 +119,15 @@ def cutting(program: ClosedJaxpr) -> Callable[[Sequence[int]], Cut]:
 
 
 def called(equation: Any) -> ClosedJaxpr:
-    """The program of an equation whose primitive is one of `CALLS`."""
+    """The jaxpr that an equation calls; its primitive must be one of `CALLS`."""
     inside = next(equation.params[param] for param in CALLED if param in equation.params)
     return inside if isinstance(inside, ClosedJaxpr) else ClosedJaxpr(inside, ())
 
 
 def inlined(program: ClosedJaxpr, is_chosen: Callable[[Any], bool]) -> ClosedJaxpr:
-    """The same program without calls, in which equal operations on scalars are done once.
+    """Inlines all calls of a jaxpr, and deduplicates equal operations on scalars.
 
-    The conditionals that `is_chosen(equation)` accepts compute all their branches, and select the results.
+    Conditionals for which `is_chosen(equation)` is true compute all their branches, and select the results.
     """
     done: dict[tuple[Any, ...], Any] = {}
 
@@ -181,7 +181,7 @@ def scan_sizes(options: Mapping[str, Any]) -> tuple[int, int]:
 def scan_of(
     options: Mapping[str, Any], body: Callable[..., list[Any]], operands: Sequence[Any]
 ) -> list[Any]:
-    """The results of the scan with these parameters and operands, but another body."""
+    """Runs a scan with these parameters and operands, but with another body."""
     fixed, carried = scan_sizes(options)
 
     def step(carry: list[Any], xs: list[Any]) -> tuple[list[Any], list[Any]]:

@@ -1,7 +1,7 @@
-"""Takes an optax rule apart into a program for each leaf, and finds the leaves whose layers are independent.
+"""Splits an optimizer into one jaxpr for each leaf, and finds the leaves whose layers are independent.
 
-No values are computed. The jaxprs of `init` and `update` are cut by what each result depends on. Leaves may
-depend on each other through totals, such as a global norm (`totals.py`).
+No values are computed. The jaxprs of `init` and `update` are sliced by what each result depends on. Leaves
+may depend on each other through totals, such as a global norm (`sharded_totals.py`).
 """
 
 import itertools
@@ -10,7 +10,6 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 import optax
 from jax.core import Tracer
@@ -18,17 +17,19 @@ from jax.extend.core import ClosedJaxpr, Literal, jaxprs_in_params
 
 from jaxdist.algorithms.optax_tools.elementwise import (
     MOVES,
-    UNFIT,
-    TracedRule,
+    STRUCTURE_ERRORS,
+    TracedOptimizer,
     is_elementwise,
     traced,
 )
-from jaxdist.algorithms.optax_tools.jaxprs import Cut, cutting
-from jaxdist.algorithms.optax_tools.sharded_totals import Separated, Total, separated
+from jaxdist.algorithms.optax_tools.jaxprs import Cut, slicer
+from jaxdist.algorithms.optax_tools.sharded_totals import Separated, Total, separate_totals
 from jaxdist.errors import Refused
+from jaxdist.keys import is_key
 from jaxdist.type_aliases import PyTree
 
-# If these keep an axis of their operand, they treat each position along it alone, and all alike.
+# If these primitives keep an axis of their operand, they treat all positions along it independently and
+# alike.
 OPERATIONS = """
     broadcast_in_dim reshape squeeze transpose slice split concatenate dot_general reduce_sum
     reduce_max reduce_min reduce_and reduce_or eigh qr svd cholesky triangular_solve
@@ -37,16 +38,16 @@ BY_LAYER = frozenset(OPERATIONS.split())
 
 
 class Part(NamedTuple):
-    """The rule for one leaf, or for the state that belongs to none, such as counts.
+    """The optimizer for one leaf, or for the state that belongs to no leaf, such as counts.
 
     With n leaves, `init` has the arguments x_0 to x_(n-1). `update` has these, then the gradients, the loss,
     the leaves of the state, the totals, and the scalars that are computed from totals.
 
     Attributes:
-      state: the indices of its leaves among those of the state.
-      init: -> these leaves.
-      update: -> the update of the leaf, if there is one, and these leaves.
-      operands: for the index of each total of the leaf, the program of its operand.
+      state: the indices of its state leaves among all leaves of the state.
+      init: computes these state leaves.
+      update: computes the update of the parameter leaf, if there is one, and the new state leaves.
+      operands: by the index of each total of the leaf, the jaxpr that computes its operand.
     """
 
     state: list[int]
@@ -55,19 +56,19 @@ class Part(NamedTuple):
     operands: dict[int, Cut]
 
     def cuts(self) -> list[Cut]:
-        """All its programs."""
+        """All its jaxpr slices."""
         return [self.init, self.update, *self.operands.values()]
 
 
 class Parts(NamedTuple):
-    """A rule, taken apart.
+    """An optimizer that is split by leaf.
 
     Attributes:
       leaves: a `Part` for each leaf of the parameters.
-      common: the rest.
+      common: the `Part` for the state that belongs to no leaf.
       state: the shapes of the whole state.
       totals: the reductions through which leaves depend on each other.
-      scalars: -> the scalars that are computed from totals, once for all leaves.
+      scalars: computes the scalars that derive from totals, once for all leaves.
     """
 
     leaves: list[Part]
@@ -77,22 +78,22 @@ class Parts(NamedTuple):
     scalars: Cut
 
     def with_totals(self, common: dict[int, Any], totals: list[jax.Array]) -> dict[int, Any]:
-        """The arguments that belong to no leaf, with the totals and the scalars that follow from them."""
+        """Adds the totals, and the scalars derived from them, to the arguments that belong to no leaf."""
         first = 2 * len(self.leaves) + 1 + len(jax.tree.leaves(self.state))
         common = common | dict(enumerate(totals, first))
         return common | dict(enumerate(self.scalars(common), first + len(totals)))
 
 
-def taken_apart(inner: optax.GradientTransformation, like: PyTree) -> Parts:
-    """The parts of a rule for parameters of these shapes.
+def split_by_leaf(inner: optax.GradientTransformation, like: PyTree) -> Parts:
+    """Splits an optimizer by leaf, for parameters of these shapes.
 
     Raises:
       Refused: it combines leaves in another way than through totals.
     """
-    rule = traced(inner, like)
-    parts = _parts(Separated(rule, [], []))
+    optimizer = traced(inner, like)
+    parts = _parts(Separated(optimizer, [], []))
     if not isinstance(parts, Parts):
-        parts = _parts(separated(rule, every=False))
+        parts = _parts(separate_totals(optimizer, every=False))
     if isinstance(parts, Parts):
         return parts
     paths = [jax.tree_util.keystr(path) for path, _ in jax.tree_util.tree_leaves_with_path(like)]
@@ -105,15 +106,15 @@ def taken_apart(inner: optax.GradientTransformation, like: PyTree) -> Parts:
 
 
 def _parts(apart: Separated) -> Parts | list[int]:
-    """The parts of a rule, or some leaves that it combines."""
-    rule, totals = apart.rule, apart.totals
-    n, size = len(rule.shapes), len(jax.tree.leaves(rule.state))
-    program, scalars = _split_at(rule, apart.scalars)
-    init, update = cutting(rule.init), cutting(program)
+    """Splits an optimizer by leaf; if that is impossible, returns some leaves that it combines."""
+    optimizer, totals = apart.optimizer, apart.totals
+    n, size = len(optimizer.shapes), len(jax.tree.leaves(optimizer.state))
+    program, scalars = _split_at(optimizer, apart.scalars)
+    init, update = slicer(optimizer.init), slicer(program)
     reads = []
     for i in range(n + size + len(totals)):
         reads.append(update([i]).reads)
-        # The cuts of a program that joins all leaves are as large as all of it, so this stops early.
+        # Stop early: if an optimizer combines all leaves, every slice is as large as the whole jaxpr.
         if len(joined := {k % n for k in reads[i] if k < 2 * n}) > 1:
             return sorted(joined)
     # The leaves that each result depends on, through any number of steps.
@@ -136,38 +137,38 @@ def _parts(apart: Separated) -> Parts | list[int]:
         operands = {k: update([n + size + k]) for k, x in enumerate(totals) if x.leaf in leaf}
         return Part(mine, init(mine), update([*leaf, *(n + i for i in mine)]), operands)
 
-    return Parts([part({i}) for i in range(n)], part(set()), rule.state, totals, scalars)
+    return Parts([part({i}) for i in range(n)], part(set()), optimizer.state, totals, scalars)
 
 
-def _split_at(rule: TracedRule, scalars: list[Any]) -> tuple[ClosedJaxpr, Cut]:
-    """`update` with these variables as its last arguments, and the program that computes them."""
-    jaxpr, consts, given = rule.update.jaxpr, rule.update.consts, {*scalars}
+def _split_at(optimizer: TracedOptimizer, scalars: list[Any]) -> tuple[ClosedJaxpr, Cut]:
+    """Splits `update` into a jaxpr that takes these scalars last, and one that computes them."""
+    jaxpr, consts, given = optimizer.update.jaxpr, optimizer.update.consts, {*scalars}
     names = jaxpr.debug_info.with_unknown_names()
     rest = [x for x in jaxpr.eqns if not given.intersection(x.outvars)]
     after = jaxpr.replace(invars=[*jaxpr.invars, *scalars], eqns=rest, debug_info=names)
     before = ClosedJaxpr(jaxpr.replace(outvars=scalars, debug_info=names), consts)
-    return ClosedJaxpr(after, consts), cutting(before)(range(len(scalars)))
+    return ClosedJaxpr(after, consts), slicer(before)(range(len(scalars)))
 
 
 def kind_of(parts: Parts, leaf: int) -> Any:
-    """A value that is equal for leaves that one program can update."""
+    """A hashable key that is equal for leaves that the same jaxpr can update."""
     part, n = parts.leaves[leaf], len(parts.leaves)
     mine = [leaf, n + leaf, *(2 * n + 1 + i for i in part.state)]
     programs = [
         (str(cut.program), *(-1 - mine.index(i) if i in mine else i for i in cut.reads))
         for cut in part.cuts()
     ]
-    return *programs, *(parts.totals[k]._replace(leaf=0) for k in part.operands), numbers(part)
+    return *programs, *(parts.totals[k]._replace(leaf=0) for k in part.operands), signature(part)
 
 
-def numbers(part: Part) -> tuple[Any, ...]:
-    """What a part computes, whatever the shapes are: its operations and constants."""
+def signature(part: Part) -> tuple[Any, ...]:
+    """The operations and constants of a part, which identify its computation independently of shapes."""
     return *part.state, *(x for cut in part.cuts() for x in _computed(cut.program))
 
 
-def common_numbers(parts: Parts) -> tuple[Any, ...]:
-    """The same for all that belongs to no leaf."""
-    return numbers(parts.common), *parts.totals, *_computed(parts.scalars.program)
+def common_signature(parts: Parts) -> tuple[Any, ...]:
+    """`signature` for everything that belongs to no leaf."""
+    return signature(parts.common), *parts.totals, *_computed(parts.scalars.program)
 
 
 def _computed(program: Any) -> Iterator[Any]:
@@ -194,7 +195,7 @@ def _computed(program: Any) -> Iterator[Any]:
 def _bits(value: Any) -> Any:
     if isinstance(value, Tracer):  # a learning rate under `jax.vmap`
         return id(value)
-    if jnp.issubdtype(jnp.result_type(value), jax.dtypes.prng_key):
+    if isinstance(value, jax.Array) and is_key(value):
         with jax.ensure_compile_time_eval():
             value = jax.random.key_data(value)
     return np.asarray(value).tobytes()
@@ -208,13 +209,14 @@ def _equations(jaxpr: Any) -> Iterator[Any]:
 
 
 def by_layer(inner: optax.GradientTransformation, like: PyTree, whole: Parts) -> list[bool]:
-    """For each leaf, whether the rule treats every position along its leading axis alone, and all alike.
+    """For each leaf, whether the optimizer treats all positions of its leading axis independently and alike.
 
-    The rule is traced with a length of that axis which no other has, so that it can be followed through the
-    program. The answer is no for whatever is not understood.
+    The optimizer is traced with a unique prime length for that axis, so that the axis can be followed through
+    the jaxpr. The answer is False for anything that the analysis does not understand.
 
     >>> like = [jax.ShapeDtypeStruct((4, 3), jnp.float32)]
-    >>> [by_layer(rule, like, taken_apart(rule, like)) for rule in (optax.adam(0.1), optax.lamb(0.1))]
+    >>> optimizers = optax.adam(0.1), optax.lamb(0.1)
+    >>> [by_layer(optimizer, like, split_by_leaf(optimizer, like)) for optimizer in optimizers]
     [[True], [False]]
     """
     leaves, n = jax.tree.leaves(like), len(whole.leaves)
@@ -223,11 +225,11 @@ def by_layer(inner: optax.GradientTransformation, like: PyTree, whole: Parts) ->
     mark = next(p for p in primes if sizes % p)
     marked = jax.tree.map(lambda x: x.update(shape=(mark, *x.shape[1:])) if x.ndim else x, like)
     try:
-        parts = taken_apart(inner, marked)
-    except UNFIT:  # it is made for certain shapes
+        parts = split_by_leaf(inner, marked)
+    except STRUCTURE_ERRORS:  # the optimizer works only for certain shapes
         return [False] * n
-    # State that is computed from a shape alone, such as 1 / fan_in, would be that of a block of layers.
-    if common_numbers(parts) != common_numbers(whole):
+    # State that is computed from a shape alone, such as 1 / fan_in, would be wrong for a block of layers.
+    if common_signature(parts) != common_signature(whole):
         return [False] * n
 
     def is_by_layer(i: int, part: Part) -> bool:
@@ -237,41 +239,41 @@ def by_layer(inner: optax.GradientTransformation, like: PyTree, whole: Parts) ->
             foreign = [x for x, k in zip(jaxpr.invars, cut.reads, strict=True) if k not in mine]
             used = {x for each in jaxpr.eqns for x in each.invars if not isinstance(x, Literal)}
             if (
-                any(_marked(x, mark) for x in used & {*foreign, *jaxpr.constvars})
+                any(_layer_axes(x, mark) for x in used & {*foreign, *jaxpr.constvars})
                 or any(x.aval.shape[:1] != (mark,) for x in jaxpr.outvars)
-                or not all(_keeps(each, mark) for each in _equations(jaxpr))
+                or not all(_keeps_layers_apart(each, mark) for each in _equations(jaxpr))
             ):
                 return False
-        return numbers(part) == numbers(whole.leaves[i])
+        return signature(part) == signature(whole.leaves[i])
 
     return [bool(leaves[i].size) and is_by_layer(i, part) for i, part in enumerate(parts.leaves)]
 
 
-def _keeps(equation: Any, mark: int) -> bool:
-    """Whether an operation keeps the layers apart: those of an axis whose length is a multiple of `mark`."""
+def _keeps_layers_apart(equation: Any, mark: int) -> bool:
+    """Whether an operation keeps layers independent; they lie on an axis whose length `mark` divides."""
     name = equation.primitive.name
     given, made = (
-        [x for x in side if _marked(x, mark)] for side in (equation.invars, equation.outvars)
+        [x for x in side if _layer_axes(x, mark)] for side in (equation.invars, equation.outvars)
     )
     if any(isinstance(x, Literal) for x in given):
         return False
     if any(True for _ in jaxprs_in_params(equation.params)):
-        # Its operations are looked at one by one.
+        # The caller checks the nested equations one by one.
         return equation.params.get("length", 1) % mark != 0
     if not given:
-        return not made or (name == "broadcast_in_dim" and len(_marked(made[0], mark)) == 1)
+        return not made or (name == "broadcast_in_dim" and len(_layer_axes(made[0], mark)) == 1)
     if name not in BY_LAYER and not is_elementwise(equation):
         return False
-    if any(len(_marked(x, mark)) != 1 for x in (*given, *equation.outvars)):
+    if any(len(_layer_axes(x, mark)) != 1 for x in (*given, *equation.outvars)):
         return False
-    shapes = [(x.aval.shape, *_marked(x, mark)) for x in (*given, *made)]
-    if name == "reshape":  # it may join the layers with later axes, and part them again
+    shapes = [(x.aval.shape, *_layer_axes(x, mark)) for x in (*given, *made)]
+    if name == "reshape":  # it may merge the layers with later axes, and split them again
         before = {math.prod(shape[:axis]) for shape, axis in shapes}
         return len(before) == 1 and equation.params.get("dimensions") is None
     return len({shape[axis] for shape, axis in shapes}) == 1
 
 
-def _marked(x: Any, mark: int) -> list[int]:
+def _layer_axes(x: Any, mark: int) -> list[int]:
     return [
         axis for axis, size in enumerate(getattr(x.aval, "shape", ())) if size and size % mark == 0
     ]

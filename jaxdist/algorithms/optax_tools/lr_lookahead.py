@@ -1,4 +1,4 @@
-"""How much a learning rate is about to rise while a momentum still remembers the present step."""
+"""Detects a learning rate that is about to rise while a momentum still remembers the current step."""
 
 import math
 
@@ -8,11 +8,11 @@ import numpy as np
 
 from jaxdist.type_aliases import Schedule
 
-# What a momentum has forgotten to this share no longer counts.
+# A step whose weight in the momentum has decayed below this is ignored.
 FORGOTTEN = 1e-8
 
 
-def stays_small(
+def can_divide_by_rate(
     learning_rate: float | Schedule,
     step: jax.Array,
     *,
@@ -20,7 +20,7 @@ def stays_small(
     most: float,
     every: int = 1,
 ) -> jax.Array:
-    """Whether a displacement divided by the learning rate of this step may be added to a momentum.
+    """Whether a model delta divided by the learning rate of this step may be added to a momentum.
 
     The momentum is later multiplied by the learning rates of the following steps. If a schedule restarts,
     they are millions of times larger than the one before. The quotient, whose numerator has the rounding
@@ -29,16 +29,16 @@ def stays_small(
     Args:
       learning_rate: a number, or a schedule.
       step: the step whose learning rate is the divisor.
-      momentum: the decay of the momentum from one displacement to the next.
+      momentum: the decay of the momentum from one model delta to the next.
       most: the largest factor between the two learning rates, the later one weighted by what the momentum
         still remembers.
-      every: steps from one displacement to the next.
+      every: steps from one model delta to the next.
 
     Returns:
       bool (); false also if the learning rate is 0.
 
     >>> restarts = lambda step: jnp.where(step % 10 == 9, 1e-6, 0.1)
-    >>> [bool(stays_small(restarts, jnp.int32(t), momentum=0.5, most=100.0)) for t in (0, 8, 9)]
+    >>> [bool(can_divide_by_rate(restarts, jnp.int32(t), momentum=0.5, most=100.0)) for t in (0, 8, 9)]
     [True, True, False]
     """
     if not callable(learning_rate):

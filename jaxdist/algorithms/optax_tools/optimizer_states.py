@@ -1,4 +1,4 @@
-"""What an optax rule keeps in the leaves of its state, decided by their shapes and their use."""
+"""Classifies the leaves of an optimizer state, by their shapes and by how the optimizer uses them."""
 
 from collections.abc import Callable
 from typing import Any
@@ -10,13 +10,13 @@ import optax
 from jax.extend.core import ClosedJaxpr, Literal
 
 from jaxdist.algorithms.optax_tools import extra_arguments
-from jaxdist.algorithms.optax_tools.elementwise import UNFIT
+from jaxdist.algorithms.optax_tools.elementwise import STRUCTURE_ERRORS
 from jaxdist.algorithms.optax_tools.jaxprs import CALLED, CALLS
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import PyTree
 from jaxdist.worker.shapes import shapes_of
 
-# How many uint32 a raw key has: 2 with threefry2x32, 4 with rbg.
+# The number of uint32 words in a raw key: 2 with threefry2x32, 4 with rbg.
 WORDS = (2, 4)
 # These operations return parts of an array, or the array in another shape.
 MOVES = """
@@ -25,10 +25,10 @@ MOVES = """
 PARTS = frozenset(MOVES.split())
 
 
-def moments(rule: optax.GradientTransformation, params: PyTree) -> PyTree:
-    """Which leaves of the state are moments: floating-point numbers, as many as the parameters have.
+def moments(optimizer: optax.GradientTransformation, params: PyTree) -> PyTree:
+    """Which leaves of the state are moments: floating-point arrays with an entry for each parameter.
 
-    Counts, masks, keys and single numbers such as a current learning rate are none.
+    Counts, masks, keys and scalars such as the current learning rate are not moments.
 
     Returns:
       A pytree like the state, of bools.
@@ -38,11 +38,12 @@ def moments(rule: optax.GradientTransformation, params: PyTree) -> PyTree:
     >>> moments(optax.inject_hyperparams(optax.sgd)(0.1, momentum=0.9), jnp.zeros(())).hyperparams
     {'learning_rate': False, 'momentum': False}
     """
-    state = shapes_of(rule.init, params)
-    # A moment of a scalar parameter is a scalar too. It is found by asking for two such parameters.
+    state = shapes_of(optimizer.init, params)
+    # A moment of a scalar parameter is a scalar too. To detect it, initialize with vectors of length 2
+    # instead.
     try:
-        two = shapes_of(rule.init, jax.tree.map(_not_scalar, params))
-    except UNFIT:
+        two = shapes_of(optimizer.init, jax.tree.map(_not_scalar, params))
+    except STRUCTURE_ERRORS:
         two = None
     if jax.tree.structure(two) != jax.tree.structure(state):
         two = jax.tree.map(_not_scalar, state)
@@ -57,30 +58,31 @@ def _not_scalar(x: Any) -> jax.ShapeDtypeStruct:
     return jax.ShapeDtypeStruct(x.shape or (2,), x.dtype)
 
 
-def remembers(rule: optax.GradientTransformation, params: PyTree) -> bool:
-    """Whether the updates of a rule depend on earlier gradients.
+def keeps_moments(optimizer: optax.GradientTransformation, params: PyTree) -> bool:
+    """Whether the updates of an optimizer depend on earlier gradients.
 
-    >>> [remembers(rule, jnp.zeros(3)) for rule in (optax.sgd(0.1), optax.sgd(0.1, momentum=0.9))]
+    >>> optimizers = optax.sgd(0.1), optax.sgd(0.1, momentum=0.9)
+    >>> [keeps_moments(optimizer, jnp.zeros(3)) for optimizer in optimizers]
     [False, True]
     """
-    return any(jax.tree.leaves(moments(rule, params)))
+    return any(jax.tree.leaves(moments(optimizer, params)))
 
 
 def by_state(
-    rule: optax.GradientTransformation, params: PyTree, choose: Callable[[Any, bool], bool]
+    optimizer: optax.GradientTransformation, params: PyTree, choose: Callable[[Any, bool], bool]
 ) -> PyTree:
-    """A decision for each part of the state of a rule, as optax composes rules of several.
+    """Makes a decision for each sub-state of an optimizer, which optax composes of several transformations.
 
     Args:
-      rule: an optax rule.
+      optimizer: an optax optimizer.
       params: its parameters, or their shapes.
       choose: `choose(state, has_moments)` for each NamedTuple in the state, without those inside it.
 
     Returns:
-      A pytree like the state: for every leaf the decision for the part that it belongs to.
+      A pytree like the state: for every leaf, the decision for the sub-state that it belongs to.
 
-    >>> rule = optax.chain(optax.scale_by_adam(), optax.scale_by_schedule(lambda count: 0.1))
-    >>> by_state(rule, jnp.zeros(3), lambda state, has_moments: has_moments)
+    >>> optimizer = optax.chain(optax.scale_by_adam(), optax.scale_by_schedule(lambda count: 0.1))
+    >>> by_state(optimizer, jnp.zeros(3), lambda state, has_moments: has_moments)
     (ScaleByAdamState(count=True, mu=True, nu=True), ScaleByScheduleState(count=False))
     """
     like = jax.tree.structure(params)
@@ -95,18 +97,18 @@ def by_state(
         decision = choose(state, any(x is True for x in parts))
         return structure.unflatten([decided(x) if is_state(x) else decision for x in parts])
 
-    return decided(moments(rule, params))
+    return decided(moments(optimizer, params))
 
 
 def _is_masked(x: Any) -> bool:
     return isinstance(x, optax.MaskedNode)
 
 
-def raw_keys(rule: optax.GradientTransformation, params: PyTree) -> PyTree:
+def raw_keys(optimizer: optax.GradientTransformation, params: PyTree) -> PyTree:
     """Which leaves of the state are raw random keys, `jax.random.PRNGKey`: uint32 that JAX draws from.
 
-    A raw key has no dtype of its own, so the update of the rule is traced: a key is what it wraps as one.
-    Other leaves of the same shape, for example pairs of counts, are none.
+    A raw key has no dtype of its own, so the optimizer's update is traced to see which leaves it wraps as
+    keys. Other leaves of the same shape, for example pairs of counts, do not count.
 
     Returns:
       A pytree like the state, of bools.
@@ -119,7 +121,7 @@ def raw_keys(rule: optax.GradientTransformation, params: PyTree) -> PyTree:
     {'counts': False, 'key': True}
     """
     like = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), params)
-    state = shapes_of(rule.init, like)
+    state = shapes_of(optimizer.init, like)
     none = jax.tree.map(lambda x: False, state)
     if not any(may_be_raw_key(x) for x in jax.tree.leaves(state)):
         return none
@@ -127,14 +129,16 @@ def raw_keys(rule: optax.GradientTransformation, params: PyTree) -> PyTree:
     def update(grads: PyTree, state: PyTree, params: PyTree) -> PyTree:
         value = jnp.zeros(())
         objective = jax.tree_util.Partial(lambda value, params: value, value)
-        return extra_arguments.update(rule, grads, state, params, value=value, objective=objective)
+        return extra_arguments.update(
+            optimizer, grads, state, params, value=value, objective=objective
+        )
 
-    # Without the axis of the workers, because JAX caches parts of the program for later traces.
+    # Trace without the worker axis, because JAX caches parts of the jaxpr and reuses them in later traces.
     with jax.sharding.use_abstract_mesh(jax.sharding.AbstractMesh((), ())):
         try:
             program = jax.make_jaxpr(update)(like, state, like)
         except (TypeError, Refused):
-            return none  # The rule needs more arguments; the first step refuses it by name.
+            return none  # The optimizer needs more arguments, which the first step reports.
     before, leaves = len(jax.tree.leaves(like)), jax.tree.leaves(state)
     sources = [{i - before} for i in range(len(program.jaxpr.invars))]
     wrapped: set[int] = set()

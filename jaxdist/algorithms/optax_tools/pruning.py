@@ -11,7 +11,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jaxdist.algorithms.base import check_rule
+from jaxdist.algorithms.base import check_optimizer
 from jaxdist.algorithms.optax_tools import pruning_masks
 from jaxdist.arguments import check_period, is_count
 from jaxdist.errors import Refused
@@ -136,10 +136,10 @@ def _pruned(
     every: int,
     groups: pruning_masks.Groups | None = None,
 ) -> optax.GradientTransformation:
-    """Trains only the weights that `choose(x, count)` has marked in the last of its turns."""
-    check_rule("inner", inner)
+    """Trains only the weights in the mask `choose(x, count)`, which is recomputed every `every` steps."""
+    check_optimizer("inner", inner)
     every = check_period("every", every)
-    rule = optax.with_extra_args_support(inner)
+    extended = optax.with_extra_args_support(inner)
 
     def init(params: Params) -> Any:
         whole = jax.tree.map(lambda x: jnp.ones_like(x, bool), params)
@@ -148,14 +148,14 @@ def _pruned(
     def update(
         updates: PyTree, state: Any, params: Params | None = None, **extra_args: Any
     ) -> tuple[PyTree, Any]:
-        def anew(kept: PyTree) -> PyTree:
+        def new_masks(kept: PyTree) -> PyTree:
             return jax.tree.map(
                 lambda x, mask: choose(x, state.step) if x.ndim > 1 else mask, params, kept
             )
 
-        kept = jax.lax.cond(state.step % every == 0, anew, lambda kept: kept, state.kept)
+        kept = jax.lax.cond(state.step % every == 0, new_masks, lambda kept: kept, state.kept)
         updates = jax.tree.map(lambda g, mask: jnp.where(mask, g, 0), updates, kept)
-        u, inner_state = rule.update(updates, state.inner, params, **extra_args)
+        u, inner_state = extended.update(updates, state.inner, params, **extra_args)
         u = jax.tree.map(lambda u, x, mask: jnp.where(mask, u, -x), u, params, kept)
         return u, PrunedState(state.step + 1, kept, inner_state, groups)
 

@@ -21,19 +21,19 @@ class Groups:
 
 
 def largest(scores: jax.Array, count: jax.Array) -> jax.Array:
-    """The mask of the `count` largest scores; of equal ones the first stay."""
+    """The mask of the `count` largest scores; ties go to the first."""
     order = jnp.argsort(-scores.ravel())
     rank = jnp.zeros_like(order).at[order].set(jnp.arange(scores.size, dtype=order.dtype))
     return (rank < count.astype(rank.dtype)).reshape(scores.shape)
 
 
 def largest_of_groups(scores: jax.Array, groups: Groups) -> jax.Array:
-    """The mask of the largest scores in each group along the axis before the last; all if none fit."""
+    """The mask of the largest scores in each group along axis -2; all true if the groups do not divide it."""
     *leading, rows, columns = scores.shape
     if rows % groups.of:
         return jnp.ones_like(scores, bool)
     grouped = jnp.moveaxis(scores, -2, -1).reshape(*leading, columns, -1, groups.of)
-    # Of equal scores the first ones stay.
+    # Ties go to the first.
     first = jnp.tri(groups.of, k=-1, dtype=bool)
     a, b = grouped[..., :, None], grouped[..., None, :]
     equal = b == a

@@ -2,7 +2,8 @@
 
 A total is the reduction of a leaf to a scalar. Totals are cut out of the jaxpr of `update`, which then
 returns their operands and takes their results as arguments. Each worker reduces its part of the operands, and
-one all-reduce completes all totals that do not depend on each other. So no message stands in a branch.
+one all-reduce completes all totals that do not depend on each other. So no collective is inside a
+conditional.
 """
 
 from collections.abc import Callable, Sequence
@@ -14,7 +15,7 @@ import numpy as np
 from jax.extend.core import ClosedJaxpr, Literal
 
 from jaxdist import worker
-from jaxdist.algorithms.optax_tools.elementwise import TracedRule
+from jaxdist.algorithms.optax_tools.elementwise import TracedOptimizer
 from jaxdist.algorithms.optax_tools.jaxprs import inlined, pruned
 
 REDUCTIONS: dict[str, Callable[..., jax.Array]] = {
@@ -32,7 +33,7 @@ class Total(NamedTuple):
 
     Attributes:
       primitive: one of `REDUCTIONS`.
-      dtype: of its operand and its result.
+      dtype: the dtype of its operand and its result.
       leaf: the index of that leaf.
       stage: how many all-reduces have to end before its operand is known.
     """
@@ -44,14 +45,14 @@ class Total(NamedTuple):
 
     @property
     def wide(self) -> Any:
-        """The dtype of a worker's part: numbers have at least 32 bits."""
+        """The dtype of a worker's partial result, in which numbers have at least 32 bits."""
         if jnp.issubdtype(self.dtype, jnp.inexact):
             return worker.accumulation_dtype(self.dtype)
         is_small = self.dtype != bool and self.dtype.itemsize < 4
         return jnp.dtype(jnp.int32) if is_small else self.dtype
 
     def of(self, x: jax.Array, where: jax.Array | None = None) -> jax.Array:
-        """The reduction of some elements, of which `where` selects along the leading axis."""
+        """Reduces an array; `where` selects rows along its leading axis."""
         wide = self.wide
         options: dict[str, Any] = {}
         if where is not None:
@@ -64,44 +65,45 @@ class Total(NamedTuple):
 
 
 class Separated(NamedTuple):
-    """An optimizer without its totals.
+    """An optimizer whose totals are cut out of its jaxpr.
 
     Attributes:
-      rule: its `update` also takes the totals, and also returns their operands, both at the end.
-      totals: in that order.
+      optimizer: the traced optimizer. Its `update` takes the totals as additional last arguments, and returns
+        their operands as additional last results.
+      totals: the totals, in the order of these arguments.
       scalars: the variables of `update` that depend on totals and on no leaf otherwise, such as a norm.
     """
 
-    rule: TracedRule
+    optimizer: TracedOptimizer
     totals: list[Total]
     scalars: list[Any]
 
 
 class _Origin(NamedTuple):
-    """The leaves on which a variable depends; if only through reductions, the equations of these."""
+    """The leaves that a variable depends on directly, or else its reductions, by equation index."""
 
     leaves: frozenset[int] = frozenset()
     reductions: frozenset[int] = frozenset()
 
 
-def separated(rule: TracedRule, *, every: bool) -> Separated:
+def separate_totals(optimizer: TracedOptimizer, *, every: bool) -> Separated:
     """Cuts the totals out of an optimizer.
 
     Args:
-      rule: the optimizer.
-      every: cut out all of them. If false, only those that reach another leaf, so not a trust ratio.
+      optimizer: the traced optimizer.
+      every: whether to cut out all totals, or only those that affect another leaf (not a trust ratio).
 
     >>> import optax
     >>> from jaxdist.algorithms.optax_tools.elementwise import traced
     >>> optimizer = optax.chain(optax.clip_by_global_norm(1.0), optax.clip_by_block_rms(1.0))
-    >>> rule = traced(optimizer, [jnp.ones(3)] * 2)
-    >>> [[x.stage for x in separated(rule, every=every).totals] for every in (False, True)]
+    >>> optimizer = traced(optimizer, [jnp.ones(3)] * 2)
+    >>> [[x.stage for x in separate_totals(optimizer, every=every).totals] for every in (False, True)]
     [[0, 0], [0, 0, 1, 1]]
     """
-    program = inlined(rule.update, lambda _: every)
+    program = inlined(optimizer.update, lambda _: every)
     while True:
         program = _without_dead_code(program)
-        leaf_of, origins, branching = _located(rule._replace(update=program), every)
+        leaf_of, origins, branching = _locate_totals(optimizer._replace(update=program), every)
         if branching is None:
             break
         program = inlined(program, lambda equation, cond=branching: equation is cond)
@@ -124,7 +126,9 @@ def separated(rule: TracedRule, *, every: bool) -> Separated:
         eqns=[x for i, x in enumerate(jaxpr.eqns) if i not in leaf_of],
         debug_info=jaxpr.debug_info.with_unknown_names(),
     )
-    return Separated(rule._replace(update=ClosedJaxpr(opened, program.consts)), totals, scalars)
+    return Separated(
+        optimizer._replace(update=ClosedJaxpr(opened, program.consts)), totals, scalars
+    )
 
 
 def _without_dead_code(program: ClosedJaxpr) -> ClosedJaxpr:
@@ -139,14 +143,16 @@ def _variables(atoms: Sequence[Any]) -> list[Any]:
     return [x for x in atoms if not isinstance(x, Literal)]
 
 
-def _located(rule: TracedRule, every: bool) -> tuple[dict[int, int], dict[Any, _Origin], Any]:
+def _locate_totals(
+    optimizer: TracedOptimizer, every: bool
+) -> tuple[dict[int, int], dict[Any, _Origin], Any]:
     """The leaf of each total by the index of its equation, and the origins of all variables.
 
     The third result is a conditional that spans several leaves, if one has to be inlined first.
     """
-    jaxpr, n = rule.update.jaxpr, len(rule.shapes)
+    jaxpr, n = optimizer.update.jaxpr, len(optimizer.shapes)
     of_params = [_Origin(frozenset({i})) for i in range(n)]
-    init = inlined(rule.init, lambda _: False).jaxpr
+    init = inlined(optimizer.init, lambda _: False).jaxpr
     first = dict(zip(init.invars, of_params, strict=True))
     for equation in init.eqns:
         given = [first.get(x, _Origin()).leaves for x in _variables(equation.invars)]
@@ -181,18 +187,18 @@ def _located(rule: TracedRule, every: bool) -> tuple[dict[int, int], dict[Any, _
             after.append(_Origin(old.leaves | new.leaves | pending))
         if len(leaf_of) == count and after == state:
             return leaf_of, origins, None
-        # State that holds a new total belongs to no leaf any more.
+        # State that holds a newly found total no longer belongs to a leaf, so start over.
         state = after if len(leaf_of) == count else start
 
 
-def completed(
+def all_reduce_totals(
     totals: Sequence[Total], parts: Callable[[list[int], list[jax.Array]], list[jax.Array]]
 ) -> list[jax.Array]:
-    """The totals over all workers.
+    """Computes the totals over all workers, with one all-reduce for each stage.
 
     Args:
-      totals: which.
-      parts: `parts(indices, known)` -> `Total.of` this worker's elements, for the totals of one stage.
+      totals: the reductions to compute.
+      parts: `parts(indices, known)` -> the `Total.of` this worker's elements, for the totals of one stage.
         `known` has all totals, with zeros for those of this stage and later ones.
     """
     known = [jnp.zeros((), x.dtype) for x in totals]
@@ -211,10 +217,10 @@ def completed(
 
 
 def _term(total: Total, x: jax.Array) -> jax.Array:
-    """A worker's part of a total, as a vector that can be summed with those of the others."""
+    """Encodes a worker's partial result as a vector that an all-reduce can sum."""
     if total.primitive == "reduce_sum":
         return x[None]
-    if total.dtype == bool:  # counts the workers that decide it
+    if total.dtype == bool:  # counts the workers with True for `any`, or with False for `all`
         return (x != (total.primitive == "reduce_and")).astype(jnp.float32)[None]
     return jnp.where(
         jnp.arange(worker.count(), dtype=jnp.int32) == worker.index(), x, jnp.zeros_like(x)
@@ -230,7 +236,7 @@ def _result(total: Total, summed: jax.Array) -> jax.Array:
 
 
 def bytes_of(totals: Sequence[Total], workers: int) -> int:
-    """What a worker sends in `completed`."""
+    """The bytes that a worker sends in `all_reduce_totals`."""
 
     def size(total: Total) -> int:
         if total.dtype == bool:

@@ -7,7 +7,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jaxdist.algorithms.base import check_rule
+from jaxdist.algorithms.base import check_optimizer
 from jaxdist.arguments import is_count
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import PyTree
@@ -68,7 +68,7 @@ def skip_spikes(
       2.0 0
       0.0 1
     """
-    check_rule("inner", inner)
+    check_optimizer("inner", inner)
     if not is_count(window, least=4):
         raise Refused(
             f"window={window!r} of skip_spikes: expected at least 4 steps; write window=128"
@@ -105,12 +105,12 @@ def skip_spikes(
 
 
 def _threshold(state: SkipSpikesState, deviations: float) -> jax.Array:
-    """The largest loss and gradient norm that are no spike."""
+    """The largest loss and gradient norm that do not count as a spike."""
     filled = (jnp.arange(state.history.shape[1], dtype=jnp.int32) < state.recorded)[None]
     count = jnp.maximum(state.recorded, 1).astype(jnp.float32)
     mean = state.history.sum(1) / count
     variance = jnp.where(filled, jnp.square(state.history - mean[:, None]), 0).sum(1) / count
-    # Numbers that are constant but for rounding have no spikes.
+    # The lower bound keeps rounding errors in a constant series from counting as spikes.
     return mean + deviations * jnp.maximum(jnp.sqrt(variance), 1e-6 * jnp.abs(mean))
 
 

@@ -1,1 +1,1 @@
-"""All workers hold the same parameters at every step."""
+"""Synchronous algorithms: all workers hold the same parameters at every step."""

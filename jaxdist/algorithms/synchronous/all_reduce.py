@@ -14,10 +14,10 @@ from jaxdist.algorithms.base import (
     MeanUpdate,
     State,
     apply,
-    check_rule,
+    check_optimizer,
     refuse_others,
 )
-from jaxdist.algorithms.optax_tools.optimizer_states import remembers
+from jaxdist.algorithms.optax_tools.optimizer_states import keeps_moments
 from jaxdist.algorithms.resize_rules import REDUCED
 from jaxdist.compress import Compressor, Feedback, PowerSGD
 from jaxdist.errors import Refused
@@ -112,24 +112,26 @@ def all_reduce(
       arXiv:1706.02677
     """
     refuse_others("all_reduce", others)
-    check_rule("inner", inner)
+    check_optimizer("inner", inner)
     if isinstance(compressor, PowerSGD):
         raise Refused(
             f"jd.all_reduce was given compressor={compressor!r}, which is a reducer; "
             f"write reducer=jd.compress.{compressor!r}"
         )
-    how = reduction.chosen("all_reduce", compressor, reducer)
+    reducing = reduction.chosen("all_reduce", compressor, reducer)
     is_robust = isinstance(reducer, reduction.Robust)
 
     def init(params: Params) -> State:
-        residual = how.init(params)
+        residual = reducing.init(params)
         shared = AllReduceShared(params, inner.init(params), residual.shared)
         return State(jnp.int32(0), shared, AllReduceLocal(residual.local))
 
     def compressed(grads, state: State, *, key, **given: Any) -> State:
         residual = reduction.Residual(state.shared.residual, state.local.residual)
-        remembered = remembers(inner, state.shared.params)
-        mean, residual = how.mean(grads, residual, key=key, step=state.step, remembered=remembered)
+        remembered = keeps_moments(inner, state.shared.params)
+        mean, residual = reducing.mean(
+            grads, residual, key=key, step=state.step, remembered=remembered
+        )
         new = step(mean, state, key=key, **given)
         shared = new.shared._replace(residual=residual.shared)
         return State(new.step, shared, AllReduceLocal(residual.local))
@@ -153,8 +155,8 @@ def all_reduce(
         gradient_at=lambda state: state.shared.params,
         update=MeanUpdate(step) if compressor is None and reducer is None else compressed,
         readout=lambda state: state.shared.params,
-        bytes_per_step=how.bytes,
-        synchronization=waiting.everyone(gathers=how.gathers, sharded=is_robust),
+        bytes_per_step=reducing.bytes,
+        synchronization=waiting.everyone(gathers=reducing.gathers, sharded=is_robust),
         resize=REDUCED,
         rooms=(AllReduceShared, AllReduceLocal),
         inner=inner,
@@ -163,9 +165,9 @@ def all_reduce(
 
 
 def _mean_objective(objective: Callable[[Params], jax.Array]) -> Callable[[Params], jax.Array]:
-    """The mean loss of all workers, for a line search inside the rule."""
+    """The mean loss of all workers, for a line search inside the optimizer."""
 
-    # Its gradient is defined by hand, because the derivative of a reduction would depend on how workers are
+    # Its gradient is a custom VJP, because the derivative of a reduction would depend on how workers are
     # placed on devices.
     @jax.custom_vjp
     def mean(x: Params) -> jax.Array:

@@ -11,7 +11,7 @@ from jaxdist.algorithms.base import (
     Algorithm,
     State,
     apply,
-    check_rule,
+    check_optimizer,
     refuse_others,
     updates,
     widest,
@@ -106,7 +106,7 @@ def noise_scale(
       McCandlish et al., An Empirical Model of Large-Batch Training, 2018. arXiv:1812.06162
     """
     refuse_others("noise_scale", others)
-    check_rule("inner", inner)
+    check_optimizer("inner", inner)
     check_fraction("decay", decay)
 
     def init(params: Params) -> State:
@@ -146,7 +146,7 @@ def noise_scale(
         gradient_at=lambda state: state.shared.params,
         update=update,
         readout=lambda state: state.shared.params,
-        bytes_per_step=_sends,
+        bytes_per_step=_bytes_per_step,
         synchronization=waiting.everyone(),
         report=report,
         resize=AVERAGED,
@@ -208,7 +208,7 @@ def adascale(
       arXiv:2007.05105
     """
     refuse_others("adascale", others)
-    check_rule("inner", inner)
+    check_optimizer("inner", inner)
     if decay is not None:
         check_fraction("decay", decay)
     if schedule is not None and not callable(schedule):
@@ -247,7 +247,7 @@ def adascale(
         gradient_at=lambda state: state.shared.params,
         update=update,
         readout=lambda state: state.shared.params,
-        bytes_per_step=_sends,
+        bytes_per_step=_bytes_per_step,
         synchronization=waiting.everyone(),
         report=lambda state: {
             "gain": state.shared.gain,
@@ -270,5 +270,5 @@ def _squared(tree: Params) -> jax.Array:
     return sum(squares[1:], squares[0])
 
 
-def _sends(params: Params, step: int) -> int:
+def _bytes_per_step(params: Params, step: int) -> int:
     return reduction.mean_bytes(params) + jnp.dtype(widest(params)).itemsize

@@ -22,7 +22,7 @@ from jaxdist.worker.shapes import shapes_of
 
 LineSearch = Literal["wolfe", "armijo"]
 EXACT = lax.Precision.HIGHEST  # a TPU would otherwise multiply in bfloat16
-# Of this worker's own vectors.
+# A dot product of this worker's own vectors.
 _dot = isolated(partial(jnp.dot, precision=EXACT))
 
 

@@ -1,4 +1,4 @@
-"""Which worker updates which matrices, and which leaves are split evenly."""
+"""Plans which worker updates which matrices, and which leaves are split evenly."""
 
 import math
 from functools import lru_cache
@@ -15,7 +15,8 @@ from jaxdist.reduction.leaf_assignment import Layout
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.worker.precision import X64
 
-# A leaf is split evenly if that needs at most this part of it as padding, or of vectors so many numbers.
+# A leaf is split evenly if the padding is at most this fraction of it or, below three axes, this many
+# entries.
 PADDING, FEW = 1 / 8, 1 << 16
 
 
@@ -23,13 +24,13 @@ class Plan(NamedTuple):
     """How leaves are cut along their leading axis, and which worker gets the pieces.
 
     Attributes:
-      rows: for each leaf the length of a piece; 0: it stays whole.
-      pieces: their shapes, in the structure of the parameters.
+      rows: for each leaf the length of a piece; 0 if the leaf stays whole.
+      pieces: the shapes of the pieces, in the structure of the parameters.
       even: the leaves of which every worker has one piece.
-      kinds: the others, in groups that one program can update.
-      params: where their pieces lie.
-      state: where the state of these lies.
-      total_bytes: what a worker sends for the totals of the optimizer, such as a global norm.
+      kinds: the other leaves, in groups that the same jaxpr can update.
+      params: the layout of the pieces of `kinds` in the workers' buffers.
+      state: the layout of their optimizer state.
+      total_bytes: the bytes that a worker sends for the totals of the optimizer, such as a global norm.
     """
 
     rows: list[int]
@@ -41,19 +42,19 @@ class Plan(NamedTuple):
     total_bytes: int
 
     def cut(self, i: int, x: jax.Array) -> jax.Array:
-        """Leaf i, or an array of its state, as `[pieces, ...]`."""
+        """Reshapes leaf i, or an array of its state, to `[pieces, ...]`."""
         if not self.rows[i]:
             return x[None]
         x = self.padded(i, x) if i in self.even else x
         return x.reshape(-1, self.rows[i], *x.shape[1:])
 
     def padded(self, i: int, x: jax.Array) -> jax.Array:
-        """A leaf that is split evenly, with rows of zeros at its end."""
+        """Pads a leaf that is split evenly with rows of zeros."""
         missing = self.rows[i] * len(self.params.hands) - len(x)
         return jnp.pad(x, [(0, missing)] + [(0, 0)] * (x.ndim - 1)) if missing else x
 
     def holds(self, i: int, leaves: list[Any]) -> np.ndarray:
-        """Which places in each worker's stack hold pieces of a dealt leaf: bool `[workers, places]`."""
+        """Which places in each worker's stack hold pieces of leaf i of `kinds`: bool `[workers, places]`."""
         k = next(k for k, kind in enumerate(self.kinds) if i in kind)
         pieces = [len(leaves[j]) if self.rows[j] else 1 for j in self.kinds[k]]
         counts = self.params.hands[:, k]
@@ -62,14 +63,14 @@ class Plan(NamedTuple):
         return places
 
     def stacks(self, fields: Any) -> list[list[jax.Array]]:
-        """The stacks of each kind, from a list of arrays for the index of every leaf."""
+        """Stacks the pieces of each kind; `fields[i]` is the list of arrays of leaf i."""
         cut = [[[self.cut(i, x) for x in fields[i]] for i in kind] for kind in self.kinds]
         return [[jnp.concatenate(x) for x in zip(*kind, strict=True)] for kind in cut]
 
     def whole(
         self, stacks: leaf_assignment.Stacks, leaves: list[Any]
     ) -> dict[int, list[jax.Array]]:
-        """The opposite of `stacks`, by leaf."""
+        """The inverse of `stacks`: the arrays of each leaf, by its index."""
         result = {}
         for kind, fields in zip(self.kinds, stacks, strict=True):
             end = 0
@@ -83,7 +84,7 @@ def plan_of(inner: optax.GradientTransformation, params: Params, workers: int) -
     """The plan for parameters of these shapes.
 
     Raises:
-      Refused: the rule combines leaves in another way than through totals.
+      Refused: the optimizer combines leaves in another way than through totals.
     """
     like = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), params)
     leaves, structure = jax.tree.flatten(like)
@@ -93,7 +94,7 @@ def plan_of(inner: optax.GradientTransformation, params: Params, workers: int) -
 @lru_cache(maxsize=32)
 def _plan(inner: Any, leaves: tuple[Any, ...], structure: Any, workers: int, _x64: bool) -> Plan:
     like = structure.unflatten(leaves)
-    whole = leafwise.taken_apart(inner, like)
+    whole = leafwise.split_by_leaf(inner, like)
     layered = leafwise.by_layer(inner, like, whole)
     rows = [
         _rows(x, workers) if is_layered else 0
@@ -103,15 +104,16 @@ def _plan(inner: Any, leaves: tuple[Any, ...], structure: Any, workers: int, _x6
         pieces = [
             x.update(shape=(n, *x.shape[1:])) if n else x for x, n in zip(leaves, rows, strict=True)
         ]
-        parts = leafwise.taken_apart(inner, structure.unflatten(pieces))
+        parts = leafwise.split_by_leaf(inner, structure.unflatten(pieces))
         pairs = zip(parts.leaves, whole.leaves, strict=True)
-        same = [leafwise.numbers(a) == leafwise.numbers(b) for a, b in pairs]
+        same = [leafwise.signature(a) == leafwise.signature(b) for a, b in pairs]
         if not any(rows) or (
-            all(same) and leafwise.common_numbers(parts) == leafwise.common_numbers(whole)
+            all(same) and leafwise.common_signature(parts) == leafwise.common_signature(whole)
         ):
             break
         fewer = [n * is_same for n, is_same in zip(rows, same, strict=True)]
-        # If no leaf that is cut has changed, others depend on the shape of one.
+        # If no split leaf has changed, other computations depend on the shape of one, so keep all leaves
+        # whole.
         rows = fewer if fewer != rows else [0] * len(rows)
     even = [i for i, x in enumerate(leaves) if rows[i] and _is_even(x, workers)]
     by_kind: dict[Any, list[int]] = {}

@@ -13,7 +13,7 @@ from jaxdist.algorithms.base import (
     MeanUpdate,
     Resize,
     State,
-    check_rule,
+    check_optimizer,
     refuse_others,
     size_bytes,
 )
@@ -134,7 +134,7 @@ def sharded_all_reduce(
       arXiv:1910.02054
     """
     refuse_others("sharded_all_reduce", others)
-    check_rule("inner", inner)
+    check_optimizer("inner", inner)
     check_choice("unit", unit, Unit)
     dtype = None if compressor is None else _sum_dtype(compressor)
     return Algorithm(
@@ -148,7 +148,7 @@ def sharded_all_reduce(
 
 
 def _by_elements(inner: optax.GradientTransformation, dtype: Any) -> dict[str, Any]:
-    """The fields of `Algorithm` that depend on the unit; gradients are summed in `dtype`."""
+    """The fields of `Algorithm` for `unit="element"`; gradients are summed in `dtype`."""
     matrices = by_matrices(inner, dtype)
     by_leaf: MeanUpdate = matrices["update"]
     # `init` is traced several times; each structure is analyzed once.
@@ -210,7 +210,7 @@ def _by_elements(inner: optax.GradientTransformation, dtype: Any) -> dict[str, A
 
 
 def _sum_dtype(compressor: Compressor) -> Any:
-    """The dtype in which the network adds messages; refuses a compressor without one."""
+    """The dtype in which the network adds messages; rejects a compressor without one."""
     if getattr(compressor, "sum_dtype", None) is None:
         raise Refused(
             f"jd.sharded_all_reduce was given compressor={compressor!r}, whose messages cannot be summed in "
@@ -230,7 +230,7 @@ def _from_matrices(state: State) -> State:
 
 
 def _resized(inner: optax.GradientTransformation, state: State, fresh: State) -> State:
-    """The state for other workers; see `Resize.rule`.
+    """Converts the state for another number of workers; see `Resize.rule`.
 
     An optimizer with a mask by shape may need whole leaves for only one of the two numbers of workers.
     """

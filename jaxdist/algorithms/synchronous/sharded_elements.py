@@ -1,4 +1,4 @@
-"""The optimizer of `sharded_all_reduce` on equal shards of every leaf."""
+"""Runs the optimizer of `sharded_all_reduce` on equal shards of every leaf."""
 
 from functools import partial
 from typing import Any
@@ -10,8 +10,13 @@ import optax
 from jaxdist import worker
 from jaxdist.algorithms.base import apply
 from jaxdist.algorithms.optax_tools import sharded_totals
-from jaxdist.algorithms.optax_tools.elementwise import UNFIT, difference, is_same_on_shards, traced
-from jaxdist.algorithms.optax_tools.jaxprs import cutting
+from jaxdist.algorithms.optax_tools.elementwise import (
+    STRUCTURE_ERRORS,
+    difference,
+    is_same_on_shards,
+    traced,
+)
+from jaxdist.algorithms.optax_tools.jaxprs import slicer
 from jaxdist.reduction import shards
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.worker.sequential_vmap import isolated
@@ -28,12 +33,14 @@ def totals_of(
         whole = traced(inner, params)
         try:
             on_shards = traced(inner, part)
-        except UNFIT:  # it is made for certain shapes
+        except STRUCTURE_ERRORS:  # the optimizer works only for certain shapes
             return None
         if difference(whole, on_shards, params, range(len(whole.shapes))) is None:
             return []
-        a, b = (sharded_totals.separated(x, every=True) for x in (whole, on_shards))
-    same = a.totals == b.totals and is_same_on_shards(a.rule, b.rule, [x.leaf for x in a.totals])
+        a, b = (sharded_totals.separate_totals(x, every=True) for x in (whole, on_shards))
+    same = a.totals == b.totals and is_same_on_shards(
+        a.optimizer, b.optimizer, [x.leaf for x in a.totals]
+    )
     return a.totals if same and a.totals else None
 
 
@@ -74,17 +81,17 @@ def _update_with_totals(
     value: jax.Array | None,
 ) -> tuple[PyTree, PyTree]:
     program = traced(inner, x, state, with_loss=value is not None)
-    rule, needed, _ = sharded_totals.separated(program, every=True)
-    cut, n = cutting(rule.update), len(rule.shapes)
+    optimizer, needed, _ = sharded_totals.separate_totals(program, every=True)
+    cut, n = slicer(optimizer.update), len(optimizer.shapes)
     given = jax.tree.leaves((x, mean, jnp.zeros(()), state))
-    count = len(given) - n - 1  # of the updates and the leaves of the state
+    count = len(given) - n - 1  # the number of results: the updates and the state leaves
     if 2 * n in cut(range(count + len(needed))).reads:
         given[2 * n] = worker.mean(value).astype(float)
     real = [
         shards.unpadded(shape[0], whole.size)
         if shards.axis_of(whole.shape, worker.count()) is None
         else None
-        for shape, whole in zip(rule.shapes, jax.tree.leaves(params), strict=True)
+        for shape, whole in zip(optimizer.shapes, jax.tree.leaves(params), strict=True)
     ]
 
     def of_stage(indices: list[int], known: list[jax.Array]) -> list[jax.Array]:
@@ -96,7 +103,7 @@ def _update_with_totals(
 
         return isolated(reduced)(dict(enumerate([*given, *known])), real)
 
-    known = sharded_totals.completed(needed, of_stage)
+    known = sharded_totals.all_reduce_totals(needed, of_stage)
     # `jax.jit` needs a weak reference to the function, which a tuple does not allow.
     results = isolated(partial(cut(range(count))))(dict(enumerate([*given, *known])))
     return jax.tree.structure((x, state)).unflatten(results)

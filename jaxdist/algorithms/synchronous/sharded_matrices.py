@@ -27,7 +27,7 @@ class MatricesShared(NamedTuple):
 
     Attributes:
       params: like the parameters.
-      inner: the state of the rule, such as counts; None for what belongs to a leaf.
+      inner: the optimizer state that belongs to no leaf, such as counts; None in place of all other state.
     """
 
     params: Params
@@ -38,9 +38,9 @@ class MatricesLocal(NamedTuple):
     """The state of one worker.
 
     Attributes:
-      even: for each leaf that is split evenly, the state of the rule for this worker's piece.
-      dealt: the same for all pieces that it was dealt, in flat buffers.
-      params: these pieces, which it would else have to pick from a copy of all at every step.
+      even: for each leaf that is split evenly, the state of the optimizer for this worker's piece.
+      dealt: the optimizer state of all other pieces that are assigned to it, in flat buffers.
+      params: these pieces, which it would otherwise have to select from all parameters at every step.
     """
 
     even: list[list[jax.Array]]
@@ -49,16 +49,16 @@ class MatricesLocal(NamedTuple):
 
 
 def by_matrices(inner: optax.GradientTransformation, dtype: Any) -> dict[str, Any]:
-    """The fields of `Algorithm` that depend on the unit; gradients are summed in `dtype`."""
+    """The fields of `Algorithm` for `unit="leaf"`; gradients are summed in `dtype`."""
 
     def init(params: Params) -> State:
         plan, leaves = plan_of(inner, params, worker.count()), jax.tree.leaves(params)
-        parts = leafwise.taken_apart(inner, plan.pieces)
+        parts = leafwise.split_by_leaf(inner, plan.pieces)
         mine = plan.params.mine(plan.stacks([[x] for x in leaves]))
         even = [parts.leaves[i].init({i: x}) for i, x in _shares(plan, leaves).items()]
 
-        def of_hand(hand: Sequence[int], mine: Buffers) -> Buffers:
-            stacks = zip(plan.kinds, plan.params.unpacked(mine, hand), strict=True)
+        def of_assignment(assignment: Sequence[int], mine: Buffers) -> Buffers:
+            stacks = zip(plan.kinds, plan.params.unpacked(mine, assignment), strict=True)
             return plan.state.packed(
                 [
                     jax.vmap(lambda x, i=i: parts.leaves[i].init({i: x}))(x)
@@ -66,7 +66,7 @@ def by_matrices(inner: optax.GradientTransformation, dtype: Any) -> dict[str, An
                 ]
             )
 
-        local = MatricesLocal(even, _by_hand(plan, of_hand, mine), mine)
+        local = MatricesLocal(even, _switch_assignment(plan, of_assignment, mine), mine)
         shared = MatricesShared(params, _common(parts, parts.common.init({})))
         return State(jnp.int32(0), shared, worker.vary(local))
 
@@ -100,10 +100,10 @@ def by_matrices(inner: optax.GradientTransformation, dtype: Any) -> dict[str, An
 def _step(
     inner: optax.GradientTransformation, mean: PyTree, state: State, *, value: jax.Array, **_: Any
 ) -> State:
-    """Updates this worker's pieces along their mean gradient, and gathers those of all."""
+    """Updates this worker's pieces along their mean gradient, and all-gathers the new parameters."""
     leaves, structure = jax.tree.flatten(state.shared.params)
     plan, n = plan_of(inner, state.shared.params, worker.count()), len(leaves)
-    parts, kept = leafwise.taken_apart(inner, plan.pieces), jax.tree.leaves(state.shared.inner)
+    parts, kept = leafwise.split_by_leaf(inner, plan.pieces), jax.tree.leaves(state.shared.inner)
     common = {2 * n + 1 + k: x for k, x in zip(parts.common.state, kept, strict=True)}
     cuts = [parts.scalars, *(cut for part in (*parts.leaves, parts.common) for cut in part.cuts())]
     if any(2 * n in cut.reads for cut in cuts):
@@ -113,19 +113,21 @@ def _step(
 
     def of_stage(indices: list[int], known: list[jax.Array]) -> list[jax.Array]:
         given = parts.with_totals(common, known)
-        mine = _reduced(plan, parts, indices, leaves, given, each, buffers)
+        mine = _partial_totals(plan, parts, indices, leaves, given, each, buffers)
         return [mine[k] for k in indices]
 
-    common = parts.with_totals(common, sharded_totals.completed(parts.totals, of_stage))
+    common = parts.with_totals(common, sharded_totals.all_reduce_totals(parts.totals, of_stage))
 
     def moved(i: int, common: dict[int, Any], x: jax.Array, g: jax.Array, old: list[Any]) -> Any:
         u, *new = parts.leaves[i].update(_arguments(parts, i, common, x, g, old))
         return [optax.apply_updates(x, u)], new
 
-    def of_hand(hand: Sequence[int], common: Any, x: Buffers, g: Buffers, old: Buffers) -> Any:
+    def of_assignment(
+        assignment: Sequence[int], common: Any, x: Buffers, g: Buffers, old: Buffers
+    ) -> Any:
         made = [
             jax.vmap(partial(moved, plan.kinds[k][0], common))(*stacks)
-            for k, stacks in _stacks(plan, hand, x, g, old).items()
+            for k, stacks in _stacks(plan, assignment, x, g, old).items()
         ]
         return plan.params.packed([x for x, _ in made]), plan.state.packed([new for _, new in made])
 
@@ -134,7 +136,7 @@ def _step(
         [shards.with_finite_padding(a, b, len(leaves[i])) for a, b in zip(new, old, strict=True)]
         for ((i, _), _, old), (_, new) in zip(each, even, strict=True)
     ]
-    mine, dealt = _by_hand(plan, of_hand, common, *buffers)
+    mine, dealt = _switch_assignment(plan, of_assignment, common, *buffers)
     like = [jax.eval_shape(partial(plan.padded, i), leaves[i]) for i in plan.even]
     gathered = shards.gathered([x for (x,), _ in even], like, leading=True)
     new = plan.whole(plan.params.gathered(mine), leaves)
@@ -147,22 +149,22 @@ def _step(
 def _arguments(
     parts: leafwise.Parts, i: int, common: dict[int, Any], x: Any, g: Any, old: list[Any]
 ) -> dict[int, Any]:
-    """The arguments of the programs of leaf i, by their index."""
+    """The arguments of the jaxprs of leaf i, keyed by their index."""
     n = len(parts.leaves)
     mine = {2 * n + 1 + k: y for k, y in zip(parts.leaves[i].state, old, strict=True)}
     return {**common, **mine, i: x, n + i: g}
 
 
 def _stacks(
-    plan: Plan, hand: Sequence[int], x: Buffers, g: Buffers, old: Buffers
+    plan: Plan, assignment: Sequence[int], x: Buffers, g: Buffers, old: Buffers
 ) -> dict[int, Any]:
-    """The parameters, gradients and state of each kind that a hand has."""
-    given = plan.params.unpacked(x, hand), plan.params.unpacked(g, hand)
-    stacks = zip(*given, plan.state.unpacked(old, hand), strict=True)
-    return {k: (x, g, old) for k, ((x,), (g,), old) in enumerate(stacks) if hand[k]}
+    """The stacked parameters, gradients and state of each kind that is assigned to this worker."""
+    given = plan.params.unpacked(x, assignment), plan.params.unpacked(g, assignment)
+    stacks = zip(*given, plan.state.unpacked(old, assignment), strict=True)
+    return {k: (x, g, old) for k, ((x,), (g,), old) in enumerate(stacks) if assignment[k]}
 
 
-def _reduced(
+def _partial_totals(
     plan: Plan,
     parts: leafwise.Parts,
     indices: list[int],
@@ -171,15 +173,17 @@ def _reduced(
     even: list[Any],
     buffers: tuple[Buffers, ...],
 ) -> dict[int, jax.Array]:
-    """This worker's parts of the totals with these indices, from its even pieces and its buffers."""
+    """This worker's partial results of the totals with these indices, over all of its pieces."""
     wanted = [sorted({*part.operands}.intersection(indices)) for part in parts.leaves]
 
     def of_piece(i: int, where: Any, common: Any, *piece: Any) -> list[jax.Array]:
         given, operands = _arguments(parts, i, common, *piece), parts.leaves[i].operands
         return [parts.totals[k].of(operands[k](given)[0], where) for k in wanted[i]]
 
-    def of_hand(hand: Sequence[int], common: Any, *buffers: Buffers) -> list[list[jax.Array]]:
-        stacks, results = _stacks(plan, hand, *buffers), []
+    def of_assignment(
+        assignment: Sequence[int], common: Any, *buffers: Buffers
+    ) -> list[list[jax.Array]]:
+        stacks, results = _stacks(plan, assignment, *buffers), []
         for k, ((i, *_), places) in enumerate(
             zip(plan.kinds, plan.params.hands.max(0), strict=True)
         ):
@@ -194,7 +198,9 @@ def _reduced(
     for (i, x), g, old in even:
         real = shards.unpadded(len(x), len(leaves[i]))
         mine |= zip(wanted[i], isolated(partial(of_piece, i))(real, common, x, g, old), strict=True)
-    for kind, results in zip(plan.kinds, _by_hand(plan, of_hand, common, *buffers), strict=True):
+    for kind, results in zip(
+        plan.kinds, _switch_assignment(plan, of_assignment, common, *buffers), strict=True
+    ):
         for i in kind:
             for k, x in zip(wanted[i], results, strict=True):
                 holds = jnp.asarray(plan.holds(i, leaves))[worker.index()]
@@ -207,28 +213,28 @@ def _shares(plan: Plan, leaves: list[jax.Array]) -> dict[int, jax.Array]:
     return {i: plan.cut(i, leaves[i])[worker.index()] for i in plan.even}
 
 
-def _by_hand(plan: Plan, function: Callable[..., PyTree], *args: PyTree) -> PyTree:
-    """`function(hand, *args)` for this worker's hand; there are about as many branches as kinds."""
+def _switch_assignment(plan: Plan, function: Callable[..., PyTree], *args: PyTree) -> PyTree:
+    """Calls `function(assignment, *args)` with this worker's assignment, in about one branch per kind."""
     hands, which = np.unique(plan.params.hands, axis=0, return_inverse=True)
     branches = [
-        lambda *args, hand=hand: _unsplit(function(hand, *_unsplit(args)))
-        for hand in hands.tolist()
+        lambda *args, assignment=assignment: _replicate(function(assignment, *_replicate(args)))
+        for assignment in hands.tolist()
     ]
     index = jnp.asarray(which.ravel(), jnp.int32)[worker.index()]
-    return _unsplit(
-        isolated(lambda i, *args: lax.switch(i, branches, *args))(index, *_unsplit(args))
+    return _replicate(
+        isolated(lambda i, *args: lax.switch(i, branches, *args))(index, *_replicate(args))
     )
 
 
-def _unsplit(tree: PyTree) -> PyTree:
-    """Keeps arrays whole on each device of a worker: messages in a branch would wait for other branches."""
+def _replicate(tree: PyTree) -> PyTree:
+    """Replicates arrays over the devices of a worker, because collectives inside a branch would deadlock."""
     mesh = jax.sharding.get_abstract_mesh()
     is_spread = any(mesh.shape[axis] > 1 for axis in mesh.auto_axes)
     return lax.with_sharding_constraint(tree, jax.sharding.PartitionSpec()) if is_spread else tree
 
 
 def _common(parts: leafwise.Parts, arrays: list[jax.Array]) -> PyTree:
-    """The state of the rule with these arrays in it that belong to no leaf."""
+    """An optimizer state with only these arrays, which belong to no leaf, and None elsewhere."""
     given, structure = (
         dict(zip(parts.common.state, arrays, strict=True)),
         jax.tree.structure(parts.state),
@@ -237,20 +243,20 @@ def _common(parts: leafwise.Parts, arrays: list[jax.Array]) -> PyTree:
 
 
 def _resized(inner: optax.GradientTransformation, state: State, fresh: State) -> State:
-    """The state for other workers; see `Resize.rule`."""
+    """Converts the state for another number of workers; see `Resize.rule`."""
     return with_whole_state(inner, whole_state(inner, state), state, fresh)
 
 
 def _plan_for(inner: optax.GradientTransformation, params: Params, local: MatricesLocal) -> Plan:
-    """The plan for the number of workers of a local state with all of them; any will do if it is empty."""
+    """The plan for the number of workers in `local`; if `local` is empty, any number works."""
     return plan_of(inner, params, len(next(iter(jax.tree.leaves(local)), [0])))
 
 
 def whole_state(inner: optax.GradientTransformation, state: State) -> PyTree:
-    """The state that the rule would have on one worker, from the state of all workers."""
+    """Assembles the unsharded optimizer state from the state of all workers."""
     params, local = state.shared.params, state.local
     leaves, plan = jax.tree.leaves(params), _plan_for(inner, params, local)
-    parts = leafwise.taken_apart(inner, plan.pieces)
+    parts = leafwise.split_by_leaf(inner, plan.pieces)
     whole = plan.whole(plan.state.stacks(local.dealt), leaves)
     for i, kept in zip(plan.even, local.even, strict=True):
         whole[i] = [x.reshape(-1, *x.shape[2:])[: len(leaves[i])] for x in kept]
@@ -263,10 +269,10 @@ def whole_state(inner: optax.GradientTransformation, state: State) -> PyTree:
 def with_whole_state(
     inner: optax.GradientTransformation, whole: PyTree, state: State, fresh: State
 ) -> State:
-    """The step and parameters of `state` and the optimizer state `whole`, for the workers of `fresh`."""
+    """Shards the optimizer state `whole` over the workers of `fresh`, and takes the rest from `state`."""
     params, arrays = state.shared.params, jax.tree.leaves(whole)
     plan = _plan_for(inner, params, fresh.local)
-    parts = leafwise.taken_apart(inner, plan.pieces)
+    parts = leafwise.split_by_leaf(inner, plan.pieces)
     fields = [[arrays[k] for k in part.state] for part in parts.leaves]
     even = [[plan.cut(i, x) for x in fields[i]] for i in plan.even]
     local = fresh.local._replace(even=even, dealt=plan.state.table(plan.stacks(fields)))
