@@ -252,25 +252,17 @@ def _federated(
     def update(grads, state: State, **given) -> State:
         round, bank = state.step // local_steps, state.local.bank
         new, dc = local_step(grads, state, **given)
-        # The bank is read inside the conditional, and one row is written after it, at every step. XLA would
-        # copy the whole bank if it were a result of the conditional, or could be read after the write.
+        # `bank`, the c_i of all its clients, is read inside the conditional, and one row is written after it
+        # at every step. XLA would copy all of it if the conditional returned it, or read it after the write.
         carry = with_local(new, bank=()), *worker.vary((new.local.control, dc))
-        new, c_i, _ = every(
-            local_steps, new.step, partial(end_round, bank=bank, round=round), carry
-        )
+        finish = partial(end_round, bank=bank, round=round)
+        new, c_i, _ = every(local_steps, new.step, finish, carry)
         bank = jax.tree.map(partial(write_row, at=clients.slot(round)), bank, c_i)
         return with_local(new, bank=bank)
 
-    def active(state: State) -> jax.Array:
-        return delivers(state.step // local_steps)
-
     def bytes_per_step(params: Params, step: int) -> int:
-        wide = shapes_of(widened, params)
-        return (
-            (1 + controlled)
-            * clients.chosen_reducer().bytes(wide, 0)
-            * ((step + 1) % local_steps == 0)
-        )
+        message = clients.chosen_reducer().bytes(shapes_of(widened, params), 0)
+        return (1 + controlled) * message * ((step + 1) % local_steps == 0)
 
     return Algorithm(
         name="federated",
@@ -278,7 +270,7 @@ def _federated(
         gradient_at=lambda state: state.local.params,
         update=update,
         readout=lambda state: state.shared.params,
-        active=active if clients.per_round else None,
+        active=(lambda state: delivers(state.step // local_steps)) if clients.per_round else None,
         bytes_per_step=bytes_per_step,
         synchronization=waiting.everyone(period=local_steps, sharded=clients.reducer is not None),
         resize=Resize(

@@ -19,6 +19,7 @@ def schedule_numbers(
 
     The count of a state with moments belongs to these moments, and is not included.
 
+    >>> import jax.numpy as jnp
     >>> optimizer = optax.chain(optax.scale_by_adam(), optax.scale_by_schedule(lambda count: 0.1))
     >>> _, state = optimizer.update(jnp.ones(3), optimizer.init(jnp.zeros(3)))
     >>> [x.item() for x in schedule_numbers(optimizer, jnp.zeros(3), state)]

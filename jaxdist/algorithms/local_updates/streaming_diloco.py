@@ -218,21 +218,12 @@ def _streaming(
         p = turns.sent_after(step)
         if p is None:
             return 0
-        wide = shapes_of(
-            widened, piece_shapes(jax.tree.leaves(params), groups(params, fragments)[p])
-        )
-        return reducer.bytes(wide, turns.means_before(p, step + turns.early))
+        pieces = piece_shapes(jax.tree.leaves(params), groups(params, fragments)[p])
+        return reducer.bytes(shapes_of(widened, pieces), turns.means_before(p, step + turns.early))
 
     return Algorithm(
         name="streaming_diloco",
-        init=partial(
-            _initial_state,
-            inner=inner,
-            outer=outer,
-            turns=turns,
-            fragments=fragments,
-            reducer=reducer,
-        ),
+        init=lambda params: _initial_state(params, inner, outer, turns, fragments, reducer),
         gradient_at=lambda state: state.local.params,
         update=update,
         readout=_readout,
@@ -249,7 +240,6 @@ def _streaming(
 
 def _initial_state(
     params: Params,
-    *,
     inner: optax.GradientTransformation,
     outer: optax.GradientTransformation,
     turns: Turns,

@@ -214,7 +214,7 @@ def by_layer(inner: optax.GradientTransformation, like: PyTree, whole: Parts) ->
     The optimizer is traced with a unique prime length for that axis, so that the axis can be followed through
     the jaxpr. The answer is False for anything that the analysis does not understand.
 
-    >>> like = [jax.ShapeDtypeStruct((4, 3), jnp.float32)]
+    >>> like = [jax.ShapeDtypeStruct((4, 3), np.float32)]
     >>> optimizers = optax.adam(0.1), optax.lamb(0.1)
     >>> [by_layer(optimizer, like, split_by_leaf(optimizer, like)) for optimizer in optimizers]
     [[True], [False]]

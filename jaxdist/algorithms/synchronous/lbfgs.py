@@ -12,7 +12,6 @@ from jax.flatten_util import ravel_pytree
 from jaxdist import worker
 from jaxdist.algorithms.base import Algorithm, State, refuse_others, widest
 from jaxdist.algorithms.resize_rules import keep_shared, reshard
-from jaxdist.algorithms.synchronous.line_search import search
 from jaxdist.arguments import check_choice, check_period
 from jaxdist.errors import Refused
 from jaxdist.simulation import faults, waiting
@@ -139,7 +138,7 @@ def lbfgs(
         )
     wolfe = line_search == "wolfe"
     bounds = {"decrease": decrease, "curvature": curvature if wolfe else None, "trials": trials}
-    return _lbfgs(memory, wolfe, partial(search, **bounds))
+    return _lbfgs(memory, wolfe, partial(_line_search, **bounds))
 
 
 def _lbfgs(memory: int, wolfe: bool, searching: Callable[..., Any]) -> Algorithm:
@@ -300,3 +299,44 @@ def _padded(x: jax.Array) -> jax.Array:
 
 def _local_row(x: jax.Array) -> jax.Array:
     return _padded(x)[worker.index()]
+
+
+def _line_search(
+    along: Callable[[jax.Array], tuple[jax.Array, jax.Array]],
+    loss: jax.Array,
+    slope: jax.Array,
+    *,
+    decrease: float,
+    curvature: float | None,
+    trials: int,
+) -> tuple[jax.Array, jax.Array]:
+    """A step length that meets the strong Wolfe or the Armijo conditions, and the number of trials.
+
+    The lower end of the bracket satisfies the decrease condition (`low`), and the loss still falls there; at
+    the upper end the condition fails or the loss rises. So a valid point lies in between. If the trials run
+    out, the result is the last trial that satisfied the decrease condition, or 0.
+    """
+    zero, unit = jnp.zeros_like(loss), jnp.ones_like(loss)
+    # Near the minimum the decrease of the loss is below its rounding error, while the slope is still accurate
+    # (Hager and Zhang 2005).
+    blur = 10 * jnp.finfo(loss.dtype).eps * jnp.abs(loss) if curvature else zero
+
+    def going(carry) -> jax.Array:
+        tried, *_, done = carry
+        return (tried < trials) & ~done
+
+    def bisect(carry):
+        tried, length, best, lower, upper, _ = carry
+        value, tilt = along(length)
+        low = value <= loss + decrease * length * slope + blur  # false for NaN
+        falls = low & (tilt < curvature * slope) if curvature else jnp.zeros_like(low)
+        rises = low & (tilt > -curvature * slope) if curvature else jnp.zeros_like(low)
+        lower = jnp.where(falls, length, lower)
+        upper = jnp.where(~low | rises, length, upper)
+        following = jnp.where(jnp.isinf(upper), 2 * length, (lower + upper) / 2)
+        done = low & ~falls & ~rises
+        return tried + 1, following, jnp.where(low, length, best), lower, upper, done
+
+    start = jnp.int32(0), unit, zero, zero, jnp.full_like(loss, jnp.inf), jnp.bool_(False)
+    tried, _, best, *_ = lax.while_loop(going, bisect, start)
+    return best, tried
