@@ -12,7 +12,7 @@ PYTHON, JAX = (3, 11), (0, 10, 2)
 
 
 def _check(python: tuple[int, ...], jax: str) -> None:
-    """Refuses a Python or a JAX that jaxdist was not made for.
+    """Rejects a Python or a JAX that jaxdist was not made for.
 
     >>> _check((3, 11), "0.10.2"), _check((3, 14), "0.12.1.dev1")
     (None, None)

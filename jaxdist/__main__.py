@@ -10,7 +10,7 @@ COMPUTING = {"train", "launch", "sweep", "eval"}
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Runs a command and returns its exit code; None: the command of this process."""
+    """Runs a command and returns its exit code. None means the command of this process."""
     if arguments is None:
         if COMPUTING.intersection(sys.argv[1:2]):
             huge_pages.restart_with_huge_pages()

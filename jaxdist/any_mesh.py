@@ -23,10 +23,10 @@ R = TypeVar("R")
 def under_any_mesh(function: Callable[P, R]) -> Callable[P, R]:
     """The same function, for which no mesh is set.
 
-    A trainer has a mesh of its own, which need not be the one that the user has set. JAX refuses to compute
+    A trainer has a mesh of its own, which need not be the one that the user has set. JAX rejects to compute
     with its arrays on another mesh, so results go to that of the user if every device has them whole, or if
-    that mesh has the same devices and the axes over which they are split. A value with
-    `stays_on_its_mesh` stays.
+    that mesh has the same devices and the axes over which they are split. A value with `stays_on_its_mesh`
+    stays.
 
     >>> mesh = jax.make_mesh((8,), ("data",), axis_types=(AxisType.Explicit,))
     >>> with jax.set_mesh(mesh):
@@ -79,7 +79,7 @@ def _has_axes(mesh: Mesh, where: NamedSharding) -> bool:
 
 
 def automatic(mesh: Mesh) -> Mesh:
-    """The same mesh with automatic axes: `shard_map` refuses ordinary arrays on explicit ones."""
+    """The same mesh with automatic axes: `shard_map` rejects ordinary arrays on explicit ones."""
     return Mesh(mesh.devices, mesh.axis_names, axis_types=(AxisType.Auto,) * len(mesh.axis_names))
 
 

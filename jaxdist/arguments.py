@@ -68,7 +68,7 @@ def _is_number(value: Any) -> bool:
 
 
 def check_count(name: str, value: Any) -> int:
-    """Refuses a value that is not a positive integer; returns it as an int."""
+    """Rejects a value that is not a positive integer; returns it as an int."""
     if not is_count(value):
         raise Refused(f"{name}={value!r} is not a positive integer; write for example {name}=2")
     return int(value)
@@ -77,7 +77,7 @@ def check_count(name: str, value: Any) -> int:
 def check_integer(
     call: str, value: Any, *, what: str = "an integer", least: int = 1, most: int | None = None
 ) -> int:
-    """Refuses an argument of a function on `jd` that is not an integer within bounds; returns it as an int.
+    """Rejects an argument of a function on `jd` that is not an integer within bounds; returns it as an int.
 
     >>> check_integer("topology.ring(8)", 0, what="a size")
     Traceback (most recent call last):
@@ -93,13 +93,13 @@ def check_integer(
 
 
 def check_choice(name: str, value: Any, choices: Any) -> None:
-    """Refuses a value that is not one of a `Literal`."""
+    """Rejects a value that is not one of a `Literal`."""
     if value not in get_args(choices):
         raise Refused(f"{name}={value!r} is unknown; write one of {', '.join(get_args(choices))}")
 
 
 def check_seed(value: Any, *, bits: int | None = None) -> int:
-    """Refuses a seed that is not an integer of at least 0, and of at most so many bits; returns it as an int.
+    """Rejects a seed that is not an integer of at least 0, and of at most so many bits; returns it as an int.
 
     >>> check_seed(np.int64(2**32), bits=64)
     4294967296
@@ -114,7 +114,7 @@ def check_seed(value: Any, *, bits: int | None = None) -> int:
 
 
 def check_period(name: str, value: Any, *, least: int = 1) -> int:
-    """Refuses a number of steps that is not an integer of at least `least`; returns it as an int."""
+    """Rejects a number of steps that is not an integer of at least `least`; returns it as an int."""
     if not is_count(value, least=least):
         raise Refused(
             f"{name}={value!r} is not a number of steps; write an integer of at least {least}, "
@@ -124,7 +124,7 @@ def check_period(name: str, value: Any, *, least: int = 1) -> int:
 
 
 def check_fraction(name: str, value: Any) -> None:
-    """Refuses a value that is not a number in [0, 1)."""
+    """Rejects a value that is not a number in [0, 1)."""
     if not is_part(value):
         raise Refused(
             f"{name}={value!r}: expected a number from 0 up to, and not including, 1; write {name}=0.5"
@@ -132,7 +132,7 @@ def check_fraction(name: str, value: Any) -> None:
 
 
 def check_number(name: str, value: Any, *, write: str, zero: bool = True, what: str = "") -> None:
-    """Refuses a value that is not a finite number above 0, or if allowed `zero`; it is `what` is expected."""
+    """Rejects a value that is not a finite number above 0, or if allowed `zero`; it is `what` is expected."""
     if not (_is_number(value) and 0 <= value < np.inf and (zero or value > 0)):
         what = what or f"a finite number {'of at least' if zero else 'above'} 0"
         raise Refused(f"{name}={value!r}: expected {what}; write {write}")
@@ -141,7 +141,7 @@ def check_number(name: str, value: Any, *, write: str, zero: bool = True, what: 
 def check_learning_rate(
     value: Any, *, example: str, name: str = "learning_rate", schedule: bool = True
 ) -> None:
-    """Refuses a learning rate that is neither a number nor, if allowed, a schedule.
+    """Rejects a learning rate that is neither a number nor, if allowed, a schedule.
 
     Args:
       value: the value to check; a number may also be an array of no dimensions.
@@ -165,7 +165,7 @@ def check_learning_rate(
 
 
 def check_function(name: str, function: Any, *takes: str, of: str = "") -> None:
-    """Refuses a value that can not be called with these positional arguments.
+    """Rejects a value that cannot be called with these positional arguments.
 
     Args:
       name: the name of the function, for the message.

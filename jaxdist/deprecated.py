@@ -321,8 +321,8 @@ def _happening(value: Any, args: Args, given: Given) -> tuple[Args, Given]:
     return (*args, *given.values()), {}
 
 
-# Where a new name is not enough: `rewrite(value, args, given)` -> the arguments of today. `value` is what
-# `_replace` changes, and None if a new one is made.
+# Where a new name is not enough: `rewrite(value, args, given)` returns the arguments of today. `value` is
+# what `_replace` changes, and None if a new one is made.
 REWRITES: dict[str, Callable[[Any, Args, Given], tuple[Args, Given]]] = {
     "Algorithm": _algorithm,
     "Experiment": _experiment,

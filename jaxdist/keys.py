@@ -13,7 +13,7 @@ IMPL = "threefry2x32"
 
 
 def check_seed(seed: Any) -> int:
-    """Refuses a seed that JAX would wrap to that of another key: 2**32 would give the key of 0.
+    """Rejects a seed that JAX would wrap to that of another key: 2**32 would give the key of 0.
 
     Returns it as an int.
 

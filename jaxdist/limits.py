@@ -72,7 +72,7 @@ OPTIONS = {
 
 
 def check(limit: Limit, count: int, subject: object) -> None:
-    """Refuses an amount above its limit.
+    """Rejects an amount above its limit.
 
     >>> check(WORKERS, 10**7, "the topology")
     Traceback (most recent call last):
@@ -91,7 +91,7 @@ def are_lifted() -> bool:
 
 
 def check_unpacked(name: object, *, packed: int, unpacked: int) -> None:
-    """Refuses a file whose first `packed` bytes hold far more than those of real data do."""
+    """Rejects a file whose first `packed` bytes hold far more than those of real data do."""
     if unpacked > max(UNPACKED_BYTES.most, RATIO * packed) and not are_lifted():
         raise Refused(
             f"{name} unpacks to more than {UNPACKED_BYTES.most // MIB} MiB and more than {RATIO} times its "
@@ -108,7 +108,7 @@ def file_bytes(file: Path, limit: Limit = FILE_BYTES) -> bytes:
 def parsed_json(
     text: str | bytes, name: object, *, hook: Callable[[Any], Any] | None = None
 ) -> Any:
-    """`json.loads`, which refuses values that are nested so deeply that functions on them would fail.
+    """`json.loads`, which rejects values that are nested so deeply that functions on them would fail.
 
     >>> parsed_json("[" * 101 + "]" * 101, "a.json")
     Traceback (most recent call last):

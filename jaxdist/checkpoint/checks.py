@@ -14,7 +14,7 @@ from jaxdist.storage import manifest
 
 
 def check_values(leaves: list[tuple[str, Any]]) -> None:
-    """Refuses leaves that are not JAX arrays or contain NaN."""
+    """Rejects leaves that are not JAX arrays or contain NaN."""
     checks: list[tuple[str, jax.Array, jax.Array]] = []
     for name, x in leaves:
         if not isinstance(x, jax.Array):
@@ -48,7 +48,7 @@ def _whose(name: str, x: jax.Array) -> str:
 
 
 def checked_extra(extra: dict[str, Any] | None) -> dict[str, Any]:
-    """The dict to store with a state; refuses values that JSON would change."""
+    """The dict to store with a state; rejects values that JSON would change."""
     extra = {} if extra is None else extra
     try:
         same = json.loads(json.dumps(extra, allow_nan=False)) == extra
@@ -72,7 +72,7 @@ def read_about(path: Path) -> dict[str, Any]:
 
 
 def check_fits(step: int, saved: list[Any], wanted: list[Any]) -> None:
-    """Refuses a step whose tree, shapes or dtypes differ from the expected ones; names the leaves."""
+    """Rejects a step whose tree, shapes or dtypes differ from the expected ones; names the leaves."""
     names = [[str(leaf[0]) for leaf in leaves] for leaves in (saved, wanted)]
     if names[0] != names[1]:
         lost, more = sorted({*names[1]} - {*names[0]}), sorted({*names[0]} - {*names[1]})

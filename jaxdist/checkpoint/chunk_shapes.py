@@ -13,7 +13,7 @@ from typing import Any
 from jaxdist import compat
 
 Shape = tuple[int, ...]
-SMALL = 32  # chunks below this part of the wanted size are cut anew
+SMALL = 32  # chunks below this part of the wanted size are cut again
 _LOCK = threading.Lock()
 
 

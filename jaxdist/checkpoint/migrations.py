@@ -8,8 +8,8 @@ released method gets another name, shape or dtype, or a new leaf is added:
 
 A new leaf that can be made for any checkpoint that lacks it needs no new format: see `added`.
 
-`tests/releases/stored/` has the leaves of all methods in all releases, and fails if one can not be made.
-No released format is dropped. Stored steps are not changed.
+`tests/releases/stored/` has the leaves of all methods in all releases, and fails if one cannot be made. No
+released format is dropped. Stored steps are not changed.
 """
 
 import re
@@ -30,8 +30,8 @@ class Rule(NamedTuple):
       leaf: a regular expression for the whole path of the leaves, in the state of the algorithm itself.
       sources: the paths of the older leaves, with the groups of `leaf` as in `re.sub`. Empty: the leaf is new
         and begins at zero.
-      compute: `compute(*sources)` -> the leaf; runs on the devices, where the arrays stay sharded. None: the
-        only source with its new path.
+      compute: `compute(*sources)` returns the leaf; runs on the devices, where the arrays stay sharded. None
+        means the only source with its new path.
       beside: a regular expression for the path of another leaf. The rule is for states that have one: states
         of different methods may have leaves of the same path.
     """
@@ -135,7 +135,7 @@ def origins(
       saved: the paths of the stored leaves.
       wanted: the paths of the leaves of the state.
       stored_format: the format of the checkpoint.
-      wanted_format: that of the state; None: the newest.
+      wanted_format: that of the state. None means the newest.
 
     Example:
       >>> origins(["step", "local[0]"], ["step", "local.params"], stored_format=1)

@@ -42,7 +42,7 @@ def data_of(x: Any) -> jax.Array:
 
 
 def signature(leaves: list[tuple[str, Any]]) -> list[Any]:
-    """Path, shape and dtype of every leaf, as JSON; refuses leaves that are not arrays."""
+    """Path, shape and dtype of every leaf, as JSON; rejects leaves that are not arrays."""
     for name, x in leaves:
         if not (hasattr(x, "shape") and hasattr(x, "dtype")):
             raise Refused(f"{name} is {x!r}, not an array; write jnp.asarray({x!r})")
@@ -116,12 +116,12 @@ def write(state: Path, arrays: dict[str, Any], *, copied: Callable[[], None] | N
 
 
 def _concurrent_gigabytes(sizes: list[int]) -> Any:
-    """How much Orbax may encode or decode at a time. It refuses arrays that are not smaller than this."""
+    """How much Orbax may encode or decode at a time. It rejects arrays that are not smaller than this."""
     return (max(sizes) + 1) / 1e9
 
 
 def read(root: Path, step: int, targets: dict[str, jax.ShapeDtypeStruct]) -> dict[str, jax.Array]:
-    """Reads the data of leaves; refuses other shapes and dtypes. No process waits for another.
+    """Reads the data of leaves; rejects other shapes and dtypes. No process waits for another.
 
     Args:
       root: the directory of all steps.
@@ -153,7 +153,7 @@ def leaves_of(data: Mapping[str, jax.Array], leaves: Mapping[int, Any]) -> dict[
 
 
 def _check_stored(state: epath.Path, targets: dict[str, jax.ShapeDtypeStruct]) -> int:
-    """Refuses stored arrays of another shape or dtype, which Orbax would cast silently.
+    """Rejects stored arrays of another shape or dtype, which Orbax would cast silently.
 
     Returns:
       The bytes of the largest array, in whole chunks.

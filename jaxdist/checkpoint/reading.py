@@ -49,7 +49,7 @@ def read(
       directory: see `checkpoint.restore`.
       like: see `checkpoint.restore`.
       step: see `checkpoint.restore`.
-      heartbeat: called whenever any process gets on.
+      heartbeat: called whenever any process makes progress.
     """
     leaves = orbax_arrays.named(like)
     restored = read_arrays(directory, leaves, step=step, heartbeat=heartbeat)
@@ -74,7 +74,7 @@ def read_arrays(
       step: see `read`.
       heartbeat: see `read`.
       partial: the format of the paths (`manifest.FORMAT`), if the state may have other arrays too, which are
-        not read; None: they are those of a whole state, and new.
+        not read. None means they are those of a whole state, and new.
     """
     root = step_folders.root_of(directory)
     others = keepalive.exchange("restore", heartbeat)

@@ -11,9 +11,9 @@ from jaxdist.storage import manifest, paths, scratch
 
 # Part of the folder name of steps that are not committed yet, and of steps that are being deleted.
 UNFINISHED = ".orbax-checkpoint-tmp"
-# Behind a URL, a file with the number of the step that is being saved. It exists from before the first upload
-# until the manifest is written, so a step of that number without a manifest is an interrupted save. The first
-# releases wrote it on a disk as well.
+# In object storage, a file with the number of the step that is being saved. It exists from before the first
+# upload until the manifest is written, so a step of that number without a manifest is an interrupted save.
+# The first releases wrote it on a disk as well.
 SAVING = "saving"
 
 # How many of the newest steps to keep; or a function from all saved steps to those to keep; None keeps all.
@@ -46,7 +46,8 @@ def steps(directory: str | os.PathLike[str]) -> list[int]:
 def has_step(root: Path, step: int) -> bool:
     """Whether `steps` has a step."""
     path = root / str(step)
-    is_folder = paths.entries(root).get(path)  # one request to a store, where there is no such step
+    # one request to an object store, where there is no such step
+    is_folder = paths.entries(root).get(path)
     return bool(is_folder and is_folder()) and path != cut_short(root)
 
 
@@ -129,7 +130,7 @@ def begin(root: Path, step: int, *, assert_lock_held: Callable[[], None]) -> Non
 
     Raises:
       Refused: there is an intact step of this number.
-      OSError: the folder can not be written.
+      OSError: the folder cannot be written.
     """
     path = root / str(step)
     listed = paths.children(root)
@@ -200,7 +201,7 @@ def discard(path: Path) -> None:
         paths.move(path, gone)
         paths.remove(gone)
         return
-    # Objects can not be renamed, so the step is first marked as an interrupted save.
+    # Objects cannot be renamed, so the step is first marked as an interrupted save.
     paths.write(path.parent / SAVING, path.name)
     paths.unlink(path / manifest.MANIFEST, missing_ok=True)
     paths.remove(path)

@@ -1,7 +1,7 @@
 """Writes a checkpoint of several processes: each its own part, process 0 the index of all and the manifest.
 
-On a disk all processes write to one unfinished folder, which is renamed at the end. Behind a URL each process
-writes to a temporary folder of its host, and uploads it from there; the manifest is the last object.
+On a disk all processes write to one unfinished folder, which is renamed at the end. In object storage each
+process writes to a temporary folder of its host, and uploads it from there; the manifest is the last object.
 """
 
 import base64
@@ -24,7 +24,7 @@ def deliver(folder: Path, path: Path, *, heartbeat: Callable[[], None]) -> dict[
     Args:
       folder: the unfinished step; on a disk that of all processes, for a URL one of this process.
       path: where the finished step will be.
-      heartbeat: called whenever the work gets on.
+      heartbeat: called whenever the work makes progress.
 
     Returns:
       The part as JSON: its `files`, with size and checksum. For a URL also the `index` of its arrays.

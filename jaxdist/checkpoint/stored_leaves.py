@@ -40,7 +40,8 @@ def plan(
       step: the step number.
       about: the metadata of the step.
       leaves: the expected leaves, with their paths and shardings.
-      partial: the format of the leaves, which may be only some of the step's; None: they are all, and new.
+      partial: the format of the leaves, which may be only some of the step's. None means they are all, and
+        new.
 
     Raises:
       Refused: the step has another tree, or other shapes or dtypes.
@@ -135,7 +136,7 @@ def _check(
     *,
     partial: bool,
 ) -> None:
-    """Refuses a step that lacks a source, has a leaf that nothing is made from, or has other shapes."""
+    """Rejects a step that lacks a source, has a leaf that nothing is made from, or has other shapes."""
     stored = {name: what for name, *what in saved}
     used = {name for origin in origins for name in origin.sources}
     if used - stored.keys() if partial else used != stored.keys():

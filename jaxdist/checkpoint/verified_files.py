@@ -61,7 +61,7 @@ def read_arrays(
       local: see `read_about`; for a URL it gets the arrays that the devices of this process need.
       listed: the files that `read_about` has returned.
       targets: see `chunk_files.needed`.
-      heartbeat: called whenever the work gets on.
+      heartbeat: called whenever the work makes progress.
     """
     mine, count = coordinator.place()
     try:
@@ -89,7 +89,7 @@ def change(stored: Path, local: Path, listed: manifest.Listing) -> str:
 
     Args:
       stored: see `read_about`.
-      local: see `read_about`. Nobody else changes the copy of a step behind a URL.
+      local: see `read_about`. Nobody else changes the copy of a step in object storage.
       listed: the files that `read_about` has returned.
     """
     if stored != local:

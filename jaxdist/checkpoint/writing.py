@@ -82,7 +82,7 @@ def write(
         always kept.
       assert_lock_held: called before the first change and before the step is committed; raises an
         OSError if another process has taken over the folder.
-      heartbeat: called whenever any process gets on.
+      heartbeat: called whenever any process makes progress.
       name: of the exchange between the processes; threads that write at the same time need different ones.
       copied: see `orbax_arrays.write`; only for a thread without an event loop.
 
@@ -100,7 +100,7 @@ def write(
     with step_folders.local_folder(root) as local:
         folder, state = local / step_folders.unfinished(step), step_parts.STATE
         store = partial(orbax_arrays.write, folder / state, ready.arrays, copied=copied)
-        # Behind a URL the arrays go to a temporary folder first, so that the copy waits for no request.
+        # In object storage the arrays go to a temporary folder first, so that the copy waits for no request.
         if not paths.is_remote(root):
             _by_first(others, begin)
         fault = _or_fault(store)
@@ -139,7 +139,7 @@ def _or_fault(work: Callable[[], Any]) -> Any:
 
 
 def _by_first(others: keepalive.Exchange, work: Callable[[], None]) -> None:
-    """Process 0 does the work; if that is refused or fails, all processes raise the same error."""
+    """Process 0 does the work; if that is rejected or fails, all processes raise the same error."""
     error = None
     if coordinator.is_first():
         try:

@@ -40,7 +40,7 @@ def leave_accelerators_alone() -> None:
 
 
 def shorten_plugin_errors() -> None:
-    """Shortens JAX's log of a plugin that can not start to one line.
+    """Shortens JAX's log of a plugin that cannot start to one line.
 
     JAX logs a traceback in every command if, for example, the CUDA plugin is installed and there is no GPU.
     """

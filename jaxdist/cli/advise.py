@@ -51,7 +51,7 @@ def run(
     link = network_time.link(network, 0.0)
     assert link
     if workers is not None:
-        advise.nearest(workers)  # refuses it before anything is measured
+        advise.nearest(workers)  # rejects it before anything is measured
     source = "given"
     if config is None:
         params = advise.params_of(model_bytes or 0.0)

@@ -118,7 +118,7 @@ def _fork_on_request(channel: socket.socket) -> dict[str, str]:
 
 
 def _report(channel: socket.socket, pid: int, code: int | None) -> None:
-    """Sends the exit code of a process; None: it runs."""
+    """Sends the exit code of a process. None means it runs."""
     with contextlib.suppress(ConnectionError):
         channel.send(json.dumps([pid, code]).encode())
 

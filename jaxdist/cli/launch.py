@@ -209,6 +209,6 @@ def _print_job(site: str, command: Sequence[str], written: dict[str, Any]) -> No
 
 
 def _arguments(command: Sequence[str]) -> dict[str, Any]:
-    """Parses the arguments of `train`, so that invalid ones are refused before any process starts."""
+    """Parses the arguments of `train`, so that invalid ones are rejected before any process starts."""
     words = command[1:]
     return command_line.read_with_config(train.run, words, program="jaxdist train").arguments

@@ -36,7 +36,7 @@ def run(
 
     Args:
       config: its path.
-      experiment: `experiment(workers=...)` -> an Experiment with this number of workers.
+      experiment: `experiment(workers=...)` returns an Experiment with this number of workers.
       target: a chip and the shape of a whole slice.
       workers: numbers of workers to check.
       utilisation: the assumed fraction of the chip's peak FLOP rate.
@@ -110,7 +110,7 @@ def check(
 
 
 def _uneven(experiment: Experiment, shapes: Shapes) -> list[str]:
-    """A line if the devices of a worker can not share the examples of its batch."""
+    """A line if the devices of a worker cannot share the examples of its batch."""
     devices = dict(experiment.execution.model_axes).get("fsdp", 1)
     held = batch_axes.examples(experiment.execution.batch_axes, shapes.batch)
     leaves = zip(jax.tree.leaves(shapes.batch), held, strict=True)

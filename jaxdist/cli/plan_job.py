@@ -55,7 +55,7 @@ def jobs(
     """What the config needs with each number of workers for which it has a prediction.
 
     Args:
-      experiment: `experiment(workers=...)` -> an Experiment with this number of workers.
+      experiment: `experiment(workers=...)` returns an Experiment with this number of workers.
       scaling: the predictions.
       chips: number of chips of a worker.
       store_bandwidth: see `jaxdist.plan.job.job`.

@@ -17,12 +17,12 @@ from jaxdist.storage.metric_records import as_text, metric_names, worst_of
 
 
 def refuse(message: str) -> NoReturn:
-    """Refuses a command line."""
+    """Rejects a command line."""
     raise Refused(f"{message}; jaxdist --help shows all commands")
 
 
 def run_of(run_folder: Path | None, workdir: Path | None, command: str) -> Path:
-    """The folder of a run, given as an argument or as `--workdir`; refuses none, and two different ones."""
+    """The folder of a run, given as an argument or as `--workdir`; rejects none, and two different ones."""
     folders = {folder for folder in (run_folder, workdir) if folder is not None}
     if len(folders) != 1:
         refuse(f"expected the folder of one run: run {command}")
@@ -66,7 +66,7 @@ def in_words(name: str, names: Iterable[str]) -> str:
 
 
 def check_writable(folder: Path) -> None:
-    """Creates a folder, and refuses it if no file can be written there."""
+    """Creates a folder, and rejects it if no file can be written there."""
     try:
         folder.mkdir(parents=True, exist_ok=True)
     except OSError as error:

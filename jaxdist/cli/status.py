@@ -144,7 +144,7 @@ def _place(process: Mapping[str, Any]) -> str:
 
 
 def _writer(writer: Mapping[str, Any] | None) -> Iterator[tuple[str, str]]:
-    """The process that writes to a run behind a URL."""
+    """The process that writes to a run in object storage."""
     ago = writer and writer["seconds_ago"]
     words = f", {ago:.0f} s ago by their clock" if ago is not None else ""
     yield "written to by", f"{writer['name'] or 'unknown'}{words}" if writer else "no process"

@@ -21,7 +21,7 @@ FORMULA = re.compile(r"\s*([=@]|[+-](?![\d.,]*([eE][+-]?\d+)?$))")
 
 
 def writer(file: Path) -> Callable[[Table, Stored], bytes]:
-    """The function that makes the content of a file; refuses another kind than these three."""
+    """The function that makes the content of a file; rejects another kind than these three."""
     suffix = file.suffix.lower()
     if suffix == ".xlsx" and find_spec("openpyxl") is None:
         raise Refused(f"--to {file}: run pip install 'jaxdist[table]', or --to {file.stem}.csv")

@@ -1,4 +1,4 @@
-"""jaxdist watch: shows how runs go on, in the terminal or as a page for a browser."""
+"""jaxdist watch: shows how runs continue, in the terminal or as a page for a browser."""
 
 import contextlib
 import sys
@@ -72,7 +72,7 @@ def draw(read: Read, least_seconds: float = LEAST_SECONDS) -> None:
     """Draws runs in the terminal until all have ended.
 
     Args:
-      read: `read()` -> how far each run is, and tables to show below them.
+      read: `read()` returns how far each run is, and tables to show below them.
       least_seconds: between two pictures.
     """
     from rich.console import Console, Group

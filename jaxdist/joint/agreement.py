@@ -1,4 +1,4 @@
-"""Refuses a job that trains another experiment than the other jobs in the same folder, or another model."""
+"""Rejects a site whose experiment or model differs from that of the other sites in the folder."""
 
 import base64
 import json
@@ -15,18 +15,21 @@ from jaxdist.joint.shared_folder import Invalid, Shared
 from jaxdist.storage import paths
 
 RECORD, PLACE, KEY_PLACE, SUMMARIES = RUN_FILES
-# A record without facts, by which sites that exchange summaries before they know their model have a training.
+# This file names a training whose sites exchange summaries before they know their model, and so have no facts
+# to record yet.
 EARLY_RECORD = "training.json"
-# In a record: a random name of the training, which all of its jobs have; the first releases wrote none. The
-# format of its messages; without one they may be checkpoints. With a key, all other fields, sealed.
+# Keys of the record. The first is a random name of the training, which the first releases did not write. The
+# second is the format of its messages; without it, messages may be checkpoints. With a key, the third holds
+# all other fields, sealed.
 TRAINING, FORMAT, SEALED = "training", "format", "sealed"
-# The fact that may grow, and how the names of those begin that may depend on it. A formula is a digest.
+# The number of steps may grow. The facts with these two prefixes may depend on it, through a schedule. A
+# formula is stored as a digest.
 STEPS, NUMBERS, FORMULA = (
     "steps",
     "numbers in the optimizers",
     "another formula or hyperparameter in the ",
 )
-# The beginning of the names of the entries of `Task.meaning`, which every site must have.
+# The prefix of the entries of `Task.meaning`, which every site must have.
 MEANING = "the task's "
 
 
@@ -83,7 +86,7 @@ def _takes_no_key(root: Path) -> str:
 
 
 def begin(root: Path, key: bytes | None) -> Shared:
-    """The shared folder, whose training gets a name if it has none."""
+    """Opens the shared folder, and gives its training a name if it has none."""
     if not (shared := opened(root, key)[0]).training and not shared.has_checkpoints:
         paths.make(root)
         paths.create(root / EARLY_RECORD, _text(Shared(root, key, secrets.token_hex(8)), {}))
@@ -103,14 +106,14 @@ def _text(shared: Shared, facts: Mapping[str, Any]) -> str:
 def check(
     root: Path, facts: dict[str, Any], *, key: bytes | None = None, may_extend: bool = False
 ) -> dict[str, Any]:
-    """Compares an experiment with that of the other jobs; changes nothing.
+    """Compares an experiment with that of the other sites; changes nothing.
 
     Args:
-      root: the folder that the jobs share.
-      facts: what must be equal in all jobs, as JSON. What the record does not know is not compared,
-        except for the entries of a task's meaning.
-      key: of the jobs.
-      may_extend: whether this job may have more steps, because it belongs to the training already.
+      root: the folder that the sites share.
+      facts: what must be equal in all sites, as JSON. What the record does not know is not compared, except
+        for the entries of a task's meaning.
+      key: the key that the sites share, or None.
+      may_extend: whether this site may have more steps, because it belongs to the training already.
 
     Returns:
       The facts of the training; empty if there is none.
@@ -149,7 +152,7 @@ def check(
 
 
 def _check_declared(root: Path, known: Mapping[str, Any], facts: Mapping[str, Any]) -> None:
-    """Refuses an entry of the meaning that only one side has, because it could not be compared."""
+    """Rejects an entry of `Task.meaning` that only one side has, because it cannot be compared."""
     sides = (
         ("only the other sites declare", known, facts),
         ("only this site declares", facts, known),
@@ -172,7 +175,7 @@ def _difference(name: str, then: Any, now: Any) -> str:
 
 
 def _is_same(then: Any, now: Any) -> bool:
-    """Compares facts. Release 0.2.0 recorded NaN among the numbers, and so did not sort them."""
+    """Compares two facts. Release 0.2.0 recorded NaN among the constants, which left them unsorted."""
     if (
         isinstance(then, list)
         and isinstance(now, list)
@@ -202,7 +205,7 @@ def record(
     key: bytes | None = None,
     may_extend: bool = False,
 ) -> dict[str, Any]:
-    """Writes the record, with `more` about this job, if there is none or this job extends it; see `check`."""
+    """Writes the record, with `more` facts, if there is none yet or this site extends the training."""
     if not read(root):
         paths.create(root / RECORD, _text(begin(root, key), {**facts, **(more or {})}))
     known = check(root, facts, key=key, may_extend=may_extend)
@@ -221,19 +224,19 @@ def belongs(root: Path, run: Path) -> bool:
 def check_training(
     root: Path, run: Path, job: int, *, is_new: bool, key: bytes | None = None
 ) -> None:
-    """Refuses a run that has no part in the training in a folder; changes nothing.
+    """Rejects a run that does not belong to the training in a folder. Changes nothing.
 
-    A training has one run for each job, whose folder has a copy of the training's record.
+    A training has one run for each site, whose folder has a copy of the training's record.
 
     Args:
-      root: the folder that the jobs share.
+      root: the folder that the sites share.
       run: the folder of the run.
-      job: its number.
+      job: the number of the site.
       is_new: whether the run has not begun yet.
-      key: of the jobs.
+      key: the key that the sites share, or None.
 
     Raises:
-      Refused: the folder has lost the training of this run, or another run has been this job.
+      Refused: the folder has lost the training of this run, or another run has had this site's number.
     """
     known, mine = read(root), read(run)
     if mine and not known:
@@ -255,7 +258,7 @@ def check_training(
 
 
 def _has_sent(shared: Shared, job: int) -> bool:
-    """Whether a job has a valid message; a forged one must not keep it out."""
+    """Whether a site has a valid message. A forged message must not lock the real site out."""
     folder = message_metadata.message_folder(job)
     return any(
         message_metadata.read_stamp(shared, folder, n)
@@ -267,10 +270,10 @@ def join(root: Path, run: Path, *, taken: int, version: str, key_file: Path | No
     """Writes to the folder of a run that it belongs to the training in a folder.
 
     Args:
-      root: the folder that the jobs share.
+      root: the folder that the sites share.
       run: the folder of the run.
       taken: the rounds that the run has taken.
-      version: of its outer parameters, see `rounds.Round`.
+      version: the version of its outer parameters; see `rounds.Round`.
       key_file: its path is noted, so that `jaxdist status` finds the key.
 
     Raises:
@@ -279,7 +282,7 @@ def join(root: Path, run: Path, *, taken: int, version: str, key_file: Path | No
     known, mine = read(root), read(run)
     if mine and mine.get(TRAINING) != known.get(TRAINING):
         newest = max(rounds.decided(Shared(root)), default=0)
-        # Without a version it would not be noticed that its outer parameters are others.
+        # Without a version nobody would notice that the run has other outer parameters.
         if taken > newest or (taken and not version):
             raise Refused(
                 f"{run} has taken {taken} outer steps in another training than that in {root}, which has "

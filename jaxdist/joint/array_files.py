@@ -15,11 +15,11 @@ from jaxdist.storage import transfers
 
 ZSTD = "zstd"
 
-File = tuple[int, int, int]  # its group, its shard, and its number among those of the shard
+File = tuple[int, int, int]  # The group, the shard, and the index among the files of that shard.
 
 
 class Share(NamedTuple):
-    """What a process writes of some arrays, on its host.
+    """The pieces of some arrays that one process writes, in host memory.
 
     Attributes:
       leaves: all arrays.

@@ -1,4 +1,4 @@
-"""Checks whether several jobs can train an experiment together; see `jd.Joint`."""
+"""Checks whether several sites can train an experiment together; see `jd.Joint`."""
 
 from typing import Any
 
@@ -9,11 +9,11 @@ from jaxdist.joint.settings import Joint
 
 
 def check_joint(joint: Any, algorithm: Algorithm, *, steps: int, workers: int, clock: Any) -> None:
-    """Refuses an experiment that several jobs can not train together.
+    """Rejects an experiment that several sites cannot train together.
 
     Raises:
-      Refused: the method has no outer step by itself, or no use for the topology; the workers can not be
-        shared evenly; the last step is no outer step; or the experiment has a simulated clock.
+      Refused: the algorithm has no outer step, or cannot use the topology; the workers cannot be divided
+        evenly; the last step is not an outer step; or the experiment has a simulated clock.
     """
     if not isinstance(joint, Joint):
         raise Refused(
@@ -62,7 +62,7 @@ def check_joint(joint: Any, algorithm: Algorithm, *, steps: int, workers: int, c
 
 
 def warnings_of(joint: Joint, algorithm: Algorithm) -> list[str]:
-    """What the user should know of an experiment that passes `check_joint`; release 0.2.0 accepted these."""
+    """Warnings about combinations that `check_joint` lets pass because release 0.2.0 accepted them."""
     outer, lines = algorithm.outer_step, []
     assert outer is not None, "see check_joint"
     if algorithm.features.eval_params is not None and not outer.averages_memory and joint.jobs > 1:
@@ -80,7 +80,7 @@ def warnings_of(joint: Joint, algorithm: Algorithm) -> list[str]:
 
 
 def _check_topology(joint: Joint, topology: Any, algorithm: Algorithm) -> None:
-    """Refuses a graph over which the jobs can not average, or a method that averages no parameters."""
+    """Rejects a graph over which the sites cannot average, or a method that averages no parameters."""
     check_doubly_stochastic("jd.Joint", topology)
     if topology.size != joint.jobs:
         raise Refused(

@@ -1,4 +1,4 @@
-"""The heads of the messages that a site has seen while it waits for a round, and those that it ignores."""
+"""Caches the headers of the messages that a site sees while it waits for a round."""
 
 from jaxdist.joint import message_metadata
 from jaxdist.joint.message_metadata import Stamp
@@ -7,14 +7,14 @@ from jaxdist.type_aliases import Log
 
 
 class Inbox:
-    """Reads each head once, and names each invalid message once.
+    """Reads each header once, and logs each invalid message once.
 
-    An invalid head is read again, because its site may still write the real one.
+    An invalid header is read again, because its site may still write the real one.
 
     Attributes:
-      valid: the stamps by site and round.
-      invalid: the messages whose heads are invalid.
-      rejected: the messages with a valid head whose arrays are invalid.
+      valid: the metadata of the valid messages, by site and round.
+      invalid: the messages whose headers are invalid.
+      rejected: the messages with a valid header whose arrays are invalid.
     """
 
     def __init__(self, shared: Shared, log: Log) -> None:
@@ -25,7 +25,7 @@ class Inbox:
         self._shared, self._say = shared, log
 
     def fetch(self, job: int, number: int) -> bool:
-        """Whether a site has written a message for a round, with a valid head."""
+        """Whether a site has written a message for a round, with a valid header."""
         place = job, number
         if place not in self.valid and place not in self.rejected:
             try:

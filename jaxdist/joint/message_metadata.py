@@ -1,4 +1,4 @@
-"""The head of a message or of a stored outer state, which is read without its arrays and without JAX."""
+"""The header of a message or a snapshot, which can be read without its arrays and without JAX."""
 
 import json
 from typing import Any, NamedTuple
@@ -10,18 +10,18 @@ MESSAGES, SNAPSHOTS, HEAD = "messages", "snapshots", ".head"
 
 
 class Stamp(NamedTuple):
-    """What is stored with a message; an outer state has the first two. Earlier releases stored only these.
+    """The metadata of a message. Snapshots, and messages of earlier releases, have only the first two fields.
 
     Attributes:
-      version: of the outer parameters from which the message starts, or which the outer state has; see
-        `rounds.Round`.
-      saved: the round from which the job would go on after a kill. It may read the messages since then.
-      step: of the job.
-      steps: those that it has taken since it took over these outer parameters.
-      examples: of these steps.
-      size_bytes: of the arrays.
-      waited_seconds: for the other jobs, at the outer step before.
-      time: seconds since the epoch, by the clock of the job. It is only shown to users.
+      version: the version of the outer parameters that the message starts from, or that the snapshot holds;
+        see `rounds.Round`.
+      saved: the round from which the site would resume after a kill. It may still need the messages since
+        then.
+      steps: the local steps that the site has taken since it adopted these outer parameters.
+      examples: the examples in these steps.
+      size_bytes: the size of the arrays.
+      waited_seconds: how long the site waited for the others at the previous outer step.
+      time: seconds since the epoch, by the clock of the site. It is only shown to users.
       token: a random name of these arrays, which their files have too.
     """
 
@@ -40,10 +40,10 @@ class Head(NamedTuple):
     """The file that is written last, and makes a message exist.
 
     Attributes:
-      stamp: of the message.
-      leaves: its arrays, as lists of the fields of `pieces.Leaf`; None: an earlier release has written the
-        message as a checkpoint.
-      codec: with which its files are compressed; empty: they are not.
+      stamp: the metadata of the message.
+      leaves: its arrays, as lists of the fields of `pieces.Leaf`. None means that an earlier release wrote
+        the message as a checkpoint.
+      codec: the compression of its files; empty if they are not compressed.
     """
 
     stamp: Stamp
@@ -52,34 +52,34 @@ class Head(NamedTuple):
 
 
 def message_folder(job: int) -> str:
-    """The folder of the messages of a job."""
+    """The folder of the messages of a site."""
     return f"{MESSAGES}/{job}"
 
 
 def snapshot_folder(job: int) -> str:
-    """The folder of the outer states that a job has stored."""
+    """The folder of the outer states that a site has stored."""
     return f"{SNAPSHOTS}/{job}"
 
 
 def stamp_of(fields: dict[str, Any]) -> Stamp:
-    """The stamp with these fields; those of later releases are left out."""
+    """Makes the metadata from stored fields, and ignores those of later releases."""
     return Stamp(**{name: fields[name] for name in Stamp._fields if name in fields})
 
 
 def stored(shared: Shared, folder: str) -> list[int]:
-    """The rounds for which a folder has a head, valid or not; oldest first."""
+    """The rounds for which a folder has a header, valid or not, oldest first."""
     old = manifest.saved(shared.path(folder)) if shared.has_checkpoints else []
     return sorted({*shared.numbers(folder, HEAD), *old})
 
 
 def write_head(shared: Shared, folder: str, number: int, head: Head) -> None:
-    """Writes a head."""
+    """Writes the header of a message."""
     fields = {**head._asdict(), "stamp": head.stamp._asdict()}
     shared.write(f"{folder}/{number}{HEAD}", json.dumps(fields).encode())
 
 
 def read_head(shared: Shared, folder: str, number: int) -> Head | None:
-    """The head of a round in a folder; None if there is none.
+    """Reads the header of a round in a folder; None if there is none.
 
     Raises:
       Invalid: it is damaged, or not sealed for this place.
@@ -95,7 +95,7 @@ def read_head(shared: Shared, folder: str, number: int) -> Head | None:
 
 
 def read_stamp(shared: Shared, folder: str, number: int) -> Stamp | None:
-    """The stamp of a round in a folder; None if its head is missing or invalid."""
+    """Reads the metadata of a round in a folder; None if its header is missing or invalid."""
     try:
         head = read_head(shared, folder, number)
     except ValueError:

@@ -1,4 +1,4 @@
-"""What sites exchange: their model deltas of each round, and now and then the outer state.
+"""The messages that sites exchange: model deltas in each round, and periodic snapshots of the outer state.
 
 In a folder of a site, `arrays/N/` has the files of round N, and `N.head`, which is written last, lists them.
 Every process writes and reads only what its devices hold, and all files are verified.
@@ -28,8 +28,8 @@ class Ready(NamedTuple):
     """A message on the host, which can be written once.
 
     Attributes:
-      stamp: of the message, with its token.
-      share: of this process.
+      stamp: the metadata of the message, with its token.
+      share: the pieces that this process writes.
     """
 
     stamp: Stamp
@@ -55,15 +55,15 @@ def write(
     assert_lock_held: Callable[[], None] = lambda: None,
     heartbeat: Callable[[], None] = lambda: None,
 ) -> None:
-    """Writes a message or an outer state; a thread may do so, as it starts no program.
+    """Writes a message or a snapshot. This is safe in a thread, because it starts no XLA program.
 
     Args:
       shared: the folder of the sites.
-      folder: of this site's messages, or of its outer states.
-      number: of the round.
+      folder: the subfolder for this site's messages or snapshots.
+      number: the number of the round.
       message: the result of `ready`.
-      assert_lock_held: raises an error if the shared folder is another one now.
-      heartbeat: called whenever any process gets on.
+      assert_lock_held: raises an error if the shared folder has been removed or replaced.
+      heartbeat: called whenever any process makes progress.
 
     Raises:
       NoRoom: a file was not written; in all processes.
@@ -82,7 +82,7 @@ def write(
         return ""
 
     def arrays() -> None:
-        if not is_remote:  # a folder that is gone would be made again
+        if not is_remote:  # This would silently create a folder that has been removed.
             assert_lock_held()
         prefix = _prefix(folder, number, stamp)
         array_files.write(shared, prefix, share, codec=head.codec, heartbeat=others.tell)
@@ -110,10 +110,10 @@ def read(
 
     Args:
       shared: the folder of the sites.
-      folder: of that site's messages, or of its outer states.
-      number: of the round.
+      folder: the subfolder with that site's messages or snapshots.
+      number: the number of the round.
       like: the wanted part, as arrays or shapes with shardings, at the same paths.
-      heartbeat: called whenever any process gets on.
+      heartbeat: called whenever any process makes progress.
 
     Raises:
       Refused: it is invalid or gone for any process, or lacks this part.
@@ -153,7 +153,7 @@ def _prefix(folder: str, number: int, stamp: Stamp) -> str:
 
 
 def snapshots(shared: Shared, *, most: int) -> list[tuple[int, int]]:
-    """The stored outer states of rounds up to `most` as (round, job), newest first."""
+    """The stored outer states of rounds up to `most` as (round, site), newest first."""
     jobs = shared.numbers(SNAPSHOTS)
     stored = [
         (n, job)
@@ -164,7 +164,7 @@ def snapshots(shared: Shared, *, most: int) -> list[tuple[int, int]]:
 
 
 def version_of(shared: Shared, job: int, number: int) -> str:
-    """The version of the outer state that a job has stored after a round; empty if that is gone."""
+    """The version of the outer state that a site has stored after a round; empty if that is gone."""
     return (
         message_metadata.read_stamp(shared, message_metadata.snapshot_folder(job), number)
         or Stamp()
@@ -172,7 +172,7 @@ def version_of(shared: Shared, job: int, number: int) -> str:
 
 
 def is_stored(shared: Shared, job: int, number: int) -> bool:
-    """Whether a job has stored the outer state after a round, with a valid head."""
+    """Whether a site has stored the outer state after a round, with a valid header."""
     return (
         message_metadata.read_stamp(shared, message_metadata.snapshot_folder(job), number)
         is not None
@@ -180,15 +180,15 @@ def is_stored(shared: Shared, job: int, number: int) -> bool:
 
 
 def oldest_needed(shared: Shared, number: int, *, readers: Collection[int], snapshot: int) -> int:
-    """The oldest round of which a job may still need a message.
+    """The oldest round of which a site may still need a message.
 
-    A killed job repeats its steps since its newest checkpoint. A job that was away for longer begins with an
-    outer state, and takes the outer steps since then.
+    A killed site repeats its steps since its newest checkpoint. A site that dropped out for longer loads a
+    snapshot, and replays the outer steps since then.
 
     Args:
       shared: the folder of the sites.
       number: a round to which all its members have contributed.
-      readers: the jobs that may read the messages.
+      readers: the sites that may read the messages.
       snapshot: the round of the newest outer state.
     """
     before = rounds.read(shared, number)

@@ -1,19 +1,19 @@
-"""With which weights a job averages with others at an outer step; see `Joint.topology`."""
+"""The gossip weights with which a site averages its neighbors at an outer step; see `Joint.topology`."""
 
 import numpy as np
 
 from jaxdist.joint.settings import Joint
 
-ROUNDING = 1e-9  # a weight below this is none, and its message is not read
+ROUNDING = 1e-9  # A smaller weight counts as zero, and its message is not read.
 
 
 def weights(joint: Joint, round: int, *, last: int) -> dict[int, float]:
-    """The weights of the jobs that count for this one, if all take part.
+    """The weights of the sites that count for this one, if all take part.
 
     Args:
-      joint: the place of this job.
-      round: from 1 on.
-      last: the last round of the training. In it all jobs count, so that they end with one model.
+      joint: the settings, with the topology and the number of this site.
+      round: the number of the round, from 1.
+      last: the last round of the training. In it all sites count, so that they end with one model.
 
     Example:
       >>> import jaxdist as jd
@@ -32,11 +32,12 @@ def weights(joint: Joint, round: int, *, last: int) -> dict[int, float]:
 def weights_of_members(
     joint: Joint, round: int, members: list[int], *, last: int
 ) -> dict[int, float]:
-    """The weights of the jobs that took part in a round; divide by their sum.
+    """The weights of the sites that took part in a round; divide by their sum.
 
-    They keep the mean of all who took part. In an undirected graph the weight of an absent neighbor falls to
-    this job. In a directed one the jobs that listen to an absent job listen to those that it listens to. If
-    this job itself was absent or late, only its neighbors count, and without any of them all members do.
+    The weights preserve the mean over the sites that took part. In an undirected graph, this site keeps the
+    weight of a neighbor that dropped out. In a directed graph, the receivers of a missing site receive from
+    its senders instead. If this site itself was missing or late, only its neighbors count, or all members if
+    none of them took part.
 
     Example:
       >>> import jaxdist as jd
@@ -67,14 +68,15 @@ def _without_absent(matrix: np.ndarray, members: list[int]) -> np.ndarray:
     left = matrix[members][:, members]
     if np.allclose(matrix, matrix.T):
         return left + np.diag(1 - left.sum(1))
-    # The stochastic complement: what goes to absent jobs comes out where they would have sent it, after any
-    # number of steps among them. The pseudoinverse is for absent jobs that listen only to each other.
+    # This is the stochastic complement: weight that goes to missing sites comes out where they would have
+    # sent it, after any number of hops among them. The pseudoinverse handles missing sites that receive only
+    # from each other.
     among = np.linalg.pinv((np.eye(len(matrix)) - matrix)[absent][:, absent])
     return left + matrix[members][:, absent] @ among @ matrix[absent][:, members]
 
 
 def readers(joint: Joint) -> list[int]:
-    """The jobs that read the messages of this one before the last round.
+    """The sites that read the messages of this one before the last round.
 
     Example:
       >>> import jaxdist as jd

@@ -1,4 +1,4 @@
-"""How all jobs of a training are doing, read from the folder that they share; independent of JAX."""
+"""How all sites of a training are doing, read from the folder that they share; independent of JAX."""
 
 from pathlib import Path
 from typing import NamedTuple
@@ -9,26 +9,26 @@ from jaxdist.joint.shared_folder import Shared
 from jaxdist.storage import paths
 
 RECENT = (
-    10  # rounds that are looked at in a training of an earlier release, whose rounds have no totals
+    10  # Rounds of earlier releases carry no totals, so this many recent rounds are summed.
 )
 
 
 class Part(NamedTuple):
-    """The part of a job in a training.
+    """What one site has contributed to a training.
 
     Attributes:
-      job: its number.
+      job: the number of the site.
       counted: in how many rounds it was in the mean, in time or late.
       rounds: the number of all rounds.
       share: its mean weight in them.
-      behind: the rounds since that for which it last delivered; None: no message of it is stored.
-      steps: of that delivery; this and the following are None if they are not known.
-      size_bytes: of that delivery.
-      waited_seconds: for the others, at the outer step before it.
-      seconds_ago: since it, by the clock of that job.
-      work: its share of the work of all jobs.
-      total_steps: of all its updates that have counted.
-      total_examples: of these steps.
+      behind: the rounds since its last update; None if no message of it is stored.
+      steps: the local steps of its last update. This and the following fields are None if they are unknown.
+      size_bytes: the size of that update.
+      waited_seconds: how long it waited for the others at the outer step before that update.
+      seconds_ago: the age of that update, by the clock of the site.
+      work: its share of the work of all sites.
+      total_steps: the local steps of all its updates that have counted.
+      total_examples: the examples in these steps.
       late: the number of its updates that have counted in a later round.
       ignored: the number of those that were invalid, or started from another model.
     """
@@ -50,7 +50,7 @@ class Part(NamedTuple):
 
 
 def shared_folder(folder: Path) -> Path | None:
-    """The folder of the jobs, from that of a run or from itself; None if it is neither."""
+    """Finds the shared folder, given itself or the folder of a site's run; None for any other folder."""
     if place := _noted(folder, agreement.PLACE):
         return paths.folder(place)
     # In object storage the locks are gone after the end.
@@ -73,7 +73,7 @@ def _noted(folder: Path, name: str) -> str:
 
 
 def parts(root: Path, *, now: float, key: bytes | None = None) -> list[Part]:
-    """The part of each job; `now` is seconds since the epoch."""
+    """The part of each site; `now` is seconds since the epoch."""
     shared, facts = agreement.opened(root, key)
     numbers, jobs = rounds.decided(shared)[-RECENT:], facts.get("jobs", 0)
     newest = rounds.read(shared, numbers[-1]) if numbers else None
@@ -111,7 +111,7 @@ def _recent(shared: Shared, numbers: list[int], jobs: int) -> list[Part]:
 
 
 def _weights(chosen: Round) -> dict[int, float]:
-    """The weight of each job that counts in a round."""
+    """The weight of each site that counts in a round."""
     if not chosen.deliveries:
         return dict.fromkeys(chosen.jobs, 1 / len(chosen.jobs))
     weights: dict[int, float] = {}

@@ -20,9 +20,9 @@ class Leaf(NamedTuple):
 
     Attributes:
       name: its path in the message.
-      shape: of the whole array.
+      shape: the shape of the whole array.
       dtype: its name.
-      item_bytes: of one number.
+      item_bytes: the size of one element.
       grid: the number of shards on each axis.
       group: the number of its group.
     """
@@ -75,7 +75,7 @@ def pieces_of(leaves: Sequence[Leaf]) -> list[list[Piece]]:
     >>> [[(piece.file, piece.box) for piece in each] for each in pieces_of([small, large])]
     [[(0, ((0, 2), (0, 3)))], [(1, ((0, 1024), (0, 1024))), (2, ((1024, 2048), (0, 1024)))]]
     """
-    ends: dict[int, tuple[int, int]] = {}  # by group: its last file, and the bytes in that
+    ends: dict[int, tuple[int, int]] = {}  # For each group, its last file and the bytes in it.
     result: list[list[Piece]] = []
     for i, leaf in enumerate(leaves):
         result.append([])
@@ -107,7 +107,7 @@ def whole(shape: Sequence[int]) -> Box:
 
 
 def box_of(index: Sequence[slice], shape: Sequence[int]) -> Box:
-    """The box of an index of a sharding."""
+    """Converts the slices of a shard to a box."""
     return tuple(part.indices(size)[:2] for part, size in zip(index, shape, strict=True))
 
 
@@ -117,7 +117,7 @@ def shape_of(box: Box) -> tuple[int, ...]:
 
 
 def moved(box: Box, origin: Sequence[int]) -> Box:
-    """A box of a shard as one of the whole array."""
+    """Shifts a box from the coordinates of a shard to those of the whole array."""
     return tuple((a + at, b + at) for (a, b), at in zip(box, origin, strict=True))
 
 

@@ -1,4 +1,4 @@
-"""Proposes a round when enough sites have sent their updates, and weighs these; see `Joint.quorum`."""
+"""Proposes a round when enough sites have sent their updates, and weights them; see `Joint.quorum`."""
 
 import time
 from collections.abc import Callable
@@ -14,30 +14,31 @@ from jaxdist.joint.shared_folder import Shared
 from jaxdist.storage import transfers
 from jaxdist.type_aliases import Log
 
-# Sites whose rounds end at the same time never deliver quite together. So a quorum waits for the others
-# until this part of `round_seconds` after the end of the round, unless they were not in the round before.
+# Sites whose rounds end at the same time never send at quite the same moment. So a quorum waits for the
+# others for this fraction of `round_seconds` after the end of the round, unless they missed the previous
+# round too.
 GRACE = 0.05
 
-Place = tuple[int, int]  # of a message: its site, and the round for which it was written
+Place = tuple[int, int]  # The site that wrote a message, and its round.
 
 
 class Quorum:
-    """As `rounds.Lockstep`, for sites that do not wait for each other.
+    """Proposes a round for sites that do not wait for each other, with the interface of `rounds.Lockstep`.
 
-    All messages count that have not counted yet, also those for earlier rounds. A quorum is never larger than
-    the number of sites that have delivered in this round or the one before, so that a site that is gone is
-    waited for once at most. The last round waits for every site that is running.
+    Every message that has not counted yet counts, including those for earlier rounds. The quorum is capped at
+    the number of sites that have sent an update in this round or the previous one, so a site that is gone is
+    waited for at most once. The last round waits for every site that is running.
 
     Args:
       shared: the folder of the sites.
-      number: of the round.
-      joint: the place of this site.
-      stamp: of its message.
-      steps: of the training.
-      due: when the round ends at the latest, by `clock`. A site whose steps are long delivers before that,
+      number: the number of the round.
+      joint: the settings, with the number of this site.
+      stamp: the metadata of this site's message.
+      steps: the steps of the whole training.
+      due: when the round ends at the latest, by `clock`. A site with long steps sends its update before that,
         and must not end the round for the others.
-      log: called with each line for the user.
-      clock: `clock()` -> seconds.
+      log: shows a message to the user.
+      clock: `clock()` returns seconds.
     """
 
     def __init__(
@@ -61,11 +62,11 @@ class Quorum:
         self._wait = rounds.Wait(clock(), joint.deadline_seconds, log)
         self._presence = Presence(shared.root)
         self._reached: float | None = None
-        self._complete: set[int] = set()  # the sites of which no further message can come
-        self._starts = {number: stamp.version}  # by round, the version from which it starts
+        self._complete: set[int] = set()  # The sites from which no further message can come.
+        self._starts = {number: stamp.version}  # The version that each round starts from.
 
     def look(self) -> rounds.Look | None:
-        """See `rounds.Lockstep.look`; a round that is so old that it was removed has no sites."""
+        """See `rounds.Lockstep.look`. A round that is so old that it was removed has no sites."""
         number, jobs = self._number, range(self._joint.jobs)
         fetches = (partial(self._fetch, job) for job in jobs)
         decided, *_ = transfers.together(partial(rounds.decided, self._shared), *fetches)
@@ -75,7 +76,7 @@ class Quorum:
         is_last = any(stamp.step >= self._steps for stamp in counting.values())
         arrived = {job for job, n in (*self.inbox.valid, *self.inbox.rejected) if n == number}
         if is_last:
-            # A site that waits for an outer state cannot deliver before this round is over.
+            # A site that waits for an outer state cannot send an update before this round is over.
             stuck = {job for job, n in rounds.asked(self._shared).items() if n > number}
             late = (job for job in jobs if job not in arrived | stuck)
             missing = [job for job in late if self._presence.is_running(job, now)]
@@ -103,7 +104,7 @@ class Quorum:
                 self._complete.add(job)
 
     def _is_enough(self, delivered: int, awaited: int, now: float) -> bool:
-        """Whether there is a quorum; a message that turns out to be invalid takes it back."""
+        """Whether there is a quorum. It can be lost again if a message turns out to be invalid."""
         if delivered < min(self._joint.quorum or self._joint.jobs, awaited):
             self._reached = None
         elif self._reached is None:
@@ -156,8 +157,8 @@ def weighed(
     """The weights of the messages of a round: examples^2 / steps / (1 + delay), divided by their sum.
 
     Args:
-      counting: the stamps of the messages.
-      number: of the round.
+      counting: the metadata of the messages that count.
+      number: the number of the round.
       so_far: the totals of the sites, if this is the last round. It ends early for the fastest site, so each
         site has the mean weight of its earlier updates instead.
 

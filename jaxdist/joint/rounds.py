@@ -1,8 +1,8 @@
-"""Who takes part in each round of a joint training: all jobs read the same.
+"""Decides which sites take part in each round of a joint training, so that all sites agree on it.
 
-A round ends with an outer step. A job that has waited long enough proposes a round, reads and verifies its
-messages, and then creates members/N, unless another job was faster. So a message that is invalid counts for
-nobody, and the job that has decided a round can always take its outer step.
+A round ends with an outer step. A site that has waited long enough proposes a round, reads and verifies its
+messages, and then creates members/N, unless another site was faster. So a message that is invalid counts for
+nobody, and the site that has decided a round can always take its outer step.
 """
 
 import secrets
@@ -21,9 +21,10 @@ from jaxdist.storage import paths, transfers
 from jaxdist.type_aliases import Log
 
 MEMBERS, RETURNING = "members", "returning"
-# Between two looks at a folder, in seconds: on a disk, and in a store, which limits the rate of requests.
+# The seconds between two polls of a folder: on a disk, and in an object store, which limits the rate of
+# requests.
 PAUSES, PAUSES_OF_STORE = (0.02, 1.0), (0.1, 5.0)
-# After this time the user is told which jobs are missing.
+# After this time the user is told which sites are missing.
 QUIET_SECONDS = 10.0
 
 
@@ -31,12 +32,12 @@ class Delivery(NamedTuple):
     """A message that counts in a round with a quorum.
 
     Attributes:
-      job: that has written it.
-      number: of the round for which it was written; an earlier one if it is late.
-      step: of the job.
-      weight: in the mean; the weights of a round sum to 1, unless no job has taken a step.
+      job: the site that wrote it.
+      number: the round for which it was written, which is an earlier one if it is late.
+      weight: its weight in the mean. The weights of a round sum to 1, unless no site has taken a step.
       steps: the local steps of the message.
-      token: of the message, by which a reader knows that it has not been written again; empty: unknown.
+      token: the token of the message, by which a reader knows that it has not been rewritten; empty if
+        unknown.
     """
 
     job: int
@@ -50,23 +51,24 @@ class Delivery(NamedTuple):
 class Round(NamedTuple):
     """A round whose members are decided.
 
-    Every outer step gives the outer parameters a new version. A job that has another version than the round
-    starts from has another model, whatever the cause, and takes over that of the others.
+    Every outer step gives the outer parameters a new version. A site whose version differs from the one that
+    the round starts from has another model, whatever the cause, and adopts that of the others.
 
     Attributes:
-      jobs: those that have contributed.
-      before: the version from which the round starts; empty: unknown, as in rounds of earlier releases.
-      version: that after it, a random name.
-      absent: the jobs that had asked to be waited for, and did not come: they need the outer state after it.
-      deliveries: the `Delivery` of these jobs, and of late ones. This and the next three are set only by
-        `jaxdist/joint/quorum.py`; without them all messages weigh the same.
-      counted: for each job, the newest round whose message has counted, in this round or before.
-      step: the furthest step of any job.
+      jobs: the sites that have contributed.
+      before: the version that the round starts from; empty if unknown, as in rounds of earlier releases.
+      version: the version after the round, a random name.
+      absent: the sites that asked to be waited for but did not arrive. They need the outer state after this
+        round.
+      deliveries: the messages that count, including late ones. This and the next three fields are set only by
+        `jaxdist/joint/quorum.py`; without them all messages have the same weight.
+      counted: for each site, the newest round whose message has counted, in this round or before.
+      step: the furthest step of any site.
       time: when it was decided, in seconds since the epoch. It is only shown to users.
-      by: the job that has decided it; -1: unknown.
-      ignored: the messages that do not count, as their job and their round.
-      totals: the `totals.Totals` of each job, with this round.
-      summed: the number of rounds in these.
+      by: the site that decided the round; -1 if unknown.
+      ignored: the messages that do not count, as their site and their round.
+      totals: the `totals.Totals` of each site, with this round.
+      summed: the number of rounds that the totals cover.
     """
 
     jobs: list[int]
@@ -83,20 +85,20 @@ class Round(NamedTuple):
     summed: int = 0
 
     def delivered(self) -> list[Delivery]:
-        """The deliveries, which JSON has as lists; fields of later releases are left out."""
+        """The messages that count, converted from JSON lists. Fields of later releases are ignored."""
         return [Delivery(*fields[: len(Delivery._fields)]) for fields in self.deliveries]
 
     def members(self) -> set[int]:
-        """The jobs that count, in time or late."""
+        """The sites that count, in time or late."""
         return {*self.jobs, *(delivery.job for delivery in self.delivered())}
 
     def ignored_jobs(self) -> set[int]:
-        """The jobs of which a message does not count."""
+        """The sites of which a message does not count."""
         return {job for job, _ in self.ignored}
 
 
 class Look(NamedTuple):
-    """A round that is decided, or else the one that this job proposes."""
+    """The result of a poll: a round that is decided, or else the one that this site proposes."""
 
     round: Round
     is_decided: bool
@@ -129,25 +131,25 @@ def read(shared: Shared, number: int) -> Round | None:
 
 
 def decide(shared: Shared, number: int, chosen: Round) -> bool:
-    """Writes a round; returns False if another job has done so."""
+    """Writes a round; returns False if another site has done so."""
     return shared.create_json(f"{MEMBERS}/{number}", chosen._asdict())
 
 
 def ask(shared: Shared, job: int, number: int) -> None:
-    """Asks the other jobs to wait for this one from a round on, and not before."""
+    """Asks the other sites to wait for this one from a round on, and not before."""
     paths.make(shared.path(RETURNING))
     paths.write(shared.path(f"{RETURNING}/{job}"), str(number))
 
 
 def prepare(shared: Shared) -> None:
-    """Makes `asked` cheaper in object storage, where the listing of an empty folder takes two requests."""
+    """Makes `asked` cheaper in object storage, where listing an empty folder takes two requests."""
     if paths.is_remote(shared.root):
         paths.make(shared.path(RETURNING))
         paths.write(shared.path(f"{RETURNING}/keep"), "")
 
 
 def asked(shared: Shared) -> dict[int, int]:
-    """By job, the round from which on it asks to be waited for."""
+    """By site, the round from which on it asks to be waited for."""
     rounds = {}
     for job in shared.numbers(RETURNING):
         try:
@@ -158,14 +160,14 @@ def asked(shared: Shared) -> dict[int, int]:
 
 
 class Wait:
-    """A wait for other jobs, from `begin` on for at most so many `seconds`."""
+    """A wait for other sites, which lasts at most `seconds` from `begin`."""
 
     def __init__(self, begin: float, seconds: float, log: Log) -> None:
         self._begin, self._seconds, self._say = begin, seconds, log
         self._is_reported = False
 
     def goes_on(self, now: float, missing: Sequence[int]) -> bool:
-        """Whether there is time left; says once which jobs are missing if the wait takes long."""
+        """Whether there is time left. If the wait takes long, it logs once which sites are missing."""
         waited = now - self._begin
         if missing and QUIET_SECONDS <= waited < self._seconds and not self._is_reported:
             self._is_reported = True
@@ -175,20 +177,20 @@ class Wait:
 
 
 class Lockstep:
-    """Proposes a round of jobs that wait for each other.
+    """Proposes a round of sites that wait for each other.
 
-    A job is waited for if it sent a message for the round before, or asks for it; in the first round all
+    A site is waited for if it sent a message for the round before, or asks for it; in the first round all
     are. Whoever has contributed when the members are proposed takes part.
 
     Args:
-      shared: the folder of the jobs.
-      number: of the round.
-      job: this job, which has contributed to the round.
-      jobs: the number of jobs.
+      shared: the folder of the sites.
+      number: the number of the round.
+      job: this site, which has contributed to the round.
+      jobs: the number of sites.
       deadline_seconds: how long to wait, from now on.
-      stamp: of this job's message.
-      log: called with each line for the user.
-      clock: `clock()` -> seconds.
+      stamp: the metadata of this site's message.
+      log: shows a message to the user.
+      clock: `clock()` returns seconds.
 
     Example:
       >>> import tempfile
@@ -222,9 +224,10 @@ class Lockstep:
         self._missing = [*self._jobs]
 
     def look(self) -> Look | None:
-        """The round if it is decided, else a proposal; None if this job has to wait for others."""
+        """The round if it is decided, else a proposal; None if this site has to wait for others."""
         shared, number, inbox = self._shared, self._number, self.inbox
-        # A store answers hundreds of requests a second: of many jobs, look only for the next few.
+        # An object store answers only hundreds of requests a second, so among many sites only the next few
+        # are polled.
         next_ones = self._missing[: transfers.FILES_AT_ONCE]
         fetches = (partial(inbox.fetch, job, number) for job in next_ones)
         chosen, back, *have = transfers.together(
@@ -270,16 +273,15 @@ def conclude(
     *,
     assert_lock_held: Callable[[], None] = lambda: None,
 ) -> Round:
-    """Decides a round and gives it a version, unless another job was faster.
+    """Decides a round and gives it a version, unless another site was faster.
 
     Args:
-      shared: the folder of the jobs.
-      number: of the round.
-      proposal: of this job.
-      assert_lock_held: raises an error if the folder is another one now.
+      shared: the folder of the sites.
+      number: the number of the round.
+      assert_lock_held: raises an error if the shared folder has been removed or replaced.
 
     Returns:
-      The decided round; it has no jobs if it is so old that it was removed.
+      The decided round; it has no sites if it is so old that it was removed.
     """
     _, back, numbers = transfers.together(
         assert_lock_held, partial(asked, shared), partial(decided, shared)
@@ -294,7 +296,7 @@ def conclude(
 
 
 def pauses(root: Path) -> Iterator[float]:
-    """The seconds to wait between two looks at the folder: short ones first."""
+    """Yields the seconds to wait between polls of the folder, short ones first."""
     pause, longest = PAUSES_OF_STORE if paths.is_remote(root) else PAUSES
     while True:
         yield pause
@@ -302,7 +304,7 @@ def pauses(root: Path) -> Iterator[float]:
 
 
 def forget(shared: Shared, before: int) -> None:
-    """Removes the rounds before one."""
+    """Removes the files of all earlier rounds."""
     for number in decided(shared):
         if number < before:
             paths.unlink(shared.path(f"{MEMBERS}/{number}"), missing_ok=True)

@@ -14,7 +14,7 @@ VARIABLE = "JAXDIST_KEY"
 PREFIX = "jaxdist-key-"
 NONCE_BYTES, TAG_BYTES = 12, 16
 _KEY = re.compile(rf"{PREFIX}([0-9a-f]{{64}})", re.IGNORECASE)
-_LONGEST_BYTES = 4096  # of a key file
+_LONGEST_BYTES = 4096  # The largest key file that is read.
 
 
 def new_key() -> str:
@@ -48,7 +48,7 @@ def read_key(file: str | os.PathLike[str] | None) -> bytes | None:
 
 
 def check_name(file: Any) -> None:
-    """Refuses what is no name of a key file, above all the key itself, which a run would record."""
+    """Rejects what is no name of a key file, above all the key itself, which a run would record."""
     if not isinstance(file, str | os.PathLike) or not os.fspath(file):
         raise Refused('key_file is not a path; write key_file="sites.key", or None for no key')
     if _KEY.search(os.fsdecode(file)):

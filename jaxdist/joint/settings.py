@@ -1,4 +1,4 @@
-"""`jd.Joint`: the place of a job among several that train one model."""
+"""`jd.Joint`: the place of a site among several that train one model."""
 
 import os
 from dataclasses import dataclass, field

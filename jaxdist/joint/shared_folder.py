@@ -35,9 +35,10 @@ class Shared:
 
     Attributes:
       root: its path or URL.
-      key: that of the sites; None: files have checksums, and are not sealed.
+      key: the key that the sites share. With None, files have checksums and are not sealed.
       training: the random name of the training.
-      has_checkpoints: whether an earlier release has begun it, whose messages were checkpoints.
+      has_checkpoints: whether the training was started by an earlier release, whose messages were
+        checkpoints.
     """
 
     root: Path
@@ -50,7 +51,7 @@ class Shared:
         return self.root.joinpath(*name.split("/"))
 
     def numbers(self, folder: str, suffix: str = "") -> list[int]:
-        """The numbers that are the names in a folder, before a suffix; sorted."""
+        """The sorted numbers that name the files in a folder, without their suffix."""
         names = (path.name for path in paths.children(self.path(folder)))
         stems = (name.removesuffix(suffix) for name in names if name.endswith(suffix))
         return sorted(int(x) for x in stems if x.isascii() and x.isdecimal() and len(x) < 19)
@@ -62,7 +63,7 @@ class Shared:
         self._write(name, self.sealed(name, data))
 
     def read(self, name: str) -> bytes | memoryview:
-        """The data of `write`.
+        """Reads and verifies a file that `write` has written.
 
         Raises:
           FileNotFoundError: there is no such file.
@@ -86,7 +87,7 @@ class Shared:
         return paths.create(self.path(name), self.sealed(name, json.dumps(value).encode()))
 
     def read_json(self, name: str) -> Any:
-        """The value of `write_json`; None if there is no such file.
+        """Reads what `write_json` has written; None if there is no such file.
 
         Raises:
           Invalid: it is no JSON, or not sealed for this place.
@@ -101,7 +102,7 @@ class Shared:
             raise Invalid(f"{self.path(name)} was not written by jaxdist") from None
 
     def sealed(self, name: str, data: bytes) -> bytes:
-        """Data as they are stored under a name."""
+        """Seals data for a file name, or adds their checksum."""
         return data if self.key is None else sealing.seal(self.key, data, self._context(name))
 
     def opened(self, name: str, stored: bytes) -> bytes:

@@ -28,7 +28,7 @@ Agreed = dict[str, dict[str, Any]]  # by the name of the stage, and then by the 
 
 
 class Changed(Exception):
-    """The sites of the exchange are others now, or have agreed already: this site begins again."""
+    """The set of sites has changed, or they have agreed already, so this site starts the exchange again."""
 
 
 def agreed(shared: Shared) -> Agreed | None:
@@ -42,7 +42,7 @@ def agreed(shared: Shared) -> Agreed | None:
 
 
 class Exchange:
-    """The exchange of one site.
+    """One site's side of the exchange of summaries.
 
     Attributes:
       used: the summaries of the stages so far.
@@ -127,7 +127,7 @@ class Exchange:
     def _read(self, job: int) -> dict[str, Any]:
         if job == self._joint.job:
             return json.loads(json.dumps(self._written))
-        if presence.has_died(self._shared.root, job):  # it may come back with other files
+        if presence.has_died(self._shared.root, job):  # The site may come back with other files.
             return {}
         try:
             stages = self._shared.read_json(f"{INPUTS}/{job}")

@@ -1,4 +1,4 @@
-"""What each site has contributed to a training so far; every round carries these sums on."""
+"""What each site has contributed to a training so far. Every round carries these sums forward."""
 
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
@@ -10,12 +10,12 @@ class Totals(NamedTuple):
     """The contribution of a site.
 
     Attributes:
-      rounds: in which it has counted.
-      updates: that have counted.
+      rounds: the rounds in which it has counted.
+      updates: the updates that have counted.
       late: those of them that have counted in a later round than their own.
       ignored: updates that were invalid, or started from another model.
       steps: the local steps of the updates that have counted.
-      examples: of these steps.
+      examples: the examples in these steps.
       work: the sum of `work_of` these updates.
       claims: the same, with each update discounted for its delay.
       weight: the sum of its weights in the means, which add up to 1 in each round.

@@ -37,9 +37,9 @@ def leaving(
     this one. `sys.exit` of a command line, as after `--help`, is passed on.
 
     Args:
-      code: `code(error)` -> the exit code of an expected error; 0 for other errors, which exit with 70.
-      process: `process()` -> the number of this process and the number of processes.
-      now: `now()` -> the current phase and step.
+      code: `code(error)` returns the exit code of an expected error; 0 for other errors, which exit with 70.
+      process: `process()` returns the number of this process and the number of processes.
+      now: `now()` returns the current phase and step.
       folder: the run folder, which gets the traceback and, for the first error of a job, error.json.
     """
     try:

@@ -31,8 +31,8 @@ class Fault(NamedTuple):
       action: one of `ACTIONS`.
       process: number of the process.
       phase: the phase, a key of `heartbeats.DOES`; the fault happens when it begins.
-      step: the step; None: any.
-      attempt: number of restarts before the fault; None: any.
+      step: the step. None means any.
+      attempt: number of restarts before the fault. None means any.
     """
 
     action: str

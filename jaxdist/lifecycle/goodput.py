@@ -39,8 +39,8 @@ class Goodput(NamedTuple):
 
     Attributes:
       seconds: the whole time, without the pauses after a stop that somebody asked for.
-      shares: of this time, by activity; together 1. Steps after the checkpoint from which the next life went
-        on are `"steps done again"`, and from the death of a life to the next one the run is `"down"`.
+      shares: of this time, by activity; together 1. Steps after the checkpoint from which the next life
+        continued are `"steps done again"`, and from the death of a life to the next one the run is `"down"`.
     """
 
     seconds: float
@@ -111,7 +111,7 @@ def goodput(lives: Sequence[Mapping[str, Any]]) -> Goodput | None:
             seconds[TRAINING] -= spent * min(lost / taken, 1.0)
             seconds[AGAIN] += spent * min(lost / taken, 1.0)
     for life, after in pairwise(lives):
-        # An elastic job that was stopped for another number of processes goes on by itself.
+        # An elastic job that was stopped for another number of processes continues by itself.
         if life["phase"] != "end" or after.get("restarts", 0) > life.get("restarts", 0):
             began = after["time"] - sum(after["seconds"].values())
             seconds[DOWN] += max(began - life["time"], 0.0)

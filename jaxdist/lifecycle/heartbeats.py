@@ -62,7 +62,7 @@ LARGEST = 2**53  # every JSON reader represents integers up to this one exactly
 
 
 def status_folder(folder: Path) -> Path:
-    """The local folder for the status files of a run; for a run behind a URL, those of this host.
+    """The local folder for the status files of a run; for a run in object storage, those of this host.
 
     Example:
       >>> status_folder(Path("runs/a"))

@@ -36,8 +36,8 @@ FORK_SERVER = "JAXDIST_FORK_SERVER"
 # The scheduler that restarts the job by its exit code: "slurm" or "gke-jobset". Set by the scripts of `launch
 # --on`. A run that was asked to stop then exits with GO_ON, because after 0 it would never be resumed.
 RESTARTER = "JAXDIST_RESTARTER"
-# A folder that all hosts share, in which the batch script of SLURM finds ERROR and REFUSED_FILE of a run
-# behind a URL. Set by this script.
+# A folder that all hosts share, in which the batch script of SLURM finds ERROR and REFUSED_FILE of a run in
+# object storage. Set by this script.
 JOB_FOLDER = "JAXDIST_JOB_FOLDER"
 
 # Set by the user, in seconds: the time after which a process counts as stuck in a phase, and the time that
@@ -80,7 +80,8 @@ UNREAD = 141
 # batch script can, by REFUSED_FILE.
 REFUSED = (NOT_FINITE, REFUSAL, NOTHING_INTACT, NO_ROOM)
 
-# --- Files in the run folder. For a run behind a URL, STATUS is on each host (`heartbeats.status_folder`).
+# --- Files in the run folder. For a run in object storage, STATUS is on each host
+# (`heartbeats.status_folder`).
 
 # status/<process>.json: the status of a process, written by its watchdog twice a second: phase, step, time,
 # pid, restarts ... (`watchdog.py` defines the fields, `heartbeats.py` the phases). Read by the supervisor,

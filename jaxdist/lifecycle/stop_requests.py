@@ -16,7 +16,7 @@ def requests(clock: Callable[[], float] = time.monotonic) -> Callable[[int], boo
     shell send SIGHUP. So only the same signal asks again, after a second or more, and SIGHUP never does.
 
     Args:
-      clock: `clock()` -> seconds.
+      clock: `clock()` returns seconds.
 
     Example:
       >>> import signal

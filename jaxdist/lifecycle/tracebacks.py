@@ -27,9 +27,9 @@ def kept(
 
     Args:
       folder: the run folder; if it does not exist, nothing is written.
-      code: `code(error)` -> the exit code of an expected error, else 0.
+      code: `code(error)` returns the exit code of an expected error, else 0.
       codes: exit codes of errors whose traceback is not saved.
-      now: `now()` -> the current phase and step.
+      now: `now()` returns the current phase and step.
     """
     try:
         yield

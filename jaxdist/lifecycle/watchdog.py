@@ -39,7 +39,7 @@ class Watch(NamedTuple):
     Attributes:
       enter: `enter(phase, step)` starts a phase, a key of `heartbeats.DOES`.
       follow: `follow(folder)` also writes the status to this run folder from now on.
-      now: `now()` -> the current phase and step.
+      now: `now()` returns the current phase and step.
       heartbeat: `heartbeat()` reports progress within a phase, which restarts the stall timeout.
       loaded: `loaded(seconds)` reports the time it took to make a batch, in any thread.
     """
@@ -126,7 +126,7 @@ class _Loop:
         return self.several() or protocol.STALL_TIMEOUT in os.environ
 
     def log(self, text: str) -> None:
-        """Prints a line for the user."""
+        """Prints a message for the user."""
         process = f"[process {self.rank_and_size()[0]}] " if self.several() else ""
         terminal.print_line(f"{process}step {self.step}: {text}", sys.stderr)
 
@@ -252,9 +252,9 @@ def watching(
     """Runs the watchdog thread inside a `with` block. Until the first `enter` the phase is `import`.
 
     Args:
-      rank_and_size: `rank_and_size()` -> the number of this process and the number of processes. A stuck
+      rank_and_size: `rank_and_size()` returns the number of this process and the number of processes. A stuck
         process is ended only if there are several, if it has a supervisor, or if the user has set a timeout.
-      joining: `joining()` -> a description of the processes that have joined; used in the phase `start`.
+      joining: `joining()` returns a description of the processes that have joined; used in the phase `start`.
 
     Example:
       >>> with watching(lambda: (0, 1)) as watch:

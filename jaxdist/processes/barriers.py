@@ -43,7 +43,7 @@ def wait_for_all(phase: str, step: int, *, folder: Path) -> None:
 
 
 def check_same_step(step: int) -> None:
-    """Refuses processes that would resume from different steps.
+    """Rejects processes that would resume from different steps.
 
     Raises:
       Refused: the steps differ; the message names the step of each process.
@@ -58,7 +58,7 @@ def check_same_step(step: int) -> None:
 
 
 def refuse_everywhere(name: str, refused: Refused | None) -> None:
-    """Raises the same error in all processes if one of them has found a reason to refuse."""
+    """Raises the same error in all processes if one of them has found a reason to reject."""
     if coordinator.place()[1] == 1 and refused:
         raise refused
     if reasons := [*filter(None, coordinator.everyone(name, refused and str(refused)))]:

@@ -55,7 +55,7 @@ def join() -> bool:
 
     Raises:
       Refused: one of these variables is missing or not a number, the coordinator's port is in use, or JAX
-        can not read the Indexed Job of a pod.
+        cannot read the Indexed Job of a pod.
     """
     address = os.environ.get(protocol.COORDINATOR_ADDRESS, "")
     count, mine = environment.given()

@@ -12,8 +12,8 @@ from jaxdist.processes import barriers, coordinator
 from jaxdist.type_aliases import PyTree
 
 SAMPLE = 32  # numbers of each array that are compared
-# Processors round differently: with the same seed, `jax.random.normal` has other last bits on those that can
-# not multiply and add at once.
+# Processors round differently: with the same seed, `jax.random.normal` has other last bits on those that
+# cannot multiply and add at once.
 TOLERANCE = 1e-3
 DAY = 86_400.0  # Process 0 may prepare data first; the program that follows would wait too.
 

@@ -1,7 +1,7 @@
 """Exchanges values between processes whose tasks take long, and tells who waits that the others get on.
 
 Every process reports its progress to process 0, which reports to all. So the watchdog of a process that waits
-does not end it while any other process gets on. If all reports stop, the stall timeout of
+does not end it while any other process makes progress. If all reports stop, the stall timeout of
 `jaxdist/lifecycle/watchdog.py` expires.
 """
 
@@ -23,9 +23,9 @@ class Exchange(NamedTuple):
 
     Attributes:
       tell: `tell()` reports progress, from any thread.
-      collect: `collect(value)` -> the JSON values of all processes, ordered by process, in process 0; the
-        others do not wait, and get an empty list.
-      announce: `announce(value)` -> the value of process 0 in every process; the others wait for it.
+      collect: `collect(value)` returns the JSON values of all processes, ordered by process, in process 0;
+        the others do not wait, and get an empty list.
+      announce: `announce(value)` returns the value of process 0 in every process; the others wait for it.
     """
 
     tell: Callable[[], None]

@@ -50,8 +50,8 @@ def stop_requested(log: Log) -> Iterator[Callable[[], bool]]:
     effect.
 
     Yields:
-      `stop()` -> whether to stop now. With several processes the signal is forwarded to JAX as SIGTERM, and
-      `stop()` returns True at the same step in all processes.
+      `stop()` returns whether to stop now. With several processes the signal is forwarded to JAX as SIGTERM,
+      and `stop()` returns True at the same step in all processes.
 
     Example:
       >>> with stop_requested(print) as stop:
@@ -79,10 +79,10 @@ def _heard(log: Log, effect: str, *, tell_jax: bool) -> Iterator[list[int]]:
     """Inside, a thread answers the signals; yields a list to which they are added.
 
     The main thread runs no Python handlers while it waits in a collective or compiles, and a handler that
-    interrupts it in the middle of a `print` can not print itself.
+    interrupts it in the middle of a `print` cannot print itself.
 
     Args:
-      log: called with a line for the user.
+      log: called with a message for the user.
       effect: what the first signal does, for that line.
       tell_jax: whether to forward it to the handler of JAX, which ignores a second one.
     """

@@ -168,7 +168,7 @@ def from_objects(values: Sequence[Any], where: str) -> Cells:
 
 
 def _plain_cells(texts: Any) -> Cells | None:
-    """Many numbers or dates as programs write them, read at once; None: some need a slower reader.
+    """Many numbers or dates as programs write them, read at once. None means some need a slower reader.
 
     Args:
       texts: an array of Arrow.

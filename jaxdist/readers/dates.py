@@ -53,7 +53,7 @@ class Day(NamedTuple):
     """A date in text, and what it may mean: days since 1970, with the time as a fraction.
 
     Attributes:
-      day_first: its value if the day stands before the month; None: it is no date then.
+      day_first: its value if the day stands before the month. None means it is no date then.
       month_first: its value if the month does.
     """
 
@@ -62,7 +62,7 @@ class Day(NamedTuple):
 
 
 def day(text: str) -> Day | None:
-    """Reads a date, also with a time, a month, or a time, which is a part of a day; None: it is none.
+    """Reads a date, also with a time, a month, or a time, which is a part of a day. None means it is none.
 
     >>> day("2.1.1970 12:00"), day("Jan 31, 1970")
     (Day(day_first=1.5, month_first=1.5), Day(day_first=30.0, month_first=30.0))

@@ -35,7 +35,7 @@ def as_utf8(content: bytes, name: str, encoding: str | None = None) -> bytes:
     Args:
       content: of the file.
       name: of the file, for messages.
-      encoding: as Python names it; None: found from the text.
+      encoding: as Python names it. None means found from the text.
 
     Raises:
       Refused: the encoding is unknown or wrong, or several are possible. The message shows what the text

@@ -29,7 +29,7 @@ class Numeral(NamedTuple):
     """A number in text, and what it may mean.
 
     Attributes:
-      point: its value if a point marks decimals; None: it is no number then.
+      point: its value if a point marks decimals. None means it is no number then.
       comma: its value if a comma does.
       unit: what stands beside it, such as € or months; empty: nothing.
     """
@@ -40,7 +40,7 @@ class Numeral(NamedTuple):
 
 
 def numeral(text: str) -> Numeral | None:
-    """Reads a number with its sign, marks between thousands, exponent and unit; None: it is no number.
+    """Reads a number with its sign, marks between thousands, exponent and unit. None means it is no number.
 
     An amount in parentheses is negative, and 12 % is 0.12.
 

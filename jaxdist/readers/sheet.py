@@ -23,7 +23,7 @@ class Sheet(NamedTuple):
     Attributes:
       name: of the file, and of the sheet if the file has several.
       columns: the cells by the name of the column.
-      place: `place(row)` -> where a row stands, for messages.
+      place: `place(row)` returns where a row stands, for messages.
       left_out: what is not in the columns, and why.
     """
 
@@ -102,7 +102,7 @@ def same_name(name: str) -> str:
 
 
 def finder(names: Iterable[str]) -> Callable[[str], str | None]:
-    """`find(name)` -> the column with this name, or else the only one with the same in another spelling.
+    """`find(name)` returns the column with this name, or else the only one with the same in another spelling.
 
     >>> find = finder(["Loan Amount", "bad", "Bad"])
     >>> find("loan_amount"), find("Bad"), find("age")
@@ -127,7 +127,7 @@ def finder(names: Iterable[str]) -> Callable[[str], str | None]:
 
 
 def header_row(rows: Iterable[Sequence[str]], wanted: Collection[str]) -> int | None:
-    """The number of the row that names all wanted columns; None: there is none.
+    """The number of the row that names all wanted columns. None means there is none.
 
     A title may have their name, too: the header has more cells than all rows above.
 
@@ -178,7 +178,7 @@ def column_names(
             "each column"
         )
     if any(cell for row in below for cell in row[len(names) :]):
-        return names  # the row with further cells is refused
+        return names  # the row with further cells is rejected
     return [*names, *[""] * (max(map(len, below), default=0) - len(names))]
 
 

@@ -55,8 +55,8 @@ def read(
       files: a path with or without `*`, a folder, a data frame of any library, a dict with a value or an
         array for each column, or a list of these.
       wanted: names of columns that every table must have.
-      encoding: of text; None: found from the text, or refused where it may be several.
-      sheet: of workbooks; None: the one that has these columns.
+      encoding: of text. None means found from the text, or refused where it may be several.
+      sheet: of workbooks. None means the one that has these columns.
 
     Returns:
       For each file its table. Texts are as they are written; `meanings` makes categories of them, and
@@ -86,7 +86,7 @@ def rows(
       words: the most cells of a row that spaces separate; the last has the rest. 0: any number.
 
     Raises:
-      Refused: the file can not be read, or several sheets fit.
+      Refused: the file cannot be read, or several sheets fit.
     """
     content = _content(path)
     if not isinstance(content, bytes):
@@ -196,7 +196,7 @@ def _content(path: Path) -> Any:
 
 
 def _unpacked(content: bytes, unpack: Callable[[io.BytesIO], Any], path: Path) -> bytes:
-    """What a packed file holds; it is refused as soon as it grows past a limit."""
+    """What a packed file holds; it is rejected as soon as it grows past a limit."""
     packed, made = io.BytesIO(content), io.BytesIO()
     with unpack(packed) as file:
         while part := file.read(limits.MIB):
@@ -209,7 +209,7 @@ def _unpacked(content: bytes, unpack: Callable[[io.BytesIO], Any], path: Path) -
 
 
 def _check_filled(start: bytes, path: Path) -> None:
-    """Refuses a file that was allocated and never written."""
+    """Rejects a file that was allocated and never written."""
     if start and not start.strip(b"\0"):
         raise Refused(
             f"{path} begins with {len(start):,} zero bytes, and is no table; copy or export it again"

@@ -37,7 +37,7 @@ Place = Callable[[int], str]
 
 
 class Style(NamedTuple):
-    """How the texts of a table are written; None: they do not tell.
+    """How the texts of a table are written. None means they do not tell.
 
     Attributes:
       decimal: the mark of decimals, a point or a comma.
@@ -70,8 +70,9 @@ class Column(NamedTuple):
     Attributes:
       cells: as read; texts that mark a missing value are missing.
       kinds: float64 [rows] for each kind that is possible besides text, or why it is ambiguous.
-      unit: of its numbers, such as % or €; empty: none. None: they were not read from text, which has units.
-      not_text: why its texts are no categories; None: they may be.
+      unit: of its numbers, such as % or €; empty: none. None means they were not read from text, which has
+        units.
+      not_text: why its texts are no categories. None means they may be.
       marks: its texts that mark a missing value.
     """
 
@@ -307,7 +308,7 @@ def _numbers(
 
 
 def _dates(cells: Cells) -> Reading | None:
-    """The texts as dates; None: some are none."""
+    """The texts as dates. None means some are none."""
     if cells.kind != "text" or not cells.texts:
         return None
     read = []
@@ -319,7 +320,10 @@ def _dates(cells: Cells) -> Reading | None:
 
 
 def _way(readings: Iterable[Reading | None], known: Collection[int] = ()) -> int | None:
-    """The way in which a file is written: that of all columns that fit in only one; None: they differ."""
+    """The way in which a file is written: that of all columns that fit in only one.
+
+    None means they differ.
+    """
     fitting = [reading.fitting() for reading in readings if reading is not None]
     ways = {*known, *(fit[0] for fit in fitting if len(fit) == 1)}
     return ways.pop() if len(ways) == 1 else None
@@ -351,7 +355,7 @@ def _first(cells: Cells, text: int, place: Place) -> str:
 
 
 def value_of(text: str) -> float | None:
-    """What texts have in common that say the same: 12 and 12.0, 1 and true and yes; None: it is a name.
+    """What texts have in common that say the same: 12 and 12.0, 1 and true and yes. None means it is a name.
 
     >>> value_of("12.0"), value_of("True"), value_of("north")
     (12.0, 1.0, None)
@@ -362,7 +366,9 @@ def value_of(text: str) -> float | None:
 
 
 def yes_or_no(cells: Cells) -> np.ndarray | None:
-    """1 for yes and 0 for no in any language, where a column is known to hold them; None: it holds others.
+    """1 for yes and 0 for no in any language, where a column is known to hold them.
+
+    None means it holds others.
 
     >>> yes_or_no(Cells("text", np.array([0, 1, -1]), ["Y", "nein"])).tolist()
     [1.0, 0.0, nan]
@@ -374,7 +380,7 @@ def yes_or_no(cells: Cells) -> np.ndarray | None:
 
 
 def _truth(cells: Cells) -> np.ndarray | None:
-    """1 for yes and 0 for no; None: the cells hold something else."""
+    """1 for yes and 0 for no. None means the cells hold something else."""
     if cells.kind != "text":
         known = cells.values[~np.isnan(cells.values)]
         return cells.values if cells.kind != "date" and np.isin(known, (0, 1)).all() else None

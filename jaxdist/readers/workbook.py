@@ -25,7 +25,7 @@ def read(content: bytes, name: str, wanted: Collection[str], *, sheet: str | Non
       content: of the file: xlsx, xlsm, xlsb, xls or ods.
       name: of the file, for messages.
       wanted: names of columns that the table must have.
-      sheet: the name of the sheet; None: the only one that has the columns.
+      sheet: the name of the sheet. None means the only one that has the columns.
 
     Raises:
       Refused: python-calamine is not installed, the file is damaged or has a password, no sheet or several
@@ -106,7 +106,7 @@ def _grids(
 
 
 def _check_extent(content: bytes, name: str) -> None:
-    """Refuses a sheet with a value so far from the others that the rectangle around them fills the memory."""
+    """Rejects a sheet with a value so far from the others that the rectangle around them fills the memory."""
     if not zipfile.is_zipfile(io.BytesIO(content)):
         return
     with zipfile.ZipFile(io.BytesIO(content)) as archive:
@@ -146,7 +146,7 @@ def _grid(sheet: Any) -> list[list[Any]]:
 
 
 def _check_formulas(content: bytes, number: int, where: str) -> None:
-    """Refuses formulas that a program has written and none has computed: they are empty, or 0."""
+    """Rejects formulas that a program has written and none has computed: they are empty, or 0."""
     name = f"xl/worksheets/sheet{number}.xml"
     if not zipfile.is_zipfile(io.BytesIO(content)):
         return

@@ -23,7 +23,7 @@ def accepts_keyword(stream: Any, keyword: str) -> bool:
 
 
 def redundant_reads(stream: Any, trainer: Trainer) -> str:
-    """A line for the user if this process reads the rows of other processes too; else empty."""
+    """A message for the user if this process reads the rows of other processes too; else empty."""
     if len(trainer.local_workers) == trainer.workers:
         return ""
     every = f"every process loads the batches of all {trainer.workers} workers"
@@ -73,7 +73,7 @@ def resumed_batch(
 def batches_of(stream: Any, steps: range, **only: Any) -> list[tuple[range, PyTree]]:
     """The batches of a call: the steps, and leaves `[steps, workers, ...]`, or `[workers, ...]` for one step.
 
-    If the shapes differ between the steps, these can not run as one call: then each step has an entry of its
+    If the shapes differ between the steps, these cannot run as one call: then each step has an entry of its
     own. `only` is that of `local_only`.
     """
     if len(steps) > 1 and isinstance(stream, data.Stream):

@@ -6,7 +6,7 @@
 | nothing that a record holds      | nothing to do                 | announced, recorded with its step   |
 | only versions                    | nothing to do                 | the record takes the new fingerprint|
 
-An experiment of `jd.train` has no config, so the second row applies. A sweep refuses in that row too, because
+An experiment of `jd.train` has no config, so the second row applies. A sweep rejects in that row too, because
 it compares runs with each other.
 """
 
@@ -86,8 +86,6 @@ def compared(
     """Compares an experiment with the record of a run, which `run_folder.check` has accepted.
 
     Args:
-      config: of the experiment.
-      folder: of the run.
       record: of the run; empty if it is new.
       now: the fingerprint of the experiment.
       has_begun: whether the run has a checkpoint.
@@ -148,7 +146,7 @@ def may_predict_otherwise(verdict: Verdict, config: Config, record: Record) -> b
 
 
 def announcement(verdict: Verdict, *, begin: int, is_over: bool) -> str:
-    """A line for the user about a change; empty if there is none."""
+    """A message for the user about a change; empty if there is none."""
     if not verdict.changed:
         return ""
     if is_over:
@@ -173,7 +171,7 @@ def _check_edits(
     *,
     is_swept: bool,
 ) -> None:
-    """Refuses edited code unless it computes what the run has computed."""
+    """Rejects edited code unless it computes what the run has computed."""
     then, steps = record[FINGERPRINT], record.get("steps")
     if type(steps) is int and config.experiment.steps < steps:
         raise Refused(

@@ -7,7 +7,7 @@ from jaxdist.errors import Refused
 from jaxdist.storage.metric_records import Target
 
 Line = Mapping[str, float]
-# `stop(lines, better)`, with `better(name)` -> "higher", "lower" or "".
+# `stop(lines, better)`, with `better(name)` returns "higher", "lower" or "".
 Stop = Callable[[Sequence[Line], Callable[[str], str]], bool]
 
 

@@ -57,13 +57,15 @@ class Measure(NamedTuple):
     at different batches. They wait only if the parameters of one worker are spread over several processes.
 
     Attributes:
-      put: `put(batch)` -> the batch on the devices, for `readout` and `workers`. With `per_worker` it may
-        have the rows of this process's workers only.
-      readout: `readout(params, batch, index)` -> the measure of one model. With `per_worker`, one measure for
-        the examples of each worker: leaves `[workers, ...]`.
-      workers: `workers(points, batch, index)` -> the measure of each worker's model, leaves `[workers, ...]`.
+      put: `put(batch)` returns the batch on the devices, for `readout` and `workers`. With `per_worker` it
+        may have the rows of this process's workers only.
+      readout: `readout(params, batch, index)` returns the measure of one model. With `per_worker`, one
+        measure for the examples of each worker: leaves `[workers, ...]`.
+      workers: `workers(points, batch, index)` returns the measure of each worker's model, leaves `[workers,
+        ...]`.
       sharding: the sharding of leaves `[workers, ...]`.
-      alone: `alone(params, batch, index)` -> `readout` on one device of this process, of a batch on the host.
+      alone: `alone(params, batch, index)` returns `readout` on one device of this process, of a batch on the
+        host.
     """
 
     put: Callable[[PyTree], PyTree]
@@ -86,7 +88,8 @@ def measure_on(
 
     Args:
       mesh: the mesh of a trainer.
-      measure: `measure(params, batch, key)` -> a pytree of arrays, for one model. It must not communicate.
+      measure: `measure(params, batch, key)` returns a pytree of arrays, for one model. It must not
+        communicate.
       workers: number of workers.
       seed: seed of the keys. Batch number `index` gets the same key at every evaluation and for every worker.
       per_worker: whether each worker has its own examples: leaves `[workers, examples, ...]`.

@@ -180,7 +180,7 @@ def trainer_of(experiment: Experiment, *, mesh: Mesh | None = None) -> Trainer:
 
     Args:
       experiment: the experiment.
-      mesh: the devices; None: as many of all devices as divide the number of workers.
+      mesh: the devices. None means as many of all devices as divide the number of workers.
     """
     return run_with(
         experiment.algorithm,
@@ -228,7 +228,7 @@ def intervals(experiment: Experiment) -> dict[str, int]:
 
 
 def _check_steps_per_call(size: int, intervals: Mapping[str, int]) -> None:
-    """Refuses a number of steps per call that does not divide all intervals.
+    """Rejects a number of steps per call that does not divide all intervals.
 
     Raises:
       Refused: names the interval.
@@ -242,7 +242,7 @@ def _check_steps_per_call(size: int, intervals: Mapping[str, int]) -> None:
 
 
 def _check_resident(stream: Any) -> None:
-    """Refuses a stream whose examples can not be resident on the devices.
+    """Rejects a stream whose examples cannot be resident on the devices.
 
     Raises:
       Refused: the stream is not a `jd.data.Stream`, or its examples have integers that need 64 bits.

@@ -30,7 +30,7 @@ def compare_processes(
 
     Args:
       name: identifies the comparison.
-      facts: `facts()` -> a dict, which must be JSON.
+      facts: `facts()` returns a dict, which must be JSON.
       seconds: how long to wait for the other processes.
 
     Raises:

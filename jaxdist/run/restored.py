@@ -36,7 +36,7 @@ def restore(folder: Path, *, config: str | None, step: int | None = None, log: L
     Args:
       folder: the run's folder.
       config: see `config_file.read_recorded`.
-      step: the step of the checkpoint; None: the newest intact one.
+      step: the step of the checkpoint. None means the newest intact one.
       log: called with a line about each damaged checkpoint, and about changes since the run was created.
 
     Raises:
@@ -57,7 +57,7 @@ def restore(folder: Path, *, config: str | None, step: int | None = None, log: L
 def recorded_evaluation(folder: Path) -> dict[str, Any]:
     """The newest line with an evaluation, up to the newest checkpoint, of a run of `jd.train`.
 
-    Such a run has no config that could evaluate it anew. Empty for other runs, and if there is no such line.
+    Such a run has no config that could evaluate it again. Empty for other runs, and if there is no such line.
     """
     if run_folder.read_record(folder)["config"]:
         return {}

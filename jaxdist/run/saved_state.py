@@ -58,7 +58,7 @@ def read(
       folder: the run's folder.
       like: arrays or shapes with shardings, as for `checkpoint.restore`.
       step: the step of the checkpoint.
-      heartbeat: called whenever any process gets on.
+      heartbeat: called whenever any process makes progress.
 
     Raises:
       Refused: see `checkpoint.restore`, or the frozen entries are gone.

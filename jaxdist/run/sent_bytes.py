@@ -16,10 +16,9 @@ Sent = Callable[[Sequence[int]], Sequence[int | None]]
 
 
 def sent_bytes(trainer: Trainer, params: Params) -> Sent:
-    """Makes `sent(steps)` -> the bytes that one worker sends at each of these steps; None: unknown.
+    """Makes `sent(steps)` returns the bytes that one worker sends at each of these steps. None means unknown.
 
     Args:
-      trainer: of the run.
       params: all parameters, or their shapes.
     """
     algorithm, workers = trainer.algorithm, trainer.workers
@@ -36,7 +35,7 @@ def sent_bytes(trainer: Trainer, params: Params) -> Sent:
 def counted(trainer: Trainer, params: Params) -> int | None:
     """The bytes that a worker sends at every step, read from the lowered update of the method.
 
-    None if the update sends something in a branch or a loop: how often that happens can not be read there.
+    None if the update sends something in a branch or a loop: how often that happens cannot be read there.
     """
     sends = audit.collectives(lowered_update(trainer, params))
     if any(operation.branch or operation.loop for operation in sends):

@@ -27,9 +27,9 @@ class InitFrom(NamedTuple):
     """The run from which a new run starts.
 
     Attributes:
-      folder: of that run; None: there is none.
-      config: the config file of that run. None: that of the new run if both are the same program, otherwise
-        see `config_file.read_recorded`.
+      folder: of that run. None means there is none.
+      config: the config file of that run. None means that of the new run if both are the same program,
+        otherwise see `config_file.read_recorded`.
     """
 
     folder: Path | None = None
@@ -44,8 +44,8 @@ def source_of(folder: Path, init_from: Path | None, *, resume: str) -> Path | No
 
     Args:
       folder: of the new run.
-      init_from: the folder of the other run. None: taken from the record of `folder`, if that run was killed
-        before its first checkpoint.
+      init_from: the folder of the other run. None means taken from the record of `folder`, if that run was
+        killed before its first checkpoint.
       resume: the value of `--resume`.
 
     Raises:
@@ -74,7 +74,7 @@ def inherited(
     *,
     named: str | None,
 ) -> tuple[State, str]:
-    """The first state of a run that starts from another one, and a line for the user about its origin.
+    """The first state of a run that starts from another one, and a message for the user about its origin.
 
     If both runs have the same config, and only `workers` and `steps` differ, the new run continues at the
     step of the other one, with `jd.resize` if the number of workers has changed. Otherwise only the

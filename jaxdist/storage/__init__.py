@@ -1,1 +1,1 @@
-"""Crash-safe files in a local folder or behind a URL; independent of JAX."""
+"""Crash-safe files in a local folder or in object storage; independent of JAX."""

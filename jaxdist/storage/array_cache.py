@@ -28,7 +28,7 @@ def cached(folder: Path, make: Callable[[], Arrays]) -> Arrays:
 
     Args:
       folder: of the cache. If it is not writable, the arrays stay in memory.
-      make: `make()` -> arrays by name.
+      make: `make()` returns arrays by name.
 
     Returns:
       Read-only arrays.
@@ -103,7 +103,7 @@ def _checksum(file: Path) -> int:
 
 @contextlib.contextmanager
 def _alone(folder: Path) -> Iterator[None]:
-    """Waits for other processes in this block; does nothing where files can not be locked."""
+    """Waits for other processes in this block; does nothing where files cannot be locked."""
     with contextlib.ExitStack() as held:
         with contextlib.suppress(OSError):
             folder.parent.mkdir(parents=True, exist_ok=True)

@@ -48,7 +48,7 @@ def held(
       `assert_lock_held()`: raises `NoRoom` if this process no longer holds the lock.
 
     Raises:
-      Refused: another process holds the lock, the file can not be created, or the file system has no locks.
+      Refused: another process holds the lock, the file cannot be created, or the file system has no locks.
     """
     made = [folder for folder in file.parents if not folder.exists()]
     mine = f"process {os.getpid()} on {socket.gethostname()}\n{TOKEN}\n"
@@ -93,7 +93,7 @@ def held(
 
 
 def is_free(file: Path) -> bool:
-    """Whether a lock file exists and no process holds it; False if this can not be determined."""
+    """Whether a lock file exists and no process holds it; False if this cannot be determined."""
     try:
         handle = os.open(file, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
     except OSError:

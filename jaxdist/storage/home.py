@@ -24,7 +24,7 @@ def expanded(text: str) -> Path:
 
 
 def check_current() -> None:
-    """Refuses a current folder that was removed, as by another shell."""
+    """Rejects a current folder that was removed, as by another shell."""
     try:
         os.getcwd()
     except FileNotFoundError:

@@ -1,4 +1,4 @@
-"""The lock of a folder behind a URL: an object that its owner renews every few seconds.
+"""The lock of a folder in object storage: an object that its owner renews every few seconds.
 
 Object stores have no `flock`. A second process that finds the lock watches it: if the object changes, its
 owner is alive; if it stays the same for `STALE_SECONDS`, or the owner is known to have died on this machine,
@@ -38,9 +38,9 @@ def held(
     """Holds the lock of a folder during the `with` block.
 
     Args:
-      folder: behind a URL; created if missing.
-      log: called with a line for the user before a wait.
-      now: `now()` -> the phase and the step, stored in the lock for `jaxdist status`.
+      folder: in object storage; created if missing.
+      log: called with a message for the user before a wait.
+      now: `now()` returns the phase and the step, stored in the lock for `jaxdist status`.
 
     Yields:
       `assert_lock_held()`: raises an OSError if another process has taken the lock over.

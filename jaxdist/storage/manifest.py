@@ -16,7 +16,7 @@ MANIFEST = "manifest.json"
 FORMAT = 3
 NEWER = "a newer jaxdist wrote it: install that version"
 Listing = dict[str, list[Any]]
-# Larger JSON files are refused before they are read: a damaged or foreign file may have any size.
+# Larger JSON files are rejected before they are read: a damaged or foreign file may have any size.
 JSON_BYTES = 16 * 2**20
 
 
@@ -72,7 +72,7 @@ def write(path: Path, listed: Listing | None = None) -> None:
 
 
 def read_json(path: Path) -> dict[str, Any]:
-    """Reads a JSON object of `FORMAT` or an earlier one; anything else is refused."""
+    """Reads a JSON object of `FORMAT` or an earlier one; anything else is rejected."""
     size = paths.size(path)
     if size > JSON_BYTES:
         raise Refused(f"{path.name} has {size} bytes, at most {JSON_BYTES} are read")
@@ -113,7 +113,7 @@ def read_listed(path: Path, name: str) -> bytes:
 
     Raises:
       Refused: the file differs from the manifest.
-      OSError: the file can not be read.
+      OSError: the file cannot be read.
     """
     size, checksum = read(path).get(name, (0, ""))
     if not 0 < size <= JSON_BYTES:
@@ -180,7 +180,7 @@ def read_extra(path: Path) -> dict[str, Any]:
       path: the step's folder.
 
     Raises:
-      OSError: the file system can not be read.
+      OSError: the file system cannot be read.
     """
     try:
         about = json.loads(read_listed(path, "about/metadata"))

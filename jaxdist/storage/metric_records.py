@@ -42,7 +42,7 @@ class Sums(NamedTuple):
 
     Attributes:
       began: the step before the first line: 0, or the step of the run that this one was started from.
-      bytes_sent: bytes sent by each worker since `began`; None: unknown.
+      bytes_sent: bytes sent by each worker since `began`. None means unknown.
       seconds: wall time since `began`, including earlier starts of the run.
     """
 
@@ -99,8 +99,8 @@ def stream_metrics(
 
     Args:
       folder: the run's folder.
-      wanted: `wanted(text)` -> whether to parse a line and to yield it.
-      log: called with a line for the user at the end if some lines are damaged.
+      wanted: `wanted(text)` returns whether to parse a line and to yield it.
+      log: called with a message for the user at the end if some lines are damaged.
     """
     count, damaged = 0, []
     for count, text in enumerate(read_texts(folder), 1):
@@ -294,7 +294,7 @@ def _renamed(line: dict[str, Any]) -> dict[str, Any]:
 
 
 def damaged_lines(folder: Path, damaged: Sequence[int], count: int) -> str:
-    """A line for the user: the numbers of the damaged lines of a file, and how many lines it has."""
+    """A message for the user: the numbers of the damaged lines of a file, and how many lines it has."""
     return (
         f"{folder / METRICS}: {len(damaged)} of {count} lines {'is' if len(damaged) == 1 else 'are'} "
         f"damaged and skipped (line {spans(damaged)})"

@@ -1,4 +1,4 @@
-"""File operations that differ between a local disk and a folder behind a URL.
+"""File operations that differ between a local disk and a folder in object storage.
 
 A folder is a `pathlib.Path`, or a `UPath` of universal_pathlib, which has the same interface over the file
 systems of fsspec: `gs://`, `s3://`, `file://`, `memory://`. Object stores have no rename and no fsync, but
@@ -96,10 +96,10 @@ def _has_no_traceback(record: logging.LogRecord) -> bool:
 
 
 def check_store(folder: Path) -> None:
-    """Refuses a store in which a run could begin, and would fail or be unsafe later.
+    """Rejects an object store in which a run could begin, and would fail or be unsafe later.
 
     Raises:
-      Refused: objects can not be deleted there, or the bucket is a zonal one of Google Cloud.
+      Refused: objects cannot be deleted there, or the bucket is a zonal one of Google Cloud.
     """
     store = is_remote(folder)
     # Only the extended file system of gcsfs can write to zonal buckets. It has looked the type up already.
@@ -120,7 +120,7 @@ def check_store(folder: Path) -> None:
 
 
 def check_for_checkpoints(folder: Path) -> None:
-    """Refuses a local folder whose path TensorStore or Orbax would take for another one.
+    """Rejects a local folder whose path TensorStore or Orbax would take for another one.
 
     >>> check_for_checkpoints(Path("runs\\\\first"))
     Traceback (most recent call last):
@@ -135,7 +135,7 @@ def check_for_checkpoints(folder: Path) -> None:
 
 
 def _check_path(text: str) -> None:
-    """Refuses a path that is invalid on this system; it need not exist."""
+    """Rejects a path that is invalid on this system; it need not exist."""
     if not os.path.isabs(text):
         home.check_current()
     try:
@@ -163,7 +163,7 @@ def is_remote(path: Path) -> Any:
 
 
 def _may_fail(path: Path) -> bool:
-    """Whether a path is in a store that may fail for a while; disks do not."""
+    """Whether a path is in an object store that may fail for a while; disks do not."""
     return bool(fs := is_remote(path)) and not _renames(fs)
 
 
@@ -417,7 +417,7 @@ def explain_os_errors(folder: Path, what: str) -> Iterator[None]:
 
 
 def remedy(folder: Path) -> str:
-    """What to do if a folder can not be written to."""
+    """What to do if a folder cannot be written to."""
     if is_remote(folder):
         return "check that the object storage responds and that you may write there"
     try:

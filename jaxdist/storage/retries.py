@@ -21,7 +21,7 @@ SECONDS = contextvars.ContextVar("seconds", default=300.0)
 # The number of restarts of this job, as `jaxdist launch` and SLURM set it.
 RESTARTS, SLURM_RESTARTS = "JAXDIST_RESTARTS", "SLURM_RESTART_COUNT"
 FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS = 0.5, 5.0
-# Answers of a store that works. `NoRoom` comes from a request that was repeated already.
+# Answers of an object store that works. `NoRoom` comes from a request that was repeated already.
 ANSWERS = (FileNotFoundError, FileExistsError, PermissionError, NotADirectoryError, NoRoom)
 
 
@@ -52,7 +52,7 @@ def repeated(
     """Returns a function that is called again after an error; the call must be harmless if it is repeated.
 
     Args:
-      may_fail: `may_fail(path)`: whether the path is in a store that may fail for a while.
+      may_fail: `may_fail(path)`: whether the path is in an object store that may fail for a while.
       function: its first argument is a path.
 
     Raises:

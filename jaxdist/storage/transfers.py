@@ -1,4 +1,4 @@
-"""Makes several requests to a store at a time, and copies files between a local folder and a URL."""
+"""Makes several requests to an object store at a time, and copies files between a local folder and a URL."""
 
 import contextlib
 import contextvars
@@ -26,11 +26,11 @@ def upload(
     *,
     heartbeat: Callable[[], None] = lambda: None,
 ) -> None:
-    """Copies files of a local folder to a folder behind a URL.
+    """Copies files of a local folder to a folder in object storage.
 
     Args:
       source: the local folder.
-      destination: behind a URL; created if missing.
+      destination: in object storage; created if missing.
       names: relative paths with slashes.
       heartbeat: called from several threads, after every file, and after every part of a file if the store
         reports progress.
@@ -54,7 +54,7 @@ def download(
     *,
     heartbeat: Callable[[], None] = lambda: None,
 ) -> None:
-    """Copies files from a folder behind a URL into a local one, which is created; see `upload`."""
+    """Copies files from a folder in object storage into a local one, which is created; see `upload`."""
 
     progress = _progress(heartbeat)
 

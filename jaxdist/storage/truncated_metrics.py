@@ -26,7 +26,7 @@ def truncate_metrics(folder: Path, step: int, began: int, *, log: Log, skips: bo
       folder: the run's folder.
       step: the step that the run resumes from.
       began: see `Sums`.
-      log: called with each line for the user.
+      log: shows a message to the user.
       skips: whether the run may have skipped steps, so that missing lines are not reported.
 
     Raises:
@@ -105,7 +105,7 @@ def _truncate(file: Path, size: int) -> None:
 
 
 def _keep_lines(folder: Path, step: int) -> None:
-    """Keeps the intact lines up to a step. Only behind a URL they are whole in memory."""
+    """Keeps the intact lines up to a step. Only in object storage they are whole in memory."""
     lines = ((text, parsed(text)) for text in read_texts(folder))
     kept = (text + b"\n" for text, line in lines if line and line["step"] <= step)
     if paths.is_remote(folder):

@@ -24,8 +24,8 @@ class Server(NamedTuple):
     Attributes:
       process: the process.
       channel: a socket for requests and reports.
-      codes: by process id, the exit codes of the server and its processes; None: runs. The server is added
-        when it has imported JAX.
+      codes: by process id, the exit codes of the server and its processes. None means runs. The server is
+        added when it has imported JAX.
     """
 
     process: subprocess.Popen[bytes]
@@ -45,7 +45,7 @@ class Child(NamedTuple):
     server: Server
 
     def poll(self) -> int | None:
-        """The exit code; minus n: ended by signal n; None: runs."""
+        """The exit code; minus n: ended by signal n. None means runs."""
         _listen(self.server, 0.0)
         return self.server.codes[self.pid]
 

@@ -22,7 +22,7 @@ class Process(Protocol):
     """A process of a job, on any host."""
 
     def poll(self) -> int | None:
-        """The exit code; minus n: ended by signal n; None: runs."""
+        """The exit code; minus n: ended by signal n. None means runs."""
         ...
 
 
@@ -36,7 +36,7 @@ class End(NamedTuple):
       shown: text to print last, such as a traceback, each line tagged with its process.
       same: identifies the error; if two attempts in a row have the same value, there is no restart.
       stopped: whether the run was asked to stop before its last step.
-      process: the process that failed first; None: unknown, or none.
+      process: the process that failed first. None means unknown, or none.
     """
 
     code: int
@@ -127,7 +127,7 @@ def of_failed(
 
 
 def _refused(code: int, errors: Path) -> End:
-    """The end of an attempt that was refused; prints each distinct message once."""
+    """The end of an attempt that was rejected; prints each distinct message once."""
     refused = [error for error in _reported(errors) if error["code"] in protocol.REFUSED]
     sentences = {error["message"]: error for error in reversed(refused)}
     lines = [exits.refusal(error) for error in reversed(sentences.values())]

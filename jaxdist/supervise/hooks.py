@@ -19,7 +19,7 @@ SECONDS = 60.0  # after which a hook is killed
 
 
 def check(command: str) -> None:
-    """Refuses a hook that is no program with its arguments: no shell reads it."""
+    """Rejects a hook that is no program with its arguments: no shell reads it."""
     try:
         words = shlex.split(command)
     except ValueError:

@@ -39,7 +39,7 @@ def launch(
 
     Args:
       command: `["train", CONFIG, ...]`, or a script with its program: `["python", "my.py"]`.
-      folder: the run folder, which may be behind a URL; for a script any empty folder.
+      folder: the run folder, which may be in object storage; for a script any empty folder.
       processes: number of processes.
       devices_per_process: simulated CPU devices per process.
       max_restarts: number of failures in a row, without a new checkpoint, after which the job restarts.
@@ -170,8 +170,8 @@ def _wait(
             if passed or came[0] in AT_ONCE:
                 return diagnosis.End(128 + came[-1], "stopped at once", False)
             passed = len(came)
-            # JAX handles SIGTERM, and makes all processes stop at the same step. A loop that does not ask
-            # JAX would go on, so a script gets Ctrl-C as it is.
+            # JAX handles SIGTERM, and makes all processes stop at the same step. A loop that does not ask JAX
+            # would continue, so a script gets Ctrl-C as it is.
             interrupted = script and came[-1] == signal.SIGINT
             for child in started:
                 child.send_signal(signal.SIGINT if interrupted else signal.SIGTERM)
@@ -236,7 +236,7 @@ def signals_noted() -> Iterator[list[int]]:
 
 
 def log(*texts: str) -> None:
-    """Prints lines for the user; empty texts are left out."""
+    """Prints messages for the user; empty texts are left out."""
     for text in texts:
         if text:
             terminal.print_line(text, sys.stderr)

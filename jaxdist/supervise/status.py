@@ -1,9 +1,9 @@
 """`jaxdist status`: reads from a run folder what its processes are doing.
 
 Each process writes `status/<process>.json` twice a second (`jaxdist/lifecycle/heartbeats.py`). The supervisor
-writes one line for each start and end (`jaxdist/supervise/launch.py`). For a run behind a URL these files
-are on the host of the processes; other hosts see the status of process 0, which writes it into its lock every
-few seconds (`jaxdist/storage/lease.py`).
+writes one line for each start and end (`jaxdist/supervise/launch.py`). For a run in object storage these
+files are on the host of the processes; other hosts see the status of process 0, which writes it into its lock
+every few seconds (`jaxdist/storage/lease.py`).
 
 Any of these files may be truncated or malformed; invalid entries are ignored.
 """
@@ -77,7 +77,7 @@ def _most_processes(events: Sequence[Mapping[str, Any]]) -> int | None:
 
 
 def _is_here(folder: Path) -> bool:
-    """Whether `jaxdist launch` runs or ran the processes of a run behind a URL on this host."""
+    """Whether `jaxdist launch` runs or ran the processes of a run in object storage on this host."""
     lock = heartbeats.status_folder(folder) / protocol.SUPERVISOR_LOCK
     return lock.exists() and (not file_lock.is_free(lock) or not lease.look(folder))
 
@@ -145,7 +145,7 @@ def is_dead(status: Mapping[str, Any], *, lock_is_free: bool, now: float) -> boo
 
 
 def _look_afar(folder: Path, now: float) -> dict[str, Any]:
-    """The status of a run behind a URL, from its lock, checkpoints and metrics."""
+    """The status of a run in object storage, from its lock, checkpoints and metrics."""
     lock, saved = lease.look(folder), launch.newest(folder)
     lines = deque(metric_records.stream_metrics(folder), maxlen=1)
     if not lock and not lines and saved < 0:

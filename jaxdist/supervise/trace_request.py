@@ -39,7 +39,7 @@ def _file(folder: Path, process: int, kind: str) -> Path:
 
 
 def take(folder: Path, process: int) -> int | None:
-    """The number of steps for which a trace was asked since the last call; None: nobody has asked."""
+    """The number of steps for which a trace was asked since the last call. None means nobody has asked."""
     file = _file(folder, process, "request")
     if not file.exists():
         return None
@@ -69,7 +69,7 @@ def ask(folder: Path, steps: int, *, process: int = 0, log: Log = lambda line: N
 
     Raises:
       Refused: `steps` is out of range, the process does not train on this host or in this folder, it ends
-        before the trace is written, or it can not write one.
+        before the trace is written, or it cannot write one.
     """
     if not 1 <= steps <= MOST_STEPS:
         raise Refused(f"--trace {steps}: expected 1 to {MOST_STEPS} steps; write --trace 5")
@@ -103,7 +103,7 @@ def ask(folder: Path, steps: int, *, process: int = 0, log: Log = lambda line: N
 
 
 def _check_trains(folder: Path, process: int) -> None:
-    """Refuses a process that does not train, or about which nothing is known here."""
+    """Rejects a process that does not train, or about which nothing is known here."""
     processes = status.look(folder, now=time.time()).get("processes") or ()
     running = [each["process"] for each in processes if not each["dead"] and each["phase"] != "end"]
     if process not in running:

@@ -12,7 +12,7 @@ from jaxdist.errors import Refused
 
 
 def check_installed() -> None:
-    """Refuses an environment without faster-coco-eval."""
+    """Rejects an environment without faster-coco-eval."""
     if importlib.util.find_spec("faster_coco_eval") is None:
         raise Refused(
             "the average precision of boxes needs a package: run pip install faster-coco-eval"
@@ -22,13 +22,13 @@ def check_installed() -> None:
 def average_precision(results: Mapping[str, np.ndarray], *, classes: int) -> dict[str, float]:
     """`ap50`, and `ap`, the mean over ten thresholds of the overlap from 0.5 to 0.95.
 
-    A box counts as right if it overlaps with a true one of its class that no more certain box has taken.
-    The precision is averaged over 101 values of the recall, then over the classes that the pictures have.
-    Computed by faster-coco-eval. Pictures may be squeezed, for this does not change how boxes overlap.
+    A box counts as right if it overlaps with a true one of its class that no more certain box has taken. The
+    precision is averaged over 101 values of the recall, then over the classes that the images have. Computed
+    by faster-coco-eval. Images may be squeezed, for this does not change how boxes overlap.
 
     Args:
-      results: for each picture, `found_box` [pictures, boxes, 4], `found_score` and `found_label`, sorted by
-        score; and the true ones, `box` [pictures, other boxes, 4], `label`, which is -1 where there is none,
+      results: for each picture, `found_box` [images, boxes, 4], `found_score` and `found_label`, sorted by
+        score; and the true ones, `box` [images, other boxes, 4], `label`, which is -1 where there is none,
         and `crowd`. Sides are left, upper, right and lower.
       classes: the number of classes.
 
@@ -78,7 +78,7 @@ def average_precision(results: Mapping[str, np.ndarray], *, classes: int) -> dic
     evaluation.evaluate()
     evaluation.accumulate()
     evaluation.summarize()
-    # -1 stands for pictures without boxes.
+    # -1 stands for images without boxes.
     whole, half = (float(x) if x >= 0 else np.nan for x in evaluation.stats[:2])
     return {"ap50": half, "ap": whole}
 

@@ -1,28 +1,28 @@
-"""Boxes of things in pictures: cut and moved with the part of a picture that a batch shows, and padded."""
+"""Boxes of things in images: cut and moved with the part of a picture that a batch shows, and padded."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
 
-# A thing of which a crop shows a smaller share of the area can not be told any more.
+# A thing of which a crop shows a smaller share of the area cannot be told any more.
 VISIBLE = 0.3
 
 
 def placed(
     examples: Sequence[Mapping[str, Any]], regions: np.ndarray, *, most: int
 ) -> dict[str, np.ndarray]:
-    """The boxes of some pictures, relative to the regions of them that are shown.
+    """The boxes of some images, relative to the regions of them that are shown.
 
     Args:
       examples: for each picture `box`, float32 [boxes, 4]: left, upper, right and lower side as parts of the
         picture; `label`, int32 [boxes]; and `crowd`, bool [boxes]: whether a box has many things that were
         not marked one by one.
-      regions: [pictures, 4], the sides of the part that is shown.
+      regions: [images, 4], the sides of the part that is shown.
       most: boxes for each picture. Of more, the largest are kept.
 
     Returns:
-      `box` [pictures, most, 4], `label` [pictures, most], -1 where there is none, and `crowd`.
+      `box` [images, most, 4], `label` [images, most], -1 where there is none, and `crowd`.
 
     Example:
       The right half is shown: of the second box a quarter, which is not enough.

@@ -193,7 +193,7 @@ def _content(file: Path) -> dict[str, list[dict[str, Any]]]:
 def _check_owners(
     file: Path, images: Sequence[Mapping[str, Any]], rows: Sequence[Mapping[str, Any]]
 ) -> None:
-    """Refuses boxes of which nothing tells the picture; a warning names some that have none."""
+    """Rejects boxes of which nothing tells the picture; a warning names some that have none."""
     owners: dict[Any, str] = {}
     for image in images:
         name = image["file_name"]

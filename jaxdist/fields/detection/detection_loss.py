@@ -83,8 +83,8 @@ def detection_loss(
     Args:
       maps: of the model.
       batch: `box` [examples, boxes, 4], `label` and `crowd` [examples, boxes], see `targets`.
-      boxes: how many a picture has on average in the whole set. None: those of this batch count, and a box
-        then has more weight where a worker has few.
+      boxes: how many a picture has on average in the whole set. None means those of this batch count, and a
+        box then has more weight where a worker has few.
     """
     _, height, width, classes = maps.heat.shape
 
@@ -129,7 +129,7 @@ def generalized_iou(first: jax.Array, second: jax.Array) -> jax.Array:
 
 
 def mirrored(batch: Mapping[str, jax.Array], key: jax.Array) -> dict[str, jax.Array]:
-    """A batch of pictures with boxes, of which half are mirrored at random."""
+    """A batch of images with boxes, of which half are mirrored at random."""
     image, box = batch["image"], batch["box"]
     chosen = jax.random.bernoulli(key, shape=(len(image),)).reshape(-1, 1, 1)
     flipped = jnp.stack([1 - box[..., 2], box[..., 1], 1 - box[..., 0], box[..., 3]], -1)

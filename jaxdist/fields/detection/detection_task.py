@@ -1,4 +1,4 @@
-"""Detection of things: their boxes and classes, on composed pages of digits or in your own pictures."""
+"""Detection of things: their boxes and classes, on composed pages of digits or in your own images."""
 
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -25,17 +25,17 @@ from jaxdist.tasks.base import Evaluation, Stream, Task
 from jaxdist.type_aliases import Params
 
 Path = str | os.PathLike[str]
-# The side in pixels of composed pages, and of pictures; test pages; pictures in `samples/`.
+# The side in pixels of composed pages, and of images; test pages; images in `samples/`.
 PAGE_SIDE, SIDE = 64, 256
 TEST_PAGES, SAMPLES = 200, 6
-# The pictures of which the boxes are counted: of a prepared set each must be read.
+# The images of which the boxes are counted: of a prepared set each must be read.
 COUNTED = 500
 # The channels between a pretrained ResNet and the boxes.
 PRETRAINED_WIDTH = 64
 
 
 class Pictures(NamedTuple):
-    """Pictures: a stream for training, batches for tests, names of classes, and the mean number of boxes."""
+    """Images: a stream for training, batches for tests, names of classes, and the mean number of boxes."""
 
     stream: Stream
     test: Callable[[], Iterable[Mapping[str, np.ndarray]]]
@@ -172,7 +172,7 @@ def _pages(
 
 
 def boxes_of(source: Any) -> float:
-    """How many things are marked in a picture on average, as the same some hundred pictures tell."""
+    """How many things are marked in a picture on average, as the same some hundred images tell."""
     count = min(len(source), COUNTED)
     examples = source.__getitems__(np.arange(count) * len(source) // count)
     return float(np.mean([np.sum(~example["crowd"]) for example in examples])) or 1.0
@@ -181,7 +181,7 @@ def boxes_of(source: Any) -> float:
 def own_pictures(
     folder: Path | None, annotations: Path | None, test_annotations: Path | None
 ) -> tuple[BoxedFiles, BoxedFiles]:
-    """Your own pictures for training and tests."""
+    """Your own images for training and tests."""
     if folder is None or annotations is None:
         raise Refused(
             "name the folder of your images and the file of their boxes, in COCO format: --folder pictures "
@@ -198,7 +198,7 @@ def own_pictures(
 
 
 def _prepared(name: str, split: Split) -> tuple[PreparedBoxes, PreparedBoxes]:
-    """The pictures of a prepared data set for training and tests."""
+    """The images of a prepared data set for training and tests."""
     if split != "iid":
         raise Refused(
             f'split={split!r} needs the boxes of all images, which {name} has on disk: write split="iid"'

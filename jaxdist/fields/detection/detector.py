@@ -34,7 +34,7 @@ class Maps(NamedTuple):
 
 
 class Boxes(NamedTuple):
-    """The boxes that were found in pictures, the most certain first."""
+    """The boxes that were found in images, the most certain first."""
 
     box: jax.Array
     """[batch, boxes, 4]: left, upper, right and lower side, from 0 to 1."""
@@ -106,7 +106,7 @@ def boxes_of(sides: jax.Array) -> jax.Array:
     x, y = centers(sides.shape[1], sides.shape[2], sides.dtype)
     middle = jnp.stack([x, y, x, y], -1)[None]
     signs = np.array([-1, -1, 1, 1], sides.dtype).reshape(1, 1, 1, 4)
-    # No side is further away than the picture is wide: an early step can not overflow.
+    # No side is further away than the picture is wide: an early step cannot overflow.
     return middle + signs * DISTANCE * jnp.exp(jnp.minimum(sides, math.log(1 / DISTANCE)))
 
 

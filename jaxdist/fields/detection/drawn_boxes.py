@@ -1,4 +1,4 @@
-"""Draws detected boxes on pictures, with their names and scores, beside the true ones."""
+"""Draws detected boxes on images, with their names and scores, beside the true ones."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
@@ -7,7 +7,7 @@ import numpy as np
 
 # Boxes of a lower score are not drawn, nor those that share more with a more certain one.
 THRESHOLD, OVERLAP = 0.3, 0.5
-# Small pictures are enlarged, so that names can be read.
+# Small images are enlarged, so that names can be read.
 LEAST = 384
 # Pixels between the two halves.
 GAP = 8
@@ -19,7 +19,7 @@ def pairs(results: Mapping[str, np.ndarray], classes: Sequence[str]) -> Iterator
     """For each picture an image, uint8 [height, width, 3]: the true boxes, and beside them those found.
 
     Args:
-      results: as in `jaxdist.tasks.average_precision`, with the pictures as `image`, uint8.
+      results: as in `jaxdist.tasks.average_precision`, with the images as `image`, uint8.
       classes: the name of each class.
     """
     for i, image in enumerate(results["image"]):

@@ -32,10 +32,10 @@ def frechet_distance(
     nothing in common with them. It is larger with fewer images, so compare it at equal numbers.
 
     Args:
-      generate: `generate(params, key, number)` -> so many images [number, height, width, channels].
-      batches: `batches()` -> the batches of real images, see `Evaluation`.
-      images: `images(batch)` -> the images of a batch, in the range of those that are generated. For each of
-        them one is generated.
+      generate: `generate(params, key, number)` returns so many images [number, height, width, channels].
+      batches: `batches()` returns the batches of real images, see `Evaluation`.
+      images: `images(batch)` returns the images of a batch, in the range of those that are generated. For
+        each of them one is generated.
       every: see `Evaluation`.
 
     Returns:

@@ -39,7 +39,7 @@ class Images(NamedTuple):
 
 @dataclass(frozen=True)
 class Numbered:
-    """Batches of images that tell their step, without which an average can not begin anew.
+    """Batches of images that tell their step, without which an average cannot begin again.
 
     Attributes:
       stream: of the images.

@@ -17,9 +17,9 @@ class Generator(NamedTuple):
     """The functions of a model that draws images, from -1 to 1.
 
     Attributes:
-      init: `init(key)` -> the parameters that are trained.
-      loss: `loss(params, images, key)` -> a number.
-      generate: `generate(params, noise)` -> images of the shape of the noise.
+      init: `init(key)` returns the parameters that are trained.
+      loss: `loss(params, images, key)` returns a number.
+      generate: `generate(params, noise)` returns images of the shape of the noise.
     """
 
     init: Callable[[jax.Array], Params]

@@ -18,9 +18,9 @@ class Classifier(NamedTuple):
     """Functions of the parameters of a model that classifies.
 
     Attributes:
-      init: `init(key)` -> the initial parameters.
-      predict: `predict(params, inputs)` -> logits [examples, classes].
-      logits: `logits(params, batch)` -> the same for the inputs of a batch.
+      init: `init(key)` returns the initial parameters.
+      predict: `predict(params, inputs)` returns logits [examples, classes].
+      logits: `logits(params, batch)` returns the same for the inputs of a batch.
       loss_fn: the mean cross-entropy of a batch, as in `Task`.
       mutable: the entries of the parameters that the loss updates, as in `Task`.
     """
@@ -54,7 +54,7 @@ def classifier(
       mean: of each channel, between 0 and 1; it is subtracted after that. Empty: nothing is.
       std: of each channel; the result is divided by it. Empty: by nothing.
       augment: functions of the inputs and a key, applied one after the other to the batches of training.
-      params: the initial parameters, of a pretrained model; None: those of the module.
+      params: the initial parameters, of a pretrained model. None means those of the module.
     """
 
     in_training = "train" in inspect.signature(type(model).__call__).parameters
@@ -78,7 +78,7 @@ def classifier(
 
     def apply(params: Params, inputs: Any, **options: Any) -> Any:
         x = inputs.astype(jnp.float32) / white
-        # Ranks are equal, for JAX may refuse to promote them.
+        # Ranks are equal, for JAX may reject to promote them.
         x = x - np.reshape(np.asarray(mean, np.float32), (1,) * len(shape) + (-1,)) if mean else x
         x = x / np.reshape(np.asarray(std, np.float32), (1,) * len(shape) + (-1,)) if std else x
         variables = params if in_training else {"params": params}

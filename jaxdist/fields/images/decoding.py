@@ -1,4 +1,4 @@
-"""Decodes pictures as cameras, scanners and programs save them, into squares of 8-bit RGB."""
+"""Decodes images as cameras, scanners and programs save them, into squares of 8-bit RGB."""
 
 import contextlib
 import io
@@ -21,12 +21,12 @@ DIM = 16  # a picture whose brightest pixel is so far below white has few shades
 NAMES = re.compile(
     r"\.(avif|bmp|gif|hei[cf]|jfif|jp2|jpe?g?|p[bgnp]m|png|psd|tga|tiff?|webp)$", re.IGNORECASE
 )
-# What a file may be whose name ends in another way, as some browsers save pictures.
+# What a file may be whose name ends in another way, as some browsers save images.
 FORMATS = ("BMP", "GIF", "JPEG", "PNG", "TIFF", "WEBP")
 
 
 class Unreadable(Exception):
-    """A picture that can not be decoded; the message is the reason."""
+    """A picture that cannot be decoded; the message is the reason."""
 
 
 def square(

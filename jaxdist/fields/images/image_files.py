@@ -139,7 +139,7 @@ def _parts(root: Path) -> dict[str, Path]:
 
 
 def _listed(folder: Path, classes: Sequence[str] | None) -> ImageFiles:
-    """The pictures of a part; its classes are those given, or all that have pictures."""
+    """The images of a part; its classes are those given, or all that have images."""
     from jaxdist.fields.images import decoding
 
     files: list[str] = []

@@ -26,7 +26,7 @@ Box = tuple[float, float, float, float]
 AREA, RATIO = (0.08, 1.0), (3 / 4, 4 / 3)
 # Tests use the central 224 of 256 pixels.
 CENTRAL = 224 / 256
-# How many photographs are tried in place of one that can not be decoded.
+# How many photographs are tried in place of one that cannot be decoded.
 TRIES = 50
 
 
@@ -236,7 +236,7 @@ def decoded(
 def _decoded(
     source: Any, rows: np.ndarray, boxes: Sequence[Callable[[int, int], Box]], side: int
 ) -> tuple[dict[str, np.ndarray], np.ndarray]:
-    """A batch as in `decoded`, and the places of those that can not be decoded, which a warning names."""
+    """A batch as in `decoded`, and the places of those that cannot be decoded, which a warning names."""
     from jaxdist.fields.images import decoding
 
     images = np.zeros((len(rows), side, side, 3), np.uint8)

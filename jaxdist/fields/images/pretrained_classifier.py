@@ -23,7 +23,7 @@ class PretrainedClassifier(NamedTuple):
     Attributes:
       model: the Flax module, from images to logits.
       params: its parameters. Those of the last layer are zero, so that all classes are as likely at first.
-      mean: of each channel in the pictures of its training, from 0 to 1.
+      mean: of each channel in the images of its training, from 0 to 1.
       std: the standard deviations.
       body: the entries of the parameters before the last layer.
     """

@@ -33,7 +33,7 @@ class NewRows(NamedTuple):
       name: of the file.
       numbers: of each row, as the program shows it in which the file was made.
       columns: the texts by the name of the column.
-      problems: why a row can not be predicted; empty: it can.
+      problems: why a row cannot be predicted; empty: it can.
       values: the cells with their types, if the file has types, as a workbook does; else empty.
       stored: the columns of a Parquet file, as arrays of Arrow; else empty.
     """
@@ -50,7 +50,7 @@ class NewRows(NamedTuple):
         return [i for i, problem in enumerate(self.problems) if not problem]
 
     def column(self, name: str) -> list[str]:
-        """The texts of a column in any spelling of its name; refuses one that is missing."""
+        """The texts of a column in any spelling of its name; rejects one that is missing."""
         if (known := finder(self.columns)(name)) is None:
             raise Refused(no_column(self.name, [name], [*self.columns]))
         return self.columns[known]
@@ -89,7 +89,7 @@ def read(
     """Reads a table that has some columns, and if possible the one that is `liked`.
 
     Raises:
-      Refused: the file can not be read, lacks a column, or has no rows.
+      Refused: the file cannot be read, lacks a column, or has no rows.
     """
 
     def header_of(first: list[list[str]]) -> tuple[int | None, bool]:

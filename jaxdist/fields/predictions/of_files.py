@@ -1,4 +1,4 @@
-"""Predictions for pictures and sounds."""
+"""Predictions for images and sounds."""
 
 import os
 from collections.abc import Callable
@@ -99,7 +99,7 @@ def _each(
     predict: Callable[[list[Any]], list[Any]],
     progress: Progress,
 ) -> tuple[list[Any], list[str]]:
-    """The output for each file, and why it can not be read."""
+    """The output for each file, and why it cannot be read."""
 
     def tried(file: Path) -> tuple[Any, str]:
         try:

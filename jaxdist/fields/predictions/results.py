@@ -23,9 +23,9 @@ class Results(NamedTuple):
     Attributes:
       ids: columns that tell which each is.
       problems: for each, why it has no prediction, or what else is to know; empty: nothing.
-      outputs: for each, that of the model, or a text; None: there is none.
+      outputs: for each, that of the model, or a text. None means there is none.
       label: what is predicted.
-      truth: for each, the number of its class, a number in its unit, or a text; None: not known.
+      truth: for each, the number of its class, a number in its unit, or a text. None means not known.
       unknown: the true label of each one whose class the model does not know.
       stored: the columns of `ids` that a Parquet file has, as arrays of Arrow with their types.
     """

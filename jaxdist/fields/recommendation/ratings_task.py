@@ -105,7 +105,7 @@ def ranking(predict: Any, examples: dict[str, np.ndarray]) -> Evaluation:
     """The metrics `rmse` and `ndcg` of the ratings that each user has given to some items.
 
     Args:
-      predict: `predict(params, examples)` -> scores [users, items].
+      predict: `predict(params, examples)` returns scores [users, items].
       examples: arrays [users, ...]; `rating` is [users, items], from 0 on.
 
     Example:

@@ -88,8 +88,8 @@ def neighborhoods(x: jax.Array, width: int, segment: jax.Array | None = None) ->
     Args:
       x: [examples, frames, features].
       width: the odd number of frames.
-      segment: integers [examples, frames], the recording of each frame, which ends where another begins;
-        None: all are one.
+      segment: integers [examples, frames], the recording of each frame, which ends where another begins. None
+        means all are one.
 
     Returns:
       [examples, frames, width * features].

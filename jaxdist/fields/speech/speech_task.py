@@ -20,7 +20,7 @@ from jaxdist.fields.speech.sounds.texts import BLANK, END, FIRST_LETTER, decoded
 from jaxdist.fields.speech.sounds.windows import FRAMES, assembled
 from jaxdist.tasks.base import Evaluation, Task
 
-IMPOSSIBLE = -1e5  # the logarithm of the probability of what can not be, as optax writes it
+IMPOSSIBLE = -1e5  # the logarithm of the probability of what cannot be, as optax writes it
 HEARD = 5  # recordings that a run's samples hold
 
 
@@ -129,7 +129,7 @@ def error_rates(logits: Any, batches: Any, letters: str, names: Any) -> Evaluati
     """The share of letters, and of words, that must be changed, added or deleted in what a model writes.
 
     Args:
-      logits: `logits(params, batch)` -> [windows, frames, classes].
+      logits: `logits(params, batch)` returns [windows, frames, classes].
       batches: returns an iterator over windows, see `jd.data.sounds.held_out_windows`.
       letters: those that the model knows.
       names: of the voices.

@@ -20,8 +20,8 @@ class Model(NamedTuple):
     """Functions of the parameters of a model.
 
     Attributes:
-      init: `init(key)` -> the initial parameters.
-      outputs: `outputs(params, features)` -> [examples, outputs].
+      init: `init(key)` returns the initial parameters.
+      outputs: `outputs(params, features)` returns [examples, outputs].
       loss_fn: the mean loss of a batch plus the penalty, as in `Task`.
     """
 
@@ -43,7 +43,7 @@ def model(
     Args:
       inputs: the number of features.
       outputs: the number of outputs.
-      losses: `losses(outputs, labels)` -> the loss of each example.
+      losses: `losses(outputs, labels)` returns the loss of each example.
       hidden: the widths of the hidden layers; none: a linear model.
       penalty: the strength of the penalty.
 
@@ -88,7 +88,7 @@ def weighted_stream(
       examples: a dict of arrays [examples, ...].
       shards: for each worker an array of indices into the examples.
       rows: the number of examples of every worker, if other processes have further ones.
-      batch_size: examples per worker and step; None: all of them at every step.
+      batch_size: examples per worker and step. None means all of them at every step.
       seed: of the order of the examples.
     """
     if batch_size is None:
@@ -119,8 +119,8 @@ def binary_classifier(
       table: the data.
       shards: for each worker an array of indices into the training examples.
       test_shards: for each worker an array of indices into the test examples, for an evaluation per worker.
-        None: all workers share the test examples.
-      batch_size: examples per worker and step; None: all of them at every step.
+        None means all workers share the test examples.
+      batch_size: examples per worker and step. None means all of them at every step.
       hidden: the widths of the hidden layers; none: logistic regression.
       penalty: the strength of the L2 penalty.
       seed: of the order of the examples.

@@ -25,7 +25,7 @@ from jaxdist.readers.sheet import Sheet, finder, no_column
 from jaxdist.readers.totals import without_totals
 from jaxdist.readers.type_inference import MANY, Column, Style, common_style, meanings
 
-# `exchange(name, value)` -> the values, as JSON, of all processes that read files of their own.
+# `exchange(name, value)` returns the values, as JSON, of all processes that read files of their own.
 Exchange = Callable[[str, Any], list[Any]]
 KINDS, COLUMNS = "kinds of columns", "columns of a table"  # the names of two exchanges
 
@@ -91,14 +91,14 @@ def load(
     Args:
       source: see `files.read`.
       label: the column to predict.
-      test: files with the test rows; None: a part of the rows in `source`.
-      by: the column that names the workers; None: `workers` workers get rows at random.
+      test: files with the test rows. None means a part of the rows in `source`.
+      by: the column that names the workers. None means `workers` workers get rows at random.
       workers: see `by`.
-      site: without `by`, the name of the only worker of this process; None: it has none.
+      site: without `by`, the name of the only worker of this process. None means it has none.
       seed: of the split.
       options: how to read the files.
       exchange: gathers a value from all processes that have files of their own.
-      known: the inputs and the label of a trained model; None: they are fitted.
+      known: the inputs and the label of a trained model. None means they are fitted.
     """
     sheets = files.read(source, [label], encoding=options.encoding, sheet=options.sheet)
     for_training = len(sheets)

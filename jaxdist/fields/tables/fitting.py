@@ -38,7 +38,7 @@ def summary(cells: Cells, rows: np.ndarray) -> Summary:
 
 
 def feature(name: str, unit: str, sites: Sequence[Summary]) -> Feature | None:
-    """How a column becomes inputs, from the summaries of all sites; None: it is the same in all rows.
+    """How a column becomes inputs, from the summaries of all sites. None means it is the same in all rows.
 
     The result is that of all rows in one place.
 

@@ -23,7 +23,7 @@ class Joined(NamedTuple):
     Attributes:
       columns: the cells by the name of the column.
       file: int32 [rows], the number of each row's file.
-      place: `place(row)` -> where a row stands, for messages.
+      place: `place(row)` returns where a row stands, for messages.
       marks: for each column the texts that mark a missing value.
     """
 

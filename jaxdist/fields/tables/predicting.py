@@ -106,7 +106,7 @@ def predicted(
       model: trained on a task of `jd.tasks.table`.
       columns: of the model.
       sheet: has these columns, and that of `heads_by`.
-      head_of: `head_of(worker)` -> its model, or None. By default that of a model of `jd.load_model`.
+      head_of: `head_of(worker)` returns its model, or None. By default that of a model of `jd.load_model`.
 
     Raises:
       Refused: a column is missing, or a cell is not of the kind that it was in training.

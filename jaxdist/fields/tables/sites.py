@@ -73,7 +73,7 @@ class Among:
 
 
 def _check_kinds(agreed: Sequence[Any], mine: Any) -> None:
-    """Refuses tables that cannot be read in the way on which the sites have agreed."""
+    """Rejects tables that cannot be read in the way on which the sites have agreed."""
     theirs, every = (dataset.common_to(sites, "") for sites in (agreed, [*agreed, mine]))
     for name, kind in theirs.kinds.items():
         if every.kinds[name] != kind:
@@ -121,7 +121,7 @@ def refitted(first: Task, make: Callable[[Site], Task], task: Task, site: Site) 
 
     Args:
       first: the task as `jd.tasks.table` has returned it.
-      make: `make(site)` -> the task with the encoding of all sites.
+      make: `make(site)` returns the task with the encoding of all sites.
       task: as the user has passed it on.
       site: this site.
 

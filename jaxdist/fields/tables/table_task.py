@@ -334,9 +334,9 @@ class _Goal(NamedTuple):
 
     Attributes:
       outputs: their number.
-      losses: `losses(outputs, targets)` -> the loss of each example.
-      predict: `predict(outputs)` -> what the task's `predict` returns.
-      evaluation: `evaluation(predict, examples, names, first)` -> the evaluation of the test rows.
+      losses: `losses(outputs, targets)` returns the loss of each example.
+      predict: `predict(outputs)` returns what the task's `predict` returns.
+      evaluation: `evaluation(predict, examples, names, first)` returns the evaluation of the test rows.
     """
 
     outputs: int
@@ -451,7 +451,7 @@ def _exchange(name: str, value: Any) -> list[Any]:
 def _check_sites(
     sites: Sequence[Mapping[str, Any]], names: list[str], batch_size: int | None
 ) -> None:
-    """Refuses processes whose workers can not train together."""
+    """Rejects processes whose workers cannot train together."""
     counts = [len(site["names"]) for site in sites]
     if len({*counts}) > 1:
         raise Refused(f"the files of the processes have {counts} workers: expected as many in each")

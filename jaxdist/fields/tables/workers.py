@@ -74,9 +74,9 @@ def shares(
     """Splits rows into training and test rows of workers.
 
     Args:
-      branches: the name of each row's worker; None: rows are dealt to the workers at random.
+      branches: the name of each row's worker. None means rows are dealt to the workers at random.
       strata: int [rows], of which each is split in the same proportion; -1 for rows to leave out.
-      held_out: which rows are for testing; None: a fifth of each worker's, or some 10,000.
+      held_out: which rows are for testing. None means a fifth of each worker's, or some 10,000.
       workers: their number if `branches` is None.
       seed: of the split.
 

@@ -45,7 +45,8 @@ def beam_search(
     """Finds probable texts.
 
     Args:
-      step: `step(state, tokens, place)` -> logits [texts, vocabulary] of the next tokens, and the new state.
+      step: `step(state, tokens, place)` returns logits [texts, vocabulary] of the next tokens, and the new
+        state.
       state: arrays [texts, ...].
       first: the tokens that the texts begin with, integers [texts].
       length: the largest number of tokens after that.

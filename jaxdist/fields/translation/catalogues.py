@@ -71,7 +71,7 @@ def translations(catalogue: Catalogue, encoding: str | None = None) -> dict[str,
 
     Args:
       catalogue: see `find`.
-      encoding: of a `.po` file; None: the one that it declares.
+      encoding: of a `.po` file. None means the one that it declares.
 
     Raises:
       Refused: the file is damaged, or the package polib is not installed.

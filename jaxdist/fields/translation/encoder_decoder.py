@@ -158,7 +158,7 @@ class EncoderDecoder(nn.Module):
           source: the texts to read.
           target: the texts to continue.
           source_parts: integers [batch, positions], from 1 on the number of the text in its row, and 0 where
-            there is none; None: a row is a text.
+            there is none. None means a row is a text.
           target_parts: the same for `target`, whose texts belong to those with the same number.
           training: whether to drop a share of the states; needs a key named "dropout".
         """

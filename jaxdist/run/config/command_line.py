@@ -144,7 +144,7 @@ def read_with_config(
 def refuse_command(
     commands: Mapping[str, Callable[..., Any]], word: str, *, program: str, about: str
 ) -> NoReturn:
-    """Refuses an unknown command and lists the known ones; `--help` prints a line on each.
+    """Rejects an unknown command and lists the known ones; `--help` prints a line on each.
 
     Args:
       commands: by name; the help shows the first line of each docstring.

@@ -153,7 +153,7 @@ def _as_recorded(called: Mapping[str, Any], keywords: Mapping[str, Any]) -> dict
 
 
 def _check_values(path: str, called: Mapping[str, Any]) -> None:
-    """Refuses NaN, and values out of range or past the limit for a keyword's name."""
+    """Rejects NaN, and values out of range or past the limit for a keyword's name."""
     for name, value in called.items():
         if isinstance(value, float) and value != value:
             raise Refused(f"{path}: {name}={value} is not a number; --help shows all options")
@@ -164,7 +164,7 @@ def _check_values(path: str, called: Mapping[str, Any]) -> None:
 
 
 def _check_range(path: str, name: str, value: Any) -> None:
-    """Refuses learning rates and momenta out of range, which optax accepts."""
+    """Rejects learning rates and momenta out of range, which optax accepts."""
     number = isinstance(value, int | float) and not isinstance(value, bool)
     if number and name.endswith("learning_rate") and not 0 < value < math.inf:
         raise Refused(f"{path}: {name}={value}: expected more than 0 and finite; write {name}=0.1")
@@ -183,9 +183,9 @@ def read_recorded(
 
     Args:
       folder: the run's folder.
-      config: the config file given by the user. None: the file named in the record, if this user has signed
-        the record and the program in the file has not changed.
-      log: called with a line for the user if modules or versions have changed.
+      config: the config file given by the user. None means the file named in the record, if this user has
+        signed the record and the program in the file has not changed.
+      log: called with a message for the user if modules or versions have changed.
 
     Raises:
       Refused: the folder does not hold a run, its record was not written by this user, the config has changed

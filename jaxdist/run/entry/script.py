@@ -103,7 +103,7 @@ def as_config(experiment: Experiment) -> Config:
     facts = signature(experiment)
 
     def renewed(then: dict[str, Any]) -> dict[str, Any]:
-        """Replaces what earlier releases recorded in another way, if it is right.
+        """Upgrades the facts that earlier releases recorded in another form, if they match this experiment.
 
         They recorded the hash of the whole first batch, and overlooked plain arrays in NNX modules.
         """

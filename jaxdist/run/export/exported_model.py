@@ -81,8 +81,8 @@ class Model:
       merged: the parameters in a model of the type of `like`; None if `jd.load_model` was given none.
       ties: for each further path of a tied parameter, its name in `names` and the name of that path.
       worker: whose personal parameters these are; None means their mean, or that the model has none.
-      head_of: `head_of(worker)` -> that worker's model, or None if the folder does not have it. It is None
-        itself if the caller has chosen a worker, or if there are no personal parameters.
+      head_of: `head_of(worker)` returns that worker's model, or None if the folder does not have it. It is
+        None itself if the caller has chosen a worker, or if there are no personal parameters.
     """
 
     step: int
@@ -330,7 +330,7 @@ def write_model(folder: Path, model: Model) -> int:
 
 
 def check_dtypes(model: Model) -> None:
-    """Refuses a model that a safetensors file cannot hold."""
+    """Rejects a model that a safetensors file cannot hold."""
     for name, x in zip(model.names, model.data, strict=True):
         if str(x.dtype) not in TYPES.values():
             raise Refused(

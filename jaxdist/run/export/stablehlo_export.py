@@ -53,13 +53,11 @@ _WRITTEN: WeakKeyDictionary[Trainer, set[Path]] = WeakKeyDictionary()
 def write_programs(folder: Path, task: Task, trainer: Trainer, state: State) -> bool:
     """Writes what `load_model` needs besides a checkpoint, once for each start of a run.
 
-    A run that goes on may have another `predict` and other names of classes than before, or a state whose
+    A run that continues may have another `predict` and other names of classes than before, or a state whose
     arrays have new names.
 
     Args:
       folder: the run's folder.
-      task: of the run.
-      trainer: of the run.
       state: a state of the run, or its shapes.
 
     Returns:
@@ -156,9 +154,8 @@ def _from_state(
     """A function from a state to a model, as steps or as a program, and the arrays that it reads.
 
     Args:
-      trainer: of the run.
       params: the shapes of the model.
-      read: `read(spec, mesh, state, *indices)` -> a model.
+      read: `read(spec, mesh, state, *indices)` returns a model.
       indices: the number of int32 scalars that it takes; the result takes them after the arrays.
     """
     mesh = default_mesh(trainer.workers, [host_device()])

@@ -1,4 +1,4 @@
-"""The mean displacement of an outer step, which several jobs exchange through a folder."""
+"""The mean model delta of an outer step, which several sites exchange through a folder."""
 
 import concurrent.futures
 import contextlib
@@ -26,19 +26,19 @@ from jaxdist.run.joint.outer_programs import Message, OuterPrograms
 from jaxdist.storage import manifest, transfers
 from jaxdist.type_aliases import Log, PyTree
 
-Place = tuple[int, int]  # of a message: its job, and the round for which it was written
+Place = tuple[int, int]  # The site that wrote a message, and its round.
 
-TIMED_SNAPSHOTS = 8  # rounds of a time from one stored outer state to the next
+TIMED_SNAPSHOTS = 8  # With timed rounds, an outer state is stored once in so many rounds.
 
 
 class Rounds(NamedTuple):
-    """How the rounds of several jobs are counted, the same in all of them.
+    """The schedule of the rounds, which is the same at all sites.
 
     Attributes:
       period: the steps of a round, which ends with an outer step.
-      steps: of the training.
+      steps: the steps of the whole training.
       snapshots: rounds from one stored outer state to the next.
-      is_timed: whether a round lasts a time instead.
+      is_timed: whether a round ends after a time instead of after `period` steps.
     """
 
     period: int
@@ -66,14 +66,14 @@ def rounds_of(experiment: Experiment) -> Rounds:
 
 
 class Job(NamedTuple):
-    """A job among others.
+    """Everything that a site needs for its outer steps.
 
     Attributes:
-      joint: its place.
-      shared: the folder that the jobs share.
-      checkpoints: the folder of those of this run.
-      counted: the rounds.
-      programs: of its outer steps.
+      joint: the settings, with the number of this site.
+      shared: the folder that the sites share.
+      checkpoints: the checkpoint folder of this run.
+      counted: the schedule of the rounds.
+      programs: the jitted parts of an outer step.
       context: the log and the watchdog of the run, with the lock of this site in the shared folder.
     """
 
@@ -86,16 +86,18 @@ class Job(NamedTuple):
 
 
 class Contribution(NamedTuple):
-    """What this job contributes to a round, and what it has read meanwhile.
+    """What this site contributes to a round, and what it has read meanwhile.
 
     Attributes:
       like: the shapes of its message.
-      stamp: of its message.
-      written: the bytes that were written; 0 if the round has begun without them, or with an earlier message
-        of this job, which counts.
-      means: the messages that need not be read, with their stamps. Clear it to free their memory.
-      error: of compression, for the next message; None without feedback, or if nothing was written.
-      seconds: that it took to write it.
+      stamp: the metadata of its message.
+      written: the bytes written. It is 0 if the round has started without this site, or counts an earlier
+        message of it.
+      means: the messages that are in memory already, with their metadata. Clearing the dict frees that
+        memory.
+      error: the residual of error feedback for the next message; None without feedback, or if nothing was
+        written.
+      seconds: how long the writing took.
     """
 
     like: Message
@@ -107,28 +109,27 @@ class Contribution(NamedTuple):
 
 
 def by_first(others: Exchange, function: Callable[[], Any]) -> Any:
-    """The result of a function, JSON, that only the first process calls."""
+    """Calls a function in process 0 only, and broadcasts its result, which must be JSON."""
     return others.announce(function() if coordinator.is_first() else None)
 
 
 def contribute(
     job: Job, number: int, state: State, others: Exchange, *, stamp: Stamp, error: PyTree
 ) -> Contribution:
-    """Writes the mean displacement of this job's workers, unless the round can do without it.
+    """Writes the mean model delta of this site's workers, unless the round no longer needs it.
 
-    After a restart the round may be over, or may have a message of this job already. One that is damaged is
-    written again: nobody else can.
+    After a restart the round may be over, or may have a message of this site already. If that message is
+    damaged, it is written again, because no other site can repair it.
 
     Args:
-      job: this job.
-      number: of the round.
-      state: at its end.
+      number: the number of the round.
+      state: the state at the end of the round.
       others: exchanges values with the other processes.
-      stamp: of the round; what is known only here is added.
-      error: of the `Contribution` before.
+      stamp: the metadata of the message, which this function completes.
+      error: the residual of the previous `Contribution`.
 
     Raises:
-      NotFinite: the displacement is not finite. Nothing was written.
+      NotFinite: the model delta is not finite. Nothing was written.
     """
     message, finite, error = job.programs.message(state, error)
     if not bool(finite):
@@ -142,7 +143,8 @@ def contribute(
         return Contribution(like, means[mine, number][1], 0, means)
     if is_needless:
         return Contribution(like, stamp, 0, {})
-    saved = _saved(job) if job.joint.is_lockstep else number - 1  # which repeats no round
+    # Only a site in lockstep repeats rounds after a kill.
+    saved = _saved(job) if job.joint.is_lockstep else number - 1
     stamp = stamp._replace(saved=saved, size_bytes=size_of(message), time=time.time())
     ready, folder = messages.ready(message, stamp), message_metadata.message_folder(mine)
     with concurrent.futures.ThreadPoolExecutor(1, "message") as pool:
@@ -155,7 +157,8 @@ def contribute(
             assert_lock_held=job.context.assert_lock_held,
             heartbeat=job.context.heartbeat,
         )
-        # A link carries both directions at once. Only one message, because it takes memory.
+        # A link carries both directions at once, so one message is read during the upload. More would take
+        # too much memory.
         means = (
             {} if other is None else _read_early(job, (other, number), like._replace(schedules=[]))
         )
@@ -165,7 +168,7 @@ def contribute(
 
 
 def _so_far(job: Job, number: int) -> tuple[bool, bool, int | None]:
-    """Whether a round has no use for a message of this job, whether it has one, and who else has sent one."""
+    """Whether the round needs no message of this site, whether it has one, and who else has sent one."""
     mine, counting = job.joint.job, neighbors.weights(job.joint, number, last=job.counted.last)
     jobs = [mine, *[x for x in counting if x != mine][:2]]
     heads = (
@@ -175,14 +178,14 @@ def _so_far(job: Job, number: int) -> tuple[bool, bool, int | None]:
     chosen, *sent = transfers.together(partial(rounds.read, job.shared, number), *heads)
     if job.joint.is_lockstep:
         is_needless = chosen is not None and mine not in chosen.jobs
-    else:  # other steps must not replace those that have counted
+    else:  # A message that has counted must not be replaced by one from other steps.
         is_needless = bool(chosen and chosen.counted and chosen.counted[mine] >= number)
     other = next((x for x, stamp in zip(jobs[1:], sent[1:], strict=True) if stamp), None)
     return is_needless, sent[0] is not None, other
 
 
 def _saved(job: Job) -> int:
-    """The round from which this job would go on after a kill, or one before it."""
+    """The round from which this site would resume after a kill, or an earlier one."""
     steps = manifest.saved(job.checkpoints) if coordinator.is_first() else []
     return max([0, *steps]) // job.counted.period
 
@@ -196,16 +199,16 @@ def _read(job: Job, place: Place, like: Message) -> tuple[PyTree, Stamp]:
 
 
 def _read_early(job: Job, place: Place, like: Message) -> dict[Place, tuple[PyTree, Stamp]]:
-    with contextlib.suppress(Refused):  # it is read again if it counts
+    with contextlib.suppress(Refused):  # The message is read again if it counts.
         return {place: _read(job, place, like)}
     return {}
 
 
 class Total(NamedTuple):
-    """What the members of a round have contributed.
+    """The weighted sum of the messages of a round.
 
     Attributes:
-      sum: weighted, in their order.
+      sum: added up in the order of the sites, so that all get the same bits.
       weight: the sum of their weights.
       read: the bytes of the messages that were read for it.
       jobs: the members that have started from the same outer parameters.
@@ -225,12 +228,13 @@ class Fault(NamedTuple):
 
 
 class Decision(NamedTuple):
-    """The end of the wait for a round.
+    """The result of waiting for a round.
 
     Attributes:
-      chosen: the round.
-      total: of its messages, if this job has proposed the same ones; else None.
-      after: a moment of `time.monotonic` at which it was not decided yet; -inf if this job came later.
+      chosen: the round that was decided.
+      total: the sum of its messages, if this site has proposed the same ones; otherwise None.
+      after: a `time.monotonic` at which the round was still undecided; -inf if this site arrived after the
+        decision.
     """
 
     chosen: Round
@@ -248,12 +252,13 @@ def wait(
     due: float,
     verifies: bool,
 ) -> Decision | Fault | None:
-    """Waits until a round is decided; None if the user stops this job before. See `Quorum` for `due`.
+    """Waits until a round is decided, and returns None if this site is stopped first. See `Quorum` for `due`.
 
-    All processes look at the same time whether to stop, as `signals.stop_requested` needs it.
+    All processes check for a stop request at the same time, because `signals.stop_requested` is a collective.
 
-    If this job `verifies`, it reads its own message back before it decides, and returns the `Fault` of that.
-    It does so only if it has waited longer than the writing took, because then it has the time to spare.
+    With `verifies`, the site reads its own message back before it decides the round, and returns a `Fault` if
+    it is damaged. It does so only after waiting longer than the writing took, because then it has time to
+    spare.
     """
 
     def log(line: str) -> None:
@@ -324,7 +329,7 @@ def _has_same_mean(chosen: Round, other: Round) -> bool:
 
 
 def total_of(job: Job, number: int, chosen: Round, given: Contribution) -> Total | Fault:
-    """What the members of a round that count for this job have contributed."""
+    """Reads and sums the messages of a round that count for this site."""
     like, total, read, previous = given.like._replace(schedules=[]), None, 0, -1
     weights = _weights(job, number, chosen)
     tokens = {(x.job, x.number): x.token for x in chosen.delivered()}
@@ -339,21 +344,22 @@ def total_of(job: Job, number: int, chosen: Round, given: Contribution) -> Total
             return Fault(
                 place, f"site {place[0]} has written its message for round {place[1]} again"
             )
-        # The same for all who read it. Whoever has decided a quorum has looked already.
+        # All readers reach the same verdict. With a quorum, the site that decided the round has checked this
+        # already.
         if not chosen.deliveries and not rounds.same(stamp.version, chosen.before):
             left = [other for other in chosen.jobs if other != place[0]]
             return total_of(job, number, chosen._replace(jobs=left), given)
         read += 0 if is_mine and given.written else size_of(mean)
         total = job.programs.add(total, mean, weight, is_same_site=place[0] == previous)
         previous, mean, known = place[0], None, None
-        jax.block_until_ready(total)  # the next message takes the memory of this one
+        jax.block_until_ready(total)  # The next message needs the memory of this one.
     return Total(total, sum(weights.values()), read, chosen.jobs)
 
 
 def _weights(job: Job, number: int, chosen: Round) -> dict[Place, float]:
-    """The weights of the messages of a round, in the order of their jobs."""
+    """The weights of the messages of a round, in the order of their sites."""
     if deliveries := chosen.delivered():
-        # If no job has taken a step, all displacements are zero, and so is their mean.
+        # If no site has taken a step, all model deltas are zero, and so is their mean.
         is_idle = not any(x.weight for x in deliveries)
         return {(x.job, x.number): x.weight + is_idle for x in deliveries if x.weight or is_idle}
     weights = neighbors.weights_of_members(job.joint, number, chosen.jobs, last=job.counted.last)

@@ -1,6 +1,7 @@
 """Compares the arrays that sites do not exchange: initial and frozen weights, and plain NNX arrays.
 
-Other devices may draw them with other last digits, so each is reduced to a few numbers on the devices.
+Other devices may initialize them with other last digits, so each array is reduced on the devices to a sketch
+of a few numbers, which is compared with a tolerance.
 """
 
 import math
@@ -16,13 +17,16 @@ from jaxdist.features.partition import SharedEntries
 from jaxdist.keys import is_key
 from jaxdist.processes.global_arrays import whole_array
 
-SAME = 1e-4  # the difference of two sketches, relative to the norm of the array
+SAME = 1e-4  # The tolerance for two sketches, relative to the norm of the array.
 
 Sketches = Mapping[str, Sequence[float]]
 
 
 def sketches_of(state: State, *, is_initial: bool) -> dict[str, list[float]]:
-    """The sketch of each untrained array by its path. A loss may change plain ones, so the first count."""
+    """Sketches each untrained array, by its path.
+
+    A loss may change plain arrays, so only initial ones count.
+    """
     if not isinstance(state.shared, SharedEntries):
         return {}
     layout = state.shared.layout
@@ -63,11 +67,11 @@ def differing(known: Sketches, mine: Sketches, *, same: float = SAME) -> list[st
 
 
 def _numbers(x: jax.Array, has_workers: bool) -> jax.Array:
-    """The largest finite number, and in that unit the norm and two sums with pseudorandom factors."""
+    """The largest finite magnitude and, in units of it, the norm and two pseudorandom projections."""
     x = x[0] if has_workers else x
     x = (x.real + x.imag if jnp.iscomplexobj(x) else x).astype(jnp.float32)
     scale = jnp.where(jnp.isfinite(x), jnp.abs(x), 0).max()
-    # XLA divides by multiplying with the inverse, which is zero for the largest numbers.
+    # XLA divides by multiplying with the reciprocal, which underflows to zero for the largest floats.
     root = jnp.sqrt(jnp.where(scale > 0, scale, 1))
     x = jax.lax.optimization_barrier(x / root) / root
     x = jnp.nan_to_num(x, nan=3, posinf=2, neginf=-2)

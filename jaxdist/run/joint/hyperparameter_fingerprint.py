@@ -19,12 +19,12 @@ from jaxdist.run.record import digests
 
 
 def rule_numbers(trainer: Trainer, programs: OuterPrograms, state: State) -> list[float]:
-    """All numbers in the programs of the local and the outer rule, sorted, on any number of devices.
+    """The sorted constants in the jaxprs of the inner and outer optimizers, independent of the devices.
 
     Args:
-      trainer: of a method with an `outer_step`.
-      programs: of its outer steps.
-      state: of the trainer, or its shapes.
+      trainer: its algorithm must have an `outer_step`.
+      programs: the jitted parts of the outer step.
+      state: a state of the trainer, or its shapes.
     """
     over_workers = program.mapping(trainer.spec, trainer.mesh)
     mean = jax.eval_shape(programs.message, state)[0].mean
@@ -35,12 +35,14 @@ def rule_numbers(trainer: Trainer, programs: OuterPrograms, state: State) -> lis
     )
     numbers = (x for x in constants_in(traced) if np.ndim(x) == 0)
     floats = (x for x in numbers if jnp.issubdtype(jnp.result_type(x), jnp.floating))
-    # NaN, which some optimizers have as a placeholder, is unequal to itself.
+    # Some optimizers use NaN as a placeholder, and NaN would be unequal to itself.
     return sorted({float(f"{float(x):.6g}") for x in floats if not math.isnan(x)})
 
 
 def formulas(trainer: Trainer, state: State) -> dict[str, str]:
-    """The digests of what the optimizers compute, by their names; they also show the role of each number.
+    """Digests of what each optimizer computes.
+
+    Unlike the sorted constants, they notice swapped hyperparameters.
 
     They are traced for one device and the first site, so that they are the same at every site.
     """
@@ -59,7 +61,7 @@ def formulas(trainer: Trainer, state: State) -> dict[str, str]:
     try:
         init, update = _local(trainer, over_workers, params, shapes)
         step = jax.make_jaxpr(over_workers(outer_step, (program.ROOMS,), 0))(shapes)
-    except NotImplementedError:  # an operation that cannot be mapped over the workers of one device
+    except NotImplementedError:  # Some operations cannot be mapped over the workers of one device.
         return {}
     traced = {"local optimizer": update, "outer optimizer": step, "initial state": init}
     return {name: digests.of_program(x) for name, x in traced.items()}

@@ -39,7 +39,7 @@ def agree(joint: Joint, config: Config, context: RunContext) -> Config:
 
 
 def _known(joint: Joint, folder: Path) -> summaries.Agreed | None:
-    """The summaries of the training; None if there are none yet, and empty if it has begun without."""
+    """The agreed summaries; None if there are none yet, and empty if the training has started without any."""
     stored = site_experiment.stored(folder)
     if stored or paths.exists(folder / run_folder.RECORD):
         return stored
@@ -48,7 +48,10 @@ def _known(joint: Joint, folder: Path) -> summaries.Agreed | None:
 
 
 def _exchanged(experiment: Experiment, joint: Joint, context: RunContext) -> summaries.Agreed:
-    """The summaries of the sites that come in time. Nothing is agreed unless an encoding fits them."""
+    """Exchanges summaries with the sites that arrive in time.
+
+    They are only agreed if one encoding fits them all.
+    """
     heartbeat = context.heartbeat
     _by_first(heartbeat, lambda: agreement.begin(joint.root, joint.key).training)
     shared, current = shared_of(joint), [heartbeat]
@@ -85,7 +88,7 @@ def _exchanged(experiment: Experiment, joint: Joint, context: RunContext) -> sum
 def _by_first(
     heartbeat: Callable[[], None], function: Callable[[], Any], tells: list[Any] | None = None
 ) -> Any:
-    """The result of a function of the first process, or its `Refused`; `tells` gets its progress report."""
+    """Broadcasts the result or the `Refused` of a function of process 0. `tells` receives its heartbeat."""
     others, result, refused = keepalive.exchange("inputs", heartbeat), None, None
     others.collect(None)
     if tells is not None:

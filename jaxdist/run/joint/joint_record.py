@@ -1,4 +1,4 @@
-"""Compares the experiment of a job with those of the other jobs that train the same model."""
+"""Compares the experiment of a site with those of the other sites that train the same model."""
 
 import math
 import os
@@ -30,14 +30,14 @@ from jaxdist.run.record import digests
 from jaxdist.run.record.as_json import shapes_text
 from jaxdist.storage import home
 
-# The norm of the first parameters. Other devices may draw them with other last digits.
+# The norm of the initial parameters, and its tolerance: other devices may draw other last digits.
 NORM, SAME = "norm", 1e-3
 FIXED, INITIAL = "frozen and plain arrays", "initial arrays"
-SAME_ARRAY = 1e-2  # for the sketch of an initial array
+SAME_ARRAY = 1e-2  # The tolerance for the sketch of an initial array.
 
 
 def shared_of(joint: Joint) -> Shared:
-    """The folder of the jobs with their key; all processes call this function.
+    """Opens the shared folder with its key. All processes call this function.
 
     Raises:
       Refused: a process has no key or a wrong one.
@@ -52,12 +52,11 @@ def shared_of(joint: Joint) -> Shared:
 
 
 def check(experiment: Experiment, params: Any, folder: Path, *, is_new: bool) -> None:
-    """Refuses a folder in which other jobs train another experiment, or another model; writes nothing.
+    """Rejects a folder in which other sites train another experiment, or another model; writes nothing.
 
     Args:
-      experiment: the share of this job.
+      experiment: the share of the experiment that this site trains.
       params: the shapes of the trained parameters.
-      folder: of the run.
       is_new: whether the run has not begun yet; only the first process has to know it.
 
     Raises:
@@ -83,20 +82,18 @@ def write(
     begins: bool,
     position: Position,
 ) -> None:
-    """Records the experiment in the folder of the jobs if this one is the first; else compares again.
+    """Records the experiment in the shared folder if this site is the first, and otherwise compares it again.
 
     Args:
-      experiment: the share of this job.
+      experiment: the share of the experiment that this site trains.
       params: the shapes of the trained parameters.
-      trainer: of the run.
-      state: that with which the run begins.
-      folder: of the run.
-      begins: whether that state is from no checkpoint of this run.
-      position: of that state.
+      state: the state that the run starts from.
+      begins: whether that state is new, and not from a checkpoint of this run.
+      position: the round that the state is in.
 
     Raises:
-      Refused: see `check`; or a job that begins anew has other parameters than the first one had, or some
-        option refuses jobs.
+      Refused: for the reasons of `check`, or a new site has other initial parameters than the first one had,
+        or an option cannot be combined with `jd.Joint`.
     """
     joint, outer = experiment.joint, experiment.algorithm.outer_step
     if joint is None or outer is None:
@@ -107,7 +104,8 @@ def write(
     more |= _initial(trainer, state) if begins else {}
 
     def record(joint: Joint, facts: dict[str, Any]) -> None:
-        # Other versions may compute the same with other numbers, and have another name for them.
+        # Other versions of JAX or optax may compute the same with other constants, so each version has its
+        # own entry.
         versions = f"JAX {jax.__version__} and optax {optax.__version__}"
         numbers = rule_numbers(trainer, outer_programs(trainer, by_mean=True), state)
         facts |= {f"{agreement.NUMBERS} of {versions}": numbers}
@@ -116,7 +114,8 @@ def write(
             facts[f"{agreement.FORMULA}{name}, traced by {tracing}"] = digest
         root, key = joint.root, joint.key
         may_extend = agreement.belongs(root, folder)
-        # Once before the training is extended, and again because another site may be faster.
+        # The arrays are compared before the training is extended, and again because another site may have
+        # written first.
         _compare_arrays(root, agreement.opened(root, key)[1], more)
         _compare_arrays(
             root, agreement.record(root, facts, more=more, key=key, may_extend=may_extend), more
@@ -130,7 +129,7 @@ def write(
 
 
 def _compare_arrays(root: Path, known: dict[str, Any], mine: dict[str, Any]) -> None:
-    """Refuses a job whose first parameters or fixed arrays differ from those of the first job."""
+    """Rejects a site whose initial parameters or fixed arrays differ from those of the first site."""
     cure = "start all sites with the same seed, the same files and the same --init-from"
     if NORM in known and NORM in mine and not math.isclose(mine[NORM], known[NORM], rel_tol=SAME):
         raise Refused(
@@ -160,7 +159,7 @@ def _initial(trainer: Trainer, state: State) -> dict[str, Any]:
     """The norm of the trained parameters of all workers, and the sketch of each of their arrays."""
     names: list[str] = []
 
-    @jax.jit  # one program, because a large model has no room for a copy of its parameters
+    @jax.jit  # One program, because a large model has no room for a copy of its parameters.
     def numbers(state: State) -> tuple[jax.Array, jax.Array]:
         params = trainer.programs.gradient_at(state)
         leaves = jax.tree.leaves_with_path(params)
@@ -175,7 +174,7 @@ def _initial(trainer: Trainer, state: State) -> dict[str, Any]:
 def _by_first(
     experiment: Experiment, params: Any, function: Callable[[Joint, dict[str, Any]], Any]
 ) -> None:
-    """Calls a function with the facts that must be equal in all jobs, in the first process."""
+    """In process 0, calls a function with the facts that must be equal at all sites."""
     joint = experiment.joint
     if joint is None:
         return
@@ -191,7 +190,7 @@ def _by_first(
             "decay of the EMA": experiment.algorithm.features.decay,
             agreement.STEPS: experiment.steps,
             "seed": experiment.seed,
-            # Before the parameters, whose shapes follow from it.
+            # The meaning is compared before the parameters, because their shapes follow from it.
             **{f"{agreement.MEANING}{name}": x for name, x in meaning.items()},
             "parameters": shapes_text(params),
             "compressor": repr(joint.compressor),

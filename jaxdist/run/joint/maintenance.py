@@ -1,4 +1,4 @@
-"""What a site does in the shared folder while it trains on: stores outer states, and removes old files."""
+"""The background work of a site in the shared folder: it stores outer states and removes old files."""
 
 import concurrent.futures
 import contextlib
@@ -12,22 +12,22 @@ from jaxdist.run.joint.cross_site_mean import Job
 
 
 class Upkeep:
-    """Does one task of each kind at a time in a thread; its error is raised by the next one, or by `wait`."""
+    """Runs one task of each kind at a time in a thread. The next task, or `wait`, raises its error."""
 
     def __init__(self, job: Job, pool: concurrent.futures.Executor) -> None:
         self._job, self._pool = job, pool
         self._running: dict[str, concurrent.futures.Future[None]] = {}
 
     def wait(self, *kinds: str) -> None:
-        """Returns when the tasks of some kinds are done, or those of all."""
+        """Waits for the tasks of these kinds, or for all tasks."""
         for kind in kinds or [*self._running]:
             if task := self._running.pop(kind, None):
                 task.result()
 
     def store(self, number: int, outer_state: Callable[[], Any], version: str) -> None:
-        """Stores `outer_state()` as that after a round."""
+        """Stores `outer_state()` as the snapshot after a round."""
         job, folder = self._job, message_metadata.snapshot_folder(self._job.joint.job)
-        self.wait("snapshot")  # so that there is one copy at a time
+        self.wait("snapshot")  # The host holds only one copy at a time.
         ready = messages.ready(outer_state(), Stamp(version, number))
         self._running["snapshot"] = self._pool.submit(
             messages.write,
@@ -40,8 +40,8 @@ class Upkeep:
         )
 
     def tidy(self, number: int) -> None:
-        """Now and then removes the files that nobody needs after a round that is decided."""
-        # To look what the others have saved costs requests to a store.
+        """Periodically removes the files that no site needs any more."""
+        # Finding out what the others have saved costs requests to an object store.
         if coordinator.is_first() and number % max(self._job.counted.snapshots // 3, 1) == 0:
             self.wait("tidy")
             self._running["tidy"] = self._pool.submit(_remove_old, self._job, number)
@@ -49,7 +49,7 @@ class Upkeep:
 
 @contextlib.contextmanager
 def in_background(job: Job) -> Iterator[Upkeep]:
-    """The upkeep of a site during the `with` block; all of it is done when the block ends."""
+    """Runs the background work of a site. All of it is done when the `with` block ends."""
     pool = concurrent.futures.ThreadPoolExecutor(2, "upkeep")
     try:
         upkeep = Upkeep(job, pool)
@@ -63,7 +63,7 @@ def in_background(job: Job) -> Iterator[Upkeep]:
 def _remove_old(job: Job, number: int) -> None:
     shared, folder = job.shared, message_metadata.message_folder(job.joint.job)
     readers = neighbors.readers(job.joint)
-    snapshot = number - 1  # of a graph only the newest messages matter to a job that was away
+    snapshot = number - 1  # With gossip, a returning site needs only the newest messages.
     if job.joint.topology is None:
         stored = messages.snapshots(shared, most=number)
         valid = (n for n, by in stored if messages.is_stored(shared, by, n))
@@ -75,9 +75,11 @@ def _remove_old(job: Job, number: int) -> None:
             assert_lock_held=job.context.assert_lock_held,
         )
     oldest = messages.oldest_needed(shared, number, readers=readers, snapshot=snapshot)
-    # Others than the readers may have saved less, and a round has few bytes.
+    # Sites that do not read these messages may have older checkpoints, and the file of a round is small, so
+    # it stays longer.
     rounds.forget(shared, oldest - job.counted.snapshots)
-    if not job.joint.is_lockstep:  # the last two before it may have been late, and count since then
+    # The two previous messages may have been late, and count in later rounds.
+    if not job.joint.is_lockstep:
         oldest = min(
             [oldest, *[x for x in message_metadata.stored(shared, folder) if x < oldest][-2:]]
         )

@@ -1,4 +1,4 @@
-"""The jitted programs of an outer step whose mean comes from several jobs; see `OuterStep`."""
+"""The jitted programs of an outer step whose mean comes from several sites; see `OuterStep`."""
 
 from collections.abc import Callable
 from functools import partial
@@ -23,15 +23,16 @@ from jaxdist.reduction import robust, shards
 from jaxdist.reduction.robust_sharded import combined
 from jaxdist.type_aliases import PyTree
 
-# Messages and outer states that have values beside those of the algorithm, which are no changes.
+# The keys of values that travel with the model delta but are not differences themselves, such as batch
+# statistics.
 WITH_VALUES = WithStatistics, WithAverages
 
 
 class Message(NamedTuple):
-    """What a job contributes to an outer step.
+    """What a site contributes to an outer step.
 
     Attributes:
-      mean: of the displacements of its workers, compressed if the jobs compress it.
+      mean: the mean model delta of the site's workers, compressed if the sites use a compressor.
       schedules: `OuterStep.schedules` of each worker, leaves `[workers]`.
     """
 
@@ -43,20 +44,21 @@ class OuterPrograms(NamedTuple):
     """The parts of an outer step; each compiles at its first call.
 
     Attributes:
-      message: `message(state, error=None)` -> the `Message` of this job, whether all its numbers are finite,
-        and the `error` of compression for the next one, None without feedback. Call it before the others:
-        they need its shapes.
-      add: `add(total, mean, weight=1.0, is_same_site=False)` -> the sum with the weighted `mean` of a
+      message: `message(state, error=None)` returns the `Message` of this site, whether it is finite, and the
+        residual of error feedback (None without feedback). It must be traced before the other programs, which
+        need its shapes.
+      add: `add(total, mean, weight=1.0, is_same_site=False)` returns the sum with the weighted `mean` of a
         message; donates `total`, which may be None. With a reducer `total` is a list with one vote for each
         site instead, and a message of the same site as the one before is merged with that.
-      take: `take(state, total, weight, step=None)` -> the state after the outer step along `total / weight`;
-        donates `state`. `step` is that of the training, if it is not that of the state.
-      agreed: `agreed(state)` -> what all workers have in common after an outer step.
-      follow: `follow(agreed, total, weight, step)` -> the same after an outer step that this job has missed.
-      rejoin: `rejoin(state, agreed, schedules, step)` -> the state of a job that comes back at `step`;
+      take: `take(state, total, weight, step=None)` returns the state after the outer step along `total /
+        weight`; donates `state`. `step` is that of the training, if it is not that of the state.
+      agreed: `agreed(state)` returns what all workers have in common after an outer step.
+      follow: `follow(agreed, total, weight, step)` returns the same after an outer step that this site has
+        missed.
+      rejoin: `rejoin(state, agreed, schedules, step)` returns the state of a site that comes back at `step`;
         donates `state`.
-      schedules: `schedules(state)` -> those of its `Message`.
-      skip: `skip(state, schedules, step)` -> the same state at a later step; donates `state`.
+      schedules: `schedules(state)` returns the states of the schedules, as in a `Message`.
+      skip: `skip(state, schedules, step)` returns the same state at a later step; donates `state`.
     """
 
     message: Callable[..., tuple[Message, jax.Array, PyTree]]
@@ -70,12 +72,12 @@ class OuterPrograms(NamedTuple):
 
 
 class Layout(NamedTuple):
-    """Where the arrays of an outer step are.
+    """The shardings of the arrays of an outer step.
 
     Attributes:
-      of_state: `of_state(state)` -> the shardings that the state keeps; (): a worker has one device, and XLA
-        keeps them.
-      shared: `shared(tree)` -> what all workers have in common, split over the devices of a worker.
+      of_state: `of_state(state)` returns the shardings that the state keeps. It returns () if each worker has
+        one device, because XLA then keeps them by itself.
+      shared: `shared(tree)` shards a value that all workers share over the devices of a worker.
     """
 
     of_state: Callable[[State], tuple[NamedSharding, ...]]
@@ -88,9 +90,8 @@ def outer_programs(
     """The programs of a trainer whose algorithm has an `outer_step`.
 
     Args:
-      trainer: of the run.
-      compressor: compresses the mean displacement of each job.
-      by_mean: whether to leave out the method's reducer.
+      compressor: compresses the mean model delta of each site.
+      by_mean: whether to use a plain mean in place of the algorithm's reducer.
 
     Raises:
       Refused: the algorithm has no outer step.
@@ -148,7 +149,10 @@ def outer_programs(
 def _guarded(
     plain: OuterPrograms, rule: reduction.Robust, over_workers: Callable[..., Any]
 ) -> OuterPrograms:
-    """The programs with a robust rule in place of the mean; each worker keeps its share of every message."""
+    """The programs with a robust aggregator in place of the mean.
+
+    Each worker holds its shard of every message.
+    """
     share = jax.jit(over_workers(shards.share, (None,), 0))
 
     def of_worker(each: list[PyTree], weights: jax.Array, agreed: PyTree) -> PyTree:
@@ -157,7 +161,7 @@ def _guarded(
             return of_worker(each, weights, agreed.algorithm)
         if not isinstance(agreed, WITH_VALUES):
             return combined(rule, stacked, weights, agreed.params, agreed.residual)
-        # Statistics are no changes, so that no norm bounds them.
+        # Statistics are values and not deltas, so norm clipping does not apply to them.
         statistics = combined(robust.median(), stacked.statistics, weights, agreed.statistics, ())
         return type(agreed)(
             of_worker([x.algorithm for x in each], weights, agreed.algorithm), statistics
@@ -205,7 +209,7 @@ def _layout(trainer: Trainer) -> Layout:
 
 
 def _of_changes(function: Callable[..., PyTree], mean: PyTree, *like: PyTree) -> PyTree:
-    """Applies a function to the displacement in a mean; statistics are no changes, and stay exact."""
+    """Applies a function to the model delta in a message. Statistics are not deltas, and stay exact."""
     if not isinstance(mean, WITH_VALUES):
         return function(mean, *like)
     inside = (x.algorithm for x in like)
@@ -226,7 +230,7 @@ def _messages(
     """`message` and `add` of `OuterPrograms`."""
     spec, outer = trainer.spec, trainer.algorithm.outer_step
     over_workers = program.mapping(spec, trainer.mesh)
-    shapes: list[PyTree] = []  # of the displacement, which a payload does not tell
+    shapes: list[PyTree] = []  # A compressed payload does not carry the shapes of the model delta.
     compressor = how.compressor if isinstance(how, Feedback) else how
 
     def of_worker(state: State) -> tuple[PyTree, list[jax.Array]]:
@@ -244,7 +248,7 @@ def _messages(
         if isinstance(how, Feedback) and error is not None:
             decay = how.decay
             mean = _of_changes(lambda x, e: optax.tree.add_scale(x, decay, e), mean, error)
-        # The same at every start of this job, and different in each job.
+        # The key is the same after a restart, and differs between sites.
         key = jax.random.fold_in(keys.key(spec.seed), state.step)
         key = jax.random.fold_in(jax.random.fold_in(key, UPDATE), spec.first)
         payload = _of_changes(partial(encode_leaves, compressor, key), mean)
@@ -257,7 +261,7 @@ def _messages(
         return layout.shared(optax.tree.zeros_like(jax.eval_shape(encoded, state, None)[2]))
 
     def message(state: State, error: PyTree = None) -> tuple[Message, jax.Array, PyTree]:
-        # With None the second round would compile the compressor again, and be late.
+        # A residual of None would make the second round compile the compressor again, and be late.
         is_first = error is None and isinstance(how, Feedback)
         return encoded(state, no_error(state) if is_first else error)
 

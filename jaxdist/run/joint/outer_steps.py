@@ -1,4 +1,4 @@
-"""Takes the outer steps of a run together with other jobs; see `jd.Joint`."""
+"""Takes the outer steps of a run together with other sites; see `jd.Joint`."""
 
 import contextlib
 import math
@@ -33,15 +33,16 @@ from jaxdist.run.joint.round_timer import RoundStart, RoundTimer, part_of_round
 from jaxdist.run.joint.site_share import SiteShare
 from jaxdist.run.loop.hooks import HookResult, StopRequested
 
-ADVICE_SECONDS = 120.0  # of waiting for an outer state, until the user hears what to do if all wait
+# After waiting this long for an outer state, the site tells the user how to resolve a deadlock.
+ADVICE_SECONDS = 120.0
 
 
 class OuterSteps:
-    """The outer steps that a run takes together with other jobs.
+    """The outer steps that a run takes together with other sites.
 
     Attributes:
-      position: where the run is between them, for its checkpoints.
-      last: the last round of the training and the state after it; None before that.
+      position: the current round, which checkpoints store.
+      last: the last round of the training and the state after it; None until it is reached.
     """
 
     def __init__(self, job: Job, upkeep: Upkeep, position: Position, examples: int) -> None:
@@ -49,8 +50,9 @@ class OuterSteps:
         self.last: tuple[int, State] | None = None
         self._job, self._upkeep, self._examples = job, upkeep, examples
         self._present = {*range(job.joint.jobs)}
-        self._error = None  # of compression
-        self._writing = self._waiting = 0.0  # seconds of the outer step before
+        self._error = None  # The residual of error feedback.
+        # The seconds that the previous outer step spent on each.
+        self._writing = self._waiting = 0.0
         self._share = SiteShare(job.joint, None, job.context.log)
         self._start = RoundStart(job.joint.round_seconds or 0.0)
         self._timer = RoundTimer(
@@ -65,12 +67,12 @@ class OuterSteps:
         return step % counted.period == 0
 
     def begin(self, state: State, step: int, stop: StopRequested) -> HookResult:
-        """Takes the outer step at which this job was stopped, or goes on where the others are.
+        """Takes the outer step at which this site was stopped, or catches up with the others.
 
         Args:
-          state: with which the run begins; it is donated.
-          step: of the state.
-          stop: `stop()`: whether the user has stopped this job.
+          state: the state that the run starts from; it is donated.
+          step: the number of steps that the state has taken.
+          stop: returns whether this site has been asked to stop.
         """
         job = self._job
         # The other programs need the shapes of a message.
@@ -92,9 +94,10 @@ class OuterSteps:
         return self._going_on(state, step, stop)
 
     def take(self, state: State, step: int, stop: StopRequested) -> HookResult:
-        """Takes an outer step together with the other jobs; see `begin`."""
+        """Takes an outer step together with the other sites; see `begin`."""
         taken = self._take(state, step, stop)
-        # Its last steps were late for the round of slower jobs: they count in one to which it adds none.
+        # If the last steps of this site were late for the round of slower sites, they count in a further
+        # round, to which it sends nothing new.
         while taken.step == self._job.counted.steps and not (self.last or taken.is_stopped):
             taken = self._take(taken.state, taken.step, stop)._replace(metrics=taken.metrics)
         return taken
@@ -128,7 +131,7 @@ class OuterSteps:
         else:
             after_step = job.counted.step_after(number, chosen)
             state = job.programs.take(state, total.sum, total.weight, after_step)
-            total, decision = total._replace(sum=None), None  # a snapshot needs its memory
+            total, decision = total._replace(sum=None), None  # A snapshot needs this memory.
             result = self._stepped(state, step, stop, chosen, total, given)
         if given.written and not self.last:
             self._upkeep.tidy(number)
@@ -140,7 +143,7 @@ class OuterSteps:
     def _met(
         self, number: int, state: State, stamp: Stamp, stop: StopRequested
     ) -> tuple[Contribution, Decision | None, float]:
-        """Sends the message of a round and waits for its end; also returns when that wait has begun."""
+        """Sends the message of a round and waits for the decision. Also returns when the wait began."""
         job, others, began = self._job, self._exchange("outer step"), None
         while True:
             given = contribute(job, number, state, others, stamp=stamp, error=self._error)
@@ -163,7 +166,7 @@ class OuterSteps:
         total: Total,
         given: Contribution,
     ) -> HookResult:
-        """Goes on with the state after the outer step of a round."""
+        """Finishes a round after its outer step has been applied."""
         job, number = self._job, self.position.round[0] + 1
         members = chosen._replace(jobs=total.jobs).members()
         self._report(step, members, chosen)
@@ -171,7 +174,7 @@ class OuterSteps:
             state, step = recovery.skipped(job, state, number, chosen, given.like), chosen.step
         jax.block_until_ready(state)
         if given.stamp.size_bytes > SMALL_BYTES:
-            host_memory.release()  # that of the messages
+            host_memory.release()  # The messages are no longer needed.
         self._arrive(state, number, step, chosen)
         by = total.jobs[0] if chosen.by < 0 else chosen.by
         self._store(state, number, by, is_asked=bool(chosen.absent))
@@ -181,7 +184,7 @@ class OuterSteps:
         return self._going_on(state, step, stop)._replace(metrics=line)
 
     def _arrive(self, state: State, number: int, step: int, chosen: Round) -> None:
-        """Notes that this job has the outer parameters after a round, and begins the next."""
+        """Notes that this site has the outer parameters after a round, and begins the next."""
         counted = self._job.counted
         self.position = Position(False, chosen.version, (number, step))
         self.last = (number, state) if counted.step_after(number, chosen) == counted.steps else None
@@ -190,7 +193,7 @@ class OuterSteps:
         self._timer.begin(step, spent=spent, part=part_of_round(chosen, counted.steps))
 
     def _check_length(self, number: int, chosen: Round) -> None:
-        """Refuses to go on after the others have passed the last step of this job."""
+        """Raises an error if the others have passed the last step of this site."""
         job = self._job
         if job.counted.step_after(number, chosen) > job.counted.steps:
             steps = agreement.opened(job.shared.root, job.shared.key)[1].get(agreement.STEPS)
@@ -213,13 +216,14 @@ class OuterSteps:
                 return any(n == last and messages.is_stored(job.shared, by, n) for n, by in stored)
 
         if (is_there := by_first(self._exchange("last round"), is_stored)) is None:
-            return  # the user has removed the folder already
+            return  # The user has removed the folder already.
         if not is_there:
             self._save(state, last)
             self._upkeep.wait()
         if coordinator.is_first():
             mine = message_metadata.message_folder(job.joint.job)
-            sent = message_metadata.stored(job.shared, mine)[-1:]  # `jaxdist status` shows it
+            # `jaxdist status` shows the last message, so it stays.
+            sent = message_metadata.stored(job.shared, mine)[-1:]
             newest = min(
                 [last, *(n for n in sent if message_metadata.read_stamp(job.shared, mine, n))]
             )
@@ -234,11 +238,11 @@ class OuterSteps:
 
     def _exchange(self, name: str) -> keepalive.Exchange:
         others = keepalive.exchange(name, self._job.context.heartbeat)
-        others.collect(None)  # forgets the messages of the exchange before
+        others.collect(None)  # This discards the messages of the previous exchange.
         return others
 
     def _going_on(self, state: State, step: int, stop: StopRequested) -> HookResult:
-        """Goes on at this step, or where the others are if they do not wait for this job."""
+        """Continues at this step, or catches up with the others if they are not waiting for this site."""
         job, (_, version, (taken, _)) = self._job, self.position
 
         def is_apart() -> bool:
@@ -256,7 +260,7 @@ class OuterSteps:
     def _rejoined(
         self, state: State, step: int, stop: StopRequested, unreadable: Unreadable = NOTHING
     ) -> HookResult:
-        """Goes on with the model of the others, at their step; waits until that is stored."""
+        """Adopts the model and the step of the others, after waiting until they have stored it."""
         job, position = self._job, self.position
         taken = position.round[0]
         others = self._exchange("rejoin")
@@ -285,7 +289,7 @@ class OuterSteps:
             new = recovery.followed(job, state, way, step=step)
             if isinstance(new, Unreadable):
                 if way.stored_by < 0 and not position.is_due:
-                    # It repeats its steps instead, and with them writes its damaged messages again.
+                    # The site repeats its steps instead, and so writes its damaged messages again.
                     return HookResult(state, step)
                 unreadable = unreadable.and_more(new)
                 continue
@@ -300,7 +304,7 @@ class OuterSteps:
         raise AssertionError("there is always another pause")
 
     def _lead(self, state: State) -> None:
-        """Stores the outer state of this job in a folder that has lost it, so that all go on from it."""
+        """Stores the outer state of this site in a folder that has lost it, so that all continue from it."""
         job, (_, version, (taken, step)) = self._job, self.position
         self._save(state, taken)
         self._upkeep.wait()
@@ -308,7 +312,10 @@ class OuterSteps:
             rounds.decide(job.shared, taken, Round([job.joint.job], version, version, step=step))
 
     def _store(self, state: State, number: int, by: int, *, is_asked: bool) -> None:
-        """Stores the outer state now and then, and for a job that needs it; the job `by` does so."""
+        """Stores the outer state periodically, and when a returning site needs it.
+
+        Only the site `by` does so.
+        """
         joint, counted = self._job.joint, self._job.counted
         is_due = self.last or (
             joint.topology is None and (is_asked or number % counted.snapshots == 0)
@@ -325,9 +332,10 @@ class OuterSteps:
         self._upkeep.store(number, outer_state, version)
 
     def _report(self, step: int, members: set[int], chosen: Round) -> None:
-        """Says which jobs are left out, and which take part again."""
+        """Logs which sites are left out, and which take part again."""
         joint, log = self._job.joint, self._job.context.log
-        ignored = chosen.ignored_jobs() - members  # they have come, and their messages are named
+        # These sites did arrive, and their invalid messages have been logged already.
+        ignored = chosen.ignored_jobs() - members
         if joint.job not in members | ignored:
             log(
                 f"step {step}: the other sites did not wait for this one, which takes their outer step"

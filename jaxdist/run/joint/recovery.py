@@ -1,4 +1,4 @@
-"""Brings a job that was away, or has another model, to the step and the model of the other jobs."""
+"""Lets a site that dropped out, or has another model, catch up with the step and the model of the others."""
 
 import contextlib
 from collections.abc import Mapping
@@ -15,17 +15,17 @@ from jaxdist.joint.shared_folder import Shared
 from jaxdist.run.joint.cross_site_mean import Contribution, Fault, Job, shapes_of, total_of
 from jaxdist.run.joint.outer_programs import Message
 
-Place = tuple[int, int]  # of a stored outer state: its round, and the job that has stored it
+Place = tuple[int, int]  # The round of a snapshot, and the site that stored it.
 
 
 class Way(NamedTuple):
-    """How a job gets to the newest outer parameters.
+    """How a site catches up: it loads an outer state, and replays the outer steps since then.
 
     Attributes:
-      begin: the round after which it begins.
-      stored_by: the job that has stored that outer state; -1: this job has it.
-      rounds: those after that, as `Round`.
-      newest: the newest one.
+      begin: the round after which the replay starts.
+      stored_by: the site that has stored the outer state of that round; -1 if this site has it already.
+      rounds: the rounds to replay, as the fields of `Round`.
+      newest: the newest round.
     """
 
     begin: int
@@ -35,18 +35,18 @@ class Way(NamedTuple):
 
 
 class Unreadable(NamedTuple):
-    """What a job could not read on its way.
+    """The files that a site could not read while it caught up.
 
     Attributes:
       message: the newest round of which a message is damaged or gone.
-      snapshots: stored outer states.
+      snapshots: the stored outer states that are damaged or gone.
     """
 
     message: int = 0
     snapshots: tuple[Place, ...] = ()
 
     def and_more(self, other: "Unreadable") -> "Unreadable":
-        """This and another one."""
+        """The union of both."""
         return Unreadable(max(self.message, other.message), self.snapshots + other.snapshots)
 
 
@@ -54,15 +54,14 @@ NOTHING = Unreadable()
 
 
 def is_apart(job: Job, taken: int, version: str) -> bool:
-    """Whether a job has to leave its own way: others are ahead without it, or have another model.
+    """Whether a site has to catch up, because the others are ahead without it or have another model.
 
-    A killed job that the others still count with repeats its steps, with the same numbers, if all are in
-    lockstep.
+    In lockstep, a killed site that the others still wait for repeats its steps instead, with the same
+    results.
 
     Args:
-      job: this job.
-      taken: the rounds that it has taken.
-      version: of its outer parameters.
+      taken: the number of rounds that the site has taken.
+      version: the version of its outer parameters.
     """
     job.context.assert_lock_held()
     line = _line(job.shared)
@@ -75,29 +74,28 @@ def is_apart(job: Job, taken: int, version: str) -> bool:
 
 
 def is_ahead(job: Job, taken: int) -> bool:
-    """Whether a job has taken rounds that the folder does not know, as after it was replaced by a copy."""
+    """Whether a site has taken rounds that the folder does not know, as after it was replaced by a copy."""
     return taken > max(rounds.decided(job.shared), default=0)
 
 
 def way(job: Job, taken: int, version: str, unreadable: Unreadable) -> Way | None:
-    """How a job gets to the newest outer parameters; None: what is stored is not enough yet.
+    """Plans how a site catches up. Returns None if the shared folder does not hold enough for that yet.
 
-    Other jobs in lockstep are asked to wait for it in the round after that.
+    In lockstep, the other sites are asked to wait for this one in the following round.
 
     Args:
-      job: this job.
-      taken: see `is_apart`.
-      version: see `is_apart`.
-      unreadable: what is of no use.
+      taken: the number of rounds that the site has taken.
+      version: the version of its outer parameters.
+      unreadable: the files that the plan must avoid.
     """
     job.context.assert_lock_held()
     shared, mine, line = job.shared, job.joint.job, _line(job.shared)
-    if not line:  # the others have gone on, and have removed the round that was the newest
+    if not line:  # The others have moved on, and have removed the round that was the newest.
         return None
     newest = max(line)
     begins: list[Place] = [(taken, -1)] if _leads_on(line, taken, version) else []
     if job.joint.topology is not None and newest < job.counted.last:
-        begins = [(newest - 1, -1)]  # an average does not depend on the one before
+        begins = [(newest - 1, -1)]  # A gossip average does not depend on the previous one.
     for number, stored_by in messages.snapshots(shared, most=newest):
         if (number, stored_by) not in unreadable.snapshots and _leads_on(
             line, number, messages.version_of(shared, stored_by, number)
@@ -106,7 +104,8 @@ def way(job: Job, taken: int, version: str, unreadable: Unreadable) -> Way | Non
             break
     begin, stored_by = max(begins, default=(-1, -1))
     if begin < unreadable.message:
-        if mine not in line[newest].absent:  # else the outer state is being stored
+        # Otherwise another site is storing the outer state already.
+        if mine not in line[newest].absent:
             rounds.ask(shared, mine, newest + 2)
         return None
     if job.joint.is_lockstep and mine not in line[newest].jobs:
@@ -126,23 +125,22 @@ def _line(shared: Shared) -> dict[int, Round]:
 
 
 def _leads_on(line: Mapping[int, Round], number: int, version: str) -> bool:
-    """Whether who has these outer parameters after a round can take all rounds since then."""
+    """Whether a site with these outer parameters after a round can replay all rounds since then."""
     later, same_round = line.get(number + 1), line.get(number)
     known = later.before if later else same_round and same_round.version
     return known is not None and rounds.same(known, version)
 
 
 def followed(job: Job, state: State, way: Way, *, step: int) -> State | Unreadable:
-    """The state of this job with the newest outer parameters, at the step of the others.
+    """Carries out a plan, and returns the state with the newest outer parameters, at the step of the others.
 
-    The outer parameters and the state of the outer rule are those of the others, bit for bit on equal
-    devices. The optimizers of this job keep their moments, and take over the schedules of the others.
+    The outer parameters and the state of the outer optimizer become those of the others, bit for bit on equal
+    devices. The inner optimizers keep their moments, and adopt the schedules of the others.
 
     Args:
-      job: this job.
-      state: its state; it is donated if the result is another one.
-      way: how to get there.
-      step: of the state; it stays if this job is ahead, with its schedules.
+      state: the state of this site; it is donated if the result is a new state.
+      way: the rounds to replay.
+      step: the step of the state. A site that is ahead keeps its step and its schedules.
     """
     like = shapes_of(job.programs.message(state)[0])
     agreed = job.programs.agreed(state)
@@ -158,7 +156,8 @@ def followed(job: Job, state: State, way: Way, *, step: int) -> State | Unreadab
         except Refused as error:
             job.context.log(f"the outer state of site {way.stored_by} is ignored: {error}")
             return Unreadable(snapshots=((way.begin, way.stored_by),))
-    nothing = Contribution(like, Stamp(), 0, {})  # all that counts is read
+    # No message is in memory, so all that count are read.
+    nothing = Contribution(like, Stamp(), 0, {})
     for number, fields in enumerate(way.rounds, way.begin + 1):
         total = total_of(job, number, chosen := Round(*fields), nothing)
         if isinstance(total, Fault):
@@ -171,7 +170,8 @@ def followed(job: Job, state: State, way: Way, *, step: int) -> State | Unreadab
     if job.counted.is_timed and later <= step:
         return job.programs.rejoin(state, agreed, job.programs.schedules(state), step)
     schedules = _schedules(job, way, newest, like.schedules)
-    if schedules is None and not job.joint.is_lockstep:  # it takes them over at its next skip
+    # The site adopts the schedules when it next skips ahead.
+    if schedules is None and not job.joint.is_lockstep:
         schedules = job.programs.schedules(state)
     if schedules is None:
         return Unreadable(message=newest)
@@ -179,7 +179,7 @@ def followed(job: Job, state: State, way: Way, *, step: int) -> State | Unreadab
 
 
 def skipped(job: Job, state: State, number: int, chosen: Round, like: Message) -> State:
-    """The state after an outer step, at the later step of the fastest job, and with its schedules."""
+    """The state after an outer step, at the later step of the fastest site, and with its schedules."""
     theirs = _schedules(job, Way(number, -1, [], chosen), number, like.schedules)
     schedules = job.programs.schedules(state) if theirs is None else theirs
     return job.programs.skip(state, schedules, chosen.step)

@@ -1,19 +1,20 @@
-"""Where a job is between its outer steps, as its checkpoints store it."""
+"""The round that a site is in, as its checkpoints store it."""
 
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-# In the `extra` of a checkpoint: the fields of `Position`.
+# The keys under which the `extra` of a checkpoint stores these fields.
 OUTER_DUE, OUTER_VERSION, OUTER_ROUND = "outer_due", "outer_version", "outer_round"
 
 
 class Position(NamedTuple):
-    """Where a run is between the outer steps that it takes with other jobs.
+    """The progress of a site through the rounds.
 
     Attributes:
-      is_due: whether the outer step at its step is still to be taken.
-      version: of its outer parameters, see `jaxdist.joint.rounds.Round`; empty: unknown.
-      round: the rounds that it has taken, and the step at which it began the next; empty: not stored.
+      is_due: whether the outer step at the current step is still to be taken.
+      version: the version of the outer parameters (see `jaxdist.joint.rounds.Round`); empty if unknown.
+      round: the number of rounds taken, and the step at which the next one began; empty if the checkpoint
+        lacks them.
     """
 
     is_due: bool = False
@@ -21,12 +22,12 @@ class Position(NamedTuple):
     round: tuple[int, ...] = ()
 
     def as_extra(self) -> dict[str, Any]:
-        """What a checkpoint stores of it."""
+        """The fields as a checkpoint stores them."""
         fields = {OUTER_DUE: self.is_due, OUTER_VERSION: self.version, OUTER_ROUND: [*self.round]}
         return {name: value for name, value in fields.items() if value}
 
     def with_round(self, step: int, period: int) -> "Position":
-        """The same with its round; if none is stored, that of rounds of a period at this step."""
+        """Fills in a missing `round`, on the assumption that every round has `period` steps."""
         taken = step // period - self.is_due
         return self._replace(round=self.round or (taken, taken * period))
 
@@ -35,6 +36,6 @@ ALONE = Position()
 
 
 def position_in(extra: Mapping[str, Any]) -> Position:
-    """The position that a checkpoint has stored."""
+    """Reads the fields from the `extra` of a checkpoint."""
     is_due, version = extra.get(OUTER_DUE, False) is True, extra.get(OUTER_VERSION, "")
     return Position(is_due, version, tuple(extra.get(OUTER_ROUND, ())))

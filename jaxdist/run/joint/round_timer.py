@@ -1,4 +1,4 @@
-"""Ends a round after a time, at the same step in all processes of a job; see `Joint.round_seconds`."""
+"""Ends a timed round at the same step in all processes of a site; see `Joint.round_seconds`."""
 
 import math
 import statistics
@@ -8,23 +8,25 @@ from collections.abc import Callable
 
 from jaxdist.joint.rounds import Round
 
-# However long messages take, a job trains for this part of a round.
+# However long messages take, a site trains for at least this fraction of a round.
 LEAST_PART = 0.5
-# The time is looked at so often in a round at least, because a machine may become slow.
+# The clock is checked at least this often in a round, because a machine may slow down.
 LOOKS = 10
-# The last round is planned longer by this factor than the fastest job needs, so that it is the last.
+# The last round is planned this many times longer than the fastest site needs, so that no further round
+# follows.
 SPARE = 1.25
 
 
 class RoundStart:
-    """When the current round has begun, as far as this job can know it by its own clock.
+    """When the current round has begun, as far as this site can know it by its own clock.
 
-    A round begins when the one before is decided. A job knows a moment before that and one after it. It
-    delivers a round's time after the first, and lets the others deliver until a round's time after the
-    second. So a job that was late comes early once, sees the next decision, and is in step again.
+    A round begins when the previous one is decided. A site knows only that this happened between two moments.
+    It sends its update one round's length after the first, and waits for the others until one round's length
+    after the second. So a site that was late arrives early once, sees the next decision, and is in step
+    again.
 
     Attributes:
-      earliest: the first of these moments; -inf if it knows none.
+      earliest: the first of these moments; -inf if it is unknown.
       due: when the round ends at the latest.
     """
 
@@ -33,25 +35,26 @@ class RoundStart:
         self._seconds, self._was_seen = seconds, False
 
     def note(self, now: float, *, after: float = -math.inf) -> None:
-        """Notes that a round is decided now, and was not at the moment `after`."""
+        """Notes that a round is decided now, and was still undecided at the moment `after`."""
         is_seen = after > -math.inf
         if (
             not is_seen and self._was_seen
-        ):  # a round that has not waited for this job took its whole time
+        ):  # A round that did not wait for this site took its whole time.
             after = min(self.earliest + self._seconds, now)
         self.earliest, self.due, self._was_seen = after, now + self._seconds, is_seen
 
 
 def part_of_round(chosen: Round, steps: int) -> float:
-    """How much of the round after this one the fastest job needs to reach the last step, at most 1."""
+    """The fraction of the next round that the fastest site needs to reach the last step, at most 1."""
     pace = max((x.steps for x in chosen.delivered()), default=0)
     return min(SPARE * (steps - chosen.step) / pace, 1.0) if pace else 1.0
 
 
 class RoundTimer:
-    """Says after each call of the step whether the round is over.
+    """Decides after each call of the step whether the round is over.
 
-    To agree costs several processes a message, so they agree on the step at which to look again.
+    Each decision costs the processes a message, so they also agree on the step at which to check the clock
+    next.
 
     Example:
       >>> now = 0.0
@@ -72,11 +75,11 @@ class RoundTimer:
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._seconds, self._by_first, self._clock = seconds, by_first, clock
-        self._paces: deque[float] = deque(maxlen=5)  # seconds a step, between two looks
+        self._paces: deque[float] = deque(maxlen=5)  # The seconds per step between recent checks.
         self.begin(0, spent=0.0)
 
     def begin(self, step: int, *, spent: float, part: float = 1.0) -> None:
-        """Begins a round, or a part of one, of which some seconds are not for training."""
+        """Starts a round, or a fraction of one, of which `spent` seconds are not available for training."""
         now, seconds = self._clock(), part * self._seconds
         self._ends = now + max(seconds - spent, LEAST_PART * seconds)
         self._looked, self._step, self._next = (now, step), step, step + 1
@@ -91,13 +94,13 @@ class RoundTimer:
         return not steps
 
     def _steps_to_go(self, step: int, call: int) -> int:
-        """The steps until the next look; 0 if another call would end too late."""
+        """The steps until the next check of the clock; 0 if another call would end too late."""
         now, (then, earlier) = self._clock(), self._looked
         self._looked = now, step
         self._paces.append((now - then) / (step - earlier))
-        # Not the mean: a compilation or an evaluation in between says nothing of the next steps.
+        # The mean would be misled by a compilation or an evaluation in between.
         pace, left = statistics.median_low(self._paces), self._ends - now
-        if left <= 1.5 * call * pace:  # the newest call is still running
+        if left <= 1.5 * call * pace:  # The newest call is still running.
             return 0
         seconds = min(left / 2, self._seconds / LOOKS)
         # The first calls return at once, so that steps may seem to take no time.

@@ -1,4 +1,4 @@
-"""The experiment as one site trains it: its share of the workers, with the inputs that all agreed on."""
+"""The experiment as one site trains it: its share of the workers, and the agreed encoding of the inputs."""
 
 import dataclasses
 import inspect
@@ -25,11 +25,11 @@ class StreamOfJob(NamedTuple):
     Attributes:
       workers: the number of these workers.
       batch: see `jd.tasks.Stream`; it takes the keywords that the whole stream takes.
-      name: of the whole stream.
+      name: the name of the whole stream.
       reads_all: whether the whole stream always reads the rows of all workers.
       has_state: whether the whole stream has a state for checkpoints.
-      get_state: of the whole stream.
-      set_state: of the whole stream.
+      get_state: returns that state.
+      set_state: restores that state.
     """
 
     workers: int
@@ -42,9 +42,9 @@ class StreamOfJob(NamedTuple):
 
 
 def share_of_job(experiment: Experiment) -> Experiment:
-    """The experiment as this job trains it: its workers, their data, and their local steps.
+    """The experiment as this site trains it: its workers, their data, and their local steps.
 
-    An experiment without `joint` is returned as it is, and so is a share.
+    An experiment without `joint` is returned unchanged, and so is one that is a share already.
     """
     joint = experiment.joint
     if joint is None or joint.workers is not None:
@@ -75,7 +75,7 @@ def stream_of(stream: Any, mine: range) -> Any:
     >>> stream_of(stream, range(2, 4)).batch(0).tolist()
     [[2], [3]]
     """
-    if isinstance(stream, data.ProcessLocal):  # has the rows of this job only
+    if isinstance(stream, data.ProcessLocal):  # This stream has only the rows of this site anyway.
         return dataclasses.replace(stream, workers=len(mine))
     if type(stream) is data.Stream:
         shards = stream.visit or (lambda step: range(len(stream.shards)))
@@ -104,7 +104,7 @@ def stream_of(stream: Any, mine: range) -> Any:
 
 
 def _of_workers(evaluation: Evaluation, mine: range) -> Evaluation:
-    """The evaluation of some workers, which may have their own examples; perhaps only theirs can be read."""
+    """Restricts a per-worker evaluation to some workers. Its batches may hold only their rows already."""
     if not evaluation.per_worker:
         return evaluation
 
@@ -126,7 +126,7 @@ def is_fitted(experiment: Experiment) -> bool:
 
 
 def fitted_by(experiment: Experiment, exchange: Callable[[str, Any], dict[str, Any]]) -> Experiment:
-    """The share of a site, with the task that an exchange gives; see `Site`."""
+    """Fits the task of a site to the summaries that `exchange` returns; see `jd.tasks.Site`."""
     joint, task = experiment.joint, experiment.task
     assert joint is not None, "see is_fitted"
     assert task.for_site is not None
@@ -139,7 +139,7 @@ def fitted_by(experiment: Experiment, exchange: Callable[[str, Any], dict[str, A
 
 
 def fitted(experiment: Experiment, agreed: Agreed) -> Experiment:
-    """The share of a site with the encoding of some summaries; the same experiment if there are none."""
+    """Fits the task of a site to agreed summaries. Without any, the experiment is returned unchanged."""
     if not agreed or not is_fitted(experiment):
         return experiment
 

@@ -5,13 +5,13 @@ from jaxdist.joint.rounds import Round
 from jaxdist.joint.settings import Joint
 from jaxdist.type_aliases import Log
 
-# A site is judged by so many of its updates, and by fewer at the end of a training.
+# The warning needs this many updates of the site, or fewer at the end of a training.
 UPDATES, FEWEST_UPDATES = 8, 3
-FAIR = 2 / 3  # of its share of the work
+FAIR = 2 / 3  # A site's weight should be at least this fraction of its share of the work.
 
 
 class SiteShare:
-    """The weight of this site since the round `before`, which is None if it is not stored any more."""
+    """Tracks the weight of this site since the round `before`, which is None if it is no longer stored."""
 
     def __init__(self, joint: Joint, before: Round | None, log: Log) -> None:
         self._joint, self._say = joint, log
@@ -30,7 +30,7 @@ class SiteShare:
             return
         weight, work = totals.shares(now, job, self._judged)
         self._judged, late = now, now[job].late - then.late
-        # Without late updates, the others have only got the weight of the rounds that it has missed.
+        # If no update was late, the others have only gained the weight of the rounds that this site missed.
         if late and weight < FAIR * work and not self._has_warned:
             self._has_warned = True
             self._say(

@@ -23,13 +23,13 @@ HEADS = (
 
 
 def look(folder: Path, key_file: Path | None = None) -> dict[str, Any] | None:
-    """The `folder` of the jobs and their `parts`, or an `error`, as JSON; None for a run without others."""
+    """The `folder` of the sites and their `parts`, or an `error`, as JSON; None for a run without others."""
     root = None
     try:
         if (root := overview.shared_folder(folder)) is None:
             return None
         parts = overview.parts(root, now=time.time(), key=overview.key_for(root, folder, key_file))
-    except (OSError, Refused) as error:  # the run itself can still be shown
+    except (OSError, Refused) as error:  # The run itself can still be shown.
         return {"folder": str(root or folder), "error": _line(error)}
     return {"folder": str(root), "parts": [part._asdict() for part in parts]}
 
@@ -60,7 +60,7 @@ def following(key_file: Path | None = None) -> Callable[[Iterable[Path]], list[d
 
 
 def text(seen: dict[str, Any]) -> str:
-    """The result of `look` as a table; bytes and waiting are those of each site's last update.
+    """Formats a status as a table. Bytes and waiting times are those of each site's last update.
 
     >>> parts = [Part(0, 9, 10, 0.75, 0, 60, 19_000, 0.04, 2.0, 0.7, 540, 540, 1, 0), Part(1, 0, 10, 0.0)]
     >>> print(text({"folder": "gs://b/m", "parts": [part._asdict() for part in parts]}))
@@ -77,7 +77,7 @@ def text(seen: dict[str, Any]) -> str:
 
 
 def section(trainings: Iterable[dict[str, Any]]) -> str:
-    """The results of `look` as a part of the page of runs; empty if there are none."""
+    """Formats several statuses as a section of the HTML page; empty if there are none."""
     tables = "".join(
         f'<div class="table"><pre>{html.escape(text(x))}</pre></div>' for x in trainings
     )

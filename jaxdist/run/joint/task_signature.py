@@ -1,4 +1,4 @@
-"""What gives the inputs and outputs of a task their meaning, as short texts that sites compare."""
+"""Describes the vocabulary, classes and scaling of a task in short strings that sites compare."""
 
 import hashlib
 import json
@@ -16,7 +16,7 @@ MEANINGFUL = (
     *("vocabulary", "vocab", "tokenizer", "subwords", "letters"),
     *("normalization", "mean", "std", "side", "rate"),
 )
-SHOWN = 120  # characters up to which a value is recorded as it is
+SHOWN = 120  # A value of up to this many characters is recorded in full.
 
 
 def meaning_of(task: Task) -> dict[str, str]:

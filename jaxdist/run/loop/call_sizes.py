@@ -23,7 +23,7 @@ from jaxdist.type_aliases import PyTree
 REPORT_STEPS, MOST_REPORT_STEPS = 10, 100
 # The longest time between two reports, so that the log shows a loss at least every ten seconds.
 REPORT_SECONDS = 5.0
-MEASURED_STEP = 2  # the first step of a start includes compilation
+MEASURED_STEP = 2  # The first step after a start includes compilation.
 
 # Steps with more FLOPs take at least ten milliseconds, so the cost of a call does not matter. The value for
 # CPU was measured on two cores; the value for accelerators is an estimate.
@@ -48,7 +48,7 @@ def default_steps_per_call(
       intervals: the interval in steps of each evaluation and checkpoint, and of reports if given, by name.
       trainer: the trainer of the run.
       params: parameters, or their shapes.
-      stream: of the batches.
+      stream: the stream of batches.
       batch: the batch of one step.
     """
     most = MOST_STEPS if isinstance(stream, data.Stream) else MOST_STEPS_OF_ANY_STREAM
@@ -88,7 +88,7 @@ def steps_of_call(number: int, *, begin: int, end: int, size: int) -> range:
 
 
 class Cadence(NamedTuple):
-    """How often the host attends to a run.
+    """How often the host interacts with the devices.
 
     Attributes:
       steps_per_call: how many steps the devices execute per call.
@@ -102,8 +102,8 @@ class Cadence(NamedTuple):
 def cadence(experiment: Experiment, trainer: Trainer, params: Any, batch: Any) -> Cadence:
     """The cadence of a run: that of the experiment, else chosen from the cost of a step.
 
-    Short steps go many per call, with a report after each call, because a report takes the host as long as
-    some of them.
+    Short steps are grouped into one call, with one report after each call, because a report takes the host as
+    long as several of them.
     """
     size, report = experiment.steps_per_call, report_every(experiment)
     if experiment.profile is not None:  # a trace may start and end at any step
@@ -141,14 +141,14 @@ def report_every(experiment: Experiment) -> int:
 def report_due(
     every: int, begin: int, *, clock: Callable[[], float] = time.monotonic
 ) -> Callable[[int], bool]:
-    """Makes `due(step)` -> whether to gather the metrics of the steps before this one.
+    """Returns `due(step)`, which tells whether to gather the metrics of the steps before this one.
 
     All processes must gather at the same steps, so they agree once on how long a step takes.
 
     Args:
       every: the maximum number of steps between two reports.
       begin: the step that the run starts or resumes from.
-      clock: `clock()` -> seconds.
+      clock: `clock()` returns seconds.
 
     Example:
       >>> due = report_due(10, 0, clock=iter(range(0, 99, 2)).__next__)

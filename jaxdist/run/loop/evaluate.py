@@ -35,9 +35,9 @@ class Evaluator(NamedTuple):
     """The evaluations of a run; each is compiled once.
 
     Attributes:
-      due: `due(step, last)` -> the names of the evaluations due after a step. None if nothing is due; an
+      due: `due(step, last)` returns the names of the evaluations due after a step. None if nothing is due; an
         empty list if only the consensus distance is.
-      measure: `measure(state, names)` -> numbers by `NAME/METRIC`, `NAME/worst_METRIC` and
+      measure: `measure(state, names)` returns numbers by `NAME/METRIC`, `NAME/worst_METRIC` and
         `consensus_distance`; some may be NaN or infinite.
     """
 
@@ -59,15 +59,13 @@ def evaluator(
     parameters of worker i that are not personal.
 
     Args:
-      evaluations: of the task.
-      trainer: of the run.
-      seed: of the run.
       every: the interval in steps of evaluations with `every=None`.
-      measures: compiled measures by name, which a sweep shares between runs; None: `measures_of`.
+      measures: compiled measures by name, which a sweep shares between runs. None means `measures_of`.
     """
     measures = measures or measures_of(evaluations, trainer, seed=seed)
     points_of = trainer.programs.evaluated_at
-    # A large model has no room for a copy of the workers' parameters: each program takes them from the state.
+    # A large model has no room for a copy of the workers' parameters, so each program takes them from the
+    # state.
     fused = {
         name: each._replace(workers=_from_state(each.workers, points_of))
         for name, each in measures.items()
@@ -110,14 +108,14 @@ def evaluator_of(experiment: Experiment, trainer: Trainer) -> Evaluator:
 def _from_state(
     function: Callable[..., Any], points_of: Callable[[PyTree], Params]
 ) -> Callable[..., Any]:
-    """The function with the state in the place of the parameters at which the workers are evaluated."""
+    """Wraps a function of the workers' parameters so that it takes the state instead."""
     return jax.jit(lambda state, *more: function(points_of(state), *more))
 
 
 def drop_non_finite(
     step: int, numbers: Mapping[str, float], log: Log, undefined: set[str]
 ) -> dict[str, float]:
-    """Removes numbers that are not finite, which JSON can not represent; reports each name once.
+    """Removes numbers that are not finite, which JSON cannot represent; reports each name once.
 
     They do not end the run: an AUC without positives, for example, is undefined. Parameters are checked
     elsewhere.
@@ -125,7 +123,7 @@ def drop_non_finite(
     Args:
       step: the step of the numbers.
       numbers: by name.
-      log: called with each line for the user.
+      log: shows a message to the user.
       undefined: the names that were reported before; new ones are added.
 
     >>> drop_non_finite(8, {"test/auc": float("nan"), "test/loss": 2.0}, print, set())
@@ -159,9 +157,9 @@ def measures_of(
 def _pass(
     name: str, evaluation: Evaluation, trainer: Trainer, on: Measure
 ) -> Callable[[Params, Params], dict[str, float]]:
-    """Makes `run(readout, points)` -> the metrics of one evaluation."""
+    """Returns `run(readout, points)`, which computes the metrics of one evaluation."""
     per_worker, workers = evaluation.per_worker, trainer.workers
-    # With personal entries the readout is nobody's model.
+    # With personal parameters the readout is not the model of any worker.
     is_personal = per_worker and bool(trainer.spec.untrained.personal)
     seen: list[str] = []
     if jax.process_count() > 1 and not per_worker:
@@ -210,7 +208,7 @@ def _pass(
 
 
 def _noting(batches: Callable[[], Iterable[PyTree]], seen: list[str]) -> Iterator[PyTree]:
-    """The batches of an evaluation; `seen` gets their digests in the first pass."""
+    """Yields the batches of an evaluation, and adds their digests to `seen` in the first pass."""
     first = not seen
     for batch in batches():
         if first:
@@ -232,7 +230,7 @@ def _split_pass(
 
 
 def check_first_data(evaluations: Mapping[str, Evaluation]) -> None:
-    """Refuses evaluations whose first batches differ between processes, before any step is taken.
+    """Rejects evaluations whose first batches differ between processes, before any step is taken.
 
     The others are compared at the first evaluation, which reads them.
     """
@@ -242,7 +240,7 @@ def check_first_data(evaluations: Mapping[str, Evaluation]) -> None:
 
 
 def _check_same_data(name: str, *facts: str) -> None:
-    """Refuses an evaluation whose data differ between processes."""
+    """Rejects an evaluation whose data differ between processes."""
     answers = coordinator.everyone(f"evaluation {name}", facts)
     # A process without an answer is skipped: its watchdog ends it.
     for texts in zip(*(answer or answers[0] for answer in answers), strict=True):
@@ -256,7 +254,7 @@ def _check_same_data(name: str, *facts: str) -> None:
 
 
 def _facts(batches: int, results: PyTree, seen: list[str], *, axis: int = 0) -> list[str]:
-    """What must be the same in all processes, or the gathers of the results would wait for ever."""
+    """What must be the same in all processes, or the gathers of the results would wait forever."""
     shapes = [np.shape(x)[axis:] for x in jax.tree.leaves(results)]
     return [f"{batches} batches", f"results of shapes {shapes}", f"data {digest(''.join(seen))}"]
 
@@ -283,7 +281,8 @@ def _distance(points_of: Callable[[PyTree], Params], state: PyTree, readout: Par
     # Scaled by the largest difference, since squares of 1e-30 and 1e30 are 0 and infinity in float32.
     largest = jnp.stack([jnp.abs(x).max(initial=0) for x in apart(state, readout)]).max()
     scale = jnp.where((largest > 0) & jnp.isfinite(largest), largest, 1)
-    # Behind the barrier the differences are computed again. Kept, they need the memory of another model.
+    # The barrier makes XLA compute the differences again. Keeping them would need the memory of another
+    # model.
     state, readout, scale = jax.lax.optimization_barrier((state, readout, scale))
     squares = [jnp.sum(jnp.square(x / scale)) / len(x) for x in apart(state, readout)]
     return scale * jnp.sqrt(sum(squares))
@@ -293,6 +292,6 @@ _distance_of_points = jax.jit(partial(_distance, lambda points: points))
 
 
 def evaluations_due(evaluator: Evaluator, passed: range, last: int) -> list[str] | None:
-    """`Evaluator.due` after any of some steps, in a run of `last` steps."""
+    """The evaluations that are due after any of these steps, in a run of `last` steps."""
     dues = [due for step in passed if (due := evaluator.due(step, step == last)) is not None]
     return [*dict.fromkeys(name for due in dues for name in due)] if dues else None

@@ -35,7 +35,7 @@ def recorded_evaluations(experiment: Experiment, folder: Path, step: int) -> His
 
 
 def evaluation_line(step: int, line: Mapping[str, Any]) -> dict[str, float]:
-    """The step and the metrics of a line.
+    """The step and the evaluation metrics of a record.
 
     >>> evaluation_line(2, {"loss": 1.0, "test/auc": 0.5})
     {'step': 2, 'test/auc': 0.5}
@@ -44,7 +44,7 @@ def evaluation_line(step: int, line: Mapping[str, Any]) -> dict[str, float]:
 
 
 def stops_early(experiment: Experiment, history: History) -> bool:
-    """Whether `Experiment.stop` ends the run; the first process decides, since it has all lines."""
+    """Whether `Experiment.stop` ends the run. Process 0 decides, because only it has all records."""
     if experiment.stop is None:
         return False
     first = coordinator.is_first()
@@ -53,13 +53,12 @@ def stops_early(experiment: Experiment, history: History) -> bool:
 
 
 def retention(experiment: Experiment, saves: Path) -> Stay:
-    """Makes `stay(steps)` -> the checkpoints to keep, by `Experiment.keep`.
+    """Returns a function that selects the checkpoints to keep, according to `Experiment.keep`.
 
     Each checkpoint stores its evaluation, so the choice of the best does not depend on metrics.jsonl, which
-    may lack lines.
+    may lack records.
 
     Args:
-      experiment: of the run.
       saves: the folder of the checkpoints.
     """
     keep = experiment.keep
@@ -74,7 +73,7 @@ def retention(experiment: Experiment, saves: Path) -> Stay:
                 if step not in known:
                     known[step] = manifest.read_extra(saves / str(step)).get(EVALUATION, {})
         except OSError:
-            return steps  # the store did not answer: keep all until the next save
+            return steps  # The object store did not answer, so all are kept until the next save.
         scores = {step: known[step][keep.best] for step in steps if keep.best in known[step]}
         return kept(keep, steps, scores=scores, better=better)
 

@@ -37,7 +37,7 @@ def batches(
     Args:
       stream: has `batch(step)`; with `resident` it must be a `jd.data.Stream`.
       trainer: determines the sharding of the batches.
-      call: `call(number)` -> the steps of a call, see `call_sizes.steps_of_call`.
+      call: `call(number)` returns the steps of a call, see `call_sizes.steps_of_call`.
       resident: whether to put all examples on every device once, and then transfer only indices. The batches
         are the same, bit for bit.
       loaded: called with the seconds that each batch took to load.
@@ -75,7 +75,7 @@ def batches(
         return [(steps, trainer.put_batch(taken if several else taken[0], leading=int(several)))]
 
     # Only the transfer of indices is prefetched. The gather is a program, and all processes must start their
-    # programs in the same order, which a second thread can not guarantee.
+    # programs in the same order, which a second thread cannot guarantee.
     with data.prefetch(partial(load, rows), 0) as placed:
         parts = itertools.chain.from_iterable(placed)
         yield ((steps, gather(examples, taken, taken.sharding)) for steps, taken in parts)
@@ -85,7 +85,7 @@ def batches(
 def batches_of_run(
     run: PreparedRun, *, loaded: Callable[[float], None]
 ) -> Iterator[Callable[[int], Iterator[tuple[range, Any]]]]:
-    """Yields `batches_from(step)` -> the `batches` of a run from a step on; ends those before."""
+    """Yields `batches_from(step)`, which starts prefetching at a step and stops the previous prefetcher."""
     experiment, size = run.experiment, run.cadence.steps_per_call
     stream, resident = experiment.task.stream, experiment.resident
     with contextlib.ExitStack() as opened:
@@ -120,7 +120,7 @@ def local_batches(stream: Any, trainer: Trainer) -> Callable[[range], Parts]:
                 only["examples"] = slice(*share[:2])
         return placed
 
-    # Nobody else has the arrays of a `Stream`, so that XLA on CPU may compute on them where they are.
+    # Nothing else refers to the arrays of a `Stream`, so XLA on CPU may use them without a copy.
     alone = type(stream) is data.Stream
 
     def load(steps: range) -> Parts:
@@ -138,7 +138,6 @@ def put_examples(batch: PyTree, like: PyTree, trainer: Trainer, *, leading: int)
     Args:
       batch: the share: leaves `[workers, examples, ...]`, or `[steps, workers, examples, ...]`.
       like: the shapes and shardings of the whole batch of a step.
-      trainer: of the run.
       leading: the number of axes before that of the workers.
     """
     where = jax.tree.map(lambda x: _sharding(x.sharding, leading), like)

@@ -19,12 +19,12 @@ def is_large(trainer: Trainer, state: Any) -> bool:
 
 
 def announcement(trainer: Trainer, state: State, *, kept: int) -> str:
-    """A line for the user; empty if the state is small.
+    """A message for the user; empty if the state is small.
 
     Args:
       trainer: the trainer of the run.
       state: its state, on the devices.
-      kept: the most checkpoints that are on disk at a time.
+      kept: the largest number of checkpoints that are on disk at a time.
     """
     total, saved = bytes_of(state), bytes_of(with_frozen(state, {}))
     if total < SMALL_BYTES:

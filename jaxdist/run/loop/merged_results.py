@@ -114,16 +114,16 @@ def can_be_split(evaluation: Evaluation, mesh: Mesh) -> bool:
 def measure_split(
     evaluation: Evaluation, on: Measure, readout: PyTree, check: Callable[[int, PyTree], None]
 ) -> Iterator[PyTree]:
-    """The measures of all batches in order, the same in every process.
+    """Splits the batches over the processes, and returns all results in order, the same in every process.
 
     Process p of P measures the batches p, P + p, 2 P + p and so on. All measure the first one, whose result
     tells the shapes of the others.
 
     Args:
-      evaluation: merges by sums.
-      on: its compiled measure.
+      evaluation: an evaluation that merges by sums.
+      on: its compiled function.
       readout: the parameters, which every process holds.
-      check: `check(batches, result)` refuses processes with different data.
+      check: `check(batches, result)` rejects processes with different data.
     """
     mine, count, total = jax.process_index(), jax.process_count(), 0
     params = jax.tree.map(lambda x: x.addressable_data(0), readout)

@@ -50,8 +50,8 @@ class Outcome(NamedTuple):
     Attributes:
       step: the last step, which is saved.
       finished: whether the run is complete.
-      last: the newest line of the metrics with an evaluation; empty if there is none.
-      folder: the run's folder; None: there is no plot.
+      last: the newest metrics record with an evaluation; empty if there is none.
+      folder: the run's folder. None means there is no plot.
       module: the structure of the model, for `params` and `model`.
     """
 
@@ -86,7 +86,7 @@ class Outcome(NamedTuple):
         return load_model(self.folder, step=self.step, like=like).params
 
     def _repr_png_(self) -> bytes | None:
-        """The picture that notebooks show; they show the text if it is None."""
+        """The plot that notebooks show. They show the text if it is None."""
         if self.folder:
             with contextlib.suppress(OSError):
                 return paths.read(self.folder / PLOT)
@@ -121,10 +121,10 @@ def finish_run(
         better = directions(experiment.task.evaluations)
         try:
             plots.draw_run(lines, folder / PLOT, title=(config.path or folder).name, better=better)
-        except OSError as error:  # not a reason to fail the run
+        except OSError as error:  # A plot is no reason to fail the run.
             log(f"{PLOT} was not drawn: {error}")
     if finished and experiment.task.samples is not None:
-        # In every process, because the readout may be sharded over the devices of all.
+        # Every process takes part, because the readout may be sharded over the devices of all.
         made = of_model(experiment.task.samples, run.trainer.spec.axes)(
             run.trainer.programs.readout(state), jax.random.key(experiment.seed)
         )
@@ -142,7 +142,10 @@ def finish_run(
 
 
 def _report(run: PreparedRun, context: RunContext, state: Any) -> None:
-    """Says and saves what the task says of the trained model; all processes gather it."""
+    """Logs and saves the task's report on the trained model.
+
+    All processes take part in gathering the model.
+    """
     task, trainer = run.experiment.task, run.trainer
     assert task.report is not None
     is_personal = bool(task.untrained.personal)

@@ -262,7 +262,7 @@ def _log_start(
 
 
 def _sums(first: InitialState, trainer: Trainer, sent: Sent) -> Sums:
-    """The totals so far; earlier releases recorded 0 bytes for a method that does not declare them."""
+    """The totals so far. Earlier releases recorded 0 bytes for an algorithm that does not declare them."""
     if trainer.algorithm.bytes_per_step is not None:
         return first.sums
     (size,) = sent([first.step])
@@ -270,7 +270,7 @@ def _sums(first: InitialState, trainer: Trainer, sent: Sent) -> Sums:
 
 
 def _extended(run: PreparedRun, record: dict[str, Any]) -> str:
-    """A line for the user if the run has more steps than its record; else empty."""
+    """A message for the user if the run has more steps than its record; else empty."""
     config = run.config
     if not run.first_step or not (earlier := extend_run.earlier(record, config.keywords)):
         return ""
@@ -278,7 +278,7 @@ def _extended(run: PreparedRun, record: dict[str, Any]) -> str:
 
 
 def _notes(run: PreparedRun, initial: Any) -> Iterator[str]:
-    """Lines for the user about what a run needs, and about work of which a share would be enough."""
+    """Notes on the memory that a run needs, and on settings that waste work or lose precision."""
     yield redundant_reads(run.experiment.task.stream, run.trainer)
     if not run.is_complete:
         kept = run.experiment.keep.newest + 1
@@ -311,7 +311,7 @@ def _notes(run: PreparedRun, initial: Any) -> Iterator[str]:
 
 
 def parameter_counts(params: Any) -> str:
-    """How many numbers of a split model are trained, frozen and state; a tied array counts once.
+    """Counts the trained, frozen and mutable values of a split model. A tied array counts once.
 
     >>> import numpy as np
     >>> from jaxdist.adapter.roles import Untrained
@@ -339,7 +339,8 @@ def _write_folder(
     """Writes the record of a run, and a checkpoint of a state from elsewhere; removes what is newer."""
     config, folder, begin = run.config, context.folder, run.first_step
     experiment, saves = config.experiment, folder / saved_state.CHECKPOINTS
-    # Without a config the keywords have it already, and another one was refused.
+    # Without a config file the data's fingerprint is among the options, and a different one has been rejected
+    # already.
     compared = config.path is not None and coordinator.is_first()
     data = handshake.data_fingerprint(experiment.task.stream) if compared else ""
     if record.get("data", data) != data:

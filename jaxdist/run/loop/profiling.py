@@ -18,14 +18,14 @@ from jaxdist.storage import paths
 from jaxdist.supervise import trace_request
 
 Steps = tuple[int, int]
-LOOK_SECONDS = 0.5  # between two looks for a request
+LOOK_SECONDS = 0.5  # How often to check for a request.
 
 
 def check_folder(folder: Path, steps: Steps | None) -> None:
     """Checks that the profiler can write to the run's folder.
 
     Raises:
-      Refused: the folder is behind a URL.
+      Refused: the folder is in object storage.
     """
     if steps is not None and paths.is_remote(folder):
         raise Refused(
@@ -38,8 +38,8 @@ class Profiler:
 
     Args:
       folder: the run's folder.
-      steps: the first and the last step to trace, counted from 1; None: only those that somebody asks for. If
-        a run resumes between the two, the trace starts there.
+      steps: the first and the last step to trace, counted from 1. None means only those that somebody asks
+        for. If a run resumes between the two, the trace starts there.
     """
 
     def __init__(self, folder: Path, steps: Steps | None) -> None:
@@ -55,7 +55,7 @@ class Profiler:
         self._end()
 
     def before_step(self, done: int, state: Any) -> None:
-        """Is called with the number of completed steps, and the state after them."""
+        """Starts or stops the trace. It gets the number of completed steps, and the state after them."""
         if self._traced:
             if done >= self._traced.stop:
                 jax.block_until_ready(state)
@@ -77,13 +77,13 @@ class Profiler:
 
     def _begin(self, steps: range, *, requested: bool) -> None:
         self._requested = requested
-        with self._answering_errors():  # the user's own code may take a trace
+        with self._answering_errors():  # The user's own code may be tracing already.
             jax.profiler.start_trace(str(place(self._folder)))
             self._traced = steps
 
     @contextlib.contextmanager
     def _answering_errors(self) -> Iterator[None]:
-        """A trace that somebody has asked for does not end the run."""
+        """Reports a failure of a requested trace to the requester, so that it does not end the run."""
         try:
             yield
         except (OSError, RuntimeError) as error:
@@ -99,7 +99,7 @@ class Profiler:
 def place(folder: Path) -> Path:
     """The folder for a process's trace: processes on one host would overwrite each other's files.
 
-    For a run behind a URL it is on this host, beside the status files.
+    For a run in object storage it is on this host, beside the status files.
     """
     near = heartbeats.status_folder(folder) if paths.is_remote(folder) else folder
     name = () if jax.process_count() == 1 else (f"process_{coordinator.place()[0]}",)

@@ -1,4 +1,4 @@
-"""Records a line for every step of a run, and passes it to all writers."""
+"""Makes a metrics record for every step of a run, and passes it to all writers."""
 
 import contextlib
 import sys
@@ -18,7 +18,7 @@ from jaxdist.storage.metric_records import NOTHING, SENT, Sums, is_evaluated
 
 
 class Recorder:
-    """Records the lines of a run; made by `recording`."""
+    """Writes the metrics records of a run; `recording` makes it."""
 
     def __init__(
         self,
@@ -31,15 +31,18 @@ class Recorder:
         self._sums, self._meter, self._writers, self._bar = sums, meter, writers, bar
         self._began, self._sent = time.monotonic() - sums.seconds, sums.bytes_sent
         self._reached, self._evaluated, self._saved = run.begin, set[str](), False
-        # Whether an evaluation or a checkpoint was the first of its kind since a report.
+        # Whether the first evaluation or checkpoint, which compiles, has happened since the last report.
         self._compiled = False
 
     def sums(self) -> Sums:
-        """The totals of all lines so far."""
+        """The totals of all records so far."""
         return Sums(self._sums.began, self._sent, round(time.monotonic() - self._began, 3))
 
     def write(self, step: int, line: Line, sent: int | None) -> None:
-        """Records a line, and the bytes that each worker sent; None: unknown, and so is the total then."""
+        """Writes a record, with the bytes that each worker sent.
+
+        If `sent` is None, the total is unknown from then on.
+        """
         self._sent = None if self._sent is None or sent is None else self._sent + sent
         if is_evaluated(line) and not self._evaluated.issuperset(line):
             self._evaluated.update(line)
@@ -55,7 +58,7 @@ class Recorder:
             self._bar.write(step, line)
 
     def reach(self, step: int) -> None:
-        """Reports that a step has started; its line comes later."""
+        """Notes that a step has been dispatched. Its record comes later."""
         self._reached = step
         self._meter.reach(step)
         if self._bar:
@@ -68,7 +71,7 @@ class Recorder:
             self._bar.restart_rate()
 
     def sync(self) -> None:
-        """Returns when all lines are on disk."""
+        """Returns when all records are on disk."""
         for writer in self._writers:
             writer.sync()
         if not self._saved:  # the first checkpoint takes much longer than others
@@ -86,13 +89,13 @@ def recording(
     meter: Meter = NO_METER,
     progress: bool = True,
 ) -> Iterator[Recorder]:
-    """Writes lines to metrics.jsonl, shows progress on stderr, and calls the other writers.
+    """Writes records to metrics.jsonl, shows progress on stderr, and calls the other writers.
 
-    Only the first process writes, but all processes keep the totals. The last line of each report also has
+    Only the first process writes, but all processes keep the totals. The last record of each report also has
     the throughput.
 
     Args:
-      run: of the lines.
+      run: what the writers are told about the run.
       sums: the totals stored in the checkpoint that the run resumes from.
       writers: in addition to metrics.jsonl and the progress bar.
       meter: measures throughput.
@@ -113,7 +116,7 @@ def disabled_on_error(open_: Open, run: Run) -> Iterator[Writer]:
     """Disables a writer after its first exception, so that a failing service does not end the run.
 
     The error is reported once, and its traceback is saved in the run's folder. metrics.jsonl still has all
-    lines, and the next start of the run tries the writer again. `Refused` is raised as usual.
+    records, and the next start of the run tries the writer again. `Refused` is raised as usual.
     """
     closing = contextlib.ExitStack()
     writers: list[Writer] = []
@@ -138,7 +141,8 @@ def disabled_on_error(open_: Open, run: Run) -> Iterator[Writer]:
             disable(when, error)
 
     def write(step: int, line: Line) -> None:
-        # Without `catching`, which would take as long as some writers, at every step.
+        # The context manager `catching` is avoided here, because it would cost as much as some writers at
+        # every step.
         try:
             for writer in writers:
                 writer.write(step, line)

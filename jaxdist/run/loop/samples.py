@@ -85,7 +85,7 @@ def _png(name: str, pixels: np.ndarray) -> bytes:
 def _wav(name: str, sound: Any, rate: Any) -> bytes:
     wanted, rate = np.asarray(sound), np.asarray(rate)
     frames = wanted[:, None] if wanted.ndim == 1 else wanted
-    # The head of a file has 16 bits for the bytes of a frame, and 32 for those of a second.
+    # A WAV header has 16 bits for the bytes of a frame, and 32 bits for the bytes of a second.
     fits = (
         frames.ndim == 2
         and 0 < frames.shape[1] < 2**15

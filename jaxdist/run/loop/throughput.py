@@ -35,11 +35,11 @@ class Meter(NamedTuple):
 
     Attributes:
       reach: `reach(step)` reports that a step has started, which means that it is compiled.
-      measure: `measure(step, compiled)`, called when all steps up to this one have ended, returns the mean
-        `examples_per_second`, and `mfu` if the chip's peak is known. The time includes evaluations and saves.
-        If an evaluation was `compiled` since the last call, later means begin now.
-      restart: `restart()`: later means begin with the next step.
-      examples: of a step, of all workers.
+      measure: `measure(step, compiled)` is called when all steps up to this one have ended. It returns the
+        mean `examples_per_second`, and `mfu` if the chip's peak is known. The time includes evaluations and
+        saves. If an evaluation was `compiled` since the last call, the averaging window restarts.
+      restart: `restart()` begins a new averaging window with the next step.
+      examples: the examples of all workers in one step.
     """
 
     reach: Callable[[int], None]
@@ -61,11 +61,10 @@ def meter_of(
     and not those that `jax.checkpoint` computes again.
 
     Args:
-      trainer: of the run.
       params: parameters, or their shapes.
       batch: the batch of one step, leaves `[workers, ...]`.
-      tokens: of an example, for `tokens_per_second`; 0: examples have none.
-      peak: the FLOP/s of a device; None: that of its kind, if known.
+      tokens: the tokens of an example, for `tokens_per_second`; 0 if examples have none.
+      peak: the FLOP/s of a device. None looks it up by the kind of the device.
     """
     devices = trainer.mesh.devices.ravel()
     peak = peak or peak_of(devices[0].device_kind)
@@ -89,8 +88,8 @@ def meter(
     Args:
       examples: examples per step, of all workers.
       part_of_peak: the seconds that a step would take at the peak rate; None if unknown.
-      clock: `clock()` -> seconds.
-      tokens: of an example; 0: it has none.
+      clock: `clock()` returns seconds.
+      tokens: the tokens of an example; 0 if it has none.
 
     Example:
       >>> known = meter(examples=64, part_of_peak=0.25, clock=iter([10.0, 12.0]).__next__)
@@ -146,7 +145,7 @@ def _rounded(value: float) -> float:
 def phase_seconds(
     watch: Watch, *, clock: Callable[[], float] = time.monotonic
 ) -> tuple[Watch, Callable[[], Mapping[str, float]]]:
-    """The same watch, and a function that returns the seconds spent in each phase since then.
+    """Wraps a watch so that it times the phases. Also returns a function that gives the seconds of each.
 
     Example:
       >>> from jaxdist.lifecycle.watchdog import NOBODY
@@ -171,7 +170,7 @@ def phase_seconds(
 
 
 def phase_summary(seconds: Mapping[str, float]) -> str:
-    """A line for the user; shares below one percent are left out.
+    """A message for the user; shares below one percent are left out.
 
     >>> phase_summary({"data": 1.0, "step": 98.5, "save": 0.5})
     '100.0 s of training: 98 % steps, 1 % waiting for data'

@@ -23,7 +23,7 @@ Metrics = Mapping[str, Any]
 PER_WORKER = ("workers", "active", "finite")
 # Integers are sent as two floats, for a float32 holds 24 bits.
 HALF = 1 << 16
-# The fields that runs write into their lines.
+# The names that the run itself writes into its records.
 RESERVED_NAMES = frozenset((*ALWAYS, SENT, *MEASURED, DISTANCE)) - {"loss"}
 
 
@@ -35,20 +35,19 @@ def lines(
     room: int,
     taken: Collection[str] = RESERVED_NAMES,
 ) -> Iterator[tuple[int, dict[str, float]]]:
-    """Gathers the metrics of some calls in a single message; yields a line for each step.
+    """Gathers the metrics of some calls in a single message, and yields a record for each step.
 
-    The lines are equal on all processes. Means over the active workers are computed on the host, so that they
-    do not depend on how workers are distributed over devices.
+    The records are equal on all processes. Means over the active workers are computed on the host, so that
+    they do not depend on how workers are distributed over devices.
 
     Args:
       calls: the metrics returned by each call, by its first step.
-      trainer: of the run.
       params: parameters, for the names of the leaves.
       room: the maximum number of steps; inputs are padded to it, so that one program is compiled.
       taken: reserved names, see `name_in_line`.
 
     Yields:
-      `(step, line)`, in order.
+      `(step, record)`, in order.
 
     Raises:
       NotFinite: a loss or gradient is not finite; the message names the first such step, worker and leaf.
@@ -66,7 +65,7 @@ def _lines(
     several: bool,
     taken: Collection[str],
 ) -> Iterator[tuple[int, dict[str, float]]]:
-    """The lines of calls that are all of one step, or all of several."""
+    """The records of calls that all have one step, or all have several."""
     results = [result for _, result in calls]
     values = numbers_of(results[0]["workers"], axes=1 + several)
     names = sorted(values)
@@ -129,7 +128,7 @@ def _holds_steps(result: Metrics) -> bool:
 def numbers_of(values: PyTree, *, axes: int = 1) -> dict[str, jax.Array]:
     """The scalar metrics in loss and aux, by name; nested names are joined with dots.
 
-    A line has the parts of a complex one as NAME.real and NAME.imag.
+    A record has the parts of a complex metric as NAME.real and NAME.imag.
 
     Args:
       values: the metrics of a call, leaves `[workers, ...]` or `[steps, workers, ...]`.
@@ -148,7 +147,7 @@ def numbers_of(values: PyTree, *, axes: int = 1) -> dict[str, jax.Array]:
 
 
 def name_in_line(name: str, taken: Collection[str]) -> str:
-    """The name of an aux metric in a line: its own name, or `aux.NAME` if that is reserved.
+    """The name of an aux metric in a record: its own name, or `aux.NAME` if that is reserved.
 
     Args:
       name: the name in aux.
@@ -180,7 +179,7 @@ def _gathered(calls: Columns, mesh: Mesh) -> jax.Array:
 
 
 def _packed(calls: Columns, numpy: Any) -> Any:
-    """`_fetch_packed` by the functions of `numpy` or of `jax.numpy`."""
+    """Does the packing of `_fetch_packed`, with `numpy` or with `jax.numpy`."""
     dtype = jnp.result_type(float)
 
     def rows(numbers: Sequence[Any], active: Any, finite: Any) -> Any:
@@ -226,7 +225,7 @@ def finite_points(points: PyTree) -> jax.Array:
 
 
 def finite_check(trainer: Trainer) -> Callable[[PyTree], jax.Array]:
-    """`check(state)`: `finite_points` of the parameters at which the workers take their next gradients."""
+    """Returns a function of a state that tells whether the parameters of each worker are finite."""
     # A large model has no room for a copy of its parameters.
     fused = jax.jit(lambda state: finite_points(trainer.programs.gradient_at(state)))
     return lambda state: (

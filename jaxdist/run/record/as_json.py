@@ -52,7 +52,7 @@ def as_json(value: Any) -> Any:
 def with_defaults(recorded: Any, value: Any, now: Any) -> Any:
     """The JSON of a value as an earlier release has recorded it, with the fields that did not exist then.
 
-    A field that the record lacks has its default; without one it can not be compared, and gets the present
+    A field that the record lacks has its default; without one it cannot be compared, and gets the present
     value. A field that no longer exists is left out if it was not set.
 
     Args:

@@ -9,7 +9,7 @@ never replaces an entry that was cut, and compiles that program again at each st
 JAX expects that all processes of a job find the programs of the first one. On CPU they do not: XLA describes
 the devices of each process differently, and this description is part of a program's name. So there each
 process keeps its own programs. From JAX 0.11 on it keeps none: in 0.12.1 a program that one process has read
-and another one compiled waits for ever in its first sum over both.
+and another one compiled waits forever in its first sum over both.
 """
 
 import contextlib
@@ -46,8 +46,8 @@ OPTIONS = {
 def cached_in(folder: Path) -> Iterator[Callable[[], None]]:
     """Inside, programs come from the run's folder where possible.
 
-    Does nothing for a folder behind a URL, for a user without a key, if JAX has a compilation cache already
-    (`JAX_COMPILATION_CACHE_DIR`), or if it is switched off (`JAX_ENABLE_COMPILATION_CACHE=0`).
+    Does nothing for a folder in object storage, for a user without a key, if JAX has a compilation cache
+    already (`JAX_COMPILATION_CACHE_DIR`), or if it is switched off (`JAX_ENABLE_COMPILATION_CACHE=0`).
 
     Args:
       folder: the run's folder, locked by this process.

@@ -1,6 +1,6 @@
 """Finds the small files that a config reads when it runs, for example a YAML file of learning rates.
 
-An audit hook of Python is called for every opened file. Audit hooks can not be removed, so a single one is
+An audit hook of Python is called for every opened file. Audit hooks cannot be removed, so a single one is
 installed, which does nothing outside of `recording_opened_files`. Only files opened by the calling thread are
 listed: meanwhile other threads read the status of the run, whose folder is often beside the config.
 

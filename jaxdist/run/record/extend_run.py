@@ -1,4 +1,4 @@
-"""A run that goes on with more steps than it began with, and what this does to its schedules."""
+"""A run that continues with more steps than it began with, and what this does to its schedules."""
 
 import ast
 from collections.abc import Mapping
@@ -54,5 +54,5 @@ def warning(source: str) -> str:
 
 
 def note(then: int, now: int, source: str) -> str:
-    """What follows the subject in a line for the user."""
+    """What follows the subject in a message for the user."""
     return "; ".join(filter(None, [f"extended from {then:,} to {now:,} steps", warning(source)]))

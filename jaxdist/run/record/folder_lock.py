@@ -24,12 +24,13 @@ def locked(
     """Locks the folder of a run during the `with` block.
 
     With several processes, the first one holds the lock for all. A folder on a disk is locked by the kernel
-    (`jaxdist/storage/file_lock.py`), a folder behind a URL by a weaker lease (`jaxdist/storage/lease.py`).
+    (`jaxdist/storage/file_lock.py`), a folder in object storage by a weaker lease
+    (`jaxdist/storage/lease.py`).
 
     Args:
       folder: the run's folder; created if missing.
-      log: called with a line for the user before a wait.
-      now: `now()` -> the phase and the step, which `jaxdist status` reads from a lease.
+      log: called with a message for the user before a wait.
+      now: `now()` returns the phase and the step, which `jaxdist status` reads from a lease.
 
     Yields:
       `assert_lock_held()`: raises an OSError if the lock was lost; call it before each commit.
@@ -65,7 +66,7 @@ def _nothing() -> None:
 
 
 def _check_shared(folder: Path) -> None:
-    """Refuses a folder that is not shared by all hosts."""
+    """Rejects a folder that is not shared by all hosts."""
     if coordinator.place()[1] == 1:
         return
     sees = coordinator.everyone("folder", paths.exists(folder / LOCK))

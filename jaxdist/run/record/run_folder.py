@@ -27,8 +27,8 @@ status/           what each process is doing, and the log of the supervisor
 error.json        the error that ended the last attempt of several processes; removed by the next one
 errors/           tracebacks of unexpected errors, the newest twenty
 
-Behind a URL, events/, compiled/, wandb/, profile/ and error.json are not written, status/ is on the host of
-the processes, metrics.jsonl is updated at each save, and the lock also shows what process 0 is doing.
+In object storage, events/, compiled/, wandb/, profile/ and error.json are not written, status/ is on the host
+of the processes, metrics.jsonl is updated at each save, and the lock also shows what process 0 is doing.
 """
 
 import contextlib
@@ -76,7 +76,7 @@ def check(
     config: Path | None = None,
     may_be_edited: bool = False,
 ) -> dict[str, Any]:
-    """Refuses a folder that holds another run or other files; it may be empty.
+    """Rejects a folder that holds another run or other files; it may be empty.
 
     Args:
       folder: the run's folder.
@@ -195,11 +195,11 @@ def _unknown_files(folder: Path) -> list[str]:
 
 
 def check_disk_space(folder: Path, state: Any, *, kept: int = 2) -> None:
-    """Refuses a disk without enough space for the run's checkpoints.
+    """Rejects a disk without enough space for the run's checkpoints.
 
     Args:
-      folder: the run's folder. If it is behind a URL, the host's temporary folder needs space for what the
-        devices of this process hold.
+      folder: the run's folder. If it is in object storage, the host's temporary folder needs space for what
+        the devices of this process hold.
       state: the state to save.
       kept: how many checkpoints are kept; while the next one is written there is one more.
 
@@ -346,7 +346,7 @@ def read_record(folder: Path, *, near: Any = None) -> dict[str, Any]:
 
     Raises:
       Refused: the folder does not hold a run.
-      NoRoom: it is behind a URL, and the store has failed for minutes.
+      NoRoom: it is in object storage, and the store has failed for minutes.
     """
     file = folder / RECORD
     try:

@@ -19,7 +19,7 @@ class Run(NamedTuple):
     Attributes:
       lines: of its metrics, in order; all of them, or a `sample.Sample`.
       record: the result of `run_folder.read_record`, which has the direction of each metric.
-      time: what the time of the run was good for; None: unknown.
+      time: what the time of the run was good for. None means unknown.
     """
 
     lines: Sequence[Mapping[str, Any]]

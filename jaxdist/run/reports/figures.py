@@ -76,7 +76,7 @@ def draw(
       metrics: fields of the lines.
       costs: the label of each horizontal axis, by its field.
       kind: a format of matplotlib.
-      names: of the groups; None: their `short_names`.
+      names: of the groups. None means their `short_names`.
       width_inches: None: that of a column for one cost, else that of the page.
     """
     names = names or short_names(groups)

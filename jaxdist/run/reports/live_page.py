@@ -1,4 +1,4 @@
-"""The page of a comparison while runs go on, as the answer of a server."""
+"""The page of a comparison while runs continue, as the answer of a server."""
 
 import hashlib
 import re
@@ -17,11 +17,11 @@ SHARE = 0.1  # and takes at most this part of the time of a core
 def live(
     read: Callable[[], Mapping[str, Run]], sites: Callable[[], str] = lambda: ""
 ) -> Callable[[], Response]:
-    """Returns `newest()`, the page of runs that go on; it is made again only after some seconds.
+    """Returns `newest()`, the page of runs that continue; it is made again only after some seconds.
 
     Args:
-      read: `read()` -> the runs by the path of their folder, without those that have no metrics.
-      sites: `sites()` -> the section with the tables of sites, in HTML.
+      read: `read()` returns the runs by the path of their folder, without those that have no metrics.
+      sites: `sites()` returns the section with the tables of sites, in HTML.
     """
     lock, made, due = threading.Lock(), Response(b"", {}), 0.0
 

@@ -85,7 +85,7 @@ def plain(runs: Sequence[Progress]) -> str:
 def drawn(runs: Sequence[Progress], console: Console) -> Group:
     """The runs as rich draws them, in the width and height of a terminal.
 
-    Runs that go on come first if there is no room for all.
+    Runs that continue come first if there is no room for all.
     """
     if console.options.ascii_only:
         runs = [run._replace(losses=()) for run in runs]  # a curve needs Unicode

@@ -46,7 +46,7 @@ def write(
       The files.
 
     Raises:
-      Refused: the target can not be read. Nothing was written.
+      Refused: the target cannot be read. Nothing was written.
     """
     made = texts(runs, target=target, link=link)
     for name, text in made.items():
@@ -74,7 +74,7 @@ def texts(
       sites: the section with the tables of sites, see `sites_table.section`.
 
     Raises:
-      Refused: the target can not be read.
+      Refused: the target cannot be read.
     """
     costs = {**COSTS}
     if link:
@@ -135,7 +135,7 @@ def page(
       table: the result of `ranking.ranked`.
       costs: the names of the horizontal axes.
       caption: of the table.
-      version: of a page that a server makes anew while runs go on. The page then asks for the ETag of its
+      version: of a page that a server makes again while runs continue. The page then asks for the ETag of its
         address every few seconds, and is loaded again if that is another one. Empty for a file.
       quality: see `quality_section.section`.
     """
@@ -202,7 +202,7 @@ def _figure(
 
 
 def embedded(value: Any) -> str:
-    """JSON that can not end the script element around it.
+    """JSON that cannot end the script element around it.
 
     >>> embedded(["</script>"])
     '["\\\\u003c/script>"]'

@@ -33,7 +33,7 @@ class Paper(NamedTuple):
       metrics: fields of their lines.
       costs: the label of each cost, by its field.
       goal: the result of `ranking.target`.
-      width_inches: of a figure; None: see `figures.draw`.
+      width_inches: of a figure. None means see `figures.draw`.
     """
 
     groups: Sequence[Group]
@@ -50,7 +50,7 @@ class Paper(NamedTuple):
 
 
 def check_request(files: Sequence[Path], width_inches: float | None) -> None:
-    """Refuses files of an unknown kind, and a width that no page has."""
+    """Rejects files of an unknown kind, and a width that no page has."""
     for file in files:
         if file.suffix.lower() not in (*FIGURES, *TABLES):
             raise Refused(
@@ -97,7 +97,7 @@ def read_metrics(given: Sequence[str], groups: Sequence[Group], goal: Target | N
 
 
 def check_costs(costs: Mapping[str, str], groups: Sequence[Group]) -> None:
-    """Refuses a cost that no run has recorded."""
+    """Rejects a cost that no run has recorded."""
     fields = {name for run in ranking.runs_of(groups) for name in final_values(run)}
     for word, cost in COSTS.items():
         if cost in costs and cost not in fields:

@@ -20,10 +20,9 @@ class Progress(NamedTuple):
     """How far a run is.
 
     Attributes:
-      name: of the run.
       phase: what it is doing, or how it ended.
       goes_on: whether a process trains it, or will after a restart.
-      sweep_goes_on: whether it belongs to a sweep that goes on, which may start or resume runs later.
+      sweep_goes_on: whether it belongs to a sweep that continues, which may start or resume runs later.
       step: the last step.
       steps: the number of steps; None if unknown.
       rate: steps a second; 0 if unknown, or if it is not trained.
@@ -60,8 +59,6 @@ def read(name: str, folder: Path, *, lines: Sequence[Mapping[str, Any]], now: fl
     """Reads how far a run is.
 
     Args:
-      name: of the run.
-      folder: of the run.
       lines: of its metrics.
       now: seconds since the epoch.
     """

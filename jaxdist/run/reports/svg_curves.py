@@ -40,7 +40,7 @@ class Line(NamedTuple):
 
 
 class Axis(NamedTuple):
-    """An axis: `pixel(values)` -> their places, and the ticks as (place, text)."""
+    """An axis: `pixel(values)` returns their places, and the ticks as (place, text)."""
 
     pixel: Callable[[np.ndarray], np.ndarray]
     ticks: list[tuple[float, str]]

@@ -12,7 +12,7 @@ from jaxdist.run.reports.sample import Sample
 from jaxdist.storage import metric_records, paths
 from jaxdist.supervise import status
 
-STORE_SECONDS = 30.0  # between two looks at a store, whose requests cost money
+STORE_SECONDS = 30.0  # between two looks at an object store, whose requests cost money
 
 DEPTH = 3  # `runs/` may hold sweeps, and a folder of projects several `runs/`
 
@@ -20,10 +20,10 @@ Lines = list[Mapping[str, Any]]
 
 
 def followed(folders: Sequence[Path]) -> Callable[[], dict[str, tuple[Path, Lines]]]:
-    """Returns `read()` -> by name, the folder and the lines of each run, also of those that are new.
+    """Returns `read()` returns by name, the folder and the lines of each run, also of those that are new.
 
     Args:
-      folders: of runs, or folders that hold runs. Those behind URLs are read every `STORE_SECONDS`.
+      folders: of runs, or folders that hold runs. Those in object storage are read every `STORE_SECONDS`.
 
     Raises:
       Refused: a folder holds no run.
@@ -56,16 +56,12 @@ def followed(folders: Sequence[Path]) -> Callable[[], dict[str, tuple[Path, Line
 
 
 def pause_seconds(folders: Sequence[Path]) -> float:
-    """The least time between two looks at some folders: requests to a store cost money."""
+    """The least time between two looks at some folders: requests to an object store cost money."""
     return STORE_SECONDS if any(map(paths.is_remote, folders)) else 0.0
 
 
 def follow(folder: Path) -> Callable[[], Lines]:
-    """Returns `read()` -> a sample of all lines of a run; each call reads only those that are new.
-
-    Args:
-      folder: of the run.
-    """
+    """Returns `read()` returns a sample of all lines of a run; each call reads only those that are new."""
     sample, size, last = Sample(), 0, b""
     lines: Lines = []
 

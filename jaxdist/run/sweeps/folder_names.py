@@ -70,7 +70,7 @@ def _texts(value: Any, seen: set[int]) -> Iterator[str]:
 
 
 def _inside(value: Any) -> tuple[Any, ...] | None:
-    """The parts of a value; None: it is a plain one."""
+    """The parts of a value. None means it is a plain one."""
     if isinstance(value, FunctionType):
         return value.__code__, value.__defaults__, value.__kwdefaults__, value.__closure__
     if isinstance(value, CellType):

@@ -37,7 +37,7 @@ class Group(NamedTuple):
 
 
 def why_not_grouped(experiment: Experiment) -> str:
-    """Why a run can not share a program with others; empty if it can.
+    """Why a run cannot share a program with others; empty if it can.
 
     >>> import jaxdist as jd, optax
     >>> task = jd.tasks.digits(4)

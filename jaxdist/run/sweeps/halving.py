@@ -39,7 +39,6 @@ class Trial(NamedTuple):
     Attributes:
       member: its name and its setting.
       config: with all of its steps.
-      folder: of the run.
     """
 
     member: Member
@@ -90,16 +89,16 @@ def run_all(
     """Trains all settings for a few steps, and the better half for twice as many, until the last step.
 
     A setting is judged by the mean of a metric over its seeds. All decisions follow from the folders of the
-    runs, so a sweep that was interrupted goes on where it was.
+    runs, so a sweep that was interrupted continues where it was.
 
     Args:
       path: the config file.
       arguments: options that all runs have in common.
       folder: of the sweep.
       runs: the result of `sweep.members`.
-      metric: by which settings are compared, with its evaluation; None: the first one with a direction.
+      metric: by which settings are compared, with its evaluation. None means the first one with a direction.
       one_by_one: see `sweep.run_all`.
-      log: called with each line for the user.
+      log: shows a message to the user.
 
     Returns:
       The end of each setting, best first; None after Ctrl-C.

@@ -133,16 +133,16 @@ def run_all(
       arguments: options that all runs have in common.
       folder: of the sweep.
       runs: the result of `members`.
-      until: each run ends when it has reached this value; None: after all steps.
+      until: each run ends when it has reached this value. None means after all steps.
       one_by_one: whether to train one run after another, which needs the memory of a single run.
-      log: called with each line for the user.
+      log: shows a message to the user.
 
     Returns:
       Whether all runs ended; False after Ctrl-C. A run whose loss or parameters are no longer finite has
       ended, too: it keeps its metrics.
 
     Raises:
-      Refused: the config refuses the values of one of the runs, or see `check_folders`. No run has started.
+      Refused: the config rejects the values of one of the runs, or see `check_folders`. No run has started.
     """
     configs = [_ending_at(config, until) for config in read_all(path, arguments, runs, log)]
     check_folders(configs, [folder / run.name for run in runs], log)
@@ -220,7 +220,7 @@ def _complete(configs: Sequence[Config], folders: Sequence[Path], log: Log) -> l
 
 
 def check_folders(configs: Sequence[Config], folders: Sequence[Path], log: Log) -> None:
-    """Refuses a sweep if one of its runs has computed something else than its config does now.
+    """Rejects a sweep if one of its runs has computed something else than its config does now.
 
     The records of the other runs take the present code, so that all runs of the sweep have the same.
     """
@@ -265,10 +265,10 @@ def check_folders(configs: Sequence[Config], folders: Sequence[Path], log: Log) 
 
 @contextlib.contextmanager
 def sweep_lock(folder: Path) -> Iterator[None]:
-    """Holds the lock by which `jaxdist watch` knows that a sweep goes on.
+    """Holds the lock by which `jaxdist watch` knows that a sweep continues.
 
     Args:
-      folder: of the sweep. Another sweep in the same folder goes on without a lock.
+      folder: of the sweep. Another sweep in the same folder continues without a lock.
     """
     paths.check_for_checkpoints(folder)
     with contextlib.ExitStack() as held:

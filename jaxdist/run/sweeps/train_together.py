@@ -39,11 +39,11 @@ def train_together(
       group: of `groups.group_by_program`.
       configs: of the runs of the group.
       folders: of the runs, created if missing.
-      log: called with each line for the user.
+      log: shows a message to the user.
 
     Returns:
       Whether all runs ended; False after Ctrl-C. A run whose loss or parameters are no longer finite has
-      ended, too; the others go on.
+      ended, too; the others continue.
 
     Raises:
       Refused: see `train`.

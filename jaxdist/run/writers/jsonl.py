@@ -18,10 +18,10 @@ WAIT_SECONDS = 0.2
 
 @contextlib.contextmanager
 def jsonl(run: Run) -> Iterator[Writer]:
-    """Appends lines; behind a URL the whole file is written again at each `sync`."""
+    """Appends lines; in object storage the whole file is written again at each `sync`."""
     file = run.folder / METRICS
     if paths.is_remote(run.folder):
-        # Object stores can not append to a file.
+        # Object stores cannot append to a file.
         stored = []
         with contextlib.suppress(FileNotFoundError):
             stored.append(paths.read(file).decode("utf-8"))

@@ -53,8 +53,8 @@ class ProgressLines:
     Args:
       run: the run to show.
       log: called with each line.
-      clock: `clock()` -> seconds.
-      update_bar: called with `completed` or `description`; None: there is no bar.
+      clock: `clock()` returns seconds.
+      update_bar: called with `completed` or `description`. None means there is no bar.
 
     Example:
       >>> run, clock = Run("runs/a", begin=0, steps=30), iter(range(0, 99, 4)).__next__

@@ -100,7 +100,7 @@ def _written(run: Run, init: dict[str, Any]) -> Iterator[Writer]:
 
 
 def outdated(installed: str) -> str:
-    """A line for the user if an installed release is too old; else empty.
+    """A message for the user if an installed release is too old; else empty.
 
     >>> outdated("0.28.1"), outdated("0.9.2").split(",")[0]
     ('', 'wandb 0.9.2 is installed')

@@ -29,7 +29,7 @@ class Remote(NamedTuple):
     place: int
 
     def poll(self) -> int | None:
-        """The exit code; None: runs."""
+        """The exit code. None means runs."""
         launcher = launchers.read(self.folder, self.token)
         if launcher is None:  # it has left, and killed its processes
             return protocol.GO_ON
@@ -37,7 +37,10 @@ class Remote(NamedTuple):
 
 
 def codes(attempt: Attempt, living: Living) -> list[int | None]:
-    """The exit codes of all processes of an attempt, by process; None: runs, or has not been started yet."""
+    """The exit codes of all processes of an attempt, by process.
+
+    None means runs, or has not been started yet.
+    """
     reported: list[int | None] = []
     for token, (_, count) in attempt.ranks.items():
         launcher = living.get(token)
@@ -57,7 +60,7 @@ def is_over(attempt: Attempt, living: Living) -> bool:
 
 
 def lost(attempt: Attempt, living: Living, known: Living) -> End | None:
-    """The end of an attempt of which a launcher is gone; None: all live.
+    """The end of an attempt of which a launcher is gone. None means all live.
 
     Args:
       attempt: the attempt.

@@ -1,8 +1,8 @@
-"""Elastic jobs: several launchers share the processes of a run, and it goes on with those that are left.
+"""Elastic jobs: several launchers share the processes of a run, and it continues with those that are left.
 
 The launchers, on one host or several, meet in the run folder (`attempts.py`, `launchers.py`). The one that
-holds the supervisor's lock leads (`leader.py`); if it ends, another one takes the lock and goes on from what
-was published last. All of them run processes (`member.py`).
+holds the supervisor's lock leads (`leader.py`); if it ends, another one takes the lock and continues from
+what was published last. All of them run processes (`member.py`).
 """
 
 import contextlib
@@ -47,7 +47,7 @@ def run(
       config: the one in the command.
 
     Returns:
-      The exit code: 0 if the run is done, or stopped and saved, or goes on without this launcher; else that
+      The exit code: 0 if the run is done, or stopped and saved, or continues without this launcher; else that
       of the process that failed first.
 
     Raises:
@@ -121,7 +121,10 @@ def _lead(
     max_restarts: int,
     look: Callable[[float], dict[str, launchers.Launcher]],
 ) -> int | None:
-    """Leads the job until it is over or this launcher leaves; returns the exit code; None: another leads."""
+    """Leads the job until it is over or this launcher leaves; returns the exit code.
+
+    None means another leads.
+    """
     folder = mine.folder
     with contextlib.ExitStack() as stack:
         try:
@@ -153,7 +156,7 @@ def _lead(
 
 
 def _check_leader(folder: Path, options: str, trains: str) -> None:
-    """Refuses a folder whose supervisor is none of these launchers, or one with other options."""
+    """Rejects a folder whose supervisor is none of these launchers, or one with other options."""
     lock = _lock(folder)
     if _is_free(lock):
         return

@@ -43,7 +43,7 @@ class Offers:
     Attributes:
       least: below this number the job waits for more.
       most: the job uses no more.
-      layout: of the run's workers; None: not yet known.
+      layout: of the run's workers. None means not yet known.
       paused: by launcher, the processes that are not used for a while.
     """
 

@@ -88,7 +88,7 @@ def write(folder: Path, launcher: Launcher) -> None:
     """Writes what a launcher says. On a full disk it only shows that it lives.
 
     Raises:
-      NoRoom: the disk is full, and a process has ended: the job would wait for ever to hear of it.
+      NoRoom: the disk is full, and a process has ended: the job would wait forever to hear of it.
     """
     file = _file(folder, launcher.token)
     try:

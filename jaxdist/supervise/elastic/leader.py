@@ -67,7 +67,7 @@ class Leader:
         return self.member.folder
 
     def lead(self, attempt: Attempt) -> Attempt:
-        """Leads until the job is over, or goes on without this launcher; returns the last attempt."""
+        """Leads until the job is over, or continues without this launcher; returns the last attempt."""
         self.processes = attempt.processes
         for token in attempt.ranks:  # of an earlier leader, which may be gone
             if launcher := launchers.read(self.folder, token):
@@ -251,7 +251,7 @@ class Leader:
     def _gives_up(
         self, attempt: Attempt, end: End, living: dict[str, Launcher], step: int
     ) -> str | None:
-        """Why the job ends after a failure; an empty text: `end` tells it; None: it goes on."""
+        """Why the job ends after a failure; an empty text: `end` tells it. None means it continues."""
         if not world_sizes.fits(attempt.processes, self.offers.layout):
             return None
         if not end.again:
@@ -265,7 +265,7 @@ class Leader:
         return why or None
 
     def _pause(self, living: dict[str, Launcher], token: str, end: End) -> bool:
-        """Goes on without a process that fails again and again, if enough others are left.
+        """Continues without a process that fails again and again, if enough others are left.
 
         One that dies, as for want of memory, may leave room for the others. An error of a program can only be
         the fault of its host if it does not come on another one.

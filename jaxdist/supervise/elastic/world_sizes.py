@@ -81,7 +81,7 @@ def report(layout: Layout) -> None:
 
 
 def reported(errors: Path) -> Layout | None:
-    """The layout that the last attempt has reported; None: it did not come so far."""
+    """The layout that the last attempt has reported. None means it did not come so far."""
     numbers = heartbeats.text_of(errors / protocol.LAYOUT, heartbeats.STATUS_BYTES).split()
     if len(numbers) != len(Layout._fields) or not all(map(str.isdecimal, numbers)):
         return None
@@ -106,13 +106,13 @@ def fits(processes: int, layout: Layout | None) -> bool:
 
 
 def largest(offered: int, *, least: int, most: int, layout: Layout | None) -> int:
-    """The largest number of processes with which a job can run; 0: it can not run.
+    """The largest number of processes with which a job can run; 0: it cannot run.
 
     Args:
       offered: the number of processes that all launchers offer together.
       least: the smallest number for which the job runs.
       most: the largest number that it uses.
-      layout: of the run; None: unknown, so any number may do.
+      layout: of the run. None means unknown, so any number may do.
 
     >>> largest(5, least=2, most=8, layout=Layout(12, 1, 1)), largest(1, least=2, most=8, layout=None)
     (4, 0)
@@ -147,7 +147,7 @@ def pays(
     Args:
       starting: the seconds that the last start took.
       trained: the seconds since the first step.
-      remaining: the seconds to the last step, at the present speed; None: unknown.
+      remaining: the seconds to the last step, at the present speed. None means unknown.
       processes: the present number of processes.
       larger: the number after the interruption.
 

@@ -76,7 +76,7 @@ def text(site: str, command: Sequence[str], given: Mapping[str, Any]) -> str:
 
 
 def check_used(site: str, given: Iterable[str]) -> None:
-    """Refuses options of other sites. Options of a launch on this host only cause a warning (`remarks`).
+    """Rejects options of other sites. Options of a launch on this host only cause a warning (`remarks`).
 
     Raises:
       Refused: names the option and the sites that use it.

@@ -93,7 +93,7 @@ def text(command: Sequence[str], job: JobSpec) -> str:
 
 
 def _check_dimensions(job: JobSpec) -> None:
-    """Refuses a topology that the accelerator does not have. Unknown accelerators may be newer ones."""
+    """Rejects a topology that the accelerator does not have. Unknown accelerators may be newer ones."""
     count = DIMENSIONS.get(job.accelerator)
     if job.topology and count and count != len(job.topology.split("x")):
         others = [name for name, n in DIMENSIONS.items() if n != count]
@@ -183,7 +183,7 @@ def _resources(job: JobSpec) -> dict[str, Any]:
 def _variables(job: JobSpec, name: str) -> list[dict[str, Any]]:
     """Variables by which the pods find each other on nodes without a TPU slice."""
     if job.topology:
-        # Else a single pod of an Indexed Job may be refused, for it can not know that there are no others.
+        # Else a single pod of an Indexed Job may be rejected, for it cannot know that there are no others.
         return [{"name": protocol.PROCESS_COUNT, "value": "1"}] if job.processes == 1 else []
     index = "metadata.annotations['batch.kubernetes.io/job-completion-index']"
     return [

@@ -42,10 +42,10 @@ class JobSpec(NamedTuple):
       topology: topology of the TPU slice, for example "4x4"; empty: no TPUs.
       accelerator: label of the TPU nodes.
       chips: TPU chips per host.
-      min: the job goes on with fewer processes, down to this number; 0: it needs all of them.
+      min: the job continues with fewer processes, down to this number; 0: it needs all of them.
       max: the most processes of such a job.
       gpus_per_node: the GPUs of each host, perhaps with their type: "4", "a100:4".
-      cpus_per_task: the cores of each process; None: under SLURM whole nodes.
+      cpus_per_task: the cores of each process. None means under SLURM whole nodes.
       mem: the memory of each process, for example "64G".
       time: the time limit, as SLURM writes it.
       partition: of SLURM.
@@ -87,7 +87,7 @@ def flag(name: str) -> str:
 
 
 def check_forms(given: Mapping[str, Any]) -> None:
-    """Refuses options whose text is not as `FORMS` has it."""
+    """Rejects options whose text is not as `FORMS` has it."""
     for name, (form, expected, example) in FORMS.items():
         if name in given and not re.fullmatch(form, given[name], re.ASCII):
             raise Refused(
@@ -130,7 +130,7 @@ def folder(command: Sequence[str]) -> str:
 
 
 def check_first_attempt(command: Sequence[str]) -> None:
-    """Refuses `--resume never`, with which a restarted job would be refused."""
+    """Rejects `--resume never`, with which a restarted job would be rejected."""
     if not children.is_script(command) and option(command, "--resume") == "never":
         raise Refused(
             "--resume never: a pod does not know whether it was restarted, and a restarted run would be "
@@ -146,12 +146,12 @@ def _chips(job: JobSpec) -> int:
 
 
 def hosts(job: JobSpec) -> int:
-    """The number of hosts of a topology, at least one; `check_chips` refuses invalid topologies."""
+    """The number of hosts of a topology, at least one; `check_chips` rejects invalid topologies."""
     return max(_chips(job) // max(job.chips, 1), 1)
 
 
 def check_chips(job: JobSpec) -> None:
-    """Refuses a topology whose number of chips does not match the hosts."""
+    """Rejects a topology whose number of chips does not match the hosts."""
     if not job.topology:
         return
     count = _chips(job)

@@ -25,13 +25,13 @@ def text(command: Sequence[str], job: JobSpec) -> str:
     checkpoint, so that a long run can be requeued after any number of time limits. It keeps the count in a
     file next to the job's output. The checkpoints of a user's script are unknown: each requeue counts.
 
-    `srun` returns the highest exit code of all tasks. If one of them refused to go on, for example because
-    the disk is full, its code is in the run's folder, and the script ends the job with it. For a run behind a
-    URL a folder next to the job's output takes its place.
+    `srun` returns the highest exit code of all tasks. If one of them refused to continue, for example because
+    the disk is full, its code is in the run's folder, and the script ends the job with it. For a run in
+    object storage a folder next to the job's output takes its place.
 
     With `job.max` each node runs a launcher of an elastic job (`elastic.py`). If a node fails, SLURM lets the
-    others go on. The run continues with them, and with those of another job that runs the same command. SLURM
-    requeues the job itself if the node of this script fails, on as many nodes as are free then.
+    others continue. The run continues with them, and with those of another job that runs the same command.
+    SLURM requeues the job itself if the node of this script fails, on as many nodes as are free then.
 
     Raises:
       Refused: the launchers of an elastic job have no folder on a disk to meet in, or the time is too short.

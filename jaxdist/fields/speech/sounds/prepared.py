@@ -27,7 +27,7 @@ def unpacked(name: str, part: str, *, data_dir: str | os.PathLike[str] | None = 
     Args:
       name: of the data set, see `jd.data.tfds.load`.
       part: the split in the syntax of TFDS.
-      data_dir: the folder of all data sets; None: `TFDS_DATA_DIR`, or `~/tensorflow_datasets`.
+      data_dir: the folder of all data sets. None means `TFDS_DATA_DIR`, or `~/tensorflow_datasets`.
 
     Raises:
       Refused: it is not prepared (the message has the command), TensorFlow is missing, or it has no speech.

@@ -31,7 +31,7 @@ SILENT = 1 / WHITE  # the loudness of rounding errors
 
 
 class Unreadable(Exception):
-    """A sound that can not be decoded; the message is the reason."""
+    """A sound that cannot be decoded; the message is the reason."""
 
 
 def library() -> Any:

@@ -23,7 +23,7 @@ def read_windows(
 ) -> dict[str, np.ndarray]:
     """Reads the recordings of some windows in parallel threads, see `assembled`.
 
-    Those that can not be decoded or are silent are named in a warning and left out.
+    Those that cannot be decoded or are silent are named in a warning and left out.
     """
 
     def sound(row: int) -> np.ndarray | str:
@@ -55,7 +55,7 @@ def windows_of(
 ) -> list[list[list[int]]]:
     """Packs the recordings of each shard into windows, by the lengths that their headers tell.
 
-    A warning names those that can not be opened, are longer than a window, or too short for their text.
+    A warning names those that cannot be opened, are longer than a window, or too short for their text.
 
     Raises:
       Refused: a shard has no other recordings.

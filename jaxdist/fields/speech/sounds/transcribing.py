@@ -92,7 +92,7 @@ def pieces(sound: np.ndarray, window: Window) -> list[np.ndarray]:
 
 
 def read(file: str | os.PathLike[str], *, rate: int) -> np.ndarray:
-    """The samples of a file; refuses one that can not be read."""
+    """The samples of a file; rejects one that cannot be read."""
     try:
         return reading.read(Path(file), rate=rate)
     except reading.Unreadable as error:

@@ -62,7 +62,7 @@ def read_table(
       sheet: of a workbook.
 
     Raises:
-      Refused: the file can not be read, has no such column, or has more cells in a row than columns.
+      Refused: the file cannot be read, has no such column, or has more cells in a row than columns.
 
     >>> import tempfile
     >>> with tempfile.NamedTemporaryFile("w+") as file:
