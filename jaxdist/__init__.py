@@ -7,7 +7,8 @@ from importlib import metadata
 from jaxdist import deprecated, lazy_names
 
 __version__ = "0.3.0"
-# As in pyproject.toml: pip asks once, this asks each time. No JAX is imported for it.
+# The oldest versions, as in pyproject.toml. pip checks them once, and this at every import, without importing
+# JAX.
 PYTHON, JAX = (3, 11), (0, 10, 2)
 
 

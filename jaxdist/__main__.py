@@ -10,12 +10,12 @@ COMPUTING = {"train", "launch", "sweep", "eval"}
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Runs a command and returns its exit code. None means the command of this process."""
+    """Runs a command, by default that of this process, and returns its exit code."""
     if arguments is None:
         if COMPUTING.intersection(sys.argv[1:2]):
             huge_pages.restart_with_huge_pages()
         fork_server.serve()
-    from jaxdist.cli import main as commands  # takes longer than the restart
+    from jaxdist.cli import main as commands  # This import takes longer than the restart.
 
     return commands.main(arguments)
 

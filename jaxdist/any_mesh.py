@@ -21,12 +21,11 @@ R = TypeVar("R")
 
 
 def under_any_mesh(function: Callable[P, R]) -> Callable[P, R]:
-    """The same function, for which no mesh is set.
+    """Decorates a function so that it runs without the mesh that the user has set.
 
-    A trainer has a mesh of its own, which need not be the one that the user has set. JAX rejects to compute
-    with its arrays on another mesh, so results go to that of the user if every device has them whole, or if
-    that mesh has the same devices and the axes over which they are split. A value with `stays_on_its_mesh`
-    stays.
+    A trainer has a mesh of its own, which need not be the user's. JAX cannot compute with its arrays under
+    another mesh, so results move to the user's mesh if they are replicated, or if that mesh has the same
+    devices and the axes over which they are sharded. A value with `stays_on_its_mesh` is not moved.
 
     >>> mesh = jax.make_mesh((8,), ("data",), axis_types=(AxisType.Explicit,))
     >>> with jax.set_mesh(mesh):
@@ -58,7 +57,7 @@ def tracing_without_mesh() -> Any:
 
 
 def _usable(x: Any) -> Any:
-    """An array with which one can compute on the mesh that is set, where that is possible."""
+    """Moves an array to the current mesh, where that is possible."""
     if isinstance(x, Tracer) or not isinstance(x, jax.Array):
         return x
     mesh, where = jax.sharding.get_mesh(), x.sharding

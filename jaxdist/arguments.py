@@ -132,7 +132,7 @@ def check_fraction(name: str, value: Any) -> None:
 
 
 def check_number(name: str, value: Any, *, write: str, zero: bool = True, what: str = "") -> None:
-    """Rejects a value that is not a finite number above 0, or if allowed `zero`; it is `what` is expected."""
+    """Rejects a value that is not a finite positive number, or with `zero` a nonnegative one."""
     if not (_is_number(value) and 0 <= value < np.inf and (zero or value > 0)):
         what = what or f"a finite number {'of at least' if zero else 'above'} 0"
         raise Refused(f"{name}={value!r}: expected {what}; write {write}")

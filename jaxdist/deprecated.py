@@ -20,7 +20,7 @@ T = TypeVar("T", bound=Callable[..., Any])
 Args = tuple[Any, ...]
 Given = dict[str, Any]
 
-# Modules of the fields, which were files in these packages.
+# Modules of the applications, which used to be files in these packages.
 MOVED = {
     "data": (
         *(
@@ -46,7 +46,8 @@ MOVED = {
     "tasks": ("augment", "subwords"),
 }
 
-# Modules that have moved, each with its name on `jd`. "": what it had are names on `jd`.
+# Modules that have moved, each with its name on `jd`. An empty name means that its contents are now on `jd`
+# itself.
 MODULES = {
     "clock": "clock",
     "executor": "",
@@ -80,7 +81,7 @@ NAMES = {
     },
 }
 
-# What papers and other libraries call a method of `jd`, in any spelling, and what to write here.
+# What papers and other libraries call an algorithm of `jd`, in any spelling, and what to write here.
 ELSEWHERE = {
     "ddp": "all_reduce(optimizer)",
     "dsgd": "gossip(optimizer, jd.topology.ring(8))",
@@ -116,7 +117,7 @@ VARIABLES = {"JAXDIST_PATIENCE_SECONDS": "JAXDIST_STALL_TIMEOUT_SECONDS"}
 
 
 def warn(old: str, new: str) -> None:
-    """Says, at the line outside this module that uses an old form, what to write instead."""
+    """Warns at the user's line that uses an old form, and says what to write instead."""
     level, frame = 1, sys._getframe()
     while frame.f_back and frame.f_code.co_filename == __file__:
         level, frame = level + 1, frame.f_back
@@ -124,7 +125,7 @@ def warn(old: str, new: str) -> None:
 
 
 def variable(name: str, default: str) -> str:
-    """The value of an environment variable, or else of that which it replaced."""
+    """The value of an environment variable, or else of the old one that it replaced."""
     for old in (x for x, new in VARIABLES.items() if new == name and x in os.environ):
         warn(f"the environment variable {old}", name)
         default = os.environ[old]
@@ -184,7 +185,7 @@ def keep_modules() -> None:
 
 
 def keep_arguments(kept: T) -> T:
-    """A decorator: a function takes its old arguments, a class is also made, changed and read as it was."""
+    """Decorates a function or a class so that it still accepts its old arguments and attributes."""
     name, changed = kept.__name__, cast(Any, kept)
     if not isinstance(changed, type):
         return _taking(kept, name)

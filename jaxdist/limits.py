@@ -16,19 +16,19 @@ class Limit(NamedTuple):
     """The largest amount of something.
 
     Attributes:
-      most: that is accepted.
-      unit: of the amount.
+      most: the largest amount that is accepted.
+      unit: the unit of the amount, for messages.
     """
 
     most: int
     unit: str
 
 
-FILE_BYTES = Limit(16 * GIB, "bytes")  # of a file that is read into memory as a whole
+FILE_BYTES = Limit(16 * GIB, "bytes")  # For a file that is read into memory as a whole.
 JSON_BYTES = Limit(4 * GIB, "bytes")
 SMALL_FILE_BYTES = Limit(
     256 * MIB, "bytes"
-)  # of a config, a transcript, the description of a model
+)  # For a config, a transcript, or the description of a model.
 IMAGE_BYTES = Limit(GIB, "bytes")
 JSON_DEPTH = Limit(100, "levels of nesting")
 LINE = Limit(64 * MIB, "characters")
@@ -41,14 +41,14 @@ UNPACKED_BYTES, RATIO = Limit(256 * MIB, "bytes"), 100
 PARQUET_CELLS = Limit(50_000_000, "cells")
 
 WORKERS = Limit(65_536, "workers")
-DENSE_WORKERS = Limit(8_192, "workers")  # of which a whole mixing matrix is made
+DENSE_WORKERS = Limit(8_192, "workers")  # For a topology whose dense mixing matrix is built.
 LINKS = Limit(2**24, "links")
 ROUNDS = Limit(10_000, "rounds")
 STEPS = Limit(2**31 - 1, "steps")  # a state counts them in int32
 BATCH = Limit(2**22, "examples")
 RUNS = Limit(10_000, "runs")
-PROCESSES = Limit(1_024, "processes")  # on one host
-DEVICES = Limit(4_096, "devices")  # of one process
+PROCESSES = Limit(1_024, "processes")  # On one host.
+DEVICES = Limit(4_096, "devices")  # In one process.
 TEXT_LENGTH = Limit(65_536, "tokens")
 SAMPLE_RATE, AUDIO_SECONDS = Limit(384_000, "samples per second"), Limit(3_600, "seconds")
 # Options of configs, by their names.
@@ -91,7 +91,7 @@ def are_lifted() -> bool:
 
 
 def check_unpacked(name: object, *, packed: int, unpacked: int) -> None:
-    """Rejects a file whose first `packed` bytes hold far more than those of real data do."""
+    """Rejects a compressed file that expands far more than real data do."""
     if unpacked > max(UNPACKED_BYTES.most, RATIO * packed) and not are_lifted():
         raise Refused(
             f"{name} unpacks to more than {UNPACKED_BYTES.most // MIB} MiB and more than {RATIO} times its "

@@ -27,7 +27,7 @@ def check_values(leaves: list[tuple[str, Any]]) -> None:
                 "trainer.step returned"
             )
         if jnp.issubdtype(x.dtype, jnp.inexact):
-            # Infinity is allowed: optax rules use it as an initial value (the best loss so far).
+            # Infinity is allowed, because some optax optimizers start their best loss so far with it.
             checks.append((name, x, _has_nan(x)))
     if bad := [f"{name}{_whose(name, x)}" for name, x, nan in checks if bool(nan)]:
         raise NotFinite(f"the state contains NaN and is not saved: {', '.join(bad)}")
@@ -35,7 +35,7 @@ def check_values(leaves: list[tuple[str, Any]]) -> None:
 
 @jax.jit
 def _has_nan(x: jax.Array) -> jax.Array:
-    """One program for each shape instead of two, and no mask of the size of the array."""
+    """Fuses the check into one program for each shape, which needs no mask of the size of the array."""
     return jnp.isnan(x).any()
 
 

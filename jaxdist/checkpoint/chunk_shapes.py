@@ -13,13 +13,13 @@ from typing import Any
 from jaxdist import compat
 
 Shape = tuple[int, ...]
-SMALL = 32  # chunks below this part of the wanted size are cut again
+SMALL = 32  # Chunks that are this many times smaller than the wanted size are cut again.
 _LOCK = threading.Lock()
 
 
 @contextlib.contextmanager
 def of_any_length() -> Iterator[None]:
-    """For a block that saves: large arrays get few chunks, whatever their shape."""
+    """In this context Orbax gives large arrays few chunks, whatever their shape."""
     if (subchunking := compat.subchunking()) is None:
         yield
         return
@@ -53,9 +53,9 @@ def _chosen(
 
 
 def cut(whole: Sequence[int], written: Sequence[int], most: int) -> Shape:
-    """Chunks of at most so many numbers, cut along the first axes that the shards do not divide.
+    """A chunk shape with a bounded number of elements, cut along the first axes that are not sharded.
 
-    A chunk that two processes write would lose the numbers of one, so the axes of shards stay as they are.
+    A chunk that two processes write would lose the elements of one, so sharded axes stay as they are.
 
     >>> cut([30011, 256], [30011, 256], 1_000_000), cut([8, 30011], [1, 30011], 1000)
     ((3752, 256), (1, 969))

@@ -14,7 +14,7 @@ from jaxdist.errors import Refused
 from jaxdist.processes import coordinator, host_memory
 
 SWITCH = "JAXDIST_ASYNC_SAVES"
-# Every host has room for a smaller share of a state, so nobody looks.
+# Every host has room for a smaller share of a state, so the free memory is not checked.
 SMALL_BYTES = 100_000_000
 # A copy may take this fraction of the free memory. The rest is for Orbax's buffers and for uneven shares.
 MOST_OF_FREE = 0.7
@@ -76,7 +76,7 @@ class PiecewiseHandler(ocp.type_handlers.ArrayHandler):
 
 
 def pieces(sizes: Sequence[int], most: float) -> Iterator[slice]:
-    """Runs of neighbors whose sizes add up to at most so much; a larger one is alone.
+    """Groups consecutive arrays up to a total size. A larger array is a group by itself.
 
     >>> [[1, 2, 9, 3, 1][piece] for piece in pieces([1, 2, 9, 3, 1], 4)]
     [[1, 2], [9], [3, 1]]

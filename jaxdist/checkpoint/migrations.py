@@ -1,14 +1,14 @@
 """Reads checkpoints of earlier formats: how each leaf of a state is made from the stored ones.
 
 A leaf is known by its path in the state, for example `local.inner[0].trace['bias']`. Whenever a leaf of a
-released method gets another name, shape or dtype, or a new leaf is added:
+released algorithm gets another name, shape or dtype, or a new leaf is added:
 
 1. Increase `manifest.FORMAT`.
 2. Add rules to `RULES` under the number of the format before.
 
 A new leaf that can be made for any checkpoint that lacks it needs no new format: see `added`.
 
-`tests/releases/stored/` has the leaves of all methods in all releases, and fails if one cannot be made. No
+`tests/releases/stored/` has the leaves of all algorithms in all releases, and fails if one cannot be made. No
 released format is dropped. Stored steps are not changed.
 """
 
@@ -24,16 +24,16 @@ from jaxdist.storage import manifest
 
 
 class Rule(NamedTuple):
-    """How the leaves of a format are made from those of the format before.
+    """A migration: how some leaves of a format are made from those of the previous format.
 
     Attributes:
       leaf: a regular expression for the whole path of the leaves, in the state of the algorithm itself.
       sources: the paths of the older leaves, with the groups of `leaf` as in `re.sub`. Empty: the leaf is new
         and begins at zero.
-      compute: `compute(*sources)` returns the leaf; runs on the devices, where the arrays stay sharded. None
-        means the only source with its new path.
-      beside: a regular expression for the path of another leaf. The rule is for states that have one: states
-        of different methods may have leaves of the same path.
+      compute: `compute(*sources)` returns the leaf. It runs on the devices, where the arrays stay sharded.
+        None renames the only source.
+      beside: a regular expression for the path of another leaf. The migration applies only to states that
+        have such a leaf, because states of different algorithms may have leaves of the same path.
     """
 
     leaf: str
@@ -50,26 +50,28 @@ class Origin(NamedTuple):
 
 
 def _two_words(total: jax.Array) -> jax.Array:
-    """A sum in float32 as a 64-bit integer, low word first."""
+    """Converts a float32 sum to a 64-bit integer in two words, low word first."""
     high = jnp.floor(total / 2.0**32)
     return jnp.stack([total - high * 2.0**32, high]).astype(jnp.uint32)
 
 
-# How the state of an algorithm stands in another, as with `frozen`, `mutable` or a clock.
+# The path prefixes of wrappers around an algorithm's state, as with `frozen`, `mutable` or a clock.
 WRAPPED = re.compile(r"^(shared|local)((?:\.algorithm)+)")
 
-# The random keys of a model did not advance, and an EMA covered only the workers' own trained parameters.
+# In release 0.2.0 the random keys of a model did not advance, and an EMA covered only the workers' own
+# trained parameters.
 BEGIN_AT_ZERO = r"(shared|local)\.(key_changes|lags|personal_lags|gap)\b.*"
 
-# By the number of the older format. A leaf that no rule names is the same in both.
+# The migrations, by the number of the older format. A leaf that none names is the same in both.
 RULES: Mapping[int, Sequence[Rule]] = {
     1: (
-        # What rounding has removed from sums; nothing yet.
+        # The compensation terms of running sums start at zero.
         Rule(r"local\.compensation.*"),
         Rule(r"local\.(correction|flow)\.low.*"),
         Rule(r"shared\.elapsed\.(waiting|exchanging)"),
         Rule(r"(.*\.book\.stale)", (r"\1",), _two_words),
-        # choco stored the weighted sum of the neighbors' copies, and now its difference to the worker's own.
+        # `choco` stored the weighted sum of the neighbors' copies, and now stores its difference from the
+        # worker's own copy.
         Rule(
             r"local\.flow\.high(.*)",
             (r"local.flow.high\1", r"local.copy\1"),
@@ -81,7 +83,8 @@ RULES: Mapping[int, Sequence[Rule]] = {
 }
 
 # Format 1 had tuples where format 2 has fields: `local[0]` is now `local.params`. These are all tuples of the
-# shared and of the local state, with the new paths of their items. Some states were no tuple, but one item.
+# shared and of the local state, with the new paths of their items. Some states were a single item and not a
+# tuple.
 _LAYOUTS: Mapping[str, Sequence[Any]] = {
     "shared": (
         ("params", "inner", "residual"),
@@ -135,14 +138,14 @@ def origins(
       saved: the paths of the stored leaves.
       wanted: the paths of the leaves of the state.
       stored_format: the format of the checkpoint.
-      wanted_format: that of the state. None means the newest.
+      wanted_format: the format of the state. None means the newest.
 
     Example:
       >>> origins(["step", "local[0]"], ["step", "local.params"], stored_format=1)
       [Origin(sources=('step',), compute=None), Origin(sources=('local[0]',), compute=None)]
     """
     if [*saved] == [*wanted]:
-        stored_format = max(stored_format, 2)  # no state of a released method
+        stored_format = max(stored_format, 2)  # This is not the state of a released algorithm.
     made = [Origin((name,)) for name in wanted]
     for number in range((wanted_format or manifest.FORMAT) - 1, stored_format - 1, -1):
         names = {name for origin in made for name in origin.sources}

@@ -17,7 +17,8 @@ from jaxdist.errors import Refused
 from jaxdist.processes import coordinator, host_memory
 from jaxdist.type_aliases import PyTree
 
-# What Orbax may hold beside a state: enough to use all cores of a host, and at most 3 % of the state.
+# The memory that Orbax may use in addition to a state: enough for all cores of a host, and at most 3 % of the
+# state.
 CONCURRENT_BYTES, LEAST_BYTES = 200_000_000, 16_000_000
 # The dtypes of quantized weights that TensorStore lacks, and those in which their numbers are stored.
 WIDER = {"uint2": "uint8", "uint4": "uint8", "float8_e4m3": "float16"}
@@ -84,7 +85,7 @@ def write(state: Path, arrays: dict[str, Any], *, copied: Callable[[], None] | N
         primary_host=primary,
         # A single process would only compile a slice of each array for each of its devices.
         use_replica_parallel=jax.process_count() > 1,
-        # What all devices hold gets files of its own: a restore then fetches these without the other arrays.
+        # Replicated arrays get files of their own, so that a restore can fetch them without the other arrays.
         enable_replica_parallel_separate_folder=True,
     )
     # Pieces need no other limit, and Orbax's would fail: it works in one event loop, and each piece has one.

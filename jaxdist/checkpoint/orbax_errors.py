@@ -1,4 +1,4 @@
-"""Leaves out what Orbax and TensorStore print of a failed save or read, beside the error that they raise."""
+"""Silences the noise that Orbax and TensorStore print after a failed save or read, and keeps the error."""
 
 import contextlib
 import logging
@@ -24,7 +24,7 @@ STATUS = re.compile(r"[A-Z]+(_[A-Z]+)*: ")
 def _is_news(record: logging.LogRecord) -> bool:
     """False for an error that Orbax met while it saved or read.
 
-    One that nobody waited for comes from TensorStore as it was made there, without any frame of Python.
+    An error that nobody awaited comes straight from TensorStore, without any Python frame.
     """
     if not record.exc_info or record.exc_info[1] is None:
         return True
@@ -46,7 +46,7 @@ class _Hook(NamedTuple):
 
 @contextlib.contextmanager
 def raised_only() -> Iterator[None]:
-    """For a block that saves or reads. The hook stays after an error, because other writes may end later."""
+    """A context for a save or read. The hook stays after an error, because other writes may end later."""
     for name in LOGGERS:
         logging.getLogger(name).addFilter(_is_news)
     warnings.filterwarnings("ignore", NOT_BEGUN, RuntimeWarning)

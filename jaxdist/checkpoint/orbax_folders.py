@@ -14,8 +14,8 @@ from jaxdist.storage import scratch
 # Each process writes its part of the arrays into stores of its own. Their indexes are merged into one, which
 # refers to their data: the file INDEX, and small files in the folder NODES.
 PARTS, INDEX, NODES = "ocdbt.process_", "manifest.ocdbt", "d"
-# Metadata of arrays are in the index itself. Each chunk is looked for in a node of its tree: in the nodes of
-# Orbax, 100 MB, that takes time with the square of the chunks.
+# The metadata of arrays are stored in the index itself. Each chunk is looked up in a node of its B-tree, and
+# with Orbax's nodes of 100 MB that takes time quadratic in the number of chunks.
 CONFIG = {"max_inline_value_bytes": 1024, "max_decoded_node_bytes": 100_000}
 
 

@@ -15,7 +15,7 @@ from jaxdist.processes import coordinator, keepalive
 from jaxdist.storage import manifest
 from jaxdist.type_aliases import PyTree
 
-# A running training may replace its checkpoints faster than they are read. A reader gives up after so many.
+# A running training may replace its checkpoints faster than they are read. A reader gives up after this many.
 MOST_REMOVED = 10
 
 
@@ -74,7 +74,7 @@ def read_arrays(
       step: see `read`.
       heartbeat: see `read`.
       partial: the format of the paths (`manifest.FORMAT`), if the state may have other arrays too, which are
-        not read. None means they are those of a whole state, and new.
+        not read. None means that the leaves are a whole state in the newest format.
     """
     root = step_folders.root_of(directory)
     others = keepalive.exchange("restore", heartbeat)
@@ -109,7 +109,7 @@ def read_arrays(
 
 
 def _present(root: Path, step: int | None) -> list[int]:
-    """The steps to choose from: only the given one if it is there, as each of all needs a request."""
+    """The steps to choose from. A given step is checked alone, because each step costs a request."""
     if step is not None and step_folders.has_step(root, step):
         return [step]
     return step_folders.steps(root)
@@ -146,7 +146,8 @@ def _restored(
     except Exception:
         if not (fault := verified_files.change(stored, fetched, listed)):
             raise
-    if faults := others.collect(fault):  # in the first process, when all have read
+    # Only process 0 gets the faults, once all processes have read.
+    if faults := others.collect(fault):
         fault = next(filter(None, faults), "") or verified_files.change(stored, fetched, listed)
     if fault := others.announce(fault):
         return fault

@@ -51,7 +51,7 @@ def kept(
     """The steps to keep.
 
     Args:
-      keep: the rule.
+      keep: the retention policy.
       steps: the steps of all checkpoints, oldest first.
       scores: the values of the metric `keep.best`, by step; among equal values the newest step is the best.
       better: whether higher or lower values are better.

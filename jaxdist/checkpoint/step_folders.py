@@ -46,7 +46,7 @@ def steps(directory: str | os.PathLike[str]) -> list[int]:
 def has_step(root: Path, step: int) -> bool:
     """Whether `steps` has a step."""
     path = root / str(step)
-    # one request to an object store, where there is no such step
+    # This is one request to an object store if there is no such step.
     is_folder = paths.entries(root).get(path)
     return bool(is_folder and is_folder()) and path != cut_short(root)
 
@@ -95,7 +95,7 @@ def set_aside(directory: str | os.PathLike[str], *, after: int) -> list[str]:
       after: the restored step.
 
     Returns:
-      One line for the user per renamed step, on the first process.
+      A message for the user for each renamed step, on the first process.
     """
     root = root_of(directory)
     lines = []

@@ -18,7 +18,7 @@ Leaves = Sequence[tuple[str, Any]]
 
 
 class Plan(NamedTuple):
-    """How the leaves of a state are made from those of a step.
+    """How the leaves of a state are made from those of a checkpoint.
 
     Attributes:
       needed: shape, dtype and sharding of each stored leaf, by its position.
@@ -40,8 +40,8 @@ def plan(
       step: the step number.
       about: the metadata of the step.
       leaves: the expected leaves, with their paths and shardings.
-      partial: the format of the leaves, which may be only some of the step's. None means they are all, and
-        new.
+      partial: the format of the leaves, if they may be only some of the step's. None means that they are all
+        of them, in the newest format.
 
     Raises:
       Refused: the step has another tree, or other shapes or dtypes.
@@ -73,7 +73,8 @@ def plan(
         for place in of_leaf:
             if origin.compute is None:
                 needed[place] = like
-            else:  # a leaf that the state has as well stays where the state wants it
+            # A source that the state also has is read with the sharding that the state wants.
+            else:
                 _, shape, dtype = saved[place]
                 needed.setdefault(place, _placed(shape, dtype, like))
     return Plan(needed, origins, places)

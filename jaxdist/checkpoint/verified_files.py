@@ -1,7 +1,7 @@
-"""Verifies the files of a checkpoint before they are read; behind a URL it downloads those that are needed.
+"""Verifies the files of a checkpoint before they are read, and downloads those needed from a URL.
 
-A process downloads what its own devices need. The job verifies all other files once, and on a shared disk all
-files: each process its share.
+A process downloads and verifies what its own devices need. All other files, and on a shared disk all files,
+are verified once in the job, with each process taking its share.
 """
 
 from collections.abc import Callable, Mapping

@@ -21,8 +21,8 @@ class Ready(NamedTuple):
     """A state that has been checked and is ready to be written.
 
     Attributes:
-      about: the metadata, as JSON: format, version of jaxdist, method, `extra`, and path, shape and dtype of
-        every leaf.
+      about: the metadata, as JSON: the format, the version of jaxdist, the algorithm, `extra`, and the path,
+        shape and dtype of every leaf.
       arrays: the data of every leaf, by its position in the tree.
     """
 
@@ -83,7 +83,8 @@ def write(
       assert_lock_held: called before the first change and before the step is committed; raises an
         OSError if another process has taken over the folder.
       heartbeat: called whenever any process makes progress.
-      name: of the exchange between the processes; threads that write at the same time need different ones.
+      name: the name of the exchange between the processes. Threads that write at the same time need different
+        names.
       copied: see `orbax_arrays.write`; only for a thread without an event loop.
 
     Raises:
@@ -139,7 +140,7 @@ def _or_fault(work: Callable[[], Any]) -> Any:
 
 
 def _by_first(others: keepalive.Exchange, work: Callable[[], None]) -> None:
-    """Process 0 does the work; if that is rejected or fails, all processes raise the same error."""
+    """Runs some work in process 0. If it is rejected or fails, all processes raise the same error."""
     error = None
     if coordinator.is_first():
         try:

@@ -1,4 +1,4 @@
-"""What commands of the shell tell JAX about accelerators, before it is imported."""
+"""Configures JAX's accelerator plugins for the commands, before JAX is imported."""
 
 import glob
 import logging
@@ -8,7 +8,7 @@ from importlib import metadata, util
 
 from jaxdist import compat
 
-# As JAX looks for them (jax/_src/hardware_utils.py), and the files of TPU VMs.
+# The device files that JAX looks for (jax/_src/hardware_utils.py), and those of TPU VMs.
 CHIPS = (
     "/dev/nvidia0",
     "/dev/nvidiactl",
@@ -17,7 +17,7 @@ CHIPS = (
     "/dev/accel*",
     "/dev/vfio/[0-9]*",
 )
-# The plugin that the extra aot installs, beside libtpu, to compile for chips that are elsewhere.
+# The extra `aot` installs this plugin, next to libtpu, to compile for chips that this host lacks.
 COMPILERS = {"jax_plugins.xla_cuda13"}
 
 

@@ -1,4 +1,4 @@
-"""jaxdist advise: ranks methods for a model, its data and a network."""
+"""jaxdist advise: ranks algorithms for a model, its data and a network."""
 
 from collections.abc import Sequence
 from typing import Any, Literal
@@ -51,7 +51,7 @@ def run(
     link = network_time.link(network, 0.0)
     assert link
     if workers is not None:
-        advise.nearest(workers)  # rejects it before anything is measured
+        advise.nearest(workers)  # This rejects a bad number of workers before anything is measured.
     source = "given"
     if config is None:
         params = advise.params_of(model_bytes or 0.0)

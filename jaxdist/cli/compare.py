@@ -110,7 +110,7 @@ def run(
 
 
 def _plot(output: Path) -> Path:
-    """The file of `--output`; rejects one that matplotlib does not write."""
+    """The file of `--output`. A format that matplotlib cannot write is rejected."""
     from matplotlib.backend_bases import FigureCanvasBase
 
     file = output if output.suffix else output.parent / f"{output.name}.png"

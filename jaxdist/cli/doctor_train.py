@@ -1,4 +1,4 @@
-"""jaxdist doctor --train: trains, saves, resumes and measures the links on the devices that there are."""
+"""jaxdist doctor --train: trains, saves, resumes and measures the links on the available devices."""
 
 import contextlib
 import secrets
@@ -64,7 +64,7 @@ def _compared(error: float) -> str:
 
 
 def _resumed(case: references.Case, workers: int, parent: Path) -> str:
-    """Stops a run between two outer steps, resumes it, and compares the model that its folder has."""
+    """Stops a run between two outer steps, resumes it, and checks the model in its folder."""
     task = Task(
         init=lambda key: np.zeros(references.SIZE, np.float32),
         loss_fn=references.loss,

@@ -54,7 +54,7 @@ def run(
         return
     if threshold != 0.5 or any(x is not None for x in (worker, *options.values())):
         printing.refuse("these options are for new data: run jaxdist eval WORKDIR --file july.xlsx")
-    # Says what takes long, as a download does.
+    # Slow work, such as a download, is announced.
     with printing.tracebacks_kept(folder), watchdog.watching(lambda: (0, 1)) as watch:
         from jaxdist.run import restored
         from jaxdist.run.loop.evaluate import evaluator_of

@@ -136,7 +136,7 @@ def _for_transformers(model: "Model", to: Path) -> int:
     with paths.explain_os_errors(to.parent, to.name), tempfile.TemporaryDirectory() as scratch:
         local = Path(scratch) if paths.is_remote(to) else to
         pretrained.save_pretrained(local, model)
-        # The config last: without it the folder has no model.
+        # The config is written last, because without it the folder has no model.
         for file in sorted(Path(scratch).iterdir(), key=lambda x: x.name == pretrained.CONFIG):
             _write(to / file.name, file.read_bytes())
         return (local / pretrained.WEIGHTS).stat().st_size
@@ -220,8 +220,8 @@ def program(
 ) -> bytes:
     """Exports a task's `predict`, with the parameters as constants, in the portable format of `jax.export`.
 
-    Parameters that are an `Int8` stay so in the file, and are multiplied out when the program runs. `axes`
-    are those over which a worker is spread.
+    `Int8` parameters stay quantized in the file, and are dequantized when the program runs. `axes` are the
+    mesh axes over which a worker is sharded.
 
     Raises:
       Refused: the task has no `predict` or no `example`.
@@ -239,7 +239,8 @@ def program(
             "jd.tasks.Task(..., predict=lambda params, inputs: model.apply(params, inputs), "
             "example=inputs[:1]), or --to model.safetensors"
         )
-    constants = jax.device_get(params)  # removes the shardings: the program is for one device
+    # This removes the shardings, because the program is for one device.
+    constants = jax.device_get(params)
 
     def model(x: Any) -> Any:
         return of_model(predict, WorkerAxes(axes))(int8_weights.from_int8(constants), x)

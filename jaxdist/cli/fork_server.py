@@ -1,8 +1,8 @@
 """The fork server of `jaxdist launch`: imports JAX once, and forks a process for each request.
 
 So the processes of a host import JAX only once, and restarted processes do not import it again, which takes
-seconds. JAX can be forked after its import, but not after it has initialized its devices. For a script of the
-user nothing is imported, and the forked process becomes its program.
+seconds. JAX can be forked after its import, but not after it has initialized its devices. For a user's script
+nothing is imported, and the forked process executes it.
 
 Processes of the fork server of `multiprocessing` end without the functions that a config, a logger or JAX has
 registered with `atexit` (measured with Python 3.11).
@@ -55,7 +55,7 @@ def serve() -> None:
 
 
 def _log_to(file: str) -> None:
-    """Appends all output to a file, also that of libraries; if that fails it stays on the terminal."""
+    """Appends all output to a file, including that of libraries. If that fails, it stays on the terminal."""
     with contextlib.suppress(OSError), open(file, "a") as log:
         print(
             f"--- restart {os.environ[protocol.RESTARTS]} on {socket.gethostname()}, {time.ctime()}",
@@ -67,7 +67,7 @@ def _log_to(file: str) -> None:
 
 
 def _become(command: Sequence[str]) -> NoReturn:
-    # Python ignores it, and a program would inherit that.
+    # Python ignores this signal, and an executed program would inherit that.
     signal.signal(signal.SIGPIPE, signal.SIG_DFL)
     try:
         os.execvp(command[0], list(command))
@@ -77,7 +77,7 @@ def _become(command: Sequence[str]) -> NoReturn:
 
 
 def _import_jax() -> None:
-    """Imports what takes long and most runs need before their first step."""
+    """Imports the slow modules that most runs need before their first step."""
     import flax.linen
     import numpy as np
     import scipy.sparse.csgraph
@@ -109,7 +109,7 @@ def _fork_on_request(channel: socket.socket) -> dict[str, str]:
             if not (pid := os.fork()):
                 os.setpgid(0, 0)  # a group of its own, which the supervisor can kill
                 return json.loads(request)
-            # The group must exist before the report. A process that has become a script has made it itself.
+            # The group must exist before the report. A process that has executed a script has made it itself.
             with contextlib.suppress(PermissionError):
                 os.setpgid(pid, pid)
             _report(channel, pid, None)
@@ -118,13 +118,13 @@ def _fork_on_request(channel: socket.socket) -> dict[str, str]:
 
 
 def _report(channel: socket.socket, pid: int, code: int | None) -> None:
-    """Sends the exit code of a process. None means it runs."""
+    """Sends the exit code of a process, or None while it runs."""
     with contextlib.suppress(ConnectionError):
         channel.send(json.dumps([pid, code]).encode())
 
 
 def _ended() -> Iterator[tuple[int, int]]:
-    """The id and the exit code of each process that has ended; minus n: by signal n."""
+    """The id and the exit code of each process that has ended. A code of -n means signal n."""
     with contextlib.suppress(ChildProcessError):  # there is no process
         while (end := os.waitpid(-1, os.WNOHANG))[0]:
             yield end[0], os.waitstatus_to_exitcode(end[1])

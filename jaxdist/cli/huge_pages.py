@@ -1,9 +1,10 @@
 """Huge pages for the memory of steps on CPUs.
 
-A program of XLA takes its temporary memory from malloc at every call. Linux maps each 4 kB of large blocks
-at their first use, which takes 40 % of a step that needs 120 MB (`python -m benchmarks huge_pages`). Where
-the system leaves huge pages to programs, glibc asks for them if a variable says so when the process starts.
-A malloc that returns no memory would need a single arena, which slows down models with many small blocks.
+An XLA program takes its temporary memory from malloc at every call. Linux maps each 4 kB page of a large
+block at its first use, which takes 40 % of a step that needs 120 MB (`python -m benchmarks huge_pages`).
+Where transparent huge pages are set to `madvise`, glibc asks for them if a variable says so when the process
+starts. A malloc that never returns memory would need a single arena, which slows down models with many small
+blocks.
 """
 
 import os

@@ -1,4 +1,4 @@
-"""jaxdist launch: trains in several processes on this host, or prints the job for another site."""
+"""jaxdist launch: trains in several processes on this host, or prints the job for a scheduler."""
 
 import contextlib
 import os
@@ -87,7 +87,8 @@ def run(
     script = children.is_script(command)
     if script and (min is not None or max is not None):
         printing.refuse("--min and --max need train CONFIG; for a script write --processes 2")
-    # Only the options that the user has written: jaxdist/supervise/sites checks which of them a site uses.
+    # Only the options that the user has written. `supervise/schedulers` checks which of them a scheduler
+    # uses.
     options = {
         "processes": processes,
         "devices_per_process": devices_per_process,
@@ -165,7 +166,7 @@ def _launch(command: Sequence[str], written: dict[str, Any], http: str | None) -
 
 @contextlib.contextmanager
 def _set(log_dir: Path | None, hook: str | None) -> Iterator[None]:
-    """Sets the variables by which processes and events find these options."""
+    """Passes these options to the processes and to the event hook, as environment variables."""
     given = {}
     if hook is not None:
         hooks.check(hook)
@@ -185,11 +186,12 @@ def _set(log_dir: Path | None, hook: str | None) -> Iterator[None]:
 
 
 def _checked(command: tuple[str, ...], *, elsewhere: bool) -> tuple[str, ...]:
-    """The command, if it is `train` or begins with a program; another site may have other programs."""
+    """Checks that the command is `train` or begins with a program, which a cluster may have elsewhere."""
     if command[:2] == ("jaxdist", "train"):
         return command[1:]
     first = command[0] if command else ""
-    plausible = first.startswith(("python", "/")) or command[1:2] == ("run",)  # as uv run
+    # For example `uv run`.
+    plausible = first.startswith(("python", "/")) or command[1:2] == ("run",)
     if first != "train" and not shutil.which(first) and not (elsewhere and plausible):
         script = first if first.endswith(".py") else "my.py"
         printing.refuse(
@@ -201,7 +203,7 @@ def _checked(command: tuple[str, ...], *, elsewhere: bool) -> tuple[str, ...]:
 
 def _print_job(site: str, command: Sequence[str], written: dict[str, Any]) -> None:
     if not children.is_script(command):
-        # Checks the command without its URLs, whose packages are needed on the other site only.
+        # The command is checked without its URLs, whose packages are needed on the cluster only.
         _arguments([word.replace("://", "/") for word in command])
     print(schedulers.text(site, command, written))
     for line in schedulers.remarks(site, command, written):

@@ -1,4 +1,4 @@
-"""jaxdist new: writes a config to start from, with data, model, loss and metrics of a field."""
+"""jaxdist new: writes a config to start from, with the data, model, loss and metrics of an application."""
 
 from importlib import resources
 from pathlib import Path

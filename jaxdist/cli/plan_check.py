@@ -40,7 +40,7 @@ def run(
       target: a chip and the shape of a whole slice.
       workers: numbers of workers to check.
       utilisation: the assumed fraction of the chip's peak FLOP rate.
-      store_bandwidth: bytes a second of the store, for all hosts together.
+      store_bandwidth: the bytes per second of the checkpoint storage, for all hosts together.
 
     Returns:
       The exit code.
@@ -76,7 +76,7 @@ def check(
     utilisation: float,
     store_bandwidth: float,
 ) -> tuple[Job, list[str]]:
-    """What a job needs, and a line for each thing that does not fit.
+    """Returns what a job needs, and a message for each thing that does not fit.
 
     A step is compiled for the target only if everything else fits.
 
@@ -110,7 +110,7 @@ def check(
 
 
 def _uneven(experiment: Experiment, shapes: Shapes) -> list[str]:
-    """A line if the devices of a worker cannot share the examples of its batch."""
+    """A message if the devices of a worker cannot share the examples of its batch evenly."""
     devices = dict(experiment.execution.model_axes).get("fsdp", 1)
     held = batch_axes.examples(experiment.execution.batch_axes, shapes.batch)
     leaves = zip(jax.tree.leaves(shapes.batch), held, strict=True)
@@ -126,7 +126,7 @@ def _uneven(experiment: Experiment, shapes: Shapes) -> list[str]:
 def _step_seconds(
     experiment: Experiment, shapes: Shapes, layout: Layout, utilisation: float
 ) -> float:
-    """The predicted time of a step; that of the gradient alone if the method has a clock of its own."""
+    """The predicted time of a step, or of the gradient alone if the algorithm has its own clock."""
     flops = jaxpr_flops.flops(traced_gradient(shapes.trainer, shapes.params, shapes.batch))
     try:
         return predict(

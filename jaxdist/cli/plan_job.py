@@ -17,16 +17,16 @@ from jaxdist.run import batch_loading
 from jaxdist.run.experiment import Experiment, model_shapes, trainer_of
 from jaxdist.run.predict_scaling import Scaling
 
-MOST_DEVICES = 512  # of one worker; simulating them takes 0.1 s
+MOST_DEVICES = 512  # The most devices of one worker. Simulating them takes 0.1 s.
 
 
 class Shapes(NamedTuple):
     """The shapes of a run.
 
     Attributes:
-      trainer: on simulated devices, as many as one worker has; all workers share them.
-      params: of one model.
-      batch: of all workers.
+      trainer: a trainer on as many simulated devices as one worker has. All workers share them.
+      params: the parameters of one model.
+      batch: the batch of all workers.
     """
 
     trainer: Trainer
@@ -112,8 +112,7 @@ def contents_of(experiment: Experiment, shapes: Shapes, *, gradient_bytes: float
     """What a config puts on devices and hosts.
 
     Args:
-      experiment: of the config.
-      shapes: of its run.
+      shapes: the shapes of the run.
       gradient_bytes: see `Contents`.
     """
     stream, state = experiment.task.stream, shapes.trainer.abstract_state(shapes.params)

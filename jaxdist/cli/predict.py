@@ -1,4 +1,4 @@
-"""jaxdist predict: writes what a trained model says of each new row or file."""
+"""jaxdist predict: writes a trained model's prediction for each new row or file."""
 
 import sys
 from pathlib import Path
@@ -62,7 +62,7 @@ def run(
 
 
 def results(folder: Path, file: Path, threshold: float, worker: str | None, **options: Any) -> Any:
-    """What `jd.tasks.predict_file` says of a file, by the model in a folder."""
+    """Runs `jd.tasks.predict_file` with the model in a folder."""
     if not 0 < threshold < 1:
         raise Refused(f"--threshold {threshold:g}: expected a probability; write --threshold 0.3")
     from jaxdist import tasks

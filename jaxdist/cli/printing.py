@@ -55,7 +55,7 @@ def rows(line: Mapping[str, float]) -> None:
 
 
 def in_words(name: str, names: Iterable[str]) -> str:
-    """The name of a metric in words. What follows the name of another metric is a worker's, and stays.
+    """Spells out the name of a metric. A worker's name after the name of another metric stays as it is.
 
     >>> in_words("test/log_loss", []), in_words("test/auc_branch_north", ["test/auc"])
     ('test log loss', 'test auc branch_north')

@@ -92,7 +92,7 @@ def _trace(folder: Path, steps: int, process: int) -> None:
 
 
 def rows(seen: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
-    """The rows to print, names and values, from the result of `progress.look`."""
+    """Converts the status of a run to rows of a name and a value."""
     yield "run folder", seen["run_folder"]
     if (last := seen.get("supervisor")) and last["event"] != "start":
         event, cause = last["event"], last.get("cause")

@@ -13,15 +13,15 @@ from typing import Any
 
 from jaxdist.errors import Refused
 
-Table = list[list[Any]]  # the header, and the rows
-Stored = Mapping[str, Any]  # some of the columns as arrays of Arrow, whose types Parquet keeps
+Table = list[list[Any]]  # The header, followed by the rows.
+Stored = Mapping[str, Any]  # Some columns as Arrow arrays, whose types Parquet keeps.
 EXCEL_DIGITS, EXCEL_LETTERS = 15, 32_767
 EXCEL_ROWS = 1 << 20
 FORMULA = re.compile(r"\s*([=@]|[+-](?![\d.,]*([eE][+-]?\d+)?$))")
 
 
 def writer(file: Path) -> Callable[[Table, Stored], bytes]:
-    """The function that makes the content of a file; rejects another kind than these three."""
+    """The function that encodes a table for a file name. Other formats than these three are rejected."""
     suffix = file.suffix.lower()
     if suffix == ".xlsx" and find_spec("openpyxl") is None:
         raise Refused(f"--to {file}: run pip install 'jaxdist[table]', or --to {file.stem}.csv")
@@ -31,7 +31,7 @@ def writer(file: Path) -> Callable[[Table, Stored], bytes]:
 
 
 def _csv(table: Table, stored: Stored) -> bytes:
-    """With a byte-order mark, by which Excel knows UTF-8, and an apostrophe before what it would compute."""
+    """Writes a byte-order mark, by which Excel recognizes UTF-8, and an apostrophe before formulas."""
     file = io.StringIO()
     rows = (
         [f"'{x}" if isinstance(x, str) and FORMULA.match(x) else x for x in row] for row in table

@@ -65,7 +65,7 @@ def run(
         # Writes heartbeats before JAX is imported, so that `jaxdist status` shows processes that wait.
         if exits.supervised() or (exits.restarted() and not paths.is_remote(folder)):
             watch.follow(folder)
-        from jaxdist.processes import coordinator, threads  # import JAX, which can take long
+        from jaxdist.processes import coordinator, threads  # This imports JAX, which can take long.
 
         known.append(coordinator.expected)
         watch.enter("start", 0)

@@ -110,7 +110,7 @@ def _read_by(
 
 FILE = _read_by(home.expanded, "PATH")
 FOLDER_OR_URL = _read_by(paths.folder, "FOLDER")
-# As one argument: of the items of a tuple, tyro would hide why one is rejected.
+# The whole list is one argument, because for the items of a tuple tyro would hide why one is rejected.
 FOLDERS_OR_URLS = PrimitiveConstructorSpec(
     nargs="*",
     metavar="[FOLDER ...]",

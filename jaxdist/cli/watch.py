@@ -1,4 +1,4 @@
-"""jaxdist watch: shows how runs continue, in the terminal or as a page for a browser."""
+"""jaxdist watch: shows the progress of runs, in the terminal or as a page for a browser."""
 
 import contextlib
 import sys
@@ -14,8 +14,8 @@ from jaxdist.lifecycle import goodput
 from jaxdist.run.reports import progress, tail_metrics
 from jaxdist.supervise import server
 
-LEAST_SECONDS = 1.0  # between two pictures
-SHARE = 0.1  # the part of the time of a core that reading and drawing may take
+LEAST_SECONDS = 1.0  # The shortest time between two redraws.
+SHARE = 0.1  # The fraction of a core that reading and drawing may take.
 
 Read = Callable[[], tuple[list[progress.Progress], list[str]]]
 
@@ -72,8 +72,8 @@ def draw(read: Read, least_seconds: float = LEAST_SECONDS) -> None:
     """Draws runs in the terminal until all have ended.
 
     Args:
-      read: `read()` returns how far each run is, and tables to show below them.
-      least_seconds: between two pictures.
+      read: `read()` returns the progress of each run, and tables to show below them.
+      least_seconds: the shortest time between two redraws.
     """
     from rich.console import Console, Group
     from rich.live import Live
@@ -110,14 +110,14 @@ def serve(runs: Sequence[Path], text: str, key_file: Path | None = None) -> None
 
     following, trainings = tail_metrics.followed(runs), sites_table.following(key_file)
 
-    # A new result of `following` is another dictionary.
+    # Each new result of `following` is a new dictionary, so identity shows a change.
     known: list[tuple[object, dict[str, comparison.Run]]] = [(None, {})]
 
     def read() -> dict[str, comparison.Run]:
         followed, made = following(), {}
         if followed is not known[0][0]:
             for path, lines in followed.values():
-                with contextlib.suppress(Refused):  # its processes still start
+                with contextlib.suppress(Refused):  # Its processes are still starting.
                     record = run_folder.read_record(path)
                     if lines:
                         made[str(path)] = comparison.Run(lines, record, goodput.look(path))

@@ -80,7 +80,7 @@ def warnings_of(joint: Joint, algorithm: Algorithm) -> list[str]:
 
 
 def _check_topology(joint: Joint, topology: Any, algorithm: Algorithm) -> None:
-    """Rejects a graph over which the sites cannot average, or a method that averages no parameters."""
+    """Rejects a graph that the sites cannot average over, or an algorithm that averages no parameters."""
     check_doubly_stochastic("jd.Joint", topology)
     if topology.size != joint.jobs:
         raise Refused(

@@ -203,7 +203,7 @@ def oldest_needed(shared: Shared, number: int, *, readers: Collection[int], snap
 def prune(
     shared: Shared, folder: str, oldest: int, *, assert_lock_held: Callable[[], None]
 ) -> None:
-    """Removes what a folder has of the rounds before one, also of interrupted writes."""
+    """Removes the files of earlier rounds from a folder, including those of interrupted writes."""
     heads, arrays = shared.numbers(folder, HEAD), shared.numbers(f"{folder}/{ARRAYS}")
     old = shared.numbers(folder) if shared.has_checkpoints else []
     if numbers := sorted(number for number in {*heads, *arrays, *old} if number < oldest):

@@ -104,7 +104,7 @@ class Exchange:
         return agreed(self._shared) or self.used
 
     def explained(self, error: Refused) -> Refused:
-        """The error of summaries that do not fit, once the other sites have had the time to find it too."""
+        """Returns the error for mismatched summaries, after giving the other sites time to see it too."""
         root = self._shared.root
         others = sorted(
             {int(job) for stage in self.used.values() for job in stage} - {self._joint.job}

@@ -39,7 +39,7 @@ def expected() -> tuple[int, int]:
 
 
 def given() -> tuple[int | None, int | None]:
-    """The number of processes and the number of this process. None means no variable is set.
+    """The number of processes and the number of this process; None if no variable is set.
 
     Raises:
       Refused: a variable does not hold a number.
@@ -131,7 +131,8 @@ def kubernetes_if_indexed() -> Iterator[None]:
     address = None if in_indexed_job() else os.environ.pop(name, None)
     try:
         with warnings.catch_warnings():
-            # Six lines about a missing package; `coordinator.join` rejects such a pod in one.
+            # JAX would print six lines about a missing package, and `coordinator.join` rejects such a pod in
+            # one.
             warnings.filterwarnings("ignore", "Kubernetes environment detected")
             yield
     finally:
@@ -146,7 +147,7 @@ def _started() -> tuple[str, str, str]:
 
 
 def number(variable: str) -> int | None:
-    """The value of a variable. None means not set.
+    """The integer in a variable; None if it is not set.
 
     Raises:
       Refused: the value is not a non-negative integer.

@@ -63,7 +63,7 @@ def _of_help(end: SystemExit) -> bool:
 
 
 def _exited(end: SystemExit) -> SystemExit:
-    """The exit with a message: the text given to `sys.exit`, else the line that called it."""
+    """Gives an exit a message: the text passed to `sys.exit`, or else the line that called it."""
     if not isinstance(end.code, int | None):
         return end
     frames = traceback.extract_tb(end.__traceback__)
@@ -136,7 +136,7 @@ def mark_final(folder: Path, code: int) -> None:
 
 
 def _shared(folder: Path) -> Path | None:
-    """The run's folder; for a run behind a URL the folder of its job, if the scheduler's script made one."""
+    """The run folder; in object storage, the folder that the scheduler's script made for the job, if any."""
     if not paths.is_remote(folder):
         return folder
     made = os.environ.get(protocol.JOB_FOLDER)

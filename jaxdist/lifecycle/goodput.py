@@ -1,7 +1,8 @@
-"""Goodput: the share of a run's whole life in which it trained, over all restarts, and what took the rest.
+"""Goodput: the share of a run's wall time that went into training, over all restarts.
 
-A life is the time of one process 0, which counts its seconds in each phase (`watchdog.py`). Before its last
-status is overwritten or removed, it becomes a line of `status/lives.jsonl`.
+A *life* is the time from one start of process 0 to its end. The process counts its seconds in each phase
+(`watchdog.py`). Before its last status is overwritten or removed, that status is appended to
+`status/lives.jsonl`.
 """
 
 import contextlib
@@ -15,7 +16,7 @@ from typing import Any, NamedTuple
 
 from jaxdist.lifecycle import heartbeats, protocol
 
-LIVES_BYTES = 2**25  # a hundred thousand lives
+LIVES_BYTES = 2**25  # This is enough for a hundred thousand lives.
 TRAINING, AGAIN, DOWN = "training", "steps done again", "down"
 KINDS = {
     "import": "starting",
@@ -35,12 +36,12 @@ KINDS = {
 
 
 class Goodput(NamedTuple):
-    """What the time of a run was good for.
+    """How the wall time of a run divides into training and losses.
 
     Attributes:
       seconds: the whole time, without the pauses after a stop that somebody asked for.
-      shares: of this time, by activity; together 1. Steps after the checkpoint from which the next life
-        continued are `"steps done again"`, and from the death of a life to the next one the run is `"down"`.
+      shares: the fractions of this time by activity, which sum to 1. Steps after the checkpoint from which
+        the next life resumed are `"steps done again"`, and between two lives the run is `"down"`.
     """
 
     seconds: float
@@ -57,7 +58,7 @@ def is_start(phase: str) -> bool:
 
 
 def keep(folder: Path) -> None:
-    """Adds the last status of process 0 to the lives of a run, which is about to be replaced."""
+    """Appends the last status of process 0 to the lives of a run, before that status is replaced."""
     status = heartbeats.status_folder(folder)
     life = _life(heartbeats.text_of(status / protocol.file_of(0), heartbeats.STATUS_BYTES))
     if life is not None:
@@ -85,8 +86,9 @@ def goodput(lives: Sequence[Mapping[str, Any]]) -> Goodput | None:
     """Adds up the lives of a run, in their order.
 
     Args:
-      lives: for each the `time` of its end, the `seconds` by phase, its last `step` and `phase`, `first`, the
-        step from which it trained on (None: it did not come so far), and the `restarts` of its job before it.
+      lives: for each life, the `time` of its end, the `seconds` by phase, its last `step` and `phase`, the
+        `first` step that it trained (None if it did not get that far), and the `restarts` of its job before
+        it.
 
     Example:
       Of the 20 steps of the first life 5 were not saved. The second began 2 s after it had died.
@@ -102,7 +104,8 @@ def goodput(lives: Sequence[Mapping[str, Any]]) -> Goodput | None:
     for life in lives:
         for phase, value in life["seconds"].items():
             seconds[KINDS.get(phase, "starting")] += value
-    kept = math.inf  # the first step of all later lives: what was done after it was done again
+    # The earliest step at which a later life resumed. All work after it was repeated.
+    kept = math.inf
     for life in reversed([life for life in lives if life["first"] is not None]):
         taken, lost = life["step"] - life["first"], life["step"] - kept
         kept = min(kept, life["first"])
@@ -131,7 +134,7 @@ def label(activity: str) -> str:
 
 
 def text(total: Goodput) -> str:
-    """One line for people.
+    """Formats the goodput as one line.
 
     >>> text(Goodput(7200.0, {"training": 0.905, "starting": 0.002, "saving": 0.09, "down": 0.003}))
     '90.5 % of 2.0 h; saving 9.0 %, down 0.3 %, starting 0.2 %'
@@ -156,7 +159,7 @@ def duration(seconds: float) -> str:
 
 
 def _life(written: str) -> dict[str, Any] | None:
-    """The fields of a life in a line; None if it is truncated, or of a release that wrote fewer."""
+    """Parses a life; None if its line is truncated, or is from a release that wrote fewer fields."""
     line = heartbeats.record(written)
     fields = {"time": float, "step": int, "phase": str}
     seconds = line.get("seconds")

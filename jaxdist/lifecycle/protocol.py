@@ -76,8 +76,8 @@ INTERRUPTED = 130
 UNREAD = 141
 # After these codes a restart would fail in the same way, so there is none, and the error is printed as one
 # line. Python's own exit code 1 is the exception. `jaxdist launch` recognizes it by the missing error file
-# and restarts. JobSet cannot tell the two apart and restarts after every 1 (`sites/job.py`). SLURM's
-# batch script can, by REFUSED_FILE.
+# and restarts. JobSet cannot tell the two apart and restarts after every 1 (`supervise/schedulers/job.py`).
+# SLURM's batch script can, by REFUSED_FILE.
 REFUSED = (NOT_FINITE, REFUSAL, NOTHING_INTACT, NO_ROOM)
 
 # --- Files in the run folder. For a run in object storage, STATUS is on each host
@@ -95,12 +95,12 @@ EVENTS = "supervisor.jsonl"
 # each phase. Written by the next one, or by the supervisor before it removes old statuses; read by `jaxdist
 # status`.
 LIVES = "lives.jsonl"
-# status/supervisor.lock: locked by `jaxdist launch`, so that a folder has only one supervisor. Of the
-# launchers of an elastic job (`elastic.py`) the one that holds it leads.
+# status/supervisor.lock: locked by `jaxdist launch`, so that a folder has only one supervisor. In an elastic
+# job, the launcher that holds it is the leader.
 SUPERVISOR_LOCK = "supervisor.lock"
-# status/launchers/: the meeting place of an elastic job. Each launcher writes `<token>.json`, what it offers
-# and what its processes do (`launchers.py`); the leader writes `attempt.json`, which processes each of them
-# runs (`attempts.py`), and makes the folders `errors.<attempt>`, which are ERRORS_FOLDER there.
+# status/launchers/: the rendezvous folder of an elastic job. Each launcher writes `<token>.json`, with what
+# it offers and what its processes do. The leader writes `attempt.json`, with the processes that each launcher
+# runs, and makes the folders `errors.<attempt>`, which are ERRORS_FOLDER there.
 LAUNCHERS = "launchers"
 ATTEMPT = "attempt.json"
 # status/bad_hosts.jsonl: a line whenever processes are left out; later leaders and jobs read it.
@@ -123,8 +123,8 @@ ERROR = "error.json"
 # error is taken as the cause.
 # stopped: the step that was saved when the run was asked to stop. Without this file exit code 0 means: done.
 STOPPED = "stopped"
-# layout: the numbers of workers and devices, by which an elastic job chooses its number of processes
-# (`sizes.py`). Written by process 0 as soon as it has read the config.
+# layout: the numbers of workers and devices, by which an elastic job chooses its number of processes. Written
+# by process 0 as soon as it has read the config.
 LAYOUT = "layout"
 
 

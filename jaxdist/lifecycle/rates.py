@@ -44,7 +44,8 @@ class Rates:
     begun: float
     rate: float = 0.0
     shares: dict[str, float] = field(default_factory=dict)
-    _rated: tuple[float, int, int] = (0.0, 0, 0)  # when, the step, and how many steps were new
+    # The time, the step and the number of new steps of the last report.
+    _rated: tuple[float, int, int] = (0.0, 0, 0)
     _shared: tuple[float, int, Mapping[str, float]] = (0.0, 0, {})
 
     def __post_init__(self) -> None:
@@ -65,7 +66,7 @@ class Rates:
             self.rate, self._rated = (step - before) / lasted, (instant, step, step - before)
         elif gained:
             self.rate = min(self.rate, gained / lasted)
-        else:  # before the first step: compiling must not count for the rate
+        else:  # Before the first step, since compilation must not count toward the rate.
             self._rated = instant, step, 0
         since, before, already = self._shared
         if step - before >= MEAN_STEPS:

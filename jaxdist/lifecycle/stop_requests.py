@@ -1,4 +1,4 @@
-"""Tells a second request to stop, which means at once, from other signals of the first one."""
+"""Distinguishes a second request to stop, which means "at once", from echoes of the first one."""
 
 import time
 from collections.abc import Callable
@@ -9,7 +9,7 @@ REPEAT_SECONDS = 1.0
 
 
 def requests(clock: Callable[[], float] = time.monotonic) -> Callable[[int], bool]:
-    """Makes `asks(number)`: whether a signal asks to stop, or asks again for it.
+    """Returns `asks(number)`, which tells whether a signal is a new request to stop.
 
     One request can send several signals: `timeout` sends SIGTERM to its command and to all of its group, srun
     and mpirun send it after the SIGINT of a terminal, and when a terminal closes, both the kernel and the

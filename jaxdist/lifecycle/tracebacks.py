@@ -10,8 +10,8 @@ from pathlib import Path
 from jaxdist.storage import paths
 
 ERRORS = "errors"
-KEPT = 20  # files
-SHORTEST_SECRET = 6  # characters; shorter values occur in ordinary words
+KEPT = 20  # The number of tracebacks that are kept.
+SHORTEST_SECRET = 6  # Shorter values occur in ordinary words, and are not redacted.
 SECRET_WORDS = ("KEY", "TOKEN", "SECRET", "PASSW", "CREDENTIAL")
 
 
@@ -23,7 +23,7 @@ def kept(
     codes: tuple[int, ...],
     now: Callable[[], tuple[str, int]] = lambda: ("", 0),
 ) -> Iterator[None]:
-    """Inside, the traceback of an unexpected error is saved in the run folder; the error is raised again.
+    """Saves the traceback of an unexpected error in the run folder, and raises the error again.
 
     Args:
       folder: the run folder; if it does not exist, nothing is written.

@@ -58,7 +58,7 @@ def check_same_step(step: int) -> None:
 
 
 def refuse_everywhere(name: str, refused: Refused | None) -> None:
-    """Raises the same error in all processes if one of them has found a reason to reject."""
+    """Raises the same error in all processes if any of them has one."""
     if coordinator.place()[1] == 1 and refused:
         raise refused
     if reasons := [*filter(None, coordinator.everyone(name, refused and str(refused)))]:

@@ -80,7 +80,7 @@ def join() -> bool:
         text = " ".join(str(error).split())
         if "must be called before any JAX" in text:
             return False  # this process has used JAX already, and so runs alone
-        # The second is said under Open MPI 5, by JAX 0.12.
+        # JAX 0.12 gives the second message under Open MPI 5.
         unknown = "coordinator_address should be defined", "requires mpi4py for distributed"
         if any(words in text for words in unknown):
             if cure := environment.unjoined():
@@ -156,7 +156,7 @@ def _address() -> str:
 
 @contextlib.contextmanager
 def alone() -> Iterator[None]:
-    """For what one process does without the others: as in a single process, nothing waits for them."""
+    """A context for work that one process does without the others. Nothing in it waits for them."""
     before = _alone.set(True)
     try:
         yield
@@ -292,7 +292,7 @@ def _answer(key: str, end: float) -> Any:
 
 
 def _await(address: str) -> None:
-    """Waits until process 0 of this host listens: gRPC tries again only after a second."""
+    """Waits until process 0 of this host listens, because gRPC retries only after a second."""
     host, _, port = address.rpartition(":")
     while True:
         with contextlib.suppress(OSError):

@@ -12,8 +12,8 @@ from jaxdist.processes import barriers, coordinator
 from jaxdist.type_aliases import PyTree
 
 SAMPLE = 32  # numbers of each array that are compared
-# Processors round differently: with the same seed, `jax.random.normal` has other last bits on those that
-# cannot multiply and add at once.
+# Processors round differently: with the same seed, `jax.random.normal` has other last bits on those without
+# fused multiply-add.
 TOLERANCE = 1e-3
 DAY = 86_400.0  # Process 0 may prepare data first; the program that follows would wait too.
 
@@ -73,7 +73,7 @@ def _sample(x: Any) -> list[float]:
     """Some numbers of an array, from all of its parts."""
     array = _on_host(x)
     places = np.linspace(0, array.size - 1, min(array.size, SAMPLE)).astype(int)
-    # With few digits, for process 0 sends them to all.
+    # The numbers have few digits, because process 0 sends them to all.
     return [float(f"{x:.5g}") for x in np.real(array.flat[places]).astype(float)]
 
 

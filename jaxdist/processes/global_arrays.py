@@ -60,7 +60,7 @@ def gather_processes(rows: np.ndarray) -> np.ndarray:
 
 
 def _as_bytes(rows: np.ndarray) -> np.ndarray:
-    """Rows to send: JAX would truncate 64-bit sums to 32 bits."""
+    """Converts rows to bytes for sending, because JAX would truncate 64-bit sums to 32 bits."""
     return np.ascontiguousarray(rows).reshape(len(rows), -1).view(np.uint8)
 
 

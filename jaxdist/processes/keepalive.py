@@ -1,4 +1,4 @@
-"""Exchanges values between processes whose tasks take long, and tells who waits that the others get on.
+"""Exchanges values between processes during long tasks, with heartbeats for those that wait.
 
 Every process reports its progress to process 0, which reports to all. So the watchdog of a process that waits
 does not end it while any other process makes progress. If all reports stop, the stall timeout of
@@ -93,7 +93,10 @@ def exchange(name: str, heartbeat: Callable[[], None]) -> Exchange:
 
 
 def _forget_previous(store: Any, key: str) -> None:
-    """Removes the messages of the exchange before, which all processes have read: all are in this one."""
+    """Removes the messages of the previous exchange.
+
+    All processes have read them, since all are in this one.
+    """
     name, _, number = key.rpartition("/")
     if int(number) > 1:
         store.key_value_delete(f"{name}/{int(number) - 1}")

@@ -1,4 +1,4 @@
-"""`jd.processes.initialize`: the line with which a script of one's own runs in several processes."""
+"""`jd.processes.initialize`, the one line with which a user's script runs in several processes."""
 
 import atexit
 import os
@@ -77,7 +77,8 @@ def _end_after_error(
     traceback: TracebackType | None,
 ) -> NoReturn:
     if exits.runtime_failed(error):
-        time.sleep(1.0)  # often another process is lost, and the supervisor should name that one
+        # Often the cause is another lost process, and the supervisor should name that one.
+        time.sleep(1.0)
     show(kind, error, traceback)
     if isinstance(error, KeyboardInterrupt):
         _end(protocol.INTERRUPTED)
@@ -85,9 +86,10 @@ def _end_after_error(
 
 
 def _end_unfinished() -> None:
-    """After `jd.train` was stopped a script ends with 0, by which a scheduler would take the job for done."""
+    """Keeps a script whose `jd.train` was stopped from exiting with 0, which a scheduler takes for done."""
     if signals.stopped_a_run():
-        jax.distributed.shutdown()  # waits for the others, which the scheduler kills after this exit
+        # This waits for the others, which the scheduler kills after this exit.
+        jax.distributed.shutdown()
         _end(protocol.GO_ON)
 
 

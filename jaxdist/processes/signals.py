@@ -43,11 +43,11 @@ def _caught() -> list[int]:
 
 @contextlib.contextmanager
 def stop_requested(log: Log) -> Iterator[Callable[[], bool]]:
-    """Inside, a first signal only asks the loop to stop; the same again ends the process at once.
+    """In this context a first signal only asks the loop to stop, and a second ends the process at once.
 
-    The signals are Ctrl-C, SIGTERM, SIGHUP, and those by which schedulers warn of a time limit; which of them
-    ask again says `stop_requests`. Outside the main thread Python cannot handle signals; they keep their
-    effect.
+    The signals are Ctrl-C, SIGTERM, SIGHUP, and those by which schedulers warn of a time limit.
+    `lifecycle/stop_requests.py` decides which count as a second request. Outside the main thread Python
+    cannot handle signals, so there they keep their usual effect.
 
     Yields:
       `stop()` returns whether to stop now. With several processes the signal is forwarded to JAX as SIGTERM,
@@ -76,14 +76,14 @@ def stop_requested(log: Log) -> Iterator[Callable[[], bool]]:
 
 @contextlib.contextmanager
 def _heard(log: Log, effect: str, *, tell_jax: bool) -> Iterator[list[int]]:
-    """Inside, a thread answers the signals; yields a list to which they are added.
+    """Handles the signals in a thread, and yields a list to which they are added.
 
     The main thread runs no Python handlers while it waits in a collective or compiles, and a handler that
     interrupts it in the middle of a `print` cannot print itself.
 
     Args:
       log: called with a message for the user.
-      effect: what the first signal does, for that line.
+      effect: what the first signal does, for that message.
       tell_jax: whether to forward it to the handler of JAX, which ignores a second one.
     """
     libc = ctypes.CDLL(None)

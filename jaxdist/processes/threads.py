@@ -18,7 +18,8 @@ def size_pool() -> None:
     step. Simulated devices of one process wait for each other on these threads, and may hang with fewer than
     two for each.
     """
-    if os.environ.get(VARIABLE) or not hasattr(os, "sched_getaffinity"):  # only Linux has it
+    # Only Linux has this function.
+    if os.environ.get(VARIABLE) or not hasattr(os, "sched_getaffinity"):
         return
     cores, devices = len(os.sched_getaffinity(0)), max(jax.config.values["jax_num_cpu_devices"], 1)
     processes = coordinator.place()[1] if coordinator.on_one_host() else 1

@@ -20,7 +20,7 @@ Kind = Literal["yes_no", "date", "number", "text"]
 SIGNS = r"- -- --- . ? #n/a #na #nv #null! #value! #wert! #div/0! #ref!"
 WORDS = r"n/a na nan <na> nat null none nil missing (null) (blank) \n k.a."
 MISSING = {"", "k. a.", *SIGNS.split(), *WORDS.split()}
-MANY_TEXTS = 1000  # from which on they are first taken for numbers
+MANY_TEXTS = 1000  # A column with this many distinct strings is first tried as numbers.
 
 
 class Cells(NamedTuple):
@@ -28,10 +28,11 @@ class Cells(NamedTuple):
 
     Attributes:
       kind: what the file says that they are; in a CSV file everything is text.
-      values: float64 [rows], NaN where a cell is missing: days since 1970 for dates, 1 for yes. For text
-        int32 [rows], the number of each cell's text, and -1 where it is missing.
-      texts: the different texts.
-      decimal: of numbers that were read from text, the mark of decimals, empty if it is not told; else None.
+      values: float64 [rows], NaN where a cell is missing: days since 1970 for dates, 1 for yes. For text it
+        is int32 [rows], the index of each cell's string, and -1 where it is missing.
+      texts: the distinct strings.
+      decimal: for numbers that were parsed from text, the decimal mark, or empty if it is undetermined.
+        Otherwise None.
     """
 
     kind: Kind
@@ -45,7 +46,7 @@ class Cells(NamedTuple):
 
 
 def as_written(texts: Sequence[str], codes: np.ndarray) -> Cells:
-    """Cells of text, letter by letter, from its different texts and the number of each cell's, -1 for none.
+    """Makes text cells, unchanged, from the distinct strings and each cell's index (-1 if missing).
 
     >>> as_written(["North ", " ", "north"], np.array([0, 1, 2, -1]))
     Cells(kind='text', values=array([ 0, -1,  1, -1], dtype=int32), texts=['North ', 'north'], decimal=None)
@@ -57,9 +58,9 @@ def as_written(texts: Sequence[str], codes: np.ndarray) -> Cells:
 
 
 def from_texts(texts: Sequence[str], codes: np.ndarray) -> Cells:
-    """Cells of categories from their different texts and the number of each cell's, -1 for none.
+    """Makes categorical cells from the distinct strings and each cell's index (-1 if missing).
 
-    Texts that are spelled differently are one, in its most frequent spelling.
+    Strings that differ only in spelling are merged into the most frequent one.
 
     >>> from_texts(["North ", "", "north", "NORTH"], np.array([0, 1, 2, 2, -1]))
     Cells(kind='text', values=array([ 0, -1,  0,  0, -1], dtype=int32), texts=['north'], decimal=None)
@@ -72,7 +73,7 @@ def from_texts(texts: Sequence[str], codes: np.ndarray) -> Cells:
 
 
 def merged(counts: Iterable[tuple[str, int]]) -> dict[str, int]:
-    """The numbers of texts, by the most frequent spelling of each; without empty ones.
+    """The indices of the nonempty strings, grouped by their most frequent spelling.
 
     >>> merged([("car", 2), ("TV", 1), ("Car.", 1)])
     {'car': 3, 'TV': 1}
@@ -85,7 +86,7 @@ def merged(counts: Iterable[tuple[str, int]]) -> dict[str, int]:
 
 
 def plain(text: str) -> str:
-    """A text without spaces around it, with single ones in it, and with its letters in their usual form.
+    """Normalizes the white space and the Unicode form of a string.
 
     >>> plain(" New\\u00a0  York\\x00 "), plain("Ｋöln")
     ('New York', 'Köln')
@@ -96,7 +97,7 @@ def plain(text: str) -> str:
 
 
 def spelling(text: str) -> str:
-    """What is the same in all spellings of a text; single letters differ from their capitals.
+    """A key that all spellings of a string share. Single letters stay distinct from their capitals.
 
     >>> spelling("North."), spelling("A"), spelling("a")
     ('north', 'A', 'a')
@@ -109,7 +110,7 @@ def from_arrow(column: Any, where: str) -> Cells:
     """Cells of a column of Arrow, as Parquet and data frames have them.
 
     Raises:
-      Refused: the column holds lists or other values that are no cells; `where` names it.
+      Refused: the column holds lists or other values that are not cells; `where` names it.
     """
     import pyarrow as pa
     import pyarrow.compute as pc
@@ -136,7 +137,7 @@ def from_arrow(column: Any, where: str) -> Cells:
         raise Refused(
             f"{where} holds values of type {kind}: expected numbers, text or dates; write drop=[...]"
         )
-    # In one piece, for to unify the texts of many pieces takes a hundred times as long.
+    # The column is made one chunk, because unifying the strings of many chunks takes a hundred times as long.
     whole = column.cast(pa.large_string()).combine_chunks()
     pieces = whole.chunks if isinstance(whole, pa.ChunkedArray) else [whole]
     chunk = pc.call_function("dictionary_encode", [pa.concat_arrays(pieces)])
@@ -150,7 +151,7 @@ def from_objects(values: Sequence[Any], where: str) -> Cells:
     """Cells of Python's values, as spreadsheets and JSON have them.
 
     Raises:
-      Refused: a value is a list or another object that is no cell; `where` names the column.
+      Refused: a value is a list or another object that is not a cell; `where` names the column.
 
     >>> from_objects([1, None, 2.5], "income").values.tolist(), from_objects([True, ""], "ill").kind
     ([1.0, nan, 2.5], 'yes_no')
@@ -168,10 +169,10 @@ def from_objects(values: Sequence[Any], where: str) -> Cells:
 
 
 def _plain_cells(texts: Any) -> Cells | None:
-    """Many numbers or dates as programs write them, read at once. None means some need a slower reader.
+    """Parses numbers or dates in machine format all at once; None if some need the slower reader.
 
     Args:
-      texts: an array of Arrow.
+      texts: an Arrow array.
     """
     import pyarrow as pa
     import pyarrow.compute as pc
@@ -194,7 +195,7 @@ def _plain_cells(texts: Any) -> Cells | None:
     for mark, other in ((".", ","), (",", ".")):
         whole = rf"(\d+|[1-9]\d{{0,2}}(\{other}\d{{3}})+)"
         number = rf"^[+-]?({whole}(\{mark}\d*)?|\{mark}\d+)(e[+-]\d+)?$"
-        # 0.5, .5, 1234.5, 1.5 and 1.2345 tell that a point marks decimals; 1.234 does not.
+        # 0.5, .5, 1234.5, 1.5 and 1.2345 show that a point is the decimal mark, but 1.234 does not.
         telling = (
             rf"^[+-]?(0?|\d{{4,}}|.*\{other}\d{{3}})\{mark}\d|\{mark}(\d{{1,2}}|\d{{4,}})(e|$)"
         )
@@ -218,7 +219,7 @@ def _days(moments: Any) -> np.ndarray:
 
 
 def _cell(value: Any, where: str) -> tuple[Kind | None, Any]:
-    """The kind and the value of a cell; no kind: it is missing."""
+    """The kind and the value of a cell. A missing cell has no kind."""
     if isinstance(value, np.generic):
         value = value.item()
     if value is None or str(value) in ("", "nan", "NaT", "<NA>"):
@@ -245,7 +246,7 @@ def _cell(value: Any, where: str) -> tuple[Kind | None, Any]:
 
 
 def is_cell(value: Any) -> bool:
-    """Whether a value is missing, or a text, a number or a time, and no list or other object."""
+    """Whether a value is missing, a string, a number or a time, and not a list or another object."""
     return value is None or isinstance(
         value, str | numbers.Real | Decimal | date | time | timedelta
     )
@@ -260,7 +261,7 @@ def cell_text(value: Any, where: str) -> str:
 
 
 def _as_text(kind: Kind, value: Any) -> str:
-    """A value of a column that also holds others, in a form that is read in the same way everywhere."""
+    """Formats a value of a mixed column so that it is parsed in the same way in every locale."""
     if kind == "text":
         return value
     if kind == "yes_no":
@@ -271,7 +272,7 @@ def _as_text(kind: Kind, value: Any) -> str:
 
 
 def number_as_text(value: float) -> str:
-    """A number without a mark of decimals, of which countries have two.
+    """Formats a number without a decimal mark, since locales disagree on that mark.
 
     >>> number_as_text(12.0), number_as_text(2.5)
     ('12', '25e-1')

@@ -53,8 +53,8 @@ class Day(NamedTuple):
     """A date in text, and what it may mean: days since 1970, with the time as a fraction.
 
     Attributes:
-      day_first: its value if the day stands before the month. None means it is no date then.
-      month_first: its value if the month does.
+      day_first: its value if the day comes before the month; None if it is not a valid date then.
+      month_first: its value if the month comes first.
     """
 
     day_first: float | None
@@ -62,7 +62,7 @@ class Day(NamedTuple):
 
 
 def day(text: str) -> Day | None:
-    """Reads a date, also with a time, a month, or a time, which is a part of a day. None means it is none.
+    """Parses a date, a date with a time, a month, or a time as a fraction of a day; otherwise None.
 
     >>> day("2.1.1970 12:00"), day("Jan 31, 1970")
     (Day(day_first=1.5, month_first=1.5), Day(day_first=30.0, month_first=30.0))
@@ -75,7 +75,7 @@ def day(text: str) -> Day | None:
         return None if value is None else Day(value, value)
     if match := YEAR_LAST.fullmatch(plain):
         first = _days(match, match[4], match[3], match[1])
-        # With points the day always stands first.
+        # With points as separators the day always comes first.
         last = first if match[2] == "." else _days(match, match[4], match[1], match[3])
         return None if first is None and last is None else Day(first, last)
     value = None
@@ -92,7 +92,7 @@ def day(text: str) -> Day | None:
 
 
 def short_years_first(texts: Sequence[str]) -> bool:
-    """Whether dates such as 24-01-31 probably begin with the year, as these differ less than days.
+    """Whether dates such as 24-01-31 probably begin with the year, since years vary less than days.
 
     >>> short_years_first(["24-01-31", "24-01-05"]), short_years_first(["31-01-24", "05-01-24"])
     (True, False)

@@ -1,4 +1,4 @@
-"""Reads a table from text, whatever separates its columns and whatever stands above them."""
+"""Reads a delimited text table, whatever its separator and whatever comes above its header."""
 
 import csv
 import io
@@ -16,9 +16,9 @@ from jaxdist.readers.encodings import as_utf8
 from jaxdist.readers.sheet import Fit, Rows, Sheet, column_names, header_row, made_of, no_column
 
 SEPARATORS = ",;\t|"
-FIRST = 100  # the lines in which a header is looked for
-DECLARED = re.compile(rb"sep=(.)\n", re.IGNORECASE)  # tells Excel the separator
-# A quote after a backslash that does not end its cell: R, MySQL and others write no two quotes for one.
+FIRST = 100  # The number of lines in which the header is searched.
+DECLARED = re.compile(rb"sep=(.)\n", re.IGNORECASE)  # This first line tells Excel the separator.
+# A quote that is escaped by a backslash, as R, MySQL and others write it in place of a doubled quote.
 ESCAPED = re.compile(rb'(?<![^,;\t|\n ])"[^"]*\\"[^",;\t|\n]')
 SPACES = re.compile(rb"(?m)^ +| +$| +(?= )")
 NEWLINE = b"\n"
@@ -29,11 +29,11 @@ class Head(NamedTuple):
     """The beginning of a table.
 
     Attributes:
-      separator: of the columns.
-      names: of the columns; empty for one without a name.
+      separator: the separator of the columns.
+      names: the names of the columns; empty for one without a name.
       start: where the first row begins, in bytes.
       lines: how many lines stand before it.
-      quoting: of Python's `csv`: whether quotes around a cell do not belong to it.
+      quoting: the constant of Python's `csv` that says whether quotes around a cell are removed.
     """
 
     separator: str
@@ -49,8 +49,8 @@ def read(
     """Reads a table that begins with the line that names all wanted columns.
 
     Args:
-      content: of the file.
-      name: of the file, for messages.
+      content: the bytes of the file.
+      name: the name of the file, for messages.
       wanted: names of columns that the table must have.
       encoding: see `as_utf8`.
 
@@ -86,7 +86,7 @@ def rows(content: bytes, name: str, fit: Fit, *, encoding: str | None, words: in
     """
     encoded, declared = _text(content, name, encoding)
     text = encoded.decode()
-    # Of two that fit alike the first, which texts have less often.
+    # Of two separators that fit equally well the first wins, because it is rarer in ordinary text.
     separators = declared or "\t|,; "
     return max(
         (_split(text, x, words) for x in separators if x in text or x == separators[0]), key=fit
@@ -133,7 +133,7 @@ def _split(text: str, separator: str, words: int) -> Rows:
 def _may_name_rows(row: str, separator: str) -> bool:
     """Whether a row may begin with its name, as R writes it: in quotes, or before a tab, `;` or `|`.
 
-    Otherwise a cell more than in the header may come from a decimal comma, or from a text with a space.
+    Otherwise one more cell than in the header may come from a decimal comma, or from a text with a space.
     """
     return row.startswith('"') or separator in "\t;|"
 

@@ -1,4 +1,4 @@
-"""Text in any encoding: a code page that nothing tells is never guessed."""
+"""Decodes text in any encoding. A code page is never guessed without evidence."""
 
 import re
 import unicodedata
@@ -7,13 +7,14 @@ from itertools import pairwise
 from jaxdist.errors import Refused
 from jaxdist.readers import text_files
 
-# In which spreadsheets save, from the most common one on.
+# The code pages in which spreadsheets save, most common first.
 CODE_PAGES = (
     *("cp1252", "cp1250", "cp1251", "cp1254", "cp1257", "gb18030", "cp932", "cp949", "cp950"),
     *("mac_roman", "cp850", "cp1253", "cp1255", "cp1256", "cp874"),
 )
-SHOWN = 7  # in a message
-# Of Western, Central and Northern Europe, and Turkey. They agree on most letters of German, for example.
+SHOWN = 7  # How many of them an error message shows.
+# The code pages of Western, Central and Northern Europe, and Turkey. They agree on most German letters, for
+# example.
 EUROPEAN = ("cp1252", "cp1250", "cp1254", "cp1257")
 ASCII = {*map(chr, range(128))}
 HIGH = re.compile(rb"[\x80-\xff]+")
@@ -30,12 +31,13 @@ IN_WORD = re.compile(rb"[A-Za-z][\x80\xa0]|(?<!\d)[\x80\xa0][A-Za-z]")
 def as_utf8(content: bytes, name: str, encoding: str | None = None) -> bytes:
     """The text in UTF-8, with the line ends of Unix and no byte-order mark.
 
-    Without a mark and an encoding it is in UTF-8, or in a European code page if all of these agree.
+    Without a byte-order mark or an `encoding`, the text must be UTF-8, or decode equally in all European code
+    pages.
 
     Args:
-      content: of the file.
-      name: of the file, for messages.
-      encoding: as Python names it. None means found from the text.
+      content: the bytes of the file.
+      name: the name of the file, for messages.
+      encoding: its name in Python. None detects it.
 
     Raises:
       Refused: the encoding is unknown or wrong, or several are possible. The message shows what the text
@@ -76,7 +78,8 @@ def _european(content: bytes) -> str | None:
     """The text, if it is the same in all European code pages."""
     high = bytes({byte for byte in content if byte > 0x7F})
     text, *others = {high.decode(encoding, "replace") for encoding in EUROPEAN}
-    # The euro and the fixed space are letters in DOS and on old Macs, whose other letters lie below them.
+    # The bytes of the euro sign and the no-break space are letters in DOS and on old Macs, whose other
+    # letters have lower codes.
     if (
         others
         or _has_words(content)
@@ -101,7 +104,7 @@ def _readings(content: bytes, start: int, name: str) -> str:
 
 
 def readings(line: bytes) -> str:
-    """What a line that is not in UTF-8 says in the common code pages, with the argument for each.
+    """Shows how a line that is not UTF-8 decodes in the common code pages, with the argument for each.
 
     >>> readings("Genève".encode("cp1252")).split(", ")[0]
     "encoding='cp1252' if it says 'Genève'"
@@ -124,13 +127,13 @@ def readings(line: bytes) -> str:
 
 
 def _has_words(content: bytes) -> bool:
-    """Whether most letters that are not in ASCII stand beside others, as in Greek and Chinese."""
+    """Whether most non-ASCII letters are next to others, as in Greek and Chinese."""
     runs = [*map(len, HIGH.findall(content))]
     return sum(length for length in runs if length > 1) > sum(runs) / 2
 
 
 def _oddities(text: str) -> int:
-    """How much in a text is as in none, but in one that was read in a wrong encoding.
+    """Counts the signs of mojibake in a text, which show that it was decoded with a wrong encoding.
 
     >>> _oddities("GenŽve"), _oddities("Gen鑦e"), _oddities("Genève"), _oddities("売り上げ")
     (1, 2, 0, 0)
@@ -143,6 +146,6 @@ def _oddities(text: str) -> int:
 
 
 def _script(letter: str) -> str:
-    """The script of a letter; the three of Japanese are one."""
+    """The writing system of a letter. The three of Japanese count as one."""
     script = unicodedata.name(letter, "").split(" ")[0]
     return "CJK" if script in ("HIRAGANA", "KATAKANA") else script

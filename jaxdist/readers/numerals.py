@@ -4,7 +4,7 @@ import re
 import unicodedata
 from typing import NamedTuple
 
-# Between thousands: a space, an apostrophe, and whichever of comma and point marks no decimals.
+# Thousands separators: a space, an apostrophe, and whichever of comma and point is not the decimal mark.
 THOUSANDS = r"[1-9]\d{{0,2}}(?:([ '’{other}])\d{{3}})(?:\1\d{{3}})*"
 INDIAN = r"[1-9]\d?(?:,\d\d)+,\d{3}"  # 12,34,567
 AMOUNT = r"(?:(?:{grouped}|\d+)(?:{mark}\d*)?|{mark}\d+)(?:[eE][+-]?\d+)?"
@@ -29,9 +29,9 @@ class Numeral(NamedTuple):
     """A number in text, and what it may mean.
 
     Attributes:
-      point: its value if a point marks decimals. None means it is no number then.
-      comma: its value if a comma does.
-      unit: what stands beside it, such as € or months; empty: nothing.
+      point: its value if the decimal mark is a point; None if it is not a number then.
+      comma: its value if the decimal mark is a comma.
+      unit: its unit, such as € or months; empty if there is none.
     """
 
     point: float | None
@@ -40,7 +40,7 @@ class Numeral(NamedTuple):
 
 
 def numeral(text: str) -> Numeral | None:
-    """Reads a number with its sign, marks between thousands, exponent and unit. None means it is no number.
+    """Parses a number with its sign, thousands separators, exponent and unit; None if it is not one.
 
     An amount in parentheses is negative, and 12 % is 0.12.
 
@@ -67,7 +67,7 @@ def numeral(text: str) -> Numeral | None:
 
 
 def _value(amount: str, mark: str) -> float | None:
-    """The value of an amount in which this mark stands before the decimals."""
+    """The value of an amount with this decimal mark."""
     if not NUMBER[mark].fullmatch(amount):
         return None
     for other in {",", ".", " ", "'", "’"} - {mark}:

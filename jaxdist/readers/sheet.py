@@ -21,7 +21,7 @@ class Sheet(NamedTuple):
     """A table of a file.
 
     Attributes:
-      name: of the file, and of the sheet if the file has several.
+      name: the name of the file, and of the sheet if the file has several.
       columns: the cells by the name of the column.
       place: `place(row)` returns where a row stands, for messages.
       left_out: what is not in the columns, and why.
@@ -42,9 +42,9 @@ class Rows(NamedTuple):
     """The cells of a table as they are written, with its header and its titles, if it has any.
 
     Attributes:
-      cells: of each row.
-      numbers: of the line in which each row begins.
-      separator: of the columns; empty if the file is no text.
+      cells: the cells of each row.
+      numbers: the line number at which each row begins.
+      separator: the separator of the columns; empty if the file is not text.
       values: the cells of each row with their types; empty if the file is a text.
       stored: the columns of a Parquet file, as arrays of Arrow.
       may_name_rows: see `column_names`.
@@ -58,7 +58,7 @@ class Rows(NamedTuple):
     may_name_rows: bool = False
 
 
-# How well a reading of a file has what is looked for; 0: not at all.
+# Scores how well a way of reading a file has what is wanted; 0 means not at all.
 Fit = Callable[[Rows], float]
 
 
@@ -102,7 +102,7 @@ def same_name(name: str) -> str:
 
 
 def finder(names: Iterable[str]) -> Callable[[str], str | None]:
-    """`find(name)` returns the column with this name, or else the only one with the same in another spelling.
+    """Returns `find(name)`, which finds a column by its name, or by its only other spelling.
 
     >>> find = finder(["Loan Amount", "bad", "Bad"])
     >>> find("loan_amount"), find("Bad"), find("age")
@@ -127,16 +127,16 @@ def finder(names: Iterable[str]) -> Callable[[str], str | None]:
 
 
 def header_row(rows: Iterable[Sequence[str]], wanted: Collection[str]) -> int | None:
-    """The number of the row that names all wanted columns. None means there is none.
+    """The index of the row that names all wanted columns; None if there is none.
 
-    A title may have their name, too: the header has more cells than all rows above.
+    A title may contain their names too, so the header must have more cells than all rows above it.
 
     >>> header_row([["Rating"], [], ["shop", "rating"], ["rating", "5"]], ["rating"])
     2
     """
     names, header, widest = {same_name(name) for name in wanted}, None, 0
     for number, row in enumerate(rows):
-        width = sum(map(bool, row)) + (row[:1] == [""])  # pandas gives the numbers of rows no name
+        width = sum(map(bool, row)) + (row[:1] == [""])  # pandas gives its index column no name.
         wider = width > widest if names else width > 2 * widest
         if (
             any(row)
@@ -153,8 +153,8 @@ def column_names(
 ) -> list[str]:
     """The names of all columns, empty for one without.
 
-    R writes no name above the names of rows, which then begin every row. These are the numbers from 1 on, or
-    with `may_name_rows` any texts that all differ.
+    R writes no header above its row names, which then begin every row. They are recognized as the numbers
+    from 1 on, or with `may_name_rows` as any strings that all differ.
 
     Raises:
       Refused: the row names so few columns that it is a title; `where` names it.
@@ -183,7 +183,7 @@ def column_names(
 
 
 def titles(names: Iterable[str]) -> list[str]:
-    """Different names for all columns: one without gets its position, a second one of a name a number.
+    """Makes column names unique. A nameless column gets its position, and a repeated name a number.
 
     >>> titles(["", "age", "age"])
     ['column 1', 'age', 'age 2']
@@ -203,7 +203,7 @@ def made_of(
 ) -> Sheet:
     """A table of columns with their names as they stand in the file.
 
-    Numbers of rows are left out, and so are columns that are empty and have no name.
+    Columns of row numbers are left out, and so are columns that are empty and have no name.
 
     Raises:
       Refused: two columns have the name of a wanted one.
@@ -241,7 +241,7 @@ def _number_rows(cells: Cells) -> bool:
 
 
 def no_column(file: str, wanted: Collection[str], names: Sequence[str]) -> str:
-    """Says which wanted column a file lacks, and which it has."""
+    """The message that names a missing column, and lists those that the file has."""
     known = {same_name(name): name for name in titles(names)}
     missing = next((name for name in wanted if same_name(name) not in known), "")
     near = difflib.get_close_matches(same_name(missing), known, n=1)

@@ -30,7 +30,7 @@ from jaxdist.readers.sheet import (
 )
 from jaxdist.storage import home
 
-# How files begin, whatever their names end in.
+# The magic bytes of file formats, which count more than a suffix.
 PACKED: dict[bytes, Callable[[io.BytesIO], Any]] = {
     b"\x1f\x8b": gzip.open,
     b"BZh": bz2.open,
@@ -55,15 +55,17 @@ def read(
       files: a path with or without `*`, a folder, a data frame of any library, a dict with a value or an
         array for each column, or a list of these.
       wanted: names of columns that every table must have.
-      encoding: of text. None means found from the text, or refused where it may be several.
-      sheet: of workbooks. None means the one that has these columns.
+      encoding: the encoding of text files. None detects it, and rejects a file for which several are
+        possible.
+      sheet: the sheet of workbooks. None takes the one that has these columns.
 
     Returns:
-      For each file its table. Texts are as they are written; `meanings` makes categories of them, and
-      numbers, dates, yes and no. Only a column with more than a thousand different numbers has numbers here.
+      The table of each file. Strings are as they are written, and `type_inference` turns them into
+      categories, numbers, dates and booleans. Only a column with more than a thousand distinct numbers is
+      parsed here.
 
     Raises:
-      Refused: there is no such file, it is no table, or it has no such column.
+      Refused: there is no such file, it is not a table, or it has no such column.
 
     >>> [made] = read({"age": [31, 45], "purpose": ["car", None]}, ["age"])
     >>> {name: cells.values.tolist() for name, cells in made.columns.items()}
@@ -83,7 +85,7 @@ def rows(
       fit: chooses the separator of a text, and the sheet of a workbook.
       encoding: see `read`.
       sheet: see `read`.
-      words: the most cells of a row that spaces separate; the last has the rest. 0: any number.
+      words: the most cells of a space-separated row, whose last cell takes the rest. 0 allows any number.
 
     Raises:
       Refused: the file cannot be read, or several sheets fit.
@@ -154,7 +156,7 @@ def _paths(given: str) -> list[Path]:
 
 
 def _is_table(name: str) -> bool:
-    """Whether a file is not one that Windows, macOS, Office or Spark puts beside others."""
+    """Whether a file is not one of the side files of Windows, macOS, Office or Spark."""
     return not BESIDE.match(name)
 
 
@@ -217,7 +219,7 @@ def _check_filled(start: bytes, path: Path) -> None:
 
 
 def _file(path: Path, wanted: Collection[str], *, encoding: str | None, sheet: str | None) -> Sheet:
-    """Reads a file by its content, for many a table of text is named .xls."""
+    """Reads a file by its content, because many text tables are named .xls."""
     name, content = path.name, _content(path)
     if not isinstance(content, bytes):
         return _arrow(content, name, wanted)

@@ -22,7 +22,7 @@ CODING = rb"(?:[ \t\f]*(?:#.*)?\n)?[ \t\f]*#.*?coding[:=][ \t]*([-\w.]+)"
 def as_utf8(content: bytes) -> bytes:
     """The same text in UTF-8, without a byte-order mark and with the line ends of Unix.
 
-    Bytes of an encoding that no mark tells stay as they are, for they may be those of any code page.
+    Bytes without a byte-order mark stay as they are, because they may be in any code page.
 
     >>> as_utf8("é\\r\\n".encode("utf-16"))
     b'\\xc3\\xa9\\n'
@@ -34,10 +34,11 @@ def as_utf8(content: bytes) -> bytes:
 
 
 def as_program(content: bytes) -> str:
-    """The text of a program in Python.
+    """Decodes Python source code.
 
-    Its encoding is that of its mark or of its comment `coding`. Without them it is UTF-8, or else cp1252, in
-    which editors on Windows save. If it is another one, letters differ in comments and texts only.
+    The encoding is that of its byte-order mark or its `coding` comment. Without them it is UTF-8, or else
+    cp1252, in which editors on Windows save. If that guess is wrong, only letters in comments and strings
+    differ.
 
     >>> as_program("# café".encode()), as_program("# café".encode("cp1252"))
     ('# café', '# café')
@@ -67,7 +68,7 @@ def as_text(content: bytes, name: str) -> str:
 
 
 def marked_encoding(start: bytes) -> str:
-    """The encoding that the beginning of a text tells: by its mark, or by the zeros of UTF-16; else empty.
+    """The encoding that a byte-order mark or the zeros of UTF-16 reveal; otherwise empty.
 
     >>> marked_encoding("é".encode("utf-8-sig")), marked_encoding(b"a\\0b\\0"), marked_encoding(b"plain")
     ('utf-8', 'utf-16-le', '')
@@ -77,7 +78,7 @@ def marked_encoding(start: bytes) -> str:
 
 
 def _unmarked_utf16(content: bytes) -> str:
-    """The encoding of a text whose every other byte is zero, as ASCII is in UTF-16; empty: another one."""
+    """The byte order of UTF-16 without a mark, in which every other byte of ASCII is zero; else empty."""
     start = content[:1000]
     for encoding, zeros in (("utf-16-le", start[1::2]), ("utf-16-be", start[::2])):
         if len(start) > 3 and not any(zeros):

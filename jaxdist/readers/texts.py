@@ -1,4 +1,4 @@
-"""Columns of a table as texts, letter by letter, for what is no category."""
+"""Reads columns of a table as unchanged strings, for free text that is not a category."""
 
 from jaxdist.readers.sheet import Sheet, same_name
 from jaxdist.readers.type_inference import as_text

@@ -12,7 +12,7 @@ WORDS = (
     r"(?:grand |sub[- ]?|sous[- ]|sotto)?total[es]?|(?:gesamt|zwischen)?summe|(?:ins)?gesamt|sum|somme|suma"
     r"|(?:sub)?totaal|razem|итого|всего|合计|合計|小计|小計"
 )
-# What spreadsheets and people write beside a sum: a word alone or after the name of a group, or before it.
+# The words that label a total: alone, or before or after the name of a group.
 TOTAL = re.compile(
     rf"\s*(?:{WORDS}|.{{1,40}} totals?|(?:.{{1,40}} |gesamt)ergebnis)\s*:?\s*", re.IGNORECASE
 )
@@ -21,9 +21,9 @@ BEFORE = re.compile(
 )
 AFTER = re.compile(rf"\s*(.{{1,40}}?)[\s:(-]+(?:{WORDS})[\s:)]*", re.IGNORECASE)
 ANY = re.compile(f"{WORDS}|ergebnis", re.IGNORECASE)
-FEWEST = 4  # terms of a sum
-WINDOW = 256  # rows in which the next total is looked for first
-TOLERANCE = 2e-3  # the numbers of a report are rounded
+FEWEST = 4  # The fewest terms of a sum.
+WINDOW = 256  # The number of rows in which the next total is searched first.
+TOLERANCE = 2e-3  # The numbers of a report are rounded.
 
 
 def without_totals(sheet: Sheet, label: str) -> Sheet:
@@ -85,8 +85,8 @@ def _unnamed(
     """Which rows hold the exact sums of the rows since the last total, or of all rows above them.
 
     Args:
-      columns: of numbers, each in the ways in which it can be read.
-      named: the totals that their names have told.
+      columns: the numeric columns, each in all the ways in which it can be parsed.
+      named: the totals that were recognized by their names.
       is_sparse: the rows that have more empty cells than most.
     """
     totals, start, size = named.copy(), 0, WINDOW
@@ -111,7 +111,7 @@ def _unnamed(
                 counts = np.maximum(counts, np.where(is_equal, count, 0))
             filled = filled + (ways[0][rows] != 0)
             equal, most = equal + (counts > 1), np.maximum(most, counts)
-        # The fewer columns agree, the more rows must have been added for that to be no chance.
+        # The fewer columns agree, the more rows must have been added to rule out a coincidence.
         is_whole = (equal == filled) & (most > 2) & (most * equal >= 3 * FEWEST)
         is_part = (
             is_sparse[rows] & (2 * equal >= filled) & (most > 2) & (most * equal >= 2 * FEWEST)
@@ -138,7 +138,7 @@ def _is_named(text: str) -> bool:
 
 
 def _numbers(cells: Cells) -> list[np.ndarray]:
-    """The cells as numbers, with a point and with a comma before decimals; 0 where one is none."""
+    """Parses the cells with a decimal point and with a decimal comma; 0 where a cell is not a number."""
     if cells.kind != "text":
         return [np.nan_to_num(cells.values, posinf=0, neginf=0)] if cells.kind == "number" else []
     if not any(map(numeral, cells.texts[:20])):

@@ -1,4 +1,4 @@
-"""What a column of text means: numbers and dates as any country writes them, yes and no, or just text."""
+"""Infers the type of a text column: numbers or dates in any locale, booleans, or plain text."""
 
 import re
 from collections.abc import Callable, Collection, Iterable, Mapping
@@ -19,11 +19,11 @@ YES_NO = (
 PAIRS = [pair.split() for pair in YES_NO.split(";")]
 TRUTH = {word: float(word == yes) for yes, no in PAIRS for word in (yes, no)}
 CODE = re.compile(r"0\d+")  # numbers do not begin with zeros, but postal codes do
-# Programs write 1e+05, so 1E05 is a room. Excel writes " -   " for 0 in amounts of money.
+# Programs write 1e+05, so 1E05 is more likely a room number. Excel writes " -   " for 0 in amounts of money.
 EXPONENT, DASH = re.compile(r"\d+[eE]\d+"), re.compile(r"\s[^\w\s]?-\s\s+[^\w\s]?\s*")
-# Also the names of classes: no damage, no party; north and south, new and old.
+# These markers of missing values may also name classes: no damage, no party; north and south, new and old.
 NAMES, LETTERS = {"none", "nil"}, ({"s", "n"}, {"o", "n"})
-MANY = 20  # a column with more different numbers is no list of categories
+MANY = 20  # A column with more distinct numbers is not a list of categories.
 AMBIGUOUS = {
     "number": "its separator may mark decimals or thousands; write decimal='.' or decimal=','",
     "date": "the day or the month may come first; write day_first=True or day_first=False",
@@ -37,10 +37,10 @@ Place = Callable[[int], str]
 
 
 class Style(NamedTuple):
-    """How the texts of a table are written. None means they do not tell.
+    """The locale of a table. A field is None if the data do not reveal it.
 
     Attributes:
-      decimal: the mark of decimals, a point or a comma.
+      decimal: the decimal mark, a point or a comma.
       day_first: whether 01/02/2024 is in February.
     """
 
@@ -49,10 +49,10 @@ class Style(NamedTuple):
 
 
 class Reading(NamedTuple):
-    """The different texts of a column as numbers or dates, in both ways in which countries write them.
+    """The distinct strings of a column as numbers or dates, in both locale conventions.
 
     Attributes:
-      first: float64 [texts] with a point before decimals, or the day before the month; NaN where it is none.
+      first: float64 [texts] with a decimal point, or with the day before the month; NaN where that fails.
       second: the same with a comma, or with the month first.
     """
 
@@ -65,14 +65,14 @@ class Reading(NamedTuple):
 
 
 class Column(NamedTuple):
-    """A column of a file with every meaning that it can have.
+    """A column of a file with every type that it can have.
 
     Attributes:
       cells: as read; texts that mark a missing value are missing.
       kinds: float64 [rows] for each kind that is possible besides text, or why it is ambiguous.
-      unit: of its numbers, such as % or €; empty: none. None means they were not read from text, which has
-        units.
-      not_text: why its texts are no categories. None means they may be.
+      unit: the unit of its numbers, such as % or €, or empty. None means that they were not parsed from text,
+        so their unit is unknown.
+      not_text: why its strings are not categories; None if they may be.
       marks: its texts that mark a missing value.
     """
 
@@ -92,14 +92,14 @@ def meanings(
     label: str = "",
     categories: Collection[str] = (),
 ) -> tuple[dict[str, Column], Style]:
-    """Finds what the columns of a file can mean, and how the file is written.
+    """Infers the possible types of the columns of a file, and its locale.
 
-    What one column leaves open is as in the other columns of the file, and then as in `style`.
+    What one column leaves open is decided by the other columns of the file, and then by `style`.
 
     Args:
       cells: by the name of the column.
       place: the name of a row in messages.
-      style: for files that do not tell.
+      style: the locale for files that do not reveal theirs.
       missing: further texts that mark a missing value.
       label: the column to predict, of which "none" may be a class.
       categories: columns whose cells are names; if it is one of them, also "NA" is a class of the label.
@@ -154,7 +154,7 @@ def meanings(
 
 
 def without_marks(cells: Cells, missing: Collection[str] = ()) -> Cells:
-    """The cells, of which those are missing that hold a usual mark for that, or one of these."""
+    """Marks the cells as missing that hold a usual marker for that, or one of these."""
     return _without(cells, MISSING | {text.casefold() for text in missing})
 
 
@@ -165,7 +165,7 @@ def _kinds(
     name: str,
     place: Place,
 ) -> dict[Kind, np.ndarray | Refused]:
-    """What a column can be besides text, from its readings and the ways in which the file is written."""
+    """The types that a column can have besides text, given the locale of the file."""
     if column.kind != "text" and (endless := np.isinf(column.values)).any():
         where = place(int(endless.argmax()))
         return {"number": Refused(f"{where}: {name} holds infinity; empty the cell")}
@@ -189,7 +189,7 @@ def _kinds(
 
 
 def common_style(styles: Iterable[Style]) -> Style:
-    """How all files are written; None where they differ.
+    """The locale that all files share. A field is None where they differ.
 
     >>> common_style([Style(","), Style(None, True), Style(",", False)])
     Style(decimal=',', day_first=None)
@@ -267,7 +267,7 @@ def _marks(written: Cells, cells: Cells) -> tuple[str, ...]:
 def _numbers(
     cells: Cells, name: str, place: Place, is_label: bool
 ) -> tuple[Reading | None, str, Refused | None]:
-    """The texts as numbers, their unit, and why they are no categories if they are no numbers either."""
+    """Parses strings as numbers with a unit, or says why they are neither numbers nor categories."""
     if cells.kind != "text" or not cells.texts or any(map(CODE.fullmatch, cells.texts)):
         return None, "", None
     codes = [i for i, text in enumerate(cells.texts) if EXPONENT.fullmatch(text)]
@@ -279,7 +279,7 @@ def _numbers(
         )
         return None, "", mixed if len(cells.texts) - len(codes) > MANY else None
     read = [numeral(text) for text in cells.texts]
-    # Nothing has the same size in every unit.
+    # Zero is the same in every unit.
     units = [
         None if number is None else number.unit
         for number in read
@@ -308,7 +308,7 @@ def _numbers(
 
 
 def _dates(cells: Cells) -> Reading | None:
-    """The texts as dates. None means some are none."""
+    """Parses strings as dates; None if some are not."""
     if cells.kind != "text" or not cells.texts:
         return None
     read = []
@@ -320,9 +320,9 @@ def _dates(cells: Cells) -> Reading | None:
 
 
 def _way(readings: Iterable[Reading | None], known: Collection[int] = ()) -> int | None:
-    """The way in which a file is written: that of all columns that fit in only one.
+    """The convention of a file, which is that of all columns that fit only one.
 
-    None means they differ.
+    The result is None if they disagree.
     """
     fitting = [reading.fitting() for reading in readings if reading is not None]
     ways = {*known, *(fit[0] for fit in fitting if len(fit) == 1)}
@@ -332,7 +332,7 @@ def _way(readings: Iterable[Reading | None], known: Collection[int] = ()) -> int
 def _settled(
     cells: Cells, reading: Reading, way: int | None, kind: Kind, name: str, place: Place
 ) -> np.ndarray | Refused:
-    """The values of the cells in the way that fits, or why none does or both do."""
+    """The values of the cells in the convention that fits, or why neither or both fit."""
     fitting = reading.fitting()
     if not fitting:
         odd = [int(np.flatnonzero(np.isnan(values))[0]) for values in reading]
@@ -355,7 +355,7 @@ def _first(cells: Cells, text: int, place: Place) -> str:
 
 
 def value_of(text: str) -> float | None:
-    """What texts have in common that say the same: 12 and 12.0, 1 and true and yes. None means it is a name.
+    """A canonical value for strings that mean the same, as 12 and 12.0 do; None for a name.
 
     >>> value_of("12.0"), value_of("True"), value_of("north")
     (12.0, 1.0, None)
@@ -366,9 +366,9 @@ def value_of(text: str) -> float | None:
 
 
 def yes_or_no(cells: Cells) -> np.ndarray | None:
-    """1 for yes and 0 for no in any language, where a column is known to hold them.
+    """Maps yes to 1 and no to 0, in any language, for a column that is known to be boolean.
 
-    None means it holds others.
+    The result is None if it holds other values.
 
     >>> yes_or_no(Cells("text", np.array([0, 1, -1]), ["Y", "nein"])).tolist()
     [1.0, 0.0, nan]
@@ -380,7 +380,7 @@ def yes_or_no(cells: Cells) -> np.ndarray | None:
 
 
 def _truth(cells: Cells) -> np.ndarray | None:
-    """1 for yes and 0 for no. None means the cells hold something else."""
+    """Maps yes to 1 and no to 0; None if the cells hold something else."""
     if cells.kind != "text":
         known = cells.values[~np.isnan(cells.values)]
         return cells.values if cells.kind != "date" and np.isin(known, (0, 1)).all() else None

@@ -13,7 +13,7 @@ from jaxdist.errors import Refused
 from jaxdist.readers.cells import cell_text, from_objects, plain
 from jaxdist.readers.sheet import Fit, Rows, Sheet, column_names, header_row, made_of, no_column
 
-FIRST = 100  # the rows in which a header is looked for
+FIRST = 100  # The number of rows in which the header is searched.
 FILLED = re.compile(rb'<c r="([A-Z]{1,3})(\d{1,9})"[^>/]*><[vfi]')
 UNCOMPUTED, FORMULA = b'fullCalcOnLoad="1"', re.compile(rb'<c r="([A-Z]+\d+)"[^>]*><f\b')
 
@@ -22,8 +22,8 @@ def read(content: bytes, name: str, wanted: Collection[str], *, sheet: str | Non
     """Reads the sheet that names all wanted columns in one of its first rows.
 
     Args:
-      content: of the file: xlsx, xlsm, xlsb, xls or ods.
-      name: of the file, for messages.
+      content: the bytes of the file: xlsx, xlsm, xlsb, xls or ods.
+      name: the name of the file, for messages.
       wanted: names of columns that the table must have.
       sheet: the name of the sheet. None means the only one that has the columns.
 
@@ -146,7 +146,7 @@ def _grid(sheet: Any) -> list[list[Any]]:
 
 
 def _check_formulas(content: bytes, number: int, where: str) -> None:
-    """Rejects formulas that a program has written and none has computed: they are empty, or 0."""
+    """Rejects formulas that were written by a program and never computed, since they read as empty or 0."""
     name = f"xl/worksheets/sheet{number}.xml"
     if not zipfile.is_zipfile(io.BytesIO(content)):
         return

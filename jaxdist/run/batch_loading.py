@@ -14,7 +14,7 @@ from jaxdist.execution.trainer import Trainer
 from jaxdist.processes import coordinator
 from jaxdist.type_aliases import PyTree
 
-STREAM = "stream"  # in the `extra` of a checkpoint
+STREAM = "stream"  # The key of the stream's state in the `extra` of a checkpoint.
 
 
 def accepts_keyword(stream: Any, keyword: str) -> bool:
@@ -23,7 +23,7 @@ def accepts_keyword(stream: Any, keyword: str) -> bool:
 
 
 def redundant_reads(stream: Any, trainer: Trainer) -> str:
-    """A message for the user if this process reads the rows of other processes too; else empty."""
+    """A warning if this process also reads the rows of other processes; otherwise empty."""
     if len(trainer.local_workers) == trainer.workers:
         return ""
     every = f"every process loads the batches of all {trainer.workers} workers"
@@ -56,7 +56,8 @@ def stream_extra(stream: Any, step: int) -> dict[str, Any]:
     if not getattr(stream, "has_state", False):
         return {}
     every = coordinator.everyone("stream state", stream.get_state(step))
-    # A process may have read the first batch of another one's source, and has only that early state.
+    # A process may have read the first batch of another process's source, and then has only that early state
+    # of it.
     states = sorted((x for each in every for x in (each or {}).items()), key=lambda x: x[1]["step"])
     return {STREAM: dict(states)}
 
@@ -73,8 +74,8 @@ def resumed_batch(
 def batches_of(stream: Any, steps: range, **only: Any) -> list[tuple[range, PyTree]]:
     """The batches of a call: the steps, and leaves `[steps, workers, ...]`, or `[workers, ...]` for one step.
 
-    If the shapes differ between the steps, these cannot run as one call: then each step has an entry of its
-    own. `only` is that of `local_only`.
+    Steps whose batches differ in shape cannot run as one call, so each of them gets its own entry. `only` is
+    the result of `local_only`.
     """
     if len(steps) > 1 and isinstance(stream, data.Stream):
         return [(steps, stream.batches(steps[0], len(steps), **only))]

@@ -6,8 +6,8 @@
 | nothing that a record holds      | nothing to do                 | announced, recorded with its step   |
 | only versions                    | nothing to do                 | the record takes the new fingerprint|
 
-An experiment of `jd.train` has no config, so the second row applies. A sweep rejects in that row too, because
-it compares runs with each other.
+An experiment of `jd.train` has no config, so the second row applies. A sweep rejects a change in that row
+too, because it compares runs with each other.
 """
 
 import itertools
@@ -41,8 +41,8 @@ class Verdict(NamedTuple):
     """The result of comparing an experiment with the record of a run.
 
     Attributes:
-      fingerprint: of the experiment; None if the record is to keep its own.
-      changed: what the experiment computes in another way than the run has; empty if nothing.
+      fingerprint: the fingerprint of the experiment; None if the record keeps its own.
+      changed: the parts that the experiment computes differently from the run; empty if there are none.
       has_new_code: whether the config or its modules were edited, and compute the same.
     """
 
@@ -54,7 +54,7 @@ class Verdict(NamedTuple):
 def checked_everywhere(
     config: Config, folder: Path, record: Record, checked: Checked, *, has_begun: bool
 ) -> Verdict:
-    """`compared` on the first process, which alone has the record; all processes raise its error."""
+    """Runs `compared` in process 0, which alone has the record. All processes raise its error."""
     verdict, refused = Verdict(), None
     # A restart should be quick, and its first attempt has compared the same code.
     is_known = FINGERPRINT in record and retries.is_restarted() and not _edits(config, record)
@@ -86,7 +86,7 @@ def compared(
     """Compares an experiment with the record of a run, which `run_folder.check` has accepted.
 
     Args:
-      record: of the run; empty if it is new.
+      record: the record of the run; empty if the run is new.
       now: the fingerprint of the experiment.
       has_begun: whether the run has a checkpoint.
       is_swept: whether the run belongs to a sweep.
@@ -95,7 +95,7 @@ def compared(
       Refused: see the table above.
     """
     edits, then = _edits(config, record), record.get(FINGERPRINT)
-    if not isinstance(then, Mapping):  # a new run, or one of an earlier release
+    if not isinstance(then, Mapping):  # The run is new, or an earlier release has recorded it.
         return Verdict(None if edits else now)
     is_same_text = config_diff.same_program(record["source"], config.source)
     if not has_begun and is_same_text:
@@ -107,9 +107,11 @@ def compared(
     )
     if edits:
         _check_edits(config, folder, record, now, edits, is_swept=is_swept)
-        parts = [x for x in parts if x in OF_STEPS and is_longer]  # a schedule depends on the steps
+        # A schedule may depend on the number of steps.
+        parts = [x for x in parts if x in OF_STEPS and is_longer]
     if is_upgraded:
-        # The traces of two versions may differ. Without a text to compare, their constants tell more.
+        # Two versions may trace to different jaxprs. Without source code to compare, the constants are the
+        # better evidence.
         is_same = (config.source and not is_longer) or then.get("constants") == now["constants"]
         parts = [] if is_same else [x for x in parts if x == "step"]
     parts = _repeatable(config, parts, now)
@@ -180,7 +182,7 @@ def _check_edits(
         )
     parts = fingerprint.differences(then, now)
     if parts and (earlier := extend_run.earlier(record, config.keywords)):
-        # A schedule may depend on the steps, which is not what the edit has changed.
+        # A schedule may depend on the number of steps, which the edit has not changed.
         config = _read_again(config, steps=earlier)
         now = fingerprint_of(config) if jax.process_count() == 1 else now
         parts = fingerprint.differences(then, now)
@@ -204,7 +206,7 @@ def _check_edits(
 
 
 def _repeats_losses(config: Config, folder: Path) -> bool:
-    """Whether the first steps of an experiment, past two of its periods, give the losses of a run."""
+    """Whether the first two periods of an experiment reproduce the recorded losses of a run."""
     experiment, count = config.experiment, REPEATED_STEPS
     if synchronization := experiment.algorithm.synchronization:
         count = min(count + 2 * synchronization.period, MOST_REPEATED_STEPS)
@@ -224,7 +226,7 @@ def _repeats_losses(config: Config, folder: Path) -> bool:
 
 
 def _read_again(config: Config, **keywords: Any) -> Config:
-    """The config with other keywords. On one of several processes it could wait for the others forever."""
+    """Reads the config with other options. With several processes this could wait for the others forever."""
     if config.path is None or jax.process_count() > 1:
         return config
     return config_file.read(
@@ -233,7 +235,7 @@ def _read_again(config: Config, **keywords: Any) -> Config:
 
 
 def _repeatable(config: Config, parts: list[str], now: Fingerprint) -> list[str]:
-    """The parts without initial parameters that are drawn without a seed, and so differ at every start."""
+    """Leaves out initial parameters that are drawn without a seed, and so differ at every start."""
     if parts != ["parameters"] or jax.process_count() > 1:
         return parts
     again = fingerprint_of(_read_again(config))

@@ -1,4 +1,4 @@
-"""What a run prints of how its data were read."""
+"""The summary that a run prints of how its data files were read."""
 
 from collections.abc import Collection
 

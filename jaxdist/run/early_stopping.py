@@ -7,7 +7,8 @@ from jaxdist.errors import Refused
 from jaxdist.storage.metric_records import Target
 
 Line = Mapping[str, float]
-# `stop(lines, better)`, with `better(name)` returns "higher", "lower" or "".
+# A stopping criterion is called as `stop(records, better)`, where `better(name)` returns "higher", "lower" or
+# "".
 Stop = Callable[[Sequence[Line], Callable[[str], str]], bool]
 
 
@@ -52,11 +53,11 @@ def early_stopping(metric: str, *, patience: int, min_delta: float = 0.0) -> Sto
 
 
 def stop_after(step: int, other: Stop | None = None) -> Stop:
-    """Ends a run at its first evaluation from a step on, or by another rule.
+    """Stops a run at its first evaluation from a step on, or when another criterion does.
 
     Args:
-      step: the step.
-      other: the rule of the config.
+      step: the earliest step at which to stop.
+      other: the stopping criterion of the config.
 
     Example:
       >>> stop = stop_after(20)
@@ -72,11 +73,11 @@ def stop_after(step: int, other: Stop | None = None) -> Stop:
 
 
 def stop_at(target: Target, other: Stop | None = None) -> Stop:
-    """Ends a run when a metric has reached a value, or by another rule.
+    """Stops a run when a metric has reached a value, or when another criterion does.
 
     Args:
       target: the metric and its value.
-      other: the rule of the config.
+      other: the stopping criterion of the config.
 
     Raises:
       Refused: when the `Experiment` is created, if the metric does not exist or has no direction.

@@ -1,4 +1,4 @@
-"""Compiles the measure of an evaluation: for one model, or for each worker's model."""
+"""Compiles the evaluation step, `Evaluation.measure`, for one model or for each worker's model."""
 
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -15,7 +15,8 @@ from jaxdist.execution.placement import local_workers, put_batch, rows_in
 from jaxdist.execution.worker_axes import NO_AXES, WorkerAxes
 from jaxdist.type_aliases import Params, PyTree
 
-# Keys of measures are folded with this number first. No run has so many steps, so no step uses such a key.
+# The random keys of evaluations are folded with this number first. No run has so many steps, so no training
+# step uses the same key.
 MEASURE = np.uint32(2**32 - 1)
 
 
@@ -34,7 +35,7 @@ def traced_measure(
       params: parameters of one model, as arrays or shapes.
       batch: arrays or shapes.
       per_worker: whether the first axis of the batch is the worker axis.
-      axes: those over which a worker is spread.
+      axes: the mesh axes over which one worker is sharded.
 
     Example:
       >>> traced_measure(lambda params, batch, key: batch.sum(), np.ones(3), np.ones((4, 3))).out_avals
@@ -51,7 +52,7 @@ def traced_measure(
 
 
 class Measure(NamedTuple):
-    """The jitted functions of a measure on a mesh.
+    """The jitted forms of an evaluation step on a mesh.
 
     The results of a worker stay on that worker's devices, so processes do not wait for each other and may be
     at different batches. They wait only if the parameters of one worker are spread over several processes.
@@ -64,8 +65,8 @@ class Measure(NamedTuple):
       workers: `workers(points, batch, index)` returns the measure of each worker's model, leaves `[workers,
         ...]`.
       sharding: the sharding of leaves `[workers, ...]`.
-      alone: `alone(params, batch, index)` returns `readout` on one device of this process, of a batch on the
-        host.
+      alone: `alone(params, batch, index)` computes `readout` on one device of this process, from a batch on
+        the host.
     """
 
     put: Callable[[PyTree], PyTree]
@@ -93,7 +94,7 @@ def measure_on(
       workers: number of workers.
       seed: seed of the keys. Batch number `index` gets the same key at every evaluation and for every worker.
       per_worker: whether each worker has its own examples: leaves `[workers, examples, ...]`.
-      axes: those over which a worker is spread.
+      axes: the mesh axes over which one worker is sharded.
 
     Example:
       >>> import jax.numpy as jnp, jaxdist as jd

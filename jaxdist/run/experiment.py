@@ -179,8 +179,7 @@ def trainer_of(experiment: Experiment, *, mesh: Mesh | None = None) -> Trainer:
     """The trainer of an experiment. It returns the metrics of each worker, for `worker_metrics.lines`.
 
     Args:
-      experiment: the experiment.
-      mesh: the devices. None means as many of all devices as divide the number of workers.
+      mesh: the devices. None takes the largest number of devices that divides the number of workers.
     """
     return run_with(
         experiment.algorithm,
@@ -201,7 +200,7 @@ def trainer_of(experiment: Experiment, *, mesh: Mesh | None = None) -> Trainer:
 
 
 def first_worker(experiment: Experiment) -> int:
-    """The index of the first worker of this job among those of all jobs; 0 without other jobs."""
+    """The index of this site's first worker among the workers of all sites; 0 without `joint`."""
     joint = experiment.joint
     return joint.job * experiment.workers if joint and joint.workers else 0
 
@@ -209,7 +208,7 @@ def first_worker(experiment: Experiment) -> int:
 def intervals(experiment: Experiment) -> dict[str, int]:
     """The intervals in steps of saves and evaluations, and of reports if they are given, by name.
 
-    Jobs that train one model also have that of their outer steps.
+    With `joint`, the period of the outer steps is among them.
     """
     evaluations = {
         f"every={evaluation.every} of the evaluation {name!r}": int(evaluation.every)
@@ -281,11 +280,11 @@ def initializer(experiment: Experiment) -> Callable[[], Any]:
 
 
 def axes_of(experiment: Experiment) -> WorkerAxes:
-    """The axes over which a worker is spread, for functions that are only traced."""
+    """The mesh axes over which one worker is sharded, for functions that are only traced."""
     return WorkerAxes(tuple(name for name, _ in experiment.execution.model_axes))
 
 
 def model_shapes(experiment: Experiment) -> Any:
-    """The split model of an experiment with the shapes of its arrays; it is not made if it can be traced."""
+    """The shapes of an experiment's split model. The model is traced and not built, if possible."""
     untrained = experiment.task.untrained
     return shapes_of(traced(initializer(experiment), untrained, axes_of(experiment)), untrained)

@@ -91,7 +91,8 @@ def facts_of_process() -> Facts:
 def facts_of_run(config: Any) -> Facts:
     """The facts of a `config_file.Config` that must be equal in all processes."""
     made, modules = config.experiment, config.modules
-    if isinstance(made.task.stream, ProcessLocal):  # the files that a config reads may be data
+    # The files that the config reads may then be private data, which differ between processes.
+    if isinstance(made.task.stream, ProcessLocal):
         modules = {
             name: x
             for name, x in modules.items()
@@ -112,8 +113,8 @@ def facts_of_run(config: Any) -> Facts:
 def data_fingerprint(stream: Any) -> str:
     """A short hash of the first batch, without the rows that another process need not read.
 
-    The rows of one worker tell whether the processes have the same data. Where each has its own, the names,
-    dtypes and shapes are compared.
+    The rows of one worker show whether the processes have the same data. If each process has its own data,
+    only names, dtypes and shapes are compared.
     """
     if isinstance(stream, ProcessLocal):
         shapes = jax.tree.map(

@@ -1,4 +1,4 @@
-"""`jd.predict_scaling`: predicts step times of an experiment and of common methods on other hardware."""
+"""`jd.predict_scaling`: predicts step times of an experiment and of common algorithms on other hardware."""
 
 import io
 from collections.abc import Callable, Sequence
@@ -18,14 +18,14 @@ class Scaling(NamedTuple):
     """Predicted step times. `print` shows a table; a notebook shows a plot of the efficiencies.
 
     Attributes:
-      rows: a prediction for each method and number of workers.
+      rows: a prediction for each algorithm and number of workers.
       missing: the reasons for rows that are missing.
       target: the chip and the shape of a slice.
       chip: the kind of chip.
       parameters: the number of parameters.
       flops: floating-point operations of one worker's gradient.
       utilisation: the assumed fraction of the chip's peak FLOP rate.
-      gradient_bytes: memory of one worker's gradient beside its arguments.
+      gradient_bytes: the memory for one worker's gradient, in addition to its arguments.
     """
 
     rows: tuple[predict.Row, ...]
@@ -41,7 +41,7 @@ class Scaling(NamedTuple):
         return "\n".join([predict.table(self.rows), *self.missing])
 
     def _repr_png_(self) -> bytes:
-        """The picture that notebooks show."""
+        """The plot that notebooks show."""
         from jaxdist.plan.picture import draw_plan  # imports matplotlib when it draws
 
         picture = io.BytesIO()

@@ -19,7 +19,7 @@ class RestoredRun(NamedTuple):
 
     Attributes:
       experiment: made by the run's config.
-      trainer: of the experiment, on the available devices.
+      trainer: a trainer for the experiment, on the available devices.
       state: the restored state.
       step: the step of the checkpoint.
     """
@@ -37,7 +37,7 @@ def restore(folder: Path, *, config: str | None, step: int | None = None, log: L
       folder: the run's folder.
       config: see `config_file.read_recorded`.
       step: the step of the checkpoint. None means the newest intact one.
-      log: called with a line about each damaged checkpoint, and about changes since the run was created.
+      log: gets a message about each damaged checkpoint, and about changes since the run was created.
 
     Raises:
       Refused: the checkpoint does not exist, or see `config_file.read_recorded`.
@@ -55,9 +55,10 @@ def restore(folder: Path, *, config: str | None, step: int | None = None, log: L
 
 
 def recorded_evaluation(folder: Path) -> dict[str, Any]:
-    """The newest line with an evaluation, up to the newest checkpoint, of a run of `jd.train`.
+    """The newest metrics record with an evaluation, up to the newest checkpoint, of a run of `jd.train`.
 
-    Such a run has no config that could evaluate it again. Empty for other runs, and if there is no such line.
+    Such a run has no config that could evaluate it again. The result is empty for other runs, and if there is
+    no such record.
     """
     if run_folder.read_record(folder)["config"]:
         return {}

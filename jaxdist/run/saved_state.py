@@ -1,4 +1,4 @@
-"""The state of a run on disk: its checkpoints, and beside them once what never changes."""
+"""The state of a run on disk: its checkpoints, and the frozen arrays, which are stored only once."""
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager
@@ -14,7 +14,7 @@ from jaxdist.errors import Refused
 from jaxdist.features.partition import frozen_entries, with_frozen
 from jaxdist.run.context import RunContext
 
-# In the run's folder.
+# Subfolders of the run folder.
 CHECKPOINTS, FROZEN = "checkpoints", "frozen"
 
 
@@ -61,7 +61,7 @@ def read(
       heartbeat: called whenever any process makes progress.
 
     Raises:
-      Refused: see `checkpoint.restore`, or the frozen entries are gone.
+      Refused: see `checkpoint.restore`, or the frozen arrays are gone.
     """
     frozen = frozen_entries(like)
     changing = with_frozen(like, {})

@@ -51,7 +51,7 @@ def at_steps(
 
     Args:
       schedules: by the name under which they are recorded.
-      steps: counted from 1, as in the lines of a run; optax counts updates from 0.
+      steps: counted from 1, as in the metrics of a run; optax counts updates from 0.
       room: the maximum number of steps; inputs are padded to it, so that one program is compiled.
 
     Example:

@@ -1,4 +1,4 @@
-"""The bytes that a worker sends at each step: as the method declares them, or counted in its program."""
+"""The bytes that a worker sends at each step, as the algorithm declares them or as counted in its HLO."""
 
 from collections.abc import Callable, Sequence
 
@@ -16,7 +16,7 @@ Sent = Callable[[Sequence[int]], Sequence[int | None]]
 
 
 def sent_bytes(trainer: Trainer, params: Params) -> Sent:
-    """Makes `sent(steps)` returns the bytes that one worker sends at each of these steps. None means unknown.
+    """Returns `sent(steps)`, which gives the bytes that one worker sends at each step, or None if unknown.
 
     Args:
       params: all parameters, or their shapes.
@@ -25,7 +25,7 @@ def sent_bytes(trainer: Trainer, params: Params) -> Sent:
     if algorithm.bytes_per_step is None:
         size = counted(trainer, params)
         return lambda steps: [size] * len(steps)
-    # Arrays of NumPy without memory: their sizes are found ten times faster than those of JAX's arrays.
+    # These NumPy arrays hold no memory, and their sizes are read ten times faster than those of JAX arrays.
     shapes = jax.tree.map(
         lambda x: x if is_key(x) else np.broadcast_to(np.zeros((), x.dtype), x.shape), params
     )
@@ -33,9 +33,10 @@ def sent_bytes(trainer: Trainer, params: Params) -> Sent:
 
 
 def counted(trainer: Trainer, params: Params) -> int | None:
-    """The bytes that a worker sends at every step, read from the lowered update of the method.
+    """Counts the bytes that a worker sends at every step in the lowered update of the algorithm.
 
-    None if the update sends something in a branch or a loop: how often that happens cannot be read there.
+    Returns None if the update communicates in a branch or a loop, because the HLO does not show how often
+    that happens.
     """
     sends = audit.collectives(lowered_update(trainer, params))
     if any(operation.branch or operation.loop for operation in sends):

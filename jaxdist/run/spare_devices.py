@@ -18,7 +18,7 @@ def mesh_for(workers: int, mesh: Mesh, *, model_axes: Sequence[tuple[str, int]] 
     Args:
       workers: the number of workers whose state is to be read.
       mesh: the devices.
-      model_axes: of the trainer that made the state. Axes that `mesh` lacks get the size 1.
+      model_axes: the model axes of the trainer that made the state. Axes that `mesh` lacks get size 1.
 
     Example:
       >>> six = jax.make_mesh((6,), ("worker",), devices=jax.devices()[:6])

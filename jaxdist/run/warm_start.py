@@ -19,7 +19,7 @@ from jaxdist.run.record import config_diff, run_folder
 from jaxdist.storage import paths
 from jaxdist.type_aliases import Log
 
-# The keywords that may differ if the new run is to continue at the step of the old one.
+# The config options that may differ if the new run is to continue at the step of the old one.
 MEMBERSHIP = {"workers", "steps"}
 
 
@@ -27,9 +27,9 @@ class InitFrom(NamedTuple):
     """The run from which a new run starts.
 
     Attributes:
-      folder: of that run. None means there is none.
-      config: the config file of that run. None means that of the new run if both are the same program,
-        otherwise see `config_file.read_recorded`.
+      folder: the folder of that run, or None.
+      config: the config file of that run. None takes that of the new run if both have the same code, and
+        otherwise follows `config_file.read_recorded`.
     """
 
     folder: Path | None = None
@@ -43,8 +43,8 @@ def source_of(folder: Path, init_from: Path | None, *, resume: str) -> Path | No
     """The folder of the run from which a new run starts; None if it has a checkpoint, or starts afresh.
 
     Args:
-      folder: of the new run.
-      init_from: the folder of the other run. None means taken from the record of `folder`, if that run was
+      folder: the folder of the new run.
+      init_from: the folder of the other run. None takes it from the record in `folder`, in case that run was
         killed before its first checkpoint.
       resume: the value of `--resume`.
 
@@ -81,8 +81,8 @@ def inherited(
     parameters are copied, and the run starts at step 0.
 
     Args:
-      config: of the new run.
-      trainer: of the new run.
+      config: the config of the new run.
+      trainer: the trainer of the new run.
       folder: the folder of the other run, which is not changed.
       context: the log and the watchdog of the new run.
       named: the config file of the other run, see `InitFrom`.
@@ -108,11 +108,11 @@ def inherited(
     where = "; ".join([*restored.refused, where])
     if not goes_on:
         params = old.programs.readout(restored.state)
-        del restored  # a large model has no room for both states
+        del restored  # A large model has no room for both states.
         params = _with_arrays(model_shapes(config.experiment), params, config)
         trainer.abstract_state(
             initializer(config.experiment)
-        )  # tells it the types on explicit axes
+        )  # This tells the trainer the types of the parameters on explicit mesh axes.
         return trainer.init(params), f"{where}: copied the parameters only, starting at step 0"
     if restored.step >= config.experiment.steps:
         raise Refused(
@@ -128,7 +128,7 @@ def inherited(
 
 def _read_other(config: Config, folder: Path, named: str | None, log: Log) -> Config:
     """The config of the other run."""
-    # If both runs have the same program, the user has already chosen to run it: no signature is needed.
+    # If both runs have the same code, the user has already chosen to run it, so no signature is needed.
     source = run_folder.read_record(folder)["source"]
     same = config_diff.same_program(source, config.source)
     try:

@@ -18,7 +18,8 @@ import numpy as np
 from jaxdist import limits
 
 Arrays = dict[str, np.ndarray]
-RECORD = "arrays.json"  # for each array its file, the size, time and checksum of the file
+# Lists the file of each array, with its size, modification time and checksum.
+RECORD = "arrays.json"
 
 
 def cached(folder: Path, make: Callable[[], Arrays]) -> Arrays:
@@ -27,7 +28,7 @@ def cached(folder: Path, make: Callable[[], Arrays]) -> Arrays:
     Of several processes that share the folder, one makes them, and the others wait.
 
     Args:
-      folder: of the cache. If it is not writable, the arrays stay in memory.
+      folder: the folder of the cache. If it is not writable, the arrays stay in memory.
       make: `make()` returns arrays by name.
 
     Returns:
@@ -69,7 +70,7 @@ def _read(folder: Path) -> Arrays:
 
 
 def _is_intact(file: Path, size: int, changed: int, checksum: int) -> bool:
-    """Whether a file is as it was written. It is read only if its time of change is another one."""
+    """Whether a file is as it was written. It is read only if its modification time has changed."""
     about = file.stat()
     same = about.st_size == size
     return same and (about.st_mtime_ns == changed or _checksum(file) == checksum)
@@ -103,7 +104,7 @@ def _checksum(file: Path) -> int:
 
 @contextlib.contextmanager
 def _alone(folder: Path) -> Iterator[None]:
-    """Waits for other processes in this block; does nothing where files cannot be locked."""
+    """Excludes other processes from this block. Does nothing where files cannot be locked."""
     with contextlib.ExitStack() as held:
         with contextlib.suppress(OSError):
             folder.parent.mkdir(parents=True, exist_ok=True)

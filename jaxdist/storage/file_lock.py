@@ -41,8 +41,8 @@ def held(
       file: the lock file; created with its parent folders if missing. Symbolic links are not followed.
       of: the locked folder, for messages.
       used: what another holder does with the folder, for the error message.
-      keeps: `keeps()`: whether to keep the lock file if the block raises `Refused`. If not, the lock file
-        and the folders created for it are removed.
+      keeps: returns whether to keep the lock file if the block raises `Refused`. If not, the lock file and
+        the folders created for it are removed.
 
     Yields:
       `assert_lock_held()`: raises `NoRoom` if this process no longer holds the lock.
@@ -58,7 +58,8 @@ def held(
         text = _text(file)
         if handle is None or text != mine or not _is(file, handle):
             end = "this run stops, and commits nothing"
-            if text in ("", mine):  # `mine`: it was removed after its text had been read
+            # The text is `mine` if the file was removed after it had been read.
+            if text in ("", mine):
                 raise NoRoom(
                     f"the lock of {of} is gone: it was removed, or another process took it over; {end}"
                 )

@@ -37,7 +37,7 @@ def state_folder() -> Path | None:
 
 
 def cache_folder() -> Path | None:
-    """The folder for what jaxdist can make again; None if this user has no home folder."""
+    """The folder for caches; None if this user has no home folder."""
     return _folder_of("XDG_CACHE_HOME", "~/.cache")
 
 

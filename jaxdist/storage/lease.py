@@ -38,7 +38,7 @@ def held(
     """Holds the lock of a folder during the `with` block.
 
     Args:
-      folder: in object storage; created if missing.
+      folder: a folder in object storage, created if missing.
       log: called with a message for the user before a wait.
       now: `now()` returns the phase and the step, stored in the lock for `jaxdist status`.
 
@@ -103,7 +103,7 @@ def held(
 
 
 def look(folder: Path) -> dict[str, Any]:
-    """The content of a folder's lock: who, phase, step, time; empty if the folder is not locked."""
+    """Reads the owner, phase, step and time in a folder's lock; empty if the folder is not locked."""
     return _read(folder / LOCK)
 
 

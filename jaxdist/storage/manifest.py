@@ -12,7 +12,7 @@ from jaxdist.storage import atomic, paths
 
 MANIFEST = "manifest.json"
 # In format 1 the fields of the state were stored by position, since format 2 by name. Since format 3 a step
-# records its method and the version that wrote it. All are read; see `jaxdist/checkpoint/migrations.py`.
+# records its algorithm and the version that wrote it. All are read; see `jaxdist/checkpoint/migrations.py`.
 FORMAT = 3
 NEWER = "a newer jaxdist wrote it: install that version"
 Listing = dict[str, list[Any]]
@@ -93,7 +93,7 @@ def read(path: Path) -> Listing:
     """Size and checksum of every file of a step, by relative path.
 
     Raises:
-      Refused: the manifest is damaged, or has names that are no relative paths.
+      Refused: the manifest is damaged, or has names that are not relative paths.
     """
     value = read_json(path / MANIFEST)
     listed = value.get("files")

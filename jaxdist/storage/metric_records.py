@@ -1,4 +1,4 @@
-"""Reads metrics.jsonl, skipping damaged lines, and keeps totals that do not depend on lost lines."""
+"""Reads the records of metrics.jsonl, skips damaged lines, and keeps totals that survive lost lines."""
 
 import io
 import json
@@ -12,12 +12,12 @@ from jaxdist.storage import paths
 from jaxdist.type_aliases import Log
 
 METRICS = "metrics.jsonl"
-# The fields of every line; all fields are numbers.
+# The fields of every record. All fields are numbers.
 ALWAYS = ("step", "loss", "seconds")
-SENT = "bytes_sent"  # in every line of a run, unless it is unknown
+SENT = "bytes_sent"  # Every record has this field, unless its value is unknown.
 REQUIRED, NUMBERS = frozenset(ALWAYS), frozenset((int, float))
 DECODER = json.JSONDecoder()
-BEGIN = b'{"step": '  # of every line
+BEGIN = b'{"step": '  # How every line of the file begins.
 BLOCK_BYTES = 1 << 20
 # Measurements of the machine's speed: they differ between two equal runs.
 MEASURED = (
@@ -41,7 +41,7 @@ class Sums(NamedTuple):
     """The running totals of a run, stored in every checkpoint.
 
     Attributes:
-      began: the step before the first line: 0, or the step of the run that this one was started from.
+      began: the step before the first record: 0, or the step of the run that this one was started from.
       bytes_sent: bytes sent by each worker since `began`. None means unknown.
       seconds: wall time since `began`, including earlier starts of the run.
     """
@@ -68,7 +68,7 @@ def read_blocks(folder: Path, start: int = 0) -> Iterator[bytes]:
     file = folder / METRICS
     try:
         if paths.is_remote(folder):
-            # A request for what is behind the last byte fails.
+            # A request for a range past the last byte fails.
             handle = io.BytesIO(paths.read(file, start=max(start - 1, 0))[bool(start) :])
         else:
             handle = file.open("rb")
@@ -95,7 +95,7 @@ def stream_metrics(
     wanted: Callable[[bytes], bool] = lambda text: True,
     log: Log = lambda line: None,
 ) -> Iterator[dict[str, Any]]:
-    """Yields the intact lines of a run's metrics; the file is never whole in memory.
+    """Yields the intact records of a run's metrics. The file is never in memory as a whole.
 
     Args:
       folder: the run's folder.
@@ -114,12 +114,12 @@ def stream_metrics(
 
 
 def read_metrics(folder: Path, *, log: Log = lambda line: None) -> list[dict[str, Any]]:
-    """All lines of `stream_metrics`; those of a long run take gigabytes."""
+    """Reads all records into a list, which for a long run takes gigabytes."""
     return [*stream_metrics(folder, log=log)]
 
 
 def metric_names(lines: Iterable[Mapping[str, Any]]) -> list[str]:
-    """The names `EVALUATION/METRIC` in some lines, in order of appearance, without those of worst workers.
+    """The names `EVALUATION/METRIC` in some records, in order of appearance, without those of worst workers.
 
     >>> metric_names([{"step": 1, "loss": 2.0}, {"test/auc": 0.5, "test/worst_auc": 0.4}])
     ['test/auc']
@@ -129,7 +129,7 @@ def metric_names(lines: Iterable[Mapping[str, Any]]) -> list[str]:
 
 
 def is_evaluated(line: Mapping[str, Any]) -> bool:
-    """Whether a line has metrics of an evaluation. A name with a slash may also be one that the loss returns.
+    """Whether a record has evaluation metrics. A name with a slash may also come from the loss.
 
     >>> is_evaluated({"test/auc": 0.5, "consensus_distance": 0.0}), is_evaluated({"head/auc": 0.5})
     (True, False)
@@ -138,7 +138,7 @@ def is_evaluated(line: Mapping[str, Any]) -> bool:
 
 
 def may_be_evaluated(text: bytes) -> bool:
-    """Whether the text of a line has what all lines with an evaluation have."""
+    """A quick test on the text of a line, which all records with an evaluation pass."""
     return EVALUATED in text
 
 
@@ -176,7 +176,7 @@ class Target(NamedTuple):
         return f"{self.metric} of at {'least' if self.end == 'higher' else 'most'} {self.value:g}"
 
     def first_line(self, lines: Iterable[Mapping[str, Any]]) -> Mapping[str, Any]:
-        """The first line with this value or a better one; empty if there is none.
+        """The first record with this value or a better one; empty if there is none.
 
         >>> lines = [{"step": 10, "test/loss": 2.0}, {"step": 20, "test/loss": 0.5}]
         >>> Target("test/loss", 1.0, "lower").first_line(lines)["step"]
@@ -240,7 +240,7 @@ def sums(extra: dict[str, Any], folder: Path, step: int) -> Sums:
 
     Args:
       extra: the `extra` of the checkpoint. Checkpoints of older versions, and those saved by hand, have no
-        totals: then they are taken from the newest line up to the checkpoint's step.
+        totals, which are then taken from the newest record up to the checkpoint's step.
       folder: the run's folder.
       step: the step of the checkpoint.
     """
@@ -287,7 +287,7 @@ def parsed(text: bytes) -> dict[str, Any] | None:
 
 
 def _renamed(line: dict[str, Any]) -> dict[str, Any]:
-    """The line with present names; a line of the first release has all of its metrics or none."""
+    """Gives the metrics of a record of the first release their present names. It has all of them or none."""
     if not FIRST_NAMES.keys() <= line.keys():
         return line
     return {FIRST_NAMES.get(name, name): value for name, value in line.items()}

@@ -35,14 +35,15 @@ PACKAGES = {
     "az": "adlfs",
     "abfs": "adlfs",
 }
-# With more, s3fs asks for the size of every file before it reads it; see also `transfers.PARTS_AT_ONCE`.
+# With a higher concurrency s3fs asks for the size of every file before it reads it; see also
+# `transfers.PARTS_AT_ONCE`.
 OPTIONS: dict[str, dict[str, Any]] = {scheme: {"max_concurrency": 1} for scheme in ("s3", "s3a")}
 MISREAD = {
     "\\": "a backslash, which the writer of checkpoints takes for a slash",
     ".__lock/": "a name that ends in .__lock, which the writer of checkpoints reserves",
     "gs:/": "a name that ends in gs:, which the writer of checkpoints takes for a bucket",
 }
-PRECONDITION_FAILED = 412  # of HTTP
+PRECONDITION_FAILED = 412  # An HTTP status.
 EXTRA = "run pip install 'jaxdist[stores]'"
 
 
@@ -91,7 +92,7 @@ def folder(text: str | os.PathLike[str]) -> Path:
 
 
 def _has_no_traceback(record: logging.LogRecord) -> bool:
-    """gcsfs logs each error that it raises, which `retries` then tells in one line."""
+    """Filters the errors that gcsfs logs before it raises them, since `retries` reports them in one line."""
     return not record.exc_info
 
 
@@ -163,7 +164,7 @@ def is_remote(path: Path) -> Any:
 
 
 def _may_fail(path: Path) -> bool:
-    """Whether a path is in an object store that may fail for a while; disks do not."""
+    """Whether a path is in an object store, where errors may be transient. Those of disks are not."""
     return bool(fs := is_remote(path)) and not _renames(fs)
 
 
@@ -192,7 +193,7 @@ def children(folder: Path) -> list[Path]:
 
 @repeated
 def entries(folder: Path) -> dict[Path, Callable[[], bool]]:
-    """`children`, each with a function that says without a request whether it is a folder."""
+    """Like `children`, with a function for each that tells without a request whether it is a folder."""
     try:
         if not (fs := is_remote(folder)):
             return {path: path.is_dir for path in folder.iterdir()}
@@ -278,7 +279,7 @@ def unlink(file: Path, *, missing_ok: bool = False) -> None:
 
 @repeated
 def read(file: Path, *, start: int = 0) -> bytes:
-    """Reads a file, from a place on.
+    """Reads a file, from an offset on.
 
     For an object, `Path.read_bytes` makes two requests: the size, then the data of that version. It fails if
     the object is written in between. This function makes one request.
@@ -319,7 +320,7 @@ def _put(fs: Any, file: Path, data: bytes) -> None:
 
 
 def _renames(fs: Any) -> bool:
-    """Whether the file system is a disk behind a URL: files can be renamed, and writes are not atomic."""
+    """Whether a URL names a local disk, where files can be renamed and writes are not atomic."""
     return bool({"file", "local"} & _schemes(fs))
 
 
@@ -353,7 +354,7 @@ def create(file: Path, data: str | bytes) -> bool:
 def _status(error: BaseException) -> int | None:
     """The HTTP status of S3 that has caused an error; None if there is none.
 
-    s3fs knows a refused exclusive create by a text in the answer, which not every store writes.
+    s3fs recognizes a failed exclusive create by a text in the answer, which not every store writes.
     """
     response = getattr(error.__cause__, "response", None)
     about = response.get("ResponseMetadata") if isinstance(response, dict) else None
@@ -432,7 +433,7 @@ def remedy(folder: Path) -> str:
 
 
 def replace(file: Path, data: bytes | str) -> None:
-    """`write` whose errors are explained.
+    """Like `write`, with errors that explain their cause.
 
     Raises:
       NoRoom: the file could not be written; the message has the free disk space. The old one is unchanged.

@@ -1,4 +1,4 @@
-"""Repeats requests to a store that fails for a while, as during an outage or when it limits their rate."""
+"""Retries requests to an object store during an outage, or while it limits their rate."""
 
 import contextvars
 import errno
@@ -21,7 +21,7 @@ SECONDS = contextvars.ContextVar("seconds", default=300.0)
 # The number of restarts of this job, as `jaxdist launch` and SLURM set it.
 RESTARTS, SLURM_RESTARTS = "JAXDIST_RESTARTS", "SLURM_RESTART_COUNT"
 FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS = 0.5, 5.0
-# Answers of an object store that works. `NoRoom` comes from a request that was repeated already.
+# These errors come from a store that works. `NoRoom` comes from a request that was retried already.
 ANSWERS = (FileNotFoundError, FileExistsError, PermissionError, NotADirectoryError, NoRoom)
 
 
@@ -36,7 +36,7 @@ def is_restarted(surroundings: Mapping[str, str] = os.environ) -> bool:
 
 
 def is_denied(error: Exception) -> bool:
-    """Whether a store has refused a permission. gcsfs says so by a plain OSError, as for too many requests.
+    """Whether a store has denied a permission. gcsfs raises a plain OSError, as for too many requests.
 
     >>> is_denied(OSError("Forbidden: b/a")), is_denied(OSError("Forbidden: b/a\\nRate Limit Exceeded"))
     (True, False)

@@ -15,7 +15,7 @@ Item = TypeVar("Item")
 
 # One connection seldom fills a link. Each may hold 100 MB of a file in memory.
 FILES_AT_ONCE = 4
-# Of 50 MB each, by the scheme of the store.
+# The parts of a file that are sent at once, of 50 MB each, by URL scheme.
 PARTS_AT_ONCE = {scheme: {"max_concurrency": 2} for scheme in paths.OPTIONS}
 
 
@@ -30,7 +30,7 @@ def upload(
 
     Args:
       source: the local folder.
-      destination: in object storage; created if missing.
+      destination: a folder in object storage, created if missing.
       names: relative paths with slashes.
       heartbeat: called from several threads, after every file, and after every part of a file if the store
         reports progress.
@@ -79,7 +79,10 @@ def together(*functions: Callable[[], Any]) -> list[Any]:
 
 
 def each(function: Callable[[Item], Any], items: Iterable[Item]) -> None:
-    """Calls a function with all items, several at a time; after an error or an interrupt none is begun."""
+    """Calls a function on all items, several at a time.
+
+    After an error or an interrupt no more are started.
+    """
     items = [*items]
     left, ended = iter(items), SimpleQueue[BaseException | None]()
     threads = min(FILES_AT_ONCE, len(items))
@@ -95,8 +98,8 @@ def each(function: Callable[[Item], Any], items: Iterable[Item]) -> None:
 
     try:
         for _ in range(threads):
-            # In the context of the caller, which sets how long to wait for a busy store. A process that ends
-            # does not wait for daemons.
+            # The threads run in the caller's context, which sets how long to wait for a busy store. They are
+            # daemons, so that an ending process does not wait for them.
             run = contextvars.copy_context().run
             threading.Thread(target=run, args=(work,), name="transfer", daemon=True).start()
         for _ in range(threads):
@@ -130,7 +133,7 @@ def _download_file(file: Path, copy: Path, progress: Any) -> None:
 
 
 def _progress(heartbeat: Callable[[], None]) -> Any:
-    # Not in the threads: a process that ends while one of them imports can hang.
+    # This is not imported in the threads, because a process that ends during such an import can hang.
     from fsspec.callbacks import Callback
 
     return Callback(hooks={"heartbeat": lambda size, value, **more: heartbeat()})

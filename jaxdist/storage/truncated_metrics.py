@@ -33,7 +33,7 @@ def truncate_metrics(folder: Path, step: int, began: int, *, log: Log, skips: bo
       OSError: the file could not be written.
     """
     file, size = folder / METRICS, _size_up_to(folder, step, began)
-    # If the lines up to the step are intact, only those behind it are parsed.
+    # If the lines up to the step are intact, only those after it are parsed.
     first = step if size else began
     end, present, again, damaged = size, bytearray(step - first), set(), []
     before = number = first - began
@@ -105,7 +105,7 @@ def _truncate(file: Path, size: int) -> None:
 
 
 def _keep_lines(folder: Path, step: int) -> None:
-    """Keeps the intact lines up to a step. Only in object storage they are whole in memory."""
+    """Keeps the intact lines up to a step. Only for object storage are they all held in memory."""
     lines = ((text, parsed(text)) for text in read_texts(folder))
     kept = (text + b"\n" for text, line in lines if line and line["step"] <= step)
     if paths.is_remote(folder):

@@ -22,9 +22,9 @@ class Server(NamedTuple):
     """A process that has imported JAX, and forks the processes of a job (`jaxdist/cli/fork_server.py`).
 
     Attributes:
-      process: the process.
+      process: the server process.
       channel: a socket for requests and reports.
-      codes: by process id, the exit codes of the server and its processes. None means runs. The server is
+      codes: the exit codes of the server and its processes by process id, None while they run. The server is
         added when it has imported JAX.
     """
 
@@ -45,7 +45,7 @@ class Child(NamedTuple):
     server: Server
 
     def poll(self) -> int | None:
-        """The exit code; minus n: ended by signal n. None means runs."""
+        """The exit code, which is -n after signal n, or None while the process runs."""
         _listen(self.server, 0.0)
         return self.server.codes[self.pid]
 
@@ -63,7 +63,7 @@ class Child(NamedTuple):
 
 
 def is_script(command: Sequence[str]) -> bool:
-    """Whether a command is a program of the user, of which a supervisor knows only the exit code.
+    """Whether a command is a user's script, of which a supervisor knows only the exit code.
 
     >>> is_script(["python", "my.py"]), is_script(["train", "config.py"])
     (True, False)
@@ -110,7 +110,7 @@ def _serve(command: Sequence[str], devices: int) -> Server:
 
 
 def ready(server: Server) -> bool:
-    """Whether the server has imported JAX, or has ended. Waits for a moment."""
+    """Waits a moment, and returns whether the server has imported JAX or has ended."""
     _listen(server, LOOK_SECONDS)
     return server.process.pid in server.codes
 

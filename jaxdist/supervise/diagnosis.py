@@ -22,7 +22,7 @@ class Process(Protocol):
     """A process of a job, on any host."""
 
     def poll(self) -> int | None:
-        """The exit code; minus n: ended by signal n. None means runs."""
+        """The exit code, which is -n after signal n, or None while the process runs."""
         ...
 
 
@@ -34,9 +34,9 @@ class End(NamedTuple):
       cause: which process failed and why, in a few words.
       again: whether a restart may help.
       shown: text to print last, such as a traceback, each line tagged with its process.
-      same: identifies the error; if two attempts in a row have the same value, there is no restart.
+      same: identifies the error. If two attempts in a row have the same value, there is no restart.
       stopped: whether the run was asked to stop before its last step.
-      process: the process that failed first. None means unknown, or none.
+      process: the process that failed first; None if it is unknown or none failed.
     """
 
     code: int
@@ -57,7 +57,7 @@ def of_done(errors: Path, came: list[int]) -> End:
     cause = f"stopped and saved step {step}" if step else "stopped before the first step"
     if came:
         return End(0, cause, False, stopped=True)
-    # The signal did not come through the supervisor, so say that the run is not finished.
+    # The signal did not come through the supervisor, so the user is told that the run is not finished.
     cause += ", by a signal to one of the processes"
     shown = f"jaxdist launch: {cause}; run the same command again to continue"
     return End(0, cause, False, shown, stopped=True)

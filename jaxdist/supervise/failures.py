@@ -13,10 +13,10 @@ class Failures:
     """The failures in a row without a new checkpoint.
 
     Attributes:
-      most: the number of them after which the job restarts (`--max-restarts`).
+      most: the most failures after which the job still restarts (`--max-restarts`).
       step: the newest checkpoint at the last start; -1: none.
       count: their number.
-      same: identifies the last error, if it told what it was.
+      same: identifies the last error, if it was reported.
 
     Example:
       >>> failures = Failures(most=1)

@@ -12,12 +12,12 @@ LOCAL_DEVICES = "JAX_LOCAL_DEVICE_IDS"
 def share(
     process: int, processes: int, environment: Mapping[str, str] = os.environ
 ) -> dict[str, str]:
-    """The variable that gives a process its own GPUs; none if it trains on CPUs, alone, or as the user says.
+    """The variable that gives a process its own GPUs. None is set on CPUs, alone, or if the user has set it.
 
     Args:
       process: its number among those of this launcher.
       processes: the number of these.
-      environment: of the launcher.
+      environment: the environment of the launcher.
 
     Raises:
       Refused: the processes cannot have equally many GPUs.

@@ -11,8 +11,8 @@ from jaxdist.errors import Refused
 from jaxdist.lifecycle import heartbeats
 from jaxdist.supervise import server, status
 
-Seen = Mapping[str, Any]  # the result of `status.look`; empty: the run has not begun
-LEAST_SECONDS = 1.0  # between two looks at the run
+Seen = Mapping[str, Any]  # The status of a run; empty if it has not begun.
+LEAST_SECONDS = 1.0  # The shortest time between two reads of the status.
 TEXT = {"Content-Type": "text/plain; version=0.0.4; charset=utf-8"}
 
 
@@ -58,7 +58,7 @@ def metrics(seen: Seen) -> str:
 
 @contextlib.contextmanager
 def serving(address: tuple[str, int], look: Callable[[], Seen]) -> Iterator[int]:
-    """Answers in a thread during the `with` block, with numbers and no names; yields the port.
+    """Serves numbers, and no names, in a thread during the `with` block. Yields the port.
 
     Raises:
       Refused: the address belongs to another machine, or the port is in use.

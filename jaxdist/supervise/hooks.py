@@ -15,11 +15,11 @@ from jaxdist import terminal
 from jaxdist.errors import Refused
 from jaxdist.lifecycle import protocol
 
-SECONDS = 60.0  # after which a hook is killed
+SECONDS = 60.0  # A hook is killed after this time.
 
 
 def check(command: str) -> None:
-    """Rejects a hook that is no program with its arguments: no shell reads it."""
+    """Rejects a hook that is not a program with its arguments, since no shell reads it."""
     try:
         words = shlex.split(command)
     except ValueError:

@@ -72,7 +72,7 @@ def launch(
             event(word, cause=end.cause, step=step, restarts=restarts)
             over = end.code == 0 or came or not end.again
             why = "" if over else counted.add(end, step)
-            if why and script:  # its checkpoints are unknown
+            if why and script:  # The checkpoints of a script are unknown.
                 why = f"a script is restarted at most --max-restarts {max_restarts} times"
             if over or why:
                 # The traceback is printed last, where users look for it.
@@ -217,7 +217,7 @@ def event_log(folder: Path, **always: Any) -> Callable[..., None]:
 
 @contextlib.contextmanager
 def signals_noted() -> Iterator[list[int]]:
-    """Inside, signals that would end the supervisor are added to the list, so that it can clean up first."""
+    """Collects the signals that would end the supervisor in a list, so that it can clean up first."""
     came: list[int] = []
     asks = stop_requests.requests()
 

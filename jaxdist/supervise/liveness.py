@@ -37,7 +37,7 @@ def watcher(
     seconds: float = watchdog.FROZEN_SECONDS,
     first: int = 0,
 ) -> Callable[[], Frozen | None]:
-    """Returns `look()`, which finds the first process whose status has not changed for `seconds`, or None.
+    """Returns `poll()`, which finds the first process whose status has not changed for `seconds`.
 
     A thread of each process writes its status twice a second whatever the training loop does. If the disk is
     full it updates the file's time (`jaxdist/lifecycle/watchdog.py`). Time is measured here by a monotonic

@@ -1,4 +1,4 @@
-"""A small HTTP server that can be read, and nothing else; it listens where `--http` says."""
+"""A small read-only HTTP server, which listens where `--http` says."""
 
 import contextlib
 import errno
@@ -29,7 +29,7 @@ class Response(NamedTuple):
 
 
 def read_address(text: str) -> tuple[str, int]:
-    """Reads `--http ADDRESS:PORT` or `--http PORT`, which is one of the loopback address.
+    """Parses `--http ADDRESS:PORT`, or `--http PORT` for the loopback address.
 
     Raises:
       Refused: the text has another form.
@@ -58,8 +58,8 @@ def bound(
 ) -> ThreadingHTTPServer:
     """A server that answers GET and HEAD; start it with `serve_forever`.
 
-    A web site can give its name the address of this server, and would then read the answers in the browser of
-    its visitor. So a request has to name this server by its address or as localhost.
+    With DNS rebinding, a web site can point its name at this server and read the answers in its visitor's
+    browser. So a request has to name this server by its address or as localhost.
 
     Args:
       address: where it listens; port 0: any free port.
@@ -105,7 +105,7 @@ def bound(
             super().end_headers()
 
         def log_message(self, format: str, *args: object) -> None:
-            """Prints nothing: the terminal is the user's."""
+            """Prints nothing, to keep the user's terminal clean."""
 
     try:
         return ThreadingHTTPServer(address, Handler)

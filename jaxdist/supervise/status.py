@@ -19,8 +19,8 @@ from jaxdist.lifecycle import goodput, heartbeats, protocol
 from jaxdist.storage import file_lock, lease, manifest, metric_records, paths
 from jaxdist.supervise import launch, liveness
 
-# Processes of a run may be a few steps or calls apart, because calls are queued. This many mean that one is
-# behind.
+# Processes of a run may be a few steps or calls apart, because calls are queued. A process that lags by this
+# many is behind.
 BEHIND_STEPS, BEHIND_CALLS = 16, 3
 # A process writes twice a second. It counts as dead only after it has missed several writes.
 MISSED_SECONDS = 2.0
@@ -91,7 +91,8 @@ def _job(
     supervisor = heartbeats.status_folder(folder) / protocol.SUPERVISOR_LOCK
     free = paths.is_remote(folder) or file_lock.is_free(folder / RUN_LOCK)
     if supervisor.exists():
-        # The supervisor takes its lock before any process takes that of the run, which a refused run removes.
+        # The supervisor takes its lock before any process takes that of the run, which a rejected run
+        # removes.
         free = free or not (folder / RUN_LOCK).exists()
         free = file_lock.is_free(supervisor) and free
     dead = {s["process"]: is_dead(s, lock_is_free=free, now=now) for s in processes}

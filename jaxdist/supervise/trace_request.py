@@ -39,7 +39,7 @@ def _file(folder: Path, process: int, kind: str) -> Path:
 
 
 def take(folder: Path, process: int) -> int | None:
-    """The number of steps for which a trace was asked since the last call. None means nobody has asked."""
+    """Takes a pending request, and returns its number of steps; None if there is none."""
     file = _file(folder, process, "request")
     if not file.exists():
         return None
@@ -50,7 +50,7 @@ def take(folder: Path, process: int) -> int | None:
 
 
 def answer(folder: Path, process: int, words: Mapping[str, str | int]) -> None:
-    """Tells whoever has asked where the trace is: its `folder` and `first` step, or an `error`."""
+    """Tells the requester where the trace is, by its `folder` and `first` step, or reports an `error`."""
     with (
         contextlib.suppress(OSError),
         atomic.replacing(_file(folder, process, "answer"), durable=False) as file,
@@ -65,7 +65,7 @@ def ask(folder: Path, steps: int, *, process: int = 0, log: Log = lambda line: N
       folder: the run's folder.
       steps: how many steps to trace.
       process: the number of the process.
-      log: called with a line while it takes long.
+      log: gets a message while the wait takes long.
 
     Raises:
       Refused: `steps` is out of range, the process does not train on this host or in this folder, it ends

@@ -24,7 +24,7 @@ TYPES = ConstructorRegistry()
 
 @TYPES.primitive_rule
 def optional(info: PrimitiveTypeInfo) -> PrimitiveConstructorSpec[Any] | None:
-    """Reads `int | None` as an int or the word None; tyro's own rule gives an error of several lines."""
+    """Parses `int | None` as an integer or the word None. tyro's own rule gives an error of several lines."""
     types = [kind for kind in getattr(info.type, "__args__", ()) if kind is not NoneType]
     if info.type_origin not in (Union, UnionType) or len(types) != 1:
         return None
@@ -46,7 +46,7 @@ def optional(info: PrimitiveTypeInfo) -> PrimitiveConstructorSpec[Any] | None:
 
 @TYPES.primitive_rule
 def whole(info: PrimitiveTypeInfo) -> PrimitiveConstructorSpec[int] | None:
-    """Reads 1e3 as the integer 1000, too."""
+    """Parses integers, including the form 1e3."""
     if info.type is not int:
         return None
     return PrimitiveConstructorSpec(
@@ -59,7 +59,7 @@ def whole(info: PrimitiveTypeInfo) -> PrimitiveConstructorSpec[int] | None:
 
 
 def _whole(text: str) -> int:
-    """The integer that a text writes.
+    """Parses an integer, which may have an exponent.
 
     >>> _whole("-8"), _whole("1e3"), _whole("2.5E4"), _whole("1_000")
     (-8, 1000, 25000, 1000)
@@ -67,7 +67,8 @@ def _whole(text: str) -> int:
     Traceback (most recent call last):
     ValueError: invalid literal for int() with base 10: '1.5'
     """
-    if re.fullmatch(r"[+-]?[\d.]+[eE]\+?\d+", text) and float(text).is_integer():  # not infinity
+    # The pattern excludes infinity.
+    if re.fullmatch(r"[+-]?[\d.]+[eE]\+?\d+", text) and float(text).is_integer():
         return int(Decimal(text))
     return int(text)
 

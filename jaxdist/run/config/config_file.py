@@ -29,12 +29,12 @@ class Config(NamedTuple):
 
     Attributes:
       experiment: the result of the config's function.
-      keywords: all keywords of the function with their values, including defaults, as JSON.
+      keywords: all options of the config with their values, including defaults, as JSON.
       source: the text of the file; empty if there is no file, see `jaxdist/run/entry/script.py`.
       path: the path of the file.
       modules: checksums of imported modules (`provenance.modules`) and of the files that the config reads.
-      arguments: the command line of the keywords, from which they can be parsed again with their types.
-      renewed: converts the recorded keywords of an earlier release.
+      arguments: the command line of the options, from which they can be parsed again with their types.
+      renewed: converts the recorded options of an earlier release.
       function: the function of the file, whose parameters are the flags; None if there is no file.
       stop: the stopping criterion as the user wrote it; a sweep may add to that of `experiment`.
     """
@@ -62,7 +62,7 @@ def record_fields(config: Config) -> dict[str, Any]:
         "source": config.source,
         "modules": config.modules,
         "config": config.path,
-        # The outer step between jobs is not part of a fingerprint.
+        # The outer step between sites is not part of a fingerprint.
         "may_be_edited": config.experiment.joint is None,
         "complete": lambda then: with_defaults(
             config.renewed(then) | _meeting(config) | _longer(config, then),
@@ -73,7 +73,7 @@ def record_fields(config: Config) -> dict[str, Any]:
 
 
 def _longer(config: Config, then: dict[str, Any]) -> dict[str, Any]:
-    """The keyword `steps` if it has grown."""
+    """The option `steps`, if it has grown."""
     steps = config.experiment.steps
     is_length = config.keywords.get("steps") == steps
     return (
@@ -84,7 +84,7 @@ def _longer(config: Config, then: dict[str, Any]) -> dict[str, Any]:
 
 
 def _meeting(config: Config) -> dict[str, Any]:
-    """The keywords that only say where and how long a job waits for others: they may change in a run.
+    """The options that only say where and how long a site waits for others, which may change in a run.
 
     They have the names of the fields of `jd.Joint` to which they are given.
     """
@@ -145,7 +145,7 @@ def read(
 
 
 def _as_recorded(called: Mapping[str, Any], keywords: Mapping[str, Any]) -> dict[str, Any]:
-    """The recorded keywords, with the types of the parsed command line where the values are equal."""
+    """The recorded options, with the types of the parsed command line where the values are equal."""
     return {
         name: called[name] if name in called and as_json(called[name]) == value else value
         for name, value in keywords.items()
@@ -153,7 +153,7 @@ def _as_recorded(called: Mapping[str, Any], keywords: Mapping[str, Any]) -> dict
 
 
 def _check_values(path: str, called: Mapping[str, Any]) -> None:
-    """Rejects NaN, and values out of range or past the limit for a keyword's name."""
+    """Rejects NaN, and values that are out of range or past the limit for an option of that name."""
     for name, value in called.items():
         if isinstance(value, float) and value != value:
             raise Refused(f"{path}: {name}={value} is not a number; --help shows all options")
@@ -241,7 +241,10 @@ def with_inputs_of(config: Config, folder: Path) -> Config:
 
 
 def _recorded_arguments(record: Mapping[str, Any]) -> list[str]:
-    """The command line in a record, which is not trusted: empty if it has other options than keywords."""
+    """The command line in a record.
+
+    It is not trusted, and is dropped if it has anything but config options.
+    """
     words = record.get("arguments")
     if not isinstance(words, list) or not all(isinstance(word, str) for word in words):
         return []

@@ -1,7 +1,7 @@
 """Runs a config as a module, in the process that trains and in those that it starts with multiprocessing.
 
-A started process gets functions by the name of their module, and must be able to import it. So the name of
-a config's module tells its file, and a finder in `sys.meta_path` loads it from there. A new process first
+A child process finds functions by the name of their module, and must be able to import it. So the name of a
+config's module encodes its file, and a finder in `sys.meta_path` loads it from there. A new process first
 runs the file of `__main__`, which `starting_processes` sets to this one.
 """
 
@@ -42,13 +42,13 @@ def load(file: Path) -> ModuleType:
 
 
 def source_of(file: Path) -> str:
-    """The text of a program, in the encoding that it declares or that an editor has saved it in."""
+    """Reads Python source in the encoding that it declares, or that an editor has saved it in."""
     return text_files.as_program(file.read_bytes())
 
 
 @contextlib.contextmanager
 def starting_processes() -> Iterator[None]:
-    """Inside, processes that are started with multiprocessing can import the configs of this one."""
+    """In this context, processes started with multiprocessing can import the configs of this one."""
     before = sys.modules["__main__"]
     sys.modules["__main__"] = main = ModuleType("__main__")
     main.__file__ = __file__
@@ -59,13 +59,13 @@ def starting_processes() -> Iterator[None]:
 
 
 def _name(path: Path) -> str:
-    """The name of the module in a file, or of the package in a folder. A dot would separate packages."""
+    """Encodes the path of a file or folder as a module name, without dots, which would separate packages."""
     place = os.path.abspath(path).removesuffix(SUFFIX)
     return PREFIX + quote(os.fsencode(place)).replace(".", "%2E")
 
 
 def _place(name: str) -> str:
-    """The path that `_name` has named."""
+    """Decodes the path from a name that `_name` has made."""
     place = os.fsdecode(unquote_to_bytes(name.removeprefix(PREFIX).partition("#")[0]))
     return place + SUFFIX if "#" in name and os.path.isfile(place + SUFFIX) else place
 

@@ -1,4 +1,4 @@
-"""The trained model of a run, for whoever does not have the program that trained it.
+"""The trained model of a run, for users who do not have the code that trained it.
 
 A run writes at each start into model/ of its folder:
 
@@ -49,7 +49,7 @@ Name = list[str | int]
 FOLDER, ABOUT = "model", "model.json"
 READOUT, PREDICT, PARAMS = "readout.stablehlo", "predict.stablehlo", "params.safetensors"
 OF_CLIENT = "client.stablehlo"
-# JAX can lower for all of these without having the devices, and the file is hardly larger for it.
+# JAX can lower for all of these platforms without having the devices, and the file hardly grows.
 PLATFORMS = ("cpu", "cuda", "tpu")
 # The types of safetensors that have the names of NumPy, and those that NumPy alone does not know.
 TYPES = {
@@ -63,7 +63,7 @@ TYPES |= {f"F8_{kind}FNUZ": f"float8_{kind.lower()}fnuz" for kind in ("E4M3", "E
 TYPES |= {"F8_E8M0": "float8_e8m0fnu"}
 # The option of JAX with a pattern of what to remove from the names of source files.
 SOURCES = "jax_hlo_source_file_canonicalization_regex"
-# Where a state has its frozen entries.
+# The path of the frozen arrays in a state.
 ONCE = "shared.frozen"
 
 
@@ -74,15 +74,16 @@ class Model:
     Attributes:
       step: the step at which the parameters were saved.
       method: the name of the algorithm that trained them.
-      metadata: that of the task: names of classes, columns, a tokenizer.
+      metadata: the task's metadata: class names, columns or a tokenizer.
       names: the path of each parameter.
       data: the parameters in this order.
       program: the serialized function of `predict`; empty if there is none.
       merged: the parameters in a model of the type of `like`; None if `jd.load_model` was given none.
       ties: for each further path of a tied parameter, its name in `names` and the name of that path.
-      worker: whose personal parameters these are; None means their mean, or that the model has none.
-      head_of: `head_of(worker)` returns that worker's model, or None if the folder does not have it. It is
-        None itself if the caller has chosen a worker, or if there are no personal parameters.
+      worker: the worker whose personal parameters these are. None means their mean, or that the model has
+        none.
+      head_of: `head_of(worker)` returns that worker's model, or None if the folder does not have it. The
+        field is None if the caller has chosen a worker, or if there are no personal parameters.
     """
 
     step: int
@@ -112,7 +113,7 @@ class Model:
         Raises:
           Refused: the model has no program.
         """
-        # JAX would read the arrays of the caller later, who may write the next inputs into them.
+        # JAX may read the caller's arrays later, when the caller has written the next inputs into them.
         return self._call([*self.data], jax.tree.map(aligned_arrays.constant, inputs))
 
     @cached_property
@@ -189,7 +190,7 @@ def _stored(root: Path, step: int | None, worker: int | str | None) -> Model:
     source = root if exported else root / FOLDER
     try:
         about = read_about(source)
-    except (NoRoom, Refused):  # the store has failed for minutes, or the file is too large
+    except (NoRoom, Refused):  # The object store has failed for minutes, or the file is too large.
         raise
     except (OSError, ValueError):
         raise Refused(
@@ -221,7 +222,8 @@ def _stored(root: Path, step: int | None, worker: int | str | None) -> Model:
     model = Model(
         at, method, metadata, names, data, program, ties=about.get("ties", ()), worker=whose
     )
-    if exported and whose is not None:  # it has one head, and rows of other workers are to say so
+    # The export has only one worker's head, so rows of other workers must be marked.
+    if exported and whose is not None:
         names = metadata.get("workers", [])
         name = (
             whose
@@ -238,7 +240,7 @@ def _stored(root: Path, step: int | None, worker: int | str | None) -> Model:
             return None
         try:
             return _stored(root, at, name)
-        except Refused:  # that of another site
+        except Refused:  # The worker belongs to another site.
             return None
 
     return replace(model, head_of=head_of)
@@ -271,7 +273,7 @@ def _client(root: Path, about: Mapping[str, Any], worker: int | str, count: int)
 def _with_personal(
     root: Path, about: Mapping[str, Any], data: list[Any], worker: int | str, *, step: int
 ) -> list[Any]:
-    """The readout with a worker's personal parameters. Runs of release 0.2.0 know no more of its model."""
+    """The readout with a worker's personal parameters; runs of release 0.2.0 store no more of it."""
     personal = about["personal"]
     cpu = make_single_device_sharding(host_device())
     like = [
@@ -296,7 +298,7 @@ def read_about(source: Path) -> dict[str, Any]:
 
 
 def program_in(source: Path, name: str, about: Mapping[str, Any]) -> Path:
-    """The file of a program. Those of a run that was started again stand beside the earlier ones."""
+    """The file of an exported program. A restarted run writes new files next to the earlier ones."""
     return source / f"{about.get('prefix', '')}{name}"
 
 
@@ -320,7 +322,8 @@ def write_model(folder: Path, model: Model) -> int:
     files = {
         PARAMS: safetensors.save(arrays),
         PREDICT: model.program,
-        ABOUT: json.dumps(about).encode(),  # last: without it the folder has no model
+        # This is written last, because without it the folder has no model.
+        ABOUT: json.dumps(about).encode(),
     }
     with paths.explain_os_errors(folder.parent, folder.name):
         paths.make(folder)
@@ -361,8 +364,8 @@ def _read_data(
     Args:
       root: the run's folder.
       wanted: the arrays of a state that the readout needs.
-      readout: from these to the parameters.
-      step: of the checkpoint.
+      readout: computes the parameters from these arrays.
+      step: the step of the checkpoint.
       form: the format of checkpoints (`manifest.FORMAT`) in which the arrays have these names.
       indices: further arguments of `readout`, which it also returns last.
     """
@@ -371,7 +374,7 @@ def _read_data(
         name: jax.ShapeDtypeStruct(tuple(shape), jnp.dtype(dtype), sharding=cpu)
         for name, shape, dtype in wanted
     }
-    # Frozen entries are stored once for all checkpoints.
+    # Frozen arrays are stored once for all checkpoints.
     frozen = {name: x for name, x in like.items() if name.startswith(ONCE)}
     changing = [(name, x) for name, x in like.items() if name not in frozen]
     restored = read_arrays(root / CHECKPOINTS, changing, step=step, partial=form)
@@ -395,8 +398,8 @@ def _read_data(
 def portable(function: Callable[..., PyTree], *shapes: PyTree) -> bytes:
     """A function in the portable format of `jax.export`, for arguments of these shapes.
 
-    JAX writes into it where each operation stands in the sources. Whoever publishes a model would name the
-    folders of its authors, so the files have no names here.
+    JAX records the source location of each operation. A published model would then reveal its authors'
+    folders, so the file names are removed.
     """
     before = getattr(jax.config, SOURCES)
     jax.config.update(SOURCES, ".*")
@@ -416,7 +419,7 @@ def is_readable(program: bytes) -> bool:
 
 
 def _deserialized(program: bytes) -> Any:
-    """A program from a file, which somebody else may have written: it may compute, but not call Python.
+    """Loads a program that somebody else may have written. It may compute, but must not call Python.
 
     Raises:
       Refused: it calls a function of the host, or this JAX cannot read it.
@@ -458,7 +461,7 @@ def names_of(flat: Sequence[tuple[Any, Any]]) -> list[Name]:
     """Keys, fields and positions of each path, without those inside boxes of Flax, such as `nnx.Param`."""
     names = [path_of(path) for path, _ in flat]
     below = Counter(name[:n] for name in names for n in range(len(name)))
-    # A field "value" beside others is no box.
+    # A field "value" that has siblings is not a Flax box.
     boxed = [path[-1:] == (GetAttrKey("value"),) for path, _ in flat]
     return [
         [*(name[:-1] if is_boxed and below[name[:-1]] == 1 else name)]

@@ -16,9 +16,9 @@ class Int8(NamedTuple):
     """An array as `values * scales`, rounded to nearest.
 
     Attributes:
-      values: int8, of the shape of the array.
+      values: int8, with the shape of the array.
       scales: float32 [1, ..., outputs], one for each entry of the last axis.
-      dtype: of the array.
+      dtype: the dtype of the original array.
     """
 
     values: jax.Array
@@ -29,9 +29,9 @@ class Int8(NamedTuple):
 def to_int8(params: PyTree) -> PyTree:
     """Replaces every floating leaf with two or more axes by an `Int8`; biases and norms stay as they are.
 
-    The last axis of a kernel counts the outputs of its layer. An error is at most half a scale, which is the
-    largest magnitude of an output's weights over 127. The state of a split model, and the tables and masks of
-    an NNX module, are no weights; they stay as they are, like any array with an infinite number.
+    The last axis of a kernel counts the outputs of its layer. The error is at most half a scale, which is the
+    largest magnitude of an output's weights over 127. The mutable arrays of a model, and the tables and masks
+    of an NNX module, are not weights. They stay as they are, and so does any array with an infinite value.
 
     >>> narrow = to_int8({"kernel": jnp.array([[1.27, -2.0], [0.5, 2.54]]), "bias": jnp.ones(2)})
     >>> narrow["kernel"].values.tolist(), narrow["bias"].tolist()

@@ -1,7 +1,7 @@
-"""How parameters follow from the arrays of a checkpoint, as steps in JSON that every version of JAX can take.
+"""Stores the readout of a checkpoint as a list of operations in JSON, which any version of JAX can run.
 
-Programs of `jax.export` can be read for some months or years. A readout is an array of the state, or a mean
-over the workers, and needs none.
+Programs of `jax.export` stay readable only for some months or years. Most readouts select an array of the
+state or average it over the workers, and need no such program.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -13,9 +13,9 @@ import numpy as np
 from jax import lax
 from jax.extend.core import Jaxpr, Literal
 
-# What is evaluated as if its equations stood in its place. The mesh has one device.
+# These primitives are inlined, which is valid because the mesh has one device.
 CALLS = ("jit", "shard_map")
-# What changes only the type of an array on such a mesh.
+# These primitives change only the type of an array on such a mesh.
 UNCHANGED = ("pvary", "pcast")
 # By the name of a primitive: its options, and the function that takes its operands and these options.
 STEPS: dict[str, tuple[tuple[str, ...], Callable[..., jax.Array]]] = {
@@ -35,10 +35,10 @@ STEPS: dict[str, tuple[tuple[str, ...], Callable[..., jax.Array]]] = {
 
 
 def steps_of(jaxpr: Jaxpr) -> dict[str, Any] | None:
-    """The steps of a program, as JSON; None if it needs others than `STEPS`.
+    """Converts a jaxpr to operations in JSON; None if it uses a primitive that is not in `STEPS`.
 
-    An operand is the number of a value: first come the arguments, then the results of the steps. A constant
-    is a pair of its type and value.
+    An operand is the index of a value: first come the arguments, then the results of the operations. A
+    constant is a pair of its dtype and value.
     """
     steps: list[Any] = []
     count = len(jaxpr.invars)
@@ -55,7 +55,7 @@ def steps_of(jaxpr: Jaxpr) -> dict[str, Any] | None:
         for equation in jaxpr.eqns:
             operands, options = [*map(operand, equation.invars)], equation.params
             if equation.primitive.name in CALLS:
-                inner = options["jaxpr"]  # a constant that it still uses has no value below
+                inner = options["jaxpr"]  # If it still uses a constant, that has no value below.
                 made = results_of(getattr(inner, "jaxpr", inner), operands)
             elif equation.primitive.name in UNCHANGED:
                 made = operands
@@ -74,7 +74,7 @@ def steps_of(jaxpr: Jaxpr) -> dict[str, Any] | None:
 
 
 def taken(program: Mapping[str, Any], arrays: Sequence[jax.Array]) -> list[jax.Array]:
-    """The results of the steps for some arrays.
+    """Runs the operations on some arrays.
 
     >>> mean = {"results": [3], "steps": [["add", [0, 1], []], ["div", [2, ["float32", 2.0]], []]]}
     >>> [x.tolist() for x in taken(mean, [jnp.array([1.0, 2.0]), jnp.array([3.0, 4.0])])]

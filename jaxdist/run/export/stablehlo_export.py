@@ -1,4 +1,4 @@
-"""Writes the model of a run as programs, so that `jd.load_model` needs none of the user's."""
+"""Exports the model of a run as StableHLO, so that `jd.load_model` needs none of the user's code."""
 
 import json
 from collections.abc import Callable, Mapping
@@ -46,15 +46,16 @@ from jaxdist.storage import manifest, paths
 from jaxdist.tasks.base import Task
 from jaxdist.type_aliases import PyTree
 
-# The folders with the model of a trainer. Each start of a run has a trainer, which several runs may share.
+# The folders to which each trainer's model has been written. Each start of a run has its own trainer, which
+# the runs of a sweep may share.
 _WRITTEN: WeakKeyDictionary[Trainer, set[Path]] = WeakKeyDictionary()
 
 
 def write_programs(folder: Path, task: Task, trainer: Trainer, state: State) -> bool:
     """Writes what `load_model` needs besides a checkpoint, once for each start of a run.
 
-    A run that continues may have another `predict` and other names of classes than before, or a state whose
-    arrays have new names.
+    A resumed run may have another `predict` or other class names than before, or a state whose arrays have
+    new names.
 
     Args:
       folder: the run's folder.
@@ -72,7 +73,7 @@ def write_programs(folder: Path, task: Task, trainer: Trainer, state: State) -> 
         of_client = _from_state(trainer, params, _of_client, 2) if task.untrained.personal else None
     except (
         Exception
-    ):  # A readout may call the host. The run continues, and export needs its config.
+    ):  # A readout may call the host. The run then continues, and an export needs its config.
         written.add(folder)
         return False
     about = {
@@ -104,7 +105,7 @@ def write_programs(folder: Path, task: Task, trainer: Trainer, state: State) -> 
 
 
 def renew_programs(folder: Path, task: Task, trainer: Trainer, state: State) -> bool:
-    """Writes the model of a complete run again if this JAX cannot read its programs; returns whether."""
+    """Rewrites the model of a complete run if this JAX cannot read it, and returns whether it did."""
     if not paths.exists(folder / FOLDER / ABOUT):
         return False
     about = read_about(folder / FOLDER)
@@ -151,7 +152,7 @@ def _of_client(spec: StepSpec, mesh: Mesh, state: State, row: jax.Array, slot: j
 def _from_state(
     trainer: Trainer, params: PyTree, read: Callable[..., PyTree], indices: int = 0
 ) -> tuple[bytes | dict[str, Any], list[Any]]:
-    """A function from a state to a model, as steps or as a program, and the arrays that it reads.
+    """Serializes a function from a state to a model, as `readout_ir` or StableHLO, with the arrays it reads.
 
     Args:
       params: the shapes of the model.
@@ -159,7 +160,8 @@ def _from_state(
       indices: the number of int32 scalars that it takes; the result takes them after the arrays.
     """
     mesh = default_mesh(trainer.workers, [host_device()])
-    execution = trainer.spec.execution._replace(sharding=None)  # it names axes that this mesh lacks
+    # The sharding names axes that this mesh lacks.
+    execution = trainer.spec.execution._replace(sharding=None)
     spec = trainer.spec._replace(alone=trainer.workers == 1, execution=execution)
     state = jax.tree.map(shape_of, program.abstract_state(spec, mesh, params, ()))
     leaves, structure = jax.tree.flatten(state)
@@ -183,7 +185,7 @@ def _from_state(
 def model_of(
     task: Task, params: PyTree, *, step: int, method: str, axes: tuple[str, ...] = ()
 ) -> Model:
-    """The model of a run whose program is known, and whose workers are spread over these axes."""
+    """The model of a restored run, whose workers are sharded over these axes."""
     flat = without_keys(params)
     names = names_of(flat)
     data = [x for _, x in flat]
@@ -242,7 +244,7 @@ def for_any_number(model: Callable[..., PyTree], example: PyTree, *given: PyTree
 
 
 def _as_before(like: jax.ShapeDtypeStruct, data: jax.Array) -> jax.Array:
-    """The array of a state, from the data that a checkpoint has: random keys are stored as integers."""
+    """Converts stored data back to the array of a state, since random keys are stored as integers."""
     if not orbax_arrays.is_key(like):
         return data
     impl: list[Any] = []

@@ -1,4 +1,4 @@
-"""The numbers and the formulas of the optimizers of an algorithm, to compare those of several sites."""
+"""Fingerprints the hyperparameters and formulas of the optimizers, so that sites can compare them."""
 
 import math
 from collections.abc import Callable

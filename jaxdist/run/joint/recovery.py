@@ -114,7 +114,7 @@ def way(job: Job, taken: int, version: str, unreadable: Unreadable) -> Way | Non
 
 
 def _line(shared: Shared) -> dict[int, Round]:
-    """The newest rounds, as far back as each starts from the outer parameters of the one before it."""
+    """The newest rounds, as far back as each starts from the outer parameters of its predecessor."""
     line: dict[int, Round] = {}
     for number in reversed(rounds.decided(shared)):
         chosen, later = rounds.read(shared, number), line.get(number + 1)

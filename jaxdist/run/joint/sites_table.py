@@ -23,7 +23,7 @@ HEADS = (
 
 
 def look(folder: Path, key_file: Path | None = None) -> dict[str, Any] | None:
-    """The `folder` of the sites and their `parts`, or an `error`, as JSON; None for a run without others."""
+    """Reads the shared folder and the status of each site, or an error, as JSON; None without sites."""
     root = None
     try:
         if (root := overview.shared_folder(folder)) is None:
@@ -41,7 +41,7 @@ def _line(error: Exception) -> str:
 
 
 def following(key_file: Path | None = None) -> Callable[[Iterable[Path]], list[dict[str, Any]]]:
-    """Makes `read(folders)` -> `look` once for each training of these runs; a store is asked seldom."""
+    """Returns `read(folders)`, which gives the status of each training once, and caches slow reads."""
     known: dict[Path, tuple[float, dict[str, Any] | None]] = {}
 
     def read(folders: Iterable[Path]) -> list[dict[str, Any]]:

@@ -336,7 +336,7 @@ def _write_folder(
     record: dict[str, Any],
     renewed: dict[str, Any],
 ) -> None:
-    """Writes the record of a run, and a checkpoint of a state from elsewhere; removes what is newer."""
+    """Writes the run's record and an inherited state, and sets later checkpoints aside."""
     config, folder, begin = run.config, context.folder, run.first_step
     experiment, saves = config.experiment, folder / saved_state.CHECKPOINTS
     # Without a config file the data's fingerprint is among the options, and a different one has been rejected

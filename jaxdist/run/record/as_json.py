@@ -1,4 +1,4 @@
-"""Converts the keywords and fields of an experiment to JSON, to record and compare them."""
+"""Converts the options and fields of an experiment to JSON, to record and compare them."""
 
 import dataclasses
 import enum
@@ -50,7 +50,7 @@ def as_json(value: Any) -> Any:
 
 
 def with_defaults(recorded: Any, value: Any, now: Any) -> Any:
-    """The JSON of a value as an earlier release has recorded it, with the fields that did not exist then.
+    """Completes the JSON that an earlier release recorded with the fields that did not exist then.
 
     A field that the record lacks has its default; without one it cannot be compared, and gets the present
     value. A field that no longer exists is left out if it was not set.

@@ -1,15 +1,15 @@
 """Keeps the compiled programs of a run in its folder, so that a restart does not compile them again.
 
-A compiled program is executed without further checks. So one from the folder is used only if this user
-signed it, on a machine with the same instruction set: a folder may be a copy from somebody else
-(docs/decisions.md). JAX itself reads and writes a temporary folder of this
-process, because it does not write its cache atomically, and a process can be killed at any time: JAX 0.10.2
-never replaces an entry that was cut, and compiles that program again at each start.
+A compiled program is executed without further checks, and a folder may be a copy from somebody else
+(docs/decisions.md). So a program is used only if this user signed it, on a machine with the same instruction
+set. JAX itself reads and writes a temporary folder of this process, because it does not write its cache
+atomically, and a process can be killed at any time: JAX 0.10.2 never replaces a truncated entry, and compiles
+that program again at each start.
 
-JAX expects that all processes of a job find the programs of the first one. On CPU they do not: XLA describes
-the devices of each process differently, and this description is part of a program's name. So there each
-process keeps its own programs. From JAX 0.11 on it keeps none: in 0.12.1 a program that one process has read
-and another one compiled waits forever in its first sum over both.
+JAX expects that all processes of a job find the programs of the first one. On CPU they do not, because XLA
+describes the devices of each process differently, and this description is part of the cache key. So there
+each process keeps its own programs. From JAX 0.11 on it keeps none: in 0.12.1 a program that one process has
+loaded and another has compiled hangs in its first collective.
 """
 
 import contextlib
@@ -30,7 +30,7 @@ from jaxdist.storage import atomic, paths, scratch
 
 FOLDER = "compiled"
 CACHE, ENABLED = "jax_compilation_cache_dir", "jax_enable_compilation_cache"
-# JAX writes its files in place; a younger one may be unfinished.
+# JAX writes its files in place, so a younger file may be unfinished.
 COMPLETE_SECONDS = 0.2
 MAC_BYTES = 32
 OPTIONS = {
@@ -44,7 +44,7 @@ OPTIONS = {
 
 @contextlib.contextmanager
 def cached_in(folder: Path) -> Iterator[Callable[[], None]]:
-    """Inside, programs come from the run's folder where possible.
+    """In this context, compiled programs are loaded from the run's folder where possible.
 
     Does nothing for a folder in object storage, for a user without a key, if JAX has a compilation cache
     already (`JAX_COMPILATION_CACHE_DIR`), or if it is switched off (`JAX_ENABLE_COMPILATION_CACHE=0`).
@@ -58,7 +58,7 @@ def cached_in(folder: Path) -> Iterator[Callable[[], None]]:
     options = {name: getattr(jax.config, name) for name in (CACHE, *OPTIONS)}
     several = jax.process_count() > 1 and jax.default_backend() == "cpu"
     if several and jax.__version_info__ >= (0, 11) and getattr(jax.config, ENABLED):
-        _switch({ENABLED: False})  # also a cache of the user's
+        _switch({ENABLED: False})  # This also switches off a cache that the user has set.
         try:
             yield lambda: None
         finally:
@@ -87,7 +87,7 @@ def cached_in(folder: Path) -> Iterator[Callable[[], None]]:
 
 @contextlib.contextmanager
 def _written() -> Iterator[None]:
-    """Inside, JAX writes the programs of this process too; it has no option for that."""
+    """In this context JAX caches the programs of this process too. It has no option for that."""
     module = compat.compiler()
     before = module.distributed
     state = copy.copy(before.global_state)
@@ -102,7 +102,7 @@ def _written() -> Iterator[None]:
 def _switch(options: dict[str, object]) -> None:
     for name, value in options.items():
         jax.config.update(name, value)
-    compilation_cache.reset_cache()  # JAX reads the folder's name only once
+    compilation_cache.reset_cache()  # JAX reads the name of the folder only once.
 
 
 def _fetch(folder: Path, cache: Path) -> None:

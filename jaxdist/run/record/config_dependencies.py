@@ -16,11 +16,12 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-MOST_BYTES = 2**20  # larger files are taken for data, not settings
+MOST_BYTES = 2**20  # Larger files are taken to be data, not settings.
 CODE = {".py", ".pyc", ".so"}  # imported modules are recorded by `provenance.modules`
-BESIDE = "./"  # the beginning of all names in `checksums`, which names of modules do not have
+BESIDE = "./"  # The prefix of all names in `checksums`, which tells them from the names of modules.
 
-_listeners: list[tuple[int, list[str]]] = []  # thread, paths
+# The id of each listening thread, and the paths that it has opened.
+_listeners: list[tuple[int, list[str]]] = []
 _hooked: list[bool] = []
 
 

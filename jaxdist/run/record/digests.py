@@ -27,14 +27,15 @@ CALLS = {
     "custom_vjp_call": "call_jaxpr",
     "custom_vmap_call": "call",
 }
-# Equations that return their operands, and those that do so if the type stays the same.
+# Primitives that return their operands, and those that do so if the type stays the same.
 IDENTITIES = {"pvary", "reshard", "sharding_constraint", "copy", "optimization_barrier", "name"}
 CASTS = {"convert_element_type", "broadcast_in_dim", "reshape"}
-# Parameters that say where or how a value is computed, or that the types of the results show.
+# Parameters that only say where or how a value is computed, or that the result types already show.
 UNREAD = {"sharding", "out_sharding", "weak_type", "unroll", "linear", "out_dtype", "dtype"}
 UNREAD |= {"num_consts", "num_carry", "ft_in", "ft_out", "_split_transpose"}
 ADDRESS = re.compile(r"0x[0-9a-f]{6,}")
-WHOLE_BYTES = 16 * 2**20  # of a larger array, evenly spaced blocks of this total size are read
+# Of a larger array, only evenly spaced blocks of this total size are read.
+WHOLE_BYTES = 16 * 2**20
 BLOCKS = 128
 
 
@@ -45,7 +46,7 @@ def of_texts(parts: Iterable[Any]) -> str:
 
 
 def on_host(x: Any) -> np.ndarray:
-    """An array in NumPy: the data of a random key, and nothing of one that lies on several hosts."""
+    """Converts to NumPy. A random key gives its data, and an array that spans hosts gives nothing."""
     if isinstance(x, jax.Array) and not (x.is_fully_addressable or x.is_fully_replicated):
         return np.zeros(0)
     is_key = isinstance(x, jax.Array) and jnp.issubdtype(x.dtype, jax.dtypes.prng_key)
@@ -62,7 +63,7 @@ def of_array(x: Any) -> str:
     digest = hashlib.sha256()
     if array.nbytes <= WHOLE_BYTES:
         digest.update(array.tobytes())
-    else:  # it may be mapped from a file of terabytes
+    else:  # The array may be memory-mapped from a file of terabytes.
         size = WHOLE_BYTES // BLOCKS // array.itemsize
         for start in np.linspace(0, array.size - size, BLOCKS).astype(int).tolist():
             digest.update(array.flat[start : start + size].tobytes())
@@ -92,7 +93,8 @@ class _Walk:
 
     def __init__(self, constants: set[float | str]) -> None:
         self.constants = constants
-        self.writes: list[str] = []  # equations on mutable arrays count even without results
+        # Equations on mutable arrays count even if they have no results.
+        self.writes: list[str] = []
 
     def results(self, program: ClosedJaxpr | Jaxpr, given: Sequence[str]) -> list[str]:
         """The digests of a program's results, from those of its arguments."""
@@ -155,7 +157,7 @@ class _Walk:
             return of_texts(self.results(value, given))
         if hasattr(value, "callback_func"):
             return of_function(value.callback_func)
-        if hasattr(value, "random_bits"):  # a generator of random numbers
+        if hasattr(value, "random_bits"):  # This is a PRNG implementation.
             return value.name
         if isinstance(value, tuple | list):
             return f"({', '.join(map(self.option, value))})"
@@ -199,7 +201,7 @@ def _parts(value: Any, seen: set[int]) -> Iterator[Any]:
             yield from _instructions(value.__code__, value.__globals__, seen)
         yield from _parts((value.__defaults__, *(value.__kwdefaults__ or {}).values()), seen)
         for cell in value.__closure__ or ():
-            with contextlib.suppress(ValueError):  # a variable that has no value yet
+            with contextlib.suppress(ValueError):  # The variable has no value yet.
                 yield from _parts(cell.cell_contents, seen)
 
 

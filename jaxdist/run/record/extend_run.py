@@ -1,16 +1,16 @@
-"""A run that continues with more steps than it began with, and what this does to its schedules."""
+"""Extends a run beyond the steps that it began with, and warns about the effect on its schedules."""
 
 import ast
 from collections.abc import Mapping
 from typing import Any
 
-EXTENDED = "extended"  # the field of a record with the numbers of steps that the run had before
+EXTENDED = "extended"  # The field of a record that lists the earlier lengths of the run.
 # Arguments that may depend on the steps without changing what is learned.
 HARMLESS = ("evaluate_every", "save_every", "report_every")
 
 
 def earlier(record: Mapping[str, Any], keywords: Mapping[str, Any]) -> int | None:
-    """The steps of a record's keywords if there are more now; else None.
+    """The number of steps in a record if the run now has more; otherwise None.
 
     >>> [earlier({"keywords": {"steps": 10}}, {"steps": steps}) for steps in (20, 10, 5)]
     [10, None, None]
@@ -38,7 +38,7 @@ def warning(source: str) -> str:
         return f"mind the steps: {effect}"
     try:
         nodes = [*ast.walk(ast.parse(source.removeprefix("\ufeff")))]
-    except (SyntaxError, ValueError, RecursionError):  # of a record that somebody has changed
+    except (SyntaxError, ValueError, RecursionError):  # Somebody has edited the record.
         return ""
     plain: set[ast.AST] = set()
     for call in nodes:
@@ -54,5 +54,5 @@ def warning(source: str) -> str:
 
 
 def note(then: int, now: int, source: str) -> str:
-    """What follows the subject in a message for the user."""
+    """The end of the message that tells the user that a run is extended."""
     return "; ".join(filter(None, [f"extended from {then:,} to {now:,} steps", warning(source)]))

@@ -62,7 +62,7 @@ def _lock(
 
 
 def _nothing() -> None:
-    """The `assert_lock_held` of all processes but the first, which holds the lock."""
+    """Checks nothing. Only process 0 holds the lock, so the others cannot lose it."""
 
 
 def _check_shared(folder: Path) -> None:

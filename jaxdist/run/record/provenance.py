@@ -74,7 +74,8 @@ def modules(file: Path) -> dict[str, str]:
             if name not in sums and (path := _uninstalled_file(module, places)):
                 sums[name] = config_diff.checksums(path.read_bytes())
                 left.append(path)
-    # A name with a colon begins with the path of the config's folder, as the package of its relative imports.
+    # A name with a colon starts with the path of the config's folder, which is the package of its relative
+    # imports.
     shown = {name: f".{name.partition('.')[2]}" if ":" in name else name for name in sums}
     return {shown[name]: sums[name] for name in sorted(sums, key=shown.__getitem__)}
 
@@ -118,9 +119,10 @@ def changed(then: Mapping[str, Any], now: Mapping[str, Any]) -> list[str]:
 
 
 def edits(then: Mapping[str, Any], now: Mapping[str, Any]) -> list[str]:
-    """What `changed` lists of the config, its modules and the files that it reads, except for comments.
+    """The changes to the config, its modules and the files that it reads, except for comments.
 
-    A module or a file that only one of the two has is no edit by itself: runs with other options read others.
+    A module or file that only one side has is not an edit by itself, because runs with other options read
+    other files.
 
     >>> edits({"source": "x = 1", "modules": {"a": "1"}}, {"source": "x = 1  # one", "modules": {"a": "2"}})
     ['module a has changed']

@@ -19,7 +19,7 @@ MARK = re.compile(r"<folder ([0-9a-f]{16})>")
 
 
 def hidden(record: Mapping[str, Any]) -> dict[str, Any]:
-    """The record without the folders of its config and its `init_from`, the current one, and the home."""
+    """Replaces the folders of the config and of `init_from`, the current folder and the home by marks."""
     files = [file for name in FIELDS[:2] if os.path.isabs(file := record.get(name) or "")]
     folders = {*map(os.path.dirname, files), *_of_user(files)} - {"/", "~"}
     choice = "|".join(map(re.escape, sorted(folders, key=len, reverse=True)))
@@ -28,7 +28,7 @@ def hidden(record: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def revealed(record: Mapping[str, Any], *, near: Any) -> dict[str, Any]:
-    """The inverse of `hidden`; the marks of unknown folders stay.
+    """Replaces the marks by their folders again. The marks of unknown folders stay.
 
     Args:
       record: as it is in the file.
@@ -49,7 +49,7 @@ def revealed(record: Mapping[str, Any], *, near: Any) -> dict[str, Any]:
 
 
 def _of_user(configs: list[str]) -> Iterator[str]:
-    """The home, and the current folder, also as `config_dependencies.checksums` names it from far away."""
+    """The home and the current folder, also in the relative form of `config_dependencies.checksums`."""
     yield from (os.path.expanduser("~"), os.getcwd())
     for config in configs:
         if re.match(r"(\.\./)+[^.]", way := os.path.relpath(".", Path(config).resolve().parent)):
@@ -59,7 +59,8 @@ def _of_user(configs: list[str]) -> Iterator[str]:
 def _mark(folder: re.Match[str]) -> str:
     digest = _digest(folder[0])
     if (file := _file(digest)) and not os.path.exists(file):
-        with contextlib.suppress(OSError):  # then there is no key either, and --config is needed
+        # Then there is no key either, and the user needs --config.
+        with contextlib.suppress(OSError):
             file.parent.mkdir(parents=True, exist_ok=True)
             paths.write(file, os.fsencode(folder[0]))
     return f"<folder {digest}>"

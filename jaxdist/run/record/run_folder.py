@@ -1,31 +1,23 @@
 """The folder of a run: its record, and the checks before a run is resumed.
 
-experiment.json   the record: keywords, text and imports of the config, versions, devices, the direction of
-                  each metric; signed (`provenance.py`), and without the user's folders (`redact_paths.py`)
+experiment.json   the signed record: options, source and imports of the config, versions and devices
 experiment.first-release.json   the record as the first release wrote it, if a later one has resumed the run
-joint.json        of one of several jobs: the training to which it belongs, see `jaxdist/joint/agreement.py`
-joint_folder.txt  where these jobs meet, for `jaxdist status`; joint_key_file.txt has the path of their key
-joint_inputs.json the summaries to which the sites have fitted their inputs
-config.py.txt     the text of the config, for reading; it is never executed
-config.N.py.txt   its earlier texts, from 1 on, if it was edited and the run still computed the same
-metrics.jsonl     one JSON object per step: step, loss, bytes_sent, seconds (wall time); evaluations add
-                  EVALUATION/METRIC, EVALUATION/worst_METRIC, consensus_distance; a clock simulated_seconds,
-                  waiting_seconds, exchange_seconds; an outer step with other jobs (`jd.Joint`) outer_jobs
-                  (how many took part), outer_bytes_written, outer_bytes_read, outer_seconds, and how many of
-                  these it waited for the others: outer_waiting_seconds. With a quorum or round_seconds also
-                  outer_local_steps, and outer_share, its weight; 0 if it is late, and counts in a later one
-checkpoints/      the newest two (see `Experiment.keep`), with checksums and the totals of the metrics
+joint.json        the cross-site training that the run belongs to; see `jaxdist/joint/settings.py`
+config.py.txt     the source of the config, for reading; it is never executed
+config.N.py.txt   its earlier versions, from 1 on, if it was edited and the run still computed the same
+metrics.jsonl     one JSON object per step; docs/reference/run_folder.md lists the fields
+checkpoints/      the checkpoints that `Experiment.keep` selects, with checksums and the totals of the metrics
 model/            what `jd.load_model` needs besides a checkpoint; see `jaxdist/run/export/exported_model.py`
-frozen/           entries of the parameters that never change (see `Task.frozen`)
-events/           for TensorBoard, if tensorboardX is installed
+frozen/           the parameters that never change; see `Task.frozen`
+events/           events for TensorBoard, if tensorboardX is installed
 compiled/         compiled programs, so that a restart is faster; see `compiled_programs.py`
-run.png           plots of loss and metrics, drawn at the end
-samples/          the files made by `Task.samples` at the end
-quality/          a text and a picture by `Task.report`: whether the model is good
-lock              held by the process that writes; behind a URL see `jaxdist/storage/lease.py`
+run.png           plots of the loss and the metrics, drawn at the end
+samples/          the files that `Task.samples` makes at the end
+quality/          the text and the plot of `Task.report`
+lock              held by the process that writes; for object storage see `jaxdist/storage/lease.py`
 status/           what each process is doing, and the log of the supervisor
-error.json        the error that ended the last attempt of several processes; removed by the next one
-errors/           tracebacks of unexpected errors, the newest twenty
+error.json        the error that ended the last attempt of several processes; the next attempt removes it
+errors/           the newest twenty tracebacks of unexpected errors
 
 In object storage, events/, compiled/, wandb/, profile/ and error.json are not written, status/ is on the host
 of the processes, metrics.jsonl is updated at each save, and the lock also shows what process 0 is doing.
@@ -58,11 +50,12 @@ from jaxdist.type_aliases import Log
 RECORD = "experiment.json"
 SOURCE = "config.py.txt"
 FIRST_RECORD = "experiment.first-release.json"
-DIVERGED = "diverged"  # the field of a record with the error of a run that is no longer finite
+DIVERGED = "diverged"  # The field of a record that holds the error of a diverged run.
 FINGERPRINT = (
-    "fingerprint"  # the field with what the run computes, see `jaxdist/run/fingerprint.py`
+    # The field that describes what the run computes; see `jaxdist/run/fingerprint.py`.
+    "fingerprint"
 )
-CHANGES = "changes"  # the field with the steps after which it has computed something else
+CHANGES = "changes"  # The field that lists the steps at which the computation changed.
 
 
 def check(
@@ -80,11 +73,11 @@ def check(
 
     Args:
       folder: the run's folder.
-      keywords: of the config.
+      keywords: the options of the config.
       source: the text of the config.
       modules: see `provenance.modules`; None skips their comparison.
-      complete: adds keywords that did not exist when a record was written.
-      log: called with a line about changes that are allowed: comments, versions, modules.
+      complete: adds options that did not exist when a record was written.
+      log: gets a message about changes that are allowed: comments, versions and modules.
       config: the path of the config.
       may_be_edited: whether another text is accepted if there is a fingerprint for the caller to compare.
 
@@ -124,7 +117,7 @@ def _record_of(
     complete: Any,
     may_be_edited: bool,
 ) -> dict[str, Any]:
-    """The record of this run; empty if the folder is, and refused if it holds anything else."""
+    """Reads the record of this run. An empty folder gives an empty one, and other files are rejected."""
     if not paths.exists(folder / RECORD):
         if others := _unknown_files(folder):
             raise Refused(
@@ -260,7 +253,8 @@ def write_record(
     if not coordinator.is_first():
         return
     paths.unlink(folder / protocol.ERROR, missing_ok=True)
-    if not paths.is_remote(folder) and not exits.supervised():  # otherwise the supervisor does it
+    # With a supervisor, that removes the file.
+    if not paths.is_remote(folder) and not exits.supervised():
         goodput.forget(folder)
     earlier = extend_run.earlier(before or {}, keywords)
     if before and "signature" in before and not earlier:
@@ -297,7 +291,7 @@ def write_record(
 
 
 def renew(folder: Path, record: Mapping[str, Any], fields: Mapping[str, Any]) -> None:
-    """Replaces some fields of a record; with a new `source` it is signed again, as the user has named it."""
+    """Replaces some fields of a record. A new `source` is signed again, because the user has named it."""
     if "source" in fields or "modules" in fields:
         _write_signed({**record, **fields}, folder, record)
     else:
@@ -336,7 +330,7 @@ def marking_divergence(folder: Path) -> Iterator[None]:
 
 
 def mark_diverged(folder: Path, error: NotFinite) -> None:
-    """Records that a run has ended with a value that is not finite; `write_record` forgets it."""
+    """Records that a run has diverged. `write_record` removes the mark."""
     if coordinator.is_first() and paths.exists(folder / RECORD):
         _write({**read_record(folder), DIVERGED: str(error)}, folder)
 
@@ -346,7 +340,7 @@ def read_record(folder: Path, *, near: Any = None) -> dict[str, Any]:
 
     Raises:
       Refused: the folder does not hold a run.
-      NoRoom: it is in object storage, and the store has failed for minutes.
+      NoRoom: the folder is in object storage, which has failed for minutes.
     """
     file = folder / RECORD
     try:
@@ -355,7 +349,7 @@ def read_record(folder: Path, *, near: Any = None) -> dict[str, Any]:
         record = limits.parsed_json(paths.read(file).decode("utf-8"), file)
         if isinstance(record, dict):
             record = redact_paths.revealed(record, near=[folder, near])
-    except NoRoom:  # the store has failed for minutes
+    except NoRoom:  # The object store has failed for minutes.
         raise
     except (OSError, ValueError, RecursionError):
         raise Refused(f"{folder} is not a run: expected a folder with {RECORD}") from None

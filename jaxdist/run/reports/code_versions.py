@@ -29,7 +29,7 @@ def fingerprint_of(record: Record) -> Mapping[str, Any]:
 
 
 def notes(records: Mapping[str, Record]) -> list[str]:
-    """A line for each change between runs of the same config, and for each change during a run.
+    """A note for each difference between runs of the same config, and for each change during a run.
 
     Args:
       records: the record of each run, by its name.

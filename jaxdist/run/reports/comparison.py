@@ -17,9 +17,9 @@ class Run(NamedTuple):
     """The recorded data of a run.
 
     Attributes:
-      lines: of its metrics, in order; all of them, or a `sample.Sample`.
+      lines: its metrics records in order; all of them, or a `sample.Sample`.
       record: the result of `run_folder.read_record`, which has the direction of each metric.
-      time: what the time of the run was good for. None means unknown.
+      time: how the time of the run divides into training, restarts and so on; None if unknown.
     """
 
     lines: Sequence[Mapping[str, Any]]
@@ -28,7 +28,7 @@ class Run(NamedTuple):
 
 
 def final_values(run: Run) -> dict[str, float]:
-    """The newest value of each field; of a run that has diverged, the loss and all metrics are NaN."""
+    """The newest value of each field. For a diverged run, the loss and all metrics are NaN."""
     last = {key: value for line in run.lines for key, value in line.items()}
     if DIVERGED not in run.record:
         return last
@@ -57,7 +57,7 @@ def spread(values: Sequence[float], *, form: Callable[[float], str] = as_text) -
         return mean
     size = deviation(values)
     text = format(size, ",.0f" if size >= 99.5 else ".2g")
-    # Far below the last digit of the mean.
+    # The deviation is far below the last digit of the mean.
     return f"{mean} ± {0 if 'e' in text and {*map(form, values)} == {mean} else text}"
 
 

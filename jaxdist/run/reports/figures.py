@@ -20,16 +20,17 @@ from jaxdist.run.reports.short_names import Names, short_names
 from jaxdist.storage.metric_records import DISTANCE, metric_names
 from jaxdist.terminal import printable
 
-MOST = 6  # metrics in an overview
-COLUMN_INCHES, PAGE_INCHES = 3.25, 6.75  # of a paper with two columns
-LOG_RATIO = 10  # settings whose costs differ more have a logarithmic axis
+MOST = 6  # The most metrics in an overview.
+COLUMN_INCHES, PAGE_INCHES = 3.25, 6.75  # The widths in a two-column paper.
+LOG_RATIO = 10  # Costs that differ by more than this factor get a logarithmic axis.
 AXES = {
     "step": "steps",
     "bytes_sent": "bytes sent per worker",
     "seconds": "wall seconds",
     "simulated_seconds": "simulated seconds",
 }
-# Of Okabe and Ito, which color-blind readers tell apart; gray in place of yellow, which is faint on white.
+# The palette of Okabe and Ito, which color-blind readers can tell apart, with gray in place of yellow, which
+# is faint on white.
 COLORS = ("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9", "#000000", "#888888")
 DASHES = ("-", (0, (4, 1.5)), (0, (1, 1)), (0, (4, 1, 1, 1)))
 MARKERS = "os^DvPX*<"
@@ -46,7 +47,7 @@ STYLE: Any = {
     "lines.markersize": 3,
     "text.usetex": False,
     "savefig.bbox": "standard",
-    "pdf.fonttype": 42,  # publishers refuse fonts of type 3
+    "pdf.fonttype": 42,  # Publishers reject Type 3 fonts.
     "svg.hashsalt": "jaxdist",
 }
 # Without a date the same runs give the same file.
@@ -73,11 +74,11 @@ def draw(
 
     Args:
       groups: the result of `seeds.grouped`.
-      metrics: fields of the lines.
+      metrics: the fields of the metrics records to plot.
       costs: the label of each horizontal axis, by its field.
       kind: a format of matplotlib.
-      names: of the groups. None means their `short_names`.
-      width_inches: None: that of a column for one cost, else that of the page.
+      names: a name for each group. None takes their `short_names`.
+      None takes the width of a column for one cost, and otherwise that of the page.
     """
     names = names or short_names(groups)
     width = width_inches or (COLUMN_INCHES if len(costs) == 1 else PAGE_INCHES)
@@ -110,7 +111,7 @@ def draw(
 def _styles(names: Names) -> dict[int, dict[str, Any]]:
     """The look of each group's line, in the order of the names, so that no metric changes it.
 
-    If two keywords vary, one has the colors and the other the dashes. Markers are for a print in gray.
+    If two options vary, one sets the color and the other the dashes. Markers are for printing in gray.
     """
 
     def natural(text: str) -> tuple[Any, ...]:
@@ -139,7 +140,7 @@ def _draw_lines(axes: Any, lines: Sequence[tuple[Curve, Mapping[str, Any]]], cos
     for place, (made, style) in enumerate(lines):
         if (x := made.costs.get(cost)) is None:
             continue
-        # Markers of lines that lie on each other take turns.
+        # The markers of overlapping lines alternate.
         every = -(-len(x) // 4)
         axes.plot(
             x, made.mean, markevery=(place * max(every // len(lines), 1) % every, every), **style
@@ -177,7 +178,8 @@ def _legend(figure: Figure, names: Names, styles: Mapping[int, Mapping[str, Any]
             labels,
             title=_wrapped(names.title, letters),
             loc="outside lower center",
-            ncols=-(-len(labels) // -(-len(labels) // columns)),  # no more than these rows need
+            # No more columns than these rows need.
+            ncols=-(-len(labels) // -(-len(labels) // columns)),
             frameon=False,
             handlelength=2.8,
             columnspacing=1.2,

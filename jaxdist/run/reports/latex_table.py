@@ -28,7 +28,7 @@ def as_latex(table: Table, names: Names) -> str:
 
     Args:
       table: the result of `ranking.ranked`.
-      names: of all groups.
+      names: a name for each group.
     """
     texts, ends = names.texts, [table.ends.get(head, "") for head in table.heads]
     best = [

@@ -1,4 +1,4 @@
-"""The page of a comparison while runs continue, as the answer of a server."""
+"""Serves the HTML comparison of runs while they are training."""
 
 import hashlib
 import re
@@ -10,14 +10,14 @@ from jaxdist.run.reports import page
 from jaxdist.run.reports.comparison import Run
 from jaxdist.supervise.server import Response
 
-LEAST_SECONDS = 3.0  # the page is made at most this often
-SHARE = 0.1  # and takes at most this part of the time of a core
+LEAST_SECONDS = 3.0  # The page is rebuilt at most this often,
+SHARE = 0.1  # and takes at most this fraction of a core.
 
 
 def live(
     read: Callable[[], Mapping[str, Run]], sites: Callable[[], str] = lambda: ""
 ) -> Callable[[], Response]:
-    """Returns `newest()`, the page of runs that continue; it is made again only after some seconds.
+    """Returns `newest()`, which gives the current page and rebuilds it only every few seconds.
 
     Args:
       read: `read()` returns the runs by the path of their folder, without those that have no metrics.
@@ -33,7 +33,7 @@ def live(
                 known = [
                     (name, len(run.lines), run.lines[-1]["step"]) for name, run in runs.items()
                 ]
-                # The browser loads a new version, which a clock alone is no reason for.
+                # A new version makes the browser reload, so the passing of time alone must not change it.
                 content = known, re.sub(r"\s*[\d,]+ s ago", "", section)
                 version = hashlib.sha256(repr(content).encode()).hexdigest()[:16]
                 if f'"{version}"' != made.headers.get("ETag"):

@@ -1,4 +1,4 @@
-"""Draws how far runs are: a table for terminals, or a paragraph a run if the table is too wide."""
+"""Shows the progress of runs in a terminal, as a table, or as a paragraph per run if that is too wide."""
 
 import itertools
 import math
@@ -17,13 +17,13 @@ from jaxdist.terminal import printable
 from jaxdist.text_tables import aligned
 
 BLOCKS = "▁▂▃▄▅▆▇█"
-CURVE = 16  # letters
+CURVE = 16  # The width of a sparkline, in characters.
 PHASE, CURVE_HEAD = "phase", "loss curve"
-METRICS = 4  # shown of each run
+METRICS = 4  # The metrics that are shown of each run.
 
 
 def cells(run: Progress) -> dict[str, str]:
-    """What is known of a run, by the head of its column.
+    """The cells of a run's row, by the header of their column.
 
     >>> run = Progress("a", "training", True, False, 50, 100, 10.0, "", {"loss": 0.5, "bytes_sent": 8e6}, [])
     >>> cells(run)
@@ -55,7 +55,7 @@ def clock(seconds: float) -> str:
 
 
 def curve(values: Sequence[float], *, letters: int = CURVE) -> str:
-    """A curve of means over equal parts, with logarithmic heights if the values differ by a factor of two.
+    """A sparkline of block means, on a logarithmic scale if the values differ by a factor of two.
 
     >>> curve([8.0, 4.0, 2.0, 1.0]), curve([1.0, 1.0]), curve([math.nan])
     ('█▆▃▁', '▁▁', '')
@@ -83,15 +83,15 @@ def plain(runs: Sequence[Progress]) -> str:
 
 
 def drawn(runs: Sequence[Progress], console: Console) -> Group:
-    """The runs as rich draws them, in the width and height of a terminal.
+    """The table as a renderable of rich, for the width and height of a terminal.
 
-    Runs that continue come first if there is no room for all.
+    Active runs come first if there is no room for all.
     """
     if console.options.ascii_only:
-        runs = [run._replace(losses=()) for run in runs]  # a curve needs Unicode
+        runs = [run._replace(losses=()) for run in runs]  # A sparkline needs Unicode.
     rows = {run.name: cells(run) for run in runs}
     table = _table(runs, rows)
-    # The terminal prints ^C behind the last line, which must not begin another one.
+    # The terminal prints ^C after the last line, and that must not wrap.
     width, boundless = console.width - 2, console.options.update(width=10_000)
     is_wide = Measurement.get(console, boundless, table).maximum > width
     room = max((console.height - 3) // (4 if is_wide else 1), 1)
@@ -141,7 +141,7 @@ def _paragraph(run: Progress, row: Mapping[str, str], width: int) -> Text:
 
 
 def _heads(rows: Sequence[Mapping[str, str]]) -> list[str]:
-    """The heads of all columns, in the order of the run that has most of them."""
+    """The headers of all columns, in the order of the run that has the most."""
     longest = max(rows, key=len, default={})
     return list(dict.fromkeys([*longest, *(head for row in rows for head in row)]))
 

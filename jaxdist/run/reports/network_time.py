@@ -9,11 +9,11 @@ from jaxdist.errors import Refused
 from jaxdist.simulation.network import PRESETS, Network
 from jaxdist.storage.metric_records import SENT
 
-SITES_SECONDS = 0.02  # the latency of a network of which only the bandwidth is known
+SITES_SECONDS = 0.02  # The latency of a network of which only the bandwidth is given.
 
 
 class Link(NamedTuple):
-    """The network of a run that is imagined, and its time to compute.
+    """An assumed network, and the assumed compute time of a step.
 
     Attributes:
       network: the link of each worker.
@@ -64,14 +64,14 @@ def link(name: str | None, step_seconds: float) -> Link | None:
 
 
 def timer(on: Link) -> Callable[[Mapping[str, Any]], Mapping[str, Any]]:
-    """Makes `timed(line)`, which adds `network_seconds`, and the shares of what it consists of, in percent.
+    """Returns `timed(record)`, which adds `network_seconds` and the percentages of its parts.
 
     With B the bandwidth of the network, t steps of which m have sent something, and n bytes sent:
 
         network_seconds = t step_seconds + m latency + n / B
 
-    This is a lower bound: it counts one latency for a step, and no worker waits for another. `timed` is given
-    all lines of a run, in order. It adds nothing to a line without `bytes_sent`, whose time is unknown.
+    This is a lower bound: it counts one latency for a step, and no worker waits for another. `timed` must get
+    all records of a run, in order. It adds nothing to a record without `bytes_sent`, whose time is unknown.
 
     Args:
       on: the network.

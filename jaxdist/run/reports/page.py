@@ -38,7 +38,7 @@ def write(
 
     Args:
       runs: by the path of their folder.
-      folder: of the files; it exists.
+      folder: an existing folder for the files.
       target: see `texts`.
       link: see `texts`.
 
@@ -69,7 +69,8 @@ def texts(
     Args:
       runs: by the path of their folder.
       target: `METRIC=VALUE`: the table is sorted by the steps until then.
-      link: the network for which `network_time.timer` has added fields to all lines, for one more axis.
+      link: the network for which `network_time.timer` has added fields to all records, which gives one more
+        axis.
       version: see `page`.
       sites: the section with the tables of sites, see `sites_table.section`.
 
@@ -82,7 +83,7 @@ def texts(
     groups = grouped(runs)
     goal = ranking.target(target, groups) if target else None
     table = ranking.ranked(groups, goal)
-    # The best run has the first color, and its name has room in every svg_curves.
+    # The best run has the first color, and its name gets room in every plot.
     order = [group for group, _ in table.rows]
     groups, rows = (
         [groups[i] for i in order],
@@ -134,9 +135,9 @@ def page(
       groups: in the order of the table.
       table: the result of `ranking.ranked`.
       costs: the names of the horizontal axes.
-      caption: of the table.
-      version: of a page that a server makes again while runs continue. The page then asks for the ETag of its
-        address every few seconds, and is loaded again if that is another one. Empty for a file.
+      caption: the caption of the table.
+      version: identifies a page that a server rebuilds while runs are training. The page then polls the ETag
+        of its address every few seconds, and reloads if that has changed. It is empty for a file.
       quality: see `quality_section.section`.
     """
     lines = [line for group in groups for run in group.runs for line in run.lines]
@@ -251,7 +252,7 @@ def _table(groups: Sequence[Group], table: ranking.Table) -> str:
 
 
 def _settings(groups: Sequence[Group]) -> str:
-    """The config of each group, and the keywords in which the groups differ."""
+    """The config of each group, and the options in which the groups differ."""
     records = [group.runs[0].record for group in groups]
     values = [{"config": Path(r["config"]).stem, **r["keywords"]} for r in records]
     names = dict.fromkeys(name for keywords in values for name in keywords if name != "seed")

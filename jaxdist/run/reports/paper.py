@@ -29,11 +29,11 @@ class Paper(NamedTuple):
 
     Attributes:
       groups: the result of `seeds.grouped`.
-      names: of the groups.
-      metrics: fields of their lines.
+      names: a name for each group.
+      metrics: the fields of the metrics records to show.
       costs: the label of each cost, by its field.
       goal: the result of `ranking.target`.
-      width_inches: of a figure. None means see `figures.draw`.
+      width_inches: the width of a figure; see `figures.draw` for None.
     """
 
     groups: Sequence[Group]
@@ -121,7 +121,7 @@ def content(paper: Paper, suffix: str) -> bytes:
 
 
 def gaps(paper: Paper) -> Iterator[str]:
-    """Lines on what a figure shows otherwise than its reader expects."""
+    """Notes on where a figure differs from what its reader would expect."""
     if "seconds" in paper.costs:
         yield "wall seconds include compiling, and a sweep's other runs unless it was trained --one-by-one"
     for group, name in zip(paper.groups, paper.names.texts, strict=True):

@@ -14,8 +14,8 @@ from jaxdist.storage.metric_records import better_of, metric_names, worst_of
 from jaxdist.terminal import printable
 from jaxdist.topology import Round, Topology
 
-PANELS = 8  # metrics in the plot of a run
-MOST_LINKS = 20_000  # of a round; more would be one surface, and take minutes
+PANELS = 8  # The most metrics in the plot of a run.
+MOST_LINKS = 20_000  # More edges in a round would merge into one surface, and take minutes to draw.
 
 
 def draw_run(
@@ -30,9 +30,9 @@ def draw_run(
     A metric of several evaluations has one panel, for example the accuracy on training and test set.
 
     Args:
-      lines: the lines of a run: `step` and `loss`, some with `EVALUATION/METRIC`.
+      lines: the metrics records of a run: `step` and `loss`, some with `EVALUATION/METRIC`.
       file: the output, a .png or .svg.
-      title: of the figure; metrics that do not fit are listed after it.
+      title: the title of the figure. Metrics that do not fit are listed after it.
       better: the direction of each evaluation's metrics, as in the record of a run.
     """
     names, record = metric_names(lines), {"better": better or {}}
@@ -67,7 +67,7 @@ def _panels(rows: int, columns: int) -> tuple[Figure, list[Any]]:
 
     The margins are fixed, because an automatic layout doubles the time of the plot that ends every run.
     """
-    width, height = 3.5, 2.6  # of the axes; all lengths are in inches
+    width, height = 3.5, 2.6  # The size of the axes. All lengths are in inches.
     left, right, below, above, title = 1.2, 0.2, 0.55, 0.2, 0.3
     size = columns * (left + width + right), rows * (below + height + above) + title
     margins = {
@@ -132,7 +132,7 @@ def draw_topology(topology: Topology, file: Path, *, title: str, most: int = 6) 
     Args:
       topology: the topology to draw.
       file: the output, a .png or .svg.
-      title: of the figure; it also shows how many rounds are left out.
+      title: the title of the figure, which also shows how many rounds are left out.
       most: the maximum number of rounds to draw.
     """
     rounds = min(topology.period, most)

@@ -1,4 +1,4 @@
-"""Reads how far runs are, from their metrics, locks and status files."""
+"""Reads the progress of runs from their metrics, locks and status files."""
 
 import os
 from collections.abc import Mapping, Sequence
@@ -11,13 +11,13 @@ from jaxdist.run.reports.sample import read_sample
 from jaxdist.storage import file_lock, lease, paths
 from jaxdist.supervise import status
 
-LEAST_SECONDS = 1.0  # a shorter time says nothing of the speed
-RATE_SECONDS = 10.0  # the speed is a mean over at least this time, if the run has taken as long
+LEAST_SECONDS = 1.0  # A shorter time gives no reliable speed.
+RATE_SECONDS = 10.0  # The speed is averaged over at least this time, if the run has lasted as long.
 TRAINING, DONE, STOPPED, STARTING = "training", "done", "stopped", "starting"
 
 
 class Progress(NamedTuple):
-    """How far a run is.
+    """The progress of a run.
 
     Attributes:
       phase: what it is doing, or how it ended.
@@ -25,7 +25,7 @@ class Progress(NamedTuple):
       sweep_goes_on: whether it belongs to a sweep that continues, which may start or resume runs later.
       step: the last step.
       steps: the number of steps; None if unknown.
-      rate: steps a second; 0 if unknown, or if it is not trained.
+      rate: steps per second; 0 if unknown, or if the run is not training.
       stragglers: the processes that delay the others, with reasons.
       newest: the newest value of each metric.
       losses: the loss of each step.
@@ -56,10 +56,10 @@ def is_held(lock: Path) -> bool:
 
 
 def read(name: str, folder: Path, *, lines: Sequence[Mapping[str, Any]], now: float) -> Progress:
-    """Reads how far a run is.
+    """Reads the progress of a run.
 
     Args:
-      lines: of its metrics.
+      lines: its metrics records.
       now: seconds since the epoch.
     """
     try:
@@ -100,7 +100,7 @@ def read(name: str, folder: Path, *, lines: Sequence[Mapping[str, Any]], now: fl
 
 
 def look(folder: Path, *, now: float) -> dict[str, Any]:
-    """`status.look`, also of a run of `jd.train` or of a sweep, whose process writes no status."""
+    """The status of any run, including those of `jd.train` and sweeps, which write no status files."""
     try:
         return status.look(folder, now=now)
     except Refused:
@@ -118,9 +118,9 @@ def look(folder: Path, *, now: float) -> dict[str, Any]:
 
 
 def rate_of(lines: Sequence[Mapping[str, Any]]) -> float:
-    """Steps a second over the last seconds, from the lines of a run; 0 if unknown.
+    """Steps per second over the last seconds, from the records of a run; 0 if unknown.
 
-    A report writes the lines of several steps at once, so its lines have the same time.
+    A report writes the records of several steps at once, so these have the same time.
 
     >>> rate_of([{"step": n, "seconds": 20 + n // 10} for n in range(200)])
     10.0

@@ -6,12 +6,12 @@ from collections.abc import Mapping
 
 from jaxdist.storage import paths
 
-QUALITY = "quality"  # in the folder of a run
-MOST = 8  # pictures in a page
+QUALITY = "quality"  # A subfolder of the run folder.
+MOST = 8  # The most images in a page.
 
 
 def section(folders: Mapping[int, tuple[str, str]]) -> str:
-    """A heading, pictures and texts; empty if no run has any.
+    """A heading, plots and texts; empty if no run has any.
 
     Args:
       folders: by the number of a group, its name and the folder of its first run.

@@ -17,9 +17,9 @@ from jaxdist.terminal import printable
 from jaxdist.text_tables import aligned
 
 Form = Callable[[float], str]
-# A spreadsheet takes a text for a formula if it begins with one of these letters.
+# A spreadsheet treats text as a formula if it begins with one of these characters.
 FORMULA = tuple("=+-@\t\r\n＝＋－＠")
-# The field of a line, the head of its column, and the form of its numbers.
+# For each cost: its field in a record, the header of its column, and the format of its numbers.
 COSTS: tuple[tuple[str, str, Form], ...] = (
     ("step", "steps", "{:,.0f}".format),
     ("bytes_sent", "bytes per worker", "{:,.0f}".format),
@@ -38,10 +38,10 @@ class Table(NamedTuple):
     """A table of groups, best first.
 
     Attributes:
-      heads: of the columns after the name.
-      forms: how the numbers of each column are written.
+      heads: the headers of the columns after the name.
+      forms: the number format of each column.
       rows: for each group its number, and for each column the values over the seeds.
-      ends: by the head of a column, whether higher or lower values are better.
+      ends: for each header, whether higher or lower values are better.
     """
 
     heads: list[str]
@@ -54,7 +54,7 @@ def target(text: str, groups: Sequence[Group]) -> Target:
     """Reads `--target METRIC=VALUE`.
 
     Raises:
-      Refused: the text has another form, no run has the metric, or no run says which end is better.
+      Refused: the text has another form, no run has the metric, or no run gives its direction.
     """
     names = [
         "loss",
@@ -91,8 +91,8 @@ def ranked(
     Args:
       groups: the result of `seeds.grouped`.
       goal: the result of `target`.
-      metrics: those to show; none: all.
-      costs: the fields of those to show; none: all.
+      metrics: the metrics to show; empty means all.
+      costs: the fields of the costs to show; empty means all.
     """
     lasts = [[final_values(run) for run in group.runs] for group in groups]
     metrics = metrics or [*metric_names(last for values in lasts for last in values), "loss"]
@@ -141,7 +141,7 @@ def _values(lines: Sequence[Sequence[Mapping[str, Any]]], key: str) -> list[list
 
 
 def _where_all(values: list[list[float]], runs: Sequence[Sequence[Any]]) -> list[list[float]]:
-    """Leaves out the groups of which a run has no value: the mean of the others would be too good."""
+    """Leaves out groups in which a run has no value, because the mean of the others would be too good."""
     return [x if len(x) == len(of) else [] for x, of in zip(values, runs, strict=True)]
 
 
@@ -164,7 +164,7 @@ def as_csv(table: Table, names: Sequence[str]) -> str:
 
     Args:
       table: the result of `ranked`.
-      names: of all groups.
+      names: a name for each group.
     """
     file = io.StringIO()
     writer = csv.writer(file, lineterminator="\n")

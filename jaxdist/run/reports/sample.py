@@ -1,4 +1,4 @@
-"""Samples the lines of a run, so that a report of a long run needs no more memory than one of a short run."""
+"""Downsamples the metrics of a run, so that the memory of a report does not grow with the run's length."""
 
 import sys
 from collections.abc import Callable, Iterable, Mapping
@@ -18,19 +18,19 @@ from jaxdist.type_aliases import Log
 Line = Mapping[str, Any]
 AddFields = Callable[[Line], Line]
 SIMULATED = b'"simulated_seconds"'
-MOST = 4000  # lines with an evaluation, and as many without
+MOST = 4000  # The most records with an evaluation, and as many without.
 
 
 class Sample:
-    """The lines of a run that a report needs, at most some thousand.
+    """The metrics records that a report needs, at most a few thousand.
 
-    Of a short run these are all lines. Of a longer one they are lines at equal distances, chosen apart among
-    those with and those without an evaluation, the first and the newest line of each field, and the first
-    line that reaches a target. So tables are exact, and curves have fewer points.
+    A short run keeps all records. A longer one keeps evenly spaced records, separately among those with and
+    without an evaluation, the first and the newest record of each field, and the first record that reaches a
+    target. So tables are exact, and only curves lose points.
 
     Args:
       target: a metric and its value; it is reached from below or from above.
-      add_fields: is applied to every line, in order, for example `network_time.timer(link)`.
+      add_fields: is applied to every record, in order, for example `network_time.timer(link)`.
     """
 
     def __init__(
@@ -38,16 +38,16 @@ class Sample:
     ) -> None:
         self._target = target
         self._add_fields = [simulated_shares(), *([add_fields] if add_fields else [])]
-        # By whether they are evaluated: the lines at equal distances, and that distance.
+        # The evenly spaced records and their spacing, without and with an evaluation.
         self._regular: dict[bool, list[Line]] = {False: [], True: []}
         self._every = {False: 1, True: 1}
         self._needs_all = target is not None or add_fields is not None
-        self._skipped: bytes | None = None  # the newest line, if it was not wanted
+        self._skipped: bytes | None = None  # The newest record, if it was not wanted.
         self._first: dict[Any, Line] = {}
         self._newest: dict[str, Line] = {}
 
     def wants(self, text: bytes) -> bool:
-        """Whether `add` needs the next line. Parsing the others would take most of the time."""
+        """Whether `add` needs the next record. Parsing the others would take most of the time."""
         number = text[len(BEGIN) : text.find(b",")]
         wanted = (
             self._needs_all
@@ -60,13 +60,14 @@ class Sample:
         return wanted
 
     def add(self, line: Line) -> None:
-        """Takes the next line."""
+        """Takes the next record."""
         kind = is_evaluated(line)
         kept = line["step"] % self._every[kind] == 0
         for add_fields in self._add_fields:
             line = add_fields(line)
         if kept:
-            line = {sys.intern(name): value for name, value in line.items()}  # half of the memory
+            # Interned names halve the memory.
+            line = {sys.intern(name): value for name, value in line.items()}
         if not line.keys() <= self._newest.keys():
             for name in line.keys() - self._newest.keys():
                 self._first[name] = line
@@ -82,7 +83,7 @@ class Sample:
                 self._thin(kind)
 
     def _thin(self, kind: bool) -> None:
-        """Drops lines until half of them are left. Runs of a group keep the same steps, which is averaged."""
+        """Drops every other record. The runs of a group keep the same steps, so that they can be averaged."""
         lines = self._regular[kind]
         while len(lines) > MOST // 2 and self._every[kind] < lines[-1]["step"]:
             self._every[kind] *= 2
@@ -91,7 +92,7 @@ class Sample:
 
     @property
     def lines(self) -> list[Line]:
-        """The lines, in order."""
+        """The kept records, in order."""
         if self._skipped and (line := parsed(self._skipped)):
             self.add(line)
         parts = (*self._regular.values(), self._first.values(), self._newest.values())
@@ -105,7 +106,7 @@ def sampled(
     target: Target | None = None,
     add_fields: AddFields | None = None,
 ) -> list[Line]:
-    """The lines of a `Sample`.
+    """Downsamples some records with a `Sample`.
 
     >>> lines = [{"step": step, "loss": 1 / step} for step in range(1, 100_001)]
     >>> less = sampled(lines, target=Target("loss", 1 / 777))
@@ -133,10 +134,10 @@ def read_sample(
 
 
 def simulated_shares() -> AddFields:
-    """Makes `add_fields(line)`, which adds the shares of waiting and of exchanges in the simulated seconds.
+    """Returns `add_fields(record)`, which adds the shares of waiting and communication in simulated time.
 
-    They are those until each line, in percent. The lines of a run are given in order; without these seconds
-    they stay as they are.
+    The shares are cumulative, in percent. The records must come in order, and those without simulated time
+    stay as they are.
 
     >>> line = {"step": 1, "simulated_seconds": 2.0, "waiting_seconds": 0.5, "exchange_seconds": 1.0}
     >>> last = simulated_shares()(line)

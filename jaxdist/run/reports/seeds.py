@@ -20,7 +20,7 @@ class Group(NamedTuple):
     """Runs that differ only in their seed.
 
     Attributes:
-      name: of the folders, without what they share.
+      name: the name of the folders, without what all groups share.
       runs: one for each seed.
     """
 
@@ -43,7 +43,7 @@ class Curve(NamedTuple):
 
 
 def grouped(runs: Mapping[str, Run]) -> list[Group]:
-    """Groups runs by their config and all keywords but the seed. Two runs of the same seed stay apart.
+    """Groups runs by their config and all options but the seed. Two runs of the same seed stay apart.
 
     Args:
       runs: by the path of their folder.
@@ -68,7 +68,8 @@ def grouped(runs: Mapping[str, Run]) -> list[Group]:
 def _other_seed(a: Mapping[str, Any], b: Mapping[str, Any]) -> bool:
     """Whether two records differ in their seed, and in nothing else."""
     first, second = a["keywords"], b["keywords"]
-    # A config may have got keywords for a new method. Of `jd.train`, `data` is a hash of the first batch.
+    # A config may have gained options for a new algorithm. For `jd.train`, `data` is a hash of the first
+    # batch.
     names = {*first} & {*second} if a["source"] != b["source"] else {*first, *second}
     names -= {"seed"} if a.get("config") else {"seed", "data"}
     return (
@@ -81,7 +82,7 @@ def _other_seed(a: Mapping[str, Any], b: Mapping[str, Any]) -> bool:
 
 
 def _short_names(paths: Sequence[str]) -> dict[str, str]:
-    """The paths without the folders that all of them share, nor those of the user above a run or a sweep."""
+    """Strips the folders that all paths share, and the user's folders above a run or a sweep."""
     parts = [path.rstrip("/").split("/") for path in paths]
     shared = _shared([folders[:-1] for folders in parts])
     below = [names[shared:] for names in parts]
@@ -96,7 +97,7 @@ def _short_names(paths: Sequence[str]) -> dict[str, str]:
 
 
 def labels(names: Sequence[str]) -> list[str]:
-    """Names without the keywords and values that all of them begin or end with.
+    """Strips the options and values that all names begin or end with.
 
     >>> labels(["rate=0.1,workers=8", "rate=0.2,workers=8"]), labels(["rate=0.1"])
     (['0.1', '0.2'], ['rate=0.1'])
@@ -156,6 +157,6 @@ def curve(group: Group, metric: str) -> Curve | None:
     costs = {key: values(key)[:, ends - 1].mean(0) for key in COSTS}
     metrics = np.add.reduceat(values(metric), starts, axis=1) / (ends - starts)
     spread = metrics.std(0, ddof=1) if len(seen) > 1 else np.zeros(metrics.shape[1])
-    # A resumed run may have gained or lost its simulated clock: then that axis has no curve of it.
+    # A resumed run may have gained or lost its simulated clock, and then has no curve on that axis.
     known = {key: cost for key, cost in costs.items() if np.isfinite(cost).all()}
     return Curve(known, metrics.mean(0), spread)

@@ -13,7 +13,7 @@ class Names(NamedTuple):
     """The names of some groups.
 
     Attributes:
-      title: the keywords whose values the names list; empty if they are names of folders.
+      title: the options whose values the names list; empty if the names are those of folders.
       values: for each group the parts of its name.
     """
 
@@ -36,7 +36,7 @@ def short_names(groups: Sequence[Group], renamed: Sequence[str] = ()) -> Names:
 
     Args:
       groups: the result of `seeds.grouped`.
-      renamed: texts OLD=NEW, each for a value, a keyword or a folder.
+      renamed: strings OLD=NEW, each for a value, an option or a folder.
 
     Raises:
       Refused: no name has OLD.
@@ -72,6 +72,6 @@ def short_names(groups: Sequence[Group], renamed: Sequence[str] = ()) -> Names:
 
 
 def _pair(part: str) -> tuple[str, str]:
-    """A keyword and its value; the name of a folder has no keyword."""
+    """An option and its value. The name of a folder has no option."""
     keyword, _, value = part.partition("=")
     return (keyword, value) if value and keyword.isidentifier() else ("", part)

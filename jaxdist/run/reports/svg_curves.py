@@ -14,17 +14,17 @@ from matplotlib.ticker import MaxNLocator
 
 WIDTH, HEIGHT = 400, 260
 LEFT, RIGHT, TOP, BOTTOM = 46, 278, 10, 222  # the edges of the plot; names are to the right
-GAP = 13  # between two names
-LETTERS = 16  # of a name beside its line
-COLORS = 8  # of the style sheet; further lines are dashed
+GAP = 13  # The pixels between two names.
+LETTERS = 16  # The most characters of a name next to its line.
+COLORS = 8  # The colors of the style sheet. Further lines are dashed.
 
 
 class Line(NamedTuple):
     """A line of a plot.
 
     Attributes:
-      number: of the group, which chooses its color.
-      name: of the group.
+      number: the number of the group, which chooses its color.
+      name: the name of the group.
       label: a shorter name, to stand beside the line.
       x: the cost at each point.
       y: the metric at each point.
@@ -40,7 +40,7 @@ class Line(NamedTuple):
 
 
 class Axis(NamedTuple):
-    """An axis: `pixel(values)` returns their places, and the ticks as (place, text)."""
+    """An axis: `pixel(values)` returns their positions, and the ticks are pairs of position and text."""
 
     pixel: Callable[[np.ndarray], np.ndarray]
     ticks: list[tuple[float, str]]
@@ -54,7 +54,7 @@ def draw(lines: Sequence[Line], *, title: str, xlabel: str, log_y: bool) -> str:
 
     Args:
       lines: may be empty.
-      title: read to the blind.
+      title: the text for screen readers.
       xlabel: below the axis.
       log_y: whether the y-axis is logarithmic.
     """
@@ -125,7 +125,7 @@ def _powers(low: float, high: float) -> list[float]:
 
 
 def short(value: float) -> str:
-    """A number in few letters.
+    """Formats a number in few characters.
 
     >>> [short(value) for value in (0.0, 0.955, 20_000, 1.5e6, -3e9, 1e-7, 1e20)]
     ['0', '0.955', '20k', '1.5M', '-3G', '1e-07', '1e+20']
@@ -180,7 +180,7 @@ def _points(x: np.ndarray, y: np.ndarray) -> str:
 
 
 def spaced(places: Sequence[float], low: float, high: float, *, gap: float = GAP) -> list[float]:
-    """Moves places apart until names fit between them, in the same order and within limits.
+    """Moves positions apart until names fit between them, in the same order and within limits.
 
     >>> spaced([50, 51, 10], 0, 60)
     [47, 60, 10]

@@ -1,4 +1,4 @@
-"""Finds the runs in some folders, and reads the new lines of their metrics."""
+"""Finds the runs in some folders, and follows their metrics as they grow."""
 
 import os
 import time
@@ -12,7 +12,7 @@ from jaxdist.run.reports.sample import Sample
 from jaxdist.storage import metric_records, paths
 from jaxdist.supervise import status
 
-STORE_SECONDS = 30.0  # between two looks at an object store, whose requests cost money
+STORE_SECONDS = 30.0  # The time between two polls of an object store, whose requests cost money.
 
 DEPTH = 3  # `runs/` may hold sweeps, and a folder of projects several `runs/`
 
@@ -20,10 +20,10 @@ Lines = list[Mapping[str, Any]]
 
 
 def followed(folders: Sequence[Path]) -> Callable[[], dict[str, tuple[Path, Lines]]]:
-    """Returns `read()` returns by name, the folder and the lines of each run, also of those that are new.
+    """Returns `read()`, which gives the folder and the records of each run by name, including new runs.
 
     Args:
-      folders: of runs, or folders that hold runs. Those in object storage are read every `STORE_SECONDS`.
+      folders: run folders, or folders that hold runs. Those in object storage are read every `STORE_SECONDS`.
 
     Raises:
       Refused: a folder holds no run.
@@ -56,12 +56,12 @@ def followed(folders: Sequence[Path]) -> Callable[[], dict[str, tuple[Path, Line
 
 
 def pause_seconds(folders: Sequence[Path]) -> float:
-    """The least time between two looks at some folders: requests to an object store cost money."""
+    """The shortest time between two polls of some folders, since requests to an object store cost money."""
     return STORE_SECONDS if any(map(paths.is_remote, folders)) else 0.0
 
 
 def follow(folder: Path) -> Callable[[], Lines]:
-    """Returns `read()` returns a sample of all lines of a run; each call reads only those that are new."""
+    """Returns `read()`, which gives a sample of all records of a run, and reads only the new ones."""
     sample, size, last = Sample(), 0, b""
     lines: Lines = []
 
@@ -83,11 +83,11 @@ def follow(folder: Path) -> Callable[[], Lines]:
 
 
 def _continues(folder: Path, size: int, last: bytes) -> bool:
-    """Whether the metrics still have a line that ended at `size`; a resumed run removes what it repeats."""
+    """Whether a line of the metrics still ends at `size`. A resumed run removes the steps that it repeats."""
     file = folder / metric_records.METRICS
     try:
         if paths.is_remote(folder):
-            # A request for what is behind the last byte fails.
+            # A request for a range past the last byte fails.
             return paths.size(file) >= size > 0 and paths.read(
                 file, start=size - len(last)
             ).startswith(last)

@@ -1,4 +1,4 @@
-"""The part of the page that says what the time of runs was good for, over all their restarts."""
+"""The section of the page that shows how runs spent their time, over all their restarts."""
 
 import html
 from collections import Counter

@@ -13,7 +13,7 @@ import jax
 import numpy as np
 
 ADDRESS = re.compile(r" at 0x[0-9a-f]+")
-MOST_BYTES = 255  # of the name of a file, on all common file systems
+MOST_BYTES = 255  # The longest file name on all common file systems.
 
 
 def folder_name(values: Mapping[str, Any]) -> str:
@@ -31,7 +31,7 @@ def folder_name(values: Mapping[str, Any]) -> str:
 
 
 def _text(value: Any) -> str:
-    """The text of a value. In place of an address it has a name, or a digest of what the value consists of.
+    """Formats a value. A name, or a digest of its contents, replaces a memory address.
 
     >>> import optax
     >>> rates = [_text(optax.sgd(rate)) for rate in (0.1, 0.1, 0.2)]
@@ -63,14 +63,15 @@ def _texts(value: Any, seen: set[int]) -> Iterator[str]:
     else:
         yield type(value).__name__
         if id(value) not in seen:
-            if not isinstance(value, tuple):  # others live as long as what holds them
+            # Other objects live as long as their container, so their ids stay unique.
+            if not isinstance(value, tuple):
                 seen.add(id(value))
             for each in inner:
                 yield from _texts(each, seen)
 
 
 def _inside(value: Any) -> tuple[Any, ...] | None:
-    """The parts of a value. None means it is a plain one."""
+    """The parts of a value; None if it is a plain one."""
     if isinstance(value, FunctionType):
         return value.__code__, value.__defaults__, value.__kwdefaults__, value.__closure__
     if isinstance(value, CellType):

@@ -24,7 +24,7 @@ class Group(NamedTuple):
     """Runs whose programs differ only in numbers.
 
     Attributes:
-      places: of the runs, among those that were given.
+      places: the indices of the runs, among those that were given.
       compiled: the trainer and the evaluations of each run; all runs share their programs.
       step: `step(constants, state, batch)`, the step of one run; not jitted.
       constants: the numbers in which the runs differ: leaves `[runs, ...]`.
@@ -66,8 +66,8 @@ def group_by_program(configs: Sequence[Config], log: Log = lambda line: None) ->
     """Groups runs by their programs, in order; a run that is unlike all others is a group by itself.
 
     Args:
-      configs: of runs without a `why_not_grouped`.
-      log: called with lines about the progress.
+      configs: the configs of runs for which `why_not_grouped` is empty.
+      log: gets messages about the progress.
     """
     trainers, by_program = [], {}
     for place, config in enumerate(counted(configs, "tracing the step of each run", log)):
@@ -101,7 +101,7 @@ def _group(
     joined, constants = hoisted_constants.joined([step for _, step in members])
 
     def step(constants: Any, state: Any, batch: Any) -> Any:
-        # A module may hold functions, which are other objects each time that it is made.
+        # A module may hold functions, which are new objects each time that it is built.
         new, metrics = joined(constants, state, batch)
         return jax.tree.structure(state).unflatten(jax.tree.leaves(new)), metrics
 
@@ -109,7 +109,7 @@ def _group(
 
 
 def _can_be_mapped(group: Group, configs: Sequence[Config]) -> bool:
-    """Whether JAX can map the step over runs: some of its functions have no rule for it."""
+    """Whether `jax.vmap` can map the step over runs. Some primitives have no batching rule."""
     experiment = configs[group.places[0]].experiment
     params = model_shapes(experiment)
     state = jax.eval_shape(group.compiled[0].init, params)
@@ -145,7 +145,7 @@ def _compiled(
     trainers: Sequence[Trainer], experiments: Sequence[Experiment]
 ) -> tuple[Compiled, ...]:
     """The trainers and evaluators of the runs, whose programs are compiled once for all runs."""
-    # The checks of `trainer.init`: once, because the runs have the same program.
+    # The checks of `trainer.init` run once, because the runs have the same program.
     program.check_state_rooms(trainers[0].spec, trainers[0].mesh, model_shapes(experiments[0]))
     programs = [trainer.programs for trainer in trainers]
     starts = hoisted_constants.compiled_once([partial(each.start, ()) for each in programs])

@@ -38,7 +38,7 @@ class Trial(NamedTuple):
 
     Attributes:
       member: its name and its setting.
-      config: with all of its steps.
+      config: its config, with the full number of steps.
     """
 
     member: Member
@@ -64,7 +64,7 @@ def budgets(steps: int, *, settings: int, every: int) -> list[int]:
     With s steps and n settings they are s/2ᵏ for k from ⌈log₂ n⌉ to 0, each rounded up to an evaluation.
 
     Args:
-      steps: of a run.
+      steps: the full length of a run.
       settings: how many are compared.
       every: the number of steps between two evaluations.
 
@@ -94,7 +94,7 @@ def run_all(
     Args:
       path: the config file.
       arguments: options that all runs have in common.
-      folder: of the sweep.
+      folder: the folder of the sweep.
       runs: the result of `sweep.members`.
       metric: by which settings are compared, with its evaluation. None means the first one with a direction.
       one_by_one: see `sweep.run_all`.
@@ -136,7 +136,7 @@ def table(ends: Mapping[str, End], folder: Path, runs: Sequence[Member]) -> str:
 
     Args:
       ends: the result of `run_all`.
-      folder: of the sweep.
+      folder: the folder of the sweep.
       runs: the result of `sweep.members`.
     """
     more = {
@@ -179,7 +179,7 @@ def _comparisons(settings: Mapping[str, Sequence[Trial]], metric: str | None) ->
 
 
 def _train(trials: Sequence[Trial], step: int, *, folder: Path, one_by_one: bool, log: Log) -> bool:
-    """Trains runs until a step; those that are further already are left out."""
+    """Trains runs up to a step, and skips those that have passed it already."""
     left = [trial for trial in trials if _saved(trial) < step]
     configs = []
     for trial in left:
@@ -245,7 +245,7 @@ def _ends(
     left: Sequence[str],
     metric: str,
 ) -> dict[str, End]:
-    """The ends of the settings that are not left."""
+    """Where the settings that are eliminated have ended."""
     limit = "at least" if _direction(settings, metric) == "higher" else "at most"
     ends = {}
     for name, value in ranked.items():

@@ -23,8 +23,8 @@ class Traced(NamedTuple):
     Attributes:
       text: equal for two functions if their programs differ at most in constants.
       program: the equations.
-      constants: by place.
-      structure: of the result.
+      constants: the constants, by their index.
+      structure: the tree structure of the result.
     """
 
     text: str
@@ -53,7 +53,7 @@ def trace(function: Callable[..., PyTree], *args: PyTree) -> Traced:
 
 
 def joined(traced: Sequence[Traced]) -> tuple[Callable[..., PyTree], list[jax.Array]]:
-    """One function for several traced ones of the same `text`.
+    """Merges traced functions of the same `text` into one that takes their constants as an argument.
 
     Returns:
       `function(constants, *args)`, and the constants in which they differ: leaves `[functions, ...]`. Row `i`
@@ -71,7 +71,7 @@ def joined(traced: Sequence[Traced]) -> tuple[Callable[..., PyTree], list[jax.Ar
         results = evaluate(first.program, values, map(jnp.asarray, jax.tree.leaves(args)))
         return jax.tree.unflatten(first.structure, results)
 
-    with jax.ensure_compile_time_eval():  # the caller may be traced itself
+    with jax.ensure_compile_time_eval():  # The caller may itself be traced.
         return function, [jnp.stack([*map(jnp.asarray, columns[i])]) for i in differ]
 
 
@@ -101,7 +101,7 @@ def _jitted(traced: Sequence[Traced]) -> list[tuple[Any, list[jax.Array]]]:
         places = [i for i, each in enumerate(traced) if each.text == text]
         function, constants = joined([traced[i] for i in places])
         jitted = jax.jit(function)
-        with jax.ensure_compile_time_eval():  # the rows are kept when the caller's trace is over
+        with jax.ensure_compile_time_eval():  # The rows outlive the caller's trace.
             for row, place in enumerate(places):
                 made[place] = jitted, [x[row] for x in constants]
     return [made[place] for place in range(len(traced))]

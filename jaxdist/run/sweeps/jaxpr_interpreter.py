@@ -18,7 +18,7 @@ from jaxdist.algorithms.optax_tools.jaxprs import scan_of
 
 
 class Constant(NamedTuple):
-    """The place of a constant in the list of all constants."""
+    """The index of a constant in the list of all constants."""
 
     place: int
 
@@ -32,7 +32,7 @@ class Equation(NamedTuple):
 
     Attributes:
       source: the equation of JAX.
-      operands: of the equation.
+      operands: its variables and constants.
       inner: the programs in its parameters, if they are evaluated here.
     """
 
@@ -90,7 +90,7 @@ def separated(
 
 
 def _as_array(value: Any, dtype: Any) -> Any:
-    # In NumPy, because the type of an array of JAX may name the worker axis.
+    # NumPy is used because the type of a JAX array may name the worker axis.
     return np.asarray(value, dtype)
 
 
@@ -121,7 +121,7 @@ def _options(equation: Any) -> list[str]:
 
 
 def _described(value: Any) -> str:
-    """A text that is equal for equal parameters; functions have their address in it."""
+    """A string that is equal for equal parameters. Functions appear with their address."""
     if isinstance(value, np.ndarray | jax.Array):
         return f"{value.dtype}{value.shape}{as_numpy(value).tobytes().hex()}"
     if isinstance(value, ClosedJaxpr) and value.consts:
@@ -188,7 +188,8 @@ PROGRAMS = {
     "eval_jaxpr": ("call_jaxpr",),  # the same in JAX 0.12
     "custom_jvp_call": ("call_jaxpr",),
     "custom_vjp_call": ("call_jaxpr",),
-    # One that is left after the workers were mapped has only operands that all workers share.
+    # A `custom_vmap` call that is left after the workers were mapped has only operands that all workers
+    # share.
     "custom_vmap_call": ("call",),
     "shard_map": ("jaxpr",),
     remat_p.name: ("jaxpr",),
@@ -200,7 +201,7 @@ OPTIONS = {
     scan_p.name: ("num_consts", "num_carry", "ft_in", "length", "reverse", "unroll"),
     while_p.name: ("cond_nconsts", "body_nconsts"),
 }
-# Equations that only say where a value lies.
+# Equations that only constrain the sharding of a value.
 OF_ONE_DEVICE = {"pvary", "reshard", "sharding_constraint"}
 SHARDINGS = {"sharding", "out_sharding"}
 
@@ -208,5 +209,5 @@ SHARDINGS = {"sharding", "out_sharding"}
 def as_numpy(x: Any) -> np.ndarray:
     """A constant in NumPy; the data of a random key."""
     key = isinstance(x, jax.Array) and jnp.issubdtype(x.dtype, jax.dtypes.prng_key)
-    with jax.ensure_compile_time_eval():  # the caller may be traced itself
+    with jax.ensure_compile_time_eval():  # The caller may itself be traced.
         return np.asarray(jax.random.key_data(x) if key else x)

@@ -1,4 +1,4 @@
-"""Tells the user how far the preparation of many runs is: a line at once, then one every few seconds."""
+"""Logs the progress of preparing many runs: at once, and then every few seconds."""
 
 import time
 from collections.abc import Iterator, Sequence
@@ -11,7 +11,7 @@ Item = TypeVar("Item")
 
 
 def counted(items: Sequence[Item], doing: str, log: Log) -> Iterator[Item]:
-    """Yields the items in order, and says how many are done.
+    """Yields the items in order, and logs how many are done.
 
     >>> [*counted([1, 2], "reading the config of each run", print)]
     reading the config of each run: 0 of 2

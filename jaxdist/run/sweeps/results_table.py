@@ -30,7 +30,7 @@ def table(
 
     Args:
       runs: the result of `members`.
-      folder: of the sweep.
+      folder: the folder of the sweep.
       until: see `table_of`.
       more: see `table_of`.
     """
@@ -56,7 +56,7 @@ def table(
 
 
 def _alike(a: Mapping[str, Any], b: Mapping[str, Any]) -> bool:
-    """Whether two seeds of a setting have the same code; with equal versions the sweep has compared it."""
+    """Whether two seeds of a setting have the same code. With equal versions the sweep has checked that."""
     versions = [code_versions.fingerprint_of(record).get("versions") for record in (a, b)]
     is_compared = versions[0] == versions[1]
     return code_versions.same_code({**a, "config": ""}, {**b, "config": ""}) and (
@@ -76,7 +76,7 @@ def table_of(
       groups: the runs that differ only in their seed, by name.
       until: sort by the steps until this value. Groups of which more runs reach it come first; they have a
         mean if all runs reach it.
-      more: further columns at the end, by head; each has a text for each group.
+      more: further columns at the end, by header, each with a text for each group.
 
     Example:
       >>> record = {"better": {"test": "higher"}}

@@ -17,7 +17,7 @@ AXES = State._make((None, 0, 0))
 
 
 def mesh_of(runs: int) -> Mesh:
-    """As many devices as divide the number of runs."""
+    """A mesh of the largest number of devices that divides the number of runs."""
     devices = jax.devices()
     count = max(n for n in range(1, len(devices) + 1) if runs % n == 0)
     return Mesh(np.array(devices[:count]), ("run",))

@@ -42,7 +42,7 @@ class Sweep(NamedTuple):
         return self.table
 
     def _repr_png_(self) -> bytes | None:
-        """The picture that notebooks show."""
+        """The plot that notebooks show."""
         from jaxdist.run.reports import figures, seeds  # imports matplotlib
 
         folders = {name: self.folder / name for name in self.runs}
@@ -114,7 +114,7 @@ def sweep(
 
 
 def _config(experiment: Callable[..., Experiment], keywords: Mapping[str, Any]) -> Config:
-    """The experiment with these keywords, which become part of its record."""
+    """Builds the experiment with these options, which become part of its record."""
     made = experiment(**keywords)
     if not isinstance(made, Experiment):
         raise Refused(

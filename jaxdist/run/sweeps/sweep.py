@@ -1,4 +1,4 @@
-"""Trains a config with several values of its keywords, each in its own folder, and compares the results.
+"""Trains a config with several values of its options, each in its own folder, and compares the results.
 
 Runs whose programs differ only in numbers are trained together (`jaxdist/run/sweeps/train_together.py`).
 """
@@ -39,7 +39,7 @@ class Member(NamedTuple):
     """A run of a sweep.
 
     Attributes:
-      name: of its folder: `learning_rate=0.1,seed=0`.
+      name: the name of its folder, such as `learning_rate=0.1,seed=0`.
       group: the name without the seed.
       arguments: its command line.
     """
@@ -111,7 +111,7 @@ def combinations(
 
 
 def _option(name: str, value: Any) -> tuple[str, ...]:
-    """The words of an option; one that is only on or off has no value."""
+    """The command-line words of an option. A boolean flag has no value."""
     switch = {"true": (f"--{name}",), "false": (f"--no-{name}",)}
     return switch.get(str(value).lower(), (f"--{name}", str(value)))
 
@@ -131,7 +131,7 @@ def run_all(
     Args:
       path: the config file.
       arguments: options that all runs have in common.
-      folder: of the sweep.
+      folder: the folder of the sweep.
       runs: the result of `members`.
       until: each run ends when it has reached this value. None means after all steps.
       one_by_one: whether to train one run after another, which needs the memory of a single run.
@@ -172,7 +172,7 @@ def train_all(
             "jaxdist train for each run, with a folder of its own"
         )
     complete = _complete(configs, [folder / run.name for run in runs], log)
-    # They would be compiled again only to find that nothing is left to do.
+    # Complete runs would be compiled again, only to find that nothing is left to do.
     configs = [config for config, done in zip(configs, complete, strict=True) if not done]
     runs = [run for run, done in zip(runs, complete, strict=True) if not done]
     reasons = [
@@ -203,7 +203,7 @@ def train_all(
 
 
 def _complete(configs: Sequence[Config], folders: Sequence[Path], log: Log) -> list[bool]:
-    """Whether each run has saved its last step; says which are extended."""
+    """Whether each run has saved its last step. Logs the runs that are extended."""
     complete: list[bool] = []
     extended: Counter[str] = Counter()
     for config, folder in zip(configs, folders, strict=True):
@@ -220,7 +220,7 @@ def _complete(configs: Sequence[Config], folders: Sequence[Path], log: Log) -> l
 
 
 def check_folders(configs: Sequence[Config], folders: Sequence[Path], log: Log) -> None:
-    """Rejects a sweep if one of its runs has computed something else than its config does now.
+    """Rejects a sweep if one of its runs has computed something other than its config does now.
 
     The records of the other runs take the present code, so that all runs of the sweep have the same.
     """
@@ -236,12 +236,12 @@ def check_folders(configs: Sequence[Config], folders: Sequence[Path], log: Log) 
         given = config, folder, record, now
         verdict = changed_runs.compared(*given, has_begun=bool(saved), is_swept=True)
         if extend_run.earlier(record, config.keywords) or not saved:
-            continue  # its start renews the record
+            continue  # The run renews its record when it starts.
         lines = [f"{verdict.changed} has changed"] if verdict.changed else []
         edits = provenance.edits(record, {"source": config.source, "modules": config.modules})
         if verdict.fingerprint is None:
             lines = edits
-        else:  # a fingerprint does not have all of the data
+        else:  # A fingerprint does not cover all of the data.
             files.update(edit for edit in edits if edit.startswith("file "))
         for line in lines:
             changed.setdefault(line, []).append(folder.name)
@@ -265,10 +265,10 @@ def check_folders(configs: Sequence[Config], folders: Sequence[Path], log: Log) 
 
 @contextlib.contextmanager
 def sweep_lock(folder: Path) -> Iterator[None]:
-    """Holds the lock by which `jaxdist watch` knows that a sweep continues.
+    """Holds the lock by which `jaxdist watch` knows that a sweep is running.
 
     Args:
-      folder: of the sweep. Another sweep in the same folder continues without a lock.
+      folder: the folder of the sweep. A second sweep in the same folder runs without a lock.
     """
     paths.check_for_checkpoints(folder)
     with contextlib.ExitStack() as held:

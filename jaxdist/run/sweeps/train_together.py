@@ -36,9 +36,9 @@ def train_together(
     """Trains all runs of a group, or resumes each from its newest checkpoint.
 
     Args:
-      group: of `groups.group_by_program`.
-      configs: of the runs of the group.
-      folders: of the runs, created if missing.
+      group: a result of `groups.group_by_program`.
+      configs: the config of each run in the group.
+      folders: the folder of each run, created if missing.
       log: shows a message to the user.
 
     Returns:

@@ -1,4 +1,4 @@
-"""The interface of writers, and helpers that resume a writer without losing or repeating lines."""
+"""The interface of writers, and helpers that resume a writer without losing or repeating records."""
 
 import contextlib
 import importlib.util
@@ -18,7 +18,7 @@ from jaxdist.storage.metric_records import stream_metrics
 Line = Mapping[str, float]
 MEMORY = "writers"  # a folder in the run's folder, for the state of writers between starts
 BATCH_LINES = 1000
-BATCH_SECONDS = 5.0  # how long lines are collected before they are sent in one message
+BATCH_SECONDS = 5.0  # Records are collected for this long, and then sent in one message.
 
 
 class Run(NamedTuple):
@@ -81,7 +81,7 @@ def backlog(run: Run, after: int) -> list[tuple[int, Line]]:
 
 
 def _missed(run: Run, after: int) -> Iterator[tuple[int, Line]]:
-    """`backlog`, line by line."""
+    """Yields the records of `backlog` one at a time."""
     for line in stream_metrics(run.folder) if after < run.begin else ():
         if after < line["step"] <= run.begin:
             yield line["step"], {name: value for name, value in line.items() if name != "step"}
@@ -95,15 +95,15 @@ def in_batches(
     after: int,
     seconds: float = BATCH_SECONDS,
 ) -> Iterator[Writer]:
-    """A writer that sends lines in batches, each line once, starting with the missed ones.
+    """A writer that sends records in batches, each record once, starting with the missed ones.
 
-    When a run repeats steps, their lines are not sent again, since they have the same numbers.
+    When a run repeats steps, their records are not sent again, since they have the same numbers.
 
     Args:
       run: the argument of the writer.
-      send: `send([(step, line), ...])` is called with steps in order, at most 1,000 of them.
+      send: `send([(step, record), ...])` is called with steps in order, at most 1,000 of them.
       after: the newest step that was already sent.
-      seconds: the interval between two batches. Lines are also sent at each `sync` and at the end; with
+      seconds: the interval between two batches. Records are also sent at each `sync` and at the end, and with
         `math.inf` only then.
     """
     missed, pending = _missed(run, after), []

@@ -68,7 +68,7 @@ def _written(
     else:
         _check_active(client.get_run(ours).info, f"run {ours}", f"runs restore --run-id {ours}")
         client.update_run(ours, status="RUNNING")
-    # `send` sorts the loss to the end of each line, so a step with a loss was sent completely.
+    # `send` sorts the loss to the end of each record, so a step with a loss was sent completely.
     newest = max((metric.step for metric in client.get_metric_history(ours, "loss")), default=0)
 
     def send(lines: list[tuple[int, Line]]) -> None:

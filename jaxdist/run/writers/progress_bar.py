@@ -47,8 +47,8 @@ def words(newest: dict[str, float]) -> str:
 class ProgressLines:
     """Shows progress as lines, for log files.
 
-    The steps a second are those of the last seconds. They do not include the time to compile the first step
-    and each evaluation, nor the first checkpoint.
+    The steps per second are averaged over the last seconds. They exclude the compilation of the first step
+    and of each evaluation, and the first checkpoint.
 
     Args:
       run: the run to show.
@@ -77,7 +77,8 @@ class ProgressLines:
     ) -> None:
         self._steps, self._say, self._clock, self._update_bar = run.steps, log, clock, update_bar
         self._newest: dict[str, float] = {}
-        self._of_loss: set[str] = set()  # names with a slash that the loss returns in every line
+        # Names with a slash that come from the loss and not from an evaluation.
+        self._of_loss: set[str] = set()
         self._compiled: set[str] = set()  # the metrics of evaluations so far
         self._is_new = True
         self._spoke = self._reached = clock()
@@ -85,7 +86,7 @@ class ProgressLines:
         self._first, self._rated, self._per_second = 0, 0, 0.0
 
     def reach(self, step: int) -> None:
-        """Is called when a step has started."""
+        """Notes that a step has been dispatched."""
         if self._update_bar:
             self._update_bar(completed=step)
         instant = self._clock()
@@ -101,7 +102,7 @@ class ProgressLines:
             self._is_new, self._spoke = False, instant
 
     def write(self, step: int, line: Line) -> None:
-        """Is called with the line of each step, some steps late."""
+        """Takes the record of each step, which arrives some steps late."""
         names, evaluated = metric_names([line]), is_evaluated(line)
         if not evaluated:
             self._of_loss.update(names)
@@ -118,7 +119,7 @@ class ProgressLines:
             self._spoke = self._clock()
 
     def restart_rate(self) -> None:
-        """Leaves the time until the next step out of the steps a second: something takes long only once."""
+        """Excludes the time until the next step from the speed, because something is slow only once."""
         self._rates = None
 
     def _tell(self, step: int, more: str = "") -> None:
@@ -128,7 +129,7 @@ class ProgressLines:
 
 
 def of_workers(line: Line) -> str:
-    """The bytes that a worker has sent, and how far the workers are apart, as far as a line has them.
+    """Formats the bytes sent and the consensus distance, if a record has them.
 
     >>> of_workers({"loss": 0.5, "bytes_sent": 8e6, "consensus_distance": 0.5}), of_workers({"loss": 0.5})
     ('8.0 MB sent, consensus distance 0.5000', '')

@@ -14,8 +14,8 @@ from jaxdist.storage import paths
 from jaxdist.storage.metric_records import is_evaluated
 
 FLUSH_SECONDS = 10.0
-# TensorBoard shows a sample of 1,000 points of each curve unless told otherwise, and an event takes as long
-# as all else that is recorded of a step.
+# TensorBoard shows a sample of 1,000 points of each curve by default, and writing an event takes as long as
+# everything else that is recorded of a step.
 EVENTS = 4000
 
 
@@ -50,7 +50,8 @@ def _written(run: Run) -> Iterator[Writer]:
         yield Writer(lambda step, line: None)
         return
     with contextlib.ExitStack() as opened:
-        # The first line opens the file: a start need not wait half a second for the import of tensorboardX.
+        # The first record opens the file, so that a start does not wait half a second for the import of
+        # tensorboardX.
         writer = functools.cache(lambda: opened.enter_context(_events(run)))
         yield Writer(lambda step, line: writer().write(step, line), lambda: writer().sync())
 

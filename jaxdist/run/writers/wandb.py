@@ -78,8 +78,8 @@ def _written(run: Run, init: dict[str, Any]) -> Iterator[Writer]:
     offline = opened.offline
     if offline:
         _set_aside(run.folder, before.get("open"))
-    # The newest step that was received: online the service knows it; offline it was stored when the previous
-    # start ended normally, because a killed process loses lines that wandb has not written yet.
+    # The newest step that was received. Online the service knows it. Offline it was stored when the previous
+    # start ended normally, because a killed process loses the records that wandb has not written yet.
     after = before.get("step", 0) if offline else opened.step - 1
     facts = {"id": opened.id, "step": max(after, 0)}
     remember(run.folder, NAME, {**facts, "open": Path(opened.dir).parent.name})
@@ -115,6 +115,6 @@ def outdated(installed: str) -> str:
 
 
 def _set_aside(folder: Path, name: str | None) -> None:
-    """Renames the offline folder of a killed start, whose lines are written again."""
+    """Renames the offline folder of a killed start, whose records are written again."""
     if name and (left := folder / "wandb" / name).is_dir():
         left.rename(left.with_name(f"killed-{name}"))

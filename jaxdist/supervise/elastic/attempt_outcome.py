@@ -16,12 +16,12 @@ Living = Mapping[str, Launcher]
 
 
 class Remote(NamedTuple):
-    """A process of any launcher, as that has reported it.
+    """A process of any launcher, as that launcher has reported it.
 
     Attributes:
       folder: the run folder.
-      token: the launcher.
-      place: its place among those of the launcher.
+      token: identifies the launcher.
+      place: its index among the processes of the launcher.
     """
 
     folder: Path
@@ -29,9 +29,9 @@ class Remote(NamedTuple):
     place: int
 
     def poll(self) -> int | None:
-        """The exit code. None means runs."""
+        """The exit code, or None while the process runs."""
         launcher = launchers.read(self.folder, self.token)
-        if launcher is None:  # it has left, and killed its processes
+        if launcher is None:  # The launcher has left, and has killed its processes.
             return protocol.GO_ON
         return launcher.codes[self.place] if self.place < len(launcher.codes) else None
 
@@ -39,7 +39,7 @@ class Remote(NamedTuple):
 def codes(attempt: Attempt, living: Living) -> list[int | None]:
     """The exit codes of all processes of an attempt, by process.
 
-    None means runs, or has not been started yet.
+    A process that runs, or has not been started yet, has None.
     """
     reported: list[int | None] = []
     for token, (_, count) in attempt.ranks.items():
@@ -60,11 +60,10 @@ def is_over(attempt: Attempt, living: Living) -> bool:
 
 
 def lost(attempt: Attempt, living: Living, known: Living) -> End | None:
-    """The end of an attempt of which a launcher is gone. None means all live.
+    """The end of an attempt that has lost a launcher; None if all are alive.
 
     Args:
-      attempt: the attempt.
-      living: the launchers that live.
+      living: the launchers that are alive.
       known: all launchers that were ever seen.
     """
     gone = [token for token in attempt.ranks if token not in living]
@@ -79,12 +78,11 @@ def lost(attempt: Attempt, living: Living, known: Living) -> End | None:
 def end(
     folder: Path, attempt: Attempt, living: Living, *, local: Mapping[str, Sequence[Process]]
 ) -> End:
-    """How an attempt has ended whose launchers all live.
+    """How an attempt has ended while all its launchers are alive.
 
     Args:
       folder: the run folder.
-      attempt: the attempt.
-      living: the launchers that live.
+      living: the launchers that are alive.
       local: by launcher, processes that can be asked directly.
     """
     frozen = [living[token].frozen for token in attempt.ranks if living[token].frozen]

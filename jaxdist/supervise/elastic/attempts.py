@@ -13,8 +13,9 @@ from jaxdist.storage import atomic, file_lock, manifest
 class Attempt(NamedTuple):
     """What the launchers of a job have to do now.
 
-    An attempt begins without ranks: each launcher ends its processes of the one before, and says so. Then the
-    leader publishes it again with ranks, and they start their processes.
+    An attempt is first published without ranks. Each launcher then ends its processes of the previous
+    attempt, and reports that. The leader publishes it again with ranks, and the launchers start their
+    processes.
 
     Attributes:
       job: identifies the job.
@@ -22,7 +23,7 @@ class Attempt(NamedTuple):
       ranks: by launcher, its first process and its number of processes.
       address: HOST:PORT of process 0.
       step: the newest checkpoint at the start; -1: none.
-      stop: why all processes are to save and stop; empty: they train.
+      stop: why all processes are to save and stop; empty while they train.
       code: the exit code of the job, once it is over.
       cause: how the job has ended.
     """
@@ -48,7 +49,7 @@ class Attempt(NamedTuple):
 
 
 def meeting_place(folder: Path) -> Path:
-    """The folder in which the launchers of a run meet."""
+    """The folder through which the launchers of a run find each other."""
     return heartbeats.status_folder(folder) / protocol.LAUNCHERS
 
 

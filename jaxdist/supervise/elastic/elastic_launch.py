@@ -1,8 +1,8 @@
-"""Elastic jobs: several launchers share the processes of a run, and it continues with those that are left.
+"""Elastic jobs: several launchers share the processes of a run, which continues when some are lost.
 
-The launchers, on one host or several, meet in the run folder (`attempts.py`, `launchers.py`). The one that
-holds the supervisor's lock leads (`leader.py`); if it ends, another one takes the lock and continues from
-what was published last. All of them run processes (`member.py`).
+The launchers, on one host or several, rendezvous in the run folder (`attempts.py`, `launchers.py`). The one
+that holds the supervisor's lock is the leader (`leader.py`). If it ends, another one takes the lock and
+continues from what was published last. All of them run processes (`member.py`).
 """
 
 import contextlib
@@ -44,7 +44,7 @@ def run(
       size: the numbers of processes.
       max_restarts: number of failures in a row, without a new checkpoint, after which the job restarts.
       address: the name or address by which other hosts reach this one; empty: its host name.
-      config: the one in the command.
+      config: the config file that the command names.
 
     Returns:
       The exit code: 0 if the run is done, or stopped and saved, or continues without this launcher; else that
@@ -86,10 +86,10 @@ def _take_part(mine: member.Member, size: Size, max_restarts: int) -> int:
     while True:
         if time.monotonic() - looked > LOOK_SECONDS:
             looked = time.monotonic()
-            # Also so that it knows, when it leads, who lives on other hosts.
+            # Polling also tells this launcher which others are alive, in case it becomes the leader.
             living = look(launchers.ANSWER_SECONDS)
             led = not _is_free(_lock(mine.folder))
-            # It has no part in the job yet, whose leader may just have gone.
+            # This launcher has no part in the job yet, and the leader may just have gone.
             if not mine.record.attempt[0]:
                 given = mine.record.options, mine.record.identity
                 _check_leader(mine.folder, *given)
@@ -103,7 +103,7 @@ def _take_part(mine: member.Member, size: Size, max_restarts: int) -> int:
         if led:
             attempt = attempts.read(mine.folder) or attempt
             if attempt and attempt.code is not None and attempt.job != mine.record.attempt[0]:
-                attempt = None  # the end of an earlier job
+                attempt = None  # This is the end of an earlier job.
         mine.follow(attempt)
         if attempt and attempt.code is not None:
             launch.log(f"jaxdist launch: the job is over: {attempt.cause}")
@@ -123,7 +123,7 @@ def _lead(
 ) -> int | None:
     """Leads the job until it is over or this launcher leaves; returns the exit code.
 
-    None means another leads.
+    The result is None if another launcher leads.
     """
     folder = mine.folder
     with contextlib.ExitStack() as stack:
@@ -156,7 +156,7 @@ def _lead(
 
 
 def _check_leader(folder: Path, options: str, trains: str) -> None:
-    """Rejects a folder whose supervisor is none of these launchers, or one with other options."""
+    """Rejects a folder whose supervisor is not one of these launchers, or has other options."""
     lock = _lock(folder)
     if _is_free(lock):
         return

@@ -1,4 +1,4 @@
-"""The processes that the launchers of an elastic job offer, without those that failed again and again."""
+"""The processes that the launchers of an elastic job offer, without those that keep failing."""
 
 import contextlib
 import itertools
@@ -16,7 +16,7 @@ from jaxdist.supervise.elastic import world_sizes
 from jaxdist.supervise.elastic.attempts import Attempt
 from jaxdist.supervise.elastic.launchers import Launcher
 
-# Processes that failed again and again are tried again after this time, then after twice of it, and so on.
+# Processes that keep failing are tried again after this time, which doubles with each failure.
 AGAIN_SECONDS = 600.0
 
 
@@ -24,8 +24,8 @@ class Pause(NamedTuple):
     """Processes of a launcher that are not used for a while.
 
     Attributes:
-      processes: their number.
-      seconds: for how long.
+      processes: how many to leave out.
+      seconds: the length of the pause.
       until: the end of this time, by the monotonic clock.
       is_inherited: whether an earlier leader or job has left them out; they are used if the job needs them.
     """
@@ -41,9 +41,9 @@ class Offers:
     """Chooses the number of processes of a job from what its launchers offer.
 
     Attributes:
-      least: below this number the job waits for more.
-      most: the job uses no more.
-      layout: of the run's workers. None means not yet known.
+      least: the job waits for more processes while it has fewer than these.
+      most: the largest number of processes that the job uses.
+      layout: the layout of the run's workers; None while it is unknown.
       paused: by launcher, the processes that are not used for a while.
     """
 
@@ -72,7 +72,7 @@ class Offers:
             file.write(json.dumps(line) + "\n")
 
     def inherit(self, folder: Path, launchers: Iterable[Launcher]) -> Iterator[str]:
-        """Takes over the pauses of launchers, and of later ones on their hosts; yields a line for each."""
+        """Inherits the pauses of earlier launchers on the same hosts, and yields a message for each."""
         file, kinds = (
             _bad_hosts(folder),
             {"address": str, "token": str, "processes": int, "time": float, "seconds": float},
@@ -101,11 +101,11 @@ class Offers:
         return world_sizes.largest(offered, least=self.least, most=self.most, layout=self.layout)
 
     def pause(self, launcher: Launcher, processes: int, others: Iterable[Launcher]) -> bool:
-        """Does without some processes of a launcher for a while; returns False if the job needs them.
+        """Leaves out some processes of a launcher for a while. Returns False if the job needs them.
 
         Args:
-          launcher: the launcher.
-          processes: their number.
+          launcher: the launcher whose processes have failed.
+          processes: how many to leave out.
           others: the other launchers.
         """
         left = {**self.of(others), launcher.token: max(self._usable(launcher) - processes, 0)}

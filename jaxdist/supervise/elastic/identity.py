@@ -1,4 +1,4 @@
-"""What all launchers of an elastic job must have in common, so that a stranger can be turned away."""
+"""What all launchers of an elastic job must have in common, so that a launcher of another job is rejected."""
 
 import contextlib
 import hashlib
@@ -10,7 +10,7 @@ from jaxdist.lifecycle import heartbeats
 from jaxdist.storage import home
 
 PACKAGES = ("jaxdist", "jax", "jaxlib", "flax", "optax", "orbax-checkpoint", "numpy")
-# These name the same thing in other words on another host, or concern only a start.
+# These options may name the same thing differently on another host, or matter only at the start.
 OF_HOST = ("--workdir", "--resume", "--init-from", "--init-config")
 UNSET = "not given"
 
@@ -36,14 +36,14 @@ def of(command: Sequence[str], config: str) -> str:
         elif name and word != config:
             options[name] = f"{options[name]} {word}".lstrip()
     facts = {name: value or "given" for name, value in options.items() if name not in OF_HOST}
-    with contextlib.suppress(OSError):  # the processes say what is wrong with it
+    with contextlib.suppress(OSError):  # The processes will report what is wrong with the config.
         text = home.expanded(config).read_bytes().replace(b"\r\n", b"\n")
         facts["the checksum of the config"] = hashlib.sha256(text).hexdigest()[:8]
     return json.dumps({**facts, **versions()})
 
 
 def differences(mine: str, theirs: str) -> str:
-    """What differs between two results of `of`; empty: nothing, or an earlier release does not tell.
+    """What differs between two identities; empty if nothing does, or an earlier release wrote none.
 
     >>> differences(of(["train", "c.py", "--seed=1"], "c.py"), of(["train", "c.py"], "c.py"))
     '--seed is not given there and 1 here'

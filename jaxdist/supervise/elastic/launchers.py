@@ -1,4 +1,4 @@
-"""The launchers of an elastic job: each writes what it offers, and the others see from it that it lives."""
+"""The launchers of an elastic job. Each writes what it offers to a file, which is also its heartbeat."""
 
 import contextlib
 import errno
@@ -19,13 +19,13 @@ from jaxdist.supervise.elastic import attempts
 ANSWER_SECONDS, SILENT_SECONDS = 2.0, 15.0
 # On the same host the kernel knows whether it runs. If it does, it may only be short of CPU time.
 STARVED_SECONDS = 30.0
-LOOK_SECONDS = 0.5  # the longest time between two looks that counts
+LOOK_SECONDS = 0.5  # A longer time between two polls counts as only this much.
 # Files of launchers that were killed are removed after this time.
 FORGET_SECONDS = 3600.0
 
 
 class Launcher(NamedTuple):
-    """What a launcher says of itself, a few times a second.
+    """The record that a launcher writes a few times a second.
 
     Attributes:
       token: identifies the launcher.
@@ -41,7 +41,7 @@ class Launcher(NamedTuple):
       attempt: the job and the number of the attempt that it takes part in.
       codes: the exit codes of its processes, None for those that run.
       frozen: how the attempt has ended, if one of its processes is frozen; the fields of `diagnosis.End`.
-      beat: a number that grows while it lives.
+      beat: a counter that grows while the launcher is alive.
       identity: what it would train, see `identity.of`.
     """
 
@@ -85,7 +85,7 @@ def machine() -> str:
 
 
 def write(folder: Path, launcher: Launcher) -> None:
-    """Writes what a launcher says. On a full disk it only shows that it lives.
+    """Writes the record of a launcher. On a full disk it only shows that the launcher is alive.
 
     Raises:
       NoRoom: the disk is full, and a process has ended: the job would wait forever to hear of it.
@@ -129,11 +129,11 @@ def read(folder: Path, token: str) -> Launcher | None:
 
 
 def watcher(folder: Path) -> Callable[[float], dict[str, Launcher]]:
-    """Returns `look(seconds)`: the launchers that live, by token, in the order in which they were started.
+    """Returns `poll(seconds)`, which gives the live launchers by token, in the order of their start.
 
-    A launcher of another host lives if its file has changed in the last `seconds`. It counts as soon as that
-    has happened once: the file may be that of a launcher which is long gone. Clocks of different hosts are
-    never compared. Time in which nobody looked does not count, as while a file server does not answer.
+    A launcher on another host is alive if its file has changed in the last `seconds`. It counts only after
+    one such change, because the file may be that of a launcher which is long gone. Clocks of different hosts
+    are never compared. Time without polls does not count, as while a file server does not answer.
     """
     mine = machine()
     seen: dict[str, tuple[object, float, bool]] = {}

@@ -1,4 +1,4 @@
-"""Leads an elastic job: starts each attempt with the launchers that live, and decides what comes next."""
+"""Leads an elastic job: starts each attempt with the live launchers, and decides what comes next."""
 
 import contextlib
 import time
@@ -18,14 +18,14 @@ from jaxdist.supervise.elastic.launchers import Launcher
 from jaxdist.supervise.elastic.member import Member
 from jaxdist.supervise.failures import Failures, pause_seconds
 
-# The end of one process makes others fail at once. Wait so long for the report of the first.
+# The end of one process makes others fail at once, so the leader waits this long for the first report.
 SETTLE_SECONDS = 0.2
-# The first attempt waits so long for launchers that still import JAX.
+# The first attempt waits this long for launchers that still import JAX.
 IMPORT_SECONDS = 60.0
 # The lock of a run whose host is gone stays for a while: an NFS server frees it after some 90 s.
 UNLOCK_SECONDS = 180.0
 LOOK_SECONDS = 0.5
-# A process that fails so many times in a row, without a new checkpoint, is left out for a while.
+# A process that fails this many times in a row, without a new checkpoint, is left out for a while.
 OFTEN = 3
 
 
@@ -38,8 +38,8 @@ class Leader:
       offers: chooses the number of processes.
       check: raises an error if another launcher leads.
       event: logs an event.
-      failures: those in a row without a new checkpoint.
-      look: finds the launchers that live.
+      failures: the failures in a row without a new checkpoint.
+      look: finds the live launchers.
       known: all launchers that it has seen, by token.
       suspect: the launcher whose process caused the last failure.
       excused: the error for which the processes of a whole launcher are left out.
@@ -69,7 +69,7 @@ class Leader:
     def lead(self, attempt: Attempt) -> Attempt:
         """Leads until the job is over, or continues without this launcher; returns the last attempt."""
         self.processes = attempt.processes
-        for token in attempt.ranks:  # of an earlier leader, which may be gone
+        for token in attempt.ranks:  # These are the ranks of an earlier leader, which may be gone.
             if launcher := launchers.read(self.folder, token):
                 self.known[token] = launcher
         while attempt.code is None and not self._leaves(attempt):
@@ -133,7 +133,7 @@ class Leader:
     def _start(
         self, attempt: Attempt, size: int, offers: dict[str, int], living: dict[str, Launcher]
     ) -> Attempt:
-        # The leader first, so that the coordinator mostly stays where it is.
+        # The leader comes first, so that the coordinator mostly stays where it is.
         mine = self.member.record.token
         ranks = world_sizes.shared(size, dict(sorted(offers.items(), key=lambda x: x[0] != mine)))
         first = living[next(iter(ranks))]
@@ -187,11 +187,12 @@ class Leader:
         return end
 
     def _reason_to_stop(self, attempt: Attempt, living: dict[str, Launcher]) -> str:
-        """Why another set of launchers is better for the job now; empty: it is not."""
+        """Why another set of launchers is better for the job now; empty if none is."""
         if leaving := [living[token].host for token in attempt.ranks if living[token].leaving]:
             return f"{', '.join(leaving)} {'leaves' if len(leaving) == 1 else 'leave'}"
         self._read_layout(attempt)
-        # Of a lost launcher the last offer may still count as young, but it does not follow.
+        # The last offer of a lost launcher may still look recent, but that launcher does not follow the
+        # attempt.
         following = [x for x in living.values() if x.attempt == attempt.key]
         for line in self.offers.inherit(self.folder, following):
             launch.log(f"jaxdist launch: {line}")
@@ -213,7 +214,7 @@ class Leader:
             self.event("stopped" if end.stopped else "done", cause=end.cause, **ended)
             launch.log(end.shown)
             return self._publish(attempt._replace(code=_final(end), cause=end.cause))
-        # All launchers end the processes that are left, and show that they live.
+        # All launchers end their remaining processes, and show that they are alive.
         following = self._publish(Attempt(attempt.job, attempt.number + 1, {}, step=step))
         living = self._answers(following)
         self.code = _final(end)
@@ -239,7 +240,7 @@ class Leader:
         return following
 
     def _answers(self, attempt: Attempt) -> dict[str, Launcher]:
-        """The launchers that live, as soon as each of them has seen the new attempt."""
+        """The live launchers, as soon as each of them has seen the new attempt."""
         until = time.monotonic() + IMPORT_SECONDS
         while True:
             self.member.follow(attempt)
@@ -251,7 +252,10 @@ class Leader:
     def _gives_up(
         self, attempt: Attempt, end: End, living: dict[str, Launcher], step: int
     ) -> str | None:
-        """Why the job ends after a failure; an empty text: `end` tells it. None means it continues."""
+        """Why the job gives up after a failure.
+
+        It is empty if `end` gives the reason, and None to continue.
+        """
         if not world_sizes.fits(attempt.processes, self.offers.layout):
             return None
         if not end.again:
@@ -265,10 +269,10 @@ class Leader:
         return why or None
 
     def _pause(self, living: dict[str, Launcher], token: str, end: End) -> bool:
-        """Continues without a process that fails again and again, if enough others are left.
+        """Continues without a process that keeps failing, if enough others are left.
 
-        One that dies, as for want of memory, may leave room for the others. An error of a program can only be
-        the fault of its host if it does not come on another one.
+        A process that dies, for example out of memory, may leave room for the others. An error in the program
+        is blamed on a host only if it does not recur on another one.
         """
         if end.same is not None and end.same == self.excused:
             return False
@@ -294,5 +298,5 @@ def _is_late(launcher: Launcher, attempt: Attempt) -> bool:
 
 
 def _final(end: End) -> int:
-    """The exit code of a job; a scheduler resumes one that was stopped only after another code than 0."""
+    """The exit code of a job. A scheduler resumes a stopped job only after a code other than 0."""
     return protocol.GO_ON if end.stopped and exits.restarted() else end.code

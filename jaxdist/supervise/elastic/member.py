@@ -61,10 +61,10 @@ class Member:
     written: float = 0.0
 
     def follow(self, attempt: attempts.Attempt | None) -> None:
-        """Does what an attempt asks of this launcher, and writes what its processes do; waits for a moment.
+        """Does what an attempt asks of this launcher, reports on its processes, and waits a moment.
 
         Raises:
-          StoppedAtOnce: by a second signal, or one that means it.
+          StoppedAtOnce: after a second signal, or one of `at_once`.
         """
         if len(self.came) > 1 or {*self.came} & {*self.at_once}:
             raise StoppedAtOnce
@@ -116,7 +116,7 @@ class Member:
         self.silent = liveness.watcher(self.folder, pids, seconds=seconds, first=self.first)
 
     def _write(self, offered: int) -> None:
-        """Writes the record if it has changed, and now and then."""
+        """Writes the record when it has changed, and periodically as a heartbeat."""
         frozen = self.record.frozen
         if not frozen and (silent := self.silent()):
             frozen = tuple(diagnosis.of_frozen(self.processes[silent.process - self.first], silent))
@@ -144,12 +144,12 @@ def joined(
     at_once: tuple[int, ...],
     identity: str = "",
 ) -> Iterator[Member]:
-    """Inside, this launcher is known to the others; afterwards its processes have ended.
+    """Registers this launcher with the others. Its processes have ended when the block ends.
 
     Args:
       folder: the run folder.
       servers: see `children.servers`.
-      came: signals are added to it.
+      came: a list to which received signals are added.
       processes: the number of processes that this launcher offers.
       address: the name or address of this host for others.
       options: the options in which all launchers must agree.

@@ -1,4 +1,4 @@
-"""Chooses the number of processes of an elastic job, and shares them over its launchers."""
+"""Chooses the world size of an elastic job, and distributes the processes over its launchers."""
 
 import contextlib
 import os
@@ -11,11 +11,11 @@ from jaxdist.lifecycle import exits, heartbeats, protocol
 
 
 class Size(NamedTuple):
-    """The numbers of an elastic job.
+    """The limits on the size of an elastic job.
 
     Attributes:
       least: below this number of processes the job waits for other launchers.
-      most: the job uses no more processes.
+      most: the largest number of processes that the job uses.
       offered: the number of processes that this launcher can run.
       devices: simulated CPU devices per process.
     """
@@ -37,7 +37,7 @@ def size_of(
     """Checks the numbers of an elastic job, and completes those that were not given.
 
     Raises:
-      Refused: a number is out of range, or does not go with another one.
+      Refused: a number is out of range, or contradicts another one.
 
     >>> size_of(2, 4, None, None)
     Size(least=2, most=4, offered=4, devices=1)
@@ -59,7 +59,7 @@ def size_of(
 
 
 class Layout(NamedTuple):
-    """What decides on how many processes the workers of a run can be laid out.
+    """The facts that decide which numbers of processes can hold the workers of a run.
 
     Attributes:
       workers: number of workers.
@@ -81,7 +81,7 @@ def report(layout: Layout) -> None:
 
 
 def reported(errors: Path) -> Layout | None:
-    """The layout that the last attempt has reported. None means it did not come so far."""
+    """The layout that the last attempt has reported; None if it did not get that far."""
     numbers = heartbeats.text_of(errors / protocol.LAYOUT, heartbeats.STATUS_BYTES).split()
     if len(numbers) != len(Layout._fields) or not all(map(str.isdecimal, numbers)):
         return None
@@ -106,13 +106,13 @@ def fits(processes: int, layout: Layout | None) -> bool:
 
 
 def largest(offered: int, *, least: int, most: int, layout: Layout | None) -> int:
-    """The largest number of processes with which a job can run; 0: it cannot run.
+    """The largest number of processes with which a job can run; 0 if it cannot run.
 
     Args:
       offered: the number of processes that all launchers offer together.
       least: the smallest number for which the job runs.
       most: the largest number that it uses.
-      layout: of the run. None means unknown, so any number may do.
+      layout: the layout of the run. None means that it is unknown, so any number may do.
 
     >>> largest(5, least=2, most=8, layout=Layout(12, 1, 1)), largest(1, least=2, most=8, layout=None)
     (4, 0)
@@ -141,8 +141,9 @@ def pays(
     """Whether to interrupt a job for a larger number of processes.
 
     The interruption takes as long as the last start, and then the same steps take less time. How long the
-    larger number will stay is unknown. So the job waits until it has trained for as long as it would need to
-    get that time back: it then loses at most twice the least possible, whatever happens.
+    additional processes will stay is unknown. So the job waits until it has trained for as long as it would
+    need to win that time back. As in the ski rental problem, it then loses at most twice the optimum,
+    whatever happens.
 
     Args:
       starting: the seconds that the last start took.

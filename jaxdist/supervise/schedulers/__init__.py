@@ -1,11 +1,12 @@
-"""Job scripts for clusters (`jaxdist launch --on SITE`), one module per site.
+"""Job scripts for clusters (`jaxdist launch --on`), with one module for each scheduler.
 
-A script is printed, not run: read it, then pass it to gcloud, sbatch or kubectl. On these sites `jaxdist
-train` connects to the other processes by itself, and a restarted job resumes from its last checkpoint. SLURM
-and JobSet restart a job after every exit code except 0 and those in `FINAL`, up to `max_restarts` times.
+A script is printed and not run, so that the user can read it and pass it to gcloud, sbatch or kubectl. Under
+these schedulers `jaxdist train` connects to the other processes by itself, and a restarted job resumes from
+its last checkpoint. SLURM and JobSet restart a job after every exit code except 0 and those in `FINAL`, up to
+`max_restarts` times.
 
-To add a site, write a module with `USES` (the options of `JobSpec` that it takes), `text(command, job)` and
-`SUBMIT` (the command that reads this text), and add it to `SITES`.
+To add a scheduler, write a module with `USES` (the options of `JobSpec` that it takes), `text(command, job)`
+and `SUBMIT` (the command that reads this text), and add it to `SITES`.
 """
 
 import shlex
@@ -21,14 +22,15 @@ from jaxdist.supervise.schedulers.job import FINAL as FINAL
 from jaxdist.supervise.schedulers.job import JobSpec, check_forms, flag, hosts, option
 
 SITES: dict[str, ModuleType] = {"tpu-vm": tpu_vm, "slurm": slurm, "gke-jobset": gke_jobset}
-HERE = ""  # no site: this host
+HERE = ""  # No scheduler: the job runs on this host.
 USES_HERE = ("processes", "devices_per_process", "max_restarts", "min", "max", "address")
 OF_TPUS = ("accelerator", "chips", "slices")  # valid only together with a topology
-OF_SCRIPTS = {"max_restarts": 0}  # other defaults: only its author knows whether a script resumes
+# Scripts have other defaults, because only its author knows whether a script can resume.
+OF_SCRIPTS = {"max_restarts": 0}
 
 
 def options() -> set[str]:
-    """The names of all options that a site or a launch on this host takes."""
+    """The names of all options that a scheduler or a launch on this host takes."""
     return {name for names in _uses().values() for name in names}
 
 
@@ -37,7 +39,7 @@ def _uses() -> dict[str, tuple[str, ...]]:
 
 
 def text(site: str, command: Sequence[str], given: Mapping[str, Any]) -> str:
-    """The job script for a site.
+    """The job script for a scheduler.
 
     Args:
       site: a key of `SITES`.
@@ -45,7 +47,7 @@ def text(site: str, command: Sequence[str], given: Mapping[str, Any]) -> str:
       given: the options that the user has set, by the names of `JobSpec`.
 
     Raises:
-      Refused: an option is invalid or not used by this site, or the command cannot be restarted there.
+      Refused: an option is invalid or not used by this scheduler, or the command cannot be restarted there.
     """
     check_used(site, given)
     check_forms(given)
@@ -76,10 +78,10 @@ def text(site: str, command: Sequence[str], given: Mapping[str, Any]) -> str:
 
 
 def check_used(site: str, given: Iterable[str]) -> None:
-    """Rejects options of other sites. Options of a launch on this host only cause a warning (`remarks`).
+    """Rejects options of other schedulers. Those of a launch on this host only cause a warning.
 
     Raises:
-      Refused: names the option and the sites that use it.
+      Refused: names the option and the schedulers that use it.
     """
     uses = _uses()
     for name in given:

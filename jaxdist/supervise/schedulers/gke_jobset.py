@@ -119,7 +119,8 @@ def _gpu_label(kind: str) -> str:
 
 def _job(command: Sequence[str], job: JobSpec, name: str) -> dict[str, Any]:
     """A job with one pod per host. A pod that fails ends the job, and so the whole JobSet."""
-    # All rules fail the job. `text` restarts the JobSet after 75 and a preemption; refusals are final.
+    # All rules fail the job. `text` restarts the JobSet after exit code 75 and after a preemption, while a
+    # rejected request is final.
     rules: list[dict[str, Any]] = [
         {
             "action": "FailJob",
@@ -170,9 +171,9 @@ def _pod(command: Sequence[str], job: JobSpec, name: str) -> dict[str, Any]:
 
 
 def _resources(job: JobSpec) -> dict[str, Any]:
-    """What a pod asks for. Cores and memory are no limits: the pod may use what its node has left."""
+    """The resource requests of a pod. They are not limits, so the pod may use what its node has left."""
     chips = {"google.com/tpu": job.chips} if job.topology else {"nvidia.com/gpu": job.gpus}
-    # 64G of SLURM are 64Gi.
+    # SLURM's 64G is 64Gi in Kubernetes.
     host = {"cpu": job.cpus_per_task, "memory": job.mem and f"{job.mem}i"}
     return {
         kind: {name: amount for name, amount in amounts.items() if amount}
@@ -183,7 +184,8 @@ def _resources(job: JobSpec) -> dict[str, Any]:
 def _variables(job: JobSpec, name: str) -> list[dict[str, Any]]:
     """Variables by which the pods find each other on nodes without a TPU slice."""
     if job.topology:
-        # Else a single pod of an Indexed Job may be rejected, for it cannot know that there are no others.
+        # Otherwise a single pod of an Indexed Job may be rejected, because it cannot know that there are no
+        # others.
         return [{"name": protocol.PROCESS_COUNT, "value": "1"}] if job.processes == 1 else []
     index = "metadata.annotations['batch.kubernetes.io/job-completion-index']"
     return [

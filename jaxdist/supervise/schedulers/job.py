@@ -11,12 +11,12 @@ from jaxdist.lifecycle import protocol
 from jaxdist.storage import home
 from jaxdist.supervise import children
 
-PORT = 1234  # of the coordinator; each pod has its own ports, so any number works
+PORT = 1234  # The port of the coordinator. Each pod has its own ports, so any number works.
 # Exit codes after which a scheduler does not restart. 1 is not among them: it means a value that is not
 # finite, but Python also exits with 1 after other errors, and a scheduler cannot tell them apart.
 FINAL = tuple(code for code in protocol.REFUSED if code != protocol.NOT_FINITE)
 CHIPS = (4, 2, 1)  # possible numbers of chips per host, the largest first
-# By option, the form of its text, what is expected and an example. None can end a line of a script.
+# For each option: a pattern for its text, what is expected, and an example. No pattern allows a line break.
 FORMS = {
     "gpus_per_node": (
         r"([\w.-]+:)?(0|[1-9]\d*)",
@@ -45,11 +45,11 @@ class JobSpec(NamedTuple):
       min: the job continues with fewer processes, down to this number; 0: it needs all of them.
       max: the most processes of such a job.
       gpus_per_node: the GPUs of each host, perhaps with their type: "4", "a100:4".
-      cpus_per_task: the cores of each process. None means under SLURM whole nodes.
+      cpus_per_task: the cores of each process. None takes whole nodes under SLURM.
       mem: the memory of each process, for example "64G".
       time: the time limit, as SLURM writes it.
-      partition: of SLURM.
-      account: of SLURM.
+      partition: the SLURM partition.
+      account: the SLURM account.
       slices: the number of TPU slices, each with this topology and `processes` hosts.
     """
 
@@ -87,7 +87,7 @@ def flag(name: str) -> str:
 
 
 def check_forms(given: Mapping[str, Any]) -> None:
-    """Rejects options whose text is not as `FORMS` has it."""
+    """Rejects options whose text does not match `FORMS`."""
     for name, (form, expected, example) in FORMS.items():
         if name in given and not re.fullmatch(form, given[name], re.ASCII):
             raise Refused(
@@ -125,7 +125,7 @@ def folder(command: Sequence[str]) -> str:
     """
     config = next((word for word in command[1:] if word.endswith(".py")), "")
     place = option(command, "--workdir") or f"runs/{PurePath(config).stem}"
-    # In the quotes of a script a shell leaves ~ as it is.
+    # A shell does not expand ~ inside the quotes of a script.
     return str(home.expanded(place)) if place.startswith("~") else place
 
 

@@ -29,9 +29,10 @@ def text(command: Sequence[str], job: JobSpec) -> str:
     the disk is full, its code is in the run's folder, and the script ends the job with it. For a run in
     object storage a folder next to the job's output takes its place.
 
-    With `job.max` each node runs a launcher of an elastic job (`elastic.py`). If a node fails, SLURM lets the
-    others continue. The run continues with them, and with those of another job that runs the same command.
-    SLURM requeues the job itself if the node of this script fails, on as many nodes as are free then.
+    With `job.max` each node runs a launcher of an elastic job (`supervise/elastic`). If a node fails, SLURM
+    lets the others continue. The run continues with them, and with those of another job that runs the same
+    command. SLURM requeues the job itself if the node of this script fails, on as many nodes as are free
+    then.
 
     Raises:
       Refused: the launchers of an elastic job have no folder on a disk to meet in, or the time is too short.
@@ -65,7 +66,7 @@ def text(command: Sequence[str], job: JobSpec) -> str:
         "remove_folder": f"rm -r {shared}" if afar else "",
         "max_restarts": str(job.max_restarts),
     }
-    # Line by line and once, so that a text of the user is never taken for a place.
+    # The template is filled in one pass, so that a user's text is never taken for a placeholder.
     lines = (
         re.sub(r"@(\w+)@", lambda x: parts[x[1]], line)
         for line in SCRIPT.read_text("utf-8").splitlines()
@@ -88,7 +89,7 @@ def _resources(job: JobSpec) -> list[str]:
     values = {
         "gpus_per_node": job.gpus and job.gpus_per_node,
         "cpus_per_task": job.cpus_per_task,
-        "mem": job.mem or (whole and "0"),  # 0: all that a node has
+        "mem": job.mem or (whole and "0"),  # 0 asks for all the memory of a node.
         "time": job.time,
         "partition": job.partition,
         "account": job.account,
