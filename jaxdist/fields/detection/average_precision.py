@@ -22,12 +22,12 @@ def check_installed() -> None:
 def average_precision(results: Mapping[str, np.ndarray], *, classes: int) -> dict[str, float]:
     """`ap50`, and `ap`, the mean over ten thresholds of the overlap from 0.5 to 0.95.
 
-    A box counts as right if it overlaps with a true one of its class that no more certain box has taken. The
-    precision is averaged over 101 values of the recall, then over the classes that the images have. Computed
-    by faster-coco-eval. Images may be squeezed, for this does not change how boxes overlap.
+    A box is correct if it overlaps a true box of its class that no box of a higher score has matched. The
+    precision is averaged over 101 values of the recall, then over the classes that the images have.
+    faster-coco-eval computes it. Images may be stretched, because that does not change how boxes overlap.
 
     Args:
-      results: for each picture, `found_box` [images, boxes, 4], `found_score` and `found_label`, sorted by
+      results: for each image, `found_box` [images, boxes, 4], `found_score` and `found_label`, sorted by
         score; and the true ones, `box` [images, other boxes, 4], `label`, which is -1 where there is none,
         and `crowd`. Sides are left, upper, right and lower.
       classes: the number of classes.
@@ -84,5 +84,5 @@ def average_precision(results: Mapping[str, np.ndarray], *, classes: int) -> dic
 
 
 def widths(boxes: np.ndarray) -> np.ndarray:
-    """Left and upper side, width and height: the order of COCO, for left, upper, right and lower side."""
+    """Converts boxes from left, top, right and bottom to COCO's left, top, width and height."""
     return np.concatenate([boxes[:, :2], boxes[:, 2:] - boxes[:, :2]], 1, dtype=np.float64)

@@ -1,11 +1,11 @@
-"""Boxes of things in images: cut and moved with the part of a picture that a batch shows, and padded."""
+"""Bounding boxes: cropped and shifted with the region of an image that a batch shows, and padded."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
 
-# A thing of which a crop shows a smaller share of the area cannot be told any more.
+# An object of which a crop shows a smaller fraction of the area is no longer recognizable.
 VISIBLE = 0.3
 
 
@@ -15,11 +15,11 @@ def placed(
     """The boxes of some images, relative to the regions of them that are shown.
 
     Args:
-      examples: for each picture `box`, float32 [boxes, 4]: left, upper, right and lower side as parts of the
-        picture; `label`, int32 [boxes]; and `crowd`, bool [boxes]: whether a box has many things that were
-        not marked one by one.
+      examples: for each image `box`, float32 [boxes, 4]: left, upper, right and lower side as parts of the
+        image; `label`, int32 [boxes]; and `crowd`, bool [boxes]: whether a box has many objects that were not
+        marked one by one.
       regions: [images, 4], the sides of the part that is shown.
-      most: boxes for each picture. Of more, the largest are kept.
+      most: the number of boxes for each image. If there are more, the largest are kept.
 
     Returns:
       `box` [images, most, 4], `label` [images, most], -1 where there is none, and `crowd`.

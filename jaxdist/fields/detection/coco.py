@@ -161,7 +161,7 @@ def load(
 
 
 def _content(file: Path) -> dict[str, list[dict[str, Any]]]:
-    """The three lists of a file, without the outlines of things, which take most of its memory."""
+    """The three lists of a file, without the segmentation masks, which take most of its memory."""
 
     def without_outline(row: dict[str, Any]) -> dict[str, Any]:
         row.pop("segmentation", None)
@@ -193,7 +193,7 @@ def _content(file: Path) -> dict[str, list[dict[str, Any]]]:
 def _check_owners(
     file: Path, images: Sequence[Mapping[str, Any]], rows: Sequence[Mapping[str, Any]]
 ) -> None:
-    """Rejects boxes of which nothing tells the picture; a warning names some that have none."""
+    """Rejects boxes without an image id. A warning names some whose image is missing."""
     owners: dict[Any, str] = {}
     for image in images:
         name = image["file_name"]
@@ -211,7 +211,7 @@ def _check_owners(
 
 
 def _id(value: Any) -> Any:
-    """An id as a number if it is one, for some programs write 7 in one list and "7" in another.
+    """Converts an id to an integer if possible, because some programs write both 7 and "7".
 
     >>> _id("7"), _id(7.0), _id("a7")
     (7, 7, 'a7')
@@ -223,7 +223,7 @@ def _id(value: Any) -> Any:
 
 
 def _present(root: Path, file: Path, images: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """The images that are in the folder; it is listed once, for a disk of a network answers slowly."""
+    """The images that are in the folder. It is listed only once, because a network disk is slow."""
     if not root.is_dir():
         raise Refused(f"{root} is not a folder; pass the one that has the images of {file.name}")
     parents = {os.path.dirname(image["file_name"]) for image in images}

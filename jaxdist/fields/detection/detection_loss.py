@@ -1,4 +1,4 @@
-"""The loss of a detector: where the centres of boxes are, and how far the predicted boxes are off.
+"""The loss of a detector: where the centers of boxes are, and how far the predicted boxes are off.
 
 Zhou et al., Objects as Points, 2019. arXiv:1904.07850
 Liu et al., Training-Time-Friendly Network for Real-Time Object Detection, AAAI 2020. arXiv:1909.00700
@@ -13,18 +13,18 @@ import jax.numpy as jnp
 
 from jaxdist.fields.detection.detector import Maps, centers
 
-# The part of a box around its centre that learns its sides (Liu et al., 3.2), and how much that counts.
+# The region around a box's center that learns its sides (Liu et al., 3.2), and the weight of that loss.
 REACH, SIDES = 0.54, 5.0
-# So far from a centre its bell is 0, in standard deviations.
+# The Gaussian around a center is cut to 0 at this distance, in standard deviations.
 EDGE = 3.0
 
 
 class Targets(NamedTuple):
-    """What the maps of one picture should be.
+    """What the maps of one image should be.
 
     Attributes:
-      heat: [classes, height, width]: 1 at the centre of each box, a bell around it, 0 elsewhere.
-      counted: [height, width]: 0 in crowds, where nobody has marked single things.
+      [classes, height, width]: 1 at the center of each box, a Gaussian around it, and 0 elsewhere.
+      counted: [height, width]: 0 in crowds, where nobody has marked single objects.
       box: [height, width, 4]: the box that a cell belongs to.
       weight: [height, width]: how much its sides count there; the sum over a box is 1.
     """
@@ -38,14 +38,14 @@ class Targets(NamedTuple):
 def targets(
     box: jax.Array, label: jax.Array, crowd: jax.Array, *, height: int, width: int, classes: int
 ) -> Targets:
-    """The targets of a picture, from its boxes.
+    """The targets of an image, from its boxes.
 
     Args:
       box: [boxes, 4]: left, upper, right and lower side, from 0 to 1.
       label: int32 [boxes]; -1 where there is no box.
-      crowd: bool [boxes]: whether a box has many things that were not marked one by one.
-      height: of the maps.
-      width: of the maps.
+      crowd: bool [boxes]: whether a box has many objects that were not marked one by one.
+      height: the height of the maps.
+      width: the width of the maps.
       classes: their number.
     """
     shape = (-1, 1, 1)
@@ -54,14 +54,14 @@ def targets(
     x, y = (places[None] for places in centers(height, width, box.dtype))
     x, y = x * width, y * height
     single = ((label >= 0) & ~crowd).reshape(shape)
-    # The bell is 1 in the middle of a cell, so that each box has a cell which is its centre.
+    # The Gaussian is 1 in the middle of a cell, so that each box has a cell which is its center.
     middle = [jnp.floor((low + high) / 2) + 0.5 for low, high in ((left, right), (upper, lower))]
     spread = [
         jnp.maximum(REACH / 6 * (high - low), 0.3) for low, high in ((left, right), (upper, lower))
     ]
     distance = ((x - middle[0]) / spread[0]) ** 2 + ((y - middle[1]) / spread[1]) ** 2
     bells = jnp.where(single & (distance < EDGE**2), jnp.exp(-distance / 2), 0)
-    # The row after the last class takes what is no single thing.
+    # The row after the last class absorbs padding and crowds.
     rows = jnp.where(single[:, 0, 0], label, classes)
     heat = jnp.zeros((classes + 1, height, width), box.dtype).at[rows].max(bells)[:classes]
     inside = (x > left) & (x < right) & (y > upper) & (y < lower)
@@ -75,16 +75,16 @@ def targets(
 def detection_loss(
     maps: Maps, batch: Mapping[str, jax.Array], boxes: float | None = None
 ) -> tuple[jax.Array, jax.Array]:
-    """The losses of centres and of sides, each for a box on average.
+    """The losses of centers and of sides, each for a box on average.
 
-    That of centres is the focal loss of Zhou et al.; that of sides is 1 minus the generalized intersection
+    That of centers is the focal loss of Zhou et al.; that of sides is 1 minus the generalized intersection
     over union.
 
     Args:
-      maps: of the model.
+      maps: the output of the model.
       batch: `box` [examples, boxes, 4], `label` and `crowd` [examples, boxes], see `targets`.
-      boxes: how many a picture has on average in the whole set. None means those of this batch count, and a
-        box then has more weight where a worker has few.
+      boxes: the mean number of boxes of an image in the whole data set. None counts those of this batch,
+        which gives a box more weight where a worker has few.
     """
     _, height, width, classes = maps.heat.shape
 

@@ -1,4 +1,4 @@
-"""Detection of things: their boxes and classes, on composed pages of digits or in your own images."""
+"""Object detection: boxes and classes, on composed pages of digits or in your own images."""
 
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -28,7 +28,7 @@ Path = str | os.PathLike[str]
 # The side in pixels of composed pages, and of images; test pages; images in `samples/`.
 PAGE_SIDE, SIDE = 64, 256
 TEST_PAGES, SAMPLES = 200, 6
-# The images of which the boxes are counted: of a prepared set each must be read.
+# The number of images whose boxes are counted. In a prepared data set each must be read.
 COUNTED = 500
 # The channels between a pretrained ResNet and the boxes.
 PRETRAINED_WIDTH = 64
@@ -172,7 +172,7 @@ def _pages(
 
 
 def boxes_of(source: Any) -> float:
-    """How many things are marked in a picture on average, as the same some hundred images tell."""
+    """The mean number of objects in an image, estimated from a fixed few hundred images."""
     count = min(len(source), COUNTED)
     examples = source.__getitems__(np.arange(count) * len(source) // count)
     return float(np.mean([np.sum(~example["crowd"]) for example in examples])) or 1.0
@@ -209,7 +209,7 @@ def _prepared(name: str, split: Split) -> tuple[PreparedBoxes, PreparedBoxes]:
 def _detector(
     pretrained: Path | None, classes: int, shape: tuple[int, int, int]
 ) -> tuple[Any, Params, dict[str, Any]]:
-    """A model, the parameters that it has learned before, and the colours that it expects."""
+    """A model, its pretrained parameters, and the color normalization that it expects."""
     if pretrained is None:
         return models.Detector(classes=classes), {}, {}
     loaded = pretrained_classifier(pretrained, classes=classes, side=shape[0])

@@ -1,4 +1,4 @@
-"""A single-stage detector without anchors: a heat map of centres for each class, and the sides of a box.
+"""A single-stage detector without anchors: a heat map of centers for each class, and the sides of a box.
 
 Zhou et al., Objects as Points, 2019. arXiv:1904.07850
 Lin et al., Feature Pyramid Networks for Object Detection, CVPR 2017. arXiv:1612.03144
@@ -18,14 +18,14 @@ from jaxdist.models.image_checks import check_groups, check_images
 from jaxdist.models.pooling import max_pool
 from jaxdist.models.resnet import ResNet
 
-# The probability of a centre at the beginning: almost every cell has none (Lin et al., Focal Loss, 4.1).
+# The initial probability of a center, since almost every cell has none (Lin et al., Focal Loss, 4.1).
 PRIOR = 0.01
-# The distance from a centre to the sides of its box at the beginning, as a part of the picture.
+# The initial distance from a center to the sides of its box, as a fraction of the image.
 DISTANCE = 1 / 8
 
 
 class Maps(NamedTuple):
-    """What the model says of each cell of a picture."""
+    """The model's output for each cell of an image."""
 
     heat: jax.Array
     """[batch, height, width, classes]: the log-odds that a box of the class has its centre here."""
@@ -102,16 +102,16 @@ def doubled(x: jax.Array) -> jax.Array:
 
 
 def boxes_of(sides: jax.Array) -> jax.Array:
-    """Boxes from the logarithms of the distances between the centre of each cell and the four sides."""
+    """Boxes from the logarithms of the distances between the center of each cell and the four sides."""
     x, y = centers(sides.shape[1], sides.shape[2], sides.dtype)
     middle = jnp.stack([x, y, x, y], -1)[None]
     signs = np.array([-1, -1, 1, 1], sides.dtype).reshape(1, 1, 1, 4)
-    # No side is further away than the picture is wide: an early step cannot overflow.
+    # No side is further away than the image is wide, so that an early step cannot overflow.
     return middle + signs * DISTANCE * jnp.exp(jnp.minimum(sides, math.log(1 / DISTANCE)))
 
 
 def centers(height: int, width: int, dtype: Any) -> tuple[jax.Array, jax.Array]:
-    """Horizontal and vertical position of the centre of each cell, [height, width], from 0 to 1."""
+    """Horizontal and vertical position of the center of each cell, [height, width], from 0 to 1."""
     x = (jnp.arange(width, dtype=dtype) + 0.5) / width
     y = (jnp.arange(height, dtype=dtype) + 0.5) / height
     return jnp.broadcast_to(x[None], (height, width)), jnp.broadcast_to(y[:, None], (height, width))
@@ -123,8 +123,8 @@ def found_boxes(maps: Maps, *, most: int = 100) -> Boxes:
     A peak stands for one object, so no overlapping boxes have to be removed (Zhou et al.).
 
     Args:
-      maps: of the model.
-      most: the number of boxes for each picture; with fewer peaks the last ones have the score 0.
+      maps: the output of the model.
+      most: the number of boxes for each image; with fewer peaks the last ones have the score 0.
 
     Example:
       >>> heat = jnp.full((1, 4, 4, 2), -9.0).at[0, 1, 2, 1].set(2.0)

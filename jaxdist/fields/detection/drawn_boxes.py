@@ -5,7 +5,7 @@ from typing import Any
 
 import numpy as np
 
-# Boxes of a lower score are not drawn, nor those that share more with a more certain one.
+# Boxes of a lower score are not drawn, nor those that overlap more with one of a higher score.
 THRESHOLD, OVERLAP = 0.3, 0.5
 # Small images are enlarged, so that names can be read.
 LEAST = 384
@@ -16,7 +16,7 @@ Box = tuple[list[float], int, str]
 
 
 def pairs(results: Mapping[str, np.ndarray], classes: Sequence[str]) -> Iterator[np.ndarray]:
-    """For each picture an image, uint8 [height, width, 3]: the true boxes, and beside them those found.
+    """For each image an image, uint8 [height, width, 3]: the true boxes, and beside them those found.
 
     Args:
       results: as in `jaxdist.tasks.average_precision`, with the images as `image`, uint8.
@@ -40,7 +40,7 @@ def pairs(results: Mapping[str, np.ndarray], classes: Sequence[str]) -> Iterator
 
 
 def distinct(boxes: np.ndarray) -> list[int]:
-    """The indices of boxes [boxes, 4] that do not cover the same thing as one before them.
+    """The indices of boxes [boxes, 4] that do not cover the same object as one before them.
 
     Example:
       >>> distinct(np.array([[0, 0, 2, 2], [0, 0, 2, 1.8], [1, 0, 3, 2]]))
@@ -64,11 +64,11 @@ def _rows(
 
 
 def drawn(image: np.ndarray, boxes: Sequence[Box]) -> np.ndarray:
-    """A picture with boxes and their names, uint8 [height, width, 3].
+    """An image with boxes and their names, uint8 [height, width, 3].
 
     Args:
       image: uint8 [height, width, 1 or 3].
-      boxes: the sides of each from 0 to 1, the number of its class, which gives the colour, and a text.
+      boxes: the sides of each from 0 to 1, the number of its class, which gives the color, and a text.
     """
     from PIL import Image, ImageDraw
 
@@ -81,7 +81,7 @@ def drawn(image: np.ndarray, boxes: Sequence[Box]) -> np.ndarray:
         left, upper, right, lower = (x * length for x, length in zip(sides, 2 * size, strict=True))
         color = COLORS[label % len(COLORS)]
         pen.rectangle((left, upper, max(left, right), max(upper, lower)), outline=color, width=2)
-        # Above the box, or in it where the picture ends.
+        # Above the box, or in it where the image ends.
         x1, y1, x2, y2 = pen.textbbox((left, upper), text, font_size=15, anchor="lb")
         x = min(left, size[0] - (x2 - x1) - 4)
         y = upper if y1 >= 2 else upper + (y2 - y1) + 4

@@ -14,10 +14,9 @@ from jaxdist.errors import Refused
 from jaxdist.fields.detection import boxes
 from jaxdist.fields.images import photographs
 
-# COCO has at most 93 boxes in a picture, and VOC 42.
+# COCO has at most 93 boxes in an image, and VOC 42.
 MOST = 100
-# Things that a detector may find or not: many that were not marked one by one, and those of VOC that are
-# hardly visible.
+# Objects that a detector may ignore: crowds, and those that VOC marks as difficult.
 NOT_COUNTED = ("is_crowd", "is_difficult")
 
 

@@ -18,7 +18,7 @@ DIGITS, HEIGHT = (2, 6), (0.14, 0.36)
 MOST = DIGITS[1]
 # The scanned forms count up to 16 black dots in a pixel; fewer than these are dust.
 INK, DUST = 16, 3
-# So often a digit looks for a free place before it is left out.
+# The attempts to find a free place for a digit before it is left out.
 TRIES = 10
 
 

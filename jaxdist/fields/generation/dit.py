@@ -74,14 +74,14 @@ class DiT(nn.Module):
 
 
 def waves(time: jax.Array, size: int) -> jax.Array:
-    """Sines and cosines of times from 0 to 1, [batch, size], of which the fastest has 100 radians."""
+    """Sinusoidal embeddings of times from 0 to 1, [batch, size]. The fastest covers 100 radians."""
     rates = np.float32(100) ** np.linspace(0, 1, size // 2, dtype=np.float32)
     angles = time[:, None] * rates[None].astype(time.dtype)
     return jnp.concatenate([jnp.sin(angles), jnp.cos(angles)], axis=1)
 
 
 def together(cut: jax.Array, shape: tuple[int, ...]) -> jax.Array:
-    """The images of this shape whose patches these are: the reverse of `jaxdist.models.vit.patches`.
+    """Reassembles images of this shape from their patches: the inverse of `jaxdist.models.vit.patches`.
 
     Example:
       >>> images = jnp.arange(16).reshape(1, 4, 4, 1)

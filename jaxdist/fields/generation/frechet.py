@@ -32,7 +32,7 @@ def frechet_distance(
     nothing in common with them. It is larger with fewer images, so compare it at equal numbers.
 
     Args:
-      generate: `generate(params, key, number)` returns so many images [number, height, width, channels].
+      generate: `generate(params, key, number)` returns images [number, height, width, channels].
       batches: `batches()` returns the batches of real images, see `Evaluation`.
       images: `images(batch)` returns the images of a batch, in the range of those that are generated. For
         each of them one is generated.
@@ -57,10 +57,10 @@ def frechet_distance(
 
 
 def features(images: jax.Array) -> jax.Array:
-    """What two layers of random convolutions see in 4x4 squares of an image: [images, 64].
+    """Features of two random convolutional layers, pooled over a 4x4 grid: [images, 64].
 
     The weights are drawn once, from a fixed seed. They need no labels and no download, and treat digits and
-    photographs alike; but they know nothing of what a picture shows.
+    photographs alike; but they know nothing of what an image shows.
 
     Args:
       images: floating point, [images, height, width, channels], from -1 to 1.
@@ -99,8 +99,8 @@ def _weights(channels: int) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
 def moments(rows: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     """Mean and covariance of rows.
 
-    Not from sums of their products: those of images with little contrast differ only in digits that float32
-    does not have.
+    The rows are centered first, because for images of little contrast the sums of products differ only in
+    digits that float32 lacks.
     """
     mean = rows.mean(0, dtype=np.float64)
     apart = rows - mean

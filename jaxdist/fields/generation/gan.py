@@ -1,4 +1,4 @@
-"""The two networks of a GAN for images: one draws them, the other says how real they look.
+"""The generator and the discriminator of a GAN for images.
 
 Without norms, as in Huang et al., The GAN is dead; long live the GAN! A Modern Baseline GAN, NeurIPS 2024.
 arXiv:2501.05441
@@ -13,7 +13,7 @@ from flax.typing import Dtype
 
 from jaxdist.models.image_checks import check_images
 
-SMALLEST = 8  # sides up to here have no convolutions
+SMALLEST = 8  # Images up to this size get no convolutions.
 SLOPE = 0.2
 
 _activate = partial(nn.leaky_relu, negative_slope=SLOPE)

@@ -1,4 +1,4 @@
-"""Learns to draw images like those of a data set, by a diffusion model or a GAN."""
+"""Learns to generate images like those of a data set, with a diffusion model or a GAN."""
 
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -25,9 +25,9 @@ class Images(NamedTuple):
     """The images of a data set.
 
     Attributes:
-      stream: those for training, uint8.
-      test: a function that returns the batches of the others.
-      shape: of an image.
+      stream: the training images, uint8.
+      test: returns the batches of test images.
+      shape: the shape of an image.
       white: the largest value.
     """
 
@@ -39,10 +39,10 @@ class Images(NamedTuple):
 
 @dataclass(frozen=True)
 class Numbered:
-    """Batches of images that tell their step, without which an average cannot begin again.
+    """A stream of images that carry their step, which the moving average of the weights needs to restart.
 
     Attributes:
-      stream: of the images.
+      stream: the stream of images.
     """
 
     stream: Any
@@ -176,7 +176,7 @@ def _pictures(
 
 
 def _task(made: Generator, images: Images, *, averaging: float) -> Task:
-    """The task of a model, whose average over the steps is an entry that the loss updates."""
+    """The task of a model whose moving average is a mutable collection that the loss updates."""
     shape = images.shape
 
     def init(key: jax.Array) -> Params:
@@ -220,7 +220,7 @@ def _task(made: Generator, images: Images, *, averaging: float) -> Task:
 
 
 def sheet(images: np.ndarray) -> np.ndarray:
-    """Rows of images side by side, each enlarged to 32 pixels or more, with a grey line around it.
+    """Rows of images side by side, each enlarged to 32 pixels or more, with a gray line around it.
 
     Example:
       >>> sheet(np.zeros((64, 8, 8, 1))).shape

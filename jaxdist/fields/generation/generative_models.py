@@ -1,4 +1,4 @@
-"""Models that learn to draw images: a diffusion model and a GAN, each from networks of any kind."""
+"""Generative models of images: a diffusion model and a GAN, each from networks of any kind."""
 
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -8,13 +8,13 @@ import jax.numpy as jnp
 
 from jaxdist.type_aliases import Params
 
-STEPS = 20  # of a diffusion model from noise to an image, by Heun's method
-NUMBERS = 64  # out of which a GAN makes an image
+STEPS = 20  # The sampling steps of a diffusion model, by Heun's method.
+NUMBERS = 64  # The latent dimension of a GAN.
 PENALTY = 1.0
 
 
 class Generator(NamedTuple):
-    """The functions of a model that draws images, from -1 to 1.
+    """The functions of a model that generates images with values from -1 to 1.
 
     Attributes:
       init: `init(key)` returns the parameters that are trained.
@@ -28,7 +28,7 @@ class Generator(NamedTuple):
 
 
 def diffusion(network: Any, shape: tuple[int, ...]) -> Generator:
-    """A network that tells in which direction noise becomes an image (flow matching).
+    """A flow matching model, whose network predicts the direction from noise to an image.
 
     Lipman et al., Flow Matching for Generative Modeling, ICLR 2023. arXiv:2210.02747
 
@@ -63,11 +63,11 @@ def diffusion(network: Any, shape: tuple[int, ...]) -> Generator:
 
 
 def gan(generator: Any, critic: Any, shape: tuple[int, ...]) -> Generator:
-    """Two networks: one makes images, the other learns to tell them from real ones, and so teaches the first.
+    """A relativistic GAN: the discriminator compares a real image with a generated one.
 
-    A real and a made image are compared with each other, and the critic pays for steep gradients at both
-    (Huang et al., The GAN is dead; long live the GAN!, NeurIPS 2024. arXiv:2501.05441). Both learn in every
-    step, from the sum of their losses, of which each sees only its own.
+    The discriminator has a gradient penalty at both images (Huang et al., The GAN is dead; long live the
+    GAN!, NeurIPS 2024. arXiv:2501.05441). Both networks learn in every step from the sum of their losses, in
+    which each gets only the gradient of its own.
     """
 
     def init(key: jax.Array) -> Params:
@@ -98,7 +98,7 @@ def gan(generator: Any, critic: Any, shape: tuple[int, ...]) -> Generator:
         return of_critic + of_generator
 
     def generate(params: Params, noise: jax.Array) -> jax.Array:
-        # Of small images the noise has fewer numbers.
+        # The noise of a small image has fewer values than the latent dimension.
         numbers = noise.reshape(noise.shape[0], -1)[:, :NUMBERS]
         return make(params, jnp.pad(numbers, ((0, 0), (0, NUMBERS - numbers.shape[1]))))
 

@@ -21,12 +21,12 @@ class Branches(NamedTuple):
     """The channels of an inception module, in the order of table 1 of the paper.
 
     Attributes:
-      direct: of the 1x1 convolution.
-      reduce_3x3: of the 1x1 convolution before the 3x3 one.
-      conv_3x3: of the 3x3 convolution.
-      reduce_5x5: of the 1x1 convolution before the 5x5 one.
-      conv_5x5: of the 5x5 convolution.
-      pooled: of the 1x1 convolution after a 3x3 pooling.
+      direct: the channels of the 1x1 convolution.
+      reduce_3x3: the channels of the 1x1 convolution before the 3x3 one.
+      conv_3x3: the channels of the 3x3 convolution.
+      reduce_5x5: the channels of the 1x1 convolution before the 5x5 one.
+      conv_5x5: the channels of the 5x5 convolution.
+      pooled: the channels of the 1x1 convolution after a 3x3 pooling.
     """
 
     direct: int

@@ -22,7 +22,7 @@ class Classifier(NamedTuple):
       predict: `predict(params, inputs)` returns logits [examples, classes].
       logits: `logits(params, batch)` returns the same for the inputs of a batch.
       loss_fn: the mean cross-entropy of a batch, as in `Task`.
-      mutable: the entries of the parameters that the loss updates, as in `Task`.
+      mutable: the variable collections that the loss updates, as in `Task`.
     """
 
     init: Callable[[jax.Array], Params]
@@ -48,13 +48,13 @@ def classifier(
     Args:
       model: a Flax module from inputs to logits. If it takes `train`, it may have batch norms and dropout:
         then the parameters are all of its variables, `params` and `batch_stats`.
-      shape: of an input without the axis of the examples.
+      shape: the shape of an input, without the batch axis.
       field: the key of the inputs in a batch; that of the labels is `label`.
       white: the largest value; inputs are divided by it on the device.
-      mean: of each channel, between 0 and 1; it is subtracted after that. Empty: nothing is.
-      std: of each channel; the result is divided by it. Empty: by nothing.
+      mean: the mean of each channel, between 0 and 1, which is subtracted next. Empty subtracts nothing.
+      std: the standard deviation of each channel, by which the result is divided. Empty divides by nothing.
       augment: functions of the inputs and a key, applied one after the other to the batches of training.
-      params: the initial parameters, of a pretrained model. None means those of the module.
+      params: the initial parameters of a pretrained model. None initializes the module.
     """
 
     in_training = "train" in inspect.signature(type(model).__call__).parameters
@@ -71,14 +71,14 @@ def classifier(
     def init(key: jax.Array) -> Params:
         if isinstance(key, Tracer):
             return parameters(key)
-        # LLVM would optimise a program that runs once: 18 s of CPU time for a small ResNet, 3 s without.
+        # LLVM would optimize a program that runs once: 18 s of CPU time for a small ResNet, 3 s without.
         cpu = jax.default_backend() == "cpu"
         options = {"xla_backend_optimization_level": 0} if cpu else None
         return jax.jit(parameters, compiler_options=options)(key)
 
     def apply(params: Params, inputs: Any, **options: Any) -> Any:
         x = inputs.astype(jnp.float32) / white
-        # Ranks are equal, for JAX may reject to promote them.
+        # The ranks are made equal, because JAX may be set to reject rank promotion.
         x = x - np.reshape(np.asarray(mean, np.float32), (1,) * len(shape) + (-1,)) if mean else x
         x = x / np.reshape(np.asarray(std, np.float32), (1,) * len(shape) + (-1,)) if std else x
         variables = params if in_training else {"params": params}

@@ -15,18 +15,18 @@ from jaxdist.errors import Refused
 
 Box = tuple[float, float, float, float]
 BITS_PER_SAMPLE = 258  # a tag of TIFF
-OVERSHOOT = 1.1  # above 1, that resizing leaves at edges
-DIM = 16  # a picture whose brightest pixel is so far below white has few shades of grey
+OVERSHOOT = 1.1  # Resizing leaves values up to this far above 1 at edges.
+DIM = 16  # An image whose brightest pixel is this many times below white has few shades of gray.
 
 NAMES = re.compile(
     r"\.(avif|bmp|gif|hei[cf]|jfif|jp2|jpe?g?|p[bgnp]m|png|psd|tga|tiff?|webp)$", re.IGNORECASE
 )
-# What a file may be whose name ends in another way, as some browsers save images.
+# The formats that a file may have despite another suffix, since some browsers save images that way.
 FORMATS = ("BMP", "GIF", "JPEG", "PNG", "TIFF", "WEBP")
 
 
 class Unreadable(Exception):
-    """A picture that cannot be decoded; the message is the reason."""
+    """An image that cannot be decoded; the message is the reason."""
 
 
 def square(
@@ -36,22 +36,22 @@ def square(
     side: int,
     size: tuple[int, int] | None = None,
 ) -> np.ndarray:
-    """Cuts a part out of a picture and resizes it: uint8 [side, side, 3].
+    """Crops an image and resizes the crop to uint8 [side, side, 3].
 
-    The picture is turned as its EXIF data say, and white where it is transparent. Of an animation it is the
-    first one. Of grey with more than 8 bits, white is the largest number of its type, and 1 for floats: a
-    warning says if a picture stays far below it. A JPEG is decoded with fewer pixels if it has many, but on
-    each side with at least twice as many as the result.
+    The image is rotated according to its EXIF data, and is white where it is transparent. Of an animation the
+    first frame is taken. For gray with more than 8 bits, white is the largest value of the dtype, and 1 for
+    floats; a warning says if an image stays far below it. A large JPEG is decoded at a reduced size, with at
+    least twice as many pixels on each side as the result.
 
     Args:
       picture: a file, or its bytes.
       box: a function of width and height that returns what to cut out: left, upper, right and lower border.
-      side: of the result in pixels.
-      size: width and height that the picture had when somebody marked things in it. If these are the sides
-        of the picture as it is stored, and not of the one that is turned, it is not turned.
+      side: the side of the result in pixels.
+      size: the width and height that the image had when it was annotated. If these are the sides of the
+        stored image, and not those of the rotated one, it is not rotated.
 
     Raises:
-      Unreadable: it is no picture, or damaged.
+      Unreadable: it is not an image, or it is damaged.
 
     Example:
       >>> file = io.BytesIO()
@@ -68,7 +68,7 @@ def square(
 
 
 def _loaded(picture: bytes | Path, least: int, size: tuple[int, int] | None) -> Image.Image:
-    """The first image of a file, upright; a JPEG reduced to no less than so many pixels on each side."""
+    """The first frame of a file, upright. A JPEG is reduced, but not below a number of pixels per side."""
     try:
         data = (
             picture
@@ -89,14 +89,14 @@ def _loaded(picture: bytes | Path, least: int, size: tuple[int, int] | None) -> 
         ) from error
     except Exception as error:  # the decoders of Pillow raise a dozen types for damaged files
         raise Unreadable(str(error) or type(error).__name__) from error
-    with contextlib.suppress(Exception):  # a picture is of use without its EXIF data
+    with contextlib.suppress(Exception):  # An image is usable without its EXIF data.
         if size is None or not _is_marked_as_stored(image, size):
             ImageOps.exif_transpose(image, in_place=True)
     return image
 
 
 def _is_marked_as_stored(image: Image.Image, size: tuple[int, int]) -> bool:
-    """Whether a picture that lies on its side had the same sides when things were marked in it."""
+    """Whether an image that EXIF would rotate was annotated in its stored orientation."""
     lies = image.getexif().get(ExifTags.Base.Orientation, 1) >= 5
     return lies and (size[0] - size[1]) * (image.width - image.height) > 0
 
@@ -125,9 +125,9 @@ def _interpolable(image: Image.Image) -> Image.Image:
 
 
 def _white(image: Image.Image) -> int:
-    """The brightest grey that the type of the pixels can hold, whatever this picture has.
+    """The brightest gray that the type of the pixels can hold, whatever this image has.
 
-    A scale of its own for each picture would make those with one bright pixel darker than the others.
+    Scaling each image by itself would make those with one bright pixel darker than the others.
     """
     if image.mode == "F":
         return 1
@@ -138,13 +138,13 @@ def _white(image: Image.Image) -> int:
 
 
 def lacks_decoder(path: str) -> bool:
-    """Whether a file has the name of a picture of an iPhone, and no package that decodes it is registered."""
+    """Whether a file is named like an iPhone photo, and no package that decodes it is registered."""
     heic = path.lower().endswith((".heic", ".heif"))
     return heic and ".heic" not in Image.registered_extensions()
 
 
 def is_picture(path: str) -> bool:
-    """Whether a file has the name of a picture, or begins as one."""
+    """Whether a file has the name of an image, or begins as one."""
     if NAMES.search(path):
         return True
     try:

@@ -14,13 +14,13 @@ from jaxdist.data import split
 from jaxdist.errors import Refused
 from jaxdist.storage import home
 
-# What people call the folder of a part.
+# The usual names of the folders of each split.
 PARTS = {
     "train": ("train", "training"),
     "test": ("test", "testing"),
     "validation": ("validation", "valid", "val", "dev"),
 }
-# Folders of archives, disks and their file systems, which nobody made on purpose.
+# Folders that archivers and file systems create, and that are not classes.
 OF_SYSTEMS = frozenset(("__MACOSX", "@eaDir", "lost+found", "$RECYCLE.BIN"))
 
 
@@ -83,7 +83,7 @@ def load(
     others = {name: _listed(part, train.classes) for name, part in parts.items()}
     if not others:
         held_out = split.held_out(train.labels, one_in=5, seed=0)
-        # A class needs a picture to learn.
+        # A class needs an image to learn.
         held_out &= np.isin(train.labels, train.labels[~held_out])
         if not held_out.any():
             raise Refused(f"{train.folder} has {len(train)} images: expected five for each class")
@@ -139,7 +139,7 @@ def _parts(root: Path) -> dict[str, Path]:
 
 
 def _listed(folder: Path, classes: Sequence[str] | None) -> ImageFiles:
-    """The images of a part; its classes are those given, or all that have images."""
+    """The images of a split. Its classes are those given, or all that have images."""
     from jaxdist.fields.images import decoding
 
     files: list[str] = []
@@ -222,7 +222,7 @@ def _is_visible(name: str) -> bool:
 
 
 def _text(name: str) -> str:
-    """A name with one form of its accents on every system, and with bytes that are no UTF-8 written out."""
+    """Normalizes the Unicode form of a name, and escapes bytes that are not UTF-8."""
     name = os.fsencode(name).decode("utf-8", "backslashreplace")
     return unicodedata.normalize("NFC", name)
 

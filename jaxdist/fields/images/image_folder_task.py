@@ -170,7 +170,7 @@ def of_sites(
             weight = np.arange(rows) < len(batch["label"])
             padded = {k: np.resize(x, (rows, *x.shape[1:])) for k, x in batch.items()}
             padded["weight"] = weight.astype(np.float32)
-            # Neighbors go to different workers, so that each has images of every class.
+            # Consecutive examples go to different workers, so that each has images of every class.
             yield {
                 k: x.reshape(size, workers, *x.shape[1:]).swapaxes(0, 1) for k, x in padded.items()
             }

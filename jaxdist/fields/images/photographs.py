@@ -22,7 +22,7 @@ from jaxdist.data.stream import Stream
 from jaxdist.errors import Refused
 
 Box = tuple[float, float, float, float]
-# Of Szegedy et al., section 6: the share of the area that a crop has, and the ratio of its sides.
+# From Szegedy et al., section 6: the fraction of the area that a crop has, and its aspect ratio.
 AREA, RATIO = (0.08, 1.0), (3 / 4, 4 / 3)
 # Tests use the central 224 of 256 pixels.
 CENTRAL = 224 / 256
@@ -113,7 +113,7 @@ class PhotographStream:
         places = range(self.batch_size)[examples or slice(None)]
         rows = self._rows.batch(step, workers=chosen, examples=examples)
         owners = np.repeat(chosen, len(places))
-        # Three counters: those of the order of the photographs are two.
+        # This draw has three counters, which keeps it apart from that of the order, which has two.
         draws = [
             generator(self.seed, step, w * self.batch_size + i, 0) for w in chosen for i in places
         ]
@@ -236,7 +236,7 @@ def decoded(
 def _decoded(
     source: Any, rows: np.ndarray, boxes: Sequence[Callable[[int, int], Box]], side: int
 ) -> tuple[dict[str, np.ndarray], np.ndarray]:
-    """A batch as in `decoded`, and the places of those that cannot be decoded, which a warning names."""
+    """A batch as in `decoded`, and the indices of the images that a warning names as undecodable."""
     from jaxdist.fields.images import decoding
 
     images = np.zeros((len(rows), side, side, 3), np.uint8)
@@ -256,7 +256,7 @@ def _decoded(
             return str(error)
         return ""
 
-    # Pillow decodes without the lock of Python.
+    # Pillow releases the GIL while it decodes.
     with ThreadPoolExecutor(len(os.sched_getaffinity(0))) as pool:
         reasons = [*pool.map(decode, range(len(rows)))]
     missing = np.flatnonzero([*map(bool, reasons)])
@@ -269,7 +269,7 @@ def _decoded(
 
 
 def _labels(examples: Sequence[dict[str, Any]], regions: np.ndarray) -> dict[str, np.ndarray]:
-    """What is to learn about photographs; a source with boxes has a method `targets` in place of this."""
+    """The labels of some photographs. A source with boxes has a method `targets` instead."""
     return {"label": np.array([example.get("label", 0) for example in examples], np.int32)}
 
 

@@ -18,14 +18,14 @@ IMAGENET = ((0.485, 0.456, 0.406), (0.229, 0.224, 0.225))
 
 
 class PretrainedClassifier(NamedTuple):
-    """A model for other classes than those of its training.
+    """A pretrained model with a new head for other classes.
 
     Attributes:
       model: the Flax module, from images to logits.
-      params: its parameters. Those of the last layer are zero, so that all classes are as likely at first.
-      mean: of each channel in the images of its training, from 0 to 1.
+      params: its parameters. Those of the last layer are zero, so that all classes start equally likely.
+      mean: the mean of each channel in its pretraining images, from 0 to 1.
       std: the standard deviations.
-      body: the entries of the parameters before the last layer.
+      body: the names of the parameter subtrees before the last layer.
     """
 
     model: Any
@@ -43,10 +43,10 @@ def pretrained_classifier(
     Args:
       name: see `jd.models.load_pretrained`.
       classes: the number of classes.
-      side: of the images in pixels.
+      side: the side of the images in pixels.
 
     Raises:
-      Refused: there is no such model, it is one of texts, or it takes images of another size.
+      Refused: there is no such model, it is a language model, or it takes images of another size.
     """
     loaded = models.load_pretrained(name)
     head = HEADS.get(type(loaded.model))

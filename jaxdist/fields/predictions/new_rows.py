@@ -22,18 +22,18 @@ from jaxdist.readers.sheet import (
 )
 from jaxdist.readers.totals import without_totals
 
-FIRST = 100  # the rows in which a header is looked for
+FIRST = 100  # The number of rows in which the header is searched.
 NAMELESS = re.compile(r"column \d+")
 
 
 class NewRows(NamedTuple):
-    """A table.
+    """A table of rows to predict.
 
     Attributes:
-      name: of the file.
-      numbers: of each row, as the program shows it in which the file was made.
+      name: the name of the file.
+      numbers: the number of each row, as the program that made the file shows it.
       columns: the texts by the name of the column.
-      problems: why a row cannot be predicted; empty: it can.
+      problems: why each row cannot be predicted; empty if it can.
       values: the cells with their types, if the file has types, as a workbook does; else empty.
       stored: the columns of a Parquet file, as arrays of Arrow; else empty.
     """
@@ -67,7 +67,7 @@ class NewRows(NamedTuple):
         return Sheet(self.name, columns, lambda i: f"{self.name}, row {self.numbers[rows[i]]}")
 
     def ids(self, *, without: Collection[str]) -> tuple[dict[str, list[Any]], dict[str, Any]]:
-        """The numbers of the rows and all columns but some, as they are in the file; and those of Arrow."""
+        """The row numbers and all other columns as they are in the file, also as Arrow arrays."""
         left_out = {*map(finder(self.columns), without)}
         kept = {
             name: (self.values or self.columns)[name]
@@ -86,7 +86,7 @@ def read(
     sheet: str | None,
     liked: str | None = None,
 ) -> NewRows:
-    """Reads a table that has some columns, and if possible the one that is `liked`.
+    """Reads a table that has some columns, and if possible also the column `liked`.
 
     Raises:
       Refused: the file cannot be read, lacks a column, or has no rows.
@@ -101,7 +101,7 @@ def read(
         header, is_liked = header_of(first)
         if header is None:
             return 0.0 if not table.separator else 1 - 1 / (1 + max(map(len, first), default=0))
-        # Spaces part the words of any line.
+        # Spaces separate the words of any line, so they are no sign of a table.
         return 1.0 if table.separator == " " else 1.0 + len(first[header]) + FIRST * is_liked
 
     table = table_files.rows(path, fit, encoding=encoding, sheet=sheet)
@@ -145,7 +145,7 @@ def _first(table: Rows) -> list[list[str]]:
 
 
 def _with_blanks(table: Rows, header: int) -> tuple[list[int], list[list[str]]]:
-    """The rows up to the last filled one, with their numbers; texts have left out blank lines."""
+    """The rows up to the last filled one, with their numbers. The text reader has dropped blank lines."""
     numbers, rows, following = [], [], table.numbers[header]
     for number, row in zip(table.numbers[header:], table.cells[header:], strict=True):
         numbers += [*range(following, number), number]

@@ -1,4 +1,4 @@
-"""Predictions for images and sounds."""
+"""Predictions for image and audio files."""
 
 import os
 from collections.abc import Callable
@@ -19,7 +19,7 @@ Progress = Callable[[int, int], None]
 
 
 def of_pictures(model: Any, path: Path, progress: Progress) -> Results:
-    """The class of a picture, or of each below a folder; its true one is the name of a folder above it."""
+    """Classifies an image, or each one below a folder. Its true class is the name of a parent folder."""
     from jaxdist.fields.images import decoding, photographs
 
     files = _files(path, decoding.is_picture, "images")
@@ -48,7 +48,7 @@ def of_pictures(model: Any, path: Path, progress: Progress) -> Results:
 def of_sounds(
     model: Any, path: Path, progress: Progress, *, encoding: str | None, judged: bool
 ) -> Results:
-    """What is said in a sound, or in each below a folder; the true text of 1.wav is in 1.txt."""
+    """Transcribes an audio file, or each one below a folder. The true text of 1.wav is in 1.txt."""
     from jaxdist.fields.speech.sounds import folder, texts, transcribing, transcript_table
 
     files = _files(

@@ -26,7 +26,7 @@ from jaxdist.readers.type_inference import CODE, TRUTH, Style, meanings, value_o
 
 
 class Options(NamedTuple):
-    """What files do not tell; see `jaxdist predict`."""
+    """The options that cannot be inferred from the files; see `jaxdist predict`."""
 
     column: str | None = None
     language: str | None = None
@@ -193,7 +193,7 @@ def _missing(table: NewRows, columns: Columns) -> np.ndarray:
 def _truth(
     table: NewRows, label: Label, style: Style, missing: tuple[str, ...]
 ) -> tuple[list[Any], list[str]]:
-    """The label of each row, None if it has none that the model knows; and each label that it does not."""
+    """The label of each row, or None if the model does not know it, and the unknown labels."""
     rows = table.readable()
     sheet = table.sheet([label.name], rows)
     column = meanings(sheet.columns, sheet.place, style=style, missing=missing, label=label.name)[

@@ -1,4 +1,4 @@
-"""Predicts new files by whatever a model was trained for."""
+"""Predicts new files, according to the task that a model was trained for."""
 
 import os
 from collections.abc import Callable

@@ -1,4 +1,4 @@
-"""What a model has said of each new row or file, as a table, and how good that was."""
+"""A model's predictions for new rows or files, as a table, and their quality."""
 
 import re
 from collections import Counter
@@ -13,7 +13,7 @@ from jaxdist.fields.tables import quality
 from jaxdist.fields.tables.label import Label, probabilities
 from jaxdist.readers.sheet import titles
 
-SHOWN = 8  # kinds of problems, and unknown labels
+SHOWN = 8  # The most kinds of problems, and unknown labels, that are listed.
 QUOTED = re.compile(r""" ('(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*")""")
 
 
@@ -21,11 +21,11 @@ class Results(NamedTuple):
     """Predictions for some rows or files.
 
     Attributes:
-      ids: columns that tell which each is.
-      problems: for each, why it has no prediction, or what else is to know; empty: nothing.
-      outputs: for each, that of the model, or a text. None means there is none.
+      ids: the columns that identify each row or file.
+      problems: for each, why it has no prediction or what else the user should know; usually empty.
+      outputs: for each, the output of the model or a text; None if there is none.
       label: what is predicted.
-      truth: for each, the number of its class, a number in its unit, or a text. None means not known.
+      truth: for each, the index of its class, a number in its unit, or a text; None if unknown.
       unknown: the true label of each one whose class the model does not know.
       stored: the columns of `ids` that a Parquet file has, as arrays of Arrow with their types.
     """
@@ -42,7 +42,7 @@ class Results(NamedTuple):
         """A header, and a row for each: its ids, the prediction, the probability of each class, its problem.
 
         Args:
-          threshold: of two classes, the probability of the second from which it is predicted.
+          threshold: for two classes, the probability of the second from which it is predicted.
         """
         label, known = self.label, [x for x in self.outputs if x is not None]
         cells = [
@@ -75,10 +75,10 @@ class Results(NamedTuple):
         return lines + [f"{rest:,} with other problems"] * bool(rest)
 
     def judged(self, threshold: float = 0.5) -> list[str]:
-        """Lines that say how good the predictions are whose truth is known, after those of `remarks`.
+        """The lines of `remarks`, and the quality of the predictions whose true label is known.
 
         Raises:
-          Refused: there is none.
+          Refused: no true label is known.
         """
         pairs = [
             pair

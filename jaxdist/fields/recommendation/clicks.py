@@ -36,7 +36,7 @@ class Clicks(NamedTuple):
     """float32 [test]: the log-odds from which the labels were drawn. No model can predict better."""
 
 
-@lru_cache(maxsize=2, typed=True)  # True is no seed, though it equals 1
+@lru_cache(maxsize=2, typed=True)  # `typed` keeps True, which is not a valid seed, apart from 1.
 def synthetic(
     train: int = 200_000, test: int = 20_000, *, rows: tuple[int, ...] = ROWS, seed: int = 0
 ) -> Clicks:

@@ -31,7 +31,7 @@ class Ratings(NamedTuple):
     """float32 [users, held_out]."""
 
 
-@lru_cache(maxsize=4, typed=True)  # True is no seed, though it equals 1
+@lru_cache(maxsize=4, typed=True)  # `typed` keeps True, which is not a valid seed, apart from 1.
 def synthetic(
     users: int = 1000, items: int = 400, *, rated: int = 40, held_out: int = 10, seed: int = 0
 ) -> Ratings:

@@ -106,7 +106,7 @@ def ranking(predict: Any, examples: dict[str, np.ndarray]) -> Evaluation:
 
     Args:
       predict: `predict(params, examples)` returns scores [users, items].
-      examples: arrays [users, ...]; `rating` is [users, items], from 0 on.
+      examples: arrays [users, ...]; `rating` is [users, items], from 0 up.
 
     Example:
       >>> seen = {"rating": np.float32([[5, 3, 1], [4, 4, 2]])}
@@ -130,7 +130,7 @@ def ranking(predict: Any, examples: dict[str, np.ndarray]) -> Evaluation:
         distinct = bool((ranked[:, 1:] > ranked[:, :-1]).all())
         return {
             "rmse": float(np.sqrt(np.mean(errors**2))),
-            # The mean over the orders of equal scores takes ten times as long.
+            # Averaging over the orders of tied scores takes ten times as long.
             "ndcg": float(ndcg_score(gains, merged["score"], k=RANKED, ignore_ties=distinct)),
         }
 

@@ -1,4 +1,4 @@
-"""A bag of embeddings of words, of which a dense layer makes the outputs: fast, and blind to order.
+"""A bag of word embeddings followed by a dense layer. It is fast, and ignores word order.
 
 Joulin et al., Bag of Tricks for Efficient Text Classification, EACL 2017. arXiv:1607.01759
 """

@@ -1,4 +1,4 @@
-"""Texts that people have rated or labelled: those of the paper on VADER, and your own tables.
+"""Texts that people have rated or labeled: those of the paper on VADER, and your own tables.
 
 Hutto and Gilbert, VADER: A Parsimonious Rule-based Model for Sentiment Analysis of Social Media Text, ICWSM
 2014.
@@ -27,7 +27,7 @@ from jaxdist.readers.sheet import Sheet, finder
 from jaxdist.readers.type_inference import Style, as_text, meanings
 
 DOWNLOAD = "pip download --no-deps --no-binary :all: vaderSentiment"
-# The files of the paper by the name of the source, in an archive that is in the package's.
+# The paper's file for each source, in an archive inside the package's archive.
 INNER = "additional_resources/hutto_ICWSM_2014.tar.gz"
 SOURCES = {
     "tweets": "tweets_GroundTruth.txt",
@@ -35,7 +35,7 @@ SOURCES = {
     "products": "amazonReviewSnippets_GroundTruth.txt",
     "news": "nytEditorialSnippets_GroundTruth.txt",
 }
-ONE_IN = 5  # of so many texts one is for testing
+ONE_IN = 5  # One text in this many is held out for testing.
 
 
 class RatedTexts(NamedTuple):
@@ -181,7 +181,7 @@ def table(
         f"{rating}: {summary.of_label(about, targets)}{summary.without(joined, rating)}",
     )
     made = RatedTexts(texts, about, targets, middle, names, sources, test, read)
-    # A rare class may be in the test alone.
+    # A rare class may occur only in the test set.
     return made if cells.kind == "number" else made.take(np.flatnonzero(targets >= 0))
 
 

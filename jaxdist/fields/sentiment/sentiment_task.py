@@ -249,8 +249,8 @@ def metrics(predicted: np.ndarray, label: np.ndarray, texts: RatedTexts) -> dict
 
     Args:
       predicted: as `Task.predict` returns them.
-      label: the people's ratings, or the numbers of the classes.
-      texts: tells what is rated.
+      label: the human ratings, or the indices of the classes.
+      texts: the data set, which says whether the labels are ratings or classes.
     """
     if texts.label.classes:
         guess = predicted > 0 if predicted.ndim == 1 else predicted.argmax(-1)
@@ -271,7 +271,7 @@ def _samples(
     params: Params,
     key: jax.Array,
 ) -> dict[str, str]:
-    """Held-out texts, what people say of them, and what the model says."""
+    """Held-out texts with their human ratings and the model's predictions."""
     rows = np.flatnonzero(texts.test)
     count = min(SHOWN, len(rows))
     rows = rows[(2 * np.arange(count) + 1) * len(rows) // (2 * count)]

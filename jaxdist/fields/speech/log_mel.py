@@ -1,4 +1,4 @@
-"""The spectrum of sounds as people hear it: the loudness of bands on the mel scale, 100 times a second.
+"""Log-mel spectrograms, with 100 frames per second.
 
 Davis and Mermelstein, Comparison of Parametric Representations for Monosyllabic Word Recognition in
 Continuously Spoken Sentences, IEEE Transactions on Acoustics, Speech, and Signal Processing, 1980.
@@ -16,7 +16,7 @@ BANDS = 40
 
 
 def log_mel(sound: jax.Array, rate: int) -> jax.Array:
-    """The loudness of each band in windows of 30 ms, one each 10 ms.
+    """The log energy of each mel band, in windows of 30 ms with a hop of 10 ms.
 
     Args:
       sound: int16 [examples, samples], in whole hundredths of a second.
@@ -55,7 +55,7 @@ def mel_filters(rate: int) -> np.ndarray:
 
 
 def spec_augment(spectrum: jax.Array, key: jax.Array) -> jax.Array:
-    """Hides two groups of up to 8 bands, and moments of 0.1 s that make up a tenth of the time.
+    """Masks two groups of up to 8 bands, and spans of 0.1 s that make up a tenth of the time.
 
     Args:
       spectrum: [examples, hundredths, bands].

@@ -1,4 +1,4 @@
-"""A network that tells for each moment of a recording which letter is spoken: convolutions, then attention.
+"""An acoustic model that predicts a letter for each frame: convolutions, then attention.
 
 Collobert et al., Wav2Letter: an End-to-End ConvNet-based Speech Recognition System, 2016. arXiv:1609.03193
 Gulati et al., Conformer: Convolution-augmented Transformer for Speech Recognition, Interspeech 2020.
@@ -88,8 +88,8 @@ def neighborhoods(x: jax.Array, width: int, segment: jax.Array | None = None) ->
     Args:
       x: [examples, frames, features].
       width: the odd number of frames.
-      segment: integers [examples, frames], the recording of each frame, which ends where another begins. None
-        means all are one.
+      segment: integers [examples, frames], the recording that each frame belongs to. None means a single
+        recording.
 
     Returns:
       [examples, frames, width * features].

@@ -1,4 +1,4 @@
-"""Speech recognition: writes down what is said in recordings, letter by letter.
+"""Speech recognition: transcribes recordings letter by letter.
 
 Graves et al., Connectionist Temporal Classification: Labelling Unsegmented Sequence Data with Recurrent
 Neural Networks, ICML 2006.
@@ -20,8 +20,8 @@ from jaxdist.fields.speech.sounds.texts import BLANK, END, FIRST_LETTER, decoded
 from jaxdist.fields.speech.sounds.windows import FRAMES, assembled
 from jaxdist.tasks.base import Evaluation, Task
 
-IMPOSSIBLE = -1e5  # the logarithm of the probability of what cannot be, as optax writes it
-HEARD = 5  # recordings that a run's samples hold
+IMPOSSIBLE = -1e5  # The log-probability of an impossible event, as in optax.
+HEARD = 5  # The number of recordings in the samples of a run.
 
 
 def speech(
@@ -112,10 +112,10 @@ def speech(
 
 
 def with_ends(logits: jax.Array, segment: jax.Array) -> jax.Array:
-    """Logits that say `END` exactly where no recording is.
+    """Forces the logits to predict `END` exactly where there is no recording.
 
-    So the loss of a window with several recordings is the sum of the losses of each: no letter can be heard
-    in the recording before or after its own.
+    So the loss of a window with several recordings is the sum of their losses, because no letter can be
+    aligned to a neighboring recording.
 
     Args:
       logits: [examples, frames, classes].
@@ -126,13 +126,13 @@ def with_ends(logits: jax.Array, segment: jax.Array) -> jax.Array:
 
 
 def error_rates(logits: Any, batches: Any, letters: str, names: Any) -> Evaluation:
-    """The share of letters, and of words, that must be changed, added or deleted in what a model writes.
+    """The character and word error rates of a model's transcripts.
 
     Args:
       logits: `logits(params, batch)` returns [windows, frames, classes].
       batches: returns an iterator over windows, see `jd.data.sounds.held_out_windows`.
       letters: those that the model knows.
-      names: of the voices.
+      names: the names of the speakers.
     """
     try:
         import jiwer
@@ -172,7 +172,7 @@ def error_rates(logits: Any, batches: Any, letters: str, names: Any) -> Evaluati
 def heard(
     batch: Mapping[str, np.ndarray], frames: np.ndarray, letters: str, rate: int
 ) -> dict[str, Any]:
-    """What was said in the recordings of some windows, and what a model writes; and the first recordings.
+    """The true and the predicted transcripts of some windows, with the first recordings.
 
     Args:
       batch: the windows, see `jd.data.sounds.windows.assembled`.

@@ -44,7 +44,7 @@ def model(
       inputs: the number of features.
       outputs: the number of outputs.
       losses: `losses(outputs, labels)` returns the loss of each example.
-      hidden: the widths of the hidden layers; none: a linear model.
+      hidden: the widths of the hidden layers; empty for a linear model.
       penalty: the strength of the penalty.
 
     Returns:
@@ -89,7 +89,7 @@ def weighted_stream(
       shards: for each worker an array of indices into the examples.
       rows: the number of examples of every worker, if other processes have further ones.
       batch_size: examples per worker and step. None means all of them at every step.
-      seed: of the order of the examples.
+      seed: the seed for the order of the examples.
     """
     if batch_size is None:
         return data.FullBatch(examples, shards)
@@ -110,7 +110,7 @@ def binary_classifier(
     penalty: float,
     seed: int,
 ) -> Task:
-    """Minimises the cross-entropy of a logistic regression or an MLP, over the examples of all workers.
+    """Minimizes the cross-entropy of a logistic regression or an MLP, over the examples of all workers.
 
     With w the weights of all layers without their biases, the loss of a batch is the weighted mean of the
     cross-entropies plus `penalty` / 2 |w|^2. All examples count the same, see `weighted_stream`.
@@ -121,9 +121,9 @@ def binary_classifier(
       test_shards: for each worker an array of indices into the test examples, for an evaluation per worker.
         None means all workers share the test examples.
       batch_size: examples per worker and step. None means all of them at every step.
-      hidden: the widths of the hidden layers; none: logistic regression.
+      hidden: the widths of the hidden layers; empty for logistic regression.
       penalty: the strength of the L2 penalty.
-      seed: of the order of the examples.
+      seed: the seed for the order of the examples.
 
     Returns:
       A `Task`. Batches are `features`, float32 [workers, batch_size, features], `label`, int32, and `weight`.

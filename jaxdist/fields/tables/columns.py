@@ -20,7 +20,7 @@ from jaxdist.readers.type_inference import (
     yes_or_no,
 )
 
-# In standard deviations from the mean: a slip of the pen in one cell decides nothing.
+# Inputs are clipped to this many standard deviations, so that a typo in one cell decides nothing.
 FARTHEST = 10.0
 
 

@@ -31,7 +31,7 @@ KINDS, COLUMNS = "kinds of columns", "columns of a table"  # the names of two ex
 
 
 class Options(NamedTuple):
-    """What files do not tell, see `jd.tasks.table`."""
+    """The options that cannot be inferred from the files; see `jd.tasks.table`."""
 
     drop: Sequence[str] = ()
     categories: Sequence[str] = ()
@@ -51,7 +51,7 @@ class Dataset(NamedTuple):
       features: float32 [rows, inputs].
       targets: see `labels.targets`.
       shares: the rows of the workers of this process.
-      sites: what each process tells of its workers: their names, and their numbers of rows.
+      sites: the names and the row counts of each process's workers.
       notes: what the user should know of the files.
       lines: how they were read, see `summary.lines`.
     """
@@ -86,19 +86,19 @@ def load(
 ) -> Dataset:
     """Reads files, and fits the inputs to the training rows of all processes.
 
-    No process tells the others more of its rows than sums, and texts that stand in several of them.
+    A process shares nothing of its rows but sums, and strings that occur in several rows.
 
     Args:
       source: see `files.read`.
       label: the column to predict.
-      test: files with the test rows. None means a part of the rows in `source`.
-      by: the column that names the workers. None means `workers` workers get rows at random.
+      test: files with the test rows. None holds out a part of the rows in `source`.
+      by: the column that names the workers. None assigns the rows to `workers` workers at random.
       workers: see `by`.
-      site: without `by`, the name of the only worker of this process. None means it has none.
-      seed: of the split.
+      site: without `by`, the name of the only worker of this process, or None.
+      seed: the seed of the split.
       options: how to read the files.
       exchange: gathers a value from all processes that have files of their own.
-      known: the inputs and the label of a trained model. None means they are fitted.
+      known: the inputs and the label of a trained model. None fits them to the data.
     """
     sheets = files.read(source, [label], encoding=options.encoding, sheet=options.sheet)
     for_training = len(sheets)
@@ -146,7 +146,7 @@ def load(
     targets = labels.targets(cells, predicted)
     if (
         predicted.classes and (unknown := train[targets[train] < 0]).size
-    ):  # of a site that joins later
+    ):  # This is a site that joins later.
         raise Refused(
             f"{joined.place(int(unknown[0]))}: {name} is none of the classes of the sites that began the "
             f"training, {', '.join(predicted.classes)}; start all sites together in a new folder"
@@ -189,8 +189,8 @@ class _Common(NamedTuple):
     """What the files of all processes have in common.
 
     Attributes:
-      kinds: of the cells by the name of the column.
-      units: of the numbers.
+      kinds: the type of each column, by its name.
+      units: the unit of each numeric column.
       style: how numbers and dates are written.
     """
 
@@ -227,7 +227,7 @@ def _joined(
 
 
 def common_to(sites: Sequence[Any], label: str) -> _Common:
-    """What the files of all processes have in common, from what each tells of its own."""
+    """What the files of all processes have in common, from the summary that each has sent."""
     files_of_all = [file for site in sites for file in site]
     possible = [(name, kinds) for name, kinds, _, _ in files_of_all]
     kinds = common_kinds(possible)
@@ -244,7 +244,7 @@ def common_to(sites: Sequence[Any], label: str) -> _Common:
 def _fitted(
     sites: Sequence[Mapping[str, Any]], common: _Common, options: Options
 ) -> tuple[Columns, list[str]]:
-    """The inputs, from what all processes tell of their columns, and which columns are none."""
+    """The inputs, from the column summaries of all processes, and the columns that are not inputs."""
     features, notes = [], []
     for name in sites[0]["columns"]:
         summaries = [site["columns"][name] for site in sites]

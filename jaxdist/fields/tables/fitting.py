@@ -1,4 +1,4 @@
-"""Fits the columns of a table to its training rows, from sums and counts that say nothing of a single row."""
+"""Fits the encoding of a table to its training rows, from sums and counts that reveal no single row."""
 
 import math
 from collections import Counter
@@ -10,16 +10,16 @@ import numpy as np
 from jaxdist.fields.tables.columns import Feature
 from jaxdist.readers.cells import Cells, merged
 
-# What a site knows of fewer training rows it keeps to itself: their mean could be that of a single one, and a
-# text a person's name.
+# A site shares nothing that rests on fewer training rows, because their mean could be that of a single row,
+# and a string could be a person's name.
 FEWEST = 5
-MOST = 100  # categories of a column
+MOST = 100  # The most categories of a column.
 
 Summary = dict[str, Any]
 
 
 def summary(cells: Cells, rows: np.ndarray) -> Summary:
-    """What a site tells of a column: sums, and the texts that stand in several of its rows.
+    """A site's summary of a column: sums, and the strings that occur in several of its rows.
 
     >>> summary(Cells("number", np.array([1.0, 2.0, 3.0, 4.0, 5.0, np.nan])), np.arange(6))
     {'kind': 'number', 'count': 5, 'missing': 1, 'mean': 3.0, 'squares': 10.0}
@@ -38,9 +38,9 @@ def summary(cells: Cells, rows: np.ndarray) -> Summary:
 
 
 def feature(name: str, unit: str, sites: Sequence[Summary]) -> Feature | None:
-    """How a column becomes inputs, from the summaries of all sites. None means it is the same in all rows.
+    """Fits the encoding of a column to the summaries of all sites; None if the column is constant.
 
-    The result is that of all rows in one place.
+    The result is the same as if all rows were in one place.
 
     >>> north = summary(Cells("number", np.full(5, 30.0)), np.arange(5))
     >>> south = summary(Cells("number", np.full(5, 50.0)), np.arange(5))

@@ -10,7 +10,7 @@ from jaxdist.readers.cells import Cells, Kind, from_texts
 from jaxdist.readers.sheet import Sheet, finder, no_column
 from jaxdist.readers.type_inference import MANY, Column, Place, as_text
 
-# What the cells of a column are if they can be several.
+# The preferred type of a column that could have several.
 ORDER: tuple[Kind, ...] = ("yes_no", "date", "number", "text")
 WORDS = {"yes_no": "yes and no", "date": "dates", "number": "numbers", "text": "texts"}
 
@@ -66,7 +66,7 @@ def with_names_of_first(sheets: Sequence[Sheet], *, drop: Collection[str] = ()) 
 
 
 def possible_kinds(column: Column) -> list[Kind]:
-    """What the cells of a column can be: anything if it is empty, and no texts if it has many numbers."""
+    """The possible types of a column: any if it is empty, and not text if it has many numbers."""
     if column.cells.missing().all():
         return [*ORDER]
     kinds: list[Kind] = [kind for kind in ORDER if kind in column.kinds]
@@ -75,7 +75,7 @@ def possible_kinds(column: Column) -> list[Kind]:
 
 
 def common_kinds(files: Sequence[tuple[str, Kinds]]) -> dict[str, Kind]:
-    """What the cells of each column are in all files.
+    """The type of each column in all files.
 
     Args:
       files: for each file its name, and the possible kinds by the name of the column.
@@ -113,8 +113,8 @@ def join(
 
     Args:
       sheets: the tables.
-      meanings: for each table what its columns can mean.
-      kinds: what they are, from `common_kinds`.
+      meanings: the possible types of each table's columns.
+      kinds: the chosen types, from `common_kinds`.
 
     Raises:
       Refused: the cells of a column are ambiguous.
@@ -177,7 +177,7 @@ def common_unit(name: str, files: Sequence[tuple[str, str | None]]) -> str:
     """The unit of a column of numbers in all files.
 
     Args:
-      name: of the column.
+      name: the name of the column.
       files: for each file its name, and the unit there.
 
     Raises:

@@ -67,7 +67,7 @@ def probabilities(outputs: Any) -> np.ndarray:
 
 
 def summary(cells: Cells, rows: np.ndarray) -> dict[str, Any]:
-    """What a site tells of the label: how many training rows have each class, or sums of its numbers."""
+    """A site's summary of the label: the training rows of each class, or sums of its numbers."""
     values = cells.values[rows]
     if cells.kind == "text":
         counts = np.bincount(values, minlength=len(cells.texts)).tolist()
@@ -96,7 +96,7 @@ def label(name: str, unit: str, sites: Sequence[dict[str, Any]]) -> Label:
         )
     counts = merged(pair for site in sites for pair in (site["classes"] or {}).items())
     rows = sum(counts.values())
-    # Where hardly a number stands in two rows they are no classes, if there are enough for a mean.
+    # Numbers that hardly ever repeat are not classes, if there are enough of them for a mean.
     most = min(MANY, max(2, rows // 2)) if kind == "number" and rows >= fitting.FEWEST else MANY
     numbers = kind != "text" and (None in [site["classes"] for site in sites] or len(counts) > most)
     if not numbers and (len(counts) < 2 or len(counts) > max(MANY, rows // 5)):

@@ -27,7 +27,7 @@ class Model(Protocol):
 
     @property
     def metadata(self) -> Any:
-        """That of the task."""
+        """The metadata of the task."""
         ...
 
     def predict(self, inputs: Any) -> Any:
@@ -78,7 +78,7 @@ def predictions(
 
 
 def columns_of(model: Model, *, decimal: str | None, day_first: bool | None) -> Columns:
-    """The columns of a model, with the user's word on how new files are written."""
+    """The columns of a model, with the user's options for how new files are written."""
     made = Columns.from_json(model.metadata["columns"])
     day_first = made.style.day_first if day_first is None else day_first
     return made._replace(style=Style(decimal or made.style.decimal, day_first))
@@ -91,7 +91,7 @@ def heads_by(model: Model) -> str:
 
 
 def missing_branches(model: Model, table: str, names: Iterable[str]) -> str:
-    """Says that a table with these columns does not select the heads of its rows; empty if it does."""
+    """A message if a table with these columns does not select the heads of its rows; else empty."""
     by = heads_by(model)
     is_fine = by in ("", FILE) or finder(names)(by) or getattr(model, "worker", None) is not None
     return "" if is_fine else f"each {by} has its own head, and {table} has no such column"
@@ -104,8 +104,8 @@ def predicted(
 
     Args:
       model: trained on a task of `jd.tasks.table`.
-      columns: of the model.
-      sheet: has these columns, and that of `heads_by`.
+      columns: the columns that the model was trained on.
+      sheet: a table with these columns, and that of `heads_by`.
       head_of: `head_of(worker)` returns its model, or None. By default that of a model of `jd.load_model`.
 
     Raises:
@@ -154,7 +154,7 @@ def shown(cells: Cells, row: int) -> str:
 
 
 def _remarks(sheet: Sheet, columns: Columns, inputs: np.ndarray) -> Iterator[tuple[int, str]]:
-    """The rows with a cell unlike those of the training, and what the model takes for it."""
+    """Notes on rows with a cell unlike those of the training, and on how the model reads it."""
     begin, find = 0, finder(sheet.columns)
     for feature in columns.described:
         cells = sheet.columns[find(feature.name) or ""]

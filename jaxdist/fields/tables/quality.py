@@ -1,4 +1,4 @@
-"""Whether predictions are good: beside those of simpler models, and by the mistakes that they make."""
+"""Judges predictions by comparing them with simpler models, and by their mistakes."""
 
 from collections.abc import Mapping
 from typing import NamedTuple
@@ -10,8 +10,9 @@ from jaxdist.tasks import binary_metrics
 from jaxdist.text_tables import aligned
 
 MODEL = "this model"
-RESAMPLES, MOST_ROWS = 50, 5000  # by which the noise of a difference is estimated
-MOST_CLASSES = 12  # of a confusion matrix: the most frequent ones
+# The size of the bootstrap that estimates the noise of a difference.
+RESAMPLES, MOST_ROWS = 50, 5000
+MOST_CLASSES = 12  # A confusion matrix shows this many of the most frequent classes.
 
 
 class Quality(NamedTuple):
@@ -21,7 +22,7 @@ class Quality(NamedTuple):
       label: what is predicted.
       truth: `[rows]`: the numbers of the classes, or numbers in their unit.
       predicted: by the name of a model, `MODEL` first: probabilities `[rows, classes]`, or numbers.
-      threshold: of two classes, the probability of the second from which it is chosen.
+      threshold: for two classes, the probability of the second from which it is chosen.
     """
 
     label: Label

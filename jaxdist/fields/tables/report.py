@@ -1,4 +1,4 @@
-"""What a run on a table says at its end: whether the model is good, and which columns count."""
+"""The report at the end of a run on a table: whether the model is good, and which columns matter."""
 
 import warnings
 from collections.abc import Callable, Sequence
@@ -12,7 +12,8 @@ from jaxdist.fields.tables.dataset import Dataset
 from jaxdist.fields.tables.label import probabilities
 from jaxdist.fields.tables.quality import MODEL, Quality
 
-# So that it takes seconds: the most rows of a fit, of a shuffled column, and columns that are shuffled.
+# Limits that keep the report to seconds: the rows of a fit, the rows of a shuffled column, and the columns
+# that are shuffled.
 FITTED, SHUFFLED, COLUMNS = 50_000, 2000, 200
 SHOWN = 10
 
@@ -113,7 +114,7 @@ def _pooled(
 
 
 def _thresholds(judged: Quality, best: float, labels: np.ndarray) -> list[str]:
-    """How many of the rarer class are found, by the usual threshold and by the best on the training rows."""
+    """The recall of the rarer class, with the usual threshold and with the best on the training rows."""
     rare, lines = int(labels.mean() <= 0.5), []
     for threshold, name in ((0.5, "0.5"), (best, f"{best:g}, the best F1 in training")):
         counts = judged._replace(threshold=threshold).confusion()[1]

@@ -1,4 +1,4 @@
-"""Draws the quality of a model: beside simpler ones, its mistakes, and the columns that count."""
+"""Plots the quality of a model: next to simpler ones, its mistakes, and the columns that matter."""
 
 import warnings
 from collections.abc import Mapping

@@ -1,4 +1,4 @@
-"""What the sites of `jd.Joint` tell each other of their tables, so that all use one encoding."""
+"""The summaries that the sites of `jd.Joint` exchange about their tables, so that all use one encoding."""
 
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
@@ -27,7 +27,7 @@ def before_exchange(name: str, value: Any) -> list[Any]:
 
 
 class Among:
-    """The exchange of a site with the others. The names of its files and branches stay with it.
+    """A site's exchange with the others. The names of its files and branches never leave it.
 
     Attributes:
       rows: the training rows of each worker of this site and of those that are known to it.

@@ -1,4 +1,4 @@
-"""Says how tables were read, in a line for each column."""
+"""Describes how tables were read, with one line for each column."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
@@ -10,7 +10,7 @@ from jaxdist.fields.tables.joined import Joined
 from jaxdist.fields.tables.label import Label
 from jaxdist.readers.sheet import Sheet
 
-SHOWN = 5  # names in a line
+SHOWN = 5  # The most names in a line.
 
 
 def lines(
@@ -104,7 +104,7 @@ def _of(feature: Feature, sites: Sequence[Mapping[str, Any]]) -> str:
 
 
 def _reason(sites: Sequence[Mapping[str, Any]]) -> str:
-    """Why a column is no input."""
+    """Why a column is not an input."""
     if not sum(site["count"] for site in sites):
         return "it is empty in all rows but a few"
     if max(site.get("different", 0) for site in sites) > 1:

@@ -292,7 +292,7 @@ def _model(
 
 
 def _class_weights(loaded: Dataset, exchange: dataset.Exchange) -> np.ndarray:
-    """The weight of each class, by which all count the same in the training rows of all processes."""
+    """The class weights that make all classes count the same in the training rows of all processes."""
     if not loaded.label.classes:
         raise Refused(f"class_weights=True, but {loaded.label.name} is a number; leave it out")
     mine = np.bincount(
@@ -313,7 +313,7 @@ def _check_workers(by: str | None, workers: int | None, *, heads: bool) -> None:
 
 
 def _head_and_body(hidden: int) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """The names of the parameters of a model with so many hidden layers."""
+    """The names of the parameters of a model with this many hidden layers."""
     if not hidden:
         return ("Dense_0/bias",), ("Dense_0/kernel",)
     return (f"Dense_{hidden}",), tuple(f"Dense_{i}" for i in range(hidden))
@@ -330,7 +330,7 @@ def _known(trained: Any) -> tuple[Columns, Label]:
 
 
 class _Goal(NamedTuple):
-    """What a model of a label has beside its layers.
+    """The parts of a task that depend on the kind of its label.
 
     Attributes:
       outputs: their number.

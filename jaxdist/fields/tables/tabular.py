@@ -1,4 +1,4 @@
-"""Tables of numbers with binary labels: split into training and test set, and standardised."""
+"""Tables of numbers with binary labels: split into training and test set, and standardized."""
 
 from typing import NamedTuple
 
@@ -25,12 +25,12 @@ class Table(NamedTuple):
 def table(
     features: np.ndarray, labels: np.ndarray, names: tuple[str, ...], *, one_in: int, seed: int
 ) -> Table:
-    """Splits a table, stratified by label, and standardises it with the statistics of the training set.
+    """Splits a table, stratified by label, and standardizes it with the statistics of the training set.
 
     Args:
       features: [examples, features]. A feature that is constant in the training set becomes 0 there.
       labels: [examples], 0 or 1.
-      names: of the features.
+      names: the names of the features.
       one_in: 5 puts a fifth of the examples into the test set.
       seed: selects the test examples.
 

@@ -14,7 +14,7 @@ from jaxdist.readers.sheet import Sheet, finder, no_column
 from jaxdist.readers.type_inference import MANY, as_names
 
 FILE = "file"  # with this value of `by` each file is a worker, if no column has the name
-# Of so many rows one is for testing, but hardly more than so many of a worker.
+# One row in the first number is held out for testing, but about the second number at most for a worker.
 ONE_IN, MOST = (
     5,
     10_000,
@@ -25,7 +25,7 @@ class Shares(NamedTuple):
     """The rows of the workers of this process.
 
     Attributes:
-      names: of the workers; empty: they have none, and share the test rows.
+      names: the names of the workers. Without names they share the test rows.
       train: for each worker its training rows.
       test: for each worker its test rows; without names one array for all.
     """
@@ -74,11 +74,11 @@ def shares(
     """Splits rows into training and test rows of workers.
 
     Args:
-      branches: the name of each row's worker. None means rows are dealt to the workers at random.
-      strata: int [rows], of which each is split in the same proportion; -1 for rows to leave out.
-      held_out: which rows are for testing. None means a fifth of each worker's, or some 10,000.
+      branches: the name of each row's worker. None assigns the rows to the workers at random.
+      strata: int [rows]. Each stratum is split in the same proportion, and -1 leaves a row out.
+      held_out: which rows are for testing. None takes a fifth of each worker's, or about 10,000.
       workers: their number if `branches` is None.
-      seed: of the split.
+      seed: the seed of the split.
 
     Raises:
       Refused: a worker has no training rows, or none has test rows.

@@ -1,4 +1,4 @@
-"""Writes the most probable text: at each step the best beginnings are kept, not only one.
+"""Beam search: finds a probable sequence by keeping several of the best prefixes at each step.
 
 Wu et al., Google's Neural Machine Translation System, 2016. arXiv:1609.08144
 """
@@ -13,11 +13,11 @@ State = Any
 
 
 class Beams(NamedTuple):
-    """The best beginnings of each text so far.
+    """The best prefixes of each sequence so far.
 
     Attributes:
       place: the number of tokens that are written.
-      state: that of the model, leaves [texts x beams, ...].
+      state: the state of the model, leaves [texts x beams, ...].
       tokens: int32 [texts, beams, length].
       scores: the logarithms of their probabilities, [texts, beams].
       left: bool [texts, beams, required tokens], which are still to be written.
@@ -51,12 +51,12 @@ def beam_search(
       first: the tokens that the texts begin with, integers [texts].
       length: the largest number of tokens after that.
       end: the token that ends a text.
-      beams: how many beginnings to keep for each text; 1: always take the most probable token.
+      beams: how many prefixes to keep for each sequence. 1 is greedy decoding.
       required: bool [texts, n]: which of the n tokens from `first_required` on a text must have. It has each
         of them once, and none of the others.
       first_required: the first of these tokens.
-      penalty: with 0 the most probable text wins, which is mostly a short one; with 1 the one with the most
-        probable tokens.
+      penalty: the length penalty. With 0 the most probable sequence wins, which is usually a short one, and
+        with 1 the one with the most probable tokens.
 
     Returns:
       int32 [texts, length]; after a text there is only `end`.

@@ -1,4 +1,4 @@
-"""Catalogues of translated programs, as gettext and Jed write them: alone, in folders or in wheels."""
+"""Message catalogs in the formats of gettext and Jed: alone, in folders or in wheels."""
 
 import codecs
 import os
@@ -36,9 +36,9 @@ class Catalogue(NamedTuple):
 
 
 def find(path: str | os.PathLike[str]) -> Iterator[Catalogue]:
-    """The catalogues in a file, a wheel, or a folder that has some of these; nothing in them runs.
+    """The catalogs in a file, a wheel, or a folder that has some of these. Nothing in them is executed.
 
-    A catalogue is in the folder of its language, `de/LC_MESSAGES/django.mo`, or has its name: `de.po`.
+    A catalog is in the folder of its language, `de/LC_MESSAGES/django.mo`, or has its name: `de.po`.
 
     Raises:
       Refused: there is no such file.
@@ -65,13 +65,13 @@ def find(path: str | os.PathLike[str]) -> Iterator[Catalogue]:
 
 
 def translations(catalogue: Catalogue, encoding: str | None = None) -> dict[str, str]:
-    """The texts of a catalogue and their translations, without those that are missing or fuzzy.
+    """The texts of a catalog and their translations, without those that are missing or fuzzy.
 
     Of a text with a plural there are two: the singular, and the plural with the last form of the language.
 
     Args:
       catalogue: see `find`.
-      encoding: of a `.po` file. None means the one that it declares.
+      encoding: the encoding of a `.po` file. None takes the one that it declares.
 
     Raises:
       Refused: the file is damaged, or the package polib is not installed.
@@ -156,7 +156,7 @@ def _packed(file: Path) -> Iterator[Catalogue]:
 
 
 def _catalogues(names: Iterable[str]) -> list[str]:
-    """Those files that are catalogues, and only one of several forms of the same.
+    """Those files that are catalogs, and only one of several forms of the same.
 
     >>> _catalogues(["de/LC_MESSAGES/a.po", "de/LC_MESSAGES/a.mo", "package.json", "fr.po"])
     ['de/LC_MESSAGES/a.mo', 'fr.po']
@@ -168,12 +168,12 @@ def _catalogues(names: Iterable[str]) -> list[str]:
             path = PurePosixPath(name)
             if path.suffix == kind and (kind != ".json" or path.parent.name == "LC_MESSAGES"):
                 chosen.setdefault(path.with_suffix(""), name)
-    # Beside others, de.json belongs to something else, such as an editor that a program brings.
+    # Next to other catalogs, de.json belongs to something else, such as a bundled editor.
     return sorted(chosen.values() or filter(LANGUAGE.search, names))
 
 
 def _language(name: str) -> str:
-    """The language of a catalogue.
+    """The language of a catalog.
 
     >>> _language("django/locale/pt_BR/LC_MESSAGES/django.mo"), _language("texts/de.po")
     ('pt_BR', 'de')

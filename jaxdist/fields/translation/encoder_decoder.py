@@ -1,4 +1,4 @@
-"""A transformer that reads a text and writes another one, such as its translation.
+"""An encoder-decoder transformer, for translation.
 
 Vaswani et al., Attention Is All You Need, NeurIPS 2017. arXiv:1706.03762
 Xiong et al., On Layer Normalization in the Transformer Architecture, ICML 2020. arXiv:2002.04745
@@ -20,11 +20,11 @@ Pair = tuple[jax.Array, jax.Array]
 
 
 class Memory(NamedTuple):
-    """What the decoder needs to know of the texts that were read.
+    """The encoder's output, as the decoder attends to it.
 
     Attributes:
       layers: keys and values for each layer of the decoder.
-      parts: integers [batch, positions], the number of the text at each position; 0: none.
+      parts: integers [batch, positions], the segment of each position; 0 for padding.
     """
 
     layers: tuple[Pair, ...]
@@ -58,7 +58,7 @@ class KeysAndValues(nn.Module):
 
 
 class Layer(nn.Module):
-    """Attention to the same text, to the memory if there is one, and an MLP, each after a LayerNorm."""
+    """Self-attention, cross-attention if there is a memory, and an MLP, each after a LayerNorm."""
 
     heads: int
     dropout: float
@@ -79,8 +79,8 @@ class Layer(nn.Module):
           x: the states.
           mask: which positions of the text each position attends to.
           memory: keys and values of another text, and the mask for them.
-          past: room for the keys and values of all positions, and the number of those that are written.
-          training: whether to drop a share of the changes; needs a key named "dropout".
+          past: the KV cache for all positions, and the number of positions that are filled.
+          training: whether to apply dropout, which needs a key named "dropout".
         """
         drop = nn.Dropout(self.dropout, deterministic=not training)
         normed = nn.LayerNorm(name="norm")(x)
@@ -157,10 +157,10 @@ class EncoderDecoder(nn.Module):
         Args:
           source: the texts to read.
           target: the texts to continue.
-          source_parts: integers [batch, positions], from 1 on the number of the text in its row, and 0 where
-            there is none. None means a row is a text.
-          target_parts: the same for `target`, whose texts belong to those with the same number.
-          training: whether to drop a share of the states; needs a key named "dropout".
+          source_parts: integers [batch, positions], the segment of each position from 1 on, and 0 for
+            padding. None makes each row one segment.
+          target_parts: the same for `target`, whose segments belong to those with the same number.
+          training: whether to apply dropout, which needs a key named "dropout".
         """
         memory = self.encode(source, parts=source_parts, training=training)
         parts = (target > 0).astype(jnp.int32) if target_parts is None else target_parts
@@ -223,12 +223,12 @@ class EncoderDecoder(nn.Module):
 
 
 def _same(first: jax.Array, second: jax.Array) -> jax.Array:
-    """Which positions are in texts of the same number: bool [batch, 1, positions, positions]."""
+    """Which positions are in the same segment: bool [batch, 1, positions, positions]."""
     return first[:, None, :, None] == second[:, None, None, :]
 
 
 def _places(parts: jax.Array, length: int) -> jax.Array:
-    """The place of each position in its text.
+    """The index of each position within its segment.
 
     >>> _places(jnp.array([[1, 1, 2, 2, 2, 0]]), 8).tolist()
     [[0, 1, 0, 1, 2, 0]]

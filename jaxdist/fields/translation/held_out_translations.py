@@ -1,4 +1,4 @@
-"""How good translations are: those of texts that no worker has seen, beside those of people.
+"""Scores the translations of held-out texts against human references.
 
 Popović, chrF: character n-gram F-score for automatic MT evaluation, WMT 2015.
 Post, A Call for Clarity in Reporting BLEU Scores, WMT 2018. arXiv:1804.08771
@@ -17,7 +17,7 @@ from jaxdist.tasks import evaluation
 from jaxdist.tasks.base import Evaluation
 from jaxdist.type_aliases import Params
 
-SHOWN = 10  # texts in the samples
+SHOWN = 10  # The number of texts in the samples.
 
 
 class HeldOut(NamedTuple):
@@ -26,8 +26,8 @@ class HeldOut(NamedTuple):
     Attributes:
       texts: those that are short enough.
       tokens: int32 [texts, length].
-      placeholders: of each text.
-      references: for each language how people have translated them.
+      placeholders: the placeholders of each text.
+      references: the human translations, for each language.
     """
 
     texts: list[str]
@@ -82,7 +82,7 @@ def evaluation_of(
         scores = {}
         for name, mark in zip(names, marks, strict=True):
             rows = np.flatnonzero(merged["language"] == mark)
-            if not len(rows):  # those of another worker
+            if not len(rows):  # This language belongs to another worker.
                 continue
             numbers = merged["text"][rows].tolist()
             written = [
@@ -114,7 +114,7 @@ def samples(
     params: Params,
     key: jax.Array,
 ) -> dict[str, str]:
-    """Held-out texts, how the model translates them, and how people have."""
+    """Held-out texts with the model's translations and the human ones."""
     count = min(SHOWN, len(held_out.texts))
     rows = np.arange(count) * len(held_out.texts) // count
     lines = [[held_out.texts[i]] for i in rows.tolist()]

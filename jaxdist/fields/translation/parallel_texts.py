@@ -21,7 +21,8 @@ from jaxdist.type_aliases import StrPath
 PACKAGES = "django django-oscar wagtail indico"
 FOLDER = "catalogues"
 DOWNLOAD = f"pip download --no-deps -d {FOLDER} {PACKAGES}"
-ONE_IN, MOST = 10, 200  # of so many texts one is for testing, but at most so many
+# One text in the first number is held out for testing, up to the second number.
+ONE_IN, MOST = 10, 200
 LETTERS = re.compile(r"[^\W\d_]+")
 
 
@@ -100,7 +101,7 @@ def held_out(translations: Mapping[str, Mapping[str, str]]) -> list[str]:
     common = [text for text in first if all(text in other for other in others)]
     ordered = sorted(common, key=lambda text: (zlib.crc32(words(text).encode()), text))
     chosen, seen = [], set()
-    for text in ordered:  # of texts with the same words one is enough
+    for text in ordered:  # One of several texts with the same words is enough.
         if words(text) and words(text) not in seen:
             seen.add(words(text))
             chosen.append(text)
@@ -119,7 +120,7 @@ def words(text: str) -> str:
 def _programs(
     paths: Sequence[str], languages: Sequence[str], encoding: str | None
 ) -> dict[str, dict[str, str]]:
-    """The translations in the catalogues of programs; of equal texts the first one counts."""
+    """The translations in the catalogs of programs; of equal texts the first one counts."""
     made: dict[str, dict[str, str]] = {language: {} for language in languages}
     present = set()
     for path in paths:
@@ -142,7 +143,7 @@ def _programs(
 
 
 def _nearest(language: str, known: Iterable[str]) -> str | None:
-    """The name of a language in a package, which may have that of a country as well.
+    """The name of a language in a package, which may include a country.
 
     >>> _nearest("de", ["de_AT", "de_DE", "fr"]), _nearest("pt_BR", ["pt"])
     ('de_DE', None)
@@ -180,7 +181,7 @@ def _tables(
 def _aligned(
     paths: Sequence[str], languages: Sequence[str], source: str, encoding: str | None
 ) -> dict[str, dict[str, str]]:
-    """Text files with a text a line."""
+    """Reads parallel text files with one text per line."""
     named = {Path(path).suffix[1:]: path for path in paths}
     if missing := [x for x in languages if x not in named]:
         raise Refused(f"there is no file in {missing[0]}: expected one that ends in .{missing[0]}")

@@ -179,7 +179,7 @@ def _examples(
             raise Refused(
                 f"no text in {name} has at most {known.length} subwords: write a larger length"
             )
-        # Neighbours in a catalogue are alike: a row shall have texts from everywhere.
+        # Neighbors in a catalog are alike, so they are shuffled before they are packed into rows.
         mixed = [short[i] for i in generator(0).permutation(len(short))]
         parts.append(subwords.packed(mixed, 2 * known.length))
     examples = {name: np.concatenate([part[name] for part in parts]) for name in parts[0]}
@@ -193,7 +193,7 @@ def _examples(
 
 
 def _smoothed_losses(logits: jax.Array, labels: jax.Array, smoothing: float) -> jax.Array:
-    """The cross-entropy with labels of which a share is spread over the vocabulary."""
+    """The cross-entropy with label smoothing."""
     right = optax.softmax_cross_entropy_with_integer_labels(logits, labels)
     spread = jax.nn.logsumexp(logits, axis=-1) - logits.mean(-1)
     return (1 - smoothing) * right + smoothing * spread

@@ -1,4 +1,4 @@
-"""The announcements of the telephone exchange Asterisk, packages of Debian with a speaker a language."""
+"""The voice prompts of the Asterisk telephone system, which Debian packages with one speaker per language."""
 
 import gzip
 import re
@@ -19,7 +19,7 @@ VOICES = {
     "ru": "ru_RU_f_IvrvoiceRU",
 }
 TEXTS = "usr/share/doc/asterisk-core-sounds-{0}/core-sounds-{0}.txt.gz"
-SILENCE = "silence/"  # recordings of nothing, whose texts say for how long
+SILENCE = "silence/"  # Recordings of silence, whose transcripts give their length.
 SOUNDS = "usr/share/asterisk/sounds"
 
 
@@ -57,7 +57,7 @@ def _of_language(language: str, root: Path) -> list[tuple[Path, str]]:
     folder, package = root / SOUNDS / VOICES[language], f"asterisk-core-sounds-{language}"
     sounds = {
         file.relative_to(folder).with_suffix("").as_posix(): file
-        for ending in ("gsm", "wav")  # the latter has more bits, and wins
+        for ending in ("gsm", "wav")  # The latter has the higher quality, and wins.
         for file in sorted(folder.rglob(f"*.{ending}"))
     }
     if not sounds:
@@ -73,7 +73,7 @@ def _of_language(language: str, root: Path) -> list[tuple[Path, str]]:
 
 
 def _texts(catalogue: str) -> dict[str, str]:
-    """What is said in each recording; lines are `digits/1: one`, and `beep: [a tone]`.
+    """The transcript of each recording. The lines look like `digits/1: one` and `beep: [a tone]`.
 
     >>> _texts("; comment\\ndigits/1: one\\nmenu: Press 1.\\nbeep: [tone]\\ncall: Dial 500.")
     {'digits/1': 'one', 'menu': 'press one'}

@@ -1,4 +1,4 @@
-"""Recordings in a folder, with a text beside each or with a table of texts."""
+"""Recordings in a folder, with a transcript next to each or with a table of transcripts."""
 
 import os
 import warnings
@@ -22,12 +22,12 @@ SOUNDS = (
 # libsndfile reads none of these.
 OTHERS = (".3gp", ".aac", ".amr", ".ape", ".m4a", ".mkv", ".mov", ".mp4", ".webm", ".wma")
 TEXTS, TABLES = (".txt", ".lab"), (".csv", ".tsv", ".txt")
-# How the table of Common Voice begins with sounds that say something else.
+# The prefix of Common Voice's table of recordings whose transcripts are wrong.
 JUDGED_WRONG = "invalidated"
 WRITE = (
     "write texts='texts.csv', a table with a row for each audio file, or put 1.txt next to 1.wav"
 )
-FOLDER = "folder"  # in place of a column
+FOLDER = "folder"  # This value names the folder in place of a column.
 
 
 def load(
@@ -105,7 +105,7 @@ def _transcripts(
     encoding: str | None,
     sheet: str | None,
 ) -> dict[int, Transcript]:
-    """What is said in the sounds, by their indices."""
+    """The transcripts of the audio files, by their indices."""
     if texts is not None:
         tables = [home.expanded(os.fspath(texts))]
     else:
@@ -131,7 +131,7 @@ def _transcripts(
         return read_table(table, names, encoding=encoding, sheet=sheet, **columns)
 
     named = {table: made for table in tables if (made := read(table))}
-    # Others tell the lengths of sounds, for example.
+    # Other tables have the lengths of the recordings, for example.
     worded = [
         table
         for table, made in named.items()

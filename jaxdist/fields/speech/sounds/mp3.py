@@ -1,4 +1,4 @@
-"""The length of MP3 files, which libsndfile guesses from the first frame where no header tells it."""
+"""The length of MP3 files, which libsndfile guesses from the first frame if no header states it."""
 
 from mmap import mmap
 from typing import NamedTuple
@@ -18,9 +18,9 @@ class Frame(NamedTuple):
 
 
 def with_length(content: Bytes) -> Bytes | None:
-    """The same sound with the number of its frames at the beginning; None if it is cut off within a frame.
+    """Prepends a header with the number of frames to an MP3 file; None if it is cut within a frame.
 
-    Where the number is there, only the beginning is read, and the result is what was given.
+    If the file has that header already, only its beginning is read, and it is returned unchanged.
     """
     start = 0
     if content[:3] == b"ID3":  # tags, whose size has seven bits in a byte
@@ -38,7 +38,7 @@ def with_length(content: Bytes) -> Bytes | None:
     if place > len(content):
         return None
     header = bytearray(content[start : start + 4])
-    header[2] = 0xE0 | header[2] & 0x0F  # the largest bitrate, for room
+    header[2] = 0xE0 | header[2] & 0x0F  # The largest bitrate makes room for the header.
     made = _frame(header) or frame
     number = b"Xing" + (1).to_bytes(4) + count.to_bytes(4)
     first = (bytes(header).ljust(made.mark, b"\0") + number).ljust(made.size, b"\0")
@@ -46,7 +46,7 @@ def with_length(content: Bytes) -> Bytes | None:
 
 
 def _frame(header: bytes | bytearray) -> Frame | None:
-    """What the four bytes at the beginning of a frame tell; None if there is none."""
+    """Parses the four bytes at the beginning of a frame; None if they are not a frame header."""
     if len(header) < 4 or header[0] != 0xFF or header[1] & 0xE6 != 0xE2:
         return None
     version, bits, rate = header[1] >> 3 & 3, header[2] >> 4, header[2] >> 2 & 3

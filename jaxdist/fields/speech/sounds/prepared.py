@@ -25,7 +25,7 @@ def unpacked(name: str, part: str, *, data_dir: str | os.PathLike[str] | None = 
     It is written once, into the folder of the data set, which needs about as much room as LibriSpeech itself.
 
     Args:
-      name: of the data set, see `jd.data.tfds.load`.
+      name: the name of the data set; see `jd.data.tfds.load`.
       part: the split in the syntax of TFDS.
       data_dir: the folder of all data sets. None means `TFDS_DATA_DIR`, or `~/tensorflow_datasets`.
 

@@ -1,4 +1,4 @@
-"""Reads sounds of any usual format, rate and number of channels with libsndfile."""
+"""Reads audio of any usual format, sample rate and number of channels with libsndfile."""
 
 import io
 import math
@@ -20,18 +20,18 @@ from jaxdist.fields.speech.sounds import mp3
 RAW: dict[str, dict[str, Any]] = {
     ".gsm": {"format": "RAW", "subtype": "GSM610", "samplerate": 8000, "channels": 1}
 }
-# What libsndfile 1.2 notes of a header that tells another length than the file has, in bytes. Programs that
-# do not know the length when they begin write about 2 or 4 GB.
+# What libsndfile 1.2 logs for a header whose length in bytes differs from that of the file. Programs that do
+# not know the length when they begin write about 2 or 4 GB.
 DECLARED = re.compile(r"(?:data|SSND|riff|Data Size)\s*: (\d+) \(should be (\d+)\)")
 UNKNOWN = 0x7FFF0000
-PAGE = 1 << 16  # more bytes than a page of Ogg has
-LOUDNESS = 0.05  # the root of the mean square to which each sound is scaled
+PAGE = 1 << 16  # More bytes than an Ogg page has.
+LOUDNESS = 0.05  # The RMS to which each recording is scaled.
 WHITE = 32767  # the largest number of 16 bits
 SILENT = 1 / WHITE  # the loudness of rounding errors
 
 
 class Unreadable(Exception):
-    """A sound that cannot be decoded; the message is the reason."""
+    """An audio file cannot be decoded. The message is the reason."""
 
 
 def library() -> Any:
@@ -50,20 +50,20 @@ def library() -> Any:
 
 
 def seconds(file: Path) -> float:
-    """The length of a sound, from its header.
+    """The length of an audio file, from its header.
 
     Raises:
-      Unreadable: it is no sound, or damaged.
+      Unreadable: it is not audio, or it is damaged.
     """
     with _opened(file) as sound:
         return sound.frames / sound.samplerate
 
 
 def read(file: Path, *, rate: int) -> np.ndarray:
-    """A sound as int16 [samples], with all channels in one, at a rate and at the same loudness as all others.
+    """Reads audio as mono int16 [samples], resampled, and scaled to the common loudness.
 
     Raises:
-      Unreadable: it is no sound, or damaged.
+      Unreadable: it is not audio, or it is damaged.
     """
     with _opened(file) as sound:
         try:
@@ -77,7 +77,7 @@ def read(file: Path, *, rate: int) -> np.ndarray:
 
 
 def mono(samples: np.ndarray) -> np.ndarray:
-    """The channels [samples, channels] in one, without their constant offsets.
+    """Mixes the channels [samples, channels] down to one, without their DC offsets.
 
     Channels of opposite phase, as those of a cable with swapped wires, would cancel each other out.
 
@@ -93,7 +93,7 @@ def mono(samples: np.ndarray) -> np.ndarray:
 
 
 def resampled(samples: np.ndarray, given: int, rate: int) -> np.ndarray:
-    """A sound [samples] at another rate."""
+    """Resamples audio [samples] to another rate."""
     if given == rate:
         return samples
     from scipy.signal import resample_poly
@@ -103,7 +103,7 @@ def resampled(samples: np.ndarray, given: int, rate: int) -> np.ndarray:
 
 
 def leveled(samples: np.ndarray) -> np.ndarray:
-    """A sound at the loudness that models expect, as int16; of silence nothing is left.
+    """Scales audio to the loudness that models expect, as int16. Silence becomes zeros.
 
     >>> leveled(np.float32([0.001, -0.001])).tolist()
     [1638, -1638]

@@ -1,4 +1,4 @@
-"""Recordings on disk with what was said in them."""
+"""Recordings on disk with their transcripts."""
 
 import os
 from collections import Counter
@@ -12,7 +12,7 @@ from jaxdist.data import split
 from jaxdist.errors import Refused
 from jaxdist.fields.text import text_hashes
 
-OFTEN = 10  # a text that a voice says so many times is a command
+OFTEN = 10  # A transcript that one speaker says this many times is taken to be a command.
 
 
 @dataclass(frozen=True, eq=False)

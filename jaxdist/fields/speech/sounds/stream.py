@@ -1,4 +1,4 @@
-"""Reads recordings from disk when a batch needs them, in windows that are full of them."""
+"""Reads recordings from disk when a batch needs them, packed into windows."""
 
 import warnings
 from collections.abc import Callable, Iterator, Sequence

@@ -1,16 +1,16 @@
-"""Texts of recordings as numbers of letters, and back, for connectionist temporal classification."""
+"""Converts transcripts to character ids and back, for connectionist temporal classification (CTC)."""
 
 import unicodedata
 
 import numpy as np
 
-# What a model may say in a frame besides a letter: nothing new, or that a recording has ended.
+# The classes of a frame besides letters: the CTC blank, and the end of a recording.
 BLANK, END = 0, 1
 FIRST_LETTER = 2
 
 
 def normalized(text: str) -> str:
-    """What is heard of a text: letters in lower case, digits and apostrophes, with one space between words.
+    """Keeps what can be heard of a text: lowercase letters, digits, apostrophes and single spaces.
 
     >>> normalized("Press “1”, or say:  I’m  done!")
     "press 1 or say i'm done"
@@ -21,7 +21,7 @@ def normalized(text: str) -> str:
 
 
 def encoded(text: str, letters: str) -> np.ndarray:
-    """The numbers of the letters of a text; those that `letters` lacks are left out.
+    """The ids of the letters of a text. Those that `letters` lacks are left out.
 
     >>> encoded("abba", "ab").tolist()
     [2, 3, 3, 2]
@@ -43,7 +43,7 @@ def spelled(text: np.ndarray, letters: str) -> list[str]:
 
 
 def decoded(frames: np.ndarray, letters: str) -> list[str]:
-    """What a model writes for each recording of a window.
+    """Decodes the model's transcript of each recording in a window.
 
     Args:
       frames: the most likely class of each frame, integers [frames]; a recording ends where they are `END`.

@@ -1,4 +1,4 @@
-"""Writes down what is said in new recordings with a trained model."""
+"""Transcribes new recordings with a trained model."""
 
 import os
 from collections.abc import Sequence
@@ -15,7 +15,7 @@ from jaxdist.fields.speech.sounds.stream import THREADS
 from jaxdist.fields.speech.sounds.texts import decoded
 from jaxdist.fields.speech.sounds.windows import FRAMES, Window, assembled, packed
 
-WINDOWS = 8  # at a time
+WINDOWS = 8  # The number of windows in a batch.
 
 
 class Model(Protocol):
@@ -23,7 +23,7 @@ class Model(Protocol):
 
     @property
     def metadata(self) -> Any:
-        """That of the task."""
+        """The metadata of the task."""
         ...
 
     def predict(self, inputs: Any) -> Any:
@@ -48,7 +48,7 @@ def transcripts(model: Model, files: Sequence[str | os.PathLike[str]]) -> list[s
 
 
 def of_sounds(model: Model, sounds: Sequence[np.ndarray]) -> list[str]:
-    """What is said in sounds that were read."""
+    """Transcribes audio that has been read."""
     letters, rate, seconds = (model.metadata[name] for name in ("letters", "rate", "seconds"))
     window = Window(seconds, rate)
     parts = [(i, part) for i, sound in enumerate(sounds) for part in pieces(sound, window)]
@@ -75,7 +75,7 @@ def of_sounds(model: Model, sounds: Sequence[np.ndarray]) -> list[str]:
 
 
 def pieces(sound: np.ndarray, window: Window) -> list[np.ndarray]:
-    """Cuts a sound that is longer than a window at the quietest moment of the second half of each.
+    """Cuts audio that is longer than a window at the quietest moment in the second half of each window.
 
     >>> [len(x) for x in pieces(np.int16([9] * 150 + [0] * 20 + [9] * 100), Window(2, 100))]
     [160, 110]

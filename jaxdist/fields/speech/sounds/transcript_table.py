@@ -1,4 +1,4 @@
-"""Reads tables that tell what is said in each recording, as corpora of speech have them in many forms."""
+"""Reads tables of transcripts, in the many forms that speech corpora have."""
 
 import statistics
 from collections import Counter
@@ -12,19 +12,19 @@ from jaxdist.readers import table_files
 from jaxdist.readers.encodings import as_utf8
 from jaxdist.readers.sheet import Rows, header_row, no_column, same_name
 
-# What the column of the texts is called, from the most precise name on.
+# The usual names of the transcript column, most specific first.
 HEADERS = ("normalized_text", "sentence", "transcript", "transcription", "text", "utterance")
 
 
 class Transcript(NamedTuple):
-    """What is said in a recording, and by whom."""
+    """The transcript of a recording, and its speaker."""
 
     text: str
     voice: str = ""
 
 
 def names_of(root: Path, sounds: Sequence[Path]) -> dict[str, int]:
-    """The index of each sound by what a table may call it; -1 if several have a name.
+    """The index of each audio file by the names that a table may use; -1 if a name is ambiguous.
 
     >>> names_of(Path("a"), [Path("a/b/1.wav"), Path("a/c/1.wav")])
     {'b/1.wav': 0, 'b/1': 0, '1.wav': -1, '1': -1, 'c/1.wav': 1, 'c/1': 1}
@@ -47,19 +47,18 @@ def read_table(
     encoding: str | None = None,
     sheet: str | None = None,
 ) -> dict[int, Transcript]:
-    """What a table tells of some sounds, by their indices.
+    """Reads the transcripts of some audio files from a table, by their indices.
 
-    Corpora often have no names above the columns, and no quotes around a text with commas. So the separator
-    and the column of the sounds are those that give the most names of sounds, and the last column takes what
-    is left of a row.
+    Corpora often have no header, and no quotes around a text with commas. So the separator and the column of
+    the files are those that match the most file names, and the last column takes the rest of a row.
 
     Args:
       file: see `table_files.rows`.
       sounds: the index of each sound by its names, see `names_of`.
-      by: the column of the voices, see `folder.load`.
-      column: that of the texts.
-      encoding: of a text that does not tell.
-      sheet: of a workbook.
+      by: the column of the speakers; see `folder.load`.
+      column: the column of the transcripts.
+      encoding: the encoding of a text file that does not declare one.
+      sheet: the sheet of a workbook.
 
     Raises:
       Refused: the file cannot be read, has no such column, or has more cells in a row than columns.
@@ -128,7 +127,7 @@ def _header(above: Sequence[Sequence[str]], wanted: Sequence[str], file: Path) -
 
 
 def _width(rows: Sequence[Sequence[str]], separator: str) -> int:
-    """The number of columns of a table without their names; a comma before a space belongs to a text."""
+    """The number of columns of a table without a header. A comma before a space belongs to a text."""
     widths = [len(row) for row in rows]
     if separator in (",", ";"):
         inner = [sum(cell[:1] != " " for cell in row) for row in rows]
@@ -137,7 +136,7 @@ def _width(rows: Sequence[Sequence[str]], separator: str) -> int:
 
 
 def _names(rows: Sequence[Sequence[str]], sounds: Mapping[str, int]) -> Counter[int]:
-    """How many names of sounds each column has."""
+    """How many names of audio files each column has."""
     return Counter(
         place
         for row in rows
@@ -154,7 +153,7 @@ def _index(cell: str, sounds: Mapping[str, int]) -> int | None:
         path = str(PurePosixPath(path))
     name = path.rpartition("/")[2]
     stem, _, ending = name.rpartition(".")
-    # Not "1.wav;Hello", which is a cell where commas are no separators.
+    # This excludes "1.wav;Hello", which is one cell if the separator is wrong.
     for known in (path, name, stem if ending.isalnum() else name):
         if (i := sounds.get(known, -1)) >= 0:
             return i

@@ -10,7 +10,7 @@ from jaxdist.arguments import check_count
 from jaxdist.errors import Refused
 from jaxdist.fields.speech.sounds.texts import END
 
-FRAMES = 25  # a second, of a model's output
+FRAMES = 25  # The frames per second of a model's output.
 
 
 class Window(NamedTuple):
@@ -52,11 +52,11 @@ class Window(NamedTuple):
 
 
 def packed(sizes: np.ndarray, room: int) -> list[list[int]]:
-    """Puts things into as few bins as it can: the largest first, each where least room is left.
+    """Best-fit decreasing bin packing: the largest item first, each where the least room is left.
 
     Args:
       sizes: integers [things]; those above `room` are left out.
-      room: of a bin.
+      room: the capacity of a bin.
 
     >>> packed(np.array([3, 9, 6, 2, 4, 5]), 8)
     [[2, 3], [5, 0], [4]]
@@ -100,7 +100,7 @@ def assembled(
         start = letter = number = 0
         for part, word in zip(parts, words, strict=True):
             frames = -(-len(part) // step)
-            # The header of a damaged file told a shorter length.
+            # The header of a damaged file stated a shorter length.
             if start + frames >= window.frames:
                 continue
             number += 1
