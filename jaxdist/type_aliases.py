@@ -1,8 +1,8 @@
 """The type aliases that several packages share; imports nothing heavy."""
 
 import os
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Callable, Mapping
+from typing import Any, Literal
 
 PyTree = Any
 # The parameters of a model: a pytree of arrays.
@@ -12,3 +12,7 @@ Schedule = Callable[[Any], Any]
 StrPath = str | os.PathLike[str]
 # Shows one message to the user.
 Log = Callable[[str], None]
+# Whether a run may, must or must not resume from a checkpoint.
+Resume = Literal["auto", "must", "never"]
+# The metrics of one step by their names, as in a line of metrics.jsonl.
+MetricsRecord = Mapping[str, Any]

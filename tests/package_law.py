@@ -35,7 +35,7 @@ PACKAGES: dict[str, str] = {
     "lifecycle": "errors compat terminal storage",
     "supervise": "errors terminal storage lifecycle",
     "processes": "errors compat lazy_names terminal lifecycle",
-    "checkpoint": "errors compat any_mesh arguments storage lifecycle processes",
+    "checkpoint": "errors compat keys any_mesh arguments storage lifecycle processes",
     "joint": "errors arguments compress topology algorithms storage processes checkpoint",
     "execution": "errors any_mesh keys adapter arguments topology worker simulation reduction algorithms "
     "features data processes",

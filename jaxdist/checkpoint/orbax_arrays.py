@@ -14,6 +14,7 @@ from jax.sharding import make_single_device_sharding
 
 from jaxdist.checkpoint import chunk_shapes, host_copies, orbax_errors, orbax_folders
 from jaxdist.errors import Refused
+from jaxdist.keys import is_key
 from jaxdist.processes import coordinator, host_memory
 from jaxdist.type_aliases import PyTree
 
@@ -28,11 +29,6 @@ def named(tree: PyTree) -> list[tuple[str, Any]]:
     """The leaves of a pytree with their paths."""
     flat, _ = jax.tree_util.tree_flatten_with_path(tree)
     return [(jax.tree_util.keystr(path).lstrip("."), leaf) for path, leaf in flat]
-
-
-def is_key(x: Any) -> bool:
-    """Whether an array holds random keys."""
-    return jnp.issubdtype(x.dtype, jax.dtypes.prng_key)
 
 
 def data_of(x: Any) -> jax.Array:

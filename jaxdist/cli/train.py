@@ -6,7 +6,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated
 
 from tyro.conf import Suppress
 
@@ -16,8 +16,7 @@ from jaxdist.cli.types import FOLDER_OR_URL
 from jaxdist.lifecycle import environment, exits, watchdog
 from jaxdist.storage import paths, retries
 from jaxdist.supervise.elastic import world_sizes
-
-Resume = Literal["auto", "must", "never"]
+from jaxdist.type_aliases import Resume
 
 
 def run(

@@ -8,6 +8,9 @@ from jaxdist.storage import manifest, paths
 
 MESSAGES, SNAPSHOTS, HEAD = "messages", "snapshots", ".head"
 
+# The site that wrote a message, and its round.
+MessageId = tuple[int, int]
+
 
 class Stamp(NamedTuple):
     """The metadata of a message. Snapshots, and messages of earlier releases, have only the first two fields.

@@ -8,9 +8,7 @@ from jaxdist.joint.rounds import Round
 from jaxdist.joint.shared_folder import Shared
 from jaxdist.storage import paths
 
-RECENT = (
-    10  # Rounds of earlier releases carry no totals, so this many recent rounds are summed.
-)
+RECENT = 10  # Rounds of earlier releases carry no totals, so this many recent rounds are summed.
 
 
 class Part(NamedTuple):

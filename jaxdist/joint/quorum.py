@@ -6,7 +6,7 @@ from functools import partial
 
 from jaxdist.joint import message_metadata, rounds, totals
 from jaxdist.joint.inbox import Inbox
-from jaxdist.joint.message_metadata import Stamp
+from jaxdist.joint.message_metadata import MessageId, Stamp
 from jaxdist.joint.presence import Presence
 from jaxdist.joint.rounds import Delivery, Round
 from jaxdist.joint.settings import Joint
@@ -18,8 +18,6 @@ from jaxdist.type_aliases import Log
 # others for this fraction of `round_seconds` after the end of the round, unless they missed the previous
 # round too.
 GRACE = 0.05
-
-Place = tuple[int, int]  # The site that wrote a message, and its round.
 
 
 class Quorum:
@@ -115,14 +113,14 @@ class Quorum:
         reached, seconds = self._reached or 0.0, self._joint.round_seconds
         return max(reached, self._due) + GRACE * seconds if seconds else reached
 
-    def _counting(self) -> dict[Place, Stamp]:
+    def _counting(self) -> dict[MessageId, Stamp]:
         """The valid messages, in order, without those that have started from other outer parameters."""
         for n in {n for _, n in self.inbox.valid} - self._starts.keys():
             self._starts[n] = (rounds.read(self._shared, n) or Round([])).before
         valid = sorted(self.inbox.valid.items())
         return {(job, n): x for (job, n), x in valid if rounds.same(x.version, self._starts[n])}
 
-    def _proposal(self, counting: dict[Place, Stamp], is_last: bool) -> Round:
+    def _proposal(self, counting: dict[MessageId, Stamp], is_last: bool) -> Round:
         number, before, inbox = self._number, self._before or Round([]), self.inbox
         so_far = totals.from_json(before.totals, self._joint.jobs)
         weights = weighed(counting, number, so_far if is_last else None)
@@ -152,8 +150,8 @@ class Quorum:
 
 
 def weighed(
-    counting: dict[Place, Stamp], number: int, so_far: list[totals.Totals] | None = None
-) -> dict[Place, float]:
+    counting: dict[MessageId, Stamp], number: int, so_far: list[totals.Totals] | None = None
+) -> dict[MessageId, float]:
     """The weights of the messages of a round: examples^2 / steps / (1 + delay), divided by their sum.
 
     Args:

@@ -27,12 +27,10 @@ from jaxdist.run.config.config_file import Config
 from jaxdist.run.experiment import initializer, trainer_of
 from jaxdist.run.fingerprint import OF_STEPS, Fingerprint
 from jaxdist.run.record import config_diff, extend_run, provenance, run_folder
-from jaxdist.run.record.run_folder import CHANGES, FINGERPRINT
+from jaxdist.run.record.run_folder import CHANGES, FINGERPRINT, Record
 from jaxdist.run.task_checks import Checked, check_start
 from jaxdist.storage import retries
 from jaxdist.storage.metric_records import stream_metrics
-
-Record = Mapping[str, Any]
 
 REPEATED_STEPS, MOST_REPEATED_STEPS = 20, 500
 

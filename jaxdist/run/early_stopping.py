@@ -1,15 +1,15 @@
 """Early stopping, decided from the evaluations alone, so that a resumed run decides the same."""
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 
 from jaxdist.arguments import check_count
 from jaxdist.errors import Refused
 from jaxdist.storage.metric_records import Target
+from jaxdist.type_aliases import MetricsRecord
 
-Line = Mapping[str, float]
 # A stopping criterion is called as `stop(records, better)`, where `better(name)` returns "higher", "lower" or
 # "".
-Stop = Callable[[Sequence[Line], Callable[[str], str]], bool]
+Stop = Callable[[Sequence[MetricsRecord], Callable[[str], str]], bool]
 
 
 def early_stopping(metric: str, *, patience: int, min_delta: float = 0.0) -> Stop:
@@ -35,7 +35,7 @@ def early_stopping(metric: str, *, patience: int, min_delta: float = 0.0) -> Sto
     """
     patience = check_count("patience", patience)
 
-    def stop(lines: Sequence[Line], better: Callable[[str], str]) -> bool:
+    def stop(lines: Sequence[MetricsRecord], better: Callable[[str], str]) -> bool:
         if not (end := better(metric)):
             raise Refused(
                 f"early_stopping({metric!r}): expected a metric NAME/METRIC of an evaluation with "
@@ -65,7 +65,7 @@ def stop_after(step: int, other: Stop | None = None) -> Stop:
       [False, True, True]
     """
 
-    def stop(lines: Sequence[Line], better: Callable[[str], str]) -> bool:
+    def stop(lines: Sequence[MetricsRecord], better: Callable[[str], str]) -> bool:
         ended = other is not None and other(lines, better)
         return ended or (bool(lines) and lines[-1]["step"] >= step)
 
@@ -83,7 +83,7 @@ def stop_at(target: Target, other: Stop | None = None) -> Stop:
       Refused: when the `Experiment` is created, if the metric does not exist or has no direction.
     """
 
-    def stop(lines: Sequence[Line], better: Callable[[str], str]) -> bool:
+    def stop(lines: Sequence[MetricsRecord], better: Callable[[str], str]) -> bool:
         if not (end := better(target.metric)):
             raise Refused(
                 f"--until {target.metric}={target.value:g}: expected a metric NAME/METRIC of an evaluation "

@@ -1,7 +1,12 @@
 """Starts a run from the checkpoint of another: with other workers, more steps, or another algorithm."""
 
+import math
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
+
+import jax
+from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jaxdist.adapter.leaves import text_of
 from jaxdist.adapter.split_model import SplitModel, entries_of
@@ -9,15 +14,17 @@ from jaxdist.adapter.structure import flatten
 from jaxdist.algorithms.base import State
 from jaxdist.checkpoint import step_folders
 from jaxdist.errors import Refused
+from jaxdist.execution.annotations import SPARE
 from jaxdist.execution.resize import resize
 from jaxdist.execution.trainer import Trainer
-from jaxdist.run import saved_state, spare_devices
+from jaxdist.run import saved_state
 from jaxdist.run.config.config_file import Config, read_recorded
 from jaxdist.run.context import RunContext
 from jaxdist.run.experiment import initializer, model_shapes, trainer_of
 from jaxdist.run.record import config_diff, run_folder
 from jaxdist.storage import paths
 from jaxdist.type_aliases import Log
+from jaxdist.worker import AXIS
 
 # The config options that may differ if the new run is to continue at the step of the old one.
 MEMBERSHIP = {"workers", "steps"}
@@ -98,9 +105,9 @@ def inherited(
         old, like = trainer, trainer.abstract_state(initializer(config.experiment))
     else:
         axes = other.experiment.execution.model_axes
-        mesh = spare_devices.mesh_for(other.experiment.workers, trainer.mesh, model_axes=axes)
+        mesh = _mesh_for(other.experiment.workers, trainer.mesh, model_axes=axes)
         old = trainer_of(other.experiment, mesh=mesh)
-        like = spare_devices.split_further(old.abstract_state(initializer(other.experiment)), mesh)
+        like = _split_further(old.abstract_state(initializer(other.experiment)), mesh)
     restored = saved_state.read(folder, like, heartbeat=context.heartbeat)
     if restored is None:
         raise Refused(f"--init-from {folder} has no checkpoint; run jaxdist train there first")
@@ -157,3 +164,41 @@ def _with_arrays(new: Any, saved: Any, config: Config) -> Any:
         if isinstance(new, SplitModel)
         else flatten(new).structure.merge(arrays)
     )
+
+
+def _mesh_for(workers: int, mesh: Mesh, *, model_axes: Sequence[tuple[str, int]] = ()) -> Mesh:
+    """All devices of a mesh, for any number of workers.
+
+    Args:
+      workers: the number of workers whose state is to be read.
+      mesh: the devices.
+      model_axes: the model axes of the trainer that made the state. Axes that `mesh` lacks get size 1.
+
+    Example:
+      >>> six = jax.make_mesh((6,), ("worker",), devices=jax.devices()[:6])
+      >>> dict(_mesh_for(4, six).shape)
+      {'worker': 2, 'spare': 3}
+    """
+    sizes = {name: mesh.shape.get(name, 1) for name, _ in model_axes}
+    rows = mesh.size // math.prod(sizes.values())
+    used = math.gcd(workers, rows)
+    return Mesh(mesh.devices.reshape(used, rows // used, *sizes.values()), (AXIS, SPARE, *sizes))
+
+
+def _split_further(state: State, mesh: Mesh) -> State:
+    """The shapes of a state whose leaves are also split over the spare devices, wherever they can be.
+
+    Args:
+      state: shapes with shardings on `mesh`.
+      mesh: the result of `_mesh_for`.
+    """
+
+    def split(x: Any) -> Any:
+        spec = [*x.sharding.spec, *[None] * (len(x.shape) - len(x.sharding.spec))]
+        free = [i for i, n in enumerate(x.shape) if not spec[i] and n % mesh.shape[SPARE] == 0]
+        if free:
+            spec[max(free, key=lambda i: x.shape[i])] = SPARE
+        where = NamedSharding(mesh, PartitionSpec(*spec))
+        return jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=where)
+
+    return jax.tree.map(split, state)

@@ -20,8 +20,8 @@ from jaxdist.data import split, tfds
 from jaxdist.data.randomness import generator
 from jaxdist.data.stream import Stream
 from jaxdist.errors import Refused
+from jaxdist.fields.images.decoding import Box
 
-Box = tuple[float, float, float, float]
 # From Szegedy et al., section 6: the fraction of the area that a crop has, and its aspect ratio.
 AREA, RATIO = (0.08, 1.0), (3 / 4, 4 / 3)
 # Tests use the central 224 of 256 pixels.

@@ -16,9 +16,9 @@ from jaxdist.run.config.config_file import Config, of_this_site
 from jaxdist.run.entry import train as loop
 from jaxdist.run.experiment import Experiment, model_shapes
 from jaxdist.run.loop.outcome import Outcome
-from jaxdist.run.loop.restore_or_init import Resume
 from jaxdist.run.record.as_json import as_json, shapes_text
 from jaxdist.storage import home, paths
+from jaxdist.type_aliases import Resume
 
 # Fields that do not affect parameters or metrics: they may differ when a run resumes.
 MONITORING = ("report_every", "save_every", "keep", "writers", "schedules", "profile", "peak_flops")

@@ -11,12 +11,11 @@ from jaxdist.run.loop import input_pipeline, outcome, throughput
 from jaxdist.run.loop.hooks import Hook
 from jaxdist.run.loop.outcome import Outcome
 from jaxdist.run.loop.preparing import prepare
-from jaxdist.run.loop.restore_or_init import Resume
 from jaxdist.run.loop.tracker import tracking
 from jaxdist.run.loop.training_loop import TrainingLoop
 from jaxdist.run.record import compiled_programs, folder_lock, run_folder
 from jaxdist.run.warm_start import NOTHING, InitFrom
-from jaxdist.type_aliases import Log
+from jaxdist.type_aliases import Log, Resume
 
 
 def train(

@@ -33,10 +33,10 @@ from jaxdist.adapter.abstract import abstract_model
 from jaxdist.adapter.filling import filled
 from jaxdist.adapter.leaves import name_of, path_of, text_of
 from jaxdist.any_mesh import under_any_mesh
-from jaxdist.checkpoint import orbax_arrays
 from jaxdist.checkpoint.reading import read_arrays
 from jaxdist.data import aligned_arrays
 from jaxdist.errors import NoRoom, Refused
+from jaxdist.keys import is_key
 from jaxdist.processes import coordinator
 from jaxdist.processes.global_arrays import host_device
 from jaxdist.run.export import readout_ir
@@ -454,7 +454,7 @@ def shape_of(x: Any) -> jax.ShapeDtypeStruct:
 def without_keys(params: PyTree) -> list[tuple[Any, Any]]:
     """The parameters with their paths, without random keys."""
     flat = jax.tree_util.tree_leaves_with_path(params)
-    return [(path, x) for path, x in flat if not (hasattr(x, "dtype") and orbax_arrays.is_key(x))]
+    return [(path, x) for path, x in flat if not (hasattr(x, "dtype") and is_key(x))]
 
 
 def names_of(flat: Sequence[tuple[Any, Any]]) -> list[Name]:

@@ -25,6 +25,7 @@ from jaxdist.execution.step import StepSpec
 from jaxdist.execution.trainer import Trainer
 from jaxdist.execution.worker_axes import WorkerAxes
 from jaxdist.features.personal import with_one_client
+from jaxdist.keys import is_key
 from jaxdist.processes.global_arrays import host_device
 from jaxdist.run.export import readout_ir
 from jaxdist.run.export.exported_model import (
@@ -170,7 +171,7 @@ def _from_state(
         made = jax.tree.unflatten(structure, map(_as_before, leaves, data))
         return [*(x for _, x in without_keys(read(spec, mesh, made, *given))), *given]
 
-    data = [jax.eval_shape(jax.random.key_data, x) if orbax_arrays.is_key(x) else x for x in leaves]
+    data = [jax.eval_shape(jax.random.key_data, x) if is_key(x) else x for x in leaves]
     # The indices are also results, so that the program keeps them as arguments if it does not need them.
     given = [jax.ShapeDtypeStruct((), jnp.int32)] * indices
     closed = jax.make_jaxpr(model)(data, *given)
@@ -209,10 +210,10 @@ def _predict(task: Task, params: PyTree, axes: tuple[str, ...]) -> bytes:
 
     def model(data: list[jax.Array], inputs: PyTree) -> PyTree:
         given = iter(data)
-        whole = [new_key(x, 0) if orbax_arrays.is_key(x) else next(given) for x in leaves]
+        whole = [new_key(x, 0) if is_key(x) else next(given) for x in leaves]
         return predict(jax.tree.unflatten(structure, whole), inputs)
 
-    data = [shape_of(x) for x in leaves if not orbax_arrays.is_key(x)]
+    data = [shape_of(x) for x in leaves if not is_key(x)]
     try:
         return for_any_number(model, task.example, data)
     except Exception:  # It may call the host, or need a GPU.
@@ -245,7 +246,7 @@ def for_any_number(model: Callable[..., PyTree], example: PyTree, *given: PyTree
 
 def _as_before(like: jax.ShapeDtypeStruct, data: jax.Array) -> jax.Array:
     """Converts stored data back to the array of a state, since random keys are stored as integers."""
-    if not orbax_arrays.is_key(like):
+    if not is_key(like):
         return data
     impl: list[Any] = []
     jax.eval_shape(lambda key: impl.append(jax.random.key_impl(key)), like)

@@ -14,7 +14,7 @@ import jax
 from jaxdist.algorithms.base import State
 from jaxdist.errors import NotFinite, Refused
 from jaxdist.joint import message_metadata, messages, neighbors, quorum, rounds
-from jaxdist.joint.message_metadata import Stamp
+from jaxdist.joint.message_metadata import MessageId, Stamp
 from jaxdist.joint.rounds import Round
 from jaxdist.joint.settings import Joint
 from jaxdist.joint.shared_folder import Shared
@@ -25,8 +25,6 @@ from jaxdist.run.experiment import Experiment
 from jaxdist.run.joint.outer_programs import Message, OuterPrograms
 from jaxdist.storage import manifest, transfers
 from jaxdist.type_aliases import Log, PyTree
-
-Place = tuple[int, int]  # The site that wrote a message, and its round.
 
 TIMED_SNAPSHOTS = 8  # With timed rounds, an outer state is stored once in so many rounds.
 
@@ -103,7 +101,7 @@ class Contribution(NamedTuple):
     like: Message
     stamp: Stamp
     written: int
-    means: dict[Place, tuple[PyTree, Stamp]]
+    means: dict[MessageId, tuple[PyTree, Stamp]]
     error: PyTree = None
     seconds: float = 0.0
 
@@ -190,7 +188,7 @@ def _saved(job: Job) -> int:
     return max([0, *steps]) // job.counted.period
 
 
-def _read(job: Job, place: Place, like: Message) -> tuple[PyTree, Stamp]:
+def _read(job: Job, place: MessageId, like: Message) -> tuple[PyTree, Stamp]:
     folder = message_metadata.message_folder(place[0])
     message, stamp = messages.read(
         job.shared, folder, place[1], like, heartbeat=job.context.heartbeat
@@ -198,7 +196,7 @@ def _read(job: Job, place: Place, like: Message) -> tuple[PyTree, Stamp]:
     return message.mean, stamp
 
 
-def _read_early(job: Job, place: Place, like: Message) -> dict[Place, tuple[PyTree, Stamp]]:
+def _read_early(job: Job, place: MessageId, like: Message) -> dict[MessageId, tuple[PyTree, Stamp]]:
     with contextlib.suppress(Refused):  # The message is read again if it counts.
         return {place: _read(job, place, like)}
     return {}
@@ -223,7 +221,7 @@ class Total(NamedTuple):
 class Fault(NamedTuple):
     """A message that cannot be read, and why."""
 
-    place: Place
+    place: MessageId
     why: str
 
 
@@ -305,7 +303,7 @@ def wait(
     raise AssertionError("there is always another pause")
 
 
-def _fault_of(job: Job, place: Place, given: Contribution) -> Fault | None:
+def _fault_of(job: Job, place: MessageId, given: Contribution) -> Fault | None:
     try:
         _read(job, place, given.like)
     except Refused as error:
@@ -356,7 +354,7 @@ def total_of(job: Job, number: int, chosen: Round, given: Contribution) -> Total
     return Total(total, sum(weights.values()), read, chosen.jobs)
 
 
-def _weights(job: Job, number: int, chosen: Round) -> dict[Place, float]:
+def _weights(job: Job, number: int, chosen: Round) -> dict[MessageId, float]:
     """The weights of the messages of a round, in the order of their sites."""
     if deliveries := chosen.delivered():
         # If no site has taken a step, all model deltas are zero, and so is their mean.

@@ -29,7 +29,7 @@ from jaxdist.run.loop.evaluate import Evaluator, check_first_data, evaluator_of
 from jaxdist.run.loop.history import History, recorded_evaluations, stops_early
 from jaxdist.run.loop.hooks import Hook
 from jaxdist.run.loop.profiling import check_folder
-from jaxdist.run.loop.restore_or_init import InitialState, Origin, Resume, restore_or_init
+from jaxdist.run.loop.restore_or_init import InitialState, Origin, restore_or_init
 from jaxdist.run.loop.throughput import Meter, meter_of
 from jaxdist.run.record import extend_run, run_folder
 from jaxdist.run.sent_bytes import Sent, sent_bytes
@@ -38,6 +38,7 @@ from jaxdist.run.warm_start import NOTHING, InitFrom
 from jaxdist.storage import paths
 from jaxdist.storage.metric_records import Sums
 from jaxdist.storage.truncated_metrics import truncate_metrics
+from jaxdist.type_aliases import Resume
 
 
 class PreparedRun(NamedTuple):

@@ -10,11 +10,12 @@ from jaxdist.errors import Refused
 from jaxdist.lifecycle import tracebacks
 from jaxdist.processes import coordinator
 from jaxdist.run.loop.throughput import NO_METER, Meter
-from jaxdist.run.writers.base import Line, Open, Run, Writer
+from jaxdist.run.writers.base import Open, Run, Writer
 from jaxdist.run.writers.jsonl import jsonl
 from jaxdist.run.writers.progress_bar import ProgressLines, shown
 from jaxdist.storage import manifest
 from jaxdist.storage.metric_records import NOTHING, SENT, Sums, is_evaluated
+from jaxdist.type_aliases import MetricsRecord
 
 
 class Recorder:
@@ -38,7 +39,7 @@ class Recorder:
         """The totals of all records so far."""
         return Sums(self._sums.began, self._sent, round(time.monotonic() - self._began, 3))
 
-    def write(self, step: int, line: Line, sent: int | None) -> None:
+    def write(self, step: int, line: MetricsRecord, sent: int | None) -> None:
         """Writes a record, with the bytes that each worker sent.
 
         If `sent` is None, the total is unknown from then on.
@@ -140,7 +141,7 @@ def disabled_on_error(open_: Open, run: Run) -> Iterator[Writer]:
         except Exception as error:
             disable(when, error)
 
-    def write(step: int, line: Line) -> None:
+    def write(step: int, line: MetricsRecord) -> None:
         # The context manager `catching` is avoided here, because it would cost as much as some writers at
         # every step.
         try:

@@ -9,9 +9,7 @@ from jaxdist.run import saved_state
 from jaxdist.run.context import RunContext
 from jaxdist.storage import metric_records
 from jaxdist.storage.metric_records import Sums
-
-Resume = Literal["auto", "must", "never"]
-
+from jaxdist.type_aliases import Resume
 
 Origin = Literal["init", "checkpoint", "other run"]
 

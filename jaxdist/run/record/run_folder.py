@@ -57,6 +57,9 @@ FINGERPRINT = (
 )
 CHANGES = "changes"  # The field that lists the steps at which the computation changed.
 
+# The content of experiment.json.
+Record = Mapping[str, Any]
+
 
 def check(
     folder: Path,

@@ -4,9 +4,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from jaxdist.run.record import extend_run, provenance
-from jaxdist.run.record.run_folder import FINGERPRINT, recorded_changes
-
-Record = Mapping[str, Any]
+from jaxdist.run.record.run_folder import FINGERPRINT, Record, recorded_changes
 
 
 def same_code(a: Record, b: Record) -> bool:

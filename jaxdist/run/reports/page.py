@@ -4,6 +4,7 @@ import base64
 import hashlib
 import html
 import json
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from string import Template
@@ -11,7 +12,8 @@ from typing import Any
 
 import numpy as np
 
-from jaxdist.run.reports import network_time, quality_section, ranking, svg_curves, time_table
+from jaxdist.lifecycle.goodput import TRAINING, duration, label
+from jaxdist.run.reports import network_time, quality_section, ranking, svg_curves
 from jaxdist.run.reports.comparison import Run, direction
 from jaxdist.run.reports.plots import label_of
 from jaxdist.run.reports.seeds import Curve, Group, curve, grouped, labels
@@ -168,7 +170,7 @@ def page(
         table=_table(groups, table),
         settings=_settings(groups),
         quality=quality,
-        time=time_table.section(groups),
+        time=_time_section(groups),
         data=embedded({"runs": [group.name for group in groups], "metrics": numbers}),
     )
 
@@ -268,3 +270,35 @@ def _settings(groups: Sequence[Group]) -> str:
 
 def _text(value: Any) -> str:
     return "-" if value is None else value if isinstance(value, str) else json.dumps(value)
+
+
+def _time_section(groups: Sequence[Group]) -> str:
+    """A heading and a table with the share of each activity; empty if nothing is known of any run.
+
+    The shares of a group are those of the time of all its seeds together.
+    """
+    seconds = {i: spent for i, group in enumerate(groups) if (spent := _seconds(group))}
+    if not seconds:
+        return ""
+    total = sum(seconds.values(), Counter())
+    names = sorted(total, key=lambda name: (name != TRAINING, -total[name]))
+    heads = "".join(f"<th>{html.escape(label(name))}</th>" for name in ["run", "time", *names])
+    rows = []
+    for i, spent in seconds.items():
+        whole = sum(spent.values())
+        cells = [duration(whole), *(f"{100 * spent[name] / whole:.1f} %" for name in names)]
+        texts = "".join(f"<td>{text}</td>" for text in cells)
+        rows.append(f'<tr data-run="{i}"><th>{html.escape(groups[i].name)}</th>{texts}</tr>')
+    table = f"<thead><tr>{heads}</tr></thead><tbody>{''.join(rows)}</tbody>"
+    return f'<h2>Where the time went</h2>\n<div class="table"><table>{table}</table></div>'
+
+
+def _seconds(group: Group) -> Counter[str]:
+    """The seconds that the runs of a group spent on each activity."""
+    spent: Counter[str] = Counter()
+    for run in group.runs:
+        if run.time:
+            spent.update(
+                {name: share * run.time.seconds for name, share in run.time.shares.items()}
+            )
+    return spent

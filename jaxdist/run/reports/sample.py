@@ -1,7 +1,7 @@
 """Downsamples the metrics of a run, so that the memory of a report does not grow with the run's length."""
 
 import sys
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
@@ -13,10 +13,9 @@ from jaxdist.storage.metric_records import (
     parsed,
     stream_metrics,
 )
-from jaxdist.type_aliases import Log
+from jaxdist.type_aliases import Log, MetricsRecord
 
-Line = Mapping[str, Any]
-AddFields = Callable[[Line], Line]
+AddFields = Callable[[MetricsRecord], MetricsRecord]
 SIMULATED = b'"simulated_seconds"'
 MOST = 4000  # The most records with an evaluation, and as many without.
 
@@ -39,12 +38,12 @@ class Sample:
         self._target = target
         self._add_fields = [simulated_shares(), *([add_fields] if add_fields else [])]
         # The evenly spaced records and their spacing, without and with an evaluation.
-        self._regular: dict[bool, list[Line]] = {False: [], True: []}
+        self._regular: dict[bool, list[MetricsRecord]] = {False: [], True: []}
         self._every = {False: 1, True: 1}
         self._needs_all = target is not None or add_fields is not None
         self._skipped: bytes | None = None  # The newest record, if it was not wanted.
-        self._first: dict[Any, Line] = {}
-        self._newest: dict[str, Line] = {}
+        self._first: dict[Any, MetricsRecord] = {}
+        self._newest: dict[str, MetricsRecord] = {}
 
     def wants(self, text: bytes) -> bool:
         """Whether `add` needs the next record. Parsing the others would take most of the time."""
@@ -59,7 +58,7 @@ class Sample:
         self._skipped = None if wanted else text
         return wanted
 
-    def add(self, line: Line) -> None:
+    def add(self, line: MetricsRecord) -> None:
         """Takes the next record."""
         kind = is_evaluated(line)
         kept = line["step"] % self._every[kind] == 0
@@ -91,7 +90,7 @@ class Sample:
         self._regular[kind] = lines
 
     @property
-    def lines(self) -> list[Line]:
+    def lines(self) -> list[MetricsRecord]:
         """The kept records, in order."""
         if self._skipped and (line := parsed(self._skipped)):
             self.add(line)
@@ -101,11 +100,11 @@ class Sample:
 
 
 def sampled(
-    lines: Iterable[Line],
+    lines: Iterable[MetricsRecord],
     *,
     target: Target | None = None,
     add_fields: AddFields | None = None,
-) -> list[Line]:
+) -> list[MetricsRecord]:
     """Downsamples some records with a `Sample`.
 
     >>> lines = [{"step": step, "loss": 1 / step} for step in range(1, 100_001)]
@@ -125,7 +124,7 @@ def read_sample(
     target: Target | None = None,
     add_fields: AddFields | None = None,
     log: Log = lambda line: None,
-) -> list[Line]:
+) -> list[MetricsRecord]:
     """A `Sample` of the metrics in a run's folder; for `log` see `stream_metrics`."""
     sample = Sample(target=target, add_fields=add_fields)
     for line in stream_metrics(folder, wanted=sample.wants, log=log):
@@ -146,7 +145,7 @@ def simulated_shares() -> AddFields:
     """
     totals = {"waiting": 0.0, "exchange": 0.0}
 
-    def add_fields(line: Line) -> Line:
+    def add_fields(line: MetricsRecord) -> MetricsRecord:
         if not (total := line.get("simulated_seconds")):
             return line
         shares = {}

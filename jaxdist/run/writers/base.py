@@ -14,8 +14,8 @@ from jaxdist import limits
 from jaxdist.errors import Refused
 from jaxdist.storage import paths
 from jaxdist.storage.metric_records import stream_metrics
+from jaxdist.type_aliases import MetricsRecord
 
-Line = Mapping[str, float]
 MEMORY = "writers"  # a folder in the run's folder, for the state of writers between starts
 BATCH_LINES = 1000
 BATCH_SECONDS = 5.0  # Records are collected for this long, and then sent in one message.
@@ -48,7 +48,7 @@ class Writer(NamedTuple):
       sync: returns when all records so far are stored; called before each checkpoint.
     """
 
-    write: Callable[[int, Line], None]
+    write: Callable[[int, MetricsRecord], None]
     sync: Callable[[], None] = lambda: None
 
 
@@ -70,7 +70,7 @@ def check_installed(package: str, *, extra: str) -> None:
         )
 
 
-def backlog(run: Run, after: int) -> list[tuple[int, Line]]:
+def backlog(run: Run, after: int) -> list[tuple[int, MetricsRecord]]:
     """The metrics records in metrics.jsonl that a writer has missed.
 
     Args:
@@ -80,7 +80,7 @@ def backlog(run: Run, after: int) -> list[tuple[int, Line]]:
     return [*_missed(run, after)]
 
 
-def _missed(run: Run, after: int) -> Iterator[tuple[int, Line]]:
+def _missed(run: Run, after: int) -> Iterator[tuple[int, MetricsRecord]]:
     """Yields the records of `backlog` one at a time."""
     for line in stream_metrics(run.folder) if after < run.begin else ():
         if after < line["step"] <= run.begin:
@@ -90,7 +90,7 @@ def _missed(run: Run, after: int) -> Iterator[tuple[int, Line]]:
 @contextlib.contextmanager
 def in_batches(
     run: Run,
-    send: Callable[[list[tuple[int, Line]]], None],
+    send: Callable[[list[tuple[int, MetricsRecord]]], None],
     *,
     after: int,
     seconds: float = BATCH_SECONDS,
@@ -116,7 +116,7 @@ def in_batches(
             send(batch)
         pending.clear()
 
-    def write(step: int, line: Line) -> None:
+    def write(step: int, line: MetricsRecord) -> None:
         if step > after:
             pending.append((step, line))
         if time.monotonic() - sent[0] >= seconds:

@@ -8,9 +8,10 @@ import time
 from collections.abc import Iterator
 
 from jaxdist.errors import NoRoom
-from jaxdist.run.writers.base import Line, Run, Writer
+from jaxdist.run.writers.base import Run, Writer
 from jaxdist.storage import paths
 from jaxdist.storage.metric_records import METRICS
+from jaxdist.type_aliases import MetricsRecord
 
 # How long lines are collected before they are written: each write first checks the lock of the folder.
 WAIT_SECONDS = 0.2
@@ -38,7 +39,7 @@ def jsonl(run: Run) -> Iterator[Writer]:
     # Unbuffered, so that an error is raised by the write that caused it, and not again on close.
     with file.open("ab", buffering=0) as lines:
 
-        def append(step: int, line: Line) -> None:
+        def append(step: int, line: MetricsRecord) -> None:
             waiting.append(as_text(step, line))
             if time.monotonic() - wrote >= WAIT_SECONDS:
                 write()
@@ -67,7 +68,7 @@ def jsonl(run: Run) -> Iterator[Writer]:
                 write()
 
 
-def as_text(step: int, line: Line) -> str:
+def as_text(step: int, line: MetricsRecord) -> str:
     """Formats a line of the file.
 
     >>> as_text(3, {"loss": 0.5})

@@ -7,7 +7,6 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from jaxdist.run.writers.base import (
-    Line,
     Open,
     Run,
     Writer,
@@ -16,6 +15,7 @@ from jaxdist.run.writers.base import (
     remember,
     remembered,
 )
+from jaxdist.type_aliases import MetricsRecord
 
 NAME = "mlflow"
 MOST_METRICS, MOST_PARAMS = 1000, 100  # limits of MLflow for one request
@@ -71,7 +71,7 @@ def _written(
     # `send` sorts the loss to the end of each record, so a step with a loss was sent completely.
     newest = max((metric.step for metric in client.get_metric_history(ours, "loss")), default=0)
 
-    def send(lines: list[tuple[int, Line]]) -> None:
+    def send(lines: list[tuple[int, MetricsRecord]]) -> None:
         moment = int(time.time() * 1000)
         metrics = []
         for step, line in lines:

@@ -12,9 +12,9 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 
 from jaxdist import terminal
 from jaxdist.lifecycle.rates import Rates
-from jaxdist.run.writers.base import Line, Run
+from jaxdist.run.writers.base import Run
 from jaxdist.storage.metric_records import DISTANCE, as_text, is_evaluated, metric_names
-from jaxdist.type_aliases import Log
+from jaxdist.type_aliases import Log, MetricsRecord
 
 SHOWN = 2  # metrics shown after the loss
 LINE_SECONDS = 9.5  # maximum time between two lines, unless a step takes longer
@@ -101,7 +101,7 @@ class ProgressLines:
             self._tell(step)
             self._is_new, self._spoke = False, instant
 
-    def write(self, step: int, line: Line) -> None:
+    def write(self, step: int, line: MetricsRecord) -> None:
         """Takes the record of each step, which arrives some steps late."""
         names, evaluated = metric_names([line]), is_evaluated(line)
         if not evaluated:
@@ -128,7 +128,7 @@ class ProgressLines:
         self._say(f"step {step} of {self._steps}: {known or 'compiled'}")
 
 
-def of_workers(line: Line) -> str:
+def of_workers(line: MetricsRecord) -> str:
     """Formats the bytes sent and the consensus distance, if a record has them.
 
     >>> of_workers({"loss": 0.5, "bytes_sent": 8e6, "consensus_distance": 0.5}), of_workers({"loss": 0.5})

@@ -9,9 +9,10 @@ import time
 from collections.abc import Iterator
 from typing import Any
 
-from jaxdist.run.writers.base import Line, Open, Run, Writer, check_installed
+from jaxdist.run.writers.base import Open, Run, Writer, check_installed
 from jaxdist.storage import paths
 from jaxdist.storage.metric_records import is_evaluated
+from jaxdist.type_aliases import MetricsRecord
 
 FLUSH_SECONDS = 10.0
 # TensorBoard shows a sample of 1,000 points of each curve by default, and writing an event takes as long as
@@ -77,7 +78,7 @@ def _events(run: Run) -> Iterator[Writer]:
 
         every = math.ceil(run.steps / EVENTS)
 
-        def write(step: int, line: Line) -> None:
+        def write(step: int, line: MetricsRecord) -> None:
             nonlocal flushed
             if step % every and not is_evaluated(line):
                 return

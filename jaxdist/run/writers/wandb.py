@@ -12,7 +12,6 @@ from typing import Any
 from jaxdist import terminal
 from jaxdist.errors import Refused
 from jaxdist.run.writers.base import (
-    Line,
     Open,
     Run,
     Writer,
@@ -22,6 +21,7 @@ from jaxdist.run.writers.base import (
     remembered,
 )
 from jaxdist.storage import paths
+from jaxdist.type_aliases import MetricsRecord
 
 NAME = "wandb"
 # The first release whose `wandb sync` joins the offline folders of a run; pyproject.toml requires it.
@@ -84,7 +84,7 @@ def _written(run: Run, init: dict[str, Any]) -> Iterator[Writer]:
     facts = {"id": opened.id, "step": max(after, 0)}
     remember(run.folder, NAME, {**facts, "open": Path(opened.dir).parent.name})
 
-    def send(lines: list[tuple[int, Line]]) -> None:
+    def send(lines: list[tuple[int, MetricsRecord]]) -> None:
         for step, line in lines:
             opened.log(dict(line), step=step)
         facts["step"] = lines[-1][0]
