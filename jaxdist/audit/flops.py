@@ -61,12 +61,12 @@ def _convolution(instruction: hlo.Instruction, program: hlo.Program) -> int:
 
 
 def products(length: int, taps: int, outputs: int, window: Mapping[str, Any]) -> int:
-    """How many products of an input with a weight there are along one spatial dimension.
+    """The number of multiplications of an input by a weight along one spatial dimension.
 
-    Padding and the gaps of dilation count for nothing. For a TPU, XLA writes a batched matrix product as a
-    convolution, in which all products but one in so many meet padding.
+    Padding and the gaps of dilation do not count. This matters on TPUs, where XLA writes a batched matrix
+    product as a convolution in which most products are with padding.
 
-    >>> products(4, 3, 4, {"pad": "1_1"})  # ten of twelve: the ends lack one each
+    >>> products(4, 3, 4, {"pad": "1_1"})  # twelve, minus one at each end
     10
     """
     stride, gap, apart = (int(window.get(x, 1)) for x in ("stride", "lhs_dilate", "rhs_dilate"))

@@ -219,7 +219,7 @@ def walk(program: Program) -> Iterator[Visit]:
 
 
 def may_be_skipped(program: Program, loop: Instruction) -> bool:
-    """Whether a `while` asks a flag that it carries, as a part of a step does that runs every so often."""
+    """Whether the condition of a `while` is a flag in its carry, as in `algorithms.periodic.when`."""
     return program.computations[_name(loop, "condition")][-1].opcode == "get-tuple-element"
 
 

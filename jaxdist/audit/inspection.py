@@ -113,7 +113,7 @@ def table(inspection: Inspection) -> str:
             transfer.dtype,
             f"{transfer.bytes:,}",
             f"{transfer.sent:,}",
-            _with(transfer),
+            _partners(transfer),
             _overlap(transfer),
             ", ".join(transfer.branch) or "always",
         )
@@ -138,7 +138,7 @@ def table(inspection: Inspection) -> str:
     return "\n".join(line.rstrip() for line in lines)
 
 
-def _with(transfer: Transfer) -> str:
+def _partners(transfer: Transfer) -> str:
     if transfer.across:
         return "other slices"
     if transfer.kind != "collective_permute":

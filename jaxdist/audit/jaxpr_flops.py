@@ -7,7 +7,7 @@ from jax.extend import core
 
 from jaxdist.audit.flops import products
 
-# JAX's name for what `jax.checkpoint` computes again.
+# JAX's name scope for what `jax.checkpoint` recomputes.
 REPEATED = "rematted_computation"
 
 
@@ -48,7 +48,7 @@ def _equation(equation: Any) -> int:
     if name == "cond":
         return max(map(flops, params["branches"]))
     times = params["length"] if name == "scan" else 1
-    return times * sum(map(flops, _held(params)))
+    return times * sum(map(flops, _nested_jaxprs(params)))
 
 
 def _convolution(equation: Any) -> int:
@@ -68,7 +68,7 @@ def _convolution(equation: Any) -> int:
     return count
 
 
-def _held(params: dict[str, Any]) -> list[Any]:
+def _nested_jaxprs(params: dict[str, Any]) -> list[Any]:
     """The jaxprs in the parameters of an equation."""
     return [
         held

@@ -54,9 +54,8 @@ def collectives(lowered: Any) -> list[Collective]:
     module = lowered.compiler_ir(dialect="stablehlo")
     functions = {op.attributes["sym_name"].value: op for op in module.body.operations}
     listed: list[Collective] = []
-    conditionals: dict[
-        int, int
-    ] = {}  # the number of a visit of an outermost conditional -> its place
+    # From the number of a visit of an outermost conditional to its index among those that communicate.
+    conditionals: dict[int, int] = {}
     visits = itertools.count()
 
     def visit(op: Any, branch: tuple[str, ...], outermost: int | None, loop: bool) -> None:
@@ -73,9 +72,8 @@ def collectives(lowered: Any) -> list[Collective]:
             return
         case = kind if kind in ("case", "if") else ""
         if kind == "while" and len(op.regions[0].blocks[0].operations) == 1:
-            case = (
-                "case"  # the loop asks a flag that it carries, and may not run: its body is case 1
-            )
+            # The condition is a flag in the carry, so the loop may not run: its body counts as case 1.
+            case = "case"
         if case and outermost is None:
             outermost = next(visits)
         for number, region in enumerate(op.operation.regions):

@@ -22,7 +22,7 @@ from jaxdist.compress.sparsify import dct_top_k as dct_top_k
 from jaxdist.compress.sparsify import random_k as random_k
 from jaxdist.compress.sparsify import top_k as top_k
 
-# The compressors that the tests of their common laws run, by name.
+# The compressors by name, for the tests of the invariants that all of them share.
 CATALOGUE: dict[str, Callable[[], Compressor]] = {
     "cast to bfloat16": lambda: cast(jnp.bfloat16),
     "summed in bfloat16": lambda: cast(jnp.bfloat16, summed=True),

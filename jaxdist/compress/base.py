@@ -68,8 +68,8 @@ def _payloads(arrays: list[jax.Array], encode: Callable[..., PyTree]) -> list[Py
     return [encode(keys.key(0), x) for x in arrays]
 
 
-def floating(compressor: Compressor) -> Compressor:
-    """Makes a compressor refuse arrays that are not of a real floating-point dtype.
+def require_floating(compressor: Compressor) -> Compressor:
+    """Makes a compressor reject arrays that are not of a real floating-point dtype.
 
     Most compressors would silently drop the imaginary part of complex numbers.
     """
@@ -122,7 +122,7 @@ def decode_leaves(compressor: Compressor, payloads: list[PyTree], like: PyTree) 
 
 
 def check_ratio(example: str, value: Any) -> None:
-    """Refuses a value that is not a fraction of the entries of an array."""
+    """Rejects a value that is not a fraction of the entries of an array."""
     if not is_share(value):
         raise Refused(
             f"jd.compress.{example.split('(')[0]} needs the fraction of entries to keep, above 0 and at "
@@ -131,7 +131,7 @@ def check_ratio(example: str, value: Any) -> None:
 
 
 def check_compressor(method: str, compressor: Any) -> None:
-    """Refuses a value that is not a plain compressor, for example one with error feedback."""
+    """Rejects a value that is not a plain compressor, for example one with error feedback."""
     if isinstance(compressor, Compressor):
         return
     inside = getattr(compressor, "compressor", None)

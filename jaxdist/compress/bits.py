@@ -36,7 +36,7 @@ def unpack(packed: jax.Array, *, bits: int, size: int) -> jax.Array:
 
 
 def _shifts(bits: int) -> jax.Array:
-    # XLA on CPU computes numbers from 0 to 7 much faster than it looks them up in a constant.
+    # XLA on CPU computes an iota much faster than it looks the shifts up in a constant.
     return lax.iota(jnp.uint8, 8 // bits)[None] * np.uint8(bits)
 
 

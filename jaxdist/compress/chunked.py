@@ -10,7 +10,7 @@ import jax.numpy as jnp
 from jax import lax
 
 from jaxdist.arguments import check_integer
-from jaxdist.compress.base import Compressor, floating, normalized
+from jaxdist.compress.base import Compressor, normalized, require_floating
 from jaxdist.compress.bits import pack_wide, unpack_wide
 from jaxdist.type_aliases import PyTree
 from jaxdist.worker.precision import widened
@@ -49,7 +49,7 @@ def chunked_top_k(k: int, *, chunk: int, bits: int | None = None) -> Compressor:
     index_bits = (chunk - 1).bit_length()
 
     def sizes(size: int) -> tuple[int, int, int, int]:
-        """The chunks of an array, their length, the entries kept of each, and of all."""
+        """The number of chunks, their length, the entries kept per chunk, and the entries kept in total."""
         length = max(min(chunk, size), 1)
         each = min(k, length)
         return -(-size // length), length, each, size // length * each + min(each, size % length)
@@ -57,7 +57,7 @@ def chunked_top_k(k: int, *, chunk: int, bits: int | None = None) -> Compressor:
     def encode(key: jax.Array, x: jax.Array) -> PyTree:
         chunks, length, each, count = sizes(x.size)
         rows = jnp.pad(widened(x).ravel(), (0, chunks * length - x.size)).reshape(chunks, length)
-        # Of equal entries the first ones are taken, and so the padding last.
+        # Ties go to the first entry, so padding is chosen last.
         indices = lax.top_k(jnp.abs(rows), each)[1]
         values = jnp.take_along_axis(rows, indices, axis=1)
         values = jnp.where(jnp.isfinite(rows).all(1, keepdims=True), values, jnp.nan)
@@ -95,11 +95,11 @@ def chunked_top_k(k: int, *, chunk: int, bits: int | None = None) -> Compressor:
         return 1 - (each if bits is None else max(1, each * (1 - each / 4**bits))) / length
 
     name = f"chunked_top_k({k}, chunk={chunk}{'' if bits is None else f', bits={bits}'})"
-    return floating(Compressor(name, encode, decode, False, error, route="gather"))
+    return require_floating(Compressor(name, encode, decode, False, error, route="gather"))
 
 
 def _quantized(values: jax.Array, bits: int) -> tuple[jax.Array, jax.Array, jax.Array]:
-    """Codes, which are not dropped, and scales, from values `[chunks, k]` with the largest first."""
+    """Quantizes values `[chunks, k]`, the largest first: their codes, which of them are kept, and scales."""
     largest = jnp.abs(values[:, :1])
     parts = normalized(jnp.abs(values), largest)
     levels = jnp.round(parts * 2 ** (bits - 1))

@@ -23,10 +23,10 @@ class Transform(NamedTuple):
     size: Callable[[tuple[int, ...]], int]
 
 
-def basis(size: int) -> np.ndarray:
-    """The orthonormal DCT-II as a matrix [frequencies, places].
+def dct_basis(size: int) -> np.ndarray:
+    """The orthonormal DCT-II as a matrix [frequencies, positions].
 
-    >>> np.round(basis(2), 3).tolist()
+    >>> np.round(dct_basis(2), 3).tolist()
     [[0.707, 0.707], [0.707, -0.707]]
     """
     k, n = np.meshgrid(np.arange(size), np.arange(size), indexing="ij")
@@ -35,9 +35,9 @@ def basis(size: int) -> np.ndarray:
     return waves
 
 
-def of_flat(chunk: int) -> Transform:
-    """Chunks of the flat array; the last one is filled with zeros."""
-    waves = basis(chunk)
+def flat_dct(chunk: int) -> Transform:
+    """The transform of chunks of the flattened array; the last chunk is padded with zeros."""
+    waves = dct_basis(chunk)
 
     def forward(x: jax.Array) -> jax.Array:
         rows = jnp.pad(x.ravel(), (0, -x.size % chunk)).reshape(-1, chunk)
@@ -50,8 +50,8 @@ def of_flat(chunk: int) -> Transform:
     return Transform(forward, backward, lambda shape: chunk)
 
 
-def of_blocks(sides: tuple[int, int]) -> Transform:
-    """Blocks of the last two axes, whose sides are the largest divisors of theirs up to `sides`."""
+def block_dct(sides: tuple[int, int]) -> Transform:
+    """The transform of blocks of the last two axes; each side is its axis's largest divisor up to `sides`."""
 
     def cut(shape: tuple[int, ...]) -> tuple[int, int, int, int, int]:
         """The shape in which blocks have their own axes: matrices, blocks, rows, blocks, columns."""
@@ -60,7 +60,7 @@ def of_blocks(sides: tuple[int, int]) -> Transform:
         return math.prod(shape[:-2]), height // h, h, width // w, w
 
     def waves(h: int, w: int, dtype: Any) -> tuple[jax.Array, jax.Array]:
-        return jnp.asarray(basis(h), dtype), jnp.asarray(basis(w), dtype)
+        return jnp.asarray(dct_basis(h), dtype), jnp.asarray(dct_basis(w), dtype)
 
     def forward(x: jax.Array) -> jax.Array:
         shape = cut(x.shape)

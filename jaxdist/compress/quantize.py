@@ -8,7 +8,7 @@ import jax.numpy as jnp
 
 from jaxdist.arguments import check_integer
 from jaxdist.compress import bits
-from jaxdist.compress.base import Compressor, floating, normalized
+from jaxdist.compress.base import Compressor, normalized, require_floating
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import PyTree
 from jaxdist.worker.precision import widened
@@ -48,7 +48,7 @@ def cast(dtype: Any, summed: bool = False) -> Compressor:
         )
 
     def scaled(x: Any) -> bool:
-        return not summed and to.maxexp < jnp.finfo(x.dtype).maxexp  # scales can not be summed
+        return not summed and to.maxexp < jnp.finfo(x.dtype).maxexp  # scales cannot be summed
 
     def encode(key: jax.Array, x: jax.Array) -> PyTree:
         if scaled(x):
@@ -71,7 +71,7 @@ def cast(dtype: Any, summed: bool = False) -> Compressor:
     # The squared relative error of rounding, and the underflow of values that are small relative to the
     # largest.
     rounding, step = float(to.eps) ** 2 / 3.5, float(to.smallest_subnormal) / top
-    return floating(
+    return require_floating(
         Compressor(
             f"cast({jnp.dtype(dtype).name}{', summed=True' if summed else ''})",
             encode,
@@ -108,7 +108,7 @@ def int8(block: int = 256) -> Compressor:
     def decode(payload: PyTree, like: Any) -> jax.Array:
         return _scale_blocks(payload["values"], payload["scales"], like, block=block, top=127)
 
-    return floating(
+    return require_floating(
         Compressor(f"int8({block})", encode, decode, True, lambda n: _block_error(n, block, 127))
     )
 
@@ -136,7 +136,7 @@ def int4(block: int = 64) -> Compressor:
         levels = bits.unpack(payload["values"], bits=4, size=like.size).astype(jnp.int32) - 8
         return _scale_blocks(levels, payload["scales"], like, block=block, top=7)
 
-    return floating(
+    return require_floating(
         Compressor(f"int4({block})", encode, decode, True, lambda n: _block_error(n, block, 7))
     )
 
@@ -178,7 +178,7 @@ def qsgd(levels: int) -> Compressor:
     def error(size: int) -> float:
         return min(size / levels**2, math.sqrt(size) / levels)
 
-    return floating(Compressor(f"qsgd({levels})", encode, decode, True, error))
+    return require_floating(Compressor(f"qsgd({levels})", encode, decode, True, error))
 
 
 def ternary() -> Compressor:
@@ -208,7 +208,7 @@ def ternary() -> Compressor:
         return (signs * scale).reshape(like.shape).astype(like.dtype)
 
     # The bound is reached by an array with one entry of 1 and all others equal.
-    return floating(
+    return require_floating(
         Compressor("ternary()", encode, decode, True, lambda size: (math.sqrt(size) - 1) / 2)
     )
 

@@ -11,7 +11,7 @@ import jax
 import jax.numpy as jnp
 
 from jaxdist.compress import bits
-from jaxdist.compress.base import Compressor, floating
+from jaxdist.compress.base import Compressor, require_floating
 from jaxdist.type_aliases import PyTree
 from jaxdist.worker.precision import widened
 
@@ -42,4 +42,6 @@ def sign() -> Compressor:
         positive = bits.unpack(payload["bits"], bits=1, size=like.size) > 0
         return jnp.where(positive, scale, -scale).reshape(like.shape).astype(like.dtype)
 
-    return floating(Compressor("sign()", encode, decode, False, lambda size: 1 - 1 / max(size, 1)))
+    return require_floating(
+        Compressor("sign()", encode, decode, False, lambda size: 1 - 1 / max(size, 1))
+    )

@@ -12,7 +12,7 @@ from jax import lax
 
 from jaxdist.arguments import check_integer
 from jaxdist.compress import cosine
-from jaxdist.compress.base import Compressor, check_ratio, floating
+from jaxdist.compress.base import Compressor, check_ratio, require_floating
 from jaxdist.type_aliases import PyTree
 from jaxdist.worker.precision import widened
 
@@ -47,17 +47,19 @@ def top_k(ratio: float) -> Compressor:
         flat = x.ravel()
         _, indices = lax.top_k(jnp.abs(flat), kept(ratio, flat.size))
         return {
-            "values": _spoiled(flat[indices], flat),
+            "values": _propagate_nan(flat[indices], flat),
             "indices": indices.astype(_index_dtype(flat.size)),
         }
 
     def decode(payload: PyTree, like: Any) -> jax.Array:
-        return _placed(payload["values"], payload["indices"], like)
+        return _scatter(payload["values"], payload["indices"], like)
 
     def error(size: int) -> float:
         return 1 - kept(ratio, size) / max(size, 1)
 
-    return floating(Compressor(f"top_k({ratio:g})", encode, decode, False, error, route="gather"))
+    return require_floating(
+        Compressor(f"top_k({ratio:g})", encode, decode, False, error, route="gather")
+    )
 
 
 def random_k(ratio: float) -> Compressor:
@@ -86,15 +88,17 @@ def random_k(ratio: float) -> Compressor:
         flat = x.ravel()
         seed = jax.random.bits(key, (2,), jnp.uint32)
         values = flat[places(seed, flat.size)] * (flat.size / max(kept(ratio, flat.size), 1))
-        return {"values": _spoiled(values, flat), "seed": seed}
+        return {"values": _propagate_nan(values, flat), "seed": seed}
 
     def decode(payload: PyTree, like: Any) -> jax.Array:
-        return _placed(payload["values"], places(payload["seed"], like.size), like)
+        return _scatter(payload["values"], places(payload["seed"], like.size), like)
 
     def error(size: int) -> float:
         return size / max(kept(ratio, size), 1) - 1
 
-    return floating(Compressor(f"random_k({ratio:g})", encode, decode, True, error, route="sum"))
+    return require_floating(
+        Compressor(f"random_k({ratio:g})", encode, decode, True, error, route="sum")
+    )
 
 
 def dct_top_k(keep: int, *, chunk: int | tuple[int, int] = 64) -> Compressor:
@@ -123,10 +127,10 @@ def dct_top_k(keep: int, *, chunk: int | tuple[int, int] = 64) -> Compressor:
         height, width = (
             check_integer("compress.dct_top_k(32, chunk=(64, 64))", side) for side in chunk
         )
-        size, transform = height * width, cosine.of_blocks((height, width))
+        size, transform = height * width, cosine.block_dct((height, width))
     else:
         chunk = check_integer("compress.dct_top_k(8, chunk=64)", chunk)
-        size, transform = chunk, cosine.of_flat(chunk)
+        size, transform = chunk, cosine.flat_dct(chunk)
     keep = check_integer("compress.dct_top_k(8, chunk=64)", keep, most=size)
 
     def encode(key: jax.Array, x: jax.Array) -> PyTree:
@@ -134,7 +138,7 @@ def dct_top_k(keep: int, *, chunk: int | tuple[int, int] = 64) -> Compressor:
         each = components.shape[1]
         _, indices = lax.top_k(jnp.abs(components), min(keep, each))
         values = jnp.take_along_axis(components, indices, axis=1)
-        return {"values": _spoiled(values, x), "indices": indices.astype(_index_dtype(each))}
+        return {"values": _propagate_nan(values, x), "indices": indices.astype(_index_dtype(each))}
 
     def decode(payload: PyTree, like: Any) -> jax.Array:
         values, indices = payload["values"], payload["indices"].astype(jnp.int32)
@@ -142,7 +146,7 @@ def dct_top_k(keep: int, *, chunk: int | tuple[int, int] = 64) -> Compressor:
         components = components.at[jnp.arange(len(values))[:, None], indices].set(values)
         return transform.backward(components, like).astype(like.dtype)
 
-    return floating(
+    return require_floating(
         Compressor(
             f"dct_top_k({keep}, chunk={chunk})",
             encode,
@@ -159,12 +163,12 @@ def _index_dtype(size: int) -> Any:
     return jnp.uint8 if size <= 1 << 8 else jnp.uint16 if size <= 1 << 16 else jnp.uint32
 
 
-def _spoiled(values: jax.Array, x: jax.Array) -> jax.Array:
+def _propagate_nan(values: jax.Array, x: jax.Array) -> jax.Array:
     """The values, or NaN if any entry of the array is not finite: that entry may have been dropped."""
     return jnp.where(jnp.isfinite(x).all(), values, jnp.full_like(values, jnp.nan))
 
 
-def _placed(values: jax.Array, indices: jax.Array, like: Any) -> jax.Array:
+def _scatter(values: jax.Array, indices: jax.Array, like: Any) -> jax.Array:
     """An array with the values at their indices and zeros elsewhere; all NaN if any value is."""
     flat = jnp.zeros(like.size, like.dtype)
     flat = flat.at[indices.astype(jnp.int32)].set(values.astype(like.dtype))

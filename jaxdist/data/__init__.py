@@ -34,5 +34,5 @@ if TYPE_CHECKING:
     from jaxdist.fields.tables import german_credit as german_credit
     from jaxdist.fields.text import text as text
     from jaxdist.fields.translation import parallel_texts as parallel_texts
-else:  # each when it is first used
+else:  # each name is imported when it is first used
     __getattr__, __dir__, __all__ = lazy_names.attach(__name__, __file__)

@@ -1,7 +1,7 @@
-"""NumPy arrays that XLA on CPU uses where they are, in memory that is used again and again.
+"""NumPy arrays in pooled, aligned memory, which XLA on CPU uses without a copy.
 
-The system clears new memory page by page when it is first written to. For a batch of 6 MB that takes several
-times as long as the copy.
+The operating system clears new memory page by page at the first write. For a batch of 6 MB that takes several
+times as long as the copy itself, so memory is reused.
 """
 
 import weakref
@@ -11,17 +11,17 @@ from typing import Any
 
 import numpy as np
 
-ALIGNMENT = 64  # bytes, of the arrays that XLA on CPU takes without a copy
-# Memory is kept for new arrays up to so many bytes in all.
+ALIGNMENT = 64  # XLA on CPU takes arrays with this alignment in bytes without a copy
+# The pool keeps unused memory up to this total size.
 MOST_KEPT = 256 << 20
-# For fewer bytes new memory costs less than finding used one.
+# Below this size, allocating is cheaper than using the pool.
 LARGE = 1 << 18
 
 _unused: dict[int, list[np.ndarray]] = defaultdict(list)
 
 
 class _Borrowed:
-    """Memory that can be used again once no array refers to it; see NumPy's `__array_interface__`."""
+    """Memory that returns to the pool once no array refers to it; see NumPy's `__array_interface__`."""
 
     def __init__(self, memory: np.ndarray, size: int) -> None:
         address = memory.ctypes.data
@@ -39,7 +39,7 @@ def _give_back(memory: np.ndarray) -> None:
 
 
 def empty(shape: tuple[int, ...], dtype: np.dtype[Any]) -> np.ndarray:
-    """An array with any content, like `np.empty`.
+    """An uninitialized array from the pool, like `np.empty`.
 
     >>> empty((2, 3), np.dtype(np.int8)).ctypes.data % ALIGNMENT
     0
@@ -53,7 +53,7 @@ def empty(shape: tuple[int, ...], dtype: np.dtype[Any]) -> np.ndarray:
 
 
 def copy(x: np.ndarray) -> np.ndarray:
-    """A copy; XLA on CPU uses a large one in place. It would copy any other array, four times slower."""
+    """Copies an array. A large copy is aligned, because XLA on CPU would copy it again, four times slower."""
     if x.nbytes < LARGE:
         return x.copy()
     copied = empty(x.shape, x.dtype)
@@ -62,10 +62,10 @@ def copy(x: np.ndarray) -> np.ndarray:
 
 
 def constant(x: Any) -> Any:
-    """The value itself, unless it is an array that somebody can change: then a copy.
+    """Returns a copy of a NumPy array that can still be modified, and any other value unchanged.
 
-    JAX may read an array after the call that was given it: it copies more than 100 KB in a thread, and XLA on
-    CPU computes on aligned arrays where they are.
+    JAX may read an array after the call that received it has returned: it copies arrays above 100 KB in a
+    thread, and XLA on CPU computes on aligned arrays in place.
     """
     return copy(x) if isinstance(x, np.ndarray) and not is_constant(x) else x
 
@@ -86,7 +86,7 @@ def is_constant(x: np.ndarray) -> bool:
 
 
 def _bases(x: np.ndarray) -> Iterator[np.ndarray]:
-    """The array, that of which it is a view, and so on."""
+    """Yields the array, its base, the base of that, and so on."""
     base: Any = x
     while isinstance(base, np.ndarray):
         yield base
@@ -94,18 +94,18 @@ def _bases(x: np.ndarray) -> Iterator[np.ndarray]:
 
 
 def freeze(x: np.ndarray) -> np.ndarray:
-    """Makes an array that nobody else uses constant, so that XLA may compute on it where it is."""
+    """Makes an array that is not shared read-only, so that XLA may use it without a copy."""
     for array in _bases(x):
         array.flags.writeable = False
     return x
 
 
 def take(x: np.ndarray, rows: np.ndarray) -> np.ndarray:
-    """`x[rows]`, for valid rows; many bytes are put into memory that was used before."""
-    if not x.flags.c_contiguous:  # of which `take` would first make a whole copy
+    """`x[rows]` for valid rows; large results are written into pooled memory."""
+    if not x.flags.c_contiguous:  # `take` would first copy all of it
         return x[rows]
     shape = (*rows.shape, *x.shape[1:])
     if x.dtype.hasobject or int(np.prod(shape)) * x.dtype.itemsize < LARGE:
         return x.take(rows, axis=0)
-    # With the default mode, NumPy would gather into further memory first.
+    # With the default mode, NumPy would gather into a temporary buffer first.
     return x.take(rows, axis=0, out=empty(shape, x.dtype), mode="clip")

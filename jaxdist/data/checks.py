@@ -58,8 +58,8 @@ def check_batch(batch: Any, *, classes: int | None = None) -> None:
 def unscaled_columns(batch: Any) -> dict[str, float]:
     """The floating-point columns of a batch that were probably not scaled, and the largest value of each.
 
-    Gradient descent diverges on them, or learns nothing else. Integers are left out, for tasks scale them on
-    the device.
+    Gradient descent diverges on them, or learns nothing from other columns. Integers are left out, because
+    tasks scale them on the device.
 
     Args:
       batch: a pytree of arrays, leaves `[workers, batch, ...]`; their last axis has the columns.

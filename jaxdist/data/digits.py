@@ -27,7 +27,7 @@ class Digits(NamedTuple):
     """int32 [360]."""
 
 
-@lru_cache(maxsize=4, typed=True)  # True is no seed, though it equals 1
+@lru_cache(maxsize=4, typed=True)  # True equals 1, but must be rejected as a seed
 def load(*, seed: int = 0) -> Digits:
     """Loads the digits: 1,437 for training and 360 for testing, stratified by class.
 

@@ -1,4 +1,4 @@
-"""The same batch at every step, with all examples: for L-BFGS and other methods without minibatches."""
+"""The same batch at every step, with all examples: for L-BFGS and other algorithms without minibatches."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field

@@ -67,7 +67,9 @@ def prepare(
     builder = tfds.builder(name, data_dir=root, file_format="array_record")
     manual = root / "downloads" / "manual"
     files = {url: str(info.filename) for url, info in (builder.url_infos or {}).items()}
-    _reach(name, {url: file for url, file in files.items() if not (manual / file).exists()}, manual)
+    _check_hosts(
+        name, {url: file for url, file in files.items() if not (manual / file).exists()}, manual
+    )
     say(f"preparing {name} in {root}")
     downloader.MAX_RETRIES = 2  # the default of ten takes minutes
     try:
@@ -103,7 +105,7 @@ def reachable(host: str, *, seconds: float = SECONDS) -> bool:
     return answered == [True]
 
 
-def _reach(name: str, files: dict[str, str], manual: Path) -> None:
+def _check_hosts(name: str, files: dict[str, str], manual: Path) -> None:
     for host in sorted({urlsplit(url).hostname or "" for url in files}):
         if not reachable(host):
             wanted = ", ".join(f"{file} (from {url})" for url, file in sorted(files.items()))

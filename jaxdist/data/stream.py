@@ -67,9 +67,9 @@ class Stream:
                 f"batch_size={self.batch_size!r}: expected one or more examples for each worker and "
                 "step; write batch_size=32"
             )
-        generator(self.seed)  # refuses an invalid seed now, not at the first batch
+        generator(self.seed)  # rejects an invalid seed now, not at the first batch
         shards = tuple(_shard(shard, worker, count) for worker, shard in enumerate(self.shards))
-        if self.batch_size > count:  # all examples may be one batch, however many they are
+        if self.batch_size > count:  # a batch of all examples is allowed at any size
             limits.check(
                 limits.BATCH, int(self.batch_size) * self.workers, "the batch of all workers"
             )
@@ -171,7 +171,7 @@ class Stream:
 
 
 def _count(arrays: PyTree) -> int:
-    """The number of examples; refuses arrays of different lengths."""
+    """The number of examples; rejects arrays of different lengths."""
     leaves = jax.tree_util.tree_leaves_with_path(arrays)
     shapes = {
         jax.tree_util.keystr(path, simple=True, separator="."): array.shape
@@ -187,7 +187,7 @@ def _count(arrays: PyTree) -> int:
 
 
 def _shard(shard: np.ndarray, worker: int, count: int) -> np.ndarray:
-    """The indices of a shard as an array; refuses invalid ones."""
+    """The indices of a shard as an array; rejects invalid ones."""
     array = np.asarray(shard)
     if array.size == 0:
         raise Refused(

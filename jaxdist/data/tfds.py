@@ -54,7 +54,7 @@ def load(
     path = find(name, data_dir=data_dir)
     kept = path / ARRAYS / quote(split, safe="")
     released = path / ARRAYS / f"{quote(split, safe='')}.npz"
-    arrays = cached(kept, lambda: _of_release(released) or _decode(path, name, split))
+    arrays = cached(kept, lambda: _read_old_cache(released) or _decode(path, name, split))
     missing = [feature for feature in features or () if feature not in arrays]
     if missing:
         raise Refused(
@@ -178,7 +178,7 @@ def open_split(path: Path, name: str, split: str, *, decoders: Any = None) -> An
     return source
 
 
-def _of_release(file: Path) -> dict[str, np.ndarray]:
+def _read_old_cache(file: Path) -> dict[str, np.ndarray]:
     """The arrays in a cache of release 357d14c; empty if there is none, or its checksums do not match."""
     try:
         with np.load(file, allow_pickle=False) as arrays:

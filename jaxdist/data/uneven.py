@@ -104,7 +104,7 @@ def mask_weights(mask: ArrayLike) -> np.ndarray:
     """
     places = np.asarray(mask)
     dtype = np.float64 if places.dtype == np.float64 else np.float32
-    if places.dtype != np.bool_:  # such a mask may be that of a long text, and needs no copy
+    if places.dtype != np.bool_:  # a boolean mask may be large, so it is not copied
         places = places.astype(dtype)
         bad = ~np.isfinite(places) | (places < 0)
         if bad.any():

@@ -1,7 +1,7 @@
 """Compensated running sums: each sum is stored as two numbers, the second of which is the rounding error.
 
 Some sums of T terms have to cancel over all workers. In one number their error is about sqrt(T) roundings. A
-method that adds such a sum to the parameters at every step accumulates that error, and the workers' mean
+algorithm that adds such a sum to the parameters at every step accumulates that error, and the workers' mean
 drifts. Two numbers have twice the digits (Knuth, The Art of Computer Programming 2, 4.2.2, theorem B).
 """
 
@@ -40,7 +40,7 @@ def nothing(like: PyTree) -> Sum:
 
 
 def plus(a: Sum, b: Sum) -> Sum:
-    """The sum of both.
+    """The compensated sum of a and b.
 
     >>> small = Sum(jnp.float32(1e-9), jnp.float32(0))
     >>> total = plus(plus(Sum(jnp.float32(1), jnp.float32(0)), small), Sum(jnp.float32(-1), jnp.float32(0)))
@@ -49,14 +49,14 @@ def plus(a: Sum, b: Sum) -> Sum:
     """
 
     def both(a: jax.Array, rest: jax.Array, b: jax.Array, more: jax.Array) -> tuple[Any, Any]:
-        high, low = _two(a, b)
-        return _ordered(high, low + (rest + more))
+        high, low = _two_sum(a, b)
+        return _fast_two_sum(high, low + (rest + more))
 
     return split(both, a.high, a.low, b.high, b.low)
 
 
 def of_terms(terms: list[jax.Array]) -> tuple[jax.Array, jax.Array]:
-    """High and low of the sum of one or more arrays; low is the sum of all rounding errors.
+    """The sum of one or more arrays as (high, low); low is the sum of all rounding errors.
 
     >>> high, low = of_terms([jnp.float32(1), jnp.float32(1e-9), jnp.float32(-1)])
     >>> print(high + low)
@@ -64,7 +64,7 @@ def of_terms(terms: list[jax.Array]) -> tuple[jax.Array, jax.Array]:
     """
 
     def then(so_far: tuple[jax.Array, jax.Array], x: jax.Array) -> tuple[jax.Array, jax.Array]:
-        high, low = _two(so_far[0], x)
+        high, low = _two_sum(so_far[0], x)
         return high, so_far[1] + low
 
     return reduce(then, terms[1:], (terms[0], jnp.zeros_like(terms[0])))
@@ -82,21 +82,21 @@ def split(made: Callable[..., tuple[Any, Any]], *trees: PyTree) -> Sum:
 
 
 def times(factor: Any, x: jax.Array) -> jax.Array:
-    """A product that is rounded in the same way wherever it is used; see `steady`.
+    """A product that is rounded in the same way wherever it is used; see `round_product`.
 
     >>> print(times(0.5, jnp.float32(3)))
     1.5
     """
-    return steady(jnp.asarray(factor).astype(x.dtype) * x)
+    return round_product(jnp.asarray(factor).astype(x.dtype) * x)
 
 
-def steady(product: jax.Array) -> jax.Array:
+def round_product(product: jax.Array) -> jax.Array:
     """Rounds a product to one bit less than its precision.
 
     Otherwise XLA may fuse the product with a following addition (FMA), without rounding in between, in one
     place and not in another. Then a worker would not give away exactly what another receives.
 
-    >>> print(steady(jnp.float32(1) / 3 * 3))
+    >>> print(round_product(jnp.float32(1) / 3 * 3))
     1.0
     """
     kept = jnp.finfo(product.dtype)
@@ -130,7 +130,7 @@ def moved(x: PyTree, rest: PyTree, change: Sum, *more: PyTree) -> tuple[PyTree, 
         x: jax.Array, rest: jax.Array, high: jax.Array, low: jax.Array, *more: jax.Array
     ) -> tuple[Any, Any]:
         whole, error = of_terms([*(y.astype(high.dtype) for y in (x, *more)), high])
-        whole, error = _ordered(whole, error + (rest + low))
+        whole, error = _fast_two_sum(whole, error + (rest + low))
         new = whole.astype(x.dtype)
         return new, (whole - new.astype(whole.dtype)) + error
 
@@ -143,14 +143,14 @@ def value(total: Sum) -> PyTree:
     return jax.tree.map(jnp.add, total.high, total.low)
 
 
-def _two(a: jax.Array, b: jax.Array) -> tuple[jax.Array, jax.Array]:
+def _two_sum(a: jax.Array, b: jax.Array) -> tuple[jax.Array, jax.Array]:
     """The rounded a + b, and its exact rounding error."""
     s = a + b
     away = s - a
     return s, (a - (s - away)) + (b - away)
 
 
-def _ordered(high: jax.Array, low: jax.Array) -> tuple[jax.Array, jax.Array]:
-    """As `_two`, for a sum and its accumulated rounding errors, in half the operations (Dekker 1971)."""
+def _fast_two_sum(high: jax.Array, low: jax.Array) -> tuple[jax.Array, jax.Array]:
+    """As `_two_sum`, for a sum and its accumulated rounding errors, in half the operations (Dekker 1971)."""
     s = high + low
     return s, low - (s - high)

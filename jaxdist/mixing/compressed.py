@@ -9,7 +9,7 @@ from jax import lax
 
 from jaxdist import worker
 from jaxdist.compress.base import Compressor, decode_leaves, encode_leaves
-from jaxdist.mixing.compensated import Sum, nothing, split, steady
+from jaxdist.mixing.compensated import Sum, nothing, round_product, split
 from jaxdist.mixing.exact import flow
 from jaxdist.mixing.rounds import check_size, given_weights
 from jaxdist.simulation import faults
@@ -49,7 +49,7 @@ def change_compressed(
     payloads = encode_leaves(compressor, private, tree)
 
     def decoded(payloads: PyTree) -> PyTree:
-        return jax.tree.map(steady, decode_leaves(compressor, payloads, tree))
+        return jax.tree.map(round_product, decode_leaves(compressor, payloads, tree))
 
     sent = decoded(payloads)
     if topology.size == 1:

@@ -21,7 +21,8 @@ from jaxdist.topology import Round, Topology
 from jaxdist.type_aliases import PyTree
 from jaxdist.worker import buckets
 
-# (own and received arrays, their factors, the factors with which others weight the own arrays) -> results
+# Takes the own and the received arrays, their factors, and the factors that the receivers give the own
+# arrays.
 Combine = Callable[[list[jax.Array], list[Factor], list[Factor]], tuple[jax.Array, ...]]
 
 
@@ -89,10 +90,10 @@ def change(tree: PyTree, topology: Topology, step: jax.Array) -> Sum:
 
         d_i = sum_j W(step)_ij x_j - x_i
 
-    For methods that accumulate the effect of their exchanges. What one worker receives is bitwise equal to
+    For algorithms that accumulate the effect of their exchanges. What one worker receives is bitwise equal to
     what the other gives away, and rounding errors are kept, so the changes of all workers sum to zero up to
     a relative error of 2^-48. Use `compensated.value` if the result is not accumulated. Lost messages are
-    not given away either. The exception are directed graphs whose rows sum to one: there the receiver
+    not given away either. The exceptions are directed graphs whose rows sum to one: there the receiver
     replaces the lost value by its own, and the changes do not cancel.
 
     Args:
@@ -241,8 +242,8 @@ def flow(
 def _weighted(arrays: list[jax.Array], factors: list[Factor]) -> jax.Array:
     """The weighted sum of own and received arrays, in at least float32."""
     wide = worker.accumulation_dtype(arrays[0].dtype)
-    # XLA may fuse a product with an addition, which saves a rounding: on one device in other places than on
-    # several.
+    # XLA may fuse a product with an addition (FMA), which skips a rounding, and does so in different places
+    # on one device and on several.
     weighted = times if worker.is_reproducible() else _product
     terms = [
         weighted(f, x.astype(wide))

@@ -1,4 +1,4 @@
-"""Lost messages: who gets their weight, and which losses are refused."""
+"""Mixing with lost messages: which worker gets their weight, and which faults are rejected."""
 
 from functools import reduce
 from typing import Literal
@@ -22,15 +22,15 @@ def without_lost(links: Links, now: faults.Masks, topology: Topology, keeps: Kee
 
     Args:
       links: the links of this worker without faults.
-      now: the lost messages and absent workers.
+      now: the lost messages, and the workers that have dropped out.
       topology: the topology of the round.
-      keeps: the own factor that grows by the weights of lost messages; None: none.
+      keeps: whose self weight grows by the weight of a lost message; None: nobody's.
     """
     if now.alive is None and now.dropped is None:
         return links
     me = worker.index()
-    ups = [_up(now, topology, me, sender) for sender in links.senders]
-    heard = [_up(now, topology, receiver, me) for receiver in links.receivers]
+    ups = [_is_link_up(now, topology, me, sender) for sender in links.senders]
+    heard = [_is_link_up(now, topology, receiver, me) for receiver in links.receivers]
     lost = []
     if keeps == "receiver":
         lost = [jnp.where(up, 0.0, f) for up, f in zip(ups, links.gets, strict=True)]
@@ -52,11 +52,11 @@ def arrives(topology: Topology, source: np.ndarray) -> jax.Array:
         "jd.faults.link_loss(0.01, seed=0)",
     )
     me = worker.index()
-    return _up(now, topology, me, jnp.asarray(source)[me])
+    return _is_link_up(now, topology, me, jnp.asarray(source)[me])
 
 
 def check_survivors(topology: Topology, gone: frozenset[int]) -> None:
-    """Refuses a topology that is disconnected without the workers that never come back."""
+    """Rejects a topology that is disconnected without the workers that never come back."""
     if not gone:
         return
     receivers = np.concatenate([graph.receivers for graph in topology.rounds])
@@ -72,7 +72,9 @@ def check_survivors(topology: Topology, gone: frozenset[int]) -> None:
         )
 
 
-def _up(now: faults.Masks, topology: Topology, receiver: jax.Array, sender: jax.Array) -> jax.Array:
+def _is_link_up(
+    now: faults.Masks, topology: Topology, receiver: jax.Array, sender: jax.Array
+) -> jax.Array:
     """Whether a message between two workers arrives."""
     up = jnp.bool_(True)
     if now.alive is not None:

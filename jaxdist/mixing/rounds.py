@@ -36,7 +36,7 @@ class Links(NamedTuple):
 
 
 def check_size(topology: Topology) -> None:
-    """Refuses a topology for another number of workers. Called while tracing."""
+    """Rejects a topology for another number of workers. Called while tracing."""
     if topology.size != worker.count():
         raise Refused(
             f"{topology.name} connects {topology.size} workers and the run has {worker.count()}; "

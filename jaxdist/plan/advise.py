@@ -1,11 +1,11 @@
-"""Ranks methods by the predicted time until a target accuracy, from measured numbers of steps.
+"""Ranks algorithms by the predicted time until a target accuracy, from measured numbers of steps.
 
-The time of a method is the product of two factors:
+The time of an algorithm is the product of two factors:
 
-    seconds of a step    predicted from the network and the bytes that the method declares
+    seconds of a step    predicted from the network and the bytes that the algorithm declares
     steps to a target    measured by configs/studies/steps_to_target.py, relative to all_reduce
 
-The steps were measured with one small model. How far they hold for others is in docs/choosing.md.
+The steps were measured with one small model. docs/choosing.md reports how well they transfer to others.
 """
 
 import json
@@ -31,13 +31,13 @@ TABLE = Path(__file__).with_name("steps_to_target.json")
 BASELINE = "all_reduce"
 # Both compute the same steps; only the first is measured.
 SAME_STEPS = {"sharded_all_reduce": BASELINE}
-# The largest ratio between the factors of steps of two tasks with similar data (docs/choosing.md).
+# The largest ratio between the relative step counts of two tasks with similar data (docs/choosing.md).
 ERROR = 1.4
-FARTHEST = 4  # advice is given for up to so many times the largest measured number of workers
+FARTHEST = 4  # advice is given for up to this many times the largest measured number of workers
 
 
 class Start(NamedTuple):
-    """What distinguishes a method, and the line of a config that uses it."""
+    """What distinguishes an algorithm, and the line of code that creates it."""
 
     reason: str
     begin: str
@@ -85,7 +85,7 @@ STRAGGLERS = (
     "only jd.Joint with a quorum really does not wait for a slow worker; jd.asynchronous_local, jd.downpour "
     "and the other asynchronous algorithms run in lockstep on a simulated clock"
 )
-# If a worker is slower, these methods have a form in which each does what it can: its name, and its start.
+# For a slow worker, these algorithms have a variant that uses each worker at its own speed: (name, `Start`).
 BY_SPEED = {
     BASELINE: (
         "all_reduce, balanced",
@@ -103,17 +103,17 @@ BY_SPEED = {
 
 
 def start_of(method: str) -> Start:
-    """The start of a row of the advice."""
+    """The description and the code for a row of the advice."""
     return {**STARTS, **dict(BY_SPEED.values())}[method]
 
 
 class Factor(NamedTuple):
-    """How many times the steps of all_reduce a method needs; infinite: it did not reach the target.
+    """The steps that an algorithm needs, relative to all_reduce; infinite if it did not reach the target.
 
     Attributes:
-      median: over the seeds.
-      low: of the best seed.
-      high: of the worst seed.
+      median: the median over the seeds.
+      low: the value of the best seed.
+      high: the value of the worst seed.
     """
 
     median: float
@@ -122,12 +122,12 @@ class Factor(NamedTuple):
 
 
 class Row(NamedTuple):
-    """The advice on one method.
+    """The advice on one algorithm.
 
     Attributes:
       method: a key of `METHODS`, or a name in `BY_SPEED`.
-      prediction: the seconds of a step.
-      steps: its factor of steps; None: not measured.
+      prediction: the predicted cost of a step.
+      steps: the steps that it needs, relative to all_reduce; None if they were not measured.
     """
 
     method: str
@@ -136,7 +136,7 @@ class Row(NamedTuple):
 
     @property
     def seconds(self) -> float:
-        """The seconds in which all_reduce would make one step of progress; infinite if unknown."""
+        """The seconds that it needs for the progress of one step of all_reduce; infinite if unknown."""
         return math.inf if self.steps is None else self.prediction.step_seconds * self.steps.median
 
 
@@ -150,7 +150,7 @@ def advise(
     machines: int | None = None,
     slower: float = 1.0,
 ) -> list[Row]:
-    """Ranks the methods of `jaxdist.plan.predict.METHODS` by the predicted time until a target accuracy.
+    """Ranks the algorithms of `jaxdist.plan.predict.METHODS` by the predicted time until a target accuracy.
 
     Args:
       params: arrays or shapes.
@@ -159,11 +159,12 @@ def advise(
       network: the link of each machine.
       split: `"iid"`: all workers have similar data; `"by_label"`: each has few of the labels.
       machines: the number of machines, whose workers share a link; None: one for each worker.
-      slower: how many times as long the gradient of one of the workers takes. Above 1 the methods of
-        `BY_SPEED` are added: they use all the time of all workers, and are taken to need as many examples.
+      slower: how many times as long the gradient of one of the workers takes. Above 1 the algorithms of
+        `BY_SPEED` are added: they use all the time of all workers, and are assumed to need the same number of
+        examples.
 
     Returns:
-      One `Row` per method, the fastest first; methods without a prediction are last.
+      One `Row` per algorithm, the fastest first; algorithms without a prediction are last.
 
     Raises:
       Refused: a number is not positive and finite, the split is unknown, `workers` is below 2 or more than 4
@@ -204,13 +205,13 @@ def advise(
 
 
 def check_positive(name: str, value: float, example: str) -> None:
-    """Refuses a number that is not positive and finite."""
+    """Rejects a number that is not positive and finite."""
     if not 0 < value < math.inf:
         raise Refused(f"{name}={value:g}: expected a finite number above 0; write {example}")
 
 
 def params_of(model_bytes: float) -> jax.ShapeDtypeStruct:
-    """The shape of float32 parameters with so many bytes.
+    """The shape of float32 parameters of this size.
 
     >>> params_of(4e6)
     ShapeDtypeStruct(shape=(1000000,), dtype=float32)
@@ -220,7 +221,7 @@ def params_of(model_bytes: float) -> jax.ShapeDtypeStruct:
 
 
 def described(split: Split, workers: int) -> str:
-    """What the factors of steps were measured with, in a phrase."""
+    """A phrase that describes how the relative step counts were measured."""
     table = study()
     return (
         f"relative to all_reduce until test accuracy {table['target']:g}, median (range) over seeds; "
@@ -255,7 +256,7 @@ def nearest(workers: int) -> int:
 
 
 def steps_factors(split: Split, workers: int) -> dict[str, Factor]:
-    """The measured factors of steps, by method.
+    """The measured step counts relative to all_reduce, by algorithm.
 
     Args:
       split: see `advise`.
@@ -281,9 +282,10 @@ def steps_factors(split: Split, workers: int) -> dict[str, Factor]:
 
 
 def equally_fast(rows: Sequence[Row]) -> list[str]:
-    """The methods that are as fast as the best one within the error of the prediction.
+    """The algorithms that are as fast as the best one within the error of the prediction.
 
-    The fastest is first, unless all_reduce is among them: as the simplest method it then precedes the others.
+    The fastest is first, unless all_reduce is among them: as the simplest algorithm it then precedes the
+    others.
 
     >>> cost = Prediction(0.1, 0.0, 0.1, 4e6)
     >>> medians = {"gossip, ring": 0.9, "all_reduce": 1.0, "diloco, period 100": 3.0}

@@ -54,12 +54,12 @@ class Gpu(NamedTuple):
       kind: its `device_kind`.
       sheet: the name of its data sheet.
       peak: see `Chip`.
-      memory_bytes: the memory that CUDA reports, of that in the data sheet.
+      memory_bytes: the memory that CUDA reports, which differs from the data sheet.
       memory_bytes_per_second: see `Chip`.
       inside: its link to the GPUs of its host.
       across: its link to other hosts.
       host: see `Chip`.
-      capability: its compute capability, which decides on what a core can do.
+      capability: its compute capability, which determines the limits of a core.
       cores: its streaming multiprocessors.
       cache_bytes: its L2 cache.
       gigahertz: its highest clock rate.
@@ -79,7 +79,7 @@ class Gpu(NamedTuple):
     gigahertz: float
 
     def chip(self) -> Chip:
-        """What predictions need of it."""
+        """The part of the specification that predictions use."""
         source = f"specification, nvidia.com {self.sheet}"
         # JAX reserves 75 % by default: docs.jax.dev/en/latest/gpu_memory_allocation.html
         usable, rate = 0.75 * self.memory_bytes, self.memory_bytes_per_second
@@ -218,7 +218,7 @@ CHIPS: dict[str, Chip] = {
         PRESETS["tpu_v5e_ici"],
         PRESETS["tpu_v5e_dcn"],
         f"{_TPU}/v5e",
-        15.75 * 2**30,  # what XLA's compiler for this chip allows; specified are 16 GB
+        15.75 * 2**30,  # the limit of XLA's compiler for this chip; the specification is 16 GB
         Host(4, 192e9, f"{_TPU}/v5e, ct5lp-hightpu-4t"),
         819e9,
     ),
@@ -228,7 +228,7 @@ CHIPS: dict[str, Chip] = {
         PRESETS["tpu_v5p_ici"],
         PRESETS["tpu_v5p_dcn"],
         f"{_TPU}/v5p",
-        95.74 * 2**30,  # what XLA's compiler for this chip allows; specified are 95 GB
+        95.74 * 2**30,  # the limit of XLA's compiler for this chip; the specification is 95 GB
         Host(4, 448e9, f"{_TPU}/v5p-training, properties of the VM"),
         2765e9,
     ),
@@ -238,7 +238,7 @@ CHIPS: dict[str, Chip] = {
         PRESETS["tpu_v6e_ici"],
         _V6E_DCN,
         f"{_TPU}/v6e",
-        31.25 * 2**30,  # what XLA's compiler for this chip allows; specified are 32 GB
+        31.25 * 2**30,  # the limit of XLA's compiler for this chip; the specification is 32 GB
         Host(4, 720e9, f"{_TPU}/v6e, ct6e-standard-4t"),
         1638e9,
     ),

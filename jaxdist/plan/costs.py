@@ -113,10 +113,10 @@ def _wraparound(sides: Sequence[int]) -> tuple[bool, ...]:
 
 
 def planned_target(name: str) -> Target:
-    """The target of a name, if its chip can be planned for.
+    """Parses the name of a target whose chip has a specification.
 
     Raises:
-      Refused: says which can.
+      Refused: the chip is unknown; the message lists the known ones.
     """
     target = target_names.read(name)
     if target is None or target.kind not in CHIPS:
@@ -129,7 +129,7 @@ def planned_target(name: str) -> Target:
 
 
 def on_machines(link: Network, workers: int, machines: int) -> Layout:
-    """Lays out workers on machines. Those of a machine share its link, and reach each other by PCIe.
+    """Lays out workers on machines, whose workers share one link and reach each other by PCIe.
 
     Args:
       link: connects each machine to the others.
@@ -148,7 +148,8 @@ def on_machines(link: Network, workers: int, machines: int) -> Layout:
             f"machines={machines}: expected as many as can share {workers} workers evenly; write machines=2 "
             "with workers=4 for two machines with two GPUs each"
         )
-    # Of the chip only its links matter here: as the GPUs of a host, workers reach each other by a switch.
+    # Only the chip's links matter here. Like the GPUs of a host, the workers reach each other through a
+    # switch.
     chip = CHIPS["h100"]._replace(inside=PRESETS["pcie4"], across=link)
     return Layout(chip, (workers // machines,), machines, 1, shared=True)
 
@@ -220,12 +221,12 @@ def neighbors_seconds(layout: Layout, listens: Sequence[Sequence[int]], size_byt
 
 
 def _routed(layout: Layout, slices: np.ndarray, pairs: np.ndarray) -> tuple[int, int]:
-    """The messages on the busiest link and the hops of the longest way, if each goes axis by axis.
+    """The messages on the busiest link and the hops of the longest route, with dimension-order routing.
 
     Args:
       layout: the layout of the workers.
       slices: the slice of each message.
-      pairs: the places of its sender and its receiver in that slice.
+      pairs: the positions of its sender and its receiver in that slice.
     """
     at, goal = np.array(grid_cycle(layout.grid))[pairs.T]
     load, hops = 0, np.zeros(len(pairs), int)

@@ -1,4 +1,4 @@
-"""What of a job does not fit its hosts: one line for each thing, with its place and a cure."""
+"""Finds the resources that a job exceeds on its hosts, and suggests a fix for each."""
 
 import math
 from collections.abc import Iterator
@@ -10,7 +10,7 @@ SHORT_SAVE_SECONDS = 1.0  # a shorter save delays a run little, however often it
 
 
 def idle_hosts(target: str, layout: Layout) -> Iterator[str]:
-    """A line if some hosts of a target have no worker, which `jaxdist train` refuses, or it has too few.
+    """Yields a message if the target has idle hosts, which `jaxdist train` rejects, or too few chips.
 
     >>> from jaxdist.plan.costs import lay_out
     >>> list(idle_hosts("v5e:4x4", lay_out("v5e:4x4", 16)))
@@ -23,12 +23,12 @@ def idle_hosts(target: str, layout: Layout) -> Iterator[str]:
     needed = planned.slices_for(used)
     rented = (planned.slices or needed) * planned.slice_chips
     hosts, busy = (-(-chips // layout.chip.host.chips) for chips in (rented, used))
-    cure = f"write --workers {max(rented // layout.chips, 1)}, or"
+    fix = f"write --workers {max(rented // layout.chips, 1)}, or"
     if busy < hosts:
-        yield f"hosts: {hosts - busy} of {hosts} have no worker; {cure} rent a slice of {used} chips"
+        yield f"hosts: {hosts - busy} of {hosts} have no worker; {fix} rent a slice of {used} chips"
     elif used > rented:
         larger = f"{planned.slice_name}*{needed}"
-        yield f"chips: {used} are needed, and there are {rented}; {cure} --target '{larger}'"
+        yield f"chips: {used} are needed, and there are {rented}; {fix} --target '{larger}'"
 
 
 def misfits(
@@ -39,17 +39,17 @@ def misfits(
     reads_store: bool,
     save_every_seconds: float,
 ) -> Iterator[str]:
-    """What does not fit, one line each.
+    """Yields a message for each resource that the job exceeds.
 
     Args:
       job: what the job needs.
-      layout: of its workers.
-      store_bandwidth: what the store gives or takes, for all hosts together, in bytes a second.
-      reads_store: whether batches are read from the store, and not from the memory of the hosts.
+      layout: the layout of its workers.
+      store_bandwidth: the bandwidth of the storage for all hosts together, in bytes per second.
+      reads_store: whether batches are read from the storage, and not from the memory of the hosts.
       save_every_seconds: the time between two checkpoints.
     """
-    yield from _on_device(job, layout)
-    yield from _on_host(job, layout)
+    yield from _device_memory(job, layout)
+    yield from _host_memory(job, layout)
     if reads_store and (all_hosts := job.read_bytes * job.hosts) > store_bandwidth:
         yield (
             f"reading: {job.hosts} hosts read {size(all_hosts)}/s, and the storage delivers "
@@ -64,41 +64,41 @@ def misfits(
         )
 
 
-def _on_device(job: Job, layout: Layout) -> Iterator[str]:
-    """The first moment at which a device has too little memory; later ones have the same cure."""
-    room = layout.chip.memory_bytes
+def _device_memory(job: Job, layout: Layout) -> Iterator[str]:
+    """Reports the first phase in which a device runs out of memory; later ones have the same fix."""
+    available = layout.chip.memory_bytes
     moments = {
         "at the start": job.start_bytes,
         "in a step": job.step_bytes,
         "in an evaluation": job.evaluation_bytes,
     }
     for moment, needed in moments.items():
-        if needed > room:
+        if needed > available:
             smaller = "" if moment == "at the start" else ", write a smaller batch or accumulate=2"
             yield (
-                f"device memory: {moment} each needs {size(needed)}, and has {size(room)}; "
-                f"{_split(layout, needed / room)}{smaller}"
+                f"device memory: {moment} each needs {size(needed)}, and has {size(available)}; "
+                f"{_fsdp_fix(layout, needed / available)}{smaller}"
             )
             return
 
 
-def _on_host(job: Job, layout: Layout) -> Iterator[str]:
-    """As `_on_device`, for the main memory of a host."""
-    room = layout.chip.host.memory_bytes
+def _host_memory(job: Job, layout: Layout) -> Iterator[str]:
+    """As `_device_memory`, for the main memory of a host."""
+    available = layout.chip.host.memory_bytes
     moments = {
         "at the start": job.host_start_bytes,
         "while a checkpoint is saved": job.host_save_bytes,
     }
     for moment, needed in moments.items():
-        if needed > room:
+        if needed > available:
             yield (
-                f"host memory: {moment} each needs {size(needed)}, and has {size(room)}; read the examples "
-                f"from files with a stream of your own, or {_split(layout, needed / room)}"
+                f"host memory: {moment} each needs {size(needed)}, and has {size(available)}; read the "
+                f"examples from files with a stream of your own, or {_fsdp_fix(layout, needed / available)}"
             )
             return
 
 
-def _split(layout: Layout, times: float) -> str:
-    """The line to write if a worker needs so many times the memory of its chips."""
+def _fsdp_fix(layout: Layout, times: float) -> str:
+    """The suggested fix for a worker that needs `times` the memory of its chips."""
     chips = layout.chips * 2 ** math.ceil(math.log2(times))
     return f'split each worker over {chips} chips: execution=jd.Execution(model_axes=(("fsdp", {chips}),))'

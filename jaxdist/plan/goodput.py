@@ -1,4 +1,4 @@
-"""Predicts goodput: the share of a job's time that is training, when hosts fail.
+"""Predicts goodput: the fraction of a job's time that is useful training, when hosts fail.
 
 A failure costs the work since the last complete save, and a restart. Saves cost time too, so that there is a
 best interval between them. Failures come at random at a constant rate, also during restarts.
@@ -28,9 +28,9 @@ class Failures(NamedTuple):
     """How often a job fails, and what that costs.
 
     Attributes:
-      per_hour: failures an hour of the whole job; None: `FAILURES_PER_HOST_HOUR` for each of its hosts.
-      restart_seconds: from a failure to the next step.
-      save_seconds: the time by which a save delays training. The rest of it happens beside the steps.
+      per_hour: failures per hour of the whole job; None: `FAILURES_PER_HOST_HOUR` for each of its hosts.
+      restart_seconds: the time from a failure to the next step.
+      save_seconds: the time by which a save delays training. The rest of the save runs in the background.
     """
 
     per_hour: float | None = None
@@ -38,7 +38,7 @@ class Failures(NamedTuple):
     save_seconds: float = SAVE_SECONDS
 
     def of_job(self, hosts: int) -> float:
-        """Failures an hour of a job with so many hosts."""
+        """The failures per hour of a job with this number of hosts."""
         return hosts * FAILURES_PER_HOST_HOUR if self.per_hour is None else self.per_hour
 
 
@@ -46,8 +46,8 @@ class Goodput(NamedTuple):
     """The predicted goodput of a job.
 
     Attributes:
-      workers: of the job.
-      failures_per_hour: of the job.
+      workers: the number of workers.
+      failures_per_hour: the failure rate of the whole job.
       save_every: steps between two saves in the config.
       goodput: the share of the time that is training.
       best_save_every: the steps between two saves with the highest goodput.
@@ -67,13 +67,13 @@ class Goodput(NamedTuple):
 def goodput(
     interval_seconds: float, failures: Failures, *, per_hour: float, stored_seconds: float = 0.0
 ) -> float:
-    """The expected share of the time in which steps are taken that need not be repeated.
+    """The expected fraction of the time that is spent on steps that do not have to be repeated.
 
     Args:
       interval_seconds: the time of the steps between two saves.
       failures: what a failure costs.
-      per_hour: failures an hour.
-      stored_seconds: the time until the store has a save. A failure before that loses one more interval.
+      per_hour: failures per hour.
+      stored_seconds: the time until a checkpoint is stored. A failure before that loses one more interval.
 
     Example:
       >>> failures = Failures(restart_seconds=60, save_seconds=1)
@@ -97,7 +97,7 @@ def best_interval(failures: Failures, *, per_hour: float, stored_seconds: float 
     It is at least `stored_seconds`, because a save waits for the one before it.
 
     Example:
-      Near the square root of twice the time of a save times that between two failures.
+      It is close to sqrt(2 x the time of a save x the time between two failures).
 
       >>> round(best_interval(Failures(save_seconds=1), per_hour=0.5)), round((2 * 1 * 7200) ** 0.5)
       (119, 120)
@@ -121,11 +121,11 @@ def of_jobs(
     """The predicted goodput of some jobs.
 
     Args:
-      jobs: what they need.
-      failures: see `Failures`.
+      jobs: the resources that each job needs.
+      failures: the rate and the cost of failures.
       save_every: steps between two saves.
       step_seconds: the time of a step of each job.
-      steps: of the run, at whose end it is saved in any case.
+      steps: the length of the run, which is always saved at its end.
     """
     return [
         _of_job(
@@ -140,7 +140,7 @@ def of_jobs(
 
 
 def is_small(step_seconds: float, steps: int, failures: Failures) -> bool:
-    """Whether a goodput would say nothing: the run is over before a restart is, or its steps are too short.
+    """Whether goodput is meaningless, because the run is shorter than a restart or its steps are too short.
 
     >>> [is_small(*job, Failures()) for job in ((0.1, 400), (1e-5, 10**9), (0.1, 10_000))]
     [True, True, False]
@@ -149,11 +149,11 @@ def is_small(step_seconds: float, steps: int, failures: Failures) -> bool:
 
 
 def _of_job(job: Job, failures: Failures, save_every: int, *, seconds: float, most: int) -> Goodput:
-    """The predicted goodput of a job whose steps take so many seconds."""
+    """The predicted goodput of a job with a step time of `seconds`."""
     per_hour, stored = failures.of_job(job.hosts), job.save_seconds
 
     def share(steps: int) -> float:
-        # Saves that follow each other faster than the store takes them wait.
+        # If saves are due faster than the storage can take them, training waits.
         interval = max(steps * seconds, stored)
         reached = goodput(interval, failures, per_hour=per_hour, stored_seconds=stored)
         return reached * steps * seconds / interval

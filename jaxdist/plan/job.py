@@ -1,7 +1,7 @@
-"""What a job needs on its hosts: memory, bytes read a second, and the time of a save.
+"""The resources that a job needs on its hosts: memory, read bandwidth, and the time of a save.
 
-All follows from shapes and shardings. With k devices for each worker, a device holds the `State.local` of one
-worker and the `State.shared` of all, both divided by the devices over which the model is split.
+Everything follows from shapes and shardings. With k devices for each worker, a device holds the `State.local`
+of one worker and the `State.shared` of all, both divided by the devices over which the model is split.
 
 A checkpoint has every array once. Each process writes its own part of it: of an array that several devices
 hold, each writes an equal part if one of its axes can be divided by their number, else the first writes it.
@@ -18,21 +18,20 @@ from jaxdist.plan.costs import Layout
 from jaxdist.text_tables import aligned
 from jaxdist.type_aliases import Params
 
-PROCESS_BYTES = (
-    0.5e9  # JAX, its compiler and the programs: measured in tests/processes/test_large_models.py
-)
-LEAST_STEP_SECONDS = 1e-4  # predicted times below it leave out most of a step
-# Batches on a device that wait for their step: two in the queue of `data.prefetch`, and one before it.
+# The host memory of JAX, its compiler and the programs, as measured in tests/processes/test_large_models.py.
+PROCESS_BYTES = 0.5e9
+LEAST_STEP_SECONDS = 1e-4  # below this, costs that the model ignores dominate a step
+# Prefetched batches on a device: two in the queue of `data.prefetch`, and one that waits to enter it.
 WAITING_BATCHES = 3
 
 
 class Share(NamedTuple):
-    """Where the bytes of arrays are.
+    """The bytes of some arrays in a checkpoint, on a device, and written by one host.
 
     Attributes:
-      total: in a checkpoint, which has each array once.
-      device: on each device.
-      written: by the host that writes most of a checkpoint.
+      total: the bytes in a checkpoint, which has each array once.
+      device: the bytes on each device.
+      written: the bytes of the host that writes the largest part of a checkpoint.
     """
 
     total: float
@@ -50,7 +49,7 @@ class Contents(NamedTuple):
       reads: whose examples a process reads: those of all workers, of its own workers, or of its own devices.
       examples_bytes: the size of the examples that every process holds in memory.
       resident: whether every device holds these examples too.
-      gradient_bytes: the memory of one worker's gradient beside its arguments.
+      gradient_bytes: the memory of one worker's gradient in addition to its arguments.
       export_bytes: the memory of the host that exports the model.
     """
 
@@ -65,11 +64,11 @@ class Contents(NamedTuple):
 
 
 class CompiledStep(NamedTuple):
-    """The memory of a device in a step that is compiled for it, in its own layout of arrays.
+    """The memory of a device in a step that was compiled for it, with its own layout of arrays.
 
     Attributes:
-      state_bytes: of the state alone.
-      peak_bytes: of everything.
+      state_bytes: the memory of the state alone.
+      peak_bytes: the peak memory of the step.
     """
 
     state_bytes: float
@@ -82,14 +81,14 @@ class Job(NamedTuple):
     Attributes:
       workers: number of workers.
       hosts: number of hosts that they use.
-      read_bytes: batches that a host reads, in bytes a second.
+      read_bytes: batches that a host reads, in bytes per second.
       start_bytes: memory of a device before the first step.
       step_bytes: memory of a device in a step.
       save_bytes: the same while a checkpoint is saved, which takes nothing more from a device.
       host_start_bytes: memory of a host before the first step.
       host_save_bytes: memory of a host while a checkpoint is saved.
       checkpoint_bytes: size of a checkpoint.
-      save_seconds: time until the store has a checkpoint.
+      save_seconds: time until a checkpoint is stored.
       evaluation_bytes: memory of a device in an evaluation whose batches are like those of a step.
       export_bytes: memory of the one host that exports the model.
     """
@@ -116,13 +115,13 @@ def job(
     store_bandwidth: float,
     step: CompiledStep | None = None,
 ) -> Job:
-    """What a job needs.
+    """Predicts the resources that a job needs.
 
     Args:
-      contents: of its config.
-      layout: of its workers.
+      contents: the arrays of its config.
+      layout: the layout of its workers.
       step_seconds: the time of a step.
-      store_bandwidth: what the store takes from all hosts together, in bytes a second.
+      store_bandwidth: the bandwidth of the storage for all hosts together, in bytes per second.
       step: the compiled step; None: its memory is estimated from that of the gradient.
     """
     workers, chips = layout.workers_in_slice * layout.slices, layout.chips
@@ -133,8 +132,8 @@ def job(
     if step is None:
         peak = state.device + (contents.gradient_bytes + batch) / chips
         step = CompiledStep(state.device, peak)
-    # For a worker of one device the parameters are made on the first device of a host, and then put on the
-    # mesh. The devices of a larger worker make only their parts.
+    # If a worker has one device, the parameters are created on the first device of a host, and then put on
+    # the mesh. The devices of a larger worker create only their own shards.
     whole, with_model = chips == 1, step.state_bytes + params / chips
     start = with_model + (params if whole else 0.0)
     resident = contents.examples_bytes if contents.resident else 0.0
@@ -162,7 +161,7 @@ def job(
 
 
 def state_share(state: State, *, workers: int, chips: int, on_host: int) -> Share:
-    """Where the bytes of a state are.
+    """The bytes of a state in a checkpoint, on a device, and written by one host.
 
     Args:
       state: see `Contents`.

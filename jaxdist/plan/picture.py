@@ -10,7 +10,7 @@ from jaxdist.plan.predict import Row
 
 
 def draw_plan(rows: Sequence[Row], file: Path | BinaryIO, *, title: str) -> None:
-    """Plots predicted scaling efficiency against the number of workers, with one line per method.
+    """Plots predicted scaling efficiency against the number of workers, with one line per algorithm.
 
     Args:
       rows: predictions from `jaxdist.plan.predict`.
@@ -29,7 +29,7 @@ def draw_plan(rows: Sequence[Row], file: Path | BinaryIO, *, title: str) -> None
     axes.set_xticks(counts, [str(n) for n in counts])
     axes.set_xticks([], minor=True)
     axes.grid(alpha=0.3)
-    # The title may be a file's name: text between two dollar signs is no formula.
+    # The title may be a file name, so text between two dollar signs must not be parsed as a formula.
     axes.set_title(f"{title}: predicted, not measured", fontsize=9, parse_math=False)
     figure.legend(loc="outside right center", fontsize=8)
     figure.savefig(file, dpi=120)

@@ -4,7 +4,7 @@ With F the floating-point operations of each operation of a worker's gradient, M
 writes, k the number of the worker's chips, and u the assumed utilisation of their peak rate,
 
     compute  = sum of max(F / (u peak), M / bandwidth of the memory) / k
-    exchange = time of the bytes that the method declares
+    exchange = time of the bytes that the algorithm declares
 
 A step takes the sum of both, or the longer of the two if the exchange does not depend on the gradient of the
 step and its rounds do not vary. `jaxdist/plan/costs.py` has the cost of an exchange.
@@ -39,13 +39,12 @@ from jaxdist.simulation.waiting import Exchange
 from jaxdist.text_tables import aligned
 from jaxdist.type_aliases import Params
 
-UTILISATION = (
-    0.4  # assumed share of the peak rate, between reported values of small and large models
-)
+# The assumed fraction of the peak rate, between the values that are reported for small and large models.
+UTILISATION = 0.4
 
 
 class Prediction(NamedTuple):
-    """The predicted cost of a step, averaged over the period of the method.
+    """The predicted cost of a step, averaged over the period of the algorithm.
 
     Attributes:
       compute_seconds: time of the gradient.
@@ -65,8 +64,8 @@ class Prediction(NamedTuple):
         return self.compute_seconds / self.step_seconds
 
 
-# Common methods with typical settings: `method(workers, inner)`, with `inner` the optimizer of each worker.
-# `jaxdist plan` adds the method of the config. The outer optimizer of DiLoCo is that of its paper.
+# Common algorithms with typical settings: `method(workers, inner)`, with `inner` the optimizer of each
+# worker. `jaxdist plan` adds the algorithm of the config. The outer optimizer of DiLoCo is that of its paper.
 METHODS: dict[str, Callable[[int, optax.GradientTransformation], Algorithm]] = {
     "all_reduce": lambda workers, inner: all_reduce(inner),
     "sharded_all_reduce": lambda workers, inner: sharded_all_reduce(inner),
@@ -109,19 +108,19 @@ def predict(
     """Predicts the average cost of a step, without start-up.
 
     Args:
-      algorithm: a method that declares `synchronization` and `bytes_per_step`.
+      algorithm: an algorithm that declares `synchronization` and `bytes_per_step`.
       params: arrays or shapes.
       layout: the layout of its workers.
       flops: floating-point operations of one worker's gradient (`gradient_cost`).
       utilisation: assumed share of the peak rate that the gradient reaches.
       overlap: whether each variant of a step is compiled separately (`jd.execute(..., overlap=True)`).
-      operations: those of one worker's gradient (`gradient_cost`); none: it never waits for memory.
+      operations: those of one worker's gradient (`gradient_cost`); if empty, memory bandwidth is ignored.
 
     Returns:
       A `Prediction`.
 
     Raises:
-      Refused: the method does not declare its synchronization or its bytes.
+      Refused: the algorithm does not declare its synchronization or its bytes.
 
     Example:
       >>> import jax.numpy as jnp
@@ -153,10 +152,10 @@ def over_a_period(
     exchange_seconds: Callable[[Exchange, int], float],
     overlap: bool = False,
 ) -> Prediction:
-    """The average cost of a step over the period of a method.
+    """The average cost of a step over the period of an algorithm.
 
     Args:
-      algorithm: a method that declares `synchronization` and `bytes_per_step`.
+      algorithm: an algorithm that declares `synchronization` and `bytes_per_step`.
       params: arrays or shapes.
       workers: number of workers.
       compute_seconds: time of a gradient.
@@ -164,7 +163,7 @@ def over_a_period(
       overlap: see `predict`.
 
     Raises:
-      Refused: the method does not declare its synchronization or its bytes.
+      Refused: the algorithm does not declare its synchronization or its bytes.
     """
     synchronization = algorithm.synchronization
     if synchronization is None:
@@ -245,7 +244,7 @@ def gradient_cost(
     gradient = jax.value_and_grad(loss, has_aux=True)
     cost = audit.inspect(jax.jit(gradient).lower(params, examples))
     operations = roofline.operations_of(gradient, params, examples, axes=axes)
-    # The program for a CPU has no kernels, and so shows what they compute.
+    # The CPU program has no Pallas kernels, so its additional FLOPs are those that the kernels compute.
     kernels = Operation(max(0, cost.flops - sum(flops for flops, _ in operations)), 0)
     return GradientCost(cost.flops, cost.temporary_bytes + bytes_of(params), (*operations, kernels))
 

@@ -1,8 +1,8 @@
-"""The time of a gradient on a chip: each operation takes the longer of computing and of moving its bytes.
+"""A roofline model of a gradient: each operation takes the longer of its compute time and its memory time.
 
 Matrix products, convolutions and kernels read their operands from memory and write their results. Reductions
-read their operands. A scan reads the arrays that it divides, and writes those that it stacks. All else is
-assumed to be fused with these.
+read their operands. A scan reads the arrays that it iterates over, and writes those that it stacks.
+Everything else is assumed to be fused with these.
 """
 
 from collections.abc import Iterable, Iterator
@@ -28,7 +28,7 @@ def seconds(operations: Iterable[Operation], chip: Chip, *, utilisation: float) 
     """The time of operations, one after the other, on one chip.
 
     Args:
-      operations: of a gradient.
+      operations: the operations of a gradient.
       chip: the kind of chip.
       utilisation: assumed share of its peak rate that an operation reaches.
 
@@ -66,13 +66,17 @@ def _operations(jaxpr: Any, times: int) -> Iterator[Operation]:
             yield Operation(0, times * _bytes(read + written))
         elif name.startswith("reduce_"):
             yield Operation(0, times * _bytes(read))
-        elif name == "cond":  # of the programs for different platforms, a kernel moves least
+        elif (
+            name == "cond"
+        ):  # a choice by platform; the branch with the kernel moves the fewest bytes
             branches = [[*_operations(branch, times)] for branch in inside]
             yield from min(branches, key=lambda branch: sum(size for _, size in branch))
         else:
             for held in inside:
                 yield from _operations(held, times * params.get("length", 1))
-            if name == "scan":  # what it divides or stacks has another shape inside
+            if (
+                name == "scan"
+            ):  # arrays that it iterates over or stacks have another shape in its body
                 avals = params["jaxpr"].in_avals + params["jaxpr"].out_avals
                 pairs = zip(read + written, avals, strict=True)
                 moved = _bytes(x for x, part in pairs if x.aval.shape != part.shape)
@@ -80,7 +84,7 @@ def _operations(jaxpr: Any, times: int) -> Iterator[Operation]:
 
 
 def _flops(equation: Any) -> int:
-    """Those of a product, also of one that `jax.checkpoint` computes again."""
+    """The FLOPs of a product, even if it is one that `jax.checkpoint` recomputes."""
     alone = jax.make_jaxpr(
         partial(equation.primitive.bind, **equation.params | {"out_sharding": None})
     )

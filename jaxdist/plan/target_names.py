@@ -8,8 +8,8 @@ from jaxdist.errors import Refused
 from jaxdist.plan.chips import CHIPS, GPUS, Chip, Host
 
 TPU = r"v[2-6]\w?|tpu7x"
-# By Google's name of a TPU: the chip, the axes of its slices, and what a chip counts in the name.
-OF_GOOGLE = {
+# By Google's name of a TPU: the chip, the number of axes of a slice, and how much a chip adds to the count.
+GOOGLE_NAMES = {
     "v5litepod": ("v5e", 2, 1),
     "v5e": ("v5e", 2, 1),
     "v6e": ("v6e", 2, 1),
@@ -20,12 +20,12 @@ OF_GOOGLE = {
 
 
 class Target(NamedTuple):
-    """Chips that are elsewhere.
+    """An accelerator target: a kind of chip, and the shape and number of its slices.
 
     Attributes:
       kind: the name of the chip.
-      shape: of one slice. The GPUs of a host are a slice.
-      slices: their number; None: the name does not say.
+      shape: the shape of one slice. The GPUs of a host count as a slice.
+      slices: the number of slices; None if the name does not specify it.
       one_host: whether a slice is on a single host.
     """
 
@@ -45,7 +45,7 @@ class Target(NamedTuple):
         return f"{self.kind}:{'x'.join(map(str, self.shape))}"
 
     def slices_for(self, chips: int) -> int:
-        """The number of slices that have so many chips."""
+        """The number of slices that this many chips need."""
         return -(-chips // self.slice_chips)
 
     def chip(self) -> Chip:
@@ -60,10 +60,10 @@ class Target(NamedTuple):
 
 
 def read(name: str) -> Target | None:
-    """The target of a name; None if it has no known form or chip.
+    """Parses the name of a target; returns None if its form or its chip is unknown.
 
     Raises:
-      Refused: a name of Google has a number that does not tell the shape.
+      Refused: the number in one of Google's names does not determine the shape.
 
     >>> read("v5litepod-8"), read("v5p-32").shape
     (Target(kind='v5e', shape=(2, 4), slices=1, one_host=True), (2, 2, 4))
@@ -79,7 +79,7 @@ def read(name: str) -> Target | None:
     kind, sides, count, times = match.groups()
     slices = int(times) if times else None
     if count:
-        return _of_google(kind, int(count), slices or 1) if kind in OF_GOOGLE else None
+        return _from_google_name(kind, int(count), slices or 1) if kind in GOOGLE_NAMES else None
     shape = tuple(map(int, sides.split("x")))
     if kind not in GPUS:
         return Target(kind, shape, slices, False) if re.fullmatch(TPU, kind) else None
@@ -89,8 +89,8 @@ def read(name: str) -> Target | None:
     return Target(kind, (gpus,), slices, True)
 
 
-def _of_google(name: str, count: int, slices: int) -> Target:
-    kind, axes, each = OF_GOOGLE[name]
+def _from_google_name(name: str, count: int, slices: int) -> Target:
+    kind, axes, each = GOOGLE_NAMES[name]
     chips = count // each
     if count.bit_count() > 1 or (axes == 3 and chips < 4):
         raise Refused(

@@ -63,7 +63,7 @@ def devices(target: str) -> list[Any]:
         )
     try:
         return list(_topology(named).devices)
-    # Plugins raise different errors if they are missing or refuse a shape.
+    # Plugins raise different errors if they are missing or reject a shape.
     except Exception as error:
         message = " ".join(str(error).split())[:200]
         planned = "; jaxdist plan without --check needs no compiler" if named.kind in CHIPS else ""

@@ -46,13 +46,13 @@ def mean(tree: PyTree, dtype: Any = None) -> PyTree:
     """
     arrays = jax.tree.map(jnp.asarray, tree)
     # In the dtype in which they are summed, so that all leaves can share a buffer.
-    wide = jax.tree.map(lambda x: x.astype(worker.accumulation_dtype(_of_mean(x))), arrays)
+    wide = jax.tree.map(lambda x: x.astype(worker.accumulation_dtype(_mean_dtype(x))), arrays)
     buffers, restore = buckets.pack(wide)
     means = restore(worker.mean(buffers, dtype))
-    return jax.tree.map(lambda x, mean: mean.astype(_of_mean(x)), arrays, means)
+    return jax.tree.map(lambda x, mean: mean.astype(_mean_dtype(x)), arrays, means)
 
 
-def _of_mean(x: jax.Array) -> Any:
+def _mean_dtype(x: jax.Array) -> Any:
     """The dtype of the mean of an array over workers: its own, and float32 for integers and booleans."""
     return x.dtype if jnp.issubdtype(x.dtype, jnp.inexact) else jnp.float32
 
@@ -68,8 +68,8 @@ class Reducer(NamedTuple):
     Attributes:
       init: `init(tree)` -> the initial `Residual`.
       mean: `mean(tree, residual, *, key, step, remembered=False)` -> (mean, residual). `key` is the same for
-        every worker; `step` is the number of means so far; `remembered` is whether the rule that gets the
-        mean has a memory, such as momentum.
+        every worker; `step` is the number of means so far; `remembered` is whether the optimizer that gets
+        the mean keeps moments, such as a momentum.
       bytes: `bytes(tree, step)` -> the bytes that one worker sends.
       gathers: whether every worker receives the messages of all others, and not their sum.
     """

@@ -1,6 +1,6 @@
 """The mean of compressed payloads, by the route that their compressor declares.
 
-`sum`: payloads that may be added, as those drawn with the same key, are summed by an all-reduce. `gather`:
+`sum`: payloads that can be added, such as those drawn with one key, are summed by an all-reduce. `gather`:
 every worker gathers all payloads and sums them. `exchange`: every worker receives one part of all arrays
 (all-to-all), averages it in at least float32, compresses the mean again, and sends it to all (all-gather).
 Integers are never summed by a collective, where they could overflow.
@@ -17,7 +17,14 @@ from jax import lax
 from jaxdist import keys, worker
 from jaxdist.compress.base import Compressor, decode_leaves, encode_leaves, size_bytes
 from jaxdist.reduction.base import mean, mean_bytes, wide_shape
-from jaxdist.reduction.parts import Parts, cut, decode_each, decode_part, encode_each, encode_part
+from jaxdist.reduction.parts import (
+    Parts,
+    decode_each,
+    decode_part,
+    encode_each,
+    encode_part,
+    parts_of,
+)
 from jaxdist.simulation import faults
 from jaxdist.type_aliases import PyTree
 from jaxdist.worker import buckets
@@ -78,7 +85,7 @@ def average_bytes(tree: PyTree, compressor: Compressor) -> int:
     if compressor.route == "gather":
         return compressor.bytes(tree)
     workers = worker.count()
-    parts = [cut(x, workers).like for x in jax.tree.leaves(tree)]
+    parts = [parts_of(x, workers).like for x in jax.tree.leaves(tree)]
     return workers * compressor.bytes(parts) + compressor.bytes([wide_shape(p) for p in parts])
 
 
@@ -90,7 +97,7 @@ def second_residual(tree: PyTree, compressor: Compressor) -> PyTree:
     """The initial error of the second compression, zeros; () if the compressor's route has none."""
     if compressor.route != "exchange":
         return ()
-    parts = [wide_shape(cut(x, worker.count()).like) for x in jax.tree.leaves(tree)]
+    parts = [wide_shape(parts_of(x, worker.count()).like) for x in jax.tree.leaves(tree)]
     return [jnp.zeros(p.shape, p.dtype) for p in parts]
 
 
@@ -129,7 +136,7 @@ def _gathered(tree: PyTree, compressor: Compressor, key: jax.Array) -> Average:
 def _exchanged(tree: PyTree, compressor: Compressor, key: jax.Array, residual: PyTree) -> Average:
     workers, me = worker.count(), worker.index()
     leaves, structure = jax.tree.flatten(tree)
-    cuts = [cut(x, workers) for x in leaves]
+    cuts = [parts_of(x, workers) for x in leaves]
     owned = [c.astype(wide_shape(x).dtype) for c, x in zip(cuts, leaves, strict=True)]
 
     def whole(payloads: list[PyTree], cuts: list[Parts]) -> PyTree:

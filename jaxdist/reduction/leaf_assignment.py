@@ -1,8 +1,8 @@
-"""Deals whole arrays to workers, and sends each worker those that it was dealt.
+"""Assigns whole arrays to workers, and sends each worker the arrays that are assigned to it.
 
-Arrays of one *kind* have the same shapes, and stand in *stacks* `[arrays, ...]`. A worker's *hand* says how
-many it has of each kind. All workers run one program, so each keeps its arrays in flat buffers of the same
-length, one for each dtype.
+Arrays of one *kind* have the same shapes, and are kept in *stacks* `[arrays, ...]`. A worker's *assignment*
+is the number of arrays that it has of each kind. All workers run one program, so each keeps its arrays in
+flat buffers of the same length, one for each dtype.
 """
 
 import heapq
@@ -18,41 +18,42 @@ from jax import lax
 from jaxdist import worker
 from jaxdist.worker.precision import widened
 
-# For each kind some stacks; as shapes, those of a single array.
+# A list of stacks for each kind. If the entries are shapes, they are those of a single array, not of a stack.
 Stacks = Sequence[Sequence[Any]]
 Buffers = dict[str, Any]  # by the name of the dtype
 
 
-def dealt(counts: Sequence[int], costs: Sequence[float], workers: int) -> np.ndarray:
-    """The hands, `[workers, kinds]`: from the dearest on, each array goes to the worker with the least cost.
+def assign(counts: Sequence[int], costs: Sequence[float], workers: int) -> np.ndarray:
+    """Assigns arrays greedily, the most expensive first, to the least loaded worker: `[workers, kinds]`.
 
-    >>> dealt([4, 1], [1.0, 3.0], 2).tolist()
+    >>> assign([4, 1], [1.0, 3.0], 2).tolist()
     [[1, 1], [3, 0]]
     """
-    hands, loads = np.zeros((workers, len(counts)), int), [(0.0, i) for i in range(workers)]
+    assignments, loads = np.zeros((workers, len(counts)), int), [(0.0, i) for i in range(workers)]
     for kind in sorted(range(len(counts)), key=lambda kind: -costs[kind]):
         for _ in range(counts[kind]):
             load, i = loads[0]
             heapq.heapreplace(loads, (load + costs[kind], i))
-            hands[i, kind] += 1
-    return hands
+            assignments[i, kind] += 1
+    return assignments
 
 
 class Layout(NamedTuple):
-    """Where the arrays of all workers lie in their buffers.
+    """The layout of all workers' arrays in their flat buffers.
 
     Attributes:
-      hands: see `dealt`. Worker 0 has the first arrays of each stack.
-      like: the shapes.
+      assignments: the number of arrays of each kind, `[workers, kinds]`, from `assign`. Worker 0 has the
+        first arrays of each stack.
+      like: the shapes of one array of each stack.
     """
 
-    hands: np.ndarray
+    assignments: np.ndarray
     like: Stacks
 
     def sizes(self) -> dict[str, np.ndarray]:
-        """By dtype, how many numbers each worker has."""
+        """The number of entries that each worker has, by dtype."""
         sizes: dict[str, np.ndarray] = {}
-        for counts, fields in zip(self.hands.T, self.like, strict=True):
+        for counts, fields in zip(self.assignments.T, self.like, strict=True):
             for x in fields:
                 sizes[str(x.dtype)] = sizes.get(str(x.dtype), 0) + counts * x.size
         return sizes
@@ -61,12 +62,14 @@ class Layout(NamedTuple):
         """The buffers of one worker, from stacks of its arrays."""
         flat = [x.ravel() for fields in stacks for x in fields]
         return {
-            dtype: _filled([x for x in flat if str(x.dtype) == dtype], int(sizes.max()), dtype)
+            dtype: _concatenate_padded(
+                [x for x in flat if str(x.dtype) == dtype], int(sizes.max()), dtype
+            )
             for dtype, sizes in self.sizes().items()
         }
 
-    def unpacked(self, buffers: Buffers, hand: Sequence[int]) -> list[list[jax.Array]]:
-        """The opposite of `packed`."""
+    def unpacked(self, buffers: Buffers, assignment: Sequence[int]) -> list[list[jax.Array]]:
+        """The inverse of `packed`."""
         taken = dict.fromkeys(buffers, 0)
 
         def stack(count: int, x: Any) -> jax.Array:
@@ -75,7 +78,8 @@ class Layout(NamedTuple):
             return buffers[dtype][begin : taken[dtype]].reshape(count, *x.shape)
 
         return [
-            [stack(int(n), x) for x in fields] for n, fields in zip(hand, self.like, strict=True)
+            [stack(int(n), x) for x in fields]
+            for n, fields in zip(assignment, self.like, strict=True)
         ]
 
     def table(self, stacks: Stacks) -> Buffers:
@@ -84,12 +88,14 @@ class Layout(NamedTuple):
         return jax.tree.map(lambda *x: jnp.stack(x), *rows)
 
     def stacks(self, table: Buffers) -> list[list[jax.Array]]:
-        """The opposite of `table`."""
-        return self._joined([jax.tree.map(lambda x, i=i: x[i], table) for i in self._holders()])
+        """The inverse of `table`."""
+        return self._assemble_stacks(
+            [jax.tree.map(lambda x, i=i: x[i], table) for i in self._holders()]
+        )
 
     def mine(self, stacks: Stacks) -> Buffers:
         """This worker's row of `table`."""
-        return self._taken(self._line(stacks))
+        return self._own_buffers(self._concatenated(stacks))
 
     def is_padded_much(self) -> bool:
         """Whether the table is mostly padding, as with more workers than arrays."""
@@ -99,8 +105,8 @@ class Layout(NamedTuple):
     def scattered_mean(self, stacks: Stacks, dtype: Any) -> Buffers:
         """This worker's row of the mean table; `dtype` as for `worker.mean`."""
         if self.is_padded_much():
-            return self._taken(worker.mean(self._line(stacks), dtype))
-        workers, table = len(self.hands), self.table(stacks)
+            return self._own_buffers(worker.mean(self._concatenated(stacks), dtype))
+        workers, table = len(self.assignments), self.table(stacks)
         sums = worker.reduce_scatter(widened(table), dtype)
         return {name: (x[0] / workers).astype(name) for name, x in sums.items()}
 
@@ -114,12 +120,12 @@ class Layout(NamedTuple):
             placed = lax.dynamic_update_slice_in_dim(zeros, x, _begin(sizes[dtype]), 0)
             lines[dtype] = worker.sum(placed[: int(sizes[dtype].sum())])
         begins = {dtype: np.cumsum(x) - x for dtype, x in sizes.items()}
-        return self._joined(
+        return self._assemble_stacks(
             [{dtype: x[begins[dtype][i] :] for dtype, x in lines.items()} for i in self._holders()]
         )
 
     def bytes(self, dtype: Any) -> int:
-        """What a worker sends in `scattered_mean` and `gathered`."""
+        """The bytes that a worker sends in `scattered_mean` and `gathered` together."""
         total = 0
         for name, sizes in self.sizes().items():
             wide = jnp.dtype(worker.accumulation_dtype(jnp.dtype(name))).itemsize
@@ -131,37 +137,40 @@ class Layout(NamedTuple):
         return int(total)
 
     def _holders(self) -> list[int]:
-        return np.flatnonzero(self.hands.any(1)).tolist()
+        return np.flatnonzero(self.assignments.any(1)).tolist()
 
     def _by_worker(self, stacks: Stacks) -> list[Stacks]:
-        ends = np.cumsum(self.hands, 0)
+        ends = np.cumsum(self.assignments, 0)
         return [
             [
                 [x[end - n : end] for x in fields]
                 for fields, n, end in zip(stacks, *row, strict=True)
                 if n
             ]
-            for row in zip(self.hands.tolist(), ends.tolist(), strict=True)
+            for row in zip(self.assignments.tolist(), ends.tolist(), strict=True)
         ]
 
-    def _joined(self, rows: list[Buffers]) -> list[list[jax.Array]]:
-        each = [self.unpacked(x, self.hands[i]) for x, i in zip(rows, self._holders(), strict=True)]
+    def _assemble_stacks(self, rows: list[Buffers]) -> list[list[jax.Array]]:
+        each = [
+            self.unpacked(x, self.assignments[i])
+            for x, i in zip(rows, self._holders(), strict=True)
+        ]
         return (
             jax.tree.map(lambda *x: jnp.concatenate([y for y in x if len(y)]), *each)
             if each
             else []
         )
 
-    def _line(self, stacks: Stacks) -> Buffers:
-        """The rows of the table one after the other, without padding."""
+    def _concatenated(self, stacks: Stacks) -> Buffers:
+        """The rows of the table, concatenated without padding."""
         flat = [x.ravel() for x in jax.tree.leaves(self._by_worker(stacks))]
         return {
             dtype: jnp.concatenate([x for x in flat if str(x.dtype) == dtype])
             for dtype in self.sizes()
         }
 
-    def _taken(self, lines: Buffers) -> Buffers:
-        """This worker's buffers, from `_line`."""
+    def _own_buffers(self, lines: Buffers) -> Buffers:
+        """This worker's buffers, from the result of `_concatenated`."""
 
         def row(line: jax.Array, sizes: np.ndarray) -> jax.Array:
             length = int(sizes.max())
@@ -186,5 +195,5 @@ def _begin(sizes: np.ndarray) -> jax.Array:
     return jnp.asarray(np.cumsum(sizes) - sizes)[worker.index()]
 
 
-def _filled(parts: list[jax.Array], length: int, dtype: str) -> jax.Array:
+def _concatenate_padded(parts: list[jax.Array], length: int, dtype: str) -> jax.Array:
     return jnp.concatenate([*parts, jnp.zeros(length - sum(map(len, parts)), dtype)])

@@ -18,7 +18,7 @@ from jaxdist.reduction.base import Reducer, Residual, mean, mean_bytes, wide_sha
 from jaxdist.type_aliases import PyTree
 
 
-def low_rank(how: PowerSGD) -> Reducer:
+def low_rank(settings: PowerSGD) -> Reducer:
     """The reducer of `jd.compress.power_sgd`: two reductions, the second of which depends on the first.
 
     Its shared state is the mean factor Q of every matrix, the warm start of the next step. Its local state is
@@ -26,11 +26,11 @@ def low_rank(how: PowerSGD) -> Reducer:
     """
 
     def init(tree: PyTree) -> Residual:
-        large, _ = _by_size(tree, how.rank)
-        matrices = [(*_matrix(x, how.rank), wide_shape(x).dtype) for x in large]
+        large, _ = _by_size(tree, settings.rank)
+        matrices = [(*_matrix(x, settings.rank), wide_shape(x).dtype) for x in large]
         key = keys.key(0)
         warm = [
-            jax.random.normal(jax.random.fold_in(key, i), (m, how.rank), dtype)
+            jax.random.normal(jax.random.fold_in(key, i), (m, settings.rank), dtype)
             for i, (_, m, dtype) in enumerate(matrices)
         ]
         return Residual(warm, worker.vary([jnp.zeros((n, m), dtype) for n, m, dtype in matrices]))
@@ -49,21 +49,23 @@ def low_rank(how: PowerSGD) -> Reducer:
 
         def compressed(args: tuple[PyTree, PyTree, PyTree]) -> tuple[PyTree, PyTree, PyTree]:
             tree, warm, kept = args
-            kept = rescaled(how.learning_rate, step, kept, remembered=remembered)
-            return _products(tree, warm, kept, rank=how.rank)
+            kept = rescaled(settings.learning_rate, step, kept, remembered=remembered)
+            return _products(tree, warm, kept, rank=settings.rank)
 
         args = worker.vary(tree), residual.shared, worker.vary(residual.local)
-        if how.start:
-            out, warm, kept = lax.cond(step < how.start, exactly, compressed, args)
+        if settings.start:
+            out, warm, kept = lax.cond(step < settings.start, exactly, compressed, args)
         else:
             out, warm, kept = compressed(args)
         return out, Residual(warm, kept)
 
     def bytes_per_step(tree: PyTree, step: int) -> int:
-        if step < how.start:
+        if step < settings.start:
             return mean_bytes(tree)
-        large, small = _by_size(tree, how.rank)
-        numbers = [(how.rank * sum(_matrix(x, how.rank)), wide_shape(x).dtype) for x in large]
+        large, small = _by_size(tree, settings.rank)
+        numbers = [
+            (settings.rank * sum(_matrix(x, settings.rank)), wide_shape(x).dtype) for x in large
+        ]
         factors = sum(n * jnp.dtype(dtype).itemsize for n, dtype in numbers)
         return factors + mean_bytes(small)
 

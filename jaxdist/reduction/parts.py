@@ -19,13 +19,13 @@ class Parts(NamedTuple):
 
     Attributes:
       like: shape [part] and dtype of a full part.
-      whole: the number of full parts, which come first.
+      full: the number of full parts, which come first.
       rest: the number of entries of the next part, possibly 0; all later parts are empty.
       workers: the number of parts.
     """
 
     like: jax.ShapeDtypeStruct
-    whole: int
+    full: int
     rest: int
     workers: int
 
@@ -34,16 +34,16 @@ class Parts(NamedTuple):
         return self._replace(like=jax.ShapeDtypeStruct(self.like.shape, dtype))
 
 
-def cut(x: Any, workers: int) -> Parts:
+def parts_of(x: Any, workers: int) -> Parts:
     """Splits an array into one part for each worker.
 
-    >>> parts = cut(jnp.zeros(11), 4)
-    >>> parts.like.shape, parts.whole, parts.rest
+    >>> parts = parts_of(jnp.zeros(11), 4)
+    >>> parts.like.shape, parts.full, parts.rest
     ((3,), 3, 2)
     """
     part = -(-x.size // workers)
-    whole, rest = divmod(x.size, part) if part else (workers, 0)
-    return Parts(jax.ShapeDtypeStruct((part,), x.dtype), whole, rest, workers)
+    full, rest = divmod(x.size, part) if part else (workers, 0)
+    return Parts(jax.ShapeDtypeStruct((part,), x.dtype), full, rest, workers)
 
 
 def encode_each(compressor: Compressor, keys: jax.Array, x: jax.Array, parts: Parts) -> PyTree:
@@ -56,11 +56,11 @@ def encode_each(compressor: Compressor, keys: jax.Array, x: jax.Array, parts: Pa
       parts: how it is split.
     """
     (size,), flat = parts.like.shape, x.ravel()
-    end = parts.whole * size
-    rows = [jax.vmap(compressor.encode)(keys[: parts.whole], flat[:end].reshape(parts.whole, size))]
+    end = parts.full * size
+    rows = [jax.vmap(compressor.encode)(keys[: parts.full], flat[:end].reshape(parts.full, size))]
     if parts.rest:
-        short = compressor.encode(keys[parts.whole], flat[end:])
-        rows.append(jax.tree.map(lambda p: p[None], _filled(compressor, short, parts)))
+        short = compressor.encode(keys[parts.full], flat[end:])
+        rows.append(jax.tree.map(lambda p: p[None], _pad_payload(compressor, short, parts)))
 
     def stacked(*payloads: jax.Array) -> jax.Array:
         joined = jnp.concatenate(payloads)
@@ -71,11 +71,11 @@ def encode_each(compressor: Compressor, keys: jax.Array, x: jax.Array, parts: Pa
 
 def decode_each(compressor: Compressor, payloads: PyTree, parts: Parts) -> jax.Array:
     """Decodes the payloads of all parts into the flat array."""
-    whole = jax.tree.map(lambda p: p[: parts.whole], payloads)
-    decoded = jax.vmap(lambda p: compressor.decode(p, parts.like))(whole).ravel()
+    full = jax.tree.map(lambda p: p[: parts.full], payloads)
+    decoded = jax.vmap(lambda p: compressor.decode(p, parts.like))(full).ravel()
     if not parts.rest:
         return decoded
-    short = jax.tree.map(lambda p: p[parts.whole], payloads)
+    short = jax.tree.map(lambda p: p[parts.full], payloads)
     return jnp.concatenate([decoded, _decode_short(compressor, short, parts)])
 
 
@@ -84,8 +84,8 @@ def encode_part(compressor: Compressor, key: jax.Array, x: jax.Array, parts: Par
     payload = compressor.encode(key, x)
     if not parts.rest:
         return payload
-    short = _filled(compressor, compressor.encode(key, x[: parts.rest]), parts)
-    return jax.tree.map(lambda a, b: jnp.where(me == parts.whole, b, a), payload, short)
+    short = _pad_payload(compressor, compressor.encode(key, x[: parts.rest]), parts)
+    return jax.tree.map(lambda a, b: jnp.where(me == parts.full, b, a), payload, short)
 
 
 def decode_part(compressor: Compressor, payload: PyTree, parts: Parts, me: Any) -> jax.Array:
@@ -94,20 +94,20 @@ def decode_part(compressor: Compressor, payload: PyTree, parts: Parts, me: Any) 
     decoded = compressor.decode(payload, parts.like)
     if parts.rest:
         short = jnp.pad(_decode_short(compressor, payload, parts), (0, size - parts.rest))
-        decoded = jnp.where(me == parts.whole, short, decoded)
-    filled = parts.whole + (parts.rest > 0)
+        decoded = jnp.where(me == parts.full, short, decoded)
+    filled = parts.full + (parts.rest > 0)
     return decoded if filled == parts.workers else jnp.where(me < filled, decoded, 0)
 
 
-def _short(parts: Parts) -> jax.ShapeDtypeStruct:
+def _short_shape(parts: Parts) -> jax.ShapeDtypeStruct:
     return jax.ShapeDtypeStruct((parts.rest,), parts.like.dtype)
 
 
-def _payload(compressor: Compressor, like: jax.ShapeDtypeStruct) -> PyTree:
+def _payload_shapes(compressor: Compressor, like: jax.ShapeDtypeStruct) -> PyTree:
     return jax.eval_shape(compressor.encode, jax.eval_shape(lambda: jax.random.key(0)), like)
 
 
-def _filled(compressor: Compressor, payload: PyTree, parts: Parts) -> PyTree:
+def _pad_payload(compressor: Compressor, payload: PyTree, parts: Parts) -> PyTree:
     """Pads the payload of the short part to the shapes of that of a full one."""
 
     def filled(x: jax.Array, like: jax.ShapeDtypeStruct) -> jax.Array:
@@ -115,7 +115,7 @@ def _filled(compressor: Compressor, payload: PyTree, parts: Parts) -> PyTree:
             return x
         return jnp.pad(x, [(0, b - a) for a, b in zip(x.shape, like.shape, strict=True)])
 
-    return jax.tree.map(filled, payload, _payload(compressor, parts.like))
+    return jax.tree.map(filled, payload, _payload_shapes(compressor, parts.like))
 
 
 def _decode_short(compressor: Compressor, payload: PyTree, parts: Parts) -> jax.Array:
@@ -124,5 +124,7 @@ def _decode_short(compressor: Compressor, payload: PyTree, parts: Parts) -> jax.
     def unpadded(x: jax.Array, like: jax.ShapeDtypeStruct) -> jax.Array:
         return x[tuple(slice(n) for n in like.shape)]
 
-    like = _short(parts)
-    return compressor.decode(jax.tree.map(unpadded, payload, _payload(compressor, like)), like)
+    like = _short_shape(parts)
+    return compressor.decode(
+        jax.tree.map(unpadded, payload, _payload_shapes(compressor, like)), like
+    )

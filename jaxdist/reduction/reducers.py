@@ -34,7 +34,7 @@ class FeedbackResidual(NamedTuple):
 def chosen(
     method: str, compressor: Compressor | Feedback | None, given: PowerSGD | Robust | None
 ) -> Reducer:
-    """The reducer of a method, from its arguments `compressor` and `reducer`."""
+    """The reducer of an algorithm, from its arguments `compressor` and `reducer`."""
     if isinstance(compressor, Robust):
         raise Refused(
             f"jd.{method} was given compressor={compressor!r}, which is a reducer; "
@@ -49,38 +49,41 @@ def chosen(
     return by_shares(given) if isinstance(given, Robust) else reducer(given or compressor)
 
 
-def reducer(how: Compressor | Feedback | PowerSGD | None) -> Reducer:
+def reducer(settings: Compressor | Feedback | PowerSGD | None) -> Reducer:
     """The reducer of a value of `jd.compress`; None: the exact mean."""
-    if how is None:
+    if settings is None:
         return Reducer(
             lambda tree: Residual((), ()),
             lambda tree, residual, **given: (mean(tree), residual),
             lambda tree, step: mean_bytes(tree),
         )
-    if isinstance(how, Compressor):
+    if isinstance(settings, Compressor):
         return Reducer(
             lambda tree: Residual((), ()),
-            lambda tree, residual, *, key, **given: (average(tree, how, key=key).mean, residual),
-            lambda tree, step: average_bytes(tree, how),
-            how.route == "gather",
+            lambda tree, residual, *, key, **given: (
+                average(tree, settings, key=key).mean,
+                residual,
+            ),
+            lambda tree, step: average_bytes(tree, settings),
+            settings.route == "gather",
         )
-    if isinstance(how, Feedback):
-        return _remembering(how)
-    if isinstance(how, PowerSGD):
-        return low_rank(how)
+    if isinstance(settings, Feedback):
+        return _with_feedback(settings)
+    if isinstance(settings, PowerSGD):
+        return low_rank(settings)
     raise Refused(
-        f"{how!r} is neither a compressor nor a reducer; write for example jd.compress.top_k(0.01), "
+        f"{settings!r} is neither a compressor nor a reducer; write for example jd.compress.top_k(0.01), "
         "jd.compress.error_feedback(jd.compress.sign()) or reducer=jd.compress.power_sgd(4)"
     )
 
 
-def _remembering(how: Feedback) -> Reducer:
-    compressor = how.compressor
+def _with_feedback(settings: Feedback) -> Reducer:
+    compressor = settings.compressor
 
     def init(tree: PyTree) -> Residual:
         zeros = jax.tree.map(lambda x: jnp.zeros(x.shape, wide_shape(x).dtype), tree)
         second = second_residual(tree, compressor)
-        known = zeros if how.rule == "ef21" else ()
+        known = zeros if settings.rule == "ef21" else ()
         return Residual(known, worker.vary(FeedbackResidual(zeros, second)))
 
     def reduced(
@@ -92,7 +95,7 @@ def _remembering(how: Feedback) -> Reducer:
         remembered: bool = False,
     ) -> tuple[PyTree, Residual]:
         known, (kept, second) = residual
-        if how.rule == "ef21":
+        if settings.rule == "ef21":
             faults.refuse_away(
                 "the shared mean includes the estimates of workers that have dropped out",
                 "write jd.compress.error_feedback instead of jd.compress.ef21",
@@ -104,9 +107,11 @@ def _remembering(how: Feedback) -> Reducer:
             known = jax.tree.map(jnp.add, known, new.mean)
             out = known
         else:
-            kept, second = rescaled(how.learning_rate, step, (kept, second), remembered=remembered)
-            if how.decay != 1:
-                kept, second = optax.tree.scale(how.decay, (kept, second))
+            kept, second = rescaled(
+                settings.learning_rate, step, (kept, second), remembered=remembered
+            )
+            if settings.decay != 1:
+                kept, second = optax.tree.scale(settings.decay, (kept, second))
             target = jax.tree.map(lambda x, e: x.astype(e.dtype) + e, tree, kept)
             new = average(target, compressor, key=key, residual=second)
             kept = jax.tree.map(jnp.subtract, target, new.decoded)

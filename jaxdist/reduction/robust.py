@@ -23,7 +23,7 @@ from jaxdist.arguments import check_integer, check_number
 from jaxdist.reduction.robust_sharded import Messages, Robust
 from jaxdist.worker.sequential_vmap import isolated
 
-FEW = 32  # messages
+FEW = 32  # up to this many messages are sorted by a sorting network
 
 
 def median() -> Robust:
@@ -82,7 +82,9 @@ def krum(byzantine: int, *, selected: int = 1) -> Robust:
         counts, index = given.weights > 0, jnp.arange(len(given.rows))
         n, others = counts.sum(), counts[None] & (index[None] != index[:, None])
         # Row by row: all differences at once would be n copies of a whole message.
-        apart = _summed(lambda rows: jax.lax.map(lambda x: _squares(rows, x), rows), given.rows)
+        apart = _total_squares(
+            lambda rows: jax.lax.map(lambda x: _squares(rows, x), rows), given.rows
+        )
         nearest = jnp.sort(jnp.where(others, apart, jnp.inf), axis=1)
         scores = jnp.where(index[None] < jnp.maximum(n - byzantine - 2, 1), nearest, 0).sum(1)
         ranks = jnp.argsort(jnp.lexsort((scores, ~counts)))
@@ -144,7 +146,7 @@ def centered_clipping(radius: float, iterations: int = 1) -> Robust:
     def combine(given: Messages) -> jax.Array:
         rows, weights, v = given
         for _ in range(iterations):
-            v = v + _weighted(_within(rows - v[None], _distances(rows, v), radius), weights)
+            v = v + _weighted(_clip_rows(rows - v[None], _distances(rows, v), radius), weights)
         return v
 
     name = f"centered_clipping({radius}, {iterations})"
@@ -158,7 +160,7 @@ def median_norm() -> Robust:
         rows, weights, zeros = given
         norms = _distances(rows, zeros)
         return _weighted(
-            _within(rows, norms, _trimmed(norms[:, None], weights, len(rows))[0]), weights
+            _clip_rows(rows, norms, _trimmed(norms[:, None], weights, len(rows))[0]), weights
         )
 
     return Robust("median_norm()", combine, sums=lambda n: n)
@@ -176,14 +178,14 @@ def clipped(norm: float, rule: Robust | None = None) -> Robust:
 
     def combine(given: Messages) -> jax.Array:
         norms = _distances(given.rows, jnp.zeros_like(given.center))
-        return then.combine(given._replace(rows=_within(given.rows, norms, norm)))
+        return then.combine(given._replace(rows=_clip_rows(given.rows, norms, norm)))
 
     name = f"clipped({norm}, {rule!r})"
     return replace(then, name=name, combine=combine, sums=lambda n: n + then.sums(n))
 
 
 def _trimmed(rows: jax.Array, weights: jax.Array, count: int) -> jax.Array:
-    """The mean of each column without so many values at each end; at least one or two are left."""
+    """The mean of each column without `count` values at each end, but of at least the middle one or two."""
     counts = (weights > 0)[:, None]
     ordered = _sorted(jnp.where(counts & ~jnp.isnan(rows), rows, jnp.inf))
     n, rank = counts.sum(), jnp.arange(len(rows))
@@ -192,7 +194,7 @@ def _trimmed(rows: jax.Array, weights: jax.Array, count: int) -> jax.Array:
 
 
 def _sorted(rows: jax.Array) -> jax.Array:
-    """Sorts each column; few rows by comparing neighbors, as XLA sorts one column after the other."""
+    """Sorts each column. A few rows use odd-even sort, because XLA would sort the columns one by one."""
     if len(rows) > FEW:
         return jnp.sort(rows, axis=0)
 
@@ -206,7 +208,7 @@ def _sorted(rows: jax.Array) -> jax.Array:
 
 
 def _weighted(rows: jax.Array, weights: jax.Array) -> jax.Array:
-    """The weighted mean of rows, of which those without weight may be anything; zeros if none has any."""
+    """The weighted mean of the rows. Rows of weight 0 may hold anything; if all have it, the mean is 0."""
 
     def mean(rows: jax.Array, weights: jax.Array) -> jax.Array:
         total = weights.sum()
@@ -216,21 +218,21 @@ def _weighted(rows: jax.Array, weights: jax.Array) -> jax.Array:
     return isolated(mean)(rows, weights)
 
 
-def _within(rows: jax.Array, norms: jax.Array, radius: float | jax.Array) -> jax.Array:
-    """Rows that are scaled to at most a radius; zeros for those of infinite norm."""
+def _clip_rows(rows: jax.Array, norms: jax.Array, radius: float | jax.Array) -> jax.Array:
+    """Clips the rows to a radius; rows of infinite norm become zeros."""
     scales = jnp.where(norms > radius, radius / norms, 1)[:, None]
     return jnp.where(jnp.isfinite(norms)[:, None], scales * rows, 0)
 
 
 def _distances(rows: jax.Array, point: jax.Array) -> jax.Array:
-    return jnp.sqrt(_summed(_squares, rows, point))
+    return jnp.sqrt(_total_squares(_squares, rows, point))
 
 
 def _squares(rows: jax.Array, point: jax.Array) -> jax.Array:
     return jnp.square(rows - point[None]).sum(1)
 
 
-def _summed(function: Callable[..., jax.Array], *shares: jax.Array) -> jax.Array:
-    """Squared distances of whole messages, from a function for those of shares; infinite in place of NaN."""
+def _total_squares(function: Callable[..., jax.Array], *shares: jax.Array) -> jax.Array:
+    """Sums the squared distances of shards into those of whole messages; NaN becomes infinity."""
     total = worker.sum(isolated(function)(*shares))
     return jnp.where(jnp.isnan(total), jnp.inf, total)

@@ -1,4 +1,4 @@
-"""Combines the messages of all workers by a rule, of which each worker computes its share of the numbers."""
+"""Robust aggregation of all workers' messages, sharded so that each worker computes 1/W of the result."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -19,12 +19,12 @@ from jaxdist.worker.shapes import shapes_of, size_bytes
 
 
 class Messages(NamedTuple):
-    """This worker's share of n messages.
+    """This worker's shard of n messages.
 
     Attributes:
-      rows: `[n, share]`.
+      rows: one row for each message, `[n, share]`.
       weights: `[n]`, the same for every worker; a message of weight 0 does not count.
-      center: `[share]`: the previous result if the rule remembers it, else zeros.
+      center: `[share]`, the previous result if the aggregator uses it, else zeros.
     """
 
     rows: jax.Array
@@ -34,11 +34,11 @@ class Messages(NamedTuple):
 
 @dataclass(frozen=True, repr=False)
 class Robust:
-    """A rule that combines messages, of which some may be lies; made by the functions of `jd.robust`.
+    """An aggregator of messages of which some may be Byzantine; created by the functions of `jd.robust`.
 
     Attributes:
-      name: the call that has made it.
-      combine: `Messages` -> this worker's share of the result.
+      name: the call that created it.
+      combine: `Messages` -> this worker's shard of the result.
       least: the number of messages that it needs.
       sums: `sums(n)` -> how many numbers it sums over all workers, for n messages.
       remembers: whether it starts from its previous result.
@@ -54,7 +54,7 @@ class Robust:
         return self.name
 
     def check(self, count: int, what: str = "workers") -> None:
-        """Refuses too few messages."""
+        """Rejects too few messages."""
         if count < self.least:
             raise Refused(
                 f"jd.robust.{self.name} needs at least {self.least} {what}, and there are {count}; write "
@@ -63,16 +63,16 @@ class Robust:
 
 
 def combined(
-    rule: Robust, shares: PyTree, weights: jax.Array, like: PyTree, center: PyTree
+    aggregator: Robust, shares: PyTree, weights: jax.Array, like: PyTree, center: PyTree
 ) -> PyTree:
-    """The result of a rule, the same for every worker, in at least float32.
+    """The result of an aggregator, the same for every worker, in at least float32.
 
     Args:
-      rule: combines the messages.
+      aggregator: the aggregator.
       shares: this worker's `shards.share` of n messages, in at least float32: leaves `[n, ...]`.
-      weights: `[n]`.
+      weights: the weight of each message, `[n]`.
       like: the shapes of a message.
-      center: the previous result, if the rule remembers it.
+      center: the previous result, if the aggregator uses it.
     """
     leaves, structure = jax.tree.flatten(shares)
     if not leaves:
@@ -80,40 +80,43 @@ def combined(
     dtype, n = np.result_type(*(x.dtype for x in leaves)), len(weights)
     rows = jnp.concatenate([x.reshape(n, -1).astype(dtype) for x in leaves], 1)
     start = jnp.zeros(rows.shape[1], dtype)
-    if rule.remembers:
+    if aggregator.remembers:
         start = jnp.concatenate(
             [x.ravel() for x in jax.tree.leaves(shards.share(center))], dtype=dtype
         )
-    flat = rule.combine(Messages(rows, weights.astype(dtype), start))
+    flat = aggregator.combine(Messages(rows, weights.astype(dtype), start))
     parts = jnp.split(flat, np.cumsum([x.size // n for x in leaves])[:-1].tolist())
     mine = (p.reshape(x.shape[1:]).astype(x.dtype) for p, x in zip(parts, leaves, strict=True))
     return shards.gathered(structure.unflatten(mine), like)
 
 
-def by_shares(rule: Robust) -> Reducer:
-    """The reducer of a rule; its `mean` also takes `among`, bool `[workers]`: whose messages count."""
+def by_shares(aggregator: Robust) -> Reducer:
+    """An aggregator as a reducer, whose `mean` also takes `among`: whose messages count, bool `[workers]`."""
 
     def init(tree: PyTree) -> Residual:
-        return Residual(jax.tree.map(jnp.zeros_like, widened(tree)) if rule.remembers else (), ())
+        return Residual(
+            jax.tree.map(jnp.zeros_like, widened(tree)) if aggregator.remembers else (), ()
+        )
 
     def mean(
         tree: PyTree, residual: Residual, *, among: jax.Array | None = None, **_: Any
     ) -> tuple[PyTree, Residual]:
-        rule.check(worker.count())
+        aggregator.check(worker.count())
         weights = worker.present() if among is None else worker.present() & among
-        # The result does not depend on who computes a share, so absent workers may do so.
+        # The result does not depend on which worker computes a shard, so workers that have dropped out still
+        # do.
         with worker.with_faults(worker.Masks()):
             buffers, restore = buckets.pack(shards.rows(widened(tree), worker.count()), leading=1)
             wide = combined(
-                rule, restore(worker.all_to_all(buffers)), weights, tree, residual.shared
+                aggregator, restore(worker.all_to_all(buffers)), weights, tree, residual.shared
             )
         result = jax.tree.map(lambda x, like: x.astype(like.dtype), wide, tree)
-        return result, Residual(wide if rule.remembers else (), ())
+        return result, Residual(wide if aggregator.remembers else (), ())
 
     def bytes_per_step(tree: PyTree, step: int) -> int:
         workers, wide = worker.count(), jax.tree.map(wide_shape, tree)
         padded = size_bytes(shapes_of(shards.rows, wide, workers))
         number = max((x.dtype.itemsize for x in jax.tree.leaves(wide)), default=0)
-        return padded + padded // workers + rule.sums(workers) * number
+        return padded + padded // workers + aggregator.sums(workers) * number
 
     return Reducer(init, mean, bytes_per_step)

@@ -1,9 +1,9 @@
 """Shards of the parameters, one for each worker, for sharded servers and optimizers.
 
 `split` makes flat ones: leaves of the same dtype are concatenated, padded with zeros to a multiple of the
-number of workers, and cut into equal rows. `rows` cuts every leaf by itself, along an axis that the workers
-divide: accelerators keep arrays in tiles, and would copy all of it to make a flat vector. Row i belongs to
-worker i.
+number of workers, and cut into equal rows. `rows` cuts every leaf separately, along an axis that is divisible
+by the number of workers, because accelerators store arrays in tiles, and flattening would copy them. Row i
+belongs to worker i.
 """
 
 import math
@@ -56,7 +56,7 @@ def _by_dtype(leaves: list[Any]) -> list[list[int]]:
 def rows(tree: PyTree, workers: int, leading: bool = False) -> PyTree:
     """Splits every leaf separately into `[workers, ...]`, which keeps the pytree structure.
 
-    With `leading` it is split along its leading axis, which the workers have to divide.
+    With `leading`, leaves are split along their leading axis, which must be divisible by `workers`.
 
     >>> jax.tree.map(jnp.shape, rows({"w": jnp.ones((3, 8)), "b": jnp.ones(3)}, 4))
     {'b': (4, 1), 'w': (4, 3, 2)}
@@ -70,7 +70,7 @@ def rows(tree: PyTree, workers: int, leading: bool = False) -> PyTree:
 
 
 def unrow(x: Any, shape: tuple[int, ...], leading: bool = False) -> Any:
-    """The array of this shape, from its rows; of NumPy or of JAX, like them."""
+    """The inverse of `rows` for one leaf of this shape; works on NumPy and JAX arrays."""
     axis = 0 if leading else axis_of(shape, len(x))
     if axis is None:
         return x.reshape(-1)[: math.prod(shape)].reshape(shape)
@@ -78,7 +78,7 @@ def unrow(x: Any, shape: tuple[int, ...], leading: bool = False) -> Any:
 
 
 def axis_of(shape: tuple[int, ...], workers: int) -> int | None:
-    """The longest axis that the workers divide; of three or more, the leading one only if no other will do.
+    """The longest axis that is divisible by `workers`; with three or more axes, the leading one comes last.
 
     A scan computes the gradient of `[layers, inputs, outputs]` layer by layer. If every worker has a part of
     each layer, a layer can be sent while the next is computed (`execution/overlap_reduce_scatter.py`).
@@ -117,7 +117,7 @@ def unpadded(length: int, whole: int) -> jax.Array | None:
 
 
 def with_finite_padding(new: jax.Array, old: jax.Array, whole: int) -> jax.Array:
-    """This worker's rows of an optimizer's state, with the old values where the padding is not finite.
+    """This worker's shard of an optimizer state, with the old values where the padding is not finite.
 
     The gradient of padding is zero, which `g / abs(g)` turns into NaN, and a state with NaN is not saved.
     """
@@ -128,8 +128,8 @@ def with_finite_padding(new: jax.Array, old: jax.Array, whole: int) -> jax.Array
     return jnp.where(real | jnp.isfinite(new), new, old.astype(new.dtype))
 
 
-def _large(leaves: list[jax.Array], leading: bool) -> dict[int, int]:
-    """The split axis of each leaf that is sent as it lies, by its index; TPUs would copy it to make rows."""
+def _large_leaf_axes(leaves: list[jax.Array], leading: bool) -> dict[int, int]:
+    """The split axis of each large leaf, by its index. These are sent unchanged, to save a copy on TPUs."""
     axes = {i: 0 if leading else axis_of(x.shape, worker.count()) for i, x in enumerate(leaves)}
     return {i: axis for i, axis in axes.items() if axis is not None and buckets.is_large(leaves[i])}
 
@@ -146,7 +146,7 @@ def scattered_mean(tree: PyTree, dtype: Any = None, *, leading: bool = False) ->
       This worker's shards. Dtypes below float32 are averaged in float32 and cast back.
 
     Raises:
-      Refused: workers may be absent (`jd.faulty`); no other worker would have their rows.
+      Refused: workers may drop out (`jd.faulty`); no other worker would have their rows.
 
     Communication:
       One reduce-scatter with every leaf once, in at least float32, small leaves together; a ring moves
@@ -162,7 +162,7 @@ def scattered_mean(tree: PyTree, dtype: Any = None, *, leading: bool = False) ->
     wide = widened(leaves)
     sums = {
         i: worker.reduce_scatter(wide[i], dtype, axis=axis)
-        for i, axis in _large(wide, leading).items()
+        for i, axis in _large_leaf_axes(wide, leading).items()
     }
     others = {i: x for i, x in enumerate(wide) if i not in sums}
     buffers, restore = buckets.pack(rows(others, workers, leading), leading=1)
@@ -184,7 +184,8 @@ def gathered(tree: PyTree, like: PyTree, *, leading: bool = False) -> PyTree:
     """
     parts, (leaves, structure) = jax.tree.leaves(tree), jax.tree.flatten(like)
     whole = {
-        i: worker.all_gather(parts[i], axis=axis) for i, axis in _large(leaves, leading).items()
+        i: worker.all_gather(parts[i], axis=axis)
+        for i, axis in _large_leaf_axes(leaves, leading).items()
     }
     others = {i: x[None] for i, x in enumerate(parts) if i not in whole}
     buffers, restore = buckets.pack(others, leading=1)

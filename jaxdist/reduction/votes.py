@@ -14,7 +14,7 @@ from jaxdist.worker import buckets
 def majority(tree: PyTree) -> PyTree:
     """The sign that the majority of workers have, +1 or -1; 0 counts as +1, and a tie gives +1.
 
-    Under `jd.faulty` only the present workers vote. A bit can not represent NaN; an extra byte marks it,
+    Under `jd.faulty` only the present workers vote. A bit cannot represent NaN; an extra byte marks it,
     and then all entries of that leaf are NaN.
 
     Args:

@@ -132,12 +132,12 @@ def happening(*these: Masks) -> Iterator[None]:
 
 
 def _both(a: Masks, b: Masks) -> Masks:
-    def joined(a: Any, b: Any, how: Callable[[Any, Any], Any]) -> Any:
+    def merged(a: Any, b: Any, how: Callable[[Any, Any], Any]) -> Any:
         return (b if a is None else a) if a is None or b is None else how(a, b)
 
     return Masks(
-        joined(a.alive, b.alive, jnp.logical_and),
-        joined(a.dropped, b.dropped, jnp.logical_or),
+        merged(a.alive, b.alive, jnp.logical_and),
+        merged(a.dropped, b.dropped, jnp.logical_or),
         a.gone | b.gone,
         b.method or a.method,
     )

@@ -162,7 +162,7 @@ def _seconds(clock: Clock):
     compiled = jax.jit(clock.seconds)
 
     def of(count: np.ndarray, start: np.ndarray) -> np.ndarray:
-        with jax.ensure_compile_time_eval():  # a method may be made while a function is traced
+        with jax.ensure_compile_time_eval():  # an algorithm may be built while a function is traced
             begin = jnp.asarray(start, jnp.result_type(float))
             return np.asarray(compiled(jnp.asarray(count, jnp.int32), begin), np.float64)
 

@@ -32,5 +32,5 @@ if TYPE_CHECKING:
     from jaxdist.tasks.base import Evaluation as Evaluation
     from jaxdist.tasks.base import Stream as Stream
     from jaxdist.tasks.base import Task as Task
-else:  # each when it is first used
+else:  # each name is imported when it is first used
     __getattr__, __dir__, __all__ = lazy_names.attach(__name__, __file__)

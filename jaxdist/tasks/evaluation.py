@@ -327,7 +327,7 @@ def _batches(examples: PyTree, *, count: int, size: int, axis: int) -> Iterable[
 
 
 def _check_keys(evaluation: str, examples: PyTree, *names: str | None) -> None:
-    """Refuses examples that are no dict with these keys; None stands for no key."""
+    """Rejects examples that are not a dict with these keys; names that are None are ignored."""
     keys = [name for name in names if name is not None]
     if isinstance(examples, Mapping) and examples.keys() >= {*keys}:
         return
@@ -359,5 +359,5 @@ def _sum(name: str, value: jax.Array, weights: jax.Array | None) -> jax.Array:
 
 
 def _wide(dtype: Any) -> Any:
-    """The dtype in which means accumulate: float64 for numbers of 64 bits, else float32."""
+    """The dtype in which means accumulate: float64 for 64-bit numbers, else float32."""
     return jnp.float64 if jnp.dtype(dtype).itemsize == 8 else jnp.float32

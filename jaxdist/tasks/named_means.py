@@ -1,4 +1,4 @@
-"""Evaluations by means over examples, for all workers together and for each by its name."""
+"""Evaluations that average over examples, for all workers together and for each worker by name."""
 
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
@@ -27,7 +27,7 @@ def named_means(
       function: `function(params, batch)` -> a dict of arrays with one number per example.
       examples: arrays `[workers, examples, ...]`, or `[examples, ...]` without `names`. `weight` is 0 for
         padding, and `worker` the number of the worker of each example.
-      names: of all workers; empty: they share the examples.
+      names: the names of all workers; empty if they share the examples.
       metrics: `metrics(means)` -> the metrics. The first one is recorded for each worker, too.
       better: see `Evaluation`.
       batch_size: examples of a worker per batch.

@@ -49,7 +49,7 @@ def perplexity(
         if before is None:
             return {}
         function, params = evaluated(measure, before())
-        # Arrays that lie on several hosts stay there.
+        # Arrays that are sharded over several hosts must stay where they are.
         start = jax.tree.map(lambda x: x if isinstance(x, jax.Array) else jax.device_put(x), params)
         measured = jax.jit(function)
         parts = [jax.device_get(measured(start, batch, None)) for batch in batches()]
@@ -61,7 +61,7 @@ def perplexity(
 
 
 def evaluated(function: Callable[..., Any], model: Any) -> tuple[Callable[..., Any], Any]:
-    """A function of a model of any library, as one of a pytree of arrays; and that pytree.
+    """Converts a function of a model of any library into a function of its arrays, and returns both.
 
     The function gets a copy of the model in evaluation mode, as in a run.
     """

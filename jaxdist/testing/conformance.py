@@ -1,4 +1,4 @@
-"""Runs an algorithm on a small problem, on several layouts, and checks the laws."""
+"""Runs an algorithm on a small problem, on several device layouts, and checks its invariants."""
 
 import tempfile
 from typing import Any, NamedTuple
@@ -103,10 +103,10 @@ def check(
         state, _ = alone.step(state, batch)
     held.append(laws.stable_state(before, state))
     held.append(laws.one_compile(alone, steps=steps))
-    answers = {devices: _numbers(run) for devices, run in runs.items()}
+    answers = {devices: _trajectory(run) for devices, run in runs.items()}
     size = max(1, np.abs(answers[workers]).max())
     held.append(laws.same_on_any_layout(answers, tolerance=tolerance * size))
-    others = [follow(alone, start, _changed(batches, j), every=False) for j in range(workers)]
+    others = [follow(alone, start, _changed(batches, j), all_steps=False) for j in range(workers)]
     points, readouts = runs[workers].points[-1], runs[workers].readouts[-1]
     moved = np.stack([run.readouts[-1] for run in others])
     held.append(laws.every_gradient_counts(readouts, moved, tolerance=tolerance))
@@ -120,7 +120,7 @@ def check(
 
 def _trainer(algorithm: Algorithm, workers: int, devices: int) -> Trainer:
     mesh = Mesh(np.array(jax.devices()[:devices]), (worker.AXIS,))
-    # With metrics="workers" the metrics need no communication, so the program sends only what the method
+    # With metrics="workers" the metrics need no communication, so the program sends only what the algorithm
     # does.
     return execute(algorithm, _loss, workers=workers, mesh=mesh, metrics="workers")
 
@@ -154,12 +154,14 @@ def _changed(batches: list[PyTree], j: int) -> list[PyTree]:
     return [{**batch, "center": batch["center"] + far} for batch in batches]
 
 
-def follow(trainer: Trainer, params: Params, batches: list[PyTree], *, every: bool = True) -> Run:
-    """Runs the steps, and records the trajectory; with `every=False` only its last row."""
+def follow(
+    trainer: Trainer, params: Params, batches: list[PyTree], *, all_steps: bool = True
+) -> Run:
+    """Runs the steps, and records the trajectory; with `all_steps=False` only its last row."""
     state = trainer.init(params)
     points, readouts = [], []
     for batch in [*batches, None]:
-        if every or batch is None:
+        if all_steps or batch is None:
             points.append(_flat(trainer.gradient_at(state), leading=1))
             readouts.append(_flat(trainer.readout(state), leading=0))
         if batch is not None:
@@ -172,14 +174,14 @@ def _flat(tree: PyTree, *, leading: int) -> np.ndarray:
     return np.concatenate([x.reshape(*x.shape[:leading], -1) for x in rows], -1)
 
 
-def _numbers(run: Run) -> np.ndarray:
+def _trajectory(run: Run) -> np.ndarray:
     """Points and readouts of a run, one row for each step."""
     steps = len(run.points)
     return np.concatenate([run.points.reshape(steps, -1), run.readouts], -1)
 
 
 def _finite(algorithm: Algorithm, run: Run) -> Held:
-    numbers = _numbers(run)
+    numbers = _trajectory(run)
     if not np.isfinite(numbers).all():
         step = int(np.argmin(np.isfinite(numbers).all(1)))
         raise LawBroken(

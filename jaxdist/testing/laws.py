@@ -1,4 +1,4 @@
-"""The laws of algorithms: each function checks one, and returns its measurement or raises `LawBroken`."""
+"""The conformance checks: each function returns its measurement, or raises `LawBroken`."""
 
 import itertools
 from collections.abc import Callable, Mapping, Sequence
@@ -100,7 +100,7 @@ def declared_bytes(
     """
     algorithm = trainer.algorithm
     sends = collectives(trainer.lower(params, batch))
-    always = sum(operation.bytes for operation in sends if not operation.branch) - _of_executor(
+    always = sum(operation.bytes for operation in sends if not operation.branch) - _metric_bytes(
         trainer
     )
     if algorithm.bytes_per_step is None:
@@ -132,7 +132,7 @@ def declared_bytes(
     return Held(BYTES, f"{' or '.join(map(str, sorted({*declared})))} a step, as in the program")
 
 
-def _of_executor(trainer: Trainer) -> int:
+def _metric_bytes(trainer: Trainer) -> int:
     """The bytes sent for metrics: the mean loss and, if workers may be idle, the number of active ones."""
     if trainer.spec.execution.metrics == "workers":
         return 0
@@ -175,7 +175,7 @@ def goes_on_the_same(
     for (path, a), b in zip(
         jax.tree_util.tree_flatten_with_path(state)[0], jax.tree.leaves(again), strict=True
     ):
-        if not np.array_equal(_numbers(a), _numbers(b), equal_nan=True):
+        if not np.array_equal(_as_numpy(a), _as_numpy(b), equal_nan=True):
             raise LawBroken(
                 RESTORED,
                 f"{len(batches)} steps after it was restored, state{jax.tree_util.keystr(path)} differs; "
@@ -184,7 +184,7 @@ def goes_on_the_same(
     return Held(RESTORED, f"bit for bit after {len(batches)} steps")
 
 
-def _numbers(x: jax.Array) -> np.ndarray:
+def _as_numpy(x: jax.Array) -> np.ndarray:
     keys = jax.numpy.issubdtype(x.dtype, jax.dtypes.prng_key)
     return np.asarray(jax.random.key_data(x) if keys else x)
 

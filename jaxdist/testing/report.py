@@ -1,4 +1,4 @@
-"""The result of a check: a table of the laws that hold, or an error for the first that does not."""
+"""The result of the conformance checks: a table of those that passed, or an error for a failed one."""
 
 from typing import NamedTuple
 

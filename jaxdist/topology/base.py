@@ -13,7 +13,7 @@ from jaxdist.arguments import check_integer
 from jaxdist.errors import Refused
 from jaxdist.topology.connectivity import components, describe, strong_components
 from jaxdist.topology.drawing import svg
-from jaxdist.topology.rounds import Permutations, Round, same
+from jaxdist.topology.rounds import Permutations, Round, metropolis, same_round
 from jaxdist.topology.spectrum import second_modulus
 
 # Tolerance for the sum of a row or column, large enough for matrices computed in float32.
@@ -70,14 +70,14 @@ class Topology:
         )
 
     def _repr_svg_(self) -> str:
-        """The picture that notebooks show."""
+        """The image that notebooks show."""
         return svg(repr(self), self.rounds)
 
     def __eq__(self, other: object) -> bool:
         return (
             isinstance(other, Topology)
             and (self.name, self.size, self.period) == (other.name, other.size, other.period)
-            and all(map(same, self.rounds, other.rounds))
+            and all(map(same_round, self.rounds, other.rounds))
         )
 
     def __hash__(self) -> int:
@@ -155,6 +155,11 @@ class Topology:
         return self.rounds[operator.index(step) % len(self.rounds)]
 
 
+def undirected(name: str, a: np.ndarray, b: np.ndarray, *, size: int) -> Topology:
+    """The topology with the undirected edges (a, b) and Metropolis weights."""
+    return Topology(name, (metropolis(a, b, size=size),))
+
+
 def check_count(
     example: str, value: Any, *, what: str = "a number of workers", least: int = 1
 ) -> int:
@@ -167,7 +172,7 @@ def check_count(
 
 
 def check_size(name: str, *, workers: int, links: float) -> None:
-    """Refuses a topology before it is built, if it has too many workers, or links in all of its rounds."""
+    """Rejects a topology with too many workers or links (over all rounds), before it is built."""
     limits.check(limits.WORKERS, workers, f"the topology {name}")
     limits.check(limits.LINKS, int(links), f"the topology {name} of {workers:,} workers")
 
@@ -183,7 +188,7 @@ def check_graph(builder: str, graph: Topology) -> Topology:
 
 
 def check_sizes(name: str, rounds: Sequence[Round]) -> None:
-    """Refuses an empty schedule, and rounds for different numbers of workers."""
+    """Rejects an empty schedule, and rounds for different numbers of workers."""
     if not rounds:
         raise Refused(f"{name} has no rounds; give at least one matrix, for example np.eye(1)")
     for step, graph in enumerate(rounds):
@@ -195,7 +200,7 @@ def check_sizes(name: str, rounds: Sequence[Round]) -> None:
 
 
 def check_sums(name: str, rounds: Sequence[Round]) -> None:
-    """Refuses weights unless all rows sum to one in every round, or all columns do."""
+    """Rejects weights unless all rows sum to one in every round, or all columns do."""
     kinds = []
     for step, graph in enumerate(rounds):
         rows, columns = _near_one(graph.row_sums), _near_one(graph.column_sums)
@@ -217,26 +222,26 @@ def check_sums(name: str, rounds: Sequence[Round]) -> None:
 
 
 def check_connected(name: str, rounds: Sequence[Round], *, balanced: bool) -> None:
-    """Refuses a topology that is not connected over a period."""
+    """Rejects a topology that is not connected over a period."""
     size = rounds[0].size
     receivers = np.concatenate([graph.receivers for graph in rounds])
     senders = np.concatenate([graph.senders for graph in rounds])
-    labels, cure = components(receivers, senders, size=size), "join them by one more edge"
+    labels, fix = components(receivers, senders, size=size), "join them by one more edge"
     # If rows and columns both sum to one, as much weight flows into any set of workers as out of it. Then
     # weak connectivity implies strong connectivity.
     if not labels.any() and not balanced:
         labels = strong_components(senders, receivers, size=size)
-        cure = "add edges so that every worker reaches every other"
+        fix = "add edges so that every worker reaches every other"
     if labels.any():
         raise Refused(
             f"{name} has {len(np.unique(labels))} groups that are not connected over its "
-            f"{_count(len(rounds), 'round')}: {describe(labels)}; {cure}, "
+            f"{_count(len(rounds), 'round')}: {describe(labels)}; {fix}, "
             f"or write jd.topology.ring({size})"
         )
 
 
 def check_converges(name: str, rounds: Sequence[Round]) -> None:
-    """Refuses weights that never reach consensus, such as those of an even ring without self weights."""
+    """Rejects weights that never reach consensus, such as those of an even ring without self weights."""
     second = second_modulus(rounds)
     if 1 - second ** (1 / len(rounds)) > LEAST_GAP:
         return

@@ -146,7 +146,7 @@ def _simple(workers: range, k: int) -> list[Links]:
     for stage in range(max(turn + 1 + len(spread[turn]) for turn in range(len(blocks) - 1))):
         links: Links = []
         if stage < len(blocks) - 1:
-            links += _meeting(blocks, parts, stage, k)
+            links += _links_to_smaller_blocks(blocks, parts, stage, k)
         # Blocks that have exchanged with the smaller ones average internally. The last one has none smaller.
         over = stage if stage < len(blocks) - 1 else len(blocks)
         for turn in range(over):
@@ -161,7 +161,9 @@ def _merged(schedules: list[list[Links]]) -> list[Links]:
     return [[link for links in at for link in links] for at in zip(*schedules, strict=True)]
 
 
-def _meeting(blocks: list[range], parts: list[list[range]], stage: int, k: int) -> Links:
+def _links_to_smaller_blocks(
+    blocks: list[range], parts: list[list[range]], stage: int, k: int
+) -> Links:
     """Links a block with all smaller ones: each smaller worker exchanges with one worker of each part.
 
     The block holds the mean x, the smaller ones hold y on average, and the block has a parts. With the weight

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-SMALL = 1000  # workers
+SMALL = 1000  # up to this many workers, connectivity is first checked without SciPy
 
 
 def components(a: np.ndarray, b: np.ndarray, *, size: int) -> np.ndarray:
@@ -52,7 +52,7 @@ def _shortened(group: Sequence[int], *, most: int) -> list[str]:
 def _lowest_members(
     start: np.ndarray, end: np.ndarray, size: int, *, connection: str
 ) -> np.ndarray:
-    # Most graphs are small and connected, and the import of SciPy's takes a quarter of a second.
+    # Most graphs are small and connected, and importing SciPy's graph routines takes a quarter of a second.
     if size <= SMALL and _is_connected(start, end, size, connection=connection):
         return np.zeros(size, np.int64)
     from scipy.sparse import coo_array

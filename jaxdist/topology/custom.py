@@ -7,8 +7,8 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from jaxdist.errors import Refused
-from jaxdist.topology.base import Topology
-from jaxdist.topology.rounds import Round, metropolis, round_of
+from jaxdist.topology.base import Topology, undirected
+from jaxdist.topology.rounds import Round, round_of
 
 
 def from_matrix(matrix: ArrayLike | Sequence[ArrayLike], *, name: str = "from_matrix") -> Topology:
@@ -95,7 +95,7 @@ def from_networkx(graph: Any, *, name: str = "from_networkx") -> Topology:
     number = {node: worker for worker, node in enumerate(nodes)}
     ends = np.array([(number[u], number[v]) for u, v, *_ in graph.edges], np.int64).reshape(-1, 2)
     if not graph.is_directed():
-        return Topology(name, (metropolis(ends[:, 0], ends[:, 1], size=n),))
+        return undirected(name, ends[:, 0], ends[:, 1], size=n)
     ends = ends[ends[:, 0] != ends[:, 1]]
     senders, receivers = np.divmod(np.unique(ends[:, 0] * n + ends[:, 1]), n)
     part = 1 / (1 + np.bincount(senders, minlength=n))
@@ -104,7 +104,7 @@ def from_networkx(graph: Any, *, name: str = "from_networkx") -> Topology:
 
 def _matrices(name: str, matrix: ArrayLike | Sequence[ArrayLike]) -> list[np.ndarray]:
     """The rounds' matrices, each square."""
-    # Convert the matrices one by one: matrices of different sizes form no array, and are refused later.
+    # Convert the matrices one by one: matrices of different sizes form no array, and are rejected later.
     try:
         if isinstance(matrix, list | tuple) and np.ndim(matrix[0]) == 2:
             rounds = [np.array(square, np.float64) for square in matrix]
@@ -131,14 +131,14 @@ def _round(name: str, step: int, dense: np.ndarray) -> Round:
     if len(wrong):
         i, j = wrong[0]
         value = dense[i, j]
-        cure = (
+        fix = (
             "np.maximum(matrix, 0) if this is a rounding error"
             if np.isfinite(value)
             else "0 where nothing is sent"
         )
         raise Refused(
             f"{name}: entry [{i}, {j}] of round {step} is {value:g}: expected a weight ≥ 0; "
-            f"write {cure}"
+            f"write {fix}"
         )
     receivers, senders = np.nonzero(dense)
     others = receivers != senders

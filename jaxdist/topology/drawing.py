@@ -7,7 +7,7 @@ from html import escape
 from jaxdist.topology.rounds import Round
 
 SIDE, RADIUS, DOT = 180, 68, 9
-# Larger pictures are unreadable.
+# Larger drawings are unreadable.
 MOST_ROUNDS, MOST_LABELS = 4, 32
 INK, LINE = "#333333", "#4a78b5"
 
@@ -18,7 +18,7 @@ def svg(title: str, rounds: Sequence[Round]) -> str:
     """The first rounds side by side, as an SVG document for a notebook.
 
     Args:
-      title: text above the picture.
+      title: text above the drawing.
       rounds: the rounds of one period.
 
     Returns:
@@ -26,8 +26,8 @@ def svg(title: str, rounds: Sequence[Round]) -> str:
 
     Example:
       >>> import jaxdist as jd
-      >>> picture = svg("a ring", jd.topology.ring(4).rounds)
-      >>> picture.count("<circle"), picture.count("<line")
+      >>> drawing = svg("a ring", jd.topology.ring(4).rounds)
+      >>> drawing.count("<circle"), drawing.count("<line")
       (4, 4)
     """
     shown = rounds[:MOST_ROUNDS]
@@ -53,7 +53,7 @@ def svg(title: str, rounds: Sequence[Round]) -> str:
 
 
 def _round(graph: Round) -> str:
-    places = [_place(i, graph.size) for i in range(graph.size)]
+    places = [_position(i, graph.size) for i in range(graph.size)]
     weights = {
         (int(i), int(j)): float(w)
         for i, j, w in zip(graph.receivers, graph.senders, graph.weights, strict=True)
@@ -69,7 +69,7 @@ def _round(graph: Round) -> str:
     return "".join(lines + [_worker(i, place, graph.size) for i, place in enumerate(places)])
 
 
-def _place(worker: int, size: int) -> Point:
+def _position(worker: int, size: int) -> Point:
     """The position of a worker: clockwise on a circle, worker 0 at the top; a single worker is centered."""
     turn = 2 * math.pi * worker / size
     radius = RADIUS if size > 1 else 0

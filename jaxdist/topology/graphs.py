@@ -8,9 +8,9 @@ from collections.abc import Callable
 import numpy as np
 
 from jaxdist.errors import Refused
-from jaxdist.topology.base import Topology, check_count, check_graph, check_size
+from jaxdist.topology.base import Topology, check_count, check_graph, check_size, undirected
 from jaxdist.topology.lattices import ring
-from jaxdist.topology.rounds import metropolis, shifts
+from jaxdist.topology.rounds import shifts
 
 
 def tree(n: int, *, branching: int = 2) -> Topology:
@@ -49,7 +49,7 @@ def tree(n: int, *, branching: int = 2) -> Topology:
     branching = check_count("tree(8, branching=2)", branching, what="a branching")
     children = np.arange(1, n)
     name = f"tree({n})" if branching == 2 else f"tree({n}, branching={branching})"
-    return _undirected(name, children, (children - 1) // branching, size=n)
+    return undirected(name, children, (children - 1) // branching, size=n)
 
 
 def hypercube(n: int) -> Topology:
@@ -79,7 +79,7 @@ def hypercube(n: int) -> Topology:
     workers = np.arange(n)
     bits = 1 << np.arange(n.bit_length() - 1)
     others = workers ^ bits[:, None]
-    return _undirected(f"hypercube({n})", np.tile(workers, len(bits)), others.ravel(), size=n)
+    return undirected(f"hypercube({n})", np.tile(workers, len(bits)), others.ravel(), size=n)
 
 
 def star(n: int) -> Topology:
@@ -109,7 +109,7 @@ def star(n: int) -> Topology:
       star(5): 5 workers, degree 4, period 1
     """
     n = check_count("star(8)", n)
-    return _undirected(f"star({n})", np.zeros(n - 1, int), np.arange(1, n), size=n)
+    return undirected(f"star({n})", np.zeros(n - 1, int), np.arange(1, n), size=n)
 
 
 def complete(n: int) -> Topology:
@@ -230,7 +230,7 @@ def hierarchical(
     b = np.concatenate([at[:, second].ravel(), at[outside.rounds[0].senders, :links].ravel()])
     extra = "" if links == 1 else f", links={links}"
     extra += "" if between is ring else f", between={outside.name.split('(')[0]}"
-    return _undirected(f"hierarchical({groups}, {group_size}{extra})", a, b, size=at.size)
+    return undirected(f"hierarchical({groups}, {group_size}{extra})", a, b, size=at.size)
 
 
 def hops_below(n: int) -> list[int]:
@@ -249,7 +249,3 @@ def check_power_of_two(builder: str, n: int, *, instead: str) -> int:
             f"jd.topology.{instead}({n}), which takes any number"
         )
     return n
-
-
-def _undirected(name: str, a: np.ndarray, b: np.ndarray, *, size: int) -> Topology:
-    return Topology(name, (metropolis(a, b, size=size),))

@@ -19,7 +19,7 @@ def grid_cycle(shape: Point) -> tuple[Point, ...]:
     axis = next((i for i, length in enumerate(shape) if length % 2 == 0), None)
     if axis is None:
         return _snake(shape)
-    # Each layer along the even axis leaves out its first point, and the way back goes through these.
+    # Each layer along the even axis skips its first point, and the path returns through the skipped points.
     first, *others = _snake(shape[:axis] + shape[axis + 1 :])
     layers = range(shape[axis])
     out = [(i, point) for i in layers for point in others[:: -1 if i % 2 else 1]]

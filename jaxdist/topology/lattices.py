@@ -2,8 +2,7 @@
 
 import numpy as np
 
-from jaxdist.topology.base import Topology, check_count, check_size
-from jaxdist.topology.rounds import metropolis
+from jaxdist.topology.base import Topology, check_count, check_size, undirected
 
 
 def ring(n: int) -> Topology:
@@ -37,7 +36,7 @@ def ring(n: int) -> Topology:
     """
     n = check_count("ring(8)", n)
     workers = np.arange(n)
-    return _undirected(f"ring({n})", workers, (workers + 1) % n, size=n)
+    return undirected(f"ring({n})", workers, (workers + 1) % n, size=n)
 
 
 def path(n: int) -> Topology:
@@ -66,7 +65,7 @@ def path(n: int) -> Topology:
       [[0.67, 0.33, 0.0], [0.33, 0.33, 0.33], [0.0, 0.33, 0.67]]
     """
     n = check_count("path(8)", n)
-    return _undirected(f"path({n})", np.arange(n - 1), np.arange(1, n), size=n)
+    return undirected(f"path({n})", np.arange(n - 1), np.arange(1, n), size=n)
 
 
 def chain(n: int) -> Topology:
@@ -133,7 +132,7 @@ def grid(rows: int, columns: int) -> Topology:
     at = np.arange(rows * columns).reshape(rows, columns)
     a = np.concatenate([at[:, :-1].ravel(), at[:-1].ravel()])
     b = np.concatenate([at[:, 1:].ravel(), at[1:].ravel()])
-    return _undirected(f"grid({rows}, {columns})", a, b, size=at.size)
+    return undirected(f"grid({rows}, {columns})", a, b, size=at.size)
 
 
 def torus(rows: int, columns: int) -> Topology:
@@ -172,8 +171,4 @@ def torus(rows: int, columns: int) -> Topology:
     at = np.arange(rows * columns).reshape(rows, columns)
     a = np.concatenate([at.ravel(), at.ravel()])
     b = np.concatenate([np.roll(at, -1, axis=1).ravel(), np.roll(at, -1, axis=0).ravel()])
-    return _undirected(f"torus({rows}, {columns})", a, b, size=at.size)
-
-
-def _undirected(name: str, a: np.ndarray, b: np.ndarray, *, size: int) -> Topology:
-    return Topology(name, (metropolis(a, b, size=size),))
+    return undirected(f"torus({rows}, {columns})", a, b, size=at.size)

@@ -16,7 +16,7 @@ from jaxdist.topology.base import Topology, check_count, check_graph
 from jaxdist.topology.connectivity import components
 from jaxdist.topology.rounds import metropolis
 
-# Number of schedules to draw before the budget is refused as too small.
+# Number of schedules to draw before the budget is rejected as too small.
 MOST_DRAWS = 1000
 
 

@@ -6,11 +6,10 @@ import numpy as np
 
 from jaxdist.arguments import is_probability
 from jaxdist.errors import Refused
-from jaxdist.topology.base import Topology, check_count, check_size
+from jaxdist.topology.base import Topology, check_count, check_size, undirected
 from jaxdist.topology.connectivity import components
-from jaxdist.topology.rounds import metropolis
 
-# Number of draws before a probability is refused as too small. Graphs that are connected once in fifty draws
+# Number of draws before a probability is rejected as too small. Graphs that are connected once in fifty draws
 # still pass.
 MOST_DRAWS = 200
 
@@ -79,7 +78,7 @@ def random_regular(n: int, degree: int, *, seed: int) -> Topology:
         a, b = _regular(n, degree, generator)
         if not components(a, b, size=n).any():
             break
-    return Topology(f"random_regular({n}, {degree}, seed={seed})", (metropolis(a, b, size=n),))
+    return undirected(f"random_regular({n}, {degree}, seed={seed})", a, b, size=n)
 
 
 def erdos_renyi(n: int, probability: float, *, seed: int) -> Topology:
@@ -133,7 +132,7 @@ def erdos_renyi(n: int, probability: float, *, seed: int) -> Topology:
         b = number - first[a] + a + 1
         if not components(a, b, size=n).any():
             name = f"erdos_renyi({n}, {float(probability):g}, seed={seed})"
-            return Topology(name, (metropolis(a, b, size=n),))
+            return undirected(name, a, b, size=n)
     raise Refused(
         f"{call}({n}, {probability:g}) was drawn {MOST_DRAWS} times and was never connected; write "
         f"{call}({n}, {_enough(n)}, seed={seed})"

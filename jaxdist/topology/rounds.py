@@ -124,7 +124,7 @@ def round_of(
     )
 
 
-def same(first: Round, second: Round) -> bool:
+def same_round(first: Round, second: Round) -> bool:
     """Whether two rounds have the same edges with the same weights."""
     return (
         np.array_equal(first.self_weights, second.self_weights)

@@ -7,7 +7,7 @@ import numpy as np
 from jaxdist import limits
 from jaxdist.topology.rounds import Round
 
-MOST_PRODUCTS = 10**10  # of weights and values, in some ten seconds
+MOST_PRODUCTS = 10**10  # multiplications in `rounds_to_consensus`, which take about ten seconds
 
 
 def second_modulus(rounds: Sequence[Round]) -> float:
@@ -38,12 +38,12 @@ def second_modulus(rounds: Sequence[Round]) -> float:
 
 
 def rounds_to_consensus(rounds: Sequence[Round], *, within: float, most: int) -> tuple[int, bool]:
-    """Rounds of mixing until all workers are near the mean, if any begins with 1 and the others with 0.
+    """The rounds of mixing until all workers are near the mean, if one starts at 1 and the others at 0.
 
     Args:
       rounds: the rounds of one period.
-      within: how near, for every worker.
-      most: how many rounds to try; fewer if there are so many workers that they would take minutes.
+      within: the largest distance of any worker from the mean.
+      most: the number of rounds to try; it is lowered if so many rounds would take minutes.
 
     Returns:
       The number of rounds, and whether they were enough.
@@ -52,7 +52,7 @@ def rounds_to_consensus(rounds: Sequence[Round], *, within: float, most: int) ->
     >>> rounds_to_consensus(topology.hypercube(8).rounds, within=1e-3, most=100)
     (9, True)
     """
-    from scipy import sparse  # only now, as it takes long to import
+    from scipy import sparse  # slow to import
 
     n = rounds[0].size
     matrices = [
@@ -60,7 +60,7 @@ def rounds_to_consensus(rounds: Sequence[Round], *, within: float, most: int) ->
         + sparse.diags_array(graph.self_weights)
         for graph in rounds
     ]
-    # With circulant matrices all workers are alike, so that one of them is enough.
+    # With circulant matrices all workers are equivalent, so it is enough to start one of them at 1.
     alike = all(_kernel(graph) is not None for graph in rounds)
     values, weights = np.eye(n)[:, : 1 if alike else n], np.ones((n, 1))
     most = min(most, MOST_PRODUCTS // (matrices[0].nnz * values.shape[1]) + 1)

@@ -117,11 +117,11 @@ def diloco(
     check_optimizer("inner", inner)
     check_optimizer("outer", outer)
     period = check_period("period", period)
-    reducing = reduction.chosen("diloco", compressor, reducer)
+    chosen_reducer = reduction.chosen("diloco", compressor, reducer)
     is_robust = isinstance(reducer, reduction.Robust)
 
     def init(params: Params) -> State:
-        residual = reducing.init(widened(params))
+        residual = chosen_reducer.init(widened(params))
         inner_state, outer_state = local_init(inner, params), outer.init(params)
         return State(
             jnp.int32(0),
@@ -139,7 +139,7 @@ def diloco(
 
     def update(grads, state: State, *, key, **loss) -> State:
         def meet(new: State) -> State:
-            d, residual = reducing.mean(
+            d, residual = chosen_reducer.mean(
                 parts.displacement(new),
                 reduction.Residual(new.shared.residual, new.local.residual),
                 key=key,
@@ -154,7 +154,7 @@ def diloco(
     def bytes_per_step(params: Params, step: int) -> int:
         if (step + 1) % period:
             return 0
-        return reducing.bytes(shapes_of(widened, params), step // period)
+        return chosen_reducer.bytes(shapes_of(widened, params), step // period)
 
     return Algorithm(
         name="diloco",
@@ -164,7 +164,7 @@ def diloco(
         readout=lambda state: state.shared.params,
         bytes_per_step=bytes_per_step,
         synchronization=waiting.everyone(
-            period=period, gathers=reducing.gathers, sharded=is_robust
+            period=period, gathers=chosen_reducer.gathers, sharded=is_robust
         ),
         resize=keep_shared(
             by_field(params=averaged, inner=averaged, residual=residuals), AVERAGED.summary

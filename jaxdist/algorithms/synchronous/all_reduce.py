@@ -118,18 +118,18 @@ def all_reduce(
             f"jd.all_reduce was given compressor={compressor!r}, which is a reducer; "
             f"write reducer=jd.compress.{compressor!r}"
         )
-    reducing = reduction.chosen("all_reduce", compressor, reducer)
+    chosen_reducer = reduction.chosen("all_reduce", compressor, reducer)
     is_robust = isinstance(reducer, reduction.Robust)
 
     def init(params: Params) -> State:
-        residual = reducing.init(params)
+        residual = chosen_reducer.init(params)
         shared = AllReduceShared(params, inner.init(params), residual.shared)
         return State(jnp.int32(0), shared, AllReduceLocal(residual.local))
 
     def compressed(grads, state: State, *, key, **given: Any) -> State:
         residual = reduction.Residual(state.shared.residual, state.local.residual)
         remembered = keeps_moments(inner, state.shared.params)
-        mean, residual = reducing.mean(
+        mean, residual = chosen_reducer.mean(
             grads, residual, key=key, step=state.step, remembered=remembered
         )
         new = step(mean, state, key=key, **given)
@@ -155,8 +155,8 @@ def all_reduce(
         gradient_at=lambda state: state.shared.params,
         update=MeanUpdate(step) if compressor is None and reducer is None else compressed,
         readout=lambda state: state.shared.params,
-        bytes_per_step=reducing.bytes,
-        synchronization=waiting.everyone(gathers=reducing.gathers, sharded=is_robust),
+        bytes_per_step=chosen_reducer.bytes,
+        synchronization=waiting.everyone(gathers=chosen_reducer.gathers, sharded=is_robust),
         resize=REDUCED,
         rooms=(AllReduceShared, AllReduceLocal),
         inner=inner,

@@ -50,14 +50,14 @@ class Plan(NamedTuple):
 
     def padded(self, i: int, x: jax.Array) -> jax.Array:
         """Pads a leaf that is split evenly with rows of zeros."""
-        missing = self.rows[i] * len(self.params.hands) - len(x)
+        missing = self.rows[i] * len(self.params.assignments) - len(x)
         return jnp.pad(x, [(0, missing)] + [(0, 0)] * (x.ndim - 1)) if missing else x
 
     def holds(self, i: int, leaves: list[Any]) -> np.ndarray:
         """Which places in each worker's stack hold pieces of leaf i of `kinds`: bool `[workers, places]`."""
         k = next(k for k, kind in enumerate(self.kinds) if i in kind)
         pieces = [len(leaves[j]) if self.rows[j] else 1 for j in self.kinds[k]]
-        counts = self.params.hands[:, k]
+        counts = self.params.assignments[:, k]
         places = np.arange(counts.max()) < counts[:, None]
         places[places] = np.repeat(self.kinds[k], pieces) == i
         return places
@@ -121,11 +121,11 @@ def _plan(inner: Any, leaves: tuple[Any, ...], structure: Any, workers: int, _x6
         by_kind.setdefault((pieces[i], leafwise.kind_of(parts, i)), []).append(i)
     kinds, states = [*by_kind.values()], jax.tree.leaves(parts.state)
     counts = [sum(len(leaves[i]) if rows[i] else 1 for i in kind) for kind in kinds]
-    hands = leaf_assignment.dealt(
+    assignments = leaf_assignment.assign(
         counts, [leaf_assignment.matrix_cost(pieces[i].shape) for i, *_ in kinds], workers
     )
-    of_params = Layout(hands, [[pieces[i]] for i, *_ in kinds])
-    of_state = Layout(hands, [[states[k] for k in parts.leaves[i].state] for i, *_ in kinds])
+    of_params = Layout(assignments, [[pieces[i]] for i, *_ in kinds])
+    of_state = Layout(assignments, [[states[k] for k in parts.leaves[i].state] for i, *_ in kinds])
     sent = sharded_totals.bytes_of(parts.totals, workers)
     return Plan(rows, structure.unflatten(pieces), even, kinds, of_params, of_state, sent)
 

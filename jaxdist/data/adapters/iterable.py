@@ -86,7 +86,7 @@ def _reader(source: Any) -> Reader:
 
 
 def _skipped(source: Any, step: int) -> Iterator[Any] | None:
-    """An iterator over the source from a step on; None if it can not skip there."""
+    """An iterator over the source from a step on; None if it cannot skip there."""
     # `skip` of Hugging Face returns a data set at epoch 0, whatever epoch was set.
     if not hasattr(source, "skip") or getattr(source, "epoch", 0) != 0:
         return None

@@ -18,8 +18,8 @@ from jaxdist.errors import Refused
 
 # How often the state of an iterator is stored, which bounds the batches read again after a step back.
 STEPS_BETWEEN_STATES = 64
-STATES = 8  # how many of these states are kept
-# An iterator whose state goes into checkpoints keeps that of every step, for more steps than are prefetched.
+STATES = 8  # the number of these states that are kept
+# If states go into checkpoints, that of every step is kept, for more steps than prefetching can be ahead.
 STORED_STATES = 512
 
 
@@ -34,11 +34,11 @@ class Reader:
     Args:
       open: `open()` -> an iterator over the batches from step 0.
       name: the name of the adapter, for messages.
-      refusal: why the source can not be positioned, and what to write instead; None if it can.
-      open_at: `open_at(step)` -> an iterator from that step on, or None if the source can not skip there.
+      refusal: why the source cannot be positioned, and what to write instead; None if it can.
+      open_at: `open_at(step)` -> an iterator from that step on, or None if the source cannot skip there.
       get_state: `get_state(iterator)` -> its state; None if it has none.
       set_state: `set_state(iterator, state)` restores a state.
-      is_stored: whether the states go into checkpoints; they are then cheap, and JSON or bytes of it.
+      is_stored: whether the states go into checkpoints. They must then be cheap, and JSON or its bytes.
     """
 
     open: Callable[[], Iterator[Any]]
@@ -89,7 +89,7 @@ class Reader:
             return None
 
     def restore(self, stored: Mapping[str, Any]) -> None:
-        """Takes a result of `stored`; the iterator moves there when a step needs it."""
+        """Loads a result of `stored`. The iterator moves there only when a step needs it."""
         with self._lock:
             is_bytes = "bytes" in stored
             self._states[stored["step"]] = (
@@ -97,7 +97,7 @@ class Reader:
             )
 
     def _go(self, step: int) -> None:
-        """Moves to a step, or to an earlier one from which `__call__` reads on."""
+        """Moves to a step, or to an earlier one from which `__call__` reads forward."""
         if self.refusal:
             raise Refused(
                 f"{self.name}: step {step} was requested, and the source can only continue with step "

@@ -63,7 +63,7 @@ class SourceStream:
 
     @property
     def not_resumable(self) -> str:
-        """Why a run on it can not be resumed, and what to write instead; empty: it can."""
+        """Why a run on this stream cannot be resumed, with a suggested fix; empty if it can."""
         return next(filter(None, (getattr(read, "refusal", "") for read in self.reads)), "")
 
     @property
@@ -72,7 +72,7 @@ class SourceStream:
         return any(getattr(read, "is_stored", False) for read in self.reads)
 
     def get_state(self, step: int) -> dict[str, Any]:
-        """Where the iterators that this process reads stood before the batch of a step, as JSON.
+        """The positions of this process's iterators before the batch of a step, as JSON.
 
         `jaxdist train` stores it with every checkpoint. In your own loop, call it when you save.
         """
@@ -100,8 +100,8 @@ class SourceStream:
           examples: which examples of each worker to read; None: all.
 
         Raises:
-          Refused: the source ends before this step or can not be positioned there; a leaf is not an array,
-            its rows can not be divided among the workers, or its shape differs from the first batch.
+          Refused: the source ends before this step or cannot be positioned there; a leaf is not an array,
+            its rows cannot be divided among the workers, or its shape differs from the first batch.
         """
         if step < 0:
             raise Refused(f"batch({step}): expected a step of at least 0; write stream.batch(0)")
@@ -109,7 +109,7 @@ class SourceStream:
         if self.parts > 1:
             return self._rows(0, step, chosen, examples)
         each = [self._rows(worker, step, [0], examples) for worker in chosen]
-        return jax.tree.map(lambda *rows: _fixed(np.concatenate(rows)), *each)
+        return jax.tree.map(lambda *rows: _read_only(np.concatenate(rows)), *each)
 
     def _rows(
         self, source: int, step: int, workers: Sequence[int], examples: slice | None
@@ -121,13 +121,13 @@ class SourceStream:
             part = read.load([indices[i] for i in places.ravel().tolist()])
             batch = arrays(part, step=step, name=self.name)
             self._check_shapes(batch, step, source, missing=len(indices) - places.size)
-            return jax.tree.map(lambda x: _fixed(x.reshape(*places.shape, *x.shape[1:])), batch)
+            return jax.tree.map(lambda x: _read_only(x.reshape(*places.shape, *x.shape[1:])), batch)
         batch = arrays(read(step), step=step, name=self.name)
         self._check_shapes(batch, step, source)
-        return jax.tree.map(lambda x: _fixed(self._cut(x)[taken]), batch)
+        return jax.tree.map(lambda x: _read_only(self._cut(x)[taken]), batch)
 
     def _check_shapes(self, batch: PyTree, step: int, worker: int, *, missing: int = 0) -> None:
-        """Refuses rows that the workers can not share evenly, and shapes that differ from the first batch.
+        """Rejects rows that the workers cannot share evenly, and shapes that differ from the first batch.
 
         `missing` rows of the batch were not read.
         """
@@ -164,7 +164,7 @@ class SourceStream:
 
 
 def _as_slice(workers: Sequence[int]) -> slice | list[int]:
-    """The workers as an index that copies no rows, if they are neighbors."""
+    """The workers as an index: a slice, which copies no rows, if they are consecutive."""
     first, count = workers[0], len(workers)
     neighbors = [*workers] == [*range(first, first + count)]
     return slice(first, first + count) if neighbors else [*workers]
@@ -199,7 +199,7 @@ def sources(given: Any, workers: int | None, *, name: str) -> tuple[list[Any], i
 def arrays(batch: PyTree, *, step: int, name: str) -> PyTree:
     """Converts the leaves of a batch, for example tensors of PyTorch and TensorFlow, to NumPy arrays.
 
-    PyTorch can not convert bfloat16 to NumPy. Such a tensor is converted to float32, which is exact, and then
+    PyTorch cannot convert bfloat16 to NumPy. Such a tensor is converted to float32, which is exact, and then
     to JAX's bfloat16.
 
     Raises:
@@ -236,7 +236,7 @@ def _numpy(leaf: Any) -> np.ndarray | None:
     return np.asarray(held.numpy())
 
 
-def _fixed(array: np.ndarray) -> np.ndarray:
+def _read_only(array: np.ndarray) -> np.ndarray:
     """A read-only view."""
     view = array.view()
     view.flags.writeable = False

@@ -103,7 +103,7 @@ def _read(loader: Any) -> Read:
 
 
 def _refusal(loader: Any, draws: Any) -> str | None:
-    """Why a loader can not be positioned, judged by its attributes; None if it can."""
+    """Why a loader cannot be positioned, judged by its attributes; None if it can."""
     if hasattr(draws, "generator"):
         unseeded = f"its {type(draws).__name__} has no generator with a seed; {SEEDED}"
         return unseeded if draws.generator is None else None

@@ -179,7 +179,7 @@ def later(now: jax.Array, passed: jax.Array, rest: jax.Array) -> tuple[jax.Array
 
 
 def check_seconds(name: str, value: Any, *, write: str) -> None:
-    """Refuses values that are not finite and positive."""
+    """Rejects values that are not finite and positive."""
     try:
         wrong = [
             x for x in np.ravel(np.asarray(value, np.float64)).tolist() if not 0 < x < math.inf

@@ -1,4 +1,4 @@
-"""Reads a table of seconds, with or without names of columns, as people and spreadsheets save it."""
+"""Reads a table of durations, with or without a header, as people and spreadsheets save it."""
 
 from pathlib import Path
 
@@ -9,12 +9,12 @@ from jaxdist.readers.sheet import Rows
 
 
 def read_seconds(path: Path, *, encoding: str | None, sheet: str | None) -> list[list[float]]:
-    """The rows of a table of numbers, without empty ones, and without those above the first number.
+    """The rows of a table of numbers, without empty rows and without the header above the first number.
 
     Raises:
-      Refused: a cell is no number, may be two numbers (1,234), or the rows have different lengths.
+      Refused: a cell is not a number or is ambiguous (1,234), or the rows have different lengths.
     """
-    read, name = table_files.rows(path, _fit, encoding=encoding, sheet=sheet), str(path)
+    read, name = table_files.rows(path, _score, encoding=encoding, sheet=sheet), str(path)
     stripped = ([cell.strip() for cell in row] for row in read.cells)
     rows = [(line, row) for line, row in zip(read.numbers, stripped, strict=True) if any(row)]
     while rows and not any(map(numeral, rows[0][1])):
@@ -38,8 +38,8 @@ def read_seconds(path: Path, *, encoding: str | None, sheet: str | None) -> list
     return table
 
 
-def _fit(rows: Rows) -> float:
-    """How many cells of the last row are numbers, below 1 unless all are; titles stand above."""
+def _score(rows: Rows) -> float:
+    """Scores a way to read a table by the numbers in its last row; below 1 unless all cells are numbers."""
     filled = ([cell for cell in row if cell.strip()] for row in reversed(rows.cells))
     last = next(filter(None, filled), [""])
     numbers = sum(numeral(cell.strip()) is not None for cell in last)
@@ -47,7 +47,7 @@ def _fit(rows: Rows) -> float:
 
 
 def _value(cell: str, decimal: bool, where: str) -> float:
-    """The value of a cell; `decimal`: whether a comma of this table marks decimals."""
+    """The value of a cell; `decimal` is whether this table uses decimal commas."""
     number = numeral(cell) or Numeral(None, None)
     if number.point is None or (decimal and number.comma is not None and "," in cell):
         number = number._replace(point=number.comma)

@@ -44,7 +44,7 @@ def recorded(file: str | Path, *, encoding: str | None = None, sheet: str | None
       recorded(seconds.csv, 2 rows of 2 workers)
     """
     path = Path(file)
-    # Every step imports the clocks, and few read a file.
+    # Imported late, because every run imports the clocks, and few need the table readers.
     from jaxdist.simulation.clock.seconds_table import read_seconds
 
     tables = dict.fromkeys(TABLES, partial(read_seconds, encoding=encoding, sheet=sheet))
