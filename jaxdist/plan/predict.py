@@ -203,7 +203,7 @@ def over_a_period(
 
 
 def exchange_seconds(layout: Layout, exchange: Exchange, sent: int) -> float:
-    """Seconds of an exchange in which each worker sends so many bytes."""
+    """Seconds of an exchange in which each worker sends `sent` bytes."""
     if exchange.listens is None:
         collective = all_gather_seconds if exchange.gathers else all_reduce_seconds
         return collective(layout, sent)

@@ -78,7 +78,7 @@ def unrow(x: Any, shape: tuple[int, ...], leading: bool = False) -> Any:
 
 
 def axis_of(shape: tuple[int, ...], workers: int) -> int | None:
-    """The longest axis that is divisible by `workers`; with three or more axes, the leading one comes last.
+    """The longest axis that is divisible by `workers`; of three or more, the leading one is the last choice.
 
     A scan computes the gradient of `[layers, inputs, outputs]` layer by layer. If every worker has a part of
     each layer, a layer can be sent while the next is computed (`execution/overlap_reduce_scatter.py`).

@@ -89,7 +89,7 @@ def asynchronous_local(
         z_i = x_i = z                                   worker i begins
         x_i <- x_i + u_i                                local_steps times; the state of inner stays
         d_i = z_i - x_i                                 it delivers; in order of arrival, ties by index
-        z  <- z + outer(1/n sum_i weight(s_i) d_i)      when `buffer` deliveries are there; n with the grace
+        z  <- z + outer(1/n sum_i weight(s_i) d_i)      once `buffer` updates have arrived; n with `grace`
 
     FedAsync is `buffer=1`, FedBuff is a larger buffer, and a quorum is a larger buffer with `wait=True`.
     `buffer=W` with `wait=True` is `diloco` at the pace of its slowest worker. A momentum in `outer` that

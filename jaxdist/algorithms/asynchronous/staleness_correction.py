@@ -58,7 +58,7 @@ class DelayedNesterovState(NamedTuple):
     """The state of `delayed_nesterov`.
 
     Attributes:
-      gathered: int32 (), the number of deliveries in `total`.
+      gathered: int32 (), the number of updates in `total`.
       total: S, their sum.
       momentum: m.
     """
@@ -75,7 +75,7 @@ def delayed_nesterov(
 
     With a the learning rate, b the momentum, N = `every` and d an update,
 
-        z <- z - a d / N;   S <- S + d                      at each delivery
+        z <- z - a d / N;   S <- S + d                      at each update
         m <- b m + S / N;   z <- z - a b m;   S <- 0        at each N-th also
 
     A momentum that moved at each update would be N times too fast, which is what spoils asynchronous DiLoCo.

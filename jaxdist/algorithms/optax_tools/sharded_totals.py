@@ -235,7 +235,7 @@ def _result(total: Total, summed: jax.Array) -> jax.Array:
     )
 
 
-def bytes_of(totals: Sequence[Total], workers: int) -> int:
+def sent_bytes(totals: Sequence[Total], workers: int) -> int:
     """The bytes that a worker sends in `all_reduce_totals`."""
 
     def size(total: Total) -> int:

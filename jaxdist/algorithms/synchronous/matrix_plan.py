@@ -126,7 +126,7 @@ def _plan(inner: Any, leaves: tuple[Any, ...], structure: Any, workers: int, _x6
     )
     of_params = Layout(assignments, [[pieces[i]] for i, *_ in kinds])
     of_state = Layout(assignments, [[states[k] for k in parts.leaves[i].state] for i, *_ in kinds])
-    sent = sharded_totals.bytes_of(parts.totals, workers)
+    sent = sharded_totals.sent_bytes(parts.totals, workers)
     return Plan(rows, structure.unflatten(pieces), even, kinds, of_params, of_state, sent)
 
 

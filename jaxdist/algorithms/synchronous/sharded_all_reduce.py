@@ -196,7 +196,7 @@ def _by_elements(inner: optax.GradientTransformation, dtype: Any) -> dict[str, A
         return (
             size_bytes(wide)
             + size_bytes(filled) // workers
-            + sharded_totals.bytes_of(needed, workers)
+            + sharded_totals.sent_bytes(needed, workers)
         )
 
     summary = "shared state is kept; the optimizer state is split over the new workers"
