@@ -31,16 +31,16 @@ PACKAGES: dict[str, str] = {
     "features": "errors keys arguments adapter worker simulation reduction algorithms",
     "audit": "errors text_tables",
     "models": "errors lazy_names",
-    "data": "errors compat lazy_names arguments storage",
+    "data": "errors compat keys lazy_names arguments storage",
     "lifecycle": "errors compat terminal storage",
     "supervise": "errors terminal storage lifecycle",
-    "processes": "errors compat lazy_names terminal lifecycle",
+    "processes": "errors compat keys lazy_names terminal lifecycle",
     "checkpoint": "errors compat keys any_mesh arguments storage lifecycle processes",
     "joint": "errors arguments compress topology algorithms storage processes checkpoint",
     "execution": "errors any_mesh keys adapter arguments topology worker simulation reduction algorithms "
     "features data processes",
-    "testing": "errors compat any_mesh text_tables arguments topology worker compress reduction algorithms "
-    "audit processes checkpoint execution",
+    "testing": "errors compat keys any_mesh text_tables arguments topology worker compress reduction "
+    "algorithms audit processes checkpoint execution",
     "plan": "errors text_tables topology simulation compress algorithms audit",
     "tasks": "errors lazy_names arguments adapter execution",
     "run": "errors compat any_mesh text_tables keys arguments readers topology worker simulation compress "

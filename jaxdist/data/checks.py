@@ -7,6 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jaxdist.errors import Refused
+from jaxdist.keys import is_key
 
 LABELS = ("label", "labels")
 # Larger values than this come from columns that were not scaled, such as incomes or areas.
@@ -27,7 +28,7 @@ def check_batch(batch: Any, *, classes: int | None = None) -> None:
     """
     for path, leaf in jax.tree_util.tree_leaves_with_path(batch):
         name = f"batch{jax.tree_util.keystr(path)}"
-        if isinstance(leaf, jax.Array) and jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key):
+        if isinstance(leaf, jax.Array) and is_key(leaf):
             continue
         array = np.asarray(leaf)
         if 0 in array.shape[:2]:

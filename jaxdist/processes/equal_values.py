@@ -4,10 +4,10 @@ import hashlib
 from typing import Any
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 
 from jaxdist.errors import Refused
+from jaxdist.keys import is_key
 from jaxdist.processes import barriers, coordinator
 from jaxdist.type_aliases import PyTree
 
@@ -65,8 +65,8 @@ def digest(tree: PyTree) -> str:
 
 
 def _on_host(x: Any) -> np.ndarray:
-    is_key = isinstance(x, jax.Array) and jnp.issubdtype(x.dtype, jax.dtypes.prng_key)
-    return np.asarray(jax.random.key_data(x) if is_key else x)
+    holds_keys = isinstance(x, jax.Array) and is_key(x)
+    return np.asarray(jax.random.key_data(x) if holds_keys else x)
 
 
 def _sample(x: Any) -> list[float]:

@@ -8,6 +8,8 @@ import numpy as np
 from jax.experimental import multihost_utils
 from jax.sharding import Sharding
 
+from jaxdist.keys import is_key
+
 
 def whole_array(x: Any) -> np.ndarray:
     """The whole array as NumPy; if processes hold different parts, all of them must call this function."""
@@ -20,7 +22,7 @@ def whole_array(x: Any) -> np.ndarray:
 
 def on_host(x: Any) -> Any:
     """`whole_array` for any leaf of a model or a state: random keys stay keys, on a local device."""
-    if not jnp.issubdtype(x.dtype, jax.dtypes.prng_key):
+    if not is_key(x):
         return whole_array(x)
     data = whole_array(jax.random.key_data(x))
     return jax.random.wrap_key_data(jnp.asarray(data), impl=jax.random.key_impl(x))

@@ -8,11 +8,11 @@ from collections.abc import Callable
 from typing import Any
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 
 from jaxdist.data import ProcessLocal
 from jaxdist.errors import Refused
+from jaxdist.keys import is_key
 from jaxdist.lifecycle import protocol
 from jaxdist.processes import coordinator
 from jaxdist.run.batch_loading import accepts_keyword
@@ -144,7 +144,7 @@ def fingerprint(batch: Any) -> str:
 
 def _on_host(leaf: Any) -> np.ndarray:
     """Converts a leaf of a batch to NumPy; for random keys, their key data."""
-    key = isinstance(leaf, jax.Array) and jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key)
+    key = isinstance(leaf, jax.Array) and is_key(leaf)
     return np.asarray(jax.random.key_data(leaf) if key else leaf)
 
 

@@ -10,6 +10,7 @@ from jaxdist import compat
 from jaxdist.algorithms.base import State, bytes_sent
 from jaxdist.audit.stablehlo import Collective, collectives
 from jaxdist.execution.trainer import Trainer
+from jaxdist.keys import is_key
 from jaxdist.testing.report import Held, LawBroken
 from jaxdist.type_aliases import Params, PyTree
 
@@ -185,7 +186,7 @@ def goes_on_the_same(
 
 
 def _as_numpy(x: jax.Array) -> np.ndarray:
-    keys = jax.numpy.issubdtype(x.dtype, jax.dtypes.prng_key)
+    keys = is_key(x)
     return np.asarray(jax.random.key_data(x) if keys else x)
 
 

@@ -18,6 +18,7 @@ from jaxdist.joint.message_metadata import MessageId, Stamp
 from jaxdist.joint.rounds import Round
 from jaxdist.joint.settings import Joint
 from jaxdist.joint.shared_folder import Shared
+from jaxdist.plan.job import bytes_of
 from jaxdist.processes import coordinator
 from jaxdist.processes.keepalive import Exchange
 from jaxdist.run.context import RunContext
@@ -143,7 +144,7 @@ def contribute(
         return Contribution(like, stamp, 0, {})
     # Only a site in lockstep repeats rounds after a kill.
     saved = _saved(job) if job.joint.is_lockstep else number - 1
-    stamp = stamp._replace(saved=saved, size_bytes=size_of(message), time=time.time())
+    stamp = stamp._replace(saved=saved, size_bytes=bytes_of(message), time=time.time())
     ready, folder = messages.ready(message, stamp), message_metadata.message_folder(mine)
     with concurrent.futures.ThreadPoolExecutor(1, "message") as pool:
         writing = pool.submit(
@@ -347,7 +348,7 @@ def total_of(job: Job, number: int, chosen: Round, given: Contribution) -> Total
         if not chosen.deliveries and not rounds.same(stamp.version, chosen.before):
             left = [other for other in chosen.jobs if other != place[0]]
             return total_of(job, number, chosen._replace(jobs=left), given)
-        read += 0 if is_mine and given.written else size_of(mean)
+        read += 0 if is_mine and given.written else bytes_of(mean)
         total = job.programs.add(total, mean, weight, is_same_site=place[0] == previous)
         previous, mean, known = place[0], None, None
         jax.block_until_ready(total)  # The next message needs the memory of this one.
@@ -367,8 +368,3 @@ def _weights(job: Job, number: int, chosen: Round) -> dict[MessageId, float]:
 def shapes_of(tree: PyTree) -> Any:
     """The shapes, dtypes and shardings of arrays, which may then be donated."""
     return jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=x.sharding), tree)
-
-
-def size_of(tree: PyTree) -> int:
-    """The bytes of all arrays of a pytree."""
-    return sum(x.nbytes for x in jax.tree.leaves(tree))

@@ -20,6 +20,8 @@ import jax.numpy as jnp
 import numpy as np
 from jax.extend.core import ClosedJaxpr, Jaxpr, Literal
 
+from jaxdist.keys import is_key
+
 # Equations that call one program with their own operands, and the parameter that holds it.
 CALLS = {
     **dict.fromkeys(("jit", "shard_map", "checkpoint", "remat", "remat2"), "jaxpr"),
@@ -49,8 +51,8 @@ def on_host(x: Any) -> np.ndarray:
     """Converts to NumPy. A random key gives its data, and an array that spans hosts gives nothing."""
     if isinstance(x, jax.Array) and not (x.is_fully_addressable or x.is_fully_replicated):
         return np.zeros(0)
-    is_key = isinstance(x, jax.Array) and jnp.issubdtype(x.dtype, jax.dtypes.prng_key)
-    return np.asarray(jax.random.key_data(x) if is_key else x)
+    holds_keys = isinstance(x, jax.Array) and is_key(x)
+    return np.asarray(jax.random.key_data(x) if holds_keys else x)
 
 
 def of_array(x: Any) -> str:

@@ -15,6 +15,7 @@ from jax.extend.core import ClosedJaxpr, Jaxpr, Literal
 from jax.extend.core.primitives import cond_p, remat_p, scan_p, while_p
 
 from jaxdist.algorithms.optax_tools.jaxprs import scan_of
+from jaxdist.keys import is_key
 
 
 class Constant(NamedTuple):
@@ -208,6 +209,6 @@ SHARDINGS = {"sharding", "out_sharding"}
 
 def as_numpy(x: Any) -> np.ndarray:
     """A constant in NumPy; the data of a random key."""
-    key = isinstance(x, jax.Array) and jnp.issubdtype(x.dtype, jax.dtypes.prng_key)
+    key = isinstance(x, jax.Array) and is_key(x)
     with jax.ensure_compile_time_eval():  # The caller may itself be traced.
         return np.asarray(jax.random.key_data(x) if key else x)

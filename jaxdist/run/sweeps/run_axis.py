@@ -10,6 +10,7 @@ from jax import lax
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jaxdist.algorithms.base import State
+from jaxdist.keys import is_key
 from jaxdist.type_aliases import PyTree
 
 # The axis of runs in a state; all runs are at the same step.
@@ -38,7 +39,7 @@ def stacked(states: Sequence[State], mesh: Mesh) -> State:
 
 def stack(*leaves: Any) -> Any:
     """Stacks on the host, where nothing is compiled, unless the leaves are random keys."""
-    return (jnp if jnp.issubdtype(leaves[0].dtype, jax.dtypes.prng_key) else np).stack(leaves)
+    return (jnp if is_key(leaves[0]) else np).stack(leaves)
 
 
 def state_of(state: State, row: int) -> State:
