@@ -43,8 +43,9 @@ jax.config.update("jax_numpy_rank_promotion", "raise")
 jax.config.update("jax_numpy_dtype_promotion", "strict")
 # What is compiled stays for this run and for the other workers of pytest-xdist, in a folder that ends with
 # it: of the programs of the tests 37 % were compiled before. Not by the environment, for the processes that
-# tests kill could leave half a file there.
-jax.config.update("jax_compilation_cache_dir", f"{os.environ['XDG_STATE_HOME']}/compiled")
+# tests kill could leave half a file there. CI names one folder for all of its pytest sessions.
+CACHE = os.environ.get("TESTS_CACHE_DIR", f"{os.environ['XDG_STATE_HOME']}/compiled")
+jax.config.update("jax_compilation_cache_dir", CACHE)
 jax.config.update("jax_persistent_cache_min_compile_time_secs", 0)
 
 # No deadline, for an example's first run compiles; derandomised, so that a red run is red again.

@@ -6,7 +6,9 @@
 A function gets as many cases as fit into `--rotate-seconds`. Their time is in `durations.json`, or is guessed
 from the marks of a function that is not listed there.
 
-With `--passed LEDGER` most functions are left out if a case of them has passed on the oldest versions.
+Most functions run only on the oldest versions, which compile faster. `--oldest` leaves out the functions that
+run on the newest versions in any case. `--passed LEDGER` leaves out those of which a case has passed, unless
+they must run on the newest versions.
 """
 
 import hashlib
@@ -24,7 +26,7 @@ DURATIONS = Path(__file__).with_name("durations.json")
 SECONDS = 0.1
 GUESSES = {"slow": 10.0, "medium": 1.0}
 QUICK = 0.1
-# One function in so many runs again although it has passed; the hash of the commit chooses which.
+# One function in so many runs on the newest versions; the hash of the commit chooses which.
 TURNS = 4
 # These break first with a new version: processes, kills, checkpoints, and what reads JAX's own lists.
 ALWAYS_AGAIN = re.compile(
@@ -37,6 +39,7 @@ def pytest_addoption(parser):
     parser.addoption("--rotate", metavar="COMMIT", help="run the cases that CI runs for a commit")
     parser.addoption("--rotate-seconds", type=float, default=SECONDS, help="for each function")
     parser.addoption("--passed", type=Path, metavar="LEDGER", help="skip most that passed there")
+    parser.addoption("--oldest", action="store_true", help="skip what the newest versions run")
     parser.addoption("--record-durations", action="store_true", help=f"update {DURATIONS.name}")
 
 
@@ -52,7 +55,7 @@ def chosen(cases, *, seconds, commit, allowed=SECONDS):
 
 
 def runs_again(function, *, commit, processes=False):
-    """Whether a function that has passed on the oldest versions runs on the newest too."""
+    """Whether a function runs on the newest versions, even if it has passed on the oldest."""
     turn = hashlib.sha256(f"{commit} versions {function}".encode()).digest()[0] % TURNS == 0
     return processes or turn or bool(ALWAYS_AGAIN.search(function))
 
@@ -74,9 +77,11 @@ def pytest_collection_modifyitems(config, items):
     passed = {*map(function_of, read(config.option.passed)[1])} if config.option.passed else set()
     for function, cases in functions.items():
         processes = any(case.get_closest_marker("processes") for case in cases)
-        if function in passed and not runs_again(function, commit=commit, processes=processes):
-            continue
-        if not is_excepted(function):
+        if runs_again(function, commit=commit, processes=processes):
+            is_due = not config.option.oldest
+        else:
+            is_due = function not in passed
+        if is_due and not is_excepted(function):
             seconds = measured.get(function) or max(map(guess, cases))
             names = [case.nodeid for case in cases]
             kept.update(chosen(names, seconds=seconds, commit=commit, allowed=allowed))

@@ -36,22 +36,35 @@ def test_a_function_that_has_passed_gets_its_turn_and_those_of_checkpoints_alway
     assert turns("tests/a/test_a.py::test_a_killed_run_continues") == 400
 
 
-@pytest.mark.medium
-def test_only_functions_that_have_passed_are_left_out(tmp_path):
+def ran_after_thirty_have_passed(tmp_path, *more):
+    """Forty test functions, and those of them that pytest runs if the first thirty have passed."""
     names = [f"test_{number}" for number in range(40)]
     (tmp_path / "test_some.py").write_text("".join(f"def {name}(): pass\n" for name in names))
     functions = [f"test_some.py::{name}" for name in names]
     (tmp_path / "before").write_text(json.dumps({"collected": functions, "passed": functions[:30]}))
     options = ["-p", "ci_coverage", "-p", "rotation", "--rotate", "abc", "--ledger=ledger"]
     subprocess.run(
-        [sys.executable, "-m", "pytest", *options, "--passed=before"],
+        [sys.executable, "-m", "pytest", *options, "--passed=before", *more],
         cwd=tmp_path,
         env=runs.environment(PYTHONPATH=str(runs.ROOT / "tests")),
         check=True,
     )
+    return functions, ci_coverage.read(tmp_path / "ledger")[1]
+
+
+@pytest.mark.medium
+def test_only_functions_that_have_passed_are_left_out(tmp_path):
+    functions, ran = ran_after_thirty_have_passed(tmp_path)
     again = {x for x in functions[:30] if rotation.runs_again(x, commit="abc")}
     assert 0 < len(again) < 30
-    assert ci_coverage.read(tmp_path / "ledger")[1] == {*again, *functions[30:]}
+    assert ran == {*again, *functions[30:]}
+
+
+@pytest.mark.medium
+def test_the_oldest_versions_run_what_has_not_passed_and_is_not_left_to_the_newest(tmp_path):
+    functions, ran = ran_after_thirty_have_passed(tmp_path, "--oldest")
+    assert 0 < len(ran) < 10
+    assert ran == {x for x in functions[30:] if not rotation.runs_again(x, commit="abc")}
 
 
 def test_every_exception_has_one_of_the_three_reasons():
