@@ -306,13 +306,17 @@ def path_end(algorithm, steps):
 
 
 @pytest.mark.slow
-def test_random_compressors_agree_with_workers_vectorized_or_on_separate_devices(x64):
-    for algorithm in (
+@pytest.mark.parametrize(
+    "algorithm",
+    [
         jd.all_reduce(optax.sgd(0.1), compressor=C.int8(4)),
         jd.choco(optax.sgd(0.1), jd.topology.ring(W), C.random_k(0.4), consensus_step=0.3),
-    ):
-        lanes, spread = (path(algorithm, QUIET, devices=d, steps=4) for d in (1, 4))
-        np.testing.assert_allclose(lanes, spread, rtol=0, atol=1e-10)
+    ],
+    ids=["int8", "random_k"],
+)
+def test_random_compressors_agree_with_workers_vectorized_or_on_separate_devices(x64, algorithm):
+    lanes, spread = (path(algorithm, QUIET, devices=d, steps=4) for d in (1, 4))
+    np.testing.assert_allclose(lanes, spread, rtol=0, atol=1e-10)
 
 
 @pytest.mark.slow

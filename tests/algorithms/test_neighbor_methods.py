@@ -7,6 +7,7 @@ import optax
 import pytest
 import twins
 from cases.base import over
+from trajectories import mesh_of
 
 import jaxdist as jd
 
@@ -20,6 +21,15 @@ def run(algorithm, data, steps, dtype=np.float64):
         batch = {k: v.astype(dtype) for k, v in data.arrays(t).items()}
         state, _ = trainer.step(state, batch)
     return np.stack(points)
+
+
+def end_of(algorithm, data, steps):
+    """The points after many steps, on one device, because simulated devices take steps slowly."""
+    trainer = jd.execute(algorithm, cases.loss, workers=data.workers, mesh=mesh_of(1))
+    state = trainer.init(jnp.ones(data.dimension, np.float64))
+    for t in range(steps):
+        state, _ = trainer.step(state, data.arrays(t))
+    return np.asarray(trainer.gradient_at(state))
 
 
 # Momentum.
@@ -108,9 +118,9 @@ def test_momentum_rejects_invalid_arguments(method):
 @pytest.mark.parametrize("tree", [jd.topology.tree, jd.topology.star, jd.topology.chain])
 def test_relay_reaches_the_minimizer_of_non_iid_data_and_gossip_does_not(x64, tree):
     data = twins.quadratic(7, 3, seed=0)
-    end = run(jd.relay(optax.sgd(0.05), tree(7)), data, 1000)[-1]
+    end = end_of(jd.relay(optax.sgd(0.05), tree(7)), data, 1000)
     np.testing.assert_allclose(end, np.tile(data.minimiser, (7, 1)), atol=1e-8)
-    end = run(jd.gossip(optax.sgd(0.05), jd.topology.chain(7)), data, 500)[-1]
+    end = end_of(jd.gossip(optax.sgd(0.05), jd.topology.chain(7)), data, 500)
     assert np.abs(end - data.minimiser[None]).max() > 1e-2
 
 
@@ -189,7 +199,7 @@ def test_the_reported_messages_are_those_of_the_workers_that_sent():
 def test_a_decaying_threshold_ends_where_gossip_does_with_fewer_messages(x64):
     data, ring, rule = twins.quadratic(5, 3, seed=0), jd.topology.ring(5), optax.sgd(0.1)
     decaying = jd.event_triggered(rule, ring, threshold=0.5, decay=0.97)
-    ends = [run(algorithm, data, 1000)[-1] for algorithm in (decaying, jd.gossip(rule, ring))]
+    ends = [end_of(algorithm, data, 1000) for algorithm in (decaying, jd.gossip(rule, ring))]
     np.testing.assert_allclose(*ends, atol=1e-9)
 
 

@@ -152,4 +152,4 @@ def test_the_program_does_not_grow_with_leaves_times_rounds():
     assert few[0] == many[0] == different
     # Lines grow with the leaves (their own gradients) and with the rounds, not with the product.
     assert many[1] - few[1] < 28 * 60
-    assert rounds_program(30, 32, bucket_bytes=0)[0] == 30 * different  # the control
+    assert rounds_program(2, 32, bucket_bytes=0)[0] == 2 * different  # the control

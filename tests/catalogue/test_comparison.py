@@ -56,10 +56,16 @@ def test_the_grid_moves_until_the_best_rate_is_inside(study, best):
 
 
 @pytest.mark.slow
-def test_a_tick_of_equal_workers_has_as_many_gradients_as_a_step(study, standard_promotion):
-    for name, method in study.METHODS.items():
-        if method.messages_of:
-            assert study.of_ticks(name, study.EQUAL, 16) == (16 * 8, pytest.approx(1.6)), name
+@pytest.mark.parametrize("part", range(7))
+def test_a_tick_of_equal_workers_has_as_many_gradients_as_a_step(study, standard_promotion, part):
+    names = [name for name, method in study.METHODS.items() if method.messages_of][part::7]
+    assert names
+    for name in names:
+        assert study.of_ticks(name, study.EQUAL, 16) == (16 * 8, pytest.approx(1.6)), name
+
+
+@pytest.mark.medium
+def test_a_slow_worker_has_fewer_gradients_in_the_same_ticks(study, standard_promotion):
     assert study.of_ticks("downpour", study.ONE_SLOW, 16) == (16 * 7 + 4, pytest.approx(1.6))
 
 

@@ -260,33 +260,58 @@ def check_same_path(algorithms, *, workers, steps=20):
         np.testing.assert_allclose(other, first, rtol=0, atol=1e-10)
 
 
+COMPLETE, ALONE = jd.topology.complete(6), jd.topology.ring(1)
+LIKE_ALL_REDUCE = {
+    "gossip": lambda rule: jd.gossip(rule, COMPLETE),
+    "gossip, combine first": lambda rule: jd.gossip(rule, COMPLETE, order="combine_then_adapt"),
+    "push_sum": lambda rule: jd.push_sum(rule, COMPLETE),
+    "gradient_tracking": lambda rule: jd.gradient_tracking(rule, COMPLETE),
+    "d2": lambda rule: jd.d2(rule, COMPLETE),
+    "local_sgd": lambda rule: jd.local_sgd(rule, period=1),
+    "local_sgd before its start": lambda rule: jd.local_sgd(rule, period=5, start=100),
+    "diloco": lambda rule: jd.diloco(rule, optax.sgd(1.0), period=1),
+    "streaming_diloco": lambda rule: jd.streaming_diloco(
+        rule, optax.sgd(1.0), period=1, fragments=1
+    ),
+    "federated": lambda rule: jd.federated(rule, local_steps=1),
+    "slow_momentum": lambda rule: jd.slow_momentum(
+        rule, period=1, learning_rate=0.1, slow_momentum=0.0
+    ),
+    "block_momentum": lambda rule: jd.block_momentum(rule, period=1, momentum=0.0),
+}
+OF_ONE_WORKER = {
+    "all_reduce": jd.all_reduce,
+    "gossip": lambda rule: jd.gossip(rule, ALONE),
+    "gossip, overlapped": lambda rule: jd.gossip(
+        rule, jd.topology.one_peer_exponential(1), order="combine_while_adapt"
+    ),
+    "push_sum": lambda rule: jd.push_sum(rule, jd.topology.exponential(1)),
+    "push_sum, delayed": lambda rule: jd.push_sum(rule, ALONE, delay=2),
+    "gradient_tracking": lambda rule: jd.gradient_tracking(rule, ALONE),
+    "gradient_tracking, overlapped": lambda rule: jd.gradient_tracking(
+        rule, ALONE, order="combine_while_adapt"
+    ),
+    "exact_diffusion": lambda rule: jd.exact_diffusion(rule, ALONE),
+    "d2": lambda rule: jd.d2(rule, ALONE),
+    "extra": lambda rule: jd.extra(rule, ALONE),
+    "local_sgd": lambda rule: jd.local_sgd(rule, period=3),
+    "diloco": lambda rule: jd.diloco(rule, optax.sgd(1.0), period=1),
+}
+
+
 @pytest.mark.slow
-def test_methods_that_reduce_to_all_reduce_with_full_communication_equal_it(x64):
+@pytest.mark.parametrize("name", LIKE_ALL_REDUCE)
+def test_methods_that_reduce_to_all_reduce_with_full_communication_equal_it(x64, name):
     rule = optax.sgd(0.1)
-    complete = jd.topology.complete(6)
-    algorithms = (
-        jd.all_reduce(rule),
-        jd.gossip(rule, complete),
-        jd.gossip(rule, complete, order="combine_then_adapt"),
-        jd.push_sum(rule, complete),
-        jd.gradient_tracking(rule, complete),
-        jd.d2(rule, complete),
-        jd.local_sgd(rule, period=1),
-        jd.local_sgd(rule, period=5, start=100),
-        jd.diloco(rule, optax.sgd(1.0), period=1),
-        jd.streaming_diloco(rule, optax.sgd(1.0), period=1, fragments=1),
-        jd.federated(rule, local_steps=1),
-        jd.slow_momentum(rule, period=1, learning_rate=0.1, slow_momentum=0.0),
-        jd.block_momentum(rule, period=1, momentum=0.0),
-    )
-    check_same_path(algorithms, workers=6)
+    check_same_path((jd.all_reduce(rule), LIKE_ALL_REDUCE[name](rule)), workers=6)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "rule", [optax.sgd(0.1, momentum=0.9), optax.adam(0.05)], ids=["sgd", "adam"]
 )
-def test_one_worker_is_its_inner_optimizer(x64, standard_promotion, rule):
+@pytest.mark.parametrize("name", OF_ONE_WORKER)
+def test_one_worker_is_its_inner_optimizer(x64, standard_promotion, rule, name):
     data = problem(1)
     x, inner = jnp.ones(5), rule.init(jnp.ones(5))
     alone = [x]
@@ -296,22 +321,8 @@ def test_one_worker_is_its_inner_optimizer(x64, standard_promotion, rule):
         updates, inner = rule.update(grads, inner, x)
         x = optax.apply_updates(x, updates)
         alone.append(x)
-    for algorithm in (
-        jd.all_reduce(rule),
-        jd.gossip(rule, jd.topology.ring(1)),
-        jd.gossip(rule, jd.topology.one_peer_exponential(1), order="combine_while_adapt"),
-        jd.push_sum(rule, jd.topology.exponential(1)),
-        jd.push_sum(rule, jd.topology.ring(1), delay=2),
-        jd.gradient_tracking(rule, jd.topology.ring(1)),
-        jd.gradient_tracking(rule, jd.topology.ring(1), order="combine_while_adapt"),
-        jd.exact_diffusion(rule, jd.topology.ring(1)),
-        jd.d2(rule, jd.topology.ring(1)),
-        jd.extra(rule, jd.topology.ring(1)),
-        jd.local_sgd(rule, period=3),
-        jd.diloco(rule, optax.sgd(1.0), period=1),
-    ):
-        points = trajectory(algorithm, data, devices=1, steps=20)[0]
-        np.testing.assert_allclose(points[:, 0], np.stack(alone), rtol=0, atol=1e-10)
+    points = trajectory(OF_ONE_WORKER[name](rule), data, devices=1, steps=20)[0]
+    np.testing.assert_allclose(points[:, 0], np.stack(alone), rtol=0, atol=1e-10)
 
 
 @pytest.mark.slow

@@ -417,20 +417,23 @@ def test_from_one_method_to_the_next_the_parameters_are_carried(x64):
         )
 
 
+FLAT = [name for name, by_label in cases.CASES.items() if not next(iter(by_label.values())).parts]
+
+
+@functools.cache
+def flat_trainer(name):
+    """The first case of a method whose parameters are one array, compiled once for all pairs."""
+    return on_one(next(iter(cases.CASES[name].values())).make(6), 6)
+
+
 @pytest.mark.slow
-def test_from_every_method_to_every_other_the_parameters_are_carried(x64):
-    trainers, readouts = {}, {}
-    problem = twins.quadratic(6, 5, seed=3)
-    for name, by_label in cases.CASES.items():
-        case = next(iter(by_label.values()))
-        if not case.parts:
-            trainers[name] = on_one(case.make(6), 6)
-            state, _ = trainers[name].steps(
-                trainers[name].init(jnp.ones(5)), batches(problem, 0, 12)
-            )
-            readouts[name] = trainers[name].readout(state)
-    for params in readouts.values():
-        for name, after in trainers.items():
-            new = after.init(params)
-            assert int(new.step) == 0
-            np.testing.assert_allclose(after.readout(new), params, rtol=0, atol=1e-12, err_msg=name)
+@pytest.mark.parametrize("source", FLAT)
+def test_from_every_method_to_every_other_the_parameters_are_carried(x64, source):
+    before, problem = flat_trainer(source), twins.quadratic(6, 5, seed=3)
+    state, _ = before.steps(before.init(jnp.ones(5)), batches(problem, 0, 12))
+    params = before.readout(state)
+    for name in FLAT:
+        after = flat_trainer(name)
+        new = after.init(params)
+        assert int(new.step) == 0
+        np.testing.assert_allclose(after.readout(new), params, rtol=0, atol=1e-12, err_msg=name)

@@ -17,19 +17,33 @@ from jaxdist.run.record import compiled_programs
 
 # `jax.process_index()` is the reverse of the coordinator's number.
 REVERSED = """
-import json, os, optax, jax, jaxdist as jd
+import json, os, optax, jax, jaxdist as jd, numpy as np
 from jax._src.lib import xla_client
 
 make = xla_client.make_cpu_client
 xla_client.make_cpu_client = lambda **x: make(**{**x, "node_id": 1 - x["node_id"]})
 jd.processes.initialize()
-task, url, sgd = jd.tasks.digits(2), os.environ["URL"], optax.sgd(0.1)
+url, sgd, rows = os.environ["URL"], optax.sgd(0.1), np.arange(16, dtype=np.float32)[:, None] ** 2
+
+
+def errors(params, x):
+    return {"error": ((params["w"] - x) ** 2).sum(1)}
+
+
+task = jd.tasks.Task(
+    init=lambda key: {"w": np.zeros(3, np.float32)},
+    loss_fn=lambda params, x, key: (errors(params, x)["error"].mean(), {}),
+    stream=jd.data.Stream(rows, np.arange(16).reshape(2, 8), batch_size=2, seed=0),
+    evaluations={"test": jd.tasks.evaluation.mean(errors, rows, better="lower")},
+    predict=lambda params, x: x + params["w"],
+    example=rows[:1],
+)
 options = dict(algorithm=jd.diloco(sgd, sgd, period=2), task=task, workers=2, writers=())
 for steps in (2, 4):
     resumed = jd.train(jd.Experiment(steps=steps, **options), f"{url}/run", say=lambda line: None)
 joint = jd.Joint(f"{url}/sites", job=0, jobs=1)
 site = jd.train(jd.Experiment(steps=4, joint=joint, **options), f"{url}/site", say=lambda line: None)
-sums = [float(x.params["Dense_1"]["kernel"][0, 0]) for x in (resumed, site)]
+sums = [float(x.params["w"][0]) for x in (resumed, site)]
 workers = jd.execute(options["algorithm"], task.loss_fn, workers=2).local_workers
 print(json.dumps([jax.process_index(), workers, sums]))
 """
@@ -44,6 +58,7 @@ def test_a_run_resumes_in_a_bucket_and_is_a_site_if_the_runtime_numbers_the_proc
         ends = runs.together(REVERSED, URL=url, JAX_NUM_CPU_DEVICES="2", **environment)
     first, second = (json.loads(out.splitlines()[-1]) for out, _ in ends)
     assert (first[:2], second[:2]) == ([1, [0]], [0, [1]])
+    assert first[2][0] > 1, "it was trained"
     np.testing.assert_allclose([*first[2], *second[2]], first[2][0], rtol=1e-5)
 
 

@@ -2,6 +2,7 @@
 
 import os
 import signal
+from pathlib import Path
 
 import jax
 import joint_jobs
@@ -19,6 +20,32 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow]
 CONFIG = str(runs.CONFIGS / "digits_joint.py")
 SHORT = ("--steps", "60", "--period", "10", "--deadline-seconds", "300")
 
+PLANE = """jd.tasks.Task(
+            init=lambda key: {"w": np.zeros((3, 4), np.float32), "b": np.zeros(4, np.float32)},
+            loss_fn=lambda p, x, key: (((x[:, :3] @ p["w"] + p["b"] - x) ** 2).mean(), {}),
+            stream=jd.data.Stream(
+                np.random.default_rng(seed).normal(size=(512, 4)).astype(np.float32),
+                jd.data.split.iid(512, workers, seed=seed),
+                batch_size=batch_size,
+                seed=seed,
+            ),
+        )"""
+
+
+@pytest.fixture
+def config(tmp_path):
+    """The config of the digits with a linear model, which halves the time of each process."""
+    text, digits = (
+        Path(CONFIG).read_text(),
+        "jd.tasks.digits(workers, batch_size=batch_size, seed=seed)",
+    )
+    assert digits in text
+    file = tmp_path / "plane.py"
+    file.write_text(
+        text.replace(digits, PLANE).replace("import optax", "import numpy as np, optax")
+    )
+    return str(file)
+
 
 def parameters(folder):
     return jax.tree.leaves(jd.load_model(folder).params)
@@ -31,8 +58,8 @@ def assert_same_model(*folders):
             np.testing.assert_allclose(x, y, atol=1e-5)
 
 
-def test_sites_with_other_devices_meet_in_a_bucket_and_one_is_killed(tmp_path):
-    alone = runs.start("train", CONFIG, *SHORT, "--jobs", "1", "--workdir", str(tmp_path / "alone"),
+def test_sites_with_other_devices_meet_in_a_bucket_and_one_is_killed(config, tmp_path):
+    alone = runs.start("train", config, *SHORT, "--jobs", "1", "--workdir", str(tmp_path / "alone"),
                        "--folder", str(tmp_path / "joint"))  # fmt: skip
     assert runs.ended(alone)[0] == 0
     with object_stores.serving("s3") as environment:
@@ -43,10 +70,10 @@ def test_sites_with_other_devices_meet_in_a_bucket_and_one_is_killed(tmp_path):
         def second():
             given = ("--job", "1", "--workdir", str(tmp_path / "1"))
             return runs.start(
-                "train", CONFIG, *options, *given, JAX_NUM_CPU_DEVICES="4", **environment
+                "train", config, *options, *given, JAX_NUM_CPU_DEVICES="4", **environment
             )
 
-        first = runs.launch(CONFIG, tmp_path / "0", *options, "--job", "0", **environment)
+        first = runs.launch(config, tmp_path / "0", *options, "--job", "0", **environment)
         killed = second()
         runs.until(
             lambda: max(rounds.decided(Shared(root)), default=0) >= 3 or killed.poll() is not None
@@ -61,12 +88,14 @@ def test_sites_with_other_devices_meet_in_a_bucket_and_one_is_killed(tmp_path):
     assert (last["step"], last["outer_jobs"]) == (60, 2)
 
 
-def test_a_site_that_is_stopped_while_it_waits_takes_the_outer_step_when_it_is_resumed(tmp_path):
+def test_a_site_that_is_stopped_while_it_waits_takes_the_outer_step_when_it_is_resumed(
+    config, tmp_path
+):
     options = (*SHORT, "--folder", str(tmp_path / "joint"))
 
     def start(job, folder=None):
         folder = folder or tmp_path / str(job)
-        return runs.start("train", CONFIG, *options, "--job", str(job), "--workdir", str(folder))
+        return runs.start("train", config, *options, "--job", str(job), "--workdir", str(folder))
 
     waiting = start(0)
     runs.until(

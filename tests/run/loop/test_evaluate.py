@@ -184,11 +184,10 @@ def noisy(better="higher"):
 
 
 @pytest.mark.slow
-def test_a_key_depends_on_the_seed_and_the_batch_alone():
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_a_key_depends_on_the_seed_and_the_batch_alone(layout):
     first = measured({"a": noisy()})
-    for layout in LAYOUTS:
-        again = measured({"a": noisy()}, **layout)
-        assert again == pytest.approx(first, rel=1e-6)
+    assert measured({"a": noisy()}, **layout) == pytest.approx(first, rel=1e-6)
     # Every worker draws the same: they differ by their parameters only.
     assert first["a/worst_drawn"] == pytest.approx(first["a/drawn"], rel=1e-6)
     keys = [jax.random.fold_in(jax.random.key(0), i) for i in range(3)]

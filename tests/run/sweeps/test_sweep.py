@@ -136,7 +136,8 @@ def test_seeds_of_different_code_are_not_averaged(tmp_path, capsys, standard_pro
 
 
 @pytest.mark.medium
-def test_a_run_that_has_diverged_is_not_the_best(tmp_path, capsys):
+@pytest.mark.parametrize("extra", [[], ["--one-by-one"]], ids=["together", "one by one"])
+def test_a_run_that_has_diverged_is_not_the_best(tmp_path, capsys, extra):
     study = tmp_path / "study.py"
     study.write_text(
         STUDY.format(module="optax")
@@ -144,17 +145,7 @@ def test_a_run_that_has_diverged_is_not_the_best(tmp_path, capsys):
         .replace("0.01}", '0.01, "inf": 1e38, "high": 0.1}')
         .replace("steps=2", "steps=4, evaluate_every=1")
     )
-    for extra in ([], ["--one-by-one"]):
-        folder = tmp_path / f"runs{len(extra)}"
-        words = [
-            "sweep",
-            str(study),
-            "--set",
-            "rate=low,inf,high",
-            "--workdir",
-            str(folder),
-            *extra,
-        ]
-        assert main.main(words) == 0
-        table = [line.split() for line in capsys.readouterr().out.splitlines()]
-        assert ["rate=inf", "1", "nan", "nan"] in table
+    words = ["sweep", str(study), "--set", "rate=low,inf,high", "--workdir", str(tmp_path / "runs")]
+    assert main.main([*words, *extra]) == 0
+    table = [line.split() for line in capsys.readouterr().out.splitlines()]
+    assert ["rate=inf", "1", "nan", "nan"] in table
