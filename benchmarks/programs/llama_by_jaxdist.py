@@ -12,8 +12,6 @@ import jaxdist as jd
 
 work, _ = asked()
 jax_ranks.join()
-loaded = jd.models.load_pretrained(os.environ[LLAMA_FOLDER])
-model = loaded.model
 
 
 def loss(params, batch, key):
@@ -22,9 +20,11 @@ def loss(params, batch, key):
     return jd.models.tiled_cross_entropy(states, embedding, batch[1]).mean(), {}
 
 
-rule = optax.adamw(LEARNING_RATE, weight_decay=WEIGHT_DECAY)
-trainer = jd.execute(jd.all_reduce(rule), loss, workers=work.workers)
-state = trainer.init(loaded.params)
+optimizer = optax.adamw(LEARNING_RATE, weight_decay=WEIGHT_DECAY)
+# Before any other use of JAX, `jd.execute` gives each process its share of the cores, as `torch_ranks` does.
+trainer = jd.execute(jd.all_reduce(optimizer), loss, workers=work.workers)
+loaded = jd.models.load_pretrained(os.environ[LLAMA_FOLDER])
+model, state = loaded.model, trainer.init(loaded.params)
 del loaded
 calls = [
     *zip(
