@@ -12,7 +12,8 @@ from jaxdist.adapter.leaves import is_module, leaves_of, name_of, text_of
 from jaxdist.adapter.split_model import Layout, SplitModel
 from jaxdist.errors import Refused
 from jaxdist.execution.worker_axes import NO_AXES, WorkerAxes
-from jaxdist.keys import folded, is_key
+from jaxdist.features.partition import fold_in_all
+from jaxdist.keys import is_key
 from jaxdist.type_aliases import Params, PyTree
 
 # The entry of aux with the updated mutable arrays, by their index in the model.
@@ -178,12 +179,12 @@ def _call(function: Callable[..., Any], model: Any, *args: Any) -> Any:
 
 
 def _with_new_streams(layout: Layout, arrays: list[Any], key: jax.Array) -> list[Any]:
-    """What an NNX module draws depends on the key of the loss: on the step, worker and microbatch."""
-    streams = [x.is_stream and is_key(a) for x, a in zip(layout.entries, arrays, strict=True)]
-    if not any(streams):
+    """Folds the key of the loss into the NNX streams, so that they differ by step, worker and microbatch."""
+    streams = {i: x for i, x in enumerate(arrays) if layout.entries[i].is_stream and is_key(x)}
+    if not streams:
         return arrays
-    number = jax.random.bits(key)
-    return [folded(x, number) if of else x for x, of in zip(arrays, streams, strict=True)]
+    new = fold_in_all(streams, jax.random.bits(key))
+    return [new.get(i, x) for i, x in enumerate(arrays)]
 
 
 def _is_update(layout: Layout, key: Any) -> bool:

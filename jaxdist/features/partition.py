@@ -142,7 +142,22 @@ def carried_keys(layout: Layout, arrays: Mapping[int, Any]) -> dict[int, str]:
 def first_keys(state: State, only: Collection[int]) -> dict[int, jax.Array]:
     """Some of the random keys with which this worker has begun."""
     shared = state.shared.layout.mutable.arrays(state.shared.mutable)
-    return {i: folded(shared[i], worker.global_index()) for i in only}
+    return fold_in_all({i: shared[i] for i in only}, worker.global_index()) if only else {}
+
+
+def fold_in_all(keys: Mapping[int, jax.Array], number: jax.Array) -> dict[int, jax.Array]:
+    """`jax.random.fold_in` for several arrays of keys, with one call for all arrays of the same type.
+
+    Every NNX dropout layer has a key of its own, and on CPU each `fold_in` is a loop that XLA must compile.
+    """
+    groups: dict[Any, list[int]] = {}
+    for i, x in keys.items():
+        groups.setdefault(jax.typeof(x), []).append(i)
+    new = {}
+    for group in groups.values():
+        stacked = folded(jnp.stack([keys[i] for i in group]), number)
+        new |= {i: jax.lax.index_in_dim(stacked, n, keepdims=False) for n, i in enumerate(group)}
+    return {i: new[i] for i in keys}
 
 
 def keys_of_worker(state: State, *, only: Collection[int]) -> dict[int, jax.Array]:
