@@ -114,9 +114,14 @@ def methods_of(file: Path) -> tuple[str, ...]:
 
     >>> methods_of(CONFIGS / "image_folder.py"), methods_of(CONFIGS / "digits_ring.py")
     (('all_reduce', 'gossip', 'diloco', 'federated'), ('',))
+    >>> methods_of(CONFIGS / "language_model.py")[:2]
+    ('all_reduce', 'zero')
     """
     hints = typing.get_type_hints(config_module.load(file).experiment)
-    return typing.get_args(hints.get("method")) or ("",)
+    values = typing.get_args(hints.get("method"))
+    if type(None) in values:  # Literal[...] | None
+        values = typing.get_args(values[0])
+    return values or ("",)
 
 
 def result(file: Path, method: str, seeds: int, *, folder: Path, one_by_one: bool) -> Result:
