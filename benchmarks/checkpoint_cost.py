@@ -1,4 +1,4 @@
-"""What a checkpoint costs the loop: written in place, and written behind its back.
+"""How long a synchronous and an asynchronous checkpoint block the training loop.
 
     python benchmarks/checkpoint_cost.py [--megabytes 64] [--rounds 5] [--folder SHARED]
 

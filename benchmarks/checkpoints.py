@@ -1,4 +1,4 @@
-"""Time and memory of a save and a restore, beside Orbax alone.
+"""Time and memory of a save and a restore, compared with Orbax alone.
 
 Each measurement has a process of its own, whose program this file is, too.
 """
@@ -64,7 +64,7 @@ def _prime_above(number: int) -> int:
 
 
 def _measured(library: str, what: str, rows: int, folder: str) -> list[float]:
-    """Seconds, and the peak of memory beside the table as a share of it, of a process of its own."""
+    """The seconds and the peak additional memory, relative to the table, measured in a new process."""
     command = [sys.executable, "-m", "benchmarks.checkpoints", library, what, str(rows), folder]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     if done.returncode:

@@ -1,4 +1,4 @@
-"""Which methods' compiled steps differ between two checkouts: the StableHLO text of every catalogue case.
+"""Lists the algorithms whose step differs between two checkouts, by the StableHLO of every test case.
 
     python benchmarks/compare_programs.py OLD NEW [--only NAME/LABEL] [--diff]
 
@@ -20,8 +20,8 @@ from pathlib import Path
 from typing import Any
 
 WORKERS, DEVICES = 8, (8, 4)
-# What a program says for people: paths of results, names of what a function was called in Python.
-SPOKEN = (
+# Labels that do not affect the computation: the paths of arguments and results, and the module's name.
+LABELS = (
     re.compile(r'\s*\{jax\.(arg|result)_info = "[^"]*"\}'),
     re.compile(r'jax\.(arg|result)_info = "[^"]*"(, )?'),
     re.compile(r"module @\S+"),
@@ -30,8 +30,8 @@ FUNCTION = re.compile(r"@([A-Za-z_][\w.$-]*)")
 
 
 def normalised(text: str) -> str:
-    """The text of a program with functions numbered as they come, and without what is said for people."""
-    for pattern in SPOKEN:
+    """The text of a program with functions numbered as they come, and without labels."""
+    for pattern in LABELS:
         text = pattern.sub("", text)
     known: dict[str, str] = {}
     return FUNCTION.sub(lambda m: known.setdefault(m[1], f"@f{len(known)}"), text)
@@ -51,7 +51,7 @@ def lower(only: str) -> dict[str, str]:
     batch = {k: v.astype(np.float32) for k, v in data.arrays(0).items()}
     made = {f"{name}/{label}": cases.case(name, label) for name, label in cases.ALL}
     algorithms = {name: (case.make(WORKERS), case.parts) for name, case in made.items()}
-    algorithms |= {name: (algorithm, ()) for name, algorithm in beside().items()}
+    algorithms |= {name: (algorithm, ()) for name, algorithm in further_cases().items()}
     programs = {}
     for name, (algorithm, parts) in algorithms.items():
         for devices in DEVICES if only in name else ():
@@ -62,8 +62,8 @@ def lower(only: str) -> dict[str, str]:
     return programs
 
 
-def beside() -> dict[str, Any]:
-    """What no case has: lost messages, workers that are away, a clock, more rounds than branches."""
+def further_cases() -> dict[str, Any]:
+    """Further cases: lost messages, workers that drop out, a clock, and more rounds than branches."""
     import optax
 
     import jaxdist as jd

@@ -1,4 +1,4 @@
-"""Steps compiled for TPUs and GPUs that are not here, beside the same steps in plain JAX.
+"""Steps compiled for TPUs and GPUs that are not present, compared with the same steps in plain JAX.
 
 Each row has a process of its own, whose program this file is, too: XLA may abort it.
 """
@@ -103,7 +103,7 @@ class Cost(NamedTuple):
     Attributes:
       peak: bytes of memory.
       sent: bytes, by dtype.
-      overlapping: those of them that travel beside matrix products.
+      overlapping: those of them that are sent during matrix products.
       cycles: as XLA estimates them; 0 for GPUs.
     """
 
@@ -168,7 +168,7 @@ def cycles(program: hlo.Program) -> int:
 def training(
     target: str, name: str, *, size: str = "", layers: int = 2
 ) -> tuple[jd.Trainer, on_chips.Training]:
-    """What both steps of a job are made of; the arguments are those of `compared`."""
+    """What both steps of a workload are made of; the arguments are those of `compared`."""
     job, chips = JOBS[name], jd.targets.devices(target)
     workers = job.workers or len(chips)
     spread = len(chips) // workers
@@ -211,14 +211,14 @@ def training(
 
 
 def programs(trainer: jd.Trainer, name: str, given: on_chips.Training) -> tuple[Any, Any]:
-    """The lowered steps of a job: that of jaxdist, and that by hand."""
+    """The lowered steps of a workload: jaxdist's, and the hand-written one."""
     shape = trainer.workers, *given.tokens.shape
     batch = jax.ShapeDtypeStruct(shape, given.tokens.dtype)
     return trainer.lower(given.params, batch), JOBS[name].by_hand(given)
 
 
 def excess(ours: Cost, theirs: Cost) -> dict[str, float]:
-    """By how much jaxdist is worse in each column, as a share of what it is by hand.
+    """By how much jaxdist is worse in each column, relative to hand-written JAX.
 
     >>> by_hand = Cost(100, {"f32": 100}, 80, 100)
     >>> excess(Cost(102, {"f32": 60, "bf16": 30}, 50, 90), by_hand)  # 40 bytes are waited for, not 20
@@ -300,12 +300,12 @@ def measure(
 
 
 def compared(target: str, name: str, *, size: str = "", layers: int = 2) -> tuple[Cost, Cost]:
-    """The costs of jaxdist and of JAX by hand, from a process of its own.
+    """The costs of jaxdist and of hand-written JAX, from a process of its own.
 
     Args:
       target: the chips.
-      name: of the job.
-      size: of the model, in place of that of the job.
+      name: the name of the workload.
+      size: a model size that replaces the workload's own.
       layers: of the model.
 
     Raises:
@@ -321,7 +321,7 @@ def compared(target: str, name: str, *, size: str = "", layers: int = 2) -> tupl
 
 
 def main(target: str, name: str, size: str, layers: int) -> None:
-    """Compiles both steps of a job, and prints their costs."""
+    """Compiles both steps of a workload, and prints their costs."""
     try:
         trainer, given = training(target, name, size=size, layers=layers)
         costs = [cost(lowered) for lowered in programs(trainer, name, given)]

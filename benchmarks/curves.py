@@ -1,4 +1,4 @@
-"""Draws a metric of several configs against steps: in one picture, or in a small one for each of many."""
+"""Draws a metric of several configs against steps: in one plot, or in a small one each if they are many."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
@@ -18,7 +18,7 @@ Curve = Sequence[tuple[float, float]]
 
 
 def draw(curves: Mapping[str, Sequence[Curve]], file: Path, *, metric: str) -> None:
-    """Writes the picture. It has no date, so the same curves give the same file.
+    """Writes the plot. It has no date, so the same curves give the same file.
 
     The line is the mean over the seeds, and the band reaches from the lowest to the highest seed. The first
     quarter of each run may lie outside the picture, which else would mostly show the first steps. Where there

@@ -77,7 +77,7 @@ def cycles(
     kills: int,
     draw: random.Random,
 ) -> Iterator[Cycle]:
-    """Kills one of the launchers again and again, and replaces it as soon as the others go on."""
+    """Kills one of the launchers again and again, and replaces it as soon as the others resume."""
     count = len(launchers)
     attempt = next_step(folder, after=-1, processes=count)
     for _ in range(kills):

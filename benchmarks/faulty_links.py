@@ -1,4 +1,4 @@
-"""What methods keep when links lose messages: the mean, and the distance from the minimizer.
+"""How lost messages affect each algorithm: the drift of the mean, and the distance from the minimizer.
 
 Eight workers with quadratics of different curvature and different minimizers, SGD, no noise. For each
 method and each probability of losing a link: by how much the mean of what the method conserves left
@@ -27,7 +27,7 @@ LOSSES = (0.0, 0.01, 0.1)
 
 
 def methods() -> dict[str, jd.Algorithm]:
-    """What is compared; a method that is added here is a row of the table."""
+    """What is compared; an algorithm that is added here is a row of the table."""
     sgd, ring = optax.sgd(RATE), jd.topology.ring(WORKERS)
     one_peer, tree = jd.topology.one_peer_exponential(WORKERS), jd.topology.tree(WORKERS)
     lazy = jd.topology.from_matrix(0.5 * np.eye(WORKERS) + 0.5 * ring.matrix(0))
@@ -89,7 +89,7 @@ def run(algorithm: jd.Algorithm, probability: float, steps: int) -> tuple[float,
 
 
 def main() -> None:
-    """Runs all methods, prints a table, writes JSON."""
+    """Runs all algorithms, prints a table, writes JSON."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--steps", type=int, default=2000)
     parser.add_argument("--methods", nargs="+", choices=methods(), default=list(methods()))

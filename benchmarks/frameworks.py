@@ -1,4 +1,4 @@
-"""Other frameworks beside jaxdist: the same batches, first parameters and steps, each in its own process."""
+"""Compares jaxdist with other frameworks on the same batches and parameters, each in its own process."""
 
 import sys
 import time

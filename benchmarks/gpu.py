@@ -1,4 +1,4 @@
-"""jaxdist on one GPU, beside hand-written JAX: a small MLP, and GPT-2 in tokens per second."""
+"""jaxdist on one GPU, compared with hand-written JAX: a small MLP, and GPT-2 in tokens per second."""
 
 import os
 import sys
@@ -51,7 +51,7 @@ def turn(step: Any, state: Any, batches: list[Any], value: Any, losses: list[flo
 
 
 def row(name: str, model: GPT, params: Any, *, batch: int, rounds: int) -> str:
-    """A row of the table: a method of jaxdist, and the same by hand, twice."""
+    """A row of the table: an algorithm of jaxdist, and its hand-written baseline, timed twice."""
     pair = METHODS[name](partial(gpt_steps.loss, model))
     device = jax.devices()[0]
     trainer = jd.execute(

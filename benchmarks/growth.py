@@ -39,7 +39,7 @@ class Growth(NamedTuple):
     """A cost at several sizes.
 
     Attributes:
-      what: what grows, and what costs: the title of a panel of the picture.
+      what: what grows, and what costs: the title of a panel of the plot.
       sizes: ascending.
       costs: at each size, in `unit`.
       unit: "s", or "kB" of program text.
@@ -250,7 +250,7 @@ def of_parameters(rounds: int) -> list[Growth]:
 
 
 def of_leaves(rounds: int) -> list[Growth]:
-    """A step, and the time until the first one is done, beside plain JAX."""
+    """A step, and the time until the first one is done, compared with plain JAX."""
     sizes = (10, 30, 100, 300, 1000)
     # Before the steps, which would have to be compiled again.
     first = [
@@ -316,7 +316,7 @@ MEASURES: dict[Row, Callable[[int], list[Growth]]] = {
 
 
 def panels(growths: Sequence[Growth]) -> dict[str, list[Growth]]:
-    """The growths by `what`: the lines of a panel of the picture, and of a row of the table."""
+    """The growths by `what`: the lines of a panel of the plot, and of a row of the table."""
     lines: dict[str, list[Growth]] = {}
     for growth in growths:
         lines.setdefault(growth.what, []).append(growth)

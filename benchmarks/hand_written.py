@@ -1,4 +1,4 @@
-"""Data parallelism beside the same steps written by hand: an MLP, Adam, two workers.
+"""Data parallelism compared with the same steps written by hand: an MLP, Adam, two workers.
 
 By hand the whole batch is on one device, or half of it on each of two devices, with a `psum` of the
 gradients.
@@ -100,7 +100,7 @@ def by_jaxdist(batch: int, mesh: jax.sharding.Mesh) -> tuple[Turn, Turn]:
 
 
 def turns(scan: Any, call: Any, start: Any, rows: Any, single: list[Any]) -> tuple[Turn, Turn]:
-    """What is timed: all steps once, by a scan and by calls; each goes on from a state of its own."""
+    """What is timed: all steps once, by a scan and by calls; each continues from a state of its own."""
     states = {"scan": start, "call": jax.tree.map(jnp.copy, start)}
 
     def scanned() -> Any:
@@ -116,7 +116,7 @@ def turns(scan: Any, call: Any, start: Any, rows: Any, single: list[Any]) -> tup
     return scanned, called
 
 
-# The second copy of the hand-written steps shows what the measurement can not resolve.
+# The hand-written steps are timed twice; the ratio of the two timings shows the noise.
 PROGRAMS = {"hand": by_hand, "again": by_hand, "ours": by_jaxdist}
 
 

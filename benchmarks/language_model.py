@@ -1,4 +1,4 @@
-"""Tokens per second and peak memory of a Llama in two processes, beside transformers with PyTorch DDP."""
+"""Tokens per second and peak memory of a Llama in two processes, compared with transformers and DDP."""
 
 import tempfile
 from contextlib import ExitStack
@@ -29,7 +29,7 @@ def measure(*, layers: int = 8, rounds: int = 5) -> str:
     """Trains the same weights on the same batches with both libraries.
 
     Args:
-      layers: of the model, whose other sizes are those of SmolLM2-135M
+      layers: the depth of the model, whose other sizes are those of SmolLM2-135M
       rounds: how often each program is timed
 
     Raises:

@@ -1,4 +1,4 @@
-"""Every method beside the same arithmetic written by hand, with all workers on one device."""
+"""Every algorithm compared with the same arithmetic written by hand, with all workers on one device."""
 
 import os
 from collections.abc import Callable, Sequence
@@ -25,7 +25,7 @@ HEAD = "| nanoseconds | hand-written JAX | jaxdist | hand-written with the same 
 
 
 class Cost(NamedTuple):
-    """What a method costs.
+    """What an algorithm costs.
 
     Attributes:
       name: of the catalogue.
@@ -47,7 +47,7 @@ class Programs(NamedTuple):
 
     Attributes:
       trainer: of jaxdist, with all workers on one device.
-      scan: of the hand-written method: `scan(state, batches)`.
+      scan: `scan(state, batches)` runs the hand-written algorithm.
     """
 
     trainer: jd.Trainer
@@ -55,18 +55,18 @@ class Programs(NamedTuple):
 
 
 def programs(pair: by_hand.Pair) -> Programs:
-    """The programs of a method."""
+    """The programs of an algorithm."""
     mesh = default_mesh(WORKERS, jax.devices()[:1])
     return Programs(jd.execute(pair.algorithm, loss, workers=WORKERS, mesh=mesh), scan_of(pair))
 
 
 def scan_of(pair: by_hand.Pair) -> Any:
-    """The hand-written program of a method."""
+    """The hand-written program of an algorithm."""
     return jax.jit(lambda state, batches: lax.scan(pair.step, state, batches), donate_argnums=0)
 
 
 def begin(pair: by_hand.Pair, width: int) -> Any:
-    """The initial state of the hand-written method, in arrays that may be given away."""
+    """The initial state of the hand-written algorithm, in arrays that may be donated."""
     return jax.tree.map(jnp.copy, pair.init(parameters(width)))
 
 
@@ -101,7 +101,7 @@ def turn(program: Any, state: Any, batches: PyTree) -> Callable[[], Any]:
 
 
 def cost(name: str, width: int, rounds: int) -> Cost:
-    """Times a method of jaxdist and the same by hand, after checking that they take the same steps."""
+    """Times an algorithm and its hand-written baseline, after checking that they take the same steps."""
     start, batches = parameters(width), examples(width, STEPS)
     pairs = {"hand": by_hand.METHODS[name]()}
     if name in by_hand.ALIKE:
@@ -134,7 +134,7 @@ def cost(name: str, width: int, rounds: int) -> Cost:
 
 
 def measure(*, methods: tuple[str, ...] = (), width: int = 512, rounds: int = 7) -> str:
-    """Time per parameter and step of every method, and of the same arithmetic written by hand.
+    """Time per parameter and step of every algorithm, and of the same arithmetic written by hand.
 
     Args:
       methods: names of the catalogue; none: all

@@ -1,4 +1,4 @@
-"""What a step of jaxdist costs beside the same step written by hand with `shard_map`.
+"""What a step of jaxdist costs compared with the same step written by hand with `shard_map`.
 
 One worker on each of eight simulated devices. Both steps do the same arithmetic and report the mean
 loss. They are run in turn, and the collectives of their lowered programs are compared. Buckets are
@@ -41,7 +41,7 @@ def all_reduce_by_hand(params: Any, batch: Any) -> tuple[Any, jax.Array]:
 
 
 def ring_by_hand(params: Any, batch: Any) -> tuple[Any, jax.Array]:
-    """One worker's own step, then the mean of the result with that of the two beside it."""
+    """One worker's own step, then the mean of the result with those of its two neighbors."""
     (value, _), grads = jax.value_and_grad(loss, has_aux=True)(params, batch, None)
     moved = jax.tree.map(lambda x, g: x - RATE * g, params, grads)
 
@@ -103,7 +103,7 @@ def compare(
 
 
 def points(trainer: jd.Trainer, state: jd.State, local: bool) -> Any:
-    """The parameters of a state, laid out as the step by hand wants them."""
+    """The parameters of a state, laid out for the hand-written step."""
     where = NamedSharding(trainer.mesh, PartitionSpec(AXIS) if local else PartitionSpec())
     values = trainer.gradient_at(state) if local else trainer.readout(state)
     return jax.device_put(values, where)

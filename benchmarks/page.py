@@ -1,7 +1,7 @@
 """Writes the results of a benchmark into docs/benchmarks.md, with their command, date and machine.
 
-The conclusions and methods on that page are written by people. Only what stands between the two comments of a
-benchmark is replaced.
+The conclusions and descriptions on that page are not generated. Only what stands between the two comments of
+a benchmark is replaced.
 """
 
 import datetime

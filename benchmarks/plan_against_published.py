@@ -1,4 +1,4 @@
-"""The model of `jaxdist plan` beside published scaling tables that none of its constants comes from.
+"""Compares `jaxdist plan` with published scaling tables from which none of its constants was taken.
 
 Only speeds of one pod, or of one machine, are taken from a table: efficiencies are relative to them.
 Everything else is the model's: bytes from the parameters, links from `jaxdist.simulation.network.PRESETS`.

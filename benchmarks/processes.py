@@ -1,4 +1,4 @@
-"""A process for each worker: jaxdist beside hand-written JAX, PyTorch DDP and Decent-DP."""
+"""A process for each worker: jaxdist compared with hand-written JAX, PyTorch DDP and Decent-DP."""
 
 from contextlib import nullcontext
 

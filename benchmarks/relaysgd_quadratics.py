@@ -1,4 +1,4 @@
-"""RelaySGD's comparison on random quadratics (Vogels et al., NeurIPS 2021, figure 7), beside ours.
+"""Reproduces RelaySGD's comparison on random quadratics (Vogels et al., NeurIPS 2021, figure 7).
 
 32 workers, 10 dimensions, f(x) = mean over i of |A_i x - b_i|^2, A_i with singular values from 0.5 to 1,
 no noise: how many steps with the best step size until f(mean x) - f* is below 1e-6, for data that differ
@@ -123,7 +123,7 @@ def tuned(name: str, zeta2: float, seed: int) -> tuple[int, float]:
 
 
 def main() -> None:
-    """Tunes all methods, prints the two tables side by side, writes JSON."""
+    """Tunes all algorithms, prints the two tables side by side, writes JSON."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--methods", nargs="+", choices=PUBLISHED, default=list(PUBLISHED))
     parser.add_argument("--zetas", nargs="+", type=float, choices=ZETAS, default=list(ZETAS))

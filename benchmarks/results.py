@@ -3,7 +3,7 @@
 python -m benchmarks.results --fields digits signals recommend credit medicine
 python -m benchmarks.results --fields vision gpt --one-by-one    # 40 minutes on 2 CPU cores
 
-Runs are kept in `runs/results`: a stopped command goes on where it was, and a finished run is not repeated.
+Runs are kept in `runs/results`: a stopped command resumes where it was, and a finished run is not repeated.
 """
 
 import dataclasses
@@ -52,7 +52,7 @@ FIELDS = {
 }
 # The data of the first three must be downloaded. The next two predict other things than their fields: clicks
 # instead of ratings, and single paragraphs. The last are gpt_diloco with fewer workers, for larger models,
-# and digits_diloco in two jobs, each of which would wait for the other.
+# and digits_diloco on two sites, each of which would wait for the other.
 LEFT_OUT = {
     *("vision_cifar10", "vision_imagenet", "vision_resnet_gossip"),
     *("recommend_dlrm", "gpt_paragraphs"),
@@ -86,7 +86,7 @@ class Result(NamedTuple):
     """The result of a config.
 
     Attributes:
-      name: of the config, with its method if it has several: `"speech --method gossip"`.
+      name: the name of the config, with its method if it has several: `"speech --method gossip"`.
       runs: for each seed the lines of its metrics.
       better: for each metric `"higher"`, `"lower"` or nothing.
       text: what the model of the first seed writes after its training; empty if it writes no text.

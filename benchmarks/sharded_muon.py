@@ -2,8 +2,8 @@
 
     python -m benchmarks.sharded_muon        # needs pip install '.[aot]'
 
-The model is the GPT of 1B parameters in bfloat16, with 4 texts of 1,024 tokens a chip, and the rule that of
-configs/gpt_muloco.py. FLOPs are those of matrix products, on the chip that has the most.
+The model is the GPT of 1B parameters in bfloat16, with 4 texts of 1,024 tokens a chip, and the optimizer that
+of configs/gpt_muloco.py. FLOPs are those of matrix products, on the chip that has the most.
 """
 
 import os
@@ -32,7 +32,7 @@ TEXTS = 4
 
 
 def by_jaxdist(method: Any, rule: Any, task: Any, devices: list[Any], *, fsdp: int = 1) -> Any:
-    """The lowered step of a method, with so many chips a worker."""
+    """The lowered step of an algorithm, for a given number of chips per worker."""
     workers, params = len(devices) // fsdp, jax.eval_shape(task.init, jax.random.key(0))
     mesh = state_sharding.default_mesh(workers, devices, model_axes=(("fsdp", fsdp),) * (fsdp > 1))
     sharding = jd.models.gpt_sharding(fsdp=fsdp, model=1) if fsdp > 1 else None
@@ -42,7 +42,7 @@ def by_jaxdist(method: Any, rule: Any, task: Any, devices: list[Any], *, fsdp: i
 
 
 def by_xla(rule: Any, task: Any, devices: list[Any]) -> Any:
-    """The lowered step of plain JAX: gradients and the rule's state are split, and XLA does the rest."""
+    """The lowered step of plain JAX: gradients and the optimizer's state are split, and XLA does the rest."""
     mesh = Mesh(devices, ("chips",))
 
     def along(axis: int | None) -> NamedSharding:

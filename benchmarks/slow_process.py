@@ -1,4 +1,4 @@
-"""What a process that stops now and then costs each method: steps a second, beside those without it.
+"""The steps per second of each algorithm, with and without a straggler that pauses now and then.
 
     python benchmarks/slow_process.py                     # five methods, four processes, about 8 minutes
     python benchmarks/slow_process.py --methods gossip_ring --rounds 1 --seconds 5
@@ -95,7 +95,7 @@ def step_of(folder: Path) -> int:
 
 
 def signalled(pid: int, over: threading.Event, pauses: Iterator[tuple[float, float]]) -> None:
-    """Stops a process for a while, lets it go on for a while, until it is over."""
+    """Stops a process for a while, lets it run for a while, until it is over."""
     for stopped, going in pauses:
         if over.wait(going):
             return
@@ -130,7 +130,7 @@ def rate(
 
 
 def measured(options: argparse.Namespace, method: str, folder: Path) -> dict[str, Any]:
-    """One method, calm and disturbed in turn."""
+    """Measures one algorithm, alternately with and without the straggler."""
     draw = random.Random(0)
     command = [sys.executable, "-m", "jaxdist", "launch", "--processes", str(options.processes)]
     command += ["--", "train", __file__, "--workdir", str(folder), "--method", method]

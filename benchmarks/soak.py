@@ -4,7 +4,7 @@
     python benchmarks/soak.py --minutes 10 --every 30 --steps 9000     # four methods, 2.5 minutes each
     python benchmarks/soak.py --kills 2 --methods gossip --steps 150 --processes 2
 
-Each method trains once undisturbed and once under fire, SIGKILL to any process, process 0 included. With
+Each method trains once undisturbed and once with SIGKILL sent to any process, process 0 included. With
 `--every` that is so many seconds after the first step of each life, else at any time, start-up included. Then
 the recorded losses and the bytes of the last state must be the same. The file is its own config:
 `jaxdist train benchmarks/soak.py --method gossip`.
@@ -94,7 +94,7 @@ def launched(
 
 
 class Heard(NamedTuple):
-    """What process 0 said of itself in one life of the job.
+    """What process 0 logged during one attempt of the job.
 
     Attributes:
       began: when its thread began to count the seconds, as its first status has it.
@@ -136,7 +136,7 @@ def has_stepped(heartbeat: dict) -> bool:
 
 
 def at_its_steps(heartbeat: dict) -> bool:
-    """Whether a process goes on with its steps after the first save, and has not yet done the last one."""
+    """Whether a process is taking steps after the first save, and has not yet done the last one."""
     return heartbeat["phase"] in WORKING[:-1] and "step" in heartbeat["seconds"]
 
 
@@ -257,7 +257,7 @@ def digest(options: argparse.Namespace, method: str, folder: Path) -> str:
 
 
 def soak(options: argparse.Namespace, method: str, room: Path) -> dict:
-    """One method, undisturbed and under fire."""
+    """Trains one algorithm, once undisturbed and once with random kills."""
     draw = random.Random(options.seed)
     calm, folder = room / f"{method}-calm", room / f"{method}-fire"
     began = time.monotonic()

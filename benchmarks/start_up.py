@@ -1,4 +1,4 @@
-"""The CPU time until the first step of a deep NNX model is done, beside plain Flax."""
+"""The CPU time until the first step of a deep NNX model is done, compared with plain Flax."""
 
 import os
 import subprocess

@@ -1,4 +1,4 @@
-"""The training loop of `jaxdist train` beside `trainer.steps` alone, on the digits configs."""
+"""The training loop of `jaxdist train` compared with `trainer.steps` alone, on the digits configs."""
 
 import dataclasses
 import os

@@ -1,4 +1,4 @@
-"""What two jobs of unequal speed, or on a slow link, lose by training one model.
+"""What two sites of unequal speed, or on a slow link, lose by training one model.
 
     python -m benchmarks.unequal_jobs speeds              # 7 minutes
     python -m benchmarks.unequal_jobs faults              # 7 minutes
@@ -6,7 +6,7 @@
     python -m benchmarks.unequal_jobs folder              # 3 minutes
     python -m benchmarks.unequal_jobs speeds --namespaces --round-seconds 20   # 13 minutes
 
-Each job is a process of `jaxdist train`, for which this file is the config. A step computes next to nothing,
+Each site is a process of `jaxdist train`, for which this file is the config. A step computes next to nothing,
 and takes a batch that is there after 30 ms, in the slow job after 90, as if accelerators were at work. With
 `--namespaces`, and for `link`, each job has a network namespace, 20 Mbit/s and 10 ms from the other, and they
 meet in an S3 server (moto) in that of the fast job: this needs root and iproute2.
@@ -59,7 +59,7 @@ def experiment(
     ballast: int = 0,
     key_file: str = "",
 ) -> jd.Experiment:
-    """Digits by DiLoCo, in one job or with a `folder` in two; `ballast`: more parameters to send."""
+    """Digits by DiLoCo, on one site or with a `folder` on two; `ballast`: more parameters to send."""
     plain = jd.tasks.digits(2, batch_size=8)
     test = jd.tasks.Evaluation(
         plain.evaluations["test"].batches,  # one batch
@@ -95,12 +95,12 @@ def experiment(
 
 
 class Sites(NamedTuple):
-    """Where jobs run and meet.
+    """Where sites run and meet.
 
     Attributes:
       room: for the folders of runs.
-      root: the path or URL below which jobs meet.
-      prefixes: for each job, the words before its command.
+      root: the path or URL below which sites meet.
+      prefixes: for each site, the words before its command.
       environment: of the commands.
     """
 
@@ -142,7 +142,7 @@ def sites(*, namespaces: bool) -> Iterator[Sites]:
 
 
 def start(at: Sites, name: str, job: int | None, **options: Any) -> subprocess.Popen[bytes]:
-    """Starts a job of a training, or with None the only one."""
+    """Starts one site of a run, or with None the only one."""
     workdir = at.room / f"{name}-{job or 0}"
     if job is not None:
         slower = SLOWER if job else 1
@@ -157,13 +157,13 @@ def start(at: Sites, name: str, job: int | None, **options: Any) -> subprocess.P
 
 
 def lines_of(at: Sites, name: str, job: int = 0) -> Lines:
-    """The metrics of a job so far."""
+    """The metrics of a site so far."""
     file = at.room / f"{name}-{job}" / "metrics.jsonl"
     return [*map(json.loads, file.read_text().split("\n")[:-1])] if file.exists() else []
 
 
 def finished(at: Sites, name: str, *jobs: subprocess.Popen[bytes]) -> Lines:
-    """The metrics of the fast job, when all have ended."""
+    """The metrics of the fast site, when all have ended."""
     codes = [job.wait() for job in jobs]
     if any(codes):
         logs = "".join(log.read_text()[-2000:] for log in at.room.glob(f"{name}-*.log"))
@@ -195,7 +195,7 @@ def seconds_to(lines: Lines, loss: float) -> float:
 
 
 def requests(at: Sites, lines: Lines) -> str:
-    """The requests to the store since the last call, for a job and round: writes and lists, then reads."""
+    """The storage requests since the last call, per site and round: writes and lists, then reads."""
     if not (log := at.room / REQUESTS).exists():
         return "-"
     text, count = log.read_text(), 2 * sum("outer_seconds" in line for line in lines)
@@ -205,9 +205,9 @@ def requests(at: Sites, lines: Lines) -> str:
 
 
 def speeds(at: Sites, period: int, round_seconds: float) -> list[list[str]]:
-    """Rounds of a time beside rounds of a period, and beside one job with all machines."""
+    """Compares rounds of a fixed time with rounds of a fixed period, and with one site of all machines."""
     steps = ROUNDS * period
-    # A step of both workers is two steps of a job, which the machines take at the sum of their speeds.
+    # A step of both workers is two steps of a site, which the machines take at the sum of their speeds.
     together = 2 / (1 + 1 / SLOWER)
     shorter = round(period / together)
     alone = start(at, "alone", None, steps=2 * period, period=period, step_seconds=STEP_SECONDS)
@@ -237,7 +237,7 @@ def speeds(at: Sites, period: int, round_seconds: float) -> list[list[str]]:
 
 
 def faults(at: Sites, period: int, round_seconds: float) -> list[list[str]]:
-    """What the fast job loses if the slow one is away for some rounds."""
+    """What the fast site loses if the slow one drops out for some rounds."""
     options = {"steps": (ROUNDS + 2) * period, "period": period, "round_seconds": round_seconds}
     rows = [["the slow job is", "steps a second of the fast job", "jobs in each round"]]
 
@@ -306,7 +306,7 @@ def main(
 
     Args:
       what: unequal speeds, a job that is away, or plain and sealed messages on a slow link or in a folder.
-      namespaces: whether the jobs meet in a bucket behind a slow link.
+      namespaces: whether the sites meet in a bucket behind a slow link.
       round_seconds: the time of a round.
       parameters: of the model, for `link` and `folder`.
       compressors: some of float32, int8 and sparse, for these two.

@@ -1,4 +1,4 @@
-"""Methods in which workers are stale, written by hand; when each worker arrives is computed beforehand."""
+"""Hand-written asynchronous algorithms; the arrival times of the workers are computed beforehand."""
 
 from collections.abc import Callable
 from functools import partial
@@ -98,7 +98,7 @@ def delay_compensated() -> Pair:
 
 
 def hogwild() -> Pair:
-    """Downpour in which a worker reads each entry anew with probability 1/2."""
+    """Downpour in which a worker reads each element again with probability 1/2."""
 
     def read(key, new, old):
         leaves, structure = jax.tree.flatten(new)

@@ -1,4 +1,4 @@
-"""Methods whose sums have to cancel over all workers, written by hand with the same compensated sums.
+"""Hand-written algorithms whose sums must cancel over all workers, with jaxdist's compensated sums.
 
 The elementwise sums are those of `jaxdist.mixing.compensated`, applied to stacked arrays. What is left of the
 difference is the cost of everything else in jaxdist.
@@ -23,12 +23,12 @@ def change(tree, weight=1 / 3) -> Sum:
 
 
 def changes(g, m, x):
-    """What the rule adds to the parameters of every worker, and its new state."""
+    """What the optimizer adds to the parameters of every worker, and its new state."""
     return jax.vmap(RULE.update)(g, m, x)
 
 
 def _corrected(plain: Pair, combine) -> Pair:
-    """`combine(x, x + u + d)` returns what is added to d, and what x gets beside u and the new d."""
+    """`combine(x, x + u + d)` returns what is added to d, and what x gets in addition to u and the new d."""
 
     def init(params):
         x, m = begun(params)

@@ -1,4 +1,4 @@
-"""Methods that compress their messages, written by hand: on one device only the rounding is left."""
+"""Hand-written algorithms with compressed messages; on one device only the compression error remains."""
 
 from functools import reduce
 

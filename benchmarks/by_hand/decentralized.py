@@ -1,4 +1,4 @@
-"""Methods in which every worker averages with its neighbors, written by hand on stacked arrays."""
+"""Algorithms in which every worker averages with its neighbors, written by hand on stacked arrays."""
 
 from functools import reduce
 

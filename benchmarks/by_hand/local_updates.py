@@ -1,4 +1,4 @@
-"""Methods with many local steps between two averages, written by hand on stacked arrays."""
+"""Algorithms with many local steps between two averages, written by hand on stacked arrays."""
 
 import jax
 import jax.numpy as jnp
@@ -41,7 +41,7 @@ def local_sgd() -> Pair:
 
 
 def _outer(algorithm: jd.Algorithm, begin, server) -> Pair:
-    """Local steps; every fourth time `server(z, memory, x)` returns z, its memory, and where x goes on."""
+    """Local steps; every fourth time `server(z, memory, x)` returns z, its memory, and the next x."""
 
     def step(state, batch):
         x, m, z, memory, t = state

@@ -1,4 +1,4 @@
-"""What every hand-written method is given: a loss, its gradients, and sums over stacked workers."""
+"""What every hand-written algorithm is given: a loss, its gradients, and sums over stacked workers."""
 
 from collections.abc import Callable
 from functools import reduce
@@ -18,10 +18,10 @@ OUTER = optax.sgd(0.7, momentum=0.9, nesterov=True)
 
 
 class Pair(NamedTuple):
-    """A method twice.
+    """An algorithm of jaxdist and its hand-written counterpart.
 
     Attributes:
-      algorithm: the method of jaxdist.
+      algorithm: jaxdist's implementation.
       init: parameters -> the state of the hand-written method.
       step: `step(state, batch)` -> the next state, and the mean loss. Leaves of `batch`: `[workers, ...]`.
       points: state -> the parameters at which the next gradients are taken: `[workers, ...]` or one copy.
@@ -95,7 +95,7 @@ def ring(tree: PyTree) -> PyTree:
 
 
 def moved(rule: optax.GradientTransformation, grads: PyTree, memory: PyTree, params: PyTree) -> Any:
-    """One step of a rule: the new parameters and its new state."""
+    """One step of an optimizer: the new parameters and its new state."""
     updates, memory = rule.update(grads, memory, params)
     return optax.apply_updates(params, updates), memory
 

@@ -1,4 +1,4 @@
-"""Methods in which all workers take the same step, written by hand."""
+"""Algorithms in which all workers take the same step, written by hand."""
 
 from functools import reduce
 

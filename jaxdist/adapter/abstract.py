@@ -17,10 +17,10 @@ def is_function(model: Any) -> bool:
 
 
 def made_by(function: Callable[[], Any]) -> Any:
-    """The model that a function makes.
+    """Calls a function that makes a model.
 
-    An annotated variable of NNX places itself, and fails if there is no mesh with all its axes. The trainer
-    places it later, so it is then made without that.
+    An annotated NNX variable shards itself eagerly, which fails without a mesh that has all its axes. The
+    function is then called again without eager sharding, because the trainer shards the model later.
     """
     try:
         return function()
@@ -34,25 +34,25 @@ def made_by(function: Callable[[], Any]) -> Any:
 
 
 def abstract_model(model: Any) -> Any:
-    """A model as it is, or with shapes for arrays if it is given as a function of nothing or of a key."""
+    """Returns a model unchanged; a function that makes one is traced, to a model with shapes for arrays."""
     if not is_function(model):
         return model
     structures = []
 
     def arrays() -> list[Any]:
-        flat = flatten(made_by(partial(_called, model)))
+        flat = flatten(made_by(partial(_call_with_key_if_needed, model)))
         structures.append(flat.structure)
         return [jnp.asarray(leaf.value) for leaf in flat.leaves]
 
     try:
         shapes = jax.eval_shape(arrays)
-    except Exception:  # Any library may raise it that gets a tracer.
-        return made_by(partial(_called, model))
+    except Exception:  # A library that gets a tracer may raise any exception.
+        return made_by(partial(_call_with_key_if_needed, model))
     return structures[-1].merge(shapes)
 
 
-def _called(function: Callable[..., Any]) -> Any:
-    """Calls a function with a key if it needs an argument; the signature of a wrapper does not say so."""
+def _call_with_key_if_needed(function: Callable[..., Any]) -> Any:
+    """Calls a function with a key if it needs an argument; the signature of a wrapper would hide that."""
     try:
         return function()
     except TypeError as error:

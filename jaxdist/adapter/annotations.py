@@ -14,7 +14,7 @@ from jaxdist.type_aliases import PyTree
 
 
 def spec_of(leaf: Leaf) -> PartitionSpec | None:
-    """How a model wants an array to be split, after its logical axis rules; None: it does not say."""
+    """The sharding annotation of an array, with logical axis rules applied; None if it has none."""
     if _is_partitioned(leaf.box):
         spec = _of_linen(leaf.box)
     elif is_instance(leaf.box, "flax.nnx", "Variable"):
@@ -76,7 +76,7 @@ def _as_tuple(part: Any) -> tuple[Any, ...]:
 
 
 def without_foreign_constraints(model: PyTree) -> PyTree:
-    """The same model, in which no box of Linen constrains its array to an axis that it cannot have here.
+    """Disables the constraints of Linen boxes that name an axis which is not an automatic axis of the mesh.
 
     Such a box keeps its names, which `nn.scan` and `nn.vmap` check.
     """

@@ -47,7 +47,7 @@ def filled(like: Any, stored: Mapping[Name, Any], *, ties: Sequence[Sequence[Nam
     arrays = []
     for i, (entry, name, x) in enumerate(zip(entries, names, wanted, strict=True)):
         if name in stored:
-            arrays.append(_placed(_checked(stored[name], x, text_of(entry.path)), x, entry))
+            arrays.append(_sharded_like(_checked(stored[name], x, text_of(entry.path)), x, entry))
         elif hasattr(x, "dtype") and keys.is_key(x):
             arrays.append(
                 x if isinstance(x, jax.Array) and not isinstance(x, Tracer) else new_key(x, i)
@@ -68,11 +68,11 @@ def filled(like: Any, stored: Mapping[Name, Any], *, ties: Sequence[Sequence[Nam
 def _namings(
     structure: Structure, entries: Sequence[Entry], stored: Mapping[Name, Any]
 ) -> list[list[Name]]:
-    """The lists of names under which the arrays of a model may be stored."""
+    """The alternative lists of names under which the arrays of a model may be stored."""
 
     def plain(entry: Entry) -> Name:
         name = name_of(entry.path)
-        # A stored name may lack a last field that is called like that of a box.
+        # A stored name may omit a final "value", which is also the name of a box's field.
         return name[:-1] if name[-1:] == ("value",) and name not in stored else name
 
     return [[*map(plain, entries)], *([views.module_names(entries)] if structure.is_module else [])]
@@ -81,7 +81,7 @@ def _namings(
 def _check_ties(
     entries: Sequence[Entry], names: Sequence[Name], stored: Mapping[Name, Any]
 ) -> None:
-    """Refuses to tie arrays that were stored apart, and differ."""
+    """Rejects tied arrays whose stored values differ."""
     for entry, name in zip(entries, names, strict=True):
         for other in map(name_of, entry.paths[1:]):
             if other in stored and not np.array_equal(stored[other], stored[name]):
@@ -92,14 +92,14 @@ def _check_ties(
 
 
 def _checked(x: Any, like: Any, path: str) -> Any:
-    has, wants = _kind(x), _kind(like)
+    has, wants = _type_text(x), _type_text(like)
     if has != wants:
         raise Refused(f"the array {path!r} is {has} in the stored model and {wants} in like")
     return x
 
 
-def _placed(x: Any, like: Any, entry: Entry) -> Any:
-    """An array with the sharding of `like`; for shapes, on the mesh that is set, as they are annotated."""
+def _sharded_like(x: Any, like: Any, entry: Entry) -> Any:
+    """Shards an array like `like`. If that is only a shape, uses its annotation on the current mesh."""
     where = None if isinstance(like, Tracer) else getattr(like, "sharding", None)
     if not (isinstance(where, NamedSharding) and isinstance(where.mesh, Mesh)):
         mesh = jax.sharding.get_mesh()
@@ -107,12 +107,12 @@ def _placed(x: Any, like: Any, entry: Entry) -> Any:
             return x
         spec = getattr(where, "spec", ()) if entry.spec is None else entry.spec
         where = NamedSharding(mesh, restricted(spec, mesh.axis_names))
-    whole = np.asarray(x)
-    return jax.make_array_from_callback(whole.shape, where, whole.__getitem__)
+    on_host = np.asarray(x)
+    return jax.make_array_from_callback(on_host.shape, where, on_host.__getitem__)
 
 
 def ties_of(params: Any) -> list[list[Name]]:
-    """For each further path of a tied array of a split model, its stored name and the name of that path."""
+    """The ties of a split model, as pairs of an array's stored name and another path of the same array."""
     if not isinstance(params, SplitModel):
         return []
     entries, is_module = params.layout.entries, params.layout.structure.is_module
@@ -124,12 +124,12 @@ def ties_of(params: Any) -> list[list[Name]]:
     ]
 
 
-def _kind(x: Any) -> str:
+def _type_text(x: Any) -> str:
     dtype = x.dtype if hasattr(x, "dtype") else jnp.result_type(x)
     return f"{jax.dtypes.canonicalize_dtype(dtype, allow_extended_dtype=True)}{[*np.shape(x)]}"
 
 
 def new_key(like: Any, number: int) -> jax.Array:
-    """Random keys of the shape and type of others."""
+    """New random keys with the shape and dtype of `like`."""
     key = jax.random.key(number, dtype=like.dtype)
     return jax.random.split(key, like.shape) if like.shape else key

@@ -1,6 +1,6 @@
-"""The leaves of a pytree by path, and what Flax and Equinox make of them.
+"""The leaves of a pytree with their paths, and the Flax boxes and Equinox modules that hold them.
 
-These libraries are not imported here: whoever has one of their models has imported them.
+These libraries are not imported here: if one of their models exists, they are imported already.
 """
 
 import functools
@@ -35,7 +35,7 @@ class Leaf(NamedTuple):
 
 
 def is_instance(x: Any, module: str, name: str) -> bool:
-    """Whether a value is of a class of a library, which is not imported for that."""
+    """`isinstance` for a class of an optional library, without importing that library."""
     kind = getattr(sys.modules.get(module), name, None)
     return kind is not None and isinstance(x, kind)
 
@@ -111,8 +111,8 @@ def text_of(path: Sequence[Any]) -> str:
 def is_static(leaf: Leaf) -> bool:
     """Whether a leaf belongs to the structure of a model, and not to its arrays.
 
-    In Equinox every leaf does that is not an array. Elsewhere strings and functions do. Python numbers count
-    as arrays there, and so do unknown objects, which are then rejected: they may hide weights.
+    In Equinox, every leaf that is not an array is static. Elsewhere only strings and functions are. Python
+    numbers count as arrays there, and so do unknown objects, which are then rejected: they may hide weights.
     """
     x = leaf.value
     if hasattr(x, "shape") and hasattr(x, "dtype") and not isinstance(x, type):

@@ -1,6 +1,6 @@
 """Lets layers of Flax and Equinox that were not written for `jax.shard_map` run inside a step.
 
-Two public functions are wrapped while a model is traced. Where they work by themselves, nothing changes.
+Two public functions are wrapped while a model is traced. Calls that work without the wrappers are unchanged.
 """
 
 import contextlib
@@ -19,7 +19,7 @@ _WRAPPED: dict[str, tuple[Any, int]] = {}
 
 
 @contextlib.contextmanager
-def tolerated() -> Iterator[None]:
+def patch_libraries() -> Iterator[None]:
     """The context in which a user's model is traced."""
     with contextlib.ExitStack() as stack:
         stack.enter_context(_wrapped(jax.sharding, "auto_axes", _auto_axes))
@@ -54,7 +54,7 @@ def _auto_axes(original: Any, *args: Any, axes: Any = None, **options: Any) -> A
 
 
 def _set(original: Any, state: Any, item: Any, value: Any) -> Any:
-    """Equinox compares the types of an old and a new value with their meshes, and a constant has none."""
+    """Equinox wants a new state value to have the old one's type, including its mesh; constants have none."""
 
     def like(old: Any, new: Any) -> Any:
         before, after = jax.typeof(old), jax.typeof(jnp.asarray(new))

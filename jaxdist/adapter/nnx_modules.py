@@ -12,7 +12,7 @@ from jaxdist.type_aliases import PyTree
 
 
 def split(modules: Sequence[Any]) -> tuple[Any, PyTree, list[list[Path]]]:
-    """The graph and the state of modules, which may share parts, and the groups of paths that are tied.
+    """The graph and the state of modules, which may share submodules, and the groups of paths that are tied.
 
     Every path begins with the index of its module.
     """
@@ -43,9 +43,9 @@ def is_kind(variable: type | None, name: str) -> bool:
 
 
 def _with_traced_arrays(modules: list[Any]) -> list[Any]:
-    """Modules in which every plain array is data.
+    """Marks every traced array attribute of the modules as NNX data.
 
-    NNX takes an array for a static attribute if the module is made under a trace, as by `nnx.eval_shape`.
+    NNX treats an array as a static attribute if the module is made under a trace, as by `nnx.eval_shape`.
     """
     from flax import nnx
 
@@ -77,13 +77,13 @@ def all_paths(path: Path, ties: Sequence[Sequence[Path]]) -> list[Path]:
                 new = (*other, *known[len(first) :])
                 if new not in unused and not _is_cycle(first, other):
                     paths.append(new)
-                    # Parts that refer to each other would give paths without end.
+                    # Submodules that refer to each other would give infinitely many paths.
                     unused[new] = [x for x in unused[known] if x is not tie]
     return paths
 
 
 def has_cycle(ties: Sequence[Sequence[Path]]) -> bool:
-    """Whether a part refers back to one that holds it, so that JAX cannot flatten the module."""
+    """Whether a submodule refers back to one that holds it, so that JAX cannot flatten the module."""
     return any(a != b and _is_cycle(a, b) for tie in ties for a in tie for b in tie)
 
 

@@ -55,7 +55,7 @@ def checked(mutable: Any, frozen: Any, *, average: Any, personal: Any = ()) -> U
 
 
 def assigned(flat: Flat, untrained: Untrained) -> tuple[Entry, ...]:
-    """The entries of a model with their roles. Frozen goes before mutable, and both before personal.
+    """Assigns a role to each array. Frozen takes precedence over mutable, and both over personal.
 
     Raises:
       Refused: a selector matches nothing, or nothing is left to train.
@@ -93,9 +93,9 @@ def _frozen_by(selector: Selector, flat: Flat) -> set[int]:
     modules = flat.structure.modules
     parts = (*selector.split("/"),) if isinstance(selector, str) else None
 
-    def goes_on(entry: Entry) -> bool:
+    def stays_mutable(entry: Entry) -> bool:
         if entry.module is None or entry.is_param:
             return False
         return parts is None or name_of(modules[entry.module])[: len(parts)] != parts
 
-    return {i for i in chosen if not goes_on(flat.entries[i])} or chosen
+    return {i for i in chosen if not stays_mutable(flat.entries[i])} or chosen

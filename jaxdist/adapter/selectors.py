@@ -53,7 +53,7 @@ def select(argument: str, selector: Selector, flat: Flat) -> set[int]:
     """The indices of the arrays that one selector matches by any of their paths.
 
     Args:
-      argument: the name under which the user has given it.
+      argument: the name of the user's argument, for messages.
       selector: an element of the result of `as_tuple`.
       flat: the model.
 
@@ -81,22 +81,22 @@ def select(argument: str, selector: Selector, flat: Flat) -> set[int]:
 
 
 def _by_path(argument: str, pattern: str, flat: Flat) -> set[int]:
-    """The arrays at or below a path. A key that reads like a glob, or like a path, counts as the key."""
+    """The arrays at or below a path. A literal key wins over a glob or path that reads the same."""
     parts = (*pattern.split("/"),)
     searches = [(_begins_with, parts), (_matches, parts)]
     if flat.structure.is_module and parts[0] == PARAMS:
         searches.append((_matches, parts[1:]))
     for matches, wanted in searches:
-        if chosen := _where(flat, lambda name, m=matches, w=wanted: m(name, w)):
+        if chosen := _indices_matching(flat, lambda name, m=matches, w=wanted: m(name, w)):
             return chosen
-    children = _children(flat.structure.outer.unflatten([0] * len(flat.structure.slots)))
+    children = _empty_subtrees(flat.structure.outer.unflatten([0] * len(flat.structure.slots)))
     if parts in children:  # as the statistics of a model without batch normalization
         return set()
     names = [name_of(path) for entry in flat.entries for path in entry.paths]
     depth = max(n for n in range(len(parts)) for x in [(), *names] if x[:n] == parts[:n])
     known = sorted({x[depth] for x in names if x[:depth] == parts[:depth] and len(x) > depth})
     hint = f"; to match at any depth write '**/{pattern}'"
-    if not _where(flat, lambda name: _matches(name, ("**", *parts))):
+    if not _indices_matching(flat, lambda name: _matches(name, ("**", *parts))):
         hint = ""
     below = f" below {text_of(parts[:depth])!r}" if depth else ""
     raise Refused(
@@ -104,13 +104,13 @@ def _by_path(argument: str, pattern: str, flat: Flat) -> set[int]:
     )
 
 
-def _children(tree: Any) -> set[Name]:
-    """The paths of the parts of a pytree that have no leaves."""
+def _empty_subtrees(tree: Any) -> set[Name]:
+    """The paths of the subtrees that have no leaves."""
     empty = jax.tree.leaves_with_path(tree, is_leaf=lambda x: not jax.tree.leaves(x))
     return {name_of(path_of(keys)) for keys, x in empty if not jax.tree.leaves(x)}
 
 
-def _where(flat: Flat, matches: Callable[[Name], bool]) -> set[int]:
+def _indices_matching(flat: Flat, matches: Callable[[Name], bool]) -> set[int]:
     entries = enumerate(flat.entries)
     return {i for i, entry in entries if any(matches(name_of(path)) for path in entry.paths)}
 
@@ -120,7 +120,7 @@ def _begins_with(name: Name, parts: Sequence[str]) -> bool:
 
 
 def _matches(name: Name, parts: Sequence[str]) -> bool:
-    """Whether a glob matches a path or one of its beginnings; the keys of Haiku contain "/".
+    """Whether a glob matches a path or one of its prefixes; the keys of Haiku contain "/".
 
     >>> _matches(("layers", "0", "kernel"), ["layers", "*"]), _matches(("a", "b", "w"), ["*", "w"])
     (True, False)

@@ -21,7 +21,7 @@ _LEARNING = Role.TRAINED, Role.PERSONAL
 @jax.tree_util.register_static
 @dataclasses.dataclass(frozen=True, eq=False, repr=False)
 class Layout:
-    """All that is static about a split model.
+    """The static information of a split model: its structure, and a `View` of the arrays of each role.
 
     Attributes:
       structure: how the model is merged.
@@ -54,7 +54,7 @@ class Layout:
         return self._hash
 
     def __eq__(self, other: object) -> bool:
-        # JAX compares it at each call of a step. It is the same object then, and has many parts.
+        # JAX compares layouts at each call of a step. They are usually identical, and slow to compare.
         if self is other:
             return True
         names = [field.name for field in dataclasses.fields(self)]
@@ -80,7 +80,7 @@ class Layout:
     def returned(self) -> frozenset[str]:
         """The first keys of the paths under which the loss may return mutable arrays.
 
-        An NNX module is updated in place, so a metric may have the name of one of its parts.
+        An NNX module is updated in place, so a metric may have the name of one of its attributes.
         """
         outside = [x for x in self.entries if x.role == Role.MUTABLE and x.module is None]
         paths = [*(text_of(entry.path) for entry in outside), *self.named]
@@ -103,7 +103,7 @@ class SplitModel:
 
     Attributes:
       tree: the arrays, as `layout.whole` has them.
-      layout: all that is static.
+      layout: the static information that merges them.
     """
 
     tree: PyTree
@@ -198,7 +198,7 @@ def common_part(params: Any) -> PyTree:
 
 
 def entries_of(params: Any) -> list[tuple[Entry, Any]]:
-    """Each array of a model, split or not, with what is known of it."""
+    """Each array of a model, split or not, with its `Entry`."""
     if isinstance(params, SplitModel):
         return [*zip(params.layout.entries, params.arrays, strict=True)]
     flat = flatten(params)

@@ -23,7 +23,7 @@ class Role(enum.Enum):
 
 
 class Entry(NamedTuple):
-    """What is known of one array of a model.
+    """The paths, the role and the sharding annotation of one array of a model.
 
     Attributes:
       paths: all paths of the array; it has several if it is tied.
@@ -61,7 +61,7 @@ class Entry(NamedTuple):
 
     @property
     def may_be_constant(self) -> bool:
-        """Whether it is state of an NNX module only for not being a weight, as a table or a mask is."""
+        """Whether it is NNX state other than a `Param` or `BatchStat`, such as a lookup table or a mask."""
         kinds = "Param", "BatchStat"
         return self.module is not None and not any(
             nnx_modules.is_kind(self.variable, x) for x in kinds
@@ -83,7 +83,7 @@ class Slot(NamedTuple):
 
 
 class Structure(NamedTuple):
-    """A model without its arrays. Those outside of NNX modules come first.
+    """A model without its arrays. In a list of its arrays, those outside of NNX modules come first.
 
     Attributes:
       outer: the pytree structure of the model, down to its NNX modules.
@@ -126,7 +126,7 @@ class Flat(NamedTuple):
 
     Attributes:
       structure: all but its arrays.
-      entries: what is known of each array. The roles are those that the model's own library gives them.
+      entries: the description of each array. The roles are those that the model's own library gives them.
       leaves: each array with its box.
     """
 

@@ -1,7 +1,6 @@
 """The pytrees in which algorithms, optimizers and checkpoints see some or all arrays of a model.
 
-Their key paths are the names of arrays in stored runs, and are what the masks of users read. They do not
-change.
+Their key paths are the names of arrays in stored runs, and users' masks read them, so they must not change.
 """
 
 from collections import Counter
@@ -78,7 +77,7 @@ def is_pytree(structure: Structure, entries: Sequence[Entry], model: Any) -> boo
 
 
 def _of_part(structure: Structure, entries: Sequence[Entry], module: Any, number: int) -> PyTree:
-    """A module inside a model with indices for its arrays; nested dicts if JAX does not see all of them."""
+    """A submodule with indices in place of its arrays; nested dicts if it hides some arrays from JAX."""
     depth = len(structure.modules[number])
     mine = {i: entry for i, entry in enumerate(entries) if entry.module == number}
     indices = {name_of(entry.path[depth:]): i for i, entry in mine.items()}
@@ -133,9 +132,9 @@ def part(view: View, kept: Collection[int], *, empty: Collection[str] | None = N
     """Some arrays of a view. A dict loses the keys of the others, and other nodes have None in their place.
 
     Args:
-      view: of more arrays.
+      view: the view to select from.
       kept: the indices of the arrays.
-      empty: if given, parts without any array stay, except those at these paths.
+      empty: if given, subtrees without any array are kept, except those at these paths.
 
     >>> part(view_of({"a": [0, 1], "b": {"c": 2}}), {1}).numbered
     {'a': [None, 1]}

@@ -15,7 +15,7 @@ from jaxdist.errors import Refused
 from jaxdist.type_aliases import PyTree
 from jaxdist.worker import AXIS
 
-# A mesh axis over which a state is split while it is only read. It is no annotation.
+# A mesh axis over which a state is sharded only while it is read; it does not count as an annotation.
 SPARE = "spare"
 
 
@@ -27,7 +27,8 @@ class Annotation(NamedTuple):
       shape: shape of the parameter.
       spec: how the parameter is split; None: not annotated.
       lacking: the axes that the model names for it and the mesh does not have.
-      is_type: whether it is part of the type on explicit axes; where XLA has put an array is not.
+      is_type: whether `spec` belongs to the array's type on explicit axes. A sharding that XLA chose does
+        not.
     """
 
     path: Name
@@ -45,14 +46,14 @@ def annotations(params: PyTree, given: PyTree | None, axes: Collection[str]) -> 
     """The annotation of every array of a split model.
 
     The source is the pytree of `PartitionSpec` given to `execute`, else the metadata of Flax, else the
-    shardings of arrays or shapes. What the model says of other axes than `axes` means "replicated".
+    shardings of arrays or shapes. Arrays are replicated along annotated axes that are not in `axes`.
 
     Raises:
       Refused: `given` names a parameter that does not exist.
     """
     annotated, canonical = {}, {}
     for entry, x in entries_of(params):
-        name, spec = name_of(entry.path), _sharded(x) if entry.spec is None else entry.spec
+        name, spec = name_of(entry.path), _spec_of_array(x) if entry.spec is None else entry.spec
         canonical |= dict.fromkeys(map(name_of, entry.paths), name)
         annotated[name] = Annotation(name, np.shape(x), None)
         if given is None and spec is not None:
@@ -74,7 +75,7 @@ def annotations(params: PyTree, given: PyTree | None, axes: Collection[str]) -> 
 
 
 def replicated_note(annotated: Annotations) -> str:
-    """A line for the user if the model names axes that the mesh lacks; else empty."""
+    """A warning if the model names axes that the mesh lacks, or else an empty string."""
     lacking = sorted({axis for annotation in annotated for axis in annotation.lacking})
     if not lacking:
         return ""
@@ -85,7 +86,7 @@ def replicated_note(annotated: Annotations) -> str:
 
 
 def check_axes(name: str, spec: PartitionSpec, mesh: Mesh) -> None:
-    """Refuses a leaf that is split over an axis that the mesh does not have."""
+    """Rejects a leaf that is split over an axis that the mesh does not have."""
     axes = [axis for axis in mesh.axis_names if axis != AXIS]
     if unknown := sorted(axes_in(spec) - {*axes}):
         raise Refused(
@@ -95,7 +96,7 @@ def check_axes(name: str, spec: PartitionSpec, mesh: Mesh) -> None:
         )
 
 
-def _sharded(x: Any) -> PartitionSpec | None:
+def _spec_of_array(x: Any) -> PartitionSpec | None:
     where = None if isinstance(x, Tracer) else getattr(x, "sharding", None)
     if not isinstance(where, NamedSharding):
         return None

@@ -64,7 +64,7 @@ def part(batch: PyTree, *, parts: int, held: list[bool]) -> PyTree:
 
 
 def check(axes: PyTree, batch: PyTree, *, leading: int, parts: int, cast: bool) -> None:
-    """Refuses a batch whose examples cannot be split into `parts`.
+    """Rejects a batch whose examples cannot be split into `parts`.
 
     Args:
       axes: `batch_axes` of `jd.execute`.
@@ -81,7 +81,8 @@ def check(axes: PyTree, batch: PyTree, *, leading: int, parts: int, cast: bool) 
     leaves = [
         (f"batch{jax.tree_util.keystr(path)}", jnp.shape(x)[leading + 1 :])
         for (path, x), of in zip(paths, held, strict=True)
-        if of and (parts > 1 or (cast and _floating(x)))  # other leaves are neither split nor cast
+        if of
+        and (parts > 1 or (cast and _is_floating(x)))  # other leaves are neither split nor cast
     ]
     sizes = {shape[:1] for _, shape in leaves}
     if len(sizes) > 1 or () in sizes:
@@ -100,7 +101,7 @@ def check(axes: PyTree, batch: PyTree, *, leading: int, parts: int, cast: bool) 
 
 
 def check_returned(axes: PyTree, batch: PyTree, aux: Mapping[str, Any]) -> None:
-    """Refuses a leaf that the loss also returns, probably statistics, unless `batch_axes` names it.
+    """Rejects a leaf that the loss also returns, probably statistics, unless `batch_axes` names it.
 
     Args:
       axes: `batch_axes` of `jd.execute`.
@@ -124,5 +125,5 @@ def check_returned(axes: PyTree, batch: PyTree, aux: Mapping[str, Any]) -> None:
             )
 
 
-def _floating(x: Any) -> bool:
+def _is_floating(x: Any) -> bool:
     return jnp.issubdtype(x.dtype if hasattr(x, "dtype") else jnp.result_type(x), jnp.floating)

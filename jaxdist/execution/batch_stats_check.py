@@ -1,4 +1,4 @@
-"""Refuses a loss that updates the running statistics of a Flax model and loses them; warns of lost weights.
+"""Detects a loss whose updates of Flax running statistics or of weights would be lost.
 
 `nnx.merge(..., copy=True)` makes new variables at each call, and `nnx.BatchNorm` writes its statistics into
 these, which nobody keeps. A Linen model that is applied with `mutable=` returns them beside its output.
@@ -20,7 +20,7 @@ from jaxdist.adapter.structure import Role, flatten
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import PyTree
 
-# The collection in which Linen has the statistics.
+# Linen's variable collection for running statistics.
 STATISTICS = "batch_stats"
 
 
@@ -37,17 +37,17 @@ def written_statistics() -> Iterator[list[Any]]:
             written.append(value)
 
     with contextlib.ExitStack() as stack:
-        # Whoever uses a library has imported it. Flax has no hook for this that is not deprecated.
+        # A library that is not imported cannot be in use. Flax's own hooks for this are deprecated.
         if nnx := sys.modules.get("flax.nnx"):
-            stack.enter_context(_heard(nnx.BatchStat, "set_value", of_nnx))
+            stack.enter_context(_spy_on(nnx.BatchStat, "set_value", of_nnx))
         if scope := sys.modules.get("flax.core.scope"):
-            stack.enter_context(_heard(scope.Scope, "put_variable", of_linen))
+            stack.enter_context(_spy_on(scope.Scope, "put_variable", of_linen))
         yield written
 
 
 @contextlib.contextmanager
-def _heard(kind: Any, method: str, listener: Callable[..., None]) -> Iterator[None]:
-    """Calls a listener before each call of a method."""
+def _spy_on(kind: Any, method: str, listener: Callable[..., None]) -> Iterator[None]:
+    """Patches a method within the block, so that a listener is called before it."""
     original = getattr(kind, method)
 
     def with_listener(*args: Any, **options: Any) -> Any:
@@ -61,8 +61,8 @@ def _heard(kind: Any, method: str, listener: Callable[..., None]) -> Iterator[No
         setattr(kind, method, original)
 
 
-def warning_of_writes(loss_fn: Callable[..., Any], layout: Layout | None) -> Callable[..., Any]:
-    """The same loss, which warns if it writes to a trained `nnx.Param` of its model; NNX would keep that."""
+def with_write_warning(loss_fn: Callable[..., Any], layout: Layout | None) -> Callable[..., Any]:
+    """Wraps a loss to warn if it writes to a trained `nnx.Param`: NNX keeps such writes, jaxdist does not."""
     if (nnx := sys.modules.get("flax.nnx")) is None:
         return loss_fn
 
@@ -71,7 +71,7 @@ def warning_of_writes(loss_fn: Callable[..., Any], layout: Layout | None) -> Cal
         if not any(map(is_module, jax.tree.leaves(model, is_module))):
             return loss_fn(model, *args)
         flat, written = flatten(model), set()
-        with _heard(nnx.Param, "set_value", lambda variable, *_, **__: written.add(id(variable))):
+        with _spy_on(nnx.Param, "set_value", lambda variable, *_, **__: written.add(id(variable))):
             result = loss_fn(model, *args)
         for entry, leaf in zip(
             layout.entries if layout else flat.entries, flat.leaves, strict=True
@@ -90,10 +90,10 @@ def warning_of_writes(loss_fn: Callable[..., Any], layout: Layout | None) -> Cal
 
 
 def check_returned(name: str, written: list[Any], kept: PyTree, trained: PyTree) -> None:
-    """Refuses statistics that the loss `name` has written, unless they are kept.
+    """Rejects statistics that the loss `name` has written, unless they are kept.
 
     Args:
-      name: of the loss.
+      name: the name of the loss function, for messages.
       written: the result of `written_statistics`.
       kept: what the loss returns, and statistics that are frozen.
       trained: the parameters that are trained, which must not have the statistics.

@@ -17,7 +17,7 @@ from jaxdist.type_aliases import Params, PyTree
 
 
 def check_metrics(metrics: Any) -> None:
-    """Refuses a `metrics` argument other than "mean" and "workers"."""
+    """Rejects a `metrics` argument other than "mean" and "workers"."""
     if metrics not in ("mean", "workers"):
         raise Refused(
             f'metrics={metrics!r}: expected "mean" for means over workers, or "workers" for the values of '
@@ -26,7 +26,7 @@ def check_metrics(metrics: Any) -> None:
 
 
 def check_algorithm(algorithm: Any) -> None:
-    """Refuses anything but an `Algorithm`; the message explains how to wrap an optax optimizer."""
+    """Rejects anything but an `Algorithm`; the message explains how to wrap an optax optimizer."""
     if isinstance(algorithm, Algorithm):
         if not isinstance(algorithm.name, str) or not algorithm.name:
             raise Refused(
@@ -46,7 +46,7 @@ def check_algorithm(algorithm: Any) -> None:
 
 
 def check_clock(clock: Any, network: Any, workers: Any) -> None:
-    """Refuses a network without a clock, and a clock for another number of workers."""
+    """Rejects a network without a clock, and a clock for another number of workers."""
     if clock is None and network is not None:
         raise Refused(
             f"network={network!r} needs a clock that times the gradients; "
@@ -60,7 +60,7 @@ def check_clock(clock: Any, network: Any, workers: Any) -> None:
 
 
 def as_params(params: Params, untrained: Untrained = NOTHING) -> Params:
-    """Splits a model into JAX arrays; refuses a state, an empty pytree, and weights without a gradient.
+    """Splits a model into JAX arrays; rejects a state, an empty pytree, and weights without a gradient.
 
     Arrays that are not trained may have any dtype.
     """
@@ -100,13 +100,13 @@ def as_params(params: Params, untrained: Untrained = NOTHING) -> Params:
 
 
 def _without_weak_type(x: Any) -> jax.Array:
-    """The array of a Python scalar would have a weak type, and so another type than after a step."""
+    """Drops the weak type of a Python scalar, which a step would change and so cause a second compilation."""
     array = jnp.asarray(x)
     return array if keys.is_key(array) else jax.lax.convert_element_type(array, array.dtype)
 
 
 def check_state(state: Any) -> None:
-    """Refuses anything but a state, and a donated state, which would crash the process in the next step."""
+    """Rejects anything but a state, and a donated state, which would crash the process in the next step."""
     if not isinstance(state, State):
         raise Refused(
             f"got {type(state).__name__} instead of a trainer's state: expected the state returned by "
@@ -121,7 +121,7 @@ def check_state(state: Any) -> None:
 
 
 def without_derivative(state: State) -> State:
-    """The same state; a derivative with respect to it is refused."""
+    """Returns the state, wrapped so that differentiating with respect to it raises an error."""
     if not any(isinstance(x, Tracer) for x in jax.tree.leaves(state)):
         return state
     same = jax.custom_jvp(lambda state: state)
@@ -142,13 +142,13 @@ def is_deleted(x: Any) -> bool:
 
 
 def check_batch(batch: PyTree, *, workers: int, leading: int, held: Collection[int] = ()) -> None:
-    """Refuses a batch whose leaves are not `[workers, ...]` or, with `leading`, `[steps, workers, ...]`.
+    """Rejects a batch whose leaves are not `[workers, ...]` or, with `leading`, `[steps, workers, ...]`.
 
     Args:
       batch: arrays or shapes.
       workers: the number of workers.
       leading: number of axes before the worker axis.
-      held: the workers of this process, if it may have the rows of these only.
+      held: the workers of this process, if the batch may contain only their rows.
     """
     counts = {workers, len(held) or workers}
     seen = {np.shape(x)[leading] for x in jax.tree.leaves(batch) if np.ndim(x) > leading}
@@ -162,14 +162,14 @@ def check_batch(batch: PyTree, *, workers: int, leading: int, held: Collection[i
         shape = np.shape(x)
         if len(shape) <= leading or shape[leading] not in counts or len(seen) > 1:
             each = (*shape[:leading], workers, -1, *shape[leading + 1 :])
-            cure = (
+            fix = (
                 f"reshape the examples, a multiple of {workers}, to {each}"
                 if len(shape) > leading
                 else f"give each worker its own: np.stack([x] * {workers}, {leading})"
             )
             raise Refused(
                 f"{name} has shape {shape}, but its leading axes must be {axes} with {workers} workers; "
-                f"{cure}"
+                f"{fix}"
             )
     if leading and len({np.shape(x)[0] for _, x in leaves}) > 1:
         raise Refused(
@@ -179,14 +179,14 @@ def check_batch(batch: PyTree, *, workers: int, leading: int, held: Collection[i
 
 
 def check_numbers(name: str, x: Any) -> None:
-    """Refuses a leaf of a batch that is not an array of numbers or random keys."""
+    """Rejects a leaf of a batch that is not an array of numbers or random keys."""
     if isinstance(x, np.ndarray | np.generic | jax.Array | jax.ShapeDtypeStruct):
         if getattr(x.dtype, "kind", "") in {*"OSUMm"}:
             raise Refused(f"{name} has type {x.dtype}: expected numbers; encode it first")
         return
     kind = type(x).__name__
     if isinstance(x, bool | int | float | complex | str):
-        what, cure = f"the {kind} {x!r}", "np.asarray(rows), because JAX treats a list as a pytree"
+        what, fix = f"the {kind} {x!r}", "np.asarray(rows), because JAX treats a list as a pytree"
     else:
-        what, cure = f"a {kind}", ".numpy()" if hasattr(x, "numpy") else "np.asarray(...)"
-    raise Refused(f"{name} is {what}: expected an array of NumPy or JAX; write {cure}")
+        what, fix = f"a {kind}", ".numpy()" if hasattr(x, "numpy") else "np.asarray(...)"
+    raise Refused(f"{name} is {what}: expected an array of NumPy or JAX; write {fix}")

@@ -1,7 +1,7 @@
-"""Counters: integers among the statistics that a loss returns for the next batch, whose means stay integers.
+"""Keeps the means of counters exact: integers that a loss reads from its batch and returns in aux.
 
-Other integers of aux have means in float32, where a number above 2^24 plus one is the same number: a counter
-would stand still.
+Other integers in aux are averaged in float32. There, adding one to a number above 2^24 changes nothing, so a
+counter would stop counting.
 """
 
 from collections.abc import Collection, Mapping
@@ -15,7 +15,7 @@ from jaxdist.type_aliases import PyTree
 
 
 def is_integer(x: Any) -> bool:
-    """Whether an array has integers; booleans are none."""
+    """Whether an array has an integer dtype; bool is not one."""
     return jnp.issubdtype(x.dtype, jnp.integer)
 
 
@@ -39,7 +39,7 @@ def names(batch: PyTree, aux: Mapping[str, Any]) -> list[str]:
 
 
 def others_as_floats(batch: PyTree, aux: Mapping[str, Any]) -> dict[str, Any]:
-    """The aux of a microbatch: integers and booleans are float32, as their mean will be, except counters."""
+    """Casts the integers and booleans in aux to float32, the dtype of their mean; counters keep theirs."""
     kept = names(batch, aux)
 
     def as_float(x: Any) -> jax.Array:
@@ -48,19 +48,19 @@ def others_as_floats(batch: PyTree, aux: Mapping[str, Any]) -> dict[str, Any]:
     return {name: x if name in kept else jax.tree.map(as_float, x) for name, x in aux.items()}
 
 
-def exact(
+def with_integer_means(
     names: Collection[str],
     aux: Mapping[str, Any],
     means: Mapping[str, Any],
     *,
     active: jax.Array | None = None,
 ) -> dict[str, Any]:
-    """The means over workers, in which counters are integers.
+    """Replaces the float32 means of counters by their exact integer means.
 
     Args:
-      names: of the entries with counters.
-      aux: of this worker.
-      means: of all entries; those of integers are float32.
+      names: the keys of aux that hold counters.
+      aux: this worker's values.
+      means: the means over workers of all of aux; those of integers are float32.
       active: whether this worker took part in the step; None: all did.
     """
 

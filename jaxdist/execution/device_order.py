@@ -57,7 +57,7 @@ def ordered_mesh(
             f"sizes whose product is at most {available}"
         )
     together = count // shape[0]
-    chosen = _evenly(hosts if by_process else _along_links(hosts), count, together=together)
+    chosen = _take_evenly(hosts if by_process else _along_links(hosts), count, together=together)
     rows = [chosen[first : first + together] for first in range(0, count, together)]
     grid = np.array(rows if by_process else _along_links(rows))
     if names[0] == AXIS:
@@ -71,7 +71,7 @@ def _coordinates(device: Any) -> tuple[int, ...]:
 
 
 def _along_links(groups: list[list[Any]]) -> list[list[Any]]:
-    """Groups of devices, in each slice along a cycle through the chips if they form a grid there."""
+    """Orders groups of devices along a cycle through the chips of each slice, if these form a grid."""
     ordered: list[list[Any]] = []
     for _, same in itertools.groupby(groups, key=lambda group: _slice_of(group[0])):
         # The devices of one chip have the same position, and stay together.
@@ -103,7 +103,7 @@ def _slice_of(device: Any) -> int:
 
 
 def _hosts(devices: Sequence[Any], numbers: dict[int, int]) -> list[list[Any]]:
-    """The devices of each process. These are in the coordinator's order, in which they read their data."""
+    """The devices of each process, in the coordinator's order of processes, which assigns their data."""
 
     def host(device: Any) -> tuple[int, int]:
         index: int = device.process_index
@@ -114,8 +114,8 @@ def _hosts(devices: Sequence[Any], numbers: dict[int, int]) -> list[list[Any]]:
     return sorted(hosts, key=lambda x: slices.index(_slice_of(x[0])))
 
 
-def _evenly(hosts: list[list[Any]], count: int, *, together: int) -> list[Any]:
-    """So many devices, which the hosts give in turn, in groups of `together` where they can."""
+def _take_evenly(hosts: list[list[Any]], count: int, *, together: int) -> list[Any]:
+    """Takes `count` devices from the hosts in turn, in groups of `together` if that is possible."""
     if sum(len(x) // together for x in hosts) * together < count:
         return [*itertools.chain(*hosts)][:count]
     turns = sorted((i, host) for host, x in enumerate(hosts) for i in range(len(x) // together))

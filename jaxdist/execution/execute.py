@@ -171,7 +171,7 @@ def run_with(
 ) -> Trainer:
     """`execute` with its options in one `Execution`, as `jd.Experiment` stores them.
 
-    `first` is the index of worker 0 among the workers of all jobs that train one model. `by_process` is
+    `first` is the index of worker 0 among the workers of all sites that train one model. `by_process` is
     for the default mesh; see `device_order.ordered_mesh`.
     """
     checks.check_algorithm(algorithm)

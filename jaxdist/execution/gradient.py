@@ -25,8 +25,8 @@ class LocalLoss(NamedTuple):
 
     Attributes:
       value: `value(weights, inputs, key)` -> the loss.
-      gradient: `gradient(weights, inputs, key)` -> `((loss, aux), grads)`. Aux also has the updated mutable
-        entries of the model.
+      gradient: `gradient(weights, inputs, key)` -> `((loss, aux), grads)`. Aux also holds the model's updated
+        mutable arrays.
       mean_gradient: the same at parameters that all workers share, with `(grads, values)` in place of
         `grads`: the means over the workers of this device of their gradients, computed as one gradient of all
         their examples, and of their losses and aux.
@@ -67,10 +67,12 @@ def local_loss(
 
     def cast(weights: Weights, inputs: Inputs) -> tuple[Weights, Inputs]:
         narrow = partial(_cast, dtype=dtype)
-        return cast_weights(narrow, weights, inputs.layout), _where(held(inputs), narrow, inputs)
+        return cast_weights(narrow, weights, inputs.layout), _map_chosen(
+            held(inputs), narrow, inputs
+        )
 
     @partial(jax.jit, inline=True)  # traced once, whoever calls it
-    def whole(weights: Weights, inputs: Inputs, key: jax.Array):
+    def microbatch_loss(weights: Weights, inputs: Inputs, key: jax.Array):
         with worker.forbid_communication():
             loss, aux = loss_of_inputs(*cast(weights, inputs), key)
         if parts > 1:
@@ -79,29 +81,29 @@ def local_loss(
 
     def of_workers(weights: Weights, inputs: Inputs, keys: jax.Array):
         """The mean loss of several workers, leaves `[workers, ...]`, and the loss and aux of each."""
-        losses, aux = jax.vmap(whole, (None, 0, 0))(weights, inputs, keys)
+        losses, aux = jax.vmap(microbatch_loss, (None, 0, 0))(weights, inputs, keys)
         return losses.mean(), (losses, aux)
 
     def gradient(weights: Weights, inputs: Inputs, key: jax.Array):
-        of_part = partial(_value_and_grad(whole), weights)
-        return _mean_of_parts(of_part, inputs, key, held(inputs), count=parts)
+        of_part = partial(_value_and_grad(microbatch_loss), weights)
+        return _mean_of_microbatches(of_part, inputs, key, held(inputs), count=parts)
 
     of_one = isolated(gradient)
 
     def value(weights: Weights, inputs: Inputs, key: jax.Array) -> jax.Array:
         if parts == 1 and not worker.is_reproducible():
-            return whole(weights, inputs, key)[0]
+            return microbatch_loss(weights, inputs, key)[0]
 
         def mean_loss(weights: Weights, inputs: Inputs, key: jax.Array) -> jax.Array:
             def of_part(inputs: Inputs, key: jax.Array) -> jax.Array:
-                return whole(weights, inputs, key)[0]
+                return microbatch_loss(weights, inputs, key)[0]
 
-            return _mean_of_parts(of_part, inputs, key, held(inputs), count=parts)
+            return _mean_of_microbatches(of_part, inputs, key, held(inputs), count=parts)
 
         return _with_gradient(isolated(mean_loss), of_one)(weights, inputs, key)
 
     def gradient_of_workers(weights: Weights, inputs: Inputs, keys: jax.Array):
-        of_parts = partial(_mean_of_parts, held=held(inputs), count=parts, axis=1)
+        of_parts = partial(_mean_of_microbatches, held=held(inputs), count=parts, axis=1)
         losses = jax.make_jaxpr(lambda x, *rest: of_parts(partial(of_workers, x), *rest))
         if not _has_gradient_of_mean(losses(weights, inputs, keys)):
             each, grads = jax.vmap(gradient, (None, 0, 0))(weights, inputs, keys)
@@ -125,9 +127,9 @@ def _to_average(batch: PyTree, aux: dict[str, Any]) -> dict[str, Any]:
 def _has_gradient_of_mean(program: Any) -> bool:
     """Whether the gradient of a mean of this loss over workers is the mean of their gradients.
 
-    A `jax.custom_vjp` may clip or quantize what it is given: the clipped gradient of a mean is another
-    vector than the mean of clipped gradients. Numbers with less range than float32 lose the smaller slopes
-    of a mean.
+    A `jax.custom_vjp` may clip or quantize what it is given: the clipped gradient of a mean differs from the
+    mean of clipped gradients. In dtypes with less range than float32, the smaller cotangents of a mean may
+    underflow.
     """
     for equation in program.eqns:
         if equation.primitive is custom_vjp_call_p:
@@ -174,9 +176,10 @@ def _mean_gradient(
 def _with_gradient(
     value: Callable[..., jax.Array], gradient: Callable[..., Any]
 ) -> Callable[..., jax.Array]:
-    """A loss of microbatches whose derivative is `gradient`, with the activations of only one part in memory.
+    """Gives a loss the derivative `gradient`, which keeps the activations of only one microbatch in memory.
 
-    JAX's own derivative would give each part the slope of a mean; see `_has_gradient_of_mean`.
+    JAX's own derivative would give each microbatch the smaller cotangent of a mean; see
+    `_has_gradient_of_mean`.
     """
     loss = jax.custom_vjp(value)
 
@@ -184,8 +187,8 @@ def _with_gradient(
         (value, _), grads = gradient(*given)
         return value, grads
 
-    def backward(grads: Params, slope: jax.Array):
-        trained = jax.tree.map(lambda g: g * slope.astype(g.dtype), grads)
+    def backward(grads: Params, cotangent: jax.Array):
+        trained = jax.tree.map(lambda g: g * cotangent.astype(g.dtype), grads)
         no_derivative: Any = None
         return Weights(trained, no_derivative), None, None
 
@@ -196,20 +199,20 @@ def _with_gradient(
 Part = Callable[[list[Any], jax.Array], tuple[PyTree, jax.Array]]
 
 
-def _parts(
+def _microbatches(
     batch: PyTree, key: jax.Array, held: list[bool], *, count: int, axis: int = 0
 ) -> tuple[PyTree, Part]:
-    """Splits a batch for a scan.
+    """Splits a batch into microbatches for a scan.
 
     Args:
       batch: leaves with their examples along `axis`.
-      key: the key, or with `axis=1` one key per worker; folded with the number of the part.
+      key: the key, or with `axis=1` one key per worker; folded with the index of the microbatch.
       held: for each leaf whether it holds examples.
-      count: number of parts.
+      count: number of microbatches.
       axis: 0 for one worker, 1 for leaves `[workers, examples, ...]`.
 
     Returns:
-      The values to scan over, and a function from one of their elements to the batch and key of that part.
+      The values to scan over, and a function from one of their elements to its microbatch and key.
     """
     leaves, structure = jax.tree.flatten(batch)
 
@@ -226,7 +229,7 @@ def _parts(
     return ([split(x) for x, of in zip(leaves, held, strict=True) if of], jnp.arange(count)), part
 
 
-def _mean_of_parts(
+def _mean_of_microbatches(
     of_part: Callable[[PyTree, jax.Array], PyTree],
     batch: PyTree,
     key: jax.Array,
@@ -235,13 +238,13 @@ def _mean_of_parts(
     count: int,
     axis: int = 0,
 ) -> PyTree:
-    """The mean of `of_part(batch, key)` over all parts, in sequence, summed in float32 or wider.
+    """The mean of `of_part(batch, key)` over all microbatches, in sequence, summed in float32 or wider.
 
     The mean of integers is rounded to an integer.
     """
     if count == 1:
         return of_part(batch, key)
-    over, part = _parts(batch, key, held, count=count, axis=axis)
+    over, part = _microbatches(batch, key, held, count=count, axis=axis)
 
     def term(x: jax.Array) -> jax.Array:
         return worker.integer_terms(x, count) if counters.is_integer(x) else widened(x)
@@ -281,7 +284,7 @@ def where_active(
     return jax.tree.map(lambda x: jnp.where(active, x, jnp.zeros_like(x)), compute(point))
 
 
-def _where(chosen: list[bool], of: Callable[[Any], Any], tree: PyTree) -> PyTree:
+def _map_chosen(chosen: list[bool], of: Callable[[Any], Any], tree: PyTree) -> PyTree:
     """Applies `of` to the chosen leaves."""
     leaves, structure = jax.tree.flatten(tree)
     made = [of(x) if this else x for this, x in zip(chosen, leaves, strict=True)]

@@ -20,14 +20,14 @@ RATE = "learning_rate"
 
 def norm(grads: PyTree, *, sharded: bool = False) -> jax.Array:
     """The L2 norm over all leaves, float32; `sharded`: each worker holds a shard of the gradient."""
-    square = _square(grads)
+    square = _squared_norm(grads)
     return jnp.sqrt(worker.sum(square) if sharded else square)
 
 
 def learning_rate(state: State, *, of_all: bool) -> dict[str, jax.Array]:
-    """The last learning rate of a rule made by `optax.inject_hyperparams`; empty if there is none.
+    """The last learning rate of an optimizer with `optax.inject_hyperparams`; empty if there is none.
 
-    It is that of the worker's own rule if it has one, and with `of_all` the mean over all workers.
+    A worker's own optimizer takes precedence over a shared one; `of_all` averages its rate over workers.
     """
     if mine := _rate(state.local):
         return worker.mean(mine) if of_all else mine
@@ -43,9 +43,9 @@ def skipped_steps(state: State, *, of_all: bool) -> dict[str, jax.Array]:
     return {"skipped_steps": sum(counts[1:], start=counts[0])} if counts else {}
 
 
-def _rate(room: PyTree) -> dict[str, jax.Array]:
-    rules = jax.tree.leaves(room, is_leaf=lambda x: hasattr(x, "hyperparams"))
-    held = [rule.hyperparams for rule in rules if hasattr(rule, "hyperparams")]
+def _rate(tree: PyTree) -> dict[str, jax.Array]:
+    optimizers = jax.tree.leaves(tree, is_leaf=lambda x: hasattr(x, "hyperparams"))
+    held = [optimizer.hyperparams for optimizer in optimizers if hasattr(optimizer, "hyperparams")]
     rates = [
         values[RATE] for values in held if jnp.shape(values.get(RATE, 0.0)) == () and RATE in values
     ]
@@ -55,15 +55,15 @@ def _rate(room: PyTree) -> dict[str, jax.Array]:
 def finite(value: jax.Array, grads: PyTree) -> jax.Array:
     """Whether this worker's loss and each leaf of its gradient are finite, bool `[1 + leaves]`."""
 
-    # A sum of squares costs less than a look at every number, and the gradient norm needs it anyway. If it
+    # A sum of squares is cheaper than testing every element, and the gradient norm needs it anyway. If it
     # only overflows, `_finite` gives the answer. The workers of a device decide together, because a
     # conditional of each would compute both branches.
     def alone(_: Any, mine: Any) -> tuple[jax.Array, tuple[()]]:
-        return lax.cond(jnp.isfinite(_square(mine[1])), _where_fine, _finite, *mine), ()
+        return lax.cond(jnp.isfinite(_squared_norm(mine[1])), _known_finite, _finite, *mine), ()
 
     def block(_: Any, mine: Any) -> tuple[jax.Array, tuple[()]]:
-        squares = jax.vmap(_square)(mine[1])
-        return lax.cond(jnp.isfinite(squares).all(), _where_fine, jax.vmap(_finite), *mine), ()
+        squares = jax.vmap(_squared_norm)(mine[1])
+        return lax.cond(jnp.isfinite(squares).all(), _known_finite, jax.vmap(_finite), *mine), ()
 
     return worker.together(alone, block, (), (value, grads))[0]
 
@@ -82,24 +82,24 @@ def finite_or_skipped(finite: jax.Array, state: State, point: PyTree) -> jax.Arr
 
 
 def _skips_steps(state: State) -> bool:
-    """Whether an optax rule in a state skips steps with a gradient that is not finite."""
+    """Whether an optimizer in a state skips steps with a gradient that is not finite."""
 
     def skips(x: Any) -> bool:
-        # `optax.MultiSteps` has this state only if it was given a rule for skipping.
+        # `optax.MultiSteps` has this state only if it was given a `should_skip_update_fn`.
         several = isinstance(x, optax.MultiStepsState) and bool(jax.tree.leaves(x.skip_state))
         return several or isinstance(x, optax.ApplyIfFiniteState)
 
     return any(map(skips, jax.tree.leaves((state.shared, state.local), is_leaf=skips)))
 
 
-def _where_fine(value: jax.Array, grads: PyTree) -> jax.Array:
-    """`finite` for a gradient that is known to be; `value` may be the losses of several workers."""
+def _known_finite(value: jax.Array, grads: PyTree) -> jax.Array:
+    """`finite` for a gradient that is known to be finite; `value` may hold the losses of several workers."""
     flags = jnp.ones((*value.shape, 1 + len(jax.tree.leaves(grads))), bool)
     return worker.vary(flags.at[..., 0].set(jnp.isfinite(value)))
 
 
 def _finite(value: jax.Array, grads: PyTree) -> jax.Array:
-    """`finite` by a look at every number."""
+    """`finite`, computed by testing every element."""
     return jnp.stack([_all_finite(x) for x in (value, *jax.tree.leaves(grads))])
 
 
@@ -146,14 +146,14 @@ def finite_of_each(
         return worker.vary(_finite(value, grads))
 
     def fine(*_: Any) -> jax.Array:
-        return _where_fine(value, common)
+        return _known_finite(value, common)
 
     # A sum of squares costs half as much as isfinite of every number. If the sum only overflows, `alone`
     # gives the exact answer.
-    return lax.cond(jnp.isfinite(_square(common)), fine, alone, point, batch, key)
+    return lax.cond(jnp.isfinite(_squared_norm(common)), fine, alone, point, batch, key)
 
 
-def _square(grads: PyTree) -> jax.Array:
+def _squared_norm(grads: PyTree) -> jax.Array:
     parts = [
         y
         for x in jax.tree.leaves(grads)

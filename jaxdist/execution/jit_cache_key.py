@@ -1,8 +1,8 @@
 """Compares functions by what they compute, so that a lambda defined in a loop compiles once.
 
-`jax.jit` compiles again for every new function object. Here a function is traced at each call, and equal to
-functions with the same program and the same constants. For an MLP of six layers this takes 3 ms; compiling it
-again takes 120 ms.
+`jax.jit` compiles again for every new function object. Here a function is traced at each call, and compares
+equal to functions with the same jaxpr and the same constants. For an MLP of six layers this takes 3 ms;
+compiling it again takes 120 ms.
 
 A function made by `jax.jit` is traced once for each shape: JAX does not notice if what it reads changes.
 """
@@ -45,7 +45,7 @@ def same(
     """Wraps a function as a static argument of `jax.jit`, which then compiles once for equal functions.
 
     Args:
-      function: of pytrees of arrays.
+      function: a function of pytrees of arrays.
       args: its arguments, or their shapes.
       axes: if given, the function takes a model, and the first argument is the split model; see `of_model`.
 
@@ -77,16 +77,16 @@ def _traced_once(
 
 
 def _traced(function: Callable[..., Any], *args: Any) -> SameFunction:
-    # A new lambda each time, for JAX remembers what it has traced by the function.
+    # A new lambda each time, because JAX caches traces by function.
     traced, shapes = jax.make_jaxpr(lambda *args: function(*args), return_shape=True)(*args)
-    # The text of a program lacks its arrays.
+    # The text of a jaxpr omits the values of its constants.
     read = tuple(constants_in(traced))
     key = str(traced), jax.tree.structure(shapes), tuple(map(_key, read))
     return SameFunction(key, function, read)
 
 
 def constants_in(value: Any) -> Iterator[Any]:
-    """The arrays and numbers that programs read, also those inside their loops, branches and calls."""
+    """The constants and literals of jaxprs, including those inside their loops, branches and calls."""
     if isinstance(value, tuple | list):
         for part in value:
             yield from constants_in(part)
@@ -99,7 +99,7 @@ def constants_in(value: Any) -> Iterator[Any]:
 
 
 def _key(x: Any) -> Any:
-    """The address of an array of JAX, which can not change; the content of any other constant."""
+    """The identity of a JAX array, which is immutable; the content of any other constant."""
     if isinstance(x, jax.Array):
         return id(x)
     array = np.asarray(x)

@@ -22,11 +22,11 @@ JAX_FOLDER = os.path.dirname(jax.__file__) + os.sep
 
 
 class LossTrace(NamedTuple):
-    """What one call of the loss has shown.
+    """The result of tracing the loss once.
 
     Attributes:
       name: the name of the user's function, for messages.
-      program: its jaxpr, of the leaves of weights, inputs and key.
+      program: its jaxpr, which takes the leaves of weights, inputs and key.
       result: the shapes of what it returns.
       statistics: the shapes of the running statistics that it has written.
     """
@@ -40,7 +40,7 @@ class LossTrace(NamedTuple):
 def trace_loss(
     loss_fn: Callable[..., Any], weights: Weights, inputs: Inputs, key: Any
 ) -> LossTrace:
-    """Traces the loss of one worker outside any mapped axis; refuses collectives, and aux without a mean."""
+    """Traces one worker's loss outside any mapped axis; rejects collectives, and non-numeric aux."""
     name = getattr(loss_fn, "__name__", "loss_fn")
 
     def checked_loss(*arguments: Any) -> Any:
@@ -63,7 +63,7 @@ def check_loss(
     taken: Collection[str] = (),
     is_private: bool = False,
 ) -> dict[str, Any]:
-    """Refuses a loss whose result is invalid.
+    """Rejects a loss whose result is invalid.
 
     Args:
       trace: the result of `trace_loss`.
@@ -79,18 +79,18 @@ def check_loss(
     pair = isinstance(result, tuple) and len(result) == 2
     if not pair or not isinstance(result[1], dict):
         raise Refused(
-            f"{name} returned {_shapes(result)}, expected a scalar loss and a dict; "
+            f"{name} returned {_as_text(result)}, expected a scalar loss and a dict; "
             "write return loss, {}"
         )
-    # Keras, and JAX's older keys, keep the state of a generator in such integers.
+    # Keras and JAX's legacy keys store the state of a random generator as uint32.
     if not any(x.dtype == jnp.uint32 for x in jax.tree.leaves(inputs.mutable)):
-        _warn_of_one_draw(name, program)
+        _warn_of_constant_randomness(name, program)
     loss, aux = result
     _check_names(name, aux, taken)
     check_returned(name, written, (aux, _frozen_state(weights, inputs)), weights.trained)
-    if loss is None or getattr(loss, "shape", None) != () or not _floating(loss):
+    if getattr(loss, "shape", None) != () or not jnp.issubdtype(loss.dtype, jnp.floating):
         raise Refused(
-            f"{name} returned a loss of {_shapes(loss)}, expected one floating-point number, shape (); "
+            f"{name} returned a loss of {_as_text(loss)}, expected one floating-point number, shape (); "
             "write for example return jnp.mean(losses), {}"
         )
     if is_private and UPDATED in aux:
@@ -107,7 +107,7 @@ def check_loss(
 
 
 def _check_private(name: str, program: Any, aux: Any, weights: Weights, inputs: Inputs) -> None:
-    """Refuses model state that follows a client's examples, or the weights that it has trained on them."""
+    """Rejects model state that depends on a client's examples, or on the weights trained on them."""
     wanted = {key: jax.tree.map(lambda _, k=key: k == UPDATED, x) for key, x in aux.items()}
     _, needed = pruned(program, [False, *jax.tree.leaves(wanted)])
     trained, _, batch = (len(jax.tree.leaves(x)) for x in (*weights, inputs.batch))
@@ -121,7 +121,7 @@ def _check_private(name: str, program: Any, aux: Any, weights: Weights, inputs: 
 
 @contextlib.contextmanager
 def _without_communication(name: str) -> Iterator[None]:
-    """Refuses a function that is traced in the block and uses the axis of the workers."""
+    """Raises an error if a function that is traced in the block communicates over the worker axis."""
     try:
         with worker.forbid_communication():
             yield
@@ -137,7 +137,7 @@ def _without_communication(name: str) -> Iterator[None]:
 
 
 def has_custom_derivative(program: Any) -> bool:
-    """Whether a program has a derivative that somebody other than JAX has written; it is traced later."""
+    """Whether a jaxpr has a custom derivative from outside JAX, which only differentiation would trace."""
     for equation in program.eqns:
         inner = [*jaxprs_in_params(equation.params)]
         if equation.primitive.name.startswith(("custom_vjp", "custom_jvp")) and not all(
@@ -162,11 +162,11 @@ def _frozen_state(weights: Weights, inputs: Inputs) -> list[Any]:
     ]
 
 
-def _warn_of_one_draw(name: str, program: Any) -> None:
+def _warn_of_constant_randomness(name: str, program: Any) -> None:
     """Warns of a loss that draws the same random numbers at each step."""
     *others, key = program.jaxpr.invars
     read = {x for equation in program.eqns for x in equation.invars if not isinstance(x, Literal)}
-    if key not in read and not any(map(_is_key, others)) and _draws(program):
+    if key not in read and not any(keys.is_key(x.aval) for x in others) and _draws(program):
         warnings.warn(
             f"{name} draws random numbers without its key: every worker draws the same at every step, and "
             'dropout has one mask forever; write model.apply(params, x, rngs={"dropout": key}), or give '
@@ -175,12 +175,8 @@ def _warn_of_one_draw(name: str, program: Any) -> None:
         )
 
 
-def _is_key(x: Any) -> bool:
-    return keys.is_key(x.aval)
-
-
 def _draws(program: Any) -> bool:
-    """Whether a program draws random numbers."""
+    """Whether a jaxpr draws random numbers."""
     return any(
         equation.primitive.name == "random_bits"
         or any(map(_draws, jaxprs_in_params(equation.params)))
@@ -189,7 +185,7 @@ def _draws(program: Any) -> bool:
 
 
 def _check_names(name: str, aux: dict[str, Any], taken: Collection[str]) -> None:
-    """Refuses entries of aux whose name the metrics already use."""
+    """Rejects entries of aux whose name the metrics already use."""
     for key in aux:
         if key == "loss" or key in taken:
             whose = "the loss itself" if key == "loss" else "what the step reports"
@@ -200,7 +196,7 @@ def _check_names(name: str, aux: dict[str, Any], taken: Collection[str]) -> None
 
 
 def _check_aux(name: str, aux: dict[Any, Any]) -> None:
-    """Refuses entries of aux that have no name or no mean."""
+    """Rejects aux whose keys are not strings, or whose values cannot be averaged."""
     for key in aux:
         if not isinstance(key, str):
             raise Refused(
@@ -221,10 +217,6 @@ def _has_mean(dtype: Any) -> bool:
     return jnp.issubdtype(dtype, jnp.number) or dtype == jnp.bool_
 
 
-def _floating(x: Any) -> bool:
-    return jnp.issubdtype(x.dtype, jnp.floating)
-
-
-def _shapes(tree: Any) -> str:
+def _as_text(tree: Any) -> str:
     shown = jax.tree.map(lambda x: f"{x.dtype}{list(x.shape)}", tree)
     return str(shown).replace("'", "")

@@ -1,4 +1,4 @@
-"""Lowers the update of a method with a device for each worker, to read from it what a worker sends."""
+"""Lowers an algorithm's update with one device per worker, so that its messages can be inspected."""
 
 from typing import Any
 
@@ -18,7 +18,7 @@ def lowered_update(trainer: Trainer, params: Params) -> Any:
     """The lowered program of an update, without the loss; its devices need not exist.
 
     Args:
-      trainer: of the method.
+      trainer: provides the algorithm and the number of workers.
       params: all parameters, or their shapes.
     """
     algorithm = trainer.algorithm
@@ -36,8 +36,8 @@ def lowered_update(trainer: Trainer, params: Params) -> Any:
         return State(new.step, new.shared, worker.vary(new.local))
 
     mesh = AbstractMesh((trainer.workers,), (worker.AXIS,), axis_types=(AxisType.Auto,))
-    rooms = worker_map.ROOMS
-    mapped = worker_map.over_workers(update, (rooms,), rooms, workers=trainer.workers, mesh=mesh)
+    axes = worker_map.ROOMS
+    mapped = worker_map.over_workers(update, (axes,), axes, workers=trainer.workers, mesh=mesh)
     state = trainer.abstract_state(params)
     shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), state)
     return jax.jit(mapped).trace(shapes).lower(lowering_platforms=("cpu",))

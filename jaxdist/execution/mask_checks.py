@@ -1,4 +1,4 @@
-"""Warns of an optax mask that looks for names in an NNX module, and misses them for how paths are spelled.
+"""Warns if an optax mask matches nothing in an NNX module because it expects another spelling of paths.
 
 The pytree that an optimizer gets depends on what else the module contains: a path may end in `.kernel.value`
 or in `['kernel']`, and may begin with `['params']`.
@@ -19,7 +19,7 @@ from jaxdist.type_aliases import PyTree
 
 @jax.tree_util.register_pytree_with_keys_class
 class _Probe:
-    """A pytree of one array, which notes whether anybody asks for its path."""
+    """A pytree of one array, which records whether it was flattened with paths."""
 
     def __init__(self, x: Any, asked: set[bool]) -> None:
         self.x, self.asked = x, asked
@@ -37,7 +37,7 @@ class _Probe:
 
 
 def warn_of_missed_names(optimizer: optax.GradientTransformation | None, shapes: Any) -> None:
-    """Warns if the paths of a split module mean nothing to an optimizer, but would in another spelling."""
+    """Warns if an optimizer ignores the paths of a split module, but would use them in another spelling."""
     is_split = isinstance(shapes, SplitModel)
     if optimizer is None or not (
         shapes.layout.structure.is_module if is_split else is_module(shapes)
@@ -54,7 +54,7 @@ def warn_of_missed_names(optimizer: optax.GradientTransformation | None, shapes:
     if not asked:  # as for most optimizers; the rest of this check traces the update several times
         return
     trees = map(trained_part, (shapes, *other_views(shapes)))
-    known = ((tree, x) for tree in trees if (x := _matters(optimizer, tree)) is not None)
+    known = ((tree, x) for tree in trees if (x := _depends_on_paths(optimizer, tree)) is not None)
     used, matters = next(known, ({}, True))  # the first pytree that the optimizer takes
     if not matters and any(x for _, x in known):
         path = jax.tree_util.keystr(jax.tree.leaves_with_path(used)[-1][0])
@@ -65,14 +65,14 @@ def warn_of_missed_names(optimizer: optax.GradientTransformation | None, shapes:
         )
 
 
-def _matters(optimizer: optax.GradientTransformation, tree: PyTree) -> bool | None:
+def _depends_on_paths(optimizer: optax.GradientTransformation, tree: PyTree) -> bool | None:
     """Whether an update differs from that of the same arrays without names; None if it fails for the tree."""
     nameless = {"_": {f"_{i:09}": x for i, x in enumerate(jax.tree.leaves(tree))}}
-    program = _program(optimizer, tree)
-    return None if program is None else program != _program(optimizer, nameless)
+    program = _update_jaxpr(optimizer, tree)
+    return None if program is None else program != _update_jaxpr(optimizer, nameless)
 
 
-def _program(optimizer: optax.GradientTransformation, tree: PyTree) -> str | None:
+def _update_jaxpr(optimizer: optax.GradientTransformation, tree: PyTree) -> str | None:
     try:
         return str(jax.make_jaxpr(lambda x: optimizer.update(x, optimizer.init(x), x)[0])(tree))
     except Exception:

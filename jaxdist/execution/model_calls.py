@@ -1,4 +1,4 @@
-"""Calls the user's loss and metrics with the model that the user has given, and collects its updates."""
+"""Calls the user's loss and metrics with a model of the user's own type, and collects its state updates."""
 
 from collections.abc import Callable, Mapping
 from functools import wraps
@@ -16,7 +16,7 @@ from jaxdist.features.partition import fold_in_all
 from jaxdist.keys import is_key
 from jaxdist.type_aliases import Params, PyTree
 
-# The entry of aux with the updated mutable arrays, by their index in the model.
+# The key of aux that holds the updated mutable arrays, by their index in the model.
 UPDATED = "the updated state of the model"
 
 
@@ -36,9 +36,9 @@ class Inputs(NamedTuple):
     """What the loss of one worker reads besides its weights.
 
     Attributes:
-      batch: of this worker.
+      batch: this worker's examples.
       mutable: the mutable arrays.
-      layout: how all arrays make the model; None: the trained ones are the model.
+      layout: how to merge all arrays into the model; None if the trained arrays are the model.
     """
 
     batch: PyTree
@@ -83,20 +83,22 @@ def loss_of(
         *value, aux = result
         updates = {x: aux[x] for x in aux if _is_update(layout, x)}
         metrics = {x: aux[x] for x in aux if x not in updates}
-        if updated := _updated(name, layout, arrays, updates, modules):
+        if updated := _updated_arrays(name, layout, arrays, updates, modules):
             metrics[UPDATED] = updated
         return *value, metrics
 
     @wraps(loss_fn)
     def loss(weights: Weights, inputs: Inputs, key: jax.Array) -> Any:
         explicit = _on_explicit_axes(of_params, axes)
-        return axes.call(of_params, _joined(weights, inputs), inputs.batch, key, explicit=explicit)
+        return axes.call(
+            of_params, _split_model(weights, inputs), inputs.batch, key, explicit=explicit
+        )
 
     return loss
 
 
-def _joined(weights: Weights, inputs: Inputs) -> Params:
-    """The opposite of `loss_arguments`."""
+def _split_model(weights: Weights, inputs: Inputs) -> Params:
+    """The split model, from the results of `loss_arguments`."""
     layout = inputs.layout
     return weights.trained if layout is None else layout.join(*weights, inputs.mutable)
 
@@ -108,19 +110,19 @@ def _on_explicit_axes(loss: Callable[..., Any], axes: WorkerAxes) -> Callable[..
         (trained, frozen), inputs = loss_arguments(params, batch)
 
         def of_weights(trained: Params) -> Any:
-            return loss(_joined(Weights(trained, frozen), inputs), batch, key)
+            return loss(_split_model(Weights(trained, frozen), inputs), batch, key)
 
         return jax.value_and_grad(of_weights, has_aux=True)(trained)
 
     @jax.custom_vjp
     def of_parts(weights: Weights, inputs: Inputs, key: jax.Array) -> Any:
-        return axes.explicit(loss)(_joined(weights, inputs), inputs.batch, key)
+        return axes.explicit(loss)(_split_model(weights, inputs), inputs.batch, key)
 
     def forward(weights: Weights, inputs: Inputs, key: jax.Array) -> Any:
-        return axes.explicit(with_gradient)(_joined(weights, inputs), inputs.batch, key)
+        return axes.explicit(with_gradient)(_split_model(weights, inputs), inputs.batch, key)
 
-    def backward(grads: Params, slopes: Any) -> Any:
-        trained = jax.tree.map(lambda g: g * slopes[0].astype(g.dtype), grads)
+    def backward(grads: Params, cotangents: Any) -> Any:
+        trained = jax.tree.map(lambda g: g * cotangents[0].astype(g.dtype), grads)
         return Weights(trained, None), None, None
 
     of_parts.defvjp(forward, backward)
@@ -133,7 +135,8 @@ def of_trained(
     """A loss, its parameters and its batch, for a gradient of a split model outside of a trainer.
 
     Returns:
-      The loss as a function of the trained parameters, these, and a batch with all that is not trained.
+      The loss as a function of the trained parameters, those parameters, and a batch that also holds all
+      untrained arrays.
     """
     weights, inputs = loss_arguments(params, batch)
 
@@ -145,7 +148,7 @@ def of_trained(
 
 
 def of_model(function: Callable[..., Any], axes: WorkerAxes = NO_AXES) -> Callable[..., Any]:
-    """A function of a model that is evaluated, as a function of the split model."""
+    """Converts a function of a model into one of the split model, which is merged in evaluation mode."""
 
     def of_params(params: Params, *args: Any) -> Any:
         return _call(function, to_evaluate(params), *args)
@@ -174,7 +177,7 @@ def to_evaluate(params: Params) -> Any:
 
 
 def _call(function: Callable[..., Any], model: Any, *args: Any) -> Any:
-    with annotations.rules_of_this_mesh(), manual_axes.tolerated():
+    with annotations.rules_of_this_mesh(), manual_axes.patch_libraries():
         return function(annotations.without_foreign_constraints(model), *args)
 
 
@@ -188,11 +191,11 @@ def _with_new_streams(layout: Layout, arrays: list[Any], key: jax.Array) -> list
 
 
 def _is_update(layout: Layout, key: Any) -> bool:
-    """Whether an entry of aux has mutable arrays, and is no metric."""
+    """Whether a key of aux holds mutable arrays rather than a metric."""
     return str(key).split("/")[0] in layout.returned
 
 
-def _updated(
+def _updated_arrays(
     loss: str, layout: Layout, arrays: list[Any], updates: Mapping[Any, Any], modules: list[Any]
 ) -> dict[int, jax.Array]:
     """The mutable arrays after the loss: from aux, or from the NNX module that holds them.
@@ -210,7 +213,7 @@ def _updated(
     }
     places = layout.structure.modules
     wanted = any(layout.entries[i].module is not None for i in layout.mutable.indices)
-    # What the loss has added to a module, such as intermediate values, is no state.
+    # Variables that the loss has added to a module, such as intermediates, are not kept.
     held = {
         name_of((*places[leaf.path[0]], *leaf.path[1:])): leaf.value
         for leaf in (nnx_modules.arrays_of(modules) if wanted else ())
@@ -229,7 +232,11 @@ def _updated(
         new = [returned[x] for x in map(text_of, entry.paths) if x in returned]
         new += [held[x] for x in map(name_of, entry.paths) if x in held]
         if not new:
-            raise Refused(_missing(loss, entry.path, updates, in_module=entry.module is not None))
+            raise Refused(
+                _missing_update_message(
+                    loss, entry.path, updates, in_module=entry.module is not None
+                )
+            )
         # A mean of equal numbers may round or overflow.
         if new[0] is old and entry.may_be_constant and not is_key(old):
             continue
@@ -246,7 +253,9 @@ def _updated(
     return updated
 
 
-def _missing(loss: str, path: tuple[Any, ...], updates: Mapping[Any, Any], in_module: bool) -> str:
+def _missing_update_message(
+    loss: str, path: tuple[Any, ...], updates: Mapping[Any, Any], in_module: bool
+) -> str:
     if in_module:
         return (
             f"{loss} removes the variable {text_of(path)!r} of its module: expected those that it was "

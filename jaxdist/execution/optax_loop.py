@@ -54,12 +54,12 @@ def as_optax(algorithm: Algorithm, *, seed: int = 0) -> optax.GradientTransforma
 
     seed = keys.check_seed(seed)
 
-    @_on_one_device
+    @_also_under_vmap
     def init(params: Params) -> Any:
         check_real(params)
         return algorithm.init(params)
 
-    @_on_one_device
+    @_also_under_vmap
     def update(
         updates: Any,
         state: Any,
@@ -76,15 +76,15 @@ def as_optax(algorithm: Algorithm, *, seed: int = 0) -> optax.GradientTransforma
         # As in `worker_step`: the same keys, and zero gradients from idle workers.
         key = jax.random.fold_in(jax.random.fold_in(keys.key(seed), state.step), UPDATE)
         if algorithm.active is not None:
-            updates, value = _delivered(worker.vary(algorithm.active(state)), (updates, value))
+            updates, value = _zero_if_idle(worker.vary(algorithm.active(state)), (updates, value))
         new: State = algorithm.update(updates, state, key=key, value=value, objective=value_fn)
         return jax.tree.map(jnp.subtract, algorithm.gradient_at(new), params), new
 
     return optax.GradientTransformationExtraArgs(init, update)
 
 
-def _on_one_device(function: Callable[..., Any]) -> Callable[..., Any]:
-    """The function, for workers of a `jax.vmap` too, whose axis no mesh has."""
+def _also_under_vmap(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Lets a function also run under a `jax.vmap` over workers, whose axis is not in any mesh."""
 
     @functools.wraps(function)
     def called(*args: Any, **given: Any) -> Any:
@@ -96,5 +96,5 @@ def _on_one_device(function: Callable[..., Any]) -> Callable[..., Any]:
     return called
 
 
-def _delivered(active: jax.Array, values: Any) -> Any:
+def _zero_if_idle(active: jax.Array, values: Any) -> Any:
     return jax.tree.map(lambda x: jnp.where(active, x, jnp.zeros_like(x)), values)

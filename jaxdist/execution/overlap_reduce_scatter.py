@@ -1,8 +1,9 @@
-"""Moves the reduce-scatter of what a scan stacks into that scan, where it overlaps with the next iteration.
+"""Moves the reduce-scatter of a scan's stacked output into the scan, to overlap with the next iteration.
 
 The backward pass of a scan over layers computes their gradients one after the other, and returns them
-together. XLA overlaps nothing across the end of a loop, so a message of the stack would wait for the last
-layer, with nothing left to compute beside it. The shard of a stack is the stack of the shards.
+together. XLA overlaps nothing across the end of a loop, so sending the stacked gradients would wait for the
+last layer, when nothing is left to compute. Scattering each layer and stacking the shards gives the same
+result.
 """
 
 from collections.abc import Sequence
@@ -19,8 +20,8 @@ class Message(NamedTuple):
     """The reduce-scatter of a result of a scan or of a jitted call.
 
     Attributes:
-      result: the number of the result.
-      casts: the dtypes to which it is cast before.
+      result: the index of that result.
+      casts: the dtypes to which it is cast before it is sent.
       scatter: the equation.
     """
 
@@ -37,42 +38,42 @@ class Message(NamedTuple):
         return self.scatter.primitive.bind(x, **{**options, "scatter_dimension": axis})
 
 
-def sent_early(equations: Sequence[Any]) -> list[Any]:
+def hoist_reduce_scatters(equations: Sequence[Any]) -> list[Any]:
     """The equations of a program, with each reduce-scatter inside the scan that computes its operand."""
     scatters = [x for x in equations if x.primitive.name == "reduce_scatter"]
     if not scatters:
         return [*equations]
-    makers = {result: equation for equation in equations for result in equation.outvars}
+    producers = {result: equation for equation in equations for result in equation.outvars}
     messages: dict[int, list[Message]] = {}
     for scatter in scatters:
         x, casts = scatter.invars[0], ()
-        while _is_made_by(x, makers, primitives.convert_element_type_p):
-            x, casts = makers[x].invars[0], (x.aval.dtype, *casts)
-        if _is_made_by(x, makers, primitives.scan_p, primitives.jit_p):
-            message = Message(makers[x].outvars.index(x), casts, scatter)
-            if _can_send(makers[x], message):
-                messages.setdefault(id(makers[x]), []).append(message)
+        while _is_made_by(x, producers, primitives.convert_element_type_p):
+            x, casts = producers[x].invars[0], (x.aval.dtype, *casts)
+        if _is_made_by(x, producers, primitives.scan_p, primitives.jit_p):
+            message = Message(producers[x].outvars.index(x), casts, scatter)
+            if _can_send(producers[x], message):
+                messages.setdefault(id(producers[x]), []).append(message)
     moved = {id(message.scatter) for some in messages.values() for message in some}
     return [
-        _sending(x, messages[id(x)]) if id(x) in messages else x
+        _with_scatters(x, messages[id(x)]) if id(x) in messages else x
         for x in equations
         if id(x) not in moved
     ]
 
 
-def _is_made_by(x: Any, makers: dict[Any, Any], *kinds: Any) -> bool:
-    return isinstance(x, Var) and x in makers and makers[x].primitive in kinds
+def _is_made_by(x: Any, producers: dict[Any, Any], *kinds: Any) -> bool:
+    return isinstance(x, Var) and x in producers and producers[x].primitive in kinds
 
 
 def _can_send(equation: Any, message: Message) -> bool:
-    """Whether a call has the whole of what is sent, or each iteration of a scan a part of every shard."""
+    """Whether the scatter can move into a jitted call (always) or a scan (if it splits no stacked axis)."""
     if equation.primitive is primitives.jit_p:
         return True
     _, carried = scan_sizes(equation.params)
     return message.result >= carried and message.scatter.params["scatter_dimension"] > 0
 
 
-def _sending(equation: Any, messages: Sequence[Message]) -> Any:
+def _with_scatters(equation: Any, messages: Sequence[Message]) -> Any:
     """A scan or a jitted call that also returns the shards of some of its results."""
     is_scan = equation.primitive is primitives.scan_p
 
@@ -84,7 +85,7 @@ def _sending(equation: Any, messages: Sequence[Message]) -> Any:
         if is_scan:
             return scan_of(equation.params, body, operands)
         inner = jax.make_jaxpr(body)(*operands)
-        return jaxpr_as_fun(with_equations(inner, sent_early))(*operands)
+        return jaxpr_as_fun(with_equations(inner, hoist_reduce_scatters))(*operands)
 
     [made] = jax.make_jaxpr(jax.jit(call))(*(x.aval for x in equation.invars)).eqns
     shards = [message.scatter.outvars[0] for message in messages]

@@ -18,14 +18,13 @@ from jaxdist.worker import AXIS
 
 
 class Rows(NamedTuple):
-    """Which rows a process has of leaves `[..., workers, ...]`.
+    """The rows of a batch `[..., workers, ...]` that one process holds.
 
     Attributes:
       axis: the axis of the workers.
       workers: the number of all workers.
       held: the workers whose rows are there, in order.
-      examples: which examples of each worker are there, as the first, the end and the number of all; empty:
-        all.
+      examples: the start, end and total count of each worker's examples that it holds; empty means all.
     """
 
     axis: int
@@ -53,8 +52,8 @@ def local_examples(batch: PyTree) -> tuple[int, int, int] | tuple[()]:
     """The examples of each worker that the devices of this process need, see `Rows.examples`.
 
     Args:
-      batch: a batch on the devices, leaves `[workers, examples, ...]`. If they are not all split alike, this
-        process needs all examples.
+      batch: a batch on the devices, leaves `[workers, examples, ...]`. Unless they are all sharded alike,
+        this process needs all examples.
     """
     needed = set()
     for x in jax.tree.leaves(batch):
@@ -106,7 +105,7 @@ def call_from_host(function: Callable[..., Any], state: PyTree, batch: PyTree) -
     """
     leaves, structure = jax.tree.flatten(batch)
     _check_wide_integers(batch, leaves)
-    with _intended():
+    with _allow_transfer():
         return function(state, structure.unflatten(map(aligned_arrays.constant, leaves)))
 
 
@@ -128,29 +127,29 @@ def _put_all(leaves: list[Any], where: list[NamedSharding], rows: Rows | None) -
     if all(sharding.is_fully_addressable for sharding in where):
         return jax.device_put([*map(aligned_arrays.constant, leaves)], where)
     if any(isinstance(x, jax.Array) for x in leaves):
-        return [*map(put_whole, map(aligned_arrays.constant, leaves), where)]
-    with _intended():
+        return [*map(put_global, map(aligned_arrays.constant, leaves), where)]
+    with _allow_transfer():
         return [_put_rows(np.asarray(x), to, rows) for x, to in zip(leaves, where, strict=True)]
 
 
 def _put_rows(x: np.ndarray, where: NamedSharding, rows: Rows | None) -> jax.Array:
-    """Puts what this process has of a leaf on its devices, in half the time of `jax.device_put`."""
+    """Puts this process's rows of a leaf on its devices, in half the time of `jax.device_put`."""
     shape = x.shape
     if rows is not None:
         examples = rows.examples[2:] or shape[rows.axis + 1 : rows.axis + 2]
         shape = (*shape[: rows.axis], rows.workers, *examples, *shape[rows.axis + 2 :])
     return jax.make_array_from_callback(
-        shape, where, lambda index: aligned_arrays.constant(x[_of_process(index, rows)])
+        shape, where, lambda index: aligned_arrays.constant(x[_local_index(index, rows)])
     )
 
 
-def _intended() -> contextlib.AbstractContextManager[None]:
-    """Lets JAX transfer a batch where `jax.transfer_guard` refuses what nobody asked for."""
+def _allow_transfer() -> contextlib.AbstractContextManager[None]:
+    """Allows the transfer of a batch even if `jax.transfer_guard` disallows implicit transfers."""
     return jax.transfer_guard_host_to_device("allow")
 
 
-def _of_process(index: Any, rows: Rows | None) -> tuple[slice, ...]:
-    """The part `index` of an array of all workers, in one that has the `rows` of this process."""
+def _local_index(index: Any, rows: Rows | None) -> tuple[slice, ...]:
+    """Converts an index into the global array to one into the `rows` that this process holds."""
     if rows is None:
         return index
     first, end, _ = index[rows.axis].indices(rows.workers)
@@ -164,12 +163,12 @@ def _of_process(index: Any, rows: Rows | None) -> tuple[slice, ...]:
     return tuple(part)
 
 
-def put_whole(x: Any, where: Any) -> jax.Array:
+def put_global(x: Any, where: Any) -> jax.Array:
     """Puts a value on the devices of all processes; each process reads only the part of its own devices."""
     if where.is_fully_addressable or not getattr(x, "is_fully_addressable", True):
         return jax.device_put(x, where)
     if is_key(x):
-        data = put_whole(np.asarray(jax.random.key_data(x)), where)
+        data = put_global(np.asarray(jax.random.key_data(x)), where)
         return jax.random.wrap_key_data(data, impl=jax.random.key_impl(x))
     # device_put would first broadcast the value, to compare the copies of all processes.
     return jax.make_array_from_callback(np.shape(x), where, lambda rows: np.asarray(x)[rows])
@@ -200,7 +199,7 @@ _sharding = lru_cache(maxsize=64)(NamedSharding)
 
 
 def _check_wide_integers(batch: PyTree, leaves: list[Any]) -> None:
-    """Refuses a batch with these leaves if JAX would truncate an integer."""
+    """Rejects a batch with these leaves if JAX would truncate an integer."""
     if any(map(_has_wide_integers, leaves)):
         for path, x in jax.tree_util.tree_leaves_with_path(batch):
             check_integers(f"batch{jax.tree_util.keystr(path)}", x)
@@ -214,7 +213,7 @@ def _has_wide_integers(x: Any) -> bool:
 
 
 def check_integers(name: str, x: Any) -> None:
-    """Refuses 64-bit integers that JAX would truncate to 32 bits: an id of 2**33 + 5 would become 5.
+    """Rejects 64-bit integers that JAX would truncate to 32 bits: an id of 2**33 + 5 would become 5.
 
     >>> check_integers("batch['ids']", np.array([7, 2**31 - 1]))
     >>> check_integers("batch['ids']", np.array([2**33 + 5]))

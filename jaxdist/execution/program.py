@@ -15,7 +15,7 @@ from jaxdist.algorithms.optax_tools.jaxprs import pruned
 from jaxdist.execution import annotations as annotations_of
 from jaxdist.execution import state_sharding, worker_map
 from jaxdist.execution.annotations import Annotations
-from jaxdist.execution.state_checks import check_rooms
+from jaxdist.execution.state_checks import check_state_by_tracing
 from jaxdist.execution.step import (
     StepSpec,
     evaluation_point,
@@ -56,13 +56,14 @@ class Programs(NamedTuple):
     """The jitted functions of a trainer; each compiles at its first call.
 
     Attributes:
-      start: `start(where, params)` -> the initial state with the static shardings `where` ((): XLA's choice).
+      start: `start(where, params)` -> the initial state with the static shardings `where`; with (), XLA
+        chooses them.
       step: `step(state, batch)` -> the next state and metrics; donates `state`.
       steps: `step` over many batches, by a scan.
       gradient_at: the parameters at which each worker takes its next gradient.
       evaluated_at: the parameters at which each worker's model is evaluated.
       readout: the parameters to evaluate and deploy.
-      restart_at: the parameters from which other workers start.
+      restart_at: the parameters from which new workers start.
       metric_of_workers: `metric_of_workers(metric, state, batch)` -> the metric of each worker's model.
       metric_of_readout: `metric_of_readout(metric, params, batch)` -> the metric of one model.
     """
@@ -116,15 +117,17 @@ def annotations(spec: StepSpec, params: Params) -> Annotations:
 def state_shardings(spec: StepSpec, mesh: Mesh, state: State, annotated: Annotations) -> State:
     """The sharding of each leaf of a state, given as arrays or shapes."""
     rule = sharding_rule(spec, mesh)
-    of_room = partial(state_sharding.shardings, mesh=mesh, annotated=annotated, rule=rule)
-    rooms = of_room(state.shared, local=False), of_room(state.local, local=True)
-    return State._make((NamedSharding(mesh, PartitionSpec()), *rooms))
+    of_part = partial(state_sharding.shardings, mesh=mesh, annotated=annotated, rule=rule)
+    parts = of_part(state.shared, local=False), of_part(state.local, local=True)
+    return State._make((NamedSharding(mesh, PartitionSpec()), *parts))
 
 
 def check_state_rooms(spec: StepSpec, mesh: Mesh, params: Params) -> None:
-    """Traces the algorithm once for these parameters and runs `check_rooms`."""
+    """Traces the algorithm once for these parameters, to check its shared and local state."""
     over_workers = mapping(spec, mesh)
-    check_rooms(spec.algorithm, params, workers=spec.workers, mesh=mesh, over_workers=over_workers)
+    check_state_by_tracing(
+        spec.algorithm, params, workers=spec.workers, mesh=mesh, over_workers=over_workers
+    )
 
 
 def abstract_state(spec: StepSpec, mesh: Mesh, params: Params, annotated: Annotations) -> State:
@@ -143,7 +146,7 @@ def abstract_state(spec: StepSpec, mesh: Mesh, params: Params, annotated: Annota
 
 
 def export_bytes(programs: Programs, state: State) -> int:
-    """The memory of the host that exports a model: the arrays that the readout reads, and the model twice."""
+    """The host memory needed to export a model: the arrays that the readout reads, and the model twice."""
     traced, model = jax.make_jaxpr(programs.readout, return_shape=True)(state)
     _, used = pruned(traced, [True] * len(traced.jaxpr.outvars))
     arrays = [*compress(jax.tree.leaves(state), used), *2 * jax.tree.leaves(model)]
@@ -218,7 +221,9 @@ def _stepping(spec: StepSpec, mesh: Mesh, over_workers: Callable[..., Any], *, s
         return jax.jit(partial(stepped, ()), donate_argnums=0)
 
     def layout(state: State) -> tuple[NamedSharding, ...]:
-        # Leaves outside this mesh are placed by the rule.
-        return state_sharding.lies(state, lambda: state_shardings(spec, mesh, state, ()), mesh)
+        # Leaves that are not on this mesh get the default shardings.
+        return state_sharding.shardings_of(
+            state, lambda: state_shardings(spec, mesh, state, ()), mesh
+        )
 
     return SpreadStep(jax.jit(stepped, static_argnums=0, donate_argnums=1), layout)

@@ -12,7 +12,7 @@ from jaxdist.any_mesh import under_any_mesh
 from jaxdist.deprecated import keep_arguments
 from jaxdist.errors import Refused
 from jaxdist.execution import program
-from jaxdist.execution.placement import put_whole
+from jaxdist.execution.placement import put_global
 from jaxdist.execution.resize_in_place import resized_in_place
 from jaxdist.execution.trainer import Trainer
 from jaxdist.features.resizing import without_outliers
@@ -94,28 +94,28 @@ def resize(state: State, before: Trainer, after: Trainer, *, donate: bool = Fals
 
 def _resized(state: State, before: Trainer, after: Trainer, *, donate: bool) -> Resized:
     old, new = (trainer.algorithm.name for trainer in (before, after))
-    rule = after.algorithm.resize
+    resizing = after.algorithm.resize
     present = _present(before, state)
 
     def checked(state: State, fresh: State) -> State:
-        assert rule is not None
+        assert resizing is not None
         state = without_outliers(before.algorithm, state, present=present, workers=after.workers)
-        return _checked(rule.rule, new, state, fresh)
+        return _checked(resizing.rule, new, state, fresh)
 
-    if old == new and rule is not None:
+    if old == new and resizing is not None:
         made = resized_in_place(state, before, after, checked, on_host, donate=donate)
         if made is not None:
-            return Resized(made, rule.summary)
+            return Resized(made, resizing.summary)
     fresh = after.init(merge(before.programs.restart_at(state)))
     if old != new:
         raise Refused(
             f"before runs {old} and after runs {new}: expected the same algorithm; write "
             "after.init(before.readout(state)) to keep only the parameters"
         )
-    if rule is None:
+    if resizing is None:
         return Resized(fresh, PARAMETERS_ONLY)
     made = checked(jax.tree.map(on_host, state), jax.tree.map(on_host, fresh))
-    return Resized(jax.tree.map(_placed, made, fresh), rule.summary)
+    return Resized(jax.tree.map(_put_like, made, fresh), resizing.summary)
 
 
 def _present(trainer: Trainer, state: State) -> np.ndarray | None:
@@ -126,9 +126,11 @@ def _present(trainer: Trainer, state: State) -> np.ndarray | None:
     return on_host(jax.jit(over_workers(alive, (program.ROOMS,), None))(state))
 
 
-def _checked(rule: Callable[[State, State], State], name: str, state: State, fresh: State) -> State:
-    """The result of a rule; refuses one that has other arrays than the initial state `fresh`."""
-    made = rule(state, fresh)
+def _checked(
+    convert: Callable[[State, State], State], name: str, state: State, fresh: State
+) -> State:
+    """Calls the algorithm's resize function; rejects a result whose arrays do not match those of `fresh`."""
+    made = convert(state, fresh)
     if _signature(made) != _signature(fresh):
         raise Refused(
             f"before and after both run {name}, but their states hold different arrays: expected the same "
@@ -141,9 +143,9 @@ def _signature(state: State) -> Any:
     return jax.tree.structure(state), [(x.shape, x.dtype) for x in jax.tree.leaves(state)]
 
 
-def _placed(made: Any, like: jax.Array) -> jax.Array:
+def _put_like(made: Any, like: jax.Array) -> jax.Array:
     if is_key(like):
-        return put_whole(made, like.sharding)
+        return put_global(made, like.sharding)
     host = np.asarray(made)
     # Copied, never aliased: the next step donates the array.
     return jax.make_array_from_callback(host.shape, like.sharding, lambda i: np.array(host[i]))

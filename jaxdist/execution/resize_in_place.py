@@ -16,10 +16,10 @@ from jaxdist.algorithms.optax_tools.jaxprs import pruned
 from jaxdist.errors import Refused
 from jaxdist.execution.trainer import Trainer
 
-# Rules are NumPy for arrays on the host. Only larger leaves of floating-point numbers stay on the devices,
-# where a rule is traced.
+# Resize functions use NumPy for arrays on the host. Only floating-point leaves of at least this size stay on
+# the devices, and the function is traced for them.
 HOST_BYTES = 1 << 20
-# Each part is a program of its own. With more of them less memory is needed, and more time to compile.
+# Each part is compiled separately. More parts need less memory and more compile time.
 PARTS = 8
 
 
@@ -27,7 +27,7 @@ def resized_in_place(
     state: State,
     before: Trainer,
     after: Trainer,
-    rule: Callable[[State, State], State],
+    convert: Callable[[State, State], State],
     on_host: Callable[[Any], Any],
     *,
     donate: bool = False,
@@ -38,15 +38,15 @@ def resized_in_place(
       state: a state of `before`.
       before: the trainer that made the state.
       after: the trainer to continue with.
-      rule: of the method, see `jaxdist.algorithms.base.Resize`.
+      convert: the algorithm's resize function, see `jaxdist.algorithms.base.Resize`.
       on_host: copies an array of all processes to each of them.
       donate: whether to delete each leaf of `state` as soon as no further part needs it.
 
     Returns:
-      The state; None if it is small, the trainers have other devices, or the rule can not be traced.
+      The state; None if it is small, the trainers have different devices, or `convert` cannot be traced.
 
     Raises:
-      Refused: see the rule.
+      Refused: `convert` rejects the state.
     """
     large = [*map(_is_large, jax.tree.leaves(state))]
     if [*before.mesh.devices.flat] != [*after.mesh.devices.flat] or not any(large):
@@ -60,26 +60,28 @@ def resized_in_place(
             tuple(jax.tree.leaves(where)), before.programs.restart_at(state)
         )
 
-    whole = NamedSharding(after.mesh, PartitionSpec())
+    replicated = NamedSharding(after.mesh, PartitionSpec())
     small = jax.jit(
         lambda state: [x for x, big in _leaves(fresh_of(state), new_large) if not big],
-        out_shardings=whole,
+        out_shardings=replicated,
     )(state)
     held = [None if big else on_host(x) for x, big in _leaves(state, large)]
     new_held = iter(map(on_host, small))
     fresh_held = [None if big else next(new_held) for big in new_large]
 
     def program(state: State) -> State:
-        made = rule(_with(state, held), _with(fresh_of(state), fresh_held))
+        made = convert(
+            _with_host_leaves(state, held), _with_host_leaves(fresh_of(state), fresh_held)
+        )
         # A leaf that is returned as it came would share its memory with the old state.
         return jax.tree.map(lambda x: jnp.copy(x) if isinstance(x, Tracer) else x, made)
 
     try:
-        with warnings.catch_warnings(action="error"):  # of rules that compute in float64
+        with warnings.catch_warnings(action="error"):  # a float64 computation would be truncated
             traced = jax.make_jaxpr(program)(state)
     except Refused:
         raise
-    except Exception:  # Any library may raise it that gets a tracer.
+    except Exception:  # A library that gets a tracer may raise any exception.
         return None
     made = _in_parts(traced, jax.tree.leaves(state), jax.tree.leaves(like), donate=donate)
     return jax.tree.unflatten(jax.tree.structure(like), made)
@@ -88,10 +90,10 @@ def resized_in_place(
 def _in_parts(
     program: ClosedJaxpr, given: list[jax.Array], like: list[Any], *, donate: bool
 ) -> Iterator[jax.Array]:
-    """Runs a program in up to `PARTS` parts, each of which makes some of its results.
+    """Runs a jaxpr in up to `PARTS` parts, each of which computes some of its results.
 
     Args:
-      program: the traced program.
+      program: the jaxpr.
       given: its arguments.
       like: shape, dtype and sharding of its results.
       donate: see `resized_in_place`.
@@ -134,8 +136,8 @@ def _leaves(tree: Any, large: list[bool]) -> list[tuple[Any, bool]]:
     return [*zip(jax.tree.leaves(tree), large, strict=True)]
 
 
-def _with(tree: State, held: list[Any]) -> State:
-    """The tree with the leaves that are on the host in the place of traced ones."""
+def _with_host_leaves(tree: State, held: list[Any]) -> State:
+    """Replaces the traced leaves of a tree by their copies on the host, where these exist."""
     leaves, structure = jax.tree.flatten(tree)
     mixed = [x if kept is None else kept for x, kept in zip(leaves, held, strict=True)]
     return jax.tree.unflatten(structure, mixed)

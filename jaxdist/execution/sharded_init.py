@@ -1,6 +1,6 @@
-"""Parameters that are made where they live: their function is traced first, and compiled with shardings.
+"""Initializes parameters already sharded, by tracing their function and compiling it with shardings.
 
-No device and no process then holds a model whose workers are spread over several devices.
+If a worker is spread over several devices, no device and no process then ever holds the whole model.
 """
 
 import math
@@ -21,7 +21,7 @@ from jaxdist.any_mesh import explicit
 from jaxdist.arguments import check_function
 from jaxdist.errors import Refused
 from jaxdist.execution import checks
-from jaxdist.execution.placement import put_whole
+from jaxdist.execution.placement import put_global
 from jaxdist.execution.state_sharding import largest_axis, model_axes
 from jaxdist.execution.worker_axes import NO_AXES, NO_MESH, WorkerAxes
 from jaxdist.keys import is_key
@@ -42,25 +42,25 @@ class TracedParams:
 
     @property
     def constants(self) -> list[Any]:
-        """The arrays that the function had before it was traced: random keys, or parameters from a file."""
+        """The arrays that the function closes over: random keys, or parameters from a file."""
         return self.program.consts
 
     @property
-    def numbers(self) -> list[Any]:
-        """What the function computes from: its constants, and the scalars in its program, such as seeds."""
+    def inputs(self) -> list[Any]:
+        """All that the result depends on: the constants, and the literals in the jaxpr, such as seeds."""
         given = [x for equation in self.program.eqns for x in equation.invars]
         return [*self.constants, *(x.val for x in given if isinstance(x, Literal))]
 
     def make(self, *constants: Any) -> PyTree:
-        """The parameters, from the placed constants; called under `jax.jit`."""
+        """The parameters, from constants that are on the devices; called under `jax.jit`."""
         program = self.program.replace(consts=[*constants])
         return jax.tree.unflatten(jax.tree.structure(self.shapes), jaxpr_as_fun(program)())
 
 
 def initial(function: Callable[[], Any], untrained: Untrained, axes: WorkerAxes) -> Any:
-    """The model of a function; it is only traced if a worker is spread over several devices.
+    """Calls a function that makes a model; only traces it if a worker is spread over several devices.
 
-    Compiled, its numbers would differ from those of earlier releases in the last bit.
+    Otherwise it runs eagerly, because compiled results would differ from earlier releases in the last bit.
     """
     assert axes.mesh is not None
     if not model_axes(axes.mesh):
@@ -76,7 +76,7 @@ def initial(function: Callable[[], Any], untrained: Untrained, axes: WorkerAxes)
 def traced(
     function: Callable[[], PyTree], untrained: Untrained = NOTHING, axes: WorkerAxes = NO_AXES
 ) -> PyTree | TracedParams:
-    """Traces a function that makes parameters; the parameters themselves if it can not be traced.
+    """Traces a function that makes parameters; returns the parameters if it cannot be traced.
 
     A function that can be traced is called once, so that its side effects happen once.
 
@@ -97,9 +97,9 @@ def traced(
         program, shapes = jax.make_jaxpr(lambda: axes.call(make, None), return_shape=True)()
     except Refused:
         raise
-    except Exception:  # Any library may raise it that gets a tracer.
+    except Exception:  # A library that gets a tracer may raise any exception.
         return made_by(function)
-    # On explicit axes the type of an array says how it is split.
+    # On explicit axes the sharding of an array is part of its type.
     typed = [NamedSharding(explicit(axes.mesh), x) if axes.mesh and any(x) else None for x in types]
     return TracedParams(_with_given_shardings(shapes, program, typed), program)
 
@@ -115,11 +115,11 @@ def _with_given_shardings(shapes: PyTree, program: ClosedJaxpr, typed: list[Any]
         if isinstance(where, NamedSharding)
     }
     leaves, structure = jax.tree.flatten(shapes)
-    placed = [
+    sharded = [
         jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=given.get(id(result), where))
         for x, result, where in zip(leaves, program.jaxpr.outvars, typed, strict=True)
     ]
-    return jax.tree.unflatten(structure, placed)
+    return jax.tree.unflatten(structure, sharded)
 
 
 def put_constants(params: TracedParams, mesh: Mesh) -> list[Any]:
@@ -127,30 +127,30 @@ def put_constants(params: TracedParams, mesh: Mesh) -> list[Any]:
     rules = [largest_axis(axis, mesh.shape[axis]) for axis in model_axes(mesh)]
 
     def put(x: Any) -> Any:
-        if _is_split(x):  # the host must not gather it
+        if _is_on_mesh(x):  # the host must not gather it
             if x.sharding.mesh == mesh:
                 return x
             return jax.device_put(
                 x, NamedSharding(mesh, rules[0]("", x.shape) if rules else PartitionSpec())
             )
         if is_key(x) or not rules:
-            return put_whole(x, NamedSharding(mesh, PartitionSpec()))
-        return put_whole(np.asarray(x), NamedSharding(mesh, rules[0]("", x.shape)))
+            return put_global(x, NamedSharding(mesh, PartitionSpec()))
+        return put_global(np.asarray(x), NamedSharding(mesh, rules[0]("", x.shape)))
 
     return [put(x) for x in params.constants]
 
 
-def _is_split(x: Any) -> bool:
-    """Whether an array lies on a mesh of several devices, as after `load_pretrained(name, mesh=mesh)`."""
+def _is_on_mesh(x: Any) -> bool:
+    """Whether an array is on a mesh of several devices, as after `load_pretrained(name, mesh=mesh)`."""
     where = getattr(x, "sharding", None)
     return isinstance(where, NamedSharding) and where.mesh.size > 1 and not is_key(x)
 
 
 def exist(params: PyTree | TracedParams) -> bool:
-    """Whether every process holds the parameters, or most of their numbers, before they are distributed."""
+    """Whether every process holds the parameters, or most of them, before they are sharded."""
     if not isinstance(params, TracedParams):
         return True
-    held = sum(math.prod(x.shape) for x in params.constants if not _is_split(x))
+    held = sum(math.prod(x.shape) for x in params.constants if not _is_on_mesh(x))
     return 2 * held > sum(math.prod(x.shape) for x in jax.tree.leaves(params.shapes))
 
 
@@ -159,7 +159,7 @@ def shapes_of(params: PyTree | TracedParams, untrained: Untrained = NOTHING) -> 
     if isinstance(params, TracedParams):
         return params.shapes
     if isinstance(params, State):
-        return checks.as_params(params)  # refuses it
+        return checks.as_params(params)  # raises the error for a state
     leaves, structure = jax.tree.flatten(split(params, untrained))
     shapes = {
         i: jax.ShapeDtypeStruct(x.shape, x.dtype)

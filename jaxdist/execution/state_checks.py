@@ -18,7 +18,7 @@ from jaxdist.type_aliases import Params, PyTree
 HIDDEN_AXIS = "axis of workers, whose name is jaxdist's own"
 
 
-def check_rooms(
+def check_state_by_tracing(
     algorithm: Algorithm,
     params: Params,
     *,
@@ -32,7 +32,7 @@ def check_rooms(
     write different values into `State.shared` unnoticed. With several workers per device, `vmap` reveals
     the per-worker value.
 
-    Also refuses an update that changes a shape or dtype of the state, and an algorithm that passes the
+    Also rejects an update that changes a shape or dtype of the state, and an algorithm that passes the
     axis name to a JAX collective. Such a collective runs over devices, which are not workers. The check
     finds it because the axis has another name here.
     """
@@ -54,7 +54,7 @@ def check_rooms(
         point, update = algorithm.gradient_at(state), algorithm.update
         alike = not any(worker.are_per_worker(jax.tree.leaves(point)))
         if isinstance(update, MeanUpdate) and not update.sharded and alike:
-            # All workers share the mean gradient too. Taking it doubles the time of this check.
+            # The mean gradient is shared too, and tracing the mean would double the time of this check.
             update, grads = update.step, point
         else:
             grads = jax.tree.map(varying, point)
@@ -66,16 +66,16 @@ def check_rooms(
             ),
             key=keys.key(0),
             value=value,
-            objective=jax.tree_util.Partial(_total, value),
+            objective=jax.tree_util.Partial(_stand_in_loss, value),
         )
         _check_shared("update", new, lanes)
         _check_types(state, new)
-        _check_private("readout", algorithm.readout(new), lanes, "worker.mean(...) it")
+        _check_not_per_worker("readout", algorithm.readout(new), lanes, "worker.mean(...) it")
         if algorithm.active is not None:
             algorithm.active(state)
         if algorithm.report is not None:
             report = algorithm.report(new)
-            _check_private("report", report, lanes, "worker.mean(...) it")
+            _check_not_per_worker("report", report, lanes, "worker.mean(...) it")
         return jnp.zeros(())
 
     def trace(axis: str) -> None:
@@ -90,8 +90,8 @@ def check_rooms(
     _trace_hidden(trace)
 
 
-def _total(value: jax.Array, params: Params) -> jax.Array:
-    """Some function of the parameters, in the place of a loss."""
+def _stand_in_loss(value: jax.Array, params: Params) -> jax.Array:
+    """A stand-in for the loss that depends on all parameters."""
     return sum((x.sum().astype(value.dtype) for x in jax.tree.leaves(params)), start=value)
 
 
@@ -132,7 +132,7 @@ def _check_shared(where: str, state: Any, lanes: int) -> None:
             f"the algorithm's {where} returned step {step!r}, expected an int32 of shape (); "
             "write jnp.int32(0) in init and state.step + 1 in update"
         )
-    _check_private(
+    _check_not_per_worker(
         where,
         {"step": step, "shared": state.shared},
         lanes,
@@ -140,7 +140,7 @@ def _check_shared(where: str, state: Any, lanes: int) -> None:
     )
 
 
-def _check_private(where: str, tree: PyTree, lanes: int, cure: str) -> None:
+def _check_not_per_worker(where: str, tree: PyTree, lanes: int, fix: str) -> None:
     if lanes == 1:  # with a single worker every value is shared
         return
     leaves = jax.tree_util.tree_leaves_with_path(tree)
@@ -151,7 +151,7 @@ def _check_private(where: str, tree: PyTree, lanes: int, cure: str) -> None:
     if private:
         raise Refused(
             f"the algorithm's {where} returned a per-worker value where all workers share one copy: "
-            f"{', '.join(private)}; {cure}"
+            f"{', '.join(private)}; {fix}"
         )
 
 

@@ -97,7 +97,7 @@ def devices_of(mesh: Mesh) -> str:
 
 
 def check_mesh(mesh: Mesh, workers: Any) -> None:
-    """Refuses a mesh on which the workers cannot be laid out evenly."""
+    """Rejects a mesh on which the workers cannot be laid out evenly."""
     if not is_count(workers):
         raise Refused(
             f"workers={workers!r} is not a number of workers; write a positive integer, e.g. workers=8"
@@ -223,13 +223,15 @@ def shardings(
     return structure.unflatten(map(place, [keys for keys, _ in paths], leaves_of(tree)))
 
 
-def lies(state: PyTree, otherwise: Callable[[], PyTree], mesh: Mesh) -> tuple[NamedSharding, ...]:
+def shardings_of(
+    state: PyTree, otherwise: Callable[[], PyTree], mesh: Mesh
+) -> tuple[NamedSharding, ...]:
     """The shardings of the leaves of a state, normalized so that equivalent shardings compare equal.
 
     Args:
       state: arrays. Tracers and arrays outside the mesh take their sharding from `otherwise`.
-      otherwise: `otherwise()` -> a sharding for each leaf. It is called only if needed, because `lies` runs
-        at every step.
+      otherwise: `otherwise()` -> a sharding for each leaf. It is called only if needed, because this function
+        runs at every step.
       mesh: the mesh.
     """
 
@@ -243,7 +245,7 @@ def lies(state: PyTree, otherwise: Callable[[], PyTree], mesh: Mesh) -> tuple[Na
             spec.pop()
         return NamedSharding(mesh, PartitionSpec(*spec))
 
-    placed = [on_mesh(x) for x in jax.tree.leaves(state)]
-    if None in placed:
-        placed = [a or b for a, b in zip(placed, jax.tree.leaves(otherwise()), strict=True)]
-    return tuple(trimmed(where) for where in placed if where)
+    of_leaves = [on_mesh(x) for x in jax.tree.leaves(state)]
+    if None in of_leaves:
+        of_leaves = [a or b for a, b in zip(of_leaves, jax.tree.leaves(otherwise()), strict=True)]
+    return tuple(trimmed(where) for where in of_leaves if where)

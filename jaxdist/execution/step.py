@@ -91,9 +91,9 @@ class StepSpec(NamedTuple):
       seed: seed of the random keys.
       execution: the options of the run.
       axes: the mesh axes over which a worker is spread.
-      traced: the user's loss, of which `loss` is made.
+      traced: the trace of the user's loss, which `loss` evaluates.
       untrained: the arrays of the model that are not trained; they are part of the algorithm's state.
-      first: the index of worker 0 among the workers of all jobs that train one model.
+      first: the index of worker 0 among the workers of all sites that train one model.
     """
 
     algorithm: Algorithm
@@ -152,7 +152,7 @@ def worker_step(
       spec: the step to run.
       state: the state; its local part is this worker's.
       batch: this worker's examples.
-      branch: the variant of the step, if each variant is compiled separately; None: the method selects it
+      branch: the variant of the step, if each variant is compiled separately; None: the algorithm selects it
         from the step number.
 
     Returns:
@@ -177,13 +177,13 @@ def worker_step(
     (value, aux), (grads, values) = where_active(compute, weights, active=active, alone=spec.alone)
     updated, aux = aux.get(UPDATED, {}), _metrics(aux)
     sharded = by_mean is not None and by_mean.sharded
-    # Between processes every message costs a round trip, so that loss and aux travel with the gradient.
-    joined = by_mean is not None and not sharded and active is None
-    joined = joined and spec.execution.metrics == "mean"
-    if joined:
+    # Between processes every message costs a round trip, so loss and aux are sent with the gradient.
+    with_gradient = by_mean is not None and not sharded and active is None
+    with_gradient = with_gradient and spec.execution.metrics == "mean"
+    if with_gradient:
         values = values[0], _metrics(values[1])
         used, (mean_loss, mean_aux) = reduction.mean((grads, values))
-        mean_aux = counters.exact(counters.names(batch, aux), aux, mean_aux)
+        mean_aux = counters.with_integer_means(counters.names(batch, aux), aux, mean_aux)
     else:
         used = grads if by_mean is None else by_mean.mean(grads)
         mean_loss, mean_aux = value, aux
@@ -196,7 +196,7 @@ def worker_step(
         **variant,
     )
     new = compose.with_statistics(algorithm, state, new, updated, active=active)
-    observed = _observed(spec.execution, new, used, sharded=sharded, of_all=joined)
+    observed = _optional_metrics(spec.execution, new, used, sharded=sharded, of_all=with_gradient)
     finite: Any = ()
     if spec.execution.finite and together:
         common = grads if sharded else used
@@ -210,7 +210,7 @@ def worker_step(
     report = {} if algorithm.report is None else algorithm.report(new)
     # An entry of aux replaces one of the same name in observed.
     reported: dict[str, Any] = {**observed, "loss": value, **aux}
-    if joined:
+    if with_gradient:
         reported, report = {}, {**observed, "loss": mean_loss, **mean_aux, **report}
     outputs = StepOutputs(reported, () if active is None else active, finite)
     return State(new.step, new.shared, worker.vary(new.local)), (worker.vary(outputs), report)
@@ -225,10 +225,10 @@ def _objective(spec: StepSpec, *given: Any) -> jax.tree_util.Partial:
     return jax.tree_util.Partial(value, *given)
 
 
-def _observed(
+def _optional_metrics(
     how: Execution, new: State, grads: Params, *, sharded: bool, of_all: bool
 ) -> dict[str, Any]:
-    """What the options of the run report beside the loss: of this worker, or the same for all."""
+    """The optional metrics of a step: this worker's own, or with `of_all` the same for all workers."""
     observed: dict[str, Any] = gradient_report.skipped_steps(new, of_all=of_all)
     if how.gradient_norm:
         observed["gradient_norm"] = gradient_report.norm(grads, sharded=sharded)
@@ -285,14 +285,16 @@ def step_metrics(
 def _mean_of_active(
     counted: Collection[str], values: dict[str, Any], active: Any
 ) -> dict[str, Any]:
-    """The means over the active workers; the entries of `counted` have counters."""
+    """The means over the active workers; `counted` names the values that hold counters."""
     means = reduction.mean(values)
     if isinstance(active, tuple):
-        return counters.exact(counted, values, means)
+        return counters.with_integer_means(counted, values, means)
     # Idle workers report zeros, so the mean over all workers divided by the active share is the mean wanted.
     share = worker.mean(active.astype(means["loss"].dtype))
 
     def of_active(m: jax.Array) -> jax.Array:
         return m / jnp.expand_dims(share, range(share.ndim, m.ndim)).astype(m.dtype)
 
-    return counters.exact(counted, values, jax.tree.map(of_active, means), active=active)
+    return counters.with_integer_means(
+        counted, values, jax.tree.map(of_active, means), active=active
+    )

@@ -29,7 +29,7 @@ from jaxdist.execution.placement import (
     layout_of,
     local_workers,
     put_batch,
-    put_whole,
+    put_global,
     rows_in,
     signature_of,
 )
@@ -40,8 +40,8 @@ from jaxdist.type_aliases import Params, PyTree
 
 Metrics = dict[str, Any]
 
-# XLA on CPU aborts the process if more than 32 steps with a collective are in flight. Waiting costs the host
-# time, so it happens after every 8 steps, for those before them.
+# XLA on CPU aborts the process if more than 32 steps with a collective are in flight. Waiting costs host
+# time, so every 8 steps the host waits for the 8 steps before those.
 STEPS_BETWEEN_WAITS = 8
 
 
@@ -73,8 +73,9 @@ class Trainer:
     spec: StepSpec
     mesh: Mesh
     programs: program.Programs
-    # The only mutable fields: what passed the checks, batches that need not move (True: the jitted call puts
-    # them on the device), the identity of the newest state, shardings, and the losses of steps in flight.
+    # The only mutable fields: signatures that passed the checks, layouts of batches that need no transfer
+    # (True: the jitted call transfers them), the identity of the newest state, shardings, and the losses of
+    # steps in flight.
     _checked: set[Any] = field(default_factory=set)
     _in_place: dict[Any, bool] = field(default_factory=dict)
     _newest: list[int] = field(default_factory=list)
@@ -128,7 +129,7 @@ class Trainer:
         if isinstance(params, TracedParams):
             return self._init_in_place(params)
         params = checks.as_params(params, self.spec.untrained)
-        self._check_rooms(params)
+        self._check_state_once(params)
         self._check_close("params", params)
         annotated = self._annotations(params)
         where = self._param_shardings(params, annotated)
@@ -136,12 +137,12 @@ class Trainer:
         if self._spread:  # else no sharding is pinned, which saves tracing the state
             state = program.abstract_state(self.spec, self.mesh, params, annotated)
             pinned = tuple(x.sharding for x in jax.tree.leaves(state))
-        made = self.programs.start(pinned, jax.tree.map(put_whole, params, where))
-        # Until then it may read the arrays of `params` themselves, which the caller may write to.
+        made = self.programs.start(pinned, jax.tree.map(put_global, params, where))
+        # Wait, because the program may read the arrays of `params` in place, and the caller may change them.
         return jax.block_until_ready(made)
 
     def _annotations(self, params: Params) -> Annotations:
-        """The annotations of a split model; says once if they name axes that the mesh lacks."""
+        """The annotations of a split model; warns once if they name axes that the mesh lacks."""
         annotated = program.annotations(self.spec, params)
         types = {x.path: x.spec for x in annotated if x.spec is not None and x.is_type}
         self.spec.axes.specs = {**self.spec.axes.specs, **types}
@@ -152,7 +153,7 @@ class Trainer:
 
     def _init_in_place(self, params: TracedParams) -> State:
         """The initial state, made by one program together with the parameters."""
-        self._check_close("the function that makes params: number", params.numbers)
+        self._check_close("the function that makes params: number", params.inputs)
         pinned = tuple(x.sharding for x in jax.tree.leaves(self.abstract_state(params)))
         where = self._param_shardings(params.shapes, self._annotations(params.shapes))
 
@@ -164,7 +165,7 @@ class Trainer:
         return jax.block_until_ready(jax.jit(start)(*constants))  # as in `init`
 
     def _check_close(self, name: str, tree: PyTree) -> None:
-        """Refuses arrays that differ between the processes of the mesh, if it has devices of all."""
+        """Rejects arrays that differ between processes, if the mesh spans all processes."""
         if {x.process_index for x in self.mesh.devices.flat} == {*range(jax.process_count())}:
             equal_values.check_close(name, tree)
 
@@ -192,7 +193,7 @@ class Trainer:
         if not isinstance(params, State):
             params = split(params, self.spec.untrained)
         shapes = sharded_init.shapes_of(params)
-        self._check_rooms(shapes)
+        self._check_state_once(shapes)
         annotated = self._annotations(params)
         return program.abstract_state(self.spec, self.mesh, shapes, annotated)
 
@@ -349,8 +350,8 @@ class Trainer:
     def _run(
         self, compiled: Any, state: State, batch: PyTree, *, leading: int
     ) -> tuple[State, Metrics]:
-        # Beside a small step, Python that looks at every array takes long. The arrays of the newest state are
-        # not donated, and most batches are like the one before.
+        # Checking every array in Python is slow compared with a small step. So the checks are skipped for the
+        # newest state, which cannot have been donated, and for a batch with a known layout.
         if not self._is_newest(state):
             checks.check_state(state)
             state = checks.without_derivative(state)
@@ -360,10 +361,10 @@ class Trainer:
             self._check_once(signature, state, batch, leading=leading)
             arrays = all(isinstance(x, np.ndarray) for x in jax.tree.leaves(batch))
             on_host = arrays and self.mesh.size == 1
-            placed = batch if on_host else self._put_once(signature, batch, leading=leading)
-            if placed is batch:
+            on_devices = batch if on_host else self._put_once(signature, batch, leading=leading)
+            if on_devices is batch:
                 self._in_place[layout] = on_host
-            batch = placed
+            batch = on_devices
         if on_host:
             state, metrics = call_from_host(compiled, state, batch)
         else:
@@ -382,7 +383,7 @@ class Trainer:
         is_it = isinstance(state, State) and [*map(id, state)] == self._newest
         return is_it and not checks.is_deleted(state.step)
 
-    def _check_rooms(self, params: Params) -> None:
+    def _check_state_once(self, params: Params) -> None:
         if (signature := signature_of(params)) not in self._started:
             program.check_state_rooms(self.spec, self.mesh, params)
             warn_of_missed_names(self.algorithm.inner, params)
@@ -429,6 +430,6 @@ class Trainer:
 
 
 def _of_one_worker(signature: Any) -> Any:
-    """The signature of the rows of one worker in one step, from that of a batch."""
+    """Reduces the signature of a batch to that of one worker's examples in one step."""
     leading, structure, *leaves = signature
     return structure, [(shape[leading + 1 :], dtype) for shape, dtype in leaves]

@@ -1,8 +1,8 @@
-"""Gives a user's function the mesh axes of its worker in the form that it is written for.
+"""Calls a user's function with automatic or explicit mesh axes, whichever it was written for.
 
 The engine spreads a worker over automatic axes. A model that passes `out_sharding=` needs explicit ones, and
-a model that constrains its activations needs a mesh also where it is only exported or checked. JAX says so
-when it traces the function, which is then traced again in that context.
+a model that constrains its activations needs a mesh also where it is only exported or checked. JAX raises an
+error when it traces such a function, which is then traced again in the context that it needs.
 """
 
 from collections.abc import Callable, Mapping
@@ -36,9 +36,9 @@ class WorkerAxes:
     """The mesh axes over which one worker is spread.
 
     Attributes:
-      names: of the axes.
+      names: the axis names.
       mesh: the mesh that has them; None if functions are only traced.
-      specs: how the model of the trainer annotates its arrays, by path. Explicit axes have it in the types.
+      specs: the sharding annotations of the trainer's model, by path. On explicit axes they become types.
     """
 
     def __init__(self, names: tuple[str, ...] = (), mesh: Mesh | None = None) -> None:
@@ -60,7 +60,7 @@ class WorkerAxes:
         """`function(params, *args)`, in the context that it needs.
 
         Args:
-          function: of a split model and other pytrees of arrays.
+          function: a function of a split model and other pytrees of arrays.
           params: the split model.
           *args: the other arguments.
           explicit: what to call if the function needs explicit axes; None: `self.explicit(function)`.
@@ -93,7 +93,7 @@ class WorkerAxes:
         return (explicit or self.explicit(function))(params, *args)
 
     def explicit(self, function: Callable[..., Any]) -> Callable[..., Any]:
-        """A function of a split model for which the automatic axes of the current mesh are explicit.
+        """Wraps a function of a split model, so that it sees the automatic axes of the mesh as explicit.
 
         The arrays of the model have the types of their annotations, and all other arguments are replicated.
         """
@@ -106,7 +106,7 @@ class WorkerAxes:
         return call
 
     def _mesh_of(self, leaves: list[Any]) -> AbstractMesh:
-        """The mesh on which these arrays are; else one device with all axes."""
+        """The mesh of these arrays, or else a mesh of one device that has all axes."""
         meshes = [jax.typeof(x).sharding.mesh for x in leaves if isinstance(x, Tracer)]
         count = len(self.names)
         alone = AbstractMesh((1,) * count, self.names, axis_types=(AxisType.Auto,) * count)

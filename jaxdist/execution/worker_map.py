@@ -53,13 +53,13 @@ def over_workers(
       scan: whether to scan over many steps. `one_worker` then maps a `State` and a batch to a `State` and
         outputs; the result takes batches `[steps, workers, ...]` and returns outputs with a leading `steps`.
       axis: the name of the worker axis in the mesh.
-      first: the index of worker 0 among the workers of all jobs.
+      first: the index of worker 0 among the workers of all sites.
 
     Returns:
       A function of the stacked arguments, ready for `jax.jit`.
     """
     lanes = workers // mesh.shape[axis]
-    # Where bits must not depend on the layout, a worker alone on its device runs as one of several would.
+    # For reproducible bits, a worker that is alone on its device is vmapped too, like one of several.
     by_vmap = lanes > 1 or reproducible
 
     def with_index(index: jax.Array, *args: Any) -> Any:
@@ -96,14 +96,17 @@ def over_workers(
         blocks = xla_rewrites.rewritten(blocks, rules)
     inputs, outputs = tuple(_specs(axes, axis) for axes in in_axes), _specs(out_axes, axis)
     if scan:
-        inputs, outputs = (inputs[0], _later(inputs[1])), (outputs[0], _later(outputs[1]))
+        inputs, outputs = (
+            (inputs[0], _with_steps_axis(inputs[1])),
+            (outputs[0], _with_steps_axis(outputs[1])),
+        )
     mapped = jax.shard_map(
         blocks,
         mesh=mesh,
         axis_names={axis},
         in_specs=(PartitionSpec(axis), *inputs),
         out_specs=outputs,
-        # The types of values would say whether they differ between devices; see `worker/devices.py`.
+        # Varying-axis types would break most recurrent models; see `is_typed` in `worker/devices.py`.
         check_vma=False,
     )
 
@@ -121,7 +124,7 @@ def _specs(axes: Any, name: str) -> Any:
     return jax.tree.map(spec, axes, is_leaf=lambda axis: axis is None)
 
 
-def _later(specs: Any) -> Any:
+def _with_steps_axis(specs: Any) -> Any:
     """The same specs with a leading axis of steps."""
     return jax.tree.map(
         lambda spec: PartitionSpec(None, *spec),

@@ -17,7 +17,7 @@ from jaxdist.type_aliases import Params, PyTree
 
 
 def without_axes(tree: PyTree, count: int) -> PyTree:
-    """The shapes of arrays without so many leading axes."""
+    """The shapes of arrays without their first `count` axes."""
     shapes = jax.eval_shape(lambda tree: tree, tree)
     return jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape[count:], x.dtype), shapes)
 
@@ -39,7 +39,7 @@ def gradient_trace(spec: StepSpec, mesh: Mesh, params: Params, rows: PyTree) -> 
     """The jaxpr of one worker's gradient; the arguments are those of `loss_trace`."""
     loss_trace(spec, mesh, params, rows)
     with jax.sharding.use_abstract_mesh(of_worker := mesh_of_worker(mesh)):
-        arguments = _on(of_worker, loss_arguments(params, rows))
+        arguments = _on_mesh(of_worker, loss_arguments(params, rows))
         return jax.make_jaxpr(lambda x, y: spec.loss.unmapped_gradient(x, y, keys.key(0)))(
             *arguments
         )
@@ -54,7 +54,7 @@ def check(
     taken: Collection[str],
     is_private: bool,
 ) -> None:
-    """Refuses an invalid loss; the arguments are those of `loss_trace` and of `check_loss`."""
+    """Rejects an invalid loss; the arguments are those of `loss_trace` and of `check_loss`."""
     how = spec.execution
 
     def aux_of(batch: PyTree) -> dict[str, Any]:
@@ -85,10 +85,12 @@ def _cast_arguments(spec: StepSpec, params: Params, batch: PyTree) -> tuple[Weig
     given = loss_arguments(params, batch)
     if spec.execution.compute_dtype is not None:
         given = jax.eval_shape(spec.loss.cast, *given)
-    return _on(jax.sharding.get_abstract_mesh(), given)
+    return _on_mesh(jax.sharding.get_abstract_mesh(), given)
 
 
-def _on(mesh: AbstractMesh, shapes: PyTree) -> PyTree:
+def _on_mesh(mesh: AbstractMesh, shapes: PyTree) -> PyTree:
     """Shapes on the mesh of a worker. Equinox compares the mesh of an array with that of its update."""
-    whole = NamedSharding(mesh, PartitionSpec())
-    return jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=whole), shapes)
+    replicated = NamedSharding(mesh, PartitionSpec())
+    return jax.tree.map(
+        lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=replicated), shapes
+    )

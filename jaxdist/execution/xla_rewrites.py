@@ -1,4 +1,4 @@
-"""Rewrites the program of a step where XLA would compute it slowly, or with other numbers than written.
+"""Rewrites the jaxpr of a step where XLA would compute it slowly, or round differently than written.
 
 - Sums of half-precision numbers accumulate in float32. XLA on CPU adds bfloat16 numbers over two or more
   axes, and in the windows of a pooling layer, without a wide accumulator: the sum of 4,096 ones is 1,024. A
@@ -7,8 +7,9 @@
 - Convolutions on CPU get the form for which XLA has fast code: one kernel, and the channels last.
   `jax.vmap` makes groups of the kernels of several workers, and inside a loop XLA leaves the order of the
   axes as the gradient has it: both then run in plain loops. Where the padding is negative, XLA on CPU reads
-  foreign memory.
-- Products that sum over adjacent axes sum over their joined axis. For the gradient of a dense layer with
+  out of bounds.
+- Matrix products that contract adjacent axes contract one merged axis instead. For the gradient of a dense
+  layer with
   examples `[workers, examples, features]` XLA on CPU would first copy an operand.
 - Where results must not depend on the layout of the workers, products and quotients are rounded before
   anything else is done with them. XLA turns `a * b + c` into one operation that rounds once, and `a / b`
@@ -16,7 +17,7 @@
   share a device.
 - The gradients of a scan over layers are sent layer by layer; see `overlap_reduce_scatter`.
 
-The rewrites depend on how JAX writes its programs. `JAXDIST_REWRITES=0` switches them all off, in case a new
+The rewrites depend on the form of JAX's jaxprs. `JAXDIST_REWRITES=0` switches them all off, in case a new
 version of JAX breaks one.
 """
 
@@ -35,10 +36,10 @@ from jax.extend.core import ClosedJaxpr, Jaxpr, Primitive, jaxpr_as_fun, primiti
 from jaxdist import worker
 from jaxdist.algorithms.optax_tools.jaxprs import with_equations
 from jaxdist.errors import Refused
-from jaxdist.execution.overlap_reduce_scatter import sent_early
+from jaxdist.execution.overlap_reduce_scatter import hoist_reduce_scatters
 from jaxdist.type_aliases import PyTree
 
-# From the options and operands of an operation to the function that replaces it; None: it stays.
+# Maps the parameters and operands of a primitive to the function that replaces it, or to None to keep it.
 Rule = Callable[..., Callable[..., Any] | None]
 
 SWITCH = "JAXDIST_REWRITES"
@@ -62,8 +63,8 @@ def enabled(*, reproducible: bool) -> bool:
 
 
 @cache
-def _entered() -> set[Primitive]:
-    """The primitives whose inner programs are rewritten too; kernels and a user's `shard_map` are not."""
+def _nested_primitives() -> set[Primitive]:
+    """The primitives whose inner jaxprs are rewritten too; kernels and a user's `shard_map` are not."""
     return {
         primitives.jit_p, primitives.closed_call_p, primitives.remat_p, primitives.custom_jvp_call_p,
         primitives.custom_vjp_call_p, primitives.scan_p, primitives.while_p, primitives.cond_p,
@@ -76,7 +77,7 @@ def rules(*, lanes: int, on_cpu: bool, spread: bool, reproducible: bool) -> dict
     Args:
       lanes: number of workers on each device.
       on_cpu: whether the devices are CPUs.
-      spread: whether a worker has several devices. Joining axes that lie on several would move data.
+      spread: whether a worker has several devices. Merging sharded axes would then move data.
       reproducible: whether results must not depend on the layout of the workers.
     """
     sums = primitives.reduce_sum_p, primitives.reduce_window_sum_p, primitives.scatter_add_p
@@ -97,7 +98,7 @@ def rules(*, lanes: int, on_cpu: bool, spread: bool, reproducible: bool) -> dict
 def rewritten(
     function: Callable[..., PyTree], by: Mapping[Primitive, Rule]
 ) -> Callable[..., PyTree]:
-    """The same function, in whose program rules replace operations, also inside loops, branches and calls.
+    """Applies rewrite rules to the jaxpr of a function, also inside its loops, branches and calls.
 
     >>> wide = rules(lanes=1, on_cpu=True, spread=False, reproducible=False)
     >>> ones = jnp.ones((64, 64), jnp.bfloat16)
@@ -107,36 +108,39 @@ def rewritten(
     """
 
     def call(*args: PyTree) -> PyTree:
-        # As one call the program is evaluated at once, and not traced again operation by operation.
+        # Inside one jitted call, the rewritten jaxpr is bound at once instead of equation by equation.
         @jax.jit
         def workers(*args: PyTree) -> PyTree:
             return function(*args)
 
         program, result = jax.make_jaxpr(workers, return_shape=True)(*args)
-        replaced = _inside(program, _calls(by), {})
+        replaced = _rewrite_jaxprs(program, _replacer(by), {})
         leaves = jaxpr_as_fun(replaced)(*jax.tree.leaves(args))
         return jax.tree.unflatten(jax.tree.structure(result), leaves)
 
     return call
 
 
-def _inside(value: Any, call: Callable[..., Any], known: dict[int, Any]) -> Any:
-    """A program, or an option that may hold programs, with its operations replaced."""
+def _rewrite_jaxprs(value: Any, call: Callable[..., Any], known: dict[int, Any]) -> Any:
+    """Rewrites a jaxpr, or the jaxprs in a parameter of an equation."""
     if type(value) is tuple:
-        return tuple(_inside(part, call, known) for part in value)
+        return tuple(_rewrite_jaxprs(part, call, known) for part in value)
     if not isinstance(value, ClosedJaxpr | Jaxpr):
         return value
     if id(value) not in known:
         known[id(value)] = with_equations(
-            value, lambda equations: sent_early([_equation(x, call, known) for x in equations])
+            value,
+            lambda equations: hoist_reduce_scatters(
+                [_rewrite_equation(x, call, known) for x in equations]
+            ),
         )
     return known[id(value)]
 
 
-def _equation(equation: Any, call: Callable[..., Any], known: dict[int, Any]) -> Any:
+def _rewrite_equation(equation: Any, call: Callable[..., Any], known: dict[int, Any]) -> Any:
     primitive, options = equation.primitive, equation.params
-    if primitive in _entered():
-        inside = {name: _inside(x, call, known) for name, x in options.items()}
+    if primitive in _nested_primitives():
+        inside = {name: _rewrite_jaxprs(x, call, known) for name, x in options.items()}
         return equation.replace(params=inside)
     made = call(equation)
     return (
@@ -144,8 +148,8 @@ def _equation(equation: Any, call: Callable[..., Any], known: dict[int, Any]) ->
     )
 
 
-def _calls(by: Mapping[Primitive, Rule]) -> Callable[[Any], Any]:
-    """From an equation to the one that calls what replaces it; None: it stays."""
+def _replacer(by: Mapping[Primitive, Rule]) -> Callable[[Any], Any]:
+    """Returns a function from an equation to a call of its replacement, or to None if it has none."""
 
     # Layers of one shape have the same operations: each is traced once.
     @cache
@@ -170,7 +174,7 @@ def _sum_in_float32(primitive: Primitive, options: dict[str, Any], *operands: An
     if wide == narrow:
         return None
     add = partial(primitive.bind, **options)
-    # Its options hold a program for numbers of the narrow dtype.
+    # The parameters of a scatter hold a jaxpr for the narrow dtype, so they cannot be reused.
     if primitive is primitives.scatter_add_p:
         names = "dimension_numbers", "indices_are_sorted", "unique_indices", "mode"
         add = partial(lax.scatter_add, **{name: options[name] for name in names})
@@ -198,7 +202,7 @@ def _product_over_one_axis(options: dict[str, Any], *_: Any) -> Any:
 
 
 def _rounded(x: jax.Array) -> jax.Array:
-    """The same number, of which the compiler does not know where it comes from."""
+    """The identity, written so that XLA cannot fuse the operation before it with the one after it."""
     return jnp.where(x == x, x, jnp.full_like(x, jnp.nan))
 
 
@@ -231,7 +235,7 @@ def _convolution(lanes: int, options: dict[str, Any], x: Any, kernel: Any) -> An
     parts = lanes if options[groups] % lanes == 0 else 1
     plain = partial(_channels_last, {**options, groups: options[groups] // parts})
 
-    # Several runs of one program are mapped later.
+    # A sweep maps the step over its runs after this rewrite.
     @custom_vmap
     def convolve(x: jax.Array, kernel: jax.Array) -> jax.Array:
         return plain(x, kernel)
@@ -261,7 +265,7 @@ def _split(x: jax.Array, axis: int, parts: int) -> jax.Array:
 
 
 def _channels_last(options: dict[str, Any], x: jax.Array, kernel: jax.Array) -> jax.Array:
-    """Convolves `[examples, ..., channels]` with `[..., inputs, outputs]`, whatever the axes are given."""
+    """Convolves `[examples, ..., channels]` with `[..., inputs, outputs]`, whatever order the axes have."""
     spec = options["dimension_numbers"]
     last = x.ndim - 1
     between = range(1, last)

@@ -63,10 +63,10 @@ def _median(floats: list[jax.Array], active: jax.Array | None) -> list[jax.Array
 
 
 def bytes_over_workers(tree: PyTree, *, is_robust: bool, idle: bool) -> int:
-    """The bytes that one worker sends in `over_workers`; `idle` is whether it is given `active`."""
+    """The bytes that one worker sends in `over_workers`; `idle` tells whether `active` is passed."""
     leaves = [x for x in jax.tree.leaves(tree) if not is_key(x)]
     floats = [x for x in leaves if jnp.issubdtype(x.dtype, jnp.inexact)]
-    # The quotient and the remainder of each integer, of 32 bits at least.
+    # Each integer is sent as a quotient and a remainder, of at least 32 bits each.
     integers = [x for x in leaves if not jnp.issubdtype(x.dtype, jnp.inexact)]
     halves = sum(2 * x.size * max(x.dtype.itemsize, 4) for x in integers)
     # The share of the active workers, and their number for each leaf of integers.

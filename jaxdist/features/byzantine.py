@@ -16,7 +16,9 @@ from jaxdist.simulation.attacks import Attack, Known
 from jaxdist.type_aliases import Params
 from jaxdist.worker.precision import widened
 
-LIES = np.uint32(2**32 - 2)  # folded into the key, so that the method draws other numbers
+ATTACK = np.uint32(
+    2**32 - 2
+)  # folded into the key, so that attack and algorithm draw different numbers
 
 
 @wrapper("jd.byzantine simulates an attack within one launch; leave it out")
@@ -58,27 +60,27 @@ def byzantine(algorithm: Algorithm, workers: int | Sequence[int], attack: Attack
     References:
       Blanchard et al., Machine Learning with Adversaries, NeurIPS 2017. arXiv:1703.02757
     """
-    liars = _liars(workers)
+    attackers = _attackers(workers)
     if not isinstance(attack, Attack):
         raise Refused(
             f"attack={attack!r} is not an attack; write for example jd.attacks.sign_flip(10.0)"
         )
 
     def update(grads: Params, state: State, *, key: jax.Array, **given: Any) -> State:
-        if max(liars, default=0) >= worker.count():
+        if max(attackers, default=0) >= worker.count():
             raise Refused(
-                f"jd.byzantine names worker {max(liars)}, but the run has {worker.count()} workers; write "
-                f"numbers from 0 to {worker.count() - 1}"
+                f"jd.byzantine names worker {max(attackers)}, but the run has {worker.count()} workers; "
+                f"write numbers from 0 to {worker.count() - 1}"
             )
-        lies = jnp.asarray(np.isin(np.arange(worker.count()), liars))[worker.index()]
+        is_attacker = jnp.asarray(np.isin(np.arange(worker.count()), attackers))[worker.index()]
         active = jnp.bool_(True) if algorithm.active is None else algorithm.active(state)
         leaves, structure = jax.tree.flatten(grads)
-        honest = _moments(widened(leaves), active & ~lies, attack.moments)
-        mine = jax.random.fold_in(jax.random.fold_in(key, LIES), worker.global_index())
+        honest = _moments(widened(leaves), active & ~is_attacker, attack.moments)
+        mine = jax.random.fold_in(jax.random.fold_in(key, ATTACK), worker.global_index())
 
         def sent(i: int, x: jax.Array) -> jax.Array:
             known = Known(widened(x), jax.random.fold_in(mine, i), tuple(m[i] for m in honest))
-            return jnp.where(active & lies, attack.lie(known).astype(x.dtype), x)
+            return jnp.where(active & is_attacker, attack.lie(known).astype(x.dtype), x)
 
         false = structure.unflatten(sent(i, x) for i, x in enumerate(leaves))
         return algorithm.update(false, state, key=key, **given)
@@ -92,7 +94,7 @@ def byzantine(algorithm: Algorithm, workers: int | Sequence[int], attack: Attack
     return algorithm._replace(update=update, bytes_per_step=declared and bytes_per_step)
 
 
-def _liars(workers: Any) -> list[int]:
+def _attackers(workers: Any) -> list[int]:
     if is_count(workers, least=0):
         return [*range(workers)]
     indices = [*workers] if isinstance(workers, Iterable) else None
@@ -104,7 +106,7 @@ def _liars(workers: Any) -> list[int]:
 
 
 def _moments(leaves: list[jax.Array], honest: jax.Array, count: int) -> list[list[jax.Array]]:
-    """So many of the mean and the standard deviation over the honest workers."""
+    """The first `count` of these moments over the honest workers: the mean, and the standard deviation."""
     if not count:
         return []
     n = jnp.maximum(worker.sum(honest.astype(jnp.float32)), 1)

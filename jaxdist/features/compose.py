@@ -100,20 +100,20 @@ def _of_algorithm(state: State) -> State:
     return personal.inside(partition.inner_state(state))
 
 
-def _sealed(state: State) -> contextlib.AbstractContextManager[None]:
-    """Rejects all messages of private clients; those that are safe lift this for themselves."""
+def _privacy_guard(state: State) -> contextlib.AbstractContextManager[None]:
+    """Forbids all communication under `jd.privacy`; code whose messages are safe allows them locally."""
     is_private = _is_federated(state) and privacy.bounds(state.shared, state.local)
     return worker.forbid_messages(LEAK) if is_private else contextlib.nullcontext()
 
 
 def _guarded(algorithm: Algorithm, update: Callable[..., State]) -> Callable[..., State]:
-    """The update of all layers, under the faults and the privacy of the run."""
+    """Wraps the composed update in the run's simulated faults and privacy guard."""
     alive = algorithm.alive
     if isinstance(update, MeanUpdate) and alive is None:
         return update  # it has no private mean
 
     def guarded(grads: Params, state: State, **given: Any) -> State:
-        with _sealed(state):
+        with _privacy_guard(state):
             if alive is None:
                 return update(grads, state, **given)
             present = alive(_of_algorithm(state))
@@ -132,7 +132,7 @@ def with_statistics(
     *,
     active: jax.Array | None,
 ) -> State:
-    """The state `new` after a step from `old` of a composed algorithm, with the loss's mutable arrays."""
+    """Stores the mutable arrays that the loss has updated in `new`, the state one step after `old`."""
     made = statistics.with_updated(new, updated, algorithm.features, active=active)
     if algorithm.alive is None or not updated:
         return made
@@ -143,12 +143,12 @@ def with_statistics(
 def _reading(algorithm: Algorithm, state: State) -> Iterator[None]:
     """The context in which a model is read from a state."""
     alive = algorithm.alive and algorithm.alive(_of_algorithm(state))
-    with _sealed(state), among_present(alive):
+    with _privacy_guard(state), among_present(alive):
         yield
 
 
 def _readout(algorithm: Algorithm, state: State, *, is_deployed: bool) -> Params:
-    """The model of all workers: the one to deploy, or else the one from which new workers train on."""
+    """The global model: the one to deploy, or else the one from which new workers start."""
     with _reading(algorithm, state):
         if is_deployed:
             trained = _common(algorithm, state)
@@ -156,7 +156,7 @@ def _readout(algorithm: Algorithm, state: State, *, is_deployed: bool) -> Params
             trained = (algorithm.restart_at or algorithm.readout)(_of_algorithm(state))
         if personal.part_of(state) is not None:
             heads = personal.aggregate(algorithm, partition.inner_state(state), is_deployed)
-            trained = personal.joined(state, heads, trained)
+            trained = personal.merge(state, heads, trained)
         # The check of the loss rejects mutable arrays that depend on the data of a private client.
         with worker.forbid_messages(""):
             mutable = statistics.aggregate(state, algorithm.features, is_deployed)
@@ -186,5 +186,5 @@ def _model_of_worker(algorithm: Algorithm, state: State) -> Params:
             trained = sparsity.with_zeros_of(trained, algorithm.gradient_at(inside))
     if has_personal:
         head = personal.deployed(algorithm, partition.inner_state(state))
-        trained = personal.joined(state, head, trained)
+        trained = personal.merge(state, head, trained)
     return partition.model_of(state, trained, statistics.of_worker(state))

@@ -23,7 +23,7 @@ class Averaged(NamedTuple):
     """The shared or the local state of an algorithm with an EMA.
 
     Attributes:
-      algorithm: that of the algorithm itself.
+      algorithm: the state of the wrapped algorithm.
       average: like the parameters, in at least float32; None in the part that does not hold it.
       gap: the EMA of this worker's term of a `MeanReadout` minus its own parameters; otherwise None.
       since: in the shared state of a site of `jd.Joint`, the step of `average`; otherwise None.
@@ -39,7 +39,7 @@ class WithAverages(NamedTuple):
     """What sites exchange or have in common after an outer step, if each worker has its own EMA.
 
     Attributes:
-      algorithm: that of the algorithm itself.
+      algorithm: the value of the wrapped algorithm.
       statistics: the EMA without the term of the current step, which the outer step changes.
     """
 
@@ -99,17 +99,17 @@ def averaged(algorithm: Algorithm, *, decay: float) -> Algorithm:
     def init(params: Params) -> State:
         state = algorithm.init(params)
         if _sends_nothing(algorithm.readout, state):
-            return _around(state, widened(algorithm.readout(state)), None)
-        return _around(state, None, *worker.vary((widened(point_of(state)), gap_of(state))))
+            return _wrap(state, widened(algorithm.readout(state)), None)
+        return _wrap(state, None, *worker.vary((widened(point_of(state)), gap_of(state))))
 
     def stepped(state: State, new: State) -> State:
         def moved(average: Params, now: Params) -> Params:
             return jax.tree.map(lambda a, r: a + (1 - decay) * (r - a), average, widened(now))
 
         if state.shared.average is not None:
-            return _around(new, moved(state.shared.average, algorithm.readout(new)), None)
+            return _wrap(new, moved(state.shared.average, algorithm.readout(new)), None)
         kept = moved((state.local.average, state.local.gap), (point_of(new), gap_of(new)))
-        return _around(new, None, *worker.vary(kept))
+        return _wrap(new, None, *worker.vary(kept))
 
     def current(shared: Averaged, step: Any) -> Params:
         return _current(algorithm, decay, shared, step)
@@ -118,24 +118,24 @@ def averaged(algorithm: Algorithm, *, decay: float) -> Algorithm:
         return widened((point_of(state), gap_of(state)))
 
     def readout(state: State) -> Params:
-        inside, local = _inside(state), state.local
+        inside, local = _unwrap(state), state.local
         if state.shared.average is not None:
-            return _like(current(state.shared, state.step), point_of(inside))
+            return _cast_like(current(state.shared, state.step), point_of(inside))
         average = optax.tree.add(local.average, local.gap) if term_of else local.average
-        # By the lag, so that a readout which is not the mean of its terms is still right for decay=0.
+        # Adding the mean lag keeps decay=0 exact, also for a readout that is not the mean of its terms.
         lag = reduction.mean(optax.tree.sub(average, widened((term_of or point_of)(inside))))
         return lags.averages(algorithm.readout(inside), lag)
 
     def evaluated_at(state: State) -> Params:
-        point = point_of(_inside(state))
+        point = point_of(_unwrap(state))
         if state.local.average is not None:
-            return _like(state.local.average, point)
-        now = algorithm.readout(_inside(state))
+            return _cast_like(state.local.average, point)
+        now = algorithm.readout(_unwrap(state))
         moved = jax.tree.map(
             lambda a, x, r: a if x is r else a + (widened(x) - widened(r)),
             *(current(state.shared, state.step), point, now),
         )
-        return _like(moved, point)
+        return _cast_like(moved, point)
 
     outer, features = algorithm.outer_step, algorithm.features._replace(decay=decay)
     if outer is not None and algorithm.features.decay is not None:
@@ -143,11 +143,11 @@ def averaged(algorithm: Algorithm, *, decay: float) -> Algorithm:
             None,
             features._replace(not_joint="sites keep one EMA; leave out the other"),
         )
-    return wrapped(algorithm, _inside, stepped=stepped, resized=_resized)._replace(
+    return wrapped(algorithm, _unwrap, stepped=stepped, resized=_resized)._replace(
         init=init,
         readout=readout,
         evaluated_at=evaluated_at,
-        restart_at=lambda state: (algorithm.restart_at or algorithm.readout)(_inside(state)),
+        restart_at=lambda state: (algorithm.restart_at or algorithm.readout)(_unwrap(state)),
         rooms=algorithm.rooms and (Averaged, Averaged),
         features=features,
         outer_step=outer and _outer_step(algorithm, outer, decay, stepped, terms),
@@ -155,7 +155,7 @@ def averaged(algorithm: Algorithm, *, decay: float) -> Algorithm:
 
 
 def _current(algorithm: Algorithm, decay: float, shared: Averaged, step: Any) -> Params:
-    """The shared EMA at a step. A site keeps that of its last outer step, as its readout has stayed."""
+    """The shared EMA at a step. A site stores that of its last outer step; its readout is constant since."""
     if shared.since is None:
         return shared.average
     steps, now = step - shared.since, _shared_readout(algorithm, shared)
@@ -177,12 +177,12 @@ def _outer_step(
     stepped: Callable[[State, State], State],
     terms: Callable[[State], Any],
 ) -> OuterStep:
-    """The outer step with the EMA. A shared one follows from the outer steps, and others are exchanged.
+    """Adds the EMA to an outer step. Sites compute a shared EMA themselves, and exchange per-worker ones.
 
     Args:
-      algorithm: inside the EMA.
+      algorithm: the wrapped algorithm.
       outer: its outer step.
-      decay: of the EMA.
+      decay: the weight of the previous average in each step.
       stepped: see `wrapped`.
       terms: `terms(state)` -> what a worker adds to its `average` and `gap`, from the state of the algorithm.
     """
@@ -192,29 +192,29 @@ def _outer_step(
         return State(new.step, shared, local._replace(algorithm=new.local))
 
     def update(grads: Params, state: State, **given: Any) -> State:
-        new = outer.update(grads, _inside(state), **given)
+        new = outer.update(grads, _unwrap(state), **given)
         return (stepped if state.shared.average is None else changed)(state, new)
 
     def earlier(state: State) -> Any:
         kept = state.local.average, state.local.gap
-        return optax.tree.add_scale(kept, decay - 1, terms(_inside(state)))
+        return optax.tree.add_scale(kept, decay - 1, terms(_unwrap(state)))
 
     def displacement(state: State) -> Any:
-        inner = outer.displacement(_inside(state))
+        inner = outer.displacement(_unwrap(state))
         return WithAverages(inner, earlier(state)) if state.shared.average is None else inner
 
     def agreed(state: State) -> Any:
-        inner = outer.agreed(_inside(state))
+        inner = outer.agreed(_unwrap(state))
         if state.shared.average is None:
             return WithAverages(inner, reduction.mean(earlier(state)))
         return state.shared._replace(algorithm=inner)
 
     def restart(new: Any, state: State) -> State:
-        inner = outer.restart(new.algorithm, _inside(state))
+        inner = outer.restart(new.algorithm, _unwrap(state))
         if isinstance(new, Averaged):
             return changed(state._replace(shared=new), inner)
         kept = optax.tree.add_scale(worker.vary(new.statistics), 1 - decay, terms(inner))
-        return _around(inner, None, *kept)
+        return _wrap(inner, None, *kept)
 
     def start(state: State) -> State:
         since = None if state.shared.average is None else jnp.zeros_like(state.step)
@@ -226,8 +226,8 @@ def _outer_step(
         agreed=agreed,
         step=partial(_step, algorithm, outer, decay),
         restart=restart,
-        schedules=lambda state: outer.schedules(_inside(state)),
-        with_schedules=lambda x, state: changed(state, outer.with_schedules(x, _inside(state))),
+        schedules=lambda state: outer.schedules(_unwrap(state)),
+        with_schedules=lambda x, state: changed(state, outer.with_schedules(x, _unwrap(state))),
         advance=partial(_advance, algorithm, decay),
         start=start,
     )
@@ -250,11 +250,11 @@ def _step(algorithm: Algorithm, outer: OuterStep, decay: float, mean: Any, agree
 
 def _resized(state: State, fresh: State, new: State) -> State:
     old, first = ((x.local.average, x.local.gap) for x in (state, fresh))
-    made = _around(new, state.shared.average, *resize_rules.averaged(old, first))
+    made = _wrap(new, state.shared.average, *resize_rules.averaged(old, first))
     return made._replace(shared=made.shared._replace(since=state.shared.since))
 
 
-def _like(average: Params, params: Params) -> Params:
+def _cast_like(average: Params, params: Params) -> Params:
     return jax.tree.map(lambda a, x: a.astype(x.dtype), average, params)
 
 
@@ -266,11 +266,11 @@ def _check(algorithm: Any, decay: Any) -> None:
         raise Refused(f"decay={decay!r}: the EMA needs a number from 0 up to 1; write {example}")
 
 
-def _inside(state: State) -> State:
+def _unwrap(state: State) -> State:
     return State(state.step, state.shared.algorithm, state.local.algorithm)
 
 
-def _around(state: State, shared: Params, local: Params, gap: Params = None) -> State:
+def _wrap(state: State, shared: Params, local: Params, gap: Params = None) -> State:
     return State(state.step, Averaged(state.shared, shared), Averaged(state.local, local, gap))
 
 

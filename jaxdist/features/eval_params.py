@@ -57,7 +57,7 @@ def with_eval_params(
 
 
 def _evaluated(eval_params: Callable[[PyTree, Params], Params], algorithm: Algorithm) -> Algorithm:
-    shared, local = ({*getattr(room, "_fields", ())} for room in algorithm.rooms or ((), ()))
+    shared, local = ({*getattr(part, "_fields", ())} for part in algorithm.rooms or ((), ()))
     together = shared >= NEEDED
     apart = not shared and local >= NEEDED and "weight" not in local
     if not (together or apart):
@@ -68,8 +68,8 @@ def _evaluated(eval_params: Callable[[PyTree, Params], Params], algorithm: Algor
         )
 
     def evaluated_at(state: State) -> Params:
-        room = state.shared if together else state.local
-        return eval_params(room.inner, algorithm.gradient_at(state))
+        part = state.shared if together else state.local
+        return eval_params(part.inner, algorithm.gradient_at(state))
 
     def readout(state: State) -> Params:
         return evaluated_at(state) if together else reduction.mean(evaluated_at(state))

@@ -69,25 +69,25 @@ def faulty(algorithm: Algorithm, happens: faults.Faults) -> Algorithm:
       Vogels et al., RelaySum, NeurIPS 2021, section 5.4 (training on unreliable networks). arXiv:2110.04175
     """
 
-    def strike(state: State) -> AbstractContextManager[None]:
+    def faults_of_step(state: State) -> AbstractContextManager[None]:
         """The faults of this step, together with those of a nested `jd.faulty`."""
         masks = faults.masks(happens, state.step, worker.count())
         inside = None if algorithm.alive is None else algorithm.alive(state)
         return faults.happening(masks, faults.Masks(inside, method=algorithm.name))
 
     def alive(state: State) -> jax.Array:
-        with strike(state):
+        with faults_of_step(state):
             return worker.present()
 
     def active(state: State) -> jax.Array:
-        with strike(state):
+        with faults_of_step(state):
             present = worker.present()
             # If all workers are absent, all report their loss, so that its mean is defined; no state changes.
             delivers = (present | ~present.any())[worker.index()]
             return delivers if algorithm.active is None else delivers & algorithm.active(state)
 
     def update(grads, state: State, **given: Any) -> State:
-        with strike(state):
+        with faults_of_step(state):
             new = algorithm.update(grads, state, **given)
             return new if happens.alive is None else unless_absent(worker.present(), new, state)
 
@@ -96,18 +96,18 @@ def faulty(algorithm: Algorithm, happens: faults.Faults) -> Algorithm:
             return read._replace(read=of_present(read.read))
 
         def readout(state: State) -> Params:
-            with among_present(alive(state) if away else None):
+            with among_present(alive(state) if can_drop_out else None):
                 return read(state)
 
         return readout
 
-    away = happens.alive is not None
+    can_drop_out = happens.alive is not None
     return algorithm._replace(
         update=update,
         readout=of_present(algorithm.readout),
         restart_at=algorithm.restart_at and of_present(algorithm.restart_at),
-        active=active if away or algorithm.active is not None else None,
-        alive=alive if away else algorithm.alive,
+        active=active if can_drop_out or algorithm.active is not None else None,
+        alive=alive if can_drop_out else algorithm.alive,
     )
 
 

@@ -29,7 +29,7 @@ class SharedEntries(NamedTuple):
       frozen: the frozen arrays.
       mutable: the mutable arrays that are averaged, and the first value of random keys; None where each
         worker has its own.
-      layout: how all arrays make the model.
+      layout: how to merge all arrays into the model.
       lags: the EMA of the floating-point arrays in `mutable`, by name (see `lags`). None without an EMA.
     """
 
@@ -47,7 +47,7 @@ class LocalEntries(NamedTuple):
       algorithm: the local state of the algorithm itself.
       mutable: this worker's mutable arrays; None where they are shared.
       key_changes: for each random key that the loss carries, the bits in which it differs from this worker's
-        first key. Zero is right for any worker that has just begun.
+        first key. It is zero for a new worker, whatever its index.
       lags: as in `SharedEntries`.
     """
 
@@ -58,7 +58,7 @@ class LocalEntries(NamedTuple):
 
 
 def layout_of(state: State) -> Layout | None:
-    """How the arrays of a state make the model; None if the trained ones are the model."""
+    """How to merge the arrays of a state into the model; None if the trained arrays are the model."""
     if isinstance(state.shared, SharedEntries):
         return state.shared.layout
     return state.local.layout if isinstance(state.local, WithPersonal) else None
@@ -71,7 +71,7 @@ def trained_shapes(params: Params, state: State) -> Params:
 
 
 def with_inner_state(state: State, new: State) -> State:
-    """A new state of the algorithm itself, with the untrained entries of another state."""
+    """A new state of the algorithm itself, with the frozen and mutable arrays of another state."""
     if not isinstance(state.shared, SharedEntries):
         return new
     shared = state.shared._replace(algorithm=new.shared)
@@ -86,12 +86,12 @@ def inner_state(state: State) -> State:
 
 
 def frozen_entries(state: State) -> PyTree:
-    """The frozen entries in a state; none if its algorithm is not `with_untrained`."""
+    """The frozen arrays in a state; none if its algorithm is not `with_untrained`."""
     return state.shared.frozen if isinstance(state.shared, SharedEntries) else {}
 
 
 def with_frozen(state: State, frozen: PyTree) -> State:
-    """The same state with other frozen entries; {} leaves them out, to save only what changes."""
+    """The same state with other frozen arrays; {} leaves them out, to save only what changes."""
     if not isinstance(state.shared, SharedEntries):
         return state
     return state._replace(shared=state.shared._replace(frozen=frozen))
@@ -140,7 +140,7 @@ def carried_keys(layout: Layout, arrays: Mapping[int, Any]) -> dict[int, str]:
 
 
 def first_keys(state: State, only: Collection[int]) -> dict[int, jax.Array]:
-    """Some of the random keys with which this worker has begun."""
+    """This worker's initial random keys, for the arrays with the indices `only`."""
     shared = state.shared.layout.mutable.arrays(state.shared.mutable)
     return fold_in_all({i: shared[i] for i in only}, worker.global_index()) if only else {}
 
@@ -161,7 +161,7 @@ def fold_in_all(keys: Mapping[int, jax.Array], number: jax.Array) -> dict[int, j
 
 
 def keys_of_worker(state: State, *, only: Collection[int]) -> dict[int, jax.Array]:
-    """Some of the random keys that this worker has now."""
+    """This worker's current random keys, for the arrays with the indices `only`."""
     keys = first_keys(state, only)
     for i, name in carried_keys(state.shared.layout, keys).items():
         keys[i] = changed_keys(keys[i], state.local.key_changes[name])
@@ -169,7 +169,7 @@ def keys_of_worker(state: State, *, only: Collection[int]) -> dict[int, jax.Arra
 
 
 def changed_keys(keys: jax.Array, bits: jax.Array) -> jax.Array:
-    """The random keys that differ from these in some bits."""
+    """The keys whose data are those of `keys` XOR `bits`."""
     data = jax.random.key_data(keys) ^ bits
     return jax.random.wrap_key_data(data, impl=jax.random.key_impl(keys))
 

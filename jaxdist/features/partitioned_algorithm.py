@@ -111,17 +111,17 @@ def _initial(start: Callable[[Params], State], model: Params, algorithm: Algorit
                 return start(other)
         if not isinstance(model, SplitModel):
             raise
-        cure = "write optax.adamw(0.001, mask=jd.select(model, mask)), or jd.select(model, '**/kernel')"
-        if not isinstance(error, ValueError) or not _takes(algorithm, model.tree):
-            error.add_note(f"If a mask of the optimizer does not fit the trained arrays, {cure}")
+        fix = "write optax.adamw(0.001, mask=jd.select(model, mask)), or jd.select(model, '**/kernel')"
+        if not isinstance(error, ValueError) or not _can_train(algorithm, model.tree):
+            error.add_note(f"If a mask of the optimizer does not fit the trained arrays, {fix}")
             raise
         raise Refused(
             "the optimizer has a mask or labels for all parameters, but gets only those that are trained: "
-            f"expected a function, which is called with these; {cure}"
+            f"expected a function, which is called with these; {fix}"
         ) from error
 
 
-def _takes(algorithm: Algorithm, params: Params) -> bool:
+def _can_train(algorithm: Algorithm, params: Params) -> bool:
     """Whether the algorithm could train all parameters."""
     try:
         algorithm.init(jax.tree.map(lambda x: jnp.zeros(jnp.shape(x)), params))
@@ -131,7 +131,7 @@ def _takes(algorithm: Algorithm, params: Params) -> bool:
 
 
 def _changing(function: Callable[..., State]) -> Callable[..., State]:
-    """A function `(anything, state) -> State` of an algorithm, for states with untrained entries."""
+    """A function `(anything, state) -> State` of an algorithm, for states with untrained arrays."""
 
     def changed(first: PyTree, state: State, **given: Any) -> State:
         return with_inner_state(state, function(first, inner_state(state), **given))
@@ -143,8 +143,8 @@ class WithStatistics(NamedTuple):
     """What sites exchange or have in common after an outer step, if their workers have mutable arrays.
 
     Attributes:
-      algorithm: that of the algorithm itself.
-      statistics: the floating-point leaves of the mutable entries, and then the lags of their EMA.
+      algorithm: the value of the wrapped algorithm.
+      statistics: the floating-point mutable arrays, and then the lags of their EMA.
     """
 
     algorithm: PyTree
@@ -152,13 +152,15 @@ class WithStatistics(NamedTuple):
 
 
 def _outer_step(outer: OuterStep) -> OuterStep:
-    """The outer step of an algorithm, for states with untrained entries.
+    """The outer step of an algorithm, for states with untrained arrays.
 
     The readout has the mean of a mutable array over all workers. A site knows only its own workers,
     so at an outer step they all continue from the mean over the workers of all sites.
     """
 
-    def beside(function: Callable[[State], PyTree], *, mean: bool) -> Callable[[State], PyTree]:
+    def with_statistics(
+        function: Callable[[State], PyTree], *, mean: bool
+    ) -> Callable[[State], PyTree]:
         def both(state: State) -> PyTree:
             result, statistics = function(inner_state(state)), _statistics(state)
             if not jax.tree.leaves(statistics):
@@ -187,8 +189,8 @@ def _outer_step(outer: OuterStep) -> OuterStep:
 
     return outer._replace(
         update=_changing(outer.update),
-        displacement=beside(outer.displacement, mean=False),
-        agreed=beside(outer.agreed, mean=True),
+        displacement=with_statistics(outer.displacement, mean=False),
+        agreed=with_statistics(outer.agreed, mean=True),
         step=step,
         advance=advance,
         restart=restart,
@@ -198,7 +200,7 @@ def _outer_step(outer: OuterStep) -> OuterStep:
 
 
 def _finite_or(mean: jax.Array, old: jax.Array) -> jax.Array:
-    """A mean in the place of an old value. A mask has none where its numbers are infinite or overflow."""
+    """The mean where it is finite, else the old value: the mean of a mask may be infinite or overflow."""
     return jnp.where(jnp.isfinite(mean), mean.astype(old.dtype), old)
 
 
@@ -212,7 +214,7 @@ def _mean(statistics: list[Any]) -> list[Any]:
 
 
 def _statistics(state: State) -> list[Any]:
-    """Those that sites exchange; None for the plain arrays of an NNX module, which are tables and masks."""
+    """The mutable arrays that sites exchange; None for plain NNX attributes, which are tables and masks."""
     if not isinstance(state.shared, SharedEntries):
         return []
     layout, values, of_ema = state.shared.layout, [], []
@@ -231,11 +233,11 @@ def _with_statistics(state: State, statistics: list[Any]) -> State:
     names = [float_names(layout, part.mutable) for part in parts]
     count = sum(map(len, names))
     values, of_ema, new = iter(statistics[:count]), iter(statistics[count:]), []
-    for part, floats, placed in zip(parts, names, (worker.vary, lambda x: x), strict=True):
-        arrays = {i: placed(x) for i in floats if (x := next(values)) is not None}
+    for part, floats, typed in zip(parts, names, (worker.vary, lambda x: x), strict=True):
+        arrays = {i: typed(x) for i in floats if (x := next(values)) is not None}
         mutable = layout.mutable.of(layout.mutable.arrays(part.mutable) | arrays)
         new.append(part._replace(mutable=mutable))
         if part.lags:
-            moved = {name: placed(x) for name in floats.values() if (x := next(of_ema)) is not None}
+            moved = {name: typed(x) for name in floats.values() if (x := next(of_ema)) is not None}
             new[-1] = new[-1]._replace(lags=part.lags | moved)
     return State(state.step, new[1], new[0])

@@ -42,7 +42,7 @@ class WithPersonal(NamedTuple):
     """The state of one worker; with a pool it has personal arrays for each of its clients, stacked.
 
     Attributes:
-      algorithm: that of the algorithm itself.
+      algorithm: the local state of the wrapped algorithm.
       personal: its personal parameters.
       personal_inner: the state of the optimizer for them.
       layout: which arrays of the model are personal.
@@ -80,26 +80,26 @@ def with_personal(algorithm: Algorithm, names: Sequence[Selector]) -> Algorithm:
             "gradient; write for example jd.federated or jd.all_reduce, or name one: "
             "algorithm._replace(inner=optimizer)"
         )
-    bank, declared = algorithm.bank, algorithm.bytes_per_step
+    pool, declared = algorithm.bank, algorithm.bytes_per_step
 
     def gradient_at(state: State) -> Params:
-        return joined(
+        return merge(
             state, _client(algorithm, state).personal, algorithm.gradient_at(inside(state))
         )
 
     def resized(state: State, fresh: State, new: State) -> State:
         clients = jax.tree.map(
-            partial(_handed_on, bank is not None), *map(_clients, (state, fresh))
+            partial(_resized_leaf, pool is not None), *map(_clients, (state, fresh))
         )
-        return _around(_with_clients(fresh, clients), new)
+        return _with_inner(_with_clients(fresh, clients), new)
 
     def bytes_per_step(model: SplitModel, step: int) -> int:
         assert declared is not None
-        return declared(_apart(model.layout, trained_part(model))[1], step)
+        return declared(_split_personal(model.layout, trained_part(model))[1], step)
 
-    result = wrapped(algorithm, inside, stepped=_around, resized=resized)
+    result = wrapped(algorithm, inside, stepped=_with_inner, resized=resized)
     more = "; personal parameters " + (
-        "stay with their clients" if bank else "continue from their mean"
+        "stay with their clients" if pool else "continue from their mean"
     )
     return result._replace(
         init=partial(_init, algorithm),
@@ -124,11 +124,11 @@ def inside(state: State) -> State:
     return state._replace(local=state.local.algorithm) if is_outside else state
 
 
-def joined(state: State, mine: Params, others: Params) -> Params:
+def merge(state: State, mine: Params, others: Params) -> Params:
     """All trained arrays, from the personal ones and the others."""
     part = part_of(state)
     assert part is not None
-    return _joined(part.layout, mine, others)
+    return _merge_personal(part.layout, mine, others)
 
 
 def deployed(algorithm: Algorithm, state: State) -> Params:
@@ -141,7 +141,7 @@ def with_one_client(state: State, slot: jax.Array) -> State:
     """The state of all workers, in which the pool of each has only its client with this index."""
     if not isinstance(state.local, WithPersonal):
         inner = with_one_client(state._replace(local=state.local.algorithm), slot)
-        return _around(state, inner)
+        return _with_inner(state, inner)
     pick = partial(lax.dynamic_index_in_dim, index=slot, axis=1, allow_negative_indices=False)
     return _with_clients(state, jax.tree.map(pick, _clients(state)))
 
@@ -161,36 +161,36 @@ def aggregate(algorithm: Algorithm, state: State, is_deployed: bool) -> Params:
 
 def _init(algorithm: Algorithm, model: SplitModel) -> State:
     assert algorithm.inner is not None
-    mine, rest = _apart(model.layout, trained_part(model))
-    state, bank = algorithm.init(rest), algorithm.bank
-    first = Lags(lags.zeros(mine), bank and jnp.int32(0))
+    mine, rest = _split_personal(model.layout, trained_part(model))
+    state, pool = algorithm.init(rest), algorithm.bank
+    first = Lags(lags.zeros(mine), pool and jnp.int32(0))
     client = Client(
         worker.vary(mine),
         local_init(algorithm.inner, mine),
         None if algorithm.features.decay is None else worker.vary(first),
     )
-    if bank is not None:
-        each = bank.clients // worker.count()
+    if pool is not None:
+        each = pool.clients // worker.count()
         client = jax.tree.map(lambda x: jnp.broadcast_to(x, (each, *x.shape)), client)
     local = WithPersonal(algorithm=state.local, layout=model.layout, **client._asdict())
     return state._replace(local=local)
 
 
-def _apart(layout: Layout, trained: Params) -> tuple[Params, Params]:
-    """The personal arrays, and the others; if there are none an empty array, which every algorithm takes."""
+def _split_personal(layout: Layout, trained: Params) -> tuple[Params, Params]:
+    """The personal and the other arrays. If all are personal, the algorithm gets an empty array to train."""
     arrays = layout.trained.arrays(trained)
     if not layout.common.indices:
         return layout.personal.of(arrays), jnp.zeros(0, jax.tree.leaves(trained)[0].dtype)
     return layout.personal.of(arrays), layout.common.of(arrays)
 
 
-def _joined(layout: Layout, mine: Params, others: Params) -> Params:
-    """The opposite of `_apart`."""
+def _merge_personal(layout: Layout, mine: Params, others: Params) -> Params:
+    """The opposite of `_split_personal`."""
     common = layout.common.arrays(others) if layout.common.indices else {}
     return layout.trained.of(layout.personal.arrays(mine) | common)
 
 
-def _around(state: State, new: State) -> State:
+def _with_inner(state: State, new: State) -> State:
     return new._replace(local=state.local._replace(algorithm=new.local))
 
 
@@ -204,9 +204,9 @@ def _with_clients(state: State, clients: Client) -> State:
 
 def _client(algorithm: Algorithm, state: State) -> Client:
     """The client that this worker runs."""
-    if (bank := algorithm.bank) is None:
+    if (pool := algorithm.bank) is None:
         return _clients(state)
-    slot = bank.slot(state.step)
+    slot = pool.slot(state.step)
     return jax.tree.map(
         lambda x: (
             lax.squeeze(x, [0])
@@ -248,15 +248,17 @@ def _update(
     """A step of the algorithm by `update`, and one of its optimizer on the personal parameters."""
     inner, decay, layout = algorithm.inner, algorithm.features.decay, state.local.layout
     assert inner is not None
-    before, (slope, others) = inside(state), _apart(layout, grads)
-    old = mine, memory, kept = _client(algorithm, state)
+    before, (my_grads, others) = inside(state), _split_personal(layout, grads)
+    old = mine, optimizer_state, kept = _client(algorithm, state)
     loss = objective if isinstance(objective, Partial) else Partial(objective)
     new = update(others, before, objective=Partial(_loss_of_others, loss, layout, mine), **given)
     of_mine = Partial(_loss_of_mine, loss, layout, worker.vary(algorithm.gradient_at(before)))
-    # A client sits out steps, and the algorithm may restart its schedules or count all workers' gradients.
-    memory = worker.vary(with_schedules_of(before, inner, mine, memory))
+    # Take the schedules from the algorithm: a client skips steps, and the algorithm may restart its schedules
+    # or count the gradients of all workers.
+    optimizer_state = worker.vary(with_schedules_of(before, inner, mine, optimizer_state))
     client = Client(
-        *apply(inner, slope, memory, mine, value=given["value"], objective=of_mine), kept
+        *apply(inner, my_grads, optimizer_state, mine, value=given["value"], objective=of_mine),
+        kept,
     )
     if algorithm.active is not None:
         client = optax.tree.where(algorithm.active(before), client, old)
@@ -271,20 +273,21 @@ def _update(
             lax.dynamic_update_index_in_dim, index=algorithm.bank.slot(state.step), axis=0
         )
         client = jax.tree.map(write, _clients(state), client)
-    return _around(_with_clients(state, client), new)
+    return _with_inner(_with_clients(state, client), new)
 
 
+# These two differ in their last argument, which `Partial` leaves open for an optimizer to differentiate.
 def _loss_of_others(loss: Callable[..., Any], layout: Layout, mine: Params, others: Params) -> Any:
-    return loss(_joined(layout, mine, others))
+    return loss(_merge_personal(layout, mine, others))
 
 
 def _loss_of_mine(loss: Callable[..., Any], layout: Layout, others: Params, mine: Params) -> Any:
-    return loss(_joined(layout, mine, others))
+    return loss(_merge_personal(layout, mine, others))
 
 
-def _handed_on(is_bank: bool, old: Any, fresh: Any) -> Any:
-    """A personal array for other workers."""
-    if is_bank or len(old) == len(fresh):
+def _resized_leaf(is_pool: bool, old: Any, fresh: Any) -> Any:
+    """Converts a stacked personal array to another number of workers."""
+    if is_pool or len(old) == len(fresh):
         return old.reshape(fresh.shape)
     return resize_rules.averaged(old, fresh)
 
@@ -293,7 +296,7 @@ def _outer_step(algorithm: Algorithm, outer: OuterStep) -> OuterStep:
     """The outer step of the algorithm, which leaves the personal parameters alone."""
 
     def changing(function: Callable[[Any, State], State]) -> Callable[[Any, State], State]:
-        return lambda first, state: _around(state, function(first, inside(state)))
+        return lambda first, state: _with_inner(state, function(first, inside(state)))
 
     return outer._replace(
         update=partial(_update, algorithm, outer.update),

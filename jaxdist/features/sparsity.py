@@ -33,13 +33,13 @@ def of_all(params: Params, state: State) -> Params:
 def voted(
     params: Params, optimizer_state: PyTree, *, is_pool: bool = False, is_private: bool = False
 ) -> Params:
-    """Shared parameters with the weights that most workers keep, as many as the sparsest mask has.
+    """Prunes shared parameters to the weights that most workers keep, at the sparsity of the sparsest mask.
 
     Equal votes are decided by magnitude.
 
     Args:
       params: the same for all workers.
-      optimizer_state: this worker's.
+      optimizer_state: this worker's state, which holds its masks.
       is_pool: whether it has a leading axis of clients.
       is_private: whether to go by magnitude alone, because a mask depends on a client's data.
     """
@@ -72,7 +72,7 @@ def has_other_masks(params: Params, state: State) -> bool:
 
 
 def with_zeros_of(params: Params, sparse: Params) -> Params:
-    """The parameters with the zeros that the matrices of other parameters have."""
+    """Sets the matrices of `params` to zero wherever those of `sparse` are zero."""
     return jax.tree.map(lambda x, y: jnp.where(y == 0, 0, x) if x.ndim > 1 else x, params, sparse)
 
 

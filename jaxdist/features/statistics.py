@@ -32,7 +32,7 @@ def with_updated(
     Args:
       state: after the update of the algorithm.
       updated: the arrays by their index in the model; of a random key, its data.
-      features: of the algorithm.
+      features: tell whether to take medians, and whether to keep an EMA.
       active: whether this worker took part; if not, `updated` is zeros. None means all did.
     """
     if not updated:
@@ -46,12 +46,12 @@ def with_updated(
     # In the order of the pytree, in which their means are sent.
     averaged = [i for i in common if i in updated and common[i] is not None and i not in carried]
     means = aggregates.over_workers(
-        [_as(common[i], updated[i]) for i in averaged],
+        [_cast_like(common[i], updated[i]) for i in averaged],
         is_robust=features.is_robust,
         active=active,
         otherwise=[common[i] for i in averaged],
     )
-    mine = {i: _as(x, updated[i]) for i, x in each.items() if i in updated and x is not None}
+    mine = {i: _cast_like(x, updated[i]) for i, x in each.items() if i in updated and x is not None}
     if active is not None:
         mine = {i: jnp.where(active, x, each[i]) for i, x in mine.items()}
         changes = jax.tree.map(partial(jnp.where, active), changes, local.key_changes)
@@ -70,8 +70,8 @@ def with_updated(
     )
 
 
-def _as(old: jax.Array, new: jax.Array) -> jax.Array:
-    """The new value with the dtype of the old one; a mean of booleans is what most of them are."""
+def _cast_like(old: jax.Array, new: jax.Array) -> jax.Array:
+    """The new value with the dtype of the old one; a mean of booleans becomes their majority."""
     if old.dtype == jnp.bool_ and new.dtype != jnp.bool_:
         return new >= 0.5
     return new.astype(old.dtype)
@@ -96,14 +96,14 @@ def aggregate(state: State, features: Features, is_deployed: bool) -> Arrays:
     for i in float_names(layout, state.local.mutable):
         if layout.entries[i].may_be_constant:
             arrays[i] = _where_equal(mine[i], otherwise=arrays[i])
-    # Keys have no mean. Whoever starts from the readout must not draw the same numbers again.
+    # Keys have no mean, but training that starts from the readout must not repeat their random numbers.
     for i, name in carried_keys(layout, arrays).items():
         arrays[i] = changed_keys(arrays[i], worker.sum(state.local.key_changes[name]))
     return arrays
 
 
 def _where_equal(x: jax.Array, *, otherwise: jax.Array) -> jax.Array:
-    """The numbers on which all present workers agree; their mean may round or overflow."""
+    """`x` where all present workers agree on it, because its mean may round or overflow; else `otherwise`."""
     leader = 0 if worker.alive() is None else jnp.argmax(worker.present()).astype(jnp.int32)
     first = worker.sum(jnp.where(worker.index() == leader, x, jnp.zeros_like(x)))
     return jnp.where(worker.sum((x != first).astype(jnp.int32)) == 0, first, otherwise)

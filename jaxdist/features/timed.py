@@ -1,4 +1,4 @@
-"""Simulated seconds of a synchronous method: compute time, waiting and communication."""
+"""Simulated seconds of a synchronous algorithm: compute time, waiting and communication."""
 
 from typing import Any, NamedTuple
 
@@ -34,10 +34,10 @@ class Elapsed(NamedTuple):
 
 
 class TimedShared(NamedTuple):
-    """The shared state of a timed method.
+    """The shared state of a timed algorithm.
 
     Attributes:
-      algorithm: the shared state of the method itself.
+      algorithm: the shared state of the wrapped algorithm.
       elapsed: the simulated time.
     """
 
@@ -124,7 +124,7 @@ def timed(algorithm: Algorithm, clock: Clock, network: Network | None = None) ->
     return wrapped(algorithm, inside, stepped=stepped, resized=resized)._replace(
         init=init,
         report=report,
-        # The method has a clock now, and can not be timed again.
+        # The algorithm has a clock now, and cannot be timed again.
         synchronization=None,
         rooms=None if algorithm.rooms is None else (TimedShared, algorithm.rooms[1]),
     )

@@ -17,7 +17,7 @@ def wrapped(
     stepped: Callable[[State, State], State],
     resized: Callable[[State, State, State], State],
 ) -> Algorithm:
-    """The algorithm on a larger state that holds its own; `init` and `outer_step` are left to the caller.
+    """Lifts an algorithm to a larger state that contains its own; the caller sets `init` and `outer_step`.
 
     Args:
       algorithm: any algorithm.
@@ -54,7 +54,7 @@ def wrapper(
 ) -> Callable[
     [Callable[Concatenate[Algorithm, P], Algorithm]], Callable[Concatenate[Algorithm, P], Algorithm]
 ]:
-    """A decorator for a public wrapper, whose place among other wrappers then does not matter.
+    """Decorates a public wrapper, so that `innermost` can rebuild it around a changed algorithm.
 
     Args:
       not_joint: why the sites of `jd.Joint` cannot run the result; empty if the wrapper decides that itself.

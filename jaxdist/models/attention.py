@@ -37,7 +37,7 @@ def attend(
       causal: whether a position attends only to itself and to those before it.
       implementation: as in `jax.nn.dot_product_attention`. None: chosen while the program is lowered, for the
         platform that it is for. All are equal within rounding.
-      segments: integers [batch, length]; a position attends only to those with the same number.
+      segments: integers [batch, length]; a position attends only to those in the same segment.
     """
     plain = partial(_plain, causal=causal)
     given = (query, key, value) if segments is None else (query, key, value, segments)
@@ -45,16 +45,17 @@ def attend(
     if implementation:
         return plain(*given, implementation=implementation)
     kernels = {}
-    # An exported program may be for any number of examples, for which no kernel can be made.
+    # An exported program may have a symbolic batch size, which the kernels do not support.
     if all(isinstance(length, int) for length in query.shape):
-        split = _split(key.shape)
+        split = _partition_spec(key.shape)
         if split is not None and _fits_splash(query):
             kernels["tpu"] = _on_each_device(partial(splash, causal=causal), split, len(given))
-        # XLA can split cuDNN's, but not inside of a `shard_map`. Without a mesh the program may be exported
-        # for several platforms, which JAX refuses with cuDNN's: only a process with a GPU takes it there.
+        # XLA can partition cuDNN's kernel, but not inside a `shard_map`. Without a mesh the program may be
+        # exported for several platforms, which JAX rejects with that kernel, so only a process with a GPU
+        # uses it then.
         inside = jax.sharding.get_abstract_mesh().manual_axes
-        whole = not inside and jax.default_backend() == "gpu"
-        if (split is not None or whole) and _fits_cudnn(*given):
+        unmapped_gpu = not inside and jax.default_backend() == "gpu"
+        if (split is not None or unmapped_gpu) and _fits_cudnn(*given):
             kernels["cuda"] = _on_each_device(
                 partial(plain, implementation="cudnn"), split, len(given)
             )
@@ -88,7 +89,7 @@ def splash(
     most: int = BLOCK,
     interpret: bool = False,
 ) -> jax.Array:
-    """The same by JAX's kernel for TPUs, which holds the scores of one block of at most `most` positions."""
+    """Attention by JAX's TPU kernel, which holds the scores of one block of at most `most` positions."""
     from jax.experimental.pallas.ops.tpu import splash_attention as kernels
 
     _, length, heads, size = query.shape
@@ -134,11 +135,11 @@ def splash(
     return attended.swapaxes(1, 2)[:, :length]
 
 
-def _split(shape: tuple[Any, ...]) -> PartitionSpec | None:
-    """How arrays of this shape lie on the devices of a worker; None: unknown.
+def _partition_spec(shape: tuple[Any, ...]) -> PartitionSpec | None:
+    """How arrays of this shape are sharded over the devices of a worker; None if that is unknown.
 
-    XLA can not split a kernel for TPUs: each device calls it for its own part. Outside of a mesh JAX does not
-    tell whether a program is for several devices.
+    XLA cannot partition a TPU kernel, so each device calls it for its own shard. Outside of a mesh JAX does
+    not tell whether a program is for several devices.
     """
     mesh = jax.sharding.get_abstract_mesh()
     spread = {axis for axis in mesh.auto_axes if mesh.shape[axis] > 1}
@@ -174,7 +175,7 @@ def _fits_cudnn(*given: jax.Array) -> bool:
         return False
     if jax.default_backend() != "gpu":
         return True
-    # cuDNN itself does not say that it needs Ampere, 8.0. AMD's GPUs have names in place of numbers.
+    # cuDNN needs Ampere (8.0), but tracing does not check that. AMD's capabilities are names, not numbers.
     capability = str(getattr(jax.local_devices()[0], "compute_capability", ""))
     major = capability.split(".")[0]
     return major.isdigit() and int(major) >= 8

@@ -62,8 +62,8 @@ def tiled_cross_entropy(
     tokens = labels.size // decoder.devices_along("fsdp", len(labels))
     fits, for_cache = tokens * words <= tile_size, words > CPU_SMALL_VOCABULARY and _is_on_one_cpu()
     if (fits and not for_cache) or words <= LANES:
-        whole = decoder.logits(states, embedding)
-        return optax.softmax_cross_entropy_with_integer_labels(whole, labels)
+        logits = decoder.logits(states, embedding)
+        return optax.softmax_cross_entropy_with_integer_labels(logits, labels)
     largest_tile = max(LANES, tile_size // tokens // LANES * LANES)
     count = -(-words // (min(largest_tile, CPU_TILE_WORDS) if for_cache else largest_tile))
     size = -(-words // (count * LANES)) * LANES
@@ -82,8 +82,8 @@ def tiled_cross_entropy(
         policy=policy,
         prevent_cse=False,
     )
-    numbers = tiles(jnp.arange(vocabulary, dtype=jnp.int32), -1)[..., 0]
-    largest, sums, chosen = jax.lax.map(of_tile, (tiles(embedding, 0), numbers))
+    ids = tiles(jnp.arange(vocabulary, dtype=jnp.int32), -1)[..., 0]
+    largest, sums, chosen = jax.lax.map(of_tile, (tiles(embedding, 0), ids))
     top = largest.max(0)
     return jnp.log((sums * jnp.exp(largest - top[None])).sum(0)) + (top - chosen.sum(0))
 
@@ -100,10 +100,10 @@ def _of_tile(
     states: jax.Array, labels: jax.Array, tile: tuple[jax.Array, jax.Array], *, is_padded: bool
 ) -> tuple[jax.Array, jax.Array, jax.Array]:
     """For each token: the largest logit of a tile, the sum of exp(logit - largest), and the label's logit."""
-    embedding, numbers = tile[0], tile[1][None, None]
+    embedding, ids = tile[0], tile[1][None, None]
     logits = checkpoint_name(decoder.by_examples(decoder.logits(states, embedding)), "logits")
     if is_padded:
-        logits = jnp.where(numbers >= 0, logits, jnp.finfo(logits.dtype).min)
+        logits = jnp.where(ids >= 0, logits, jnp.finfo(logits.dtype).min)
     largest = checkpoint_name(jax.lax.stop_gradient(logits).max(-1), "largest_logit")
-    chosen = jnp.where(numbers == labels[..., None], logits, 0).sum(-1)
+    chosen = jnp.where(ids == labels[..., None], logits, 0).sum(-1)
     return largest, jnp.exp(logits - largest[..., None]).sum(-1), chosen

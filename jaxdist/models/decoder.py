@@ -25,7 +25,7 @@ def scanned(block: type[nn.Module], *, layers: int, remat: bool) -> Any:
 
 
 def continues(module: nn.Module) -> bool:
-    """Whether the tokens follow those of earlier calls: if the caller wants the collection `cache`."""
+    """Whether the module is decoding with a KV cache, which it does if the collection `cache` is mutable."""
     return module.is_mutable_collection("cache") and not module.is_initializing()
 
 
@@ -64,7 +64,7 @@ def positions_in(segments: jax.Array) -> jax.Array:
 
 
 def check_tokens(name: str, tokens: jax.Array, segments: jax.Array | None, *, context: int) -> None:
-    """Refuses inputs that the model of this name cannot take."""
+    """Rejects inputs that the model of this name cannot take."""
     if not jnp.issubdtype(tokens.dtype, jnp.integer):
         raise Refused(
             f"{name} got an input of type {tokens.dtype}: expected integers, the numbers of the tokens; "
@@ -89,7 +89,7 @@ def devices_along(axis: str, length: int) -> int:
 
 
 def by_examples(x: jax.Array) -> jax.Array:
-    """Splits activations over the axis `fsdp` by examples, so that only parameters have to travel.
+    """Shards activations over the axis `fsdp` by examples, so that only parameters are communicated.
 
     Without this XLA splits them like the parameters, by width, and sums every product over the devices.
     """

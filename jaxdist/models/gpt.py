@@ -54,9 +54,9 @@ class Block(nn.Module):
       dtype: the dtype of the computation.
       attention: the implementation of `jax.nn.dot_product_attention`; None: the fastest.
       causal: whether a position attends only to itself and to those before it.
-      epsilon: of the norms.
+      epsilon: added to the variance in each LayerNorm.
       exact_gelu: whether to compute the GELU by the error function; otherwise by a tanh, as in GPT-2.
-      context: the number of positions for which the collection `cache` has room, see `jd.models.generate`.
+      context: the number of positions that the collection `cache` can hold, see `jd.models.generate`.
     """
 
     heads: int
@@ -149,9 +149,9 @@ class GPT(nn.Module):
     dtype: Dtype | None = None
     remat: bool = False
     attention: Attention | None = None
-    # After those that Flax adds.
+    # Keyword-only, because `parent` and `name`, which Flax adds, keep their positions.
     tied: bool = field(default=True, kw_only=True)
-    # Models that compute the same are equal.
+    # They do not affect the logits, so comparisons of models ignore them.
     special_tokens: FrozenDict[str, Any] = field(
         default_factory=FrozenDict, kw_only=True, compare=False
     )

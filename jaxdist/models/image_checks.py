@@ -7,7 +7,7 @@ from jaxdist.errors import Refused
 
 
 def check_images(model: str, x: jax.Array, *, factor: int = 1) -> None:
-    """Refuses what is not a batch of images, floating point `[batch, height, width, channels]`.
+    """Rejects an input that is not a batch of images, floating point `[batch, height, width, channels]`.
 
     Args:
       model: the name of the model, for the message.
@@ -28,7 +28,7 @@ def check_images(model: str, x: jax.Array, *, factor: int = 1) -> None:
 
 
 def check_groups(model: str, channels: tuple[int, ...], groups: int) -> None:
-    """Refuses numbers of channels that GroupNorm can not divide into groups."""
+    """Rejects numbers of channels that GroupNorm cannot divide into groups."""
     uneven = sorted({number for number in channels if groups < 1 or number % groups})
     if uneven:
         raise Refused(

@@ -68,7 +68,7 @@ class Llama(nn.Module):
       rope_base: the base of the wavelengths of RoPE, `rope_theta` in transformers.
       rope_scaling: Llama 3's stretching of long wavelengths: the factor, the low and the high frequency
         factor, and the original context. None means no scaling.
-      epsilon: of the norms.
+      epsilon: added to the mean square in each RMSNorm.
       qkv_bias: whether queries, keys and values have biases, as in Qwen2.
       out_bias: whether the output of the attention has a bias.
       mlp_bias: whether the layers of the MLP have biases.
@@ -112,7 +112,7 @@ class Llama(nn.Module):
     remat: bool = False
     attention: Attention | None = None
     padding_token: int | None = None
-    # Models that compute the same are equal.
+    # These do not affect the logits, so comparisons of models ignore them.
     special_tokens: FrozenDict[str, Any] = field(default_factory=FrozenDict, compare=False)
     generation_config: FrozenDict[str, Any] = field(default_factory=FrozenDict, compare=False)
 
@@ -214,7 +214,7 @@ def frequencies(model: Llama, dtype: Any) -> np.ndarray:
 
 
 def check_sizes(model: Llama) -> None:
-    """Refuses sizes that do not fit together."""
+    """Rejects sizes that do not fit together."""
     names = "vocabulary", "context", "layers", "heads", "kv_heads", "width", "hidden"
     for name in names:
         if not isinstance(size := getattr(model, name), int | np.integer) or size < 1:

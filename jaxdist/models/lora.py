@@ -111,13 +111,13 @@ def _adding(
     rank: int,
     layers: Sequence[str] | None,
 ) -> Any:
-    """Gives a layer its matrices; only their shapes and dtypes matter."""
+    """Adds the LoRA matrices to a layer; only their shapes and dtypes matter."""
     result = call(*args, **kwargs)
     layer = context.module
     if _dense(context) and (layers is None or layer.name in layers):
         features = layer.features if isinstance(layer.features, int) else prod(layer.features)
         kernel = layer.get_variable("params", "kernel")
-        # Half-precision numbers stand still where a step is small beside them.
+        # Half precision would round small updates away.
         dtype = np.promote_types(kernel.dtype, np.float32)
         layer.put_variable("lora", "a", jnp.zeros((kernel.size // features, rank), dtype))
         layer.put_variable("lora", "b", jnp.zeros((rank, features), dtype))

@@ -59,7 +59,7 @@ class ResidualBlock(nn.Module):
 
     Attributes:
       channels: the channels of the output.
-      stride: of the 3x3 convolution that reduces the image.
+      stride: the stride of the 3x3 convolution that downsamples the image.
       bottleneck: 1x1, 3x3 and 1x1 convolutions, the first two with a quarter of the channels; otherwise two
         3x3 convolutions.
       groups: the number of channel groups in GroupNorm.
@@ -87,7 +87,7 @@ class ResidualBlock(nn.Module):
         else:
             y = nn.relu(norm()(conv(self.channels, (3, 3), stride, padding=1)(x)))
             y = conv(self.channels, (3, 3), padding=1)(y)
-        # At first a block passes on its input: deep networks start as shallow ones (Goyal et al., 5.1).
+        # Initially a block is the identity, so deep networks start as shallow ones (Goyal et al., 5.1).
         y = norm(scale_init=nn.initializers.zeros)(y)
         if x.shape != y.shape:
             x = norm()(conv(self.channels, (1, 1), stride)(x))

@@ -74,15 +74,16 @@ def check_first_batches(
     """Checks each evaluation with its first batch, from shapes alone.
 
     Args:
-      evaluations: of the task.
+      evaluations: `Task.evaluations`.
       params: parameters, or their shapes.
       workers: the number of workers.
-      held: the number of workers of this process, if an evaluation with `per_worker` may have only theirs.
-      axes: those over which a worker is spread.
+      held: the number of workers of this process, if an evaluation with `per_worker` may hold only their
+        rows.
+      axes: the mesh axes over which a worker is spread.
 
     Raises:
       Refused: there are no batches, they can be read only once, they have the wrong number of workers, or
-        `measure` returns something that can not be merged. Exceptions in `batches` and `measure` propagate.
+        `measure` returns something that cannot be merged. Exceptions in `batches` and `measure` propagate.
     """
     traced = {}
     for name, evaluation in evaluations.items():

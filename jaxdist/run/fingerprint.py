@@ -48,9 +48,9 @@ PARTS = {
 OF_PROGRAMS = ("step", "readout", "stream", "stop", "evaluations")
 # The parts that may depend on the number of steps, as a schedule does.
 OF_STEPS = ("step", "stream", "stop")
-FORMAT = 3  # to be raised when the digests are made in another way
+FORMAT = 3  # increase it when the digests are computed differently
 MOST_NUMBERS, MOST_SHARDS = 200, 4096
-SAMPLED = 256  # numbers of each parameter, and indices of each shard
+SAMPLED = 256  # elements sampled from each parameter, and indices from each shard
 # Random initial parameters differ in their last bits between kinds of processors.
 TOLERANCE = 1e-5
 
@@ -61,7 +61,7 @@ def of(config: Config, checked: Checked) -> Fingerprint:
     stream = experiment.task.stream
     made: Fingerprint = {
         "versions": versions(),
-        "parameters": _initial(experiment, checked.initial),
+        "parameters": _of_parameters(experiment, checked.initial),
         "stream": digests.of_function(stream.batch) if _is_users(stream) else "",
         "stop": digests.of_function(config.stop),
         "evaluations": _evaluations(experiment, checked),
@@ -83,7 +83,7 @@ def of(config: Config, checked: Checked) -> Fingerprint:
             n: (x.batch, _examples(evaluations[n].batches)) for n, x in checked.evaluations.items()
         }
         made["evaluation_data"] = _of_tree(data)
-    # If the loss or the step cannot be traced, the checks of the run say why.
+    # If the loss or the step cannot be traced, the run's own checks report why.
     with contextlib.suppress(Exception), contextlib.chdir("."):
         made |= _of_step(checked, constants)
     numbers = sorted(x for x in constants if isinstance(x, float))
@@ -106,7 +106,7 @@ def differences(then: Mapping[str, Any], now: Mapping[str, Any]) -> list[str]:
 
 
 def described(parts: list[str], then: Mapping[str, Any], now: Mapping[str, Any]) -> str:
-    """Names the parts that differ, with the numbers that only one of the steps has.
+    """Names the parts that differ, with the constants that occur in only one of the two steps.
 
     >>> described(["step", "batch"], {"numbers": [0.1, 1.0]}, {"numbers": [0.001, 1.0]})
     'the training step (0.1 then, 0.001 now) and the first batch'
@@ -130,7 +130,7 @@ def _is_same(then: Any, now: Any) -> bool:
 
 
 def _of_step(checked: Checked, constants: set[float | str]) -> Fingerprint:
-    """The digests of the step and the readout. The loss has its own, from the trace that the run uses."""
+    """The digests of the step and the readout. That of the loss comes from the run's own trace."""
     trainer, rows = checked.trainer, worker_traces.without_axes(checked.batch, 1)
     given = trainer.spec, trainer.mesh, checked.params, rows
     loss = worker_traces.loss_trace(*given)
@@ -139,15 +139,15 @@ def _of_step(checked: Checked, constants: set[float | str]) -> Fingerprint:
         programs.append(worker_traces.gradient_trace(*given))
     made: Fingerprint = {}
     try:
-        step, readout = _around(loss.result, checked, devices=1)
+        step, readout = _trace_with_stand_in(loss.result, checked, devices=1)
     except Exception:  # Some operations cannot be mapped over the workers of a device.
-        step, readout = _around(loss.result, checked, devices=trainer.workers)
+        step, readout = _trace_with_stand_in(loss.result, checked, devices=trainer.workers)
         made["versions"] = {**versions(), "devices": jax.device_count()}
     parts = [digests.of_program(x, constants) for x in (*programs, step)]
     return {**made, "step": digests.of_texts(parts), "readout": digests.of_program(readout)}
 
 
-def _around(result: Any, checked: Checked, *, devices: int) -> tuple[Any, Any]:
+def _trace_with_stand_in(result: Any, checked: Checked, *, devices: int) -> tuple[Any, Any]:
     """The jaxprs of the step and of the readout, around a stand-in for a loss that returns these shapes."""
 
     def stand_in(*arguments: Any) -> Any:
@@ -165,8 +165,8 @@ def _around(result: Any, checked: Checked, *, devices: int) -> tuple[Any, Any]:
         loss=loss_for(stand_in, how), alone=spec.workers == mesh.size, execution=how
     )
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # the run's own trainer gives them
-        warnings.filterwarnings("default", compat.WARNING)  # these are given only once
+        warnings.simplefilter("ignore")  # the run's own trainer emits them
+        warnings.filterwarnings("default", compat.WARNING)  # these are emitted only once
         made = program.build(spec, mesh)
         state = program.abstract_state(spec, mesh, checked.params, ())
         step = made.step.trace(state, worker_traces.without_axes(checked.batch, 0))
@@ -174,8 +174,8 @@ def _around(result: Any, checked: Checked, *, devices: int) -> tuple[Any, Any]:
         return step.jaxpr, read(state)
 
 
-def _initial(experiment: Experiment, initial: Any) -> str | list[float]:
-    """The norm and some random projections of a sample of the parameters, or the digest of their program."""
+def _of_parameters(experiment: Experiment, initial: Any) -> str | list[float]:
+    """The norm and some random projections of a sample of the parameters, or the digest of their jaxpr."""
     if isinstance(initial, TracedParams):
         return digests.of_program(initial.program)
     parts = [np.zeros(0)]

@@ -30,12 +30,12 @@ class Checked(NamedTuple):
 
     Attributes:
       params: the split model, with the shapes of its arrays.
-      trained: of those that are trained.
+      trained: the shapes of the trained arrays.
       loaded: the batch of step 0, as far as this process loads it.
-      batch: the same with the rows of all workers.
+      batch: the same batch with the rows of all workers.
       initial: the initial parameters for `trainer.init`; if a worker has several devices, they are only
         traced.
-      evaluations: the first batch and the program of each.
+      evaluations: the first batch and the jaxpr of each evaluation.
       has_all: whether `loaded` has the rows of all workers.
       has_first: whether it begins with those of worker 0.
       trainer: the trainer that was checked, which keeps the trace of the loss.
@@ -65,7 +65,7 @@ def check_task(task: Any) -> None:
         )
     check_function("init", task.init, "key", of=OF_TASK)
     check_function("loss_fn", task.loss_fn, "params", "batch", "key", of=OF_TASK)
-    _ = task.untrained  # refuses names of another type
+    _ = task.untrained  # validates the selectors
     stream = task.stream
     if not hasattr(stream, "workers") or not callable(getattr(stream, "batch", None)):
         lacks = "workers" if hasattr(stream, "batch") else "batch(step)"
@@ -86,9 +86,9 @@ def check_start(task: Task, trainer: Trainer, *, seed: int) -> Checked:
     """Checks the functions of a task by tracing each once; nothing is compiled.
 
     Args:
-      task: of the experiment.
-      trainer: of the experiment.
-      seed: of the parameters.
+      task: the task to check.
+      trainer: decides which rows this process loads, and over which mesh axes a worker is spread.
+      seed: the seed of the key for `task.init`.
 
     Raises:
       Refused: the first batch is not fit for training, or an evaluation returns the wrong type. Exceptions in
@@ -123,4 +123,4 @@ def check_next_step(batch: Any, trainer: Trainer, state: Any) -> None:
     """
     checks.check_batch(batch, workers=trainer.workers, leading=0, held=trainer.local_workers)
     trainer.check(state, jax.eval_shape(lambda tree: tree, batch))
-    trainer.put_batch(batch)  # refuses integers that need 64 bits
+    trainer.put_batch(batch)  # rejects integers that need 64 bits

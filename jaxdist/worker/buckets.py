@@ -17,8 +17,8 @@ from jaxdist import worker
 from jaxdist.type_aliases import PyTree
 from jaxdist.worker import devices
 
-# The most bytes of a buffer: between processes on CPU, two sums of 8 MiB are faster than one of 16 MiB.
-FULL = 8 << 20
+# The largest size of a buffer: between processes on CPU, two sums of 8 MiB are faster than one of 16 MiB.
+MAX_BUFFER_BYTES = 8 << 20
 
 
 def is_large(x: jax.Array) -> bool:
@@ -34,7 +34,7 @@ def pack(
     Args:
       tree: this worker's arrays.
       leading: the number of leading axes that all leaves have in common; they are kept.
-      rounds: how often the program contains what is done with the buffers: once for each branch.
+      rounds: the number of branches of the program that each process the buffers.
 
     Returns:
       The buffers, and a function from buffers to a pytree like `tree`. If its buffers have additional
@@ -50,7 +50,7 @@ def pack(
     for i, x in enumerate(leaves):
         size = x.size * x.dtype.itemsize
         first, filled = filling.get(x.dtype, (i, 0))
-        if size >= most or filled + size > FULL:
+        if size >= most or filled + size > MAX_BUFFER_BYTES:
             first, filled = i, 0
         if size < most:
             filling[x.dtype] = first, filled + size

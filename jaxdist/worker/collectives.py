@@ -103,13 +103,13 @@ def all_gather(tree: PyTree, *, axis: int | None = None) -> PyTree:
         "all_gather",
         tree,
         plain=lambda x: devices.all_gather(x, axis % x.ndim),
-        lanes=lambda block: devices.all_gather(_joined(block, axis), axis % (block.ndim - 1)),
-        shape=lambda x: _joined(jnp.zeros((workers, *x.shape), x.dtype), axis),
+        lanes=lambda block: devices.all_gather(_concatenated(block, axis), axis % (block.ndim - 1)),
+        shape=lambda x: _concatenated(jnp.zeros((workers, *x.shape), x.dtype), axis),
         common=True,
     )
 
 
-def _joined(stacked: jax.Array, axis: int) -> jax.Array:
+def _concatenated(stacked: jax.Array, axis: int) -> jax.Array:
     """Stacked arrays, concatenated along one of their own axes."""
     axis %= stacked.ndim - 1
     return lax.collapse(jnp.moveaxis(stacked, 0, axis), axis, axis + 2)

@@ -1,6 +1,6 @@
 """Collectives between the devices of the worker axis; on a single device they are the identity.
 
-Where the result of one is the same on all devices, `common` says so to JAX.
+If a result is the same on all devices, `common` marks it as such in JAX's types.
 """
 
 from collections.abc import Callable, Sequence
@@ -13,10 +13,10 @@ from jax.extend.core import jaxpr_as_fun
 
 from jaxdist.worker.scope import current, in_scope
 
-# More bytes than this are summed in a ring, if there are more than two devices.
-LONG = 1 << 20
-# Between hosts, neighbors exchange more bytes than this only when both are ready.
-READY = 128 << 10
+# Larger arrays are summed in a ring, if there are more than two devices.
+RING_BYTES = 1 << 20
+# Between hosts, neighbors exchange larger arrays only after a handshake; see `permute`.
+HANDSHAKE_BYTES = 128 << 10
 
 
 def size() -> int:
@@ -35,16 +35,16 @@ def index() -> jax.Array:
 
 
 def is_typed() -> bool:
-    """Whether the types of values say if they differ between devices, as in a `shard_map` of the user.
+    """Whether JAX tracks which values vary over devices (`check_vma`), as in a user's own `shard_map`.
 
-    Those of jaxdist have no such types. With them JAX refuses a scan that starts from a constant and
+    jaxdist's own `shard_map` switches that off. With it, JAX rejects a scan that starts from a constant and
     continues with a worker's own values, and so most recurrent models.
     """
     return current().me is None and in_scope() and is_varying(index())
 
 
 def is_varying(x: jax.Array) -> bool:
-    """Whether the type of a value says that it may differ between devices."""
+    """Whether the type of a value is varying over the worker axis."""
     return current().axis in jax.typeof(x).manual_axis_type.varying
 
 
@@ -56,7 +56,7 @@ def vary(x: Any) -> jax.Array:
 
 
 def untyped(function: Callable[..., Any], args: Any) -> Any:
-    """Calls a function that does not communicate as if there were no such types."""
+    """Calls a function that does not communicate with arguments whose types are not varying."""
     shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), args)
     # JAX does not compare the types inside a jitted call with those outside.
     program, result = jax.make_jaxpr(jax.jit(function), return_shape=True)(*shapes)
@@ -70,11 +70,11 @@ def common(arrays: Sequence[jax.Array]) -> list[jax.Array]:
     A collective between devices does so itself. On a single device none runs, because XLA on CPU would copy
     its operand.
     """
-    return retyped(arrays) if size() == 1 else [*arrays]
+    return as_invariant(arrays) if size() == 1 else [*arrays]
 
 
-def retyped(arrays: Sequence[jax.Array]) -> list[jax.Array]:
-    """The same values with the type of values that are the same on all devices, which nothing checks.
+def as_invariant(arrays: Sequence[jax.Array]) -> list[jax.Array]:
+    """Casts values to the type that is invariant over devices, without checking that they are.
 
     JAX does not compare the types inside a jitted call with those outside, so the identity as such a call is
     free. One call for all arrays takes less time to trace than one for each.
@@ -93,14 +93,14 @@ def _identity(arrays: list[jax.Array]) -> list[jax.Array]:
 def permute(x: jax.Array, senders: Sequence[int]) -> jax.Array:
     """Device `d` receives the value of device `senders[d]`.
 
-    Over a network gloo lets a process that is late send all its bytes before it accepts any, and the next
-    exchange begins as late again. So long arrays follow a byte for which both have waited: 13 ms in place of
-    19 for 200 KB at 200 Mbit/s and 1 ms.
+    Over a network, a late gloo process sends all its bytes before it receives any, so the next exchange
+    starts just as late. A handshake of one byte before large arrays prevents that: 200 KB then take 13 ms
+    instead of 19, at 200 Mbit/s and 1 ms.
     """
     if [*senders] == [*range(len(senders))]:
         return x
     pairs = [(int(s), d) for d, s in enumerate(senders)]
-    if current().link == "network" and x.nbytes > READY:
+    if current().link == "network" and x.nbytes > HANDSHAKE_BYTES:
         ready = lax.ppermute(vary(jnp.ones((), bool)), current().axis, pairs)
         x = jnp.where(ready, x, jnp.zeros_like(x))  # always `x`, which XLA does not know
     return lax.ppermute(x, current().axis, pairs)
@@ -126,18 +126,18 @@ def sum(x: jax.Array) -> jax.Array:
 
     CPUs of several processes on one host exchange whole arrays: with the neighbor, then with the device two
     places away, then four. Every pair adds the same two numbers, so the results have the same bits. Between
-    two processes this took half the time of gloo's ring at any size; among more, long arrays are faster in
+    two processes this took half the time of gloo's ring at any size; among more, large arrays are faster in
     the ring, which sends fewer bytes. Between hosts the ring is as fast for two, and faster for more.
     """
     count = size()
     if count == 1:
         return x
     is_power = count & (count - 1) == 0
-    if not (current().link == "host" and is_power and (count == 2 or x.nbytes <= LONG)):
+    if not (current().link == "host" and is_power and (count == 2 or x.nbytes <= RING_BYTES)):
         return lax.psum(x, current().axis)
     for distance in (1 << bit for bit in range(count.bit_length() - 1)):
         x = x + permute(x, [device ^ distance for device in range(count)])
-    return retyped([x])[0]
+    return as_invariant([x])[0]
 
 
 def sum_among(x: jax.Array, count: int) -> jax.Array:

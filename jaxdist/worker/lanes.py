@@ -2,7 +2,7 @@
 
 Algorithms are written for *one* worker. With one worker per device, each primitive is a plain JAX
 collective. With several, the workers of a device are its *lanes*, and the primitive is a `custom_vmap`
-function: `vmap` over the lanes passes it the whole block `[lanes, ...]`, and its lane rule sends only the
+function: `vmap` over the lanes passes it the whole block `[lanes, ...]`, and its batching rule sends only the
 rows that change device.
 
 This is the only module that knows how JAX tracks which values differ between workers.
@@ -74,8 +74,8 @@ def communicate(
 
     If the result is `common` to all workers, `lanes` returns it once, else for each lane. With several lanes
     the body of the `custom_vmap` function is never executed and only determines shapes, so it is `shape`. One
-    such function has all arrays of a pytree: tracing one for each takes several times as long. `alike(x,
-    lanes)` is the result for an array that is the same in all lanes, without a copy for each.
+    such function takes all arrays of a pytree, because tracing one per array takes several times as long.
+    `alike(x, lanes)` is the result for an array that is the same in all lanes, without a copy for each.
     """
     now = allowed(name)
     leaves, structure = jax.tree.flatten(tree)
@@ -91,7 +91,7 @@ def communicate(
     @custom_vmap
     def one_worker(leaves: list[jax.Array], _: jax.Array) -> list[jax.Array]:
         results = [shape(x) for x in leaves]
-        return devices.retyped(results) if common else results
+        return devices.as_invariant(results) if common else results
 
     @one_worker.def_vmap
     def _(axis_size: int, batched: Sequence[Any], leaves: list[jax.Array], _: jax.Array):

@@ -1,9 +1,9 @@
-"""Computes a function of one worker apart from the other workers of its device, where that matters.
+"""Computes the workers of a device one after the other, where results must be reproducible.
 
-XLA rounds matrix products differently if it computes those of several workers at once, and sums if it fuses
-them with what stands around them. Where results must have the same bits on any layout of the workers, those
-of a device are computed one after the other. A loop whose length XLA does not know has the same body for any
-number of workers, even for one.
+XLA rounds matrix products differently if it computes those of several workers at once, and rounds sums
+differently if it fuses them with neighboring operations. Where results must have the same bits on any layout
+of the workers, the workers of a device are computed one after the other. A loop whose length XLA does not
+know has the same body for any number of workers, even for one.
 """
 
 from collections.abc import Callable
@@ -21,7 +21,7 @@ from jaxdist.worker.scope import current
 
 
 def isolated(function: Callable[..., PyTree]) -> Callable[..., PyTree]:
-    """The same function of one worker, which may not communicate.
+    """Wraps a function of one worker that does not communicate, so that its bits do not depend on the layout.
 
     With `reproducible` it has no derivative. All arrays that differ between workers have to be arguments.
     """
@@ -59,8 +59,8 @@ def _looped(
     leaves: tuple[jax.Array, ...],
     is_stacked: list[bool],
 ) -> list[jax.Array]:
-    """The results for all workers of a device, stacked; the others of the arguments are the same for all."""
-    given = [_generator(x) for x in leaves]
+    """The stacked results of a loop over the workers of a device; unstacked arguments are shared by all."""
+    given = [_key_impl(x) for x in leaves]
     made: list[Any] = []  # the generators of the results
 
     def of_worker(i: Any, *arrays: jax.Array) -> list[jax.Array]:
@@ -69,7 +69,7 @@ def _looped(
             for x, stacked in zip(arrays, is_stacked, strict=True)
         ]
         results = function(*map(_key_or_array, lax.optimization_barrier(row), given))
-        made[:] = map(_generator, results)
+        made[:] = map(_key_impl, results)
         return lax.optimization_barrier([*map(_data, results)])
 
     def body(i: Any, results: list[jax.Array]) -> list[jax.Array]:
@@ -87,13 +87,13 @@ def _looped(
     return [*map(_key_or_array, lax.fori_loop(0, length, body, zeros), made)]
 
 
-def _generator(x: jax.Array) -> Any:
-    """The generator of random keys; None for other arrays."""
+def _key_impl(x: jax.Array) -> Any:
+    """The PRNG implementation of an array of keys; None for other arrays."""
     return jax.random.key_impl(x) if jnp.issubdtype(x.dtype, jax.dtypes.prng_key) else None
 
 
 def _data(x: jax.Array) -> jax.Array:
-    return x if _generator(x) is None else jax.random.key_data(x)
+    return x if _key_impl(x) is None else jax.random.key_data(x)
 
 
 def _key_or_array(data: jax.Array, generator: Any) -> jax.Array:

@@ -14,7 +14,7 @@ def shapes_of(function: Callable[..., Any], tree: Any, *others: Hashable) -> Any
     """The shapes of `function(tree, *others)`: `jax.eval_shape`, which takes a millisecond, with a cache.
 
     Args:
-      function: its results depend only on its arguments. Give the same function each time, not a new lambda.
+      function: its results depend only on its arguments. Pass the same function each time, not a new lambda.
       tree: a pytree of arrays or shapes.
       others: passed as they are.
 

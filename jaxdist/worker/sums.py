@@ -59,7 +59,8 @@ def group_mean(tree: PyTree, groups: int) -> PyTree:
     group = index() // size
 
     def lanes(block: jax.Array) -> jax.Array:
-        # So many devices hold whole groups. Each adds its lanes into a row for each of these groups.
+        # `unit` devices together hold a whole number of groups. Each adds its lanes into a row for each of
+        # these groups.
         unit = math.lcm(size, len(block)) // len(block)
         run = math.gcd(size, len(block))  # lanes that are certainly in one group
         runs = jax.vmap(ordered_sum)(block.reshape(-1, run, *block.shape[1:]))
@@ -173,7 +174,7 @@ def ordered_sum(x: jax.Array) -> jax.Array:
     >>> float(ordered_sum(jnp.arange(5.0)))
     10.0
     """
-    # An index takes four times as long to trace, and there is one for each array.
+    # NumPy-style indexing takes four times as long to trace, and this runs for every array.
     part = lax.slice_in_dim
     while len(x) > 1:
         half = len(x) // 2

@@ -12,7 +12,7 @@ from jaxdist.errors import Refused
 Message = dict[str, Any]
 Span = tuple[int, int]
 
-# For a model without a template. transformers gets it with the trained model.
+# The template for a model that has none. It is exported with the trained model.
 PLAIN = (
     "{% for message in messages %}{{ message['role'] | capitalize }}: {{ message['content'] }}"
     "{% if message['role'] == 'assistant' %}{{ eos_token }}{% endif %}{{ '\\n' }}{% endfor %}"
@@ -80,12 +80,12 @@ class ChatTemplate:
         given = {**self._special, "tools": None, "documents": None, **extras}
         try:
             return self._render({**given, "messages": messages, "add_generation_prompt": prompt})
-        except Exception as error:  # a template is a program
+        except Exception as error:  # a template is code, and may raise any exception
             reason = " ".join(str(error).split())
             raise Refused(f"the model's chat template rejects it ({reason})") from None
 
     def _turn(self, text: str, messages: Sequence[Message], extras: Mapping[str, Any]) -> Span:
-        """Where the last of the first messages of a chat stands in the text of the whole chat."""
+        """The span in `text`, the whole chat, of the last of `messages`, which are a prefix of that chat."""
         if len(messages) == 1:  # most templates cannot render an empty chat
             begin = text.find(str(messages[0].get("content", "")).strip())
         else:
@@ -113,7 +113,7 @@ class ChatTemplate:
 
     @cached_property
     def _closing(self) -> str:
-        """The token that follows an answer; empty if that is no added token."""
+        """The token that follows an answer; empty if it is not an added token."""
         chat = [{"role": "user", "content": "?"}, {"role": "assistant", "content": BEGIN}]
         rest = self._with_marks(chat, {}, prompt=False).partition(BEGIN)[2].lstrip()
         return max((token for token in self._added if rest.startswith(token)), key=len, default="")

@@ -1,4 +1,4 @@
-"""Chats in JSON Lines files, tokenized once and packed into rows, of which the assistant's tokens count."""
+"""Chats in JSON Lines files, tokenized once and packed into rows; the loss counts the assistant's tokens."""
 
 import itertools
 import zlib
@@ -26,9 +26,9 @@ COUNTS, BEGINS = (
     1,
     2,
 )  # the flags of a token: it counts for the loss; it begins a chat or the padding
-OPEN_ROWS = 64  # a chat goes into the fullest of so many rows that has room for it
+OPEN_ROWS = 64  # a chat goes into the fullest of these open rows that it fits into
 TOTALS: tuple[str, ...] = "train", "test", "cut", "dropped"
-FORMAT = 1  # to be raised when the cached rows are made in another way
+FORMAT = 1  # increase it when the cached rows are made differently
 
 
 class Chats(NamedTuple):
@@ -52,7 +52,7 @@ class _Chat(NamedTuple):
 
 
 def holds_chats(file: Path, *, encoding: str | None, prefers_text: bool) -> bool:
-    """Whether the first line of a file is a chat; one that also has a "text" is none if that is preferred.
+    """Whether the first line of a file is a chat. With `prefers_text`, a line that has a "text" is not.
 
     Raises:
       Refused: the file has chats in another form.
@@ -102,7 +102,7 @@ def load(
     """Packs the chats of some files into rows of `context + 1` tokens, which are kept on disk.
 
     Args:
-      files: with one chat on each line.
+      files: JSON Lines files with one chat on each line.
       tokenizer: a result of `with_template`.
       context: the number of tokens that a row predicts. A longer chat loses its end.
       holds_out: whether one chat in ten goes into `test`.
@@ -111,7 +111,7 @@ def load(
       cache: see `tokens.load`.
 
     Raises:
-      Refused: a line is no chat, or the template rejects it.
+      Refused: a line is not a chat, or the template rejects it.
     """
     plain = tokens.plain_copy(tokenizer)
     plain.post_processor = None  # it would trim the offsets of tokens that are white space
@@ -158,7 +158,7 @@ def _rows(arrays: Arrays, name: str, context: int) -> Rows:
 
 
 def _is_held_out(number: int) -> bool:
-    """True for the second chat, and for one of each later ten, at a place that follows no period."""
+    """True for the second chat, and for one in each later ten, at a position that is not periodic."""
     block, place = divmod(number, 10)
     return place == (zlib.crc32(str(block).encode()) % 10 if block else 1)
 

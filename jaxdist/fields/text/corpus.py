@@ -15,7 +15,7 @@ from jaxdist.fields.text.row_stream import Arrays, Rows
 from jaxdist.type_aliases import StrPath
 
 Files = StrPath | Sequence[StrPath]
-TEST_ROWS = 1024  # at most so many are held out of a source of windows, and evaluated by default
+TEST_ROWS = 1024  # the most windows that are held out of a source, and evaluated by default
 
 
 class Reading(NamedTuple):
@@ -34,9 +34,9 @@ class Corpus(NamedTuple):
 
     Attributes:
       train: the sources to train on.
-      weights: of each of these.
+      weights: the weight of each source in the mixture.
       test: the held-out rows of each source.
-      read: lines for the user.
+      read: log messages that describe what was read.
       tokenizer: the one to store with the model; for chats it has their template.
       separators: the tokens with which a document begins.
     """

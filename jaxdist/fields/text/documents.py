@@ -19,8 +19,8 @@ from jaxdist.storage import home
 from jaxdist.type_aliases import StrPath
 
 CHARACTERS = 1 << 16
-MARK = "\ufeff"  # at the beginning of a file, and where files were joined
-# All of a piece up to the last white space that follows something else: a tokenizer cuts there too.
+MARK = "\ufeff"  # the byte-order mark; it also occurs where files were concatenated
+# Matches a piece up to the end of its last complete word, where a tokenizer splits too.
 UP_TO_A_SPACE = re.compile(r"(?s).*\S(?=\s)")
 
 
@@ -63,16 +63,16 @@ def pieces(
 ) -> Generator[Piece, None, None]:
     """The documents in a file: the whole text, or of a `.jsonl` file the "text" of each line.
 
-    Line ends are those of Unix. A file that gzip has compressed is read as it is.
+    Line endings become those of Unix, and gzip files are decompressed.
 
     Args:
       file: its path.
-      encoding: of the text, where broken letters then become a replacement character. None: the one that the
-        file's mark tells, or UTF-8.
+      encoding: the text encoding; invalid bytes then become the replacement character. None means that of the
+        file's byte-order mark, or UTF-8.
       as_lines: if false, a `.jsonl` file is a text like any other.
 
     Raises:
-      Refused: the file can not be read, is in another encoding, or is no text.
+      Refused: the file cannot be read, is in another encoding, or is not text.
     """
     lines = as_lines and ".jsonl" in file.suffixes
     return _read(file, encoding, partial(_of_lines, file) if lines else _of_text)
@@ -98,7 +98,7 @@ def _read(
                     "if it holds tokens"
                 )
             handle.seek(0)
-            # `utf-8-sig` leaves a mark out; the others have their own.
+            # `utf-8-sig` strips the byte-order mark; the other codecs handle their own.
             known = "utf-8-sig" if known == "utf-8" else known
             errors = "replace" if encoding else "strict"
             with io.TextIOWrapper(handle, encoding=known, errors=errors) as text:
@@ -184,7 +184,7 @@ def _in_another_encoding(file: Path) -> Refused:
 
 
 def _mostly_utf8(text: bytes) -> bool:
-    """Whether most letters beyond ASCII are those of UTF-8, which other encodings hardly ever look like."""
+    """Whether most non-ASCII characters are valid UTF-8, which is rare in other encodings."""
     decoded = text.decode("utf-8", "replace")
     broken = decoded.count("\ufffd")
     return sum(not letter.isascii() for letter in decoded) > 2 * broken

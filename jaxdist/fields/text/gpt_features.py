@@ -1,4 +1,4 @@
-"""What a GPT knows of a text: the state of its last token, for a layer that judges whole texts.
+"""A GPT as a feature extractor: the hidden state of the last token, for a head that classifies documents.
 
 Radford et al., Improving Language Understanding by Generative Pre-Training, OpenAI, 2018.
 """
@@ -18,13 +18,13 @@ def last_states(model: GPT, params: Any, tokens: jax.Array) -> jax.Array:
     Args:
       model: the model. Its logits are not computed.
       params: its parameters.
-      tokens: integers [texts, length], the numbers of the tokens plus 1, and 0 where a text has no more.
+      tokens: integers [texts, length], the token ids plus 1, padded with 0.
 
     Returns:
       [texts, width].
 
     Example:
-      The tokens behind the end of a text do not count.
+      Padding does not change the result.
 
       >>> model = GPT(vocabulary=11, context=8, layers=1, heads=1, width=4)
       >>> params = model.init(jax.random.key(0), jnp.zeros((1, 2), int))["params"]

@@ -49,7 +49,7 @@ def of_decoder(
 
     def losses(params: Params, tokens: Any, segments: Any, key: Any, labels: Any) -> jax.Array:
         states, embedding = apply(params, tokens, segments, method="features")
-        # An evaluation holds no gradient of its logits.
+        # An evaluation stores no gradient of the logits, so its tiles can be twice as large.
         return tiled_cross_entropy(
             states, embedding, labels, tile_size=TILE if key is not None else 2 * TILE
         )
@@ -163,7 +163,7 @@ def _vocabulary(name: str, init: Any, logits: Callable[..., Any], context: int) 
         result = jax.eval_shape(of_start, tokens)
     except Refused:
         raise
-    except Exception as error:  # any library may raise it
+    except Exception as error:  # the model's library may raise any exception
         reason = " ".join(str(error).split())[:200]
         raise Refused(
             f"the model is a {name}, and calling it failed ({type(error).__name__}: {reason}): {expected}; "

@@ -1,9 +1,9 @@
-"""Placeholders of programs in their texts, such as %s, {name} and icons, which a translation must keep."""
+"""Placeholders in the messages of software, such as %s, {name} and icons, which a translation must keep."""
 
 import re
 
-# The marks that stand for placeholders, from letters that Unicode leaves to programs. In texts such letters
-# are icons: they are placeholders too, for a vocabulary has more marks of its own.
+# The marks that stand for placeholders, from Unicode's private use area. Such characters in the input are
+# icons. They are treated as placeholders too, because a vocabulary reserves more of them as its own marks.
 MARKS = tuple(chr(0xE000 + i) for i in range(8))
 PLACEHOLDER = re.compile(
     r"%\([^()]*\)[#0 +-]*\d*(?:\.\d+)?[a-zA-Z]"  # %(count)d
@@ -18,7 +18,7 @@ PLACEHOLDER = re.compile(
 
 
 def hide(text: str) -> tuple[str, tuple[str, ...]] | None:
-    """Replaces placeholders, tags and addresses by marks; None: there are more than marks.
+    """Replaces placeholders, tags and addresses by marks; None if there are too few marks.
 
     >>> text, placeholders = hide("%s of {total} files")
     >>> text == f"{MARKS[0]} of {MARKS[1]} files", placeholders
@@ -32,7 +32,7 @@ def hide(text: str) -> tuple[str, tuple[str, ...]] | None:
 
 
 def hide_same(text: str, placeholders: tuple[str, ...]) -> str | None:
-    """Replaces the placeholders of a translation by the marks of its source; None: they are not the same.
+    """Replaces the placeholders of a translation by the marks of its source; None if the two differ.
 
     >>> hide_same("{total} Dateien, davon %s", ("%s", "{total}")) == f"{MARKS[1]} Dateien, davon {MARKS[0]}"
     True

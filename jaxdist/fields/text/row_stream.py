@@ -42,7 +42,7 @@ class RowStream:
       weights: a positive number for each source.
       workers: the number of workers of all sites.
       batch_size: rows per worker and step.
-      seed: of the order.
+      seed: the seed of the order of the rows.
       sites: the workers form this many groups, each of which has a sequence of its own over all rows.
 
     Example:
@@ -110,7 +110,7 @@ class RowStream:
         return self._slots / sum(int(x[rows[sources == i]].sum()) for i, x in enumerate(counts))
 
     def _located(self, step: int, site: int, slots: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-        """The source and the row for some places in the batch of a site."""
+        """The source and the row for some positions in the batch of a site."""
         if (
             len(self.sources) > 1
         ):  # the sources alternate, and a worker must not always get the same
@@ -127,7 +127,7 @@ class RowStream:
 
 
 def interleaved(places: np.ndarray, weights: Sequence[float]) -> tuple[np.ndarray, np.ndarray]:
-    """For places in an even mixture of sequences: the sequence of each, and its position there.
+    """Maps positions in an evenly interleaved mixture of sequences to a sequence and a position in it.
 
     Of the first n places, the first sequence gets the integer part of n times its share. The other sequences
     divide the remaining places in the same way.

@@ -16,7 +16,7 @@ from jaxdist.type_aliases import StrPath
 # llm.c writes 256 int32 first: a magic number, a version and the number of tokens.
 LLMC_BYTES, LLMC = 1024, {20240520: (1, "<u2"), 20240801: (7, "<u4")}
 NPY = np.lib.format.MAGIC_PREFIX
-# How files begin that hold tokens in a form that cannot be mapped into memory, or hold none.
+# The magic bytes of file formats that cannot be memory-mapped as tokens.
 OTHERS = {
     b"\x1f\x8b\x08": "compressed with gzip",
     b"\x28\xb5\x2f\xfd": "compressed with zstd",
@@ -36,7 +36,7 @@ class Shard(NamedTuple):
       name: for messages.
       size: the number of tokens.
       tokens: `tokens()` -> all of them, mapped into memory.
-      kind: the format, for the user.
+      kind: the name of the format, for the log.
     """
 
     name: str
@@ -102,7 +102,7 @@ def windows(shards: Sequence[Shard], *, context: int, vocabulary: int) -> Rows:
 
 
 def holds_tokens(file: Path) -> bool:
-    """Whether a file has the header of a shard, or the name of one and no text."""
+    """Whether a file has the header of a shard, or is named like a shard and is not text."""
     try:
         if not file.is_file():  # what is read from a pipe would be missing later
             return False
@@ -182,7 +182,7 @@ def _dtype_of(start: bytes, vocabulary: int) -> np.dtype:
 
 
 def _is_text(start: bytes) -> bool:
-    """Whether bytes are UTF-8 without control characters, which tokens are not for long."""
+    """Whether bytes are UTF-8 without control characters, which is unlikely for many tokens in a row."""
     try:
         text = codecs.getincrementaldecoder("utf-8")().decode(start)
     except UnicodeDecodeError:

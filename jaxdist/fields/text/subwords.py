@@ -97,7 +97,7 @@ class Subwords(NamedTuple):
 
 
 def padded(rows: Sequence[Sequence[int]], length: int) -> np.ndarray:
-    """Rows of numbers as int32 [rows, length], with `NOTHING` at their ends."""
+    """Rows of token ids as int32 [rows, length], with `NOTHING` at their ends."""
     made = np.full((len(rows), length), NOTHING, np.int32)
     for row, numbers in zip(made, rows, strict=True):
         row[: len(numbers)] = numbers

@@ -1,4 +1,4 @@
-"""Texts by their hashes: their words as numbers without a vocabulary, and which texts are held out.
+"""Hashing of documents: word ids without a vocabulary, and a stable choice of held-out documents.
 
 Joulin et al., Bag of Tricks for Efficient Text Classification, EACL 2017. arXiv:1607.01759
 Weinberger et al., Feature Hashing for Large Scale Multitask Learning, ICML 2009. arXiv:0902.2206
@@ -16,15 +16,15 @@ WORD = re.compile(r"\w+(?:['’]\w+)*|[^\w\s]+")
 
 
 def hashed(texts: Sequence[str], *, buckets: int, length: int) -> np.ndarray:
-    """The words and the pairs of neighbouring words of each text, as numbers below `buckets`.
+    """Hashes the words and bigrams of each document to ids below `buckets`.
 
     Args:
-      texts: the texts. Capitals do not count; signs such as "!!!" and ":)" are words.
-      buckets: the number of different numbers; different words may share one.
+      texts: the texts. Case is ignored; punctuation such as "!!!" and ":)" are words.
+      buckets: the number of different ids; different words may share one.
       length: how many words and pairs of a text count: first its words, then its pairs.
 
     Returns:
-      int32 [texts, length] from 1 on, and 0 where a text has no more.
+      int32 [texts, length] from 1 on, padded with 0.
 
     >>> hashed(["Good film", "good"], buckets=1 << 16, length=4).tolist()
     [[47895, 16488, 53577, 0], [47895, 0, 0, 0]]
@@ -41,8 +41,9 @@ def hashed(texts: Sequence[str], *, buckets: int, length: int) -> np.ndarray:
 def held_out(texts: Sequence[str], source: np.ndarray, *, one_in: int) -> np.ndarray:
     """Selects texts for testing by the hash of each alone, so that equal texts are all in the same part.
 
-    It does not matter what else there is, such as texts that are added later. But a text that is more than
-    the wanted share of all stays in training, as does one of each source; and a small source gives one, too.
+    The choice does not depend on other texts, such as those added later, with three exceptions. A text whose
+    copies exceed the wanted share stays in training, each source keeps at least one text for training, and a
+    small source still contributes one test text.
 
     Args:
       texts: the texts, or what must stay together, such as the names of their documents. Capitals and the
@@ -71,7 +72,7 @@ def held_out(texts: Sequence[str], source: np.ndarray, *, one_in: int) -> np.nda
 
 
 def same_text(text: str) -> str:
-    """What texts have in common that differ only in capitals and spaces.
+    """Normalizes the case and the white space of a text.
 
     >>> same_text("Good  Film ")
     'good film'

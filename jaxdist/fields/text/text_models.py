@@ -24,8 +24,8 @@ class TextModel(NamedTuple):
     Attributes:
       init: `init(key)` -> the parameters.
       outputs: `outputs(params, inputs, key)` -> [texts, outputs]; the key is for training, and may be None.
-      inputs: what must be known to make inputs of texts, for `encode`.
-      body: the entries of the parameters that were pretrained.
+      inputs: the settings with which `encode` converts texts to inputs.
+      body: the keys of the pretrained parameter subtrees.
     """
 
     init: Callable[[jax.Array], Params]
@@ -35,7 +35,7 @@ class TextModel(NamedTuple):
 
 
 def encode(texts: Sequence[str], inputs: dict[str, Any]) -> np.ndarray:
-    """The inputs of a model for some texts: int32 [texts, length], 0 where a text has no more.
+    """The inputs of a model for some texts: int32 [texts, length], padded with 0.
 
     Args:
       texts: the texts; what is longer is cut off.
@@ -76,7 +76,7 @@ def pretrained(name: str | os.PathLike[str], outputs: int, *, length: int) -> Te
       length: how many tokens of a text count.
 
     Raises:
-      Refused: there is no such model, it is one of pictures, or its context is shorter.
+      Refused: there is no such model, it is an image model, or its context is shorter.
     """
     loaded = models.load_pretrained(name)
     model = loaded.model

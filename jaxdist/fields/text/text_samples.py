@@ -11,7 +11,7 @@ from jaxdist.models import GPT, Llama, generate, lora
 from jaxdist.tasks.perplexity import evaluated
 
 BYTES = 256
-# A sample continues so many tokens of the held-out text.
+# The lengths in tokens of the prompt from the held-out text, and of its continuation.
 PROMPT, CONTINUATION = 32, 200
 
 
@@ -32,7 +32,7 @@ def continued(
       params: the parameters.
       key: a random key.
       test: the held-out rows.
-      tokenizer: None means that the sample has the numbers of the tokens.
+      tokenizer: None means that the sample lists token ids.
     """
     row, ends = test["tokens"][0].astype(np.int32), set()
     is_ours, is_chat = isinstance(model, GPT | Llama), "weight" in test
@@ -76,7 +76,7 @@ def written(
       params: the parameters.
       key: a random key.
       context: the length of the window.
-      length: the number of bytes. Those that are no UTF-8 become a replacement character.
+      length: the number of bytes. Invalid UTF-8 becomes a replacement character.
     """
     start = np.array([ord("\n")])
     tokens = _drawn(logits, params, start, key, context=context, length=length, among=BYTES)
@@ -93,7 +93,7 @@ def _drawn(
     length: int,
     among: int | None = None,
 ) -> np.ndarray:
-    """Tokens that follow some others, drawn among the first ones of the vocabulary of any model.
+    """Samples a continuation from any model, restricted to the first tokens of its vocabulary.
 
     Each token needs the logits of a whole window, since nothing is cached. Once the window is full, its first
     token is dropped for each new one.

@@ -26,7 +26,7 @@ from jaxdist.tasks.perplexity import perplexity
 from jaxdist.type_aliases import StrPath
 
 SMALL = GPT(vocabulary=BYTES, context=64, layers=2, heads=4, width=128)
-# At most so many logits in a batch of an evaluation, 256 MB: those of tokens are 50,257 for each.
+# The most logits in an evaluation batch, 256 MB. GPT-2's vocabulary has 50,257 for each token.
 LOGITS = 1 << 26
 # Its tokens show how a tokenizer treats case, accents, digits and white space.
 PROBE = "The caf\u00e9 isn't OPEN  until 10:45,\n\tand the sites don't know it."
@@ -42,7 +42,7 @@ class Data(NamedTuple):
       tokenizer: the one to store with the model.
       is_bytes: whether the tokens are the bytes of a text.
       separators: the tokens with which a document begins.
-      read: lines for the user.
+      read: log messages that describe what was read.
     """
 
     stream: Any
@@ -159,7 +159,7 @@ def text(
     how = corpus.Reading(size, network.vocabulary, tokenizer, held_out, encoding, cache)
     order = {"workers": workers, "batch_size": batch_size, "seed": seed}
     is_gpt = isinstance(model, GPT)
-    # Released runs of a GPT keep their batches.
+    # GPT runs of earlier releases must keep their batches.
     is_plain = tokens is None and held_out is None and end_token is None and sites == 1
     files = [] if file is None or (is_gpt and is_plain and tokenizer is None) else find(file)
     has_chats = any(chats.holds_chats(x, encoding=encoding, prefers_text=is_gpt) for x in files[:1])
@@ -271,7 +271,7 @@ def _windows(
     loaded = data.text.load(file, context=how.context, paragraphs=paragraphs, **options)
 
     def arrays(windows: np.ndarray) -> Arrays:
-        # Weights of the whole set, not of a batch: so no worker needs to know the batches of the others.
+        # Normalized over the whole data set, so that no worker needs the batches of the others.
         weights = {"weight": data.mask_weights(windows[:, 1:] != 0)} if paragraphs else {}
         return {"bytes" if how.tokenizer is None else "tokens": windows, **weights}
 
@@ -283,7 +283,7 @@ def _windows(
 
 
 def _separated(loaded: Data, network: LanguageModel, end_token: int | None, *, tells: bool) -> Data:
-    """The data with the tokens that separate documents, and a line about them; `tells` also of none."""
+    """Sets the tokens that separate documents, and logs them; with `tells`, also if there are none."""
     if end_token is not None and not (
         is_count(end_token, least=0) and end_token < network.vocabulary
     ):
@@ -306,7 +306,7 @@ def _separated(loaded: Data, network: LanguageModel, end_token: int | None, *, t
 
 
 def _ending(model: Any, end_token: int | None) -> Any:
-    """The model that is exported: one that knows no end token stops generating at that of the documents."""
+    """The model to export: if it has no end token, it gets the one that separates the documents."""
     if end_token is None or not isinstance(model, GPT | Llama):
         return model
     known = {name: x for name, x in model.special_tokens.items() if x is not None}
@@ -340,7 +340,7 @@ def _context(model: Any, context: int | None) -> int:
 
 
 def _check_vocabulary(model: Any, vocabulary: int, tokenizer: Any, *, is_trained: bool) -> None:
-    """Refuses a model that does not fit the tokens of a text."""
+    """Rejects a model that does not fit the tokens of a text."""
     has_learned = is_trained and getattr(model, "special_tokens", None) and vocabulary > BYTES
     if tokenizer is None and has_learned:
         raise Refused(

@@ -19,9 +19,9 @@ from jaxdist.storage import home, paths
 from jaxdist.storage.array_cache import cached
 from jaxdist.type_aliases import StrPath
 
-# What ends a document, in the vocabularies of known models.
+# The end-of-document tokens of known models.
 ENDS = ("<|endoftext|>", "</s>", "<|end_of_text|>", "<eos>", "<|im_end|>", "[SEP]")
-PIECES = 64  # are tokenized in parallel
+PIECES = 64  # the number of pieces that are tokenized in parallel
 
 
 def load(
@@ -35,12 +35,12 @@ def load(
     """The tokens of all documents, one after another, each followed by the token that ends a text.
 
     They are made once, for each tokenizer and until a file changes, and then mapped into memory: a process
-    reads only those that it uses. Of several processes that share the folder one makes them.
+    reads only those that it uses. If several processes share the folder, only one tokenizes.
 
     Args:
       file: see `jaxdist.data.documents`.
       tokenizer: a `tokenizers.Tokenizer`, or a fast tokenizer of transformers.
-      encoding: of the files; None: that of their mark, or UTF-8.
+      encoding: the text encoding; None means that of the byte-order mark, or UTF-8.
       cache: the folder in which the tokens are kept, 2 bytes each if all are below 65,536, else 4;
         None: `~/.cache/jaxdist/tokens`.
       begins: whether each document begins with the tokens that the tokenizer puts before a text.
@@ -49,20 +49,20 @@ def load(
       uint16 or uint32 [tokens], read-only.
 
     Raises:
-      Refused: a file can not be read, or this is no tokenizer.
+      Refused: a file cannot be read, or `tokenizer` is not a tokenizer.
     """
     files = find(file)
     plain = plain_copy(tokenizer)
     dtype, start = dtype_of(plain), _beginning(plain) if begins else []
-    # Earlier releases have kept such tokens in two bytes.
-    anew = ["uint32"] if plain.get_vocab_size() <= 1 << 16 and dtype == np.uint32 else []
+    # Earlier releases cached such tokens in two bytes, so their cache must not be reused.
+    wider = ["uint32"] if plain.get_vocab_size() <= 1 << 16 and dtype == np.uint32 else []
 
     def parts() -> Iterator[dict[str, np.ndarray]]:
         for part in _tokenized(files, plain, encoding, start):
             yield {"tokens": part.astype(dtype)}
 
     about = plain.to_str(), encoding, *start
-    return kept(files, parts, about=about, cache=cache, version=anew).get(
+    return kept(files, parts, about=about, cache=cache, version=wider).get(
         "tokens", np.empty(0, dtype)
     )
 
@@ -85,7 +85,7 @@ def kept(
       version: tells these arrays from those that an earlier release has made of the same files.
     """
     names = [os.path.abspath(path) for path in files]
-    # A text that has changed takes the place of the old one.
+    # The cache of a changed file replaces the old one.
     place = _folder(cache) / f"{files[0].name[:60]}-{_digest(names, *about)}"
     folder = place / _digest([_state(path) for path in files], *version)
 
@@ -134,7 +134,7 @@ def ending(tokenizer: Any) -> int | None:
 
 
 def plain_copy(tokenizer: Any) -> Any:
-    """The tokenizer without a largest length, as some models have it."""
+    """A copy of a tokenizer without the truncation that some models configure."""
     tokenizer = getattr(tokenizer, "backend_tokenizer", tokenizer)
     if not hasattr(tokenizer, "encode_batch_fast"):
         raise Refused(
@@ -168,7 +168,7 @@ def _folder(cache: StrPath | None) -> Path:
 
 
 def _unnamed_file(folder: Path) -> Any:
-    """A file that is gone when nobody uses it any more, on the disk of a folder if that is writable."""
+    """An anonymous temporary file, in `folder` if that is writable."""
     try:
         folder.mkdir(parents=True, exist_ok=True)
         return tempfile.TemporaryFile(dir=folder)
@@ -177,7 +177,7 @@ def _unnamed_file(folder: Path) -> Any:
 
 
 def _state(path: Path) -> list[int]:
-    """What tells a changed text. It is opened in any case, so that the record of a run names it each time."""
+    """Values that change when a file does. It is always opened, so that a run's record always lists it."""
     try:
         with path.open("rb") as file:
             about = os.fstat(file.fileno())

@@ -33,7 +33,8 @@ from jaxdist.type_aliases import Params
 
 Pixels = tuple[Sequence[float], Sequence[float]]
 CONFIG, PREPROCESSOR = "config.json", "preprocessor_config.json"
-# How transformers writes texts. Its special tokens take precedence over those of the config.
+# The defaults with which transformers generates text. Its special tokens take precedence over those of the
+# config.
 GENERATION = "generation_config.json"
 # By the `model_type` in config.json; timm writes none.
 FAMILIES: dict[str, ModuleType] = {"gpt2": gpt2, "vit": vit, "": resnet}
@@ -208,7 +209,7 @@ def save_pretrained(
 
 
 def about(model: GPT | Llama, tokenizer: Any) -> dict[str, Any]:
-    """What one must know of a language model beside its parameters, as JSON: for `Task.metadata`."""
+    """The config and tokenizer of a language model as JSON, for `Task.metadata`."""
     metadata: dict[str, Any] = {}
     if tokenizer is not None:
         model = gpt2.with_end(model, _plain(tokenizer))
@@ -266,7 +267,7 @@ def _has_lora(params: Params) -> bool:
 
 
 def _plain(tokenizer: Any) -> Any:
-    """The tokenizer of the package tokenizers in a fast one of transformers."""
+    """The `tokenizers.Tokenizer` inside a fast tokenizer of transformers."""
     return getattr(tokenizer, "backend_tokenizer", tokenizer)
 
 
@@ -274,7 +275,7 @@ def _replace_files(folder: Path, files: Mapping[str, Callable[[Path], None]]) ->
     """Writes files, and renames them when all are on the disk: the weights first, the config last.
 
     A process that is killed leaves the earlier model or the new one. If their configs differ, it may also
-    leave no config, between two of the renames: `load_pretrained` then says that this is no model.
+    leave no config, between two of the renames: `load_pretrained` then rejects the folder.
     """
     folder.mkdir(parents=True, exist_ok=True)
     unfinished = {name: folder / f"{name}.tmp" for name in files}
@@ -330,7 +331,7 @@ def _pixels(folder: Path, config: Mapping[str, Any]) -> Pixels | None:
 
 
 def _read(path: tuple[str, ...], leaf: Any, mesh: Mesh | None) -> Any:
-    """A parameter: a NumPy array, or with a mesh one of which each device has read its part."""
+    """Reads a parameter into a NumPy array, or with a mesh into one of which each device reads its shard."""
 
     def part(index: Any) -> np.ndarray:
         return np.array(leaf[index], np.float32, order="C")

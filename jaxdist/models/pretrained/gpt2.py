@@ -16,7 +16,7 @@ from jaxdist.models.pretrained import known_values
 from jaxdist.models.pretrained.hub import END
 from jaxdist.models.pretrained.tensor_files import Stacked, Tensors
 
-# Of a block, by the path in `GPT`.
+# The tensor names of a block, by their paths in `GPT`.
 BLOCK: dict[tuple[str, ...], str] = {
     ("attention_norm", "scale"): "ln_1.weight",
     ("attention_norm", "bias"): "ln_1.bias",
@@ -92,14 +92,14 @@ def config_of(model: GPT, params: Mapping[tuple[str, ...], np.ndarray]) -> dict[
 
 
 def with_end(model: Any, tokenizer: Any) -> Any:
-    """The model with the token that ends a text in a vocabulary, unless it has special tokens already."""
+    """Sets a model's end-of-text token from a tokenizer, unless the model has special tokens already."""
     end = tokenizer.token_to_id(END)
     if model.special_tokens or end is None:
         return model
     return model.clone(special_tokens=FrozenDict(bos_token_id=end, eos_token_id=end))
 
 
-def shapes_of(model: GPT) -> dict[tuple[str, ...], tuple[int, ...]]:
+def matrix_shapes(model: GPT) -> dict[tuple[str, ...], tuple[int, ...]]:
     """The shapes of those parameters of a block that GPT-2 stores as matrices, by their path."""
     size = model.width // model.heads
     return {
@@ -112,7 +112,7 @@ def shapes_of(model: GPT) -> dict[tuple[str, ...], tuple[int, ...]]:
 def params_of(tensors: Tensors, model: GPT) -> dict[tuple[str, ...], Any]:
     """The parameters of `GPT` by their path."""
     prefix = PREFIX if f"{PREFIX}wte.weight" in tensors else ""
-    shapes = shapes_of(model)
+    shapes = matrix_shapes(model)
 
     def of_block(layer: int, path: tuple[str, ...]) -> np.ndarray:
         array = tensors[f"{prefix}h.{layer}.{BLOCK[path]}"]
@@ -142,7 +142,7 @@ def output_weights(
 
 def tensors_of(params: Mapping[tuple[str, ...], np.ndarray], model: GPT) -> dict[str, np.ndarray]:
     """The tensors of GPT-2 by name; the opposite of `params_of`."""
-    shapes = shapes_of(model)
+    shapes = matrix_shapes(model)
     tensors = {PREFIX + name: params[path] for path, name in OUTSIDE.items()}
     if not model.tied:
         tensors[OUTPUT] = params["output_embedding",]

@@ -1,4 +1,4 @@
-"""Refuses configs with values for which the models of jaxdist have no option."""
+"""Rejects a config.json with values that jaxdist's models do not implement."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -11,7 +11,7 @@ def check(config: Mapping[str, Any], known: Mapping[str, tuple[Any, ...]], *, mo
 
     Args:
       config: the config.json.
-      known: by name the possible values; the first one is that of a config without this name.
+      known: the allowed values of each option; the first one is its default.
       model: the name of the model, for the message.
 
     Raises:

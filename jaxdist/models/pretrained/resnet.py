@@ -55,7 +55,7 @@ def labelled(classes: Sequence[str]) -> dict[str, Any]:
 
 
 def classes_of(config: Mapping[str, Any]) -> list[str] | None:
-    """The names of the classes; None if nobody has given them any."""
+    """The names of the classes; None if the config has none."""
     return config.get("label_names")
 
 

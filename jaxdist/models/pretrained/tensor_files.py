@@ -15,7 +15,7 @@ from jaxdist.errors import Refused
 
 WEIGHTS = "model.safetensors"
 INDEX = f"{WEIGHTS}.index.json"
-# Numbers of other types count something: they are no weights.
+# Tensors of other dtypes are counters, not weights.
 DTYPES = {"F64": np.float64, "F32": np.float32, "F16": np.float16, "BF16": bfloat16}
 
 
@@ -38,7 +38,7 @@ class Stacked:
 
 
 class Tensors:
-    """Tensors by name, and in `unread` the names of those that nobody has asked for."""
+    """Tensors by name, which track in `unread` the names that have not been read."""
 
     def __init__(self, given: Mapping[str, np.ndarray]) -> None:
         self.given, self.unread = given, {*given}

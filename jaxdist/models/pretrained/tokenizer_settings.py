@@ -14,7 +14,7 @@ from jaxdist.errors import Refused
 FILE, TEMPLATE, SPECIAL = "tokenizer_config.json", "chat_template.jinja", "special_tokens_map.json"
 FILES = FILE, TEMPLATE, SPECIAL
 NAMES = "bos_token", "eos_token", "unk_token", "sep_token", "pad_token", "cls_token", "mask_token"
-# Not copied: code and files that the saved folder does not have, and what tokenizer.json says already.
+# Not copied: code and files that the saved folder does not have, and what tokenizer.json already contains.
 DROPPED = "auto_map", "added_tokens_decoder", "tokenizer_file", "vocab_file", "merges_file"
 
 

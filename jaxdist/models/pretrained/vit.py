@@ -83,7 +83,7 @@ def labelled(classes: Sequence[str]) -> dict[str, Any]:
 
 
 def classes_of(config: Mapping[str, Any]) -> list[str] | None:
-    """The names of the classes; None if nobody has given them any."""
+    """The names of the classes; None if the config has none."""
     names = config.get("id2label", {})
     ordered = [names[key] for key in sorted(names, key=int)]
     return None if all(name == f"LABEL_{i}" for i, name in enumerate(ordered)) else ordered
