@@ -32,6 +32,7 @@ TURNS = 4
 ALWAYS_AGAIN = re.compile(
     r"^tests/(checkpoint|lifecycle|processes|releases|storage|supervise)/"
     r"|test_primitives|kill|checkpoint|restor|resum"
+    r"|test_long_runs"  # the oldest JAX runs these loops at less than half the speed
 )
 
 
