@@ -13,6 +13,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from jaxdist.data import aligned_arrays
 from jaxdist.errors import Refused
 from jaxdist.keys import is_key
+from jaxdist.processes.global_arrays import whole_array
 from jaxdist.type_aliases import PyTree
 from jaxdist.worker import AXIS
 
@@ -165,11 +166,15 @@ def _local_index(index: Any, rows: Rows | None) -> tuple[slice, ...]:
 
 def put_global(x: Any, where: Any) -> jax.Array:
     """Puts a value on the devices of all processes; each process reads only the part of its own devices."""
-    if where.is_fully_addressable or not getattr(x, "is_fully_addressable", True):
+    if where.is_fully_addressable:
         return jax.device_put(x, where)
-    if is_key(x):
-        data = put_global(np.asarray(jax.random.key_data(x)), where)
+    if is_key(x):  # Between processes, device_put moves plain arrays only.
+        data = put_global(jax.random.key_data(x), where)
         return jax.random.wrap_key_data(data, impl=jax.random.key_impl(x))
+    if not getattr(x, "is_fully_addressable", True):
+        if x.sharding.device_set == where.device_set:
+            return jax.device_put(x, where)
+        x = whole_array(x)  # JAX cannot reshard to other devices of other processes.
     # device_put would first broadcast the value, to compare the copies of all processes.
     return jax.make_array_from_callback(np.shape(x), where, lambda rows: np.asarray(x)[rows])
 
