@@ -45,22 +45,22 @@ def _check_number(name: str, schedule: Schedule) -> None:
 
 
 def at_steps(
-    schedules: Mapping[str, Schedule], steps: Sequence[int], *, room: int
+    schedules: Mapping[str, Schedule], steps: Sequence[int], *, capacity: int
 ) -> dict[int, dict[str, float]]:
     """The values of schedules at some steps.
 
     Args:
       schedules: by the name under which they are recorded.
       steps: counted from 1, as in the metrics of a run; optax counts updates from 0.
-      room: the maximum number of steps; inputs are padded to it, so that one program is compiled.
+      capacity: the maximum number of steps; inputs are padded to it, so that one program is compiled.
 
     Example:
-      >>> at_steps({"learning_rate": lambda count: 1.0 / (1 + count)}, [1, 2], room=4)
+      >>> at_steps({"learning_rate": lambda count: 1.0 / (1 + count)}, [1, 2], capacity=4)
       {1: {'learning_rate': 1.0}, 2: {'learning_rate': 0.5}}
     """
     if not schedules or not steps:
         return {step: {} for step in steps}
-    counts = jnp.asarray([*steps, *[steps[-1]] * (room - len(steps))], jnp.int32) - 1
+    counts = jnp.asarray([*steps, *[steps[-1]] * (capacity - len(steps))], jnp.int32) - 1
     values = {
         name: jax.device_get(_values(schedule, counts)) for name, schedule in schedules.items()
     }

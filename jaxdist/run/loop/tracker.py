@@ -160,9 +160,11 @@ class Tracker:
         if not calls:
             return
         run, first_step, capacity = self.run, min(calls), self.run.cadence.report_every
-        rates = at_steps(run.experiment.schedules, range(first_step, last_step + 1), room=capacity)
+        rates = at_steps(
+            run.experiment.schedules, range(first_step, last_step + 1), capacity=capacity
+        )
         sent = run.bytes_sent(range(first_step - 1, last_step))
         for step, metrics in worker_metrics.lines(
-            calls, run.trainer, run.params, room=capacity, taken=self._reserved
+            calls, run.trainer, run.params, capacity=capacity, taken=self._reserved
         ):
             yield step, {**metrics, **rates[step]}, sent[step - first_step]

@@ -32,7 +32,7 @@ def lines(
     trainer: Trainer,
     params: PyTree,
     *,
-    room: int,
+    capacity: int,
     taken: Collection[str] = RESERVED_NAMES,
 ) -> Iterator[tuple[int, dict[str, float]]]:
     """Gathers the metrics of some calls in a single message, and yields a record for each step.
@@ -43,7 +43,7 @@ def lines(
     Args:
       calls: the metrics returned by each call, by its first step.
       params: parameters, for the names of the leaves.
-      room: the maximum number of steps; inputs are padded to it, so that one program is compiled.
+      capacity: the maximum number of steps; inputs are padded to it, so that one program is compiled.
       taken: reserved names, see `name_in_line`.
 
     Yields:
@@ -53,7 +53,9 @@ def lines(
       NotFinite: a loss or gradient is not finite; the message names the first such step, worker and leaf.
     """
     for several, group in itertools.groupby(calls.items(), lambda call: _holds_steps(call[1])):
-        yield from _lines([*group], trainer, params, room=room, several=several, taken=taken)
+        yield from _lines(
+            [*group], trainer, params, capacity=capacity, several=several, taken=taken
+        )
 
 
 def _lines(
@@ -61,7 +63,7 @@ def _lines(
     trainer: Trainer,
     params: PyTree,
     *,
-    room: int,
+    capacity: int,
     several: bool,
     taken: Collection[str],
 ) -> Iterator[tuple[int, dict[str, float]]]:
@@ -74,7 +76,7 @@ def _lines(
     ]
     scalars = jax.device_get(scalars)
     each = results[0]["finite"].shape[0] if several else 1
-    padded = [*results, *results[-1:] * (room // each - len(results))]
+    padded = [*results, *results[-1:] * (capacity // each - len(results))]
     columns_of_calls = [
         (
             [numbers_of(result["workers"], axes=1 + several)[name] for name in names],
