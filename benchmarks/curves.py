@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from jaxdist.run.reports.svg_curves import spaced
+from jaxdist.run.reports.svg_curves import spread_apart
 
 # Readable on white and on black.
 INK = "#7d8590"
@@ -116,7 +116,7 @@ def _label(axes: Any, ends: Mapping[str, tuple[float, float, str]], *, last: flo
     # The labels need this part of the height of the axes; the margins of the figure hold the other axis.
     line = 1.15 * FONT_POINTS / 72 / (axes.figure.get_figheight() - 0.5)
     for (name, (step, value, color)), height in zip(
-        ends.items(), spaced(wanted, 0, 1, gap=line), strict=True
+        ends.items(), spread_apart(wanted, 0, 1, gap=line), strict=True
     ):
         axes.annotate(
             name,

@@ -133,7 +133,7 @@ def measure(options: argparse.Namespace, room: Path) -> dict:
     times = under_fire(options, folder, room / "log")
     recorded = [line["step"] for line in metric_records.read_metrics(folder)]
     back = sorted(cycle.to_step for cycle in times)
-    spent = goodput.look(folder)
+    spent = goodput.read_goodput(folder)
     return {
         "kills": len(times),
         "steps": len(recorded),

@@ -275,7 +275,7 @@ def soak(options: argparse.Namespace, method: str, room: Path) -> dict:
     seconds, supervised = causes(events, heard), events[-1]["time"] - events[0]["time"]
     status_seconds = {
         name: share * total.seconds
-        for total in filter(None, [goodput.look(folder)])
+        for total in filter(None, [goodput.read_goodput(folder)])
         for name, share in total.shares.items()
     }
     back = sorted(kill["seconds"] for kill in kills if "seconds" in kill)

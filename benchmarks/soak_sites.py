@@ -112,7 +112,7 @@ class Witness:
     def __init__(self, application: Any, key: bytes) -> None:
         self.to_damage: dict[int, bool] = {}
         self.rounds: dict[int, rounds.Round] = {}
-        self.heads: dict[str, tuple[int, int, message_metadata.Stamp]] = {}
+        self.heads: dict[str, tuple[int, int, message_metadata.Metadata]] = {}
         self.spoiled: set[str] = set()
         self._application, self._lock = application, threading.Lock()
         self._shared = Shared(Path(FOLDER), key)
@@ -159,7 +159,7 @@ class Witness:
             elif match := re.fullmatch(
                 rf"{message_metadata.MESSAGES}/(\d+)/(\d+){message_metadata.HEAD}", name
             ):
-                stamp = message_metadata.stamp_of(json.loads(plain)["stamp"])
+                stamp = message_metadata.metadata_from_json(json.loads(plain)["stamp"])
                 self.heads[stamp.token] = int(match[1]), int(match[2]), stamp
                 self.spoiled |= {stamp.token} if is_damaged else set()
             elif is_damaged:

@@ -104,7 +104,7 @@ def has_message(root, job, number):
 
 def write(shared, job, number, message, **stamp):
     """Writes a message in the name of a job."""
-    ready = messages.ready(message, message_metadata.Stamp(**stamp))
+    ready = messages.ready(message, message_metadata.Metadata(**stamp))
     messages.write(shared, message_metadata.message_folder(job), number, ready)
 
 

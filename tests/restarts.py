@@ -27,7 +27,7 @@ WORKERS, BATCH, EPOCH = 12, 2, 8
 
 def digest(state):
     """A few digits of all bits of a state."""
-    arrays = orbax_arrays.arrays_of(orbax_arrays.named(state))
+    arrays = orbax_arrays.arrays_of(orbax_arrays.leaves_with_paths(state))
     whole = [whole_array(x).tobytes() for x in arrays.values()]
     return hashlib.sha256(b"".join(whole)).hexdigest()[:16]
 

@@ -245,7 +245,7 @@ def stepping(folder: Path, processes: int, *, after: int = -1) -> int:
 
 def status_rows(folder: Path) -> dict[str, str]:
     """What `jaxdist status` shows of a run."""
-    return dict(status_command.rows(status.look(folder, now=time.time())))
+    return dict(status_command.rows(status.read_status(folder, now=time.time())))
 
 
 def events(folder: Path) -> list[dict]:

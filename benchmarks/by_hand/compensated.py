@@ -10,7 +10,7 @@ import jax.numpy as jnp
 from benchmarks.by_hand import compressed, decentralized
 from benchmarks.by_hand.problem import RULE, WORKERS, Pair, begun, gradients, minus, plus, stacked
 from jaxdist.mixing import compensated
-from jaxdist.mixing.compensated import Sum, nothing, of_terms, scaled, split, times
+from jaxdist.mixing.compensated import Sum, of_terms, scaled, split, times, zero_sum
 
 
 def change(tree, weight=1 / 3) -> Sum:
@@ -32,7 +32,7 @@ def _corrected(plain: Pair, combine) -> Pair:
 
     def init(params):
         x, m = begun(params)
-        d = nothing(x)
+        d = zero_sum(x)
         return x, d.low, d, m
 
     def step(state, batch):
@@ -77,7 +77,7 @@ def gradient_tracking() -> Pair:
 
     def init(params):
         x, m = begun(params)
-        return x, nothing(x), m, jnp.int32(0)
+        return x, zero_sum(x), m, jnp.int32(0)
 
     def step(state, batch):
         x, c, m, t = state
@@ -98,7 +98,7 @@ def event_triggered() -> Pair:
 
     def init(params):
         x, m = begun(params)
-        return x, nothing(x).low, m, stacked(params)
+        return x, zero_sum(x).low, m, stacked(params)
 
     def step(state, batch):
         x, rest, m, sent = state
@@ -123,7 +123,7 @@ def choco() -> Pair:
 
     def init(params):
         x, m = begun(params)
-        f = nothing(x)
+        f = zero_sum(x)
         return x, f.low, m, f.low, f
 
     def step(state, batch):

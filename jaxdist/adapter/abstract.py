@@ -16,7 +16,7 @@ def is_function(model: Any) -> bool:
     return callable(model) and not is_module(model) and jax.tree_util.all_leaves([model])
 
 
-def made_by(function: Callable[[], Any]) -> Any:
+def build_model(function: Callable[[], Any]) -> Any:
     """Calls a function that makes a model.
 
     An annotated NNX variable shards itself eagerly, which fails without a mesh that has all its axes. The
@@ -40,14 +40,14 @@ def abstract_model(model: Any) -> Any:
     structures = []
 
     def arrays() -> list[Any]:
-        flat = flatten(made_by(partial(_call_with_key_if_needed, model)))
+        flat = flatten(build_model(partial(_call_with_key_if_needed, model)))
         structures.append(flat.structure)
         return [jnp.asarray(leaf.value) for leaf in flat.leaves]
 
     try:
         shapes = jax.eval_shape(arrays)
     except Exception:  # A library that gets a tracer may raise any exception.
-        return made_by(partial(_call_with_key_if_needed, model))
+        return build_model(partial(_call_with_key_if_needed, model))
     return structures[-1].merge(shapes)
 
 

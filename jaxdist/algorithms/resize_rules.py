@@ -98,7 +98,7 @@ def recut(old: PyTree, fresh: PyTree, whole: PyTree) -> PyTree:
         numpy: Any = jnp if isinstance(old, Tracer) or isinstance(fresh, Tracer) else np
         if old.shape[1:] == like.shape == fresh.shape[1:]:
             return numpy.broadcast_to(old[:1], fresh.shape)
-        made = shards.unrow(old, like.shape)
+        made = shards.from_rows(old, like.shape)
         axis = shards.axis_of(like.shape, len(fresh))
         if axis is not None:
             return shards.cut(made, axis, len(fresh))

@@ -53,7 +53,9 @@ def checked_extra(extra: dict[str, Any] | None) -> dict[str, Any]:
     try:
         same = json.loads(json.dumps(extra, allow_nan=False)) == extra
     except (TypeError, ValueError) as error:
-        raise Refused(f"extra cannot be written as JSON: {manifest.line(error)}") from error
+        raise Refused(
+            f"extra cannot be written as JSON: {manifest.error_summary(error)}"
+        ) from error
     if not same or not isinstance(extra, dict):
         raise Refused("extra must be a dict that JSON does not change: str keys, no tuples")
     return extra

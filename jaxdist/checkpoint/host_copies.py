@@ -36,13 +36,13 @@ def has_room(state_bytes: int) -> bool:
     """Whether this host has memory for its share of a state; all processes must call this function."""
     if (share := state_bytes / jax.process_count()) < SMALL_BYTES:
         return True
-    processes = _processes_on_host() if coordinator.place()[1] > 1 else 1
+    processes = _processes_on_host() if coordinator.rank_and_size()[1] > 1 else 1
     return share * processes <= MOST_OF_FREE * host_memory.available_bytes()
 
 
 @functools.cache
 def _processes_on_host() -> int:
-    return coordinator.everyone("host", name := socket.gethostname()).count(name)
+    return coordinator.all_gather_json("host", name := socket.gethostname()).count(name)
 
 
 def alias(x: jax.Array) -> jax.Array:

@@ -4,7 +4,7 @@ A leaf is known by its path in the state, for example `local.inner[0].trace['bia
 released algorithm gets another name, shape or dtype, or a new leaf is added:
 
 1. Increase `manifest.FORMAT`.
-2. Add rules to `RULES` under the number of the format before.
+2. Add rules to `MIGRATIONS` under the number of the format before.
 
 A new leaf that can be made for any checkpoint that lacks it needs no new format: see `added`.
 
@@ -23,7 +23,7 @@ import jax.numpy as jnp
 from jaxdist.storage import manifest
 
 
-class Rule(NamedTuple):
+class Migration(NamedTuple):
     """A migration: how some leaves of a format are made from those of the previous format.
 
     Attributes:
@@ -43,7 +43,7 @@ class Rule(NamedTuple):
 
 
 class Origin(NamedTuple):
-    """The stored leaves from which a leaf of a state is made; see `Rule`."""
+    """The stored leaves from which a leaf of a state is made; see `Migration`."""
 
     sources: tuple[str, ...]
     compute: Callable[..., jax.Array] | None = None
@@ -63,16 +63,16 @@ WRAPPED = re.compile(r"^(shared|local)((?:\.algorithm)+)")
 BEGIN_AT_ZERO = r"(shared|local)\.(key_changes|lags|personal_lags|gap)\b.*"
 
 # The migrations, by the number of the older format. A leaf that none names is the same in both.
-RULES: Mapping[int, Sequence[Rule]] = {
+MIGRATIONS: Mapping[int, Sequence[Migration]] = {
     1: (
         # The compensation terms of running sums start at zero.
-        Rule(r"local\.compensation.*"),
-        Rule(r"local\.(correction|flow)\.low.*"),
-        Rule(r"shared\.elapsed\.(waiting|exchanging)"),
-        Rule(r"(.*\.book\.stale)", (r"\1",), _two_words),
+        Migration(r"local\.compensation.*"),
+        Migration(r"local\.(correction|flow)\.low.*"),
+        Migration(r"shared\.elapsed\.(waiting|exchanging)"),
+        Migration(r"(.*\.book\.stale)", (r"\1",), _two_words),
         # `choco` stored the weighted sum of the neighbors' copies, and now stores its difference from the
         # worker's own copy.
-        Rule(
+        Migration(
             r"local\.flow\.high(.*)",
             (r"local.flow.high\1", r"local.copy\1"),
             jnp.subtract,
@@ -149,7 +149,7 @@ def origins(
     made = [Origin((name,)) for name in wanted]
     for number in range((wanted_format or manifest.FORMAT) - 1, stored_format - 1, -1):
         names = {name for origin in made for name in origin.sources}
-        older = {name: _by_rules(name, names, RULES[number]) for name in names}
+        older = {name: _by_rules(name, names, MIGRATIONS[number]) for name in names}
         made = [_composed(origin, [older[name] for name in origin.sources]) for origin in made]
     if stored_format > 1:
         return made
@@ -173,7 +173,7 @@ def added(name: str, stored: Collection[str]) -> Origin | None:
     return None if source is None else Origin((source,), partial(jnp.mean, axis=0))
 
 
-def _by_rules(name: str, names: Collection[str], rules: Sequence[Rule]) -> Origin:
+def _by_rules(name: str, names: Collection[str], rules: Sequence[Migration]) -> Origin:
     """How a leaf is made from those of the format before; `names` are all leaves of its state."""
     wrapped = WRAPPED.match(name)
     around = rf"\1{wrapped[2]}" if wrapped else r"\1"
@@ -229,7 +229,7 @@ def _by_position(names: Collection[str], saved: Collection[str]) -> dict[str, st
         stored = {name for name in saved if name.startswith(place)}
         for layout in layouts:
             places = dict(_places(layout, place))
-            known = {name: _placed(name.removeprefix(f"{inside}."), places) for name in left}
+            known = {name: _format_1_path(name.removeprefix(f"{inside}."), places) for name in left}
             if {*known.values()} == stored:
                 older |= known
                 break
@@ -247,7 +247,7 @@ def _places(layout: Any, place: str) -> Iterator[tuple[str, str]]:
         yield from _places(item, f"{place}[{number}]")
 
 
-def _placed(name: str, places: Mapping[str, str]) -> str:
+def _format_1_path(name: str, places: Mapping[str, str]) -> str:
     """The path in format 1 of a leaf; empty if the layout has no such item."""
     for item, place in places.items():
         rest = name.removeprefix(item)

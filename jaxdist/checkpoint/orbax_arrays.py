@@ -25,7 +25,7 @@ CONCURRENT_BYTES, LEAST_BYTES = 200_000_000, 16_000_000
 WIDER = {"uint2": "uint8", "uint4": "uint8", "float8_e4m3": "float16"}
 
 
-def named(tree: PyTree) -> list[tuple[str, Any]]:
+def leaves_with_paths(tree: PyTree) -> list[tuple[str, Any]]:
     """The leaves of a pytree with their paths."""
     flat, _ = jax.tree_util.tree_flatten_with_path(tree)
     return [(jax.tree_util.keystr(path).lstrip("."), leaf) for path, leaf in flat]

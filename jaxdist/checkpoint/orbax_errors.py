@@ -21,7 +21,7 @@ NOT_BEGUN = "coroutine 'async_serialize"
 STATUS = re.compile(r"[A-Z]+(_[A-Z]+)*: ")
 
 
-def _is_news(record: logging.LogRecord) -> bool:
+def _is_unreported(record: logging.LogRecord) -> bool:
     """False for an error that Orbax met while it saved or read.
 
     An error that nobody awaited comes straight from TensorStore, without any Python frame.
@@ -48,7 +48,7 @@ class _Hook(NamedTuple):
 def raised_only() -> Iterator[None]:
     """A context for a save or read. The hook stays after an error, because other writes may end later."""
     for name in LOGGERS:
-        logging.getLogger(name).addFilter(_is_news)
+        logging.getLogger(name).addFilter(_is_unreported)
     warnings.filterwarnings("ignore", NOT_BEGUN, RuntimeWarning)
     before = sys.unraisablehook
     if not isinstance(before, _Hook):

@@ -51,7 +51,7 @@ def read(
       step: see `checkpoint.restore`.
       heartbeat: called whenever any process makes progress.
     """
-    leaves = orbax_arrays.named(like)
+    leaves = orbax_arrays.leaves_with_paths(like)
     restored = read_arrays(directory, leaves, step=step, heartbeat=heartbeat)
     if restored is None:
         return None
@@ -70,7 +70,7 @@ def read_arrays(
 
     Args:
       directory: see `read`.
-      leaves: path and shape of each array, as `orbax_arrays.named` returns them.
+      leaves: path and shape of each array, as `orbax_arrays.leaves_with_paths` returns them.
       step: see `read`.
       heartbeat: see `read`.
       partial: the format of the paths (`manifest.FORMAT`), if the state may have other arrays too, which are

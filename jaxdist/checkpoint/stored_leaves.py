@@ -76,7 +76,7 @@ def plan(
             # A source that the state also has is read with the sharding that the state wants.
             else:
                 _, shape, dtype = saved[place]
-                needed.setdefault(place, _placed(shape, dtype, like))
+                needed.setdefault(place, _sharded_like(shape, dtype, like))
     return Plan(needed, origins, places)
 
 
@@ -151,7 +151,7 @@ def _check(
     checks.check_fits(step, [has for has, _ in moved], [wants for _, wants in moved])
 
 
-def _placed(shape: Sequence[int], dtype: str, like: Any) -> jax.ShapeDtypeStruct:
+def _sharded_like(shape: Sequence[int], dtype: str, like: Any) -> jax.ShapeDtypeStruct:
     """A stored leaf from which `like` is computed, sharded like it along all axes of the same size."""
     sharding = orbax_arrays.sharding_of(like)
     if isinstance(sharding, NamedSharding):

@@ -43,7 +43,7 @@ def read_about(stored: Path, local: Path) -> tuple[dict[str, Any], manifest.List
             return {}, {}, fault
         return checks.read_about(local), listed, ""
     except (OSError, ValueError, KeyError) as error:
-        return {}, {}, manifest.line(error)
+        return {}, {}, manifest.error_summary(error)
 
 
 def read_arrays(
@@ -63,7 +63,7 @@ def read_arrays(
       targets: see `chunk_files.needed`.
       heartbeat: called whenever the work makes progress.
     """
-    mine, count = coordinator.place()
+    mine, count = coordinator.rank_and_size()
     try:
         if stored == local:
             return manifest.damage(local, listed, sorted(listed)[mine::count], heartbeat=heartbeat)
@@ -81,7 +81,7 @@ def read_arrays(
         transfers.download(stored, local, names, heartbeat=heartbeat)
         return manifest.damage(local, listed, names, heartbeat=heartbeat)
     except (OSError, ValueError, KeyError) as error:
-        return manifest.line(error)
+        return manifest.error_summary(error)
 
 
 def change(stored: Path, local: Path, listed: manifest.Listing) -> str:
@@ -99,5 +99,5 @@ def change(stored: Path, local: Path, listed: manifest.Listing) -> str:
             return "it was replaced while it was read"
         fault = manifest.fault(stored, sums=False)
     except (OSError, Refused) as error:
-        fault = manifest.line(error)
+        fault = manifest.error_summary(error)
     return fault and f"it was removed or changed while it was read: {fault}"

@@ -42,7 +42,7 @@ def ready(state: PyTree, *, extra: dict[str, Any] | None = None, method: str = "
       NotFinite: see `save`.
       Refused: see `save`.
     """
-    leaves = orbax_arrays.named(state)
+    leaves = orbax_arrays.leaves_with_paths(state)
     checks.check_values(leaves)
     about = {
         "format": manifest.FORMAT,
@@ -103,10 +103,10 @@ def write(
         store = partial(orbax_arrays.write, folder / state, ready.arrays, copied=copied)
         # In object storage the arrays go to a temporary folder first, so that the copy waits for no request.
         if not paths.is_remote(root):
-            _by_first(others, begin)
+            _on_first_process(others, begin)
         fault = _or_fault(store)
         if paths.is_remote(root):
-            _by_first(others, begin)
+            _on_first_process(others, begin)
         deliver = partial(step_parts.deliver, folder, path, heartbeat=others.tell)
         parts = others.collect(fault or _or_fault(deliver))
 
@@ -122,7 +122,7 @@ def write(
                 heartbeat=others.tell,
             )
 
-        _by_first(others, partial(explained, commit))
+        _on_first_process(others, partial(explained, commit))
     if coordinator.is_first():
         paths.unlink(root / step_folders.SAVING, missing_ok=True)
         if keep is not None:
@@ -136,10 +136,10 @@ def _or_fault(work: Callable[[], Any]) -> Any:
     except (OSError, ValueError, RuntimeError) as error:
         if isinstance(error, RuntimeError) and exits.runtime_failed(error):
             raise  # another process has died; the disk is not the cause
-        return {"fault": manifest.line(error)}
+        return {"fault": manifest.error_summary(error)}
 
 
-def _by_first(others: keepalive.Exchange, work: Callable[[], None]) -> None:
+def _on_first_process(others: keepalive.Exchange, work: Callable[[], None]) -> None:
     """Runs some work in process 0. If it is rejected or fails, all processes raise the same error."""
     error = None
     if coordinator.is_first():
@@ -169,7 +169,7 @@ def _explained(
     except (OSError, ValueError, RuntimeError) as error:
         if isinstance(error, RuntimeError) and exits.runtime_failed(error):
             raise
-        reason = str(error) if isinstance(error, NoRoom) else manifest.line(error)
+        reason = str(error) if isinstance(error, NoRoom) else manifest.error_summary(error)
         message = f"step {step} was not saved in {root}: {reason.rstrip('.')}"
         if not paths.is_remote(root):
             free = paths.free_bytes(root)

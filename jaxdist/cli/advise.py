@@ -96,7 +96,7 @@ def _of_config(config: str, arguments: Sequence[str], *, measure: bool) -> tuple
     """Parameters of a config, seconds of a gradient (0 unless measured), and number of workers."""
     import jax
 
-    from jaxdist.adapter.abstract import made_by
+    from jaxdist.adapter.abstract import build_model
     from jaxdist.adapter.split_model import trained_part
     from jaxdist.execution.checks import as_params
     from jaxdist.execution.model_calls import of_trained
@@ -107,7 +107,7 @@ def _of_config(config: str, arguments: Sequence[str], *, measure: bool) -> tuple
     made = config_file.read(config, arguments).experiment
     if not measure:
         return trained_part(model_shapes(made)), 0.0, made.workers
-    params = jax.jit(lambda: as_params(made_by(initializer(made)), made.task.untrained))()
+    params = jax.jit(lambda: as_params(build_model(initializer(made)), made.task.untrained))()
     examples = jax.tree.map(lambda x: x[0], made.task.stream.batch(0))
     loss_fn, trained, given = of_trained(made.task.loss_fn, params, examples, axes_of(made))
     return trained, gradient_time.gradient_seconds(loss_fn, trained, given), made.workers

@@ -48,7 +48,7 @@ def run(
             record = run_folder.check(
                 workdir, **{**config_file.record_fields(made), "modules": None}
             )
-            changed_runs.checked_everywhere(made, workdir, record, checked, has_begun=True)
+            changed_runs.compare_in_all_processes(made, workdir, record, checked, has_begun=True)
     for name, value in made.keywords.items():
         printing.row(name, value)
     for line in data_summary.lines(planned.task, made.keywords):

@@ -104,7 +104,7 @@ def run(
         else comparison.table(compared)
     )
     records = {path: run.record for path, run in compared.items()}
-    for line in (*code_versions.notes(records), *(paper.gaps(chosen) if is_chosen else ())):
+    for line in (*code_versions.notes(records), *(paper.caveats(chosen) if is_chosen else ())):
         _note(line)
     printing.row("written", ", ".join(map(str, (*contents, *reports))))
 
@@ -147,7 +147,7 @@ def _read(
         timer = network_time.timer(link) if link else None
         if metrics := sample.read_sample(folder, target=goal, add_fields=timer, log=_note):
             record = records.get(folder) or run_folder.read_record(folder)
-            compared[str(folder)] = comparison.Run(metrics, record, goodput.look(folder))
+            compared[str(folder)] = comparison.Run(metrics, record, goodput.read_goodput(folder))
         elif folder in runs:
             raise Refused(f"{folder} has no metrics yet; run jaxdist train first")
         else:

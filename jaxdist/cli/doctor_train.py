@@ -71,7 +71,7 @@ def _resumed(case: references.Case, workers: int, parent: Path) -> str:
         stream=references.Quadratics(workers),
     )
     with _scratch_folder(parent) as folder:
-        if not all(coordinator.everyone("doctor sees", paths.exists(folder / "made"))):
+        if not all(coordinator.all_gather_json("doctor sees", paths.exists(folder / "made"))):
             return f"{NOT_TRIED}: the hosts do not share {parent}; write --checkpoints gs://BUCKET/FOLDER"
         for steps in (references.PERIOD + 1, references.STEPS):
             resume = "must" if steps == references.STEPS else "never"
@@ -86,7 +86,7 @@ def _resumed(case: references.Case, workers: int, parent: Path) -> str:
 @contextlib.contextmanager
 def _scratch_folder(parent: Path) -> Iterator[Path]:
     """A new folder with the file `made`, which the first process makes and removes."""
-    folder = parent / coordinator.of_first("doctor", f"jaxdist-doctor-{secrets.token_hex(4)}")
+    folder = parent / coordinator.broadcast_json("doctor", f"jaxdist-doctor-{secrets.token_hex(4)}")
     try:
         try:
             if coordinator.is_first():
@@ -94,10 +94,10 @@ def _scratch_folder(parent: Path) -> Iterator[Path]:
                     paths.make(folder)
                     paths.write(folder / "made", "")
         finally:
-            coordinator.everyone("doctor has made", None)
+            coordinator.all_gather_json("doctor has made", None)
         yield folder
     finally:
-        coordinator.everyone("doctor has read", None)
+        coordinator.all_gather_json("doctor has read", None)
         if coordinator.is_first():
             with contextlib.suppress(OSError):
                 paths.remove(folder)

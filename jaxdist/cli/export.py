@@ -228,10 +228,10 @@ def program(
     """
     import jax
 
-    from jaxdist.execution.model_calls import of_model
+    from jaxdist.execution.model_calls import on_split_model
     from jaxdist.execution.worker_axes import WorkerAxes
     from jaxdist.run.export import int8_weights
-    from jaxdist.run.export.stablehlo_export import for_any_number
+    from jaxdist.run.export.stablehlo_export import export_polymorphic
 
     if predict is None or example is None:
         raise Refused(
@@ -243,9 +243,9 @@ def program(
     constants = jax.device_get(params)
 
     def model(x: Any) -> Any:
-        return of_model(predict, WorkerAxes(axes))(int8_weights.from_int8(constants), x)
+        return on_split_model(predict, WorkerAxes(axes))(int8_weights.from_int8(constants), x)
 
-    return for_any_number(model, example)
+    return export_polymorphic(model, example)
 
 
 def _metrics_with_int8(saved: "RestoredRun") -> dict[str, tuple[float, float]]:

@@ -97,7 +97,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
             why = f"this host is out of memory ({str(error)[:200] or 'MemoryError'})"
             return _say(f"{why}: use a smaller file, batch or model", protocol.REFUSAL)
         # In a single process, an error of JAX's runtime comes from a host callback, not from a lost process.
-        print(tracebacks.of(error), end="", file=terminal.survived(sys.stderr), flush=True)
+        print(
+            tracebacks.format_redacted(error),
+            end="",
+            file=terminal.survived(sys.stderr),
+            flush=True,
+        )
         return protocol.FAILED
     finally:
         terminal.flush(sys.stdout)

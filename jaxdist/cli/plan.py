@@ -109,7 +109,7 @@ def run(
     if json:
         _write(json, scaling, jobs, shares)
     if picture:
-        from jaxdist.plan.picture import draw_plan
+        from jaxdist.plan.plot import draw_plan
 
         printing.check_writable(picture.parent)
         draw_plan(scaling.rows, picture, title=f"{config} on {target}")

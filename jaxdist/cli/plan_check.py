@@ -9,7 +9,7 @@ import jax
 
 from jaxdist import audit, terminal
 from jaxdist.audit import jaxpr_flops
-from jaxdist.cli.plan_job import Shapes, contents_of, devices_per_worker, shapes_of
+from jaxdist.cli.plan_job import RunShapes, contents_of, devices_per_worker, run_shapes
 from jaxdist.data import Stream
 from jaxdist.errors import Refused
 from jaxdist.execution import batch_axes, state_sharding
@@ -84,7 +84,7 @@ def check(
       Refused: the batch does not fit the workers, the loss is invalid, the compiler of the target is not
         installed, or it finds too little memory.
     """
-    shapes = shapes_of(experiment)
+    shapes = run_shapes(experiment)
     shapes.trainer.check(shapes.trainer.abstract_state(shapes.params), shapes.batch)
     seconds = _step_seconds(experiment, shapes, layout, utilisation)
     needs = partial(
@@ -109,7 +109,7 @@ def check(
     return needed, lines
 
 
-def _uneven(experiment: Experiment, shapes: Shapes) -> list[str]:
+def _uneven(experiment: Experiment, shapes: RunShapes) -> list[str]:
     """A message if the devices of a worker cannot share the examples of its batch evenly."""
     devices = dict(experiment.execution.model_axes).get("fsdp", 1)
     held = batch_axes.examples(experiment.execution.batch_axes, shapes.batch)
@@ -124,7 +124,7 @@ def _uneven(experiment: Experiment, shapes: Shapes) -> list[str]:
 
 
 def _step_seconds(
-    experiment: Experiment, shapes: Shapes, layout: Layout, utilisation: float
+    experiment: Experiment, shapes: RunShapes, layout: Layout, utilisation: float
 ) -> float:
     """The predicted time of a step, or of the gradient alone if the algorithm has its own clock."""
     flops = jaxpr_flops.flops(traced_gradient(shapes.trainer, shapes.params, shapes.batch))
@@ -142,7 +142,7 @@ def _step_seconds(
 
 
 def compiled_step(
-    experiment: Experiment, shapes: Shapes, target: str, layout: Layout
+    experiment: Experiment, shapes: RunShapes, target: str, layout: Layout
 ) -> CompiledStep:
     """The memory of a device in a step, from the compiler of the target."""
     planned = planned_target(target)

@@ -20,7 +20,7 @@ from jaxdist.run.predict_scaling import Scaling
 MOST_DEVICES = 512  # The most devices of one worker. Simulating them takes 0.1 s.
 
 
-class Shapes(NamedTuple):
+class RunShapes(NamedTuple):
     """The shapes of a run.
 
     Attributes:
@@ -63,7 +63,7 @@ def jobs(
     needs = []
     for workers, seconds in step_seconds(scaling):
         scaled = experiment(workers=workers)
-        contents = contents_of(scaled, shapes_of(scaled), gradient_bytes=scaling.gradient_bytes)
+        contents = contents_of(scaled, run_shapes(scaled), gradient_bytes=scaling.gradient_bytes)
         needs.append(
             job(
                 contents,
@@ -84,7 +84,7 @@ def step_seconds(scaling: Scaling) -> list[tuple[int, float]]:
     ]
 
 
-def shapes_of(experiment: Experiment) -> Shapes:
+def run_shapes(experiment: Experiment) -> RunShapes:
     """The shapes of a run; nothing is compiled.
 
     Raises:
@@ -95,7 +95,7 @@ def shapes_of(experiment: Experiment) -> Shapes:
     mesh = state_sharding.default_mesh(experiment.workers, simulated, model_axes=axes)
     trainer = trainer_of(experiment, mesh=mesh)
     params = model_shapes(experiment)
-    return Shapes(trainer, params, _batch(experiment))
+    return RunShapes(trainer, params, _batch(experiment))
 
 
 def _batch(experiment: Experiment) -> Any:
@@ -108,7 +108,7 @@ def _batch(experiment: Experiment) -> Any:
     )
 
 
-def contents_of(experiment: Experiment, shapes: Shapes, *, gradient_bytes: float) -> Contents:
+def contents_of(experiment: Experiment, shapes: RunShapes, *, gradient_bytes: float) -> Contents:
     """What a config puts on devices and hosts.
 
     Args:

@@ -94,7 +94,7 @@ def memory_explained() -> Iterator[None]:
 def exit_code(error: BaseException) -> int:
     """The exit code of an expected error; 0 for all others.
 
-    For `protocol.GO_ON` the traceback is shown as well, because a host callback may be the cause.
+    For `protocol.RESTART` the traceback is shown as well, because a host callback may be the cause.
     """
     if isinstance(error, BrokenPipeError) and not terminal.output_is_read():
         return protocol.UNREAD
@@ -106,7 +106,7 @@ def exit_code(error: BaseException) -> int:
         return protocol.NO_ROOM
     if isinstance(error, Refused | NoMemory) or _no_backend(error):
         return protocol.REFUSAL
-    return protocol.GO_ON if exits.runtime_failed(error) else 0
+    return protocol.RESTART if exits.runtime_failed(error) else 0
 
 
 def tracebacks_kept(

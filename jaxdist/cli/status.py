@@ -47,12 +47,12 @@ def run(
         _trace(workdir, trace, process)
     from jaxdist.run.joint import sites_table
 
-    trainings = sites_table.following(key_file)
+    trainings = sites_table.status_reader(key_file)
     while True:
         # Read everything first: a consistent snapshot, and an error before the screen is cleared.
         jobs = trainings([workdir])
         is_run = not jobs or jobs[0]["folder"] != str(workdir)
-        seen = progress.look(workdir, now=time.time()) if is_run else {}
+        seen = progress.read_status(workdir, now=time.time()) if is_run else {}
         if json:
             terminal.print_line(
                 dumps(seen | ({"jobs": jobs[0]} if jobs else {}), allow_nan=False), sys.stdout
@@ -73,7 +73,9 @@ def run(
 def health_served(folder: Path, http: str) -> Iterator[None]:
     """Serves the health of a run during the `with` block, at the address of `--http`."""
     host, port = server.read_address(http)
-    with health.serving((host, port), lambda: progress.look(folder, now=time.time())) as port:
+    with health.serving(
+        (host, port), lambda: progress.read_status(folder, now=time.time())
+    ) as port:
         terminal.print_line(
             f"jaxdist: http://{host}:{port}/healthz and /metrics report on the run", sys.stderr
         )
@@ -138,7 +140,7 @@ def _place(process: Mapping[str, Any]) -> str:
     """The phase, step and host of a process, or those at its death."""
     host = f"{process['host']} {process['pid']}"
     if process["dead"]:
-        place = heartbeats.place(process["phase"], process["step"])
+        place = heartbeats.position(process["phase"], process["step"])
         return f"dead; {process['silent']:.0f} s ago it was {place}, {host}"
     return f"{process['phase']} of step {process['step']} for {process['lasted']:.1f} s, {host}"
 

@@ -71,12 +71,12 @@ def run(
         # JAX must connect to the other processes before the config creates an array.
         joined = coordinator.join()
         threads.size_pool()
-        known.append(coordinator.place)
+        known.append(coordinator.rank_and_size)
         if not joined and not exits.supervised():
             reported = printing.tracebacks_kept(folder, now=watch.now)
         else:
             reported = exits.leaving(
-                printing.exit_code, process=coordinator.place, now=watch.now, folder=folder
+                printing.exit_code, process=coordinator.rank_and_size, now=watch.now, folder=folder
             )
         with reported, exits.marking_refusal(printing.exit_code, folder):
             return train_here(watch)

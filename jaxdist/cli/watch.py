@@ -48,7 +48,7 @@ def run(
         return
     from jaxdist.run.joint import sites_table
 
-    following, trainings = tail_metrics.followed(runs), sites_table.following(key_file)
+    following, trainings = tail_metrics.follow_runs(runs), sites_table.status_reader(key_file)
 
     def read() -> tuple[list[progress.Progress], list[str]]:
         followed = following()
@@ -108,7 +108,7 @@ def serve(runs: Sequence[Path], text: str, key_file: Path | None = None) -> None
     host, port = server.read_address(text)
     from jaxdist.run.joint import sites_table
 
-    following, trainings = tail_metrics.followed(runs), sites_table.following(key_file)
+    following, trainings = tail_metrics.follow_runs(runs), sites_table.status_reader(key_file)
 
     # Each new result of `following` is a new dictionary, so identity shows a change.
     known: list[tuple[object, dict[str, comparison.Run]]] = [(None, {})]
@@ -120,14 +120,14 @@ def serve(runs: Sequence[Path], text: str, key_file: Path | None = None) -> None
                 with contextlib.suppress(Refused):  # Its processes are still starting.
                     record = run_folder.read_record(path)
                     if lines:
-                        made[str(path)] = comparison.Run(lines, record, goodput.look(path))
+                        made[str(path)] = comparison.Run(lines, record, goodput.read_goodput(path))
             known[0] = followed, made
         return known[0][1]
 
     def sites() -> str:
         return sites_table.section(trainings(path for path, _ in following().values()))
 
-    with server.bound((host, port), {"/": live_page.live(read, sites)}) as listening:
+    with server.make_server((host, port), {"/": live_page.live(read, sites)}) as listening:
         port = listening.server_port
         terminal.print_line(f"http://{host}:{port} shows the runs until Ctrl-C", sys.stdout)
         if not host.startswith("127."):

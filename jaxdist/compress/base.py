@@ -10,7 +10,7 @@ from jaxdist import keys
 from jaxdist.arguments import is_share
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import PyTree
-from jaxdist.worker.shapes import shapes_of, size_bytes
+from jaxdist.worker.shapes import cached_eval_shape, size_bytes
 
 # How to compute a mean over workers from their payloads. `sum`: sum payloads that were drawn with one
 # shared key. `gather`: send all payloads to all workers. `exchange`: send one part of each array to each
@@ -61,7 +61,7 @@ class Compressor(NamedTuple):
         >>> compress.sign().bytes(jax.ShapeDtypeStruct((100,), jnp.float32))  # 100 bits and a scale
         17
         """
-        return size_bytes(shapes_of(_payloads, jax.tree.leaves(like), self.encode))
+        return size_bytes(cached_eval_shape(_payloads, jax.tree.leaves(like), self.encode))
 
 
 def _payloads(arrays: list[jax.Array], encode: Callable[..., PyTree]) -> list[PyTree]:

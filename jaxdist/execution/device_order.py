@@ -89,12 +89,12 @@ def _along_links(groups: list[list[Any]]) -> list[list[Any]]:
 
 def _process_numbers() -> dict[int, int]:
     """The number of each process at the coordinator, by its `jax.process_index()`."""
-    return _exchanged_numbers() if coordinator.place()[1] > 1 else {}
+    return _exchanged_numbers() if coordinator.rank_and_size()[1] > 1 else {}
 
 
 @functools.cache
 def _exchanged_numbers() -> dict[int, int]:
-    indices = coordinator.everyone("process_index", jax.process_index())
+    indices = coordinator.all_gather_json("process_index", jax.process_index())
     return {index: number for number, index in enumerate(indices)}
 
 

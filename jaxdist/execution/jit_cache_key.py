@@ -16,7 +16,7 @@ import jax
 import numpy as np
 from jax.extend.core import ClosedJaxpr, Jaxpr, Literal
 
-from jaxdist.execution.model_calls import of_model
+from jaxdist.execution.model_calls import on_split_model
 from jaxdist.execution.worker_axes import WorkerAxes
 
 
@@ -47,7 +47,8 @@ def same(
     Args:
       function: a function of pytrees of arrays.
       args: its arguments, or their shapes.
-      axes: if given, the function takes a model, and the first argument is the split model; see `of_model`.
+      axes: if given, the function takes a model, and the first argument is the split model; see
+        `on_split_model`.
 
     >>> halves = [same(lambda x: x / 2, 1.0) for _ in range(2)]
     >>> halves[0] == halves[1], same(lambda x: x / 2, 1.0) == same(lambda x: x / 3, 1.0)
@@ -59,7 +60,7 @@ def same(
     False
     """
     if not isinstance(function, jax.stages.Wrapped):
-        return _traced(of_model(function, axes) if axes else function, *args)
+        return _traced(on_split_model(function, axes) if axes else function, *args)
     leaves, structure = jax.tree.flatten(args)
     return _traced_once(function, axes, structure, tuple(map(_kind, leaves)))
 
@@ -73,7 +74,7 @@ def _traced_once(
     function: Callable[..., Any], axes: WorkerAxes | None, structure: Any, kinds: Any
 ) -> SameFunction:
     shapes = jax.tree.unflatten(structure, [jax.ShapeDtypeStruct(*kind) for kind in kinds])
-    return _traced(of_model(function, axes) if axes else function, *shapes)
+    return _traced(on_split_model(function, axes) if axes else function, *shapes)
 
 
 def _traced(function: Callable[..., Any], *args: Any) -> SameFunction:

@@ -36,7 +36,7 @@ def lowered_update(trainer: Trainer, params: Params) -> Any:
         return State(new.step, new.shared, worker.vary(new.local))
 
     mesh = AbstractMesh((trainer.workers,), (worker.AXIS,), axis_types=(AxisType.Auto,))
-    axes = worker_map.ROOMS
+    axes = worker_map.STATE_AXES
     mapped = worker_map.over_workers(update, (axes,), axes, workers=trainer.workers, mesh=mesh)
     state = trainer.abstract_state(params)
     shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), state)

@@ -147,7 +147,7 @@ def of_trained(
     return loss, weights.trained, (weights.frozen, inputs)
 
 
-def of_model(function: Callable[..., Any], axes: WorkerAxes = NO_AXES) -> Callable[..., Any]:
+def on_split_model(function: Callable[..., Any], axes: WorkerAxes = NO_AXES) -> Callable[..., Any]:
     """Converts a function of a model into one of the split model, which is merged in evaluation mode."""
 
     def of_params(params: Params, *args: Any) -> Any:

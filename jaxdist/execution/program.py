@@ -29,7 +29,7 @@ from jaxdist.type_aliases import Params, PyTree
 from jaxdist.worker.scope import Link
 from jaxdist.worker.sequential_vmap import isolated
 
-ROOMS = worker_map.ROOMS
+STATE_AXES = worker_map.STATE_AXES
 
 
 class SpreadStep(NamedTuple):
@@ -122,7 +122,7 @@ def state_shardings(spec: StepSpec, mesh: Mesh, state: State, annotated: Annotat
     return State._make((NamedSharding(mesh, PartitionSpec()), *parts))
 
 
-def check_state_rooms(spec: StepSpec, mesh: Mesh, params: Params) -> None:
+def check_algorithm_state(spec: StepSpec, mesh: Mesh, params: Params) -> None:
     """Traces the algorithm once for these parameters, to check its shared and local state."""
     over_workers = mapping(spec, mesh)
     check_state_by_tracing(
@@ -139,7 +139,7 @@ def abstract_state(spec: StepSpec, mesh: Mesh, params: Params, annotated: Annota
       params: arrays or shapes.
       annotated: `annotations` of the parameters.
     """
-    begin = mapping(spec, mesh)(partial(initial_state, spec), (None,), ROOMS)
+    begin = mapping(spec, mesh)(partial(initial_state, spec), (None,), STATE_AXES)
     return with_shardings(
         shapes := jax.eval_shape(begin, params), state_shardings(spec, mesh, shapes, annotated)
     )
@@ -171,7 +171,7 @@ def constrain_shardings(state: State, where: tuple[NamedSharding, ...]) -> State
 def build(spec: StepSpec, mesh: Mesh) -> Programs:
     """Builds the jitted functions of a trainer."""
     over_workers = mapping(spec, mesh)
-    begin = over_workers(partial(initial_state, spec), (None,), ROOMS)
+    begin = over_workers(partial(initial_state, spec), (None,), STATE_AXES)
 
     def start(where: tuple[NamedSharding, ...], params: Params) -> State:
         return constrain_shardings(begin(params), where)
@@ -181,10 +181,10 @@ def build(spec: StepSpec, mesh: Mesh) -> Programs:
         def of_worker(state: State, batch: PyTree) -> PyTree:
             return isolated(metric)(evaluation_point(spec, state), batch)
 
-        return over_workers(of_worker, (ROOMS, None), 0)(state, batch)
+        return over_workers(of_worker, (STATE_AXES, None), 0)(state, batch)
 
     readout, restart_at = (
-        jax.jit(over_workers(function, (ROOMS,), None))
+        jax.jit(over_workers(function, (STATE_AXES,), None))
         for function in (
             spec.algorithm.readout,
             spec.algorithm.restart_at or spec.algorithm.readout,
@@ -194,8 +194,8 @@ def build(spec: StepSpec, mesh: Mesh) -> Programs:
         start=jax.jit(start, static_argnums=0),
         step=_stepping(spec, mesh, over_workers, scan=False),
         steps=_stepping(spec, mesh, over_workers, scan=True),
-        gradient_at=jax.jit(over_workers(partial(gradient_point, spec), (ROOMS,), 0)),
-        evaluated_at=jax.jit(over_workers(partial(evaluation_point, spec), (ROOMS,), 0)),
+        gradient_at=jax.jit(over_workers(partial(gradient_point, spec), (STATE_AXES,), 0)),
+        evaluated_at=jax.jit(over_workers(partial(evaluation_point, spec), (STATE_AXES,), 0)),
         readout=readout,
         restart_at=restart_at,
         metric_of_workers=metric_of_workers,
@@ -208,7 +208,7 @@ def build(spec: StepSpec, mesh: Mesh) -> Programs:
 def _stepping(spec: StepSpec, mesh: Mesh, over_workers: Callable[..., Any], *, scan: bool) -> Any:
     """A step of all workers, or a scan over the steps of many batches."""
     one_worker = partial(step_of_any_variant, spec)
-    mapped = over_workers(one_worker, (ROOMS, 0), (ROOMS, (0, None)), scan=scan)
+    mapped = over_workers(one_worker, (STATE_AXES, 0), (STATE_AXES, (0, None)), scan=scan)
 
     def stepped(where: Any, state: State, batch: PyTree) -> tuple[State, dict[str, Any]]:
         state, (outputs, report) = mapped(state, batch)

@@ -123,7 +123,7 @@ def _present(trainer: Trainer, state: State) -> np.ndarray | None:
     if (alive := trainer.algorithm.alive) is None:
         return None
     over_workers = program.mapping(trainer.spec, trainer.mesh)
-    return on_host(jax.jit(over_workers(alive, (program.ROOMS,), None))(state))
+    return on_host(jax.jit(over_workers(alive, (program.STATE_AXES,), None))(state))
 
 
 def _checked(

@@ -13,7 +13,7 @@ import numpy as np
 from jax.extend.core import ClosedJaxpr, Literal, jaxpr_as_fun
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from jaxdist.adapter.abstract import made_by
+from jaxdist.adapter.abstract import build_model
 from jaxdist.adapter.roles import NOTHING, Untrained
 from jaxdist.adapter.split_model import split
 from jaxdist.algorithms.base import State
@@ -65,7 +65,7 @@ def initial(function: Callable[[], Any], untrained: Untrained, axes: WorkerAxes)
     assert axes.mesh is not None
     if not model_axes(axes.mesh):
         try:
-            return made_by(function)
+            return build_model(function)
         except (ValueError, RuntimeError) as error:
             if not any(text in str(error) for text in NO_MESH):
                 raise
@@ -89,7 +89,7 @@ def traced(
     types = []
 
     def make(_: None) -> PyTree:
-        params = checks.as_params(made_by(function), untrained)
+        params = checks.as_params(build_model(function), untrained)
         types[:] = [jax.typeof(x).sharding.spec for x in jax.tree.leaves(params)]
         return params
 
@@ -98,7 +98,7 @@ def traced(
     except Refused:
         raise
     except Exception:  # A library that gets a tracer may raise any exception.
-        return made_by(function)
+        return build_model(function)
     # On explicit axes the sharding of an array is part of its type.
     typed = [NamedSharding(explicit(axes.mesh), x) if axes.mesh and any(x) else None for x in types]
     return TracedParams(_with_given_shardings(shapes, program, typed), program)
@@ -146,7 +146,7 @@ def _is_on_mesh(x: Any) -> bool:
     return isinstance(where, NamedSharding) and where.mesh.size > 1 and not is_key(x)
 
 
-def exist(params: PyTree | TracedParams) -> bool:
+def is_materialized(params: PyTree | TracedParams) -> bool:
     """Whether every process holds the parameters, or most of them, before they are sharded."""
     if not isinstance(params, TracedParams):
         return True
@@ -154,7 +154,7 @@ def exist(params: PyTree | TracedParams) -> bool:
     return 2 * held > sum(math.prod(x.shape) for x in jax.tree.leaves(params.shapes))
 
 
-def shapes_of(params: PyTree | TracedParams, untrained: Untrained = NOTHING) -> PyTree:
+def param_shapes(params: PyTree | TracedParams, untrained: Untrained = NOTHING) -> PyTree:
     """The split model with the shapes and dtypes of its arrays, which need not exist."""
     if isinstance(params, TracedParams):
         return params.shapes

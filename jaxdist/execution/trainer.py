@@ -192,7 +192,7 @@ class Trainer:
             params = params.shapes
         if not isinstance(params, State):
             params = split(params, self.spec.untrained)
-        shapes = sharded_init.shapes_of(params)
+        shapes = sharded_init.param_shapes(params)
         self._check_state_once(shapes)
         annotated = self._annotations(params)
         return program.abstract_state(self.spec, self.mesh, shapes, annotated)
@@ -385,7 +385,7 @@ class Trainer:
 
     def _check_state_once(self, params: Params) -> None:
         if (signature := signature_of(params)) not in self._started:
-            program.check_state_rooms(self.spec, self.mesh, params)
+            program.check_algorithm_state(self.spec, self.mesh, params)
             warn_of_missed_names(self.algorithm.inner, params)
             self._started.add(signature)
 
@@ -419,7 +419,9 @@ class Trainer:
         flags = {"finite"} if spec.execution.finite else set()
         if spec.algorithm.report is None:
             return flags
-        report = program.mapping(spec, self.mesh)(spec.algorithm.report, (program.ROOMS,), None)
+        report = program.mapping(spec, self.mesh)(
+            spec.algorithm.report, (program.STATE_AXES,), None
+        )
         return {*flags, *jax.eval_shape(report, state)}
 
     def _check_loss(self, state: State, batch: PyTree, *, leading: int) -> None:

@@ -21,7 +21,7 @@ from jaxdist.type_aliases import PyTree
 from jaxdist.worker import scope
 
 # The worker axis of each field of a `State`; None: one copy for all workers.
-ROOMS = State._make((None, None, 0))
+STATE_AXES = State._make((None, None, 0))
 
 
 def over_workers(
@@ -42,8 +42,8 @@ def over_workers(
 
     Args:
       one_worker: a function of one worker, which may communicate.
-      in_axes: for each argument `0` (leaves `[workers, ...]`), None (one copy for all workers) or `ROOMS`
-        (a `State`).
+      in_axes: for each argument `0` (leaves `[workers, ...]`), None (one copy for all workers) or
+        `STATE_AXES` (a `State`).
       out_axes: the same for the results.
       workers: number of workers.
       mesh: the devices; the size of its worker axis divides `workers`.

@@ -11,7 +11,7 @@ import jax.numpy as jnp
 from jaxdist import reduction, worker
 from jaxdist.keys import is_key
 from jaxdist.reduction import robust, shards
-from jaxdist.reduction.robust_sharded import by_shares, combined
+from jaxdist.reduction.robust_sharded import aggregate_shards, robust_reducer
 from jaxdist.type_aliases import PyTree
 from jaxdist.worker.precision import widened
 
@@ -59,7 +59,7 @@ def _mean(floats: list[jax.Array], share: jax.Array | None) -> list[jax.Array]:
 
 def _median(floats: list[jax.Array], active: jax.Array | None) -> list[jax.Array]:
     among = None if active is None else worker.all_gather(active.astype(jnp.int32)) > 0
-    return by_shares(robust.median()).mean(floats, reduction.Residual((), ()), among=among)[0]
+    return robust_reducer(robust.median()).mean(floats, reduction.Residual((), ()), among=among)[0]
 
 
 def bytes_over_workers(tree: PyTree, *, is_robust: bool, idle: bool) -> int:
@@ -72,7 +72,7 @@ def bytes_over_workers(tree: PyTree, *, is_robust: bool, idle: bool) -> int:
     # The share of the active workers, and their number for each leaf of integers.
     counts = 4 * (1 + len(integers)) if idle and leaves else 0
     if is_robust and floats:
-        return by_shares(robust.median()).bytes(floats, 0) + 4 * idle + halves + counts
+        return robust_reducer(robust.median()).bytes(floats, 0) + 4 * idle + halves + counts
     return reduction.mean_bytes(floats) + halves + counts
 
 
@@ -85,5 +85,5 @@ def over_clients(pool: PyTree, *, is_robust: bool) -> PyTree:
     with worker.with_faults(worker.Masks()):  # absent workers still compute their shares
         rows = jax.vmap(lambda client: shards.rows(client, worker.count()), out_axes=1)(pool)
         shares = jax.tree.map(lambda x: jax.lax.collapse(x, 0, 2), worker.all_to_all(widened(rows)))
-        median = combined(robust.median(), shares, weights, first, ())
+        median = aggregate_shards(robust.median(), shares, weights, first, ())
     return jax.tree.map(lambda x, like: x.astype(like.dtype), median, first)

@@ -261,7 +261,7 @@ def _has_sent(shared: Shared, job: int) -> bool:
     """Whether a site has a valid message. A forged message must not lock the real site out."""
     folder = message_metadata.message_folder(job)
     return any(
-        message_metadata.read_stamp(shared, folder, n)
+        message_metadata.read_metadata(shared, folder, n)
         for n in message_metadata.stored(shared, folder)
     )
 

@@ -38,7 +38,7 @@ def share_of(arrays: Mapping[str, jax.Array]) -> Share:
         shape = x.shape if x.is_fully_addressable else x.sharding.shard_shape(x.shape)
         grid = tuple(size // part for size, part in zip(x.shape, shape, strict=True))
         leaf = Leaf(name, x.shape, x.dtype.name, x.dtype.itemsize, grid, 0)
-        holders, shards = _placed(leaf, x)
+        holders, shards = _shard_owners(leaf, x)
         leaves.append(leaf._replace(group=groups.setdefault(holders, len(groups))))
         local.append((holders, shards))
     files: dict[File, list[np.ndarray]] = {}
@@ -51,13 +51,15 @@ def share_of(arrays: Mapping[str, jax.Array]) -> Share:
             # Of a shard that several hosts hold, each copies only its pieces.
             source = np.asarray(shard) if len(mine) == len(each) else shard
             for piece in mine:
-                index = pieces.slices(piece.box, pieces.whole(shard.shape))
+                index = pieces.slices(piece.box, pieces.full_box(shard.shape))
                 part = np.asarray(source[index])
                 files.setdefault((leaf.group, number, piece.file), []).append(part)
     return Share(leaves, files)
 
 
-def _placed(leaf: Leaf, x: jax.Array) -> tuple[tuple[tuple[int, ...], ...], dict[int, jax.Array]]:
+def _shard_owners(
+    leaf: Leaf, x: jax.Array
+) -> tuple[tuple[tuple[int, ...], ...], dict[int, jax.Array]]:
     """The processes that hold each shard of an array, and the shards of this one by their numbers."""
     if x.is_fully_addressable:
         return ((jax.process_index(),),), {0: x}
@@ -118,7 +120,10 @@ def read(
         for box, buffer in buffers[name].items():
             for number, origin in leaf.shards(box):
                 for piece in every[places[name]]:
-                    if pieces.overlap(box, place := pieces.moved(piece.box, origin)) is not None:
+                    if (
+                        pieces.overlap(box, place := pieces.shift_box(piece.box, origin))
+                        is not None
+                    ):
                         file = leaf.group, number, piece.file
                         wanted.setdefault(file, []).append((piece, place, box, buffer))
 

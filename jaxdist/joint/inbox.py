@@ -1,7 +1,7 @@
 """Caches the headers of the messages that a site sees while it waits for a round."""
 
 from jaxdist.joint import message_metadata
-from jaxdist.joint.message_metadata import Stamp
+from jaxdist.joint.message_metadata import Metadata
 from jaxdist.joint.shared_folder import Invalid, Shared
 from jaxdist.type_aliases import Log
 
@@ -18,7 +18,7 @@ class Inbox:
     """
 
     def __init__(self, shared: Shared, log: Log) -> None:
-        self.valid: dict[tuple[int, int], Stamp] = {}
+        self.valid: dict[tuple[int, int], Metadata] = {}
         self.invalid: set[tuple[int, int]] = set()
         self.rejected: set[tuple[int, int]] = set()
         self._named: set[tuple[int, int]] = set()

@@ -12,7 +12,7 @@ MESSAGES, SNAPSHOTS, HEAD = "messages", "snapshots", ".head"
 MessageId = tuple[int, int]
 
 
-class Stamp(NamedTuple):
+class Metadata(NamedTuple):
     """The metadata of a message. Snapshots, and messages of earlier releases, have only the first two fields.
 
     Attributes:
@@ -49,7 +49,7 @@ class Head(NamedTuple):
       codec: the compression of its files; empty if they are not compressed.
     """
 
-    stamp: Stamp
+    stamp: Metadata
     leaves: list[Any] | None
     codec: str = ""
 
@@ -64,9 +64,9 @@ def snapshot_folder(job: int) -> str:
     return f"{SNAPSHOTS}/{job}"
 
 
-def stamp_of(fields: dict[str, Any]) -> Stamp:
+def metadata_from_json(fields: dict[str, Any]) -> Metadata:
     """Makes the metadata from stored fields, and ignores those of later releases."""
-    return Stamp(**{name: fields[name] for name in Stamp._fields if name in fields})
+    return Metadata(**{name: fields[name] for name in Metadata._fields if name in fields})
 
 
 def stored(shared: Shared, folder: str) -> list[int]:
@@ -92,12 +92,12 @@ def read_head(shared: Shared, folder: str, number: int) -> Head | None:
     except FileNotFoundError:
         old = shared.path(f"{folder}/{number}")
         if shared.has_checkpoints and paths.exists(old / manifest.MANIFEST):
-            return Head(stamp_of(manifest.read_extra(old)), None)
+            return Head(metadata_from_json(manifest.read_extra(old)), None)
         return None
-    return Head(stamp_of(fields["stamp"]), fields["leaves"], fields["codec"])
+    return Head(metadata_from_json(fields["stamp"]), fields["leaves"], fields["codec"])
 
 
-def read_stamp(shared: Shared, folder: str, number: int) -> Stamp | None:
+def read_metadata(shared: Shared, folder: str, number: int) -> Metadata | None:
     """Reads the metadata of a round in a folder; None if its header is missing or invalid."""
     try:
         head = read_head(shared, folder, number)

@@ -14,7 +14,7 @@ from jaxdist.checkpoint import orbax_arrays, step_folders
 from jaxdist.checkpoint.reading import read_arrays
 from jaxdist.errors import NoRoom
 from jaxdist.joint import array_files, message_metadata, rounds
-from jaxdist.joint.message_metadata import HEAD, SNAPSHOTS, Head, Stamp
+from jaxdist.joint.message_metadata import HEAD, SNAPSHOTS, Head, Metadata
 from jaxdist.joint.pieces import Leaf
 from jaxdist.joint.shared_folder import Invalid, Shared
 from jaxdist.processes import coordinator, keepalive
@@ -32,16 +32,16 @@ class Ready(NamedTuple):
       share: the pieces that this process writes.
     """
 
-    stamp: Stamp
+    stamp: Metadata
     share: array_files.Share
 
 
-def ready(message: PyTree, stamp: Stamp) -> Ready:
+def ready(message: PyTree, stamp: Metadata) -> Ready:
     """Copies the share of this process to its host; all processes call this function."""
     others = keepalive.exchange("token", lambda: None)
     others.collect(None)
     token = others.announce(secrets.token_hex(8))
-    leaves = orbax_arrays.named(message)
+    leaves = orbax_arrays.leaves_with_paths(message)
     arrays = {name: orbax_arrays.data_of(x) for name, x in leaves if x.size}
     return Ready(stamp._replace(token=token), array_files.share_of(arrays))
 
@@ -76,7 +76,7 @@ def write(
         try:
             work()
         except OSError as error:
-            why = str(error) if isinstance(error, NoRoom) else manifest.line(error)
+            why = str(error) if isinstance(error, NoRoom) else manifest.error_summary(error)
             where = shared.path(folder)
             return f"round {number} was not written in {where}: {why}; {paths.remedy(shared.root)}"
         return ""
@@ -105,7 +105,7 @@ def read(
     like: PyTree,
     *,
     heartbeat: Callable[[], None] = lambda: None,
-) -> tuple[PyTree, Stamp]:
+) -> tuple[PyTree, Metadata]:
     """Reads a part of what a site has stored for a round; all processes call this function.
 
     Args:
@@ -118,10 +118,13 @@ def read(
     Raises:
       Refused: it is invalid or gone for any process, or lacks this part.
     """
-    others, named = keepalive.exchange("read message", heartbeat), orbax_arrays.named(like)
+    others, named = (
+        keepalive.exchange("read message", heartbeat),
+        orbax_arrays.leaves_with_paths(like),
+    )
     leaves = dict(enumerate(x for _, x in named))
     targets = orbax_arrays.targets_of(leaves)
-    fault, data, head = "", {}, Head(Stamp(), [])
+    fault, data, head = "", {}, Head(Metadata(), [])
     try:
         if (stored := message_metadata.read_head(shared, folder, number)) is None:
             raise Invalid(f"{shared.path(folder)} has no round {number}")
@@ -148,7 +151,7 @@ def read(
     return jax.tree.unflatten(jax.tree.structure(like), made), head.stamp
 
 
-def _prefix(folder: str, number: int, stamp: Stamp) -> str:
+def _prefix(folder: str, number: int, stamp: Metadata) -> str:
     return f"{folder}/{ARRAYS}/{number}/{stamp.token}"
 
 
@@ -166,15 +169,15 @@ def snapshots(shared: Shared, *, most: int) -> list[tuple[int, int]]:
 def version_of(shared: Shared, job: int, number: int) -> str:
     """The version of the outer state that a site has stored after a round; empty if that is gone."""
     return (
-        message_metadata.read_stamp(shared, message_metadata.snapshot_folder(job), number)
-        or Stamp()
+        message_metadata.read_metadata(shared, message_metadata.snapshot_folder(job), number)
+        or Metadata()
     ).version
 
 
 def is_stored(shared: Shared, job: int, number: int) -> bool:
     """Whether a site has stored the outer state after a round, with a valid header."""
     return (
-        message_metadata.read_stamp(shared, message_metadata.snapshot_folder(job), number)
+        message_metadata.read_metadata(shared, message_metadata.snapshot_folder(job), number)
         is not None
     )
 
@@ -194,7 +197,7 @@ def oldest_needed(shared: Shared, number: int, *, readers: Collection[int], snap
     before = rounds.read(shared, number)
     members = sorted({*readers} & {*(before.jobs if before else ())})
     each = (
-        message_metadata.read_stamp(shared, message_metadata.message_folder(job), number)
+        message_metadata.read_metadata(shared, message_metadata.message_folder(job), number)
         for job in members
     )
     return min([snapshot, *(stamp.saved if stamp else 0 for stamp in each)])

@@ -11,7 +11,7 @@ from jaxdist.storage import paths
 RECENT = 10  # Rounds of earlier releases carry no totals, so this many recent rounds are summed.
 
 
-class Part(NamedTuple):
+class SiteStatus(NamedTuple):
     """What one site has contributed to a training.
 
     Attributes:
@@ -70,7 +70,7 @@ def _noted(folder: Path, name: str) -> str:
         return ""
 
 
-def parts(root: Path, *, now: float, key: bytes | None = None) -> list[Part]:
+def parts(root: Path, *, now: float, key: bytes | None = None) -> list[SiteStatus]:
     """The part of each site; `now` is seconds since the epoch."""
     shared, facts = agreement.opened(root, key)
     numbers, jobs = rounds.decided(shared)[-RECENT:], facts.get("jobs", 0)
@@ -80,7 +80,7 @@ def parts(root: Path, *, now: float, key: bytes | None = None) -> list[Part]:
         folder = message_metadata.message_folder(job)
         for last in message_metadata.stored(shared, folder)[-1:]:
             result[job] = part._replace(behind=max([last, *numbers]) - last)
-            if (stamp := message_metadata.read_stamp(shared, folder, last)) and stamp.time:
+            if (stamp := message_metadata.read_metadata(shared, folder, last)) and stamp.time:
                 result[job] = result[job]._replace(
                     steps=stamp.steps,
                     size_bytes=stamp.size_bytes,
@@ -90,20 +90,22 @@ def parts(root: Path, *, now: float, key: bytes | None = None) -> list[Part]:
     return result
 
 
-def _whole(newest: Round, jobs: int) -> list[Part]:
+def _whole(newest: Round, jobs: int) -> list[SiteStatus]:
     sums, result = totals.from_json(newest.totals, jobs), []
     for job, x in enumerate(sums):
         weight, work = totals.shares(sums, job)
-        part = Part(job, x.rounds, newest.summed, weight, work=work, late=x.late, ignored=x.ignored)
+        part = SiteStatus(
+            job, x.rounds, newest.summed, weight, work=work, late=x.late, ignored=x.ignored
+        )
         result.append(part._replace(total_steps=x.steps, total_examples=x.examples))
     return result
 
 
-def _recent(shared: Shared, numbers: list[int], jobs: int) -> list[Part]:
+def _recent(shared: Shared, numbers: list[int], jobs: int) -> list[SiteStatus]:
     recent = [_weights(chosen) for number in numbers if (chosen := rounds.read(shared, number))]
     weights = ([each[job] for each in recent if job in each] for job in range(jobs))
     return [
-        Part(job, len(x), len(recent), sum(x) / max(len(recent), 1))
+        SiteStatus(job, len(x), len(recent), sum(x) / max(len(recent), 1))
         for job, x in enumerate(weights)
     ]
 

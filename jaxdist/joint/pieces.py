@@ -79,7 +79,7 @@ def pieces_of(leaves: Sequence[Leaf]) -> list[list[Piece]]:
     result: list[list[Piece]] = []
     for i, leaf in enumerate(leaves):
         result.append([])
-        for box in _cut(whole(leaf.shard_shape), FILE_BYTES // leaf.item_bytes):
+        for box in _cut(full_box(leaf.shard_shape), FILE_BYTES // leaf.item_bytes):
             size = math.prod(shape_of(box)) * leaf.item_bytes
             file, used = ends.get(leaf.group, (0, 0))
             if used + size > FILE_BYTES:
@@ -101,7 +101,7 @@ def _cut(box: Box, most: int) -> Iterator[Box]:
         yield from _cut((*box[:axis], half, *box[axis + 1 :]), most)
 
 
-def whole(shape: Sequence[int]) -> Box:
+def full_box(shape: Sequence[int]) -> Box:
     """The box of a whole array."""
     return tuple((0, size) for size in shape)
 
@@ -116,7 +116,7 @@ def shape_of(box: Box) -> tuple[int, ...]:
     return tuple(stop - start for start, stop in box)
 
 
-def moved(box: Box, origin: Sequence[int]) -> Box:
+def shift_box(box: Box, origin: Sequence[int]) -> Box:
     """Shifts a box from the coordinates of a shard to those of the whole array."""
     return tuple((a + at, b + at) for (a, b), at in zip(box, origin, strict=True))
 

@@ -31,7 +31,7 @@ class Presence:
         folder = lock_folder(self._root, job)
         if not paths.is_remote(folder):
             return (folder / lease.LOCK).exists() and not file_lock.is_free(folder / lease.LOCK)
-        lock = lease.look(folder)
+        lock = lease.read_lease(folder)
         if job not in self._seen or self._seen[job][0] != lock:
             self._seen[job] = lock, now
         return bool(lock) and now - self._seen[job][1] < lease.STALE_SECONDS

@@ -6,9 +6,9 @@ from functools import partial
 
 from jaxdist.joint import message_metadata, rounds, totals
 from jaxdist.joint.inbox import Inbox
-from jaxdist.joint.message_metadata import MessageId, Stamp
+from jaxdist.joint.message_metadata import MessageId, Metadata
 from jaxdist.joint.presence import Presence
-from jaxdist.joint.rounds import Delivery, Round
+from jaxdist.joint.rounds import CountedUpdate, Round
 from jaxdist.joint.settings import Joint
 from jaxdist.joint.shared_folder import Shared
 from jaxdist.storage import transfers
@@ -45,7 +45,7 @@ class Quorum:
         number: int,
         joint: Joint,
         *,
-        stamp: Stamp,
+        stamp: Metadata,
         steps: int,
         due: float = 0.0,
         log: Log = lambda line: None,
@@ -63,13 +63,13 @@ class Quorum:
         self._complete: set[int] = set()  # The sites from which no further message can come.
         self._starts = {number: stamp.version}  # The version that each round starts from.
 
-    def look(self) -> rounds.Look | None:
+    def look(self) -> rounds.Poll | None:
         """See `rounds.Lockstep.look`. A round that is so old that it was removed has no sites."""
         number, jobs = self._number, range(self._joint.jobs)
         fetches = (partial(self._fetch, job) for job in jobs)
         decided, *_ = transfers.together(partial(rounds.decided, self._shared), *fetches)
         if max(decided, default=0) >= number:
-            return rounds.Look(rounds.read(self._shared, number) or Round([]), is_decided=True)
+            return rounds.Poll(rounds.read(self._shared, number) or Round([]), is_decided=True)
         now, counting = self._clock(), self._counting()
         is_last = any(stamp.step >= self._steps for stamp in counting.values())
         arrived = {job for job, n in (*self.inbox.valid, *self.inbox.rejected) if n == number}
@@ -88,7 +88,7 @@ class Quorum:
         is_quiet = self._reached is not None and not is_last
         if not is_over and self._wait.goes_on(now, () if is_quiet else missing):
             return None
-        return rounds.Look(self._proposal(counting, is_last), is_decided=False)
+        return rounds.Poll(self._proposal(counting, is_last), is_decided=False)
 
     def _fetch(self, job: int) -> None:
         number, inbox = self._number, self.inbox
@@ -113,17 +113,21 @@ class Quorum:
         reached, seconds = self._reached or 0.0, self._joint.round_seconds
         return max(reached, self._due) + GRACE * seconds if seconds else reached
 
-    def _counting(self) -> dict[MessageId, Stamp]:
+    def _counting(self) -> dict[MessageId, Metadata]:
         """The valid messages, in order, without those that have started from other outer parameters."""
         for n in {n for _, n in self.inbox.valid} - self._starts.keys():
             self._starts[n] = (rounds.read(self._shared, n) or Round([])).before
         valid = sorted(self.inbox.valid.items())
-        return {(job, n): x for (job, n), x in valid if rounds.same(x.version, self._starts[n])}
+        return {
+            (job, n): x
+            for (job, n), x in valid
+            if rounds.versions_match(x.version, self._starts[n])
+        }
 
-    def _proposal(self, counting: dict[MessageId, Stamp], is_last: bool) -> Round:
+    def _proposal(self, counting: dict[MessageId, Metadata], is_last: bool) -> Round:
         number, before, inbox = self._number, self._before or Round([]), self.inbox
         so_far = totals.from_json(before.totals, self._joint.jobs)
-        weights = weighed(counting, number, so_far if is_last else None)
+        weights = message_weights(counting, number, so_far if is_last else None)
         counted = [*self._counted]
         for job, n in (*inbox.valid, *inbox.rejected):
             counted[job] = max(counted[job], n)
@@ -136,7 +140,7 @@ class Quorum:
             sorted(job for job, n in counting if n == number),
             self._stamp.version,
             deliveries=[
-                Delivery(job, number - delay, x.step, weight, x.steps, x.token)
+                CountedUpdate(job, number - delay, x.step, weight, x.steps, x.token)
                 for job, x, delay, weight in updates
             ],
             counted=counted,
@@ -144,13 +148,13 @@ class Quorum:
             time=time.time(),
             by=self._joint.job,
             ignored=ignored,
-            totals=totals.added(so_far, updates, (job for job, _ in ignored)),
+            totals=totals.after_round(so_far, updates, (job for job, _ in ignored)),
             summed=before.summed + 1,
         )
 
 
-def weighed(
-    counting: dict[MessageId, Stamp], number: int, so_far: list[totals.Totals] | None = None
+def message_weights(
+    counting: dict[MessageId, Metadata], number: int, so_far: list[totals.Totals] | None = None
 ) -> dict[MessageId, float]:
     """The weights of the messages of a round: examples^2 / steps / (1 + delay), divided by their sum.
 
@@ -160,10 +164,11 @@ def weighed(
       so_far: the totals of the sites, if this is the last round. It ends early for the fastest site, so each
         site has the mean weight of its earlier updates instead.
 
-    >>> counting = {(0, 9): Stamp(steps=1, examples=1), (1, 9): Stamp(steps=3, examples=3)}
-    >>> weighed(counting, 9)
+    >>> counting = {(0, 9): Metadata(steps=1, examples=1), (1, 9): Metadata(steps=3, examples=3)}
+    >>> message_weights(counting, 9)
     {(0, 9): 0.25, (1, 9): 0.75}
-    >>> weighed(counting, 9, [totals.Totals(updates=8, claims=72.0), totals.Totals(updates=8, claims=24.0)])
+    >>> so_far = [totals.Totals(updates=8, claims=72.0), totals.Totals(updates=8, claims=24.0)]
+    >>> message_weights(counting, 9, so_far)
     {(0, 9): 0.75, (1, 9): 0.25}
     """
     claims = {(job, n): totals.work_of(x) / (1 + number - n) for (job, n), x in counting.items()}

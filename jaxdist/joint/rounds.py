@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from jaxdist.errors import Refused
 from jaxdist.joint import totals
 from jaxdist.joint.inbox import Inbox
-from jaxdist.joint.message_metadata import Stamp
+from jaxdist.joint.message_metadata import Metadata
 from jaxdist.joint.shared_folder import Invalid, Shared
 from jaxdist.storage import paths, transfers
 from jaxdist.type_aliases import Log
@@ -28,7 +28,7 @@ PAUSES, PAUSES_OF_STORE = (0.02, 1.0), (0.1, 5.0)
 QUIET_SECONDS = 10.0
 
 
-class Delivery(NamedTuple):
+class CountedUpdate(NamedTuple):
     """A message that counts in a round with a quorum.
 
     Attributes:
@@ -84,9 +84,9 @@ class Round(NamedTuple):
     totals: Sequence[Any] = ()
     summed: int = 0
 
-    def delivered(self) -> list[Delivery]:
+    def delivered(self) -> list[CountedUpdate]:
         """The messages that count, converted from JSON lists. Fields of later releases are ignored."""
-        return [Delivery(*fields[: len(Delivery._fields)]) for fields in self.deliveries]
+        return [CountedUpdate(*fields[: len(CountedUpdate._fields)]) for fields in self.deliveries]
 
     def members(self) -> set[int]:
         """The sites that count, in time or late."""
@@ -97,14 +97,14 @@ class Round(NamedTuple):
         return {job for job, _ in self.ignored}
 
 
-class Look(NamedTuple):
+class Poll(NamedTuple):
     """The result of a poll: a round that is decided, or else the one that this site proposes."""
 
     round: Round
     is_decided: bool
 
 
-def same(version: str, other: str) -> bool:
+def versions_match(version: str, other: str) -> bool:
     """Whether two versions may be the same; an unknown one may be any."""
     return version == other or not (version and other)
 
@@ -196,7 +196,7 @@ class Lockstep:
       >>> import tempfile
       >>> folder = tempfile.TemporaryDirectory()
       >>> shared, clock = Shared(Path(folder.name)), iter([0.0, 5.0, 9.0]).__next__
-      >>> waiting = Lockstep(shared, 1, job=0, jobs=2, deadline_seconds=8.0, stamp=Stamp(), clock=clock)
+      >>> waiting = Lockstep(shared, 1, job=0, jobs=2, deadline_seconds=8.0, stamp=Metadata(), clock=clock)
       >>> waiting.look(), waiting.look().round.jobs
       (None, [0])
       >>> folder.cleanup()
@@ -210,7 +210,7 @@ class Lockstep:
         job: int,
         jobs: int,
         deadline_seconds: float,
-        stamp: Stamp,
+        stamp: Metadata,
         log: Log = lambda line: None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
@@ -223,7 +223,7 @@ class Lockstep:
         self._regular = {*before.jobs, *before.ignored_jobs()} if before else {*self._jobs}
         self._missing = [*self._jobs]
 
-    def look(self) -> Look | None:
+    def look(self) -> Poll | None:
         """The round if it is decided, else a proposal; None if this site has to wait for others."""
         shared, number, inbox = self._shared, self._number, self.inbox
         # An object store answers only hundreds of requests a second, so among many sites only the next few
@@ -234,7 +234,7 @@ class Lockstep:
             partial(read, shared, number), partial(asked, shared), *fetches
         )
         if chosen is not None:
-            return Look(chosen, is_decided=True)
+            return Poll(chosen, is_decided=True)
         now, regular = self._clock(), self._regular
         awaited = (x for x in self._jobs if (back[x] <= number if x in back else x in regular))
         arrived = {job for job, _ in (*inbox.valid, *inbox.rejected)}
@@ -247,12 +247,12 @@ class Lockstep:
         self._missing = [job for job in self._missing if job not in arrived]
         if self._missing and self._wait.goes_on(now, self._missing):
             return None
-        return Look(self._proposal(), is_decided=False)
+        return Poll(self._proposal(), is_decided=False)
 
     def _proposal(self) -> Round:
         before, inbox = self._before or Round([]), self.inbox
         valid = {job: stamp for (job, _), stamp in sorted(inbox.valid.items())}
-        counting = {job: x for job, x in valid.items() if same(x.version, self._version)}
+        counting = {job: x for job, x in valid.items() if versions_match(x.version, self._version)}
         updates = (totals.Update(job, x, 0, 1 / len(counting)) for job, x in counting.items())
         ignored = sorted(inbox.invalid | inbox.rejected)
         so_far = totals.from_json(before.totals, len(self._jobs))
@@ -261,7 +261,7 @@ class Lockstep:
             self._version,
             by=self._job,
             ignored=ignored,
-            totals=totals.added(so_far, updates, (job for job, _ in ignored)),
+            totals=totals.after_round(so_far, updates, (job for job, _ in ignored)),
             summed=before.summed + 1,
         )
 
@@ -295,7 +295,7 @@ def conclude(
     return chosen
 
 
-def pauses(root: Path) -> Iterator[float]:
+def poll_intervals(root: Path) -> Iterator[float]:
     """Yields the seconds to wait between polls of the folder, short ones first."""
     pause, longest = PAUSES_OF_STORE if paths.is_remote(root) else PAUSES
     while True:

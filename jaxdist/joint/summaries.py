@@ -82,7 +82,7 @@ class Exchange:
         seconds = max(self._joint.deadline_seconds, LEAST_SECONDS)
         wait = rounds.Wait(self._clock(), seconds, self._waiting) if self.used else self._first
         first = next(iter(self.used), name)
-        for pause in rounds.pauses(self._shared.root):
+        for pause in rounds.poll_intervals(self._shared.root):
             files = {job: self._read(job) for job in sorted({*self._others, self._joint.job})}
             begun = {str(job): x[first][1] for job, x in files.items() if first in x}
             if agreed(self._shared) is not None or begun != self.used.get(first, begun):

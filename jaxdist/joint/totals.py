@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
-from jaxdist.joint.message_metadata import Stamp
+from jaxdist.joint.message_metadata import Metadata
 
 
 class Totals(NamedTuple):
@@ -36,15 +36,15 @@ class Update(NamedTuple):
     """A message that counts in a round, `delay` rounds after its own, with a `weight` in the mean."""
 
     job: int
-    stamp: Stamp
+    stamp: Metadata
     delay: int
     weight: float
 
 
-def work_of(stamp: Stamp) -> float:
+def work_of(stamp: Metadata) -> float:
     """The weight of an update that is in time, before it is divided by the sum of all: examples^2 / steps.
 
-    >>> work_of(Stamp(steps=10, examples=320)), work_of(Stamp())
+    >>> work_of(Metadata(steps=10, examples=320)), work_of(Metadata())
     (10240.0, 0.0)
     """
     return stamp.examples**2 / max(stamp.steps, 1)
@@ -55,7 +55,7 @@ def from_json(stored: Sequence[Any], jobs: int) -> list[Totals]:
     return [Totals(*x[: len(Totals._fields)]) for x in stored] or [Totals()] * jobs
 
 
-def added(
+def after_round(
     before: Sequence[Totals], updates: Iterable[Update], ignored: Iterable[int]
 ) -> list[Totals]:
     """The totals after a round; `ignored` has the site of each message that was left out."""

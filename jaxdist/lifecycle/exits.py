@@ -77,7 +77,7 @@ def _exited(end: SystemExit) -> SystemExit:
 def _leave(
     error: BaseException, *, code: int, process: int, at: tuple[str, int], folder: Path
 ) -> NoReturn:
-    text = tracebacks.of(error)
+    text = tracebacks.format_redacted(error)
     phase, step = at
     record = {
         "process": process,
@@ -180,7 +180,7 @@ def stopped(step: int) -> int:
     if supervised():
         with contextlib.suppress(OSError):
             Path(os.environ[protocol.ERRORS_FOLDER], protocol.STOPPED).write_text(str(step))
-    return protocol.GO_ON if restarted() else 0
+    return protocol.RESTART if restarted() else 0
 
 
 def tagged(record: dict) -> str:

@@ -30,7 +30,7 @@ class Fault(NamedTuple):
     Attributes:
       action: one of `ACTIONS`.
       process: number of the process.
-      phase: the phase, a key of `heartbeats.DOES`; the fault happens when it begins.
+      phase: the phase, a key of `heartbeats.PHASES`; the fault happens when it begins.
       step: the step. None means any.
       attempt: number of restarts before the fault. None means any.
     """

@@ -57,7 +57,7 @@ def is_start(phase: str) -> bool:
     return KINDS.get(phase, "starting") in ("starting", "compiling")
 
 
-def keep(folder: Path) -> None:
+def append_life(folder: Path) -> None:
     """Appends the last status of process 0 to the lives of a run, before that status is replaced."""
     status = heartbeats.status_folder(folder)
     life = _life(heartbeats.text_of(status / protocol.file_of(0), heartbeats.STATUS_BYTES))
@@ -68,13 +68,13 @@ def keep(folder: Path) -> None:
 
 def forget(folder: Path) -> None:
     """Removes the status files of an earlier attempt; a living process writes a new one at once."""
-    keep(folder)
+    append_life(folder)
     for file in heartbeats.status_folder(folder).glob("*.json"):
         with contextlib.suppress(OSError):
             file.unlink()
 
 
-def look(folder: Path) -> Goodput | None:
+def read_goodput(folder: Path) -> Goodput | None:
     """The goodput of a run; None if nothing is known of its time."""
     status = heartbeats.status_folder(folder)
     texts = heartbeats.text_of(status / protocol.LIVES, LIVES_BYTES).splitlines()

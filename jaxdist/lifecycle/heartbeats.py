@@ -19,7 +19,7 @@ from jaxdist.storage import home, paths
 # A process that has written no status for this long is frozen, or its host is gone.
 SILENT_SECONDS = 5.0
 # Descriptions of the phases of a process.
-DOES = {
+PHASES = {
     "import": "importing JAX",
     "start": "waiting for the other processes",
     "read": "reading the config and the data",
@@ -152,12 +152,12 @@ def waits(mine: Mapping[str, Any], others: Sequence[Mapping[str, Any]], *, now: 
         return "starting"
     if mine["phase"] == "data":
         return f"waiting for data: process {mine['process']}"
-    if mine["phase"] in MEETING and (keep := list(_keepers(mine, others, now))):
+    if mine["phase"] in MEETING and (keep := list(_blocking_processes(mine, others, now))):
         return "; ".join(keep)
-    return DOES.get(mine["phase"], mine["phase"])
+    return PHASES.get(mine["phase"], mine["phase"])
 
 
-def _keepers(
+def _blocking_processes(
     mine: Mapping[str, Any], others: Sequence[Mapping[str, Any]], now: float
 ) -> Iterator[str]:
     for other in others:
@@ -167,17 +167,17 @@ def _keepers(
         elif other["phase"] == "data":
             yield f"waiting for data: {name}"
         elif (other["phase"], other["step"]) != (mine["phase"], mine["step"]):
-            yield f"waiting for {name}, {place(other['phase'], other['step'])}"
+            yield f"waiting for {name}, {position(other['phase'], other['step'])}"
 
 
-def place(phase: str, step: int) -> str:
+def position(phase: str, step: int) -> str:
     """Describes how far a process is.
 
-    >>> place("data", 7), place("save", 7)
+    >>> position("data", 7), position("save", 7)
     ('in step 8', 'saving the checkpoint after step 7')
     """
     inside = phase in ("data", "compile", "step", "report")
-    return f"in step {step + 1}" if inside else f"{DOES.get(phase, phase)} after step {step}"
+    return f"in step {step + 1}" if inside else f"{PHASES.get(phase, phase)} after step {step}"
 
 
 def slow(status: Mapping[str, Any], others: Sequence[Mapping[str, Any]]) -> list[str]:

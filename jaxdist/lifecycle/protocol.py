@@ -34,7 +34,7 @@ RESTARTS = retries.RESTARTS
 # processes of a job. Only `jaxdist launch` sets it.
 FORK_SERVER = "JAXDIST_FORK_SERVER"
 # The scheduler that restarts the job by its exit code: "slurm" or "gke-jobset". Set by the scripts of `launch
-# --on`. A run that was asked to stop then exits with GO_ON, because after 0 it would never be resumed.
+# --on`. A run that was asked to stop then exits with RESTART, because after 0 it would never be resumed.
 RESTARTER = "JAXDIST_RESTARTER"
 # A folder that all hosts share, in which the batch script of SLURM finds ERROR and REFUSED_FILE of a run in
 # object storage. Set by this script.
@@ -69,7 +69,7 @@ FAILED = 70
 NO_ROOM = 74
 # Running the same command again continues the run (EX_TEMPFAIL): a process was stuck, JAX's runtime failed,
 # or, with a RESTARTER, the run was asked to stop and has saved.
-GO_ON = 75
+RESTART = 75
 # Stopped at once by Ctrl-C, without saving. As in a shell, 128 + n means: ended by signal n.
 INTERRUPTED = 130
 # The reader of the standard output is gone, as after `| head`. A shell reports SIGPIPE by the same code.

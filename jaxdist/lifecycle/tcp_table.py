@@ -20,7 +20,7 @@ def listening(port: int) -> list[str]:
     return [_ip(c.laddr) for c in _all(psutil.CONN_LISTEN) if c.laddr.port == port]
 
 
-def joined(port: int) -> list[str]:
+def connected_peers(port: int) -> list[str]:
     """The remote address of each connection to a port of this host.
 
     Example:
@@ -28,7 +28,7 @@ def joined(port: int) -> list[str]:
       >>> with socket.create_server(("127.0.0.1", 0)) as server:
       ...     port = server.getsockname()[1]
       ...     with socket.create_connection(("127.0.0.1", port)):
-      ...         joined(port)
+      ...         connected_peers(port)
       ['127.0.0.1']
     """
     return [_ip(c.raddr) for c in _all(psutil.CONN_ESTABLISHED) if c.laddr.port == port]

@@ -35,11 +35,11 @@ def kept(
         yield
     except Exception as error:
         if code(error) not in codes:
-            keep(folder, of(error), process=0, at=now())
+            keep(folder, format_redacted(error), process=0, at=now())
         raise
 
 
-def of(error: BaseException) -> str:
+def format_redacted(error: BaseException) -> str:
     """Formats the traceback of an error, without secrets."""
     return redacted("".join(traceback.format_exception(error)))
 
@@ -51,7 +51,7 @@ def keep(folder: Path, text: str, *, process: int, at: tuple[str, int] = ("", 0)
 
     Args:
       folder: the run folder; if it does not exist, nothing is written.
-      text: the traceback, from `of`.
+      text: the traceback, from `format_redacted`.
       process: number of the process.
       at: phase and step of the error.
     """

@@ -37,7 +37,7 @@ class Watch(NamedTuple):
     """The functions by which the training loop reports to the watchdog.
 
     Attributes:
-      enter: `enter(phase, step)` starts a phase, a key of `heartbeats.DOES`.
+      enter: `enter(phase, step)` starts a phase, a key of `heartbeats.PHASES`.
       follow: `follow(folder)` also writes the status to this run folder from now on.
       now: `now()` returns the current phase and step.
       heartbeat: `heartbeat()` reports progress within a phase, which restarts the stall timeout.
@@ -51,7 +51,7 @@ class Watch(NamedTuple):
     loaded: Callable[[float], None] = lambda seconds: None
 
 
-NOBODY = Watch(lambda phase, step: None, lambda folder: None, lambda: ("", 0), lambda: None)
+NO_WATCHDOG = Watch(lambda phase, step: None, lambda folder: None, lambda: ("", 0), lambda: None)
 
 
 def stall_timeout_seconds() -> float:
@@ -161,7 +161,7 @@ class _Loop:
             heartbeats.status_folder(folder).mkdir(parents=True, exist_ok=True)
         self.folders.append(folder)
         if self.rank_and_size()[0] == 0:
-            goodput.keep(folder)
+            goodput.append_life(folder)
         self.write(self.status(0.0, {}))
 
     def write(self, status: dict[str, Any]) -> None:
@@ -190,7 +190,7 @@ class _Loop:
         return f"{words} ({status['lasted']:.0f} s) ...{joined and f' {joined}'}"
 
 
-def _look(loop: _Loop, over: threading.Event, stall_timeout: float) -> None:
+def _watchdog_loop(loop: _Loop, over: threading.Event, stall_timeout: float) -> None:
     """The loop of the watchdog thread."""
     quiet = QUIET_SECONDS - 2 * LOOK_SECONDS
     spoke = looked = loop.began
@@ -242,7 +242,7 @@ def _end_if_stuck(loop: _Loop, status: dict[str, Any], stall_timeout: float) -> 
     if (still := time.monotonic() - loop.last_heartbeat) > stall_timeout + later:
         loop.log(f"stuck in phase {status['phase']} for {still:.0f} s; all stacks:")
         faulthandler.dump_traceback(file=2, all_threads=True)
-        os._exit(protocol.GO_ON)
+        os._exit(protocol.RESTART)
 
 
 @contextlib.contextmanager
@@ -279,7 +279,7 @@ def watching(
 
     faulthandler.register(protocol.STACKS, file=2, all_threads=True)
     thread = threading.Thread(
-        target=_look, args=(loop, over, stall_timeout), name="watchdog", daemon=True
+        target=_watchdog_loop, args=(loop, over, stall_timeout), name="watchdog", daemon=True
     )
     thread.start()
     try:

@@ -29,10 +29,10 @@ class Sum(NamedTuple):
     low: PyTree
 
 
-def nothing(like: PyTree) -> Sum:
+def zero_sum(like: PyTree) -> Sum:
     """An empty sum: zeros like the leaves of `like`, in at least float32.
 
-    >>> value(nothing({"w": jnp.ones(2, jnp.bfloat16)}))
+    >>> value(zero_sum({"w": jnp.ones(2, jnp.bfloat16)}))
     {'w': Array([0., 0.], dtype=float32)}
     """
     zeros = jax.tree.map(lambda x: jnp.zeros_like(x, worker.accumulation_dtype(x.dtype)), like)

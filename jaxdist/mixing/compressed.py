@@ -9,7 +9,7 @@ from jax import lax
 
 from jaxdist import worker
 from jaxdist.compress.base import Compressor, decode_leaves, encode_leaves
-from jaxdist.mixing.compensated import Sum, nothing, round_product, split
+from jaxdist.mixing.compensated import Sum, round_product, split, zero_sum
 from jaxdist.mixing.exact import flow
 from jaxdist.mixing.rounds import check_size, given_weights
 from jaxdist.simulation import faults
@@ -53,7 +53,7 @@ def change_compressed(
 
     sent = decoded(payloads)
     if topology.size == 1:
-        return nothing(sent), sent
+        return zero_sum(sent), sent
     rounds = [topology.permutations(t) for t in range(topology.period)]
     buffers, restore = buckets.pack(payloads, rounds=len(rounds))
     most = max(len(permutations.sources) for permutations in rounds)

@@ -15,7 +15,7 @@ def wait_for_all(phase: str, step: int, *, folder: Path) -> None:
     """Waits until every process has reached this phase of this step.
 
     Args:
-      phase: a key of `heartbeats.DOES`.
+      phase: a key of `heartbeats.PHASES`.
       step: number of steps taken.
       folder: the run folder, with the status of the other processes.
 
@@ -29,14 +29,14 @@ def wait_for_all(phase: str, step: int, *, folder: Path) -> None:
     except RuntimeError as error:
         if "DEADLINE_EXCEEDED" not in str(error):
             raise
-        mine = coordinator.place()[0]
+        mine = coordinator.rank_and_size()[0]
         others = [
-            f"process {status['process']} is {heartbeats.place(status['phase'], status['step'])}"
+            f"process {status['process']} is {heartbeats.position(status['phase'], status['step'])}"
             for status in heartbeats.read(folder)
             if status["process"] != mine
         ]
         raise RuntimeError(
-            f"process {mine} has waited {seconds:.0f} s, {heartbeats.place(phase, step)}, for the others: "
+            f"process {mine} has waited {seconds:.0f} s, {heartbeats.position(phase, step)}, for the others: "
             f"{'; '.join(others) or 'they have no status'}: expected all at the same step; look for code in "
             "the config that runs in one process only"
         ) from None
@@ -48,7 +48,7 @@ def check_same_step(step: int) -> None:
     Raises:
       Refused: the steps differ; the message names the step of each process.
     """
-    steps = coordinator.everyone("first step", step)
+    steps = coordinator.all_gather_json("first step", step)
     if {*steps} != {step}:
         differing = ", ".join(f"process {i} from step {at}" for i, at in enumerate(steps))
         raise Refused(
@@ -59,7 +59,7 @@ def check_same_step(step: int) -> None:
 
 def refuse_everywhere(name: str, refused: Refused | None) -> None:
     """Raises the same error in all processes if any of them has one."""
-    if coordinator.place()[1] == 1 and refused:
+    if coordinator.rank_and_size()[1] == 1 and refused:
         raise refused
-    if reasons := [*filter(None, coordinator.everyone(name, refused and str(refused)))]:
+    if reasons := [*filter(None, coordinator.all_gather_json(name, refused and str(refused)))]:
         raise Refused(reasons[0])

@@ -123,7 +123,7 @@ def client() -> Any:
     )
 
 
-def place() -> tuple[int, int]:
+def rank_and_size() -> tuple[int, int]:
     """The number of this process and the number of processes; does not initialize devices."""
     return _numbers() if connected() and not _alone.get() else (0, 1)
 
@@ -133,7 +133,7 @@ def is_first() -> bool:
 
     On a TPU slice the runtime numbers the processes itself, so `jax.process_index()` may be 0 in another one.
     """
-    return place()[0] == 0
+    return rank_and_size()[0] == 0
 
 
 def _numbers() -> tuple[int, int]:
@@ -165,8 +165,8 @@ def alone() -> Iterator[None]:
 
 
 def expected() -> tuple[int, int]:
-    """Like `place`, but before `join` the values are taken from environment variables."""
-    return place() if connected() else environment.expected()
+    """Like `rank_and_size`, but before `join` the values are taken from environment variables."""
+    return rank_and_size() if connected() else environment.expected()
 
 
 def on_one_host() -> bool:
@@ -180,12 +180,12 @@ def on_one_host() -> bool:
 
 def joining() -> str:
     """Describes which processes have connected, from the TCP connections of this host; empty if unknown."""
-    mine, count = place()
+    mine, count = rank_and_size()
     _, _, port = _address().rpartition(":")
     if count == 1 or not port.isdecimal():
         return ""
     if mine == 0:
-        connected = tcp_table.joined(int(port))
+        connected = tcp_table.connected_peers(int(port))
         return f"{len(connected)} of {count} processes connected ({', '.join(sorted(connected)) or 'none'})"
     if tcp_table.reaches(int(port)):
         return "connected to process 0, which waits for others"
@@ -202,12 +202,12 @@ def _ending_after(seconds: int) -> Iterator[None]:
         for limit in sorted({min(CURE_SECONDS, seconds), seconds}):
             if over.wait(begun + limit - time.monotonic()):
                 return
-            mine = place()[0]
+            mine = rank_and_size()[0]
             came = joining() or "no process connected"
             print(f"[process {mine}] {came} in {limit} s: {CURE}", file=sys.stderr, flush=True)
         # If a supervisor or scheduler restarts the job, the missing process may connect next time.
         again = exits.supervised() or exits.restarted()
-        os._exit(protocol.GO_ON if again else protocol.REFUSAL)
+        os._exit(protocol.RESTART if again else protocol.REFUSAL)
 
     thread = threading.Thread(target=look, name="joining", daemon=True)
     _connecting.set()
@@ -220,13 +220,13 @@ def _ending_after(seconds: int) -> Iterator[None]:
         _connecting.clear()
 
 
-def once(name: str) -> str:
+def unique_key(name: str) -> str:
     """A unique key for the coordinator; all processes must ask for the same names in the same order."""
     _used[name] += 1
     return f"jaxdist/{name}/{_used[name]}"
 
 
-def everyone(name: str, value: Any, *, seconds: float = SECONDS) -> list[Any]:
+def all_gather_json(name: str, value: Any, *, seconds: float = SECONDS) -> list[Any]:
     """Gathers one JSON value from every process, in every process.
 
     Process 0 gathers and publishes the values, so that all processes get the same list, even if they disagree
@@ -240,10 +240,10 @@ def everyone(name: str, value: Any, *, seconds: float = SECONDS) -> list[Any]:
     Returns:
       One value for each process, ordered by process; None for a process that did not answer in time.
     """
-    mine, count = place()
+    mine, count = rank_and_size()
     if count == 1:
         return [value]
-    key, store = once(name), client()
+    key, store = unique_key(name), client()
     if mine:
         store.key_value_set(f"{key}/{mine}", json.dumps(value))
         return json.loads(store.blocking_key_value_get(f"{key}/all", int(1000 * (seconds + 30))))
@@ -253,18 +253,18 @@ def everyone(name: str, value: Any, *, seconds: float = SECONDS) -> list[Any]:
     return values
 
 
-def of_first(name: str, value: Any, *, seconds: float = SECONDS) -> Any:
+def broadcast_json(name: str, value: Any, *, seconds: float = SECONDS) -> Any:
     """The JSON value of process 0, in every process; those of others are not sent.
 
     Args:
-      name: see `everyone`.
+      name: see `all_gather_json`.
       value: the value of this process.
       seconds: time to wait.
     """
-    mine, count = place()
+    mine, count = rank_and_size()
     if count == 1:
         return value
-    key, store = once(name), client()
+    key, store = unique_key(name), client()
     if mine:
         return json.loads(store.blocking_key_value_get(key, int(1000 * seconds)))
     store.key_value_set(key, json.dumps(value))
@@ -277,8 +277,8 @@ def barrier(name: str, step: int, *, seconds: float = SECONDS) -> None:
     Raises:
       RuntimeError: raised by JAX if a process is missing after `seconds`.
     """
-    if place()[1] > 1:
-        client().wait_at_barrier(once(f"{name} step {step}"), int(1000 * seconds))
+    if rank_and_size()[1] > 1:
+        client().wait_at_barrier(unique_key(f"{name} step {step}"), int(1000 * seconds))
 
 
 def _answer(key: str, end: float) -> Any:

@@ -28,7 +28,7 @@ def check_close(name: str, tree: PyTree) -> None:
     Raises:
       Refused: in all processes, if an array of one differs by more than rounding.
     """
-    process, count = coordinator.place()
+    process, count = coordinator.rank_and_size()
     if count == 1:
         return
     mine = {
@@ -36,7 +36,7 @@ def check_close(name: str, tree: PyTree) -> None:
         for path, x in jax.tree_util.tree_leaves_with_path(tree)
         if getattr(x, "is_fully_addressable", True)
     }
-    first, refused = coordinator.of_first(f"numbers of {name}", mine, seconds=DAY), None
+    first, refused = coordinator.broadcast_json(f"numbers of {name}", mine, seconds=DAY), None
     for leaf in {**first, **mine}:
         if differ := _first_difference(mine.get(leaf), first.get(leaf)):
             refused = Refused(

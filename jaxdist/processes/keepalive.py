@@ -46,10 +46,10 @@ def exchange(name: str, heartbeat: Callable[[], None]) -> Exchange:
       >>> tell(); collect({"bytes": 7}), announce("done"), seen
       ([{'bytes': 7}], 'done', ['moved'])
     """
-    mine, count = coordinator.place()
+    mine, count = coordinator.rank_and_size()
     if count == 1:
         return Exchange(heartbeat, lambda value: [value], lambda value: value)
-    key, store = coordinator.once(name), coordinator.client()
+    key, store = coordinator.unique_key(name), coordinator.client()
     sending, reported, sent = threading.Lock(), time.monotonic(), 0
     read = [0] * count
 

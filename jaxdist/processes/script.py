@@ -90,7 +90,7 @@ def _end_unfinished() -> None:
     if signals.stopped_a_run():
         # This waits for the others, which the scheduler kills after this exit.
         jax.distributed.shutdown()
-        _end(protocol.GO_ON)
+        _end(protocol.RESTART)
 
 
 def _end(code: int) -> NoReturn:

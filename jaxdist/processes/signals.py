@@ -66,16 +66,16 @@ def stop_requested(log: Log) -> Iterator[Callable[[], bool]]:
         yield lambda: False
         return
     if jax.process_count() == 1:
-        with _heard(log, "this step is saved", tell_jax=False) as came:
+        with _signal_thread(log, "this step is saved", tell_jax=False) as came:
             yield lambda: bool(came)
         return
-    with _heard(log, "all processes save the same step", tell_jax=True):
+    with _signal_thread(log, "all processes save the same step", tell_jax=True):
         questions = itertools.count()  # JAX needs consecutive step numbers
         yield lambda: multihost_utils.reached_preemption_sync_point(next(questions))
 
 
 @contextlib.contextmanager
-def _heard(log: Log, effect: str, *, tell_jax: bool) -> Iterator[list[int]]:
+def _signal_thread(log: Log, effect: str, *, tell_jax: bool) -> Iterator[list[int]]:
     """Handles the signals in a thread, and yields a list to which they are added.
 
     The main thread runs no Python handlers while it waits in a collective or compiles, and a handler that
@@ -143,7 +143,7 @@ def check_not_stopped(log: Log) -> None:
     Raises:
       SystemExit: with the exit code of the signal, in all processes.
     """
-    came = [number for number in coordinator.everyone("stops", _stops[-1:]) if number]
+    came = [number for number in coordinator.all_gather_json("stops", _stops[-1:]) if number]
     if came:
         (number,) = came[0]
         log(

@@ -22,7 +22,7 @@ def size_pool() -> None:
     if os.environ.get(VARIABLE) or not hasattr(os, "sched_getaffinity"):
         return
     cores, devices = len(os.sched_getaffinity(0)), max(jax.config.values["jax_num_cpu_devices"], 1)
-    processes = coordinator.place()[1] if coordinator.on_one_host() else 1
+    processes = coordinator.rank_and_size()[1] if coordinator.on_one_host() else 1
     threads = max(cores // processes, 1 if devices == 1 else 2 * devices)
     if threads != cores:
         os.environ[VARIABLE] = str(threads)

@@ -121,7 +121,7 @@ def readings(line: bytes) -> str:
         )
         if part.isprintable():
             shown.setdefault(part, encoding)
-    likely = sorted(shown, key=_oddities)
+    likely = sorted(shown, key=_mojibake)
     options = [f"encoding={shown[text]!r} if it says {text!r}" for text in likely]
     return ", ".join(options[:SHOWN]) or "its encoding"
 
@@ -132,10 +132,10 @@ def _has_words(content: bytes) -> bool:
     return sum(length for length in runs if length > 1) > sum(runs) / 2
 
 
-def _oddities(text: str) -> int:
+def _mojibake(text: str) -> int:
     """Counts the signs of mojibake in a text, which show that it was decoded with a wrong encoding.
 
-    >>> _oddities("GenŽve"), _oddities("Gen鑦e"), _oddities("Genève"), _oddities("売り上げ")
+    >>> _mojibake("GenŽve"), _mojibake("Gen鑦e"), _mojibake("Genève"), _mojibake("売り上げ")
     (1, 2, 0, 0)
     """
     odd = sum(not x.isascii() and unicodedata.category(x)[0] in "SCN" for x in text)

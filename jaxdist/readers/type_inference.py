@@ -36,7 +36,7 @@ MIXED = {
 Place = Callable[[int], str]
 
 
-class Style(NamedTuple):
+class Locale(NamedTuple):
     """The locale of a table. A field is None if the data do not reveal it.
 
     Attributes:
@@ -83,15 +83,15 @@ class Column(NamedTuple):
     marks: tuple[str, ...] = ()
 
 
-def meanings(
+def infer_types(
     cells: Mapping[str, Cells],
     place: Place,
     *,
-    style: Style,
+    style: Locale,
     missing: Collection[str] = (),
     label: str = "",
     categories: Collection[str] = (),
-) -> tuple[dict[str, Column], Style]:
+) -> tuple[dict[str, Column], Locale]:
     """Infers the possible types of the columns of a file, and its locale.
 
     What one column leaves open is decided by the other columns of the file, and then by `style`.
@@ -108,11 +108,11 @@ def meanings(
       >>> from jaxdist.readers.cells import from_objects
       >>> table = {"income": ["1.234", "950"], "rate": ["2,5", "n/a"]}
       >>> cells = {name: from_objects(texts, name) for name, texts in table.items()}
-      >>> made, style = meanings(cells, "row {}".format, style=Style())
+      >>> made, style = infer_types(cells, "row {}".format, style=Locale())
       >>> {name: column.kinds["number"].tolist() for name, column in made.items()}
       {'income': [1234.0, 950.0], 'rate': [2.5, nan]}
       >>> style
-      Style(decimal=',', day_first=None)
+      Locale(decimal=',', day_first=None)
     """
     given = {text.casefold() for text in missing}
     present = {name: without_marks(column, missing) for name, column in cells.items()}
@@ -121,10 +121,10 @@ def meanings(
     }
     dates = {name: _dates(column) for name, column in present.items()}
     plain = {".,".index(column.decimal) for column in present.values() if column.decimal}
-    decimal = _way([reading for reading, *_ in numbers.values()], plain)
+    decimal = _convention([reading for reading, *_ in numbers.values()], plain)
     if decimal is None and style.decimal:
         decimal = int(style.decimal == ",")
-    day_first = _way(dates.values())
+    day_first = _convention(dates.values())
     if day_first is None and style.day_first is not None:
         day_first = int(not style.day_first)
     made = {}
@@ -147,7 +147,7 @@ def meanings(
             not_text if not kinds else None,
             _marks(cells[name], column),
         )
-    written = Style(
+    written = Locale(
         None if decimal is None else ".,"[decimal], None if day_first is None else day_first == 0
     )
     return made, written
@@ -188,14 +188,14 @@ def _kinds(
     return kinds
 
 
-def common_style(styles: Iterable[Style]) -> Style:
+def common_style(styles: Iterable[Locale]) -> Locale:
     """The locale that all files share. A field is None where they differ.
 
-    >>> common_style([Style(","), Style(None, True), Style(",", False)])
-    Style(decimal=',', day_first=None)
+    >>> common_style([Locale(","), Locale(None, True), Locale(",", False)])
+    Locale(decimal=',', day_first=None)
     """
     decimals, orders = ({*values} - {None} for values in zip(*styles, strict=True))
-    return Style(*(values.pop() if len(values) == 1 else None for values in (decimals, orders)))
+    return Locale(*(values.pop() if len(values) == 1 else None for values in (decimals, orders)))
 
 
 def as_text(cells: Cells) -> Cells:
@@ -319,7 +319,7 @@ def _dates(cells: Cells) -> Reading | None:
     return Reading(*(np.array([date[way] for date in read], np.float64) for way in (0, 1)))
 
 
-def _way(readings: Iterable[Reading | None], known: Collection[int] = ()) -> int | None:
+def _convention(readings: Iterable[Reading | None], known: Collection[int] = ()) -> int | None:
     """The convention of a file, which is that of all columns that fit only one.
 
     The result is None if they disagree.

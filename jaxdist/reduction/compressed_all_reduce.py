@@ -21,7 +21,7 @@ from jaxdist.simulation import faults
 from jaxdist.type_aliases import PyTree
 from jaxdist.worker import buckets
 from jaxdist.worker.precision import widened
-from jaxdist.worker.shapes import shapes_of
+from jaxdist.worker.shapes import cached_eval_shape
 
 # Folded into the keys of the second compression. No leaf has this index, so its keys differ from the first
 # ones.
@@ -71,7 +71,7 @@ def average(
 def average_bytes(tree: PyTree, compressor: Compressor) -> int:
     """The bytes that one worker sends in `average`: the operands of its collectives."""
     if compressor.route == "sum":  # summed in at least float32; the seed is known to all
-        payloads = jax.tree.leaves(shapes_of(_encoded, tree, compressor))
+        payloads = jax.tree.leaves(cached_eval_shape(_encoded, tree, compressor))
         values = [x for x in payloads if _floating(x)]
         return mean_bytes(values) if compressor.sum_dtype is None else size_bytes(values)
     if compressor.route == "gather":

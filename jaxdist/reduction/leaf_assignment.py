@@ -42,18 +42,18 @@ class Layout(NamedTuple):
     """The layout of all workers' arrays in their flat buffers.
 
     Attributes:
-      hands: the assignments of all workers, `[workers, kinds]`, as returned by `assign`. Worker 0 has the
-        first arrays of each stack.
+      assignments: the assignments of all workers, `[workers, kinds]`, as returned by `assign`. Worker 0 has
+        the first arrays of each stack.
       like: the shapes of one array of each stack.
     """
 
-    hands: np.ndarray
+    assignments: np.ndarray
     like: Stacks
 
     def sizes(self) -> dict[str, np.ndarray]:
         """The number of entries that each worker has, by dtype."""
         sizes: dict[str, np.ndarray] = {}
-        for counts, fields in zip(self.hands.T, self.like, strict=True):
+        for counts, fields in zip(self.assignments.T, self.like, strict=True):
             for x in fields:
                 sizes[str(x.dtype)] = sizes.get(str(x.dtype), 0) + counts * x.size
         return sizes
@@ -106,7 +106,7 @@ class Layout(NamedTuple):
         """This worker's row of the mean table; `dtype` as for `worker.mean`."""
         if self.is_padded_much():
             return self._own_buffers(worker.mean(self._concatenated(stacks), dtype))
-        workers, table = len(self.hands), self.table(stacks)
+        workers, table = len(self.assignments), self.table(stacks)
         sums = worker.reduce_scatter(widened(table), dtype)
         return {name: (x[0] / workers).astype(name) for name, x in sums.items()}
 
@@ -137,21 +137,24 @@ class Layout(NamedTuple):
         return int(total)
 
     def _holders(self) -> list[int]:
-        return np.flatnonzero(self.hands.any(1)).tolist()
+        return np.flatnonzero(self.assignments.any(1)).tolist()
 
     def _by_worker(self, stacks: Stacks) -> list[Stacks]:
-        ends = np.cumsum(self.hands, 0)
+        ends = np.cumsum(self.assignments, 0)
         return [
             [
                 [x[end - n : end] for x in fields]
                 for fields, n, end in zip(stacks, *row, strict=True)
                 if n
             ]
-            for row in zip(self.hands.tolist(), ends.tolist(), strict=True)
+            for row in zip(self.assignments.tolist(), ends.tolist(), strict=True)
         ]
 
     def _assemble_stacks(self, rows: list[Buffers]) -> list[list[jax.Array]]:
-        each = [self.unpacked(x, self.hands[i]) for x, i in zip(rows, self._holders(), strict=True)]
+        each = [
+            self.unpacked(x, self.assignments[i])
+            for x, i in zip(rows, self._holders(), strict=True)
+        ]
         return (
             jax.tree.map(lambda *x: jnp.concatenate([y for y in x if len(y)]), *each)
             if each

@@ -13,7 +13,7 @@ from jaxdist.errors import Refused
 from jaxdist.reduction.base import Reducer, Residual, mean, mean_bytes, wide_shape
 from jaxdist.reduction.compressed_all_reduce import average, average_bytes, second_residual
 from jaxdist.reduction.low_rank import low_rank, rescaled
-from jaxdist.reduction.robust_sharded import Robust, by_shares
+from jaxdist.reduction.robust_sharded import Robust, robust_reducer
 from jaxdist.simulation import faults
 from jaxdist.type_aliases import PyTree
 
@@ -46,7 +46,7 @@ def chosen(
             "compressor=jd.compress.top_k(0.01) or the like, or reducer=jd.compress.power_sgd(4), or "
             "reducer=jd.robust.median()"
         )
-    return by_shares(given) if isinstance(given, Robust) else reducer(given or compressor)
+    return robust_reducer(given) if isinstance(given, Robust) else reducer(given or compressor)
 
 
 def reducer(settings: Compressor | Feedback | PowerSGD | None) -> Reducer:

@@ -15,7 +15,7 @@ from jaxdist.reduction.base import Reducer, Residual, wide_shape
 from jaxdist.type_aliases import PyTree
 from jaxdist.worker import buckets
 from jaxdist.worker.precision import widened
-from jaxdist.worker.shapes import shapes_of, size_bytes
+from jaxdist.worker.shapes import cached_eval_shape, size_bytes
 
 
 class Messages(NamedTuple):
@@ -62,7 +62,7 @@ class Robust:
             )
 
 
-def combined(
+def aggregate_shards(
     aggregator: Robust, shares: PyTree, weights: jax.Array, like: PyTree, center: PyTree
 ) -> PyTree:
     """The result of an aggregator, the same for every worker, in at least float32.
@@ -90,7 +90,7 @@ def combined(
     return shards.gathered(structure.unflatten(mine), like)
 
 
-def by_shares(aggregator: Robust) -> Reducer:
+def robust_reducer(aggregator: Robust) -> Reducer:
     """An aggregator as a reducer, whose `mean` also takes `among`: whose messages count, bool `[workers]`."""
 
     def init(tree: PyTree) -> Residual:
@@ -107,7 +107,7 @@ def by_shares(aggregator: Robust) -> Reducer:
         # do.
         with worker.with_faults(worker.Masks()):
             buffers, restore = buckets.pack(shards.rows(widened(tree), worker.count()), leading=1)
-            wide = combined(
+            wide = aggregate_shards(
                 aggregator, restore(worker.all_to_all(buffers)), weights, tree, residual.shared
             )
         result = jax.tree.map(lambda x, like: x.astype(like.dtype), wide, tree)
@@ -115,7 +115,7 @@ def by_shares(aggregator: Robust) -> Reducer:
 
     def bytes_per_step(tree: PyTree, step: int) -> int:
         workers, wide = worker.count(), jax.tree.map(wide_shape, tree)
-        padded = size_bytes(shapes_of(shards.rows, wide, workers))
+        padded = size_bytes(cached_eval_shape(shards.rows, wide, workers))
         number = max((x.dtype.itemsize for x in jax.tree.leaves(wide)), default=0)
         return padded + padded // workers + aggregator.sums(workers) * number
 

@@ -69,7 +69,7 @@ def rows(tree: PyTree, workers: int, leading: bool = False) -> PyTree:
     return jax.tree.map(of_leaf, tree)
 
 
-def unrow(x: Any, shape: tuple[int, ...], leading: bool = False) -> Any:
+def from_rows(x: Any, shape: tuple[int, ...], leading: bool = False) -> Any:
     """The inverse of `rows` for one leaf of this shape; works on NumPy and JAX arrays."""
     axis = 0 if leading else axis_of(shape, len(x))
     if axis is None:
@@ -190,5 +190,5 @@ def gathered(tree: PyTree, like: PyTree, *, leading: bool = False) -> PyTree:
     others = {i: x[None] for i, x in enumerate(parts) if i not in whole}
     buffers, restore = buckets.pack(others, leading=1)
     stacked = restore([x[:, 0] for x in worker.all_gather(buffers)])
-    whole |= {i: unrow(x, leaves[i].shape, leading) for i, x in stacked.items()}
+    whole |= {i: from_rows(x, leaves[i].shape, leading) for i, x in stacked.items()}
     return structure.unflatten(whole[i] for i in range(len(leaves)))

@@ -55,7 +55,7 @@ def stream_extra(stream: Any, step: int) -> dict[str, Any]:
     """What a checkpoint holds so that a stream can resume at a step; every process must call this."""
     if not getattr(stream, "has_state", False):
         return {}
-    every = coordinator.everyone("stream state", stream.get_state(step))
+    every = coordinator.all_gather_json("stream state", stream.get_state(step))
     # A process may have read the first batch of another process's source, and then has only that early state
     # of it.
     states = sorted((x for each in every for x in (each or {}).items()), key=lambda x: x[1]["step"])

@@ -49,7 +49,7 @@ class Verdict(NamedTuple):
     has_new_code: bool = False
 
 
-def checked_everywhere(
+def compare_in_all_processes(
     config: Config, folder: Path, record: Record, checked: Checked, *, has_begun: bool
 ) -> Verdict:
     """Runs `compared` in process 0, which alone has the record. All processes raise its error."""
@@ -59,7 +59,7 @@ def checked_everywhere(
     if coordinator.is_first() and not (is_known and config.source):
         try:
             now = fingerprint.of(config, checked)
-            verdict = compared(config, folder, record, now, has_begun=has_begun)
+            verdict = compare_with_record(config, folder, record, now, has_begun=has_begun)
         except Refused as error:
             refused = error
     barriers.refuse_everywhere("fingerprint", refused)
@@ -72,7 +72,7 @@ def fingerprint_of(config: Config) -> Fingerprint:
     return fingerprint.of(config, check_start(made.task, trainer_of(made), seed=made.seed))
 
 
-def compared(
+def compare_with_record(
     config: Config,
     folder: Path,
     record: Record,
@@ -95,13 +95,13 @@ def compared(
     edits, then = _edits(config, record), record.get(FINGERPRINT)
     if not isinstance(then, Mapping):  # The run is new, or an earlier release has recorded it.
         return Verdict(None if edits else now)
-    is_same_text = config_diff.same_program(record["source"], config.source)
+    is_same_text = config_diff.same_source(record["source"], config.source)
     if not has_begun and is_same_text:
         return Verdict(now, has_new_code=bool(edits))
     is_upgraded = then.get("versions") != now["versions"]
     parts, is_longer = (
         fingerprint.differences(then, now),
-        extend_run.earlier(record, config.keywords),
+        extend_run.recorded_steps(record, config.keywords),
     )
     if edits:
         _check_edits(config, folder, record, now, edits, is_swept=is_swept)
@@ -122,7 +122,7 @@ def compared(
     return Verdict(now, fingerprint.described(parts, then, now), bool(edits))
 
 
-def fields(
+def renewed_fields(
     verdict: Verdict, config: Config, record: Record, *, begin: int, is_over: bool
 ) -> dict[str, Any]:
     """The fields of a record that change when its run resumes from step `begin`."""
@@ -179,7 +179,7 @@ def _check_edits(
             "choose another folder"
         )
     parts = fingerprint.differences(then, now)
-    if parts and (earlier := extend_run.earlier(record, config.keywords)):
+    if parts and (earlier := extend_run.recorded_steps(record, config.keywords)):
         # A schedule may depend on the number of steps, which the edit has not changed.
         config = _read_again(config, steps=earlier)
         now = fingerprint_of(config) if jax.process_count() == 1 else now

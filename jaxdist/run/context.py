@@ -4,7 +4,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
-from jaxdist.lifecycle.watchdog import NOBODY, Watch
+from jaxdist.lifecycle.watchdog import NO_WATCHDOG, Watch
 from jaxdist.type_aliases import Log
 
 
@@ -22,7 +22,7 @@ class RunContext(NamedTuple):
 
     folder: Path
     log: Log = print
-    watch: Watch = NOBODY
+    watch: Watch = NO_WATCHDOG
     assert_lock_held: Callable[[], None] = lambda: None
     stop_requested: Callable[[], bool] = lambda: False
 

@@ -10,7 +10,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec, make_single_device_
 
 from jaxdist import keys, worker
 from jaxdist.execution import worker_map
-from jaxdist.execution.model_calls import of_model
+from jaxdist.execution.model_calls import on_split_model
 from jaxdist.execution.placement import local_workers, put_batch, rows_in
 from jaxdist.execution.worker_axes import NO_AXES, WorkerAxes
 from jaxdist.type_aliases import Params, PyTree
@@ -48,7 +48,7 @@ def traced_measure(
         return jax.ShapeDtypeStruct(whole.shape[per_worker:], dtype)
 
     key = jax.eval_shape(lambda: keys.key(0))
-    return jax.make_jaxpr(of_model(measure, axes))(params, jax.tree.map(shape, batch), key)
+    return jax.make_jaxpr(on_split_model(measure, axes))(params, jax.tree.map(shape, batch), key)
 
 
 class Measure(NamedTuple):
@@ -112,7 +112,7 @@ def measure_on(
 
     def keyed(params: Params, batch: PyTree, index: jax.Array) -> PyTree:
         key = jax.random.fold_in(jax.random.fold_in(keys.key(seed), MEASURE), index)
-        return of_model(measure, axes)(params, batch, key)
+        return on_split_model(measure, axes)(params, batch, key)
 
     def over_workers(axis_of_params: int | None) -> Callable[..., PyTree]:
         in_axes = (axis_of_params, 0 if per_worker else None, None)

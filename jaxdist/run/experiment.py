@@ -18,7 +18,7 @@ from jaxdist.deprecated import keep_arguments
 from jaxdist.errors import Refused
 from jaxdist.execution.execute import run_with
 from jaxdist.execution.placement import check_integers
-from jaxdist.execution.sharded_init import shapes_of, traced
+from jaxdist.execution.sharded_init import param_shapes, traced
 from jaxdist.execution.step import Execution
 from jaxdist.execution.trainer import Trainer
 from jaxdist.execution.worker_axes import WorkerAxes
@@ -176,7 +176,7 @@ def better_of(experiment: Experiment, metric: str) -> Literal["higher", "lower",
 
 
 def trainer_of(experiment: Experiment, *, mesh: Mesh | None = None) -> Trainer:
-    """The trainer of an experiment. It returns the metrics of each worker, for `worker_metrics.lines`.
+    """The trainer of an experiment. It returns the metrics of each worker, for `worker_metrics.step_records`.
 
     Args:
       mesh: the devices. None takes the largest number of devices that divides the number of workers.
@@ -287,4 +287,4 @@ def axes_of(experiment: Experiment) -> WorkerAxes:
 def model_shapes(experiment: Experiment) -> Any:
     """The shapes of an experiment's split model. The model is traced and not built, if possible."""
     untrained = experiment.task.untrained
-    return shapes_of(traced(initializer(experiment), untrained, axes_of(experiment)), untrained)
+    return param_shapes(traced(initializer(experiment), untrained, axes_of(experiment)), untrained)

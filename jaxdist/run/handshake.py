@@ -36,10 +36,10 @@ def compare_processes(
     Raises:
       Refused: the facts differ, or a process did not answer. Each process prints the table of differences.
     """
-    mine, count = coordinator.place()
+    mine, count = coordinator.rank_and_size()
     if count == 1:
         return
-    answers = coordinator.everyone(f"handshake {name}", facts(), seconds=seconds)
+    answers = coordinator.all_gather_json(f"handshake {name}", facts(), seconds=seconds)
     rows = differences(answers)
     lost = [i for i, facts in enumerate(answers) if facts is None]
     if not rows and not lost:
@@ -85,7 +85,7 @@ def facts_of_process() -> Facts:
     # Lets a test simulate a process with other versions.
     if os.environ.get(protocol.TEST_FAULTS) == "1":
         versions |= json.loads(os.environ.get(protocol.TEST_VERSIONS, "{}"))
-    return {"processes": coordinator.place()[1], **versions}
+    return {"processes": coordinator.rank_and_size()[1], **versions}
 
 
 def facts_of_run(config: Any) -> Facts:

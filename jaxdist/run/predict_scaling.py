@@ -42,7 +42,7 @@ class Scaling(NamedTuple):
 
     def _repr_png_(self) -> bytes:
         """The plot that notebooks show."""
-        from jaxdist.plan.picture import draw_plan  # imports matplotlib when it draws
+        from jaxdist.plan.plot import draw_plan  # imports matplotlib when it draws
 
         picture = io.BytesIO()
         draw_plan(self.rows, picture, title=self.target)

@@ -23,7 +23,7 @@ def sent_bytes(trainer: Trainer, params: Params) -> Sent:
     """
     algorithm, workers = trainer.algorithm, trainer.workers
     if algorithm.bytes_per_step is None:
-        size = counted(trainer, params)
+        size = count_in_hlo(trainer, params)
         return lambda steps: [size] * len(steps)
     # These NumPy arrays hold no memory, and their sizes are read ten times faster than those of JAX arrays.
     shapes = jax.tree.map(
@@ -32,7 +32,7 @@ def sent_bytes(trainer: Trainer, params: Params) -> Sent:
     return lambda steps: bytes_at_steps(algorithm, shapes, steps, workers=workers)
 
 
-def counted(trainer: Trainer, params: Params) -> int | None:
+def count_in_hlo(trainer: Trainer, params: Params) -> int | None:
     """Counts the bytes that a worker sends at every step in the lowered update of the algorithm.
 
     Returns None if the update communicates in a branch or a loop, because the HLO does not show how often

@@ -14,8 +14,8 @@ from jaxdist.arguments import check_function
 from jaxdist.data import check_batch
 from jaxdist.errors import Refused
 from jaxdist.execution import checks, sharded_init
-from jaxdist.execution.model_calls import of_model
-from jaxdist.execution.sharded_init import TracedParams, shapes_of
+from jaxdist.execution.model_calls import on_split_model
+from jaxdist.execution.sharded_init import TracedParams, param_shapes
 from jaxdist.execution.trainer import Trainer
 from jaxdist.run.batch_loading import local_only
 from jaxdist.run.evaluation_checks import Traced, check_first_batches
@@ -104,13 +104,13 @@ def check_start(task: Task, trainer: Trainer, *, seed: int) -> Checked:
         initial = sharded_init.initial(
             partial(task.init, jax.random.key(seed)), task.untrained, axes
         )
-        params = shapes_of(initial, task.untrained)
+        params = param_shapes(initial, task.untrained)
         held = len(trainer.local_workers)
         traced = check_first_batches(
             task.evaluations, params, workers=trainer.workers, held=held, axes=axes
         )
         if task.predict is not None and task.example is not None:
-            jax.eval_shape(of_model(task.predict, axes), params, task.example)
+            jax.eval_shape(on_split_model(task.predict, axes), params, task.example)
     rows = held == trainer.workers, 0 in trainer.local_workers
     return Checked(params, trained_part(params), loaded, batch, initial, traced, *rows, trainer)
 

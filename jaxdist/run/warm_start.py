@@ -73,7 +73,7 @@ def source_of(folder: Path, init_from: Path | None, *, resume: str) -> Path | No
     return init_from
 
 
-def inherited(
+def inherit_state(
     config: Config,
     trainer: Trainer,
     folder: Path,
@@ -100,7 +100,7 @@ def inherited(
     """
     other = _read_other(config, folder, named, context.log)
     differs = run_folder.changes(other.keywords, config.keywords).keys()
-    goes_on = config_diff.same_program(other.source, config.source) and not differs - MEMBERSHIP
+    goes_on = config_diff.same_source(other.source, config.source) and not differs - MEMBERSHIP
     if goes_on and "workers" not in differs:
         old, like = trainer, trainer.abstract_state(initializer(config.experiment))
     else:
@@ -137,7 +137,7 @@ def _read_other(config: Config, folder: Path, named: str | None, log: Log) -> Co
     """The config of the other run."""
     # If both runs have the same code, the user has already chosen to run it, so no signature is needed.
     source = run_folder.read_record(folder)["source"]
-    same = config_diff.same_program(source, config.source)
+    same = config_diff.same_source(source, config.source)
     try:
         return read_recorded(folder, config=named or (str(config.path) if same else None), log=log)
     except Refused as error:

@@ -43,7 +43,7 @@ def cached(folder: Path, make: Callable[[], Arrays]) -> Arrays:
     """
     if arrays := _read(folder):
         return arrays
-    with _alone(folder):
+    with _exclusive(folder):
         if arrays := _read(folder):  # another process has made them meanwhile
             return arrays
         arrays = make()
@@ -103,7 +103,7 @@ def _checksum(file: Path) -> int:
 
 
 @contextlib.contextmanager
-def _alone(folder: Path) -> Iterator[None]:
+def _exclusive(folder: Path) -> Iterator[None]:
     """Excludes other processes from this block. Does nothing where files cannot be locked."""
     with contextlib.ExitStack() as held:
         with contextlib.suppress(OSError):

@@ -20,7 +20,7 @@ from jaxdist.errors import NoRoom, Refused
 
 # Process ids and host names repeat, above all in containers.
 TOKEN = secrets.token_hex(8)
-LOOK_SECONDS = 0.05
+RETRY_SECONDS = 0.05
 NO_LOCKS = (errno.ENOLCK, errno.EOPNOTSUPP, errno.ENOSYS)
 
 # A forked process is another one, and needs another token.
@@ -56,7 +56,7 @@ def held(
 
     def assert_lock_held() -> None:
         text = _text(file)
-        if handle is None or text != mine or not _is(file, handle):
+        if handle is None or text != mine or not _is_same_file(file, handle):
             end = "this run stops, and commits nothing"
             # The text is `mine` if the file was removed after it had been read.
             if text in ("", mine):
@@ -72,7 +72,7 @@ def held(
                 handle, new = _opened(file)
                 created = created or new
                 _lock(handle, of, used)
-                if not _is(file, handle):  # deleted between open and lock: try again
+                if not _is_same_file(file, handle):  # deleted between open and lock: try again
                     os.close(handle)
                     handle = None
             os.ftruncate(handle, 0)
@@ -81,7 +81,7 @@ def held(
             raise Refused(f"--workdir {of}: {_why(error)}; choose another") from None
         yield assert_lock_held
     except Refused:
-        if created and (handle is None or _is(file, handle)) and not keeps():
+        if created and (handle is None or _is_same_file(file, handle)) and not keeps():
             with contextlib.suppress(OSError):
                 file.unlink()
         for folder in made:
@@ -132,7 +132,7 @@ def _lock(handle: int, of: Path, used: str) -> None:
         try:
             fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            time.sleep(LOOK_SECONDS)  # `is_free` may hold it for a moment
+            time.sleep(RETRY_SECONDS)  # `is_free` may hold it for a moment
             fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
         owner = os.pread(handle, 200, 0).decode(errors="replace").partition("\n")[0]
@@ -162,7 +162,7 @@ def _text(file: Path) -> str:
         return lock.read(1000).decode(errors="replace")
 
 
-def _is(file: Path, handle: int) -> bool:
+def _is_same_file(file: Path, handle: int) -> bool:
     try:
         return os.path.samestat(os.lstat(file), os.fstat(handle))
     except OSError:

@@ -102,7 +102,7 @@ def held(
                 paths.unlink(file)
 
 
-def look(folder: Path) -> dict[str, Any]:
+def read_lease(folder: Path) -> dict[str, Any]:
     """Reads the owner, phase, step and time in a folder's lock; empty if the folder is not locked."""
     return _read(folder / LOCK)
 

@@ -79,7 +79,7 @@ def read_json(path: Path) -> dict[str, Any]:
     try:
         value = json.loads(paths.read(path))
     except (ValueError, RecursionError) as error:
-        raise Refused(f"{path.name} is not valid JSON: {line(error)}") from error
+        raise Refused(f"{path.name} is not valid JSON: {error_summary(error)}") from error
     number = value.get("format") if isinstance(value, dict) else None
     if type(number) is not int or not 1 <= number <= FORMAT:
         cure = f"; {NEWER}" if type(number) is int and number > FORMAT else ""
@@ -146,7 +146,7 @@ def fault(path: Path, *, sums: bool = True) -> str:
     except Refused as error:
         return str(error)
     except (OSError, ValueError, TypeError) as error:
-        return line(error)
+        return error_summary(error)
 
 
 def damage(
@@ -166,7 +166,7 @@ def damage(
     return ""
 
 
-def line(error: BaseException) -> str:
+def error_summary(error: BaseException) -> str:
     """An error in one line; a long message is cut in the middle, since the cause is often at its end."""
     text = " ".join(str(error).split())
     short = text if len(text) <= 200 else f"{text[:100]} ... {text[-100:]}"

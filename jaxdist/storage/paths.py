@@ -168,14 +168,14 @@ def _may_fail(path: Path) -> bool:
     return bool(fs := is_remote(path)) and not _renames(fs)
 
 
-def repeated(
+def retried(
     function: Callable[Concatenate[Path, Rest], Result],
 ) -> Callable[Concatenate[Path, Rest], Result]:
-    """Decorates a function whose first argument is a path; see `retries.repeated`."""
-    return retries.repeated(_may_fail, function)
+    """Decorates a function whose first argument is a path; see `retries.retried`."""
+    return retries.retried(_may_fail, function)
 
 
-@repeated
+@retried
 def make(folder: Path) -> None:
     """Creates a folder with its parents; does nothing in an object store.
 
@@ -191,7 +191,7 @@ def children(folder: Path) -> list[Path]:
     return [*entries(folder)]
 
 
-@repeated
+@retried
 def entries(folder: Path) -> dict[Path, Callable[[], bool]]:
     """Like `children`, with a function for each that tells without a request whether it is a folder."""
     try:
@@ -216,7 +216,7 @@ def files_below(folder: Path) -> list[Path]:
     return [folder.joinpath(*name.split("/")) for name in sizes_below(folder)]
 
 
-@repeated
+@retried
 def sizes_below(folder: Path) -> dict[str, int]:
     """The bytes of all files in a folder and in those below it, by relative path with slashes, sorted.
 
@@ -232,13 +232,13 @@ def sizes_below(folder: Path) -> dict[str, int]:
     return {name: sizes[name] for name in sorted(sizes) if name}
 
 
-@repeated
+@retried
 def exists(path: Path) -> bool:
     """Whether there is a file or a folder. In an object store an empty folder does not exist."""
     return bool(_remote_type(path)) if is_remote(path) else path.exists()
 
 
-@repeated
+@retried
 def is_folder(path: Path) -> bool:
     """Whether there is a folder; see `exists`."""
     return _remote_type(path) == "directory" if is_remote(path) else path.is_dir()
@@ -255,13 +255,13 @@ def _remote_type(path: Path) -> str:
         return ""
 
 
-@repeated
+@retried
 def size(file: Path) -> int:
     """The bytes of a file."""
     return file.stat().st_size
 
 
-@repeated
+@retried
 def unlink(file: Path, *, missing_ok: bool = False) -> None:
     """Removes a file.
 
@@ -277,7 +277,7 @@ def unlink(file: Path, *, missing_ok: bool = False) -> None:
         raise FileNotFoundError(str(file))
 
 
-@repeated
+@retried
 def read(file: Path, *, start: int = 0) -> bytes:
     """Reads a file, from an offset on.
 
@@ -294,7 +294,7 @@ def read(file: Path, *, start: int = 0) -> bytes:
         return handle.read()
 
 
-@repeated
+@retried
 def write(file: Path, data: str | bytes) -> None:
     """Writes a file atomically.
 
@@ -328,7 +328,7 @@ def _schemes(fs: Any) -> set[str]:
     return {fs.protocol} if isinstance(fs.protocol, str) else {*fs.protocol}
 
 
-@repeated
+@retried
 def create(file: Path, data: str | bytes) -> bool:
     """Creates a file; returns False if it exists.
 
@@ -361,7 +361,7 @@ def _status(error: BaseException) -> int | None:
     return about.get("HTTPStatusCode") if isinstance(about, dict) else None
 
 
-@repeated
+@retried
 def remove(folder: Path) -> None:
     """Removes a folder with its content."""
     if not (fs := is_remote(folder)):
@@ -382,7 +382,7 @@ def remove(folder: Path) -> None:
             fs.rmdir(path)
 
 
-@repeated
+@retried
 def move(folder: Path, to: Path) -> None:
     """Renames a folder; in an object store each file is copied and deleted."""
     if not (fs := is_remote(folder)):

@@ -46,7 +46,7 @@ def is_denied(error: Exception) -> bool:
     return isinstance(error, PermissionError) or (isinstance(error, OSError) and is_forbidden)
 
 
-def repeated(
+def retried(
     may_fail: Callable[[Path], bool], function: Callable[Concatenate[Path, Rest], Result]
 ) -> Callable[Concatenate[Path, Rest], Result]:
     """Returns a function that is called again after an error; the call must be harmless if it is repeated.
@@ -64,7 +64,7 @@ def repeated(
       ...     if isinstance(answer := next(answers), OSError):
       ...         raise answer
       ...     return answer
-      >>> repeated(lambda path: True, read)(Path("bucket/file"))
+      >>> retried(lambda path: True, read)(Path("bucket/file"))
       b'data'
     """
 

@@ -116,7 +116,7 @@ def _next(ended: "SimpleQueue[BaseException | None]") -> BaseException | None:
             return ended.get(timeout=1)
 
 
-@paths.repeated
+@paths.retried
 def _upload_file(copy: Path, file: Path, progress: Any) -> None:
     remote = cast(Any, copy)
     remote.fs.put_file(
@@ -124,7 +124,7 @@ def _upload_file(copy: Path, file: Path, progress: Any) -> None:
     )
 
 
-@paths.repeated
+@paths.retried
 def _download_file(file: Path, copy: Path, progress: Any) -> None:
     remote = cast(Any, file)
     remote.fs.get_file(

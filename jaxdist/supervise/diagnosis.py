@@ -26,7 +26,7 @@ class Process(Protocol):
         ...
 
 
-class End(NamedTuple):
+class AttemptEnd(NamedTuple):
     """How one attempt of a job ended.
 
     Attributes:
@@ -48,29 +48,29 @@ class End(NamedTuple):
     process: int | None = None
 
 
-def of_done(errors: Path, came: list[int]) -> End:
+def of_done(errors: Path, came: list[int]) -> AttemptEnd:
     """The end of an attempt in which all processes exit with 0: the run is done, or was asked to stop."""
     try:
         step = int((errors / protocol.STOPPED).read_text())
     except (OSError, ValueError):
-        return End(0, "done", False)
+        return AttemptEnd(0, "done", False)
     cause = f"stopped and saved step {step}" if step else "stopped before the first step"
     if came:
-        return End(0, cause, False, stopped=True)
+        return AttemptEnd(0, cause, False, stopped=True)
     # The signal did not come through the supervisor, so the user is told that the run is not finished.
     cause += ", by a signal to one of the processes"
     shown = f"jaxdist launch: {cause}; run the same command again to continue"
-    return End(0, cause, False, shown, stopped=True)
+    return AttemptEnd(0, cause, False, shown, stopped=True)
 
 
-def of_frozen(child: children.Child, silent: liveness.Frozen) -> End:
+def of_frozen(child: children.Child, silent: liveness.Frozen) -> AttemptEnd:
     """The end of an attempt with a frozen process, which prints its stacks first unless it is stopped."""
     # A process that ended with code 0, as by os._exit(0), is not frozen, but the others wait for it.
     if (code := child.poll()) is not None:
-        place = heartbeats.place(silent.phase, silent.step)
+        place = heartbeats.position(silent.phase, silent.step)
         cause = f"process {silent.process} ended with code {code} {place}, before the others"
-        return End(protocol.FAILED, cause, False, f"jaxdist launch: {cause}")
-    stopped = liveness.stopped(child.pid)
+        return AttemptEnd(protocol.FAILED, cause, False, f"jaxdist launch: {cause}")
+    stopped = liveness.is_stopped(child.pid)
     if not stopped:
         child.send_signal(protocol.STACKS)
         time.sleep(STACKS_SECONDS)
@@ -80,7 +80,7 @@ def of_frozen(child: children.Child, silent: liveness.Frozen) -> End:
     )
     since = f"no sign of life for {silent.seconds:.0f} s"
     cause = f"process {silent.process} is frozen, {where}: {since}, {why}"
-    return End(protocol.GO_ON, cause, True, process=silent.process)
+    return AttemptEnd(protocol.RESTART, cause, True, process=silent.process)
 
 
 def of_failed(
@@ -88,7 +88,7 @@ def of_failed(
     codes: list[int | None],
     errors: Path,
     came: list[int],
-) -> End:
+) -> AttemptEnd:
     """The end of an attempt in which a process failed."""
     reported = _reported(errors)
     # JAX aborts a process when another one is lost, so SIGABRT is the cause only if there is no other.
@@ -98,11 +98,11 @@ def of_failed(
     )
     killed = [(p, -c) for p, c in bad if c < 0 and -c != signal.SIGABRT]
     if came and killed:
-        return End(128 + came[0], "stopped before it could save", False)
+        return AttemptEnd(128 + came[0], "stopped before it could save", False)
     if killed:
         process, number = killed[0]
         cause = f"process {process} died of {signal.Signals(number).name}"
-        return End(128 + number, cause, True, process=process)
+        return AttemptEnd(128 + number, cause, True, process=process)
     # Errors reported after the first one may be its consequences.
     first = reported[0]["code"] if reported else bad[0][1]
     # Without a report, exit code 1 is Python's own and may mean any error.
@@ -117,22 +117,24 @@ def of_failed(
         cause = f"process {error['process']}: {where}"
         same = error["type"], error["message"], error["phase"], error["step"]
         shown, process = exits.tagged(error), error["process"]
-        return End(error["code"], cause, True, shown, same, process=process)
+        return AttemptEnd(error["code"], cause, True, shown, same, process=process)
     process, code = bad[0]
     if code < 0:
         cause = f"process {process} died of {signal.Signals(-code).name}"
-        return End(128 - code, cause, True, process=process)
-    stuck = " (stuck, see the stacks above)" if code == protocol.GO_ON else ""
-    return End(code, f"process {process} ended with code {code}{stuck}", True, process=process)
+        return AttemptEnd(128 - code, cause, True, process=process)
+    stuck = " (stuck, see the stacks above)" if code == protocol.RESTART else ""
+    return AttemptEnd(
+        code, f"process {process} ended with code {code}{stuck}", True, process=process
+    )
 
 
-def _refused(code: int, errors: Path) -> End:
+def _refused(code: int, errors: Path) -> AttemptEnd:
     """The end of an attempt that was rejected; prints each distinct message once."""
     refused = [error for error in _reported(errors) if error["code"] in protocol.REFUSED]
     sentences = {error["message"]: error for error in reversed(refused)}
     lines = [exits.refusal(error) for error in reversed(sentences.values())]
     cause = f"refused: {' '.join(refused[0]['message'].split())}" if refused else "refused"
-    return End(code, cause, False, "\n".join(lines))
+    return AttemptEnd(code, cause, False, "\n".join(lines))
 
 
 def _reported(errors: Path) -> list[dict[str, Any]]:

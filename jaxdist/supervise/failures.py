@@ -20,7 +20,7 @@ class Failures:
 
     Example:
       >>> failures = Failures(most=1)
-      >>> lost = diagnosis.End(137, "process 1 died of SIGKILL", True)
+      >>> lost = diagnosis.AttemptEnd(137, "process 1 died of SIGKILL", True)
       >>> failures.add(lost, 7), failures.add(lost, 7)
       ('', '2 failures without a new checkpoint (--max-restarts 1)')
     """
@@ -30,7 +30,7 @@ class Failures:
     count: int = 0
     same: Any = None
 
-    def add(self, end: diagnosis.End, step: int) -> str:
+    def add(self, end: diagnosis.AttemptEnd, step: int) -> str:
         """Counts a failure; returns why the job should not restart, or an empty text.
 
         Args:

@@ -16,7 +16,7 @@ LEAST_SECONDS = 1.0  # The shortest time between two reads of the status.
 TEXT = {"Content-Type": "text/plain; version=0.0.4; charset=utf-8"}
 
 
-def ailment(seen: Seen) -> str:
+def unhealthy_reason(seen: Seen) -> str:
     """Why a run is not healthy; empty if it trains, or is done."""
     processes = [x for x in seen.get("processes", ()) if x["phase"] != "end"]
     if (last := seen.get("supervisor") or {}).get("event") in ("failed", "waiting", "left_out"):
@@ -31,7 +31,7 @@ def metrics(seen: Seen) -> str:
     """The numbers of a run in the text format of Prometheus; those that are unknown are left out."""
     saved, processes = seen.get("last_checkpoint") or {}, seen.get("processes")
     numbers = {
-        "healthy": ("1 if the run trains or is done.", not ailment(seen)),
+        "healthy": ("1 if the run trains or is done.", not unhealthy_reason(seen)),
         "step": ("The step of the slowest process.", seen.get("step")),
         "steps": ("The last step of the run.", seen.get("steps")),
         "steps_per_second": ("The rate of the slowest process.", seen.get("steps_per_second")),
@@ -75,7 +75,7 @@ def serving(address: tuple[str, int], look: Callable[[], Seen]) -> Iterator[int]
             return newest[0][1]
 
     def health() -> server.Response:
-        why = ailment(seen())
+        why = unhealthy_reason(seen())
         code = HTTPStatus.SERVICE_UNAVAILABLE if why else HTTPStatus.OK
         return server.Response(f"{why or 'ok'}\n".encode(), TEXT, code)
 
@@ -83,7 +83,7 @@ def serving(address: tuple[str, int], look: Callable[[], Seen]) -> Iterator[int]
         "/healthz": health,
         "/metrics": lambda: server.Response(metrics(seen()).encode(), TEXT),
     }
-    with server.bound(address, routes, by_any_name=True) as listening:
+    with server.make_server(address, routes, by_any_name=True) as listening:
         threading.Thread(target=listening.serve_forever, name="health", daemon=True).start()
         try:
             yield listening.server_port

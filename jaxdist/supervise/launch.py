@@ -58,15 +58,15 @@ def launch(
     gpus.share(0, processes)
     script = children.is_script(command)
     with (
-        _alone(folder) as event,
+        _supervisor_lock(folder) as event,
         signals_noted() as came,
         children.servers(command, devices_per_process) as server,
     ):
-        restarts, counted = 0, Failures(max_restarts, newest(folder))
+        restarts, counted = 0, Failures(max_restarts, newest_checkpoint(folder))
         while True:
             event("start", restarts=restarts, step=counted.step)
             end = _attempt(server, folder, processes, restarts, came, event, script=script)
-            step = newest(folder)
+            step = newest_checkpoint(folder)
             stopped = came or end.stopped
             word = "stopped" if stopped else "failed" if end.code else "done"
             event(word, cause=end.cause, step=step, restarts=restarts)
@@ -82,7 +82,7 @@ def launch(
             restarts += 1
             text = restart_text(restarts, None if script else step, pause)
             log(end.shown, f"jaxdist launch: {end.cause}; {text}")
-            _rest(pause, came)
+            _pause(pause, came)
             if came:
                 return 128 + came[0]
 
@@ -97,7 +97,7 @@ def restart_text(restarts: int, step: int | None, pause: float) -> str:
     return f"restart {restarts}{place} in {pause:.1f} s"
 
 
-def _rest(seconds: float, came: list[int]) -> None:
+def _pause(seconds: float, came: list[int]) -> None:
     """Sleeps until the time is over or a signal comes, and prints the remaining time now and then."""
     reported = now = time.monotonic()
     until = now + seconds
@@ -117,7 +117,7 @@ def _attempt(
     event: Callable[..., None],
     *,
     script: bool,
-) -> diagnosis.End:
+) -> diagnosis.AttemptEnd:
     """Starts all processes, waits for all of them or the first failure, then kills those that are left."""
     if not paths.is_remote(folder):
         with contextlib.suppress(OSError):
@@ -125,7 +125,7 @@ def _attempt(
     with scratch.folder() as errors, children.port() as port:
         server = servers()
         if not _imported(server, came):
-            return diagnosis.End(128 + came[-1], "stopped before the first step", False)
+            return diagnosis.AttemptEnd(128 + came[-1], "stopped before the first step", False)
         started = []
         try:
             for process in range(processes):
@@ -158,7 +158,7 @@ def _wait(
     event: Callable[..., None],
     *,
     script: bool,
-) -> diagnosis.End:
+) -> diagnosis.AttemptEnd:
     passed = 0
     # A shorter stall timeout also shortens the time after which a silent process counts as frozen.
     stall_timeout = min(watchdog.FROZEN_SECONDS, watchdog.stall_timeout_seconds())
@@ -168,7 +168,7 @@ def _wait(
         codes = [child.poll() for child in started]
         if len(came) > passed:
             if passed or came[0] in AT_ONCE:
-                return diagnosis.End(128 + came[-1], "stopped at once", False)
+                return diagnosis.AttemptEnd(128 + came[-1], "stopped at once", False)
             passed = len(came)
             # JAX handles SIGTERM, and makes all processes stop at the same step. A loop that does not ask JAX
             # would continue, so a script gets Ctrl-C as it is.
@@ -188,13 +188,13 @@ def _wait(
         time.sleep(LOOK_SECONDS)
 
 
-def newest(folder: Path) -> int:
+def newest_checkpoint(folder: Path) -> int:
     """The step of the newest complete checkpoint; -1: none."""
     return max(manifest.saved(folder / "checkpoints"), default=-1)
 
 
 @contextlib.contextmanager
-def _alone(folder: Path) -> Iterator[Callable[..., None]]:
+def _supervisor_lock(folder: Path) -> Iterator[Callable[..., None]]:
     """Locks the folder for this supervisor; yields a function that logs its events in the folder."""
     status = heartbeats.status_folder(folder)
     with file_lock.held(status / protocol.SUPERVISOR_LOCK, of=folder, used="has a supervisor:"):

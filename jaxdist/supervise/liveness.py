@@ -76,12 +76,12 @@ def watcher(
     return look
 
 
-def stopped(pid: int) -> bool:
+def is_stopped(pid: int) -> bool:
     """Whether a process of this host is stopped by a signal."""
     return _status(pid) == psutil.STATUS_STOPPED
 
 
-def runs(pid: int) -> bool:
+def is_running(pid: int) -> bool:
     """Whether a process with this id runs on this host; zombies do not count."""
     return _status(pid) not in ("", psutil.STATUS_ZOMBIE, psutil.STATUS_DEAD)
 

@@ -50,7 +50,7 @@ def read_address(text: str) -> tuple[str, int]:
     return host, int(port)
 
 
-def bound(
+def make_server(
     address: tuple[str, int],
     routes: Mapping[str, Callable[[], Response]],
     *,

@@ -29,7 +29,7 @@ RECORD = "experiment.json"
 DEAD, RESTARTING = "dead", "waiting for the restart"
 
 
-def look(folder: Path, *, now: float) -> dict[str, Any]:
+def read_status(folder: Path, *, now: float) -> dict[str, Any]:
     """The status of a run, as JSON-serializable values.
 
     Args:
@@ -45,8 +45,8 @@ def look(folder: Path, *, now: float) -> dict[str, Any]:
     Raises:
       Refused: the folder holds no status.
     """
-    if paths.is_remote(folder) and not _is_here(folder):
-        return _look_afar(folder, now)
+    if paths.is_remote(folder) and not _is_on_this_host(folder):
+        return _remote_status(folder, now)
     statuses = heartbeats.read(folder)
     newest = max((status["restarts"] for status in statuses), default=0)
     processes = [status for status in statuses if status["restarts"] == newest]
@@ -66,7 +66,7 @@ def look(folder: Path, *, now: float) -> dict[str, Any]:
         "last_checkpoint": last_checkpoint(folder, now),
         "restarts": sum(event["event"] == "start" for event in events[1:]),
         "failures": [{"cause": cause, "count": count} for cause, count in causes.items()],
-        "goodput": (spent := goodput.look(folder)) and spent._asdict(),
+        "goodput": (spent := goodput.read_goodput(folder)) and spent._asdict(),
     }
 
 
@@ -76,10 +76,10 @@ def _most_processes(events: Sequence[Mapping[str, Any]]) -> int | None:
     return numbers[-1] if numbers else None
 
 
-def _is_here(folder: Path) -> bool:
+def _is_on_this_host(folder: Path) -> bool:
     """Whether `jaxdist launch` runs or ran the processes of a run in object storage on this host."""
     lock = heartbeats.status_folder(folder) / protocol.SUPERVISOR_LOCK
-    return lock.exists() and (not file_lock.is_free(lock) or not lease.look(folder))
+    return lock.exists() and (not file_lock.is_free(lock) or not lease.read_lease(folder))
 
 
 def _job(
@@ -104,7 +104,9 @@ def _job(
     if last.get("event") in ("failed", "waiting", "left_out") and not free:
         phase, alive = RESTARTING, []
     reasons = {
-        status["process"]: [DEAD] if dead[status["process"]] else odd(status, alive, now)
+        status["process"]: [DEAD]
+        if dead[status["process"]]
+        else straggler_reasons(status, alive, now)
         for status in (processes if alive else [])
     }
     fields = ("process", "phase", "step", "lasted", "host", "pid")
@@ -139,15 +141,15 @@ def is_dead(status: Mapping[str, Any], *, lock_is_free: bool, now: float) -> boo
     if status["phase"] == "end":
         return False
     silent = now - status["time"]
-    gone = status["host"] == socket.gethostname() and not liveness.runs(status["pid"])
+    gone = status["host"] == socket.gethostname() and not liveness.is_running(status["pid"])
     if lock_is_free:
         return gone or silent > heartbeats.SILENT_SECONDS
     return gone and silent > MISSED_SECONDS
 
 
-def _look_afar(folder: Path, now: float) -> dict[str, Any]:
+def _remote_status(folder: Path, now: float) -> dict[str, Any]:
     """The status of a run in object storage, from its lock, checkpoints and metrics."""
-    lock, saved = lease.look(folder), launch.newest(folder)
+    lock, saved = lease.read_lease(folder), launch.newest_checkpoint(folder)
     lines = deque(metric_records.stream_metrics(folder), maxlen=1)
     if not lock and not lines and saved < 0:
         raise Refused(f"{folder} holds no status: expected the folder of a run; write s3://B/NAME")
@@ -167,13 +169,15 @@ def _look_afar(folder: Path, now: float) -> dict[str, Any]:
     }
 
 
-def odd(status: dict[str, Any], processes: Sequence[dict[str, Any]], now: float) -> list[str]:
+def straggler_reasons(
+    status: dict[str, Any], processes: Sequence[dict[str, Any]], now: float
+) -> list[str]:
     """Lists what is wrong with a process: silent, behind, slow, or delaying the others.
 
     Example:
       >>> slow = {"step": 3, "time": 90.0, "phase": "data", "lasted": 8.0}
       >>> other = {"step": 30, "time": 100.0, "phase": "step", "lasted": 8.0}
-      >>> odd(slow, [slow, other], 100.0)
+      >>> straggler_reasons(slow, [slow, other], 100.0)
       ['silent for 10 s', '27 steps behind', 'the others wait for it']
     """
     if status["phase"] == "end":
@@ -244,7 +248,7 @@ def steps_of(folder: Path) -> int | None:
 
 def last_checkpoint(folder: Path, now: float) -> dict[str, float] | None:
     """The `step` of the newest checkpoint, and `seconds_ago`; None if there is none."""
-    step = launch.newest(folder)
+    step = launch.newest_checkpoint(folder)
     try:
         saved = (folder / "checkpoints" / str(step) / manifest.MANIFEST).stat().st_mtime
     except OSError:  # there is no checkpoint, or it was deleted for a newer one in the meantime

@@ -104,7 +104,7 @@ def ask(folder: Path, steps: int, *, process: int = 0, log: Log = lambda line: N
 
 def _check_trains(folder: Path, process: int) -> None:
     """Rejects a process that does not train, or about which nothing is known here."""
-    processes = status.look(folder, now=time.time()).get("processes") or ()
+    processes = status.read_status(folder, now=time.time()).get("processes") or ()
     running = [each["process"] for each in processes if not each["dead"] and each["phase"] != "end"]
     if process not in running:
         numbers = ", ".join(map(str, running)) or "none"

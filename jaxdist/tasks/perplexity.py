@@ -9,7 +9,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jaxdist.adapter.split_model import split
-from jaxdist.execution.model_calls import of_model
+from jaxdist.execution.model_calls import on_split_model
 from jaxdist.tasks import evaluation
 from jaxdist.tasks.base import Evaluation
 
@@ -65,4 +65,4 @@ def evaluated(function: Callable[..., Any], model: Any) -> tuple[Callable[..., A
 
     The function gets a copy of the model in evaluation mode, as in a run.
     """
-    return of_model(function), split(model)
+    return on_split_model(function), split(model)

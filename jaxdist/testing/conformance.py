@@ -114,7 +114,7 @@ def check(
     held.append(laws.workers_communicate(points, moved, tolerance=tolerance))
     held.append(laws.declared_bytes(alone, start, batches[0], steps=max(24, steps)))
     rest = batches[steps // 2 :]
-    held.append(laws.goes_on_the_same(alone, state, rest, through=_through_a_checkpoint))
+    held.append(laws.resumes_identically(alone, state, rest, through=_through_a_checkpoint))
     return Report(algorithm.name, workers, tuple(held))
 
 

@@ -154,7 +154,7 @@ def _possible(sends: Sequence[Collective], taken: Sequence[str] | None) -> set[i
     return {sum(chosen) for chosen in itertools.product(*sizes)}
 
 
-def goes_on_the_same(
+def resumes_identically(
     trainer: Trainer,
     state: State,
     batches: Sequence[PyTree],

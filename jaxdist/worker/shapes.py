@@ -10,7 +10,7 @@ import jax.numpy as jnp
 from jaxdist.worker.precision import X64
 
 
-def shapes_of(function: Callable[..., Any], tree: Any, *others: Hashable) -> Any:
+def cached_eval_shape(function: Callable[..., Any], tree: Any, *others: Hashable) -> Any:
     """The shapes of `function(tree, *others)`: `jax.eval_shape`, which takes a millisecond, with a cache.
 
     Args:
@@ -18,7 +18,7 @@ def shapes_of(function: Callable[..., Any], tree: Any, *others: Hashable) -> Any
       tree: a pytree of arrays or shapes.
       others: passed as they are.
 
-    >>> shapes_of(jnp.atleast_2d, jnp.ones(3))
+    >>> cached_eval_shape(jnp.atleast_2d, jnp.ones(3))
     ShapeDtypeStruct(shape=(1, 3), dtype=float32)
     """
     leaves, structure = jax.tree.flatten(tree)

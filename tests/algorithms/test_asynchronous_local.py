@@ -49,7 +49,7 @@ def test_ticks_are_those_of_a_simulation_of_events_also_with_ties(index):
 
     def tick(progress, _):
         happened, progress = server_updates.advance(
-            server_updates.Rules(clock, **rules), progress, None
+            server_updates.Settings(clock, **rules), progress, None
         )
         return progress, (happened, progress.book.times.now)
 
@@ -139,7 +139,7 @@ def test_a_delayed_momentum_of_one_update_is_nesterovs(x64):
 def test_directions_are_merged_and_embeddings_averaged(vectors, weights, expected):
     sums = merging.empty({"embedding": jnp.zeros(2), "kernel": jnp.zeros(2)}, "directions")
     for d, weight in zip(jnp.float32(vectors), jnp.float32(weights), strict=True):
-        sums = merging.added(sums, {"embedding": d, "kernel": d}, weight, "directions")
+        sums = merging.add_delta(sums, {"embedding": d, "kernel": d}, weight, "directions")
     merged = merging.merged(sums, "directions")
     np.testing.assert_allclose(merged["kernel"], expected, atol=5e-4)
     np.testing.assert_allclose(merged["embedding"], np.dot(weights, vectors) / max(sum(weights), 1))

@@ -150,7 +150,7 @@ def cut(tree, placed):
 def glued(tree, like, placed):
     if placed == "server":
         return shards.join(tree, like)
-    return jax.tree.map(lambda x, of: shards.unrow(x, of.shape), tree, like)
+    return jax.tree.map(lambda x, of: shards.from_rows(x, of.shape), tree, like)
 
 
 def moved(rule, x, gradients):

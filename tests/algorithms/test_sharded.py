@@ -168,7 +168,7 @@ def test_a_resize_reshards_arrays_of_any_shape(before, after):
     made = resize_rules.recut([*map(np.asarray, parts)], fresh, arrays)
     assert [x.shape for x in made] == [x.shape for x in wanted]
     for x, array in zip(made, arrays, strict=True):
-        np.testing.assert_array_equal(shards.unrow(x, array.shape), array)
+        np.testing.assert_array_equal(shards.from_rows(x, array.shape), array)
 
 
 @pytest.mark.medium
@@ -202,7 +202,7 @@ def test_flat_shards_of_earlier_releases_are_read(standard_promotion, tmp_path):
     whole = jax.eval_shape(optax.adam(0.1).init, params)
 
     def flat(x, like):
-        return x if x.ndim == 1 else shards.split(shards.unrow(x, like.shape), 4)[0]
+        return x if x.ndim == 1 else shards.split(shards.from_rows(x, like.shape), 4)[0]
 
     old = state.local._replace(inner=jax.tree.map(flat, state.local.inner, whole))
     assert old.inner[0].mu["deep"]["w"].shape == (4, 10)

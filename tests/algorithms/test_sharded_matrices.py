@@ -124,7 +124,7 @@ def test_scanned_layers_are_assigned_individually_by_their_cost():
     plan = plan_of(rule, jax.eval_shape(lambda: start(shapes)), 4)
     assert plan.rows == [1, 251, 2, 1]
     # One of `up` costs as much as three of `attention`.
-    assert plan.params.hands.tolist() == [[0, 2], [0, 2], [3, 1], [3, 1]]
+    assert plan.params.assignments.tolist() == [[0, 2], [0, 2], [3, 1], [3, 1]]
 
 
 @pytest.mark.medium

@@ -46,7 +46,7 @@ def test_a_leaf_of_a_checkpoint_and_a_nan_in_it_have_descriptive_names(tmp_path)
     )
     trainer = jd.execute(algorithm, cases.loss, workers=8)
     state = trainer.init([jnp.ones(5)])
-    assert [leaf for leaf, _ in orbax_arrays.named(state)] == [
+    assert [leaf for leaf, _ in orbax_arrays.leaves_with_paths(state)] == [
         "step",
         "shared.elapsed.now",
         "shared.elapsed.lag",

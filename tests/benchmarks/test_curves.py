@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from benchmarks import curves
-from jaxdist.run.reports.svg_curves import spaced
+from jaxdist.run.reports.svg_curves import spread_apart
 
 CURVES = {
     name: [[(10, 0.1), (20, end)], [(10, 0.2), (20, end + 0.1)]]
@@ -30,7 +30,7 @@ def test_a_plot_names_every_config_and_does_not_change_by_itself(tmp_path, shown
 
 @given(st.lists(st.floats(0, 1), min_size=1, max_size=10))
 def test_labels_keep_their_order_and_distance_and_stay_in_the_plot(places):
-    moved = spaced(sorted(places), 0, 1, gap=0.1)
+    moved = spread_apart(sorted(places), 0, 1, gap=0.1)
     assert np.all(np.diff(moved) >= 0.1 - 1e-9)
     assert min(moved) >= 0
     assert max(moved) <= 1 + 1e-9

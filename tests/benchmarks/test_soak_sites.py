@@ -7,8 +7,8 @@ import pytest
 import runs
 
 from benchmarks import soak_sites
-from jaxdist.joint.message_metadata import Stamp
-from jaxdist.joint.rounds import Delivery, Round
+from jaxdist.joint.message_metadata import Metadata
+from jaxdist.joint.rounds import CountedUpdate, Round
 
 
 @pytest.mark.slow
@@ -33,10 +33,20 @@ def test_sites_that_are_killed_frozen_and_damaged_count_every_update_once(tmp_pa
     ],
 )
 def test_the_audit_notices_a_lost_update_and_one_that_counts_twice(tokens, model, wrong):
-    heads = {x: (job, 1, Stamp(step=1, steps=1)) for job, x in enumerate("abc")}
-    each = (Delivery(heads[x][0], 1, 1, 1.0, 1, x) for x in tokens)
+    heads = {x: (job, 1, Metadata(step=1, steps=1)) for job, x in enumerate("abc")}
+    each = (CountedUpdate(heads[x][0], 1, 1, 1.0, 1, x) for x in tokens)
     rounds = {n: Round([], deliveries=[x]) for n, x in enumerate(each, 1)}
     witness = SimpleNamespace(rounds=rounds, heads=heads, spoiled=set())
     result = soak_sites.audit(witness, [np.float32(model)[:, None]] * 3)
     assert result | wrong == result
     assert soak_sites.is_sound(result) == (not wrong)
+
+
+@pytest.mark.parametrize(("spoiled_round", "too_late", "lost"), [(1, 1, 0), (2, 0, 1)])
+def test_the_audit_excuses_only_the_rewrite_of_a_damaged_update(spoiled_round, too_late, lost):
+    places = {"a": (0, 1), "b": (1, 1), "damaged": (2, spoiled_round), "uncounted": (2, 1)}
+    heads = {x: (*place, Metadata(step=1, steps=1)) for x, place in places.items()}
+    rounds = {1: Round([], deliveries=[CountedUpdate(heads[x][0], 1, 1, 0.5, 1, x) for x in "ab"])}
+    witness = SimpleNamespace(rounds=rounds, heads=heads, spoiled={"damaged"})
+    result = soak_sites.audit(witness, [np.float32([[0.5], [0.5], [0]])] * 3)
+    assert (result["written_again_too_late"], result["lost"]) == (too_late, lost)

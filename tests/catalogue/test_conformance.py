@@ -198,7 +198,7 @@ def test_a_state_saved_as_arrays_and_put_back_resumes_identically(name, label):
         return jax.device_put(jax.tree.map(lambda x: np.array(x), state), places)
 
     rest = [batch(data, t, np.float32) for t in range(3, 9)]
-    laws.goes_on_the_same(trainer, state, rest, through=through)
+    laws.resumes_identically(trainer, state, rest, through=through)
 
 
 @by_default(LOWERED, cases.ALL)

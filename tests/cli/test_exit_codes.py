@@ -71,7 +71,7 @@ def test_the_package_raises_no_error_type_without_an_exit_code():
 
 
 def test_restartable_exit_codes_are_not_final():
-    again = {protocol.FAILED, protocol.GO_ON}
+    again = {protocol.FAILED, protocol.RESTART}
     assert not again & {*protocol.REFUSED}
     assert not again & {*schedulers.FINAL}
 
@@ -237,7 +237,7 @@ def test_the_newest_tracebacks_stay_and_no_secret_is_in_them(tmp_path, monkeypat
     (tmp_path / "run" / "metrics.jsonl").touch()
     for number in range(10, 12 + tracebacks.KEPT):
         error = ValueError(f"number {number} with abcdef-123")
-        tracebacks.keep(tmp_path / "run", tracebacks.of(error), process=number % 2)
+        tracebacks.keep(tmp_path / "run", tracebacks.format_redacted(error), process=number % 2)
         time.sleep(0.002)  # the time is in the name, to the thousandth
     texts = [p.read_text() for p in (tmp_path / "run" / "errors").iterdir()]
     numbers = sorted(map(int, re.findall(r"number (\d+)", "".join(texts))))

@@ -99,7 +99,7 @@ def test_the_phase_and_the_stragglers_of_a_run_are_shown(tmp_path, capsys):
 
 def test_new_runs_and_new_records_are_read_and_removed_records_forgotten(tmp_path):
     write(tmp_path / "a", 1, 2)
-    read = tail_metrics.followed([tmp_path])
+    read = tail_metrics.follow_runs([tmp_path])
 
     def steps():
         return {name: [line["step"] for line in lines] for name, (_, lines) in read().items()}
@@ -178,7 +178,7 @@ def served(monkeypatch):
     started = []
 
     def start(read):
-        listening = server.bound(("127.0.0.1", 0), {"/": live_page.live(read)})
+        listening = server.make_server(("127.0.0.1", 0), {"/": live_page.live(read)})
         thread = threading.Thread(target=listening.serve_forever, args=[0.01])
         thread.start()
         started.append((listening, thread))
@@ -274,7 +274,7 @@ def test_only_the_page_is_served_and_only_for_the_right_host_header(
 )
 def test_a_client_that_hangs_up_prints_nothing(monkeypatch, capfd, request_text):
     ended = threading.Event()
-    with server.bound(
+    with server.make_server(
         ("127.0.0.1", 0), {"/": lambda: server.Response(b"x" * 10_000_000, {})}
     ) as listening:
         close = listening.shutdown_request
@@ -299,12 +299,12 @@ def test_an_error_of_the_server_itself_is_printed(served, capfd):
 
 
 def test_a_port_in_use_is_rejected_and_another_is_suggested(served):
-    with server.bound(("127.0.0.1", 0), {}) as listening:
+    with server.make_server(("127.0.0.1", 0), {}) as listening:
         port = listening.server_port
         with pytest.raises(
             Refused, match=f"127.0.0.1:{port}: Address already in use; write --http"
         ):
-            server.bound(("127.0.0.1", port), {})
+            server.make_server(("127.0.0.1", port), {})
 
 
 @pytest.mark.parametrize(("address", "warned"), [("127.0.0.1:0", False), ("0.0.0.0:0", True)])

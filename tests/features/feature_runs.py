@@ -18,7 +18,7 @@ from trajectories import mesh_of
 import jaxdist as jd
 from jaxdist.run.experiment import trainer_of
 from jaxdist.run.joint.outer_programs import outer_programs
-from jaxdist.run.joint.site_experiment import share_of_job
+from jaxdist.run.joint.site_experiment import share_of_site
 
 WORKERS, RESIZED, PERIOD, STEPS = 6, 4, 2, 4
 DECAY, SPARSITY, NORM, INTERPOLATION = 0.6, 0.5, 0.3, 0.75
@@ -207,7 +207,7 @@ def experiment_of(setup, workers, *, folder="unused", steps=STEPS):
 @functools.cache
 def programs_of(setup, workers):
     """The trainer of a site, and its outer steps if it is one of `jd.Joint`."""
-    site = share_of_job(experiment_of(setup, workers))
+    site = share_of_site(experiment_of(setup, workers))
     mesh = mesh_of(2 - site.workers % 2)
     if "fsdp" in setup:
         devices = np.array(jax.devices()[: 2 * mesh.size]).reshape(-1, 2)

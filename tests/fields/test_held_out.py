@@ -12,7 +12,7 @@ import tensorflow_datasets as tfds
 from PIL import Image
 
 import jaxdist as jd
-from jaxdist.fields.detection.detection_task import own_pictures
+from jaxdist.fields.detection.detection_task import own_images
 from jaxdist.fields.sentiment import rated_texts
 from jaxdist.fields.text.text_hashes import held_out
 
@@ -123,7 +123,7 @@ def pictures_with_boxes(folder):
     boxes = [{"id": i, "image_id": i, "category_id": 1, "bbox": [1, 1, 4, 4]} for i in range(50)]
     content = {"images": images, "annotations": boxes, "categories": [{"id": 1, "name": "car"}]}
     (folder / "boxes.json").write_text(json.dumps(content))
-    return [part.files for part in own_pictures(folder, folder / "boxes.json", None)]
+    return [part.files for part in own_images(folder, folder / "boxes.json", None)]
 
 
 def pictures_of_classes(folder):

@@ -4,7 +4,7 @@ import pytest
 
 import jaxdist as jd
 from jaxdist.joint import message_metadata, presence, quorum, rounds, totals
-from jaxdist.joint.message_metadata import Stamp
+from jaxdist.joint.message_metadata import Metadata
 from jaxdist.joint.rounds import Round
 from jaxdist.joint.shared_folder import Shared
 from jaxdist.run.joint.site_share import SiteShare
@@ -19,7 +19,7 @@ def shared(tmp_path):
 
 
 def stamp_of(*, steps=10, batch=1, version="", step=10):
-    return Stamp(version, step=step, steps=steps, examples=batch * steps)
+    return Metadata(version, step=step, steps=steps, examples=batch * steps)
 
 
 def deliver(shared, job, number, **fields):

@@ -24,7 +24,7 @@ def contribute(root, job, number):
         root,
         message_metadata.message_folder(job),
         number,
-        message_metadata.Head(message_metadata.Stamp(), []),
+        message_metadata.Head(message_metadata.Metadata(), []),
     )
 
 
@@ -36,7 +36,7 @@ def decide(root, number, text):
 def deciding(root, number, seconds, job=0, jobs=3, version="", **given):
     """`look()` -> the members of a round, or None; see `rounds.Lockstep`."""
     given = {"job": job, "jobs": jobs, "deadline_seconds": 10, **given}
-    clock, stamp = iter([0, *seconds]).__next__, message_metadata.Stamp(version)
+    clock, stamp = iter([0, *seconds]).__next__, message_metadata.Metadata(version)
     waiting = rounds.Lockstep(root, number, clock=clock, stamp=stamp, **given)
 
     def look():
@@ -69,7 +69,7 @@ def test_a_site_is_left_out_after_the_deadline_and_not_waited_for_again(root):
 
 def test_a_site_whose_message_was_ignored_is_waited_for_in_the_next_round(root):
     rounds.decide(root, 1, rounds.Round([0], ignored=[(1, 1)]))
-    given = {"job": 0, "jobs": 2, "deadline_seconds": 60, "stamp": message_metadata.Stamp()}
+    given = {"job": 0, "jobs": 2, "deadline_seconds": 60, "stamp": message_metadata.Metadata()}
     assert rounds.Lockstep(root, 2, **given).look() is None
 
 
@@ -168,7 +168,7 @@ def test_a_damaged_list_of_members_is_rejected(root):
 
 
 def test_pauses_grow_up_to_a_limit(root):
-    pauses = [pause for pause, _ in zip(rounds.pauses(root.root), range(50), strict=False)]
+    pauses = [pause for pause, _ in zip(rounds.poll_intervals(root.root), range(50), strict=False)]
     assert pauses == sorted(pauses)
     assert pauses[-1] == (5.0 if paths.is_remote(root.root) else 1.0)
 

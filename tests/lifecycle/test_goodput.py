@@ -57,11 +57,11 @@ def test_each_process_leaves_its_time_to_the_next_and_a_torn_line_is_left_out(tm
     assert (first["first"], first["step"], first["phase"]) == (1, 3, "step")
     goodput.forget(tmp_path)
     assert not heartbeats.read(tmp_path)
-    before = goodput.look(tmp_path)
+    before = goodput.read_goodput(tmp_path)
     assert before.shares.keys() >= {"compiling", "training", "down"}
     with file.open("a") as lives:
         lives.write('{"time": 1')
-    assert goodput.look(tmp_path) == before
+    assert goodput.read_goodput(tmp_path) == before
 
 
 @pytest.mark.medium
@@ -71,7 +71,7 @@ def test_the_status_of_a_run_shows_its_goodput(tmp_path, capsys):
     shown = runs.status_rows(folder)["trained"]
     assert " % of " in shown
     assert "starting" in shown
-    assert sum(goodput.look(folder).shares.values()) == pytest.approx(1)
+    assert sum(goodput.read_goodput(folder).shares.values()) == pytest.approx(1)
 
 
 def test_steps_before_a_checkpoint_that_was_damaged_are_done_again():

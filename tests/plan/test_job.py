@@ -146,7 +146,7 @@ def test_real_processes_use_the_predicted_memory(tmp_path, table, words):
 
     made = config_file.read(table, words).experiment
     chips, model = plan_job.devices_per_worker(made), 4 * 256 * (1 << 16)
-    contents = plan_job.contents_of(made, plan_job.shapes_of(made), gradient_bytes=model)
+    contents = plan_job.contents_of(made, plan_job.run_shapes(made), gradient_bytes=model)
     layout = on_small_hosts(made.workers, chips=chips)
     needed = job(contents, layout, step_seconds=1.0, store_bandwidth=1e9)
     peak, written = run("table", *words)
@@ -163,13 +163,13 @@ def test_real_processes_use_the_predicted_memory(tmp_path, table, words):
 @pytest.mark.parametrize(("method", "models"), [("all_reduce", 1), ("gossip", 16)])
 def test_an_export_needs_what_the_readout_reads(table, method, models):
     made = config_file.read(table, ["--workers", "16", "--method", method]).experiment
-    contents = plan_job.contents_of(made, plan_job.shapes_of(made), gradient_bytes=0)
+    contents = plan_job.contents_of(made, plan_job.run_shapes(made), gradient_bytes=0)
     assert contents.export_bytes == (models + 2) * 4 * 256 * (1 << 16)
 
 
 def test_a_job_reads_and_saves_in_the_time_that_its_bytes_take(table):
     made = config_file.read(table, ["--workers", "16"]).experiment
-    contents = plan_job.contents_of(made, plan_job.shapes_of(made), gradient_bytes=0)
+    contents = plan_job.contents_of(made, plan_job.run_shapes(made), gradient_bytes=0)
     layout = costs.lay_out("v5e:4x4", 16)
     needed = job(contents, layout, step_seconds=0.5, store_bandwidth=1e9)
     model, batch = 4 * 256 * (1 << 16), 8 * (4 + 4)

@@ -138,7 +138,7 @@ coordinator.join()
 try:
     coordinator.barrier("test", 0)
 except Refused as error:
-    print(coordinator.place(), error)
+    print(coordinator.rank_and_size(), error)
 """
     ends = runs.together(hiding("distributed_state", "orbax_client_getter") + ask)
     for process, (out, _) in enumerate(ends):

@@ -18,8 +18,8 @@ def test_this_jax_has_the_private_methods_that_cluster_calls(name):
 
 
 def test_a_single_process_gathers_only_itself_and_passes_barriers():
-    assert coordinator.place() == (0, 1)
-    assert coordinator.everyone("x", {"a": 1}) == [{"a": 1}]
+    assert coordinator.rank_and_size() == (0, 1)
+    assert coordinator.all_gather_json("x", {"a": 1}) == [{"a": 1}]
     coordinator.barrier("x", 0)
     with pytest.raises(RuntimeError, match="found no other processes"):
         coordinator.client()

@@ -88,7 +88,7 @@ def test_all_processes_use_the_compiled_programs_or_none(tmp_path, monkeypatch, 
         compiled_programs, "_fetch", lambda folder, cache: (cache / "a-cache").touch()
     )
     monkeypatch.setattr(
-        coordinator, "everyone", lambda name, x: [x, x if others_have_it else "other"]
+        coordinator, "all_gather_json", lambda name, x: [x, x if others_have_it else "other"]
     )
     before = jax.config.jax_compilation_cache_dir
     jax.config.update("jax_compilation_cache_dir", None)  # the tests have a cache of their own

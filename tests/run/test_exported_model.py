@@ -212,18 +212,18 @@ def test_a_run_that_resumes_has_the_model_of_its_last_start(finished, tmp_path, 
 @pytest.mark.medium
 def test_the_model_of_a_run_of_an_earlier_format_is_loaded(tmp_path, standard_promotion):
     """Its arrays had other names and values; a run that goes on writes the model anew."""
-    named = orbax_arrays.named
+    named = orbax_arrays.leaves_with_paths
     with pytest.MonkeyPatch.context() as earlier:
         earlier.setattr(
             orbax_arrays,
-            "named",
+            "leaves_with_paths",
             lambda tree: [(name.replace(".params", ".weights", 1), x) for name, x in named(tree)],
         )
         train(tmp_path)
         expected = jd.load_model(tmp_path).params
-    rule = migrations.Rule(r"local\.params(.*)", (r"local.weights\1",), lambda x: x / 2)
+    rule = migrations.Migration(r"local\.params(.*)", (r"local.weights\1",), lambda x: x / 2)
     with pytest.MonkeyPatch.context() as now:
-        now.setattr(migrations, "RULES", {**migrations.RULES, manifest.FORMAT: (rule,)})
+        now.setattr(migrations, "MIGRATIONS", {**migrations.MIGRATIONS, manifest.FORMAT: (rule,)})
         now.setattr(manifest, "FORMAT", manifest.FORMAT + 1)
         same(jd.load_model(tmp_path).params, expected)
         before = jd.load_model(tmp_path, step=3).params["params"]

@@ -12,7 +12,7 @@ import jaxdist as jd
 from jaxdist.algorithms.base import bytes_sent
 from jaxdist.run.reports import comparison, figures, network_time
 from jaxdist.run.reports.seeds import Group
-from jaxdist.run.sent_bytes import counted
+from jaxdist.run.sent_bytes import count_in_hlo
 from jaxdist.simulation.network import PRESETS
 
 pytestmark = pytest.mark.medium
@@ -49,9 +49,9 @@ def test_counted_bytes_equal_declared_bytes(name, label, standard_promotion):
     algorithm = cases.case(name, label).make(8)
     trainer = jd.execute(undeclared(algorithm), loss, workers=8)
     declared = {bytes_sent(algorithm, PARAMS, step, workers=8) for step in range(12)}
-    assert counted(trainer, PARAMS) in (None, *declared)
+    assert count_in_hlo(trainer, PARAMS) in (None, *declared)
     if name in ("all_reduce", "gossip", "choco"):
-        assert {counted(trainer, PARAMS)} == declared
+        assert {count_in_hlo(trainer, PARAMS)} == declared
 
 
 def test_a_run_counts_the_bytes_that_its_method_does_not_declare(tmp_path):

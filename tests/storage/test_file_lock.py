@@ -108,7 +108,7 @@ def test_a_lock_that_is_lost_during_a_save_commits_no_step(tmp_path, monkeypatch
 
 
 @pytest.mark.parametrize("number", [errno.ENOLCK, errno.EOPNOTSUPP])
-@pytest.mark.parametrize("lock", [folder_lock.locked, launch._alone])
+@pytest.mark.parametrize("lock", [folder_lock.locked, launch._supervisor_lock])
 def test_a_file_system_without_locks_is_a_sentence(tmp_path, monkeypatch, number, lock):
     def none(handle, how):
         raise OSError(number, os.strerror(number))
@@ -120,7 +120,7 @@ def test_a_file_system_without_locks_is_a_sentence(tmp_path, monkeypatch, number
     assert not list(tmp_path.iterdir())
 
 
-@pytest.mark.parametrize("lock", [folder_lock.locked, launch._alone])
+@pytest.mark.parametrize("lock", [folder_lock.locked, launch._supervisor_lock])
 def test_a_lock_is_no_link_and_no_device(tmp_path, lock):
     folder, victim = tmp_path / "run", tmp_path / "victim"
     victim.write_text("mine")

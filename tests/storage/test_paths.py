@@ -324,7 +324,7 @@ def test_a_writer_whose_lock_was_taken_over_commits_nothing(url, quick):
         saver.save(1, state)
         saver.wait()
         # Of a renewal that has begun the write may come later: then it is the other who finds out.
-        while lease.look(folder).get("token") != "x":
+        while lease.read_lease(folder).get("token") != "x":
             paths.write(folder / "lock", json.dumps({"who": "the other", "token": "x"}))
             time.sleep(0.3)
         # The other one is in the middle of a save of its own.

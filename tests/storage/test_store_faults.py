@@ -73,7 +73,7 @@ def test_a_permission_error_is_not_retried(monkeypatch):
 
     monkeypatch.setattr(retries.time, "sleep", lambda seconds: pytest.fail("it was tried again"))
     with pytest.raises(PermissionError, match="storage.objects.create"):
-        retries.repeated(lambda path: True, forbidden)("gs://bucket/run")
+        retries.retried(lambda path: True, forbidden)("gs://bucket/run")
 
 
 def test_a_zonal_bucket_is_rejected():

@@ -88,12 +88,12 @@ def test_a_run_that_stopped_before_its_first_step_saved_none(tmp_path, monkeypat
 
 
 def test_only_a_checkpoint_with_its_manifest_is_progress(tmp_path):
-    assert launch.newest(tmp_path) == -1
+    assert launch.newest_checkpoint(tmp_path) == -1
     for name, whole in (("7", True), ("14", False), ("21.orbax-checkpoint-tmp", True)):
         (tmp_path / "checkpoints" / name).mkdir(parents=True)
         if whole:
             (tmp_path / "checkpoints" / name / "manifest.json").touch()
-    assert launch.newest(tmp_path) == 7
+    assert launch.newest_checkpoint(tmp_path) == 7
 
 
 def test_a_port_that_is_kept_is_given_to_nobody_and_can_be_listened_on():
@@ -114,7 +114,7 @@ def test_a_lock_whose_owner_is_gone_is_taken_over(tmp_path):
     (tmp_path / "status").mkdir()
     for lock in (tmp_path / "lock", tmp_path / "status" / "supervisor.lock"):
         lock.write_text("process 4194304 on a host that is gone\n")
-    with launch._alone(tmp_path), folder_lock.locked(tmp_path):
+    with launch._supervisor_lock(tmp_path), folder_lock.locked(tmp_path):
         owner = (tmp_path / "lock").read_text()
         assert owner == (tmp_path / "status" / "supervisor.lock").read_text()
         assert owner.startswith(f"process {os.getpid()} on ")

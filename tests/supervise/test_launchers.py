@@ -24,7 +24,7 @@ def launcher(token, **more):
 
 @pytest.fixture
 def folder(tmp_path):
-    attempts.meeting_place(tmp_path).mkdir(parents=True)
+    attempts.rendezvous_dir(tmp_path).mkdir(parents=True)
     return tmp_path
 
 
@@ -71,13 +71,13 @@ def test_liveness_of_a_local_launcher_comes_from_the_kernel(folder):
 )
 def test_damaged_files_are_ignored(folder, name, text):
     launchers.write(folder, launcher("b", machine=launchers.machine(), pid=os.getpid()))
-    (attempts.meeting_place(folder) / name).write_text(text)
+    (attempts.rendezvous_dir(folder) / name).write_text(text)
     assert [*launchers.watcher(folder)(1.0)] == ["b"]
     assert attempts.read(folder) is None
 
 
 def test_a_launcher_is_not_believed_to_be_another_one(folder):
-    (attempts.meeting_place(folder) / "b.json").write_text(json.dumps(launcher("a")._asdict()))
+    (attempts.rendezvous_dir(folder) / "b.json").write_text(json.dumps(launcher("a")._asdict()))
     assert launchers.read(folder, "b") is None
 
 
@@ -115,16 +115,19 @@ def test_an_attempt_ends_with_its_first_failure_or_its_last_process():
 
 
 def test_the_workers_decide_on_the_number_of_processes():
-    chosen = host_pool.Offers(2, 8, world_sizes.Layout(12, 1, 1))
+    chosen = host_pool.HostPool(2, 8, world_sizes.Layout(12, 1, 1))
     assert chosen.largest({"a": 4, "b": 3}) == 6
     assert chosen.largest({"a": 1}) == 0
     assert chosen.misfit() == ""
-    assert "write --min 1" in host_pool.Offers(2, 4, world_sizes.Layout(7, 1, 1)).misfit()
-    assert host_pool.Offers(2, 7, world_sizes.Layout(7, 1, 1)).misfit() == ""
+    assert "write --min 1" in host_pool.HostPool(2, 4, world_sizes.Layout(7, 1, 1)).misfit()
+    assert host_pool.HostPool(2, 7, world_sizes.Layout(7, 1, 1)).misfit() == ""
 
 
 def test_processes_are_left_out_only_if_enough_others_are_left():
-    chosen, both = host_pool.Offers(2, 4), [launcher("a", processes=2), launcher("b", processes=1)]
+    chosen, both = (
+        host_pool.HostPool(2, 4),
+        [launcher("a", processes=2), launcher("b", processes=1)],
+    )
     assert chosen.pause(both[0], 1, [both[1]])
     assert chosen.of(both) == {"a": 1, "b": 1}
     assert not chosen.pause(both[0], 1, [both[1]])

@@ -17,7 +17,7 @@ from jaxdist.errors import NoRoom
 from jaxdist.storage import atomic
 from jaxdist.supervise import health, hooks
 from jaxdist.supervise.elastic import identity, launchers
-from jaxdist.supervise.elastic.host_pool import Offers
+from jaxdist.supervise.elastic.host_pool import HostPool
 
 
 def launcher(token, address, **more):
@@ -63,10 +63,10 @@ def test_a_job_is_known_by_its_options_config_and_versions_however_they_are_writ
 
 def test_a_later_job_leaves_a_bad_host_out_unless_it_needs_it(tmp_path):
     (tmp_path / "status").mkdir()
-    first, bad, good = Offers(1, 2), launcher("a", "north"), launcher("b", "south")
+    first, bad, good = HostPool(1, 2), launcher("a", "north"), launcher("b", "south")
     assert first.pause(bad, 1, [good])
     first.note(tmp_path, bad)
-    later, again = Offers(1, 2), [launcher("c", "north"), launcher("d", "south")]
+    later, again = HostPool(1, 2), [launcher("c", "north"), launcher("d", "south")]
     (line,) = later.inherit(tmp_path, again)
     assert "of c failed before, and for 10 minutes" in line
     assert later.of(again) == {"c": 0, "d": 1}
@@ -89,8 +89,8 @@ def test_a_launcher_ends_if_the_disk_is_too_full_to_record_a_process_exit(tmp_pa
 )
 def test_a_run_is_healthy_while_its_processes_are(changed, why):
     process = {"process": 1, "phase": "step", "dead": False, "silent": 0.1} | changed
-    assert health.ailment({"phase": "step", "processes": [process]}) == why
-    assert health.ailment({}) == "no process runs"
+    assert health.unhealthy_reason({"phase": "step", "processes": [process]}) == why
+    assert health.unhealthy_reason({}) == "no process runs"
 
 
 @pytest.mark.parametrize(

@@ -61,7 +61,7 @@ def test_a_batch_script_is_a_script_and_requeues_itself(capsys, tmp_path):
     subprocess.run(["bash", "-n", script], check=True)
     assert "#SBATCH --nodes=4" in text
     # With stand-ins for what SLURM has, the script hands over the words and asks for another life.
-    again_after = (protocol.NOT_FINITE, protocol.FAILED, protocol.GO_ON, 134, 137)
+    again_after = (protocol.NOT_FINITE, protocol.FAILED, protocol.RESTART, 134, 137)
     # Of three attempts in a row without a new checkpoint each is forgiven, and no attempt with one counts.
     cases = [(code, 2, 7, True) for code in again_after]
     cases += [(code, 3, 7, False) for code in again_after]

@@ -157,12 +157,12 @@ def test_state_that_a_checkpoint_loses_is_detected():
         state = trainer.init(jnp.zeros(3))
         state, _ = trainer.step(state, batches[0])
         if whole:
-            laws.goes_on_the_same(trainer, state, batches, through=through)
+            laws.resumes_identically(trainer, state, batches, through=through)
             continue
         with pytest.raises(
             jd.testing.LawBroken, match="restored state continues identically: .*differs"
         ):
-            laws.goes_on_the_same(trainer, state, batches, through=through)
+            laws.resumes_identically(trainer, state, batches, through=through)
 
 
 def forgetful(state):

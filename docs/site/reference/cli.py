@@ -14,7 +14,7 @@ from jaxdist.supervise import schedulers
 
 # The choices that a command computes, by command and parameter.
 LISTED = {
-    ("launch", "on"): schedulers.SITES,
+    ("launch", "on"): schedulers.SCHEDULERS,
     ("new", "field"): new.FIELDS,
     ("train", "resume"): get_args(train.Resume),
 }

@@ -27,7 +27,7 @@ CODES: dict[int, tuple[str, str]] = {
         "The disk is full or unavailable, or another run is using the folder.",
         "No.",
     ),
-    protocol.GO_ON: (
+    protocol.RESTART: (
         "A process was stuck or frozen, or the JAX runtime failed. If `JAXDIST_RESTARTER` is set, a run "
         "that was stopped and saved also exits with this code.",
         "Yes.",

@@ -12,7 +12,7 @@ from jax import lax
 from jaxdist import worker
 from jaxdist.algorithms.asynchronous import arrivals, merging, server_updates
 from jaxdist.algorithms.asynchronous.merging import Merge, Sums
-from jaxdist.algorithms.asynchronous.server_updates import Events, Progress, Rules
+from jaxdist.algorithms.asynchronous.server_updates import Events, Progress, Settings
 from jaxdist.algorithms.asynchronous.stale_workers import check_clock
 from jaxdist.algorithms.base import (
     Algorithm,
@@ -170,7 +170,9 @@ def asynchronous_local(
             f"buffer={buffer} with {clock.size} workers that wait for the outer step, which would never "
             f"come; write buffer={clock.size} or less"
         )
-    settings = Rules(clock, _steps_per_worker(local_steps, clock.size), buffer, wait, float(grace))
+    settings = Settings(
+        clock, _steps_per_worker(local_steps, clock.size), buffer, wait, float(grace)
+    )
     return _algorithm(inner, outer, settings, weight or (lambda staleness: 1.0), merge)
 
 
@@ -188,7 +190,7 @@ def _steps_per_worker(local_steps: Any, workers: int) -> tuple[int, ...]:
 def _algorithm(
     inner: optax.GradientTransformation,
     outer: optax.GradientTransformation,
-    settings: Rules,
+    settings: Settings,
     weight: Weight,
     merge: Merge,
 ) -> Algorithm:
@@ -268,7 +270,7 @@ def _apply_arrivals(
     def add(i: jax.Array, sums: Sums) -> Sums:
         d = restore([lax.dynamic_index_in_dim(rows, i, keepdims=False) for rows in everyones])
         staleness = events.staleness[i].astype(sums.divisor.dtype)
-        return merging.added(sums, d, jnp.asarray(weight(staleness)), merge)
+        return merging.add_delta(sums, d, jnp.asarray(weight(staleness)), merge)
 
     def step(shared: AsynchronousShared) -> AsynchronousShared:
         z, d = shared.params, merging.merged(shared.buffer, merge)

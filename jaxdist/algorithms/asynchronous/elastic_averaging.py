@@ -36,7 +36,7 @@ from jaxdist.simulation import waiting
 from jaxdist.simulation.clock import Clock
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.worker import buckets
-from jaxdist.worker.shapes import shapes_of
+from jaxdist.worker.shapes import cached_eval_shape
 
 
 class ElasticAveragingShared(NamedTuple):
@@ -161,7 +161,7 @@ def elastic_averaging(
             return _exchange(operands[0], x, attraction)
 
         moved, inner_state = apply(inner, grads, kept.inner, x, value=value, objective=objective)
-        free = worker.vary(jax.tree.map(jnp.zeros_like, shapes_of(pulls, x)))
+        free = worker.vary(jax.tree.map(jnp.zeros_like, cached_eval_shape(pulls, x)))
         operands = z, free
         z, pull = every(period, t + 1, drawn, operands)
         return State(
@@ -174,7 +174,7 @@ def elastic_averaging(
         return jax.tree.map(lambda x: _pull(x, x, attraction), params)
 
     def bytes_per_step(params: Params, step: int) -> int:
-        return size_bytes(shapes_of(pulls, params)) * ((step + 1) % period == 0)
+        return size_bytes(cached_eval_shape(pulls, params)) * ((step + 1) % period == 0)
 
     return Algorithm(
         name="elastic_averaging",

@@ -34,7 +34,7 @@ def empty(params: Params, merge: Merge) -> Sums:
     return Sums(vectors, () if merge == "mean" else lengths, jnp.zeros((), widest(params)))
 
 
-def added(sums: Sums, d: PyTree, weight: jax.Array, merge: Merge) -> Sums:
+def add_delta(sums: Sums, d: PyTree, weight: jax.Array, merge: Merge) -> Sums:
     """Adds one model delta to the sums."""
 
     def add(total: jax.Array, x: jax.Array) -> jax.Array:
@@ -55,7 +55,7 @@ def merged(sums: Sums, merge: Merge) -> PyTree:
 
     >>> sums = empty(jnp.zeros(2), "directions")
     >>> for d in ([3.0, 0.0], [0.0, 1.0]):
-    ...     sums = added(sums, jnp.array(d), jnp.float32(1), "directions")
+    ...     sums = add_delta(sums, jnp.array(d), jnp.float32(1), "directions")
     >>> [round(x, 3) for x in merged(sums, "directions").tolist()]
     [1.414, 1.414]
     """

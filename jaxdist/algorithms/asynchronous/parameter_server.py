@@ -25,7 +25,7 @@ from jaxdist.simulation import faults
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.worker import buckets
 from jaxdist.worker.precision import widened
-from jaxdist.worker.shapes import shapes_of
+from jaxdist.worker.shapes import cached_eval_shape
 
 Placement = Literal["replicated", "sharded"]
 
@@ -174,7 +174,7 @@ def _sharded(
         return shared, local, copy
 
     def bytes_per_step(params, parts):
-        rows = shapes_of(split, params, workers)
+        rows = cached_eval_shape(split, params, workers)
         return (parts + 1) * size_bytes(rows)
 
     def term(local: ServerState, copy: Params) -> Params:

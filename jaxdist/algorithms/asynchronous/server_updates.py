@@ -20,7 +20,7 @@ from jaxdist.simulation.clock.base import Clock, Times, duration
 LOOKAHEAD_TICKS = 1024
 
 
-class Rules(NamedTuple):
+class Settings(NamedTuple):
     """The arguments of `jd.asynchronous_local` on which the order of events depends."""
 
     clock: Clock
@@ -77,7 +77,9 @@ def start(clock: Clock) -> Progress:
     return Progress(book, nobody.astype(jnp.int32), nobody, nobody, jnp.int32(0))
 
 
-def advance(settings: Rules, before: Progress, alive: jax.Array | None) -> tuple[Events, Progress]:
+def advance(
+    settings: Settings, before: Progress, alive: jax.Array | None
+) -> tuple[Events, Progress]:
     """Simulates the next tick, and returns its events and the progress after it.
 
     The tick of the clock is cut off at its last update, so that the simulated time of a model is exact. If
@@ -152,7 +154,7 @@ def _restart_times(clock: Clock, times: Times, begins: jax.Array) -> Times:
 
 
 def _buffer_flushes(
-    settings: Rules, before: Progress, turn: jax.Array, runs: jax.Array, steps_left: jax.Array
+    settings: Settings, before: Progress, turn: jax.Array, runs: jax.Array, steps_left: jax.Array
 ) -> tuple[jax.Array, jax.Array]:
     """After which turns the buffer is emptied, bool [W], and which workers send within its grace period."""
     workers, times = settings.clock.size, before.book.times
@@ -192,11 +194,11 @@ def _seconds_to_update(
     return lax.while_loop(lambda carry: continues(carry).any(), step, (jnp.int32(1), times.left))[1]
 
 
-def arrival_schedule(settings: Rules) -> Callable[[int], bool]:
+def arrival_schedule(settings: Settings) -> Callable[[int], bool]:
     """Returns `delivers(step)`: whether any update arrives in that tick, assuming that no worker drops out.
 
     >>> import jaxdist as jd
-    >>> delivers = arrival_schedule(Rules(jd.clock.constant(2), (3, 3), buffer=2, wait=True, grace=0.0))
+    >>> delivers = arrival_schedule(Settings(jd.clock.constant(2), (3, 3), buffer=2, wait=True, grace=0.0))
     >>> [step for step in range(9) if delivers(step)]
     [2, 5, 8]
     """

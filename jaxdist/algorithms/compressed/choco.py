@@ -14,11 +14,11 @@ from jaxdist.compress import Compressor, contractive
 from jaxdist.compress.base import check_compressor
 from jaxdist.errors import Refused
 from jaxdist.mixing import compensated
-from jaxdist.mixing.compensated import Sum, nothing, plus, scaled
+from jaxdist.mixing.compensated import Sum, plus, scaled, zero_sum
 from jaxdist.topology import Topology
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.worker.precision import widened
-from jaxdist.worker.shapes import shapes_of
+from jaxdist.worker.shapes import cached_eval_shape
 
 
 class ChocoLocal(NamedTuple):
@@ -115,7 +115,7 @@ def choco(
     contracting = contractive(compressor)
 
     def init(params: Params) -> ChocoLocal:
-        flow = worker.vary(nothing(params))
+        flow = worker.vary(zero_sum(params))
         return ChocoLocal(params, local_init(inner, params), flow.high, flow, flow.low)
 
     def update(grads, kept: ChocoLocal, t, *, key, **loss) -> ChocoLocal:
@@ -130,6 +130,6 @@ def choco(
         return ChocoLocal(params, inner_state, copy, flow, dropped)
 
     def message(params: Params) -> int:
-        return contracting.bytes(shapes_of(widened, params))
+        return contracting.bytes(cached_eval_shape(widened, params))
 
     return on_graph("choco", topology, ChocoLocal, init, update, message=message, inner=inner)

@@ -16,7 +16,7 @@ from jaxdist.algorithms.decentralized.topology_checks import (
 from jaxdist.algorithms.resize_rules import averaged, by_field, keep_shared
 from jaxdist.errors import Refused
 from jaxdist.mixing import compensated
-from jaxdist.mixing.compensated import nothing
+from jaxdist.mixing.compensated import zero_sum
 from jaxdist.simulation import waiting
 from jaxdist.topology import Topology
 from jaxdist.type_aliases import Params, PyTree
@@ -124,7 +124,7 @@ def event_triggered(
 
     def init(params: Params) -> State:
         last_sent = jax.tree.map(jnp.copy, params)
-        dropped = nothing(params).low
+        dropped = zero_sum(params).low
         local = EventTriggeredLocal(params, local_init(inner, params), last_sent, dropped)
         return State(jnp.int32(0), EventTriggeredShared(jnp.float32(0)), local)
 

@@ -19,7 +19,7 @@ from jaxdist.algorithms.decentralized.on_graph import on_graph
 from jaxdist.algorithms.decentralized.topology_checks import check_symmetric, least_eigenvalue
 from jaxdist.errors import Refused
 from jaxdist.mixing import compensated
-from jaxdist.mixing.compensated import Sum, nothing, plus, scaled
+from jaxdist.mixing.compensated import Sum, plus, scaled, zero_sum
 from jaxdist.topology import Topology
 from jaxdist.type_aliases import Params, PyTree
 
@@ -233,7 +233,7 @@ def _corrected(
     check_optimizer("inner", inner)
 
     def init(params: Params) -> ExactDiffusionLocal:
-        d = nothing(params)
+        d = zero_sum(params)
         return ExactDiffusionLocal(params, d.low, d, local_init(inner, params))
 
     def update(grads, kept: ExactDiffusionLocal, t, *, key, **loss) -> ExactDiffusionLocal:

@@ -111,7 +111,7 @@ def gossip(
     early = order == "combine_while_adapt"
 
     def init(params: Params) -> GossipLocal:
-        dropped = () if compressor is None else worker.vary(compensated.nothing(params).low)
+        dropped = () if compressor is None else worker.vary(compensated.zero_sum(params).low)
         return GossipLocal(params, local_init(inner, params), dropped)
 
     def update(grads, kept: GossipLocal, t, *, key, branch=None, **loss) -> GossipLocal:

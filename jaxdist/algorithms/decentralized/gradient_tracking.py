@@ -12,7 +12,7 @@ from jaxdist.algorithms.decentralized.on_graph import on_graph
 from jaxdist.algorithms.decentralized.push_sum_weights import quotient, unit_weight, weight_bytes
 from jaxdist.algorithms.decentralized.topology_checks import check_columns, messages_per_step
 from jaxdist.arguments import check_choice
-from jaxdist.mixing.compensated import Sum, nothing, plus
+from jaxdist.mixing.compensated import Sum, plus, zero_sum
 from jaxdist.topology import Topology
 from jaxdist.type_aliases import Params, PyTree
 
@@ -108,13 +108,13 @@ def gradient_tracking(
 
     def init(params: Params) -> GradientTrackingLocal:
         weight = unit_weight(params) if weighted else ()
-        return GradientTrackingLocal(params, weight, nothing(params), local_init(inner, params))
+        return GradientTrackingLocal(params, weight, zero_sum(params), local_init(inner, params))
 
     def update(grads, kept: GradientTrackingLocal, t, *, key, **loss) -> GradientTrackingLocal:
         n, w = kept.params, kept.weight
         # The correction is 0 at step 0, so that y_0 = g_0.
         y = jax.tree.map(lambda high, low, g: _add(high, g) + low, *kept.correction, grads)
-        change = nothing(n)
+        change = zero_sum(n)
         if order == "adapt_then_combine":
             change = mixing.change(_message(y, grads), topology, t - 1)
             change = jax.tree.map(lambda x: jnp.where(t == 0, jnp.zeros_like(x), x), change)

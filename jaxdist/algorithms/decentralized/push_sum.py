@@ -31,11 +31,11 @@ from jaxdist.arguments import check_period
 from jaxdist.compress.base import Compressor, check_compressor, contractive
 from jaxdist.errors import Refused
 from jaxdist.mixing import compensated
-from jaxdist.mixing.compensated import Sum, nothing, plus
+from jaxdist.mixing.compensated import Sum, plus, zero_sum
 from jaxdist.topology import Topology
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.worker.precision import widened
-from jaxdist.worker.shapes import shapes_of
+from jaxdist.worker.shapes import cached_eval_shape
 
 
 class PushSumLocal(NamedTuple):
@@ -288,7 +288,7 @@ def _compressed(
     contracting = contractive(compressor)
 
     def init(params: Params) -> CompressedPushSumLocal:
-        flow, weight = worker.vary(nothing(params)), unit_weight(params)
+        flow, weight = worker.vary(zero_sum(params)), unit_weight(params)
         inner_state = local_init(inner, params)
         return CompressedPushSumLocal(params, weight, inner_state, flow.high, flow, flow.low)
 
@@ -312,7 +312,9 @@ def _compressed(
         CompressedPushSumLocal,
         init,
         update,
-        message=lambda params: contracting.bytes(shapes_of(widened, params)) + weight_bytes(params),
+        message=lambda params: (
+            contracting.bytes(cached_eval_shape(widened, params)) + weight_bytes(params)
+        ),
         weighted=lambda kept: (kept.numerator, kept.weight),
         resize=_resize_compressed(topology),
         inner=inner,

@@ -7,7 +7,7 @@ import jax.numpy as jnp
 
 from jaxdist import worker
 from jaxdist.type_aliases import Params, PyTree
-from jaxdist.worker.shapes import shapes_of, size_bytes
+from jaxdist.worker.shapes import cached_eval_shape, size_bytes
 
 
 class Weighted(NamedTuple):
@@ -42,4 +42,4 @@ def quotient(numerator: PyTree, weight: jax.Array | tuple[()]) -> PyTree:
 
 def weight_bytes(params: Params) -> int:
     """The bytes of the weight that goes with these parameters."""
-    return size_bytes(shapes_of(unit_weight, params))
+    return size_bytes(cached_eval_shape(unit_weight, params))

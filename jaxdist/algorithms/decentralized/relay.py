@@ -17,7 +17,7 @@ from jaxdist.errors import Refused
 from jaxdist.topology import Topology
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.worker.precision import widened
-from jaxdist.worker.shapes import shapes_of
+from jaxdist.worker.shapes import cached_eval_shape
 
 
 class RelayLocal(NamedTuple):
@@ -127,7 +127,7 @@ def relay(inner: optax.GradientTransformation, tree: Topology) -> Algorithm:
         return RelayLocal(x, inner_state, messages)
 
     def bytes_per_step(params: Params, step: int) -> int:
-        return len(slots.partners) * size_bytes(shapes_of(widened, params))
+        return len(slots.partners) * size_bytes(cached_eval_shape(widened, params))
 
     resize = keep_shared(
         by_field(params=averaged, inner=averaged),

@@ -12,7 +12,7 @@ from jaxdist.algorithms.optax_tools.pruning import PrunedState
 from jaxdist.errors import Refused
 from jaxdist.keys import is_key
 from jaxdist.type_aliases import Params, PyTree
-from jaxdist.worker.shapes import shapes_of
+from jaxdist.worker.shapes import cached_eval_shape
 
 # Whether a schedule inside the optimizer counts steps from the start of the run or of the round.
 CountFrom = Literal["global", "round"]
@@ -101,7 +101,9 @@ def carries_data(
         return kept and not (is_count or is_key(x) or injected)
 
     return any(
-        jax.tree.leaves(jax.tree.map(is_data, shapes_of(inner.init, params), kept, injected))
+        jax.tree.leaves(
+            jax.tree.map(is_data, cached_eval_shape(inner.init, params), kept, injected)
+        )
     )
 
 

@@ -25,7 +25,7 @@ from jaxdist.compress import Compressor, Feedback, PowerSGD
 from jaxdist.simulation import waiting
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.worker.precision import widened
-from jaxdist.worker.shapes import shapes_of
+from jaxdist.worker.shapes import cached_eval_shape
 
 
 class DilocoShared(NamedTuple):
@@ -154,7 +154,7 @@ def diloco(
     def bytes_per_step(params: Params, step: int) -> int:
         if (step + 1) % period:
             return 0
-        return chosen_reducer.bytes(shapes_of(widened, params), step // period)
+        return chosen_reducer.bytes(cached_eval_shape(widened, params), step // period)
 
     return Algorithm(
         name="diloco",

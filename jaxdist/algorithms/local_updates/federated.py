@@ -56,7 +56,7 @@ from jaxdist.reduction import robust
 from jaxdist.simulation import faults, waiting
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.worker.precision import widened
-from jaxdist.worker.shapes import shapes_of
+from jaxdist.worker.shapes import cached_eval_shape
 
 
 class FederatedShared(NamedTuple):
@@ -261,7 +261,7 @@ def _federated(
         return with_local(new, bank=bank)
 
     def bytes_per_step(params: Params, step: int) -> int:
-        message = clients.chosen_reducer().bytes(shapes_of(widened, params), 0)
+        message = clients.chosen_reducer().bytes(cached_eval_shape(widened, params), 0)
         return (1 + controlled) * message * ((step + 1) % local_steps == 0)
 
     return Algorithm(

@@ -17,7 +17,7 @@ from jaxdist.algorithms.periodic import when
 from jaxdist.arguments import check_count
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import Params, PyTree
-from jaxdist.worker.shapes import shapes_of
+from jaxdist.worker.shapes import cached_eval_shape
 
 
 class Turns(NamedTuple):
@@ -237,7 +237,7 @@ def outer_step(
     z, outer_states, x = carry
     params, model_delta = (_masked(structure, leaves, members[p]) for leaves in (z, d))
     state = jax.tree.unflatten(
-        jax.tree.structure(shapes_of(outer.init, params)), jax.tree.leaves(outer_states[p])
+        jax.tree.structure(cached_eval_shape(outer.init, params)), jax.tree.leaves(outer_states[p])
     )
     moved, state = apply(outer, model_delta, state, params)
     new = jax.tree.leaves(moved)
@@ -274,7 +274,7 @@ def _checkpoint_structure(
     """
     leaves = jax.tree.leaves(state)
     try:
-        listed = shapes_of(outer.init, jax.tree.leaves(params))
+        listed = cached_eval_shape(outer.init, jax.tree.leaves(params))
     except STRUCTURE_ERRORS:
         return state
     kinds = [(x.shape, x.dtype) for x in jax.tree.leaves(listed)]

@@ -24,7 +24,7 @@ from jaxdist.simulation import waiting
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.worker import buckets
 from jaxdist.worker.precision import widened
-from jaxdist.worker.shapes import shapes_of
+from jaxdist.worker.shapes import cached_eval_shape
 
 Memory = Literal["kept", "averaged"]
 
@@ -146,7 +146,9 @@ def local_sgd(
         of_params = (step < start) + ((step + 1) % sends == 0)
         apart = memory_period or (sends if memory == "averaged" else 0)
         moments = (
-            _split(shapes_of(inner.init, params))[0] if apart and (step + 1) % apart == 0 else {}
+            _split(cached_eval_shape(inner.init, params))[0]
+            if apart and (step + 1) % apart == 0
+            else {}
         )
         return of_params * reduction.mean_bytes(params) + reduction.mean_bytes(moments)
 

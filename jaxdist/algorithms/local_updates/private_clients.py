@@ -20,7 +20,7 @@ from jaxdist.algorithms.optax_tools.elementwise import STRUCTURE_ERRORS
 from jaxdist.errors import Refused
 from jaxdist.simulation import faults
 from jaxdist.type_aliases import Params, PyTree
-from jaxdist.worker.shapes import shapes_of
+from jaxdist.worker.shapes import cached_eval_shape
 
 Optimizer = optax.GradientTransformation
 # Clip slightly below the norm, so that rounding in float32 cannot push a model delta above it.
@@ -50,7 +50,7 @@ def check_round(
     """As `check_private`, for the parameters and the number of workers of a run."""
     limits = _bounds(inner, server, params)
     _check(limits, clients, correction)
-    _check_noise(shapes_of(inner.init, params), shapes_of(server.init, params))
+    _check_noise(cached_eval_shape(inner.init, params), cached_eval_shape(server.init, params))
     drawn = clients.drawn()
     for bound in limits:
         if bound.clients is not None and bound.clients > drawn.clients_per_round:
@@ -104,7 +104,10 @@ def _check(limits: list[Bound], clients: Clients, correction: FedProx | Scaffold
 
 
 def _bounds(inner: Optimizer, server: Optimizer, params: Any) -> list[Bound]:
-    return [*bounds(shapes_of(inner.init, params)), *bounds(shapes_of(server.init, params))]
+    return [
+        *bounds(cached_eval_shape(inner.init, params)),
+        *bounds(cached_eval_shape(server.init, params)),
+    ]
 
 
 def clip_private(d: PyTree, inner: Optimizer, server: Optimizer, z: Params) -> PyTree:
@@ -113,7 +116,10 @@ def clip_private(d: PyTree, inner: Optimizer, server: Optimizer, z: Params) -> P
     Raises:
       Refused: private clients may drop out.
     """
-    clipped, noise = bounds(shapes_of(inner.init, z)), bounds(shapes_of(server.init, z))
+    clipped, noise = (
+        bounds(cached_eval_shape(inner.init, z)),
+        bounds(cached_eval_shape(server.init, z)),
+    )
     if not clipped and not noise:
         return d
     faults.refuse_away(

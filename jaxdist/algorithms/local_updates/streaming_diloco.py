@@ -37,7 +37,7 @@ from jaxdist.errors import Refused
 from jaxdist.simulation import waiting
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.worker.precision import widened
-from jaxdist.worker.shapes import shapes_of
+from jaxdist.worker.shapes import cached_eval_shape
 
 
 class StreamingDilocoShared(NamedTuple):
@@ -219,7 +219,9 @@ def _streaming(
         if p is None:
             return 0
         pieces = piece_shapes(jax.tree.leaves(params), groups(params, fragments)[p])
-        return reducer.bytes(shapes_of(widened, pieces), turns.means_before(p, step + turns.early))
+        return reducer.bytes(
+            cached_eval_shape(widened, pieces), turns.means_before(p, step + turns.early)
+        )
 
     return Algorithm(
         name="streaming_diloco",

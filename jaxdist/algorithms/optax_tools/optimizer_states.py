@@ -14,7 +14,7 @@ from jaxdist.algorithms.optax_tools.elementwise import STRUCTURE_ERRORS
 from jaxdist.algorithms.optax_tools.jaxprs import CALLED, CALLS
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import PyTree
-from jaxdist.worker.shapes import shapes_of
+from jaxdist.worker.shapes import cached_eval_shape
 
 # The number of uint32 words in a raw key: 2 with threefry2x32, 4 with rbg.
 WORDS = (2, 4)
@@ -38,11 +38,11 @@ def moments(optimizer: optax.GradientTransformation, params: PyTree) -> PyTree:
     >>> moments(optax.inject_hyperparams(optax.sgd)(0.1, momentum=0.9), jnp.zeros(())).hyperparams
     {'learning_rate': False, 'momentum': False}
     """
-    state = shapes_of(optimizer.init, params)
+    state = cached_eval_shape(optimizer.init, params)
     # A moment of a scalar parameter is a scalar too. To detect it, initialize with vectors of length 2
     # instead.
     try:
-        two = shapes_of(optimizer.init, jax.tree.map(_not_scalar, params))
+        two = cached_eval_shape(optimizer.init, jax.tree.map(_not_scalar, params))
     except STRUCTURE_ERRORS:
         two = None
     if jax.tree.structure(two) != jax.tree.structure(state):
@@ -121,7 +121,7 @@ def raw_keys(optimizer: optax.GradientTransformation, params: PyTree) -> PyTree:
     {'counts': False, 'key': True}
     """
     like = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), params)
-    state = shapes_of(optimizer.init, like)
+    state = cached_eval_shape(optimizer.init, like)
     none = jax.tree.map(lambda x: False, state)
     if not any(may_be_raw_key(x) for x in jax.tree.leaves(state)):
         return none

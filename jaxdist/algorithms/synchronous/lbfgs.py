@@ -17,7 +17,7 @@ from jaxdist.errors import Refused
 from jaxdist.simulation import faults, waiting
 from jaxdist.type_aliases import Params
 from jaxdist.worker.sequential_vmap import isolated
-from jaxdist.worker.shapes import shapes_of
+from jaxdist.worker.shapes import cached_eval_shape
 
 LineSearch = Literal["wolfe", "armijo"]
 EXACT = lax.Precision.HIGHEST  # a TPU would otherwise multiply in bfloat16
@@ -182,7 +182,7 @@ def _lbfgs(memory: int, wolfe: bool, searching: Callable[..., Any]) -> Algorithm
 
     def bytes_per_step(params: Params, step: int) -> int:
         workers = worker.count()
-        flat = shapes_of(_flat, params)
+        flat = cached_eval_shape(_flat, params)
         share = -(-flat.size // workers)
         numbers = (2 * memory + 3) ** 2 + 1 + (2 if wolfe else 1)
         return (workers * share + share + numbers) * flat.dtype.itemsize

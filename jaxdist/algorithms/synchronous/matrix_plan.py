@@ -50,14 +50,14 @@ class Plan(NamedTuple):
 
     def padded(self, i: int, x: jax.Array) -> jax.Array:
         """Pads a leaf that is split evenly with rows of zeros."""
-        missing = self.rows[i] * len(self.params.hands) - len(x)
+        missing = self.rows[i] * len(self.params.assignments) - len(x)
         return jnp.pad(x, [(0, missing)] + [(0, 0)] * (x.ndim - 1)) if missing else x
 
     def holds(self, i: int, leaves: list[Any]) -> np.ndarray:
         """Which places in each worker's stack hold pieces of leaf i of `kinds`: bool `[workers, places]`."""
         k = next(k for k, kind in enumerate(self.kinds) if i in kind)
         pieces = [len(leaves[j]) if self.rows[j] else 1 for j in self.kinds[k]]
-        counts = self.params.hands[:, k]
+        counts = self.params.assignments[:, k]
         places = np.arange(counts.max()) < counts[:, None]
         places[places] = np.repeat(self.kinds[k], pieces) == i
         return places

@@ -24,10 +24,10 @@ from jaxdist.algorithms.synchronous.sharded_matrices import MatricesLocal, by_ma
 from jaxdist.arguments import check_choice
 from jaxdist.compress import Compressor
 from jaxdist.errors import Refused
-from jaxdist.reduction.shards import gathered, rows, scattered_mean, share, unrow
+from jaxdist.reduction.shards import from_rows, gathered, rows, scattered_mean, share
 from jaxdist.simulation import waiting
 from jaxdist.type_aliases import Params, PyTree
-from jaxdist.worker.shapes import shapes_of
+from jaxdist.worker.shapes import cached_eval_shape
 
 Unit = Literal["element", "leaf"]
 
@@ -188,7 +188,7 @@ def _by_elements(inner: optax.GradientTransformation, dtype: Any) -> dict[str, A
         if (needed := totals_of(params)) is None:
             return matrices["bytes_per_step"](params, step)
         workers = worker.count()
-        filled = shapes_of(rows, params, workers)
+        filled = cached_eval_shape(rows, params, workers)
         wide = jax.tree.map(
             lambda x: jax.ShapeDtypeStruct(x.shape, dtype or worker.accumulation_dtype(x.dtype)),
             filled,
@@ -243,7 +243,7 @@ def _resized(inner: optax.GradientTransformation, state: State, fresh: State) ->
         local = ShardedAllReduceLocal(recut(old, fresh.local.inner, like))
         return State(state.step, ShardedAllReduceShared(params), local)
     whole = jax.tree.map(
-        lambda x, like: x[0] if x.shape[1:] == like.shape else unrow(x, like.shape), old, like
+        lambda x, like: x[0] if x.shape[1:] == like.shape else from_rows(x, like.shape), old, like
     )
     return _from_matrices(
         sharded_matrices.with_whole_state(inner, whole, state, _as_matrices(fresh))

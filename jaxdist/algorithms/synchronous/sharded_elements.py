@@ -20,14 +20,14 @@ from jaxdist.algorithms.optax_tools.jaxprs import slicer
 from jaxdist.reduction import shards
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.worker.sequential_vmap import isolated
-from jaxdist.worker.shapes import shapes_of
+from jaxdist.worker.shapes import cached_eval_shape
 
 
 def totals_of(
     inner: optax.GradientTransformation, params: Params, workers: int
 ) -> list[sharded_totals.Total] | None:
     """The totals that an optimizer needs to run on shards; None if it needs whole leaves."""
-    rows = shapes_of(shards.rows, params, workers)
+    rows = cached_eval_shape(shards.rows, params, workers)
     part = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape[1:], x.dtype), rows)
     with jax.numpy_dtype_promotion("standard"):
         whole = traced(inner, params)

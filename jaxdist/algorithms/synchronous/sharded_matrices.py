@@ -19,7 +19,7 @@ from jaxdist.reduction.leaf_assignment import Buffers
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.worker.precision import widened
 from jaxdist.worker.sequential_vmap import isolated
-from jaxdist.worker.shapes import shapes_of, size_bytes
+from jaxdist.worker.shapes import cached_eval_shape, size_bytes
 
 
 class MatricesShared(NamedTuple):
@@ -81,7 +81,7 @@ def by_matrices(inner: optax.GradientTransformation, dtype: Any) -> dict[str, An
         workers = worker.count()
         plan = plan_of(inner, params, workers)
         even = [jax.tree.leaves(plan.pieces)[i] for i in plan.even]
-        wide = [x.update(dtype=dtype or x.dtype) for x in shapes_of(widened, even)]
+        wide = [x.update(dtype=dtype or x.dtype) for x in cached_eval_shape(widened, even)]
         of_even = workers * size_bytes(wide) + size_bytes(even)
         return of_even + plan.params.bytes(dtype) + plan.total_bytes
 
@@ -185,7 +185,7 @@ def _partial_totals(
     ) -> list[list[jax.Array]]:
         stacks, results = _stacks(plan, assignment, *buffers), []
         for k, ((i, *_), places) in enumerate(
-            zip(plan.kinds, plan.params.hands.max(0), strict=True)
+            zip(plan.kinds, plan.params.assignments.max(0), strict=True)
         ):
             if k in stacks and wanted[i]:
                 made = jax.vmap(partial(of_piece, i, None, common))(*stacks[k])
@@ -215,7 +215,7 @@ def _shares(plan: Plan, leaves: list[jax.Array]) -> dict[int, jax.Array]:
 
 def _switch_assignment(plan: Plan, function: Callable[..., PyTree], *args: PyTree) -> PyTree:
     """Calls `function(assignment, *args)` with this worker's assignment, in about one branch per kind."""
-    assignments, which = np.unique(plan.params.hands, axis=0, return_inverse=True)
+    assignments, which = np.unique(plan.params.assignments, axis=0, return_inverse=True)
     branches = [
         lambda *args, assignment=assignment: _replicate(function(assignment, *_replicate(args)))
         for assignment in assignments.tolist()

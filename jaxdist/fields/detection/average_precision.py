@@ -47,7 +47,7 @@ def average_precision(results: Mapping[str, np.ndarray], *, classes: int) -> dic
     from faster_coco_eval import COCO, COCOeval_faster
 
     pictures, places = np.nonzero(results["label"] >= 0)
-    sides = widths(results["box"][pictures, places])
+    sides = to_xywh(results["box"][pictures, places])
     labels, crowds = (results[name][pictures, places] for name in ("label", "crowd"))
     rows = zip(pictures.tolist(), sides.tolist(), labels.tolist(), crowds.tolist(), strict=True)
     count = len(results["label"])
@@ -71,7 +71,7 @@ def average_precision(results: Mapping[str, np.ndarray], *, classes: int) -> dic
     pictures, places = np.nonzero(results["found_score"] > 0)
     columns = [
         pictures[:, None],
-        widths(results["found_box"][pictures, places]),
+        to_xywh(results["found_box"][pictures, places]),
         *(results[name][pictures, places][:, None] for name in ("found_score", "found_label")),
     ]
     evaluation = COCOeval_faster(truth, truth.loadRes(np.concatenate(columns, 1)), "bbox")
@@ -83,6 +83,6 @@ def average_precision(results: Mapping[str, np.ndarray], *, classes: int) -> dic
     return {"ap50": half, "ap": whole}
 
 
-def widths(boxes: np.ndarray) -> np.ndarray:
+def to_xywh(boxes: np.ndarray) -> np.ndarray:
     """Converts boxes from left, top, right and bottom to COCO's left, top, width and height."""
     return np.concatenate([boxes[:, :2], boxes[:, 2:] - boxes[:, :2]], 1, dtype=np.float64)

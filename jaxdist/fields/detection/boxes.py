@@ -9,7 +9,7 @@ import numpy as np
 VISIBLE = 0.3
 
 
-def placed(
+def crop_boxes(
     examples: Sequence[Mapping[str, Any]], regions: np.ndarray, *, most: int
 ) -> dict[str, np.ndarray]:
     """The boxes of some images, relative to the regions of them that are shown.
@@ -29,7 +29,7 @@ def placed(
 
       >>> boxes = np.float32([[0.5, 0, 1, 1], [0, 0, 0.625, 1]])
       >>> picture = {"box": boxes, "label": np.int32([3, 4]), "crowd": np.zeros(2, bool)}
-      >>> batch = placed([picture], np.float32([[0.5, 0, 1, 1]]), most=2)
+      >>> batch = crop_boxes([picture], np.float32([[0.5, 0, 1, 1]]), most=2)
       >>> batch["box"][0, 0].tolist(), batch["label"].tolist()
       ([0.0, 0.0, 1.0, 1.0], [[3, -1]])
     """

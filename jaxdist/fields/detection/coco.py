@@ -72,9 +72,9 @@ class BoxedFiles:
     def targets(
         self, examples: Sequence[Mapping[str, Any]], regions: np.ndarray
     ) -> dict[str, np.ndarray]:
-        """The boxes of a batch, see `jaxdist.fields.detection.boxes.placed`."""
+        """The boxes of a batch, see `jaxdist.fields.detection.boxes.crop_boxes`."""
         most = int(np.diff(self.ends, prepend=0).max())
-        return boxes.placed(examples, regions, most=max(most, 1))
+        return boxes.crop_boxes(examples, regions, most=max(most, 1))
 
     def kinds(self) -> np.ndarray:
         """For each image, the class of most of its boxes; the number of classes if it has no box."""

@@ -34,7 +34,7 @@ COUNTED = 500
 PRETRAINED_WIDTH = 64
 
 
-class Pictures(NamedTuple):
+class DetectionImages(NamedTuple):
     """Images: a stream for training, batches for tests, names of classes, and the mean number of boxes."""
 
     stream: Stream
@@ -127,7 +127,7 @@ def detection(
         )
         return _task(pictures, model, pretrained, (side, side, 1))
     side = SIDE if side is None else side
-    train, test = own_pictures(*files) if name is None else _prepared(name, split)
+    train, test = own_images(*files) if name is None else _prepared(name, split)
     if test_pictures is not None and test_pictures < len(test):
         test = test.take(np.arange(test_pictures))
     kinds = train.kinds() if isinstance(train, BoxedFiles) else np.zeros(len(train), int)
@@ -143,7 +143,7 @@ def detection(
     whole = data.photographs.central_batches(
         test, side=side, batch_size=test_batch_size, box=data.photographs.whole_box
     )
-    pictures = Pictures(stream, whole, train.classes, boxes_of(train))
+    pictures = DetectionImages(stream, whole, train.classes, mean_box_count(train))
     return _task(pictures, model, pretrained, (side, side, 3), mirror=mirror)
 
 
@@ -154,7 +154,7 @@ def _pages(
     side: int,
     seed: int,
     tests: tuple[int, int],
-) -> Pictures:
+) -> DetectionImages:
     """Composed pages; `tests` are the number of test pages, and those in a batch."""
     digits = data.digits.load()
     stream = data.scenes.SceneStream(
@@ -168,17 +168,17 @@ def _pages(
     test = data.scenes.held_out_pages(
         digits.test_images, digits.test_labels, side=side, count=tests[0], batch_size=tests[1]
     )
-    return Pictures(stream, test, [*"0123456789"], float(np.mean(data.scenes.DIGITS)))
+    return DetectionImages(stream, test, [*"0123456789"], float(np.mean(data.scenes.DIGITS)))
 
 
-def boxes_of(source: Any) -> float:
+def mean_box_count(source: Any) -> float:
     """The mean number of objects in an image, estimated from a fixed few hundred images."""
     count = min(len(source), COUNTED)
     examples = source.__getitems__(np.arange(count) * len(source) // count)
     return float(np.mean([np.sum(~example["crowd"]) for example in examples])) or 1.0
 
 
-def own_pictures(
+def own_images(
     folder: Path | None, annotations: Path | None, test_annotations: Path | None
 ) -> tuple[BoxedFiles, BoxedFiles]:
     """Your own images for training and tests."""
@@ -224,7 +224,7 @@ def _detector(
 
 
 def _task(
-    pictures: Pictures,
+    pictures: DetectionImages,
     model: Any,
     pretrained: Path | None,
     shape: tuple[int, int, int],

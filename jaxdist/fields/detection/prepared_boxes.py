@@ -53,8 +53,8 @@ class PreparedBoxes:
     def targets(
         self, examples: Sequence[Mapping[str, Any]], regions: np.ndarray
     ) -> dict[str, np.ndarray]:
-        """The boxes of a batch, see `jaxdist.fields.detection.boxes.placed`."""
-        return boxes.placed(examples, regions, most=MOST)
+        """The boxes of a batch, see `jaxdist.fields.detection.boxes.crop_boxes`."""
+        return boxes.crop_boxes(examples, regions, most=MOST)
 
     def take(self, pictures: np.ndarray) -> "PreparedBoxes":
         """Some of the images, by their indices."""

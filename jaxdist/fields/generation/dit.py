@@ -58,7 +58,9 @@ class DiT(nn.Module):
         shape = x.shape
         x = nn.Dense(self.width, dtype=self.dtype, name="patch_embedding")(patches(x, self.patch))
         places = self.param("position_embedding", nn.initializers.normal(0.02), (1, *x.shape[1:]))
-        moment = nn.Dense(self.width, dtype=self.dtype, name="time")(waves(time, self.width))
+        moment = nn.Dense(self.width, dtype=self.dtype, name="time")(
+            time_embedding(time, self.width)
+        )
         moment = nn.Dense(self.width, dtype=self.dtype, name="time_out")(nn.silu(moment))
         x = x + places.astype(x.dtype) + moment[:, None].astype(x.dtype)
         blocks = nn.scan(
@@ -70,22 +72,22 @@ class DiT(nn.Module):
         pixels = self.patch**2 * shape[3]
         x = nn.Dense(pixels, dtype=self.dtype, kernel_init=nn.initializers.zeros, name="pixels")(x)
         x = x.astype(np.promote_types(x.dtype, jnp.float32))
-        return together(x, shape)
+        return unpatchify(x, shape)
 
 
-def waves(time: jax.Array, size: int) -> jax.Array:
+def time_embedding(time: jax.Array, size: int) -> jax.Array:
     """Sinusoidal embeddings of times from 0 to 1, [batch, size]. The fastest covers 100 radians."""
     rates = np.float32(100) ** np.linspace(0, 1, size // 2, dtype=np.float32)
     angles = time[:, None] * rates[None].astype(time.dtype)
     return jnp.concatenate([jnp.sin(angles), jnp.cos(angles)], axis=1)
 
 
-def together(cut: jax.Array, shape: tuple[int, ...]) -> jax.Array:
+def unpatchify(cut: jax.Array, shape: tuple[int, ...]) -> jax.Array:
     """Reassembles images of this shape from their patches: the inverse of `jaxdist.models.vit.patches`.
 
     Example:
       >>> images = jnp.arange(16).reshape(1, 4, 4, 1)
-      >>> bool((together(patches(images, 2), images.shape) == images).all())
+      >>> bool((unpatchify(patches(images, 2), images.shape) == images).all())
       True
     """
     batch, height, width, channels = shape

@@ -125,7 +125,7 @@ def generation(
         else:
             load = partial(data.photographs.load, name or "", data_dir=data_dir)
             parts = {"train": load(train), "test": load(test)}
-        images = _pictures(parts, workers, batch_size, test_batch_size, side, seed)
+        images = _photographs(parts, workers, batch_size, test_batch_size, side, seed)
     shape = images.shape
     if model == "gan":
         generator, critic = network or (
@@ -154,7 +154,7 @@ def _digits(workers: int, batch_size: int, split: Split, concentration: float, s
     )
 
 
-def _pictures(
+def _photographs(
     parts: Mapping[str, Any],
     workers: int,
     batch_size: int,

@@ -143,7 +143,7 @@ def lacks_decoder(path: str) -> bool:
     return heic and ".heic" not in Image.registered_extensions()
 
 
-def is_picture(path: str) -> bool:
+def is_image(path: str) -> bool:
     """Whether a file has the name of an image, or begins as one."""
     if NAMES.search(path):
         return True

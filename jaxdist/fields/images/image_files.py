@@ -110,7 +110,7 @@ def load_unlabelled(folder: str | os.PathLike[str]) -> Mapping[str, ImageFiles]:
     root = home.expanded(os.fspath(folder))
     if not root.is_dir():
         raise Refused(f"{root} is not a folder; pass the folder of your images")
-    files = [path[len(str(root)) + 1 :] for path in files_below(root) if decoding.is_picture(path)]
+    files = [path[len(str(root)) + 1 :] for path in files_below(root) if decoding.is_image(path)]
     _check_decoders(root, files)
     listed = ImageFiles(root, files, np.zeros(len(files), np.int32), ["picture"])
     held_out = split.held_out(listed.labels, one_in=5, seed=0)
@@ -150,7 +150,7 @@ def _listed(folder: Path, classes: Sequence[str] | None) -> ImageFiles:
         pictures = []
         for path in files_below(place):
             file = place.name + path[len(str(place)) :]  # os.path.relpath takes much longer
-            (pictures if decoding.is_picture(path) else others).append(file)
+            (pictures if decoding.is_image(path) else others).append(file)
         if not pictures:
             others.append(f"{place.name}/")
         files += pictures

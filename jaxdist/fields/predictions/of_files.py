@@ -18,11 +18,11 @@ BATCH = 64  # files in memory at a time
 Progress = Callable[[int, int], None]
 
 
-def of_pictures(model: Any, path: Path, progress: Progress) -> Results:
+def predict_images(model: Any, path: Path, progress: Progress) -> Results:
     """Classifies an image, or each one below a folder. Its true class is the name of a parent folder."""
     from jaxdist.fields.images import decoding, photographs
 
-    files = _files(path, decoding.is_picture, "images")
+    files = _files(path, decoding.is_image, "images")
     label, side = Label("class", tuple(model.metadata["classes"])), model.metadata["side"]
     outputs, problems = _each(
         files,
@@ -45,7 +45,7 @@ def of_pictures(model: Any, path: Path, progress: Progress) -> Results:
     return Results(_ids(files, path), problems, outputs, label, truth, unknown)
 
 
-def of_sounds(
+def predict_audio(
     model: Any, path: Path, progress: Progress, *, encoding: str | None, judged: bool
 ) -> Results:
     """Transcribes an audio file, or each one below a folder. The true text of 1.wav is in 1.txt."""

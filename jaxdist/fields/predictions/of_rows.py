@@ -22,7 +22,7 @@ from jaxdist.readers.cells import Cells
 from jaxdist.readers.dates import day
 from jaxdist.readers.numerals import numeral
 from jaxdist.readers.sheet import finder
-from jaxdist.readers.type_inference import CODE, TRUTH, Style, meanings, value_of, without_marks
+from jaxdist.readers.type_inference import CODE, TRUTH, Locale, infer_types, value_of, without_marks
 
 
 class Options(NamedTuple):
@@ -91,7 +91,7 @@ def of_texts(model: Any, path: Path, options: Options, *, judged: bool) -> Resul
             else np.zeros(0)
         )
         outputs = spread(outputs_of(model, inputs), rows, len(texts))
-        truth, unknown = _truth(table, label, Style(options.decimal), ()) if judged else ((), ())
+        truth, unknown = _truth(table, label, Locale(options.decimal), ()) if judged else ((), ())
     else:
         outputs = _translated(model, table, texts, label.name)
         truth = [text.strip() or None for text in table.column(label.name)] if judged else ()
@@ -191,14 +191,14 @@ def _missing(table: NewRows, columns: Columns) -> np.ndarray:
 
 
 def _truth(
-    table: NewRows, label: Label, style: Style, missing: tuple[str, ...]
+    table: NewRows, label: Label, style: Locale, missing: tuple[str, ...]
 ) -> tuple[list[Any], list[str]]:
     """The label of each row, or None if the model does not know it, and the unknown labels."""
     rows = table.readable()
     sheet = table.sheet([label.name], rows)
-    column = meanings(sheet.columns, sheet.place, style=style, missing=missing, label=label.name)[
-        0
-    ][label.name]
+    column = infer_types(
+        sheet.columns, sheet.place, style=style, missing=missing, label=label.name
+    )[0][label.name]
     kind = "yes_no" if label.classes == ("no", "yes") else "number"
     values = column.kinds.get(kind)
     if not label.classes:

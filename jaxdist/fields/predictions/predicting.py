@@ -49,9 +49,9 @@ def predict_file(
     if "inputs" in known or "subwords" in known:
         return of_rows.of_texts(model, path, given, judged=judged)
     if {"classes", "side", "mean"} <= {*known}:
-        return of_files.of_pictures(model, path, progress)
+        return of_files.predict_images(model, path, progress)
     if "letters" in known:
-        return of_files.of_sounds(model, path, progress, encoding=given.encoding, judged=judged)
+        return of_files.predict_audio(model, path, progress, encoding=given.encoding, judged=judged)
     raise Refused(
         "the model does not say how files become its inputs, unlike the models of the configs table, "
         "sentiment, translation, image_folder and speech; write jd.load_model(RUN).predict(inputs)"

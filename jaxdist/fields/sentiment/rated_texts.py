@@ -24,7 +24,7 @@ from jaxdist.fields.text import text_hashes
 from jaxdist.readers import table_files as files
 from jaxdist.readers.cells import Cells, plain
 from jaxdist.readers.sheet import Sheet, finder
-from jaxdist.readers.type_inference import Style, as_text, meanings
+from jaxdist.readers.type_inference import Locale, as_text, infer_types
 
 DOWNLOAD = "pip download --no-deps --no-binary :all: vaderSentiment"
 # The paper's file for each source, in an archive inside the package's archive.
@@ -156,7 +156,7 @@ def table(
         for code in cells.values
     ]
     ratings = [part._replace(columns={rating: _column(part, rating)}) for part in sheets]
-    joined = _joined(ratings, Style(decimal), missing)
+    joined = _joined(ratings, Locale(decimal), missing)
     cells = joined.columns[rating]
     kept = np.array([bool(x) for x in every]) & ~cells.missing()
     codes = np.zeros(len(every), np.int32) if branches is None else branches.values
@@ -256,11 +256,11 @@ def _column(sheet: Sheet, name: str) -> Cells:
     return sheet.columns[finder(sheet.columns)(name) or ""]
 
 
-def _joined(sheets: Sequence[Sheet], style: Style, missing: Sequence[str]) -> Joined:
+def _joined(sheets: Sequence[Sheet], style: Locale, missing: Sequence[str]) -> Joined:
     """The rows of tables with a single column."""
     (name,) = sheets[0].columns
     columns = [
-        meanings(x.columns, x.place, style=style, missing=missing, label=name)[0] for x in sheets
+        infer_types(x.columns, x.place, style=style, missing=missing, label=name)[0] for x in sheets
     ]
     possible = [{name: possible_kinds(x) for name, x in each.items()} for each in columns]
     kinds = common_kinds([(x.name, kinds) for x, kinds in zip(sheets, possible, strict=True)])

@@ -94,7 +94,7 @@ def speech(
     def samples(params: Any, key: jax.Array) -> dict[str, Any]:
         batch = next(iter(batches()))
         frames = np.asarray(jax.jit(logits)(params, batch)).argmax(-1)
-        return heard(batch, frames, letters, rate)
+        return transcript_samples(batch, frames, letters, rate)
 
     example = assembled([[]], [[]], window)
     return Task(
@@ -169,7 +169,7 @@ def error_rates(logits: Any, batches: Any, letters: str, names: Any) -> Evaluati
     return Evaluation(batches, measure, compute, merge="stack", better="lower")
 
 
-def heard(
+def transcript_samples(
     batch: Mapping[str, np.ndarray], frames: np.ndarray, letters: str, rate: int
 ) -> dict[str, Any]:
     """The true and the predicted transcripts of some windows, with the first recordings.

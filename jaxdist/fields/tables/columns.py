@@ -12,10 +12,10 @@ from jaxdist.readers.cells import Cells, Kind, spelling
 from jaxdist.readers.sheet import Sheet, finder, no_column
 from jaxdist.readers.type_inference import (
     Column,
+    Locale,
     Place,
-    Style,
     as_text,
-    meanings,
+    infer_types,
     value_of,
     yes_or_no,
 )
@@ -75,7 +75,7 @@ class Columns(NamedTuple):
     """
 
     described: tuple[Feature, ...]
-    style: Style = Style()
+    style: Locale = Locale()
     missing: tuple[str, ...] = ()
 
     @property
@@ -107,7 +107,7 @@ class Columns(NamedTuple):
             if missing := [x.name for x in self.described if find(x.name) is None]:
                 raise Refused(no_column(read.name, missing, [*read.columns]))
             used = {x.name: read.columns[find(x.name) or ""] for x in self.described}
-            read_as, _ = meanings(used, read.place, style=self.style, missing=self.missing)
+            read_as, _ = infer_types(used, read.place, style=self.style, missing=self.missing)
             known = {x.name: _as_trained(read_as[x.name], x, read.place) for x in self.described}
             made.append(self.encode(known))
         return np.concatenate(made)
@@ -144,7 +144,7 @@ class Columns(NamedTuple):
     def from_json(cls, made: Mapping[str, Any]) -> "Columns":
         """Reads what `to_json` has written."""
         features = (Feature(**{**x, "texts": tuple(x["texts"])}) for x in made["described"])
-        return cls(tuple(features), Style(**made["style"]), tuple(made["missing"]))
+        return cls(tuple(features), Locale(**made["style"]), tuple(made["missing"]))
 
 
 def _places(texts: Sequence[str], categories: Sequence[str]) -> list[int]:

@@ -23,7 +23,7 @@ from jaxdist.readers import table_files as files
 from jaxdist.readers.cells import Kind, from_texts
 from jaxdist.readers.sheet import Sheet, finder, no_column
 from jaxdist.readers.totals import without_totals
-from jaxdist.readers.type_inference import MANY, Column, Style, common_style, meanings
+from jaxdist.readers.type_inference import MANY, Column, Locale, common_style, infer_types
 
 # `exchange(name, value)` returns the values, as JSON, of all processes that read files of their own.
 Exchange = Callable[[str, Any], list[Any]]
@@ -196,14 +196,14 @@ class _Common(NamedTuple):
 
     kinds: dict[str, Kind]
     units: dict[str, str]
-    style: Style
+    style: Locale
 
 
 def _joined(
     sheets: Sequence[Sheet], options: Options, exchange: Exchange, label: str
 ) -> tuple[Joined, _Common]:
     """The rows of all files of this process."""
-    given = Style(options.decimal, options.day_first)
+    given = Locale(options.decimal, options.day_first)
     find = finder(sheets[0].columns)
     if unknown := [name for name in options.categories if find(name) is None]:
         raise Refused(no_column(sheets[0].name, unknown, [*sheets[0].columns]))
@@ -211,7 +211,7 @@ def _joined(
     possible: list[dict[str, Column]] = []
     reported = []
     for sheet in sheets:
-        columns, style = meanings(
+        columns, style = infer_types(
             sheet.columns,
             sheet.place,
             style=given,
@@ -238,7 +238,7 @@ def common_to(sites: Sequence[Any], label: str) -> _Common:
         for name, kind in kinds.items()
         if kind == "number"
     }
-    return _Common(kinds, units, common_style(Style(*style) for *_, style in files_of_all))
+    return _Common(kinds, units, common_style(Locale(*style) for *_, style in files_of_all))
 
 
 def _fitted(

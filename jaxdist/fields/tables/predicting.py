@@ -15,7 +15,7 @@ from jaxdist.fields.tables.workers import FILE
 from jaxdist.readers import table_files
 from jaxdist.readers.cells import Cells, plain, spelling
 from jaxdist.readers.sheet import Sheet, finder
-from jaxdist.readers.type_inference import Style, as_names, without_marks
+from jaxdist.readers.type_inference import Locale, as_names, without_marks
 
 BATCH = 256
 FRACTION = re.compile(r"-?\d+e-\d+")
@@ -81,7 +81,7 @@ def columns_of(model: Model, *, decimal: str | None, day_first: bool | None) -> 
     """The columns of a model, with the user's options for how new files are written."""
     made = Columns.from_json(model.metadata["columns"])
     day_first = made.style.day_first if day_first is None else day_first
-    return made._replace(style=Style(decimal or made.style.decimal, day_first))
+    return made._replace(style=Locale(decimal or made.style.decimal, day_first))
 
 
 def heads_by(model: Model) -> str:

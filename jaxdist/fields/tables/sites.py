@@ -26,7 +26,7 @@ def before_exchange(name: str, value: Any) -> list[Any]:
     return [value]
 
 
-class Among:
+class SiteExchange:
     """A site's exchange with the others. The names of its files and branches never leave it.
 
     Attributes:

@@ -148,7 +148,7 @@ def table(
         known=None if trained is None else _known(trained),
     )
     how = _Training(by, batch_size, hidden, penalty, seed, personal, trained, class_weights)
-    if files_of_process and coordinator.place()[1] > 1:
+    if files_of_process and coordinator.rank_and_size()[1] > 1:
         return _of_process(read, how)
     exchange = dataset.alone if sites == 1 else among_sites.before_exchange
     loaded = read(site="this_site" if personal and by is None else None, exchange=exchange)
@@ -175,7 +175,7 @@ class _Training(NamedTuple):
 
 def _of_process(read: Callable[..., Dataset], how: _Training) -> Task:
     """The task of a process with files of its own."""
-    process = coordinator.place()[0]
+    process = coordinator.rank_and_size()[0]
     loaded = read(site=f"process_{process}", exchange=_exchange)
     names = [name for site in loaded.sites for name in site["names"]]
     _check_sites(loaded.sites, names, how.batch_size)
@@ -186,7 +186,7 @@ def _of_process(read: Callable[..., Dataset], how: _Training) -> Task:
 def _of_site(read: Callable[..., Dataset], how: _Training, site: Site) -> Task:
     """The task of the workers of a site, with the encoding of all sites."""
     among, name = (
-        among_sites.Among(site),
+        among_sites.SiteExchange(site),
         f"site_{site.job}" if how.personal and not how.by else None,
     )
     loaded = among.of_site(read(site=name, exchange=among))
@@ -439,8 +439,10 @@ def _test_examples(loaded: Dataset, examples: dict[str, Any], first: int) -> dic
 def _exchange(name: str, value: Any) -> list[Any]:
     """The values of all processes."""
     if name == dataset.KINDS:
-        value = [[f"{file} of process {coordinator.place()[0]}", *rest] for file, *rest in value]
-    answers = coordinator.everyone(name, value)
+        value = [
+            [f"{file} of process {coordinator.rank_and_size()[0]}", *rest] for file, *rest in value
+        ]
+    answers = coordinator.all_gather_json(name, value)
     if None in answers:
         raise Refused(
             f"process {answers.index(None)} has not read its files in time; start all processes again"

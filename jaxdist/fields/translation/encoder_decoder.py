@@ -165,7 +165,7 @@ class EncoderDecoder(nn.Module):
         memory = self.encode(source, parts=source_parts, training=training)
         parts = (target > 0).astype(jnp.int32) if target_parts is None else target_parts
         earlier = jnp.tril(jnp.ones((target.shape[1],) * 2, bool))[None, None]
-        x = self._embed(target) + self.positions[1][_places(parts, self.length)]
+        x = self._embed(target) + self.positions[1][_positions(parts, self.length)]
         mask = _same(parts, parts) & earlier
         of_memory = _same(parts, memory.parts)
         for layer, pair in zip(self.decoder, memory.layers, strict=True):
@@ -177,7 +177,7 @@ class EncoderDecoder(nn.Module):
     ) -> Memory:
         """Encodes the source texts."""
         parts = (source > 0).astype(jnp.int32) if parts is None else parts
-        x = self._embed(source) + self.positions[0][_places(parts, self.length)]
+        x = self._embed(source) + self.positions[0][_positions(parts, self.length)]
         for layer in self.encoder:
             x, _ = layer(x, _same(parts, parts), training=training)
         x = self.norms[0](x)
@@ -227,10 +227,10 @@ def _same(first: jax.Array, second: jax.Array) -> jax.Array:
     return first[:, None, :, None] == second[:, None, None, :]
 
 
-def _places(parts: jax.Array, length: int) -> jax.Array:
+def _positions(parts: jax.Array, length: int) -> jax.Array:
     """The index of each position within its segment.
 
-    >>> _places(jnp.array([[1, 1, 2, 2, 2, 0]]), 8).tolist()
+    >>> _positions(jnp.array([[1, 1, 2, 2, 2, 0]]), 8).tolist()
     [[0, 1, 0, 1, 2, 0]]
     """
     before = jnp.pad(parts[:, :-1], ((0, 0), (1, 0)))

@@ -45,25 +45,25 @@ def optional(info: PrimitiveTypeInfo) -> PrimitiveConstructorSpec[Any] | None:
 
 
 @TYPES.primitive_rule
-def whole(info: PrimitiveTypeInfo) -> PrimitiveConstructorSpec[int] | None:
+def integer_rule(info: PrimitiveTypeInfo) -> PrimitiveConstructorSpec[int] | None:
     """Parses integers, including the form 1e3."""
     if info.type is not int:
         return None
     return PrimitiveConstructorSpec(
         nargs=1,
         metavar="INT",
-        instance_from_str=lambda words: _whole(words[0]),
+        instance_from_str=lambda words: _parse_integer(words[0]),
         is_instance=lambda value: isinstance(value, int),
         str_from_instance=lambda value: [str(value)],
     )
 
 
-def _whole(text: str) -> int:
+def _parse_integer(text: str) -> int:
     """Parses an integer, which may have an exponent.
 
-    >>> _whole("-8"), _whole("1e3"), _whole("2.5E4"), _whole("1_000")
+    >>> _parse_integer("-8"), _parse_integer("1e3"), _parse_integer("2.5E4"), _parse_integer("1_000")
     (-8, 1000, 25000, 1000)
-    >>> _whole("1.5")
+    >>> _parse_integer("1.5")
     Traceback (most recent call last):
     ValueError: invalid literal for int() with base 10: '1.5'
     """
@@ -219,7 +219,9 @@ def _refused_in_one_line(words: Sequence[str], program: str) -> Iterator[None]:
     except SystemExit as end:
         if not end.code:
             raise
-        raise Refused(f"{_line(printed.getvalue())}; {program} --help shows all options") from None
+        raise Refused(
+            f"{_error_text(printed.getvalue())}; {program} --help shows all options"
+        ) from None
 
 
 @contextlib.contextmanager
@@ -237,7 +239,7 @@ def _wide(wanted: bool) -> Iterator[None]:
             del os.environ["COLUMNS"]
 
 
-def _line(box: str) -> str:
+def _error_text(box: str) -> str:
     """The text in an error box of tyro, without its title and the help texts."""
     rows = re.sub(r"\x1b\[[0-9;]*m", "", box).splitlines()[1:]
     text = "\n".join(row.strip("│╰╯ ") for row in rows)

@@ -65,25 +65,25 @@ def record_fields(config: Config) -> dict[str, Any]:
         # The outer step between sites is not part of a fingerprint.
         "may_be_edited": config.experiment.joint is None,
         "complete": lambda then: with_defaults(
-            config.renewed(then) | _meeting(config) | _longer(config, then),
+            config.renewed(then) | _site_options(config) | _extended_steps(config, then),
             config.experiment,
             config.keywords,
         ),
     }
 
 
-def _longer(config: Config, then: dict[str, Any]) -> dict[str, Any]:
+def _extended_steps(config: Config, then: dict[str, Any]) -> dict[str, Any]:
     """The option `steps`, if it has grown."""
     steps = config.experiment.steps
     is_length = config.keywords.get("steps") == steps
     return (
         {"steps": steps}
-        if is_length and extend_run.earlier({"keywords": then}, config.keywords)
+        if is_length and extend_run.recorded_steps({"keywords": then}, config.keywords)
         else {}
     )
 
 
-def _meeting(config: Config) -> dict[str, Any]:
+def _site_options(config: Config) -> dict[str, Any]:
     """The options that only say where and how long a site waits for others, which may change in a run.
 
     They have the names of the fields of `jd.Joint` to which they are given.
@@ -223,9 +223,9 @@ def of_this_site(experiment: Experiment) -> Experiment:
     """The share of an experiment that this site trains; without `joint`, the whole experiment."""
     if experiment.joint is None:
         return experiment
-    from jaxdist.run.joint.site_experiment import share_of_job
+    from jaxdist.run.joint.site_experiment import share_of_site
 
-    return share_of_job(experiment)
+    return share_of_site(experiment)
 
 
 def with_inputs_of(config: Config, folder: Path) -> Config:
@@ -264,7 +264,7 @@ def _check_signed_by_user(folder: Path, record: dict[str, Any]) -> None:
         text = source_of(Path(path))
     except (OSError, ValueError, SyntaxError):
         raise Refused(f"the config of {folder}, {path}, is missing: write --config FILE") from None
-    if not config_diff.same_program(record["source"], text):
+    if not config_diff.same_source(record["source"], text):
         raise Refused(
             f"{path} has changed since {folder} was created "
             f"({config_diff.difference(record['source'], text)}); write --config {path} to run it as it is"

@@ -35,7 +35,7 @@ def load(file: Path) -> ModuleType:
     for place in (str(file.resolve().parent), str(Path.cwd())):
         if place not in sys.path:
             sys.path.append(place)
-    name = f"{_name(file)}#{next(_loads)}"
+    name = f"{_module_name(file)}#{next(_loads)}"
     sys.modules[name] = module = module_from_spec(_spec(name))
     CONFIGS.exec_module(module)
     return module
@@ -58,24 +58,24 @@ def starting_processes() -> Iterator[None]:
         sys.modules["__main__"] = before
 
 
-def _name(path: Path) -> str:
+def _module_name(path: Path) -> str:
     """Encodes the path of a file or folder as a module name, without dots, which would separate packages."""
     place = os.path.abspath(path).removesuffix(SUFFIX)
     return PREFIX + quote(os.fsencode(place)).replace(".", "%2E")
 
 
-def _place(name: str) -> str:
-    """Decodes the path from a name that `_name` has made."""
+def _path_of_module(name: str) -> str:
+    """Decodes the path from a name that `_module_name` has made."""
     place = os.fsdecode(unquote_to_bytes(name.removeprefix(PREFIX).partition("#")[0]))
     return place + SUFFIX if "#" in name and os.path.isfile(place + SUFFIX) else place
 
 
 def _spec(name: str) -> ModuleSpec:
-    return ModuleSpec(name, CONFIGS, origin=_place(name))
+    return ModuleSpec(name, CONFIGS, origin=_path_of_module(name))
 
 
 class Configs(SourceLoader):
-    """Finds and runs the modules that `_name` names."""
+    """Finds and runs the modules that `_module_name` names."""
 
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
@@ -85,7 +85,7 @@ class Configs(SourceLoader):
             return None
         if "#" in fullname:
             return _spec(fullname)
-        folder = _place(fullname)
+        folder = _path_of_module(fullname)
         if os.path.isfile(start := os.path.join(folder, "__init__.py")):
             return spec_from_file_location(fullname, start, submodule_search_locations=[folder])
         spec = ModuleSpec(fullname, None, is_package=True)
@@ -94,7 +94,7 @@ class Configs(SourceLoader):
 
     def get_filename(self, fullname: str) -> str:
         """The file of a config."""
-        return _place(fullname)
+        return _path_of_module(fullname)
 
     def get_data(self, path: str) -> bytes:
         """The content of a file."""
@@ -106,7 +106,7 @@ class Configs(SourceLoader):
 
     def exec_module(self, module: ModuleType) -> None:
         """Runs a config."""
-        module.__file__ = file = _place(module.__name__)
+        module.__file__ = file = _path_of_module(module.__name__)
         if package := _package(Path(file)):
             module.__package__ = package
             module.__spec__ = ModuleSpec(f"{package}.config", self, origin=file)
@@ -126,7 +126,7 @@ def _package(file: Path) -> str:
     while len(above) < level - 1 or (folder.parent / "__init__.py").is_file():
         above.insert(0, folder.name)
         folder = folder.parent
-    return ".".join([_name(folder), *above]) if level else ""
+    return ".".join([_module_name(folder), *above]) if level else ""
 
 
 CONFIGS = Configs()

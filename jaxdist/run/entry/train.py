@@ -3,7 +3,7 @@
 import contextlib
 from pathlib import Path
 
-from jaxdist.lifecycle.watchdog import NOBODY, Watch
+from jaxdist.lifecycle.watchdog import NO_WATCHDOG, Watch
 from jaxdist.processes import signals
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.context import RunContext
@@ -24,7 +24,7 @@ def train(
     *,
     resume: Resume = "auto",
     log: Log = print,
-    watch: Watch = NOBODY,
+    watch: Watch = NO_WATCHDOG,
     init_from: InitFrom = NOTHING,
 ) -> Outcome:
     """Trains an experiment, or resumes it from the newest checkpoint in its folder.

@@ -391,7 +391,7 @@ def _read_data(
     if isinstance(readout, bytes):
         results = [*_deserialized(readout).call(*data)]
     else:
-        results = readout_ir.taken(readout, data)
+        results = readout_ir.run_operations(readout, data)
     return results[: len(results) - len(indices)], restored.step
 
 

@@ -34,7 +34,7 @@ STEPS: dict[str, tuple[tuple[str, ...], Callable[..., jax.Array]]] = {
 }
 
 
-def steps_of(jaxpr: Jaxpr) -> dict[str, Any] | None:
+def to_operations(jaxpr: Jaxpr) -> dict[str, Any] | None:
     """Converts a jaxpr to operations in JSON; None if it uses a primitive that is not in `STEPS`.
 
     An operand is the index of a value: first come the arguments, then the results of the operations. A
@@ -73,11 +73,11 @@ def steps_of(jaxpr: Jaxpr) -> dict[str, Any] | None:
         return None
 
 
-def taken(program: Mapping[str, Any], arrays: Sequence[jax.Array]) -> list[jax.Array]:
+def run_operations(program: Mapping[str, Any], arrays: Sequence[jax.Array]) -> list[jax.Array]:
     """Runs the operations on some arrays.
 
     >>> mean = {"results": [3], "steps": [["add", [0, 1], []], ["div", [2, ["float32", 2.0]], []]]}
-    >>> [x.tolist() for x in taken(mean, [jnp.array([1.0, 2.0]), jnp.array([3.0, 4.0])])]
+    >>> [x.tolist() for x in run_operations(mean, [jnp.array([1.0, 2.0]), jnp.array([3.0, 4.0])])]
     [[2.0, 3.0]]
     """
 

@@ -19,7 +19,7 @@ from jaxdist.algorithms.base import State
 from jaxdist.algorithms.optax_tools.jaxprs import pruned
 from jaxdist.checkpoint import orbax_arrays
 from jaxdist.execution import program
-from jaxdist.execution.model_calls import of_model
+from jaxdist.execution.model_calls import on_split_model
 from jaxdist.execution.state_sharding import default_mesh
 from jaxdist.execution.step import StepSpec
 from jaxdist.execution.trainer import Trainer
@@ -168,7 +168,7 @@ def _from_state(
     leaves, structure = jax.tree.flatten(state)
 
     def model(data: list[jax.Array], *given: jax.Array) -> list[jax.Array]:
-        made = jax.tree.unflatten(structure, map(_as_before, leaves, data))
+        made = jax.tree.unflatten(structure, map(_from_stored, leaves, data))
         return [*(x for _, x in without_keys(read(spec, mesh, made, *given))), *given]
 
     data = [jax.eval_shape(jax.random.key_data, x) if is_key(x) else x for x in leaves]
@@ -176,8 +176,8 @@ def _from_state(
     given = [jax.ShapeDtypeStruct((), jnp.int32)] * indices
     closed = jax.make_jaxpr(model)(data, *given)
     closed, used = pruned(closed, [True] * len(closed.jaxpr.outvars))
-    signature = orbax_arrays.signature(orbax_arrays.named(state))
-    made = None if closed.consts else readout_ir.steps_of(closed.jaxpr)
+    signature = orbax_arrays.signature(orbax_arrays.leaves_with_paths(state))
+    made = None if closed.consts else readout_ir.to_operations(closed.jaxpr)
     if made is None:
         made = portable(jaxpr_as_fun(closed), *compress(data + given, used))
     return made, [*compress(signature, used)]
@@ -206,7 +206,7 @@ def _predict(task: Task, params: PyTree, axes: tuple[str, ...]) -> bytes:
     if task.predict is None or task.example is None:
         return b""
     leaves, structure = jax.tree.flatten(params)
-    predict = of_model(task.predict, WorkerAxes(axes))
+    predict = on_split_model(task.predict, WorkerAxes(axes))
 
     def model(data: list[jax.Array], inputs: PyTree) -> PyTree:
         given = iter(data)
@@ -215,12 +215,12 @@ def _predict(task: Task, params: PyTree, axes: tuple[str, ...]) -> bytes:
 
     data = [shape_of(x) for x in leaves if not is_key(x)]
     try:
-        return for_any_number(model, task.example, data)
+        return export_polymorphic(model, task.example, data)
     except Exception:  # It may call the host, or need a GPU.
         return b""
 
 
-def for_any_number(model: Callable[..., PyTree], example: PyTree, *given: PyTree) -> bytes:
+def export_polymorphic(model: Callable[..., PyTree], example: PyTree, *given: PyTree) -> bytes:
     """Exports `model(*given, inputs)` as a program for inputs with any number of examples.
 
     Args:
@@ -244,7 +244,7 @@ def for_any_number(model: Callable[..., PyTree], example: PyTree, *given: PyTree
         return portable(one_by_one, *given, inputs)
 
 
-def _as_before(like: jax.ShapeDtypeStruct, data: jax.Array) -> jax.Array:
+def _from_stored(like: jax.ShapeDtypeStruct, data: jax.Array) -> jax.Array:
     """Converts stored data back to the array of a state, since random keys are stored as integers."""
     if not is_key(like):
         return data

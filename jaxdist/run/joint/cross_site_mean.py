@@ -14,7 +14,7 @@ import jax
 from jaxdist.algorithms.base import State
 from jaxdist.errors import NotFinite, Refused
 from jaxdist.joint import message_metadata, messages, neighbors, quorum, rounds
-from jaxdist.joint.message_metadata import MessageId, Stamp
+from jaxdist.joint.message_metadata import MessageId, Metadata
 from jaxdist.joint.rounds import Round
 from jaxdist.joint.settings import Joint
 from jaxdist.joint.shared_folder import Shared
@@ -30,7 +30,7 @@ from jaxdist.type_aliases import Log, PyTree
 TIMED_SNAPSHOTS = 8  # With timed rounds, an outer state is stored once in so many rounds.
 
 
-class Rounds(NamedTuple):
+class RoundSchedule(NamedTuple):
     """The schedule of the rounds, which is the same at all sites.
 
     Attributes:
@@ -55,16 +55,16 @@ class Rounds(NamedTuple):
         return chosen.step if self.is_timed else number * self.period
 
 
-def rounds_of(experiment: Experiment) -> Rounds:
+def round_schedule(experiment: Experiment) -> RoundSchedule:
     """The rounds of an experiment. An outer state is stored about as often as a checkpoint."""
     outer, joint = experiment.algorithm.outer_step, experiment.joint
     assert outer is not None, "the experiment has checked it"
     is_timed = joint is not None and joint.round_seconds is not None
     snapshots = TIMED_SNAPSHOTS if is_timed else -(-experiment.save_every // outer.period)
-    return Rounds(outer.period, experiment.steps, snapshots, is_timed)
+    return RoundSchedule(outer.period, experiment.steps, snapshots, is_timed)
 
 
-class Job(NamedTuple):
+class SiteContext(NamedTuple):
     """Everything that a site needs for its outer steps.
 
     Attributes:
@@ -79,7 +79,7 @@ class Job(NamedTuple):
     joint: Joint
     shared: Shared
     checkpoints: Path
-    counted: Rounds
+    counted: RoundSchedule
     programs: OuterPrograms
     context: RunContext
 
@@ -100,20 +100,20 @@ class Contribution(NamedTuple):
     """
 
     like: Message
-    stamp: Stamp
+    stamp: Metadata
     written: int
-    means: dict[MessageId, tuple[PyTree, Stamp]]
+    means: dict[MessageId, tuple[PyTree, Metadata]]
     error: PyTree = None
     seconds: float = 0.0
 
 
-def by_first(others: Exchange, function: Callable[[], Any]) -> Any:
+def on_first_process(others: Exchange, function: Callable[[], Any]) -> Any:
     """Calls a function in process 0 only, and broadcasts its result, which must be JSON."""
     return others.announce(function() if coordinator.is_first() else None)
 
 
 def contribute(
-    job: Job, number: int, state: State, others: Exchange, *, stamp: Stamp, error: PyTree
+    job: SiteContext, number: int, state: State, others: Exchange, *, stamp: Metadata, error: PyTree
 ) -> Contribution:
     """Writes the mean model delta of this site's workers, unless the round no longer needs it.
 
@@ -136,14 +136,14 @@ def contribute(
             f"step {stamp.step}: the parameters of a worker are not finite; earlier checkpoints are kept, "
             "and the other sites continue; use a smaller learning rate"
         )
-    began, like, mine = time.monotonic(), shapes_of(message), job.joint.job
-    is_needless, is_stored, other = by_first(others, partial(_so_far, job, number))
+    began, like, mine = time.monotonic(), abstract_like(message), job.joint.job
+    is_needless, is_stored, other = on_first_process(others, partial(_round_status, job, number))
     if is_stored and (means := _read_early(job, (mine, number), like)):
         return Contribution(like, means[mine, number][1], 0, means)
     if is_needless:
         return Contribution(like, stamp, 0, {})
     # Only a site in lockstep repeats rounds after a kill.
-    saved = _saved(job) if job.joint.is_lockstep else number - 1
+    saved = _resume_round(job) if job.joint.is_lockstep else number - 1
     stamp = stamp._replace(saved=saved, size_bytes=bytes_of(message), time=time.time())
     ready, folder = messages.ready(message, stamp), message_metadata.message_folder(mine)
     with concurrent.futures.ThreadPoolExecutor(1, "message") as pool:
@@ -166,12 +166,14 @@ def contribute(
     return Contribution(like, ready.stamp, stamp.size_bytes, means, error, time.monotonic() - began)
 
 
-def _so_far(job: Job, number: int) -> tuple[bool, bool, int | None]:
+def _round_status(job: SiteContext, number: int) -> tuple[bool, bool, int | None]:
     """Whether the round needs no message of this site, whether it has one, and who else has sent one."""
     mine, counting = job.joint.job, neighbors.weights(job.joint, number, last=job.counted.last)
     jobs = [mine, *[x for x in counting if x != mine][:2]]
     heads = (
-        partial(message_metadata.read_stamp, job.shared, message_metadata.message_folder(x), number)
+        partial(
+            message_metadata.read_metadata, job.shared, message_metadata.message_folder(x), number
+        )
         for x in jobs
     )
     chosen, *sent = transfers.together(partial(rounds.read, job.shared, number), *heads)
@@ -183,13 +185,13 @@ def _so_far(job: Job, number: int) -> tuple[bool, bool, int | None]:
     return is_needless, sent[0] is not None, other
 
 
-def _saved(job: Job) -> int:
+def _resume_round(job: SiteContext) -> int:
     """The round from which this site would resume after a kill, or an earlier one."""
     steps = manifest.saved(job.checkpoints) if coordinator.is_first() else []
     return max([0, *steps]) // job.counted.period
 
 
-def _read(job: Job, place: MessageId, like: Message) -> tuple[PyTree, Stamp]:
+def _read(job: SiteContext, place: MessageId, like: Message) -> tuple[PyTree, Metadata]:
     folder = message_metadata.message_folder(place[0])
     message, stamp = messages.read(
         job.shared, folder, place[1], like, heartbeat=job.context.heartbeat
@@ -197,13 +199,15 @@ def _read(job: Job, place: MessageId, like: Message) -> tuple[PyTree, Stamp]:
     return message.mean, stamp
 
 
-def _read_early(job: Job, place: MessageId, like: Message) -> dict[MessageId, tuple[PyTree, Stamp]]:
+def _read_early(
+    job: SiteContext, place: MessageId, like: Message
+) -> dict[MessageId, tuple[PyTree, Metadata]]:
     with contextlib.suppress(Refused):  # The message is read again if it counts.
         return {place: _read(job, place, like)}
     return {}
 
 
-class Total(NamedTuple):
+class WeightedSum(NamedTuple):
     """The weighted sum of the messages of a round.
 
     Attributes:
@@ -219,7 +223,7 @@ class Total(NamedTuple):
     jobs: list[int]
 
 
-class Fault(NamedTuple):
+class ReadFailure(NamedTuple):
     """A message that cannot be read, and why."""
 
     place: MessageId
@@ -237,12 +241,12 @@ class Decision(NamedTuple):
     """
 
     chosen: Round
-    total: Total | None
+    total: WeightedSum | None
     after: float
 
 
 def wait(
-    job: Job,
+    job: SiteContext,
     number: int,
     others: Exchange,
     stop: Callable[[], bool],
@@ -250,14 +254,14 @@ def wait(
     given: Contribution,
     due: float,
     verifies: bool,
-) -> Decision | Fault | None:
+) -> Decision | ReadFailure | None:
     """Waits until a round is decided, and returns None if this site is stopped first. See `Quorum` for `due`.
 
     All processes check for a stop request at the same time, because `signals.stop_requested` is a collective.
 
-    With `verifies`, the site reads its own message back before it decides the round, and returns a `Fault` if
-    it is damaged. It does so only after waiting longer than the writing took, because then it has time to
-    spare.
+    With `verifies`, the site reads its own message back before it decides the round, and returns a
+    `ReadFailure` if it is damaged. It does so only after waiting longer than the writing took, because then
+    it has time to spare.
     """
 
     def log(line: str) -> None:
@@ -266,7 +270,7 @@ def wait(
     waiting: Any = _waiting(job, number, given.stamp, due, log) if coordinator.is_first() else None
     after, longest = -math.inf, quorum.GRACE / 2 * (job.joint.round_seconds or math.inf)
     began, mine = time.monotonic(), (job.joint.job, number)
-    for pause in rounds.pauses(job.shared.root):
+    for pause in rounds.poll_intervals(job.shared.root):
         now = time.monotonic()
         if (look := others.announce(waiting and waiting.look())) is None:
             if stop():
@@ -279,10 +283,10 @@ def wait(
         if not look[1]:
             if verifies and others.announce(after > -math.inf and now - began > given.seconds):
                 verifies = False
-                if fault := _fault_of(job, mine, given):
+                if fault := _verify_own_message(job, mine, given):
                     return fault
-            after, proposal, total = now, chosen, total_of(job, number, chosen, given)
-            if isinstance(total, Fault):
+            after, proposal, total = now, chosen, sum_messages(job, number, chosen, given)
+            if isinstance(total, ReadFailure):
                 if waiting:
                     waiting.inbox.reject(*total.place, total.why)
                 continue
@@ -293,7 +297,7 @@ def wait(
                 proposal,
                 assert_lock_held=job.context.assert_lock_held,
             )
-            chosen = Round(*by_first(others, conclude))
+            chosen = Round(*on_first_process(others, conclude))
             after = time.monotonic() if chosen.by == job.joint.job else after
             total = total if _has_same_mean(chosen, proposal) else None
         for other, n in chosen.ignored if waiting else ():
@@ -304,16 +308,18 @@ def wait(
     raise AssertionError("there is always another pause")
 
 
-def _fault_of(job: Job, place: MessageId, given: Contribution) -> Fault | None:
+def _verify_own_message(
+    job: SiteContext, place: MessageId, given: Contribution
+) -> ReadFailure | None:
     try:
         _read(job, place, given.like)
     except Refused as error:
-        return Fault(place, str(error))
+        return ReadFailure(place, str(error))
     return None
 
 
 def _waiting(
-    job: Job, number: int, stamp: Stamp, due: float, log: Log
+    job: SiteContext, number: int, stamp: Metadata, due: float, log: Log
 ) -> rounds.Lockstep | quorum.Quorum:
     joint, common = job.joint, {"stamp": stamp, "log": log}
     if not joint.is_lockstep:
@@ -327,7 +333,9 @@ def _has_same_mean(chosen: Round, other: Round) -> bool:
     return is_same and chosen.delivered() == other.delivered()
 
 
-def total_of(job: Job, number: int, chosen: Round, given: Contribution) -> Total | Fault:
+def sum_messages(
+    job: SiteContext, number: int, chosen: Round, given: Contribution
+) -> WeightedSum | ReadFailure:
     """Reads and sums the messages of a round that count for this site."""
     like, total, read, previous = given.like._replace(schedules=[]), None, 0, -1
     weights = _weights(job, number, chosen)
@@ -338,24 +346,24 @@ def total_of(job: Job, number: int, chosen: Round, given: Contribution) -> Total
         try:
             mean, stamp = known or _read(job, place, like)
         except Refused as error:
-            return Fault(place, str(error))
-        if not rounds.same(stamp.token, tokens.get(place, "")):
-            return Fault(
+            return ReadFailure(place, str(error))
+        if not rounds.versions_match(stamp.token, tokens.get(place, "")):
+            return ReadFailure(
                 place, f"site {place[0]} has written its message for round {place[1]} again"
             )
         # All readers reach the same verdict. With a quorum, the site that decided the round has checked this
         # already.
-        if not chosen.deliveries and not rounds.same(stamp.version, chosen.before):
+        if not chosen.deliveries and not rounds.versions_match(stamp.version, chosen.before):
             left = [other for other in chosen.jobs if other != place[0]]
-            return total_of(job, number, chosen._replace(jobs=left), given)
+            return sum_messages(job, number, chosen._replace(jobs=left), given)
         read += 0 if is_mine and given.written else bytes_of(mean)
         total = job.programs.add(total, mean, weight, is_same_site=place[0] == previous)
         previous, mean, known = place[0], None, None
         jax.block_until_ready(total)  # The next message needs the memory of this one.
-    return Total(total, sum(weights.values()), read, chosen.jobs)
+    return WeightedSum(total, sum(weights.values()), read, chosen.jobs)
 
 
-def _weights(job: Job, number: int, chosen: Round) -> dict[MessageId, float]:
+def _weights(job: SiteContext, number: int, chosen: Round) -> dict[MessageId, float]:
     """The weights of the messages of a round, in the order of their sites."""
     if deliveries := chosen.delivered():
         # If no site has taken a step, all model deltas are zero, and so is their mean.
@@ -365,6 +373,6 @@ def _weights(job: Job, number: int, chosen: Round) -> dict[MessageId, float]:
     return {(member, number): weight for member, weight in weights.items()}
 
 
-def shapes_of(tree: PyTree) -> Any:
+def abstract_like(tree: PyTree) -> Any:
     """The shapes, dtypes and shardings of arrays, which may then be donated."""
     return jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=x.sharding), tree)

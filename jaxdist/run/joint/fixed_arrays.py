@@ -66,7 +66,7 @@ def differing(known: Sketches, mine: Sketches, *, same: float = SAME) -> list[st
     return [name for name in mine if name in known and not is_same(known[name], mine[name])]
 
 
-def _numbers(x: jax.Array, has_workers: bool) -> jax.Array:
+def _projections(x: jax.Array, has_workers: bool) -> jax.Array:
     """The largest finite magnitude and, in units of it, the norm and two pseudorandom projections."""
     x = x[0] if has_workers else x
     x = (x.real + x.imag if jnp.iscomplexobj(x) else x).astype(jnp.float32)
@@ -89,4 +89,4 @@ def _factors(shape: tuple[int, ...], seed: int) -> Any:
     return (bits ^ (bits >> 16)).astype(jnp.float32) / 2.0**31 - 1
 
 
-_sketch = jax.jit(_numbers, static_argnums=1)
+_sketch = jax.jit(_projections, static_argnums=1)

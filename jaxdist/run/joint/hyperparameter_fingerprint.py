@@ -18,7 +18,7 @@ from jaxdist.run.joint.outer_programs import OuterPrograms
 from jaxdist.run.record import digests
 
 
-def rule_numbers(trainer: Trainer, programs: OuterPrograms, state: State) -> list[float]:
+def optimizer_constants(trainer: Trainer, programs: OuterPrograms, state: State) -> list[float]:
     """The sorted constants in the jaxprs of the inner and outer optimizers, independent of the devices.
 
     Args:
@@ -30,7 +30,9 @@ def rule_numbers(trainer: Trainer, programs: OuterPrograms, state: State) -> lis
     mean = jax.eval_shape(programs.message, state)[0].mean
     agreed = jax.eval_shape(programs.agreed, state)
     traced = (
-        *_local(trainer, over_workers, jax.eval_shape(trainer.programs.readout, state), state),
+        *_local_jaxprs(
+            trainer, over_workers, jax.eval_shape(trainer.programs.readout, state), state
+        ),
         jax.make_jaxpr(programs.follow, static_argnums=2)(agreed, mean, 1.0),
     )
     numbers = (x for x in constants_in(traced) if np.ndim(x) == 0)
@@ -39,7 +41,7 @@ def rule_numbers(trainer: Trainer, programs: OuterPrograms, state: State) -> lis
     return sorted({float(f"{float(x):.6g}") for x in floats if not math.isnan(x)})
 
 
-def formulas(trainer: Trainer, state: State) -> dict[str, str]:
+def formula_digests(trainer: Trainer, state: State) -> dict[str, str]:
     """Digests of what each optimizer computes.
 
     Unlike the sorted constants, they notice swapped hyperparameters.
@@ -59,19 +61,19 @@ def formulas(trainer: Trainer, state: State) -> dict[str, str]:
     given = jax.eval_shape(trainer.programs.readout, state), state
     params, shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), given)
     try:
-        init, update = _local(trainer, over_workers, params, shapes)
-        step = jax.make_jaxpr(over_workers(outer_step, (program.ROOMS,), 0))(shapes)
+        init, update = _local_jaxprs(trainer, over_workers, params, shapes)
+        step = jax.make_jaxpr(over_workers(outer_step, (program.STATE_AXES,), 0))(shapes)
     except NotImplementedError:  # Some operations cannot be mapped over the workers of one device.
         return {}
     traced = {"local optimizer": update, "outer optimizer": step, "initial state": init}
     return {name: digests.of_program(x) for name, x in traced.items()}
 
 
-def _local(
+def _local_jaxprs(
     trainer: Trainer, over_workers: Callable[..., Any], params: Any, state: State
 ) -> tuple[Any, Any]:
     """The jaxprs of the initial state, and of a local step."""
-    algorithm, outer, rooms = trainer.algorithm, trainer.algorithm.outer_step, program.ROOMS
+    algorithm, outer, rooms = trainer.algorithm, trainer.algorithm.outer_step, program.STATE_AXES
     assert outer is not None, "the experiment has checked it"
 
     def init(params: Any) -> State:

@@ -14,7 +14,7 @@ from jaxdist.run.config.config_file import Config
 from jaxdist.run.context import RunContext
 from jaxdist.run.experiment import Experiment
 from jaxdist.run.joint import site_experiment
-from jaxdist.run.joint.joint_record import shared_of
+from jaxdist.run.joint.joint_record import open_shared_folder
 from jaxdist.run.record import run_folder
 from jaxdist.storage import paths
 
@@ -25,10 +25,12 @@ def agree(joint: Joint, config: Config, context: RunContext) -> Config:
     Raises:
       Refused: the key is wrong, or the inputs of this site do not fit those of the others.
     """
-    shared_of(joint)  # A wrong key is reported first.
+    open_shared_folder(joint)  # A wrong key is reported first.
     if not site_experiment.is_fitted(config.experiment):
         return config
-    known = _by_first(context.heartbeat, lambda: _known(joint, context.folder))
+    known = _broadcast_or_reject(
+        context.heartbeat, lambda: _agreed_summaries(joint, context.folder)
+    )
     if known is None:
         known = _exchanged(config.experiment, joint, context)
     if known and str(joint.job) not in next(iter(known.values())):
@@ -38,7 +40,7 @@ def agree(joint: Joint, config: Config, context: RunContext) -> Config:
     return config._replace(experiment=site_experiment.fitted(config.experiment, known))
 
 
-def _known(joint: Joint, folder: Path) -> summaries.Agreed | None:
+def _agreed_summaries(joint: Joint, folder: Path) -> summaries.Agreed | None:
     """The agreed summaries; None if there are none yet, and empty if the training has started without any."""
     stored = site_experiment.stored(folder)
     if stored or paths.exists(folder / run_folder.RECORD):
@@ -53,8 +55,8 @@ def _exchanged(experiment: Experiment, joint: Joint, context: RunContext) -> sum
     They are only agreed if one encoding fits them all.
     """
     heartbeat = context.heartbeat
-    _by_first(heartbeat, lambda: agreement.begin(joint.root, joint.key).training)
-    shared, current = shared_of(joint), [heartbeat]
+    _broadcast_or_reject(heartbeat, lambda: agreement.begin(joint.root, joint.key).training)
+    shared, current = open_shared_folder(joint), [heartbeat]
 
     def pause(seconds: float) -> None:
         current[0]()
@@ -67,16 +69,16 @@ def _exchanged(experiment: Experiment, joint: Joint, context: RunContext) -> sum
             with contextlib.suppress(summaries.Changed):
                 return exchange.stage(name, value)
 
-        if (values := _by_first(heartbeat, sent, current)) is None:
+        if (values := _broadcast_or_reject(heartbeat, sent, current)) is None:
             raise summaries.Changed
         return values
 
     try:
-        while (known := _by_first(heartbeat, lambda: summaries.agreed(shared))) is None:
+        while (known := _broadcast_or_reject(heartbeat, lambda: summaries.agreed(shared))) is None:
             exchange.begin()
             with contextlib.suppress(summaries.Changed):
                 site_experiment.fitted_by(experiment, stage)
-                return _by_first(heartbeat, exchange.conclude)
+                return _broadcast_or_reject(heartbeat, exchange.conclude)
         return known
     except Refused as error:
         raise exchange.explained(error) from None
@@ -85,7 +87,7 @@ def _exchanged(experiment: Experiment, joint: Joint, context: RunContext) -> sum
             exchange.end()
 
 
-def _by_first(
+def _broadcast_or_reject(
     heartbeat: Callable[[], None], function: Callable[[], Any], tells: list[Any] | None = None
 ) -> Any:
     """Broadcasts the result or the `Refused` of a function of process 0. `tells` receives its heartbeat."""

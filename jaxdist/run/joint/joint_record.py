@@ -22,9 +22,9 @@ from jaxdist.processes.global_arrays import whole_array
 from jaxdist.run import fingerprint
 from jaxdist.run.experiment import Experiment
 from jaxdist.run.joint import fixed_arrays, site_experiment
-from jaxdist.run.joint.hyperparameter_fingerprint import formulas, rule_numbers
+from jaxdist.run.joint.hyperparameter_fingerprint import formula_digests, optimizer_constants
 from jaxdist.run.joint.outer_programs import outer_programs
-from jaxdist.run.joint.round_state import Position
+from jaxdist.run.joint.round_state import RoundState
 from jaxdist.run.joint.task_signature import meaning_of
 from jaxdist.run.record import digests
 from jaxdist.run.record.as_json import shapes_text
@@ -36,7 +36,7 @@ FIXED, INITIAL = "frozen and plain arrays", "initial arrays"
 SAME_ARRAY = 1e-2  # The tolerance for the sketch of an initial array.
 
 
-def shared_of(joint: Joint) -> Shared:
+def open_shared_folder(joint: Joint) -> Shared:
     """Opens the shared folder with its key. All processes call this function.
 
     Raises:
@@ -69,7 +69,7 @@ def check(experiment: Experiment, params: Any, folder: Path, *, is_new: bool) ->
         )
         agreement.check_training(joint.root, folder, joint.job, is_new=is_new, key=joint.key)
 
-    _by_first(experiment, params, compare)
+    _with_facts(experiment, params, compare)
 
 
 def write(
@@ -80,7 +80,7 @@ def write(
     folder: Path,
     *,
     begins: bool,
-    position: Position,
+    position: RoundState,
 ) -> None:
     """Records the experiment in the shared folder if this site is the first, and otherwise compares it again.
 
@@ -107,10 +107,10 @@ def write(
         # Other versions of JAX or optax may compute the same with other constants, so each version has its
         # own entry.
         versions = f"JAX {jax.__version__} and optax {optax.__version__}"
-        numbers = rule_numbers(trainer, outer_programs(trainer, by_mean=True), state)
+        numbers = optimizer_constants(trainer, outer_programs(trainer, by_mean=True), state)
         facts |= {f"{agreement.NUMBERS} of {versions}": numbers}
         tracing = digests.of_texts(sorted(fingerprint.versions().items()))
-        for name, digest in formulas(trainer, state).items():
+        for name, digest in formula_digests(trainer, state).items():
             facts[f"{agreement.FORMULA}{name}, traced by {tracing}"] = digest
         root, key = joint.root, joint.key
         may_extend = agreement.belongs(root, folder)
@@ -125,7 +125,7 @@ def write(
         agreement.join(root, folder, taken=taken, version=position.version, key_file=key_file)
         _keep_summaries(agreement.opened(root, key)[0], folder)
 
-    _by_first(experiment, params, record)
+    _with_facts(experiment, params, record)
 
 
 def _compare_arrays(root: Path, known: dict[str, Any], mine: dict[str, Any]) -> None:
@@ -171,7 +171,7 @@ def _initial(trainer: Trainer, state: State) -> dict[str, Any]:
     return {NORM: float(norm), INITIAL: dict(zip(names, sketches.tolist(), strict=True))}
 
 
-def _by_first(
+def _with_facts(
     experiment: Experiment, params: Any, function: Callable[[Joint, dict[str, Any]], Any]
 ) -> None:
     """In process 0, calls a function with the facts that must be equal at all sites."""

@@ -6,15 +6,15 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from jaxdist.joint import message_metadata, messages, neighbors, rounds
-from jaxdist.joint.message_metadata import Stamp
+from jaxdist.joint.message_metadata import Metadata
 from jaxdist.processes import coordinator
-from jaxdist.run.joint.cross_site_mean import Job
+from jaxdist.run.joint.cross_site_mean import SiteContext
 
 
-class Upkeep:
+class Maintenance:
     """Runs one task of each kind at a time in a thread. The next task, or `wait`, raises its error."""
 
-    def __init__(self, job: Job, pool: concurrent.futures.Executor) -> None:
+    def __init__(self, job: SiteContext, pool: concurrent.futures.Executor) -> None:
         self._job, self._pool = job, pool
         self._running: dict[str, concurrent.futures.Future[None]] = {}
 
@@ -28,7 +28,7 @@ class Upkeep:
         """Stores `outer_state()` as the snapshot after a round."""
         job, folder = self._job, message_metadata.snapshot_folder(self._job.joint.job)
         self.wait("snapshot")  # The host holds only one copy at a time.
-        ready = messages.ready(outer_state(), Stamp(version, number))
+        ready = messages.ready(outer_state(), Metadata(version, number))
         self._running["snapshot"] = self._pool.submit(
             messages.write,
             job.shared,
@@ -48,19 +48,19 @@ class Upkeep:
 
 
 @contextlib.contextmanager
-def in_background(job: Job) -> Iterator[Upkeep]:
+def in_background(job: SiteContext) -> Iterator[Maintenance]:
     """Runs the background work of a site. All of it is done when the `with` block ends."""
     pool = concurrent.futures.ThreadPoolExecutor(2, "upkeep")
     try:
-        upkeep = Upkeep(job, pool)
+        upkeep = Maintenance(job, pool)
         yield upkeep
         upkeep.wait()
     finally:
         # With several processes a thread may be waiting for one that has died.
-        pool.shutdown(wait=coordinator.place()[1] == 1)
+        pool.shutdown(wait=coordinator.rank_and_size()[1] == 1)
 
 
-def _remove_old(job: Job, number: int) -> None:
+def _remove_old(job: SiteContext, number: int) -> None:
     shared, folder = job.shared, message_metadata.message_folder(job.joint.job)
     readers = neighbors.readers(job.joint)
     snapshot = number - 1  # With gossip, a returning site needs only the newest messages.

@@ -20,7 +20,7 @@ from jaxdist.execution.trainer import Trainer
 from jaxdist.features.ema import Averaged, WithAverages
 from jaxdist.features.partitioned_algorithm import WithStatistics
 from jaxdist.reduction import robust, shards
-from jaxdist.reduction.robust_sharded import combined
+from jaxdist.reduction.robust_sharded import aggregate_shards
 from jaxdist.type_aliases import PyTree
 
 # The keys of values that travel with the model delta but are not differences themselves, such as batch
@@ -99,7 +99,7 @@ def outer_programs(
     outer = trainer.algorithm.outer_step
     if outer is None:
         raise Refused(f"{trainer.algorithm!r} has no outer step; write jd.diloco or jd.local_sgd")
-    over_workers, rooms = program.mapping(trainer.spec, trainer.mesh), program.ROOMS
+    over_workers, rooms = program.mapping(trainer.spec, trainer.mesh), program.STATE_AXES
     layout = _layout(trainer)
     message, add = _messages(trainer, compressor, layout)
 
@@ -143,10 +143,10 @@ def outer_programs(
     )
     if by_mean or outer.reducer is None:
         return programs
-    return _guarded(programs, outer.reducer, over_workers)
+    return _with_robust_aggregator(programs, outer.reducer, over_workers)
 
 
-def _guarded(
+def _with_robust_aggregator(
     plain: OuterPrograms, rule: reduction.Robust, over_workers: Callable[..., Any]
 ) -> OuterPrograms:
     """The programs with a robust aggregator in place of the mean.
@@ -160,9 +160,11 @@ def _guarded(
         if isinstance(agreed, Averaged):
             return of_worker(each, weights, agreed.algorithm)
         if not isinstance(agreed, WITH_VALUES):
-            return combined(rule, stacked, weights, agreed.params, agreed.residual)
+            return aggregate_shards(rule, stacked, weights, agreed.params, agreed.residual)
         # Statistics are values and not deltas, so norm clipping does not apply to them.
-        statistics = combined(robust.median(), stacked.statistics, weights, agreed.statistics, ())
+        statistics = aggregate_shards(
+            robust.median(), stacked.statistics, weights, agreed.statistics, ()
+        )
         return type(agreed)(
             of_worker([x.algorithm for x in each], weights, agreed.algorithm), statistics
         )
@@ -197,7 +199,7 @@ def _layout(trainer: Trainer) -> Layout:
     rule = program.sharding_rule(spec, mesh)
 
     def of_state(state: State) -> tuple[NamedSharding, ...]:
-        return state_sharding.lies(
+        return state_sharding.shardings_of(
             state, lambda: program.state_shardings(spec, mesh, state, ()), mesh
         )
 
@@ -208,12 +210,12 @@ def _layout(trainer: Trainer) -> Layout:
     return Layout(of_state, shared)
 
 
-def _of_changes(function: Callable[..., PyTree], mean: PyTree, *like: PyTree) -> PyTree:
+def _map_delta(function: Callable[..., PyTree], mean: PyTree, *like: PyTree) -> PyTree:
     """Applies a function to the model delta in a message. Statistics are not deltas, and stay exact."""
     if not isinstance(mean, WITH_VALUES):
         return function(mean, *like)
     inside = (x.algorithm for x in like)
-    return mean._replace(algorithm=_of_changes(function, mean.algorithm, *inside))
+    return mean._replace(algorithm=_map_delta(function, mean.algorithm, *inside))
 
 
 def _is_finite(mean: PyTree) -> jax.Array:
@@ -239,7 +241,7 @@ def _messages(
 
     @jax.jit
     def encoded(state: State, error: PyTree) -> tuple[Message, jax.Array, PyTree]:
-        mean, schedules = over_workers(of_worker, (program.ROOMS,), (None, 0))(state)
+        mean, schedules = over_workers(of_worker, (program.STATE_AXES,), (None, 0))(state)
         mean = layout.shared(mean)
         finite = _is_finite(mean)
         shapes[:] = [jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), mean)]
@@ -247,13 +249,13 @@ def _messages(
             return Message(mean, schedules), finite, None
         if isinstance(how, Feedback) and error is not None:
             decay = how.decay
-            mean = _of_changes(lambda x, e: optax.tree.add_scale(x, decay, e), mean, error)
+            mean = _map_delta(lambda x, e: optax.tree.add_scale(x, decay, e), mean, error)
         # The key is the same after a restart, and differs between sites.
         key = jax.random.fold_in(keys.key(spec.seed), state.step)
         key = jax.random.fold_in(jax.random.fold_in(key, UPDATE), spec.first)
-        payload = _of_changes(partial(encode_leaves, compressor, key), mean)
+        payload = _map_delta(partial(encode_leaves, compressor, key), mean)
         if isinstance(how, Feedback):
-            error = layout.shared(_of_changes(optax.tree.sub, mean, decoded(payload)))
+            error = layout.shared(_map_delta(optax.tree.sub, mean, decoded(payload)))
         return Message(payload, schedules), finite, error
 
     @partial(jax.jit, keep_unused=True)
@@ -268,7 +270,7 @@ def _messages(
     def decoded(mean: PyTree) -> PyTree:
         if compressor is None:
             return mean
-        return _of_changes(partial(decode_leaves, compressor), mean, shapes[0])
+        return _map_delta(partial(decode_leaves, compressor), mean, shapes[0])
 
     def weighted(mean: PyTree, weight: Any) -> PyTree:
         return jax.tree.map(lambda x: weight.astype(x.dtype) * x, decoded(mean))

@@ -11,24 +11,24 @@ from jaxdist.algorithms.base import State
 from jaxdist.checkpoint.host_copies import SMALL_BYTES
 from jaxdist.errors import NoRoom, Refused
 from jaxdist.joint import agreement, message_metadata, messages, rounds
-from jaxdist.joint.message_metadata import Stamp
+from jaxdist.joint.message_metadata import Metadata
 from jaxdist.joint.rounds import Round
 from jaxdist.processes import coordinator, host_memory, keepalive
 from jaxdist.run.joint import recovery
 from jaxdist.run.joint.cross_site_mean import (
     Contribution,
     Decision,
-    Fault,
-    Job,
-    Total,
-    by_first,
+    ReadFailure,
+    SiteContext,
+    WeightedSum,
     contribute,
-    total_of,
+    on_first_process,
+    sum_messages,
     wait,
 )
-from jaxdist.run.joint.maintenance import Upkeep
-from jaxdist.run.joint.recovery import NOTHING, Unreadable, Way
-from jaxdist.run.joint.round_state import Position
+from jaxdist.run.joint.maintenance import Maintenance
+from jaxdist.run.joint.recovery import NOTHING, RecoveryPlan, Unreadable
+from jaxdist.run.joint.round_state import RoundState
 from jaxdist.run.joint.round_timer import RoundStart, RoundTimer, part_of_round
 from jaxdist.run.joint.site_share import SiteShare
 from jaxdist.run.loop.hooks import HookResult, StopRequested
@@ -45,7 +45,9 @@ class OuterSteps:
       last: the last round of the training and the state after it; None until it is reached.
     """
 
-    def __init__(self, job: Job, upkeep: Upkeep, position: Position, examples: int) -> None:
+    def __init__(
+        self, job: SiteContext, upkeep: Maintenance, position: RoundState, examples: int
+    ) -> None:
         self.position = position
         self.last: tuple[int, State] | None = None
         self._job, self._upkeep, self._examples = job, upkeep, examples
@@ -56,7 +58,8 @@ class OuterSteps:
         self._share = SiteShare(job.joint, None, job.context.log)
         self._start = RoundStart(job.joint.round_seconds or 0.0)
         self._timer = RoundTimer(
-            job.joint.round_seconds or 0.0, lambda look: by_first(self._exchange("time"), look)
+            job.joint.round_seconds or 0.0,
+            lambda look: on_first_process(self._exchange("time"), look),
         )
 
     def due(self, step: int) -> bool:
@@ -81,9 +84,9 @@ class OuterSteps:
         taken = self.position.round[0]
         if coordinator.is_first():
             rounds.prepare(job.shared)
-        if by_first(self._exchange("begin"), lambda: recovery.is_ahead(job, taken)):
+        if on_first_process(self._exchange("begin"), lambda: recovery.is_ahead(job, taken)):
             self._lead(state)
-        fields = by_first(self._exchange("begin"), lambda: rounds.read(job.shared, taken))
+        fields = on_first_process(self._exchange("begin"), lambda: rounds.read(job.shared, taken))
         before = fields and Round(*fields)
         self._present = before.members() if before else self._present
         self._share = SiteShare(job.joint, before if taken else Round([]), job.context.log)
@@ -107,13 +110,18 @@ class OuterSteps:
         _, version, (taken, first) = self.position
         number, steps = taken + 1, step - first
         self.position = self.position._replace(is_due=True)
-        stamp = Stamp(version, 0, step, steps, steps * self._examples, waited_seconds=self._waiting)
+        stamp = Metadata(
+            version, 0, step, steps, steps * self._examples, waited_seconds=self._waiting
+        )
         given, decision, waits = self._met(number, state, stamp, stop)
         if decision is None:
             return HookResult(state, step, is_stopped=True)
         chosen, total, after = decision
         self._check_length(number, chosen)
-        is_same, is_member = rounds.same(chosen.before, version), job.joint.job in chosen.jobs
+        is_same, is_member = (
+            rounds.versions_match(chosen.before, version),
+            job.joint.job in chosen.jobs,
+        )
         is_late = not (is_member or (job.joint.is_lockstep and chosen.jobs))
         self._start.note(time.monotonic(), after=max(after, waits) if is_member else after)
         self._error = given.error if is_same and (is_member or is_late) else None
@@ -121,11 +129,11 @@ class OuterSteps:
         if not is_same:
             job.context.log(f"step {step}: this site has a different model from the others")
         elif not is_late:
-            total = total or total_of(job, number, chosen, given)
+            total = total or sum_messages(job, number, chosen, given)
         given.means.clear()
         if is_late or not is_same or total is None:
             result = self._rejoined(state, step, stop)
-        elif isinstance(total, Fault):
+        elif isinstance(total, ReadFailure):
             job.context.log(f"step {step}: a message cannot be read: {total.why}")
             result = self._rejoined(state, step, stop, Unreadable(message=number))
         else:
@@ -141,7 +149,7 @@ class OuterSteps:
         return result._replace(metrics=line)
 
     def _met(
-        self, number: int, state: State, stamp: Stamp, stop: StopRequested
+        self, number: int, state: State, stamp: Metadata, stop: StopRequested
     ) -> tuple[Contribution, Decision | None, float]:
         """Sends the message of a round and waits for the decision. Also returns when the wait began."""
         job, others, began = self._job, self._exchange("outer step"), None
@@ -151,7 +159,7 @@ class OuterSteps:
             end = wait(
                 job, number, others, stop, given=given, due=self._start.due, verifies=verifies
             )
-            if not isinstance(end, Fault):
+            if not isinstance(end, ReadFailure):
                 self._writing, self._waiting = given.seconds, round(time.monotonic() - began, 3)
                 return given, end, began
             job.context.log(f"step {stamp.step}: this site writes its message again: {end.why}")
@@ -163,7 +171,7 @@ class OuterSteps:
         step: int,
         stop: StopRequested,
         chosen: Round,
-        total: Total,
+        total: WeightedSum,
         given: Contribution,
     ) -> HookResult:
         """Finishes a round after its outer step has been applied."""
@@ -171,7 +179,7 @@ class OuterSteps:
         members = chosen._replace(jobs=total.jobs).members()
         self._report(step, members, chosen)
         if job.counted.step_after(number, chosen) > step:
-            state, step = recovery.skipped(job, state, number, chosen, given.like), chosen.step
+            state, step = recovery.skip_ahead(job, state, number, chosen, given.like), chosen.step
         jax.block_until_ready(state)
         if given.stamp.size_bytes > SMALL_BYTES:
             host_memory.release()  # The messages are no longer needed.
@@ -186,7 +194,7 @@ class OuterSteps:
     def _arrive(self, state: State, number: int, step: int, chosen: Round) -> None:
         """Notes that this site has the outer parameters after a round, and begins the next."""
         counted = self._job.counted
-        self.position = Position(False, chosen.version, (number, step))
+        self.position = RoundState(False, chosen.version, (number, step))
         self.last = (number, state) if counted.step_after(number, chosen) == counted.steps else None
         self._share.reach(chosen, is_last=bool(self.last))
         spent = time.monotonic() - self._start.earliest + self._writing
@@ -215,7 +223,7 @@ class OuterSteps:
                 stored = messages.snapshots(job.shared, most=last)
                 return any(n == last and messages.is_stored(job.shared, by, n) for n, by in stored)
 
-        if (is_there := by_first(self._exchange("last round"), is_stored)) is None:
+        if (is_there := on_first_process(self._exchange("last round"), is_stored)) is None:
             return  # The user has removed the folder already.
         if not is_there:
             self._save(state, last)
@@ -225,7 +233,7 @@ class OuterSteps:
             # `jaxdist status` shows the last message, so it stays.
             sent = message_metadata.stored(job.shared, mine)[-1:]
             newest = min(
-                [last, *(n for n in sent if message_metadata.read_stamp(job.shared, mine, n))]
+                [last, *(n for n in sent if message_metadata.read_metadata(job.shared, mine, n))]
             )
             for folder, oldest in (
                 (mine, newest),
@@ -246,14 +254,14 @@ class OuterSteps:
         job, (_, version, (taken, _)) = self._job, self.position
 
         def is_apart() -> bool:
-            if recovery.is_apart(job, taken, version):
+            if recovery.must_catch_up(job, taken, version):
                 return True
             before = rounds.read(job.shared, taken) if job.joint.is_lockstep else None
             if before and job.joint.job not in before.jobs:
                 rounds.ask(job.shared, job.joint.job, taken + 1)
             return False
 
-        if by_first(self._exchange("going on"), is_apart):
+        if on_first_process(self._exchange("going on"), is_apart):
             return self._rejoined(state, step, stop)
         return HookResult(state, step)
 
@@ -265,9 +273,9 @@ class OuterSteps:
         taken = position.round[0]
         others = self._exchange("rejoin")
         began, last_line = time.monotonic(), ""
-        for pause in rounds.pauses(job.shared.root):
-            look = partial(recovery.way, job, taken, position.version, unreadable)
-            if (known := by_first(others, look)) is None:
+        for pause in rounds.poll_intervals(job.shared.root):
+            look = partial(recovery.plan_recovery, job, taken, position.version, unreadable)
+            if (known := on_first_process(others, look)) is None:
                 if stop():
                     return HookResult(state, step, is_stopped=True)
                 line = f"step {step}: waiting until another site has stored its outer state"
@@ -281,12 +289,12 @@ class OuterSteps:
                 job.context.heartbeat()
                 time.sleep(pause)
                 continue
-            way = Way(*known)
+            way = RecoveryPlan(*known)
             number, newest = way.begin + len(way.rounds), Round(*way.newest)
             self._check_length(number, newest)
             if number > taken + position.is_due:
                 self._start.note(time.monotonic())
-            new = recovery.followed(job, state, way, step=step)
+            new = recovery.catch_up(job, state, way, step=step)
             if isinstance(new, Unreadable):
                 if way.stored_by < 0 and not position.is_due:
                     # The site repeats its steps instead, and so writes its damaged messages again.

@@ -9,16 +9,22 @@ import jax
 from jaxdist.algorithms.base import State
 from jaxdist.errors import Refused
 from jaxdist.joint import message_metadata, messages, rounds
-from jaxdist.joint.message_metadata import Stamp
+from jaxdist.joint.message_metadata import Metadata
 from jaxdist.joint.rounds import Round
 from jaxdist.joint.shared_folder import Shared
-from jaxdist.run.joint.cross_site_mean import Contribution, Fault, Job, shapes_of, total_of
+from jaxdist.run.joint.cross_site_mean import (
+    Contribution,
+    ReadFailure,
+    SiteContext,
+    abstract_like,
+    sum_messages,
+)
 from jaxdist.run.joint.outer_programs import Message
 
-Place = tuple[int, int]  # The round of a snapshot, and the site that stored it.
+SnapshotId = tuple[int, int]  # The round of a snapshot, and the site that stored it.
 
 
-class Way(NamedTuple):
+class RecoveryPlan(NamedTuple):
     """How a site catches up: it loads an outer state, and replays the outer steps since then.
 
     Attributes:
@@ -43,7 +49,7 @@ class Unreadable(NamedTuple):
     """
 
     message: int = 0
-    snapshots: tuple[Place, ...] = ()
+    snapshots: tuple[SnapshotId, ...] = ()
 
     def and_more(self, other: "Unreadable") -> "Unreadable":
         """The union of both."""
@@ -53,7 +59,7 @@ class Unreadable(NamedTuple):
 NOTHING = Unreadable()
 
 
-def is_apart(job: Job, taken: int, version: str) -> bool:
+def must_catch_up(job: SiteContext, taken: int, version: str) -> bool:
     """Whether a site has to catch up, because the others are ahead without it or have another model.
 
     In lockstep, a killed site that the others still wait for repeats its steps instead, with the same
@@ -64,21 +70,23 @@ def is_apart(job: Job, taken: int, version: str) -> bool:
       version: the version of its outer parameters.
     """
     job.context.assert_lock_held()
-    line = _line(job.shared)
+    line = _round_chain(job.shared)
     newest = max(line, default=0)
     if newest < max(taken, 1):
         return False
     repeats = job.joint.is_lockstep and job.joint.job in line[newest].jobs
     is_left = newest > taken and not repeats
-    return is_left or not _leads_on(line, taken, version)
+    return is_left or not _can_replay(line, taken, version)
 
 
-def is_ahead(job: Job, taken: int) -> bool:
+def is_ahead(job: SiteContext, taken: int) -> bool:
     """Whether a site has taken rounds that the folder does not know, as after it was replaced by a copy."""
     return taken > max(rounds.decided(job.shared), default=0)
 
 
-def way(job: Job, taken: int, version: str, unreadable: Unreadable) -> Way | None:
+def plan_recovery(
+    job: SiteContext, taken: int, version: str, unreadable: Unreadable
+) -> RecoveryPlan | None:
     """Plans how a site catches up. Returns None if the shared folder does not hold enough for that yet.
 
     In lockstep, the other sites are asked to wait for this one in the following round.
@@ -89,15 +97,15 @@ def way(job: Job, taken: int, version: str, unreadable: Unreadable) -> Way | Non
       unreadable: the files that the plan must avoid.
     """
     job.context.assert_lock_held()
-    shared, mine, line = job.shared, job.joint.job, _line(job.shared)
+    shared, mine, line = job.shared, job.joint.job, _round_chain(job.shared)
     if not line:  # The others have moved on, and have removed the round that was the newest.
         return None
     newest = max(line)
-    begins: list[Place] = [(taken, -1)] if _leads_on(line, taken, version) else []
+    begins: list[SnapshotId] = [(taken, -1)] if _can_replay(line, taken, version) else []
     if job.joint.topology is not None and newest < job.counted.last:
         begins = [(newest - 1, -1)]  # A gossip average does not depend on the previous one.
     for number, stored_by in messages.snapshots(shared, most=newest):
-        if (number, stored_by) not in unreadable.snapshots and _leads_on(
+        if (number, stored_by) not in unreadable.snapshots and _can_replay(
             line, number, messages.version_of(shared, stored_by, number)
         ):
             begins.append((number, stored_by))
@@ -110,28 +118,32 @@ def way(job: Job, taken: int, version: str, unreadable: Unreadable) -> Way | Non
         return None
     if job.joint.is_lockstep and mine not in line[newest].jobs:
         rounds.ask(shared, mine, newest + 1)
-    return Way(begin, stored_by, [line[n] for n in range(begin + 1, newest + 1)], line[newest])
+    return RecoveryPlan(
+        begin, stored_by, [line[n] for n in range(begin + 1, newest + 1)], line[newest]
+    )
 
 
-def _line(shared: Shared) -> dict[int, Round]:
+def _round_chain(shared: Shared) -> dict[int, Round]:
     """The newest rounds, as far back as each starts from the outer parameters of its predecessor."""
     line: dict[int, Round] = {}
     for number in reversed(rounds.decided(shared)):
         chosen, later = rounds.read(shared, number), line.get(number + 1)
-        if chosen is None or (line and not (later and rounds.same(later.before, chosen.version))):
+        if chosen is None or (
+            line and not (later and rounds.versions_match(later.before, chosen.version))
+        ):
             break
         line[number] = chosen
     return line
 
 
-def _leads_on(line: Mapping[int, Round], number: int, version: str) -> bool:
+def _can_replay(line: Mapping[int, Round], number: int, version: str) -> bool:
     """Whether a site with these outer parameters after a round can replay all rounds since then."""
     later, same_round = line.get(number + 1), line.get(number)
     known = later.before if later else same_round and same_round.version
-    return known is not None and rounds.same(known, version)
+    return known is not None and rounds.versions_match(known, version)
 
 
-def followed(job: Job, state: State, way: Way, *, step: int) -> State | Unreadable:
+def catch_up(job: SiteContext, state: State, way: RecoveryPlan, *, step: int) -> State | Unreadable:
     """Carries out a plan, and returns the state with the newest outer parameters, at the step of the others.
 
     The outer parameters and the state of the outer optimizer become those of the others, bit for bit on equal
@@ -142,12 +154,12 @@ def followed(job: Job, state: State, way: Way, *, step: int) -> State | Unreadab
       way: the rounds to replay.
       step: the step of the state. A site that is ahead keeps its step and its schedules.
     """
-    like = shapes_of(job.programs.message(state)[0])
+    like = abstract_like(job.programs.message(state)[0])
     agreed = job.programs.agreed(state)
     if way.stored_by >= 0:
         folder, agreed = (
             message_metadata.snapshot_folder(way.stored_by),
-            {"agreed": shapes_of(agreed)},
+            {"agreed": abstract_like(agreed)},
         )
         try:
             agreed = messages.read(
@@ -157,10 +169,10 @@ def followed(job: Job, state: State, way: Way, *, step: int) -> State | Unreadab
             job.context.log(f"the outer state of site {way.stored_by} is ignored: {error}")
             return Unreadable(snapshots=((way.begin, way.stored_by),))
     # No message is in memory, so all that count are read.
-    nothing = Contribution(like, Stamp(), 0, {})
+    nothing = Contribution(like, Metadata(), 0, {})
     for number, fields in enumerate(way.rounds, way.begin + 1):
-        total = total_of(job, number, chosen := Round(*fields), nothing)
-        if isinstance(total, Fault):
+        total = sum_messages(job, number, chosen := Round(*fields), nothing)
+        if isinstance(total, ReadFailure):
             job.context.log(f"a message cannot be read: {total.why}")
             return Unreadable(message=number)
         after = job.counted.step_after(number, chosen)
@@ -178,14 +190,16 @@ def followed(job: Job, state: State, way: Way, *, step: int) -> State | Unreadab
     return job.programs.rejoin(state, agreed, schedules, later)
 
 
-def skipped(job: Job, state: State, number: int, chosen: Round, like: Message) -> State:
+def skip_ahead(job: SiteContext, state: State, number: int, chosen: Round, like: Message) -> State:
     """The state after an outer step, at the later step of the fastest site, and with its schedules."""
-    theirs = _schedules(job, Way(number, -1, [], chosen), number, like.schedules)
+    theirs = _schedules(job, RecoveryPlan(number, -1, [], chosen), number, like.schedules)
     schedules = job.programs.schedules(state) if theirs is None else theirs
     return job.programs.skip(state, schedules, chosen.step)
 
 
-def _schedules(job: Job, way: Way, newest: int, like: list[Any]) -> list[jax.Array] | None:
+def _schedules(
+    job: SiteContext, way: RecoveryPlan, newest: int, like: list[Any]
+) -> list[jax.Array] | None:
     """The schedules of the others after the newest round; None if nothing can be read that has them."""
     if not like:
         return []

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 OUTER_DUE, OUTER_VERSION, OUTER_ROUND = "outer_due", "outer_version", "outer_round"
 
 
-class Position(NamedTuple):
+class RoundState(NamedTuple):
     """The progress of a site through the rounds.
 
     Attributes:
@@ -26,16 +26,16 @@ class Position(NamedTuple):
         fields = {OUTER_DUE: self.is_due, OUTER_VERSION: self.version, OUTER_ROUND: [*self.round]}
         return {name: value for name, value in fields.items() if value}
 
-    def with_round(self, step: int, period: int) -> "Position":
+    def with_round(self, step: int, period: int) -> "RoundState":
         """Fills in a missing `round`, on the assumption that every round has `period` steps."""
         taken = step // period - self.is_due
         return self._replace(round=self.round or (taken, taken * period))
 
 
-ALONE = Position()
+ALONE = RoundState()
 
 
-def position_in(extra: Mapping[str, Any]) -> Position:
+def round_state_in(extra: Mapping[str, Any]) -> RoundState:
     """Reads the fields from the `extra` of a checkpoint."""
     is_due, version = extra.get(OUTER_DUE, False) is True, extra.get(OUTER_VERSION, "")
-    return Position(is_due, version, tuple(extra.get(OUTER_ROUND, ())))
+    return RoundState(is_due, version, tuple(extra.get(OUTER_ROUND, ())))

@@ -11,11 +11,11 @@ from jaxdist.joint.settings import Joint
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.context import RunContext
 from jaxdist.run.joint import input_encoding, joint_record
-from jaxdist.run.joint.cross_site_mean import Job, rounds_of
+from jaxdist.run.joint.cross_site_mean import SiteContext, round_schedule
 from jaxdist.run.joint.maintenance import in_background
 from jaxdist.run.joint.outer_programs import outer_programs
 from jaxdist.run.joint.outer_steps import OuterSteps
-from jaxdist.run.joint.round_state import position_in
+from jaxdist.run.joint.round_state import round_state_in
 from jaxdist.run.loop.hooks import HookResult, StopRequested
 from jaxdist.run.loop.preparing import PreparedRun
 from jaxdist.run.record import folder_lock
@@ -72,22 +72,27 @@ class SiteHook:
             run.state,
             self._context.folder,
             begins=run.origin != "checkpoint",
-            position=position_in(run.extra),
+            position=round_state_in(run.extra),
         )
 
     @contextlib.contextmanager
     def running(self, run: PreparedRun) -> Iterator[None]:
         """Compiles the outer step, and maintains the shared folder in a thread."""
         joint, context = self._joint, self._context
-        counted, programs = rounds_of(run.experiment), outer_programs(run.trainer, joint.compressor)
-        shared = joint_record.shared_of(joint)
-        job = Job(joint, shared, context.folder / CHECKPOINTS, counted, programs, context)
+        counted, programs = (
+            round_schedule(run.experiment),
+            outer_programs(run.trainer, joint.compressor),
+        )
+        shared = joint_record.open_shared_folder(joint)
+        job = SiteContext(joint, shared, context.folder / CHECKPOINTS, counted, programs, context)
         if shared.key is not None:
             context.log(f"the messages in {shared.root} are sealed with the key of the sites")
         for warning in checks.warnings_of(joint, run.experiment.algorithm):
             context.log(warning)
         with in_background(job) as upkeep:
-            self._outer_steps = OuterSteps(job, upkeep, position_in(run.extra), run.meter.examples)
+            self._outer_steps = OuterSteps(
+                job, upkeep, round_state_in(run.extra), run.meter.examples
+            )
             yield
             self._outer_steps.end()
 

@@ -19,7 +19,7 @@ from jaxdist.tasks.base import Evaluation, Site
 from jaxdist.type_aliases import PyTree
 
 
-class StreamOfJob(NamedTuple):
+class SiteStream(NamedTuple):
     """The batches of some workers of a stream.
 
     Attributes:
@@ -41,7 +41,7 @@ class StreamOfJob(NamedTuple):
     set_state: Any = None
 
 
-def share_of_job(experiment: Experiment) -> Experiment:
+def share_of_site(experiment: Experiment) -> Experiment:
     """The experiment as this site trains it: its workers, their data, and their local steps.
 
     An experiment without `joint` is returned unchanged, and so is one that is a share already.
@@ -100,7 +100,7 @@ def stream_of(stream: Any, mine: range) -> Any:
     state = (
         (True, stream.get_state, stream.set_state) if getattr(stream, "has_state", False) else ()
     )
-    return StreamOfJob(len(mine), reads, name, reads_all, *state)
+    return SiteStream(len(mine), reads, name, reads_all, *state)
 
 
 def _of_workers(evaluation: Evaluation, mine: range) -> Evaluation:

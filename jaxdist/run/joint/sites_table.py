@@ -10,7 +10,7 @@ from rich.filesize import decimal
 
 from jaxdist.errors import Refused
 from jaxdist.joint import overview
-from jaxdist.joint.overview import Part
+from jaxdist.joint.overview import SiteStatus
 from jaxdist.run.reports.tail_metrics import STORE_SECONDS
 from jaxdist.storage import manifest
 from jaxdist.terminal import printable
@@ -22,7 +22,7 @@ HEADS = (
 )
 
 
-def look(folder: Path, key_file: Path | None = None) -> dict[str, Any] | None:
+def read_status(folder: Path, key_file: Path | None = None) -> dict[str, Any] | None:
     """Reads the shared folder and the status of each site, or an error, as JSON; None without sites."""
     root = None
     try:
@@ -36,11 +36,11 @@ def look(folder: Path, key_file: Path | None = None) -> dict[str, Any] | None:
 
 def _line(error: Exception) -> str:
     if not isinstance(error, Refused):
-        return manifest.line(error)
+        return manifest.error_summary(error)
     return str(error).replace("key_file=FILE", "--key-file FILE")
 
 
-def following(key_file: Path | None = None) -> Callable[[Iterable[Path]], list[dict[str, Any]]]:
+def status_reader(key_file: Path | None = None) -> Callable[[Iterable[Path]], list[dict[str, Any]]]:
     """Returns `read(folders)`, which gives the status of each training once, and caches slow reads."""
     known: dict[Path, tuple[float, dict[str, Any] | None]] = {}
 
@@ -49,7 +49,7 @@ def following(key_file: Path | None = None) -> Callable[[Iterable[Path]], list[d
         for folder in folders:
             until, seen = known.get(folder, (0.0, None))
             if time.monotonic() >= until:
-                seen = look(folder, key_file)
+                seen = read_status(folder, key_file)
                 is_store = seen is not None and "://" in seen["folder"]
                 known[folder] = time.monotonic() + STORE_SECONDS * is_store, seen
             if seen:
@@ -62,7 +62,8 @@ def following(key_file: Path | None = None) -> Callable[[Iterable[Path]], list[d
 def text(seen: dict[str, Any]) -> str:
     """Formats a status as a table. Bytes and waiting times are those of each site's last update.
 
-    >>> parts = [Part(0, 9, 10, 0.75, 0, 60, 19_000, 0.04, 2.0, 0.7, 540, 540, 1, 0), Part(1, 0, 10, 0.0)]
+    >>> first = SiteStatus(0, 9, 10, 0.75, 0, 60, 19_000, 0.04, 2.0, 0.7, 540, 540, 1, 0)
+    >>> parts = [first, SiteStatus(1, 0, 10, 0.0)]
     >>> print(text({"folder": "gs://b/m", "parts": [part._asdict() for part in parts]}))
     sites in gs://b/m
     site     included in  weight  work  steps  late  ignored  rounds behind     sent  waited  last update
@@ -72,7 +73,7 @@ def text(seen: dict[str, Any]) -> str:
     title = printable(f"sites in {seen['folder']}")
     if not seen.get("parts"):
         return printable(f"{title}: {seen.get('error', 'the folder has no training')}")
-    rows = [_cells(Part(**part)) for part in seen["parts"]]
+    rows = [_cells(SiteStatus(**part)) for part in seen["parts"]]
     return f"{title}\n{aligned([HEADS, *rows], numbers=range(1, len(HEADS)))}"
 
 
@@ -84,7 +85,7 @@ def section(trainings: Iterable[dict[str, Any]]) -> str:
     return f"<h2>Sites</h2>\n{tables}" if tables else ""
 
 
-def _cells(part: Part) -> Sequence[str]:
+def _cells(part: SiteStatus) -> Sequence[str]:
     def known(value: Any, form: Callable[[Any], str]) -> str:
         return "-" if value is None else form(value)
 

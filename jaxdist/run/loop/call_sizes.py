@@ -162,7 +162,7 @@ def report_due(
         if step - begin == MEASURED_STEP - 1:
             before = clock()
         elif step - begin == MEASURED_STEP:
-            lasted = coordinator.everyone("seconds of a step", clock() - before)
+            lasted = coordinator.all_gather_json("seconds of a step", clock() - before)
             slowest = max(seconds or 0.0 for seconds in lasted)
             period = min(every, max(int(REPORT_SECONDS / max(slowest, 1e-9)), 1))
             if period < every:  # show the first loss at once

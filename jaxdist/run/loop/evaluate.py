@@ -71,7 +71,9 @@ def evaluator(
         for name, each in measures.items()
     }
     passes = {
-        large: {name: _pass(name, x, trainer, on[name]) for name, x in evaluations.items()}
+        large: {
+            name: _evaluation_pass(name, x, trainer, on[name]) for name, x in evaluations.items()
+        }
         for large, on in ((False, measures), (True, fused))
     }
     distances = {False: _distance_of_points, True: jax.jit(partial(_distance, points_of))}
@@ -154,7 +156,7 @@ def measures_of(
     }
 
 
-def _pass(
+def _evaluation_pass(
     name: str, evaluation: Evaluation, trainer: Trainer, on: Measure
 ) -> Callable[[Params, Params], dict[str, float]]:
     """Returns `run(readout, points)`, which computes the metrics of one evaluation."""
@@ -163,7 +165,7 @@ def _pass(
     is_personal = per_worker and bool(trainer.spec.untrained.personal)
     seen: list[str] = []
     if jax.process_count() > 1 and not per_worker:
-        evaluation = evaluation._replace(batches=partial(_noting, evaluation.batches, seen))
+        evaluation = evaluation._replace(batches=partial(_digesting, evaluation.batches, seen))
     if can_be_split(evaluation, trainer.mesh):
         return lambda readout, points: _split_pass(name, evaluation, on, readout, seen)
 
@@ -207,7 +209,7 @@ def _pass(
     return run
 
 
-def _noting(batches: Callable[[], Iterable[PyTree]], seen: list[str]) -> Iterator[PyTree]:
+def _digesting(batches: Callable[[], Iterable[PyTree]], seen: list[str]) -> Iterator[PyTree]:
     """Yields the batches of an evaluation, and adds their digests to `seen` in the first pass."""
     first = not seen
     for batch in batches():
@@ -241,7 +243,7 @@ def check_first_data(evaluations: Mapping[str, Evaluation]) -> None:
 
 def _check_same_data(name: str, *facts: str) -> None:
     """Rejects an evaluation whose data differ between processes."""
-    answers = coordinator.everyone(f"evaluation {name}", facts)
+    answers = coordinator.all_gather_json(f"evaluation {name}", facts)
     # A process without an answer is skipped: its watchdog ends it.
     for texts in zip(*(answer or answers[0] for answer in answers), strict=True):
         for process, text in enumerate(texts):

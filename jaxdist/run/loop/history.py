@@ -30,14 +30,14 @@ def recorded_evaluations(experiment: Experiment, folder: Path, step: int) -> His
         if line["step"] <= step and is_evaluated(line):
             # The loss may return metrics whose names have a slash, too.
             known = {name: x for name, x in line.items() if name.split("/")[0] in evaluations}
-            history.append(evaluation_line(line["step"], known))
+            history.append(evaluation_record(line["step"], known))
     return history
 
 
-def evaluation_line(step: int, line: Mapping[str, Any]) -> dict[str, float]:
+def evaluation_record(step: int, line: Mapping[str, Any]) -> dict[str, float]:
     """The step and the evaluation metrics of a record.
 
-    >>> evaluation_line(2, {"loss": 1.0, "test/auc": 0.5})
+    >>> evaluation_record(2, {"loss": 1.0, "test/auc": 0.5})
     {'step': 2, 'test/auc': 0.5}
     """
     return {"step": step, **{name: value for name, value in line.items() if "/" in name}}
@@ -49,7 +49,7 @@ def stops_early(experiment: Experiment, history: History) -> bool:
         return False
     first = coordinator.is_first()
     now = first and bool(experiment.stop(history, partial(better_of, experiment)))
-    return bool(coordinator.everyone("stop", now)[0])
+    return bool(coordinator.all_gather_json("stop", now)[0])
 
 
 def retention(experiment: Experiment, saves: Path) -> Stay:

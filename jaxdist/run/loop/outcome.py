@@ -12,7 +12,7 @@ import jax
 from jaxdist.adapter.leaves import is_module
 from jaxdist.adapter.split_model import SplitModel
 from jaxdist.errors import Refused
-from jaxdist.execution.model_calls import of_model, to_evaluate
+from jaxdist.execution.model_calls import on_split_model, to_evaluate
 from jaxdist.processes import coordinator
 from jaxdist.processes.global_arrays import on_host
 from jaxdist.run.context import RunContext
@@ -125,7 +125,7 @@ def finish_run(
             log(f"{PLOT} was not drawn: {error}")
     if finished and experiment.task.samples is not None:
         # Every process takes part, because the readout may be sharded over the devices of all.
-        made = of_model(experiment.task.samples, run.trainer.spec.axes)(
+        made = on_split_model(experiment.task.samples, run.trainer.spec.axes)(
             run.trainer.programs.readout(state), jax.random.key(experiment.seed)
         )
         if first:

@@ -12,7 +12,7 @@ from jaxdist.adapter.split_model import entries_of
 from jaxdist.adapter.structure import Role
 from jaxdist.checkpoint import step_folders
 from jaxdist.execution import state_sharding
-from jaxdist.execution.sharded_init import exist
+from jaxdist.execution.sharded_init import is_materialized
 from jaxdist.execution.trainer import Trainer
 from jaxdist.features.partition import trained_shapes, with_frozen
 from jaxdist.processes import barriers, coordinator
@@ -133,12 +133,14 @@ def prepare(
     state, origin = None, ""
     if source := warm_start.source_of(folder, init_from.folder, resume=resume):
         # This comes first, because parameters of other shapes would fail in the task, with a traceback.
-        state, origin = warm_start.inherited(
+        state, origin = warm_start.inherit_state(
             config, trainer, source, context, named=init_from.config
         )
     checked = check_start(task, trainer, seed=experiment.seed)
     has_begun = bool(record and step_folders.steps(folder / saved_state.CHECKPOINTS))
-    verdict = changed_runs.checked_everywhere(config, folder, record, checked, has_begun=has_begun)
+    verdict = changed_runs.compare_in_all_processes(
+        config, folder, record, checked, has_begun=has_begun
+    )
     check_first_data(task.evaluations)
     for hook in hooks:
         hook.check(checked.trained, is_new=not record)
@@ -159,7 +161,7 @@ def prepare(
     # Write the folder. Every check that may reject the run has to come before this.
     for hook in hooks:
         hook.register(run, checked.trained)
-    renewed = changed_runs.fields(
+    renewed = changed_runs.renewed_fields(
         verdict, config, record, begin=run.first_step, is_over=run.is_complete
     )
     _write_folder(run, context, source, record, renewed)
@@ -273,7 +275,7 @@ def _sums(first: InitialState, trainer: Trainer, sent: Sent) -> Sums:
 def _extended(run: PreparedRun, record: dict[str, Any]) -> str:
     """A message for the user if the run has more steps than its record; else empty."""
     config = run.config
-    if not run.first_step or not (earlier := extend_run.earlier(record, config.keywords)):
+    if not run.first_step or not (earlier := extend_run.recorded_steps(record, config.keywords)):
         return ""
     return f"the run is {extend_run.note(earlier, config.experiment.steps, config.source)}"
 
@@ -304,7 +306,7 @@ def _notes(run: PreparedRun, initial: Any) -> Iterator[str]:
             "the bytes that a worker sends are not recorded, because the algorithm sends them in a branch "
             "or a loop; write Algorithm(..., bytes_per_step=lambda params, step: ...)"
         )
-    if state_sharding.model_axes(run.trainer.mesh) and exist(initial):
+    if state_sharding.model_axes(run.trainer.mesh) and is_materialized(initial):
         yield (
             "every process makes all initial parameters, because the task's init(key) does not draw them "
             "with JAX; write it as for jax.jit, and each device makes only its own part"

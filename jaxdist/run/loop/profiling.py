@@ -18,7 +18,7 @@ from jaxdist.storage import paths
 from jaxdist.supervise import trace_request
 
 Steps = tuple[int, int]
-LOOK_SECONDS = 0.5  # How often to check for a request.
+POLL_SECONDS = 0.5  # How often to check for a request.
 
 
 def check_folder(folder: Path, steps: Steps | None) -> None:
@@ -43,7 +43,11 @@ class Profiler:
     """
 
     def __init__(self, folder: Path, steps: Steps | None) -> None:
-        self._folder, self._process, self._looked = folder, coordinator.place()[0], time.monotonic()
+        self._folder, self._process, self._looked = (
+            folder,
+            coordinator.rank_and_size()[0],
+            time.monotonic(),
+        )
         self._planned = range(steps[0] - 1, steps[1]) if steps else range(0)
         self._traced = range(0)  # the steps of the trace that is being taken
         self._requested = False
@@ -62,7 +66,7 @@ class Profiler:
                 self._end()
         elif done in self._planned:
             self._begin(range(done, self._planned.stop), requested=False)
-        elif time.monotonic() - self._looked >= LOOK_SECONDS:
+        elif time.monotonic() - self._looked >= POLL_SECONDS:
             self._looked = time.monotonic()
             if count := trace_request.take(self._folder, self._process):
                 self._begin(range(done, done + count), requested=True)
@@ -73,12 +77,12 @@ class Profiler:
         first, self._traced = self._traced.start + 1, range(0)
         with self._answering_errors():
             jax.profiler.stop_trace()
-            self._answer({"folder": str(place(self._folder).absolute()), "first": first})
+            self._answer({"folder": str(trace_folder(self._folder).absolute()), "first": first})
 
     def _begin(self, steps: range, *, requested: bool) -> None:
         self._requested = requested
         with self._answering_errors():  # The user's own code may be tracing already.
-            jax.profiler.start_trace(str(place(self._folder)))
+            jax.profiler.start_trace(str(trace_folder(self._folder)))
             self._traced = steps
 
     @contextlib.contextmanager
@@ -96,11 +100,11 @@ class Profiler:
             trace_request.answer(self._folder, self._process, words)
 
 
-def place(folder: Path) -> Path:
+def trace_folder(folder: Path) -> Path:
     """The folder for a process's trace: processes on one host would overwrite each other's files.
 
     For a run in object storage it is on this host, beside the status files.
     """
     near = heartbeats.status_folder(folder) if paths.is_remote(folder) else folder
-    name = () if jax.process_count() == 1 else (f"process_{coordinator.place()[0]}",)
+    name = () if jax.process_count() == 1 else (f"process_{coordinator.rank_and_size()[0]}",)
     return near.joinpath("profile", *name)

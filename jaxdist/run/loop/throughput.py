@@ -148,8 +148,8 @@ def phase_seconds(
     """Wraps a watch so that it times the phases. Also returns a function that gives the seconds of each.
 
     Example:
-      >>> from jaxdist.lifecycle.watchdog import NOBODY
-      >>> watch, seconds = phase_seconds(NOBODY, clock=iter([0.0, 0.0, 1.0, 4.0]).__next__)
+      >>> from jaxdist.lifecycle.watchdog import NO_WATCHDOG
+      >>> watch, seconds = phase_seconds(NO_WATCHDOG, clock=iter([0.0, 0.0, 1.0, 4.0]).__next__)
       >>> watch.enter("data", 0)
       >>> watch.enter("step", 0)
       >>> watch.enter("data", 1)

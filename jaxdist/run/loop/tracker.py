@@ -14,7 +14,7 @@ from jaxdist.run.context import RunContext
 from jaxdist.run.export import stablehlo_export
 from jaxdist.run.loop import worker_metrics
 from jaxdist.run.loop.evaluate import drop_non_finite
-from jaxdist.run.loop.history import EVALUATION, evaluation_line, retention, stops_early
+from jaxdist.run.loop.history import EVALUATION, evaluation_record, retention, stops_early
 from jaxdist.run.loop.hooks import Hook
 from jaxdist.run.loop.memory import is_large
 from jaxdist.run.loop.preparing import PreparedRun
@@ -134,7 +134,7 @@ class Tracker:
         """Runs the evaluations with these names, and applies the stopping criterion."""
         metrics = self._finite(step, self.run.evaluator.measure(state, names))
         self._evaluated[step], self._newest = metrics, {step: metrics}
-        self.run.history.append(evaluation_line(step, metrics))
+        self.run.history.append(evaluation_record(step, metrics))
         self._is_over = self._is_over or stops_early(self.run.experiment, self.run.history)
 
     def save(self, state: State, step: int) -> None:
@@ -164,7 +164,7 @@ class Tracker:
             run.experiment.schedules, range(first_step, last_step + 1), capacity=capacity
         )
         sent = run.bytes_sent(range(first_step - 1, last_step))
-        for step, metrics in worker_metrics.lines(
+        for step, metrics in worker_metrics.step_records(
             calls, run.trainer, run.params, capacity=capacity, taken=self._reserved
         ):
             yield step, {**metrics, **rates[step]}, sent[step - first_step]

@@ -27,7 +27,7 @@ HALF = 1 << 16
 RESERVED_NAMES = frozenset((*ALWAYS, SENT, *MEASURED, DISTANCE)) - {"loss"}
 
 
-def lines(
+def step_records(
     calls: Mapping[int, Metrics],
     trainer: Trainer,
     params: PyTree,
@@ -44,7 +44,7 @@ def lines(
       calls: the metrics returned by each call, by its first step.
       params: parameters, for the names of the leaves.
       capacity: the maximum number of steps; inputs are padded to it, so that one program is compiled.
-      taken: reserved names, see `name_in_line`.
+      taken: reserved names, see `name_in_record`.
 
     Yields:
       `(step, record)`, in order.
@@ -53,12 +53,12 @@ def lines(
       NotFinite: a loss or gradient is not finite; the message names the first such step, worker and leaf.
     """
     for several, group in itertools.groupby(calls.items(), lambda call: _holds_steps(call[1])):
-        yield from _lines(
+        yield from _records_of_calls(
             [*group], trainer, params, capacity=capacity, several=several, taken=taken
         )
 
 
-def _lines(
+def _records_of_calls(
     calls: list[tuple[int, Metrics]],
     trainer: Trainer,
     params: PyTree,
@@ -69,7 +69,7 @@ def _lines(
 ) -> Iterator[tuple[int, dict[str, float]]]:
     """The records of calls that all have one step, or all have several."""
     results = [result for _, result in calls]
-    values = numbers_of(results[0]["workers"], axes=1 + several)
+    values = scalar_metrics(results[0]["workers"], axes=1 + several)
     names = sorted(values)
     scalars = [
         {name: x for name, x in result.items() if name not in PER_WORKER} for result in results
@@ -79,7 +79,7 @@ def _lines(
     padded = [*results, *results[-1:] * (capacity // each - len(results))]
     columns_of_calls = [
         (
-            [numbers_of(result["workers"], axes=1 + several)[name] for name in names],
+            [scalar_metrics(result["workers"], axes=1 + several)[name] for name in names],
             result.get("active"),
             result["finite"],
         )
@@ -89,7 +89,7 @@ def _lines(
     sound = np.all(packed[..., -1] > 0, axis=1)
     reported = {name for name, x in scalars[0].items() if x.ndim == int(several)}
     means = _means(packed, values)
-    called = [name_in_line(name, {*taken, *reported}) for name in means]
+    called = [name_in_record(name, {*taken, *reported}) for name in means]
     rows = [*zip(*means.values(), strict=True)]
     for place, ((first, result), numbers) in enumerate(zip(calls, scalars, strict=True)):
         shared = {name: numbers[name].reshape(each).tolist() for name in sorted(reported)}
@@ -127,7 +127,7 @@ def _holds_steps(result: Metrics) -> bool:
     return result["finite"].ndim == 3
 
 
-def numbers_of(values: PyTree, *, axes: int = 1) -> dict[str, jax.Array]:
+def scalar_metrics(values: PyTree, *, axes: int = 1) -> dict[str, jax.Array]:
     """The scalar metrics in loss and aux, by name; nested names are joined with dots.
 
     A record has the parts of a complex metric as NAME.real and NAME.imag.
@@ -137,7 +137,7 @@ def numbers_of(values: PyTree, *, axes: int = 1) -> dict[str, jax.Array]:
       axes: the number of leading axes, 1 or 2.
 
     >>> ones = np.ones(4, np.float32)
-    >>> list(numbers_of({"loss": ones, "heads": {"left": ones, "map": np.ones((4, 8))}, "no": None}))
+    >>> list(scalar_metrics({"loss": ones, "heads": {"left": ones, "map": np.ones((4, 8))}, "no": None}))
     ['heads.left', 'loss']
     """
     leaves = jax.tree_util.tree_leaves_with_path(values)
@@ -148,14 +148,14 @@ def numbers_of(values: PyTree, *, axes: int = 1) -> dict[str, jax.Array]:
     }
 
 
-def name_in_line(name: str, taken: Collection[str]) -> str:
+def name_in_record(name: str, taken: Collection[str]) -> str:
     """The name of an aux metric in a record: its own name, or `aux.NAME` if that is reserved.
 
     Args:
       name: the name in aux.
       taken: the reserved names; one that ends in "/" reserves all names with this prefix.
 
-    >>> [name_in_line(name, {"step", "test/"}) for name in ("accuracy", "step", "test", "test/accuracy")]
+    >>> [name_in_record(name, {"step", "test/"}) for name in ("accuracy", "step", "test", "test/accuracy")]
     ['accuracy', 'aux.step', 'test', 'aux.test/accuracy']
     """
     evaluation = name[: name.find("/") + 1]

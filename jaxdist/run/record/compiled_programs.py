@@ -68,15 +68,18 @@ def cached_in(folder: Path) -> Iterator[Callable[[], None]]:
         yield lambda: None
         return
     apart = several and not coordinator.is_first() and compat.compiler() is not None
-    mine = folder / FOLDER / (f"process_{coordinator.place()[0]}" if apart else "")
-    with scratch.folder() as cache, _written() if apart else contextlib.nullcontext():
+    mine = folder / FOLDER / (f"process_{coordinator.rank_and_size()[0]}" if apart else "")
+    with (
+        scratch.folder() as cache,
+        _writing_in_every_process() if apart else contextlib.nullcontext(),
+    ):
         _fetch(mine, cache)
         if not several:
             _agree(cache)
         known = {file.name for file in cache.iterdir()}
 
         def keep() -> None:
-            known.update(_put(cache, mine, known))
+            known.update(_store(cache, mine, known))
 
         _switch({**OPTIONS, CACHE: str(cache)})
         try:
@@ -86,7 +89,7 @@ def cached_in(folder: Path) -> Iterator[Callable[[], None]]:
 
 
 @contextlib.contextmanager
-def _written() -> Iterator[None]:
+def _writing_in_every_process() -> Iterator[None]:
     """In this context JAX caches the programs of this process too. It has no option for that."""
     module = compat.compiler()
     before = module.distributed
@@ -122,12 +125,12 @@ def _agree(cache: Path) -> None:
     """
     files = sorted(cache.iterdir())
     digest = hashlib.sha256(" ".join(file.name for file in files).encode()).hexdigest()
-    if {*coordinator.everyone("compiled", digest)} != {digest}:
+    if {*coordinator.all_gather_json("compiled", digest)} != {digest}:
         for file in files:
             file.unlink()
 
 
-def _put(cache: Path, folder: Path, known: set[str]) -> set[str]:
+def _store(cache: Path, folder: Path, known: set[str]) -> set[str]:
     """Signs and copies the programs that are new; returns their names."""
     before = time.time() - COMPLETE_SECONDS
     new = {file for file in cache.glob("*-cache") if file.name not in known}

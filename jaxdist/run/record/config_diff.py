@@ -7,10 +7,10 @@ import itertools
 from jaxdist.readers import text_files
 
 
-def same_program(then: str, now: str) -> bool:
+def same_source(then: str, now: str) -> bool:
     """Whether two texts are equal except for comments, docstrings and formatting.
 
-    >>> same_program("x = 1  # one", "# the first\\nx = 1"), same_program("x = 1", "x = 2")
+    >>> same_source("x = 1  # one", "# the first\\nx = 1"), same_source("x = 1", "x = 2")
     (True, False)
     """
     then, now = _plain(then), _plain(now)

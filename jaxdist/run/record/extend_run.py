@@ -9,10 +9,10 @@ EXTENDED = "extended"  # The field of a record that lists the earlier lengths of
 HARMLESS = ("evaluate_every", "save_every", "report_every")
 
 
-def earlier(record: Mapping[str, Any], keywords: Mapping[str, Any]) -> int | None:
+def recorded_steps(record: Mapping[str, Any], keywords: Mapping[str, Any]) -> int | None:
     """The number of steps in a record if the run now has more; otherwise None.
 
-    >>> [earlier({"keywords": {"steps": 10}}, {"steps": steps}) for steps in (20, 10, 5)]
+    >>> [recorded_steps({"keywords": {"steps": 10}}, {"steps": steps}) for steps in (20, 10, 5)]
     [10, None, None]
     """
     then, now = record.get("keywords", {}).get("steps"), keywords.get("steps")

@@ -67,9 +67,9 @@ def _nothing() -> None:
 
 def _check_shared(folder: Path) -> None:
     """Rejects a folder that is not shared by all hosts."""
-    if coordinator.place()[1] == 1:
+    if coordinator.rank_and_size()[1] == 1:
         return
-    sees = coordinator.everyone("folder", paths.exists(folder / LOCK))
+    sees = coordinator.all_gather_json("folder", paths.exists(folder / LOCK))
     if not all(sees):
         blind = ", ".join(str(process) for process, seen in enumerate(sees) if not seen)
         raise Refused(

@@ -95,7 +95,7 @@ def changed(then: Mapping[str, Any], now: Mapping[str, Any]) -> list[str]:
     """
     lines = []
     if (text := now.get("source", then.get("source"))) != then.get("source"):
-        same = config_diff.same_program(then["source"], text)
+        same = config_diff.same_source(then["source"], text)
         what = "in comments or layout only" if same else "as a program"
         line = config_diff.difference(then["source"], text)
         lines.append(f"the config has changed {what}, {line}")
@@ -127,7 +127,7 @@ def edits(then: Mapping[str, Any], now: Mapping[str, Any]) -> list[str]:
     >>> edits({"source": "x = 1", "modules": {"a": "1"}}, {"source": "x = 1  # one", "modules": {"a": "2"}})
     ['module a has changed']
     """
-    is_same = config_diff.same_program(then["source"], now["source"])
+    is_same = config_diff.same_source(then["source"], now["source"])
     lines = [] if is_same else changed(then, {"source": now["source"]})
     old, new = then.get("modules"), now.get("modules")
     if isinstance(old, Mapping) and isinstance(new, Mapping):

@@ -18,7 +18,7 @@ FIELDS = ("config", "init_from", "keywords", "arguments", "modules")
 MARK = re.compile(r"<folder ([0-9a-f]{16})>")
 
 
-def hidden(record: Mapping[str, Any]) -> dict[str, Any]:
+def redact(record: Mapping[str, Any]) -> dict[str, Any]:
     """Replaces the folders of the config and of `init_from`, the current folder and the home by marks."""
     files = [file for name in FIELDS[:2] if os.path.isabs(file := record.get(name) or "")]
     folders = {*map(os.path.dirname, files), *_of_user(files)} - {"/", "~"}
@@ -27,7 +27,7 @@ def hidden(record: Mapping[str, Any]) -> dict[str, Any]:
     return _replaced(record, lambda text: pattern.sub(_mark, text)) if folders else {**record}
 
 
-def revealed(record: Mapping[str, Any], *, near: Any) -> dict[str, Any]:
+def unredact(record: Mapping[str, Any], *, near: Any) -> dict[str, Any]:
     """Replaces the marks by their folders again. The marks of unknown folders stay.
 
     Args:

@@ -96,13 +96,13 @@ def check(
     if coordinator.is_first():
         try:
             if before := _record_of(folder, config, keywords, source, complete, may_be_edited):
-                is_same = config_diff.same_program(before["source"], source)
+                is_same = config_diff.same_source(before["source"], source)
                 now = {
                     # Otherwise the fingerprints decide.
                     "source": source if is_same else before["source"],
                     "modules": modules,
                     "versions": environment_versions(),
-                    "processes": coordinator.place()[1],
+                    "processes": coordinator.rank_and_size()[1],
                 }
                 if lines := provenance.changed(before, now):
                     log(f"changed since {folder} was created: {'; '.join(lines)}")
@@ -132,7 +132,7 @@ def _record_of(
         made = f"a run of {before['config']}" if before["source"] else "a run of jd.train"
         raise Refused(f"--workdir {folder} holds {made}: resume that run, or choose another folder")
     can_be_compared = may_be_edited and isinstance(before.get(FINGERPRINT), dict)
-    if not can_be_compared and not config_diff.same_program(before["source"], source):
+    if not can_be_compared and not config_diff.same_source(before["source"], source):
         raise Refused(
             f"--workdir {folder} holds a run of {before['config']}, which has changed since then "
             f"({config_diff.difference(before['source'], source)}): restore the config from {SOURCE} in "
@@ -147,7 +147,7 @@ def _record_of(
             + f"{then!r} there and {now!r} here"
             for name, (then, now) in changed.items()
         )
-        if [*changed] == ["steps"] and extend_run.earlier(
+        if [*changed] == ["steps"] and extend_run.recorded_steps(
             {"keywords": keywords}, before["keywords"]
         ):
             steps = changed["steps"][0]
@@ -259,7 +259,7 @@ def write_record(
     # With a supervisor, that removes the file.
     if not paths.is_remote(folder) and not exits.supervised():
         goodput.forget(folder)
-    earlier = extend_run.earlier(before or {}, keywords)
+    earlier = extend_run.recorded_steps(before or {}, keywords)
     if before and "signature" in before and not earlier:
         if renewed or DIVERGED in before:
             rest = {name: value for name, value in before.items() if name != DIVERGED}
@@ -311,7 +311,7 @@ def recorded_changes(record: Mapping[str, Any]) -> list[dict[str, Any]]:
 def _write_signed(
     record: Mapping[str, Any], folder: Path, before: Mapping[str, Any] | None
 ) -> None:
-    if before and not config_diff.same_program(before["source"], record["source"]):
+    if before and not config_diff.same_source(before["source"], record["source"]):
         files = (folder / f"config.{number}.py.txt" for number in itertools.count(1))
         paths.replace(next(x for x in files if not paths.exists(x)), before["source"])
     paths.replace(folder / SOURCE, record["source"])
@@ -319,7 +319,7 @@ def _write_signed(
 
 
 def _write(record: Mapping[str, Any], folder: Path) -> None:
-    paths.replace(folder / RECORD, json.dumps(redact_paths.hidden(record), indent=1) + "\n")
+    paths.replace(folder / RECORD, json.dumps(redact_paths.redact(record), indent=1) + "\n")
 
 
 @contextlib.contextmanager
@@ -339,7 +339,7 @@ def mark_diverged(folder: Path, error: NotFinite) -> None:
 
 
 def read_record(folder: Path, *, near: Any = None) -> dict[str, Any]:
-    """Reads the record of a run; for `near` see `redact_paths.revealed`.
+    """Reads the record of a run; for `near` see `redact_paths.unredact`.
 
     Raises:
       Refused: the folder does not hold a run.
@@ -351,7 +351,7 @@ def read_record(folder: Path, *, near: Any = None) -> dict[str, Any]:
             raise Refused(f"{file} has {size} bytes, at most {JSON_BYTES} are read")
         record = limits.parsed_json(paths.read(file).decode("utf-8"), file)
         if isinstance(record, dict):
-            record = redact_paths.revealed(record, near=[folder, near])
+            record = redact_paths.unredact(record, near=[folder, near])
     except NoRoom:  # The object store has failed for minutes.
         raise
     except (OSError, ValueError, RecursionError):

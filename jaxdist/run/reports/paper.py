@@ -120,7 +120,7 @@ def content(paper: Paper, suffix: str) -> bytes:
     return text.encode("utf-8", "replace")
 
 
-def gaps(paper: Paper) -> Iterator[str]:
+def caveats(paper: Paper) -> Iterator[str]:
     """Notes on where a figure differs from what its reader would expect."""
     if "seconds" in paper.costs:
         yield "wall seconds include compiling, and a sweep's other runs unless it was trained --one-by-one"

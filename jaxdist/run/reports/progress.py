@@ -63,7 +63,7 @@ def read(name: str, folder: Path, *, lines: Sequence[Mapping[str, Any]], now: fl
       now: seconds since the epoch.
     """
     try:
-        seen = status.look(folder, now=now)
+        seen = status.read_status(folder, now=now)
     except Refused:  # the runs of a sweep have no status
         seen = {"phase": None, "step": None, "steps": status.steps_of(folder)}
     steps, is_remote = seen["steps"], bool(paths.is_remote(folder))
@@ -99,10 +99,10 @@ def read(name: str, folder: Path, *, lines: Sequence[Mapping[str, Any]], now: fl
     )
 
 
-def look(folder: Path, *, now: float) -> dict[str, Any]:
+def read_status(folder: Path, *, now: float) -> dict[str, Any]:
     """The status of any run, including those of `jd.train` and sweeps, which write no status files."""
     try:
-        return status.look(folder, now=now)
+        return status.read_status(folder, now=now)
     except Refused:
         if not os.path.isfile(str(folder / status.RECORD)):
             raise

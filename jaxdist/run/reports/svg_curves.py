@@ -150,7 +150,7 @@ def _grid(x_axis: Axis, y_axis: Axis) -> list[str]:
 def _drawn(lines: Sequence[Line], x_axis: Axis, y_axis: Axis) -> list[str]:
     last = [float(y_axis.pixel(line.y[-1:])[0]) for line in lines]
     most = int((BOTTOM - TOP) // GAP)  # the names of further lines have no room
-    places = spaced(last[:most], TOP, BOTTOM)
+    places = spread_apart(last[:most], TOP, BOTTOM)
     parts = []
     for i, line in enumerate(lines):
         x, y = x_axis.pixel(line.x), y_axis.pixel(line.y)
@@ -179,10 +179,12 @@ def _points(x: np.ndarray, y: np.ndarray) -> str:
     return " ".join(f"{a:.1f},{b:.1f}" for a, b in zip(x, y, strict=True))
 
 
-def spaced(places: Sequence[float], low: float, high: float, *, gap: float = GAP) -> list[float]:
+def spread_apart(
+    places: Sequence[float], low: float, high: float, *, gap: float = GAP
+) -> list[float]:
     """Moves positions apart until names fit between them, in the same order and within limits.
 
-    >>> spaced([50, 51, 10], 0, 60)
+    >>> spread_apart([50, 51, 10], 0, 60)
     [47, 60, 10]
     """
     order = sorted(range(len(places)), key=lambda i: places[i])

@@ -19,7 +19,7 @@ DEPTH = 3  # `runs/` may hold sweeps, and a folder of projects several `runs/`
 Lines = list[Mapping[str, Any]]
 
 
-def followed(folders: Sequence[Path]) -> Callable[[], dict[str, tuple[Path, Lines]]]:
+def follow_runs(folders: Sequence[Path]) -> Callable[[], dict[str, tuple[Path, Lines]]]:
     """Returns `read()`, which gives the folder and the records of each run by name, including new runs.
 
     Args:

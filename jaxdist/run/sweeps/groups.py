@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 import jax
 
-from jaxdist.adapter.abstract import made_by
+from jaxdist.adapter.abstract import build_model
 from jaxdist.execution import checks, program, state_sharding
 from jaxdist.execution.trainer import Trainer
 from jaxdist.run.config.config_file import Config
@@ -15,7 +15,7 @@ from jaxdist.run.experiment import Experiment, initializer, intervals, model_sha
 from jaxdist.run.loop.evaluate import evaluator, measures_of
 from jaxdist.run.loop.preparing import Compiled
 from jaxdist.run.sweeps import hoisted_constants, run_axis
-from jaxdist.run.sweeps.progress_lines import counted
+from jaxdist.run.sweeps.progress_lines import with_progress
 from jaxdist.run.writers.tensorboard import where_installed
 from jaxdist.type_aliases import Log
 
@@ -70,7 +70,7 @@ def group_by_program(configs: Sequence[Config], log: Log = lambda line: None) ->
       log: gets messages about the progress.
     """
     trainers, by_program = [], {}
-    for place, config in enumerate(counted(configs, "tracing the step of each run", log)):
+    for place, config in enumerate(with_progress(configs, "tracing the step of each run", log)):
         experiment = config.experiment
         trainer, step = _traced(experiment)
         trainers.append(trainer)
@@ -98,7 +98,7 @@ def _group(
     places = tuple(place for place, _ in members)
     experiments = [configs[place].experiment for place in places]
     compiled = _compiled([trainers[place] for place in places], experiments)
-    joined, constants = hoisted_constants.joined([step for _, step in members])
+    joined, constants = hoisted_constants.merge_traced([step for _, step in members])
 
     def step(constants: Any, state: Any, batch: Any) -> Any:
         # A module may hold functions, which are new objects each time that it is built.
@@ -134,7 +134,7 @@ def _traced(experiment: Experiment) -> tuple[Trainer, hoisted_constants.Traced]:
     """The trainer of an experiment on one device, and its step."""
     mesh = state_sharding.default_mesh(experiment.workers, jax.devices()[:1])
     trainer = trainer_of(experiment, mesh=mesh)
-    params = checks.as_params(made_by(initializer(experiment)))
+    params = checks.as_params(build_model(initializer(experiment)))
     state = jax.eval_shape(partial(trainer.programs.start, ()), params)
     return trainer, hoisted_constants.trace(
         trainer.compiled, state, experiment.task.stream.batch(0)
@@ -146,7 +146,7 @@ def _compiled(
 ) -> tuple[Compiled, ...]:
     """The trainers and evaluators of the runs, whose programs are compiled once for all runs."""
     # The checks of `trainer.init` run once, because the runs have the same program.
-    program.check_state_rooms(trainers[0].spec, trainers[0].mesh, model_shapes(experiments[0]))
+    program.check_algorithm_state(trainers[0].spec, trainers[0].mesh, model_shapes(experiments[0]))
     programs = [trainer.programs for trainer in trainers]
     starts = hoisted_constants.compiled_once([partial(each.start, ()) for each in programs])
     shared = {

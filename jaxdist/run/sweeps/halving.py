@@ -20,7 +20,7 @@ from jaxdist.run.config.config_file import Config
 from jaxdist.run.early_stopping import stop_after
 from jaxdist.run.evaluation_checks import directions
 from jaxdist.run.experiment import Experiment, better_of
-from jaxdist.run.loop.history import evaluation_line
+from jaxdist.run.loop.history import evaluation_record
 from jaxdist.run.sweeps import results_table, sweep
 from jaxdist.run.sweeps.sweep import Member
 from jaxdist.storage.metric_records import (
@@ -233,7 +233,7 @@ def _value(trial: Trial, metric: str, step: int) -> float:
     experiment = trial.config.experiment
     lines = stream_metrics(trial.folder, wanted=may_be_evaluated)
     evaluated = [line for line in lines if line["step"] <= step and is_evaluated(line)]
-    history = [evaluation_line(line["step"], line) for line in evaluated]
+    history = [evaluation_record(line["step"], line) for line in evaluated]
     values = [line[metric] for line in history if metric in line]
     over = experiment.stop is not None and experiment.stop(history, partial(better_of, experiment))
     return values[-1] if values and (over or _saved(trial) >= step) else math.nan

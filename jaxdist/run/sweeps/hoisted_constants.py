@@ -13,7 +13,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jaxdist.run.sweeps.jaxpr_interpreter import Equations, as_numpy, evaluate, separated
+from jaxdist.run.sweeps.jaxpr_interpreter import Equations, as_numpy, evaluate, split_constants
 from jaxdist.type_aliases import PyTree
 
 
@@ -40,19 +40,19 @@ def trace(function: Callable[..., PyTree], *args: PyTree) -> Traced:
       >>> halves, thirds = (trace(lambda x, by=by: {"y": x / by}, 1.0) for by in (2.0, 3.0))
       >>> halves.text == thirds.text
       True
-      >>> function, constants = joined([halves, thirds])
+      >>> function, constants = merge_traced([halves, thirds])
       >>> jax.vmap(function, (0, None))(constants, 6.0)["y"].tolist()
       [3.0, 2.0]
     """
     closed, shapes = jax.make_jaxpr(function, return_shape=True)(*args)
     constants: list[Any] = []
     lines: list[str] = []
-    program = separated(closed.jaxpr, closed.consts, constants, lines)
+    program = split_constants(closed.jaxpr, closed.consts, constants, lines)
     text = hashlib.sha256("\n".join(lines).encode()).hexdigest()
     return Traced(text, program, tuple(constants), jax.tree.structure(shapes))
 
 
-def joined(traced: Sequence[Traced]) -> tuple[Callable[..., PyTree], list[jax.Array]]:
+def merge_traced(traced: Sequence[Traced]) -> tuple[Callable[..., PyTree], list[jax.Array]]:
     """Merges traced functions of the same `text` into one that takes their constants as an argument.
 
     Returns:
@@ -99,7 +99,7 @@ def _jitted(traced: Sequence[Traced]) -> list[tuple[Any, list[jax.Array]]]:
     made = {}
     for text in {each.text for each in traced}:
         places = [i for i, each in enumerate(traced) if each.text == text]
-        function, constants = joined([traced[i] for i in places])
+        function, constants = merge_traced([traced[i] for i in places])
         jitted = jax.jit(function)
         with jax.ensure_compile_time_eval():  # The rows outlive the caller's trace.
             for row, place in enumerate(places):

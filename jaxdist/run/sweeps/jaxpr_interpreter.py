@@ -54,7 +54,7 @@ class Equations(NamedTuple):
     results: tuple[Operand, ...]
 
 
-def separated(
+def split_constants(
     jaxpr: Jaxpr, consts: Iterable[Any], constants: list[Any], lines: list[str]
 ) -> Equations:
     """Separates a jaxpr from its constants, which are appended to `constants`; `lines` describe the rest."""
@@ -79,7 +79,7 @@ def separated(
         kinds = [_kind(x) for x in (*source.invars, *source.outvars)]
         lines.append(f"{source.primitive.name} {operands} {kinds} {_options(source)}")
         inner = tuple(
-            separated(part.jaxpr, part.consts, constants, lines) for part in _inside(source)
+            split_constants(part.jaxpr, part.consts, constants, lines) for part in _inside(source)
         )
         equations.append(Equation(source, operands, inner))
         for variable in source.outvars:

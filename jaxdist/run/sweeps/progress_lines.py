@@ -10,10 +10,10 @@ SECONDS = 5.0
 Item = TypeVar("Item")
 
 
-def counted(items: Sequence[Item], doing: str, log: Log) -> Iterator[Item]:
+def with_progress(items: Sequence[Item], doing: str, log: Log) -> Iterator[Item]:
     """Yields the items in order, and logs how many are done.
 
-    >>> [*counted([1, 2], "reading the config of each run", print)]
+    >>> [*with_progress([1, 2], "reading the config of each run", print)]
     reading the config of each run: 0 of 2
     [1, 2]
     """

@@ -17,7 +17,7 @@ from jaxdist.run.reports.comparison import Run
 from jaxdist.run.reports.sample import read_sample
 from jaxdist.run.sweeps import results_table
 from jaxdist.run.sweeps import sweep as of_configs
-from jaxdist.run.sweeps.progress_lines import counted
+from jaxdist.run.sweeps.progress_lines import with_progress
 from jaxdist.storage import paths
 
 NOTHING: Mapping[str, Sequence[Any]] = {}
@@ -100,7 +100,7 @@ def sweep(
     varied = of_configs.combinations(values, seeds)
     configs = [
         _config(experiment, keywords)
-        for _, keywords in counted(varied, "making the experiment of each run", say)
+        for _, keywords in with_progress(varied, "making the experiment of each run", say)
     ]
     runs = [member for member, _ in varied]
     with of_configs.sweep_lock(folder):

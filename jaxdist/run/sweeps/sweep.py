@@ -26,7 +26,7 @@ from jaxdist.run.export.stablehlo_export import write_programs
 from jaxdist.run.record import extend_run, provenance, run_folder
 from jaxdist.run.sweeps.folder_names import folder_name
 from jaxdist.run.sweeps.groups import group_by_program, why_not_grouped
-from jaxdist.run.sweeps.progress_lines import counted
+from jaxdist.run.sweeps.progress_lines import with_progress
 from jaxdist.run.sweeps.train_together import train_together
 from jaxdist.storage import file_lock, manifest, paths
 from jaxdist.storage.metric_records import Target
@@ -153,7 +153,7 @@ def read_all(path: str, arguments: Sequence[str], runs: Sequence[Member], log: L
     """The config of each run; see `run_all`."""
     return [
         config_file.read(path, [*arguments, *run.arguments])
-        for run in counted(runs, f"reading {path} for each run", log)
+        for run in with_progress(runs, f"reading {path} for each run", log)
     ]
 
 
@@ -210,7 +210,7 @@ def _complete(configs: Sequence[Config], folders: Sequence[Path], log: Log) -> l
         saved, steps = manifest.saved(folder / "checkpoints"), config.experiment.steps
         complete.append(steps in saved)
         record = run_folder.read_record(folder) if saved else {}
-        if earlier := extend_run.earlier(record, config.keywords):
+        if earlier := extend_run.recorded_steps(record, config.keywords):
             extended[extend_run.note(earlier, steps, config.source)] += 1
     if any(complete):
         log(f"{sum(complete)} of {len(folders)} runs are complete already")
@@ -231,11 +231,11 @@ def check_folders(configs: Sequence[Config], folders: Sequence[Path], log: Log) 
     ]
     changed: dict[str, list[str]] = {}
     renewals, files = [], set()
-    for config, folder, record in counted(runs, "comparing each run with its record", log):
+    for config, folder, record in with_progress(runs, "comparing each run with its record", log):
         saved, now = manifest.saved(folder / "checkpoints"), changed_runs.fingerprint_of(config)
         given = config, folder, record, now
-        verdict = changed_runs.compared(*given, has_begun=bool(saved), is_swept=True)
-        if extend_run.earlier(record, config.keywords) or not saved:
+        verdict = changed_runs.compare_with_record(*given, has_begun=bool(saved), is_swept=True)
+        if extend_run.recorded_steps(record, config.keywords) or not saved:
             continue  # The run renews its record when it starts.
         lines = [f"{verdict.changed} has changed"] if verdict.changed else []
         edits = provenance.edits(record, {"source": config.source, "modules": config.modules})
@@ -245,7 +245,7 @@ def check_folders(configs: Sequence[Config], folders: Sequence[Path], log: Log) 
             files.update(edit for edit in edits if edit.startswith("file "))
         for line in lines:
             changed.setdefault(line, []).append(folder.name)
-        fields = changed_runs.fields(verdict, config, record, begin=0, is_over=True)
+        fields = changed_runs.renewed_fields(verdict, config, record, begin=0, is_over=True)
         if fields and "signature" in record:
             renewals.append((config, folder, record, fields))
     for config, folder, record, fields in renewals:

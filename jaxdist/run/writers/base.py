@@ -126,7 +126,7 @@ def in_batches(
     drain()
 
 
-def remembered(folder: Path, name: str) -> dict[str, Any]:
+def load_writer_state(folder: Path, name: str) -> dict[str, Any]:
     """Reads the state that a writer has stored with `remember`; empty if there is none."""
     with contextlib.suppress(OSError, ValueError):
         facts = limits.parsed_json(paths.read(folder / MEMORY / f"{name}.json"), f"{name}.json")
@@ -135,7 +135,7 @@ def remembered(folder: Path, name: str) -> dict[str, Any]:
     return {}
 
 
-def remember(folder: Path, name: str, facts: Mapping[str, Any]) -> None:
+def store_writer_state(folder: Path, name: str, facts: Mapping[str, Any]) -> None:
     """Stores the state that a writer needs when the run resumes."""
     paths.make(folder / MEMORY)
     paths.write(folder / MEMORY / f"{name}.json", json.dumps(facts) + "\n")

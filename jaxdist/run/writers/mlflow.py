@@ -12,8 +12,8 @@ from jaxdist.run.writers.base import (
     Writer,
     check_installed,
     in_batches,
-    remember,
-    remembered,
+    load_writer_state,
+    store_writer_state,
 )
 from jaxdist.type_aliases import MetricsRecord
 
@@ -56,7 +56,7 @@ def _written(
     from mlflow.entities import Metric, Param
 
     client = MlflowClient(tracking_uri=uri)
-    ours = remembered(run.folder, NAME).get("id")
+    ours = load_writer_state(run.folder, NAME).get("id")
     if ours is None:
         ours = _begun(client, experiment, run_name or run.folder.name, tags)
         params = [
@@ -64,7 +64,7 @@ def _written(
         ]
         for start in range(0, len(params), MOST_PARAMS):
             client.log_batch(ours, params=params[start : start + MOST_PARAMS])
-        remember(run.folder, NAME, {"id": ours})
+        store_writer_state(run.folder, NAME, {"id": ours})
     else:
         _check_active(client.get_run(ours).info, f"run {ours}", f"runs restore --run-id {ours}")
         client.update_run(ours, status="RUNNING")

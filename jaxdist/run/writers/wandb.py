@@ -17,8 +17,8 @@ from jaxdist.run.writers.base import (
     Writer,
     check_installed,
     in_batches,
-    remember,
-    remembered,
+    load_writer_state,
+    store_writer_state,
 )
 from jaxdist.storage import paths
 from jaxdist.type_aliases import MetricsRecord
@@ -62,7 +62,7 @@ def _written(run: Run, init: dict[str, Any]) -> Iterator[Writer]:
 
     if line := outdated(metadata.version("wandb")):
         terminal.print_line(f"jaxdist: {line}", sys.stderr)
-    before = remembered(run.folder, NAME)
+    before = load_writer_state(run.folder, NAME)
     given = {
         "name": run.folder.name,
         "settings": wandb.Settings(console="off", silent=True),
@@ -82,7 +82,7 @@ def _written(run: Run, init: dict[str, Any]) -> Iterator[Writer]:
     # start ended normally, because a killed process loses the records that wandb has not written yet.
     after = before.get("step", 0) if offline else opened.step - 1
     facts = {"id": opened.id, "step": max(after, 0)}
-    remember(run.folder, NAME, {**facts, "open": Path(opened.dir).parent.name})
+    store_writer_state(run.folder, NAME, {**facts, "open": Path(opened.dir).parent.name})
 
     def send(lines: list[tuple[int, MetricsRecord]]) -> None:
         for step, line in lines:
@@ -96,7 +96,7 @@ def _written(run: Run, init: dict[str, Any]) -> Iterator[Writer]:
         failed = 0
     finally:
         opened.finish(exit_code=failed)
-        remember(run.folder, NAME, facts)
+        store_writer_state(run.folder, NAME, facts)
 
 
 def outdated(installed: str) -> str:

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple, cast
 
 from jaxdist.lifecycle import protocol
 from jaxdist.supervise import diagnosis
-from jaxdist.supervise.diagnosis import End, Process
+from jaxdist.supervise.diagnosis import AttemptEnd, Process
 from jaxdist.supervise.elastic import attempts, launchers
 from jaxdist.supervise.elastic.attempts import Attempt
 from jaxdist.supervise.elastic.launchers import Launcher
@@ -15,7 +15,7 @@ from jaxdist.supervise.elastic.launchers import Launcher
 Living = Mapping[str, Launcher]
 
 
-class Remote(NamedTuple):
+class RemoteProcess(NamedTuple):
     """A process of any launcher, as that launcher has reported it.
 
     Attributes:
@@ -32,7 +32,7 @@ class Remote(NamedTuple):
         """The exit code, or None while the process runs."""
         launcher = launchers.read(self.folder, self.token)
         if launcher is None:  # The launcher has left, and has killed its processes.
-            return protocol.GO_ON
+            return protocol.RESTART
         return launcher.codes[self.place] if self.place < len(launcher.codes) else None
 
 
@@ -59,7 +59,7 @@ def is_over(attempt: Attempt, living: Living) -> bool:
     )
 
 
-def lost(attempt: Attempt, living: Living, known: Living) -> End | None:
+def lost(attempt: Attempt, living: Living, known: Living) -> AttemptEnd | None:
     """The end of an attempt that has lost a launcher; None if all are alive.
 
     Args:
@@ -72,12 +72,12 @@ def lost(attempt: Attempt, living: Living, known: Living) -> End | None:
     hosts = ", ".join(known[token].host if token in known else "unknown" for token in gone)
     count = sum(attempt.ranks[token][1] for token in gone)
     cause = f"lost {hosts}, with {count} of {attempt.processes} processes"
-    return End(protocol.GO_ON, cause, True)
+    return AttemptEnd(protocol.RESTART, cause, True)
 
 
 def end(
     folder: Path, attempt: Attempt, living: Living, *, local: Mapping[str, Sequence[Process]]
-) -> End:
+) -> AttemptEnd:
     """How an attempt has ended while all its launchers are alive.
 
     Args:
@@ -87,14 +87,14 @@ def end(
     """
     frozen = [living[token].frozen for token in attempt.ranks if living[token].frozen]
     if frozen:
-        return End(*cast(Any, frozen[0]))
+        return AttemptEnd(*cast(Any, frozen[0]))
     errors, ended = attempts.errors_folder(folder, attempt.number), codes(attempt, living)
     if not any(ended):
         return diagnosis.of_done(errors, [signal.SIGTERM] if attempt.stop else [])
     started = [
         process
         for token, (_, count) in attempt.ranks.items()
-        for process in local.get(token) or [Remote(folder, token, n) for n in range(count)]
+        for process in local.get(token) or [RemoteProcess(folder, token, n) for n in range(count)]
     ]
     return diagnosis.of_failed(started, ended, errors, [])
 

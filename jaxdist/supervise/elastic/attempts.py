@@ -48,7 +48,7 @@ class Attempt(NamedTuple):
         return self.job, self.number
 
 
-def meeting_place(folder: Path) -> Path:
+def rendezvous_dir(folder: Path) -> Path:
     """The folder through which the launchers of a run find each other."""
     return heartbeats.status_folder(folder) / protocol.LAUNCHERS
 
@@ -59,7 +59,7 @@ def publish(folder: Path, attempt: Attempt) -> Attempt:
     Raises:
       OSError: the file could not be written.
     """
-    file = meeting_place(folder) / protocol.ATTEMPT
+    file = rendezvous_dir(folder) / protocol.ATTEMPT
     with atomic.replacing(file, durable=False, suffix=f".{file_lock.TOKEN}") as handle:
         handle.write(json.dumps({**attempt._asdict(), "ranks": dict(attempt.ranks)}).encode())
     return attempt
@@ -67,7 +67,7 @@ def publish(folder: Path, attempt: Attempt) -> Attempt:
 
 def read(folder: Path) -> Attempt | None:
     """The last attempt that was published; None if there is none, or its file is damaged."""
-    text = heartbeats.text_of(meeting_place(folder) / protocol.ATTEMPT, manifest.JSON_BYTES)
+    text = heartbeats.text_of(rendezvous_dir(folder) / protocol.ATTEMPT, manifest.JSON_BYTES)
     values = heartbeats.record(text)
     fields = {"job": str, "number": int, "address": str, "stop": str, "cause": str}
     ranks, step, code = (values.get(name) for name in ("ranks", "step", "code"))
@@ -85,11 +85,11 @@ def _is_range(value: object) -> bool:
 
 def errors_folder(folder: Path, number: int) -> Path:
     """The folder for the errors of an attempt, which all its processes share."""
-    return meeting_place(folder) / f"errors.{number}"
+    return rendezvous_dir(folder) / f"errors.{number}"
 
 
 def new_errors_folder(folder: Path, number: int) -> None:
     """Makes the folder for the errors of an attempt, and removes those of earlier ones."""
-    for old in meeting_place(folder).glob("errors.*"):
+    for old in rendezvous_dir(folder).glob("errors.*"):
         shutil.rmtree(old, ignore_errors=True)
     errors_folder(folder, number).mkdir(exist_ok=True)

@@ -18,9 +18,9 @@ from jaxdist.storage import file_lock
 from jaxdist.supervise import children, launch
 from jaxdist.supervise.elastic import attempts, identity, launchers, member
 from jaxdist.supervise.elastic.attempts import Attempt
-from jaxdist.supervise.elastic.host_pool import Offers
+from jaxdist.supervise.elastic.host_pool import HostPool
 from jaxdist.supervise.elastic.leader import Leader
-from jaxdist.supervise.elastic.world_sizes import Size
+from jaxdist.supervise.elastic.world_sizes import SizeLimits
 from jaxdist.supervise.failures import Failures
 
 LOOK_SECONDS = 0.25
@@ -30,7 +30,7 @@ USED = "has a supervisor:"
 def run(
     command: Sequence[str],
     folder: Path,
-    size: Size,
+    size: SizeLimits,
     *,
     max_restarts: int = 3,
     address: str = "",
@@ -61,7 +61,7 @@ def run(
     with (
         launch.signals_noted() as came,
         children.servers(command, size.devices) as servers,
-        member.joined(
+        member.registered(
             folder,
             servers,
             came,
@@ -78,7 +78,7 @@ def run(
             return 128 + came[-1]
 
 
-def _take_part(mine: member.Member, size: Size, max_restarts: int) -> int:
+def _take_part(mine: member.Member, size: SizeLimits, max_restarts: int) -> int:
     """Follows the leader, and leads if there is none; returns the exit code."""
     looked, led = 0.0, False
     attempt: Attempt | None = None
@@ -112,12 +112,12 @@ def _take_part(mine: member.Member, size: Size, max_restarts: int) -> int:
             return 128 + mine.came[0]  # stopped before the first step
         if mine.came and attempt and mine.record.token not in attempt.ranks:
             launch.log("jaxdist launch: stopped; the other launchers continue without this one")
-            return protocol.GO_ON if exits.restarted() else 0
+            return protocol.RESTART if exits.restarted() else 0
 
 
 def _lead(
     mine: member.Member,
-    size: Size,
+    size: SizeLimits,
     max_restarts: int,
     look: Callable[[float], dict[str, launchers.Launcher]],
 ) -> int | None:
@@ -136,12 +136,12 @@ def _lead(
         attempt = attempts.read(folder)
         if attempt is None or attempt.job != mine.record.attempt[0]:
             goodput.forget(folder)
-            attempt = Attempt(secrets.token_hex(4), 0, {}, step=launch.newest(folder))
+            attempt = Attempt(secrets.token_hex(4), 0, {}, step=launch.newest_checkpoint(folder))
             attempts.publish(folder, attempt)
         event = launch.event_log(folder, job=attempt.job)
         leader = Leader(
             mine,
-            Offers(size.least, size.most),
+            HostPool(size.least, size.most),
             check,
             event,
             Failures(max_restarts, attempt.step),

@@ -37,7 +37,7 @@ class Pause(NamedTuple):
 
 
 @dataclass
-class Offers:
+class HostPool:
     """Chooses the number of processes of a job from what its launchers offer.
 
     Attributes:
@@ -98,7 +98,9 @@ class Offers:
     def largest(self, offers: dict[str, int]) -> int:
         """The largest number of processes with which the job can run now; 0: it has to wait."""
         offered = sum(offers.values())
-        return world_sizes.largest(offered, least=self.least, most=self.most, layout=self.layout)
+        return world_sizes.largest_fit(
+            offered, least=self.least, most=self.most, layout=self.layout
+        )
 
     def pause(self, launcher: Launcher, processes: int, others: Iterable[Launcher]) -> bool:
         """Leaves out some processes of a launcher for a while. Returns False if the job needs them.
@@ -138,8 +140,8 @@ def _bad_hosts(folder: Path) -> Path:
     return heartbeats.status_folder(folder) / protocol.BAD_HOSTS
 
 
-def pays(folder: Path, attempt: Attempt, larger: int) -> bool:
-    """Whether to interrupt an attempt for a larger number of processes; see `world_sizes.pays`."""
+def worth_restarting(folder: Path, attempt: Attempt, larger: int) -> bool:
+    """Whether to interrupt an attempt for more processes; see `world_sizes.worth_restarting`."""
     for reported in heartbeats.read(folder):
         seconds = reported.get("seconds")
         if reported["process"] or reported["restarts"] != attempt.number:
@@ -148,7 +150,7 @@ def pays(folder: Path, attempt: Attempt, larger: int) -> bool:
             return False
         starting = sum(x for phase, x in seconds.items() if goodput.is_start(phase))
         steps, rate = status.steps_of(folder), reported["steps_per_second"]
-        return world_sizes.pays(
+        return world_sizes.worth_restarting(
             starting=starting,
             trained=sum(seconds.values()) - starting,
             remaining=(steps - reported["step"]) / rate if steps and rate else None,

@@ -19,7 +19,7 @@ from jaxdist.supervise.elastic import attempts
 ANSWER_SECONDS, SILENT_SECONDS = 2.0, 15.0
 # On the same host the kernel knows whether it runs. If it does, it may only be short of CPU time.
 STARVED_SECONDS = 30.0
-LOOK_SECONDS = 0.5  # A longer time between two polls counts as only this much.
+POLL_SECONDS = 0.5  # A longer time between two polls counts as only this much.
 # Files of launchers that were killed are removed after this time.
 FORGET_SECONDS = 3600.0
 
@@ -40,7 +40,7 @@ class Launcher(NamedTuple):
       leaving: whether it was asked to stop.
       attempt: the job and the number of the attempt that it takes part in.
       codes: the exit codes of its processes, None for those that run.
-      frozen: how the attempt has ended, if one of its processes is frozen; the fields of `diagnosis.End`.
+      frozen: the fields of `diagnosis.AttemptEnd`, if one of its processes is frozen.
       beat: a counter that grows while the launcher is alive.
       identity: what it would train, see `identity.of`.
     """
@@ -149,15 +149,15 @@ def watcher(folder: Path) -> Callable[[float], dict[str, Launcher]]:
         if silent > FORGET_SECONDS:
             remove(folder, launcher.token)
         if mine and launcher.machine == mine:
-            return silent < STARVED_SECONDS and liveness.runs(launcher.pid)
+            return silent < STARVED_SECONDS and liveness.is_running(launcher.pid)
         return changed and silent < seconds
 
     def look(seconds: float) -> dict[str, Launcher]:
         nonlocal observed, looked
-        files = attempts.meeting_place(folder).glob("*.json")
+        files = attempts.rendezvous_dir(folder).glob("*.json")
         launchers = [x for file in files if (x := read(folder, file.stem)) is not None]
         now = time.monotonic()
-        observed, looked = observed + min(now - looked, LOOK_SECONDS), now
+        observed, looked = observed + min(now - looked, POLL_SECONDS), now
         living = [launcher for launcher in launchers if lives(launcher, seconds)]
         return {x.token: x for x in sorted(living, key=lambda x: (x.joined, x.token))}
 
@@ -165,7 +165,7 @@ def watcher(folder: Path) -> Callable[[float], dict[str, Launcher]]:
 
 
 def _file(folder: Path, token: str) -> Path:
-    return attempts.meeting_place(folder) / f"{token}.json"
+    return attempts.rendezvous_dir(folder) / f"{token}.json"
 
 
 def _written(folder: Path, token: str) -> int:

@@ -10,10 +10,10 @@ from typing import Any
 from jaxdist.lifecycle import exits, protocol, watchdog
 from jaxdist.storage import file_lock, paths
 from jaxdist.supervise import launch, status
-from jaxdist.supervise.diagnosis import End
+from jaxdist.supervise.diagnosis import AttemptEnd
 from jaxdist.supervise.elastic import attempt_outcome, attempts, launchers, world_sizes
 from jaxdist.supervise.elastic.attempts import Attempt
-from jaxdist.supervise.elastic.host_pool import Offers, pays
+from jaxdist.supervise.elastic.host_pool import HostPool, worth_restarting
 from jaxdist.supervise.elastic.launchers import Launcher
 from jaxdist.supervise.elastic.member import Member
 from jaxdist.supervise.failures import Failures, pause_seconds
@@ -49,7 +49,7 @@ class Leader:
     """
 
     member: Member
-    offers: Offers
+    offers: HostPool
     check: Callable[[], None]
     event: Callable[..., None]
     failures: Failures
@@ -86,7 +86,7 @@ class Leader:
 
     def _publish(self, attempt: Attempt) -> Attempt:
         self.check()
-        if attempt.code not in (None, protocol.GO_ON):
+        if attempt.code not in (None, protocol.RESTART):
             exits.mark_final(self.folder, attempt.code)
         with paths.explain_os_errors(self.folder, protocol.ATTEMPT):
             return attempts.publish(self.folder, attempt)
@@ -135,7 +135,9 @@ class Leader:
     ) -> Attempt:
         # The leader comes first, so that the coordinator mostly stays where it is.
         mine = self.member.record.token
-        ranks = world_sizes.shared(size, dict(sorted(offers.items(), key=lambda x: x[0] != mine)))
+        ranks = world_sizes.assign_ranks(
+            size, dict(sorted(offers.items(), key=lambda x: x[0] != mine))
+        )
         first = living[next(iter(ranks))]
         alone = {living[token].machine for token in ranks} == {first.machine}
         host = "127.0.0.1" if alone and first.machine else first.address
@@ -174,7 +176,7 @@ class Leader:
                     attempt = self._publish(attempt._replace(stop=stop))
         return attempt
 
-    def _end(self, attempt: Attempt, living: dict[str, Launcher]) -> End:
+    def _end(self, attempt: Attempt, living: dict[str, Launcher]) -> AttemptEnd:
         if lost := attempt_outcome.lost(attempt, living, self.known):
             return lost
         local = {self.member.record.token: self.member.processes}
@@ -183,7 +185,7 @@ class Leader:
         layout = self.offers.layout
         if end.code and layout and not world_sizes.fits(attempt.processes, layout):
             cause = f"{layout.workers} workers cannot be laid out on {attempt.processes} processes"
-            return End(protocol.GO_ON, cause, True)
+            return AttemptEnd(protocol.RESTART, cause, True)
         return end
 
     def _reason_to_stop(self, attempt: Attempt, living: dict[str, Launcher]) -> str:
@@ -197,7 +199,7 @@ class Leader:
         for line in self.offers.inherit(self.folder, following):
             launch.log(f"jaxdist launch: {line}")
         size = self.offers.largest(self.offers.of(following))
-        if size > attempt.processes and pays(self.folder, attempt, size):
+        if size > attempt.processes and worth_restarting(self.folder, attempt, size):
             return "more processes are offered"
         return ""
 
@@ -205,9 +207,9 @@ class Leader:
         errors = attempts.errors_folder(self.folder, attempt.number)
         self.offers.layout = world_sizes.reported(errors) or self.offers.layout
 
-    def _next(self, attempt: Attempt, end: End) -> Attempt:
+    def _next(self, attempt: Attempt, end: AttemptEnd) -> Attempt:
         """Decides what follows the end of an attempt; logs and prints it."""
-        step = launch.newest(self.folder)
+        step = launch.newest_checkpoint(self.folder)
         ended = {"step": step, "restarts": attempt.number}
         resumes = bool(attempt.stop) and end.stopped
         if end.code == 0 and not resumes:
@@ -250,7 +252,7 @@ class Leader:
                 return living
 
     def _gives_up(
-        self, attempt: Attempt, end: End, living: dict[str, Launcher], step: int
+        self, attempt: Attempt, end: AttemptEnd, living: dict[str, Launcher], step: int
     ) -> str | None:
         """Why the job gives up after a failure.
 
@@ -268,7 +270,7 @@ class Leader:
             return None
         return why or None
 
-    def _pause(self, living: dict[str, Launcher], token: str, end: End) -> bool:
+    def _pause(self, living: dict[str, Launcher], token: str, end: AttemptEnd) -> bool:
         """Continues without a process that keeps failing, if enough others are left.
 
         A process that dies, for example out of memory, may leave room for the others. An error in the program
@@ -297,6 +299,6 @@ def _is_late(launcher: Launcher, attempt: Attempt) -> bool:
     return not launcher.leaving and (launcher.attempt != attempt.key or importing)
 
 
-def _final(end: End) -> int:
+def _final(end: AttemptEnd) -> int:
     """The exit code of a job. A scheduler resumes a stopped job only after a code other than 0."""
-    return protocol.GO_ON if end.stopped and exits.restarted() else end.code
+    return protocol.RESTART if end.stopped and exits.restarted() else end.code

@@ -133,7 +133,7 @@ class Member:
 
 
 @contextlib.contextmanager
-def joined(
+def registered(
     folder: Path,
     servers: Callable[[], children.Server],
     came: list[int],
@@ -173,7 +173,7 @@ def joined(
         beat=0,
         identity=identity,
     )
-    attempts.meeting_place(folder).mkdir(parents=True, exist_ok=True)
+    attempts.rendezvous_dir(folder).mkdir(parents=True, exist_ok=True)
     member = Member(folder, record, processes, servers, servers(), came, at_once)
     launchers.write(folder, record)
     try:

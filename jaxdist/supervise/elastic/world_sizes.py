@@ -10,7 +10,7 @@ from jaxdist.errors import Refused
 from jaxdist.lifecycle import exits, heartbeats, protocol
 
 
-class Size(NamedTuple):
+class SizeLimits(NamedTuple):
     """The limits on the size of an elastic job.
 
     Attributes:
@@ -33,16 +33,16 @@ class Size(NamedTuple):
 
 def size_of(
     least: int | None, most: int | None, processes: int | None, devices_per_process: int | None
-) -> Size:
+) -> SizeLimits:
     """Checks the numbers of an elastic job, and completes those that were not given.
 
     Raises:
       Refused: a number is out of range, or contradicts another one.
 
     >>> size_of(2, 4, None, None)
-    Size(least=2, most=4, offered=4, devices=1)
+    SizeLimits(least=2, most=4, offered=4, devices=1)
     >>> size_of(1, None, 3, None)
-    Size(least=1, most=3, offered=3, devices=1)
+    SizeLimits(least=1, most=3, offered=3, devices=1)
     """
     given = {"min": least, "max": most, "processes": processes}
     given["devices-per-process"] = devices_per_process
@@ -55,7 +55,7 @@ def size_of(
         raise Refused(f"--min {least} is more than --max {most}: write --min {most}")
     if processes and processes > most:
         raise Refused(f"--processes {processes} is more than --max {most}: write --max {processes}")
-    return Size(least, most, processes or most, devices_per_process or 1)
+    return SizeLimits(least, most, processes or most, devices_per_process or 1)
 
 
 class Layout(NamedTuple):
@@ -105,7 +105,7 @@ def fits(processes: int, layout: Layout | None) -> bool:
     return used * layout.devices_per_worker > devices - layout.devices_per_process
 
 
-def largest(offered: int, *, least: int, most: int, layout: Layout | None) -> int:
+def largest_fit(offered: int, *, least: int, most: int, layout: Layout | None) -> int:
     """The largest number of processes with which a job can run; 0 if it cannot run.
 
     Args:
@@ -114,17 +114,17 @@ def largest(offered: int, *, least: int, most: int, layout: Layout | None) -> in
       most: the largest number that it uses.
       layout: the layout of the run. None means that it is unknown, so any number may do.
 
-    >>> largest(5, least=2, most=8, layout=Layout(12, 1, 1)), largest(1, least=2, most=8, layout=None)
+    >>> largest_fit(5, least=2, most=8, layout=Layout(12, 1, 1)), largest_fit(1, least=2, most=8, layout=None)
     (4, 0)
     """
     numbers = range(min(offered, most), least - 1, -1)
     return next((n for n in numbers if fits(n, layout)), 0)
 
 
-def shared(processes: int, offers: Mapping[str, int]) -> dict[str, tuple[int, int]]:
+def assign_ranks(processes: int, offers: Mapping[str, int]) -> dict[str, tuple[int, int]]:
     """The first process and the number of processes of each launcher, in the order of the offers.
 
-    >>> shared(3, {"a": 2, "b": 0, "c": 2, "d": 1})
+    >>> assign_ranks(3, {"a": 2, "b": 0, "c": 2, "d": 1})
     {'a': (0, 2), 'c': (2, 1)}
     """
     ranks, first = {}, 0
@@ -135,7 +135,7 @@ def shared(processes: int, offers: Mapping[str, int]) -> dict[str, tuple[int, in
     return ranks
 
 
-def pays(
+def worth_restarting(
     *, starting: float, trained: float, remaining: float | None, processes: int, larger: int
 ) -> bool:
     """Whether to interrupt a job for a larger number of processes.
@@ -152,9 +152,9 @@ def pays(
       processes: the present number of processes.
       larger: the number after the interruption.
 
-    >>> [pays(starting=3, trained=t, remaining=None, processes=3, larger=4) for t in (11, 12)]
+    >>> [worth_restarting(starting=3, trained=t, remaining=None, processes=3, larger=4) for t in (11, 12)]
     [False, True]
-    >>> pays(starting=3, trained=60, remaining=11, processes=3, larger=4)
+    >>> worth_restarting(starting=3, trained=60, remaining=11, processes=3, larger=4)
     False
     """
     repaid = starting * larger / (larger - processes)

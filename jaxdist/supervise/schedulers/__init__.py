@@ -6,7 +6,7 @@ its last checkpoint. SLURM and JobSet restart a job after every exit code except
 `max_restarts` times.
 
 To add a scheduler, write a module with `USES` (the options of `JobSpec` that it takes), `text(command, job)`
-and `SUBMIT` (the command that reads this text), and add it to `SITES`.
+and `SUBMIT` (the command that reads this text), and add it to `SCHEDULERS`.
 """
 
 import shlex
@@ -21,7 +21,7 @@ from jaxdist.supervise.schedulers import gke_jobset, slurm, tpu_vm
 from jaxdist.supervise.schedulers.job import FINAL as FINAL
 from jaxdist.supervise.schedulers.job import JobSpec, check_forms, flag, hosts, option
 
-SITES: dict[str, ModuleType] = {"tpu-vm": tpu_vm, "slurm": slurm, "gke-jobset": gke_jobset}
+SCHEDULERS: dict[str, ModuleType] = {"tpu-vm": tpu_vm, "slurm": slurm, "gke-jobset": gke_jobset}
 HERE = ""  # No scheduler: the job runs on this host.
 USES_HERE = ("processes", "devices_per_process", "max_restarts", "min", "max", "address")
 OF_TPUS = ("accelerator", "chips", "slices")  # valid only together with a topology
@@ -35,14 +35,14 @@ def options() -> set[str]:
 
 
 def _uses() -> dict[str, tuple[str, ...]]:
-    return {HERE: USES_HERE, **{name: site.USES for name, site in SITES.items()}}
+    return {HERE: USES_HERE, **{name: site.USES for name, site in SCHEDULERS.items()}}
 
 
 def text(site: str, command: Sequence[str], given: Mapping[str, Any]) -> str:
     """The job script for a scheduler.
 
     Args:
-      site: a key of `SITES`.
+      site: a key of `SCHEDULERS`.
       command: `["train", CONFIG, ...]`, or a script with its program.
       given: the options that the user has set, by the names of `JobSpec`.
 
@@ -74,7 +74,7 @@ def text(site: str, command: Sequence[str], given: Mapping[str, Any]) -> str:
             raise Refused(f"{flag(name)} {given[name]}: expected a positive integer; write 2")
     if job.max_restarts < 0:
         raise Refused(f"--max-restarts {job.max_restarts}: expected 0 or more; write 3")
-    return SITES[site].text(command, job)
+    return SCHEDULERS[site].text(command, job)
 
 
 def check_used(site: str, given: Iterable[str]) -> None:
@@ -118,4 +118,4 @@ def remarks(site: str, command: Sequence[str], given: Mapping[str, Any]) -> Iter
         )
     options = [word for name, value in given.items() for word in (flag(name), str(value))]
     again = shlex.join(["jaxdist", "launch", "--on", site, "--dry-run", *options, "--", *command])
-    yield f"to submit it: {again} | {SITES[site].SUBMIT}"
+    yield f"to submit it: {again} | {SCHEDULERS[site].SUBMIT}"

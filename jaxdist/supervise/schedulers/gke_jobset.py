@@ -12,7 +12,7 @@ from jaxdist.supervise.schedulers.job import (
     JobSpec,
     check_chips,
     check_first_attempt,
-    plain,
+    checked_name,
     program,
 )
 
@@ -55,14 +55,14 @@ def text(command: Sequence[str], job: JobSpec) -> str:
     check_first_attempt(command)
     check_chips(job)
     _check_dimensions(job)
-    name = plain(job.name)
+    name = checked_name(job.name)
     # Matches the message of Kubernetes: "failed with exit code 75 matching FailJob rule at index 1".
     goes_on = {
         "name": "goesOn",
         "action": "RestartJobSetAndIgnoreMaxRestarts",
         "onJobFailureReasons": ["PodFailurePolicy"],
         "onJobFailureMessagePatterns": [
-            f"exit code {protocol.GO_ON} |has condition DisruptionTarget "
+            f"exit code {protocol.RESTART} |has condition DisruptionTarget "
         ],
     }
     refused = {
@@ -126,7 +126,7 @@ def _job(command: Sequence[str], job: JobSpec, name: str) -> dict[str, Any]:
             "action": "FailJob",
             "onExitCodes": {"containerName": "jaxdist", "operator": "In", "values": codes},
         }
-        for codes in (list(FINAL), [protocol.GO_ON])
+        for codes in (list(FINAL), [protocol.RESTART])
     ]
     rules.append(
         {"action": "FailJob", "onPodConditions": [{"type": "DisruptionTarget", "status": "True"}]}

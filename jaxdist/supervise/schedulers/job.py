@@ -164,7 +164,7 @@ def check_chips(job: JobSpec) -> None:
         )
 
 
-def plain(name: str) -> str:
+def checked_name(name: str) -> str:
     """Checks that a name is valid in Kubernetes and needs no quoting in a shell; returns it.
 
     Raises:

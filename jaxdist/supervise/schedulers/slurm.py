@@ -8,7 +8,7 @@ from pathlib import Path
 from jaxdist.errors import Refused
 from jaxdist.lifecycle import protocol
 from jaxdist.supervise import children
-from jaxdist.supervise.schedulers.job import FINAL, JobSpec, flag, folder, plain, program
+from jaxdist.supervise.schedulers.job import FINAL, JobSpec, checked_name, flag, folder, program
 
 SCRIPT = Path(__file__).with_suffix(".sh")
 USES = ("name", "processes", "max_restarts", "min", "max")
@@ -52,7 +52,7 @@ def text(command: Sequence[str], job: JobSpec) -> str:
     shared = f'"${protocol.JOB_FOLDER}"' if afar else shlex.quote(folder(command))
     make = f'export {protocol.JOB_FOLDER}="$PWD/slurm-$SLURM_JOB_ID.run"\nmkdir -p {shared}/'
     parts = {
-        "name": plain(job.name),
+        "name": checked_name(job.name),
         "nodes": "\n".join(f"#SBATCH {option}" for option in (*_nodes(job), *_resources(job))),
         "variables": "\n".join(_variables(job)),
         "of_run": "",

@@ -175,7 +175,7 @@ def test_boxes_without_an_image_are_named(folder, tmp_path):
 def test_of_too_many_boxes_the_largest_are_kept():
     sides = np.float32([[0, 0, x, x] for x in (0.5, 0.1, 0.9)])
     example = {"box": sides, "label": np.arange(3, dtype=np.int32), "crowd": np.zeros(3, bool)}
-    batch = boxes.placed([example], np.float32([[0, 0, 1, 1]]), most=2)
+    batch = boxes.crop_boxes([example], np.float32([[0, 0, 1, 1]]), most=2)
     assert batch["label"].tolist() == [[0, 2]]
 
 

@@ -118,4 +118,4 @@ def test_an_image_is_known_by_its_name_or_its_first_bytes(tmp_path):
     for name, picture in {"a.JPG": True, "b.txt": False, "c.jpg_large": True, "d": True}.items():
         file = tmp_path / name
         file.write_bytes(saved(FULL, "jpeg") if picture else b"a note")
-        assert decoding.is_picture(str(file)) == picture
+        assert decoding.is_image(str(file)) == picture

@@ -100,7 +100,7 @@ def test_every_format_decodes_to_the_same_audio(tmp_path, name, options):
     read = reading.read(tmp_path / name, rate=8000) / 2**15
     assert reading.seconds(tmp_path / name) == pytest.approx(1.2, abs=0.1)
     assert np.sqrt(np.mean(read**2)) == pytest.approx(reading.LOUDNESS, rel=0.01)
-    wanted = reading.leveled(prepared_sets.melody("abcabc", 8000) / 2**15) / 2**15
+    wanted = reading.normalize_loudness(prepared_sets.melody("abcabc", 8000) / 2**15) / 2**15
     shift = max(range(-1200, 1200), key=lambda k: wanted[1500:8000] @ read[1500 + k : 8000 + k])
     part = read[1500 + shift : 8000 + shift]
     assert np.corrcoef(part, wanted[1500:8000])[0, 1] > 0.9

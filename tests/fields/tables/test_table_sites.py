@@ -19,7 +19,7 @@ from jaxdist.run.config import config_file
 from jaxdist.run.context import RunContext
 from jaxdist.run.entry import train as loop
 from jaxdist.run.joint import input_encoding
-from jaxdist.run.joint.site_experiment import share_of_job
+from jaxdist.run.joint.site_experiment import share_of_site
 
 AGES = [np.random.default_rng(job).normal(40 + 30 * job, 15, 40).round() for job in range(3)]
 
@@ -37,7 +37,7 @@ def agreed(root, job, table=None, *, jobs=2, deadline=60.0, change=lambda task: 
     joint = jd.Joint(root / "joint", job=job, jobs=jobs, deadline_seconds=deadline)
     algorithm = jd.federated(optax.sgd(0.1), local_steps=1)
     given = {"steps": 1, "workers": task.stream.workers, "joint": joint}
-    made = share_of_job(jd.Experiment(algorithm=algorithm, task=change(task), **given))
+    made = share_of_site(jd.Experiment(algorithm=algorithm, task=change(task), **given))
     config = config_file.Config(made, {}, "", None, {})
     return input_encoding.agree(joint, config, RunContext(root / str(job))).experiment.task
 

@@ -15,7 +15,7 @@ from stored_runs import HERE, RELEASES
 from jaxdist import checkpoint
 from jaxdist.algorithms.base import State
 from jaxdist.checkpoint import migrations
-from jaxdist.checkpoint.migrations import Rule
+from jaxdist.checkpoint.migrations import Migration
 from jaxdist.features.partition import LocalEntries, SharedEntries
 from jaxdist.storage import manifest
 
@@ -92,10 +92,10 @@ class Last(NamedTuple):
 def test_migrations_of_several_formats_follow_one_another(wrapped, tmp_path, monkeypatch):
     """A leaf is renamed, halved and renamed again, another is added; a new step is left as it is."""
     rules = {
-        **migrations.RULES,
-        manifest.FORMAT: (Rule(r"local\.b(.*)", (r"local.a\1",)), Rule(r"local\.new.*")),
-        manifest.FORMAT + 1: (Rule(r"local\.c(.*)", (r"local.b\1",), lambda x: x / 2),),
-        manifest.FORMAT + 2: (Rule(r"local\.d(.*)", (r"local.c\1",)),),
+        **migrations.MIGRATIONS,
+        manifest.FORMAT: (Migration(r"local\.b(.*)", (r"local.a\1",)), Migration(r"local\.new.*")),
+        manifest.FORMAT + 1: (Migration(r"local\.c(.*)", (r"local.b\1",), lambda x: x / 2),),
+        manifest.FORMAT + 2: (Migration(r"local\.d(.*)", (r"local.c\1",)),),
     }
     mesh = Mesh(np.array(jax.devices()[:4]), ("worker",))
     sharding = NamedSharding(mesh, PartitionSpec("worker"))
@@ -109,7 +109,7 @@ def test_migrations_of_several_formats_follow_one_another(wrapped, tmp_path, mon
         return State(step, (), local)
 
     checkpoint.save(tmp_path, 1, state(jnp.int32(1), First({"w": x})))
-    monkeypatch.setattr(migrations, "RULES", rules)
+    monkeypatch.setattr(migrations, "MIGRATIONS", rules)
     monkeypatch.setattr(manifest, "FORMAT", manifest.FORMAT + 3)
     like = state(jnp.int32(0), Last({"w": x}, {"w": x}))
     for step, halves in ((1, 2), (2, 2)):

@@ -227,4 +227,4 @@ def test_a_site_looks_again_if_the_newest_round_is_removed_before_it_is_read(tmp
         joint=jd.Joint(tmp_path, job=0, jobs=2),
         context=RunContext(tmp_path),
     )
-    assert recovery.way(site, 1, "a", recovery.NOTHING) is None
+    assert recovery.plan_recovery(site, 1, "a", recovery.NOTHING) is None

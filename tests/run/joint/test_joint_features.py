@@ -22,7 +22,7 @@ from jaxdist.joint.shared_folder import Shared
 from jaxdist.run.experiment import trainer_of
 from jaxdist.run.joint import sites_table
 from jaxdist.run.joint.outer_programs import Message, outer_programs
-from jaxdist.run.joint.site_experiment import share_of_job
+from jaxdist.run.joint.site_experiment import share_of_site
 
 pytestmark = pytest.mark.usefixtures("x64", "standard_promotion")
 BOTH, FIRST = range(4), range(2)
@@ -63,7 +63,7 @@ def test_sealed_sites_ignore_a_forged_message_and_leave_nothing_to_read(tmp_path
     assert not [x for x in (key, key.hex().encode()) if x in every]
     status.run(tmp_path / "0", json=True)
     assert [x["ignored"] for x in json.loads(capsys.readouterr().out)["jobs"]["parts"]] == [0, 1]
-    assert "write --key-file FILE" in sites_table.look(root)["error"]
+    assert "write --key-file FILE" in sites_table.read_status(root)["error"]
 
 
 @pytest.mark.slow
@@ -160,7 +160,7 @@ def stepped(algorithm, task, workers):
     for job in (0, 1):
         joint = jd.Joint("unused", job=job, jobs=2)
         made = jd.Experiment(algorithm=algorithm, task=task, steps=2, workers=workers, joint=joint)
-        sites.append(share_of_job(made))
+        sites.append(share_of_site(made))
     trainer = trainer_of(sites[0])
     programs, states, total = outer_programs(trainer), [], None
     for made in sites:

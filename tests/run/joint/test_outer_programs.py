@@ -15,7 +15,7 @@ from jaxdist.algorithms.local_updates.schedule_state import (
 )
 from jaxdist.execution.execute import run_with
 from jaxdist.execution.step import Execution
-from jaxdist.run.joint.hyperparameter_fingerprint import formulas
+from jaxdist.run.joint.hyperparameter_fingerprint import formula_digests
 from jaxdist.run.joint.outer_programs import outer_programs
 
 WORKERS, ROUNDS = 4, 3
@@ -45,7 +45,7 @@ def test_formulas_differ_by_the_role_of_a_number_and_not_by_the_site(standard_pr
         trainer = run_with(
             algorithm, noisy, workers=2, execution=Execution(**execution), first=first
         )
-        return formulas(trainer, jax.eval_shape(trainer.init, jnp.ones(6)))
+        return formula_digests(trainer, jax.eval_shape(trainer.init, jnp.ones(6)))
 
     usual = of()
     assert of(first=2, reproducible=True, model_axes=(("fsdp", 2),)) == usual

@@ -46,7 +46,7 @@ def site(shared, job, clock, *, step_seconds, start, freezes):
         while not timer.is_over(steps):
             steps += 1
             yield step_seconds
-        stamp, after = message_metadata.Stamp(steps=steps, examples=steps), -math.inf
+        stamp, after = message_metadata.Metadata(steps=steps, examples=steps), -math.inf
         message_metadata.write_head(
             shared,
             message_metadata.message_folder(job),
@@ -91,7 +91,9 @@ def test_sites_synchronize_despite_clock_skew(tmp_path, start, freezes, most_lat
 
 def test_the_last_round_is_as_short_as_the_fastest_site_needs():
     def part(step):
-        chosen = rounds.Round([0], deliveries=[rounds.Delivery(0, 1, step, 1.0, 100)], step=step)
+        chosen = rounds.Round(
+            [0], deliveries=[rounds.CountedUpdate(0, 1, step, 1.0, 100)], step=step
+        )
         return part_of_round(chosen, 1000)
 
     assert [part(step) for step in (100, 910, 980)] == [1.0, 1.0, 0.25]

@@ -10,7 +10,7 @@ from joint_jobs import PERIOD
 import jaxdist as jd
 from jaxdist.errors import Refused
 from jaxdist.run.entry.script import signature
-from jaxdist.run.joint.site_experiment import share_of_job, stream_of
+from jaxdist.run.joint.site_experiment import share_of_site, stream_of
 
 RULE, OUTER = optax.sgd(0.1), optax.sgd(0.7)
 DILOCO = jd.diloco(RULE, OUTER, period=PERIOD)
@@ -97,9 +97,9 @@ def test_each_worker_keeps_its_examples_for_evaluation(tmp_path):
     whole = jd.Experiment(
         algorithm=DILOCO, task=task, steps=PERIOD, workers=4, joint=joint(tmp_path, job=1)
     )
-    share = share_of_job(whole)
+    share = share_of_site(whole)
     assert (share.workers, share.joint.workers) == (2, 4)
-    assert share_of_job(share) is share
+    assert share_of_site(share) is share
     (batch,) = share.task.evaluations["site"].batches()
     assert batch[:, 0].tolist() == [2, 3]
 

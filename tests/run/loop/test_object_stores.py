@@ -68,7 +68,7 @@ def test_a_lock_is_read_while_it_is_renewed(folder):
     thread = threading.Thread(target=renew)
     thread.start()
     try:
-        seen = [lease.look(folder).get("token") for _ in range(50)]
+        seen = [lease.read_lease(folder).get("token") for _ in range(50)]
     finally:
         over.set()
         thread.join()
@@ -196,10 +196,10 @@ def test_the_runs_of_a_bucket_are_watched_and_compared(s3, scheme, tmp_path, cap
 @pytest.mark.medium
 def test_a_bucket_is_followed_but_asked_seldom(folder, monkeypatch):
     write_run(folder, 2)
-    seldom = tail_metrics.followed([folder])
+    seldom = tail_metrics.follow_runs([folder])
     first = seldom()
     monkeypatch.setattr(tail_metrics, "STORE_SECONDS", 0.0)
-    often = tail_metrics.followed([folder])
+    often = tail_metrics.follow_runs([folder])
     for steps in (2, 6, 6, 3):  # a resumed run removes what it repeats
         write_run(folder, steps)
         ((_, lines),) = often().values()

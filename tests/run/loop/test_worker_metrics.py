@@ -36,9 +36,9 @@ def drawn(steps):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("room", sample([5, 8], [5]))
+@pytest.mark.parametrize("capacity", sample([5, 8], [5]))
 @pytest.mark.parametrize("devices", sample([1, 2, 8], [2]))
-def test_records_are_the_means_that_a_step_reports(devices, room):
+def test_records_are_the_means_that_a_step_reports(devices, capacity):
     mesh = jax.sharding.Mesh(np.array(jax.devices()[:devices]), ("worker",))
     clock = jd.clock.speeds([1.0] * 7 + [0.5])
     for algorithm, timed in (
@@ -46,7 +46,7 @@ def test_records_are_the_means_that_a_step_reports(devices, room):
         (every_other(), {}),
     ):
         trainer, steps = trained(algorithm, drawn(5), mesh=mesh, **timed)
-        lines = dict(worker_metrics.lines(steps, trainer, jnp.zeros(3), room=room))
+        lines = dict(worker_metrics.step_records(steps, trainer, jnp.zeros(3), capacity=capacity))
         assert list(lines) == [1, 2, 3, 4, 5]
         whole = jd.execute(algorithm, loss, workers=8, mesh=mesh, seed=0, **timed)
         state = whole.init(jnp.zeros(3))
@@ -61,7 +61,7 @@ def test_the_records_before_a_value_that_is_not_finite_are_given_and_it_is_named
     batches = drawn(4)
     batches[2, 5, 1] = np.inf
     trainer, steps = trained(jd.local_sgd(optax.sgd(0.1), period=100), batches)
-    lines = worker_metrics.lines(steps, trainer, {"w": jnp.zeros(3)}, room=4)
+    lines = worker_metrics.step_records(steps, trainer, {"w": jnp.zeros(3)}, capacity=4)
     assert [next(lines)[0], next(lines)[0]] == [1, 2]
     with pytest.raises(FloatingPointError, match="step 3: worker 5 .* in its loss"):
         next(lines)
@@ -74,7 +74,7 @@ def test_an_unknown_metrics_option_is_rejected():
 
 def test_no_metrics_give_no_record():
     trainer, _ = trained(every_other(), drawn(1))
-    assert list(worker_metrics.lines({}, trainer, jnp.zeros(3), room=4)) == []
+    assert list(worker_metrics.step_records({}, trainer, jnp.zeros(3), capacity=4)) == []
 
 
 @pytest.mark.parametrize("processes", [1, 2])
@@ -90,7 +90,7 @@ def test_integers_are_recorded_exactly(processes, monkeypatch):
     count = np.int32([2**24 + 1, 2**24 + 1, 2**31 - 1, 0])
     _, metrics = trainer.step(trainer.init(jnp.zeros(3)), count)
     monkeypatch.setattr(jax, "process_count", lambda: processes)
-    ((_, line),) = worker_metrics.lines({1: metrics}, trainer, jnp.zeros(3), room=1)
+    ((_, line),) = worker_metrics.step_records({1: metrics}, trainer, jnp.zeros(3), capacity=1)
     assert line["tokens"] == -line["below"] == np.float64(count).mean()
 
 
@@ -111,11 +111,11 @@ def test_a_run_records_the_same_however_seldom_it_gathers(tmp_path):
 @pytest.mark.medium
 def test_of_several_processes_many_steps_of_any_number_compile_one_program(monkeypatch):
     trainer, steps = trained(jd.local_sgd(optax.sgd(0.1), period=3), drawn(5))
-    by_one_process = list(worker_metrics.lines(steps, trainer, jnp.zeros(3), room=6))
+    by_one_process = list(worker_metrics.step_records(steps, trainer, jnp.zeros(3), capacity=6))
     monkeypatch.setattr(jax, "process_count", lambda: 2)
     for count in (1, 3, 5):
         some = {step: steps[step] for step in range(1, count + 1)}
         with compilations() as compiled:
-            lines = list(worker_metrics.lines(some, trainer, jnp.zeros(3), room=6))
+            lines = list(worker_metrics.step_records(some, trainer, jnp.zeros(3), capacity=6))
         assert (not compiled) == (count > 1)
         assert lines == by_one_process[:count]

@@ -52,7 +52,7 @@ def test_only_whole_folders_of_the_user_are_hidden(monkeypatch, tmp_path):
         "to": "/people/me",
     }
     record = {"config": "/disk/p (1)/study.py", "keywords": keywords, "source": "'/people/me'"}
-    hidden = redact_paths.hidden(record)
+    hidden = redact_paths.redact(record)
     assert redact_paths.MARK.sub("~", json.dumps(hidden)) == json.dumps(
         {
             "config": "~/study.py",
@@ -60,6 +60,6 @@ def test_only_whole_folders_of_the_user_are_hidden(monkeypatch, tmp_path):
             "source": record["source"],
         }
     )
-    assert redact_paths.revealed(hidden, near=None) == record
+    assert redact_paths.unredact(hidden, near=None) == record
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "of another"))
-    assert redact_paths.revealed(hidden, near=None)["config"] == hidden["config"]
+    assert redact_paths.unredact(hidden, near=None)["config"] == hidden["config"]

@@ -224,7 +224,7 @@ def test_the_plot_of_a_run_has_the_names_of_its_metrics_and_its_config(tmp_path,
 @pytest.mark.parametrize("count", [1, 5, 16])
 def test_names_next_to_lines_do_not_overlap(count):
     places = np.random.default_rng(count).uniform(svg_curves.BOTTOM - 20, svg_curves.BOTTOM, count)
-    moved = svg_curves.spaced([*places], svg_curves.TOP, svg_curves.BOTTOM)
+    moved = svg_curves.spread_apart([*places], svg_curves.TOP, svg_curves.BOTTOM)
     assert [*np.argsort(moved)] == [*np.argsort(places)]
     assert np.diff(np.sort(moved)).min(initial=svg_curves.GAP) > svg_curves.GAP - 1e-6
     assert svg_curves.TOP <= min(moved) <= max(moved) <= svg_curves.BOTTOM

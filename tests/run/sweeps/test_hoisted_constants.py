@@ -43,7 +43,9 @@ FUNCTIONS = [by_scan, by_loop, by_branch, by_gradient, by_key]
 def test_a_function_mapped_over_its_constants_equals_each_function(function):
     x, numbers = jnp.asarray([0.5, -1.0, 2.0]), (0.25, 0.75, 1.5)
     each = [lambda x, by=by: function(x, by) for by in numbers]
-    joined, constants = hoisted_constants.joined([hoisted_constants.trace(f, x) for f in each])
+    joined, constants = hoisted_constants.merge_traced(
+        [hoisted_constants.trace(f, x) for f in each]
+    )
     together = jax.vmap(joined, (0, None))(constants, x)
     for row, f in enumerate(each):
         jax.tree.map(

@@ -34,7 +34,7 @@ def test_two_seeds_in_one_program_equal_each_by_itself(name, label, standard_pro
         hoisted_constants.trace(trainer.compiled, state, batch)
         for trainer, state in zip(trainers, states, strict=True)
     ]
-    step, constants = hoisted_constants.joined(traced)
+    step, constants = hoisted_constants.merge_traced(traced)
     devices = run_axis.mesh_of(len(SEEDS))
     constants, state = run_axis.put(constants, devices), run_axis.stacked(states, devices)
     _, steps = run_axis.programs(step)

@@ -73,7 +73,7 @@ def read(file: Path, *, rate: int) -> np.ndarray:
         samples, given = sound.read(sound.frames, "float32", always_2d=True), sound.samplerate
         if len(samples) < sound.frames - given / 10:
             raise Unreadable(_ends(len(samples) / given, sound.frames / given))
-    return leveled(resampled(mono(samples), given, rate))
+    return normalize_loudness(resample(mono(samples), given, rate))
 
 
 def mono(samples: np.ndarray) -> np.ndarray:
@@ -92,7 +92,7 @@ def mono(samples: np.ndarray) -> np.ndarray:
     return (centered * np.where(loudest @ centered < 0, -1, 1).astype(samples.dtype)).mean(1)
 
 
-def resampled(samples: np.ndarray, given: int, rate: int) -> np.ndarray:
+def resample(samples: np.ndarray, given: int, rate: int) -> np.ndarray:
     """Resamples audio [samples] to another rate."""
     if given == rate:
         return samples
@@ -102,10 +102,10 @@ def resampled(samples: np.ndarray, given: int, rate: int) -> np.ndarray:
     return resample_poly(samples, rate // common, given // common)
 
 
-def leveled(samples: np.ndarray) -> np.ndarray:
+def normalize_loudness(samples: np.ndarray) -> np.ndarray:
     """Scales audio to the loudness that models expect, as int16. Silence becomes zeros.
 
-    >>> leveled(np.float32([0.001, -0.001])).tolist()
+    >>> normalize_loudness(np.float32([0.001, -0.001])).tolist()
     [1638, -1638]
     """
     samples = samples.astype(np.float32)
