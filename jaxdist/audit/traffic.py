@@ -118,7 +118,7 @@ def transfers(program: hlo.Program) -> list[Transfer]:
 
 
 def _with_piece(transfer: Transfer, cycles: int) -> Transfer:
-    """Adds a fusion that computes while the transfer is in flight."""
+    """Counts one more operation, and its cycles, as overlapped with the transfer."""
     return transfer._replace(
         hidden_operations=transfer.hidden_operations + 1,
         hidden_cycles=transfer.hidden_cycles + cycles,

@@ -170,7 +170,7 @@ class Layout(NamedTuple):
         }
 
     def _own_buffers(self, lines: Buffers) -> Buffers:
-        """This worker's buffers, from the result of `_concatenated`."""
+        """Slices this worker's segment out of each flat buffer, zero-padded to the longest segment."""
 
         def row(line: jax.Array, sizes: np.ndarray) -> jax.Array:
             length = int(sizes.max())

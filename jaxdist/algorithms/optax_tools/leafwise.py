@@ -56,7 +56,7 @@ class Part(NamedTuple):
     operands: dict[int, Cut]
 
     def cuts(self) -> list[Cut]:
-        """All its jaxpr slices."""
+        """The jaxprs of this part: its `init`, its `update`, and the operand of each total."""
         return [self.init, self.update, *self.operands.values()]
 
 
