@@ -1,4 +1,4 @@
-"""Reads the number of this process, the number of processes and the GPUs from environment variables."""
+"""Reads the rank of this process, the number of processes and the GPUs from environment variables."""
 
 import contextlib
 import os
@@ -25,7 +25,7 @@ POD_INDEX = "JOB_COMPLETION_INDEX"  # Kubernetes sets it in the pods of an Index
 
 
 def expected() -> tuple[int, int]:
-    """The number of this process and the number of processes; (0, 1) if only JAX can find them.
+    """Returns (rank, process count) from the environment, or (0, 1) if only JAX can find them.
 
     Under SLURM the numbers are those of SLURM's variables, until JAX has connected the processes.
 
@@ -39,7 +39,7 @@ def expected() -> tuple[int, int]:
 
 
 def given() -> tuple[int | None, int | None]:
-    """The number of processes and the number of this process; None if no variable is set.
+    """Returns (process count, rank) from the environment, each None if no variable sets it.
 
     Raises:
       Refused: a variable does not hold a number.
@@ -65,7 +65,7 @@ def unjoined() -> str:
 
 
 def sign_of_others(environment: Mapping[str, str] = os.environ) -> str:
-    """The variable, with its value, which says that this process is one of several; empty if none does.
+    """Returns `NAME=value` of a variable that shows this process is one of several; otherwise empty.
 
     >>> sign_of_others({"SLURM_STEP_NUM_TASKS": "4"}), sign_of_others({"SLURM_NTASKS": "4"})
     ('SLURM_STEP_NUM_TASKS=4', '')
@@ -131,8 +131,8 @@ def kubernetes_if_indexed() -> Iterator[None]:
     address = None if in_indexed_job() else os.environ.pop(name, None)
     try:
         with warnings.catch_warnings():
-            # JAX would print six lines about a missing package, and `coordinator.join` rejects such a pod in
-            # one.
+            # JAX would print six lines about a missing package. `coordinator.join` rejects such a pod with a
+            # one-line error.
             warnings.filterwarnings("ignore", "Kubernetes environment detected")
             yield
     finally:

@@ -99,7 +99,7 @@ def _leave(
         if not supervised():
             print(tagged(record), file=sys.stderr)
     elif not reported:
-        # Else the supervisor prints it last, below the output of the other processes.
+        # The supervisor did not get the report, so it cannot print it.
         print(refusal(record), file=sys.stderr)
     sys.stdout.flush()  # os._exit does not flush
     sys.stderr.flush()
@@ -111,7 +111,7 @@ def _leave(
 
 @contextlib.contextmanager
 def marking_refusal(code: Callable[[BaseException], int], folder: Path) -> Iterator[None]:
-    """A context in which a refusal is marked in the run's folder (`protocol.REFUSED_FILE`), and passed on.
+    """A context that records a refusal in the run folder (`protocol.REFUSED_FILE`) and re-raises it.
 
     Args:
       code: see `leaving`.

@@ -73,7 +73,7 @@ def from_texts(texts: Sequence[str], codes: np.ndarray) -> Cells:
 
 
 def merged(counts: Iterable[tuple[str, int]]) -> dict[str, int]:
-    """The indices of the nonempty strings, grouped by their most frequent spelling.
+    """Sums the counts of nonempty strings over their spellings, keyed by the most frequent spelling.
 
     >>> merged([("car", 2), ("TV", 1), ("Car.", 1)])
     {'car': 3, 'TV': 1}
@@ -107,7 +107,7 @@ def spelling(text: str) -> str:
 
 
 def from_arrow(column: Any, where: str) -> Cells:
-    """Cells of a column of Arrow, as Parquet and data frames have them.
+    """Converts an Arrow column, from Parquet or a data frame, to `Cells`.
 
     Raises:
       Refused: the column holds lists or other values that are not cells; `where` names it.
@@ -148,7 +148,7 @@ def from_arrow(column: Any, where: str) -> Cells:
 
 
 def from_objects(values: Sequence[Any], where: str) -> Cells:
-    """Cells of Python's values, as spreadsheets and JSON have them.
+    """Converts Python values, from a spreadsheet or JSON, to `Cells`.
 
     Raises:
       Refused: a value is a list or another object that is not a cell; `where` names the column.
@@ -211,7 +211,7 @@ def _plain_cells(texts: Any) -> Cells | None:
 
 
 def _days(moments: Any) -> np.ndarray:
-    """Days since 1970 of an array of Arrow."""
+    """Converts an Arrow array of microseconds to days (since 1970, for timestamps)."""
     import pyarrow as pa
 
     whole = moments.cast(pa.int64())

@@ -45,7 +45,7 @@ MONTH = re.compile(
 )
 SHORT_YEAR = re.compile(r"(\d\d)[-/.]\d\d[-/.](\d\d)(?!\d)")
 EPOCH = datetime(1970, 1, 1)
-# Spreadsheets take a year of two digits for one from 1930 to 2029.
+# Spreadsheets read a two-digit year as one from 1930 to 2029.
 FIRST_SHORT_YEAR = 30
 
 

@@ -26,7 +26,7 @@ csv.field_size_limit(2**31 - 1)  # a text may be longer than 128 kB
 
 
 class Head(NamedTuple):
-    """The beginning of a table.
+    """The header of a table, and the dialect in which its rows are parsed.
 
     Attributes:
       separator: the separator of the columns.
@@ -79,7 +79,7 @@ def read(
 
 
 def rows(content: bytes, name: str, fit: Fit, *, encoding: str | None, words: int) -> Rows:
-    """The rows by the separator that fits best; see `table_files.rows`.
+    """Splits a file into rows with the separator that `fit` scores highest; see `table_files.rows`.
 
     >>> rows(b'a;1,5\\n\\n"b;c";2', "a.csv", lambda x: len(x.cells[-1]), encoding=None, words=1)[:3]
     ([['a', '1,5'], ['b;c', '2']], [1, 3], ';')
@@ -94,7 +94,7 @@ def rows(content: bytes, name: str, fit: Fit, *, encoding: str | None, words: in
 
 
 def _text(content: bytes, name: str, encoding: str | None) -> tuple[bytes, str]:
-    """The text with quotes as Excel writes them, and the separator that it declares, if any."""
+    """Returns the UTF-8 text with escaped quotes doubled, and the separator of its `sep=` line, if any."""
     text = as_utf8(content, name, encoding)
     first = text[: limits.HEADER_BYTES.most + 1].partition(NEWLINE)[0]
     limits.check(
@@ -108,7 +108,7 @@ def _text(content: bytes, name: str, encoding: str | None) -> tuple[bytes, str]:
 
 
 def _split(text: str, separator: str, words: int) -> Rows:
-    """The rows that are not empty; if a quote does not close, each line is one."""
+    """Splits text into nonempty rows. If a quote is never closed, every line becomes one row."""
 
     def numbered(**options: Any) -> list[tuple[int, list[str]]]:
         reader = csv.reader(io.StringIO(text, newline=""), delimiter=separator, **options)
@@ -119,7 +119,7 @@ def _split(text: str, separator: str, words: int) -> Rows:
         lines = enumerate(text.split("\n"), 1)
         made = [(number, row) for number, line in lines if (row := line.split(None, words - 1))]
     else:
-        # Where a row begins with a quote, one after a space opens a cell too.
+        # If the last row begins with a quote, a quote after a space also opens a cell.
         quoted = last.startswith('"')
         try:
             made = numbered(strict=True, skipinitialspace=quoted)
@@ -141,7 +141,7 @@ def _may_name_rows(row: str, separator: str) -> bool:
 def _head(
     text: bytes, name: str, wanted: Collection[str], separators: str
 ) -> tuple[Head | None, list[str]]:
-    """The beginning of the table with the separator that gives the most columns, and the widest row."""
+    """Finds the header with the separator that gives most columns. Also returns the widest row seen."""
     lines_above = text[: 2 * limits.HEADER_BYTES.most if not limits.are_lifted() else None].split(
         NEWLINE, FIRST
     )
@@ -176,7 +176,7 @@ def _head(
 
 
 def _with_quoting(text: bytes, head: Head, name: str) -> Head:
-    """Finds whether quotes belong to the cells, as in files of programs that know no quoting.
+    """Turns off quote parsing if the file was written by a program that does not quote cells.
 
     Raises:
       Refused: a quote opens a cell and does not close it.
@@ -185,7 +185,7 @@ def _with_quoting(text: bytes, head: Head, name: str) -> Head:
     spaces = b"" if head.separator == " " else b" *+"
     opens, closes = rb'(?<![^%s])"' % ends, rb'"%s(?![^%s])' % (spaces, ends)
     whole = rb'%s(?:[^"]++|"")*+%s' % (opens, closes)
-    # Possessive, so that the time is linear: up to the first quote that opens and does not close.
+    # Matches up to the first unclosed quote. Possessive quantifiers keep the time linear.
     fine = re.compile(rb'(?:[^"]++|%s|(?<=[^%s])")*+' % (whole, ends)).match(text, head.start)
     bad = fine.end() if fine else len(text)
     if bad == len(text):

@@ -61,7 +61,8 @@ def as_utf8(content: bytes, name: str, encoding: str | None = None) -> bytes:
         content.decode()
     except UnicodeDecodeError as error:
         shown = content.decode("utf-8", "replace")
-        if sum(x not in ASCII for x in shown) >= 2 * shown.count("\ufffd"):  # others are in UTF-8
+        # the rest of the file is UTF-8
+        if sum(x not in ASCII for x in shown) >= 2 * shown.count("\ufffd"):
             place = shown.index("\ufffd")
             near = " ".join(shown[max(0, place - 12) : place + 12].split())
             number = content.count(b"\n", 0, error.start) + 1
@@ -75,7 +76,7 @@ def as_utf8(content: bytes, name: str, encoding: str | None = None) -> bytes:
 
 
 def _european(content: bytes) -> str | None:
-    """The text, if it is the same in all European code pages."""
+    """Decodes the text if all European code pages agree on it, and returns None otherwise."""
     high = bytes({byte for byte in content if byte > 0x7F})
     text, *others = {high.decode(encoding, "replace") for encoding in EUROPEAN}
     # The bytes of the euro sign and the no-break space are letters in DOS and on old Macs, whose other
@@ -91,7 +92,7 @@ def _european(content: bytes) -> str | None:
 
 
 def _readings(content: bytes, start: int, name: str) -> str:
-    """Which line is not in UTF-8, and what it would be in the common code pages.
+    """Builds the error message that shows a non-UTF-8 line decoded in the common code pages.
 
     It is the first line whose letters tell the European code pages apart, or else the one at `start`.
     """
@@ -127,7 +128,7 @@ def readings(line: bytes) -> str:
 
 
 def _has_words(content: bytes) -> bool:
-    """Whether most non-ASCII letters are next to others, as in Greek and Chinese."""
+    """Whether most non-ASCII bytes are next to other non-ASCII bytes, as in Greek and Chinese."""
     runs = [*map(len, HIGH.findall(content))]
     return sum(length for length in runs if length > 1) > sum(runs) / 2
 

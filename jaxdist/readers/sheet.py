@@ -58,15 +58,15 @@ class Rows(NamedTuple):
     may_name_rows: bool = False
 
 
-# Scores how well a way of reading a file has what is wanted; 0 means not at all.
+# Scores how well a candidate parse of a file matches the expected table; 0 means not at all.
 Fit = Callable[[Rows], float]
 
 
 def without_empty_rows(sheet: Sheet) -> Sheet:
-    """The table without empty rows, and without headers that stand between rows of joined files.
+    """Drops empty rows, and repeated header rows that come from concatenating files.
 
     Raises:
-      Refused: there are no others.
+      Refused: no rows remain.
     """
     empty = np.ones(sheet.rows, bool)
     for name, cells in sheet.columns.items():
@@ -93,7 +93,7 @@ def _names(name: str, cells: Cells) -> np.ndarray:
 
 
 def same_name(name: str) -> str:
-    """What two spellings of a column's name have in common.
+    """Normalizes a column name, ignoring case, underscores and repeated spaces.
 
     >>> same_name(" Loan  Amount"), same_name("loan_amount")
     ('loan amount', 'loan amount')
@@ -102,7 +102,7 @@ def same_name(name: str) -> str:
 
 
 def finder(names: Iterable[str]) -> Callable[[str], str | None]:
-    """Returns `find(name)`, which finds a column by its name, or by its only other spelling.
+    """Returns `find(name)`, which looks up a column by its exact name or else by a unique `same_name`.
 
     >>> find = finder(["Loan Amount", "bad", "Bad"])
     >>> find("loan_amount"), find("Bad"), find("age")
@@ -151,7 +151,7 @@ def header_row(rows: Iterable[Sequence[str]], wanted: Collection[str]) -> int | 
 def column_names(
     rows: Sequence[Sequence[str]], header: int, where: str, *, may_name_rows: bool = False
 ) -> list[str]:
-    """The names of all columns, empty for one without.
+    """Returns the names of all columns. A nameless column gets an empty string.
 
     R writes no header above its row names, which then begin every row. They are recognized as the numbers
     from 1 on, or with `may_name_rows` as any strings that all differ.
@@ -201,7 +201,7 @@ def titles(names: Iterable[str]) -> list[str]:
 def made_of(
     name: str, names: Sequence[str], columns: Sequence[Cells], place: Place, wanted: Collection[str]
 ) -> Sheet:
-    """A table of columns with their names as they stand in the file.
+    """Builds a `Sheet` from columns and their names in the file.
 
     Columns of row numbers are left out, and so are columns that are empty and have no name.
 
@@ -226,7 +226,7 @@ def made_of(
 
 
 def _number_rows(cells: Cells) -> bool:
-    """Whether cells are numbers of rows: all different, or one more than above."""
+    """Whether a column looks like a row index: its integers are distinct or mostly count up by one."""
     if cells.kind == "text":
         if not all(map(str.isdecimal, cells.texts)):
             return False

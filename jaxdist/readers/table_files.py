@@ -30,7 +30,7 @@ from jaxdist.readers.sheet import (
 )
 from jaxdist.storage import home
 
-# The magic bytes of file formats, which count more than a suffix.
+# The magic bytes of compression formats. They take precedence over the file's suffix.
 PACKED: dict[bytes, Callable[[io.BytesIO], Any]] = {
     b"\x1f\x8b": gzip.open,
     b"BZh": bz2.open,
@@ -49,7 +49,7 @@ WRITE = "write files='loans.csv', files='loans/*.csv' or files=frame"
 def read(
     files: Any, wanted: Collection[str], *, encoding: str | None = None, sheet: str | None = None
 ) -> list[Sheet]:
-    """Reads tables that have some columns.
+    """Reads tables, each of which must have the `wanted` columns.
 
     Args:
       files: a path with or without `*`, a folder, a data frame of any library, a dict with a value or an
@@ -81,7 +81,7 @@ def rows(
     """Reads a table whose columns need no names, and whose rows may differ in length.
 
     Args:
-      path: a text, a workbook or Parquet, packed or not.
+      path: a text file, a workbook or a Parquet file, which may be compressed.
       fit: chooses the separator of a text, and the sheet of a workbook.
       encoding: see `read`.
       sheet: see `read`.
@@ -101,7 +101,7 @@ def rows(
 
 
 def _python_values(column: Any) -> list[Any]:
-    """The values in a column of Arrow."""
+    """Converts an Arrow column to a list of Python values."""
     if column.type == "float":  # with the digits of 32 bits: 0.1, and not 0.10000000149
         column = column.cast("string").cast("double")
     try:
@@ -131,7 +131,7 @@ def _read(
 
 
 def _is_row(value: Any) -> bool:
-    """Whether a value is a dict with a cell for each column, and not with an array."""
+    """Whether a value is a single row: a dict of scalars, not of arrays."""
     return isinstance(value, Mapping) and all(
         isinstance(cell, str) or not isinstance(cell, Iterable) for cell in value.values()
     )
@@ -198,7 +198,7 @@ def _content(path: Path) -> Any:
 
 
 def _unpacked(content: bytes, unpack: Callable[[io.BytesIO], Any], path: Path) -> bytes:
-    """What a packed file holds; it is rejected as soon as it grows past a limit."""
+    """Decompresses a file, and raises an error as soon as the output exceeds a size limit."""
     packed, made = io.BytesIO(content), io.BytesIO()
     with unpack(packed) as file:
         while part := file.read(limits.MIB):
@@ -233,7 +233,7 @@ def _file(path: Path, wanted: Collection[str], *, encoding: str | None, sheet: s
 
 
 def _unzipped(content: bytes, path: Path) -> bytes:
-    """The only file of an archive; a workbook is an archive, too, and stays as it is."""
+    """Extracts the only file of a zip archive. Workbooks are zip archives too, and are returned as is."""
     with zipfile.ZipFile(io.BytesIO(content)) as archive:
         size = sum(x.file_size for x in archive.infolist())
         limits.check_unpacked(path, packed=len(content), unpacked=size)

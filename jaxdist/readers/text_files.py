@@ -6,7 +6,7 @@ import re
 
 from jaxdist.errors import Refused
 
-# The marks of UTF-32 begin with those of UTF-16.
+# The UTF-32 marks come first, because one of them begins with a UTF-16 mark.
 MARKS = {
     codecs.BOM_UTF8: "utf-8",
     codecs.BOM_UTF32_LE: "utf-32-le",
@@ -78,7 +78,7 @@ def marked_encoding(start: bytes) -> str:
 
 
 def _unmarked_utf16(content: bytes) -> str:
-    """The byte order of UTF-16 without a mark, in which every other byte of ASCII is zero; else empty."""
+    """Detects UTF-16 without a byte-order mark by its alternating zero bytes; otherwise empty."""
     start = content[:1000]
     for encoding, zeros in (("utf-16-le", start[1::2]), ("utf-16-be", start[::2])):
         if len(start) > 3 and not any(zeros):

@@ -27,11 +27,11 @@ TOLERANCE = 2e-3  # The numbers of a report are rounded.
 
 
 def without_totals(sheet: Sheet, label: str) -> Sheet:
-    """The table without rows that sum up others; `left_out` says how many.
+    """Drops the total and subtotal rows of a table, and records their number in `left_out`.
 
-    A brand or a film may be named like a total. So a total also holds the sum of the rows of its group, or
-    names a group of its column ("Total Lyon"), or has empty cells where other rows have none, or is the last.
-    A row with any other name is one if its numbers are exactly the sums of the rows above it.
+    A brand or a film may be named like a total. So a row with such a name must also hold the sum of its
+    group, name a group of its column ("Total Lyon"), have unusually many empty cells, or be the last row. A
+    row with any other name counts as a total if its numbers are exactly the sums of the rows above it.
 
     Args:
       sheet: the table.
@@ -61,7 +61,7 @@ def without_totals(sheet: Sheet, label: str) -> Sheet:
 def _totals(
     sheet: Sheet, cells: Cells, codes: list[int], numbers: list[np.ndarray], is_sparse: np.ndarray
 ) -> np.ndarray:
-    """Which rows are totals, of those whose cell in one column has one of these texts."""
+    """Returns a mask of the totals among the rows whose text in `cells` has one of the `codes`."""
     is_sum = _sums(numbers, np.isin(cells.values, codes))
     is_last = np.arange(sheet.rows) == sheet.rows - 1
     count, summed, sparse, alike = (
@@ -90,7 +90,7 @@ def _unnamed(
       is_sparse: the rows that have more empty cells than most.
     """
     totals, start, size = named.copy(), 0, WINDOW
-    # For each column and way, the sum, the number and the magnitude of the terms above `start`.
+    # For each column and decimal mark: the sum, count and magnitude of the terms above `start`.
     above = [[np.zeros((3, 1)) for _ in ways] for ways in columns]
 
     def terms(values: np.ndarray, rows: slice) -> np.ndarray:
@@ -149,7 +149,7 @@ def _numbers(cells: Cells) -> list[np.ndarray]:
 
 
 def _sums(columns: list[np.ndarray], named: np.ndarray) -> np.ndarray:
-    """Which of the named rows hold the sum of the others: of all, or of those up to the nearest named one."""
+    """Which `named` rows hold the sum of all other rows, or of the adjacent block above or below."""
     rows, matches = np.flatnonzero(named), np.zeros(len(named), bool)
     edges = np.array([-1, *rows, len(named)])
 

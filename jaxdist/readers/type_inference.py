@@ -60,7 +60,7 @@ class Reading(NamedTuple):
     second: np.ndarray
 
     def fitting(self) -> list[int]:
-        """The ways in which all texts are numbers or dates."""
+        """The conventions (0 or 1) in which every string parses."""
         return [way for way in (0, 1) if not np.isnan(self[way]).any()]
 
 
@@ -94,7 +94,7 @@ def infer_types(
 ) -> tuple[dict[str, Column], Locale]:
     """Infers the possible types of the columns of a file, and its locale.
 
-    What one column leaves open is decided by the other columns of the file, and then by `style`.
+    If a column is ambiguous, the other columns of the file decide its locale, and then `style` does.
 
     Args:
       cells: by the name of the column.
@@ -102,7 +102,7 @@ def infer_types(
       style: the locale for files that do not reveal theirs.
       missing: further texts that mark a missing value.
       label: the column to predict, of which "none" may be a class.
-      categories: columns whose cells are names; if it is one of them, also "NA" is a class of the label.
+      categories: the columns to treat as categorical. If the label is among them, "NA" is a class too.
 
     Example:
       >>> from jaxdist.readers.cells import from_objects
@@ -154,7 +154,7 @@ def infer_types(
 
 
 def without_marks(cells: Cells, missing: Collection[str] = ()) -> Cells:
-    """Marks the cells as missing that hold a usual marker for that, or one of these."""
+    """Marks cells as missing if they hold a common marker such as "n/a", or a string in `missing`."""
     return _without(cells, MISSING | {text.casefold() for text in missing})
 
 
@@ -217,7 +217,7 @@ def as_text(cells: Cells) -> Cells:
 
 
 def as_names(cells: Cells) -> Cells:
-    """The cells as text, for numbers that are names: pandas writes 12 as 12.0 if another row has none.
+    """Converts numeric identifiers to text, undoing the 12.0 that pandas writes for 12 next to NaNs.
 
     >>> as_names(Cells("text", np.array([0, 1]), ["12.0", "7.0"])).texts
     ['12', '7']
@@ -229,7 +229,7 @@ def as_names(cells: Cells) -> Cells:
 
 
 def _without(cells: Cells, marks: Collection[str]) -> Cells:
-    """The cells, where texts and numbers that mark a missing value are missing."""
+    """Marks cells as missing if their text or number is one of `marks`."""
     read = [numeral(mark) for mark in marks if mark[-1:].isdecimal()]
     values = {value for number in read if number for value in number[:2]} - {None}
     if cells.kind == "number":
@@ -238,7 +238,7 @@ def _without(cells: Cells, marks: Collection[str]) -> Cells:
     if cells.kind != "text":
         return cells
     texts = cells.texts
-    if len({*map(len, texts)}) > 1:  # else spaces fill all cells to one width
+    if len({*map(len, texts)}) > 1:  # equal lengths mean that the spaces are only padding
         texts = ["0" if DASH.fullmatch(text) else text for text in texts]
     cells = from_texts(texts, cells.values)
     used = np.bincount(cells.values[cells.values >= 0], minlength=len(cells.texts)) > 0
@@ -257,7 +257,7 @@ def _without(cells: Cells, marks: Collection[str]) -> Cells:
 
 
 def _marks(written: Cells, cells: Cells) -> tuple[str, ...]:
-    """The texts of the cells that are missing now."""
+    """Returns the original strings of the cells that were marked as missing."""
     if written.kind != "text" or cells.kind != "text":
         return ()
     codes = np.unique(written.values[cells.missing() & (written.values >= 0)])
@@ -320,7 +320,7 @@ def _dates(cells: Cells) -> Reading | None:
 
 
 def _convention(readings: Iterable[Reading | None], known: Collection[int] = ()) -> int | None:
-    """The convention of a file, which is that of all columns that fit only one.
+    """Infers a file's convention (0 or 1) from the columns that parse in only one of the two.
 
     The result is None if they disagree.
     """
@@ -332,7 +332,7 @@ def _convention(readings: Iterable[Reading | None], known: Collection[int] = ())
 def _settled(
     cells: Cells, reading: Reading, way: int | None, kind: Kind, name: str, place: Place
 ) -> np.ndarray | Refused:
-    """The values of the cells in the convention that fits, or why neither or both fit."""
+    """Returns the values in the convention that fits, or an error if none fits or it is ambiguous."""
     fitting = reading.fitting()
     if not fitting:
         odd = [int(np.flatnonzero(np.isnan(values))[0]) for values in reading]
@@ -350,7 +350,7 @@ def _settled(
 
 
 def _first(cells: Cells, text: int, place: Place) -> str:
-    """The place of the first cell with a text."""
+    """The location, for messages, of the first cell that holds the string with index `text`."""
     return place(int(np.argmax(cells.values == text)))
 
 

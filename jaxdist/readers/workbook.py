@@ -75,7 +75,7 @@ def rows(content: bytes, name: str, fit: Fit, *, sheet: str | None = None) -> Ro
 
 
 def _typed(cell: Any) -> Any:
-    """A cell as a spreadsheet shows it, which stores whole numbers as floats."""
+    """Converts a whole float to an int, because spreadsheets store all numbers as floats."""
     return (
         int(cell) if isinstance(cell, float) and cell.is_integer() and abs(cell) < 2**53 else cell
     )
@@ -84,7 +84,7 @@ def _typed(cell: Any) -> Any:
 def _grids(
     content: bytes, name: str, sheet: str | None
 ) -> tuple[dict[str, list[list[Any]]], list[str]]:
-    """The cells of one sheet or of all, and the titles of all."""
+    """Returns the cells of `sheet` (None: of all sheets) by title, and the titles of all sheets."""
     try:
         from python_calamine import CalamineError, CalamineWorkbook
     except ModuleNotFoundError:
@@ -106,7 +106,7 @@ def _grids(
 
 
 def _check_extent(content: bytes, name: str) -> None:
-    """Rejects a sheet with a value so far from the others that the rectangle around them fills the memory."""
+    """Rejects a sheet whose bounding rectangle would exhaust memory because of a far-off cell."""
     if not zipfile.is_zipfile(io.BytesIO(content)):
         return
     with zipfile.ZipFile(io.BytesIO(content)) as archive:
@@ -125,7 +125,7 @@ def _check_extent(content: bytes, name: str) -> None:
 
 
 def _only(fitting: list[str], titles: list[str], content: bytes, name: str) -> tuple[str, str]:
-    """The title of the sheet that is read, and what messages call it."""
+    """Checks that only one sheet fits, and returns its title and its name for messages."""
     title, *others = fitting
     if others:
         raise Refused(
@@ -137,7 +137,7 @@ def _only(fitting: list[str], titles: list[str], content: bytes, name: str) -> t
 
 
 def _grid(sheet: Any) -> list[list[Any]]:
-    """The cells of a sheet; one that was merged with those below stands in each of their rows."""
+    """Returns the cells of a sheet, with vertically merged cells repeated in each of their rows."""
     grid = sheet.to_python(skip_empty_area=False)
     for (top, column), (bottom, _) in sheet.merged_cell_ranges or ():
         for row in grid[top + 1 : bottom + 1]:

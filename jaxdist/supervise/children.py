@@ -1,4 +1,4 @@
-"""Starts the processes of a job by a fork server; the kernel kills all of them when the supervisor ends."""
+"""Starts a job's processes from a fork server. The kernel kills them all when the supervisor ends."""
 
 import contextlib
 import ctypes
@@ -55,7 +55,7 @@ class Child(NamedTuple):
             os.kill(self.pid, number)
 
     def kill(self) -> None:
-        """Kills the process and those that it has started, and waits for its end."""
+        """Kills the process and its process group, and waits for it to exit."""
         with contextlib.suppress(ProcessLookupError):
             os.killpg(self.pid, signal.SIGKILL)
         while self.poll() is None:
@@ -118,7 +118,8 @@ def ready(server: Server) -> bool:
 def start(server: Server, environment: dict[str, str]) -> Child:
     """Starts a process, with these environment variables besides those of the supervisor."""
     known = set(server.codes)
-    with contextlib.suppress(OSError):  # if the server has ended, the child has its exit code
+    # if the server has died, the child reports the server's exit code
+    with contextlib.suppress(OSError):
         server.channel.send(json.dumps(environment).encode())
     while not (new := server.codes.keys() - known) and server.codes[server.process.pid] is None:
         _listen(server, LOOK_SECONDS)
@@ -126,14 +127,14 @@ def start(server: Server, environment: dict[str, str]) -> Child:
 
 
 def _listen(server: Server, seconds: float) -> None:
-    """Reads the reports of the server; waits for the first one."""
+    """Reads all pending reports of the server, waiting up to `seconds` for the first one."""
     while select.select([server.channel], [], [], seconds)[0]:
         try:
             report = server.channel.recv(MESSAGE_BYTES)
         except OSError:
             report = b""
         if not report:
-            # The kernel has killed its processes.
+            # The server has exited, so the kernel has killed its children.
             running = [pid for pid, code in server.codes.items() if code is None]
             server.codes.update(dict.fromkeys(running, -signal.SIGKILL))
             server.codes[server.process.pid] = server.process.wait()

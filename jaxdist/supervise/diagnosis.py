@@ -49,7 +49,7 @@ class AttemptEnd(NamedTuple):
 
 
 def of_done(errors: Path, came: list[int]) -> AttemptEnd:
-    """The end of an attempt in which all processes exit with 0: the run is done, or was asked to stop."""
+    """Diagnoses an attempt whose processes all exited with 0: the run is done, or was asked to stop."""
     try:
         step = int((errors / protocol.STOPPED).read_text())
     except (OSError, ValueError):
@@ -64,7 +64,7 @@ def of_done(errors: Path, came: list[int]) -> AttemptEnd:
 
 
 def of_frozen(child: children.Child, silent: liveness.Frozen) -> AttemptEnd:
-    """The end of an attempt with a frozen process, which prints its stacks first unless it is stopped."""
+    """Diagnoses an attempt with a frozen process, which first dumps its stacks unless it is suspended."""
     # A process that ended with code 0, as by os._exit(0), is not frozen, but the others wait for it.
     if (code := child.poll()) is not None:
         place = heartbeats.position(silent.phase, silent.step)
@@ -89,7 +89,7 @@ def of_failed(
     errors: Path,
     came: list[int],
 ) -> AttemptEnd:
-    """The end of an attempt in which a process failed."""
+    """Diagnoses an attempt in which a process failed, and picks the root cause among the failures."""
     reported = _reported(errors)
     # JAX aborts a process when another one is lost, so SIGABRT is the cause only if there is no other.
     bad = sorted(
@@ -129,7 +129,7 @@ def of_failed(
 
 
 def _refused(code: int, errors: Path) -> AttemptEnd:
-    """The end of an attempt that was rejected; prints each distinct message once."""
+    """Diagnoses an attempt that ended with a refusal. Each distinct message is shown once."""
     refused = [error for error in _reported(errors) if error["code"] in protocol.REFUSED]
     sentences = {error["message"]: error for error in reversed(refused)}
     lines = [exits.refusal(error) for error in reversed(sentences.values())]

@@ -15,7 +15,7 @@ class Failures:
     Attributes:
       most: the most failures after which the job still restarts (`--max-restarts`).
       step: the newest checkpoint at the last start; -1: none.
-      count: their number.
+      count: the number of failures in a row.
       same: identifies the last error, if it was reported.
 
     Example:

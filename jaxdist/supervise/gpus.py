@@ -12,11 +12,11 @@ LOCAL_DEVICES = "JAX_LOCAL_DEVICE_IDS"
 def share(
     process: int, processes: int, environment: Mapping[str, str] = os.environ
 ) -> dict[str, str]:
-    """The variable that gives a process its own GPUs. None is set on CPUs, alone, or if the user has set it.
+    """Returns the variable that assigns GPUs to a process; empty on CPUs, for one process, or if set.
 
     Args:
-      process: its number among those of this launcher.
-      processes: the number of these.
+      process: the local rank of the process.
+      processes: the number of processes of this launcher.
       environment: the environment of the launcher.
 
     Raises:

@@ -58,7 +58,7 @@ def metrics(seen: Seen) -> str:
 
 @contextlib.contextmanager
 def serving(address: tuple[str, int], look: Callable[[], Seen]) -> Iterator[int]:
-    """Serves numbers, and no names, in a thread during the `with` block. Yields the port.
+    """Serves /healthz and /metrics, which reveal no names, from a thread. Yields the port.
 
     Raises:
       Refused: the address belongs to another machine, or the port is in use.

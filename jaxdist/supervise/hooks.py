@@ -19,7 +19,7 @@ SECONDS = 60.0  # A hook is killed after this time.
 
 
 def check(command: str) -> None:
-    """Rejects a hook that is not a program with its arguments, since no shell reads it."""
+    """Checks that a hook is a program with arguments. Shell syntax is rejected, since no shell runs it."""
     try:
         words = shlex.split(command)
     except ValueError:
@@ -33,9 +33,10 @@ def check(command: str) -> None:
 
 
 def call(folder: Path, event: Mapping[str, Any]) -> None:
-    """Starts the hook, if there is one; the job does not wait for it, but the launcher does at its end.
+    """Starts the hook, if any, in the background. The launcher waits for it only before exiting.
 
-    It gets JAXDIST_RUN, JAXDIST_EVENT, JAXDIST_CAUSE and JAXDIST_STEP, so that no text becomes a command.
+    The event is passed in JAXDIST_RUN, JAXDIST_EVENT, JAXDIST_CAUSE and JAXDIST_STEP, to rule out command
+    injection.
     """
     command, name = os.environ.get(protocol.HOOK), event["event"]
     if not command or name == "stopping" or (name == "start" and not event["restarts"]):

@@ -42,10 +42,11 @@ def launch(
       folder: the run folder, which may be in object storage; for a script any empty folder.
       processes: number of processes.
       devices_per_process: simulated CPU devices per process.
-      max_restarts: number of failures in a row, without a new checkpoint, after which the job restarts.
+      max_restarts: the job gives up after more failures in a row than this without a new checkpoint.
 
     Returns:
-      The exit code: 0 if the run is done, or stopped and saved; else that of the process that failed first.
+      The exit code. It is 0 if the run is done, or has stopped and saved. Otherwise it is the code of the
+      process that failed first.
 
     Raises:
       Refused: a count is out of range, or the folder has another supervisor.

@@ -64,7 +64,7 @@ def make_server(
     Args:
       address: where it listens; port 0: any free port.
       routes: what answers at each path.
-      by_any_name: also answer requests that name a host, as those of monitors do.
+      by_any_name: accept any Host header, because monitors address the server by name.
 
     Raises:
       Refused: the address belongs to another machine, or the port is in use.

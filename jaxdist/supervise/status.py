@@ -37,10 +37,10 @@ def read_status(folder: Path, *, now: float) -> dict[str, Any]:
       now: seconds since the epoch.
 
     Returns:
-      `run_folder`, `phase`, `step`, `steps` (None: unknown) and `last_checkpoint` (None: there is none). For
-      a local folder also `steps_per_second`, `processes`, `stragglers`, `restarts`, `failures`, `goodput` and
-      the last event of the `supervisor`. For a URL the same if `jaxdist launch` runs on this host, else its
-      `writer`.
+      A dict with `run_folder`, `phase`, `step`, `steps` (None if unknown) and `last_checkpoint` (None if
+      there is none). A local folder adds `steps_per_second`, `processes`, `stragglers`, `restarts`,
+      `failures`, `goodput` and the last event of the `supervisor`. A URL adds the same keys if `jaxdist
+      launch` runs on this host, and otherwise only `writer`.
 
     Raises:
       Refused: the folder holds no status.
@@ -91,8 +91,8 @@ def _job(
     supervisor = heartbeats.status_folder(folder) / protocol.SUPERVISOR_LOCK
     free = paths.is_remote(folder) or file_lock.is_free(folder / RUN_LOCK)
     if supervisor.exists():
-        # The supervisor takes its lock before any process takes that of the run, which a rejected run
-        # removes.
+        # The run's lock may be missing: the supervisor takes its own lock first, and a rejected run removes
+        # the run's lock.
         free = free or not (folder / RUN_LOCK).exists()
         free = file_lock.is_free(supervisor) and free
     dead = {s["process"]: is_dead(s, lock_is_free=free, now=now) for s in processes}
@@ -196,7 +196,7 @@ def straggler_reasons(
 
 
 def _behind(status: Mapping[str, Any], other: Mapping[str, Any]) -> int:
-    """The number of steps by which a process is behind another; 0 if their statuses' times explain it.
+    """How many steps a process lags behind another; 0 if queued calls or status timing explain the gap.
 
     Two statuses may be written half a second apart, in which a fast run takes many steps.
     """
@@ -219,7 +219,7 @@ def supervisor(folder: Path) -> list[dict[str, Any]]:
     written = [event for event in map(heartbeats.record, lines) if heartbeats.fits(event, fields)]
 
     def job(event: Mapping[str, Any]) -> Any:
-        # The launchers of an elastic job take turns.
+        # The leader of an elastic job can change, so its events are grouped by job and not by pid.
         return event.get("job", event["pid"])
 
     return [

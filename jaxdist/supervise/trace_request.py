@@ -26,7 +26,7 @@ class Traced(NamedTuple):
     """A trace that a process has written.
 
     Attributes:
-      file: for Perfetto; its folder also has one for XProf.
+      file: the trace for Perfetto. Its folder also holds a trace for XProf.
       first: the first step in it, counted from 1.
     """
 
@@ -103,7 +103,7 @@ def ask(folder: Path, steps: int, *, process: int = 0, log: Log = lambda line: N
 
 
 def _check_trains(folder: Path, process: int) -> None:
-    """Rejects a process that does not train, or about which nothing is known here."""
+    """Raises an error unless the status visible from this host shows that the process is training."""
     processes = status.read_status(folder, now=time.time()).get("processes") or ()
     running = [each["process"] for each in processes if not each["dead"] and each["phase"] != "end"]
     if process not in running:

@@ -60,7 +60,7 @@ def is_over(attempt: Attempt, living: Living) -> bool:
 
 
 def lost(attempt: Attempt, living: Living, known: Living) -> AttemptEnd | None:
-    """The end of an attempt that has lost a launcher; None if all are alive.
+    """Diagnoses an attempt that has lost a launcher. Returns None if all launchers are alive.
 
     Args:
       living: the launchers that are alive.
@@ -78,7 +78,7 @@ def lost(attempt: Attempt, living: Living, known: Living) -> AttemptEnd | None:
 def end(
     folder: Path, attempt: Attempt, living: Living, *, local: Mapping[str, Sequence[Process]]
 ) -> AttemptEnd:
-    """How an attempt has ended while all its launchers are alive.
+    """Diagnoses an attempt that ended while all its launchers are alive.
 
     Args:
       folder: the run folder.
@@ -100,7 +100,7 @@ def end(
 
 
 def launcher_of(attempt: Attempt, process: int | None) -> str:
-    """The launcher of a process; empty if it is unknown which process it was."""
+    """The token of the launcher that runs a process; empty if the process is unknown."""
     for token, (first, count) in attempt.ranks.items():
         if process is not None and first <= process < first + count:
             return token

@@ -42,17 +42,16 @@ def run(
       command: `["train", CONFIG, ...]`.
       folder: the run folder, which all launchers share.
       size: the numbers of processes.
-      max_restarts: number of failures in a row, without a new checkpoint, after which the job restarts.
+      max_restarts: the job gives up after more failures in a row than this without a new checkpoint.
       address: the name or address by which other hosts reach this one; empty: its host name.
       config: the config file that the command names.
 
     Returns:
-      The exit code: 0 if the run is done, or stopped and saved, or continues without this launcher; else that
-      of the process that failed first.
+      The exit code. It is 0 if the run is done, has stopped and saved, or continues without this launcher.
+      Otherwise it is the code of the process that failed first.
 
     Raises:
-      Refused: the folder has the supervisor of another kind of job, or of one with other numbers, options or
-        versions.
+      Refused: the folder's supervisor is not elastic, or has other size limits, options or versions.
     """
     if max_restarts < 0:
         raise Refused(f"--max-restarts {max_restarts}: expected 0 or more; write 3")
@@ -89,7 +88,8 @@ def _take_part(mine: member.Member, size: SizeLimits, max_restarts: int) -> int:
             # Polling also tells this launcher which others are alive, in case it becomes the leader.
             living = look(launchers.ANSWER_SECONDS)
             led = not _is_free(_lock(mine.folder))
-            # This launcher has no part in the job yet, and the leader may just have gone.
+            # This launcher has not joined the job yet. The leader may just have exited, so check the other
+            # members too.
             if not mine.record.attempt[0]:
                 given = mine.record.options, mine.record.identity
                 _check_leader(mine.folder, *given)

@@ -27,7 +27,7 @@ class Pause(NamedTuple):
       processes: how many to leave out.
       seconds: the length of the pause.
       until: the end of this time, by the monotonic clock.
-      is_inherited: whether an earlier leader or job has left them out; they are used if the job needs them.
+      is_inherited: whether an earlier leader or job paused them. If so, they are still used when needed.
     """
 
     processes: int
@@ -103,7 +103,7 @@ class HostPool:
         )
 
     def pause(self, launcher: Launcher, processes: int, others: Iterable[Launcher]) -> bool:
-        """Leaves out some processes of a launcher for a while. Returns False if the job needs them.
+        """Pauses some processes of a launcher. Returns False, and pauses none, if the job needs them.
 
         Args:
           launcher: the launcher whose processes have failed.

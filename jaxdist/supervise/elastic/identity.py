@@ -25,7 +25,7 @@ def versions() -> dict[str, str]:
 
 
 def of(command: Sequence[str], config: str) -> str:
-    """The options of `train` as they are written, the text of its config, and the versions, as JSON."""
+    """Returns a launcher's identity as JSON: its `train` options, config checksum and package versions."""
     options: dict[str, str] = {}
     name = ""
     for word in command[1:]:
@@ -43,7 +43,7 @@ def of(command: Sequence[str], config: str) -> str:
 
 
 def differences(mine: str, theirs: str) -> str:
-    """What differs between two identities; empty if nothing does, or an earlier release wrote none.
+    """Describes how two identities differ. Empty if they match or an older release wrote no identity.
 
     >>> differences(of(["train", "c.py", "--seed=1"], "c.py"), of(["train", "c.py"], "c.py"))
     '--seed is not given there and 1 here'

@@ -14,10 +14,10 @@ from jaxdist.storage import atomic, paths
 from jaxdist.supervise import liveness
 from jaxdist.supervise.elastic import attempts
 
-# After a failure, a launcher of another host that has written nothing for this long counts as lost; it may
-# join again. As long as the processes work it gets more time.
+# After a failure, a launcher on another host counts as lost if it is silent for `ANSWER_SECONDS`; it may join
+# again. While the processes are training, the limit is `SILENT_SECONDS`.
 ANSWER_SECONDS, SILENT_SECONDS = 2.0, 15.0
-# On the same host the kernel knows whether it runs. If it does, it may only be short of CPU time.
+# The limit for a launcher on the same host whose process still exists: it may only be short of CPU time.
 STARVED_SECONDS = 30.0
 POLL_SECONDS = 0.5  # A longer time between two polls counts as only this much.
 # Files of launchers that were killed are removed after this time.
@@ -30,7 +30,7 @@ class Launcher(NamedTuple):
     Attributes:
       token: identifies the launcher.
       host: its host and process id, for messages.
-      machine: identifies the boot, the process numbers and the network of its host.
+      machine: identifies the boot, the PID namespace and the network namespace of its host.
       pid: its process id.
       joined: when it was started.
       address: the name or address by which other hosts reach its host.
@@ -85,7 +85,7 @@ def machine() -> str:
 
 
 def write(folder: Path, launcher: Launcher) -> None:
-    """Writes the record of a launcher. On a full disk it only shows that the launcher is alive.
+    """Writes the record of a launcher. If the disk is full, only touches the file as a heartbeat.
 
     Raises:
       NoRoom: the disk is full, and a process has ended: the job would wait forever to hear of it.

@@ -31,7 +31,7 @@ OFTEN = 3
 
 @dataclass
 class Leader:
-    """What the leader of a job knows.
+    """The state and the control loop of the launcher that leads an elastic job.
 
     Attributes:
       member: this launcher.
@@ -42,7 +42,7 @@ class Leader:
       look: finds the live launchers.
       known: all launchers that it has seen, by token.
       suspect: the launcher whose process caused the last failure.
-      excused: the error for which the processes of a whole launcher are left out.
+      excused: the last error that was blamed on a host, whose processes were therefore paused.
       cause: why the next attempt may have another number of processes.
       processes: the number of processes of the last attempt.
       code: the exit code if this launcher leaves.
@@ -242,7 +242,7 @@ class Leader:
         return following
 
     def _answers(self, attempt: Attempt) -> dict[str, Launcher]:
-        """The live launchers, as soon as each of them has seen the new attempt."""
+        """Waits until every live launcher has seen the new attempt, and returns the live launchers."""
         until = time.monotonic() + IMPORT_SECONDS
         while True:
             self.member.follow(attempt)
@@ -254,9 +254,9 @@ class Leader:
     def _gives_up(
         self, attempt: Attempt, end: AttemptEnd, living: dict[str, Launcher], step: int
     ) -> str | None:
-        """Why the job gives up after a failure.
+        """Counts a failure, and returns the reason to give up, or None to restart.
 
-        It is empty if `end` gives the reason, and None to continue.
+        The reason is an empty string if `end` already explains it.
         """
         if not world_sizes.fits(attempt.processes, self.offers.layout):
             return None
@@ -271,7 +271,7 @@ class Leader:
         return why or None
 
     def _pause(self, living: dict[str, Launcher], token: str, end: AttemptEnd) -> bool:
-        """Continues without a process that keeps failing, if enough others are left.
+        """Pauses a process that keeps failing if enough others are left, and returns whether it did.
 
         A process that dies, for example out of memory, may leave room for the others. An error in the program
         is blamed on a host only if it does not recur on another one.
@@ -294,7 +294,7 @@ class Leader:
 
 
 def _is_late(launcher: Launcher, attempt: Attempt) -> bool:
-    """Whether a launcher has not yet answered, or is about to be ready for the first attempt."""
+    """Whether to wait for a launcher: it has not seen the attempt, or still imports JAX for the first."""
     importing = attempt.number == 0 and not launcher.processes
     return not launcher.leaving and (launcher.attempt != attempt.key or importing)
 

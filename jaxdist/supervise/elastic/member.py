@@ -37,10 +37,10 @@ class Member:
       servers: returns the fork server, and starts a new one if that has ended.
       server: the fork server.
       came: the signals that ask this launcher to stop.
-      at_once: the signals that end everything even if they come once.
+      at_once: the signals that stop everything immediately, without saving.
       processes: its processes of this attempt.
-      first: the number of the first of them.
-      silent: finds a frozen one among them.
+      first: the rank of its first process.
+      silent: returns one of its processes that is frozen, or None.
       stopping: whether they were asked to save and stop.
       port: reserves the port of this attempt.
       written: when the record was written.

@@ -90,7 +90,7 @@ def reported(errors: Path) -> Layout | None:
 
 
 def fits(processes: int, layout: Layout | None) -> bool:
-    """Whether each process gets a worker, if all devices that get any have the same number of them.
+    """Whether every process gets a worker when the workers are spread evenly over the devices in use.
 
     >>> [n for n in range(1, 9) if fits(n, Layout(12, 1, 1))]
     [1, 2, 3, 4, 6]

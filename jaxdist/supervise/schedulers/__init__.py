@@ -25,7 +25,7 @@ SCHEDULERS: dict[str, ModuleType] = {"tpu-vm": tpu_vm, "slurm": slurm, "gke-jobs
 HERE = ""  # No scheduler: the job runs on this host.
 USES_HERE = ("processes", "devices_per_process", "max_restarts", "min", "max", "address")
 OF_TPUS = ("accelerator", "chips", "slices")  # valid only together with a topology
-# Scripts have other defaults, because only its author knows whether a script can resume.
+# Scripts are not restarted by default, because only the author knows whether a script can resume.
 OF_SCRIPTS = {"max_restarts": 0}
 
 
@@ -78,7 +78,7 @@ def text(site: str, command: Sequence[str], given: Mapping[str, Any]) -> str:
 
 
 def check_used(site: str, given: Iterable[str]) -> None:
-    """Rejects options of other schedulers. Those of a launch on this host only cause a warning.
+    """Rejects options that belong to other schedulers. Options of a local launch are let through.
 
     Raises:
       Refused: names the option and the schedulers that use it.
@@ -93,7 +93,7 @@ def check_used(site: str, given: Iterable[str]) -> None:
 
 
 def remarks(site: str, command: Sequence[str], given: Mapping[str, Any]) -> Iterator[str]:
-    """Warnings about a job script, one per line, and last the line that submits it."""
+    """Yields warnings about a job script, and then the command that submits it."""
     uses = _uses()[site]
     for name in given:
         if name not in uses:

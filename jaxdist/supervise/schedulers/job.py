@@ -130,7 +130,7 @@ def folder(command: Sequence[str]) -> str:
 
 
 def check_first_attempt(command: Sequence[str]) -> None:
-    """Rejects `--resume never`, with which a restarted job would be rejected."""
+    """Rejects `--resume never`, because it would make every restart of the job fail."""
     if not children.is_script(command) and option(command, "--resume") == "never":
         raise Refused(
             "--resume never: a pod does not know whether it was restarted, and a restarted run would be "

@@ -25,9 +25,9 @@ def text(command: Sequence[str], job: JobSpec) -> str:
     checkpoint, so that a long run can be requeued after any number of time limits. It keeps the count in a
     file next to the job's output. The checkpoints of a user's script are unknown: each requeue counts.
 
-    `srun` returns the highest exit code of all tasks. If one of them refused to continue, for example because
-    the disk is full, its code is in the run's folder, and the script ends the job with it. For a run in
-    object storage a folder next to the job's output takes its place.
+    `srun` returns the highest exit code of all tasks. If a task refused to continue, for example because the
+    disk is full, its code is in the run folder, and the script ends the job with that code. A run in object
+    storage uses a folder next to the job's output instead.
 
     With `job.max` each node runs a launcher of an elastic job (`supervise/elastic`). If a node fails, SLURM
     lets the others continue. The run continues with them, and with those of another job that runs the same
@@ -79,7 +79,8 @@ def _nodes(job: JobSpec) -> list[str]:
     """The options for the nodes of a job."""
     if not job.max:
         return [f"--nodes={job.processes}", "--ntasks-per-node=1"]
-    # With a number of tasks SLURM 22.05 would allocate the fewest nodes. srun starts one task on each.
+    # Given a task count, SLURM 22.05 would allocate the minimum number of nodes. srun starts one task on
+    # each.
     return [f"--nodes={job.min}-{job.max}", "--no-kill"]
 
 
