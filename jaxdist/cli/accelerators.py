@@ -22,7 +22,7 @@ COMPILERS = {"jax_plugins.xla_cuda13"}
 
 
 def use_cpu_without_chips() -> None:
-    """Makes JAX use the CPU if this host has only the compilers of other chips.
+    """Makes JAX use the CPU if this host has no accelerator, and only the plugins for AOT compilation.
 
     Otherwise JAX starts the plugins for these chips in every command, and they write pages of errors.
     """

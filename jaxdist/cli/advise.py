@@ -93,7 +93,7 @@ def run(
 
 
 def _of_config(config: str, arguments: Sequence[str], *, measure: bool) -> tuple[Any, float, int]:
-    """Parameters of a config, seconds of a gradient (0 unless measured), and number of workers."""
+    """Returns a config's trained parameters, seconds per gradient (0 unless measured) and worker count."""
     import jax
 
     from jaxdist.adapter.abstract import build_model

@@ -128,7 +128,7 @@ def _note(line: str) -> None:
 def _read(
     runs: Sequence[Path], workdir: Path, goal: "Target | None", link: "Link | None"
 ) -> "dict[str, Run] | None":
-    """The runs that have metrics, by their folder; configs are trained first. None after Ctrl-C."""
+    """Reads the runs that have metrics, by folder, after training any configs. None after Ctrl-C."""
     from jaxdist.run.record import run_folder
     from jaxdist.run.reports import comparison, network_time, sample
 
@@ -158,7 +158,7 @@ def _read(
 
 
 def _folders(arguments: Sequence[Path], workdir: Path) -> dict[Path, Path | None]:
-    """The folders of all runs that are meant, each with its config if it has to be trained first.
+    """Expands the arguments to run folders, each mapped to the config to train there, or to None.
 
     Args:
       arguments: folders of runs or of sweeps, and configs.

@@ -49,7 +49,7 @@ def examine(parent: Path) -> Iterator[tuple[str, str]]:
 
 
 def _tried(check: Callable[[], str]) -> str:
-    """The result of a check. An error fails that check alone, and a bug keeps its traceback."""
+    """Runs a check, and turns an exception into a failed result. Unexpected errors print a traceback."""
     try:
         return check()
     except Exception as error:
@@ -85,7 +85,7 @@ def _resumed(case: references.Case, workers: int, parent: Path) -> str:
 
 @contextlib.contextmanager
 def _scratch_folder(parent: Path) -> Iterator[Path]:
-    """A new folder with the file `made`, which the first process makes and removes."""
+    """Yields a new folder that holds the marker file `made`. Process 0 creates and removes it."""
     folder = parent / coordinator.broadcast_json("doctor", f"jaxdist-doctor-{secrets.token_hex(4)}")
     try:
         try:
@@ -104,7 +104,7 @@ def _scratch_folder(parent: Path) -> Iterator[Path]:
 
 
 def _bandwidth(collective: str) -> str:
-    """The bytes that a device sends in a second; an all-reduce sends 2 (n - 1) / n times its array."""
+    """Measures the bytes per second that a device sends. An all-reduce sends 2(n-1)/n times its array."""
     if (count := jax.device_count()) == 1:
         return "not measured, because there is one device"
     size = CPU_BYTES if jax.default_backend() == "cpu" else ACCELERATOR_BYTES

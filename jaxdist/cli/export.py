@@ -80,7 +80,7 @@ def run(
 def _export_by_config(
     folder: Path, to: Path, *, step: int | None, config: str | None, int8: bool, transformers: bool
 ) -> None:
-    """Writes a model whose checkpoint is restored by the program that trained it."""
+    """Exports a model by running its config to restore the checkpoint."""
     from jaxdist.run import restored
     from jaxdist.run.export import int8_weights, stablehlo_export
 
@@ -164,9 +164,9 @@ def _about(model: "Model") -> dict[str, str]:
 def named(params: Any) -> "dict[str, np.ndarray]":
     """The leaves of a pytree by name, as in `flax.traverse_util.flatten_dict(params, sep="/")`.
 
-    In pytrees other than dicts, names consist of positions and fields. A single array is named `params`.
-    Boxes of Flax, such as `nnx.Param` and `nn.Partitioned`, do not appear in the names: `nn.unbox` and
-    `nnx.to_pure_dict` give the same ones.
+    In pytrees other than dicts, names consist of positions and fields. A single array is named `params`. Flax
+    boxes, such as `nnx.Param` and `nn.Partitioned`, do not appear in the names, so the names match those
+    after `nn.unbox` or `nnx.to_pure_dict`.
 
     Raises:
       Refused: two leaves have the same name, because a key contains "/" or is a number.

@@ -4,8 +4,8 @@ So the processes of a host import JAX only once, and restarted processes do not 
 seconds. JAX can be forked after its import, but not after it has initialized its devices. For a user's script
 nothing is imported, and the forked process executes it.
 
-Processes of the fork server of `multiprocessing` end without the functions that a config, a logger or JAX has
-registered with `atexit` (measured with Python 3.11).
+The fork server of `multiprocessing` is not used, because its processes skip the `atexit` functions that a
+config, a logger or JAX has registered (measured with Python 3.11).
 """
 
 import contextlib
@@ -24,9 +24,9 @@ from jaxdist.supervise import children
 
 
 def serve() -> None:
-    """Returns in each forked process, which then runs its command; the server itself exits here.
+    """Runs the fork server. Returns only in the forked children, which then run their command.
 
-    Returns at once in a process that is no fork server.
+    In a process that is not a fork server, it returns at once.
     """
     supervisor = os.environ.pop(protocol.FORK_SERVER, "")
     if not supervisor:
@@ -86,7 +86,7 @@ def _import_jax() -> None:
     from jaxdist.run.entry import train
 
     del flax, main, scipy, train
-    # Otherwise each process would search these objects for garbage, and so copy all their pages.
+    # Otherwise the garbage collector of each child would touch these objects, and trigger copy-on-write.
     gc.freeze()
     # Otherwise NumPy's global generator would draw the same numbers in all processes.
     os.register_at_fork(after_in_child=np.random.seed)

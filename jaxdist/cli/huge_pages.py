@@ -16,7 +16,7 @@ VARIABLE, TUNABLE = "GLIBC_TUNABLES", "glibc.malloc.hugetlb"
 
 
 def restart_with_huge_pages() -> None:
-    """Starts the program of this process again, with huge pages, where that makes a difference.
+    """Re-executes this process with huge pages enabled, if the system provides them only on request.
 
     The process keeps its id. If something else runs the program in its own process, as a debugger does,
     nothing happens.
@@ -31,7 +31,7 @@ def restart_with_huge_pages() -> None:
 
 
 def left_to_programs() -> bool:
-    """Whether Linux gives huge pages to programs that ask for them, and to no others."""
+    """Whether transparent huge pages are in `madvise` mode, in which programs must ask for them."""
     try:
         return "[madvise]" in ENABLED.read_text("ascii")
     except OSError:  # not Linux

@@ -166,7 +166,7 @@ def _launch(command: Sequence[str], written: dict[str, Any], http: str | None) -
 
 @contextlib.contextmanager
 def _set(log_dir: Path | None, hook: str | None) -> Iterator[None]:
-    """Passes these options to the processes and to the event hook, as environment variables."""
+    """Sets the environment variables for `--log-dir` and `--on-event` inside the `with` block."""
     given = {}
     if hook is not None:
         hooks.check(hook)
@@ -186,7 +186,7 @@ def _set(log_dir: Path | None, hook: str | None) -> Iterator[None]:
 
 
 def _checked(command: tuple[str, ...], *, elsewhere: bool) -> tuple[str, ...]:
-    """Checks that the command is `train` or begins with a program, which a cluster may have elsewhere."""
+    """Checks that the command starts with `train` or a program, which may exist only on the cluster."""
     if command[:2] == ("jaxdist", "train"):
         return command[1:]
     first = command[0] if command else ""

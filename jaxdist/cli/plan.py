@@ -118,7 +118,7 @@ def run(
 
 
 def _usual_workers(target: str, chips: int) -> list[int]:
-    """The workers that fill a target; `WORKERS` if it does not say how many slices it has."""
+    """The default worker counts: one that fills a fixed-size target, or else a selection of `WORKERS`."""
     from jaxdist.plan.costs import planned_target
 
     planned = planned_target(target)

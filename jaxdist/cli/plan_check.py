@@ -1,4 +1,4 @@
-"""jaxdist plan --check: says what of a config does not fit a target, before anything is rented."""
+"""jaxdist plan --check: reports where a config does not fit a target, before any hardware is rented."""
 
 import math
 import sys
@@ -126,7 +126,7 @@ def _uneven(experiment: Experiment, shapes: RunShapes) -> list[str]:
 def _step_seconds(
     experiment: Experiment, shapes: RunShapes, layout: Layout, utilisation: float
 ) -> float:
-    """The predicted time of a step, or of the gradient alone if the algorithm has its own clock."""
+    """The predicted time of a step, or of the gradient alone if the algorithm cannot be predicted."""
     flops = jaxpr_flops.flops(traced_gradient(shapes.trainer, shapes.params, shapes.batch))
     try:
         return predict(
@@ -144,7 +144,7 @@ def _step_seconds(
 def compiled_step(
     experiment: Experiment, shapes: RunShapes, target: str, layout: Layout
 ) -> CompiledStep:
-    """The memory of a device in a step, from the compiler of the target."""
+    """Compiles a step for the target, and returns its memory use per device."""
     planned = planned_target(target)
     slices = planned.slices_for(experiment.workers * layout.chips)
     try:

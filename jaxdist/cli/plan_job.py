@@ -1,4 +1,4 @@
-"""What the job of a config needs, for `jaxdist plan`: reads the shapes of its state and its batches."""
+"""Derives the resource needs of a config for `jaxdist plan` from the shapes of its state and batches."""
 
 import contextlib
 import math
@@ -109,7 +109,7 @@ def _batch(experiment: Experiment) -> Any:
 
 
 def contents_of(experiment: Experiment, shapes: RunShapes, *, gradient_bytes: float) -> Contents:
-    """What a config puts on devices and hosts.
+    """Collects the sizes of what a config keeps on devices and hosts.
 
     Args:
       shapes: the shapes of the run.

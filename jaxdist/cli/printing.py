@@ -22,7 +22,7 @@ def refuse(message: str) -> NoReturn:
 
 
 def run_of(run_folder: Path | None, workdir: Path | None, command: str) -> Path:
-    """The folder of a run, given as an argument or as `--workdir`; rejects none, and two different ones."""
+    """Returns the run folder, given as an argument or as `--workdir`. Exactly one is required."""
     folders = {folder for folder in (run_folder, workdir) if folder is not None}
     if len(folders) != 1:
         refuse(f"expected the folder of one run: run {command}")

@@ -137,7 +137,7 @@ def rows(seen: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
 
 
 def _place(process: Mapping[str, Any]) -> str:
-    """The phase, step and host of a process, or those at its death."""
+    """Describes the phase, step and host of a process, or where it was when it died."""
     host = f"{process['host']} {process['pid']}"
     if process["dead"]:
         place = heartbeats.position(process["phase"], process["step"])

@@ -1,4 +1,4 @@
-"""Writes a table as CSV, Excel or Parquet, in which texts stay texts and numbers keep their digits."""
+"""Writes a table as CSV, Excel or Parquet, so that strings stay strings and numbers keep their digits."""
 
 import csv
 import io
@@ -21,7 +21,7 @@ FORMULA = re.compile(r"\s*([=@]|[+-](?![\d.,]*([eE][+-]?\d+)?$))")
 
 
 def writer(file: Path) -> Callable[[Table, Stored], bytes]:
-    """The function that encodes a table for a file name. Other formats than these three are rejected."""
+    """Returns the encoder for a file's suffix, which must be .csv, .xlsx or .parquet."""
     suffix = file.suffix.lower()
     if suffix == ".xlsx" and find_spec("openpyxl") is None:
         raise Refused(f"--to {file}: run pip install 'jaxdist[table]', or --to {file.stem}.csv")
@@ -97,7 +97,7 @@ def _parquet(table: Table, stored: Stored) -> bytes:
 
     def array(cells: list[Any]) -> Any:
         kinds = {type(x) for x in cells if x is not None and x != ""}
-        if kinds == {date, datetime}:  # a workbook has dates for the times at midnight
+        if kinds == {date, datetime}:  # a workbook returns times at midnight as plain dates
             cells = [datetime.combine(x, time()) if type(x) is date else x for x in cells]
         elif str in kinds or (len(kinds) > 1 and kinds != {int, float}):
             return pa.array([None if x is None else str(x) for x in cells])

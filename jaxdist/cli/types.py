@@ -45,7 +45,7 @@ def _counts(text: str) -> tuple[int, ...]:
 
 
 def _fraction(text: str) -> float:
-    """Parses a fraction of the peak.
+    """Parses a fraction of the peak FLOP rate.
 
     >>> _fraction("0.4")
     0.4

@@ -136,7 +136,7 @@ def mark_final(folder: Path, code: int) -> None:
 
 
 def _shared(folder: Path) -> Path | None:
-    """The run folder; in object storage, the folder that the scheduler's script made for the job, if any."""
+    """The folder that all hosts share: the run folder or, for object storage, the SLURM job's, if any."""
     if not paths.is_remote(folder):
         return folder
     made = os.environ.get(protocol.JOB_FOLDER)
@@ -173,7 +173,7 @@ def restarted() -> bool:
 
 
 def stopped(step: int) -> int:
-    """The exit code of a process that was asked to stop, after it has saved this step.
+    """Records that the run stopped on request after saving `step`, and returns the exit code to use.
 
     `jaxdist launch` learns from a file that the run was stopped, and does not restart it.
     """

@@ -3,8 +3,8 @@
     JAXDIST_TEST_FAULTS=1 JAXDIST_FAULT_PLAN="kill:2@step=17,raise:1@data=5/1" jaxdist launch ...
 
 `ACTION:PROCESS@PHASE=STEP` acts when the process enters that phase of that step in the first attempt of the
-job. A suffix `/K` selects the attempt after K restarts. `=*` matches any step, `/*` any attempt. A run with
-several steps per call enters the phases of the first of them only: plan faults for `steps_per_call=1`.
+job. A suffix `/K` selects the attempt after K restarts. `=*` matches any step, `/*` any attempt. With several
+steps per call only the first step of each call can match, so plan faults for `steps_per_call=1`.
 
 `kill`, `stop` and `term` send signals, `raise` raises an exception, `hang` sleeps forever, and `hold` sleeps
 forever while holding the interpreter lock. Without JAXDIST_TEST_FAULTS=1 the plan is ignored.
@@ -46,7 +46,7 @@ def read(surroundings: Mapping[str, str] = os.environ) -> tuple[Fault, ...]:
     """Reads the plan from the environment; empty without JAXDIST_TEST_FAULTS=1.
 
     Raises:
-      Refused: a fault has another format than above.
+      Refused: a fault does not have the format that the module docstring describes.
 
     Example:
       >>> read({"JAXDIST_TEST_FAULTS": "1", "JAXDIST_FAULT_PLAN": "kill:2@step=17"})

@@ -36,7 +36,7 @@ KINDS = {
 
 
 class Goodput(NamedTuple):
-    """How the wall time of a run divides into training and losses.
+    """How the wall time of a run divides into training and overheads.
 
     Attributes:
       seconds: the whole time, without the pauses after a stop that somebody asked for.
@@ -83,7 +83,7 @@ def read_goodput(folder: Path) -> Goodput | None:
 
 
 def goodput(lives: Sequence[Mapping[str, Any]]) -> Goodput | None:
-    """Adds up the lives of a run, in their order.
+    """Computes the goodput of a run from its lives, which must be in chronological order.
 
     Args:
       lives: for each life, the `time` of its end, the `seconds` by phase, its last `step` and `phase`, the
@@ -114,7 +114,7 @@ def goodput(lives: Sequence[Mapping[str, Any]]) -> Goodput | None:
             seconds[TRAINING] -= spent * min(lost / taken, 1.0)
             seconds[AGAIN] += spent * min(lost / taken, 1.0)
     for life, after in pairwise(lives):
-        # An elastic job that was stopped for another number of processes continues by itself.
+        # A requested stop is not downtime, unless an elastic job restarted by itself to resize.
         if life["phase"] != "end" or after.get("restarts", 0) > life.get("restarts", 0):
             began = after["time"] - sum(after["seconds"].values())
             seconds[DOWN] += max(began - life["time"], 0.0)

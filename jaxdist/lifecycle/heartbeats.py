@@ -181,10 +181,10 @@ def position(phase: str, step: int) -> str:
 
 
 def slow(status: Mapping[str, Any], others: Sequence[Mapping[str, Any]]) -> list[str]:
-    """The reasons why a process delays the others: activities that take much more of its time than of theirs.
+    """Lists why a process is a straggler: the activities on which it spends far more time than others.
 
     Waiting for data alone does not make a straggler. If all processes have equally slow data, the one whose
-    batch comes last waits for data while the others wait in a collective. So the time to make batches is
+    batch comes last waits for data while the others wait in a collective. So the time to load batches is
     compared instead.
 
     Example:

@@ -4,7 +4,7 @@ There are two kinds of supervisor. `jaxdist launch` starts all processes on this
 and restarts the job itself. On clusters, SLURM or a Kubernetes JobSet restarts the job and sees only exit
 codes.
 
-A process reads its number from its environment. While it runs, it writes its status to the run folder twice a
+A process reads its rank from its environment. While it runs, it writes its status to the run folder twice a
 second. When it fails, it writes its error to a file and exits with a code that says whether a restart may
 help.
 
@@ -17,8 +17,8 @@ from jaxdist.storage import retries
 
 # --- Environment variables: set by whoever starts a process, read by that process.
 
-# The address HOST:PORT of process 0, the number of processes, and the number of this process.
-# JAX defines these names. SLURM, MPI and TPU slices have their own (`environment.py`, `coordinator.py`).
+# The address HOST:PORT of process 0, the number of processes, and the rank of this process. JAX defines these
+# names. SLURM, MPI and TPU slices have their own (`environment.py`, `coordinator.py`).
 COORDINATOR_ADDRESS = "JAX_COORDINATOR_ADDRESS"
 PROCESS_COUNT = "JAX_NUM_PROCESSES"
 PROCESS_ID = "JAX_PROCESS_ID"
@@ -108,10 +108,10 @@ BAD_HOSTS = "bad_hosts.jsonl"
 # sweep.lock, in the folder that holds the runs of a sweep: locked by `jaxdist sweep`, so that `jaxdist watch`
 # knows that more runs may start.
 SWEEP_LOCK = "sweep.lock"
-# status/refused.CODE: an empty file, named by the code after which a restart would not help. If there is a
-# RESTARTER, the process that exits with it writes the file; for an elastic job its leader does, also after 0.
-# The batch script of SLURM reads and removes it, because srun returns the highest code of all processes, lost
-# ones included. Without content it also fits on a full disk.
+# status/refused.CODE: an empty file, named by an exit code after which a restart would not help. If there is
+# a RESTARTER, the process that exits with that code writes the file. In an elastic job the leader writes it,
+# also after code 0. The SLURM batch script reads and removes it, because srun returns only the highest code
+# of all processes, including lost ones. The file is empty so that it fits on a full disk.
 REFUSED_FILE = "refused."
 # error.json: the first error of the last attempt, for the user. Written by the process that failed; removed
 # when the next attempt begins.
@@ -137,10 +137,10 @@ def file_of(process: int) -> str:
     return f"{process}.json"
 
 
-# --- Signals. Each of STOPS and WARNINGS asks a run to save and stop; the same again ends it at once.
+# --- Signals. Each of STOPS and WARNINGS asks a run to save and stop. Repeating it ends the run at once.
 
 STOPS = (signal.SIGINT, signal.SIGTERM)
-# Schedulers send one of these before a time limit: SLURM that of `--signal`, Grid Engine and LSF by default.
+# Warnings of a time limit: SLURM sends one with `--signal`, Grid Engine and LSF by default.
 WARNINGS = (signal.SIGUSR1, signal.SIGUSR2, signal.SIGXCPU)
 # Sent by the supervisor. Makes a process print the stacks of all threads, even while a library holds the
 # interpreter lock.

@@ -27,8 +27,8 @@ class Rates:
 
     Attributes:
       begun: start time, in seconds of a monotonic clock.
-      rate: steps per second over the last seconds. While nothing is reported, because one call of the device
-        takes several steps, the rate is at most the steps of the last report over the time since then.
+      rate: steps per second over the last seconds. Between two reports, as during a compiled call of several
+        steps, the rate is capped at the last report's new steps divided by the time since that report.
       shares: by activity, its share of the time over the last steps.
 
     Example:

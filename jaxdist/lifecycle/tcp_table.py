@@ -47,5 +47,5 @@ def _all(state: str) -> list[Any]:
 
 
 def _ip(end: Any) -> str:
-    """The address of an end; an IPv4 address may be mapped to IPv6."""
+    """The IP address of a socket endpoint, without the prefix of an IPv4-mapped IPv6 address."""
     return end.ip.removeprefix("::ffff:")

@@ -76,7 +76,7 @@ class _Loop:
     """The progress of the training loop, shared between the loop and the watchdog thread.
 
     Attributes:
-      rank_and_size: returns the number of this process and the number of processes.
+      rank_and_size: returns the rank of this process and the number of processes.
       joining: describes which processes have joined so far.
       began: when the watchdog started.
       folders: run folders that get the status.
@@ -122,7 +122,7 @@ class _Loop:
         return self.rank_and_size()[1] > 1 or exits.supervised()
 
     def may_be_ended(self) -> bool:
-        """Whether this process ends when it is stuck: if others wait, or the user has set a timeout."""
+        """Whether the watchdog may end this process if it is stuck: others wait, or a timeout is set."""
         return self.several() or protocol.STALL_TIMEOUT in os.environ
 
     def log(self, text: str) -> None:
@@ -222,7 +222,7 @@ def _watchdog_loop(loop: _Loop, over: threading.Event, stall_timeout: float) -> 
         loop.write(status)
         if loop.may_be_ended():
             _end_if_stuck(loop, status, stall_timeout)
-        # Every process prints what takes long. If all goes well, only process 0 prints a line.
+        # Every process reports a phase that takes long. Otherwise only process 0 prints a line.
         if status["lasted"] >= quiet and instant - warned >= quiet:
             spoke = warned = instant
             loop.log(loop.waits_for(status))

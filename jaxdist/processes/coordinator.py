@@ -124,20 +124,21 @@ def client() -> Any:
 
 
 def rank_and_size() -> tuple[int, int]:
-    """The number of this process and the number of processes; does not initialize devices."""
+    """Returns (rank, process count) without initializing devices."""
     return _numbers() if connected() and not _alone.get() else (0, 1)
 
 
 def is_first() -> bool:
     """Whether this is the process that prints, and writes what all processes have in common.
 
-    On a TPU slice the runtime numbers the processes itself, so `jax.process_index()` may be 0 in another one.
+    On a TPU slice the runtime numbers the processes itself, so `jax.process_index()` may be 0 in a different
+    process.
     """
     return rank_and_size()[0] == 0
 
 
 def _numbers() -> tuple[int, int]:
-    """The number of this process and the number of processes, as the coordinator was told them."""
+    """Returns (rank, process count) as they were passed to the coordinator."""
     if state := compat.distributed_state():
         return state.process_id, state.num_processes
     mine, count = environment.expected()
@@ -170,7 +171,7 @@ def expected() -> tuple[int, int]:
 
 
 def on_one_host() -> bool:
-    """Whether all processes are surely on this host: the first one is at a loopback address.
+    """Whether all processes are known to be on this host, because the coordinator is on loopback.
 
     >>> on_one_host()
     False
@@ -254,7 +255,7 @@ def all_gather_json(name: str, value: Any, *, seconds: float = SECONDS) -> list[
 
 
 def broadcast_json(name: str, value: Any, *, seconds: float = SECONDS) -> Any:
-    """The JSON value of process 0, in every process; those of others are not sent.
+    """Returns the JSON value of process 0 in every process. The other processes' values are ignored.
 
     Args:
       name: see `all_gather_json`.
@@ -292,7 +293,7 @@ def _answer(key: str, end: float) -> Any:
 
 
 def _await(address: str) -> None:
-    """Waits until process 0 of this host listens, because gRPC retries only after a second."""
+    """Polls until the local coordinator listens, because gRPC would retry only after a second."""
     host, _, port = address.rpartition(":")
     while True:
         with contextlib.suppress(OSError):

@@ -11,22 +11,22 @@ from jaxdist.keys import is_key
 from jaxdist.processes import barriers, coordinator
 from jaxdist.type_aliases import PyTree
 
-SAMPLE = 32  # numbers of each array that are compared
-# Processors round differently: with the same seed, `jax.random.normal` has other last bits on those without
-# fused multiply-add.
+SAMPLE = 32  # elements of each array that are compared
+# CPUs round differently: with the same seed, the last bits of `jax.random.normal` depend on whether the CPU
+# has fused multiply-add.
 TOLERANCE = 1e-3
 DAY = 86_400.0  # Process 0 may prepare data first; the program that follows would wait too.
 
 
 def check_close(name: str, tree: PyTree) -> None:
-    """Compares some numbers of each array with those of process 0; all processes must call this function.
+    """Checks that a sample of each array matches process 0. All processes must call this function.
 
     Args:
       name: what the arrays are.
-      tree: arrays that this process has for itself. Those that span several processes are skipped.
+      tree: process-local arrays. Arrays that span several processes are skipped.
 
     Raises:
-      Refused: in all processes, if an array of one differs by more than rounding.
+      Refused: in all processes, if an array of any process differs by more than rounding.
     """
     process, count = coordinator.rank_and_size()
     if count == 1:
@@ -70,7 +70,7 @@ def _on_host(x: Any) -> np.ndarray:
 
 
 def _sample(x: Any) -> list[float]:
-    """Some numbers of an array, from all of its parts."""
+    """Returns up to `SAMPLE` evenly spaced elements of an array."""
     array = _on_host(x)
     places = np.linspace(0, array.size - 1, min(array.size, SAMPLE)).astype(int)
     # The numbers have few digits, because process 0 sends them to all.

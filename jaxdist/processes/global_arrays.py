@@ -29,7 +29,7 @@ def on_host(x: Any) -> Any:
 
 
 def local_rows(x: jax.Array) -> np.ndarray:
-    """The rows that this process holds of an array split over processes by its first axis; sends nothing."""
+    """Returns this process's rows of an array that is sharded on axis 0, without communication."""
     if x.is_fully_addressable or x.is_fully_replicated:
         return whole_array(x)
     # If a row is on several devices, each of them has a full copy.
@@ -56,7 +56,7 @@ def gather_rows(rows: np.ndarray, count: int, sharding: Sharding) -> np.ndarray:
 
 
 def gather_processes(rows: np.ndarray) -> np.ndarray:
-    """The rows of all processes in every process, `[processes, rows, ...]`; all must have as many."""
+    """All-gathers rows into `[processes, rows, ...]`. Every process must pass the same number of rows."""
     whole = np.asarray(multihost_utils.process_allgather(_as_bytes(rows)))
     return whole.view(rows.dtype).reshape(-1, *rows.shape)
 

@@ -8,8 +8,8 @@ from pathlib import Path
 import psutil
 
 GROUPS, MEMBERSHIPS = Path("/sys/fs/cgroup"), Path("/proc/self/cgroup")
-# By the controllers of a line in /proc/self/cgroup: the files of the limit and the usage, and the entries of
-# memory.stat for cached files, which the kernel drops before it kills. The first row is for cgroups v2.
+# By cgroup controller: the files of the memory limit and usage, and the memory.stat entries for the page
+# cache, which the kernel frees before it kills a process. The first row is for cgroups v2.
 FILES = {
     "": ("memory.max", "memory.current", ("active_file", "inactive_file")),
     "memory": (
@@ -46,6 +46,6 @@ def _left_in_groups() -> Iterator[int]:
 
 
 def release() -> None:
-    """Returns freed memory to the system. glibc keeps blocks of up to 32 MB for the thread that had them."""
+    """Returns freed memory to the system, since glibc keeps blocks of up to 32 MB in per-thread arenas."""
     with contextlib.suppress(AttributeError, OSError, TypeError):  # another C library
         ctypes.CDLL(None).malloc_trim(0)

@@ -15,7 +15,7 @@ from jaxdist.processes import coordinator
 
 TELL_SECONDS = 1.0  # minimum time between two reports of a process
 LONGEST_SECONDS = 3600.0  # maximum time between two reports; the watchdog ends the wait earlier
-MORE = ""  # a report; every other message is a JSON value
+MORE = ""  # marks a progress report; every other message is a JSON value
 
 
 class Exchange(NamedTuple):
@@ -95,7 +95,7 @@ def exchange(name: str, heartbeat: Callable[[], None]) -> Exchange:
 def _forget_previous(store: Any, key: str) -> None:
     """Removes the messages of the previous exchange.
 
-    All processes have read them, since all are in this one.
+    All processes have read them, because all have reached the current exchange.
     """
     name, _, number = key.rpartition("/")
     if int(number) > 1:

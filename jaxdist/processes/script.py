@@ -66,7 +66,7 @@ def warn_if_alone() -> None:
 
 
 def _unconnected() -> str:
-    """The variable which says that there are other processes, unless this one is connected."""
+    """The variable that shows there are other processes; empty if none does or this one is connected."""
     return "" if coordinator.connected() else environment.sign_of_others()
 
 
@@ -86,7 +86,7 @@ def _end_after_error(
 
 
 def _end_unfinished() -> None:
-    """Keeps a script whose `jd.train` was stopped from exiting with 0, which a scheduler takes for done."""
+    """Exits with `RESTART` if `jd.train` was stopped, because a scheduler would read 0 as finished."""
     if signals.stopped_a_run():
         # This waits for the others, which the scheduler kills after this exit.
         jax.distributed.shutdown()

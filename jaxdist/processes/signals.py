@@ -36,7 +36,7 @@ os.register_at_fork(after_in_child=_restore)
 
 
 def _caught() -> list[int]:
-    """The signals that ask a run to stop. A config may have another use for those of schedulers."""
+    """The signals to catch. Scheduler warnings are left alone if a config has its own handler for them."""
     free = [number for number in protocol.WARNINGS if signal.getsignal(number) == signal.SIG_DFL]
     return [*protocol.STOPS, *free, *([terminal.NUMBER] if terminal.stops_run() else [])]
 
@@ -130,7 +130,7 @@ def _signal_thread(log: Log, effect: str, *, tell_jax: bool) -> Iterator[list[in
 
 
 def stopped_a_run() -> bool:
-    """Whether a signal that would have ended this process has only stopped a run."""
+    """Whether a run caught a signal that would otherwise have ended this process."""
     return bool(_stops)
 
 

@@ -13,10 +13,10 @@ VARIABLE = "NPROC"
 def size_pool() -> None:
     """Sets the number of XLA's threads on CPU, unless the user did or JAX has initialized its devices.
 
-    By default every process has a thread for each core. Several processes of a host then take turns on the
-    cores, and wait for threads that have none: four processes on two cores took twice as long for a small
-    step. Simulated devices of one process wait for each other on these threads, and may hang with fewer than
-    two for each.
+    By default every process has a thread for each core. Several processes on a host then oversubscribe the
+    cores and wait for descheduled threads: four processes on two cores took twice as long for a small step.
+    Simulated devices of one process wait for each other on these threads, and may hang with fewer than two
+    threads per device.
     """
     # Only Linux has this function.
     if os.environ.get(VARIABLE) or not hasattr(os, "sched_getaffinity"):

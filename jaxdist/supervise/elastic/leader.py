@@ -189,7 +189,7 @@ class Leader:
         return end
 
     def _reason_to_stop(self, attempt: Attempt, living: dict[str, Launcher]) -> str:
-        """Why another set of launchers is better for the job now; empty if none is."""
+        """Why the attempt should stop to resize, such as a leaving launcher; empty if it should not."""
         if leaving := [living[token].host for token in attempt.ranks if living[token].leaving]:
             return f"{', '.join(leaving)} {'leaves' if len(leaving) == 1 else 'leave'}"
         self._read_layout(attempt)
