@@ -20,7 +20,7 @@ def check_installed() -> None:
 
 
 def average_precision(results: Mapping[str, np.ndarray], *, classes: int) -> dict[str, float]:
-    """`ap50`, and `ap`, the mean over ten thresholds of the overlap from 0.5 to 0.95.
+    """Returns `ap50`, and `ap`, the mean over ten IoU thresholds from 0.5 to 0.95.
 
     A box is correct if it overlaps a true box of its class that no box of a higher score has matched. The
     precision is averaged over 101 values of the recall, then over the classes that the images have.

@@ -12,13 +12,13 @@ VISIBLE = 0.3
 def crop_boxes(
     examples: Sequence[Mapping[str, Any]], regions: np.ndarray, *, most: int
 ) -> dict[str, np.ndarray]:
-    """The boxes of some images, relative to the regions of them that are shown.
+    """Converts the boxes of some images to the coordinates of their crops, and pads them to `most`.
 
     Args:
-      examples: for each image `box`, float32 [boxes, 4]: left, upper, right and lower side as parts of the
+      examples: for each image `box`, float32 [boxes, 4]: left, top, right and bottom edge as fractions of the
         image; `label`, int32 [boxes]; and `crowd`, bool [boxes]: whether a box has many objects that were not
         marked one by one.
-      regions: [images, 4], the sides of the part that is shown.
+      regions: [images, 4], the edges of each crop.
       most: the number of boxes for each image. If there are more, the largest are kept.
 
     Returns:

@@ -244,7 +244,7 @@ def _present(root: Path, file: Path, images: list[dict[str, Any]]) -> list[dict[
 
 
 def _is_box(value: Any) -> bool:
-    """Whether a value is left and upper side, width and height."""
+    """Whether a value is a COCO box: a list of four finite numbers (left, top, width and height)."""
     numbers = isinstance(value, list) and all(isinstance(x, int | float) for x in value)
     return numbers and len(value) == 4 and bool(np.isfinite(value).all())
 

@@ -1,4 +1,4 @@
-"""The loss of a detector: where the centers of boxes are, and how far the predicted boxes are off.
+"""The loss of a detector: a focal loss for the centers of boxes, and a GIoU loss for their edges.
 
 Zhou et al., Objects as Points, 2019. arXiv:1904.07850
 Liu et al., Training-Time-Friendly Network for Real-Time Object Detection, AAAI 2020. arXiv:1909.00700
@@ -13,20 +13,21 @@ import jax.numpy as jnp
 
 from jaxdist.fields.detection.detector import Maps, centers
 
-# The region around a box's center that learns its sides (Liu et al., 3.2), and the weight of that loss.
+# The relative size of the region around a center that regresses the box (Liu et al., 3.2), and the weight of
+# the box loss.
 REACH, SIDES = 0.54, 5.0
 # The Gaussian around a center is cut to 0 at this distance, in standard deviations.
 EDGE = 3.0
 
 
 class Targets(NamedTuple):
-    """What the maps of one image should be.
+    """The training targets for the output maps of one image.
 
     Attributes:
-      [classes, height, width]: 1 at the center of each box, a Gaussian around it, and 0 elsewhere.
+      heat: [classes, height, width]: 1 at the center of each box, a Gaussian around it, and 0 elsewhere.
       counted: [height, width]: 0 in crowds, where nobody has marked single objects.
       box: [height, width, 4]: the box that a cell belongs to.
-      weight: [height, width]: how much its sides count there; the sum over a box is 1.
+      weight: [height, width]: the weight of each cell in the box loss. It sums to 1 over a box.
     """
 
     heat: jax.Array
@@ -46,7 +47,7 @@ def targets(
       crowd: bool [boxes]: whether a box has many objects that were not marked one by one.
       height: the height of the maps.
       width: the width of the maps.
-      classes: their number.
+      classes: the number of classes.
     """
     shape = (-1, 1, 1)
     cells = jnp.array([width, height, width, height], box.dtype)[None]
@@ -75,10 +76,9 @@ def targets(
 def detection_loss(
     maps: Maps, batch: Mapping[str, jax.Array], boxes: float | None = None
 ) -> tuple[jax.Array, jax.Array]:
-    """The losses of centers and of sides, each for a box on average.
+    """Returns the center loss and the weighted box loss, each averaged over boxes.
 
-    That of centers is the focal loss of Zhou et al.; that of sides is 1 minus the generalized intersection
-    over union.
+    The center loss is the focal loss of Zhou et al. The box loss is 1 minus the generalized IoU.
 
     Args:
       maps: the output of the model.
@@ -129,7 +129,7 @@ def generalized_iou(first: jax.Array, second: jax.Array) -> jax.Array:
 
 
 def mirrored(batch: Mapping[str, jax.Array], key: jax.Array) -> dict[str, jax.Array]:
-    """A batch of images with boxes, of which half are mirrored at random."""
+    """Flips each image of a batch horizontally with probability 0.5, together with its boxes."""
     image, box = batch["image"], batch["box"]
     chosen = jax.random.bernoulli(key, shape=(len(image),)).reshape(-1, 1, 1)
     flipped = jnp.stack([1 - box[..., 2], box[..., 1], 1 - box[..., 0], box[..., 3]], -1)

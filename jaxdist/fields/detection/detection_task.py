@@ -25,7 +25,8 @@ from jaxdist.tasks.base import Evaluation, Stream, Task
 from jaxdist.type_aliases import Params
 
 Path = str | os.PathLike[str]
-# The side in pixels of composed pages, and of images; test pages; images in `samples/`.
+# The default side in pixels of composed pages and of other images; the number of test pages and of images in
+# `samples/`.
 PAGE_SIDE, SIDE = 64, 256
 TEST_PAGES, SAMPLES = 200, 6
 # The number of images whose boxes are counted. In a prepared data set each must be read.
@@ -155,7 +156,7 @@ def _pages(
     seed: int,
     tests: tuple[int, int],
 ) -> DetectionImages:
-    """Composed pages; `tests` are the number of test pages, and those in a batch."""
+    """Makes the data set of composed digit pages. `tests` is (number of test pages, test batch size)."""
     digits = data.digits.load()
     stream = data.scenes.SceneStream(
         digits.train_images,
@@ -181,7 +182,7 @@ def mean_box_count(source: Any) -> float:
 def own_images(
     folder: Path | None, annotations: Path | None, test_annotations: Path | None
 ) -> tuple[BoxedFiles, BoxedFiles]:
-    """Your own images for training and tests."""
+    """Loads the user's training and test images, holding out a fifth if there are no test annotations."""
     if folder is None or annotations is None:
         raise Refused(
             "name the folder of your images and the file of their boxes, in COCO format: --folder pictures "

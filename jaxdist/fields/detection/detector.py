@@ -95,7 +95,7 @@ class Detector(nn.Module):
 
 
 def doubled(x: jax.Array) -> jax.Array:
-    """Feature maps with twice the height and width: each pixel becomes four."""
+    """Upsamples feature maps by a factor of 2, with nearest-neighbor interpolation."""
     batch, height, width, channels = x.shape
     fine = jnp.broadcast_to(x[:, :, None, :, None], (batch, height, 2, width, 2, channels))
     return fine.reshape(batch, 2 * height, 2 * width, channels)
@@ -120,7 +120,7 @@ def centers(height: int, width: int, dtype: Any) -> tuple[jax.Array, jax.Array]:
 def found_boxes(maps: Maps, *, most: int = 100) -> Boxes:
     """The boxes at the peaks of the heat maps: cells that are as high as all of their eight neighbors.
 
-    A peak stands for one object, so no overlapping boxes have to be removed (Zhou et al.).
+    Each peak stands for one object, so no non-maximum suppression is needed (Zhou et al.).
 
     Args:
       maps: the output of the model.

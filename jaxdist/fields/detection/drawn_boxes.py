@@ -5,7 +5,7 @@ from typing import Any
 
 import numpy as np
 
-# Boxes of a lower score are not drawn, nor those that overlap more with one of a higher score.
+# A box is not drawn if its score is below THRESHOLD, or its IoU with a better box exceeds OVERLAP.
 THRESHOLD, OVERLAP = 0.3, 0.5
 # Small images are enlarged, so that names can be read.
 LEAST = 384
@@ -16,7 +16,7 @@ Box = tuple[list[float], int, str]
 
 
 def pairs(results: Mapping[str, np.ndarray], classes: Sequence[str]) -> Iterator[np.ndarray]:
-    """For each image an image, uint8 [height, width, 3]: the true boxes, and beside them those found.
+    """Yields each image twice side by side, with true and predicted boxes: uint8 [height, width, 3].
 
     Args:
       results: as in `jaxdist.tasks.average_precision`, with the images as `image`, uint8.
@@ -40,7 +40,7 @@ def pairs(results: Mapping[str, np.ndarray], classes: Sequence[str]) -> Iterator
 
 
 def distinct(boxes: np.ndarray) -> list[int]:
-    """The indices of boxes [boxes, 4] that do not cover the same object as one before them.
+    """Non-maximum suppression: returns the indices to keep of boxes [boxes, 4] sorted by score.
 
     Example:
       >>> distinct(np.array([[0, 0, 2, 2], [0, 0, 2, 1.8], [1, 0, 3, 2]]))

@@ -13,7 +13,7 @@ from jaxdist.arguments import check_count
 from jaxdist.data.randomness import generator
 
 Boxes = list[tuple[int, int, int, int]]
-# Digits on a page, and their height as a part of its side.
+# The ranges of the number of digits on a page, and of their height as a fraction of the page.
 DIGITS, HEIGHT = (2, 6), (0.14, 0.36)
 MOST = DIGITS[1]
 # The scanned forms count up to 16 black dots in a pixel; fewer than these are dust.
@@ -157,7 +157,7 @@ def composed(
 
 
 def trimmed(image: np.ndarray) -> np.ndarray:
-    """A digit without the paper around it, as ink from 0 to 255."""
+    """Crops a digit to its bounding box, and rescales it to the range 0 to 255."""
     rows, columns = (np.flatnonzero((image >= DUST).any(axis)) for axis in (1, 0))
     ink = image[rows[0] : rows[-1] + 1, columns[0] : columns[-1] + 1]
     return (ink * (255 / INK)).astype(np.uint8)

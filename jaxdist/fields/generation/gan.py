@@ -22,7 +22,7 @@ _initial = nn.initializers.variance_scaling(2 / (1 + SLOPE**2), "fan_in", "norma
 
 
 def halvings(side: int) -> int:
-    """How often a side can be halved until it is small.
+    """How many times a side is halved until it is odd or at most `SMALLEST`.
 
     >>> halvings(8), halvings(64), halvings(48), halvings(17)
     (0, 3, 3, 0)

@@ -39,7 +39,7 @@ class Images(NamedTuple):
 
 @dataclass(frozen=True)
 class Numbered:
-    """A stream of images that carry their step, which the moving average of the weights needs to restart.
+    """A stream that adds the step to each batch, for the warm-up of the weights' moving average.
 
     Attributes:
       stream: the stream of images.
@@ -136,7 +136,7 @@ def generation(
     if model != "diffusion":
         raise Refused(f'model={model!r}: expected "diffusion" or "gan"')
     if network is None:
-        # Small images are one patch, which is fastest: the blocks are then those of an MLP.
+        # A small image is a single patch, which is fastest: the transformer then acts as an MLP.
         small = shape[0] <= 8
         network = models.DiT(shape[0], 2, width=256) if small else models.DiT(4)
     return _task(diffusion(network, shape), images, averaging=averaging)
@@ -220,7 +220,7 @@ def _task(made: Generator, images: Images, *, averaging: float) -> Task:
 
 
 def sheet(images: np.ndarray) -> np.ndarray:
-    """Rows of images side by side, each enlarged to 32 pixels or more, with a gray line around it.
+    """Tiles images into a grid, each enlarged to at least 32 pixels and with a gray border.
 
     Example:
       >>> sheet(np.zeros((64, 8, 8, 1))).shape

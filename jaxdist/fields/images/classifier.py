@@ -49,7 +49,7 @@ def classifier(
       model: a Flax module from inputs to logits. If it takes `train`, it may have batch norms and dropout:
         then the parameters are all of its variables, `params` and `batch_stats`.
       shape: the shape of an input, without the batch axis.
-      field: the key of the inputs in a batch; that of the labels is `label`.
+      field: the key of the inputs in a batch. The labels have the key `label`.
       white: the largest value; inputs are divided by it on the device.
       mean: the mean of each channel, between 0 and 1, which is subtracted next. Empty subtracts nothing.
       std: the standard deviation of each channel, by which the result is divided. Empty divides by nothing.

@@ -68,7 +68,7 @@ def square(
 
 
 def _loaded(picture: bytes | Path, least: int, size: tuple[int, int] | None) -> Image.Image:
-    """The first frame of a file, upright. A JPEG is reduced, but not below a number of pixels per side."""
+    """Decodes the first frame, upright. A JPEG may be downscaled, but keeps `least` pixels per side."""
     try:
         data = (
             picture
@@ -125,7 +125,7 @@ def _interpolable(image: Image.Image) -> Image.Image:
 
 
 def _white(image: Image.Image) -> int:
-    """The brightest gray that the type of the pixels can hold, whatever this image has.
+    """The white level of a grayscale image: the maximum of its pixel type, not of its pixels.
 
     Scaling each image by itself would make those with one bright pixel darker than the others.
     """

@@ -83,7 +83,7 @@ def load(
     others = {name: _listed(part, train.classes) for name, part in parts.items()}
     if not others:
         held_out = split.held_out(train.labels, one_in=5, seed=0)
-        # A class needs an image to learn.
+        # Every class must keep at least one training image.
         held_out &= np.isin(train.labels, train.labels[~held_out])
         if not held_out.any():
             raise Refused(f"{train.folder} has {len(train)} images: expected five for each class")
@@ -199,7 +199,7 @@ def _check_classes(
 
 
 def _subfolders(folder: Path) -> list[Path]:
-    """The folders in a folder that people have made, sorted by name."""
+    """The sorted subfolders of a folder, without hidden and system folders."""
     try:
         return sorted(x for x in folder.iterdir() if _is_visible(x.name) and x.is_dir())
     except OSError as error:

@@ -148,12 +148,12 @@ def image_folder(
 def of_sites(
     batches: Callable[[], Iterator[dict[str, np.ndarray]]], examples: int, workers: int, size: int
 ) -> Callable[[], Iterator[dict[str, np.ndarray]]]:
-    """Batches of examples that only this process has, as many as in the process that has the most.
+    """Pads the local test batches so that every process yields the same number of equal batches.
 
     Args:
-      batches: returns an iterator over them; each has workers x size examples, the last one may have fewer.
-      examples: the number of all.
-      workers: those of this process, which share the examples.
+      batches: returns an iterator over batches of workers x size examples. The last may be smaller.
+      examples: the number of examples in this process.
+      workers: the number of workers in this process, which share the examples.
       size: the examples of each worker and batch.
 
     Returns:

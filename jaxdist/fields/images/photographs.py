@@ -113,7 +113,7 @@ class PhotographStream:
         places = range(self.batch_size)[examples or slice(None)]
         rows = self._rows.batch(step, workers=chosen, examples=examples)
         owners = np.repeat(chosen, len(places))
-        # This draw has three counters, which keeps it apart from that of the order, which has two.
+        # Crops are seeded with three counters and the data order with two, so the two are independent.
         draws = [
             generator(self.seed, step, w * self.batch_size + i, 0) for w in chosen for i in places
         ]
@@ -143,7 +143,7 @@ def central_batches(
 ) -> Callable[[], Iterator[dict[str, np.ndarray]]]:
     """The central squares of all photographs in order, for `Evaluation.batches`.
 
-    Those that cannot be decoded are named in a warning and left out.
+    Photographs that cannot be decoded are skipped with a warning.
 
     Args:
       source: the photographs, from `load` or `jd.data.image_files.load`.
@@ -236,7 +236,7 @@ def decoded(
 def _decoded(
     source: Any, rows: np.ndarray, boxes: Sequence[Callable[[int, int], Box]], side: int
 ) -> tuple[dict[str, np.ndarray], np.ndarray]:
-    """A batch as in `decoded`, and the indices of the images that a warning names as undecodable."""
+    """Returns a batch as in `decoded`, and the indices of the undecodable images, of which it warns."""
     from jaxdist.fields.images import decoding
 
     images = np.zeros((len(rows), side, side, 3), np.uint8)

@@ -1,4 +1,4 @@
-"""The rows of a new table as they are written, each with its number: also blank and unreadable ones."""
+"""Reads a table to predict, keeping every row with its number, including blank and unreadable rows."""
 
 import re
 from collections.abc import Collection, Mapping, Sequence
@@ -50,7 +50,10 @@ class NewRows(NamedTuple):
         return [i for i, problem in enumerate(self.problems) if not problem]
 
     def column(self, name: str) -> list[str]:
-        """The texts of a column in any spelling of its name; rejects one that is missing."""
+        """Returns the strings of a column, found by any spelling of its name.
+
+        A missing column is an error.
+        """
         if (known := finder(self.columns)(name)) is None:
             raise Refused(no_column(self.name, [name], [*self.columns]))
         return self.columns[known]
@@ -67,7 +70,7 @@ class NewRows(NamedTuple):
         return Sheet(self.name, columns, lambda i: f"{self.name}, row {self.numbers[rows[i]]}")
 
     def ids(self, *, without: Collection[str]) -> tuple[dict[str, list[Any]], dict[str, Any]]:
-        """The row numbers and all other columns as they are in the file, also as Arrow arrays."""
+        """Returns the row numbers and the columns not in `without`, and their Arrow arrays, if any."""
         left_out = {*map(finder(self.columns), without)}
         kept = {
             name: (self.values or self.columns)[name]
@@ -86,7 +89,7 @@ def read(
     sheet: str | None,
     liked: str | None = None,
 ) -> NewRows:
-    """Reads a table that has some columns, and if possible also the column `liked`.
+    """Reads a table that must have the `wanted` columns, preferring a header that also has `liked`.
 
     Raises:
       Refused: the file cannot be read, lacks a column, or has no rows.
@@ -145,7 +148,7 @@ def _first(table: Rows) -> list[list[str]]:
 
 
 def _with_blanks(table: Rows, header: int) -> tuple[list[int], list[list[str]]]:
-    """The rows up to the last filled one, with their numbers. The text reader has dropped blank lines."""
+    """Returns the row numbers and rows below the header, restoring blank lines but not trailing ones."""
     numbers, rows, following = [], [], table.numbers[header]
     for number, row in zip(table.numbers[header:], table.cells[header:], strict=True):
         numbers += [*range(following, number), number]
@@ -157,7 +160,7 @@ def _with_blanks(table: Rows, header: int) -> tuple[list[int], list[list[str]]]:
 
 
 def mark_totals(table: NewRows) -> None:
-    """Notes the rows that sum up others."""
+    """Marks total and subtotal rows in `table.problems`."""
     if not (rows := table.readable()):
         return
     kept = without_totals(table.sheet(table.columns, rows)._replace(place=str), "")

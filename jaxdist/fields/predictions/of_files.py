@@ -99,7 +99,7 @@ def _each(
     predict: Callable[[list[Any]], list[Any]],
     progress: Progress,
 ) -> tuple[list[Any], list[str]]:
-    """The output for each file, and why it cannot be read."""
+    """Predicts files in batches. Returns each file's output, and its read error or an empty string."""
 
     def tried(file: Path) -> tuple[Any, str]:
         try:

@@ -101,7 +101,7 @@ def of_texts(model: Any, path: Path, options: Options, *, judged: bool) -> Resul
 
 
 def _column(table: NewRows, trained: str | None, label: Label) -> tuple[str, str]:
-    """The column with the texts, and a remark if that is not certain.
+    """Chooses the column that holds the texts, and returns it with a remark if the choice is a guess.
 
     Raises:
       Refused: the table lacks the column of the training, and has several others with words.
@@ -155,7 +155,7 @@ def _translated(model: Any, table: NewRows, texts: list[str], language: str) -> 
 
 
 def _mark_unreadable(table: NewRows, feature: Feature, columns: Columns) -> None:
-    """Notes the rows whose cell is not of the kind that the column had in training."""
+    """Marks rows in `table.problems` whose cell does not have the type that the column had in training."""
 
     def fits(text: str) -> bool:
         if feature.kind == "number":
@@ -193,7 +193,7 @@ def _missing(table: NewRows, columns: Columns) -> np.ndarray:
 def _truth(
     table: NewRows, label: Label, style: Locale, missing: tuple[str, ...]
 ) -> tuple[list[Any], list[str]]:
-    """The label of each row, or None if the model does not know it, and the unknown labels."""
+    """Returns each row's true label (None if missing or unknown to the model), and the unknown labels."""
     rows = table.readable()
     sheet = table.sheet([label.name], rows)
     column = infer_types(

@@ -61,7 +61,7 @@ class Results(NamedTuple):
         ]
 
     def remarks(self) -> list[str]:
-        """A line for each kind of problem, with how many have it, and the first of them."""
+        """Summarizes the problems: one line per kind, with its count and its first example."""
         kinds: dict[str, list[int]] = {}
         for i, problem in enumerate(self.problems):
             if problem:
@@ -125,5 +125,5 @@ def _error_rates(truth: Sequence[str], texts: Sequence[str]) -> str:
 
 
 def spread(values: Sequence[Any], rows: Sequence[int], count: int) -> list[Any]:
-    """A list with the values at these places, and None at all others."""
+    """Scatters `values` to the indices `rows` of a list of length `count`, which is otherwise None."""
     return [*map(dict(zip(rows, values, strict=True)).get, range(count))]

@@ -13,7 +13,7 @@ from jaxdist.data.randomness import generator
 from jaxdist.errors import Refused
 
 NUMBERS, FACTORS = 13, 4
-# Like the logs of shops, a few features of thousands of categories and many of a few: 36,081 in all.
+# As in real click logs, a few features have thousands of categories and many have few: 36,081 in all.
 ROWS = tuple(int(count) for count in np.geomspace(3, 10_000, 26).round())
 
 

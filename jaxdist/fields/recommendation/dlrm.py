@@ -130,13 +130,13 @@ def dlrm_sharding(
 
 
 def _initial_tables(key: jax.Array, rows: tuple[int, ...], width: int) -> jax.Array:
-    """Uniform in each table, between plus and minus the root of 1 / rows."""
+    """Initializes each table uniformly between -1 / sqrt(rows) and 1 / sqrt(rows)."""
     largest = jnp.concatenate([jnp.full((count, 1), count**-0.5) for count in rows])
     return largest * jax.random.uniform(key, (sum(rows), width), minval=-1)
 
 
 def _dividing(length: int, sizes: Any) -> tuple[str, ...]:
-    """The axes over which a dimension of this length can be split: each one that still divides it."""
+    """The mesh axes that can shard a dimension of this length, chosen greedily while they divide it."""
     axes: tuple[str, ...] = ()
     for axis in _AXES:
         if sizes.get(axis, 1) > 1 and length % sizes[axis] == 0:
@@ -145,7 +145,7 @@ def _dividing(length: int, sizes: Any) -> tuple[str, ...]:
 
 
 def _lookup(table: jax.Array, rows: jax.Array, dtype: Dtype | None) -> jax.Array:
-    """The vectors of rows [batch, features], split by examples.
+    """Looks up the embeddings of `rows` [batch, features], and shards the result over the batch.
 
     Without the three constraints XLA gathers the table, or sums the vectors of all examples over the devices.
     """
@@ -165,7 +165,7 @@ def _split(length: int) -> tuple[str, ...] | None:
 
 
 def _constrained(x: jax.Array, *split: Any) -> jax.Array:
-    """`x` with its dimensions split over these axes, if the mesh has axes for the devices of a worker."""
+    """Applies a sharding constraint, unless the mesh has no `fsdp` or `model` axis."""
     if not {*_AXES} & {*jax.sharding.get_abstract_mesh().auto_axes}:
         return x
     return jax.lax.with_sharding_constraint(x, PartitionSpec(*split))

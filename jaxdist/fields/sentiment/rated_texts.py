@@ -227,7 +227,7 @@ def held_out(groups: Sequence[str], source: np.ndarray) -> np.ndarray:
 
 
 def _apart(texts: RatedTexts) -> RatedTexts:
-    """Leaves out the training texts that are among those for testing as well."""
+    """Drops the training texts that also occur in the test set."""
     names = [*map(text_hashes.same_text, texts.texts)]
     tested = {name for name, test in zip(names, texts.test, strict=True) if test}
     kept = [test or name not in tested for name, test in zip(names, texts.test, strict=True)]
@@ -257,7 +257,7 @@ def _column(sheet: Sheet, name: str) -> Cells:
 
 
 def _joined(sheets: Sequence[Sheet], style: Locale, missing: Sequence[str]) -> Joined:
-    """The rows of tables with a single column."""
+    """Infers the type of single-column tables, and concatenates them."""
     (name,) = sheets[0].columns
     columns = [
         infer_types(x.columns, x.place, style=style, missing=missing, label=name)[0] for x in sheets
