@@ -193,7 +193,7 @@ def _content(file: Path) -> dict[str, list[dict[str, Any]]]:
 def _check_owners(
     file: Path, images: Sequence[Mapping[str, Any]], rows: Sequence[Mapping[str, Any]]
 ) -> None:
-    """Rejects boxes without an image id. A warning names some whose image is missing."""
+    """Rejects duplicate image ids. Boxes without an image cause a warning, or an error if all lack one."""
     owners: dict[Any, str] = {}
     for image in images:
         name = image["file_name"]

@@ -83,7 +83,7 @@ class SpeechConvNet(nn.Module):
 
 
 def neighborhoods(x: jax.Array, width: int, segment: jax.Array | None = None) -> jax.Array:
-    """Each frame with those around it, and zeros beyond the ends.
+    """Concatenates each frame with its neighbors, padding with zeros beyond the ends of a recording.
 
     Args:
       x: [examples, frames, features].

@@ -131,7 +131,7 @@ def error_rates(logits: Any, batches: Any, letters: str, names: Any) -> Evaluati
     Args:
       logits: `logits(params, batch)` returns [windows, frames, classes].
       batches: returns an iterator over windows, see `jd.data.sounds.held_out_windows`.
-      letters: those that the model knows.
+      letters: the model's alphabet.
       names: the names of the speakers.
     """
     try:
@@ -177,7 +177,7 @@ def transcript_samples(
     Args:
       batch: the windows, see `jd.data.sounds.windows.assembled`.
       frames: the most likely class of each frame, [windows, frames].
-      letters: those that the model knows.
+      letters: the model's alphabet.
       rate: samples per second.
     """
     lines, sounds = [], []

@@ -79,15 +79,15 @@ def weighted_stream(
     batch_size: int | None,
     seed: int,
 ) -> data.Stream | data.FullBatch:
-    """A stream in whose mean loss all examples count the same, however different the shards are in size.
+    """Makes a stream whose loss weights make all examples count equally, whatever the shard sizes.
 
-    An example of worker i has the weight W n_i / N, where n_i of all N examples are in the shards of the W
-    workers.
+    An example of worker i has the weight W n_i / N, where W is the number of workers, n_i the size of shard
+    i, and N the total number of examples.
 
     Args:
       examples: a dict of arrays [examples, ...].
       shards: for each worker an array of indices into the examples.
-      rows: the number of examples of every worker, if other processes have further ones.
+      rows: the number of examples of every worker, including the workers of other processes.
       batch_size: examples per worker and step. None means all of them at every step.
       seed: the seed for the order of the examples.
     """

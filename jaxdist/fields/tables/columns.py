@@ -1,4 +1,4 @@
-"""What a model must know of the columns that it was trained on, to read new rows in the same way."""
+"""The encoding of a table's columns as model inputs, which is kept to encode new rows the same way."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
@@ -148,7 +148,7 @@ class Columns(NamedTuple):
 
 
 def _places(texts: Sequence[str], categories: Sequence[str]) -> list[int]:
-    """The place of each text among the categories, -1 if it is none of them.
+    """The index of each string among the categories, or -1 if it is not among them.
 
     >>> _places(["Car.", "12.0", "True", "boat"], ["car", "12", "yes"])
     [0, 1, 2, -1]
@@ -167,7 +167,7 @@ def _places(texts: Sequence[str], categories: Sequence[str]) -> list[int]:
 
 
 def _as_trained(column: Column, feature: Feature, place: Place) -> Cells:
-    """The cells of new rows as the kind that they were in training."""
+    """Converts a column of new rows to the type that it had in training."""
     if feature.kind == "text":
         return as_text(column.cells)
     if feature.kind == "yes_no" and (values := yes_or_no(column.cells)) is not None:

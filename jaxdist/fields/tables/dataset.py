@@ -1,4 +1,4 @@
-"""Tables as examples of workers: read, joined, and with inputs that are fitted to the training rows."""
+"""Reads and joins tables, splits them over workers, and fits the input encoding to the training rows."""
 
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -25,7 +25,7 @@ from jaxdist.readers.sheet import Sheet, finder, no_column
 from jaxdist.readers.totals import without_totals
 from jaxdist.readers.type_inference import MANY, Column, Locale, common_style, infer_types
 
-# `exchange(name, value)` returns the values, as JSON, of all processes that read files of their own.
+# `exchange(name, value)` all-gathers a JSON value from the processes that read files of their own.
 Exchange = Callable[[str, Any], list[Any]]
 KINDS, COLUMNS = "kinds of columns", "columns of a table"  # the names of two exchanges
 
@@ -67,7 +67,7 @@ class Dataset(NamedTuple):
 
 
 def alone(name: str, value: Any) -> list[Any]:
-    """The exchange of a process that reads all files."""
+    """The `Exchange` for a single process that reads all files."""
     return [value]
 
 
@@ -86,7 +86,7 @@ def load(
 ) -> Dataset:
     """Reads files, and fits the inputs to the training rows of all processes.
 
-    A process shares nothing of its rows but sums, and strings that occur in several rows.
+    A process shares only sums over its rows, and strings that occur in several rows.
 
     Args:
       source: see `files.read`.
@@ -170,7 +170,7 @@ def _as_known(
     mine: Shares,
     sites: list[dict[str, Any]],
 ) -> Dataset:
-    """The rows as inputs and targets of a trained model; `name` is that of their label."""
+    """Encodes the rows with a trained model's columns and label. `name` is the label column."""
     cells = joined.columns[name]
     if finder([name])(label.name) is None or (cells.kind != "number" and not label.classes):
         raise Refused(
@@ -202,7 +202,7 @@ class _Common(NamedTuple):
 def _joined(
     sheets: Sequence[Sheet], options: Options, exchange: Exchange, label: str
 ) -> tuple[Joined, _Common]:
-    """The rows of all files of this process."""
+    """Joins this process's files, with the column types on which all processes agree."""
     given = Locale(options.decimal, options.day_first)
     find = finder(sheets[0].columns)
     if unknown := [name for name in options.categories if find(name) is None]:
@@ -231,7 +231,8 @@ def common_to(sites: Sequence[Any], label: str) -> _Common:
     files_of_all = [file for site in sites for file in site]
     possible = [(name, kinds) for name, kinds, _, _ in files_of_all]
     kinds = common_kinds(possible)
-    if all("number" in x.get(label, ()) for _, x in possible):  # 0 and 1 are the names of classes
+    # a 0/1 label keeps 0 and 1 as class names
+    if all("number" in x.get(label, ()) for _, x in possible):
         kinds[label] = "number"
     units = {
         name: common_unit(name, [(file, of_file[name]) for file, _, of_file, _ in files_of_all])
@@ -244,7 +245,7 @@ def common_to(sites: Sequence[Any], label: str) -> _Common:
 def _fitted(
     sites: Sequence[Mapping[str, Any]], common: _Common, options: Options
 ) -> tuple[Columns, list[str]]:
-    """The inputs, from the column summaries of all processes, and the columns that are not inputs."""
+    """Fits the input encoding to the summaries of all processes. Also returns notes for the user."""
     features, notes = [], []
     for name in sites[0]["columns"]:
         summaries = [site["columns"][name] for site in sites]

@@ -10,8 +10,8 @@ import numpy as np
 from jaxdist.fields.tables.columns import Feature
 from jaxdist.readers.cells import Cells, merged
 
-# A site shares nothing that rests on fewer training rows, because their mean could be that of a single row,
-# and a string could be a person's name.
+# A site shares no statistic of fewer training rows than this, because a mean could reveal a single row, and a
+# string could be a person's name.
 FEWEST = 5
 MOST = 100  # The most categories of a column.
 

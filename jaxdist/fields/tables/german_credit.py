@@ -14,8 +14,8 @@ from jaxdist.readers import table_files as files
 from jaxdist.readers.texts import texts_of
 
 LABEL = "creditability"
-# Lenders may not use these columns in many countries. In this copy of the data the first one also differs
-# from that of UCI.
+# Lenders may not use these columns in many countries. In this copy of the data the first column also differs
+# from the UCI original.
 LEFT_OUT = ("personal_status_and_sex", "foreign_worker")
 
 

@@ -34,7 +34,7 @@ class Joined(NamedTuple):
 
 
 def with_names_of_first(sheets: Sequence[Sheet], *, drop: Collection[str] = ()) -> list[Sheet]:
-    """The tables without some columns, and with the names that the first one has.
+    """Drops the columns in `drop`, and renames the others to their spelling in the first table.
 
     Raises:
       Refused: a table lacks a column that another has, or none has a column to drop.
@@ -52,7 +52,7 @@ def with_names_of_first(sheets: Sequence[Sheet], *, drop: Collection[str] = ()) 
         find = finder(columns)
         names = {name: find(name) for name in kept[0]}
         known = {*names.values()}
-        # `bad` is not both `bad` and `Bad`.
+        # One column must not match both `bad` and `Bad` of the first table.
         lacking = [name for name, x in names.items() if x is None or (x != name and x in names)]
         further = [x for x in columns if x not in known]
         for name in lacking or further:
@@ -81,7 +81,7 @@ def common_kinds(files: Sequence[tuple[str, Kinds]]) -> dict[str, Kind]:
       files: for each file its name, and the possible kinds by the name of the column.
 
     Raises:
-      Refused: the files have other columns, or a column has numbers in one and texts in another.
+      Refused: the files have different columns, or a column has numbers in one and texts in another.
 
     >>> common_kinds([("a.csv", {"age": ["number", "text"]}), ("b.csv", {"age": ["yes_no", "number"]})])
     {'age': 'number'}

@@ -59,7 +59,7 @@ class Label(NamedTuple):
 
 
 def probabilities(outputs: Any) -> np.ndarray:
-    """The probability of each class, `[rows, classes]`, from logits or the log-odds of the second of two."""
+    """Converts logits, or the log-odds of the second of two classes, to probabilities [rows, classes]."""
     values = np.asarray(outputs, np.float64)
     logits = values if values.ndim == 2 else np.stack([np.zeros_like(values), values], -1)
     odds = np.exp(logits - logits.max(-1, keepdims=True))
@@ -81,7 +81,7 @@ def summary(cells: Cells, rows: np.ndarray) -> dict[str, Any]:
 
 
 def label(name: str, unit: str, sites: Sequence[dict[str, Any]]) -> Label:
-    """What to predict, from the summaries of all sites: up to 20 whole numbers, and texts, are classes.
+    """Infers the label from all sites' summaries. Strings, and up to 20 distinct integers, are classes.
 
     Raises:
       Refused: all rows have the same label, or the texts are too many for classes.
@@ -118,7 +118,7 @@ def label(name: str, unit: str, sites: Sequence[dict[str, Any]]) -> Label:
 
 
 def targets(cells: Cells, label: Label) -> np.ndarray:
-    """The labels that a model is trained on: int32 classes, or float32 distances from the mean; [rows].
+    """Returns the training targets [rows]: int32 class indices, or standardized float32 values.
 
     Where the label is missing, or a class that no training row has, the target is -1 or NaN.
     """

@@ -23,7 +23,7 @@ HeadOf = Callable[[str], Any]
 
 
 class Model(Protocol):
-    """What is needed of a trained model, such as that of `jd.load_model`."""
+    """The interface needed of a trained model, such as the one that `jd.load_model` returns."""
 
     @property
     def metadata(self) -> Any:
@@ -91,7 +91,7 @@ def heads_by(model: Model) -> str:
 
 
 def missing_branches(model: Model, table: str, names: Iterable[str]) -> str:
-    """A message if a table with these columns does not select the heads of its rows; else empty."""
+    """An error message if a table lacks the column that selects personal heads; otherwise empty."""
     by = heads_by(model)
     is_fine = by in ("", FILE) or finder(names)(by) or getattr(model, "worker", None) is not None
     return "" if is_fine else f"each {by} has its own head, and {table} has no such column"
@@ -105,8 +105,8 @@ def predicted(
     Args:
       model: trained on a task of `jd.tasks.table`.
       columns: the columns that the model was trained on.
-      sheet: a table with these columns, and that of `heads_by`.
-      head_of: `head_of(worker)` returns its model, or None. By default that of a model of `jd.load_model`.
+      sheet: a table with these columns, and with the column that `heads_by` names.
+      head_of: `head_of(worker)` returns that worker's model, or None. The default is `model.head_of`.
 
     Raises:
       Refused: a column is missing, or a cell is not of the kind that it was in training.
@@ -134,7 +134,7 @@ def predicted(
 
 
 def outputs_of(model: Any, inputs: np.ndarray) -> list[Any]:
-    """The output of a model for each input; one size of batches is compiled."""
+    """Runs a model on all inputs, in batches padded to one size so that it compiles only once."""
     size, outputs = min(BATCH, len(inputs)), []
     for begin in range(0, len(inputs), max(size, 1)):
         rows = np.arange(begin, begin + size).clip(max=len(inputs) - 1)
@@ -154,7 +154,7 @@ def shown(cells: Cells, row: int) -> str:
 
 
 def _remarks(sheet: Sheet, columns: Columns, inputs: np.ndarray) -> Iterator[tuple[int, str]]:
-    """Notes on rows with a cell unlike those of the training, and on how the model reads it."""
+    """Yields (row, remark) for unknown categories, outliers, and unexpectedly missing values."""
     begin, find = 0, finder(sheet.columns)
     for feature in columns.described:
         cells = sheet.columns[find(feature.name) or ""]

@@ -22,7 +22,7 @@ class Quality(NamedTuple):
       label: what is predicted.
       truth: `[rows]`: the numbers of the classes, or numbers in their unit.
       predicted: by the name of a model, `MODEL` first: probabilities `[rows, classes]`, or numbers.
-      threshold: for two classes, the probability of the second from which it is chosen.
+      threshold: for two classes, the probability above which the second class is predicted.
     """
 
     label: Label
@@ -31,11 +31,11 @@ class Quality(NamedTuple):
     threshold: float = 0.5
 
     def scores(self) -> dict[str, dict[str, float]]:
-        """The metrics of each model; by the first they are compared, and higher is better."""
+        """The metrics of each model. Models are compared by the first metric, for which higher is better."""
         return {name: _scores(x, self.truth, self.threshold) for name, x in self.predicted.items()}
 
     def confusion(self) -> tuple[list[str], np.ndarray]:
-        """Some classes, and how often each (row) was taken for each (column)."""
+        """Returns the most frequent classes and their confusion matrix (rows: true, columns: predicted)."""
         count, guess = len(self.label.classes), chosen(self.predicted[MODEL], self.threshold)
         shown = np.sort(
             np.argsort(-np.bincount(self.truth, minlength=count), kind="stable")[:MOST_CLASSES]
@@ -59,7 +59,7 @@ class Quality(NamedTuple):
         return lines
 
     def verdict(self) -> str:
-        """Which differences in the first metric exceed two standard errors, by a bootstrap of the rows."""
+        """Says whether the model differs from each baseline by more than two bootstrap standard errors."""
         size, scores = min(len(self.truth), MOST_ROWS), self.scores()
         draws = np.random.default_rng(0).integers(len(self.truth), size=(RESAMPLES, size))
         metric = next(iter(scores[MODEL]))
@@ -83,7 +83,7 @@ class Quality(NamedTuple):
 
 
 def constant(label: Label, truth: np.ndarray, rows: int) -> dict[str, np.ndarray]:
-    """The predictions for some rows of a model that knows only these labels, by its name."""
+    """The constant baseline's predictions for `rows` rows, keyed by its name: the mean or class shares."""
     if not label.classes:
         return {"the mean": np.full(rows, truth.mean())}
     shares = np.bincount(truth, minlength=len(label.classes)) / len(truth)

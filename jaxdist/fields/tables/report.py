@@ -19,7 +19,7 @@ SHOWN = 10
 
 
 class Rows(NamedTuple):
-    """Some rows of a table: their indices, and that of each one's worker."""
+    """A sample of a table: the row indices, and the worker of each row."""
 
     rows: np.ndarray
     workers: np.ndarray
@@ -71,7 +71,7 @@ def report(
 
 
 def _some(shares: Sequence[np.ndarray], models: Sequence[Any], most: int) -> Rows:
-    """Rows of the workers that have a model, in a random order."""
+    """Samples up to `most` rows at random from the workers that have a model."""
     present = [x if model is not None else x[:0] for x, model in zip(shares, models, strict=True)]
     rows, workers = (
         np.concatenate(present),
@@ -88,7 +88,7 @@ def _pooled(
     penalty: float,
     weights: np.ndarray | None,
 ) -> dict[str, np.ndarray]:
-    """The predictions of scikit-learn's linear model of all workers' training rows, with the same loss."""
+    """Predicts with a scikit-learn linear model, fitted with the same loss to the pooled training rows."""
     from scipy.linalg import LinAlgWarning
     from sklearn.exceptions import ConvergenceWarning
     from sklearn.linear_model import LogisticRegression, Ridge
@@ -128,7 +128,7 @@ def _thresholds(judged: Quality, best: float, labels: np.ndarray) -> list[str]:
 def _importances(
     loaded: Dataset, some: Rows, truth: np.ndarray, predicted: Callable[..., np.ndarray]
 ) -> dict[str, float]:
-    """The columns whose shuffling raises the log loss or the squared error most, with the relative rise."""
+    """Permutation importance: the columns whose shuffling raises the loss most, with the relative rise."""
 
     def loss(features: np.ndarray) -> float:
         made = predicted(features, some.workers)

@@ -26,7 +26,8 @@ def picture(judged: Quality, importances: Mapping[str, float]) -> np.ndarray:
     right.set_title("rise of the loss if shuffled, %")
     canvas = FigureCanvasAgg(figure)
     with warnings.catch_warnings():
-        warnings.filterwarnings("ignore", "Glyph")  # the text has the names that the font lacks
+        # the text report shows names that the font lacks
+        warnings.filterwarnings("ignore", "Glyph")
         canvas.draw()
     return np.array(canvas.buffer_rgba())
 

@@ -17,7 +17,7 @@ FITTED = "init", "loss_fn", "predict", "example", "check", "report", "meaning"
 
 
 def before_exchange(name: str, value: Any) -> list[Any]:
-    """The exchange of a site that does not know the others yet, which may have the only rows of a class."""
+    """A stand-in `Exchange` for use before the sites meet, which pads a single class with a dummy one."""
     classes = value["label"]["classes"] if name == COLUMNS else None
     if classes and len(classes) == 1:
         ((only, rows),) = classes.items()
@@ -30,7 +30,7 @@ class SiteExchange:
     """A site's exchange with the others. The names of its files and branches never leave it.
 
     Attributes:
-      rows: the training rows of each worker of this site and of those that are known to it.
+      rows: the number of training rows of each worker, at this site and at the other known sites.
       notes: what the user should know.
     """
 
@@ -59,7 +59,7 @@ class SiteExchange:
         return [*agreed.values()]
 
     def of_site(self, loaded: Dataset) -> Dataset:
-        """The rows of this site, as if there were no other workers."""
+        """Restricts a data set's `sites` to this site's own summary, and adds the notes of the exchange."""
         return loaded._replace(sites=[self._mine], notes=[*loaded.notes, *self.notes])
 
     def all_names(self, names: Sequence[str]) -> list[str]:
@@ -117,12 +117,12 @@ def _unknown_texts(agreed: Sequence[Any], mine: Any) -> list[str]:
 
 
 def refitted(first: Task, make: Callable[[Site], Task], task: Task, site: Site) -> Task:
-    """`Task.for_site` of a table.
+    """Implements `Task.for_site` for a table: rebuilds the task with the encoding of all sites.
 
     Args:
       first: the task as `jd.tasks.table` has returned it.
       make: `make(site)` returns the task with the encoding of all sites.
-      task: as the user has passed it on.
+      task: the task as the user passed it on, possibly modified.
       site: this site.
 
     Raises:

@@ -64,19 +64,19 @@ def of_label(label: Label, targets: np.ndarray) -> str:
 
 
 def without(joined: Joined, label: str) -> str:
-    """How many rows have no label, and what stands there."""
+    """Describes how many rows lack a label, and their missing-value markers; empty if none do."""
     missing = int(joined.columns[label].missing().sum())
     marks = _in_brackets(joined.marks[label])
     return f"; rows without it are left out: {missing:,}{marks}" * bool(missing)
 
 
 def short(text: str) -> str:
-    """The beginning of a text, which may be long."""
+    """Truncates a long text for a message."""
     return text if len(text) <= 33 else f"{text[:30]}..."
 
 
 def shown(names: Sequence[str]) -> str:
-    """The first ones of some names.
+    """Joins the first `SHOWN` names with commas, and counts the rest.
 
     >>> shown([*"abcdefg"])
     'a, b, c, d, e and 2 more'

@@ -207,7 +207,7 @@ def _task(
     first: int | None = None,
     rows: Sequence[int] = (),
 ) -> Task:
-    """The task of some rows; `first` is their first worker, and `rows` counts those of all workers."""
+    """Builds the task. `first` is the index of its first worker, and `rows` all workers' row counts."""
     if loaded.notes:
         warnings.warn("; ".join(loaded.notes), stacklevel=3)
     names = [name for site in loaded.sites for name in site["names"]]
@@ -248,7 +248,7 @@ def _task(
 
 
 def _meaning(loaded: Dataset) -> dict[str, Any]:
-    """`Task.meaning`. The last digits of a mean depend on the order of its sum, which may differ."""
+    """Computes `Task.meaning`. Floats are rounded, because their last digits depend on summation order."""
 
     def rounded(fields: Mapping[str, Any]) -> list[Any]:
         return [float(f"{x:.9g}") if isinstance(x, float) else x for x in fields.values()]
@@ -285,7 +285,7 @@ def _model(
     def init(key: jax.Array) -> Params:
         if trained is not None:
             return trained.params
-        # Random weights would only have to be unlearned by a linear model.
+        # A linear model starts at zero, because it gains nothing from random weights.
         return drawn.init(key) if hidden else optax.tree.zeros_like(drawn.init(key))
 
     return drawn._replace(init=init), _head_and_body(len(hidden))
@@ -313,7 +313,7 @@ def _check_workers(by: str | None, workers: int | None, *, heads: bool) -> None:
 
 
 def _head_and_body(hidden: int) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """The names of the parameters of a model with this many hidden layers."""
+    """The parameter names of the head and of the body, for a model with this many hidden layers."""
     if not hidden:
         return ("Dense_0/bias",), ("Dense_0/kernel",)
     return (f"Dense_{hidden}",), tuple(f"Dense_{i}" for i in range(hidden))
@@ -333,7 +333,7 @@ class _Goal(NamedTuple):
     """The parts of a task that depend on the kind of its label.
 
     Attributes:
-      outputs: their number.
+      outputs: the number of model outputs.
       losses: `losses(outputs, targets)` returns the loss of each example.
       predict: `predict(outputs)` returns what the task's `predict` returns.
       evaluation: `evaluation(predict, examples, names, first)` returns the evaluation of the test rows.
@@ -437,7 +437,7 @@ def _test_examples(loaded: Dataset, examples: dict[str, Any], first: int) -> dic
 
 
 def _exchange(name: str, value: Any) -> list[Any]:
-    """The values of all processes."""
+    """The `Exchange` between processes: all-gathers a JSON value, and rejects a timeout."""
     if name == dataset.KINDS:
         value = [
             [f"{file} of process {coordinator.rank_and_size()[0]}", *rest] for file, *rest in value

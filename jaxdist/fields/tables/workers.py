@@ -14,7 +14,7 @@ from jaxdist.readers.sheet import Sheet, finder, no_column
 from jaxdist.readers.type_inference import MANY, as_names
 
 FILE = "file"  # with this value of `by` each file is a worker, if no column has the name
-# One row in the first number is held out for testing, but about the second number at most for a worker.
+# One row in ONE_IN is held out for testing, but at most about MOST rows per worker.
 ONE_IN, MOST = (
     5,
     10_000,
@@ -36,13 +36,13 @@ class Shares(NamedTuple):
 
 
 def without_branches(sheets: Sequence[Sheet], by: str) -> tuple[list[Sheet], Cells]:
-    """Takes the column that names the workers from the tables.
+    """Removes the column that names each row's worker from the tables.
 
     Returns:
-      The tables without it, and the names of all rows.
+      The tables without that column, and the worker's name for every row.
 
     Raises:
-      Refused: a table has no such column, or a row no name.
+      Refused: a table has no such column, or it names too many workers.
     """
     names = [finder(sheet.columns)(by) for sheet in sheets]
     if by == FILE and not any(names):
@@ -77,7 +77,7 @@ def shares(
       branches: the name of each row's worker. None assigns the rows to the workers at random.
       strata: int [rows]. Each stratum is split in the same proportion, and -1 leaves a row out.
       held_out: which rows are for testing. None takes a fifth of each worker's, or about 10,000.
-      workers: their number if `branches` is None.
+      workers: the number of workers if `branches` is None.
       seed: the seed of the split.
 
     Raises:
@@ -124,7 +124,7 @@ def shares(
 
 
 def strata_of(cells: Cells) -> np.ndarray:
-    """The number of each row's class, 0 for all if the labels are many numbers; -1 where they are missing."""
+    """The stratum of each row: its class index, 0 for a continuous label, or -1 for a missing label."""
     if cells.kind == "text":
         return cells.values
     different, codes = np.unique(cells.values, return_inverse=True)

@@ -20,7 +20,7 @@ class Beams(NamedTuple):
       state: the state of the model, leaves [texts x beams, ...].
       tokens: int32 [texts, beams, length].
       scores: the logarithms of their probabilities, [texts, beams].
-      left: bool [texts, beams, required tokens], which are still to be written.
+      left: bool [texts, beams, required tokens]: the required tokens that are still to be generated.
     """
 
     place: jax.Array
@@ -52,8 +52,8 @@ def beam_search(
       length: the largest number of tokens after that.
       end: the token that ends a text.
       beams: how many prefixes to keep for each sequence. 1 is greedy decoding.
-      required: bool [texts, n]: which of the n tokens from `first_required` on a text must have. It has each
-        of them once, and none of the others.
+      required: bool [texts, n]: which of the n tokens starting at `first_required` a text must contain. It
+        contains each required token once, and none of the rest of the n.
       first_required: the first of these tokens.
       penalty: the length penalty. With 0 the most probable sequence wins, which is usually a short one, and
         with 1 the one with the most probable tokens.
@@ -118,7 +118,7 @@ def beam_search(
 
     zeros = repeated(jnp.zeros_like(first))
     empty = jnp.full((1, 1, length), end, jnp.int32) + zeros[..., None]
-    # At first all beams are alike: only one of them counts.
+    # All beams start identical, so only the first one is live.
     scores = jnp.where(jnp.arange(beams) == 0, 0.0, -jnp.inf)[None] + zeros.astype(jnp.float32)
     start = Beams(
         jnp.int32(0),
@@ -136,7 +136,7 @@ def beam_search(
 def _allowed(
     left: jax.Array, numbers: jax.Array, room: jax.Array, end: int, first_required: int
 ) -> jax.Array:
-    """Which tokens may come next, bool [texts, beams, vocabulary]: all required ones must still find room.
+    """Masks the allowed next tokens, bool [texts, beams, vocabulary], leaving room for required ones.
 
     Args:
       left: the required tokens that are still to be written, bool [texts, beams, required tokens].

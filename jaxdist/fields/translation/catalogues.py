@@ -67,7 +67,8 @@ def find(path: str | os.PathLike[str]) -> Iterator[Catalogue]:
 def translations(catalogue: Catalogue, encoding: str | None = None) -> dict[str, str]:
     """The texts of a catalog and their translations, without those that are missing or fuzzy.
 
-    Of a text with a plural there are two: the singular, and the plural with the last form of the language.
+    A message with a plural gives two entries: the singular, and the plural with the language's last plural
+    form.
 
     Args:
       catalogue: see `find`.
@@ -122,7 +123,7 @@ def _messages(catalogue: Catalogue, encoding: str | None) -> Iterator[tuple[str,
 
 
 def _of_jed(read: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
-    """The texts of a table of Jed, and of all tables in it: since Jed 1 each domain has one.
+    """Yields (text, translation) from a Jed table and its nested tables, one per domain since Jed 1.
 
     >>> [*_of_jed({"locale_data": {"messages": {"": {"lang": "de"}, "File": ["Akte", "Akten"]}}})]
     [('File', 'Akte')]
@@ -156,7 +157,7 @@ def _packed(file: Path) -> Iterator[Catalogue]:
 
 
 def _catalogues(names: Iterable[str]) -> list[str]:
-    """Those files that are catalogs, and only one of several forms of the same.
+    """Selects the catalogs among file names, keeping one format of each: .mo, else .po, else .json.
 
     >>> _catalogues(["de/LC_MESSAGES/a.po", "de/LC_MESSAGES/a.mo", "package.json", "fr.po"])
     ['de/LC_MESSAGES/a.mo', 'fr.po']

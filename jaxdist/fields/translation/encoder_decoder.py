@@ -38,7 +38,7 @@ class Attention(nn.Module):
 
     @nn.compact
     def __call__(self, x: jax.Array, pair: Pair, mask: jax.Array) -> jax.Array:
-        """The mask is bool [batch or 1, 1, length, positions]."""
+        """Attends from `x` to the keys and values in `pair`. `mask` is bool [batch or 1, 1, length, keys]."""
         width = x.shape[-1]
         query = nn.DenseGeneral((self.heads, width // self.heads), name="query")(x)
         attended = jax.nn.dot_product_attention(query, *pair, mask=mask)
@@ -52,7 +52,7 @@ class KeysAndValues(nn.Module):
 
     @nn.compact
     def __call__(self, x: jax.Array) -> Pair:
-        """For states [batch, length, width]."""
+        """Projects states [batch, length, width] to keys and values."""
         both = nn.DenseGeneral((2, self.heads, x.shape[-1] // self.heads), name="both")(x)
         return both[:, :, 0], both[:, :, 1]
 
@@ -73,7 +73,7 @@ class Layer(nn.Module):
         past: tuple[Pair, jax.Array] | None = None,
         training: bool = False,
     ) -> tuple[jax.Array, Pair]:
-        """Returns the new states, and the keys and values of the text itself.
+        """Returns the new states, and the keys and values of the self-attention.
 
         Args:
           x: the states.

@@ -21,7 +21,7 @@ from jaxdist.type_aliases import StrPath
 PACKAGES = "django django-oscar wagtail indico"
 FOLDER = "catalogues"
 DOWNLOAD = f"pip download --no-deps -d {FOLDER} {PACKAGES}"
-# One text in the first number is held out for testing, up to the second number.
+# One text in ONE_IN is held out for testing, up to MOST texts.
 ONE_IN, MOST = 10, 200
 LETTERS = re.compile(r"[^\W\d_]+")
 
@@ -120,7 +120,7 @@ def words(text: str) -> str:
 def _programs(
     paths: Sequence[str], languages: Sequence[str], encoding: str | None
 ) -> dict[str, dict[str, str]]:
-    """The translations in the catalogs of programs; of equal texts the first one counts."""
+    """Reads the translations in software message catalogs. For a repeated text the first one wins."""
     made: dict[str, dict[str, str]] = {language: {} for language in languages}
     present = set()
     for path in paths:
@@ -143,7 +143,7 @@ def _programs(
 
 
 def _nearest(language: str, known: Iterable[str]) -> str | None:
-    """The name of a language in a package, which may include a country.
+    """Finds the closest locale name that a package has for a language, such as de_DE for de.
 
     >>> _nearest("de", ["de_AT", "de_DE", "fr"]), _nearest("pt_BR", ["pt"])
     ('de_DE', None)

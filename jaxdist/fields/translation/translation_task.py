@@ -171,7 +171,7 @@ def translate(model: Model, texts: Sequence[str], *, to: str) -> list[str]:
 def _examples(
     known: Subwords, training: Mapping[str, Mapping[str, str]]
 ) -> tuple[dict[str, np.ndarray], list[np.ndarray]]:
-    """Rows of texts with their translations, and those of each language."""
+    """Packs the text pairs into rows. Returns the examples, and the row indices of each language."""
     parts = []
     for name, pairs in training.items():
         short = known.pairs(pairs, name)

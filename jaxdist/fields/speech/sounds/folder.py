@@ -131,7 +131,7 @@ def _transcripts(
         return read_table(table, names, encoding=encoding, sheet=sheet, **columns)
 
     named = {table: made for table in tables if (made := read(table))}
-    # Other tables have the lengths of the recordings, for example.
+    # Skip tables without words, such as a table of recording lengths.
     worded = [
         table
         for table, made in named.items()

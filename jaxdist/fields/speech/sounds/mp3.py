@@ -5,13 +5,13 @@ from typing import NamedTuple
 
 Bytes = bytes | mmap
 RATES = (44100, 48000, 32000)
-# Kilobits a second by their number in the header of a frame, in version 1 and in later ones.
+# Bitrates in kbit/s by their index in a frame header, for MPEG-1 and for later versions.
 VERSION_1 = (0, 32, 40, 48, 56, 64, 80, 96, 112, 128, 160, 192, 224, 256, 320)
 LATER = (0, 8, 16, 24, 32, 40, 48, 56, 64, 80, 96, 112, 128, 144, 160)
 
 
 class Frame(NamedTuple):
-    """The bytes of a frame, and where in it the number of all frames may stand."""
+    """The size of an MP3 frame in bytes, and the offset at which it may have a Xing or Info tag."""
 
     size: int
     mark: int

@@ -15,14 +15,14 @@ from jaxdist.fields.speech.sounds import reading
 from jaxdist.storage import paths
 
 FOLDER, TABLE = "jaxdist_sounds", "texts.tsv"
-# The features of LibriSpeech, speech_commands and their like.
+# The feature names in LibriSpeech, speech_commands and similar data sets.
 SOUNDS, TEXTS, SPEAKER = ("speech", "audio"), ("text", "sentence", "label"), "speaker_id"
 
 
 def unpacked(name: str, part: str, *, data_dir: str | os.PathLike[str] | None = None) -> Path:
-    """A folder with the sounds of a split in FLAC, and a table of their texts and speakers.
+    """Returns a folder with the audio of a split as FLAC, and a table of transcripts and speakers.
 
-    It is written once, into the folder of the data set, which needs about as much room as LibriSpeech itself.
+    It is written once, inside the data set's folder, and needs about as much space as LibriSpeech itself.
 
     Args:
       name: the name of the data set; see `jd.data.tfds.load`.

@@ -20,8 +20,8 @@ from jaxdist.fields.speech.sounds import mp3
 RAW: dict[str, dict[str, Any]] = {
     ".gsm": {"format": "RAW", "subtype": "GSM610", "samplerate": 8000, "channels": 1}
 }
-# What libsndfile 1.2 logs for a header whose length in bytes differs from that of the file. Programs that do
-# not know the length when they begin write about 2 or 4 GB.
+# Matches what libsndfile 1.2 logs if the length in a header differs from the file's length. Programs that do
+# not know the length in advance write about 2 or 4 GB.
 DECLARED = re.compile(r"(?:data|SSND|riff|Data Size)\s*: (\d+) \(should be (\d+)\)")
 UNKNOWN = 0x7FFF0000
 PAGE = 1 << 16  # More bytes than an Ogg page has.
@@ -79,7 +79,8 @@ def read(file: Path, *, rate: int) -> np.ndarray:
 def mono(samples: np.ndarray) -> np.ndarray:
     """Mixes the channels [samples, channels] down to one, without their DC offsets.
 
-    Channels of opposite phase, as those of a cable with swapped wires, would cancel each other out.
+    Channels of opposite phase, as from a cable with swapped wires, are inverted so that they do not cancel
+    out.
 
     >>> mono(np.float32([[3, -1], [1, 1]])).tolist()
     [1.0, -1.0]
@@ -116,7 +117,7 @@ def normalize_loudness(samples: np.ndarray) -> np.ndarray:
 
 @contextmanager
 def _opened(file: Path) -> Iterator[Any]:
-    """A `soundfile.SoundFile` that is complete, as far as its header and its last bytes tell."""
+    """Opens a `soundfile.SoundFile`, and rejects it if its header or last bytes show truncation."""
     soundfile, ending = library(), file.suffix.lower()
     try:
         source = _with_length(file) if ending == ".mp3" else file
@@ -139,7 +140,7 @@ def _opened(file: Path) -> Iterator[Any]:
 
 
 def _with_length(file: Path) -> Path | io.BytesIO:
-    """A file of MP3 that tells its length."""
+    """Returns the MP3 file, or an in-memory copy with a length header if the file lacks one."""
     with file.open("rb") as handle:
         if not file.stat().st_size:
             return file
@@ -155,7 +156,7 @@ def _ends(present: float, whole: float) -> str:
 
 
 def _is_cut(file: Path) -> bool:
-    """Whether a file of Ogg ends within a page."""
+    """Whether an Ogg file is truncated within a page."""
     with file.open("rb") as content:
         content.seek(-min(PAGE, file.stat().st_size), os.SEEK_END)
         end = content.read()

@@ -23,7 +23,7 @@ def read_windows(
 ) -> dict[str, np.ndarray]:
     """Reads the recordings of some windows in parallel threads, see `assembled`.
 
-    Those that cannot be decoded or are silent are named in a warning and left out.
+    Recordings that are silent or cannot be decoded are skipped with a warning.
     """
 
     def sound(row: int) -> np.ndarray | str:
@@ -55,10 +55,11 @@ def windows_of(
 ) -> list[list[list[int]]]:
     """Packs the recordings of each shard into windows, by the lengths that their headers tell.
 
-    A warning names those that cannot be opened, are longer than a window, or too short for their text.
+    Recordings that cannot be opened, are longer than a window, or are too short for their transcript are
+    skipped with a warning.
 
     Raises:
-      Refused: a shard has no other recordings.
+      Refused: all recordings of a shard are skipped.
     """
 
     def seconds(row: int) -> float:

@@ -21,7 +21,7 @@ def normalized(text: str) -> str:
 
 
 def encoded(text: str, letters: str) -> np.ndarray:
-    """The ids of the letters of a text. Those that `letters` lacks are left out.
+    """Encodes a text as character ids. Characters that are not in `letters` are dropped.
 
     >>> encoded("abba", "ab").tolist()
     [2, 3, 3, 2]
@@ -30,7 +30,7 @@ def encoded(text: str, letters: str) -> np.ndarray:
 
 
 def spelled(text: np.ndarray, letters: str) -> list[str]:
-    """The texts of the recordings of a window, each of which ends with `END`.
+    """Converts the character ids of a window to one text per recording, splitting at `END`.
 
     >>> spelled(np.array([2, 3, 3, 1, 2, 1, 0, 0]), "ab")
     ['abb', 'a']
@@ -43,11 +43,11 @@ def spelled(text: np.ndarray, letters: str) -> list[str]:
 
 
 def decoded(frames: np.ndarray, letters: str) -> list[str]:
-    """Decodes the model's transcript of each recording in a window.
+    """Greedy CTC decoding: returns the transcript of each recording in a window.
 
     Args:
       frames: the most likely class of each frame, integers [frames]; a recording ends where they are `END`.
-      letters: those that the model knows, in the order of its classes.
+      letters: the model's alphabet, in the order of its classes.
 
     >>> decoded(np.array([2, 2, 0, 2, 3, 1, 3, 1, 1]), "ab")
     ['aab', 'b']

@@ -19,7 +19,7 @@ WINDOWS = 8  # The number of windows in a batch.
 
 
 class Model(Protocol):
-    """What is needed of a trained model, such as that of `jd.load_model`."""
+    """The interface needed of a trained model, such as the one that `jd.load_model` returns."""
 
     @property
     def metadata(self) -> Any:

@@ -115,7 +115,7 @@ def text_of(file: Path, encoding: str | None) -> str:
 
 
 def _header(above: Sequence[Sequence[str]], wanted: Sequence[str], file: Path) -> list[str]:
-    """The names of the columns, if a row above the sounds has those that are wanted, or a usual one."""
+    """Finds the column names in the rows above the data, by the `wanted` names or else by `HEADERS`."""
     for names in [wanted] if wanted else [[name] for name in HEADERS]:
         if (row := header_row(above, names)) is not None:
             return [*map(same_name, above[row])]
@@ -147,7 +147,7 @@ def _names(rows: Sequence[Sequence[str]], sounds: Mapping[str, int]) -> Counter[
 
 
 def _index(cell: str, sounds: Mapping[str, int]) -> int | None:
-    """The sound that a cell names, by its path or by the end of it."""
+    """The index of the audio file that a cell names by its path, file name or stem; otherwise None."""
     path = cell.strip().replace("\\", "/")
     if "/" in path:
         path = str(PurePosixPath(path))
@@ -163,7 +163,7 @@ def _index(cell: str, sounds: Mapping[str, int]) -> int | None:
 def _text_column(
     header: Sequence[str], rows: Sequence[Sequence[str]], key: int, column: str | None
 ) -> int:
-    """The column with this or a usual name, or else with the most words; of equal ones the last."""
+    """Finds the transcript column by `column`, a usual name, or else the most words (ties: the last)."""
     for name in map(same_name, [column] if column else HEADERS):
         if name in header and (column or header.index(name) != key):
             return header.index(name)

@@ -17,7 +17,7 @@ class Window(NamedTuple):
     """The shape of a window.
 
     Attributes:
-      seconds: its length, and that of the longest recording that fits.
+      seconds: its length, which also limits the length of a recording.
       rate: samples per second.
     """
 
@@ -88,9 +88,9 @@ def assembled(
       window: their shape.
 
     Returns:
-      `sound`, int16 [windows, samples]; `segment`, int32 [windows, frames]: the number of the recording from
-      1 on, and 0 in the frames between two and after the last; `text`, int32 [windows, letters]: those of all
-      recordings, each with `END`, then zeros.
+      `sound`, int16 [windows, samples]; `segment`, int32 [windows, frames]: the number of the recording, from
+      1, and 0 between recordings and after the last; `text`, int32 [windows, letters]: the character ids of
+      all recordings, each followed by `END`, padded with zeros.
     """
     step = window.rate // FRAMES
     sound = np.zeros((len(sounds), window.frames * step), np.int16)
