@@ -17,7 +17,7 @@ class Window(NamedTuple):
     """The shape of a window.
 
     Attributes:
-      seconds: its length, which also limits the length of a recording.
+      seconds: its length, and that of the longest recording that fits.
       rate: samples per second.
     """
 
