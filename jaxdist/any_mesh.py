@@ -52,7 +52,7 @@ def _no_mesh() -> Any:
 
 
 def tracing_without_mesh() -> Any:
-    """The context in which functions are traced that have a mesh of their own."""
+    """A context without an abstract mesh, for tracing functions that bring their own mesh."""
     return jax.sharding.use_abstract_mesh(AbstractMesh((), ()))
 
 

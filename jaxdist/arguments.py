@@ -77,7 +77,7 @@ def check_count(name: str, value: Any) -> int:
 def check_integer(
     call: str, value: Any, *, what: str = "an integer", least: int = 1, most: int | None = None
 ) -> int:
-    """Rejects an argument of a function on `jd` that is not an integer within bounds; returns it as an int.
+    """Checks that an argument of a `jd` function is an integer within bounds, and returns it as an int.
 
     >>> check_integer("topology.ring(8)", 0, what="a size")
     Traceback (most recent call last):
@@ -93,13 +93,13 @@ def check_integer(
 
 
 def check_choice(name: str, value: Any, choices: Any) -> None:
-    """Rejects a value that is not one of a `Literal`."""
+    """Rejects a value that is not among the choices of a `Literal` type."""
     if value not in get_args(choices):
         raise Refused(f"{name}={value!r} is unknown; write one of {', '.join(get_args(choices))}")
 
 
 def check_seed(value: Any, *, bits: int | None = None) -> int:
-    """Rejects a seed that is not an integer of at least 0, and of at most so many bits; returns it as an int.
+    """Checks that a seed is a nonnegative integer that fits in `bits` bits, and returns it as an int.
 
     >>> check_seed(np.int64(2**32), bits=64)
     4294967296

@@ -116,7 +116,7 @@ def subchunking() -> Any:
     consequence="Each process reads whole batches, and not only the examples of its own workers.",
 )
 def grain_batching() -> Any:
-    """A function from a batched Grain `MapDataset` to its batch size and its batch function."""
+    """Returns a function that gives the batch size and batch function of a batched Grain `MapDataset`."""
     import grain
 
     def batching(dataset: Any) -> tuple[int, Any]:
@@ -131,7 +131,7 @@ def grain_batching() -> Any:
     consequence="Zonal buckets, in which checkpoints are not safe, are not recognized.",
 )
 def is_zonal() -> Any:
-    """A function from gcsfs's extended file system and the name of a bucket to whether that is zonal."""
+    """Returns `is_zonal(store, bucket)`, which asks gcsfs's extended file system if a bucket is zonal."""
     from gcsfs.extended_gcsfs import ExtendedGcsFileSystem
 
     extended: Any = ExtendedGcsFileSystem
@@ -146,7 +146,7 @@ def is_zonal() -> Any:
     consequence="jd.testing.check cannot count how often a step is compiled.",
 )
 def jit_cache_size() -> Any:
-    """A function from a function under `jax.jit` to the number of programs that were compiled for it."""
+    """Returns a function that counts the programs compiled for a jitted function."""
     import jax
 
     _require(jax.jit(abs), "_cache_size")

@@ -1,6 +1,6 @@
 """Names and arguments of earlier releases: they keep working, and a warning says what to write instead.
 
-Names from elsewhere, as `jd.fedavg`, do not work, and the error says what to write.
+Names from papers and other libraries, such as `jd.fedavg`, do not work, and the error says what to write.
 
 In the tables the old name is on the left, and what replaced it on the right. To rename something public, add
 a row here, and mark its module with `keep_names`, or its class or function with `keep_arguments`.
@@ -133,7 +133,7 @@ def variable(name: str, default: str) -> str:
 
 
 def keep_names(module: str) -> None:
-    """Lets a module answer to the old names of what it contains."""
+    """Makes the deprecated names of a module resolve to their replacements, with a warning."""
     names, namespace = NAMES[module], sys.modules[module]
     other = vars(namespace).get("__getattr__")
     public = module.replace("jaxdist.simulation", "jaxdist").replace("jaxdist", "jd")
@@ -199,7 +199,7 @@ def keep_arguments(kept: T) -> T:
 
 
 def _taking(function: Any, name: str, *, of_class: bool = False) -> Any:
-    """A function, or a method of a class, that also takes the old arguments of `name`."""
+    """Wraps a function or a method so that it also accepts the old arguments of `name`."""
     renamed = ARGUMENTS.get(name, {})
     rewrite = REWRITES.get(name, lambda value, args, given: (args, given))
 
@@ -225,7 +225,7 @@ def _attribute(old: str, new: str, get: Callable[[Any], Any]) -> property:
 
 
 def _algorithm(value: Any, args: Args, given: Given) -> tuple[Args, Given]:
-    """Algorithms had their name last, or none: then it was that of the function in which `update` is."""
+    """Converts the old arguments of `Algorithm`, and infers a missing name from `update`."""
     is_old = callable(args[0]) if args else "update" in given and not given.get("name")
     if value is not None or not is_old:
         return args, given
@@ -244,7 +244,7 @@ def _algorithm(value: Any, args: Args, given: Given) -> tuple[Args, Given]:
 
 
 def _task(value: Any, args: Args, given: Given) -> tuple[Args, Given]:
-    """Tasks began with the loss, and had one metric on one set of test examples."""
+    """Converts the old arguments of `Task`, which had the loss first, and one metric on one test set."""
     given = dict(given)
     of_old = {"accuracy", "test", "classes"} & given.keys()
     if of_old or (len(args) > 3 and callable(args[3])):
@@ -280,7 +280,7 @@ def _task(value: Any, args: Args, given: Given) -> tuple[Args, Given]:
 
 
 def _accuracy(task: Any) -> Callable[[Any, Any], Any]:
-    """The metric of a task, as a function of parameters and test examples."""
+    """Rebuilds the deprecated `Task.accuracy`, a function of parameters and test examples."""
 
     def accuracy(params: Any, test: Any) -> Any:
         merged = task.evaluations["test"].measure(params, test, None)
@@ -298,7 +298,7 @@ def _test(task: Any) -> Any:
 
 
 def _experiment(value: Any, args: Args, given: Given) -> tuple[Args, Given]:
-    """Experiments had some of the options of an `Execution`."""
+    """Moves the old options of `Experiment` that now belong to `Execution` into `execution`."""
     moved = {name: given.pop(name) for name in ATTRIBUTES["Experiment"] if name in given}
     if moved:
         import jaxdist as jd
@@ -310,7 +310,7 @@ def _experiment(value: Any, args: Args, given: Given) -> tuple[Args, Given]:
 
 
 def _mlp(value: Any, args: Args, given: Given) -> tuple[Args, Given]:
-    """In one release `dtype` was second, where `residual` is."""
+    """Converts a `dtype` passed as the second argument of `MLP`, where `residual` is now, to a keyword."""
     if len(args) > 1 and not isinstance(args[1], bool):
         warn("a dtype as second argument of MLP", "dtype=...")
         features, dtype, *others = args
@@ -322,8 +322,8 @@ def _happening(value: Any, args: Args, given: Given) -> tuple[Args, Given]:
     return (*args, *given.values()), {}
 
 
-# Where a new name is not enough: `rewrite(value, args, given)` returns the arguments of today. `value` is
-# what `_replace` changes, and None if a new one is made.
+# Conversions for which a rename is not enough. `rewrite(value, args, given)` returns the current form of the
+# arguments. `value` is the object that `_replace` changes, or None if a new one is constructed.
 REWRITES: dict[str, Callable[[Any, Args, Given], tuple[Args, Given]]] = {
     "Algorithm": _algorithm,
     "Experiment": _experiment,

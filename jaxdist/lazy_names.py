@@ -12,9 +12,10 @@ from typing import Any
 def attach(
     package: str, file: str
 ) -> tuple[Callable[[str], Any], Callable[[], list[str]], list[str]]:
-    """The `__getattr__`, `__dir__` and `__all__` of a package, whose names a file imports as `x as x`.
+    """Builds a package's lazy `__getattr__`, `__dir__` and `__all__` from a file's `x as x` imports.
 
-    Type checkers read the same list. A module keeps its name or gets another, a function keeps its own.
+    Type checkers read the same file. A module may be imported under another name, but a function keeps its
+    own.
 
     Args:
       package: its `__name__`.

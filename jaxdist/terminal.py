@@ -48,7 +48,7 @@ def survived(stream: TextIO) -> TextIO:
 
 
 def _lead_nowhere(stream: TextIO) -> None:
-    """Redirects a stream to /dev/null, also what is in its buffer, which would raise when Python exits."""
+    """Redirects a stream to /dev/null, so that flushing its buffer at exit does not raise."""
     nowhere = os.open(os.devnull, os.O_WRONLY)
     os.dup2(nowhere, stream.fileno())
     os.close(nowhere)

@@ -35,12 +35,12 @@ def check_values(leaves: list[tuple[str, Any]]) -> None:
 
 @jax.jit
 def _has_nan(x: jax.Array) -> jax.Array:
-    """Fuses the check into one program for each shape, which needs no mask of the size of the array."""
+    """Checks for NaN in one fused program per shape, which allocates no mask of the array's size."""
     return jnp.isnan(x).any()
 
 
 def _whose(name: str, x: jax.Array) -> str:
-    """The first worker with NaN, if the leaf belongs to `State.local`."""
+    """Names the first worker with NaN for a message, if the leaf belongs to `State.local`."""
     if not name.startswith("local") or not x.ndim:
         return ""
     rows = jnp.isnan(x).reshape(len(x), -1).any(1)

@@ -13,7 +13,7 @@ from jaxdist.checkpoint.orbax_folders import files_in
 
 
 def stored(state: Path) -> dict[str, str]:
-    """The file of every stored chunk, as a path relative to `state`; empty if it is in the index itself.
+    """Maps each stored chunk to its file, relative to `state`, or to "" if the index holds it inline.
 
     Args:
       state: a folder with the index of all arrays; the parts with their data may be missing.
@@ -62,7 +62,7 @@ def _file(place: str) -> str:
 
 
 def _chunks(sizes: Sequence[int], target: jax.ShapeDtypeStruct) -> Iterator[str]:
-    """The names of the chunks that overlap the shards of this process, as `1.0`."""
+    """The names of the chunks that overlap the shards of this process, such as `1.0`."""
     sharding: Any = target.sharding
     boxes = sharding.addressable_devices_indices_map(target.shape).values()
     for box in {

@@ -41,9 +41,9 @@ def _chosen(
     *others: Any,
     **options: Any,
 ) -> Shape:
-    """The chunk shape for the shard that this process writes: that of Orbax, unless it is tiny.
+    """Returns Orbax's chunk shape for this process's shard, or a larger one if that is tiny.
 
-    After `of_orbax`, the arguments are those of Orbax's `choose_chunk_shape`.
+    `of_orbax` is Orbax's `choose_chunk_shape`, and the remaining arguments are passed to it.
     """
     most = target_byte_size
     shape = of_orbax(global_shape, write_shape, dtype, most, *others, **options)

@@ -14,7 +14,7 @@ from jaxdist.errors import Refused
 from jaxdist.processes import coordinator, host_memory
 
 SWITCH = "JAXDIST_ASYNC_SAVES"
-# Every host has room for a smaller share of a state, so the free memory is not checked.
+# Any host can copy a share of a state that is smaller than this, so the free memory is not checked.
 SMALL_BYTES = 100_000_000
 # A copy may take this fraction of the free memory. The rest is for Orbax's buffers and for uneven shares.
 MOST_OF_FREE = 0.7
@@ -46,7 +46,7 @@ def _processes_on_host() -> int:
 
 
 def alias(x: jax.Array) -> jax.Array:
-    """Another array on the same buffers, because JAX keeps a host copy for as long as its array exists."""
+    """Makes a new array on the same buffers, because JAX caches a host copy as long as its array lives."""
     shards = [shard.data for shard in x.addressable_shards]
     return jax.make_array_from_single_device_arrays(x.shape, x.sharding, shards, dtype=x.dtype)
 
@@ -57,7 +57,7 @@ def shard_bytes(x: jax.Array) -> int:
 
 
 class PiecewiseHandler(ocp.type_handlers.ArrayHandler):
-    """Writes some arrays before it copies the next ones to the host, where Orbax would first copy all."""
+    """An Orbax handler that copies and writes arrays in groups, instead of copying all of them first."""
 
     def __init__(self, piece_bytes: float, **options: Any) -> None:
         super().__init__(**options)

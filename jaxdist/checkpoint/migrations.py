@@ -8,8 +8,8 @@ released algorithm gets another name, shape or dtype, or a new leaf is added:
 
 A new leaf that can be made for any checkpoint that lacks it needs no new format: see `added`.
 
-`tests/releases/stored/` has the leaves of all algorithms in all releases, and fails if one cannot be made. No
-released format is dropped. Stored steps are not changed.
+`tests/releases/stored/` has the leaves of all algorithms in all releases, and its test fails if a leaf cannot
+be migrated. No released format is dropped. Stored steps are not changed.
 """
 
 import re
@@ -28,8 +28,8 @@ class Migration(NamedTuple):
 
     Attributes:
       leaf: a regular expression for the whole path of the leaves, in the state of the algorithm itself.
-      sources: the paths of the older leaves, with the groups of `leaf` as in `re.sub`. Empty: the leaf is new
-        and begins at zero.
+      sources: the paths of the older leaves, with the groups of `leaf` as in `re.sub`. If it is empty, the
+        leaf is new and starts at zero.
       compute: `compute(*sources)` returns the leaf. It runs on the devices, where the arrays stay sharded.
         None renames the only source.
       beside: a regular expression for the path of another leaf. The migration applies only to states that
@@ -62,7 +62,8 @@ WRAPPED = re.compile(r"^(shared|local)((?:\.algorithm)+)")
 # trained parameters.
 BEGIN_AT_ZERO = r"(shared|local)\.(key_changes|lags|personal_lags|gap)\b.*"
 
-# The migrations, by the number of the older format. A leaf that none names is the same in both.
+# The migrations, by the number of the older format. A leaf that no migration matches is the same in both
+# formats.
 MIGRATIONS: Mapping[int, Sequence[Migration]] = {
     1: (
         # The compensation terms of running sums start at zero.
@@ -158,7 +159,7 @@ def origins(
 
 
 def added(name: str, stored: Collection[str]) -> Origin | None:
-    """How a leaf is made that release 0.2.0 did not store; None for any other leaf.
+    """The origin of a leaf that release 0.2.0 did not store; None for any other leaf.
 
     >>> added("local.key_changes['key']", []), added("local.params", [])
     (Origin(sources=(), compute=None), None)
@@ -188,7 +189,7 @@ def _by_rules(name: str, names: Collection[str], rules: Sequence[Migration]) -> 
 
 
 def _inside(name: str) -> str:
-    """The path of a leaf in the state of the algorithm itself.
+    """Strips the prefixes of wrappers from the path of a leaf.
 
     >>> _inside("local.algorithm.params['w']")
     "local.params['w']"
@@ -197,7 +198,7 @@ def _inside(name: str) -> str:
 
 
 def _composed(origin: Origin, parts: Sequence[Origin]) -> Origin:
-    """The origin of a leaf, given those of its sources."""
+    """Composes the origin of a leaf with the origins of its sources."""
     sources = tuple(name for part in parts for name in part.sources)
     if origin.compute is None:
         return Origin(sources, parts[0].compute if parts else None)
@@ -218,7 +219,7 @@ def _computed(
 
 
 def _by_position(names: Collection[str], saved: Collection[str]) -> dict[str, str]:
-    """The paths in format 1 of leaves of format 2; unchanged if no layout fits."""
+    """Maps leaf paths of format 2 to their positional paths in format 1; unchanged if no layout fits."""
     older = {name: name for name in names}
     for room, layouts in _LAYOUTS.items():
         inside, place = room, room

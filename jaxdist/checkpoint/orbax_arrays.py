@@ -21,7 +21,7 @@ from jaxdist.type_aliases import PyTree
 # The memory that Orbax may use in addition to a state: enough for all cores of a host, and at most 3 % of the
 # state.
 CONCURRENT_BYTES, LEAST_BYTES = 200_000_000, 16_000_000
-# The dtypes of quantized weights that TensorStore lacks, and those in which their numbers are stored.
+# Maps the dtypes of quantized weights that TensorStore lacks to the wider dtypes in which they are stored.
 WIDER = {"uint2": "uint8", "uint4": "uint8", "float8_e4m3": "float16"}
 
 
@@ -32,7 +32,7 @@ def leaves_with_paths(tree: PyTree) -> list[tuple[str, Any]]:
 
 
 def data_of(x: Any) -> jax.Array:
-    """The data of a leaf; for random keys, their key data."""
+    """Converts a leaf for storage: random keys become key data, and the dtypes in `WIDER` are widened."""
     if is_key(x):
         return jax.random.key_data(x)
     return x.astype(WIDER[str(x.dtype)]) if str(x.dtype) in WIDER else x
@@ -64,7 +64,7 @@ def targets_of(leaves: Mapping[int, Any]) -> dict[str, jax.ShapeDtypeStruct]:
 def write(state: Path, arrays: dict[str, Any], *, copied: Callable[[], None] | None = None) -> None:
     """Writes the shards that this process stores; process 0 also writes the names and types of all arrays.
 
-    No process waits for another. Of an array that several processes hold, each stores a part.
+    No process waits for another. If several processes hold an array, each stores a part of it.
 
     Args:
       state: a folder, which several processes may share; created if missing.
@@ -84,7 +84,8 @@ def write(state: Path, arrays: dict[str, Any], *, copied: Callable[[], None] | N
         # Replicated arrays get files of their own, so that a restore can fetch them without the other arrays.
         enable_replica_parallel_separate_folder=True,
     )
-    # Pieces need no other limit, and Orbax's would fail: it works in one event loop, and each piece has one.
+    # A piecewise save needs no further limit. Orbax's limiter would fail there, because it is bound to one
+    # event loop and each piece has its own.
     limit = [at_once, *shards] if copied else [sum(shards) * jax.local_device_count()]
     handler = ocp.PyTreeCheckpointHandler(
         save_concurrent_gb=_concurrent_gigabytes(limit),
@@ -145,7 +146,10 @@ def read(root: Path, step: int, targets: dict[str, jax.ShapeDtypeStruct]) -> dic
 
 
 def leaves_of(data: Mapping[str, jax.Array], leaves: Mapping[int, Any]) -> dict[int, jax.Array]:
-    """The leaves whose data `read` has returned, by their position; all processes call this function."""
+    """Converts the data that `read` returned to leaves, by position.
+
+    All processes call this function.
+    """
     return {i: _finished(data[str(i)] if x.size else None, x) for i, x in leaves.items()}
 
 

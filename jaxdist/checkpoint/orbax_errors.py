@@ -10,9 +10,9 @@ from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 # All arrays are written at the same time. If the disk is full, Orbax raises the first error and closes its
-# event loop. Its threads log that error, asyncio those of the other writes, and TensorStore prints for each
-# that the loop is closed: hundreds of lines, some of them after the last one of the program. Python warns of
-# writes that had not begun.
+# event loop. Its threads log that error, asyncio logs the errors of the other writes, and TensorStore prints
+# for each write that the loop is closed. This makes hundreds of lines, some of them after the program's last
+# line. Python also warns of writes that had not begun.
 LOGGERS = "absl", "asyncio"
 LIBRARY = "/orbax/checkpoint/"
 NOT_BEGUN = "coroutine 'async_serialize"
@@ -22,7 +22,7 @@ STATUS = re.compile(r"[A-Z]+(_[A-Z]+)*: ")
 
 
 def _is_unreported(record: logging.LogRecord) -> bool:
-    """False for an error that Orbax met while it saved or read.
+    """A logging filter that drops the errors of Orbax's saves and reads, which are raised anyway.
 
     An error that nobody awaited comes straight from TensorStore, without any Python frame.
     """
@@ -46,7 +46,10 @@ class _Hook(NamedTuple):
 
 @contextlib.contextmanager
 def raised_only() -> Iterator[None]:
-    """A context for a save or read. The hook stays after an error, because other writes may end later."""
+    """Silences duplicate error output during a save or read.
+
+    The hook stays installed after an error, because other writes may end later.
+    """
     for name in LOGGERS:
         logging.getLogger(name).addFilter(_is_unreported)
     warnings.filterwarnings("ignore", NOT_BEGUN, RuntimeWarning)

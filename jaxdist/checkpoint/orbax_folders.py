@@ -1,4 +1,4 @@
-"""The index with which Orbax finds the arrays of a checkpoint in the parts that processes have written."""
+"""Merges the parts that processes have written into the index by which Orbax finds arrays."""
 
 import contextlib
 import glob
@@ -21,10 +21,10 @@ CONFIG = {"max_inline_value_bytes": 1024, "max_decoded_node_bytes": 100_000}
 
 @contextlib.contextmanager
 def without_patterns(folder: Path) -> Iterator[Path]:
-    """Another path to a folder for the `with` block, if its own path has characters that `glob` interprets.
+    """Yields a path to a folder without `glob` characters, using an alias if its own path has any.
 
-    Orbax looks for the parts of all processes with `glob`, and finds none below a folder like `seeds[1]`.
-    The other path is that of an open file of this process, so it leaves nothing on the disk.
+    Orbax looks for the parts of all processes with `glob`, and finds none below a folder like `seeds[1]`. The
+    alias is a file descriptor in /proc/self/fd, so it leaves nothing on the disk.
 
     Args:
       folder: an existing local folder.
@@ -46,7 +46,7 @@ def without_patterns(folder: Path) -> Iterator[Path]:
 
 @contextlib.contextmanager
 def merged(root: Path, step: int) -> Iterator[Path]:
-    """The folder of all steps, or a view of this step with another index of its arrays.
+    """Yields the folder of all steps, or a temporary view with a rebuilt index if this step needs one.
 
     Earlier releases saved steps without the merged index if their path had a character of `glob`, and with
     large nodes. The view consists of links and of an index, in a temporary folder; the step is not changed.

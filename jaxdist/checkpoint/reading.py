@@ -15,7 +15,8 @@ from jaxdist.processes import coordinator, keepalive
 from jaxdist.storage import manifest
 from jaxdist.type_aliases import PyTree
 
-# A running training may replace its checkpoints faster than they are read. A reader gives up after this many.
+# A running training may replace its checkpoints faster than they are read. A reader gives up after this many
+# have vanished.
 MOST_REMOVED = 10
 
 
@@ -124,7 +125,7 @@ def _restored(
     *,
     partial: int | None,
 ) -> Restored | str:
-    """The arrays of a step, or what is wrong with it for any process."""
+    """Restores the arrays of a step, or returns a description of the fault that any process found."""
 
     def of_any(fault: str) -> str:
         return others.announce(next(filter(None, others.collect(fault)), ""))
@@ -139,7 +140,8 @@ def _restored(
     if fault := of_any(fault):
         return fault
     # The run or the site that has saved the step may remove it at any time. Orbax then raises errors of many
-    # types, or takes what is missing for zeros. So the files decide whether the result or the error counts.
+    # types, or reads missing data as zeros. So the files are checked again before the result or the error is
+    # trusted.
     data: dict[str, jax.Array] = {}
     try:
         data = orbax_arrays.read(local, step, targets)

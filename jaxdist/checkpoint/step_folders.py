@@ -44,7 +44,7 @@ def steps(directory: str | os.PathLike[str]) -> list[int]:
 
 
 def has_step(root: Path, step: int) -> bool:
-    """Whether `steps` has a step."""
+    """Whether `steps` would list a step."""
     path = root / str(step)
     # This is one request to an object store if there is no such step.
     is_folder = paths.entries(root).get(path)

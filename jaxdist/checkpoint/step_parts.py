@@ -1,4 +1,4 @@
-"""Writes a checkpoint of several processes: each its own part, process 0 the index of all and the manifest.
+"""Writes a multi-process checkpoint: each process its part, and process 0 the index and the manifest.
 
 On a disk all processes write to one unfinished folder, which is renamed at the end. In object storage each
 process writes to a temporary folder of its host, and uploads it from there; the manifest is the last object.
@@ -19,10 +19,11 @@ STATE = "state"
 
 
 def deliver(folder: Path, path: Path, *, heartbeat: Callable[[], None]) -> dict[str, Any]:
-    """Lists the part that Orbax has written for this process, and uploads it if the step has a URL.
+    """Checksums the checkpoint files of this process, and uploads them if the folder is remote.
 
     Args:
-      folder: the unfinished step; on a disk that of all processes, for a URL one of this process.
+      folder: the folder of the unfinished step. On a disk all processes share it, and for a URL each has its
+        own.
       path: where the finished step will be.
       heartbeat: called whenever the work makes progress.
 

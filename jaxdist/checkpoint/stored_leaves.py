@@ -1,4 +1,4 @@
-"""Makes the leaves of a state from those of a checkpoint, which may have an earlier format."""
+"""Builds the leaves of a state from a checkpoint, which may have an earlier format."""
 
 import math
 import re
@@ -18,12 +18,12 @@ Leaves = Sequence[tuple[str, Any]]
 
 
 class Plan(NamedTuple):
-    """How the leaves of a state are made from those of a checkpoint.
+    """How the leaves of a state are built from the stored leaves.
 
     Attributes:
       needed: shape, dtype and sharding of each stored leaf, by its position.
       origins: how each leaf of the state is made.
-      places: the positions of its sources.
+      places: for each leaf of the state, the positions of its sources.
     """
 
     needed: dict[int, Any]
@@ -96,7 +96,7 @@ def made_from(data: Mapping[str, jax.Array], plan: Plan, leaves: Leaves) -> list
 
 
 def _of_lora(origin: Origin, stored: Mapping[str, list[Any]], leaf: Sequence[Any]) -> Origin:
-    """Earlier releases trained the matrices of LoRA in the half precision of the computation."""
+    """Upcasts LoRA matrices to float32, since earlier releases trained them in half precision."""
     name, _, dtype = leaf
     known = [stored[source][1] for source in origin.sources if source in stored]
     if "['lora']" in name and dtype == "float32" and known in (["bfloat16"], ["float16"]):
@@ -107,7 +107,7 @@ def _of_lora(origin: Origin, stored: Mapping[str, list[Any]], leaf: Sequence[Any
 def _of_flat_shards(
     origin: Origin, stored: Mapping[str, list[Any]], leaf: Sequence[Any], shapes: Mapping[str, Any]
 ) -> Origin:
-    """Earlier releases cut the optimizer state of `jd.sharded_all_reduce` as flat vectors, `[workers, n]`."""
+    """Reshards the optimizer state of `jd.sharded_all_reduce`, which earlier releases stored flat."""
     name, (*cut,), _ = leaf
     flat = [stored[source][0] for source in origin.sources if source in stored]
     if origin.compute or len(cut) < 3 or [len(shape) for shape in flat] != [2]:
@@ -124,7 +124,7 @@ def _of_flat_shards(
 
 
 def _along_an_axis(whole: Sequence[int], axis: int, flat: jax.Array) -> jax.Array:
-    """The shards of an array along an axis, `[workers, ...]`, from its flat ones."""
+    """Converts flat shards `[workers, n]` of an array to shards along one of its axes, `[workers, ...]`."""
     array = flat.reshape(-1)[: math.prod(whole)].reshape(whole)
     return jnp.stack(jnp.split(array, len(flat), axis))
 
@@ -137,7 +137,7 @@ def _check(
     *,
     partial: bool,
 ) -> None:
-    """Rejects a step that lacks a source, has a leaf that nothing is made from, or has other shapes."""
+    """Rejects a step that lacks a needed leaf, has an unused leaf, or has other shapes."""
     stored = {name: what for name, *what in saved}
     used = {name for origin in origins for name in origin.sources}
     if used - stored.keys() if partial else used != stored.keys():
@@ -152,7 +152,7 @@ def _check(
 
 
 def _sharded_like(shape: Sequence[int], dtype: str, like: Any) -> jax.ShapeDtypeStruct:
-    """A stored leaf from which `like` is computed, sharded like it along all axes of the same size."""
+    """Describes a stored source of `like`, with the sharding of `like` on all axes of equal size."""
     sharding = orbax_arrays.sharding_of(like)
     if isinstance(sharding, NamedSharding):
         axes = zip(shape, like.shape, [*sharding.spec, *[None] * len(like.shape)], strict=False)

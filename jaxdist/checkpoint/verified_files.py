@@ -20,7 +20,7 @@ PARTS = f"{STATE}/{orbax_folders.PARTS}"
 
 
 def read_about(stored: Path, local: Path) -> tuple[dict[str, Any], manifest.Listing, str]:
-    """The metadata of a step and the files in its manifest, or what is wrong with it.
+    """Returns the metadata of a step, the files in its manifest, and a fault, which is empty if all is well.
 
     Args:
       stored: the step's folder.
@@ -54,7 +54,7 @@ def read_arrays(
     *,
     heartbeat: Callable[[], None],
 ) -> str:
-    """Verifies the other files of a step; returns what is wrong with it, or an empty text.
+    """Verifies the remaining files of a step, and returns the fault, or an empty string.
 
     Args:
       stored: see `read_about`.

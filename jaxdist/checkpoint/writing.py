@@ -130,7 +130,7 @@ def write(
 
 
 def _or_fault(work: Callable[[], Any]) -> Any:
-    """The result of this process's work on its part, or its error as the `fault` of that part."""
+    """Calls a function and returns its result, or `{"fault": message}` if it fails."""
     try:
         return work()
     except (OSError, ValueError, RuntimeError) as error:
@@ -161,7 +161,10 @@ def _explained(
     assert_lock_held: Callable[[], None],
     work: Callable[[], None],
 ) -> None:
-    """Does a part of a save; if it fails, frees the disk and says how much is needed."""
+    """Runs a stage of a save.
+
+    If it fails, cleans up and raises `NoRoom` with the disk space needed.
+    """
     try:
         work()
     except Refused:

@@ -18,9 +18,9 @@ RECORD, PLACE, KEY_PLACE, SUMMARIES = RUN_FILES
 # This file names a training whose sites exchange summaries before they know their model, and so have no facts
 # to record yet.
 EARLY_RECORD = "training.json"
-# Keys of the record. The first is a random name of the training, which the first releases did not write. The
-# second is the format of its messages; without it, messages may be checkpoints. With a key, the third holds
-# all other fields, sealed.
+# Keys of the record. `TRAINING` is a random name of the training, which the first releases did not write.
+# `FORMAT` is the format of its messages; without it, messages may be checkpoints. With a key, `SEALED` holds
+# all other fields, encrypted.
 TRAINING, FORMAT, SEALED = "training", "format", "sealed"
 # The number of steps may grow. The facts with these two prefixes may depend on it, through a schedule. A
 # formula is stored as a digest.
@@ -34,7 +34,7 @@ MEANING = "the task's "
 
 
 def read(folder: Path, name: str = RECORD) -> dict[str, Any]:
-    """The record of a training as it is stored in the shared folder, or in that of a run; empty if none."""
+    """Reads the stored record of a training from the shared folder or a run's folder; empty if none."""
     try:
         text = paths.read(folder / name)
     except FileNotFoundError:
@@ -52,7 +52,7 @@ def opened(root: Path, key: bytes | None) -> tuple[Shared, dict[str, Any]]:
     """The shared folder and the facts of its training, which are empty if it has none yet.
 
     Raises:
-      Refused: the key is not that of the training, or only one of the two has a key.
+      Refused: the key is wrong, or only one of this site and the training has a key.
     """
     stored = read(root) or read(root, EARLY_RECORD)
     is_old = bool(stored) and key is None and FORMAT not in stored
@@ -94,7 +94,7 @@ def begin(root: Path, key: bytes | None) -> Shared:
 
 
 def _text(shared: Shared, facts: Mapping[str, Any]) -> str:
-    """A record as it is stored."""
+    """Serializes a record for storage, and encrypts its facts if there is a key."""
     plain: dict[str, Any] = {TRAINING: shared.training} if shared.training else {}
     plain |= {} if shared.has_checkpoints else {FORMAT: 1}
     if shared.key is None:
@@ -110,8 +110,8 @@ def check(
 
     Args:
       root: the folder that the sites share.
-      facts: what must be equal in all sites, as JSON. What the record does not know is not compared, except
-        for the entries of a task's meaning.
+      facts: the values that must be equal at all sites, as JSON. Facts that the record lacks are not
+        compared, except for the entries of `Task.meaning`.
       key: the key that the sites share, or None.
       may_extend: whether this site may have more steps, because it belongs to the training already.
 
@@ -267,7 +267,7 @@ def _has_sent(shared: Shared, job: int) -> bool:
 
 
 def join(root: Path, run: Path, *, taken: int, version: str, key_file: Path | None = None) -> None:
-    """Writes to the folder of a run that it belongs to the training in a folder.
+    """Records in a run's folder that the run belongs to the training in the shared folder.
 
     Args:
       root: the folder that the sites share.

@@ -31,7 +31,10 @@ class Share(NamedTuple):
 
 
 def share_of(arrays: Mapping[str, jax.Array]) -> Share:
-    """Copies to the host what this process writes. The processes that hold a shard take turns."""
+    """Copies this process's pieces to the host.
+
+    Processes that hold the same shard split its files among them.
+    """
     groups: dict[tuple[tuple[int, ...], ...], int] = {}
     leaves, local = [], []
     for name, x in arrays.items():
@@ -48,7 +51,7 @@ def share_of(arrays: Mapping[str, jax.Array]) -> Share:
             mine = [x for x in each if among[x.file % len(among)] == jax.process_index()]
             if not mine:
                 continue
-            # Of a shard that several hosts hold, each copies only its pieces.
+            # If several hosts hold a shard, each copies only its own pieces.
             source = np.asarray(shard) if len(mine) == len(each) else shard
             for piece in mine:
                 index = pieces.slices(piece.box, pieces.full_box(shard.shape))
@@ -60,7 +63,7 @@ def share_of(arrays: Mapping[str, jax.Array]) -> Share:
 def _shard_owners(
     leaf: Leaf, x: jax.Array
 ) -> tuple[tuple[tuple[int, ...], ...], dict[int, jax.Array]]:
-    """The processes that hold each shard of an array, and the shards of this one by their numbers."""
+    """Returns the processes that hold each shard of an array, and this process's shards by number."""
     if x.is_fully_addressable:
         return ((jax.process_index(),),), {0: x}
 
@@ -100,7 +103,7 @@ def read(
     codec: str,
     heartbeat: Callable[[], None],
 ) -> dict[str, jax.Array]:
-    """Reads what the devices of this process hold of some arrays; no process waits for another.
+    """Reads this process's shards of some arrays onto its devices, without waiting for other processes.
 
     Raises:
       Invalid: a file is missing or invalid, or the message has other arrays.

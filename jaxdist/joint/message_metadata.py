@@ -40,7 +40,7 @@ class Metadata(NamedTuple):
 
 
 class Head(NamedTuple):
-    """The file that is written last, and makes a message exist.
+    """The header of a message, which is written last and so commits the message.
 
     Attributes:
       stamp: the metadata of the message.

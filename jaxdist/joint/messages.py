@@ -25,7 +25,7 @@ ARRAYS = "arrays"
 
 
 class Ready(NamedTuple):
-    """A message on the host, which can be written once.
+    """A message that has been copied to the host, and can be written only once.
 
     Attributes:
       stamp: the metadata of the message, with its token.

@@ -1,4 +1,4 @@
-"""How all sites of a training are doing, read from the folder that they share; independent of JAX."""
+"""Reads the status of all sites of a training from their shared folder, without JAX."""
 
 from pathlib import Path
 from typing import NamedTuple
@@ -16,7 +16,7 @@ class SiteStatus(NamedTuple):
 
     Attributes:
       job: the number of the site.
-      counted: in how many rounds it was in the mean, in time or late.
+      counted: the number of rounds whose mean included the site, on time or late.
       rounds: the number of all rounds.
       share: its mean weight in them.
       behind: the rounds since its last update; None if no message of it is stored.
@@ -28,7 +28,7 @@ class SiteStatus(NamedTuple):
       total_steps: the local steps of all its updates that have counted.
       total_examples: the examples in these steps.
       late: the number of its updates that have counted in a later round.
-      ignored: the number of those that were invalid, or started from another model.
+      ignored: the number of its updates that were invalid, or started from another model.
     """
 
     job: int
@@ -48,7 +48,7 @@ class SiteStatus(NamedTuple):
 
 
 def shared_folder(folder: Path) -> Path | None:
-    """Finds the shared folder, given itself or the folder of a site's run; None for any other folder."""
+    """Resolves a shared folder or a site's run folder to the shared folder; None for any other folder."""
     if place := _noted(folder, agreement.PLACE):
         return paths.folder(place)
     # In object storage the locks are gone after the end.
@@ -71,7 +71,7 @@ def _noted(folder: Path, name: str) -> str:
 
 
 def parts(root: Path, *, now: float, key: bytes | None = None) -> list[SiteStatus]:
-    """The part of each site; `now` is seconds since the epoch."""
+    """Reads the status of each site; `now` is seconds since the epoch."""
     shared, facts = agreement.opened(root, key)
     numbers, jobs = rounds.decided(shared)[-RECENT:], facts.get("jobs", 0)
     newest = rounds.read(shared, numbers[-1]) if numbers else None

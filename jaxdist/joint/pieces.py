@@ -128,5 +128,5 @@ def overlap(box: Box, other: Box) -> Box | None:
 
 
 def slices(part: Box, within: Box) -> tuple[slice, ...]:
-    """The index of a part in an array that holds a box."""
+    """The slices that select the box `part` from an array that covers the box `within`."""
     return tuple(slice(a - at, b - at) for (a, b), (at, _) in zip(part, within, strict=True))

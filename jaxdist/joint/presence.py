@@ -27,7 +27,7 @@ class Presence:
         self._seen: dict[int, tuple[dict[str, Any], float]] = {}
 
     def is_running(self, job: int, now: float) -> bool:
-        """Whether a site runs, as far as is known after the earlier calls; `now` is in seconds."""
+        """Whether a site is running, judged from this and earlier calls; `now` is in seconds."""
         folder = lock_folder(self._root, job)
         if not paths.is_remote(folder):
             return (folder / lease.LOCK).exists() and not file_lock.is_free(folder / lease.LOCK)

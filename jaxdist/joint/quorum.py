@@ -64,7 +64,10 @@ class Quorum:
         self._starts = {number: stamp.version}  # The version that each round starts from.
 
     def look(self) -> rounds.Poll | None:
-        """See `rounds.Lockstep.look`. A round that is so old that it was removed has no sites."""
+        """Polls like `rounds.Lockstep.look`.
+
+        A round that is so old that it was removed has no sites.
+        """
         number, jobs = self._number, range(self._joint.jobs)
         fetches = (partial(self._fetch, job) for job in jobs)
         decided, *_ = transfers.together(partial(rounds.decided, self._shared), *fetches)
@@ -161,8 +164,8 @@ def message_weights(
     Args:
       counting: the metadata of the messages that count.
       number: the number of the round.
-      so_far: the totals of the sites, if this is the last round. It ends early for the fastest site, so each
-        site has the mean weight of its earlier updates instead.
+      so_far: the totals of the sites, if this is the last round. That round ends early for the fastest site,
+        so each site gets the mean weight of its earlier updates instead.
 
     >>> counting = {(0, 9): Metadata(steps=1, examples=1), (1, 9): Metadata(steps=3, examples=3)}
     >>> message_weights(counting, 9)

@@ -93,7 +93,7 @@ class Round(NamedTuple):
         return {*self.jobs, *(delivery.job for delivery in self.delivered())}
 
     def ignored_jobs(self) -> set[int]:
-        """The sites of which a message does not count."""
+        """The sites that have an ignored message."""
         return {job for job, _ in self.ignored}
 
 
@@ -149,7 +149,7 @@ def prepare(shared: Shared) -> None:
 
 
 def asked(shared: Shared) -> dict[int, int]:
-    """By site, the round from which on it asks to be waited for."""
+    """Maps each returning site to the first round in which it asks to be waited for."""
     rounds = {}
     for job in shared.numbers(RETURNING):
         try:
@@ -179,8 +179,8 @@ class Wait:
 class Lockstep:
     """Proposes a round of sites that wait for each other.
 
-    A site is waited for if it sent a message for the round before, or asks for it; in the first round all
-    are. Whoever has contributed when the members are proposed takes part.
+    A site is waited for if it sent a message for the previous round, or has asked to be. In the first round
+    all sites are waited for. Every site that has contributed by the time of the proposal takes part.
 
     Args:
       shared: the folder of the sites.
@@ -224,7 +224,7 @@ class Lockstep:
         self._missing = [*self._jobs]
 
     def look(self) -> Poll | None:
-        """The round if it is decided, else a proposal; None if this site has to wait for others."""
+        """Polls the folder for the decided round or a proposal; None if this site must still wait."""
         shared, number, inbox = self._shared, self._number, self.inbox
         # An object store answers only hundreds of requests a second, so among many sites only the next few
         # are polled.

@@ -48,7 +48,7 @@ def read_key(file: str | os.PathLike[str] | None) -> bytes | None:
 
 
 def check_name(file: Any) -> None:
-    """Rejects a value that names no key file, above all the key itself, which a run would record."""
+    """Rejects a `key_file` that is not a path, especially the key itself, which a run would record."""
     if not isinstance(file, str | os.PathLike) or not os.fspath(file):
         raise Refused('key_file is not a path; write key_file="sites.key", or None for no key')
     if _KEY.search(os.fsdecode(file)):

@@ -7,7 +7,7 @@
     snapshots/J/N.head    the outer state after round N
     returning/J, jobs/J   the round from which site J asks to be waited for, and its lock; never sealed
 
-A name holds the site and the round, so a sealed file is valid in no other place.
+A file's name includes the site and the round, so a sealed file is valid under no other name.
 """
 
 import errno
@@ -78,7 +78,7 @@ class Shared:
         return rest
 
     def write_json(self, name: str, value: Any) -> None:
-        """Writes JSON, which is plain text without a key."""
+        """Writes JSON, which is encrypted if there is a key."""
         self._write(name, self.sealed(name, json.dumps(value).encode()))
 
     def create_json(self, name: str, value: Any) -> bool:
@@ -102,7 +102,7 @@ class Shared:
             raise Invalid(f"{self.path(name)} was not written by jaxdist") from None
 
     def sealed(self, name: str, data: bytes) -> bytes:
-        """Seals data for a file name, or adds their checksum."""
+        """Encrypts data and binds it to a file name; without a key, returns the data unchanged."""
         return data if self.key is None else sealing.seal(self.key, data, self._context(name))
 
     def opened(self, name: str, stored: bytes) -> bytes:

@@ -1,8 +1,9 @@
 """Lets sites fit one encoding of their inputs to summaries that they exchange through the shared folder.
 
-A site writes its summaries to inputs/J, stage by stage, and waits for those of the others up to the deadline.
-The first site that gets through all stages creates inputs/agreed from those that it has used. From then on
-every site fits its encoding to that file, also one that joins later, whose summaries never leave it.
+A site writes its summaries to inputs/J, stage by stage, and waits up to the deadline for the other sites'
+summaries. The first site that gets through all stages writes the summaries that it has used to inputs/agreed.
+From then on every site fits its encoding to that file, including a site that joins later, which then shares
+no summaries of its own.
 """
 
 import contextlib
@@ -21,7 +22,7 @@ from jaxdist.type_aliases import Log
 
 INPUTS = "inputs"
 AGREED = f"{INPUTS}/agreed"
-# A site that has begun the exchange is waited for this long at least in each later stage.
+# The minimum time that each later stage waits for a site that has begun the exchange.
 LEAST_SECONDS = 60.0
 
 Agreed = dict[str, dict[str, Any]]  # by the name of the stage, and then by the number of the site
@@ -70,12 +71,13 @@ class Exchange:
         self.used, self._written = {}, {}
 
     def stage(self, name: str, value: Any) -> dict[str, Any]:
-        """Sends a summary, and returns those of all sites that take part, by their numbers.
+        """Sends this site's summary for a stage, and returns the summary of each site by its number.
 
         Raises:
           Changed: call `begin`, and repeat all stages.
         """
-        # A summary depends on the stages before it, so it counts only for sites that have used the same.
+        # A summary depends on the earlier stages, so it counts only for sites that got the same results from
+        # them.
         basis = hashlib.sha256(json.dumps(self.used).encode()).hexdigest()
         self._written[name] = [basis, value]
         self._shared.write_json(f"{INPUTS}/{self._joint.job}", self._written)
@@ -99,7 +101,7 @@ class Exchange:
         raise AssertionError("there is always another pause")
 
     def conclude(self) -> Agreed:
-        """Proposes the summaries that this site has used; returns those of the site that was first."""
+        """Proposes the summaries that this site has used, and returns whichever proposal came first."""
         self._shared.create_json(AGREED, self.used)
         return agreed(self._shared) or self.used
 
@@ -117,7 +119,7 @@ class Exchange:
         return Refused(f"{error}{stale}") if is_remote else error
 
     def end(self) -> None:
-        """Removes the summaries of this site, so that another attempt does not meet those of a failed one."""
+        """Removes this site's summaries, so that a later attempt does not read stale ones."""
         with contextlib.suppress(OSError):
             paths.unlink(self._shared.path(f"{INPUTS}/{self._joint.job}"), missing_ok=True)
 

@@ -12,12 +12,12 @@ class Totals(NamedTuple):
     Attributes:
       rounds: the rounds in which it has counted.
       updates: the updates that have counted.
-      late: those of them that have counted in a later round than their own.
+      late: the updates that have counted in a later round than their own.
       ignored: updates that were invalid, or started from another model.
       steps: the local steps of the updates that have counted.
       examples: the examples in these steps.
-      work: the sum of `work_of` these updates.
-      claims: the same, with each update discounted for its delay.
+      work: the sum of `work_of` over these updates.
+      claims: the same sum, with each update divided by 1 + its delay in rounds.
       weight: the sum of its weights in the means, which add up to 1 in each round.
     """
 
@@ -42,7 +42,7 @@ class Update(NamedTuple):
 
 
 def work_of(stamp: Metadata) -> float:
-    """The weight of an update that is in time, before it is divided by the sum of all: examples^2 / steps.
+    """The unnormalized weight of an update that is on time: examples^2 / steps.
 
     >>> work_of(Metadata(steps=10, examples=320)), work_of(Metadata())
     (10240.0, 0.0)
@@ -51,7 +51,7 @@ def work_of(stamp: Metadata) -> float:
 
 
 def from_json(stored: Sequence[Any], jobs: int) -> list[Totals]:
-    """The totals of all sites; zeros if a round has none, as one of an earlier release."""
+    """Parses the totals of all sites; zeros if the round has none, as in earlier releases."""
     return [Totals(*x[: len(Totals._fields)]) for x in stored] or [Totals()] * jobs
 
 

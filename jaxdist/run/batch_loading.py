@@ -18,7 +18,7 @@ STREAM = "stream"  # The key of the stream's state in the `extra` of a checkpoin
 
 
 def accepts_keyword(stream: Any, keyword: str) -> bool:
-    """Whether a stream can load the rows of some workers, or some examples: `batch(step, workers=...)`."""
+    """Whether `stream.batch` takes a keyword, such as `workers` or `examples`."""
     return keyword in inspect.signature(stream.batch).parameters
 
 
@@ -52,12 +52,15 @@ def local_only(stream: Any, trainer: Trainer) -> dict[str, Any]:
 
 
 def stream_extra(stream: Any, step: int) -> dict[str, Any]:
-    """What a checkpoint holds so that a stream can resume at a step; every process must call this."""
+    """Gathers the stream's state at a step for a checkpoint's `extra`.
+
+    Every process must call this.
+    """
     if not getattr(stream, "has_state", False):
         return {}
     every = coordinator.all_gather_json("stream state", stream.get_state(step))
-    # A process may have read the first batch of another process's source, and then has only that early state
-    # of it.
+    # A process may have read the first batch of another process's source, which leaves it with a stale state
+    # of that source. Sorting by step lets the newest state win.
     states = sorted((x for each in every for x in (each or {}).items()), key=lambda x: x[1]["step"])
     return {STREAM: dict(states)}
 
@@ -65,7 +68,7 @@ def stream_extra(stream: Any, step: int) -> dict[str, Any]:
 def resumed_batch(
     stream: Any, trainer: Trainer, step: int, extra: Mapping[str, Any] | None
 ) -> PyTree:
-    """The first batch of a run that resumes from a checkpoint, which may have the state of the stream."""
+    """Restores the stream's state from a checkpoint's `extra`, if it has one, and loads the next batch."""
     if extra and STREAM in extra and getattr(stream, "has_state", False):
         stream.set_state(extra[STREAM])
     return stream.batch(step, **local_only(stream, trainer))

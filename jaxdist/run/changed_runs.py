@@ -1,4 +1,4 @@
-"""Decides whether the run in a folder is still that of an experiment, by comparing their fingerprints.
+"""Compares fingerprints to decide whether an experiment still matches the run in a folder.
 
 | what has changed                 | the run computes the same     | it computes something else          |
 |----------------------------------|-------------------------------|-------------------------------------|
@@ -52,7 +52,10 @@ class Verdict(NamedTuple):
 def compare_in_all_processes(
     config: Config, folder: Path, record: Record, checked: Checked, *, has_begun: bool
 ) -> Verdict:
-    """Runs `compared` in process 0, which alone has the record. All processes raise its error."""
+    """Runs `compare_with_record` in process 0, which alone has the record.
+
+    All processes raise its error.
+    """
     verdict, refused = Verdict(), None
     # A restart should be quick, and its first attempt has compared the same code.
     is_known = FINGERPRINT in record and retries.is_restarted() and not _edits(config, record)
@@ -140,7 +143,7 @@ def renewed_fields(
 
 
 def may_predict_otherwise(verdict: Verdict, config: Config, record: Record) -> bool:
-    """Whether a run computes the same, while its `predict` or its metadata may have been edited."""
+    """Whether a run's fingerprint is unchanged, but its `predict` or its metadata may have been edited."""
     is_edited = verdict.has_new_code or not config.source
     return is_edited and FINGERPRINT in record and not verdict.changed
 
@@ -224,7 +227,7 @@ def _repeats_losses(config: Config, folder: Path) -> bool:
 
 
 def _read_again(config: Config, **keywords: Any) -> Config:
-    """Reads the config with other options. With several processes this could wait for the others forever."""
+    """Reads the config with other options, except with several processes, where that could deadlock."""
     if config.path is None or jax.process_count() > 1:
         return config
     return config_file.read(
@@ -233,7 +236,7 @@ def _read_again(config: Config, **keywords: Any) -> Config:
 
 
 def _repeatable(config: Config, parts: list[str], now: Fingerprint) -> list[str]:
-    """Leaves out initial parameters that are drawn without a seed, and so differ at every start."""
+    """Drops a difference in the initial parameters if they are unseeded, and so differ at every start."""
     if parts != ["parameters"] or jax.process_count() > 1:
         return parts
     again = fingerprint_of(_read_again(config))

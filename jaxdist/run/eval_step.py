@@ -28,7 +28,7 @@ def traced_measure(
     per_worker: bool = False,
     axes: WorkerAxes = NO_AXES,
 ) -> Any:
-    """The jaxpr of a measure for one model.
+    """Traces an evaluation's `measure` for one model, and returns the jaxpr.
 
     Args:
       measure: as for `measure_on`.

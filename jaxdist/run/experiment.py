@@ -206,7 +206,7 @@ def first_worker(experiment: Experiment) -> int:
 
 
 def intervals(experiment: Experiment) -> dict[str, int]:
-    """The intervals in steps of saves and evaluations, and of reports if they are given, by name.
+    """The intervals in steps of checkpoints, evaluations and (if set) reports, by name.
 
     With `joint`, the period of the outer steps is among them.
     """

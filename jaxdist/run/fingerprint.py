@@ -92,7 +92,7 @@ def of(config: Config, checked: Checked) -> Fingerprint:
 
 
 def versions() -> dict[str, Any]:
-    """What a trace depends on besides the experiment."""
+    """The library versions, backend and fingerprint format, all of which can change a jaxpr."""
     return {**run_folder.environment_versions(), "on": jax.default_backend(), "format": FORMAT}
 
 
@@ -130,7 +130,7 @@ def _is_same(then: Any, now: Any) -> bool:
 
 
 def _of_step(checked: Checked, constants: set[float | str]) -> Fingerprint:
-    """The digests of the step and the readout. That of the loss comes from the run's own trace."""
+    """Computes the digests of the step and the readout, reusing the run's own trace of the loss."""
     trainer, rows = checked.trainer, worker_traces.without_axes(checked.batch, 1)
     given = trainer.spec, trainer.mesh, checked.params, rows
     loss = worker_traces.loss_trace(*given)
@@ -148,7 +148,7 @@ def _of_step(checked: Checked, constants: set[float | str]) -> Fingerprint:
 
 
 def _trace_with_stand_in(result: Any, checked: Checked, *, devices: int) -> tuple[Any, Any]:
-    """The jaxprs of the step and of the readout, around a stand-in for a loss that returns these shapes."""
+    """Traces the step and the readout with a dummy loss whose outputs have the shapes of `result`."""
 
     def stand_in(*arguments: Any) -> Any:
         leaves = (jax.random.key_data(x) if is_key(x) else x for x in jax.tree.leaves(arguments))
@@ -183,7 +183,7 @@ def _of_parameters(experiment: Experiment, initial: Any) -> str | list[float]:
         flat = digests.on_host(leaf).reshape(-1)
         sample = flat[np.linspace(0, flat.size - 1, min(flat.size, SAMPLED)).astype(int)]
         sample = np.nan_to_num(sample.astype(np.complex128), posinf=0, neginf=0)
-        # Bounded, so that a seed or a counter does not hide the weights.
+        # arcsinh compresses large values, so that a seed or a counter does not hide the weights.
         parts.append(np.arcsinh(sample.real + sample.imag))
     values = np.concatenate(parts)
     waves = np.sin(np.arange(1, 5)[:, None] * np.arange(1.0, values.size + 1) ** 2)
@@ -205,7 +205,10 @@ def _evaluations(experiment: Experiment, checked: Checked) -> str:
 
 
 def _examples(batches: Any) -> Any:
-    """The arrays behind `evaluation.batched`; of other batches only the first one is known."""
+    """The arrays behind `evaluation.batched`.
+
+    Empty for any other source of batches.
+    """
     is_batched = (
         isinstance(batches, partial)
         and getattr(batches.func, "__module__", "") == evaluations_of.__name__

@@ -31,13 +31,13 @@ class Checked(NamedTuple):
     Attributes:
       params: the split model, with the shapes of its arrays.
       trained: the shapes of the trained arrays.
-      loaded: the batch of step 0, as far as this process loads it.
+      loaded: the rows of the batch of step 0 that this process loads.
       batch: the same batch with the rows of all workers.
       initial: the initial parameters for `trainer.init`; if a worker has several devices, they are only
         traced.
       evaluations: the first batch and the jaxpr of each evaluation.
       has_all: whether `loaded` has the rows of all workers.
-      has_first: whether it begins with those of worker 0.
+      has_first: whether `loaded` begins with the rows of worker 0.
       trainer: the trainer that was checked, which keeps the trace of the loss.
     """
 

@@ -35,7 +35,7 @@ class InitFrom(NamedTuple):
 
     Attributes:
       folder: the folder of that run, or None.
-      config: the config file of that run. None takes that of the new run if both have the same code, and
+      config: the config file of that run. None uses the new run's config if both have the same code, and
         otherwise follows `config_file.read_recorded`.
     """
 
@@ -145,7 +145,7 @@ def _read_other(config: Config, folder: Path, named: str | None, log: Log) -> Co
 
 
 def _with_arrays(new: Any, saved: Any, config: Config) -> Any:
-    """The model of the new run, with its own settings and frozen parts, and the arrays of the other."""
+    """Fills the new run's model, which has its own settings and frozen parts, with the other run's arrays."""
     then, now = (
         {text_of(entry.path): x for entry, x in entries_of(model)} for model in (saved, new)
     )
@@ -167,7 +167,7 @@ def _with_arrays(new: Any, saved: Any, config: Config) -> Any:
 
 
 def _mesh_for(workers: int, mesh: Mesh, *, model_axes: Sequence[tuple[str, int]] = ()) -> Mesh:
-    """All devices of a mesh, for any number of workers.
+    """Rearranges all devices of a mesh for any number of workers, with a spare axis for the rest.
 
     Args:
       workers: the number of workers whose state is to be read.
@@ -186,7 +186,7 @@ def _mesh_for(workers: int, mesh: Mesh, *, model_axes: Sequence[tuple[str, int]]
 
 
 def _split_further(state: State, mesh: Mesh) -> State:
-    """The shapes of a state whose leaves are also split over the spare devices, wherever they can be.
+    """Also shards each leaf of an abstract state over the spare axis, if one of its dimensions allows it.
 
     Args:
       state: shapes with shardings on `mesh`.

@@ -49,8 +49,8 @@ def replacing(file: Path, *, durable: bool = True, suffix: str = ".tmp") -> Iter
 def create(file: Path, data: bytes) -> bool:
     """Creates a file with its content; returns False if it exists.
 
-    Of several processes, also on other hosts that mount the folder, one gets True. Nobody sees a part of the
-    content, except on file systems without hard links.
+    If several processes try, even on different hosts that mount the folder, exactly one gets True. Partial
+    content is never visible, except on file systems without hard links.
 
     Example:
       >>> import tempfile

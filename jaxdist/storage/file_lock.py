@@ -23,7 +23,7 @@ TOKEN = secrets.token_hex(8)
 RETRY_SECONDS = 0.05
 NO_LOCKS = (errno.ENOLCK, errno.EOPNOTSUPP, errno.ENOSYS)
 
-# A forked process is another one, and needs another token.
+# A forked child is a different process, and needs its own token.
 os.register_at_fork(after_in_child=lambda: globals().update(TOKEN=secrets.token_hex(8)))
 
 

@@ -1,4 +1,4 @@
-"""Folders that the system gives to a process: the current one, the home of its user, that of its state."""
+"""Finds a process's working directory, and its user's home, state and cache folders."""
 
 import os
 from pathlib import Path
@@ -7,7 +7,7 @@ from jaxdist.errors import Refused
 
 
 def expanded(text: str) -> Path:
-    """The path with the home folder for `~`, which a shell leaves as it is in `--workdir=~/runs`.
+    """Expands `~` to the home folder, which a shell does not do in `--workdir=~/runs`.
 
     A folder that is really named `~` is found, too.
 
@@ -42,7 +42,10 @@ def cache_folder() -> Path | None:
 
 
 def _folder_of(variable: str, default: str) -> Path | None:
-    """A relative path in the variable is ignored, as the XDG Base Directory Specification demands."""
+    """The jaxdist folder below an XDG base directory.
+
+    A relative path in the variable is ignored, as the XDG specification demands.
+    """
     for given in (os.environ.get(variable, ""), default):
         if os.path.isabs(place := os.path.expanduser(given)):
             return Path(place, "jaxdist")

@@ -156,7 +156,7 @@ def damage(
     *,
     heartbeat: Callable[[], None] = lambda: None,
 ) -> str:
-    """The first of some files whose size or checksum differs from the manifest, in one line; else empty."""
+    """Describes the first file whose size or checksum differs from the manifest; empty if all match."""
     for name in names:
         if (size := paths.size(path / name)) != listed[name][0]:
             return f"{name} has {size} bytes, not {listed[name][0]}"

@@ -119,7 +119,7 @@ def read_metrics(folder: Path, *, log: Log = lambda line: None) -> list[dict[str
 
 
 def metric_names(lines: Iterable[Mapping[str, Any]]) -> list[str]:
-    """The names `EVALUATION/METRIC` in some records, in order of appearance, without those of worst workers.
+    """Lists the names `EVALUATION/METRIC` in some records, in order, without worst-worker metrics.
 
     >>> metric_names([{"step": 1, "loss": 2.0}, {"test/auc": 0.5, "test/worst_auc": 0.4}])
     ['test/auc']
@@ -143,7 +143,7 @@ def may_be_evaluated(text: bytes) -> bool:
 
 
 def best_of(name: str) -> str:
-    """The inverse of `worst_of`; empty if the name is not that of a worst worker's metric.
+    """The inverse of `worst_of`; empty if the name is not a worst-worker metric.
 
     >>> best_of("test/worst_auc"), best_of("test/auc"), worst_of("test/auc")
     ('test/auc', '', 'test/worst_auc')
@@ -164,7 +164,7 @@ class Target(NamedTuple):
     Attributes:
       metric: `EVALUATION/METRIC`, or `loss`.
       value: the value.
-      end: whether higher or lower values are better; empty: not known yet.
+      end: whether higher or lower values are better; empty if that is not known yet.
     """
 
     metric: str

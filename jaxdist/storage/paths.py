@@ -121,7 +121,7 @@ def check_store(folder: Path) -> None:
 
 
 def check_for_checkpoints(folder: Path) -> None:
-    """Rejects a local folder whose path TensorStore or Orbax would take for another one.
+    """Rejects a local folder whose path TensorStore or Orbax would misinterpret.
 
     >>> check_for_checkpoints(Path("runs\\\\first"))
     Traceback (most recent call last):
@@ -164,7 +164,7 @@ def is_remote(path: Path) -> Any:
 
 
 def _may_fail(path: Path) -> bool:
-    """Whether a path is in an object store, where errors may be transient. Those of disks are not."""
+    """Whether a path is in an object store, whose errors may be transient, unlike a disk's."""
     return bool(fs := is_remote(path)) and not _renames(fs)
 
 
@@ -193,7 +193,7 @@ def children(folder: Path) -> list[Path]:
 
 @retried
 def entries(folder: Path) -> dict[Path, Callable[[], bool]]:
-    """Like `children`, with a function for each that tells without a request whether it is a folder."""
+    """Maps each entry of a folder to a function that tells, without a request, whether it is a folder."""
     try:
         if not (fs := is_remote(folder)):
             return {path: path.is_dir for path in folder.iterdir()}
@@ -203,7 +203,7 @@ def entries(folder: Path) -> dict[Path, Callable[[], bool]]:
         }
     except (FileNotFoundError, NotADirectoryError):
         return {}
-    # The listing of a file has that file, and some stores list a folder in itself.
+    # Listing a file returns the file itself, and some stores include a folder in its own listing.
     return {
         folder / name.rpartition("/")[2]: partial(operator.eq, kind, "directory")
         for name, kind in listed.items()
@@ -218,7 +218,7 @@ def files_below(folder: Path) -> list[Path]:
 
 @retried
 def sizes_below(folder: Path) -> dict[str, int]:
-    """The bytes of all files in a folder and in those below it, by relative path with slashes, sorted.
+    """The size of each file below a folder, recursively, sorted by its relative path with slashes.
 
     For a URL, `Path.rglob` and `Path.unlink` take `[`, `]`, `*` and `?` anywhere in it for a pattern.
     """
@@ -352,7 +352,7 @@ def create(file: Path, data: str | bytes) -> bool:
 
 
 def _status(error: BaseException) -> int | None:
-    """The HTTP status of S3 that has caused an error; None if there is none.
+    """The HTTP status of the S3 response that caused an error; None if there is none.
 
     s3fs recognizes a failed exclusive create by a text in the answer, which not every store writes.
     """

@@ -26,7 +26,7 @@ ANSWERS = (FileNotFoundError, FileExistsError, PermissionError, NotADirectoryErr
 
 
 def is_restarted(surroundings: Mapping[str, str] = os.environ) -> bool:
-    """Whether this job was restarted: its URLs were right before, so an error means that the store fails.
+    """Whether this job was restarted, in which case its URLs are valid and an error means an outage.
 
     >>> is_restarted({}), is_restarted({RESTARTS: "0"}), is_restarted({SLURM_RESTARTS: "1"})
     (False, False, True)
@@ -49,7 +49,7 @@ def is_denied(error: Exception) -> bool:
 def retried(
     may_fail: Callable[[Path], bool], function: Callable[Concatenate[Path, Rest], Result]
 ) -> Callable[Concatenate[Path, Rest], Result]:
-    """Returns a function that is called again after an error; the call must be harmless if it is repeated.
+    """Wraps an idempotent function so that it is retried with exponential backoff after an error.
 
     Args:
       may_fail: `may_fail(path)`: whether the path is in an object store that may fail for a while.

@@ -68,7 +68,7 @@ def download(
 
 
 def together(*functions: Callable[[], Any]) -> list[Any]:
-    """The results of functions that are called at the same time, so that their requests overlap.
+    """Calls functions concurrently, so that their requests overlap, and returns their results.
 
     >>> together(lambda: 1, lambda: "b")
     [1, 'b']
@@ -110,7 +110,10 @@ def each(function: Callable[[Item], Any], items: Iterable[Item]) -> None:
 
 
 def _next(ended: "SimpleQueue[BaseException | None]") -> BaseException | None:
-    """The next entry. Python notices a signal that came just before a wait only when the wait ends."""
+    """Waits for the next entry of a queue.
+
+    It polls, because Python notices a signal that came just before a wait only when the wait ends.
+    """
     while True:
         with contextlib.suppress(Empty):
             return ended.get(timeout=1)

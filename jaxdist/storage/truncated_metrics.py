@@ -65,9 +65,10 @@ def truncate_metrics(folder: Path, step: int, began: int, *, log: Log, skips: bo
 
 
 def _size_up_to(folder: Path, step: int, began: int) -> int:
-    """The bytes of the lines up to a step if they are intact and none is missing; else 0.
+    """The total size of the lines up to a step if they are all present and intact, and otherwise 0.
 
-    They are not parsed, but counted by how lines begin and end: a long run restarts as fast as a short one.
+    The lines are checked by their first and last characters and not parsed, so that a long run restarts as
+    fast as a short one.
     """
     left, size = step - began, 0
     for block in read_blocks(folder) if left else ():

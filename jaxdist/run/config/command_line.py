@@ -168,7 +168,7 @@ def refuse_command(
 
 
 def _summarized(command: Callable[..., Any]) -> Callable[[], None]:
-    """A function whose docstring is the first line of that of a command."""
+    """Returns a stub whose docstring is the summary line of a command."""
 
     def listed() -> None: ...
 

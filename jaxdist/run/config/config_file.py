@@ -36,7 +36,7 @@ class Config(NamedTuple):
       arguments: the command line of the options, from which they can be parsed again with their types.
       renewed: converts the recorded options of an earlier release.
       function: the function of the file, whose parameters are the flags; None if there is no file.
-      stop: the stopping criterion as the user wrote it; a sweep may add to that of `experiment`.
+      stop: the stopping criterion as the user wrote it. A sweep may add another one to `experiment.stop`.
     """
 
     experiment: Experiment
@@ -73,7 +73,7 @@ def record_fields(config: Config) -> dict[str, Any]:
 
 
 def _extended_steps(config: Config, then: dict[str, Any]) -> dict[str, Any]:
-    """The option `steps`, if it has grown."""
+    """Returns `{"steps": n}` if the option `steps` has grown since it was recorded, and otherwise `{}`."""
     steps = config.experiment.steps
     is_length = config.keywords.get("steps") == steps
     return (
@@ -84,9 +84,9 @@ def _extended_steps(config: Config, then: dict[str, Any]) -> dict[str, Any]:
 
 
 def _site_options(config: Config) -> dict[str, Any]:
-    """The options that only say where and how long a site waits for others, which may change in a run.
+    """The options that may change during a run: a site's shared folder, key file, quorum and timing.
 
-    They have the names of the fields of `jd.Joint` to which they are given.
+    An option counts if it has the name and the value of a field of `jd.Joint`.
     """
     joint = config.experiment.joint
     names = "folder", "deadline_seconds", "quorum", "round_seconds", "key_file"
@@ -229,7 +229,10 @@ def of_this_site(experiment: Experiment) -> Experiment:
 
 
 def with_inputs_of(config: Config, folder: Path) -> Config:
-    """The config of a site with the encoding of the inputs that its run has; any other config as it is."""
+    """Applies a site's stored input encoding to its config.
+
+    Other configs are returned unchanged.
+    """
     if config.experiment.joint is None:
         return config
     from jaxdist.run.joint import site_experiment

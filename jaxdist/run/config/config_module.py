@@ -116,7 +116,7 @@ class Configs(SourceLoader):
 def _package(file: Path) -> str:
     """The package to which the relative imports of a config refer; empty if it has none.
 
-    The outermost package is the last folder above the config that has an `__init__.py`, or that an import as
+    The outermost package is the highest parent folder that has an `__init__.py`, or that an import such as
     `from ..model import Net` reaches.
     """
     tree = ast.parse(source_of(file), str(file))

@@ -122,7 +122,7 @@ def as_config(experiment: Experiment) -> Config:
 
 
 def _without_plain_arrays(experiment: Experiment) -> list[str]:
-    """The texts of the shapes of a model without the plain arrays of its NNX modules, split and merged."""
+    """Describes a model's shapes without its plain NNX arrays, in both the split and the merged form."""
     params = model_shapes(experiment)
     if not isinstance(params, SplitModel) or not any(x.is_plain for x in params.layout.entries):
         return []

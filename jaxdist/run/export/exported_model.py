@@ -4,7 +4,7 @@ A run writes at each start into model/ of its folder:
 
     model.json          how the parameters follow from a checkpoint, their names, and `Task.metadata`
     predict.stablehlo   a program from parameters and inputs to the model's output
-    readout.stablehlo   a program from a checkpoint to the parameters, where `readout_ir` do not suffice
+    readout.stablehlo   a program from a checkpoint to the parameters, where `readout_ir` does not suffice
     client.stablehlo    the same for the model of one client, if it has personal parameters
 
 `jaxdist export RUN --to FOLDER` writes the parameters themselves, as params.safetensors.
@@ -51,7 +51,7 @@ READOUT, PREDICT, PARAMS = "readout.stablehlo", "predict.stablehlo", "params.saf
 OF_CLIENT = "client.stablehlo"
 # JAX can lower for all of these platforms without having the devices, and the file hardly grows.
 PLATFORMS = ("cpu", "cuda", "tpu")
-# The types of safetensors that have the names of NumPy, and those that NumPy alone does not know.
+# Maps the dtype names of safetensors to those of NumPy and JAX.
 TYPES = {
     f"{kind[0].upper()}{bits}": f"{kind}{bits}"
     for kind in ("int", "uint")
@@ -61,7 +61,7 @@ TYPES |= {"F16": "float16", "F32": "float32", "F64": "float64", "C64": "complex6
 TYPES |= {"BF16": "bfloat16", "F8_E4M3": "float8_e4m3fn", "F8_E5M2": "float8_e5m2"}
 TYPES |= {f"F8_{kind}FNUZ": f"float8_{kind.lower()}fnuz" for kind in ("E4M3", "E5M2")}
 TYPES |= {"F8_E8M0": "float8_e8m0fnu"}
-# The option of JAX with a pattern of what to remove from the names of source files.
+# The JAX option that holds a regex for what to remove from the names of source files.
 SOURCES = "jax_hlo_source_file_canonicalization_regex"
 # The path of the frozen arrays in a state.
 ONCE = "shared.frozen"
@@ -79,7 +79,7 @@ class Model:
       data: the parameters in this order.
       program: the serialized function of `predict`; empty if there is none.
       merged: the parameters in a model of the type of `like`; None if `jd.load_model` was given none.
-      ties: for each further path of a tied parameter, its name in `names` and the name of that path.
+      ties: for each alias of a tied parameter, the parameter's name in `names` and the name of the alias.
       worker: the worker whose personal parameters these are. None means their mean, or that the model has
         none.
       head_of: `head_of(worker)` returns that worker's model, or None if the folder does not have it. The
@@ -273,7 +273,7 @@ def _client(root: Path, about: Mapping[str, Any], worker: int | str, count: int)
 def _with_personal(
     root: Path, about: Mapping[str, Any], data: list[Any], worker: int | str, *, step: int
 ) -> list[Any]:
-    """The readout with a worker's personal parameters; runs of release 0.2.0 store no more of it."""
+    """Puts a worker's personal parameters into the readout, for runs written by release 0.2.0."""
     personal = about["personal"]
     cpu = make_single_device_sharding(host_device())
     like = [
@@ -292,7 +292,7 @@ def _with_personal(
 
 
 def read_about(source: Path) -> dict[str, Any]:
-    """The description of the model in a folder."""
+    """Reads the `model.json` in a folder."""
     limits.check(limits.SMALL_FILE_BYTES, paths.size(source / ABOUT), source / ABOUT)
     return limits.parsed_json(paths.read(source / ABOUT), source / ABOUT)
 
@@ -343,7 +343,7 @@ def check_dtypes(model: Model) -> None:
 
 
 def _arrays_of(file: bytes) -> dict[str, np.ndarray]:
-    """The arrays in a safetensors file, also of types that its own reader for NumPy lacks."""
+    """Parses a safetensors file, including dtypes that the library's NumPy reader lacks."""
     return {
         name: np.frombuffer(x["data"], jnp.dtype(TYPES[x["dtype"]])).reshape(x["shape"])
         for name, x in deserialize(file)
@@ -359,7 +359,7 @@ def _read_data(
     form: int,
     indices: Sequence[Any] = (),
 ) -> tuple[list[Any], int]:
-    """The parameters of a run at a step, and that step.
+    """Restores the parameters of a run from a checkpoint, and returns them with its step.
 
     Args:
       root: the run's folder.
@@ -396,7 +396,7 @@ def _read_data(
 
 
 def portable(function: Callable[..., PyTree], *shapes: PyTree) -> bytes:
-    """A function in the portable format of `jax.export`, for arguments of these shapes.
+    """Serializes a function with `jax.export`, for arguments of these shapes.
 
     JAX records the source location of each operation. A published model would then reveal its authors'
     folders, so the file names are removed.
@@ -458,7 +458,7 @@ def without_keys(params: PyTree) -> list[tuple[Any, Any]]:
 
 
 def names_of(flat: Sequence[tuple[Any, Any]]) -> list[Name]:
-    """Keys, fields and positions of each path, without those inside boxes of Flax, such as `nnx.Param`."""
+    """Converts each pytree path to a list of keys, omitting the `.value` of Flax boxes like `nnx.Param`."""
     names = [path_of(path) for path, _ in flat]
     below = Counter(name[:n] for name in names for n in range(len(name)))
     # A field "value" that has siblings is not a Flax box.

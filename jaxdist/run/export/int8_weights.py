@@ -56,7 +56,7 @@ def to_int8(params: PyTree) -> PyTree:
 
 
 def from_int8(params: PyTree) -> PyTree:
-    """The parameters with every `Int8` multiplied out."""
+    """Dequantizes every `Int8` leaf to its original dtype."""
 
     def leaf(x: Any) -> Any:
         return (
@@ -67,7 +67,7 @@ def from_int8(params: PyTree) -> PyTree:
 
 
 def split(params: PyTree) -> tuple[PyTree, PyTree]:
-    """The values of every leaf, and the scales of those that are an `Int8`; other leaves have None."""
+    """Splits quantized parameters into a tree of values and a tree of scales (None if unquantized)."""
 
     def of(name: str, otherwise: Any) -> PyTree:
         return jax.tree.map(

@@ -17,7 +17,7 @@ from jax.extend.core import Jaxpr, Literal
 CALLS = ("jit", "shard_map")
 # These primitives change only the type of an array on such a mesh.
 UNCHANGED = ("pvary", "pcast")
-# By the name of a primitive: its options, and the function that takes its operands and these options.
+# For each supported primitive: the names of its options, and a function of its operands and these options.
 STEPS: dict[str, tuple[tuple[str, ...], Callable[..., jax.Array]]] = {
     "add": ((), jnp.add),
     "sub": ((), jnp.subtract),
@@ -55,7 +55,7 @@ def to_operations(jaxpr: Jaxpr) -> dict[str, Any] | None:
         for equation in jaxpr.eqns:
             operands, options = [*map(operand, equation.invars)], equation.params
             if equation.primitive.name in CALLS:
-                inner = options["jaxpr"]  # If it still uses a constant, that has no value below.
+                inner = options["jaxpr"]  # A closed-over constant causes a KeyError, and so None.
                 made = results_of(getattr(inner, "jaxpr", inner), operands)
             elif equation.primitive.name in UNCHANGED:
                 made = operands

@@ -118,7 +118,7 @@ def renew_programs(folder: Path, task: Task, trainer: Trainer, state: State) -> 
 
 
 def _replace(target: Path, about: dict[str, Any], programs: Mapping[str, bytes]) -> bool:
-    """Writes a model unless it is there, so that at every moment the old or the new one can be loaded."""
+    """Writes a model if it has changed, so that either the old or the new one can always be loaded."""
     prefix = ""
     if paths.exists(target / ABOUT):
         old = read_about(target)
@@ -158,7 +158,8 @@ def _from_state(
     Args:
       params: the shapes of the model.
       read: `read(spec, mesh, state, *indices)` returns a model.
-      indices: the number of int32 scalars that it takes; the result takes them after the arrays.
+      indices: the number of int32 scalars that `read` takes. The serialized function takes them after the
+        arrays.
     """
     mesh = default_mesh(trainer.workers, [host_device()])
     # The sharding names axes that this mesh lacks.
@@ -186,7 +187,10 @@ def _from_state(
 def model_of(
     task: Task, params: PyTree, *, step: int, method: str, axes: tuple[str, ...] = ()
 ) -> Model:
-    """The model of a restored run, whose workers are sharded over these axes."""
+    """Builds the `Model` of a restored run.
+
+    `axes` are the mesh axes over which a worker is sharded.
+    """
     flat = without_keys(params)
     names = names_of(flat)
     data = [x for _, x in flat]
@@ -202,7 +206,10 @@ def model_of(
 
 
 def _predict(task: Task, params: PyTree, axes: tuple[str, ...]) -> bytes:
-    """The model as a program of its parameters and inputs; empty if the task does not say what it is."""
+    """Serializes `Task.predict`.
+
+    The result is empty if the task lacks it or it cannot be exported.
+    """
     if task.predict is None or task.example is None:
         return b""
     leaves, structure = jax.tree.flatten(params)

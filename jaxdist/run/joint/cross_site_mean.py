@@ -51,7 +51,7 @@ class RoundSchedule(NamedTuple):
         return self.steps // self.period
 
     def step_after(self, number: int, chosen: Round) -> int:
-        """The step of the training after a round."""
+        """The global training step at the end of a round."""
         return chosen.step if self.is_timed else number * self.period
 
 
@@ -90,8 +90,8 @@ class Contribution(NamedTuple):
     Attributes:
       like: the shapes of its message.
       stamp: the metadata of its message.
-      written: the bytes written. It is 0 if the round has started without this site, or counts an earlier
-        message of it.
+      written: the bytes written. It is 0 if the round has started without this site, or uses a message that
+        the site wrote before a restart.
       means: the messages that are in memory already, with their metadata. Clearing the dict frees that
         memory.
       error: the residual of error feedback for the next message; None without feedback, or if nothing was
@@ -167,7 +167,7 @@ def contribute(
 
 
 def _round_status(job: SiteContext, number: int) -> tuple[bool, bool, int | None]:
-    """Whether the round needs no message of this site, whether it has one, and who else has sent one."""
+    """Returns whether this site's message is unneeded, whether it exists, and another sender or None."""
     mine, counting = job.joint.job, neighbors.weights(job.joint, number, last=job.counted.last)
     jobs = [mine, *[x for x in counting if x != mine][:2]]
     heads = (
@@ -235,7 +235,7 @@ class Decision(NamedTuple):
 
     Attributes:
       chosen: the round that was decided.
-      total: the sum of its messages, if this site has proposed the same ones; otherwise None.
+      total: the sum of the round's messages if this site had proposed the same set, and otherwise None.
       after: a `time.monotonic` at which the round was still undecided; -inf if this site arrived after the
         decision.
     """
@@ -374,5 +374,5 @@ def _weights(job: SiteContext, number: int, chosen: Round) -> dict[MessageId, fl
 
 
 def abstract_like(tree: PyTree) -> Any:
-    """The shapes, dtypes and shardings of arrays, which may then be donated."""
+    """Returns the shapes, dtypes and shardings of arrays, so that the arrays themselves can be donated."""
     return jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=x.sharding), tree)

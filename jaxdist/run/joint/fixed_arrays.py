@@ -1,7 +1,7 @@
 """Compares the arrays that sites do not exchange: initial and frozen weights, and plain NNX arrays.
 
-Other devices may initialize them with other last digits, so each array is reduced on the devices to a sketch
-of a few numbers, which is compared with a tolerance.
+Other devices may round differently when they initialize these arrays, so each is reduced on the devices to a
+sketch of a few numbers, which is compared with a tolerance.
 """
 
 import math
@@ -25,7 +25,7 @@ Sketches = Mapping[str, Sequence[float]]
 def sketches_of(state: State, *, is_initial: bool) -> dict[str, list[float]]:
     """Sketches each untrained array, by its path.
 
-    A loss may change plain arrays, so only initial ones count.
+    A loss may change plain arrays, so they are sketched only in an initial state.
     """
     if not isinstance(state.shared, SharedEntries):
         return {}
@@ -44,7 +44,7 @@ def sketches_of(state: State, *, is_initial: bool) -> dict[str, list[float]]:
 
 
 def sketch_of_trained(x: jax.Array) -> jax.Array:
-    """A shorter sketch, which needs no copy of the array, for one program over all trained arrays."""
+    """A shorter sketch that needs no copy of the array, so one program can sketch all trained arrays."""
     x = (x.real + x.imag if jnp.iscomplexobj(x) else x).astype(jnp.float32)
     return jnp.nan_to_num(
         jnp.stack([1.0, jnp.sqrt((x * x).sum()), (x * _factors(x.shape, 1)).sum()])
@@ -52,7 +52,9 @@ def sketch_of_trained(x: jax.Array) -> jax.Array:
 
 
 def differing(known: Sketches, mine: Sketches, *, same: float = SAME) -> list[str]:
-    """The paths of the arrays that differ; one that only one site has sketched is not compared.
+    """The paths of the arrays whose sketches differ.
+
+    Arrays that only one site has sketched are skipped.
 
     >>> differing({"a": [1, 2, 0.5], "b": [1, 2, 0.5]}, {"a": [1, 2, 0.50001], "b": [1, 2, 0.6]})
     ['b']
@@ -67,7 +69,7 @@ def differing(known: Sketches, mine: Sketches, *, same: float = SAME) -> list[st
 
 
 def _projections(x: jax.Array, has_workers: bool) -> jax.Array:
-    """The largest finite magnitude and, in units of it, the norm and two pseudorandom projections."""
+    """Sketches an array: its largest finite magnitude, then its norm and two projections relative to it."""
     x = x[0] if has_workers else x
     x = (x.real + x.imag if jnp.iscomplexobj(x) else x).astype(jnp.float32)
     scale = jnp.where(jnp.isfinite(x), jnp.abs(x), 0).max()

@@ -72,7 +72,7 @@ def formula_digests(trainer: Trainer, state: State) -> dict[str, str]:
 def _local_jaxprs(
     trainer: Trainer, over_workers: Callable[..., Any], params: Any, state: State
 ) -> tuple[Any, Any]:
-    """The jaxprs of the initial state, and of a local step."""
+    """Traces the algorithm's `init` and one local step, and returns both jaxprs."""
     algorithm, outer, rooms = trainer.algorithm, trainer.algorithm.outer_step, program.STATE_AXES
     assert outer is not None, "the experiment has checked it"
 

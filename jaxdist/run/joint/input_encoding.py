@@ -20,7 +20,7 @@ from jaxdist.storage import paths
 
 
 def agree(joint: Joint, config: Config, context: RunContext) -> Config:
-    """Returns the config with the encoding of all sites, if its task has data of its own and can fit one.
+    """Applies the input encoding of all sites to the config, if its task has private data to fit.
 
     Raises:
       Refused: the key is wrong, or the inputs of this site do not fit those of the others.
@@ -52,7 +52,7 @@ def _agreed_summaries(joint: Joint, folder: Path) -> summaries.Agreed | None:
 def _exchanged(experiment: Experiment, joint: Joint, context: RunContext) -> summaries.Agreed:
     """Exchanges summaries with the sites that arrive in time.
 
-    They are only agreed if one encoding fits them all.
+    The summaries are recorded as agreed only if one encoding fits them all.
     """
     heartbeat = context.heartbeat
     _broadcast_or_reject(heartbeat, lambda: agreement.begin(joint.root, joint.key).training)
@@ -90,7 +90,11 @@ def _exchanged(experiment: Experiment, joint: Joint, context: RunContext) -> sum
 def _broadcast_or_reject(
     heartbeat: Callable[[], None], function: Callable[[], Any], tells: list[Any] | None = None
 ) -> Any:
-    """Broadcasts the result or the `Refused` of a function of process 0. `tells` receives its heartbeat."""
+    """Calls a function in process 0, and broadcasts its result or its `Refused`.
+
+    The keepalive callback is stored in `tells`, so that the function can report progress to the waiting
+    processes.
+    """
     others, result, refused = keepalive.exchange("inputs", heartbeat), None, None
     others.collect(None)
     if tells is not None:

@@ -30,7 +30,8 @@ from jaxdist.run.record import digests
 from jaxdist.run.record.as_json import shapes_text
 from jaxdist.storage import home
 
-# The norm of the initial parameters, and its tolerance: other devices may draw other last digits.
+# The key for the norm of the initial parameters, and its tolerance, since other devices may round
+# differently.
 NORM, SAME = "norm", 1e-3
 FIXED, INITIAL = "frozen and plain arrays", "initial arrays"
 SAME_ARRAY = 1e-2  # The tolerance for the sketch of an initial array.

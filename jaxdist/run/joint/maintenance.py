@@ -12,7 +12,10 @@ from jaxdist.run.joint.cross_site_mean import SiteContext
 
 
 class Maintenance:
-    """Runs one task of each kind at a time in a thread. The next task, or `wait`, raises its error."""
+    """Runs one background task of each kind at a time.
+
+    Its error is raised by the next task or `wait`.
+    """
 
     def __init__(self, job: SiteContext, pool: concurrent.futures.Executor) -> None:
         self._job, self._pool = job, pool

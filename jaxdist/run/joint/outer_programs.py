@@ -47,14 +47,14 @@ class OuterPrograms(NamedTuple):
       message: `message(state, error=None)` returns the `Message` of this site, whether it is finite, and the
         residual of error feedback (None without feedback). It must be traced before the other programs, which
         need its shapes.
-      add: `add(total, mean, weight=1.0, is_same_site=False)` returns the sum with the weighted `mean` of a
-        message; donates `total`, which may be None. With a reducer `total` is a list with one vote for each
-        site instead, and a message of the same site as the one before is merged with that.
+      add: `add(total, mean, weight=1.0, is_same_site=False)` adds the weighted `mean` of a message to
+        `total`, which is donated and may be None. With a reducer, `total` is instead a list of one vote per
+        site, and consecutive messages of the same site are merged into one vote.
       take: `take(state, total, weight, step=None)` returns the state after the outer step along `total /
-        weight`; donates `state`. `step` is that of the training, if it is not that of the state.
+        weight`, and donates `state`. `step` is the global training step, if it differs from `state.step`.
       agreed: `agreed(state)` returns what all workers have in common after an outer step.
-      follow: `follow(agreed, total, weight, step)` returns the same after an outer step that this site has
-        missed.
+      follow: `follow(agreed, total, weight, step)` applies an outer step that this site has missed to
+        `agreed`.
       rejoin: `rejoin(state, agreed, schedules, step)` returns the state of a site that comes back at `step`;
         donates `state`.
       schedules: `schedules(state)` returns the states of the schedules, as in a `Message`.
@@ -229,7 +229,7 @@ def _is_finite(mean: PyTree) -> jax.Array:
 def _messages(
     trainer: Trainer, how: Compressor | Feedback | None, layout: Layout
 ) -> tuple[Callable[..., Any], Callable[..., PyTree]]:
-    """`message` and `add` of `OuterPrograms`."""
+    """Builds the programs `message` and `add` of `OuterPrograms`."""
     spec, outer = trainer.spec, trainer.algorithm.outer_step
     over_workers = program.mapping(spec, trainer.mesh)
     shapes: list[PyTree] = []  # A compressed payload does not carry the shapes of the model delta.

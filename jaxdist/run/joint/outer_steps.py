@@ -53,7 +53,7 @@ class OuterSteps:
         self._job, self._upkeep, self._examples = job, upkeep, examples
         self._present = {*range(job.joint.jobs)}
         self._error = None  # The residual of error feedback.
-        # The seconds that the previous outer step spent on each.
+        # The seconds that the previous outer step spent writing and waiting.
         self._writing = self._waiting = 0.0
         self._share = SiteShare(job.joint, None, job.context.log)
         self._start = RoundStart(job.joint.round_seconds or 0.0)
@@ -63,7 +63,10 @@ class OuterSteps:
         )
 
     def due(self, step: int) -> bool:
-        """Whether there is an outer step after this number of steps; call it once after each call."""
+        """Whether an outer step is due after this step.
+
+        Call it once after each call of the compiled step.
+        """
         counted = self._job.counted
         if counted.is_timed:
             return step == counted.steps or self._timer.is_over(step)
@@ -99,8 +102,8 @@ class OuterSteps:
     def take(self, state: State, step: int, stop: StopRequested) -> HookResult:
         """Takes an outer step together with the other sites; see `begin`."""
         taken = self._take(state, step, stop)
-        # If the last steps of this site were late for the round of slower sites, they count in a further
-        # round, to which it sends nothing new.
+        # If this site's last update missed the round of slower sites, it counts in a further round, to which
+        # the site sends nothing new.
         while taken.step == self._job.counted.steps and not (self.last or taken.is_stopped):
             taken = self._take(taken.state, taken.step, stop)._replace(metrics=taken.metrics)
         return taken
@@ -192,7 +195,7 @@ class OuterSteps:
         return self._going_on(state, step, stop)._replace(metrics=line)
 
     def _arrive(self, state: State, number: int, step: int, chosen: Round) -> None:
-        """Notes that this site has the outer parameters after a round, and begins the next."""
+        """Records that this site has the outer parameters of a finished round, and begins the next round."""
         counted = self._job.counted
         self.position = RoundState(False, chosen.version, (number, step))
         self.last = (number, state) if counted.step_after(number, chosen) == counted.steps else None

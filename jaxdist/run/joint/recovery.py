@@ -44,7 +44,7 @@ class Unreadable(NamedTuple):
     """The files that a site could not read while it caught up.
 
     Attributes:
-      message: the newest round of which a message is damaged or gone.
+      message: the newest round that has a damaged or missing message.
       snapshots: the stored outer states that are damaged or gone.
     """
 
@@ -80,7 +80,7 @@ def must_catch_up(job: SiteContext, taken: int, version: str) -> bool:
 
 
 def is_ahead(job: SiteContext, taken: int) -> bool:
-    """Whether a site has taken rounds that the folder does not know, as after it was replaced by a copy."""
+    """Whether a site is ahead of the shared folder, as happens if an older copy has replaced the folder."""
     return taken > max(rounds.decided(job.shared), default=0)
 
 
@@ -124,7 +124,7 @@ def plan_recovery(
 
 
 def _round_chain(shared: Shared) -> dict[int, Round]:
-    """The newest rounds, as far back as each starts from the outer parameters of its predecessor."""
+    """The longest chain of recent rounds in which each starts from the result of its predecessor."""
     line: dict[int, Round] = {}
     for number in reversed(rounds.decided(shared)):
         chosen, later = rounds.read(shared, number), line.get(number + 1)
@@ -137,7 +137,7 @@ def _round_chain(shared: Shared) -> dict[int, Round]:
 
 
 def _can_replay(line: Mapping[int, Round], number: int, version: str) -> bool:
-    """Whether a site with these outer parameters after a round can replay all rounds since then."""
+    """Whether the rounds after round `number` can be replayed from outer parameters of this version."""
     later, same_round = line.get(number + 1), line.get(number)
     known = later.before if later else same_round and same_round.version
     return known is not None and rounds.versions_match(known, version)
@@ -191,7 +191,7 @@ def catch_up(job: SiteContext, state: State, way: RecoveryPlan, *, step: int) ->
 
 
 def skip_ahead(job: SiteContext, state: State, number: int, chosen: Round, like: Message) -> State:
-    """The state after an outer step, at the later step of the fastest site, and with its schedules."""
+    """Advances the state to the step of the fastest site, and adopts that site's schedules."""
     theirs = _schedules(job, RecoveryPlan(number, -1, [], chosen), number, like.schedules)
     schedules = job.programs.schedules(state) if theirs is None else theirs
     return job.programs.skip(state, schedules, chosen.step)
@@ -200,7 +200,10 @@ def skip_ahead(job: SiteContext, state: State, number: int, chosen: Round, like:
 def _schedules(
     job: SiteContext, way: RecoveryPlan, newest: int, like: list[Any]
 ) -> list[jax.Array] | None:
-    """The schedules of the others after the newest round; None if nothing can be read that has them."""
+    """Reads the other sites' schedule states after the newest round.
+
+    Returns None if no file has them.
+    """
     if not like:
         return []
     chosen = Round(*way.newest)

@@ -18,15 +18,15 @@ SPARE = 1.25
 
 
 class RoundStart:
-    """When the current round has begun, as far as this site can know it by its own clock.
+    """Bounds the start time of the current round on this site's own clock.
 
-    A round begins when the previous one is decided. A site knows only that this happened between two moments.
-    It sends its update one round's length after the first, and waits for the others until one round's length
-    after the second. So a site that was late arrives early once, sees the next decision, and is in step
-    again.
+    A round begins when the previous one is decided. A site knows only an earliest and a latest time for that.
+    It sends its update one round's length after the earliest, and waits for the others until one round's
+    length after the latest. So a site that was late arrives early once, sees the next decision, and is in
+    sync again.
 
     Attributes:
-      earliest: the first of these moments; -inf if it is unknown.
+      earliest: the earliest time at which the round can have begun; -inf if it is unknown.
       due: when the round ends at the latest.
     """
 
@@ -85,7 +85,7 @@ class RoundTimer:
         self._looked, self._step, self._next = (now, step), step, step + 1
 
     def is_over(self, step: int) -> bool:
-        """Whether the round ends with the call that has been started up to this step."""
+        """Whether the round ends after the call that was just dispatched."""
         call, self._step = step - self._step, step
         if step < self._next:
             return False

@@ -42,9 +42,9 @@ class SiteStream(NamedTuple):
 
 
 def share_of_site(experiment: Experiment) -> Experiment:
-    """The experiment as this site trains it: its workers, their data, and their local steps.
+    """Restricts an experiment to this site: its workers, their data, and their local steps.
 
-    An experiment without `joint` is returned unchanged, and so is one that is a share already.
+    An experiment without `joint`, or one that is already restricted, is returned unchanged.
     """
     joint = experiment.joint
     if joint is None or joint.workers is not None:
@@ -68,7 +68,9 @@ def share_of_site(experiment: Experiment) -> Experiment:
 
 
 def stream_of(stream: Any, mine: range) -> Any:
-    """The batches of some workers; only their rows are read if the stream can do so.
+    """Restricts a stream to some workers.
+
+    Only their rows are read if the stream supports that.
 
     >>> import numpy as np
     >>> stream = data.Stream(np.arange(4), [[0], [1], [2], [3]], batch_size=1, seed=0)
@@ -155,7 +157,7 @@ def fitted(experiment: Experiment, agreed: Agreed) -> Experiment:
 
 
 def stored(folder: Path) -> Agreed:
-    """The summaries with which a run has begun; empty if it has none."""
+    """Reads the input summaries stored in a run's folder; empty if it has none."""
     try:
         agreed = limits.parsed_json(paths.read(folder / SUMMARIES), folder / SUMMARIES)
     except FileNotFoundError:

@@ -39,7 +39,7 @@ class SiteShare:
             )
 
     def gained(self) -> float:
-        """The weight that this site's updates have got since the last call, in time or late."""
+        """The weight that this site's updates, on time or late, have received since the last call."""
         before, self._reported = self._reported, self._weight()
         return round(max(self._reported - before, 0.0), 4)
 

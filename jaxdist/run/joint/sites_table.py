@@ -23,7 +23,10 @@ HEADS = (
 
 
 def read_status(folder: Path, key_file: Path | None = None) -> dict[str, Any] | None:
-    """Reads the shared folder and the status of each site, or an error, as JSON; None without sites."""
+    """Reads the status of all sites, or the read error, as JSON.
+
+    Returns None for a run without sites.
+    """
     root = None
     try:
         if (root := overview.shared_folder(folder)) is None:

@@ -20,7 +20,7 @@ SHOWN = 120  # A value of up to this many characters is recorded in full.
 
 
 def meaning_of(task: Task) -> dict[str, str]:
-    """A short text for each name of `Task.meaning`; equal values have equal texts on every machine.
+    """Maps each entry of `Task.meaning` to a short string that is the same on every machine.
 
     Raises:
       Refused: a value is neither an array nor JSON.
@@ -43,7 +43,7 @@ def meaning_of(task: Task) -> dict[str, str]:
 
 
 def short_text(value: Any) -> str:
-    """JSON as a text, or its beginning and a checksum if it is long."""
+    """Serializes a value as JSON, abbreviated to a prefix and a checksum if it is long."""
     text = json.dumps(value, sort_keys=True, ensure_ascii=False)
     if len(text) <= SHOWN:
         return text

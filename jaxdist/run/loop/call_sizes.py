@@ -100,10 +100,10 @@ class Cadence(NamedTuple):
 
 
 def cadence(experiment: Experiment, trainer: Trainer, params: Any, batch: Any) -> Cadence:
-    """The cadence of a run: that of the experiment, else chosen from the cost of a step.
+    """Returns the steps per call and per report, as configured or else chosen from the cost of a step.
 
     Short steps are grouped into one call, with one report after each call, because a report takes the host as
-    long as several of them.
+    long as several such steps.
     """
     size, report = experiment.steps_per_call, report_every(experiment)
     if experiment.profile is not None:  # a trace may start and end at any step

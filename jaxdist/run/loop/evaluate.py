@@ -35,8 +35,8 @@ class Evaluator(NamedTuple):
     """The evaluations of a run; each is compiled once.
 
     Attributes:
-      due: `due(step, last)` returns the names of the evaluations due after a step. None if nothing is due; an
-        empty list if only the consensus distance is.
+      due: `due(step, last)` returns the names of the evaluations due after a step. It returns None if nothing
+        is due, and an empty list if only the consensus distance is.
       measure: `measure(state, names)` returns numbers by `NAME/METRIC`, `NAME/worst_METRIC` and
         `consensus_distance`; some may be NaN or infinite.
     """
@@ -221,7 +221,7 @@ def _digesting(batches: Callable[[], Iterable[PyTree]], seen: list[str]) -> Iter
 def _split_pass(
     name: str, evaluation: Evaluation, on: Measure, readout: Params, seen: list[str]
 ) -> dict[str, float]:
-    """The metrics of an evaluation whose batches the processes share."""
+    """Computes the metrics of an evaluation by splitting its batches among the processes."""
 
     def check(batches: int, result: PyTree) -> None:
         _check_same_data(name, *_facts(batches, result, seen))
@@ -234,7 +234,7 @@ def _split_pass(
 def check_first_data(evaluations: Mapping[str, Evaluation]) -> None:
     """Rejects evaluations whose first batches differ between processes, before any step is taken.
 
-    The others are compared at the first evaluation, which reads them.
+    The remaining batches are compared at the first evaluation, which reads them.
     """
     for name, evaluation in evaluations.items():
         if jax.process_count() > 1 and not evaluation.per_worker:
@@ -256,7 +256,7 @@ def _check_same_data(name: str, *facts: str) -> None:
 
 
 def _facts(batches: int, results: PyTree, seen: list[str], *, axis: int = 0) -> list[str]:
-    """What must be the same in all processes, or the gathers of the results would wait forever."""
+    """Describes what must match in all processes, since gathering the results would otherwise deadlock."""
     shapes = [np.shape(x)[axis:] for x in jax.tree.leaves(results)]
     return [f"{batches} batches", f"results of shapes {shapes}", f"data {digest(''.join(seen))}"]
 
@@ -266,7 +266,7 @@ def _metrics(name: str, evaluation: Evaluation, results: PyTree) -> dict[str, fl
 
 
 def _one_step_behind(parts: Iterable[PyTree]) -> Iterator[PyTree]:
-    """Transfers the parts to the host, each after the next one has been dispatched to the devices."""
+    """Transfers each batch's results to the host after the next batch has been dispatched."""
     waiting = []
     for part in parts:
         waiting.append(part)

@@ -14,7 +14,7 @@ StopRequested = Callable[[], bool]
 
 
 class HookResult(NamedTuple):
-    """Where the loop continues after a hook has had the state.
+    """The state and the step from which the loop continues after a hook.
 
     Attributes:
       state: the state at `step`.
@@ -43,7 +43,7 @@ class Hook(Protocol):
     bytes_metric: str | None
 
     def check(self, shapes: PyTree, *, is_new: bool) -> None:
-        """Rejects a run whose trained parameters have these shapes, before anything is restored."""
+        """May reject the run, given the shapes of its trained parameters, before anything is restored."""
         ...
 
     def register(self, run: "PreparedRun", shapes: PyTree) -> None:

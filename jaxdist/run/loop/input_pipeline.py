@@ -101,10 +101,10 @@ def batches_of_run(
 
 
 def local_batches(stream: Any, trainer: Trainer) -> Callable[[range], Parts]:
-    """A function that loads the batches of a call, as far as this process needs them, onto the devices.
+    """Returns a function that loads this process's share of a call's batches onto the devices.
 
-    If a worker spans several processes, each loads only its share of the examples. The first batches, of
-    which it loads all examples, tell which these are.
+    If a worker spans several processes, each loads only its share of the examples. The first batches are
+    loaded whole, and their sharding determines that share.
     """
     only, first = batch_loading.local_only(stream, trainer), []
     several = jax.process_count() > 1 and batch_loading.accepts_keyword(stream, "examples")
@@ -133,7 +133,7 @@ def local_batches(stream: Any, trainer: Trainer) -> Callable[[range], Parts]:
 
 
 def put_examples(batch: PyTree, like: PyTree, trainer: Trainer, *, leading: int) -> PyTree:
-    """Puts a batch on the devices of which this process has only its share of the examples.
+    """Puts a batch on the devices when this process holds only its share of the examples.
 
     Args:
       batch: the share: leaves `[workers, examples, ...]`, or `[steps, workers, examples, ...]`.

@@ -19,7 +19,7 @@ def is_large(trainer: Trainer, state: Any) -> bool:
 
 
 def announcement(trainer: Trainer, state: State, *, kept: int) -> str:
-    """A message for the user; empty if the state is small.
+    """Describes the memory and disk space that a run needs; empty if the state is small.
 
     Args:
       trainer: the trainer of the run.

@@ -67,7 +67,10 @@ def merge_batches(
 
 
 def _accumulator(x: Any, merge: str) -> np.ndarray:
-    """Converts sums to a 64-bit type; stacked rows keep theirs, except for bfloat16 and the like."""
+    """Widens sums to 64 bits.
+
+    Stacked rows keep their dtype, except that bfloat16 and fp8 become float32.
+    """
     array = np.asarray(x)
     kind = "f" if jnp.issubdtype(array.dtype, jnp.floating) else array.dtype.kind
     if merge == "stack":

@@ -229,7 +229,7 @@ def _with_state(
 def _log_changes(
     run: PreparedRun, context: RunContext, verdict: changed_runs.Verdict, record: dict[str, Any]
 ) -> None:
-    """Announces a change, and renews the model of a complete run, which has no save that would write it."""
+    """Logs a change of the experiment, and re-exports a complete run's model, since no save will do so."""
     if run.is_complete and coordinator.is_first():
         is_edited = changed_runs.may_predict_otherwise(verdict, run.config, record)
         write = write_programs if is_edited else renew_programs

@@ -59,7 +59,7 @@ class Profiler:
         self._end()
 
     def before_step(self, done: int, state: Any) -> None:
-        """Starts or stops the trace. It gets the number of completed steps, and the state after them."""
+        """Starts or stops the trace, given the number of completed steps and the state after them."""
         if self._traced:
             if done >= self._traced.stop:
                 jax.block_until_ready(state)

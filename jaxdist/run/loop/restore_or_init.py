@@ -1,4 +1,4 @@
-"""The state that a run begins with: that of its newest checkpoint, or the initial one."""
+"""Restores a run's state from its newest checkpoint, or makes the initial state."""
 
 from collections.abc import Callable, Mapping
 from typing import Any, Literal, NamedTuple
@@ -21,7 +21,7 @@ class InitialState(NamedTuple):
       state: the state at `step`.
       step: the number of steps taken so far.
       sums: the totals so far, such as the bytes sent.
-      origin: where the state comes from. The run has no checkpoint yet of a state of another run.
+      origin: where the state comes from. A state from another run is not yet saved in this run's folder.
       extra: what its checkpoint holds besides the state.
     """
 

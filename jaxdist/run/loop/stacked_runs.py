@@ -23,7 +23,7 @@ class StackedTrainer(NamedTuple):
 
 
 class StackedTracker:
-    """Passes each run's row of the state and the metrics to its `Tracker`, whose methods this class has.
+    """A `Tracker` for stacked runs, which passes each run's row of the state and metrics to its own.
 
     A run drops out after its last save, or when it is no longer finite. The others continue.
     """

@@ -31,7 +31,7 @@ PHASES = {
 
 
 class Meter(NamedTuple):
-    """Measures throughput over the last seconds, or since the last report if that is longer ago.
+    """Measures throughput over the last seconds, or since the last report if that interval is longer.
 
     Attributes:
       reach: `reach(step)` reports that a step has started, which means that it is compiled.
@@ -54,7 +54,7 @@ NO_METER = Meter(lambda step: None, lambda step, compiled: {})
 def meter_of(
     trainer: Trainer, params: PyTree, batch: PyTree, tokens: int = 0, peak: float | None = None
 ) -> Meter:
-    """The meter of a run.
+    """Builds the throughput meter of a run.
 
     Model FLOPs utilization (MFU) is the FLOP rate of all gradients, divided by the peak rate of all devices
     in bfloat16. It counts the matrix products and convolutions in the traced gradient, before compilation,

@@ -66,7 +66,7 @@ def tracking(
 
 
 class Tracker:
-    """The work of the host for one run; `tracking` makes it."""
+    """Records, evaluates and checkpoints one run on the host; `tracking` makes it."""
 
     def __init__(
         self,
@@ -86,7 +86,8 @@ class Tracker:
         evaluations = (f"{name}/" for name in run.experiment.task.evaluations)
         self._reserved = {*worker_metrics.RESERVED_NAMES, *run.experiment.schedules, *evaluations}
         self._bytes_metric = next((x.bytes_metric for x in hooks if x.bytes_metric), None)
-        # These two wait, by step, until the training metrics of their step are reported.
+        # Evaluation results and hook metrics, by step, held until the training metrics of that step are
+        # reported.
         self._evaluated: dict[int, Mapping[str, float]] = {}
         self._added: dict[int, Mapping[str, float]] = {}
         # The newest evaluation, by its step, which a checkpoint of that step stores.
@@ -123,7 +124,8 @@ class Tracker:
             if self._bytes_metric:
                 sent = int(metrics.get(self._bytes_metric, 0))
             metrics = self._finite(step, metrics)
-            # A step that the optimizer skips may have no finite loss. It repeats the loss before it.
+            # A step that the optimizer skips may have no finite loss. Its record then repeats the previous
+            # loss.
             self._last_loss = metrics.get("loss", self._last_loss)
             if self._last_loss is not None:
                 self._recorder.write(step, {**metrics, "loss": self._last_loss}, sent)

@@ -92,7 +92,7 @@ class TrainingLoop:
                 self._save()
 
     def _evaluate_and_save(self, passed: range) -> None:
-        """Does what is due at the current step, or at any step that a hook has just skipped."""
+        """Runs the evaluations and saves that are due at this step or at steps a hook has skipped."""
         due = evaluations_due(self.run.evaluator, passed, self.run.experiment.steps)
         if due is not None:
             self._barrier("evaluate")

@@ -21,7 +21,7 @@ from jaxdist.type_aliases import PyTree
 Metrics = Mapping[str, Any]
 # The metrics with one entry per worker.
 PER_WORKER = ("workers", "active", "finite")
-# Integers are sent as two floats, for a float32 holds 24 bits.
+# Integers are sent as two floats, because a float32 holds only 24 bits.
 HALF = 1 << 16
 # The names that the run itself writes into its records.
 RESERVED_NAMES = frozenset((*ALWAYS, SENT, *MEASURED, DISTANCE)) - {"loss"}
@@ -103,11 +103,11 @@ def _records_of_calls(
 
 
 def _means(packed: np.ndarray, values: Mapping[str, Any]) -> dict[str, list[float]]:
-    """The means over the active workers in each step, by the names of the numbers.
+    """Averages each metric over the active workers, and returns its value at each step by name.
 
     Args:
       packed: the result of `_fetch_packed`.
-      values: the numbers of a call, for their names and dtypes.
+      values: the scalar metrics of a call, for their names and dtypes.
     """
     active = packed[..., -2] > 0
     totals = np.where(active[..., None], packed[..., :-2], 0).sum(1, dtype=np.float64)
@@ -195,12 +195,12 @@ def _packed(calls: Columns, numpy: Any) -> Any:
 
 
 def _is_split(x: Any) -> bool:
-    """Whether an array has integers that a float32 does not hold."""
+    """Whether an array has an integer dtype that is too wide for float32."""
     return jnp.issubdtype(x.dtype, jnp.integer) and x.dtype.itemsize >= 4
 
 
 def _parts(x: Any) -> tuple[Any, ...]:
-    """One or two arrays that floats can hold: the halves of integers, the parts of complex numbers."""
+    """Splits wide integers into high and low halves, and complex numbers into real and imaginary parts."""
     if _is_split(x):
         return x // HALF, x % HALF
     return (x.real, x.imag) if jnp.iscomplexobj(x) else (x,)

@@ -50,10 +50,10 @@ def as_json(value: Any) -> Any:
 
 
 def with_defaults(recorded: Any, value: Any, now: Any) -> Any:
-    """Completes the JSON that an earlier release recorded with the fields that did not exist then.
+    """Adds the fields that did not exist yet to the JSON that an earlier release recorded.
 
-    A field that the record lacks has its default; without one it cannot be compared, and gets the present
-    value. A field that no longer exists is left out if it was not set.
+    A missing field gets its default. If it has no default, it cannot be compared, and gets the present value.
+    A field that no longer exists is left out if it was not set.
 
     Args:
       recorded: the JSON in the record.

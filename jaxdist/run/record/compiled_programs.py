@@ -121,7 +121,8 @@ def _fetch(folder: Path, cache: Path) -> None:
 def _agree(cache: Path) -> None:
     """Empties the cache unless all processes have the same programs.
 
-    GPUs share the autotuning of a program, so a process that compiles it waits for those that have read it.
+    GPUs share the autotuning of a program, so a process that compiles it would wait forever for processes
+    that loaded it from the cache.
     """
     files = sorted(cache.iterdir())
     digest = hashlib.sha256(" ".join(file.name for file in files).encode()).hexdigest()

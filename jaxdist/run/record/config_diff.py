@@ -31,7 +31,7 @@ def difference(then: str, now: str) -> str:
 
 
 def checksums(file: bytes) -> str:
-    """The SHA-256 of a module's file, and that of its syntax tree, which comments do not change."""
+    """The SHA-256 of a module's file and the SHA-256 of its syntax tree, which ignores comments."""
     sums = [hashlib.sha256(file).hexdigest()]
     try:
         program = _text_of(text_files.as_program(file))
@@ -41,7 +41,9 @@ def checksums(file: bytes) -> str:
 
 
 def same_checksums(then: str, now: str) -> bool:
-    """Whether two results of `checksums` have the same code. Earlier releases recorded only the first.
+    """Whether two results of `checksums` describe the same code.
+
+    Earlier releases recorded only the checksum of the file.
 
     >>> same_checksums("1 5", "2 5"), same_checksums("1", "1 5"), same_checksums("1", "2 5")
     (True, True, False)

@@ -29,7 +29,7 @@ CALLS = {
     "custom_vjp_call": "call_jaxpr",
     "custom_vmap_call": "call",
 }
-# Primitives that return their operands, and those that do so if the type stays the same.
+# Primitives that return their operands unchanged, and casts, which do so if the type stays the same.
 IDENTITIES = {"pvary", "reshard", "sharding_constraint", "copy", "optimization_barrier", "name"}
 CASTS = {"convert_element_type", "broadcast_in_dim", "reshape"}
 # Parameters that only say where or how a value is computed, or that the result types already show.
@@ -77,8 +77,9 @@ def of_program(program: ClosedJaxpr, constants: set[float | str] | None = None) 
 
     Args:
       program: a traced function.
-      constants: gets the magnitudes of its floating-point scalars, such as learning rates, and a text for
-        each other constant. Unlike the equations, these are usually the same in another version of JAX.
+      constants: collects the magnitudes of the program's floating-point scalars, such as learning rates, and
+        a string for each other constant. Unlike the equations, these are usually the same in another version
+        of JAX.
 
     >>> def digest(function): return of_program(jax.make_jaxpr(function)(1.0))
     >>> halves = digest(lambda x: x / 2)
@@ -91,7 +92,7 @@ def of_program(program: ClosedJaxpr, constants: set[float | str] | None = None) 
 
 
 class _Walk:
-    """One pass over a program and those inside it."""
+    """Computes digests in one pass over a jaxpr and its nested jaxprs."""
 
     def __init__(self, constants: set[float | str]) -> None:
         self.constants = constants
@@ -99,7 +100,7 @@ class _Walk:
         self.writes: list[str] = []
 
     def results(self, program: ClosedJaxpr | Jaxpr, given: Sequence[str]) -> list[str]:
-        """The digests of a program's results, from those of its arguments."""
+        """Computes the digests of a program's results from the digests of its arguments."""
         jaxpr: Any = getattr(program, "jaxpr", program)
         consts = getattr(program, "consts", ())
         known = {x: self.constant(c, x) for x, c in zip(jaxpr.constvars, consts, strict=False)}
@@ -114,7 +115,7 @@ class _Walk:
         return [*map(read, jaxpr.outvars)]
 
     def constant(self, value: Any, variable: Any) -> str:
-        """The digest of a constant; a scalar has the same one as a literal and as an array."""
+        """The digest of a constant, which is the same for a scalar literal and an equal scalar array."""
         aval = variable.aval
         if hasattr(aval, "inner_aval") or not hasattr(aval, "dtype"):
             return _type(variable)
@@ -152,7 +153,7 @@ class _Walk:
         return [f"{whole}.{place}" for place in range(len(types))]
 
     def option(self, value: Any) -> str:
-        """A text of an equation's parameter, without addresses."""
+        """Describes an equation's parameter as a string without memory addresses."""
         if isinstance(value, ClosedJaxpr | Jaxpr):
             inputs = getattr(value, "jaxpr", value).invars
             given = [f"argument {place} {_type(x)}" for place, x in enumerate(inputs)]
@@ -175,7 +176,8 @@ def _type(x: Any) -> str:
 def of_function(function: Any) -> str:
     """The digest of a function that cannot be traced: its instructions, and the constants that it names.
 
-    Functions that it calls count if they are in its module or its closure. Objects that may change do not.
+    Functions that it calls are included if they are in its module or its closure. Mutable objects are left
+    out.
 
     >>> def scaled(by): return lambda x: by * x
     >>> of_function(scaled(2)) == of_function(scaled(2)), of_function(scaled(2)) == of_function(scaled(3))

@@ -191,7 +191,8 @@ def _signature(record: Mapping[str, Any], key: bytes) -> str:
 def mac(name: str, program: bytes) -> bytes | None:
     """This user's signature (HMAC-SHA-256) of a compiled program; None if there is no key.
 
-    It holds on machines with the same instruction set only: XLA compiles for that of the CPU.
+    The signature is valid only on machines with the same instruction set, because XLA compiles for the host's
+    CPU.
     """
     key = _key() or _create_key()
     return None if key is None else _mac(key, name, program)

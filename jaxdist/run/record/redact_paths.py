@@ -1,7 +1,8 @@
 """Keeps the user's folders out of the record of a run, which may be published.
 
-In experiment.json the absolute path of study.py is `<folder DIGEST>/study.py`. The folder of a digest is kept
-beside the user's key. Without it, as in a new container, the folders of the command at hand are tried.
+In experiment.json the absolute path of study.py is `<folder DIGEST>/study.py`. A file beside the user's key
+maps each digest back to its folder. If that file is missing, as in a new container, the folders that the
+current command refers to are tried.
 """
 
 import contextlib
@@ -19,7 +20,7 @@ MARK = re.compile(r"<folder ([0-9a-f]{16})>")
 
 
 def redact(record: Mapping[str, Any]) -> dict[str, Any]:
-    """Replaces the folders of the config and of `init_from`, the current folder and the home by marks."""
+    """Replaces the config, `init_from`, working and home folders in a record with `<folder DIGEST>` marks."""
     files = [file for name in FIELDS[:2] if os.path.isabs(file := record.get(name) or "")]
     folders = {*map(os.path.dirname, files), *_of_user(files)} - {"/", "~"}
     choice = "|".join(map(re.escape, sorted(folders, key=len, reverse=True)))
@@ -31,8 +32,8 @@ def unredact(record: Mapping[str, Any], *, near: Any) -> dict[str, Any]:
     """Replaces the marks by their folders again. The marks of unknown folders stay.
 
     Args:
-      record: as it is in the file.
-      near: paths, or JSON with some; the folders above them are tried.
+      record: the record as it is stored.
+      near: paths, or JSON that contains paths. Their parent folders are tried as candidates.
     """
     files = [os.path.abspath(text) for text in _texts(near)]
     tried = {*_of_user(files)}
@@ -59,7 +60,7 @@ def _of_user(configs: list[str]) -> Iterator[str]:
 def _mark(folder: re.Match[str]) -> str:
     digest = _digest(folder[0])
     if (file := _file(digest)) and not os.path.exists(file):
-        # Then there is no key either, and the user needs --config.
+        # If the state folder is not writable, there is no key either, and the user needs --config.
         with contextlib.suppress(OSError):
             file.parent.mkdir(parents=True, exist_ok=True)
             paths.write(file, os.fsencode(folder[0]))

@@ -72,7 +72,7 @@ def check(
     config: Path | None = None,
     may_be_edited: bool = False,
 ) -> dict[str, Any]:
-    """Rejects a folder that holds another run or other files; it may be empty.
+    """Rejects a folder that holds another run or unrelated files; an empty folder is accepted.
 
     Args:
       folder: the run's folder.
@@ -98,7 +98,7 @@ def check(
             if before := _record_of(folder, config, keywords, source, complete, may_be_edited):
                 is_same = config_diff.same_source(before["source"], source)
                 now = {
-                    # Otherwise the fingerprints decide.
+                    # An edited config is compared by its fingerprint instead.
                     "source": source if is_same else before["source"],
                     "modules": modules,
                     "versions": environment_versions(),
@@ -256,7 +256,7 @@ def write_record(
     if not coordinator.is_first():
         return
     paths.unlink(folder / protocol.ERROR, missing_ok=True)
-    # With a supervisor, that removes the file.
+    # If there is a supervisor, it removes the file itself.
     if not paths.is_remote(folder) and not exits.supervised():
         goodput.forget(folder)
     earlier = extend_run.recorded_steps(before or {}, keywords)

@@ -1,4 +1,4 @@
-"""Whether this user has created a run of the first release, which did not sign records, on this machine."""
+"""Decides whether this user created an unsigned run of the first release on this machine."""
 
 import json
 import os

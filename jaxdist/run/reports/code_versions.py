@@ -1,4 +1,4 @@
-"""Tells whether runs were trained by the same code, as far as their records know it."""
+"""Uses the records of runs to tell whether they were trained by the same code."""
 
 from collections.abc import Mapping
 from typing import Any

@@ -55,7 +55,7 @@ METADATA: Mapping[str, Any] = {"pdf": {"CreationDate": None}, "svg": {"Date": No
 
 
 def overview(groups: Sequence[Group]) -> tuple[list[str], dict[str, str]]:
-    """The loss and the first metrics, and the axes that all runs have, except the wall time."""
+    """Selects the default plots: the loss and the first metrics, against all shared axes but wall time."""
     lasts = [final_values(run) for run in runs_of(groups)]
     known = [cost for cost in AXES if cost != "seconds" and all(cost in last for last in lasts)]
     return ["loss", *metric_names(lasts)[:MOST]], {cost: AXES[cost] for cost in known}
@@ -78,7 +78,8 @@ def draw(
       costs: the label of each horizontal axis, by its field.
       kind: a format of matplotlib.
       names: a name for each group. None takes their `short_names`.
-      None takes the width of a column for one cost, and otherwise that of the page.
+      width_inches: the width of the figure. None means a column's width for one cost, and otherwise the
+        page's width.
     """
     names = names or short_names(groups)
     width = width_inches or (COLUMN_INCHES if len(costs) == 1 else PAGE_INCHES)
@@ -109,7 +110,7 @@ def draw(
 
 
 def _styles(names: Names) -> dict[int, dict[str, Any]]:
-    """The look of each group's line, in the order of the names, so that no metric changes it.
+    """Assigns a line style to each group by the order of the names, so styles do not depend on results.
 
     If two options vary, one sets the color and the other the dashes. Markers are for printing in gray.
     """

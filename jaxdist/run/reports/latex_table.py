@@ -53,7 +53,7 @@ def as_latex(table: Table, names: Names) -> str:
 
 
 def escaped(text: str) -> str:
-    r"""Text that LaTeX shows as it is.
+    r"""Escapes a text so that LaTeX shows it literally.
 
     >>> print(escaped("top_k 1% --fast"))
     top\_k 1\% -{}-fast
@@ -63,7 +63,7 @@ def escaped(text: str) -> str:
 
 
 def _cell(values: Sequence[float], form: Form, bold: bool) -> str:
-    r"""The mean, and the standard deviation with as many decimals, if these show any of it.
+    r"""Formats the mean, and the standard deviation to as many decimals unless it rounds to zero.
 
     >>> print(_cell([1000, 1500], "{:,.0f}".format, True), _cell([1e-5, 3e-5], "{:.1e}".format, False))
     $\mathbf{1{,}250} \pm 354$ $(2.0 \pm 1.4) \cdot 10^{-5}$

@@ -46,7 +46,7 @@ def live(
 
 
 def _response(runs: Mapping[str, Run], version: str, sites: str) -> Response:
-    """The page, with the version by which a browser sees that it is a new one."""
+    """Builds the HTTP response for the page, with its version as the ETag."""
     rules = f"{page.policy(version)}; frame-ancestors 'none'; base-uri 'none'; form-action 'none'"
     text = page.texts(runs, version=version, sites=sites)["report.html"]
     headers = {

@@ -1,4 +1,4 @@
-"""Derives from steps and bytes how long a run would at least take on a given network."""
+"""Computes a lower bound on a run's time on a given network, from its steps and bytes."""
 
 import math
 import re

@@ -70,7 +70,7 @@ def texts(
 
     Args:
       runs: by the path of their folder.
-      target: `METRIC=VALUE`: the table is sorted by the steps until then.
+      target: `METRIC=VALUE`. The table is then sorted by the steps needed to reach that value.
       link: the network for which `network_time.timer` has added fields to all records, which gives one more
         axis.
       version: see `page`.
@@ -184,7 +184,7 @@ def _figure(
     *,
     number: int,
 ) -> str:
-    """A metric against a cost; curves are given by the number of their group."""
+    """Draws a metric against a cost as an HTML figure, from curves keyed by the number of their group."""
     texts = labels([group.name for group in groups])
     lines = [
         svg_curves.Line(i, groups[i].name, texts[i], made.costs[cost], made.mean, made.deviation)
@@ -275,7 +275,7 @@ def _text(value: Any) -> str:
 def _time_section(groups: Sequence[Group]) -> str:
     """A heading and a table with the share of each activity; empty if nothing is known of any run.
 
-    The shares of a group are those of the time of all its seeds together.
+    The shares of a group are computed from the total time of all its seeds.
     """
     seconds = {i: spent for i, group in enumerate(groups) if (spent := _seconds(group))}
     if not seconds:

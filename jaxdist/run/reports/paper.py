@@ -1,4 +1,4 @@
-"""What a paper takes from a comparison: chosen metrics against chosen costs, as a figure or a short table."""
+"""Makes figures and tables for a paper, of chosen metrics against chosen costs."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
@@ -25,7 +25,7 @@ COSTS = {
 
 
 class Paper(NamedTuple):
-    """What is shown of some runs.
+    """The runs, metrics and costs that a figure or a table shows.
 
     Attributes:
       groups: the result of `seeds.grouped`.
@@ -50,7 +50,7 @@ class Paper(NamedTuple):
 
 
 def check_request(files: Sequence[Path], width_inches: float | None) -> None:
-    """Rejects files of an unknown kind, and a width that no page has."""
+    """Rejects unknown file suffixes and implausible figure widths."""
     for file in files:
         if file.suffix.lower() not in (*FIGURES, *TABLES):
             raise Refused(
@@ -80,10 +80,10 @@ def read_costs(against: Sequence[str], link: Link | None) -> dict[str, str]:
 
 
 def read_metrics(given: Sequence[str], groups: Sequence[Group], goal: Target | None) -> list[str]:
-    """Reads `--metric`; without it that of the target, or the first one.
+    """Parses `--metric`, which defaults to the target's metric, or else to the first metric.
 
     Raises:
-      Refused: no run has a metric.
+      Refused: a given metric is in none of the runs.
     """
     lasts = [final_values(run) for run in ranking.runs_of(groups)]
     usual = [*metric_names(lasts), "loss"]

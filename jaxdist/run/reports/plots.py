@@ -114,10 +114,10 @@ def label_of(metric: str, end: str) -> str:
 
 
 def literal(text: str) -> str:
-    """Text that matplotlib shows as it is.
+    """Escapes a text so that matplotlib shows it literally.
 
-    It would read a formula between two dollar signs, and leave a name with an underscore in front out of the
-    legend.
+    Otherwise matplotlib reads a formula between two dollar signs, and omits names with a leading underscore
+    from the legend.
 
     >>> print(literal("a$b$"))
     a\\$b\\$

@@ -1,4 +1,4 @@
-"""The part of the page that shows what tasks have said of their trained models; see `Task.report`."""
+"""The section of the HTML report that shows each task's `Task.report` on its trained model."""
 
 import base64
 import html

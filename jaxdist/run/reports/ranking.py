@@ -141,7 +141,7 @@ def _values(lines: Sequence[Sequence[Mapping[str, Any]]], key: str) -> list[list
 
 
 def _where_all(values: list[list[float]], runs: Sequence[Sequence[Any]]) -> list[list[float]]:
-    """Leaves out groups in which a run has no value, because the mean of the others would be too good."""
+    """Empties the values of groups in which a run has none, since the mean of the rest would be biased."""
     return [x if len(x) == len(of) else [] for x, of in zip(values, runs, strict=True)]
 
 
@@ -160,7 +160,7 @@ def cell(values: Sequence[float], form: Form) -> str:
 
 
 def as_csv(table: Table, names: Sequence[str]) -> str:
-    """The table with the mean and the standard deviation of each column, without the noise of rounding.
+    """Formats the table as CSV, with the mean and the standard deviation of each column.
 
     Args:
       table: the result of `ranked`.
@@ -185,7 +185,7 @@ def as_csv(table: Table, names: Sequence[str]) -> str:
 
 
 def _no_formula(text: str) -> str:
-    """Text that spreadsheets do not compute: one that would be a formula gets an apostrophe.
+    """Prefixes an apostrophe to text that a spreadsheet would treat as a formula.
 
     >>> _no_formula("=1+1"), _no_formula("rate=0.1")
     ("'=1+1", 'rate=0.1')
@@ -218,7 +218,7 @@ def as_markdown(table: Table, names: Sequence[str]) -> str:
 
 
 def _plain(text: str) -> str:
-    """Text that Markdown shows as it is.
+    """Escapes a text so that Markdown shows it literally.
 
     >>> _plain("a|b <i>_c_")
     'a\\\\|b \\\\<i\\\\>\\\\_c\\\\_'

@@ -112,7 +112,7 @@ def labels(names: Sequence[str]) -> list[str]:
 
 
 def _shared(sequences: Sequence[Sequence[str]]) -> int:
-    """The number of first items that all sequences have in common."""
+    """The length of the common prefix of all sequences."""
     levels = zip(*sequences, strict=False)
     return len([*itertools.takewhile(lambda items: len({*items}) == 1, levels)])
 

@@ -49,8 +49,8 @@ class Axis(NamedTuple):
 def draw(lines: Sequence[Line], *, title: str, xlabel: str, log_y: bool) -> str:
     """Draws lines as an SVG element. Its colors and fonts are in page.html.
 
-    The x-axis is logarithmic if the ends of the lines differ by more than a factor of ten. Then points of no
-    cost are left out.
+    The x-axis is logarithmic if the ends of the lines differ by more than a factor of ten. Points with zero
+    cost are then left out.
 
     Args:
       lines: may be empty.
@@ -199,7 +199,7 @@ def spread_apart(
 
 
 def shortened(name: str) -> str:
-    """A name of at most `LETTERS` letters, without its middle.
+    """Shortens a name to at most `LETTERS` characters by removing its middle.
 
     >>> shortened("digits_gossip"), shortened("digits_streaming_diloco")
     ('digits_gossip', 'digits_…_diloco')

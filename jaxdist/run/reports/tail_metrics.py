@@ -83,7 +83,10 @@ def follow(folder: Path) -> Callable[[], Lines]:
 
 
 def _continues(folder: Path, size: int, last: bytes) -> bool:
-    """Whether a line of the metrics still ends at `size`. A resumed run removes the steps that it repeats."""
+    """Whether the metrics file still has the line `last` ending at byte `size`.
+
+    A resumed run removes the steps that it repeats.
+    """
     file = folder / metric_records.METRICS
     try:
         if paths.is_remote(folder):
@@ -112,7 +115,7 @@ def short_names(runs: Sequence[Path]) -> list[str]:
 
 
 def distinct(folders: Iterable[Path]) -> list[Path]:
-    """The folders in order, each once, however many links lead to it."""
+    """Removes duplicates from a list of folders, including symlinks to the same folder."""
     names: dict[Path, Path] = {}
     for folder in folders:
         place = folder if paths.is_remote(folder) else folder.resolve()
@@ -124,7 +127,8 @@ def distinct(folders: Iterable[Path]) -> list[Path]:
 def runs_below(folder: Path, *, depth: int = DEPTH) -> list[Path]:
     """The folders of all runs in a folder, or the folder itself if it is a run; see `is_run`.
 
-    Links in the folder are not followed: they lead to runs that are listed already, or to those of others.
+    Symlinks in the folder are not followed: they lead to runs that are listed already, or to other users'
+    runs.
     """
     if is_run(folder):
         return [folder]
@@ -142,5 +146,8 @@ def runs_below(folder: Path, *, depth: int = DEPTH) -> list[Path]:
 
 
 def is_run(folder: Path) -> bool:
-    """Whether a folder is that of a run. Processes that still start have only a status."""
+    """Whether a folder holds a run.
+
+    A run that is still starting has only a status folder.
+    """
     return (folder / status.RECORD).is_file() or (folder / protocol.STATUS).is_dir()

@@ -17,7 +17,9 @@ MOST_BYTES = 255  # The longest file name on all common file systems.
 
 
 def folder_name(values: Mapping[str, Any]) -> str:
-    """The name of a run's folder. A slash in a value would be another folder.
+    """Names a run's folder after its values.
+
+    Slashes are replaced, because they would create subfolders.
 
     >>> folder_name({"learning_rate": 0.1, "data": "a/b", "seed": 0})
     'learning_rate=0.1,data=a_b,seed=0'
@@ -53,7 +55,7 @@ def _digest(text: str) -> str:
 
 
 def _texts(value: Any, seen: set[int]) -> Iterator[str]:
-    """Texts of a value and of all that is in it; no text has an address."""
+    """Yields strings that describe a value and its contents recursively, without memory addresses."""
     if isinstance(value, np.ndarray | jax.Array):
         yield f"{value.dtype}{value.shape}{np.asarray(value).tobytes().hex()}"
     elif isinstance(value, Set):
@@ -71,7 +73,7 @@ def _texts(value: Any, seen: set[int]) -> Iterator[str]:
 
 
 def _inside(value: Any) -> tuple[Any, ...] | None:
-    """The parts of a value; None if it is a plain one."""
+    """The values nested in a value; None if it is a leaf."""
     if isinstance(value, FunctionType):
         return value.__code__, value.__defaults__, value.__kwdefaults__, value.__closure__
     if isinstance(value, CellType):

@@ -131,7 +131,7 @@ def _can_be_mapped(group: Group, configs: Sequence[Config]) -> bool:
 
 
 def _traced(experiment: Experiment) -> tuple[Trainer, hoisted_constants.Traced]:
-    """The trainer of an experiment on one device, and its step."""
+    """Builds the trainer of an experiment on one device, and traces its step."""
     mesh = state_sharding.default_mesh(experiment.workers, jax.devices()[:1])
     trainer = trainer_of(experiment, mesh=mesh)
     params = checks.as_params(build_model(initializer(experiment)))

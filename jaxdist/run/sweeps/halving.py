@@ -47,7 +47,7 @@ class Trial(NamedTuple):
 
 
 class End(NamedTuple):
-    """Where a setting has ended.
+    """The step at which a setting's training ended, and why.
 
     Attributes:
       step: its last step.
@@ -96,7 +96,7 @@ def run_all(
       arguments: options that all runs have in common.
       folder: the folder of the sweep.
       runs: the result of `sweep.members`.
-      metric: by which settings are compared, with its evaluation. None means the first one with a direction.
+      metric: the metric that ranks the settings, as `NAME/METRIC`. None means the first one with a direction.
       one_by_one: see `sweep.run_all`.
       log: shows a message to the user.
 
@@ -229,7 +229,7 @@ def _direction(settings: Mapping[str, Sequence[Trial]], metric: str) -> str:
 
 
 def _value(trial: Trial, metric: str, step: int) -> float:
-    """The metric of a run at a step, or at its end if the config has ended it before; NaN if it diverged."""
+    """The metric of a run at a step, or its last value if the run stopped early; NaN if it diverged."""
     experiment = trial.config.experiment
     lines = stream_metrics(trial.folder, wanted=may_be_evaluated)
     evaluated = [line for line in lines if line["step"] <= step and is_evaluated(line)]
@@ -245,7 +245,7 @@ def _ends(
     left: Sequence[str],
     metric: str,
 ) -> dict[str, End]:
-    """Where the settings that are eliminated have ended."""
+    """The last step and the reason for each setting that is eliminated."""
     limit = "at least" if _direction(settings, metric) == "higher" else "at most"
     ends = {}
     for name, value in ranked.items():

@@ -76,10 +76,10 @@ def merge_traced(traced: Sequence[Traced]) -> tuple[Callable[..., PyTree], list[
 
 
 def compiled_once(functions: Sequence[Callable[..., PyTree]]) -> list[Callable[..., PyTree]]:
-    """The same functions, jitted; those whose programs differ only in constants are compiled once.
+    """Jits functions so that those whose jaxprs differ only in constants share one compiled program.
 
     Args:
-      functions: of pytrees of arrays. All are traced when one of them is called with new shapes.
+      functions: functions of pytrees of arrays. All are traced when one of them is called with new shapes.
     """
     known: dict[Any, list[tuple[Any, list[jax.Array]]]] = {}
 
@@ -95,7 +95,10 @@ def compiled_once(functions: Sequence[Callable[..., PyTree]]) -> list[Callable[.
 
 
 def _jitted(traced: Sequence[Traced]) -> list[tuple[Any, list[jax.Array]]]:
-    """For each traced function a jitted one, which those of the same program share, and its constants."""
+    """Returns a jitted function and its constants for each traced one.
+
+    Functions with equal equations share the jitted function.
+    """
     made = {}
     for text in {each.text for each in traced}:
         places = [i for i, each in enumerate(traced) if each.text == text]

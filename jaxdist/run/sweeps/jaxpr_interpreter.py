@@ -100,7 +100,7 @@ def _kind(x: Any) -> str:
 
 
 def _inside(equation: Any) -> list[ClosedJaxpr]:
-    """The programs of an equation that `evaluate` evaluates itself."""
+    """The nested jaxprs of an equation that `evaluate` interprets itself."""
     names = PROGRAMS.get(equation.primitive.name, ())
     parts: list[Any] = []
     for name in names:
@@ -208,7 +208,7 @@ SHARDINGS = {"sharding", "out_sharding"}
 
 
 def as_numpy(x: Any) -> np.ndarray:
-    """A constant in NumPy; the data of a random key."""
+    """Converts a constant to NumPy; a random key gives its key data."""
     key = isinstance(x, jax.Array) and is_key(x)
     with jax.ensure_compile_time_eval():  # The caller may itself be traced.
         return np.asarray(jax.random.key_data(x) if key else x)

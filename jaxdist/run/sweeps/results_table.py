@@ -70,12 +70,12 @@ def table_of(
     until: Target | None = None,
     more: Mapping[str, Mapping[str, str]] = NO_COLUMNS,
 ) -> str:
-    """`table`, from the metrics of the runs.
+    """Formats the table of `table` from runs that are already loaded.
 
     Args:
       groups: the runs that differ only in their seed, by name.
-      until: sort by the steps until this value. Groups of which more runs reach it come first; they have a
-        mean if all runs reach it.
+      until: the target by which groups are sorted. Groups in which a larger share of the runs reach it come
+        first, then those with fewer steps. The mean steps are shown only if all runs of a group reach it.
       more: further columns at the end, by header, each with a text for each group.
 
     Example:

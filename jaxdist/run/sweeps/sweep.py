@@ -222,7 +222,8 @@ def _complete(configs: Sequence[Config], folders: Sequence[Path], log: Log) -> l
 def check_folders(configs: Sequence[Config], folders: Sequence[Path], log: Log) -> None:
     """Rejects a sweep if one of its runs has computed something other than its config does now.
 
-    The records of the other runs take the present code, so that all runs of the sweep have the same.
+    If no run is rejected, the records are updated to the present code, so that all runs of the sweep record
+    the same code.
     """
     runs = [
         (config, folder, record)

@@ -127,7 +127,7 @@ def in_batches(
 
 
 def load_writer_state(folder: Path, name: str) -> dict[str, Any]:
-    """Reads the state that a writer has stored with `remember`; empty if there is none."""
+    """Reads the state that a writer has stored with `store_writer_state`; empty if there is none."""
     with contextlib.suppress(OSError, ValueError):
         facts = limits.parsed_json(paths.read(folder / MEMORY / f"{name}.json"), f"{name}.json")
         if isinstance(facts, dict):

@@ -119,7 +119,7 @@ class ProgressLines:
             self._spoke = self._clock()
 
     def restart_rate(self) -> None:
-        """Excludes the time until the next step from the speed, because something is slow only once."""
+        """Excludes the time until the next step from the speed, because it includes a one-time cost."""
         self._rates = None
 
     def _tell(self, step: int, more: str = "") -> None:
