@@ -192,7 +192,7 @@ def run_with(
     checks.check_metrics(execution.metrics)
     mesh = any_mesh.automatic(mesh)
     if isinstance(mesh, Mesh) and state_sharding.is_cpu_cluster(mesh):
-        # With JAX 0.12 the collectives of CPU processes wait for ever unless their programs have the same
+        # With JAX 0.12 the collectives of CPU processes wait forever unless their programs have the same
         # source locations, and hosts may keep their files in different folders.
         jax.config.update("jax_traceback_in_locations_limit", 0)
     axes = WorkerAxes.of_mesh(mesh)

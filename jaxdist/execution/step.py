@@ -266,7 +266,7 @@ def step_metrics(
       spec: the step that was run.
       outputs: leaves `[workers, ...]`, after a scan `[steps, workers, ...]`.
       report: the algorithm's report.
-      batch: of the step, or of all steps.
+      batch: the batch of one step, or the stacked batches of several.
       over_workers: maps a function of one worker over all workers.
       leading: number of axes before the worker axis: 1 after a scan.
     """

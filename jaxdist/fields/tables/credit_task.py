@@ -30,7 +30,7 @@ def credit(
       seed: the seed of the split over lenders and of the order of the loans.
 
     Returns:
-      A `Task`, as `jaxdist.fields.tables.tabular` describes it.
+      A `Task` whose batches have `features`, `label` and `weight`, and whose `predict` returns log-odds.
 
     Raises:
       Refused: scorecardpy is not installed (the message shows the command), or `workers`, `batch_size` or

@@ -39,7 +39,7 @@ def hospitals(
       seed: the seed of the split over hospitals and of the order of the patients.
 
     Returns:
-      A `Task`, as `jaxdist.fields.tables.tabular` describes it.
+      A `Task` whose batches have `features`, `label` and `weight`, and whose `predict` returns log-odds.
 
     Raises:
       Refused: `workers`, `batch_size` or `concentration` is not positive, or a hospital has no patient for
