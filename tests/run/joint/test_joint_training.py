@@ -196,6 +196,7 @@ def test_statistics_of_a_model_are_those_of_all_workers(tmp_path, standard_promo
 
 
 @pytest.mark.slow
+@pytest.mark.optimized
 def test_workers_of_several_devices_keep_the_parameters_of_the_others(tmp_path, standard_promotion):
     def trained(job, axes):
         made = jd.Experiment(

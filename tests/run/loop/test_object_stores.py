@@ -121,8 +121,10 @@ def test_a_run_is_killed_resumes_and_is_inspected(tmp_path, capsys):
     with object_stores.serving("s3") as environment:
         url = object_stores.fresh("s3")
         folder, more = paths.folder(url), {**environment, "TMPDIR": str(temporary)}
-        arguments = ["train", config, "--slow", "0.25", "--workdir", url]
-        first = runs.start(*arguments, **more)
+        arguments = ["train", config, "--workdir", url]
+        # It hangs before its end, so that it is still running however long the checks below take.
+        hang = {"JAXDIST_TEST_FAULTS": "1", "JAXDIST_FAULT_PLAN": "hang:0@data=30"}
+        first = runs.start(*arguments, **more, **hang)
         try:
             runs.until(lambda: manifest.saved(folder / "checkpoints") or first.poll() is not None)
             assert main.main(["status", url]) == 0
@@ -145,7 +147,7 @@ def test_a_run_is_killed_resumes_and_is_inspected(tmp_path, capsys):
         assert lines[-1]["bytes_sent"] == 32 * 40
         assert main.main(["eval", url]) == 0
         assert "step                    40 of 40" in capsys.readouterr().out
-        next_one = ["--steps", "41", "--slow", "0.25", "--init-from", url]
+        next_one = ["--steps", "41", "--init-from", url]
         assert main.main(["train", config, "--workdir", f"{url}-more", *next_one]) == 0
         assert (
             f"from step 40 of {url}, 4 workers: copied the whole state" in capsys.readouterr().out
