@@ -206,7 +206,8 @@ def exchange_seconds(layout: Layout, exchange: Exchange, sent: int) -> float:
     """Seconds of an exchange in which each worker sends `sent` bytes."""
     if exchange.listens is None:
         collective = all_gather_seconds if exchange.gathers else all_reduce_seconds
-        return collective(layout, sent)
+        workers = layout.workers_in_slice * layout.slices
+        return collective(layout, sent * workers / (workers + 1) if exchange.sharded else sent)
     heard = np.bincount([j for others in exchange.listens for j in others])
     degree = max(max(map(len, exchange.listens)), int(heard.max()))
     return neighbors_seconds(layout, exchange.listens, sent / degree)

@@ -21,11 +21,13 @@ class Exchange(NamedTuple):
       seconds: `seconds(network, bytes)` -> the duration for each worker, given the bytes that the algorithm
         declares to send at this step.
       gathers: whether every worker receives the messages of all others, and not their sum.
+      sharded: whether the bytes are those of a whole message and of one shard; see `everyone`.
     """
 
     listens: Neighbors | None
     seconds: Callable[[Network, float], list[float]]
     gathers: bool = False
+    sharded: bool = False
 
 
 @keep_arguments
@@ -68,7 +70,7 @@ def everyone(
             return [collective(link, whole, workers)] * workers
 
         meets = step < start or (step + 1 + ahead) % period == 0
-        return Exchange(None, seconds, gathers) if meets else None
+        return Exchange(None, seconds, gathers, sharded) if meets else None
 
     return Synchronization(exchange, period, start)
 
