@@ -47,18 +47,42 @@ def deviation(values: Sequence[float]) -> float:
 
 
 def spread(values: Sequence[float], *, form: Callable[[float], str] = as_text) -> str:
-    """The mean, written by `form`, and the standard deviation.
+    """The mean and the standard deviation. Without another `form` for the mean, see `rounded`.
 
-    >>> spread([0.5]), spread([0.5, 0.75]), spread([1000, 3000], form="{:,.0f}".format)
-    ('0.5000', '0.6250 ± 0.18', '2,000 ± 1,414')
+    >>> spread([0.5]), spread([0.5, 0.7]), spread([1000, 3000], form="{:,.0f}".format)
+    ('0.5000', '0.60 ± 0.14', '2,000 ± 1,414')
     """
     mean = form(float(np.mean(values)))
     if len(values) < 2:
         return mean
     size = deviation(values)
+    if form is as_text and (both := rounded(float(np.mean(values)), size)):
+        return " ± ".join(both)
     text = format(size, ",.0f" if size >= 99.5 else ".2g")
     # The deviation is far below the last digit of the mean.
     return f"{mean} ± {0 if 'e' in text and {*map(form, values)} == {mean} else text}"
+
+
+def rounded(mean: float, size: float) -> tuple[str, str] | None:
+    """A mean and its standard deviation `size`, both up to the last digit that the deviation supports.
+
+    A few seeds determine only one digit of a deviation; it gets a second if the first is 1 or 2. The mean
+    never has more digits than `as_text` gives it. None means that the deviation vanishes at that precision,
+    or is not finite.
+
+    >>> rounded(41.1446, 0.4), rounded(3.4992, 0.29), rounded(0.9992, 6.8e-5), rounded(0.5, 1e-5)
+    (('41.1', '0.4'), ('3.50', '0.29'), ('0.9992', '0.0001'), None)
+    """
+    if not (math.isfinite(mean) and 0 < size < math.inf):
+        return None
+    digits, _, power = as_text(max(abs(mean), size)).partition("e")
+    scale = 10.0 ** int(power or 0)
+    first, _, place = format(size / scale, ".1e").partition("e")
+    decimals = min(max((float(first) < 3) - int(place), 0), len(digits.partition(".")[2]))
+    if not round(size / scale, decimals):
+        return None
+    unit = f"e{power}" if power else ""
+    return f"{mean / scale:z.{decimals}f}{unit}", f"{size / scale:.{decimals}f}{unit}"
 
 
 def table(runs: Mapping[str, Run]) -> str:

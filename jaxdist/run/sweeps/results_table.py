@@ -83,11 +83,11 @@ def table_of(
       >>> def run(accuracy): return Run([{"step": 9, "loss": 0.5, "test/accuracy": accuracy}], record)
       >>> print(table_of({"rate=0.1": [run(0.75), run(0.25)], "rate=0.2": [run(0.625)]}))
       run       runs        loss  test/accuracy (higher)
-      rate=0.1     2  0.5000 ± 0           0.5000 ± 0.35
+      rate=0.1     2  0.5000 ± 0               0.5 ± 0.4
       rate=0.2     1      0.5000                 0.6250*
       >>> print(table_of({"rate=0.1": [run(0.75), run(0.25)]}, until=Target("test/accuracy", 0.7)))
       run       runs  reached by  steps until 0.7        loss  test/accuracy (higher)
-      rate=0.1     2           1                -  0.5000 ± 0           0.5000 ± 0.35
+      rate=0.1     2           1                -  0.5000 ± 0               0.5 ± 0.4
       >>> untested = Run([{"step": 9, "loss": 0.5}], record)
       >>> table_of({"a": [untested, untested], "b": [run(0.5)]}).splitlines()[1].split()[-1]
       '-'

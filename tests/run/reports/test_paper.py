@@ -112,7 +112,25 @@ def test_no_rounding_is_shown_as_a_spread():
     assert ranking.as_csv(table, ["a"]).splitlines()[-1] == "a,97,0"
     assert r"a & $97$ \\" in latex_table.as_latex(table, Names("", [("a",)]))
     assert spread([97.0, 97.00001, 97.0001], form="{:.0f}".format) == "97 ± 0"
-    assert spread([1e-5, 3e-5]) == "2.000e-05 ± 1.4e-05"
+    assert spread([0.5, 0.50001]) == "0.5000 ± 0"
+
+
+@pytest.mark.parametrize(
+    ("mean", "size", "text"),
+    [
+        (41.1446, 0.4, "41.1 ± 0.4"),
+        (17.6553, 1.0, "17.7 ± 1.0"),
+        (0.64312, 0.0996, "0.64 ± 0.10"),
+        (0.47461, 0.00024, "0.4746 ± 0.0002"),
+        (-0.002, 0.5, "0.0 ± 0.5"),
+        (1234.56, 78.9, "1235 ± 79"),
+        (2e-5, 1.4e-5, "2.0e-05 ± 1.4e-05"),
+        (1234567.0, 50000.0, "1.23e+06 ± 0.05e+06"),
+        (float("nan"), 1.0, "nan ± nan"),
+    ],
+)
+def test_a_mean_has_as_many_digits_as_its_spread_supports(mean, size, text):
+    assert spread([mean - size, mean, mean + size]) == text
 
 
 def test_a_name_is_text_to_latex():
