@@ -20,6 +20,8 @@ def experiment(
     batch_size: int = 8,
     steps: int = 200,
     seed: int = 0,
+    clip: float | None = None,
+    evaluate_every: int = 200,
 ) -> jd.Experiment:
     """The experiment; its keywords are command-line options."""
     schedule = optax.warmup_cosine_decay_schedule(
@@ -29,12 +31,15 @@ def experiment(
         decay_steps=steps,
         end_value=learning_rate / 10,
     )
+    inner = optax.adamw(schedule)
+    if clip is not None:
+        inner = optax.chain(optax.clip_by_global_norm(clip), inner)
     return jd.Experiment(
-        algorithm=jd.all_reduce(optax.adamw(schedule)),
+        algorithm=jd.all_reduce(inner),
         task=jd.tasks.text(workers, batch_size=batch_size, seed=seed),
         steps=steps,
         workers=workers,
         seed=seed,
-        evaluate_every=200,
+        evaluate_every=evaluate_every,
         schedules={"learning_rate": schedule},
     )

@@ -19,6 +19,10 @@ def experiment(
     batch_size: int = 8,
     steps: int = 200,
     seed: int = 0,
+    clip: float | None = None,
+    outer_learning_rate: float = 0.7,
+    outer_momentum: float = 0.9,
+    evaluate_every: int = 200,
 ) -> jd.Experiment:
     """The experiment; its keywords are command-line options."""
     schedule = optax.warmup_cosine_decay_schedule(
@@ -28,10 +32,14 @@ def experiment(
         decay_steps=steps,
         end_value=learning_rate / 10,
     )
+    inner = optax.adamw(schedule)
+    if clip is not None:
+        inner = optax.chain(optax.clip_by_global_norm(clip), inner)
+    outer = optax.sgd(outer_learning_rate, momentum=outer_momentum, nesterov=True)
     return jd.Experiment(
         algorithm=jd.diloco(
-            optax.adamw(schedule),
-            optax.sgd(0.7, momentum=0.9, nesterov=True),
+            inner,
+            outer,
             period=period,
             compressor=jd.compress.error_feedback(jd.compress.int4()),
         ),
@@ -39,6 +47,6 @@ def experiment(
         steps=steps,
         workers=workers,
         seed=seed,
-        evaluate_every=200,
+        evaluate_every=evaluate_every,
         schedules={"learning_rate": schedule},
     )

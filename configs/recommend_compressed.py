@@ -24,9 +24,10 @@ def experiment(
     split: Literal["iid", "by_user"] = "iid",
     steps: int = 1500,
     seed: int = 0,
+    epsilon: float = 1e-8,
 ) -> jd.Experiment:
     """The experiment; its keywords are command-line options."""
-    rule = optax.adam(optax.cosine_decay_schedule(learning_rate, steps))
+    rule = optax.adam(optax.cosine_decay_schedule(learning_rate, steps), eps=epsilon)
     return jd.Experiment(
         algorithm=jd.all_reduce(rule, compressor=jd.compress.top_k(ratio)),
         task=jd.tasks.ratings(workers, batch_size=batch_size, split=split, seed=seed),

@@ -22,11 +22,15 @@ def experiment(
     split: Literal["iid", "by_user"] = "iid",
     steps: int = 1500,
     seed: int = 0,
+    epsilon: float = 1e-8,
+    outer_learning_rate: float = 0.7,
+    outer_momentum: float = 0.9,
 ) -> jd.Experiment:
     """The experiment; its keywords are command-line options."""
-    rule = optax.adam(optax.cosine_decay_schedule(learning_rate, steps))
+    rule = optax.adam(optax.cosine_decay_schedule(learning_rate, steps), eps=epsilon)
+    outer = optax.sgd(outer_learning_rate, momentum=outer_momentum, nesterov=True)
     return jd.Experiment(
-        algorithm=jd.diloco(rule, optax.sgd(0.7, momentum=0.9, nesterov=True), period=period),
+        algorithm=jd.diloco(rule, outer, period=period),
         task=jd.tasks.ratings(workers, batch_size=batch_size, split=split, seed=seed),
         steps=steps,
         workers=workers,
