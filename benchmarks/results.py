@@ -2,6 +2,7 @@
 
 python -m benchmarks.results --fields digits signals recommend credit medicine
 python -m benchmarks.results --fields vision gpt --one-by-one    # 40 minutes on 2 CPU cores
+python -m benchmarks.results --fields sentiment --tune    # first choose its options again, see tuning.py
 
 Runs are kept in `runs/results`: a stopped command resumes where it was, and a finished run is not repeated.
 """
@@ -21,14 +22,13 @@ os.environ.setdefault("JAX_PLATFORMS", "cpu")
 import numpy as np
 
 import jaxdist as jd
-from benchmarks import curves
+from benchmarks import curves, tuning
 from jaxdist.errors import Refused
 from jaxdist.run.config import command_line, config_module
 from jaxdist.run.config.config_file import Config
-from jaxdist.run.reports.comparison import Run, final_values
+from jaxdist.run.reports.comparison import Run, final_values, spread
 from jaxdist.run.sweeps import sweep
-from jaxdist.run.sweeps.results_table import spread
-from jaxdist.storage.metric_records import as_text, better_of, metric_names, read_metrics
+from jaxdist.storage.metric_records import better_of, metric_names, read_metrics
 
 CONFIGS = Path(__file__).resolve().parents[1] / "configs"
 PAGE = CONFIGS / "README.md"
@@ -51,11 +51,13 @@ FIELDS = {
     "translation": "Translation",
 }
 # The data of the first three must be downloaded. The next two predict other things than their fields: clicks
-# instead of ratings, and single paragraphs. The last are gpt_diloco with fewer workers, for larger models,
-# and digits_diloco on two sites, each of which would wait for the other.
+# instead of ratings, and single paragraphs. The next three train longer than the other gpt configs, or begin
+# with a pretrained model. The last are gpt_diloco with fewer workers, for larger models, and digits_diloco on
+# two sites, each of which would wait for the other.
 LEFT_OUT = {
     *("vision_cifar10", "vision_imagenet", "vision_resnet_gossip"),
     *("recommend_dlrm", "gpt_paragraphs"),
+    *("gpt_muloco", "gpt_sparseloco", "gpt_finetune"),
     *("gpt_sharded", "digits_joint"),
 }
 # These fields show the text of another config, which somebody has trained into `--folder`, on a file: the
@@ -73,12 +75,20 @@ seeds, with the standard deviation. In the plots, the bands reach from the lowes
 The simulated time is that of a cluster where each step computes for {1000 * COMPUTE_SECONDS:.0f} ms and the
 network is `{NETWORK}` of `jd.network.PRESETS`.
 
+Each comparison is marked as tuned or untuned. An untuned one shows the defaults of the configs, so a gap may
+come from a setting and not from the algorithm. In a tuned one, every algorithm had equally many settings in a
+sweep with successive halving (`jaxdist sweep --halving`), and its row has the options of the winner:
+add them to `jaxdist train`. [The grids](../benchmarks/tuning.py) were placed after a few trial runs. The
+winners were chosen by the test metric of seed 0, which is also among the reported seeds, so the tuned figures
+are slightly optimistic.
+
 `all_reduce` is equivalent to training on the pooled data, so it is the baseline. Processors round
 differently, so a single run can end elsewhere on another machine: `digits_diloco` has reached 0.961 on one
 and 0.972 on another.
 
 [The reference](../docs/reference/configs.md) lists all configs, and the docstring of each says what it does.
-`python -m benchmarks.results` writes this page, and `--fields NAME` writes one section.
+`python -m benchmarks.results` writes this page, and `--fields NAME` writes one section. `--tune` repeats the
+sweeps first.
 """
 
 
@@ -90,16 +100,29 @@ class Result(NamedTuple):
       runs: for each seed the lines of its metrics.
       better: for each metric `"higher"`, `"lower"` or nothing.
       text: what the model of the first seed writes after its training; empty if it writes no text.
+      options: the tuned options, as on a command line; empty if the config has its defaults.
     """
 
     name: str
     runs: Sequence[Sequence[dict[str, Any]]]
     better: dict[str, str]
     text: str = ""
+    options: str = ""
 
     def values(self, name: str) -> list[float]:
         """For each seed the last value that was recorded under a name."""
         return [final_values(Run(lines, {})).get(name, np.nan) for lines in self.runs]
+
+    def mean_text(self, name: str) -> str:
+        """The mean of a metric, with the digits that its spread supports; three for a single seed."""
+        values = self.values(name)
+        if len(values) == 1:
+            return format(values[0], "#.3g" if abs(values[0]) < 99.95 else ",.0f")
+        return spread(values).partition(" ± ")[0]
+
+    def cell(self, name: str) -> str:
+        """The mean of a metric, and its standard deviation if there are several seeds."""
+        return spread(self.values(name)) if len(self.runs) > 1 else self.mean_text(name)
 
     def curves(self, metric: str) -> list[curves.Curve]:
         """For each seed the values of a metric, with their steps."""
@@ -124,19 +147,29 @@ def methods_of(file: Path) -> tuple[str, ...]:
     return values or ("",)
 
 
-def result(file: Path, method: str, seeds: int, *, folder: Path, one_by_one: bool) -> Result:
-    """Trains a config with all seeds."""
-    runs, options = sweep.members([], seeds), ["--method", method] if method else []
-    configs = [_timed(config) for config in sweep.read_all(str(file), options, runs, _say)]
-    folders = [folder / file.stem / method / run.name for run in runs]
-    if not sweep.train_all(configs, folders[0].parent, runs, one_by_one=one_by_one, log=_say):
+def result(
+    file: Path, method: str, seeds: int, *, folder: Path, one_by_one: bool, tune: bool = False
+) -> Result:
+    """Trains a config with all seeds, and with its tuned options if it has any."""
+    options = ["--method", method] if method else []
+    name, folder = " ".join([file.stem, *options]), folder / file.stem / method
+
+    def read(runs: Sequence[sweep.Member]) -> list[Config]:
+        return [_timed(config) for config in sweep.read_all(str(file), options, runs, _say)]
+
+    if tune and name in tuning.GRIDS:
+        tuning.tune(name, read, folder, one_by_one=one_by_one, log=_say)
+    # The run of seed 0 has the folder of the sweep's winner, so it is not repeated.
+    runs = sweep.members(tuning.chosen(name), seeds)
+    configs, folders = read(runs), [folder / run.name for run in runs]
+    if not sweep.train_all(configs, folder, runs, one_by_one=one_by_one, log=_say):
         raise KeyboardInterrupt
     lines = [read_metrics(place) for place in folders]
     ends = {name: of.better for name, of in configs[0].experiment.task.evaluations.items()}
     better = {name: better_of({"better": ends}, name) for name in metric_names(lines[0])}
     sample = folders[0] / "samples" / "text.txt"
     text = sample.read_text("utf-8") if sample.exists() else ""
-    return Result(" ".join([file.stem, *options]), lines, better, text)
+    return Result(name, lines, better, text, tuning.options(name))
 
 
 def _timed(config: Config) -> Config:
@@ -157,10 +190,10 @@ def section(title: str, results: Sequence[Result]) -> str:
     """Which config of a task is best and which sends least, followed by their table.
 
     >>> def made(name, auc, size):
-    ...     run = [{"test/auc": auc, "bytes_sent": size}]
-    ...     return Result(name, [run, run], {"test/auc": "higher"})
+    ...     runs = [[{"test/auc": auc + x, "bytes_sent": size}] for x in (-0.0234, 0.0456)]
+    ...     return Result(name, runs, {"test/auc": "higher"})
     >>> print(section("Loans", [made("a", 0.75, 8e6), made("b", 0.5, 2e6)]).splitlines()[2])
-    `a` has the best test/auc, 0.7500. `b` sends the least, 2 MB instead of 8 MB, and reaches 0.5000.
+    `a` has the best test/auc, 0.76. `b` sends the least, 2 MB instead of 8 MB, and reaches 0.51.
     """
     metrics = [*results[0].better][:SHOWN]
     costs = {
@@ -168,17 +201,26 @@ def section(title: str, results: Sequence[Result]) -> str:
         "bytes_sent": ("MB sent by a worker", 1e-6, ",.3g"),
         "simulated_seconds": ("simulated s", 1, ",.1f"),
     }
-    rows = [["config", *metrics, *(word for word, _, _ in costs.values())]]
+    is_tuned = any(made.options for made in results)
+    rows = [
+        [
+            "config",
+            *["tuned options"] * is_tuned,
+            *metrics,
+            *(word for word, _, _ in costs.values()),
+        ]
+    ]
     rows.append(["---"] * len(rows[0]))
     for made in results:
-        cells = [spread(made.values(name)) for name in metrics]
+        cells = [f"`{made.options}`"] * is_tuned + [made.cell(name) for name in metrics]
         for name, (_, scale, form) in costs.items():
             mean = np.mean(made.values(name))
             form = ",.0f" if scale * mean >= 1000 else form
             cells.append(format(scale * mean, form) if np.isfinite(mean) else "-")
         rows.append([f"[{made.name}]({made.name.split()[0]}.py)", *cells])
     table = "\n".join(f"| {' | '.join(row)} |" for row in rows)
-    return f"## {title}\n\n{verdict(results)}\n\n{table}\n"
+    note = tuning.note([made.name for made in results])
+    return f"## {title}\n\n{verdict(results)}\n\n{note}\n\n{table}\n"
 
 
 def verdict(results: Sequence[Result]) -> str:
@@ -200,7 +242,7 @@ def verdict(results: Sequence[Result]) -> str:
         for made in results
         if abs(mean(made) - mean(best)) <= max(deviation(made), deviation(best))
     ]
-    text = f"`{best.name}` has the best {metric}, {as_text(mean(best))}."
+    text = f"`{best.name}` has the best {metric}, {best.mean_text(metric)}."
     if len(best.runs) == 1:
         text += " A single seed does not tell close results apart."
     if close := [f"`{made.name}`" for made in alike if made is not best]:
@@ -213,7 +255,7 @@ def verdict(results: Sequence[Result]) -> str:
         return f"{text} No other config sends fewer bytes."
     return (
         f"{text} `{least.name}` sends the least, {figure(fewest / 1e6)} MB instead of "
-        f"{figure(most / 1e6)} MB, and reaches {as_text(mean(least))}."
+        f"{figure(most / 1e6)} MB, and reaches {least.mean_text(metric)}."
     )
 
 
@@ -288,9 +330,7 @@ def write(field: str, results: Sequence[Result], folder: Path) -> str:
     day = f"{datetime.datetime.now(datetime.UTC):%d %B %Y}".lstrip("0")
     text = section(title, results) + picture(field, results)
     text += text_of(field, results, folder)
-    text += (
-        f"\nMeasured on {day} with {seeds} seed{'s' * (seeds > 1)}, {os.cpu_count()} CPU cores.\n"
-    )
+    text += f"\nMeasured on {day} with {seeds} seed{'s' * (seeds > 1)}, on a CPU.\n"
     before = PAGE.read_text("utf-8") if PAGE.exists() else ""
     PAGE.write_text(replaced(before, title, text), "utf-8")
     return text
@@ -302,6 +342,7 @@ def measure(
     seeds: int = 3,
     one_by_one: bool = False,
     folder: Path = Path("runs/results"),
+    tune: bool = False,
 ) -> None:
     """Train the configs of some fields and write their results into configs/README.md.
 
@@ -310,6 +351,7 @@ def measure(
       seeds: the number of seeds
       one_by_one: train one seed after another, not all in one program; faster for ResNets on a CPU
       folder: of the runs
+      tune: first choose the options of the configs that have a grid in benchmarks/tuning.py
     """
     if unknown := {*fields} - {*FIELDS}:
         raise Refused(f"no field is called {', '.join(unknown)}; write some of {', '.join(FIELDS)}")
@@ -320,7 +362,7 @@ def measure(
             if file.stem.partition("_")[0] == field and file.stem not in LEFT_OUT
         ]
         results = [
-            result(file, method, seeds, folder=folder, one_by_one=one_by_one)
+            result(file, method, seeds, folder=folder, one_by_one=one_by_one, tune=tune)
             for file in files
             for method in methods_of(file)
         ]

@@ -1,10 +1,13 @@
 """The table of results: its examples, and that every config has a field."""
 
 import doctest
+import json
+import re
 
+import pytest
 from runs import CONFIGS
 
-from benchmarks import results
+from benchmarks import results, tuning
 
 
 def test_the_doctests_pass():
@@ -14,3 +17,35 @@ def test_the_doctests_pass():
 def test_every_config_without_a_download_belongs_to_an_application_area():
     names = {file.stem.partition("_")[0] for file in CONFIGS.glob("*.py")}
     assert names - {"mnist", "image", "table"} == {*results.FIELDS}
+
+
+def rows_of(field):
+    """The names of a field's rows on the page."""
+    section = results.PAGE.read_text("utf-8").split(f"## {results.FIELDS[field]}\n")[1]
+    return re.findall(r"^\| \[(.*?)\]", section.split("\n## ")[0], flags=re.MULTILINE)
+
+
+def test_the_algorithms_of_a_comparison_have_equally_many_settings():
+    for field in results.FIELDS:
+        sizes = {len(tuning.settings(x)) if x in tuning.GRIDS else 0 for x in rows_of(field)}
+        assert len(sizes) == 1, field
+
+
+def test_tuned_options_come_from_the_grid_and_stand_on_the_page_and_in_the_docstring():
+    page = results.PAGE.read_text("utf-8")
+    for name in tuning.GRIDS:
+        assert ",".join(tuning.chosen(name)) in [run.group for run in tuning.settings(name)]
+        stem, *method = name.split()
+        assert f"| [{name}]({stem}.py) | `{tuning.options(name)}` |" in page
+        words = (CONFIGS / f"{stem}.py").read_text("utf-8").split('"""')[1].split()
+        assert " ".join([*method, tuning.options(name)]) in " ".join(words), name
+
+
+@pytest.mark.parametrize(("winners", "mark"), [("ab", "**Tuned:**"), ("a", "**Untuned:**")])
+def test_a_comparison_is_marked_as_tuned_only_if_all_of_its_rows_are(
+    tmp_path, monkeypatch, winners, mark
+):
+    monkeypatch.setattr(tuning, "GRIDS", dict.fromkeys("ab", "rate=1,2"))
+    monkeypatch.setattr(tuning, "CHOSEN", tmp_path / "tuning.json")
+    tuning.CHOSEN.write_text(json.dumps(dict.fromkeys(winners, "rate=2")))
+    assert tuning.note(["a", "b"]).startswith(mark)

@@ -107,8 +107,22 @@ def run_all(
       Refused: see `sweep.run_all`; there are fewer than two settings, the metric has no direction, or there
         is no evaluation before the last step.
     """
+    configs = sweep.read_all(path, arguments, runs, log)
+    return train_all(configs, folder, runs, metric=metric, one_by_one=one_by_one, log=log)
+
+
+def train_all(
+    configs: Sequence[Config],
+    folder: Path,
+    runs: Sequence[Member],
+    *,
+    metric: str | None = None,
+    one_by_one: bool,
+    log: Log,
+) -> dict[str, End] | None:
+    """Successive halving with a config for each run; see `run_all`."""
     settings: dict[str, list[Trial]] = {}
-    for run, config in zip(runs, sweep.read_all(path, arguments, runs, log), strict=True):
+    for run, config in zip(runs, configs, strict=True):
         settings.setdefault(run.group, []).append(Trial(run, config, folder / run.name))
     steps = _comparisons(settings, metric)
     every = [*itertools.chain(*settings.values())]

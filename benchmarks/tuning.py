@@ -1,0 +1,73 @@
+"""The grids from which the options in configs/README.md are chosen, and the sweep that chooses them.
+
+    python -m benchmarks.results --fields sentiment --tune
+
+For each algorithm this is `jaxdist sweep CONFIG --halving --seeds 1`, with a `--set` for each word of its
+grid, and with the evaluations and the simulated cluster of results.py. The winners are kept in tuning.json.
+"""
+
+import json
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from jaxdist.run.config.config_file import Config
+from jaxdist.run.sweeps import halving, sweep
+from jaxdist.type_aliases import Log
+
+CHOSEN = Path(__file__).with_suffix(".json")
+# By the name of a row. All algorithms of a field have a grid, or none, and their grids are equally large.
+GRIDS: dict[str, str] = {}
+# What explains the gaps that remain after tuning, by field.
+GAPS: dict[str, str] = {}
+
+
+def settings(name: str) -> list[sweep.Member]:
+    """The runs of the sweep of a row, all with seed 0."""
+    return sweep.members(GRIDS[name].split(), seeds=1)
+
+
+def tune(
+    name: str,
+    read: Callable[[Sequence[sweep.Member]], Sequence[Config]],
+    folder: Path,
+    *,
+    one_by_one: bool,
+    log: Log,
+) -> None:
+    """Runs the sweep of a row, and records its winner.
+
+    Args:
+      name: a key of `GRIDS`.
+      read: returns the config of each run.
+      folder: the folder of the sweep.
+      one_by_one: whether to train one run after another.
+      log: shows a message to the user.
+    """
+    runs = settings(name)
+    ends = halving.train_all(read(runs), folder, runs, one_by_one=one_by_one, log=log)
+    if ends is None:
+        raise KeyboardInterrupt
+    log(halving.table(ends, folder, runs))
+    winners = json.loads(CHOSEN.read_text("utf-8")) | {name: next(iter(ends))}
+    CHOSEN.write_text(json.dumps(winners, indent=2, sort_keys=True) + "\n", "utf-8")
+
+
+def chosen(name: str) -> list[str]:
+    """The tuned options of a row, such as `["learning_rate=0.01"]`; empty if it is not tuned."""
+    winner = json.loads(CHOSEN.read_text("utf-8")).get(name)
+    return winner.split(",") if winner else []
+
+
+def options(name: str) -> str:
+    """The tuned options of a row, as on a command line."""
+    pairs = (option.split("=") for option in chosen(name))
+    return " ".join(f"--{key.replace('_', '-')} {value}" for key, value in pairs)
+
+
+def note(names: Sequence[str]) -> str:
+    """Says whether the rows of a field are tuned, and explains their gaps."""
+    if not all(map(chosen, names)):
+        return "**Untuned:** every algorithm has the defaults of its config."
+    field = names[0].replace("_", " ").split()[0]
+    text = f"**Tuned:** every algorithm has the best of {len(settings(names[0]))} settings."
+    return f"{text} {GAPS.get(field, '')}".strip()
