@@ -78,7 +78,7 @@ network is `{NETWORK}` of `jd.network.PRESETS`.
 Each comparison is marked as tuned or untuned. An untuned one shows the defaults of the configs, so a gap may
 come from a setting and not from the algorithm. In a tuned one, every algorithm had equally many settings in a
 sweep with successive halving (`jaxdist sweep --halving`), and its row has the options of the winner:
-add them to `jaxdist train`. [The grids](../benchmarks/tuning.py) were placed after a few trial runs. The
+add them to `jaxdist train`. The grids in `benchmarks/tuning.py` were placed after a few trial runs. The
 winners were chosen by the test metric of seed 0, which is also among the reported seeds, so the tuned figures
 are slightly optimistic.
 
