@@ -135,7 +135,8 @@ METHODS: dict[str, Method] = {
     "pairwise": Method(lambda s: jd.pairwise(s.sgd, PAIRS, clock=s.clock), messages_of="gossip"),
     "delayed": Method(lambda s: jd.delayed(s.sgd, delay=1)),
     "choco": Method(lambda s: jd.choco(s.sgd, RING, jd.compress.top_k(0.01), consensus_step=0.1)),
-    "sign_majority": Method(lambda s: jd.sign_majority(s.sgd), 0.002),
+    # Blank pixels and inactive ReLUs have gradients of 0. If those always vote +1, no setting is enough.
+    "sign_majority": Method(lambda s: jd.sign_majority(s.sgd, sign_of_zero="alternating"), 0.002),
     "one_bit_adam": Method(lambda s: jd.one_bit_adam(s.rate, warmup_steps=2 * PERIOD), 0.002),
     "dgc": Method(lambda s: jd.dgc(s.rate, ratio=0.01)),
     "demo": Method(

@@ -395,6 +395,7 @@ RING, SGD = jd.topology.ring(4), optax.sgd(0.1)
         (lambda: jd.dgc(0.1, ratio=0.1, velocity="lost"), "masked, kept"),
         (lambda: jd.demo(SGD, chunk=4), "from 1 to 4"),
         (lambda: jd.sign_majority(SGD, RING), "does not take"),
+        (lambda: jd.sign_majority(SGD, sign_of_zero="random"), "alternating"),
         (lambda: jd.push_sum(SGD, RING, compressor=C.sign(), delay=1), "write delay=0"),
         (lambda: jd.push_sum(SGD, RING, compressor=C.ef21(C.sign())), "jd.compress.sign() itself"),
         (
@@ -429,3 +430,15 @@ def test_compression_state_is_in_checkpoints(tmp_path, name):
     ]
     jax.tree.map(np.testing.assert_array_equal, *ends[:2])
     assert not all(map(np.array_equal, *map(jax.tree.leaves, ends[1:])))
+
+
+@pytest.mark.parametrize(("sign_of_zero", "drift"), [("positive", -4), ("alternating", 0)])
+def test_zeros_and_tied_votes_cancel_out_if_their_sign_alternates(sign_of_zero, drift):
+    # Two workers with these gradients: both 0, a tie, both positive, both negative.
+    slopes = np.array([[0, 1, 1, -1], [0, -1, 1, -1]], np.float32)
+    algorithm = jd.sign_majority(optax.sgd(1.0), sign_of_zero=sign_of_zero)
+    trainer = jd.execute(algorithm, lambda x, slope, key: (x @ slope, {}), workers=2)
+    state = trainer.init(np.zeros(4, np.float32))
+    for _ in range(4):
+        state, _ = trainer.step(state, slopes)
+    assert trainer.readout(state).tolist() == [drift, drift, -4, 4]

@@ -29,6 +29,10 @@ CASES: dict[str, dict[str, Case]] = {
             make=lambda W: jd.sign_majority(optax.sgd(0.1, momentum=0.5)),
             twin=lambda W: dict(inner=twins.momentum(0.1, 0.5)),
         ),
+        "alternating sign of zero": Case(
+            make=lambda W: jd.sign_majority(optax.sgd(0.1), sign_of_zero="alternating"),
+            twin=lambda W: dict(inner=twins.sgd(0.1), sign_of_zero="alternating"),
+        ),
     },
     "one_bit_adam": {
         "warm-up of 4": Case(

@@ -44,17 +44,19 @@ def sharded_all_reduce(problem, steps, x0, *, inner):
     return trace
 
 
-def sign_majority(problem, steps, x0, *, inner, sign_of_zero=1.0):
+def sign_majority(problem, steps, x0, *, inner, sign_of_zero="positive"):
     """x' = x + inner(sign(sum_i sign(g_i))): signSGD with majority vote. (Bernstein et al. 2019.)
 
     Choice: a bit has no third value, so sign(0) = +1, for a gradient of zero and for a tied vote
-    (ties are common when W is even). sign_of_zero sets what a *tie* gives, for another choice.
+    (ties are common when W is even). With sign_of_zero="alternating", sign(0) = (-1)^t in step t.
     """
     x, state = np.array(x0, np.float64), inner.init(x0)
     trace = Trace.begin(copies(problem, x), x)
     for t in range(steps):
-        votes = np.where(problem.gradient(t, copies(problem, x)) >= 0, 1.0, -1.0).sum(0)
-        g = np.where(votes == 0, sign_of_zero, np.sign(votes))
+        zero = {"positive": 1.0, "alternating": (-1.0) ** t}[sign_of_zero]
+        gradients = problem.gradient(t, copies(problem, x))
+        votes = np.where(gradients == 0, zero, np.sign(gradients)).sum(0)
+        g = np.where(votes == 0, zero, np.sign(votes))
         u, state = inner.update(g, state, x)
         x = x + u
         trace.record(copies(problem, x), x)

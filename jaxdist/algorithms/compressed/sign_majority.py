@@ -1,15 +1,19 @@
 """Sign descent by majority vote: one bit per entry in each direction."""
 
-from typing import NamedTuple, Never
+from typing import Literal, NamedTuple, Never
 
+import jax
 import jax.numpy as jnp
 import optax
 
 from jaxdist import reduction, worker
 from jaxdist.algorithms.base import Algorithm, State, apply, check_optimizer, refuse_others
 from jaxdist.algorithms.resize_rules import AVERAGED
+from jaxdist.arguments import check_choice
 from jaxdist.simulation import waiting
 from jaxdist.type_aliases import Params, PyTree
+
+SignOfZero = Literal["positive", "alternating"]
 
 
 class SignMajorityShared(NamedTuple):
@@ -24,27 +28,33 @@ class SignMajorityShared(NamedTuple):
     inner: PyTree
 
 
-def sign_majority(inner: optax.GradientTransformation, *others: Never) -> Algorithm:
+def sign_majority(
+    inner: optax.GradientTransformation, *others: Never, sign_of_zero: SignOfZero = "positive"
+) -> Algorithm:
     """signSGD with majority vote: every worker votes on the sign of each entry of the gradient.
 
     With x the parameters that all workers share and g_i the gradient of worker i,
 
         x(t+1) = x(t) + inner(sign(sum_i sign(g_i)))
 
-    A bit has only two values, so the sign of 0 is +1, for a gradient of 0 and for a tied vote. All steps have
-    the same size, so the learning rate has to decay. If the workers' data differ, the majority is not the
-    mean: the algorithm converges to where as many gradients are positive as negative. A NaN gradient has no
-    sign; a byte next to the votes marks it, and the result for that leaf is NaN on all workers.
+    A bit has only two values, so the sign of 0 is +1, for a gradient of 0 and for a tied vote. This lowers
+    every weight whose gradient is often 0, as with ReLUs and embeddings; `sign_of_zero="alternating"` avoids
+    that. All steps have the same size, so the learning rate has to decay. If the workers' data differ, the
+    majority is not the mean: the algorithm converges to where as many gradients are positive as negative. A
+    NaN gradient has no sign; a byte next to the votes marks it, and the result for that leaf is NaN on all
+    workers.
 
     Args:
       inner: the optax optimizer for the result of the vote, +1 or -1. It runs once for all workers.
       others: must be empty. If you pass a topology, the error names an algorithm that takes one.
+      sign_of_zero: `"positive"` is always +1. `"alternating"` is +1 in even steps and -1 in odd ones, so that
+        zeros and ties cancel out. It sends the same bytes.
 
     Returns:
       An `Algorithm`. Shared state: `SignMajorityShared`. State of each worker: nothing.
 
     Raises:
-      Refused: `inner` is not an optax optimizer.
+      Refused: `inner` is not an optax optimizer, or `sign_of_zero` is unknown.
 
     Communication:
       Per step and leaf of size n, with b = ceil(n / 8 W) + 1: an all-to-all of W b bytes, after which every
@@ -68,13 +78,19 @@ def sign_majority(inner: optax.GradientTransformation, *others: Never) -> Algori
     """
     refuse_others("sign_majority", others)
     check_optimizer("inner", inner)
+    check_choice("sign_of_zero", sign_of_zero, SignOfZero)
+
+    def mirrored(tree: PyTree, step: jax.Array) -> PyTree:
+        if sign_of_zero == "positive":
+            return tree
+        return jax.tree.map(lambda x: jnp.where(step % 2 == 1, -x, x), tree)
 
     def init(params: Params) -> State:
         return State(jnp.int32(0), SignMajorityShared(params, inner.init(params)), ())
 
     def update(grads, state: State, *, key, value, objective) -> State:
         shared: SignMajorityShared = state.shared
-        vote = reduction.majority(grads)
+        vote = mirrored(reduction.majority(mirrored(grads, state.step)), state.step)
         params, inner_state = apply(
             inner, vote, shared.inner, shared.params, value=worker.mean(value)
         )
