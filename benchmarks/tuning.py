@@ -16,9 +16,35 @@ from jaxdist.type_aliases import Log
 
 CHOSEN = Path(__file__).with_suffix(".json")
 # By the name of a row. All algorithms of a field have a grid, or none, and their grids are equally large.
-GRIDS: dict[str, str] = {}
+GRIDS = {
+    "recommend_all_reduce": "learning_rate=0.01,0.02 epsilon=1e-8,0.001",
+    "recommend_compressed": "learning_rate=0.01,0.02 epsilon=1e-8,0.001",
+    "recommend_gossip": "learning_rate=0.04,0.1 epsilon=1e-8,0.003",
+    "recommend_diloco": "learning_rate=0.02,0.05 epsilon=1e-8,0.003 outer_momentum=0.8",
+    "sentiment --method all_reduce": "learning_rate=0.003,0.005,0.007,0.01",
+    "sentiment --method gossip": "learning_rate=0.007,0.01,0.014,0.02",
+    "sentiment --method diloco": "learning_rate=0.005,0.007,0.01,0.014",
+    "sentiment --method federated": "learning_rate=0.02,0.05 server_momentum=0.5,0.8",
+    "translation --method all_reduce": "learning_rate=0.002,0.004",
+    "translation --method gossip": "learning_rate=0.008 epsilon=0.001,0.003",
+    "translation --method diloco": "learning_rate=0.004 epsilon=0.001,0.003 outer_learning_rate=1",
+    "translation --method federated": "learning_rate=0.004 epsilon=0.001,0.003 server_momentum=0.5",
+}
 # What explains the gaps that remain after tuning, by field.
-GAPS: dict[str, str] = {}
+GAPS = {
+    "recommend": (
+        "The winners of DiLoCo and gossip reach 0.478 and 0.479 with seed 0, on which they were "
+        "chosen, but vary widely between seeds."
+    ),
+    "sentiment": (
+        "Halving dropped the default rate of `all_reduce`, 0.005, which starts slowly but ends "
+        "higher, at 0.637."
+    ),
+    "translation": (
+        "A larger epsilon of Adam is part of every winner with local optimizers. `federated` stays "
+        "far behind, probably because it resets Adam's moments in every round, which DiLoCo does not."
+    ),
+}
 
 
 def settings(name: str) -> list[sweep.Member]:

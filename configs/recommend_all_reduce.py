@@ -6,6 +6,10 @@ A matrix factorization on synthetic ratings: 30 of each user for training, 10 fo
 is downloaded.
 
 The noise in the ratings alone gives an RMSE of 0.41.
+
+The tuned results in configs/README.md add these options to `jaxdist train`:
+
+    --learning-rate 0.02 --epsilon 1e-8
 """
 
 from typing import Literal

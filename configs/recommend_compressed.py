@@ -6,6 +6,10 @@ A matrix factorization on synthetic ratings: 30 of each user for training, 10 fo
 is downloaded.
 A worker's batch of 32 ratings has at most 32 of the 400 items, so 8 % of the entries are all that can differ
 from zero.
+
+The tuned results in configs/README.md add these options to `jaxdist train`:
+
+    --learning-rate 0.02 --epsilon 1e-8
 """
 
 from typing import Literal

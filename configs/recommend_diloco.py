@@ -4,6 +4,10 @@
 
 A matrix factorization on synthetic ratings: 30 of each user for training, 10 for testing, 400 items. Nothing
 is downloaded.
+
+The tuned results in configs/README.md add these options to `jaxdist train`:
+
+    --learning-rate 0.05 --epsilon 0.003 --outer-momentum 0.8
 """
 
 from typing import Literal

@@ -5,8 +5,12 @@
 A matrix factorization on synthetic ratings: 30 of each user for training, 10 for testing, 400 items. Nothing
 is downloaded.
 
-Gossip does worse than recommend_all_reduce, because a worker sees a user in few of its batches, and each
-worker's Adam handles these rare gradients on its own.
+With the defaults, gossip does worse than recommend_all_reduce, because a worker sees a user in few of its
+batches, and each worker's Adam handles these rare gradients on its own.
+
+The tuned results in configs/README.md add these options to `jaxdist train`:
+
+    --learning-rate 0.1 --epsilon 0.003
 """
 
 from typing import Literal
