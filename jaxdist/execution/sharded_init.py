@@ -3,6 +3,7 @@
 If a worker is spread over several devices, no device and no process then ever holds the whole model.
 """
 
+import gc
 import math
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -71,6 +72,25 @@ def initial(function: Callable[[], Any], untrained: Untrained, axes: WorkerAxes)
                 raise
     with jax.set_mesh(axes.mesh):
         return traced(function, untrained, axes)
+
+
+def without_values(function: Callable[[], Any], untrained: Untrained, axes: WorkerAxes) -> Any:
+    """Like `initial`, for parameters that a checkpoint will replace: traces the function on any mesh.
+
+    A function that stores an array elsewhere, such as in a global that the loss reads, would leave a tracer
+    there, so it is called again. `jax.checking_leaks` would notice that too, but turns off JAX's caches.
+    """
+    assert axes.mesh is not None
+    with jax.set_mesh(axes.mesh):
+        params = traced(function, untrained, axes)
+    if isinstance(params, TracedParams) and not model_axes(axes.mesh) and _are_tracers_alive():
+        return initial(function, untrained, axes)
+    return params
+
+
+def _are_tracers_alive() -> bool:
+    gc.collect()
+    return any(issubclass(kind, jax.core.Tracer) for kind in {*map(type, gc.get_objects())})
 
 
 def traced(

@@ -57,9 +57,7 @@ def compare_in_all_processes(
     All processes raise its error.
     """
     verdict, refused = Verdict(), None
-    # A restart should be quick, and its first attempt has compared the same code.
-    is_known = FINGERPRINT in record and retries.is_restarted() and not _edits(config, record)
-    if coordinator.is_first() and not (is_known and config.source):
+    if coordinator.is_first() and not is_unchanged_restart(config, record):
         try:
             now = fingerprint.of(config, checked)
             verdict = compare_with_record(config, folder, record, now, has_begun=has_begun)
@@ -67,6 +65,12 @@ def compare_in_all_processes(
             refused = error
     barriers.refuse_everywhere("fingerprint", refused)
     return verdict
+
+
+def is_unchanged_restart(config: Config, record: Record) -> bool:
+    """Whether a launcher has restarted the same code, which the first attempt has already compared."""
+    is_recorded = FINGERPRINT in record and bool(config.source)
+    return is_recorded and retries.is_restarted() and not _edits(config, record)
 
 
 def fingerprint_of(config: Config) -> Fingerprint:

@@ -33,8 +33,8 @@ class Checked(NamedTuple):
       trained: the shapes of the trained arrays.
       loaded: the rows of the batch of step 0 that this process loads.
       batch: the same batch with the rows of all workers.
-      initial: the initial parameters for `trainer.init`; if a worker has several devices, they are only
-        traced.
+      initial: the initial parameters for `trainer.init`; they are only traced if a worker has several
+        devices, or if their values are not needed.
       evaluations: the first batch and the jaxpr of each evaluation.
       has_all: whether `loaded` has the rows of all workers.
       has_first: whether `loaded` begins with the rows of worker 0.
@@ -82,13 +82,14 @@ def check_task(task: Any) -> None:
         check_function("predict", task.predict, "params", "inputs", of=OF_TASK)
 
 
-def check_start(task: Task, trainer: Trainer, *, seed: int) -> Checked:
+def check_start(task: Task, trainer: Trainer, *, seed: int, needs_values: bool = True) -> Checked:
     """Checks the functions of a task by tracing each once; nothing is compiled.
 
     Args:
       task: the task to check.
       trainer: decides which rows this process loads, and over which mesh axes a worker is spread.
       seed: the seed of the key for `task.init`.
+      needs_values: whether the initial parameters are needed, and not only their shapes.
 
     Raises:
       Refused: the first batch is not fit for training, or an evaluation returns the wrong type. Exceptions in
@@ -101,9 +102,8 @@ def check_start(task: Task, trainer: Trainer, *, seed: int) -> Checked:
         loaded = task.stream.batch(0, **only)
         (task.check or check_batch)(loaded)
         batch = trainer.put_batch(loaded) if only else loaded
-        initial = sharded_init.initial(
-            partial(task.init, jax.random.key(seed)), task.untrained, axes
-        )
+        make = sharded_init.initial if needs_values else sharded_init.without_values
+        initial = make(partial(task.init, jax.random.key(seed)), task.untrained, axes)
         params = param_shapes(initial, task.untrained)
         held = len(trainer.local_workers)
         traced = check_first_batches(

@@ -114,7 +114,7 @@ class Task(NamedTuple):
 
     Attributes:
       init: `init(key)` -> the initial model: any pytree, which may be or contain modules of Flax NNX or
-        Equinox.
+        Equinox. When a launcher restarts a run from a checkpoint, it is only traced.
       loss_fn: `loss_fn(params, batch, key) -> (loss, aux)`, see `jd.execute`. Every number in aux is recorded
         under its name, nested ones as `heads.left`. A name that is already taken (`step`, `seconds`, a metric
         of an evaluation) is recorded as `aux.NAME`.
