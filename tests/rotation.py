@@ -27,7 +27,7 @@ SECONDS = 0.1
 GUESSES = {"slow": 10.0, "medium": 1.0}
 QUICK = 0.1
 # One function in so many runs on the newest versions; the hash of the commit chooses which.
-TURNS = 4
+TURNS = 8
 # These break first with a new version: processes, kills, checkpoints, and what reads JAX's own lists.
 ALWAYS_AGAIN = re.compile(
     r"^tests/(checkpoint|lifecycle|processes|releases|storage|supervise)/"

@@ -30,7 +30,7 @@ def test_a_function_that_has_passed_gets_its_turn_and_those_of_checkpoints_alway
     def turns(function, **given):
         return sum(rotation.runs_again(function, commit=commit, **given) for commit in range(400))
 
-    assert 70 < turns("tests/a/test_a.py::test_b") < 130
+    assert 30 < turns("tests/a/test_a.py::test_b") < 70
     assert turns("tests/a/test_a.py::test_b", processes=True) == 400
     assert turns("tests/checkpoint/test_a.py::test_b") == 400
     assert turns("tests/a/test_a.py::test_a_killed_run_continues") == 400
