@@ -3,7 +3,9 @@
     python -m benchmarks.results --fields sentiment --tune
 
 For each algorithm this is `jaxdist sweep CONFIG --halving --seeds 1`, with a `--set` for each word of its
-grid, and with the evaluations and the simulated cluster of results.py. The winners are kept in tuning.json.
+grid, and with the evaluations and the simulated cluster of results.py. Halving favors settings that start
+fast, so a setting that equals the config's defaults is always trained to the end, and wins if it ends better.
+The winners are kept in tuning.json.
 """
 
 import json
@@ -11,7 +13,10 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from jaxdist.run.config.config_file import Config
+from jaxdist.run.experiment import better_of
+from jaxdist.run.reports.comparison import Run, final_values
 from jaxdist.run.sweeps import halving, sweep
+from jaxdist.storage.metric_records import metric_names, read_metrics
 from jaxdist.type_aliases import Log
 
 CHOSEN = Path(__file__).with_suffix(".json")
@@ -19,8 +24,8 @@ CHOSEN = Path(__file__).with_suffix(".json")
 GRIDS = {
     "recommend_all_reduce": "learning_rate=0.01,0.02 epsilon=1e-8,0.001",
     "recommend_compressed": "learning_rate=0.01,0.02 epsilon=1e-8,0.001",
-    "recommend_gossip": "learning_rate=0.04,0.1 epsilon=1e-8,0.003",
-    "recommend_diloco": "learning_rate=0.02,0.05 epsilon=1e-8,0.003 outer_momentum=0.8",
+    "recommend_gossip": "learning_rate=0.2,0.4 epsilon=0.003,0.01",
+    "recommend_diloco": "learning_rate=0.1,0.2 epsilon=0.003,0.01 outer_momentum=0.8",
     "sentiment --method all_reduce": "learning_rate=0.003,0.005,0.007,0.01",
     "sentiment --method gossip": "learning_rate=0.007,0.01,0.014,0.02",
     "sentiment --method diloco": "learning_rate=0.005,0.007,0.01,0.014",
@@ -32,17 +37,10 @@ GRIDS = {
 }
 # What explains the gaps that remain after tuning, by field.
 GAPS = {
-    "recommend": (
-        "The winners of DiLoCo and gossip reach 0.478 and 0.479 with seed 0, on which they were "
-        "chosen, but vary widely between seeds."
-    ),
-    "sentiment": (
-        "Halving dropped the default rate of `all_reduce`, 0.005, which starts slowly but ends "
-        "higher, at 0.637."
-    ),
     "translation": (
-        "A larger epsilon of Adam is part of every winner with local optimizers. `federated` stays "
-        "far behind, probably because it resets Adam's moments in every round, which DiLoCo does not."
+        "`federated` stays far behind because it resets Adam's moments in every round: with "
+        "`--learning-rate 0.004 --epsilon 0.003 --server-momentum 0.5` it has chrF 17 after 1,500 steps, "
+        "and DiLoCo, with the same settings and no other difference, has 31."
     ),
 }
 
@@ -70,12 +68,27 @@ def tune(
       log: shows a message to the user.
     """
     runs = settings(name)
-    ends = halving.train_all(read(runs), folder, runs, one_by_one=one_by_one, log=log)
+    defaults, *configs = read([sweep.Member("defaults", "defaults", ()), *runs])
+    ends = halving.train_all(configs, folder, runs, one_by_one=one_by_one, log=log)
     if ends is None:
         raise KeyboardInterrupt
     log(halving.table(ends, folder, runs))
-    winners = json.loads(CHOSEN.read_text("utf-8")) | {name: next(iter(ends))}
+    winner = next(run for run in runs if run.group == next(iter(ends)))
+    for run, config in zip(runs, configs, strict=True):
+        if config.keywords == defaults.keywords and run != winner:
+            if not sweep.train_all([config], folder, [run], one_by_one=True, log=log):
+                raise KeyboardInterrupt
+            winner = _best([winner, run], config, folder)
+    winners = json.loads(CHOSEN.read_text("utf-8")) | {name: winner.group}
     CHOSEN.write_text(json.dumps(winners, indent=2, sort_keys=True) + "\n", "utf-8")
+
+
+def _best(runs: Sequence[sweep.Member], config: Config, folder: Path) -> sweep.Member:
+    """The finished run that is best by the first metric with a direction."""
+    records = {run: read_metrics(folder / run.name) for run in runs}
+    metric = next(x for x in metric_names(records[runs[0]]) if better_of(config.experiment, x))
+    best = max if better_of(config.experiment, metric) == "higher" else min
+    return best(runs, key=lambda run: final_values(Run(records[run], {}))[metric])
 
 
 def chosen(name: str) -> list[str]:

@@ -7,7 +7,7 @@ is downloaded.
 
 The tuned results in configs/README.md add these options to `jaxdist train`:
 
-    --learning-rate 0.05 --epsilon 0.003 --outer-momentum 0.8
+    --learning-rate 0.1 --epsilon 0.01 --outer-momentum 0.8
 """
 
 from typing import Literal

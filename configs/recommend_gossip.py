@@ -10,7 +10,7 @@ batches, and each worker's Adam handles these rare gradients on its own.
 
 The tuned results in configs/README.md add these options to `jaxdist train`:
 
-    --learning-rate 0.1 --epsilon 0.003
+    --learning-rate 0.2 --epsilon 0.01
 """
 
 from typing import Literal

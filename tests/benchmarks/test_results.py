@@ -8,6 +8,8 @@ import pytest
 from runs import CONFIGS
 
 from benchmarks import results, tuning
+from jaxdist.run.sweeps import halving, sweep
+from jaxdist.storage.metric_records import REQUIRED
 
 
 def test_the_doctests_pass():
@@ -49,3 +51,29 @@ def test_a_comparison_is_marked_as_tuned_only_if_all_of_its_rows_are(
     monkeypatch.setattr(tuning, "CHOSEN", tmp_path / "tuning.json")
     tuning.CHOSEN.write_text(json.dumps(dict.fromkeys(winners, "rate=2")))
     assert tuning.note(["a", "b"]).startswith(mark)
+
+
+@pytest.mark.parametrize(("rmse", "winner"), [(0.4, "0.02"), (0.6, "0.05")])
+def test_defaults_that_halving_has_dropped_win_if_they_end_better(
+    tmp_path, monkeypatch, rmse, winner
+):
+    name, rival = "recommend_all_reduce", "learning_rate=0.05"
+
+    def finish(run, value):
+        (tmp_path / run.name).mkdir()
+        record = json.dumps(dict.fromkeys(REQUIRED, 1) | {"test/rmse": value})
+        (tmp_path / run.name / "metrics.jsonl").write_text(f"{record}\n")
+        return True
+
+    def read(runs):
+        return sweep.read_all(str(CONFIGS / f"{name}.py"), [], runs, print)
+
+    monkeypatch.setattr(tuning, "GRIDS", {name: "learning_rate=0.02,0.05"})
+    monkeypatch.setattr(tuning, "CHOSEN", tmp_path / "tuning.json")
+    monkeypatch.setattr(halving, "train_all", lambda *args, **options: {rival: None})
+    monkeypatch.setattr(halving, "table", lambda *args: "")
+    monkeypatch.setattr(sweep, "train_all", lambda *args, **options: finish(args[2][0], rmse))
+    tuning.CHOSEN.write_text("{}")
+    finish(tuning.settings(name)[1], 0.5)
+    tuning.tune(name, read, tmp_path, one_by_one=True, log=print)
+    assert tuning.chosen(name) == [f"learning_rate={winner}"]
