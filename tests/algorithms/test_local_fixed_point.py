@@ -68,3 +68,31 @@ def test_the_fixed_point_is_the_closed_form(x64, name):
 def test_drift_moves_the_fixed_point_and_a_pull_moves_it_back():
     far, near = (np.linalg.norm(drift(mu) - DATA.minimiser) for mu in (0.0, 0.8))
     assert 0.01 < near < far
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("setting", ["all", "pool", "lost", "resized", "old", "old pool"])
+def test_scaffold_converges_to_the_minimizer_of_the_weighted_loss(setting):
+    clients = 8 if setting in ("pool", "resized", "old pool") else WORKERS
+    targets, weights = np.arange(clients, dtype=np.float32) ** 2, 1.0 + np.arange(clients) % 3
+    algorithm = FEDERATED(correction=jd.scaffold(), clients=clients, client_weights=weights)
+    if setting == "lost":
+        algorithm = jd.faulty(algorithm, jd.faults.workers_lost([3], start=7))
+        weights = weights * [1, 1, 1, 0]
+
+    def trainer(workers):
+        return jd.execute(algorithm, lambda x, b, key: ((x - b) ** 2, {}), workers=workers)
+
+    def batches(workers, rounds):
+        drawn = jd.cohort(clients, workers, 0)
+        return np.repeat([targets[drawn(r)] for r in rounds], STEPS, axis=0)
+
+    last = trainer(WORKERS)
+    state, _ = last.steps(last.init(jnp.zeros(())), batches(WORKERS, range(100)))
+    if setting == "resized":
+        first, last = last, trainer(8)
+        state, _ = last.steps(jd.resize(state, first, last).state, batches(8, range(100, 200)))
+    if setting.startswith("old"):  # up to release 0.2.0, c was the unweighted mean
+        state = state._replace(shared=state.shared._replace(control=state.local.bank.mean()))
+        state, _ = last.steps(state, batches(WORKERS, range(100, 200)))
+    np.testing.assert_allclose(last.readout(state), np.average(targets, weights=weights), atol=1e-3)

@@ -197,7 +197,7 @@ def federated(
     of local_steps steps the clients of S go from z; then with m = sum w_i x_i / sum w_i over S:
     z <- m when outer is None, else z <- z + outer(z - m). fedprox(mu): inner gets g + mu (x - z).
     scaffold(): inner gets g - c_i + c; after the round dc_i = (mean of i's raw g) - c_i for i in S,
-    c_i += dc_i, c += |S| / N mean_S dc (unweighted, as in the paper).
+    c_i += dc_i, c += sum_S w_i dc_i / sum w_i (the paper has equal weights).
     Choices: inner begins afresh every round (the papers' clients are stateless; reset=False: its
     states live on, untouched while a client is idle). An idle worker stays at z: its row of
     points is a filler. Readout is z.
@@ -229,7 +229,7 @@ def federated(
             u, outer_state = outer.update(z - m, outer_state, z) if outer else (m - z, None)
             z = z + u if outer else m
             dC = raw / local_steps - C
-            c = c + len(S) / N * dC[S].mean(0)
+            c = c + weights[S] @ dC[S] / weights.sum()
             C[S] = C[S] + dC[S]
             X = copies(problem, z)
         trace.record(X, z)

@@ -32,6 +32,7 @@ from jaxdist.algorithms.local_updates.federated_clients import (
     check_clip_and_reducer,
     check_weights,
     next_row,
+    scaled_rows,
     write_row,
 )
 from jaxdist.algorithms.local_updates.federated_corrections import FedProx, Scaffold, corrected
@@ -128,12 +129,12 @@ def federated(
         jd.fedprox(mu)    g_i + mu (x_i - z)
         jd.scaffold()     g_i - c_i + c, and at the end of the round, for i in S,
                           dc_i = (mean of the round's g_i) - c_i;   c_i += dc_i;
-                          c   += |S|/N mean_S dc_i
+                          c   += sum_S w_i dc_i / (sum of all w_i)
 
     FedProx reduces the drift, but also slows down convergence. SCAFFOLD removes the drift, but sends twice
     as much and stores a vector for each client. The new c_i is the mean of the uncorrected gradients, which
     for SGD is option II of the paper, and needs no learning rate. If workers drop out (`jd.faulty`), c is
-    the mean c_i of all clients except those that have not come yet, or never come back.
+    the weighted mean c_i of all clients except those that have not come yet, or never come back.
 
     By default every worker is one client. If `clients` is larger than the number of workers, each worker
     owns clients / workers of them, and runs one in each round, drawn by `jd.cohort`. The data stream has to
@@ -361,7 +362,10 @@ def _end_of_round(
     z = state.shared.params
     d = clip_private(clients.clipped(model_delta(z, state.local.params)), inner, server, z)
     is_recomputed = controlled and worker.alive() is not None
-    sent = () if is_recomputed else local_dc
+    weighted_dc = clients.weighted_control(local_dc, round)
+    sent = () if is_recomputed else weighted_dc
+    if controlled and not is_recomputed and clients.weights is not None:
+        sent = clients.with_control_error(sent, bank, state.shared.control, round)
     if clients.reducer is None:
         with worker.forbid_messages(""):  # the only message that a private client may send
             d, dc = reduction.mean((clients.weighted(d, round), sent))
@@ -370,7 +374,7 @@ def _end_of_round(
         d, dc = clients.chosen_reducer().mean(d, center, among=clients.take_part(round))[0], ()
     shared = parts.step(d, state.shared)
     if is_recomputed:
-        shared = shared._replace(control=_mean_control(bank, local_dc))
+        shared = shared._replace(control=_mean_control(bank, weighted_dc, clients))
     elif controlled:
         part = worker.count() / clients.drawn().clients
         c = jax.tree.map(lambda c, dc: c + part * dc, shared.control, dc)
@@ -382,12 +386,15 @@ def _end_of_round(
     return with_local(parts.restart(shared, state), control=following), c_i, local_dc
 
 
-def _mean_control(bank: PyTree, dc: PyTree) -> PyTree:
+def _mean_control(bank: PyTree, dc: PyTree, clients: Clients) -> PyTree:
     """SCAFFOLD's c under dropouts: the mean new c_i of the workers that have trained and will again."""
     present = worker.present()[worker.index()]
     gone = jnp.asarray(np.isin(np.arange(worker.count()), [*faults.current().gone]))[worker.index()]
     has_trained = jnp.stack([(x != 0).any() for x in jax.tree.leaves(bank)]).any()
-    counts = present | (has_trained & ~gone)
+    counts = weight = present | (has_trained & ~gone)
+    if clients.weights is not None:
+        weights = clients.relative_weights()
+        bank, weight = scaled_rows(bank, weights), jnp.where(counts, weights.mean(), 0)
 
     def of_worker(bank: jax.Array, dc: jax.Array) -> jax.Array:
         total = worker.ordered_sum(widened(bank)) + jnp.where(present, widened(dc), 0)
@@ -395,8 +402,8 @@ def _mean_control(bank: PyTree, dc: PyTree) -> PyTree:
 
     # A real server would remember the c_i of a client that has dropped out, so this sum ignores the faults.
     with worker.with_faults(worker.Masks()):
-        totals, n = worker.sum((jax.tree.map(of_worker, bank, dc), counts))
-    n = jnp.maximum(n, 1)
+        totals, n = worker.sum((jax.tree.map(of_worker, bank, dc), weight))
+    n = jnp.where(n > 0, n, 1)
     return jax.tree.map(lambda x, dc: (x / n.astype(x.dtype)).astype(dc.dtype), totals, dc)
 
 
@@ -428,6 +435,8 @@ def _resized(
         local = local._replace(control=control, bank=bank)
         # So far c may have left out the clients of workers that had dropped out.
         each = jax.tree.map(lambda rows: rows.reshape(-1, *rows.shape[2:]), bank)
+        if clients.weights is not None:
+            each = scaled_rows(each, clients.weights / clients.weights.mean())
         c = jax.tree.map(lambda x: x[0], averaged(each, jax.tree.map(lambda x: x[:1], each)))
         return State(state.step, state.shared._replace(control=c), local)
     return State(state.step, state.shared, local)

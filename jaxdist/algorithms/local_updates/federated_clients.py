@@ -11,9 +11,11 @@ from numpy.typing import ArrayLike
 from jaxdist import reduction, worker
 from jaxdist.algorithms.local_updates.client_sampling import Cohort, cohort
 from jaxdist.algorithms.local_updates.privacy import shortened
+from jaxdist.algorithms.periodic import every
 from jaxdist.arguments import check_number, is_count
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import Params
+from jaxdist.worker.precision import widened
 
 
 class Clients(NamedTuple):
@@ -83,6 +85,35 @@ class Clients(NamedTuple):
         share = (weights * present / jnp.where(total > 0, total, 1))[worker.index()]
         return jax.tree.map(lambda d: share.astype(d.dtype) * d, d)
 
+    def relative_weights(self) -> jax.Array:
+        """The weights of this worker's clients, divided by the mean of all: [clients / workers]."""
+        assert self.weights is not None
+        table = (self.weights / self.weights.mean()).reshape(self.drawn().workers, -1)
+        return jnp.asarray(table)[worker.index()]
+
+    def weighted_control(self, dc: Params, round: jax.Array) -> Params:
+        """The dc_i of this worker's client, scaled so that SCAFFOLD's c is the weighted mean of all c_i."""
+        if self.weights is None or not jax.tree.leaves(dc):
+            return dc
+        weight = self.relative_weights()[self.slot(round)]
+        return jax.tree.map(lambda dc: weight.astype(dc.dtype) * dc, dc)
+
+    def with_control_error(self, dc: Params, bank: Any, c: Params, round: jax.Array) -> Params:
+        """Adds to `weighted_control` this worker's part of the weighted mean c_i minus c.
+
+        Releases up to 0.2.0 saved the unweighted mean as c, and increments alone would keep that error.
+        This reads all c_i, so it happens only once in clients / workers rounds.
+        """
+        weights = self.relative_weights()
+
+        def of_leaf(dc: jax.Array, rows: jax.Array, c: jax.Array) -> jax.Array:
+            return dc + worker.ordered_sum(widened(rows) - widened(c)[None]).astype(dc.dtype)
+
+        def add(dc: Params) -> Params:
+            return jax.tree.map(of_leaf, dc, scaled_rows(bank, weights), c)
+
+        return every(len(weights), round, add, dc)
+
     def reassigned(self, bank: Any, fresh: Any) -> Any:
         """Reassigns the clients' states to another number of workers: `[workers, clients / workers, ...]`."""
 
@@ -106,6 +137,13 @@ def write_row(bank: jax.Array, row: jax.Array, *, at: jax.Array) -> jax.Array:
 def next_row(bank: jax.Array, row: jax.Array, *, now: jax.Array, then: jax.Array) -> jax.Array:
     """Reads row `then` of the clients' control variates, as if row `now` were already replaced by `row`."""
     return jnp.where(now == then, row, lax.dynamic_index_in_dim(bank, then, keepdims=False))
+
+
+def scaled_rows(bank: Any, weights: Any) -> Any:
+    """Multiplies each client's row of the control variates by its weight."""
+    return jax.tree.map(
+        lambda rows: rows * weights.astype(rows.dtype).reshape(-1, *[1] * (rows.ndim - 1)), bank
+    )
 
 
 def check_weights(given: ArrayLike) -> np.ndarray:
