@@ -58,6 +58,7 @@ HEADINGS = {
     "Evidence": {
         "docs/benchmarks": "Benchmarks",
         "docs/studies": "Studies",
+        "docs/published": "",
         "configs/README": "Results of the configs",
     },
     "Project": {
