@@ -55,7 +55,8 @@ class Experiment:
         communicate only for the algorithm. None means 10, or up to 100 if steps are very short or the
         algorithm communicates less often.
       steps_per_call: how many steps the devices execute per call, in a scan. It must divide `evaluate_every`,
-        `save_every` and `report_every`. None means chosen automatically, 1 unless steps are very short.
+        `save_every` and `report_every`. None means chosen automatically, 1 unless steps are very short, as
+        judged from the FLOPs of the gradient and the number of parameters. A run stops only between calls.
       resident: whether to keep all examples on every device, so that only indices are transferred. The
         batches are the same, bit for bit. The stream must be a `jd.data.Stream`.
       keep: which checkpoints to keep: `jd.checkpoint.Keep(newest=2, every=1000, best="test/accuracy")`.

@@ -10,8 +10,10 @@ from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 import jax
+from jax.extend.core import Jaxpr, subjaxprs
 
 from jaxdist import data
+from jaxdist.adapter.split_model import trained_part
 from jaxdist.audit import jaxpr_flops
 from jaxdist.execution.trainer import Trainer
 from jaxdist.processes import coordinator
@@ -29,6 +31,11 @@ MEASURED_STEP = 2  # The first step after a start includes compilation.
 # CPU was measured on two cores; the value for accelerators is an estimate.
 LONG_STEP = {"cpu": 5e8}
 LONG_STEP_ELSEWHERE = 1e12
+# Updating so many parameters takes as long, even if the gradient needs few FLOPs, as that of an embedding.
+MANY_PARAMETERS = {"cpu": 2.5e6}
+MANY_PARAMETERS_ELSEWHERE = 3e8
+# The duration of these primitives does not follow from their shapes.
+UNBOUNDED = ("while", "pure_callback", "io_callback")
 # Limit for the batches of one call; several calls are prefetched.
 BYTES = 32 << 20
 # Limits for the steps of one call, because a run reports and stops between calls only. The second is for
@@ -61,8 +68,18 @@ def default_steps_per_call(
     if size == 1:
         return 1
     platform = trainer.mesh.devices.flat[0].platform
-    work = jaxpr_flops.flops(traced_gradient(trainer, params, batch)) * trainer.workers
-    return 1 if work > LONG_STEP.get(platform, LONG_STEP_ELSEWHERE) else size
+    updated = sum(x.size for x in jax.tree.leaves(trained_part(params))) * trainer.workers
+    if updated > MANY_PARAMETERS.get(platform, MANY_PARAMETERS_ELSEWHERE):
+        return 1
+    gradient = traced_gradient(trainer, params, batch)
+    work = jaxpr_flops.flops(gradient) * trainer.workers
+    is_long = work > LONG_STEP.get(platform, LONG_STEP_ELSEWHERE)
+    return 1 if is_long or _is_unbounded(gradient.jaxpr) else size
+
+
+def _is_unbounded(jaxpr: Jaxpr) -> bool:
+    is_direct = any(equation.primitive.name in UNBOUNDED for equation in jaxpr.eqns)
+    return is_direct or any(map(_is_unbounded, subjaxprs(jaxpr)))
 
 
 def steps_of_call(number: int, *, begin: int, end: int, size: int) -> range:

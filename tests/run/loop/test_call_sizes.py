@@ -118,3 +118,27 @@ def test_nothing_may_be_due_inside_a_call(made, changes):
     (name, every), *_ = changes.items()
     with pytest.raises(jd.Refused, match=f"steps_per_call=10 and {name}={every}: expected"):
         dataclasses.replace(made, steps_per_call=10, **changes)
+
+
+def waits(x):
+    return jax.pure_callback(lambda x: x, x, x, vmap_method="sequential")
+
+
+def iterates(x):
+    return jax.jit(lambda x: jax.lax.while_loop(lambda x: x < 9, lambda x: x + 1, x))(x)
+
+
+@pytest.mark.parametrize(
+    ("rows", "function", "expected"),
+    [(10, abs, 10), (2_000_000, abs, 1), (10, waits, 1), (10, iterates, 1)],
+)
+def test_steps_that_may_be_long_despite_few_flops_go_one_by_one(rows, function, expected):
+    stream = jd.data.Stream(np.arange(8), jd.data.split.iid(8, 2, seed=0), batch_size=2, seed=0)
+    task = jd.tasks.Task(
+        init=lambda key: np.zeros(rows, np.float32),
+        loss_fn=lambda table, ids, key: (table[function(ids[0])], {}),
+        stream=stream,
+    )
+    algorithm = jd.all_reduce(optax.sgd(0.1))
+    made = jd.Experiment(algorithm=algorithm, task=task, steps=40, workers=2, save_every=10)
+    assert usual(made) == expected
