@@ -4,6 +4,7 @@ import functools
 import itertools
 import math
 import warnings
+from collections import Counter
 from collections.abc import Sequence
 from typing import Any
 
@@ -24,8 +25,8 @@ def make_mesh(
 
     Use it in place of `jax.make_mesh`, which rejects the devices of several slices. If there are more devices
     than the mesh needs, it takes about equally many from each host. On a TPU slice the first axis follows a
-    cycle through the chips, so that neighbors on a ring share a link. The workers of a process are then not
-    consecutive; `Trainer.local_workers` lists them.
+    cycle through the chips, so that neighbors on a ring share a link, provided that no chip is idle. The
+    workers of a process are then not consecutive; `Trainer.local_workers` lists them.
 
     Args:
       axis_shapes: the size of each axis.
@@ -33,7 +34,8 @@ def make_mesh(
       devices: the devices to choose from. None means all, and then every process has to call this function.
 
     Returns:
-      A mesh with automatic axes. Warns if the devices of one worker are in several slices.
+      A mesh with automatic axes. Warns if the devices of one worker are in several slices, or on several
+      hosts although they would fit on one.
 
     Raises:
       Refused: there are too few devices.
@@ -115,16 +117,27 @@ def _hosts(devices: Sequence[Any], numbers: dict[int, int]) -> list[list[Any]]:
 
 
 def _take_evenly(hosts: list[list[Any]], count: int, *, together: int) -> list[Any]:
-    """Takes `count` devices from the hosts in turn, in groups of `together` if that is possible."""
-    if sum(len(x) // together for x in hosts) * together < count:
-        return [*itertools.chain(*hosts)][:count]
-    turns = sorted((i, host) for host, x in enumerate(hosts) for i in range(len(x) // together))
-    taken = sorted((host, i) for i, host in turns[: count // together])
-    return [x for host, i in taken for x in hosts[host][i * together : (i + 1) * together]]
+    """Takes `count` devices from the hosts in turn; each `together` are in one host or slice if they fit."""
+    if shares := _shares([*map(len, hosts)], count, together=together):
+        return [x for host, share in zip(hosts, shares, strict=True) for x in host[:share]]
+    slices = [[*same] for _, same in itertools.groupby(hosts, key=lambda x: _slice_of(x[0]))]
+    if shares := _shares([sum(map(len, x)) for x in slices], count, together=together):
+        parts = zip(slices, shares, strict=True)
+        return [x for part, share in parts for x in _take_evenly(part, share, together=1)]
+    return _take_evenly(hosts, count, together=1)
+
+
+def _shares(sizes: list[int], count: int, *, together: int) -> list[int]:
+    """Divides `count` into about equal multiples of `together`, each up to its size; empty if none fit."""
+    turns = sorted((i, place) for place, size in enumerate(sizes) for i in range(size // together))
+    if len(turns) * together < count:
+        return []
+    taken = Counter(place for _, place in turns[: count // together])
+    return [taken[place] * together for place in range(len(sizes))]
 
 
 def _warn_of_straddling(rows: np.ndarray) -> None:
-    """Warns if a worker's devices are in several slices, although they would fit into one."""
+    """Warns if a worker's devices are in several slices or hosts, although they would fit into one."""
     sizes = np.unique([_slice_of(x) for x in rows.flat], return_counts=True)[1]
     is_split = any(len({*map(_slice_of, row)}) > 1 for row in rows)
     # A slice of GPUs is one host, and FSDP over many hosts is usual.
@@ -132,5 +145,13 @@ def _warn_of_straddling(rows: np.ndarray) -> None:
         warnings.warn(
             f"the {rows.shape[1]} devices of a worker are in several slices, so its layers communicate over "
             f"the slow network between them; give a worker a number of devices that divides {sizes.max()}",
+            stacklevel=4,
+        )
+        return
+    most = max(Counter(x.process_index for x in rows.flat).values())
+    if rows.shape[1] <= most and any(len({x.process_index for x in row}) > 1 for row in rows):
+        warnings.warn(
+            f"the {rows.shape[1]} devices of a worker are on several hosts, so its layers communicate over "
+            f"the network; give a worker a number of devices that divides {most}",
             stacklevel=4,
         )

@@ -119,6 +119,11 @@ def check_mesh(mesh: Mesh, workers: Any) -> None:
     lost = {*range(count)} - {device.process_index for device in mesh.devices.flat}
     if lost and count > 1:
         up = -(-workers // count) * count
+        if up == workers:  # more workers would not help
+            raise Refused(
+                f"the mesh {dict(mesh.shape)} has no device of process {min(lost)} of {count}; write a "
+                f"mesh whose {AXIS!r} axis has {count} devices or a multiple, or start fewer processes"
+            )
         raise Refused(
             f"workers={workers} leaves process {min(lost)} of {count} without a worker; "
             f"write workers={up}, or start fewer processes"

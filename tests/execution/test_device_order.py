@@ -3,10 +3,11 @@
 import dataclasses
 import itertools
 
+import jax
 import pytest
 
 import jaxdist as jd
-from jaxdist.execution import device_order
+from jaxdist.execution import device_order, state_sharding
 from jaxdist.supervise import gpus
 
 
@@ -52,6 +53,25 @@ def test_every_host_gives_its_share_of_fewer_devices():
 def test_a_worker_in_two_slices_gets_a_warning():
     with pytest.warns(UserWarning, match="several slices.* divides 8"):
         hosts_of((1, 16), chips(2, 2))
+
+
+@pytest.mark.parametrize("shape", [(2, 12), (4, 6), (2, 8), (3, 8)])
+def test_with_idle_chips_a_worker_stays_in_its_slice_and_every_host_takes_part(shape):
+    rows = hosts_of(shape, chips(2, 4))
+    assert all(len({host // 4 for host in row}) == 1 for row in rows)
+    assert {host for row in rows for host in row} == {*range(8)}
+
+
+def test_a_worker_on_two_hosts_gets_a_warning_if_it_would_fit_on_one():
+    with pytest.warns(UserWarning, match="several hosts.* divides 4"):
+        hosts_of((5, 3), chips(1, 4))
+
+
+def test_a_mesh_that_leaves_out_a_process_is_named_if_more_workers_would_not_help(monkeypatch):
+    mesh = jax.sharding.Mesh([jax.devices()[:4]], ("worker", "fsdp"))
+    monkeypatch.setattr(jax, "process_count", lambda: 2)
+    with pytest.raises(jd.Refused, match="has no device of process 1 of 2; write a mesh whose"):
+        state_sharding.check_mesh(mesh, 4)
 
 
 def tpu(shape, *, slices=1, cores=1):
