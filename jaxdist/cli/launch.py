@@ -194,9 +194,10 @@ def _checked(command: tuple[str, ...], *, elsewhere: bool) -> tuple[str, ...]:
     plausible = first.startswith(("python", "/")) or command[1:2] == ("run",)
     if first != "train" and not shutil.which(first) and not (elsewhere and plausible):
         script = first if first.endswith(".py") else "my.py"
+        program = "jaxdist doctor --train" if first == "doctor" else f"python {script}"
         printing.refuse(
             f"{first!r} is not a program: expected train after --, or a program; write -- train CONFIG, or "
-            f"-- python {script}"
+            f"-- {program}"
         )
     return command
 

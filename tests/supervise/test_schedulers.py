@@ -196,7 +196,7 @@ def test_on_tpu_nodes_the_slice_assigns_the_process_ids(capsys):
         (["4x4", "--processes", "2"], "has 16 chips, but --processes 2 of --chips 4 are 8; write "
          "--processes 4"),
         (["4x4", "--chips", "3"], "are 15; write --processes 4 --chips 4"),
-        (["2x2x4", "--chips", "1", "--processes", "2"], "--topology 2x2x4 has 16 chips, but --processes 2 "
+        (["4x4", "--chips", "1", "--processes", "2"], "--topology 4x4 has 16 chips, but --processes 2 "
          "of --chips 1 are 2; write --processes 16"),
         (["4x"], "--topology '4x': expected counts of chips; write 4x4"),
     ],
@@ -438,6 +438,9 @@ def test_the_usual_name_of_a_gpu_becomes_its_node_label(capsys):
     [
         ("--topology 2x2x4", "2 dimensions; write --topology 4x4, or --accelerator tpu-v5p"),
         ("--topology 4x4 --accelerator tpu7x", "write --topology 4x4x4"),
+        ("--topology 3x5", "does not exist for --accelerator tpu-v5-lite-podslice; write one of"),
+        ("--topology 4x4 --accelerator v5e", "not GKE's label of a TPU; write one of tpu-v5-lite"),
+        ("--topology 2x2x2 --accelerator tpu-v5p-slice --chips 8", "write --chips 4"),
         ("--topology 2x2 --slices 2", "only slices of several hosts"),
         ("--gpus-per-node rtx:4", "expected a node label of GKE"),
     ],

@@ -25,6 +25,7 @@ GPU_LABELS = {
     "v100": "nvidia-tesla-v100",
     "l4": "nvidia-l4",
     "a100": "nvidia-tesla-a100",
+    "a100-40gb": "nvidia-tesla-a100",
     "a100-80gb": "nvidia-a100-80gb",
     "h100": "nvidia-h100-80gb",
     "h200": "nvidia-h200-141gb",
@@ -38,6 +39,8 @@ DIMENSIONS = {
     "tpu-v5p-slice": 3,
     "tpu7x": 3,
 }
+# All topologies of the TPUs with two dimensions.
+FLAT_TOPOLOGIES = ("1x1", "2x2", "2x4", "4x4", "4x8", "8x8", "8x16", "16x16")
 
 
 def text(command: Sequence[str], job: JobSpec) -> str:
@@ -53,8 +56,13 @@ def text(command: Sequence[str], job: JobSpec) -> str:
         not match the number of hosts and chips, or the accelerator; or GKE has no such GPU.
     """
     check_first_attempt(command)
+    _check_topology(job)
     check_chips(job)
-    _check_dimensions(job)
+    if job.slices > 1 and job.processes == 1:
+        raise Refused(
+            f"--slices {job.slices} with --topology {job.topology}, which has one host: GKE joins only "
+            "slices of several hosts; write a larger topology"
+        )
     name = checked_name(job.name)
     # Matches the message of Kubernetes: "failed with exit code 75 matching FailJob rule at index 1".
     goes_on = {
@@ -92,19 +100,30 @@ def text(command: Sequence[str], job: JobSpec) -> str:
     return json.dumps(manifest, indent=2)
 
 
-def _check_dimensions(job: JobSpec) -> None:
+def _check_topology(job: JobSpec) -> None:
     """Rejects a topology that the accelerator does not have. Unknown accelerators may be newer ones."""
+    if not job.topology:
+        return
+    if not job.accelerator.startswith("tpu"):
+        raise Refused(
+            f"--accelerator {job.accelerator} is not GKE's label of a TPU; write one of "
+            f"{', '.join(DIMENSIONS)}"
+        )
     count = DIMENSIONS.get(job.accelerator)
-    if job.topology and count and count != len(job.topology.split("x")):
+    if count and count != len(job.topology.split("x")):
         others = [name for name, n in DIMENSIONS.items() if n != count]
         raise Refused(
             f"--topology {job.topology} does not fit --accelerator {job.accelerator}, whose topologies have "
             f"{count} dimensions; write --topology {'x'.join('4' * count)}, or --accelerator {others[1]}"
         )
-    if job.slices > 1 and job.processes == 1:
+    if count == 2 and job.topology not in FLAT_TOPOLOGIES:
         raise Refused(
-            f"--slices {job.slices} with --topology {job.topology}, which has one host: GKE joins only "
-            "slices of several hosts; write a larger topology"
+            f"--topology {job.topology} does not exist for --accelerator {job.accelerator}; write one of "
+            f"{', '.join(FLAT_TOPOLOGIES)}"
+        )
+    if count == 3 and job.chips != 4:
+        raise Refused(
+            f"--chips {job.chips}: a host of {job.accelerator} has 4 chips; write --chips 4"
         )
 
 
