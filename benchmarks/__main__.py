@@ -29,11 +29,12 @@ BENCHMARKS = (
         "memory",
         "start_up",
         "language_model",
+        "less_communication",
     ),
 )
 # Left out of `python -m benchmarks`: the first needs compilers and an hour, the next three install other
-# frameworks, the last needs a GPU.
-BY_REQUEST = ("compiled", "processes", "frameworks", "language_model", "gpu")
+# frameworks, the next needs a GPU, and the last trains for an hour.
+BY_REQUEST = ("compiled", "processes", "frameworks", "language_model", "gpu", "less_communication")
 
 
 def run(name: str, words: Sequence[str]) -> None:

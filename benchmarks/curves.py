@@ -13,6 +13,15 @@ INK = "#7d8590"
 COLORS = ("#2f81f7", "#db6d28", "#3fb950", "#e5534b", "#a371f7", "#c69026", "#2aa1b3", "#d75fa6")
 WIDTH, FONT_POINTS = 7, 9
 COLUMNS = 5  # of panels
+STYLE: dict[Any, Any] = {
+    "svg.fonttype": "none",
+    "svg.hashsalt": "curves",
+    "font.size": FONT_POINTS,
+    "path.simplify": True,
+    **dict.fromkeys(("text.color", "axes.edgecolor", "axes.labelcolor"), INK),
+    **dict.fromkeys(("xtick.color", "ytick.color"), INK),
+    **dict.fromkeys(("axes.spines.top", "axes.spines.right"), False),
+}
 # One after another the evaluations of a run, as (step, value).
 Curve = Sequence[tuple[float, float]]
 
@@ -32,12 +41,7 @@ def draw(curves: Mapping[str, Sequence[Curve]], file: Path, *, metric: str) -> N
     import matplotlib as mpl
     from matplotlib.figure import Figure
 
-    style: dict[Any, Any] = {"svg.fonttype": "none", "svg.hashsalt": "curves"}
-    style |= {"font.size": FONT_POINTS, "path.simplify": True}
-    style |= dict.fromkeys(("text.color", "axes.edgecolor", "axes.labelcolor"), INK)
-    style |= dict.fromkeys(("xtick.color", "ytick.color"), INK)
-    style |= dict.fromkeys(("axes.spines.top", "axes.spines.right"), False)
-    with mpl.rc_context(style):
+    with mpl.rc_context(STYLE):
         order = sorted(curves, key=lambda name: np.mean([seed[-1][1] for seed in curves[name]]))
         lines = {name: _line(curves[name]) for name in order}
         many = len(lines) > len(COLORS)

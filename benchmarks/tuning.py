@@ -20,8 +20,13 @@ from jaxdist.storage.metric_records import metric_names, read_metrics
 from jaxdist.type_aliases import Log
 
 CHOSEN = Path(__file__).with_suffix(".json")
+_GPT_OUTER = "clip=1 outer_learning_rate=1 outer_momentum=0.7"
 # By the name of a row. All algorithms of a field have a grid, or none, and their grids are equally large.
 GRIDS = {
+    "gpt_all_reduce": "learning_rate=0.002,0.003 clip=1",
+    "gpt_gossip": "learning_rate=0.002,0.003 clip=1",
+    "gpt_diloco": f"learning_rate=0.001,0.0015 {_GPT_OUTER}",
+    "gpt_compressed": f"learning_rate=0.001,0.0015 {_GPT_OUTER}",
     "recommend_all_reduce": "learning_rate=0.01,0.02 epsilon=1e-8,0.001",
     "recommend_compressed": "learning_rate=0.01,0.02 epsilon=1e-8,0.001",
     "recommend_gossip": "learning_rate=0.2,0.4 epsilon=0.003,0.01",
@@ -37,6 +42,11 @@ GRIDS = {
 }
 # What explains the gaps that remain after tuning, by field.
 GAPS = {
+    "gpt": (
+        "Two settings do not close the gap of DiLoCo, and its cause is not known: with `--period 5` and "
+        "the same options it grows, to 4.05. A longer run with more tuning "
+        "[comes close to data parallelism](../docs/benchmarks.md#less-communication)."
+    ),
     "translation": (
         "`federated` stays far behind because it resets Adam's moments in every round: with "
         "`--learning-rate 0.004 --epsilon 0.003 --server-momentum 0.5` it has chrF 17 after 1,500 steps, "

@@ -5,7 +5,9 @@
 A transformer of 437,760 parameters predicts the next byte of the reference of the Python language, which
 comes with CPython (here 3.11.7). The windows are split evenly at random; nothing is downloaded.
 
-Only the learning rates 0.003 and 0.006 were tried.
+The tuned results in configs/README.md add these options to `jaxdist train`:
+
+    --learning-rate 0.003 --clip 1
 """
 
 import optax

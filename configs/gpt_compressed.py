@@ -4,6 +4,10 @@
 
 A transformer of 437,760 parameters predicts the next byte of the reference of the Python language, which
 comes with CPython (here 3.11.7). The windows are split evenly at random; nothing is downloaded.
+
+The tuned results in configs/README.md add these options to `jaxdist train`:
+
+    --learning-rate 0.0015 --clip 1 --outer-learning-rate 1 --outer-momentum 0.7
 """
 
 import optax

@@ -1,9 +1,13 @@
 """Pre-trains or fine-tunes a Llama-style language model on texts, chats or token shards.
 
-    jaxdist train configs/language_model.py                     # a small model, offline, in about a minute
+    jaxdist train configs/language_model.py                     # a small model, offline, in a minute or two
     jaxdist train configs/language_model.py --model HuggingFaceTB/SmolLM2-135M-Instruct --file chats.jsonl
     jaxdist train configs/language_model.py --tokens 'data/train_*.bin' --layers 12 --width 768 --context 1024
     jaxdist export runs/language_model --to tuned               # a folder that transformers opens
+
+A new model is trained with Muon and DiLoCo, whose workers send one bit per parameter every four steps.
+That is the recipe of docs/benchmarks.md: `--method all_reduce` sends about a hundred times as much for a
+slightly lower loss. A pretrained model is fine-tuned with AdamW and `all_reduce`.
 
 `--model` needs the extra `pretrained`. A run records `tokens_per_second`, `mfu` and `test/perplexity`, and
 writes `samples/text.txt`. docs/language_models.md shows LoRA, two sites, and two TPU slices.
@@ -14,10 +18,21 @@ from typing import Any, Literal
 import jax
 import jax.numpy as jnp
 import optax
+from optax.contrib import MuonDimensionNumbers
 
 import jaxdist as jd
 
 Method = Literal["all_reduce", "zero", "diloco", "streaming_diloco", "gossip"]
+Inner = Literal["adamw", "muon"]
+Compress = Literal["none", "int8", "int4", "sign", "sparse"]
+OUTER_RATE, OUTER_MOMENTUM = 0.7, 0.5
+COMPRESSORS = {
+    "none": None,
+    "int8": jd.compress.int8(),
+    "int4": jd.compress.error_feedback(jd.compress.int4()),
+    "sign": jd.compress.error_feedback(jd.compress.sign()),
+    "sparse": jd.compress.error_feedback(jd.compress.chunked_top_k(32, chunk=256, bits=2)),
+}
 
 
 def experiment(
@@ -38,9 +53,9 @@ def experiment(
     method: Method | None = None,
     workers: int = 2,
     fsdp: int = 1,
-    period: int = 20,
+    period: int | None = None,
     fragments: int = 2,
-    outer_momentum: float = 0.5,
+    outer_momentum: float = OUTER_MOMENTUM,
     job: int = 0,
     jobs: int = 1,
     folder: str | None = None,
@@ -56,6 +71,11 @@ def experiment(
     test_windows: int = 32,
     peak_flops: float | None = None,
     seed: int = 0,
+    inner: Inner | None = None,
+    momentum: float = 0.9,
+    outer_rate: float = OUTER_RATE,
+    compress: Compress | None = None,
+    warmup: float = 0.1,
 ) -> jd.Experiment:
     """The experiment; its keywords are command-line options.
 
@@ -73,10 +93,10 @@ def experiment(
       width: of a new model, a multiple of 64 (default: 128)
       vocabulary: of a new model (default: 256 bytes, or 50,304 with --tokens)
       context: the tokens of a row (default: 128, or 512 with --model)
-      method: the algorithm; zero is ZeRO-1 (default: all_reduce, or diloco with --jobs)
+      method: the algorithm; zero is ZeRO-1 (default: diloco to pre-train or with --jobs, else all_reduce)
       workers: the workers of all sites; each has a copy of the model
       fsdp: the devices over which each worker is spread
-      period: the local steps between two outer steps of DiLoCo
+      period: the local steps between two outer steps of DiLoCo (default: 4 to pre-train on one site, else 20)
       fragments: the parts in which streaming DiLoCo sends the model
       outer_momentum: of DiLoCo; its paper has 0.9, for runs of hundreds of outer steps
       job: the number of this site, from 0
@@ -86,7 +106,8 @@ def experiment(
       accumulate: the microbatches of a step
       bfloat16: compute in bfloat16; the weights stay float32
       remat: activation checkpointing, which saves memory
-      learning_rate: the peak (default: 5e-5 to fine-tune, 1e-3 with --lora, 0.4 / width from scratch)
+      learning_rate: the peak (default: 5e-5 to fine-tune, 1e-3 with --lora; to pre-train 1 / width with
+        Muon, and 0.4 / width with AdamW)
       skip_spikes: skip the steps at which the loss or the gradient spikes
       steps: the number of steps
       evaluate_every: the steps between two evaluations
@@ -94,11 +115,21 @@ def experiment(
       test_windows: the held-out rows to evaluate
       peak_flops: the FLOP/s of one device, for the MFU (default: known for TPUs and common GPUs)
       seed: of the parameters and the order of the data
+      inner: the optimizer of a worker (default: muon to pre-train, except with zero; else adamw)
+      momentum: of the inner optimizer
+      outer_rate: the learning rate of DiLoCo's outer optimizer
+      compress: the messages of DiLoCo; the last three have error feedback (default: sign to pre-train on one
+        site, else none)
+      warmup: the share of the steps in which the learning rate rises
     """
-    joint = site(job, jobs, folder)
-    method = method or ("diloco" if joint else "all_reduce")
-    if joint and method != "diloco":
-        raise jd.Refused(f"--method {method} with --jobs: sites use DiLoCo; write --method diloco")
+    is_new = model is None or from_scratch
+    method, inner, period, compress = recipe(
+        method, inner, period, compress, is_new=is_new, has_sites=jobs > 1, workers=workers
+    )
+    joint = site(job, jobs, folder, COMPRESSORS[compress])
+    check_optimizers(method, warmup, momentum, outer_momentum, outer_rate)
+    if lora and not is_new and inner == "muon":
+        raise jd.Refused("--inner muon does not train LoRA matrices: write --inner adamw")
     context = context if context is not None else 512 if model else 128
     if model is None:
         network, params, tokenizer = (
@@ -136,19 +167,21 @@ def experiment(
         sites=jobs,
         seed=seed,
     )
-    default = 0.4 / network.width if params is None else 1e-3 if lora else 5e-5
+    default = 1e-3 if lora else 5e-5
+    if is_new:
+        default = (1.0 if inner == "muon" else 0.4) / network.width
     peak = default if learning_rate is None else learning_rate
-    schedule = optax.warmup_cosine_decay_schedule(0.0, peak, steps // 10, max(1, steps), peak / 10)
-    inner = optax.chain(
-        optax.clip_by_global_norm(1.0),
-        optax.adamw(schedule, b2=0.95, weight_decay=0.1, mask=matrices),
+    schedule = optax.warmup_cosine_decay_schedule(
+        0.0, peak, int(warmup * steps), max(1, steps), peak / 10
     )
-    inner = jd.skip_spikes(inner) if skip_spikes else inner
-    outer = optax.sgd(0.7, momentum=outer_momentum, nesterov=True)
+    local = optax.chain(optax.clip_by_global_norm(1.0), optimizer(inner, schedule, momentum))
+    local = jd.skip_spikes(local) if skip_spikes else local
+    outer = optax.sgd(outer_rate, momentum=outer_momentum, nesterov=True)
     parts = jd.layers("lora/blocks" if lora else "blocks", fragments, spread=True)
+    compressor = None if joint else COMPRESSORS[compress]  # a site compresses what it writes
     return jd.Experiment(
         algorithm=algorithm(
-            method, inner, outer, parts, workers=workers, period=period, steps=steps
+            method, local, outer, parts, compressor, workers=workers, period=period, steps=steps
         ),
         task=task,
         steps=steps,
@@ -162,6 +195,53 @@ def experiment(
         joint=joint,
         peak_flops=peak_flops,
     )
+
+
+def recipe(
+    method: Method | None,
+    inner: Inner | None,
+    period: int | None,
+    compress: Compress | None,
+    *,
+    is_new: bool,
+    has_sites: bool,
+    workers: int,
+) -> tuple[Method, Inner, int, Compress]:
+    """Fills in the defaults of four options, and rejects those that do not go together."""
+    method = method or ("diloco" if has_sites or (is_new and workers > 1) else "all_reduce")
+    inner = inner or ("muon" if is_new and method != "zero" else "adamw")
+    # An exchange through a bucket takes seconds, so sites need a longer period.
+    is_tuned = is_new and method.endswith("diloco") and not has_sites
+    compress = compress or ("sign" if is_tuned else "none")
+    if has_sites and method != "diloco":
+        raise jd.Refused(f"--method {method} with --jobs: sites use DiLoCo; write --method diloco")
+    if compress != "none" and not method.endswith("diloco"):
+        raise jd.Refused(f"--compress {compress} is for DiLoCo: write --method diloco")
+    if period is not None and not method.endswith("diloco"):
+        raise jd.Refused(f"--period {period} is for DiLoCo: write --method diloco")
+    if (method, period) == ("streaming_diloco", 1):
+        raise jd.Refused("--period 1: a fragment is in flight for one step; write --period 2")
+    if (method, inner) == ("zero", "muon"):
+        raise jd.Refused(
+            "--method zero splits the matrices that Muon needs whole: write --inner adamw"
+        )
+    return method, inner, period if period is not None else 4 if is_tuned else 20, compress
+
+
+def check_optimizers(
+    method: Method, warmup: float, momentum: float, outer_momentum: float, outer_rate: float
+) -> None:
+    """Rejects settings of the optimizers that cannot train, or that would have no effect."""
+    if not 0 <= warmup < 1:
+        raise jd.Refused(f"--warmup {warmup}: expected a share of the steps; write --warmup 0.1")
+    for option, value in {"--momentum": momentum, "--outer-momentum": outer_momentum}.items():
+        if not 0 <= value < 1:
+            raise jd.Refused(f"{option} {value}: expected at least 0 and less than 1")
+    if not 0 < outer_rate < float("inf"):
+        raise jd.Refused(f"--outer-rate {outer_rate}: expected a positive number")
+    is_default = (outer_rate, outer_momentum) == (OUTER_RATE, OUTER_MOMENTUM)
+    if not is_default and not method.endswith("diloco"):
+        raise jd.Refused("--outer-rate and --outer-momentum are for DiLoCo: write --method diloco")
 
 
 def new_model(
@@ -196,13 +276,50 @@ def loaded(name: str, workers: int, fsdp: int) -> tuple[Any, Any, Any]:
     return model, params, tokenizer
 
 
+def optimizer(
+    name: Inner, schedule: optax.Schedule, momentum: float
+) -> optax.GradientTransformation:
+    """The optimizer of a worker."""
+    if name == "adamw":
+        return optax.adamw(schedule, b1=momentum, b2=0.95, weight_decay=0.1, mask=matrices)
+    return optax.contrib.muon(
+        schedule,
+        beta=momentum,
+        weight_decay=0.1,
+        adam_b1=momentum,
+        adam_b2=0.95,
+        muon_weight_dimension_numbers=muon_axes,
+        consistent_rms=0.2,  # makes its updates as large as those of Adam
+    )
+
+
+def muon_axes(params: Any) -> Any:
+    """The axes of each kernel of the blocks, for Muon. All other arrays get None, and so Adam."""
+
+    def axes(path: Any, array: Any) -> MuonDimensionNumbers | None:
+        if (path[0].key, path[-1].key) != ("blocks", "kernel"):
+            return None
+        inputs = (1, 2) if path[-2].key == "attention_out" else (1,)  # axis 0 has the layers
+        return MuonDimensionNumbers(inputs, tuple(range(1 + len(inputs), array.ndim)))
+
+    return jax.tree.map_with_path(axes, params)
+
+
 def matrices(params: Any) -> Any:
     """The mask of weight decay, which leaves out the scales of norms and the biases."""
     return jax.tree.map_with_path(lambda path, _: path[-1].key not in ("scale", "bias"), params)
 
 
 def algorithm(
-    method: Method, inner: Any, outer: Any, parts: Any, *, workers: int, period: int, steps: int
+    method: Method,
+    inner: Any,
+    outer: Any,
+    parts: Any,
+    compressor: Any,
+    *,
+    workers: int,
+    period: int,
+    steps: int,
 ) -> jd.Algorithm:
     """The distributed algorithm of a method."""
     if method.endswith("diloco") and period > 0 and steps % period:
@@ -213,9 +330,9 @@ def algorithm(
     return {
         "all_reduce": lambda: jd.all_reduce(inner),
         "zero": lambda: jd.sharded_all_reduce(inner),
-        "diloco": lambda: jd.diloco(inner, outer, period=period),
+        "diloco": lambda: jd.diloco(inner, outer, period=period, compressor=compressor),
         "streaming_diloco": lambda: jd.streaming_diloco(
-            inner, outer, period=period, fragments=parts, delay=1, blend=0.5
+            inner, outer, period=period, fragments=parts, delay=1, blend=0.5, compressor=compressor
         ),
         "gossip": lambda: jd.gossip(inner, jd.topology.ring(workers)),
     }[method]()
@@ -229,7 +346,7 @@ def execution(fsdp: int, accumulate: int) -> jd.Execution:
     return jd.Execution(accumulate=accumulate, model_axes=(("fsdp", fsdp),), sharding=sharding)
 
 
-def site(job: int, jobs: int, folder: str | None) -> jd.Joint | None:
+def site(job: int, jobs: int, folder: str | None, compressor: Any) -> jd.Joint | None:
     """The place of this run among several sites; None if it is alone."""
     if (job, jobs, folder) == (0, 1, None):
         return None
@@ -238,4 +355,4 @@ def site(job: int, jobs: int, folder: str | None) -> jd.Joint | None:
             "a site needs all three options: write --job 0 --jobs 2 --folder FOLDER_OR_BUCKET"
         )
     # The slower site may need many minutes for the local steps of a large model.
-    return jd.Joint(folder, job=job, jobs=jobs, deadline_seconds=1800.0)
+    return jd.Joint(folder, job=job, jobs=jobs, deadline_seconds=1800.0, compressor=compressor)
