@@ -11,6 +11,7 @@ from typing import Any
 
 import jax
 import numpy as np
+from jax.core import Tracer
 from jax.extend.core import ClosedJaxpr, Literal, jaxpr_as_fun
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
@@ -90,7 +91,7 @@ def without_values(function: Callable[[], Any], untrained: Untrained, axes: Work
 
 def _are_tracers_alive() -> bool:
     gc.collect()
-    return any(issubclass(kind, jax.core.Tracer) for kind in {*map(type, gc.get_objects())})
+    return any(issubclass(kind, Tracer) for kind in {*map(type, gc.get_objects())})
 
 
 def traced(
