@@ -1,6 +1,6 @@
 """Pre-trains or fine-tunes a Llama-style language model on texts, chats or token shards.
 
-    jaxdist train configs/language_model.py                     # a small model, offline, in a minute or two
+    jaxdist train configs/language_model.py                     # a small model, offline, in about a minute
     jaxdist train configs/language_model.py --model HuggingFaceTB/SmolLM2-135M-Instruct --file chats.jsonl
     jaxdist train configs/language_model.py --tokens 'data/train_*.bin' --layers 12 --width 768 --context 1024
     jaxdist export runs/language_model --to tuned               # a folder that transformers opens
