@@ -25,7 +25,7 @@ import jaxdist as jd
 Method = Literal["all_reduce", "zero", "diloco", "streaming_diloco", "gossip"]
 Inner = Literal["adamw", "muon"]
 Compress = Literal["none", "int8", "int4", "sign", "sparse"]
-OUTER_RATE, OUTER_MOMENTUM = 0.7, 0.5
+OUTER_RATE, OUTER_MOMENTUM, FRAGMENTS = 0.7, 0.5, 2
 COMPRESSORS = {
     "none": None,
     "int8": jd.compress.int8(),
@@ -54,7 +54,7 @@ def experiment(
     workers: int = 2,
     fsdp: int = 1,
     period: int | None = None,
-    fragments: int = 2,
+    fragments: int = FRAGMENTS,
     outer_momentum: float = OUTER_MOMENTUM,
     job: int = 0,
     jobs: int = 1,
@@ -123,11 +123,20 @@ def experiment(
       warmup: the share of the steps in which the learning rate rises
     """
     is_new = model is None or from_scratch
+    diloco_options = {
+        "--period": period is not None,
+        "--compress": compress not in (None, "none"),
+        "--outer-rate": outer_rate != OUTER_RATE,
+        "--outer-momentum": outer_momentum != OUTER_MOMENTUM,
+    }
     method, inner, period, compress = recipe(
         method, inner, period, compress, is_new=is_new, has_sites=jobs > 1, workers=workers
     )
+    reject_unused(
+        method, [name for name, is_given in diloco_options.items() if is_given], fragments
+    )
     joint = site(job, jobs, folder, COMPRESSORS[compress])
-    check_optimizers(method, warmup, momentum, outer_momentum, outer_rate)
+    check_optimizers(warmup, momentum, outer_momentum, outer_rate)
     if lora and not is_new and inner == "muon":
         raise jd.Refused("--inner muon does not train LoRA matrices: write --inner adamw")
     context = context if context is not None else 512 if model else 128
@@ -215,10 +224,6 @@ def recipe(
     compress = compress or ("sign" if is_tuned else "none")
     if has_sites and method != "diloco":
         raise jd.Refused(f"--method {method} with --jobs: sites use DiLoCo; write --method diloco")
-    if compress != "none" and not method.endswith("diloco"):
-        raise jd.Refused(f"--compress {compress} is for DiLoCo: write --method diloco")
-    if period is not None and not method.endswith("diloco"):
-        raise jd.Refused(f"--period {period} is for DiLoCo: write --method diloco")
     if (method, period) == ("streaming_diloco", 1):
         raise jd.Refused("--period 1: a fragment is in flight for one step; write --period 2")
     if (method, inner) == ("zero", "muon"):
@@ -228,10 +233,18 @@ def recipe(
     return method, inner, period if period is not None else 4 if is_tuned else 20, compress
 
 
+def reject_unused(method: Method, diloco_options: list[str], fragments: int) -> None:
+    """Rejects the options that the user has given and that the method would ignore."""
+    if diloco_options and not method.endswith("diloco"):
+        raise jd.Refused(f"{diloco_options[0]} is for DiLoCo, not {method}: write --method diloco")
+    if fragments != FRAGMENTS and method != "streaming_diloco":
+        raise jd.Refused("--fragments is for streaming DiLoCo: write --method streaming_diloco")
+
+
 def check_optimizers(
-    method: Method, warmup: float, momentum: float, outer_momentum: float, outer_rate: float
+    warmup: float, momentum: float, outer_momentum: float, outer_rate: float
 ) -> None:
-    """Rejects settings of the optimizers that cannot train, or that would have no effect."""
+    """Rejects settings of the optimizers that cannot train."""
     if not 0 <= warmup < 1:
         raise jd.Refused(f"--warmup {warmup}: expected a share of the steps; write --warmup 0.1")
     for option, value in {"--momentum": momentum, "--outer-momentum": outer_momentum}.items():
@@ -239,9 +252,6 @@ def check_optimizers(
             raise jd.Refused(f"{option} {value}: expected at least 0 and less than 1")
     if not 0 < outer_rate < float("inf"):
         raise jd.Refused(f"--outer-rate {outer_rate}: expected a positive number")
-    is_default = (outer_rate, outer_momentum) == (OUTER_RATE, OUTER_MOMENTUM)
-    if not is_default and not method.endswith("diloco"):
-        raise jd.Refused("--outer-rate and --outer-momentum are for DiLoCo: write --method diloco")
 
 
 def new_model(

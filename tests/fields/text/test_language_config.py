@@ -30,15 +30,17 @@ def test_the_recipe_is_the_default_only_for_pre_training_on_one_site(method, sit
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"method": "gossip", "compress": "int4"}, "--compress int4 is for DiLoCo"),
+        ({"method": "gossip", "compress": "int4"}, "--compress is for DiLoCo, not gossip"),
         ({"method": "zero", "inner": "muon"}, "--inner adamw"),
         ({"model": "any", "lora": 4, "inner": "muon"}, "does not train LoRA"),
         ({"warmup": 100.0}, "a share of the steps"),
         ({"momentum": 1.0}, "--momentum 1.0: expected at least 0"),
         ({"outer_momentum": -1.0}, "--outer-momentum -1.0: expected at least 0"),
         ({"outer_rate": float("nan")}, "--outer-rate nan: expected a positive"),
-        ({"workers": 1, "period": 8}, "--period 8 is for DiLoCo"),
-        ({"method": "gossip", "outer_rate": 1.0}, "--outer-momentum are for DiLoCo"),
+        ({"workers": 1, "period": 8}, "--period is for DiLoCo, not all_reduce"),
+        ({"method": "gossip", "outer_rate": 1.0}, "--outer-rate is for DiLoCo"),
+        ({"method": "zero", "outer_momentum": 0.9}, "--outer-momentum is for DiLoCo"),
+        ({"fragments": 4}, "--fragments is for streaming DiLoCo"),
         ({"method": "streaming_diloco", "period": 1}, "write --period 2"),
     ],
 )
