@@ -111,9 +111,10 @@ def commands(text: str) -> list[list[str]]:
     """The arguments of each `jaxdist` command in the blocks and the inline code of a page."""
     shell = "".join(block.code for block in blocks(text) if block.language == "bash")
     lines = re.findall(r"^(?:\w+=\S+ )?jaxdist (.*)$", shell, re.MULTILINE)
-    return [
-        shlex.split(line, comments=True) for line in lines + re.findall(r"`jaxdist (.*?)`", text)
-    ]
+    lines += re.findall(r"`jaxdist (.*?)`", text)
+    # `jaxdist launch -- jaxdist doctor` is two commands.
+    parts = [part for line in lines for part in line.split(" -- jaxdist ")]
+    return [shlex.split(part, comments=True) for part in parts]
 
 
 def options_of(command: str, capsys) -> str:
