@@ -21,8 +21,13 @@ from jaxdist.type_aliases import Log
 
 CHOSEN = Path(__file__).with_suffix(".json")
 _GPT_OUTER = "clip=1 outer_learning_rate=1 outer_momentum=0.7"
+_DETECTION = "learning_rate=0.005,0.01 epsilon=1e-8,0.001"
 # By the name of a row. All algorithms of a field have a grid, or none, and their grids are equally large.
 GRIDS = {
+    "detection --method all_reduce": _DETECTION,
+    "detection --method gossip": _DETECTION,
+    "detection --method diloco": _DETECTION,
+    "detection --method federated": f"{_DETECTION} server_momentum=0.5",
     "gpt_all_reduce": "learning_rate=0.002,0.003 clip=1",
     "gpt_gossip": "learning_rate=0.002,0.003 clip=1",
     "gpt_diloco": f"learning_rate=0.001,0.0015 {_GPT_OUTER}",
