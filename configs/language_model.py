@@ -6,8 +6,8 @@
     jaxdist export runs/language_model --to tuned               # a folder that transformers opens
 
 A new model is trained with Muon and DiLoCo, whose workers send one bit per parameter every four steps.
-That is the recipe of docs/benchmarks.md: `--method all_reduce` sends about a hundred times as much for a
-slightly lower loss. A pretrained model is fine-tuned with AdamW and `all_reduce`.
+That is the recipe of docs/benchmarks.md: `--method all_reduce` sends 85 times as much with two workers, and
+101 times with four, for a slightly lower loss. A pretrained model is fine-tuned with AdamW and `all_reduce`.
 
 `--model` needs the extra `pretrained`. A run records `tokens_per_second`, `mfu` and `test/perplexity`, and
 writes `samples/text.txt`. docs/language_models.md shows LoRA, two sites, and two TPU slices.

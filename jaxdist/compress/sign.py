@@ -24,6 +24,9 @@ def sign() -> Compressor:
     single nonzero entry, and near 2/pi for normally distributed entries. (The alternative scale |x|_2 /
     sqrt(size) is not contractive.) Small entries get a large relative error: use it with error feedback.
 
+    `jd.all_reduce` and `jd.diloco` first split an array into one part per worker, and each part has its own
+    scale.
+
     Example:
       >>> x = jnp.array([3.0, -1.0, 0.0, -4.0])
       >>> sign().decode(sign().encode(jax.random.key(0), x), x).tolist()
