@@ -25,7 +25,7 @@ _DETECTION = "learning_rate=0.005,0.01 epsilon=1e-8,0.001"
 # By the name of a row. All algorithms of a field have a grid, or none, and their grids are equally large.
 GRIDS = {
     "detection --method all_reduce": _DETECTION,
-    "detection --method gossip": _DETECTION,
+    "detection --method gossip": f"{_DETECTION} topology=lazy_ring",
     "detection --method diloco": _DETECTION,
     "detection --method federated": f"{_DETECTION} server_momentum=0.5",
     "gpt_all_reduce": "learning_rate=0.002,0.003 clip=1",
@@ -47,9 +47,18 @@ GRIDS = {
 }
 # What explains the gaps that remain after tuning, by field.
 GAPS = {
+    "detection": (
+        "The gap of DiLoCo comes from the local steps and the outer momentum, not from each worker's own "
+        "Adam: with `--outer-learning-rate 1 --outer-momentum 0` added to its row it has 0.63, and 0.69 with "
+        "`--local-steps 1` as well. `federated` also resets Adam's moments in every round. Gossip needs "
+        "[lazy weights](../docs/gossip.md#momentum-and-lazy-weights): the plain ring has 0.44 at its best "
+        "setting."
+    ),
     "gpt": (
-        "Two settings do not close the gap of DiLoCo, and its cause is not known: with `--period 5` and "
-        "the same options it grows, to 4.05. A longer run with more tuning "
+        "Half of the gap of DiLoCo comes from each worker's Adam seeing only its own small batch, and half "
+        "from the local steps: with `--clip 1 --outer-learning-rate 1 --outer-momentum 0` it has 3.2 at "
+        "`--period 1` and 3.4 at `--period 20`. Outer momentum adds to that of Adam, and does not help in "
+        "so short a run (3.8 with `--outer-momentum 0.4`). A longer run with more tuning "
         "[comes close to data parallelism](../docs/benchmarks.md#less-communication)."
     ),
     "translation": (

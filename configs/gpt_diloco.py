@@ -5,7 +5,7 @@
 A transformer of 437,760 parameters predicts the next byte of the reference of the Python language, which
 comes with CPython (here 3.11.7). The windows are split evenly at random; nothing is downloaded.
 
-The run has only 10 outer steps, and its learning rate is too high (see docs/studies.md).
+The run has only 10 outer steps, and its learning rate is too high for its outer momentum.
 
 The tuned results in configs/README.md add these options to `jaxdist train`:
 
