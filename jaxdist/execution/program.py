@@ -90,7 +90,13 @@ def mapping(spec: StepSpec, mesh: Mesh) -> Callable[..., Any]:
         bucket_bytes=state_sharding.bucket_bytes(mesh) if given is None else given,
         link=link_of(mesh),
         first=spec.first,
+        layouts=lambda: state_sharding.by_shape(layouts(spec, mesh)),
     )
+
+
+def layouts(spec: StepSpec, mesh: Mesh) -> Annotations:
+    """The layouts of the trainer's parameters; none on a mesh that gives a worker one device."""
+    return spec.axes.layouts if state_sharding.model_axes(mesh) else ()
 
 
 def link_of(mesh: Mesh) -> Link:

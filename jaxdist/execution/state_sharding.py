@@ -10,12 +10,14 @@ from jax.core import Tracer
 from jax.sharding import AbstractMesh, AxisType, Mesh, NamedSharding, PartitionSpec
 
 from jaxdist.adapter.leaves import Leaf, leaves_of, name_of
+from jaxdist.adapter.split_model import entries_of
 from jaxdist.arguments import is_count
 from jaxdist.errors import Refused
-from jaxdist.execution.annotations import Annotations, check_axes
+from jaxdist.execution.annotations import Annotation, Annotations, check_axes
 from jaxdist.execution.device_order import ordered_mesh
 from jaxdist.type_aliases import PyTree
 from jaxdist.worker import AXIS
+from jaxdist.worker.scope import Layouts
 
 Rule = Callable[[str, tuple[int, ...]], PartitionSpec]
 
@@ -194,6 +196,19 @@ def default_rule(mesh: Mesh) -> Rule:
     return lambda path, shape: PartitionSpec()
 
 
+def layouts_of(params: PyTree, where: PyTree) -> Annotations:
+    """The layout of every array of a split model that has these shardings."""
+    return tuple(
+        Annotation(name_of(entry.path), np.shape(x), sharding.spec)
+        for (entry, x), sharding in zip(entries_of(params), jax.tree.leaves(where), strict=True)
+    )
+
+
+def by_shape(layouts: Annotations) -> Layouts:
+    """The layouts without their paths, as functions of one worker see them."""
+    return tuple((x.shape, x.spec) for x in layouts if x.spec is not None)
+
+
 def shardings(
     tree: PyTree, mesh: Mesh, *, annotated: Annotations, rule: Rule, local: bool
 ) -> PyTree:
@@ -216,7 +231,7 @@ def shardings(
     by_path = {annotation.path: annotation for annotation in annotated}
 
     def place(keys: Any, leaf: Leaf) -> NamedSharding:
-        shape, path = tuple(leaf.value.shape[1:] if local else leaf.value.shape), name_of(leaf.path)
+        shape, path = np.shape(leaf.value)[int(local) :], name_of(leaf.path)
         name = jax.tree_util.keystr(keys)
         matches = (by_path.get(path[start:]) for start in range(len(path) + 1))
         match = next((x for x in matches if x and x.shape == shape), None)

@@ -146,6 +146,9 @@ class Trainer:
         annotated = program.annotations(self.spec, params)
         types = {x.path: x.spec for x in annotated if x.spec is not None and x.is_type}
         self.spec.axes.specs = {**self.spec.axes.specs, **types}
+        if self._spread:
+            where = self._param_shardings(params, annotated)
+            self.spec.axes.layouts = state_sharding.layouts_of(params, where)
         if (note := replicated_note(annotated)) and note not in self._started:
             self._started.add(note)
             warnings.warn(note, stacklevel=4)

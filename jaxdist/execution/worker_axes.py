@@ -23,6 +23,7 @@ from jaxdist import any_mesh
 from jaxdist.adapter.leaves import Name, leaves_of, name_of
 from jaxdist.adapter.split_model import SplitModel
 from jaxdist.errors import Refused
+from jaxdist.execution.annotations import Annotations
 from jaxdist.type_aliases import PyTree
 from jaxdist.worker import AXIS
 
@@ -39,11 +40,13 @@ class WorkerAxes:
       names: the axis names.
       mesh: the mesh that has them; None if functions are only traced.
       specs: the sharding annotations of the trainer's model, by path. On explicit axes they become types.
+      layouts: the final layout of each array of that model, from its annotation or from the sharding rule.
     """
 
     def __init__(self, names: tuple[str, ...] = (), mesh: Mesh | None = None) -> None:
         self.names, self.mesh = names, mesh
         self.specs: Mapping[Name, PartitionSpec] = {}
+        self.layouts: Annotations = ()
 
     @classmethod
     def of_mesh(cls, mesh: Mesh) -> "WorkerAxes":
