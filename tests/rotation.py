@@ -1,6 +1,6 @@
-"""Chooses the cases that CI runs: at least one of every test function, and others for another commit.
+"""Chooses the cases that CI runs: at least one of every test function, and others for another seed.
 
-    python -m pytest -m '' --rotate COMMIT        the cases that CI runs for a commit
+    python -m pytest -m '' --rotate SEED          the cases that CI runs if `.ci/seed` has this number
     python -m pytest -m '' --record-durations     measures the tests that run, into `durations.json`
 
 A function gets as many cases as fit into `--rotate-seconds`. Their time is in `durations.json`, or is guessed
@@ -26,7 +26,7 @@ DURATIONS = Path(__file__).with_name("durations.json")
 SECONDS = 0.1
 GUESSES = {"slow": 10.0, "medium": 1.0}
 QUICK = 0.1
-# One function in so many runs on the newest versions; the hash of the commit chooses which.
+# One function in so many runs on the newest versions; the seed chooses which.
 TURNS = 8
 # These break first with a new version: processes, kills, checkpoints, and what reads JAX's own lists.
 ALWAYS_AGAIN = re.compile(
@@ -37,7 +37,7 @@ ALWAYS_AGAIN = re.compile(
 
 
 def pytest_addoption(parser):
-    parser.addoption("--rotate", metavar="COMMIT", help="run the cases that CI runs for a commit")
+    parser.addoption("--rotate", metavar="SEED", help="run the cases that CI runs for a seed")
     parser.addoption("--rotate-seconds", type=float, default=SECONDS, help="for each function")
     parser.addoption("--passed", type=Path, metavar="LEDGER", help="skip most that passed there")
     parser.addoption("--oldest", action="store_true", help="skip what the newest versions run")
@@ -49,15 +49,15 @@ def pytest_configure(config):
         config.pluginmanager.register(Recorder())
 
 
-def chosen(cases, *, seconds, commit, allowed=SECONDS):
-    """The cases of one function that are run for a commit, if each takes so many seconds."""
-    order = sorted(cases, key=lambda case: hashlib.sha256(f"{commit} {case}".encode()).digest())
+def chosen(cases, *, seconds, seed, allowed=SECONDS):
+    """The cases of one function that are run for a seed, if each takes so many seconds."""
+    order = sorted(cases, key=lambda case: hashlib.sha256(f"{seed} {case}".encode()).digest())
     return order[: max(1, int(allowed / seconds))]
 
 
-def runs_again(function, *, commit, processes=False):
+def runs_again(function, *, seed, processes=False):
     """Whether a function runs on the newest versions, even if it has passed on the oldest."""
-    turn = hashlib.sha256(f"{commit} versions {function}".encode()).digest()[0] % TURNS == 0
+    turn = hashlib.sha256(f"{seed} versions {function}".encode()).digest()[0] % TURNS == 0
     return processes or turn or bool(ALWAYS_AGAIN.search(function))
 
 
@@ -68,8 +68,8 @@ def guess(item):
 
 @pytest.hookimpl(trylast=True)  # after -m and -k
 def pytest_collection_modifyitems(config, items):
-    commit, allowed = config.option.rotate, config.option.rotate_seconds
-    if commit is None:
+    seed, allowed = config.option.rotate, config.option.rotate_seconds
+    if seed is None:
         return
     measured, functions = json.loads(DURATIONS.read_text("utf-8")), defaultdict(list)
     for item in items:
@@ -78,14 +78,14 @@ def pytest_collection_modifyitems(config, items):
     passed = {*map(function_of, read(config.option.passed)[1])} if config.option.passed else set()
     for function, cases in functions.items():
         processes = any(case.get_closest_marker("processes") for case in cases)
-        if runs_again(function, commit=commit, processes=processes):
+        if runs_again(function, seed=seed, processes=processes):
             is_due = not config.option.oldest
         else:
             is_due = function not in passed
         if is_due and not is_excepted(function):
             seconds = measured.get(function) or max(map(guess, cases))
             names = [case.nodeid for case in cases]
-            kept.update(chosen(names, seconds=seconds, commit=commit, allowed=allowed))
+            kept.update(chosen(names, seconds=seconds, seed=seed, allowed=allowed))
     config.hook.pytest_deselected(items=[item for item in items if item.nodeid not in kept])
     items[:] = [item for item in items if item.nodeid in kept]
 

@@ -12,23 +12,23 @@ import runs
 CASES = [f"test_a.py::test_b[{number}]" for number in range(40)]
 
 
-def test_a_commit_chooses_the_same_cases_again_and_all_cases_get_their_turn():
-    def chosen(commit):
-        return rotation.chosen(CASES, seconds=rotation.SECONDS / 4, commit=commit)
+def test_a_seed_chooses_the_same_cases_again_and_all_cases_get_their_turn():
+    def chosen(seed):
+        return rotation.chosen(CASES, seconds=rotation.SECONDS / 4, seed=seed)
 
     assert len(chosen("a")) == 4
-    assert chosen("a") == rotation.chosen(CASES[::-1], seconds=rotation.SECONDS / 4, commit="a")
-    assert {case for commit in range(200) for case in chosen(commit)} == {*CASES}
+    assert chosen("a") == rotation.chosen(CASES[::-1], seconds=rotation.SECONDS / 4, seed="a")
+    assert {case for seed in range(200) for case in chosen(seed)} == {*CASES}
 
 
 def test_a_slow_function_keeps_one_case_and_a_quick_one_all():
-    assert len(rotation.chosen(CASES, seconds=500, commit="a")) == 1
-    assert len(rotation.chosen(CASES, seconds=0.001, commit="a")) == len(CASES)
+    assert len(rotation.chosen(CASES, seconds=500, seed="a")) == 1
+    assert len(rotation.chosen(CASES, seconds=0.001, seed="a")) == len(CASES)
 
 
 def test_a_function_that_has_passed_gets_its_turn_and_those_of_checkpoints_always_run_again():
     def turns(function, **given):
-        return sum(rotation.runs_again(function, commit=commit, **given) for commit in range(400))
+        return sum(rotation.runs_again(function, seed=seed, **given) for seed in range(400))
 
     assert 30 < turns("tests/a/test_a.py::test_b") < 70
     assert turns("tests/a/test_a.py::test_b", processes=True) == 400
@@ -55,7 +55,7 @@ def ran_after_thirty_have_passed(tmp_path, *more):
 @pytest.mark.medium
 def test_only_functions_that_have_passed_are_left_out(tmp_path):
     functions, ran = ran_after_thirty_have_passed(tmp_path)
-    again = {x for x in functions[:30] if rotation.runs_again(x, commit="abc")}
+    again = {x for x in functions[:30] if rotation.runs_again(x, seed="abc")}
     assert 0 < len(again) < 30
     assert ran == {*again, *functions[30:]}
 
@@ -64,7 +64,7 @@ def test_only_functions_that_have_passed_are_left_out(tmp_path):
 def test_the_oldest_versions_run_what_has_not_passed_and_is_not_left_to_the_newest(tmp_path):
     functions, ran = ran_after_thirty_have_passed(tmp_path, "--oldest")
     assert 0 < len(ran) < 10
-    assert ran == {x for x in functions[30:] if not rotation.runs_again(x, commit="abc")}
+    assert ran == {x for x in functions[30:] if not rotation.runs_again(x, seed="abc")}
 
 
 def test_every_exception_has_one_of_the_three_reasons():
