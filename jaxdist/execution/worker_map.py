@@ -37,6 +37,7 @@ def over_workers(
     scan: bool = False,
     axis: str = worker.AXIS,
     first: int = 0,
+    layouts: Callable[[], scope.Layouts] = tuple,
 ) -> Callable[..., Any]:
     """Maps a function of one worker over all workers.
 
@@ -54,6 +55,7 @@ def over_workers(
         outputs; the result takes batches `[steps, workers, ...]` and returns outputs with a leading `steps`.
       axis: the name of the worker axis in the mesh.
       first: the index of worker 0 among the workers of all sites.
+      layouts: returns the layouts of the parameters, which are known only when a program is traced.
 
     Returns:
       A function of the stacked arguments, ready for `jax.jit`.
@@ -73,6 +75,7 @@ def over_workers(
             link=link,
             axis=axis,
             first=first,
+            layouts=layouts(),
         ):
             return one_worker(*args)
 

@@ -6,6 +6,8 @@ from jaxdist.worker.collectives import all_gather as all_gather
 from jaxdist.worker.collectives import all_to_all as all_to_all
 from jaxdist.worker.collectives import permute as permute
 from jaxdist.worker.collectives import shift as shift
+from jaxdist.worker.flat import flatten as flatten
+from jaxdist.worker.flat import unflatten as unflatten
 from jaxdist.worker.lanes import are_per_worker as are_per_worker
 from jaxdist.worker.lanes import is_per_worker as is_per_worker
 from jaxdist.worker.lanes import together as together

@@ -1,9 +1,13 @@
 """Collectives between the devices of the worker axis; on a single device they are the identity.
 
 If a result is the same on all devices, `common` marks it as such in JAX's types.
+
+If a worker has several devices, XLA partitions sums and permutes over them. For any other collective it
+gathers the operand first, so those are called shard by shard.
 """
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 import jax
@@ -11,6 +15,7 @@ import jax.numpy as jnp
 from jax import lax
 from jax.extend.core import jaxpr_as_fun
 
+from jaxdist.worker.layout import shard_by_shard
 from jaxdist.worker.scope import current, in_scope
 
 # Larger arrays are summed in a ring, if there are more than two devices.
@@ -111,14 +116,15 @@ def all_gather(block: jax.Array, axis: int = 0) -> jax.Array:
     if size() == 1:
         return block
     kind = "invarying" if is_typed() else "varying"
-    return lax.all_gather(block, current().axis, axis=axis, to=kind, tiled=True)
+    gather = partial(lax.all_gather, axis_name=current().axis, axis=axis, to=kind, tiled=True)
+    return shard_by_shard(gather, block, whole=axis)
 
 
 def all_to_all(x: jax.Array) -> jax.Array:
     """Device `d` gets the `d`-th part of the leading axis of every device, concatenated."""
     if size() == 1:
         return x
-    return lax.all_to_all(x, current().axis, split_axis=0, concat_axis=0, tiled=True)
+    return shard_by_shard(lambda x: lax.all_to_all(x, current().axis, 0, 0, tiled=True), x, whole=0)
 
 
 def sum(x: jax.Array) -> jax.Array:
@@ -134,7 +140,9 @@ def sum(x: jax.Array) -> jax.Array:
         return x
     is_power = count & (count - 1) == 0
     if not (current().link == "host" and is_power and (count == 2 or x.nbytes <= RING_BYTES)):
-        return lax.psum(x, current().axis)
+        total = partial(lax.psum, axis_name=current().axis)
+        # XLA on CPU aborts at a sum in half precision that it has to partition itself.
+        return shard_by_shard(total, x) if x.dtype.itemsize < 4 else total(x)
     for distance in (1 << bit for bit in range(count.bit_length() - 1)):
         x = x + permute(x, [device ^ distance for device in range(count)])
     return as_invariant([x])[0]
@@ -152,4 +160,7 @@ def reduce_scatter(x: jax.Array, axis: int) -> jax.Array:
     """The sum over all devices, of which device `d` gets the `d`-th part of an axis."""
     if size() == 1:
         return x
-    return lax.psum_scatter(x, current().axis, scatter_dimension=axis, tiled=True)
+    scatter = partial(
+        lax.psum_scatter, axis_name=current().axis, scatter_dimension=axis, tiled=True
+    )
+    return shard_by_shard(scatter, x, whole=axis)

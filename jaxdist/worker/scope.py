@@ -12,11 +12,13 @@ from typing import Any, Literal, NamedTuple
 import jax
 import jax.numpy as jnp
 from jax import lax
+from jax.sharding import PartitionSpec
 
 from jaxdist.errors import Refused
 
 AXIS = "worker"
 Link = Literal["", "host", "network"]
+Layouts = tuple[tuple[tuple[int, ...], PartitionSpec], ...]
 
 
 class Masks(NamedTuple):
@@ -54,6 +56,7 @@ class Scope(NamedTuple):
       on_cpu: not used any more.
       mapped: whether the workers of a device are mapped by `jax.vmap`, and not one alone on its device.
       forbidden: the error that a collective raises here; empty if they are allowed.
+      layouts: the shape of each parameter, and how it is split over the devices of a worker.
     """
 
     me: jax.Array | None = None
@@ -70,6 +73,7 @@ class Scope(NamedTuple):
     on_cpu: bool = False
     mapped: bool = False
     forbidden: str = ""
+    layouts: Layouts = ()
 
 
 _NOWHERE = Scope()
@@ -105,10 +109,11 @@ def enter(
     link: Link = "",
     axis: str = AXIS,
     first: int = 0,
+    layouts: Layouts = (),
 ) -> Iterator[None]:
     """Sets how workers are placed on devices, while one step is traced."""
     layout = {"me": index, "workers": workers, "lanes": lanes, "mapped": mapped}
-    layout |= {"axis": axis, "first": first}
+    layout |= {"axis": axis, "first": first, "layouts": layouts}
     sending = {"reproducible": reproducible, "bucket_bytes": bucket_bytes, "link": link}
     with _replaced({**layout, **sending}), _TRACE(object()):
         yield

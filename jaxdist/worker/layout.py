@@ -1,0 +1,174 @@
+"""How arrays are split over the devices of one worker.
+
+These mesh axes are automatic, so a traced array does not tell its layout. It is looked up by its shape among
+the parameters instead. If two parameters of one shape differ in their layouts, XLA moves one of them first.
+"""
+
+import math
+import warnings
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+from jax import lax
+from jax.sharding import PartitionSpec, get_abstract_mesh
+
+from jaxdist.errors import Refused
+from jaxdist.worker.scope import Layouts, current
+
+# XLA chooses the layout of arrays with fewer entries, which may then be whole on every device.
+SMALL_SIZE = 1 << 12
+# From this size on, an array that is whole on every device of a worker gets a warning.
+LARGE_BYTES = 64 << 20
+# XLA's partitioner computes positions along a dimension in int32.
+LONGEST = 2**31 - 1
+
+
+def axes() -> dict[str, int]:
+    """The sizes of the mesh axes over which this worker is spread; none outside a step or on a shard."""
+    if current().me is None:
+        return {}
+    mesh = get_abstract_mesh()
+    return {name: mesh.shape[name] for name in mesh.auto_axes if mesh.shape[name] > 1}
+
+
+def device_count() -> int:
+    """The number of devices over which this worker is spread."""
+    return math.prod(axes().values())
+
+
+def is_split(size: int) -> bool:
+    """Whether an array with this number of entries is split over several devices."""
+    return size >= SMALL_SIZE and bool(axes())
+
+
+def names_of(spec: PartitionSpec, ndim: int) -> list[tuple[str, ...]]:
+    """The mesh axes of each dimension.
+
+    >>> names_of(PartitionSpec(None, "fsdp"), 3)
+    [(), ('fsdp',), ()]
+    """
+    return [tuple(jax.tree.leaves(part)) for part in (*spec, *[None] * (ndim - len(spec)))]
+
+
+def spec_of(shape: tuple[int, ...]) -> PartitionSpec:
+    """`spec_for` with the parameters and the mesh of the step that is being traced."""
+    return spec_for(shape, current().layouts, axes())
+
+
+def spec_for(shape: tuple[int, ...], layouts: Layouts, axes: Mapping[str, int]) -> PartitionSpec:
+    """The layout of the parameter that an array mirrors, or else one that splits its longest dimensions.
+
+    An array mirrors a parameter if it has its shape, possibly with further leading dimensions or with another
+    number of stacked layers. The result always divides the shape.
+
+    >>> known = (((12, 64, 256), PartitionSpec(None, "fsdp")),)
+    >>> spec_for((3, 64, 256), known, {"fsdp": 4}), spec_for((2, 4096), known, {"fsdp": 4})
+    (P(None, 'fsdp', None), P(None, 'fsdp'))
+    """
+    known = [(of, names_of(spec, len(of))) for of, spec in layouts]
+    for of, names in known:
+        if of == tuple(shape):
+            return PartitionSpec(*(tuple(a for a in part if a in axes) for part in names))
+    if math.prod(shape) < SMALL_SIZE:
+        return PartitionSpec()
+    layers = [(of[1:], names[1:]) for of, names in known]
+    for of, names in sorted(known + layers, key=lambda pair: -len(pair[0])):
+        kept = [tuple(a for a in part if a in axes) for part in names]
+        if len(of) > 1 and of == tuple(shape[-len(of) :]) and any(kept):
+            return completed(shape, [*[()] * (len(shape) - len(of)), *kept], axes)
+    return completed(shape, [()] * len(shape), axes)
+
+
+def completed(
+    shape: tuple[int, ...], names: list[tuple[str, ...]], axes: Mapping[str, int]
+) -> PartitionSpec:
+    """Adds each mesh axis that `names` lacks to the longest dimension that it divides, if there is one."""
+    names = [*names]
+    for axis, size in axes.items():
+        shards = [size * math.prod(axes[a] for a in part) for part in names]
+        fits = [d for d, n in enumerate(shards) if shape[d] % n == 0]
+        if fits and not any(axis in part for part in names):
+            names[max(fits, key=lambda d: shape[d])] += (axis,)
+    return PartitionSpec(*names)
+
+
+def along(axis: int) -> PartitionSpec:
+    """The layout in which one dimension is split over all devices of the worker."""
+    return PartitionSpec(*[None] * axis, tuple(axes()))
+
+
+def split(x: jax.Array, axis: int = 0) -> jax.Array:
+    """Splits one dimension of a large array over all devices of the worker, which need not divide it."""
+    return lax.with_sharding_constraint(x, along(axis % x.ndim)) if is_split(x.size) else x
+
+
+def mirrored(x: jax.Array) -> jax.Array:
+    """Gives a large array the layout `spec_of(x.shape)`."""
+    return lax.with_sharding_constraint(x, spec_of(x.shape)) if is_split(x.size) else x
+
+
+def with_length(x: jax.Array, length: int, axis: int = 0, *, fill: Any = 0) -> jax.Array:
+    """Cuts or pads the end of a dimension that is `split`; only the entries that change device are sent.
+
+    Raises:
+      Refused: the dimension is too long for XLA to find these entries.
+    """
+    before = x.shape[axis]
+    if length == before:
+        return split(x, axis)
+    if axes() and max(length, before) > LONGEST:
+        raise Refused(
+            f"an array of {before:,} entries does not divide evenly among the workers, their "
+            f"{device_count()} devices each and the blocks of a compressor, and XLA can pad only "
+            f"{LONGEST:,} entries; use powers of two for all three, or stack fewer layers in one array"
+        )
+    if length < before:
+        return split(lax.slice_in_dim(split(x, axis), 0, length, axis=axis), axis)
+    widths = [(0, length - before if d == axis % x.ndim else 0, 0) for d in range(x.ndim)]
+    return split(lax.pad(split(x, axis), jnp.asarray(fill, x.dtype), widths), axis)
+
+
+def evened(x: jax.Array, axis: int = 0, *, fill: Any = 0) -> jax.Array:
+    """Pads a dimension that is `split` to a multiple of the number of devices."""
+    return with_length(x, x.shape[axis] + -x.shape[axis] % device_count(), axis, fill=fill)
+
+
+def on_shards(function: Callable[..., Any], in_specs: Any, out_specs: Any) -> Callable[..., Any]:
+    """`jax.shard_map` over the devices of this worker, for operations that XLA would not partition."""
+    if not axes():
+        return function
+    return jax.shard_map(
+        function,
+        axis_names={*get_abstract_mesh().auto_axes},
+        in_specs=in_specs,
+        out_specs=out_specs,
+        check_vma=False,
+    )
+
+
+def shard_by_shard(
+    function: Callable[[jax.Array], jax.Array], x: jax.Array, *, whole: int | None = None
+) -> jax.Array:
+    """Applies a function to each shard of an array; it may combine and resize only the dimension `whole`."""
+    if not is_split(x.size):
+        return on_shards(function, PartitionSpec(), PartitionSpec())(x)
+    free = tuple(1 if d == whole else n for d, n in enumerate(x.shape))
+    names = names_of(spec_of(x.shape), x.ndim)
+    spec = completed(free, [() if d == whole else part for d, part in enumerate(names)], axes())
+    longest, names = free.index(max(free)), names_of(spec, x.ndim)
+    if sum(map(len, names)) == len(axes()) or max(free) < device_count():
+        return on_shards(function, spec, spec)(x)
+    result = on_shards(function, along(longest), along(longest))(evened(x, longest))
+    return with_length(result, x.shape[longest], longest)
+
+
+def warn_of_whole(what: str, size_bytes: int, instead: str) -> None:
+    """Warns that every device of a worker needs a whole array, if that is large."""
+    if axes() and size_bytes >= LARGE_BYTES:
+        warnings.warn(
+            f"{what} needs {size_bytes / 1e9:.2f} GB or more on each of a worker's {device_count()} "
+            f"devices, and more devices do not reduce that; {instead}",
+            stacklevel=2,
+        )
