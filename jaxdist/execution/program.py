@@ -1,7 +1,8 @@
 """The jitted programs of all workers on a mesh, and the shardings of their states."""
 
+import warnings
 from collections.abc import Callable
-from functools import partial
+from functools import cache, partial
 from itertools import compress
 from typing import Any, NamedTuple
 
@@ -13,8 +14,8 @@ from jaxdist.adapter.abstract import is_function
 from jaxdist.algorithms.base import State
 from jaxdist.algorithms.optax_tools.jaxprs import pruned
 from jaxdist.execution import annotations as annotations_of
-from jaxdist.execution import state_sharding, worker_map
-from jaxdist.execution.annotations import Annotations
+from jaxdist.execution import mirrors, state_sharding, worker_map
+from jaxdist.execution.annotations import SPARE, Annotations
 from jaxdist.execution.state_checks import check_state_by_tracing
 from jaxdist.execution.step import (
     StepSpec,
@@ -90,7 +91,7 @@ def mapping(spec: StepSpec, mesh: Mesh) -> Callable[..., Any]:
         bucket_bytes=state_sharding.bucket_bytes(mesh) if given is None else given,
         link=link_of(mesh),
         first=spec.first,
-        layouts=lambda: state_sharding.by_shape(layouts(spec, mesh)),
+        layouts=lambda: mirrors.by_shape(layouts(spec, mesh)),
     )
 
 
@@ -120,12 +121,27 @@ def annotations(spec: StepSpec, params: Params) -> Annotations:
     )
 
 
-def state_shardings(spec: StepSpec, mesh: Mesh, state: State, annotated: Annotations) -> State:
+def state_shardings(
+    spec: StepSpec,
+    mesh: Mesh,
+    state: State,
+    annotated: Annotations,
+    probe: mirrors.Probe = lambda: None,
+) -> State:
     """The sharding of each leaf of a state, given as arrays or shapes."""
-    rule = sharding_rule(spec, mesh)
-    of_part = partial(state_sharding.shardings, mesh=mesh, annotated=annotated, rule=rule)
-    parts = of_part(state.shared, local=False), of_part(state.local, local=True)
-    return State._make((NamedSharding(mesh, PartitionSpec()), *parts))
+
+    def of_part(name: str) -> PyTree:
+        return state_sharding.shardings(
+            getattr(state, name),
+            mesh,
+            annotated=annotated,
+            rule=sharding_rule(spec, mesh),
+            local=name == "local",
+            layouts=layouts(spec, mesh),
+            probe=lambda: (made := probe()) and (made[0], getattr(made[1], name)),
+        )
+
+    return State._make((NamedSharding(mesh, PartitionSpec()), of_part("shared"), of_part("local")))
 
 
 def check_algorithm_state(spec: StepSpec, mesh: Mesh, params: Params) -> None:
@@ -146,9 +162,18 @@ def abstract_state(spec: StepSpec, mesh: Mesh, params: Params, annotated: Annota
       annotated: `annotations` of the parameters.
     """
     begin = mapping(spec, mesh)(partial(initial_state, spec), (None,), STATE_AXES)
-    return with_shardings(
-        shapes := jax.eval_shape(begin, params), state_shardings(spec, mesh, shapes, annotated)
-    )
+    shapes = jax.eval_shape(begin, params)
+
+    @cache
+    def probe() -> tuple[Annotations, State] | None:
+        try:
+            others, of_others = mirrors.told_apart(params, layouts(spec, mesh))
+            with warnings.catch_warnings(action="ignore"):
+                return of_others, jax.eval_shape(begin, others)
+        except Exception:  # An optimizer that was made for certain shapes may raise any exception.
+            return None
+
+    return with_shardings(shapes, state_shardings(spec, mesh, shapes, annotated, probe))
 
 
 def export_bytes(programs: Programs, state: State) -> int:
@@ -189,21 +214,23 @@ def build(spec: StepSpec, mesh: Mesh) -> Programs:
 
         return over_workers(of_worker, (STATE_AXES, None), 0)(state, batch)
 
-    readout, restart_at = (
-        jax.jit(over_workers(function, (STATE_AXES,), None))
-        for function in (
-            spec.algorithm.readout,
-            spec.algorithm.restart_at or spec.algorithm.readout,
+    def reading(function: Callable[[State], Params], axis: int | None) -> Any:
+        """A program that returns one model, or with the axis 0 that of each worker."""
+        read = over_workers(function, (STATE_AXES,), axis)
+        if not state_sharding.model_axes(mesh) or SPARE in mesh.axis_names:
+            return jax.jit(read)
+        return jax.jit(
+            lambda state: mirrors.constrained(read(state), spec.axes.layouts, mesh, local=axis == 0)
         )
-    )
+
     return Programs(
         start=jax.jit(start, static_argnums=0),
         step=_stepping(spec, mesh, over_workers, scan=False),
         steps=_stepping(spec, mesh, over_workers, scan=True),
-        gradient_at=jax.jit(over_workers(partial(gradient_point, spec), (STATE_AXES,), 0)),
-        evaluated_at=jax.jit(over_workers(partial(evaluation_point, spec), (STATE_AXES,), 0)),
-        readout=readout,
-        restart_at=restart_at,
+        gradient_at=reading(partial(gradient_point, spec), 0),
+        evaluated_at=reading(partial(evaluation_point, spec), 0),
+        readout=reading(spec.algorithm.readout, None),
+        restart_at=reading(spec.algorithm.restart_at or spec.algorithm.readout, None),
         metric_of_workers=metric_of_workers,
         metric_of_readout=jax.jit(
             lambda metric, params, batch: metric(params, batch), static_argnums=0

@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Callable, Sequence
+from itertools import repeat
 from typing import Any
 
 import jax
@@ -9,17 +10,26 @@ import numpy as np
 from jax.core import Tracer
 from jax.sharding import AbstractMesh, AxisType, Mesh, NamedSharding, PartitionSpec
 
+from jaxdist.adapter.annotations import axes_in
 from jaxdist.adapter.leaves import Leaf, leaves_of, name_of
-from jaxdist.adapter.split_model import entries_of
+from jaxdist.algorithms.base import State
 from jaxdist.arguments import is_count
 from jaxdist.errors import Refused
-from jaxdist.execution.annotations import Annotation, Annotations, check_axes
+from jaxdist.execution import mirrors
+from jaxdist.execution.annotations import SPARE, Annotation, Annotations, check_axes
 from jaxdist.execution.device_order import ordered_mesh
 from jaxdist.type_aliases import PyTree
-from jaxdist.worker import AXIS
-from jaxdist.worker.scope import Layouts
+from jaxdist.worker import AXIS, layout
 
 Rule = Callable[[str, tuple[int, ...]], PartitionSpec]
+
+# The warning of replicated arrays names at most this number of them, with one or both pieces of advice.
+NAMED = 12
+UNSPLIT = "split the parameters over these axes with sharding="
+UNEVEN = (
+    "choose a number of devices that divides a dimension, or, for a worker's flat share of a parameter, a "
+    "number of workers such that workers x devices divides the parameter's size"
+)
 
 
 def default_mesh(
@@ -196,26 +206,21 @@ def default_rule(mesh: Mesh) -> Rule:
     return lambda path, shape: PartitionSpec()
 
 
-def layouts_of(params: PyTree, where: PyTree) -> Annotations:
-    """The layout of every array of a split model that has these shardings."""
-    return tuple(
-        Annotation(name_of(entry.path), np.shape(x), sharding.spec)
-        for (entry, x), sharding in zip(entries_of(params), jax.tree.leaves(where), strict=True)
-    )
-
-
-def by_shape(layouts: Annotations) -> Layouts:
-    """The layouts without their paths, as functions of one worker see them."""
-    return tuple((x.shape, x.spec) for x in layouts if x.spec is not None)
-
-
 def shardings(
-    tree: PyTree, mesh: Mesh, *, annotated: Annotations, rule: Rule, local: bool
+    tree: PyTree,
+    mesh: Mesh,
+    *,
+    annotated: Annotations,
+    rule: Rule,
+    local: bool,
+    layouts: Annotations = (),
+    probe: mirrors.Probe = lambda: None,
 ) -> PyTree:
-    """The sharding of every leaf of `State.shared` or `State.local`.
+    """The sharding of every leaf of the parameters, of `State.shared` or of `State.local`.
 
-    A leaf whose path ends with the path of a parameter of the same shape (a momentum, a copy, a residual)
-    is sharded like that parameter. The longest matching path wins. `rule` places all other leaves.
+    A parameter is placed by its annotation, or else by `rule`. A leaf that mirrors a parameter (a momentum, a
+    copy, a residual) takes its layout, unless it has the parameter's name and `rule` splits it in another way.
+    Any other large leaf is split over all devices of the worker.
 
     Args:
       tree: arrays or shapes; leaves of `State.local` have a leading worker axis.
@@ -223,24 +228,71 @@ def shardings(
       annotated: `annotations` of the parameters.
       rule: the `PartitionSpec` of a leaf without annotation.
       local: whether `tree` is `State.local`.
+      layouts: the layouts of the parameters; none if `tree` is the parameters.
+      probe: tells parameters of equal shape apart; see `mirrors`.
 
     Returns:
       A pytree of `NamedSharding`.
     """
+    by_path, known = {x.path: x for x in annotated}, mirrors.by_shape(layouts)
+    axes = {axis: mesh.shape[axis] for axis in model_axes(mesh) if axis != SPARE}
 
-    by_path = {annotation.path: annotation for annotation in annotated}
+    def spec_of(name: str, leaf: Leaf, param: Annotation | None) -> PartitionSpec:
+        shape = np.shape(leaf.value)[int(local) :]
+        given = mirrors.namesake(name_of(leaf.path), shape, by_path)
+        if not layouts:
+            return given.spec if given and given.spec is not None else rule(name, shape)
+        if param is not None:
+            is_ruled = given is not None and given.path == param.path and given.spec is None
+            if is_ruled and axes_in(spec := rule(name, shape)):
+                return spec
+            spec = mirrors.spec_like(param, shape, mesh.shape)
+            if axes_in(spec) or shape == param.shape:
+                return spec
+        check_axes(name, spec := rule(name, shape), mesh)
+        is_enough = math.prod(shape) < layout.SMALL_SIZE or axes_in(spec) >= {*axes}
+        fits = is_enough and _divides(spec, shape, mesh)
+        return spec if fits else layout.spec_for(shape, known, axes)
 
-    def place(keys: Any, leaf: Leaf) -> NamedSharding:
-        shape, path = np.shape(leaf.value)[int(local) :], name_of(leaf.path)
-        name = jax.tree_util.keystr(keys)
-        matches = (by_path.get(path[start:]) for start in range(len(path) + 1))
-        match = next((x for x in matches if x and x.shape == shape), None)
-        spec = match.spec if match and match.spec is not None else rule(name, shape)
-        check_axes(name, spec, mesh)
+    def place(name: str, leaf: Leaf, param: Annotation | None) -> NamedSharding:
+        check_axes(name, spec := spec_of(name, leaf, param), mesh)
         return NamedSharding(mesh, PartitionSpec(AXIS, *spec) if local else PartitionSpec(*spec))
 
     paths, structure = jax.tree.flatten_with_path(tree)
-    return structure.unflatten(map(place, [keys for keys, _ in paths], leaves_of(tree)))
+    names = [jax.tree_util.keystr(keys) for keys, _ in paths]
+    params = mirrors.mirrored(tree, layouts, local=local, probe=probe) if layouts else repeat(None)
+    return structure.unflatten(map(place, names, leaves_of(tree), params))
+
+
+def _divides(spec: PartitionSpec, shape: tuple[int, ...], mesh: Mesh) -> bool:
+    counts = [math.prod(mesh.shape[a] for a in part) for part in layout.names_of(spec, len(shape))]
+    return len(counts) == len(shape) and not np.any(np.mod(shape, counts))
+
+
+def whole_note(state: State, mesh: Mesh) -> str:
+    """A warning that names the large arrays of a state that are replicated within a worker, or else "".
+
+    An array that is split over "fsdp" may be replicated along other axes, as under sequence parallelism.
+    """
+    axes = {*model_axes(mesh)} - {SPARE}
+    axes = axes & {"fsdp"} or axes
+    devices = math.prod(mesh.shape[axis] for axis in axes)
+    whole, advice = [], {}
+    for keys, x in jax.tree.leaves_with_path(state) if axes else ():
+        size = math.prod(x.sharding.shard_shape(x.shape)) * x.dtype.itemsize
+        if size >= layout.LARGE_BYTES and not axes & axes_in(x.sharding.spec):
+            shape = x.shape[AXIS in axes_in(x.sharding.spec) :]
+            whole.append((size, f"state{jax.tree_util.keystr(keys)} {shape}"))
+            advice[UNEVEN if all(n % devices for n in shape) else UNSPLIT] = None
+    if not whole:
+        return ""
+    whole.sort(key=lambda pair: -pair[0])
+    listed = ", ".join(f"{name} with {size / 1e9:.2f} GB" for size, name in whole[:NAMED])
+    more = f", and {len(whole) - NAMED} more" if len(whole) > NAMED else ""
+    return (
+        f"{sum(size for size, _ in whole) / 1e9:.2f} GB of the state are replicated on the {devices} "
+        f"devices along {sorted(axes)}: {listed}{more}; {'; '.join(advice)}"
+    )
 
 
 def shardings_of(

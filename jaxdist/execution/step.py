@@ -11,7 +11,7 @@ from jax import lax
 from jaxdist import keys, reduction, worker
 from jaxdist.adapter.roles import NOTHING, Untrained
 from jaxdist.algorithms.base import UPDATE, Algorithm, MeanUpdate, State
-from jaxdist.execution import counters, gradient_report
+from jaxdist.execution import counters, gradient_report, mirrors
 from jaxdist.execution.gradient import LocalLoss, where_active
 from jaxdist.execution.model_calls import UPDATED, Inputs, Weights
 from jaxdist.execution.traced_loss import TracedLoss
@@ -20,6 +20,7 @@ from jaxdist.features import compose, partition
 from jaxdist.simulation.clock import Clock
 from jaxdist.simulation.network import Network
 from jaxdist.type_aliases import Params, PyTree
+from jaxdist.worker import layout
 
 
 class Execution(NamedTuple):
@@ -175,6 +176,8 @@ def worker_step(
         return values, (grads, values)
 
     (value, aux), (grads, values) = where_active(compute, weights, active=active, alone=spec.alone)
+    if layout.axes():
+        grads = mirrors.constrained(grads, spec.axes.layouts)
     updated, aux = aux.get(UPDATED, {}), _metrics(aux)
     sharded = by_mean is not None and by_mean.sharded
     # Between processes every message costs a round trip, so loss and aux are sent with the gradient.

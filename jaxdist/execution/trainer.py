@@ -18,7 +18,7 @@ from jaxdist.any_mesh import under_any_mesh
 from jaxdist.arguments import check_function
 from jaxdist.deprecated import keep_arguments
 from jaxdist.execution import batch_axes as axes_of_batch
-from jaxdist.execution import checks, program, sharded_init, state_sharding, worker_traces
+from jaxdist.execution import checks, mirrors, program, sharded_init, state_sharding, worker_traces
 from jaxdist.execution.annotations import Annotations, replicated_note
 from jaxdist.execution.gradient import Loss
 from jaxdist.execution.jit_cache_key import same
@@ -129,30 +129,39 @@ class Trainer:
         if isinstance(params, TracedParams):
             return self._init_in_place(params)
         params = checks.as_params(params, self.spec.untrained)
+        annotated = self._annotations(params)
         self._check_state_once(params)
         self._check_close("params", params)
-        annotated = self._annotations(params)
         where = self._param_shardings(params, annotated)
         pinned = ()
         if self._spread:  # else no sharding is pinned, which saves tracing the state
-            state = program.abstract_state(self.spec, self.mesh, params, annotated)
+            state = self._abstract_state(params, annotated)
             pinned = tuple(x.sharding for x in jax.tree.leaves(state))
         made = self.programs.start(pinned, jax.tree.map(put_global, params, where))
         # Wait, because the program may read the arrays of `params` in place, and the caller may change them.
         return jax.block_until_ready(made)
 
     def _annotations(self, params: Params) -> Annotations:
-        """The annotations of a split model; warns once if they name axes that the mesh lacks."""
+        """The annotations of a split model; notes its layouts, and warns once of axes that the mesh lacks."""
         annotated = program.annotations(self.spec, params)
         types = {x.path: x.spec for x in annotated if x.spec is not None and x.is_type}
         self.spec.axes.specs = {**self.spec.axes.specs, **types}
         if self._spread:
             where = self._param_shardings(params, annotated)
-            self.spec.axes.layouts = state_sharding.layouts_of(params, where)
-        if (note := replicated_note(annotated)) and note not in self._started:
-            self._started.add(note)
-            warnings.warn(note, stacklevel=4)
+            self.spec.axes.layouts = mirrors.layouts_of(params, where)
+        self._warn_once(replicated_note(annotated))
         return annotated
+
+    def _abstract_state(self, params: Params, annotated: Annotations) -> State:
+        """The shapes and shardings of the state; warns once of large arrays that are replicated."""
+        state = program.abstract_state(self.spec, self.mesh, params, annotated)
+        self._warn_once(state_sharding.whole_note(state, self.mesh))
+        return state
+
+    def _warn_once(self, note: str) -> None:
+        if note and note not in self._started:
+            self._started.add(note)
+            warnings.warn(note, stacklevel=5)
 
     def _init_in_place(self, params: TracedParams) -> State:
         """The initial state, made by one program together with the parameters."""
@@ -196,9 +205,9 @@ class Trainer:
         if not isinstance(params, State):
             params = split(params, self.spec.untrained)
         shapes = sharded_init.param_shapes(params)
-        self._check_state_once(shapes)
         annotated = self._annotations(params)
-        return program.abstract_state(self.spec, self.mesh, shapes, annotated)
+        self._check_state_once(shapes)
+        return self._abstract_state(shapes, annotated)
 
     @under_any_mesh
     def step(self, state: State, batch: PyTree) -> tuple[State, Metrics]:

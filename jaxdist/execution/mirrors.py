@@ -1,0 +1,156 @@
+"""Finds the parameter that an array of a state mirrors, such as a momentum or a copy, and gives it its layout.
+
+An array mirrors a parameter if it has its shape, possibly with further leading dimensions (a history) or with
+fewer rows (a fragment of stacked layers). Its path decides among several such parameters. If it cannot, as in
+a list of leaves, the state is traced again for parameters whose shapes differ.
+"""
+
+import functools
+import math
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import jax
+import numpy as np
+from jax import lax
+from jax.sharding import Mesh, NamedSharding, PartitionSpec
+
+from jaxdist.adapter.annotations import axes_in
+from jaxdist.adapter.leaves import Name, leaves_of, name_of
+from jaxdist.adapter.split_model import SplitModel, entries_of
+from jaxdist.execution.annotations import Annotation, Annotations
+from jaxdist.type_aliases import PyTree
+from jaxdist.worker import AXIS, layout
+from jaxdist.worker.scope import Layouts
+
+Shape = tuple[int, ...]
+# Returns the layouts and the tree for the parameters of `told_apart`, or None if that tree cannot be made.
+Probe = Callable[[], tuple[Annotations, PyTree] | None]
+
+
+def layouts_of(params: PyTree, where: PyTree) -> Annotations:
+    """The layout of every array of a split model that has these shardings."""
+    shardings = where.arrays if isinstance(where, SplitModel) else jax.tree.leaves(where)
+    return tuple(
+        Annotation(name_of(entry.path), np.shape(x), sharding.spec)
+        for (entry, x), sharding in zip(entries_of(params), shardings, strict=True)
+    )
+
+
+def by_shape(layouts: Annotations) -> Layouts:
+    """The layouts without their paths, as functions of one worker see them."""
+    return tuple(dict.fromkeys((x.shape, x.spec) for x in layouts if x.spec is not None))
+
+
+def named(path: Name, by_path: Mapping[Name, Annotation]) -> list[Annotation]:
+    """The parameters with whose path this one ends, the longest first."""
+    return [by_path[path[start:]] for start in range(len(path) + 1) if path[start:] in by_path]
+
+
+def namesake(path: Name, shape: Shape, by_path: Mapping[Name, Annotation]) -> Annotation | None:
+    """The parameter of this shape with whose path this one ends."""
+    return next((x for x in named(path, by_path) if x.shape == shape), None)
+
+
+def mirrored(
+    tree: PyTree, layouts: Annotations, *, local: bool, probe: Probe = lambda: None
+) -> list[Annotation | None]:
+    """The parameter that each leaf mirrors, if any; leaves of `State.local` have a leading worker axis."""
+    by_path, leaves = {x.path: x for x in layouts}, leaves_of(tree)
+
+    @functools.cache
+    def candidates(shape: Shape) -> list[Annotation]:
+        return _closest(shape, layouts)
+
+    @functools.cache
+    def probed() -> list[set[Name]]:
+        others, made = probe() or ((), ())
+        shapes = [x.shape[int(local) :] for x in jax.tree.leaves(made)]
+        paths = {shape: {x.path for x in _closest(shape, others)} for shape in {*shapes}}
+        return [paths[x] for x in shapes] if len(shapes) == len(leaves) else [set()] * len(leaves)
+
+    def of_leaf(i: int) -> Annotation | None:
+        shape = np.shape(leaves[i].value)[int(local) :]
+        found = _closest(shape, named(name_of(leaves[i].path), by_path))
+        # A position in a list of some leaves need not be that in a list of parameters.
+        if found and not "".join(found[0].path).isdigit():
+            return found[0]
+        found += candidates(shape)
+        if len({x.spec for x in found}) > 1:
+            found = [x for x in found if x.path in probed()[i]] or found
+        return found[0] if found else None
+
+    return [*map(of_leaf, range(len(leaves)))]
+
+
+def _closest(shape: Shape, layouts: Sequence[Annotation]) -> list[Annotation]:
+    """The parameters that an array of this shape can mirror; those that share most dimensions come first."""
+
+    def shared(of: Shape) -> float:
+        if not 0 < len(of) <= len(shape):
+            return 0
+        end = shape[-len(of) :]
+        return len(of) if end == of else (len(of) - 1) * (end[1:] == of[1:] and end[0] < of[0])
+
+    return sorted((x for x in layouts if shared(x.shape)), key=lambda x: -shared(x.shape))
+
+
+def told_apart(params: PyTree, layouts: Annotations) -> tuple[PyTree, Annotations]:
+    """The shapes and layouts of a model in which arrays that differ in layout differ in their last dimension."""
+    kinds = [*dict.fromkeys((x.spec, len(x.shape)) for x in layouts)]
+    step = max(x.shape[-1] for x in layouts if x.shape)
+
+    def longer(x: Annotation) -> Annotation:
+        more = step * kinds.index((x.spec, len(x.shape)))
+        return x._replace(shape=(*x.shape[:-1], x.shape[-1] + more)) if x.shape else x
+
+    others = tuple(map(longer, layouts))
+    pairs = zip(others, entries_of(params), strict=True)
+    shapes = [jax.ShapeDtypeStruct(other.shape, x.dtype) for other, (_, x) in pairs]
+    if isinstance(params, SplitModel):
+        return params.layout.of(shapes), others
+    return jax.tree.structure(params).unflatten(shapes), others
+
+
+def spec_like(param: Annotation, shape: Shape, sizes: Mapping[str, int]) -> PartitionSpec:
+    """The layout of an array that mirrors a parameter; an axis that does not divide its rows moves.
+
+    >>> kernel = Annotation(("kernel",), (8, 64), PartitionSpec("fsdp"))
+    >>> spec_like(kernel, (5, 8, 64), {"fsdp": 4}), spec_like(kernel, (2, 64), {"fsdp": 4})
+    (P(None, 'fsdp', None), P(None, 'fsdp'))
+    """
+    assert param.spec is not None
+    if shape == param.shape:
+        return param.spec
+    first = len(shape) - len(param.shape)
+    names = [*[()] * first, *layout.names_of(param.spec, len(param.shape))]
+    if shape[first] % math.prod(sizes[axis] for axis in names[first]):
+        names[first] = ()
+    used = {axis: size for axis, size in sizes.items() if axis in axes_in(param.spec)}
+    return layout.completed(shape, names, used)
+
+
+def constrained(
+    tree: PyTree, layouts: Annotations, mesh: Mesh | None = None, *, local: bool = False
+) -> PyTree:
+    """Gives the arrays of a model, or of its gradient, the layouts of the parameters that are split.
+
+    Args:
+      tree: traced arrays.
+      layouts: the layouts of the parameters.
+      mesh: the mesh; None in a function of one worker.
+      local: whether the arrays have a leading worker axis.
+    """
+    if not layouts:
+        return tree
+    by_path = {x.path: x for x in layouts}
+
+    def of_leaf(path: Name, x: Any) -> Any:
+        param = namesake(path, np.shape(x)[int(local) :], by_path)
+        if param is None or param.spec is None or not axes_in(param.spec):
+            return x
+        spec = PartitionSpec(AXIS, *param.spec) if local else param.spec
+        return lax.with_sharding_constraint(x, spec if mesh is None else NamedSharding(mesh, spec))
+
+    made = [of_leaf(name_of(leaf.path), leaf.value) for leaf in leaves_of(tree)]
+    return jax.tree.structure(tree).unflatten(made)
