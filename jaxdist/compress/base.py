@@ -10,6 +10,7 @@ from jaxdist import keys
 from jaxdist.arguments import is_share
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import PyTree
+from jaxdist.worker import layout
 from jaxdist.worker.shapes import cached_eval_shape, size_bytes
 
 # How to compute a mean over workers from their payloads. `sum`: sum payloads that were drawn with one
@@ -32,6 +33,8 @@ class Compressor(NamedTuple):
       error: `error(size)` -> a bound of the expectation of |decoded - x|^2 / |x|^2 for arrays of that size.
       route: how to compute a mean over workers from payloads.
       sum_dtype: the dtype in which the route `sum` sends and sums payloads. None means at least float32.
+      shards: whether `encode` and `decode` keep an array split over the devices of a worker, as they do with
+        `jd.worker.flatten` and `jd.worker.unflatten`. If not, a large array gets a warning under FSDP.
     """
 
     name: str
@@ -41,6 +44,7 @@ class Compressor(NamedTuple):
     error: Callable[[int], float]
     route: Route = "exchange"
     sum_dtype: Any = None
+    shards: bool = False
 
     def __repr__(self) -> str:
         return self.name
@@ -108,9 +112,20 @@ def contractive(compressor: Compressor) -> Compressor:
     return compressor._replace(decode=decode, unbiased=False, error=error)
 
 
+def warn_unless_sharded(compressor: Compressor, arrays: list[Any]) -> None:
+    """Warns if a compressor may gather one of these arrays on every device of a worker."""
+    if not compressor.shards:
+        layout.warn_of_whole(
+            f"the compressor {compressor!r} does not declare shards=True, and if it gathers an array it",
+            max(map(size_bytes, arrays), default=0),
+            "write jd.compress.chunked_top_k(64, chunk=4096) or jd.compress.int8(), which shard",
+        )
+
+
 def encode_leaves(compressor: Compressor, key: jax.Array, tree: PyTree) -> list[PyTree]:
     """The payload of every leaf, each encoded with its own key."""
     leaves = jax.tree.leaves(tree)
+    warn_unless_sharded(compressor, leaves)
     return [compressor.encode(jax.random.fold_in(key, i), x) for i, x in enumerate(leaves)]
 
 

@@ -5,6 +5,8 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
+from jaxdist.worker.flat import from_rows, to_rows
+
 
 def pack(values: jax.Array, *, bits: int) -> jax.Array:
     """Packs integers from 0 to 2**bits - 1 into bytes, starting with the lowest bits.
@@ -20,9 +22,7 @@ def pack(values: jax.Array, *, bits: int) -> jax.Array:
       >>> pack(jnp.array([1, 0, 0, 0, 0, 0, 0, 0, 1], jnp.uint8), bits=1)
       Array([1, 1], dtype=uint8)
     """
-    each = 8 // bits
-    rows = jnp.pad(values, (0, -values.size % each)).reshape(-(-values.size // each), each)
-    return jnp.bitwise_or.reduce(rows << _shifts(bits), axis=1)
+    return jnp.bitwise_or.reduce(to_rows(values, 8 // bits) << _shifts(bits), axis=1)
 
 
 def unpack(packed: jax.Array, *, bits: int, size: int) -> jax.Array:
@@ -32,7 +32,7 @@ def unpack(packed: jax.Array, *, bits: int, size: int) -> jax.Array:
       >>> unpack(pack(jnp.array([3, 0, 2], jnp.uint8), bits=2), bits=2, size=3)
       Array([3, 0, 2], dtype=uint8)
     """
-    return ((packed[:, None] >> _shifts(bits)) & np.uint8(2**bits - 1)).ravel()[:size]
+    return from_rows((packed[:, None] >> _shifts(bits)) & np.uint8(2**bits - 1), size)
 
 
 def _shifts(bits: int) -> jax.Array:
@@ -49,10 +49,10 @@ def pack_wide(values: jax.Array, *, bits: int) -> jax.Array:
       ([255, 31, 0], [4095, 1])
     """
     digits = (values.astype(jnp.uint32)[:, None] >> lax.iota(jnp.uint32, bits)[None]) & 1
-    return pack(digits.astype(jnp.uint8).ravel(), bits=1)
+    return pack(from_rows(digits.astype(jnp.uint8), digits.size), bits=1)
 
 
 def unpack_wide(packed: jax.Array, *, bits: int, size: int) -> jax.Array:
     """The inverse of `pack_wide`: int32 [size]."""
-    digits = unpack(packed, bits=1, size=size * bits).reshape(size, bits).astype(jnp.int32)
+    digits = to_rows(unpack(packed, bits=1, size=size * bits), bits).astype(jnp.int32)
     return (digits << lax.iota(jnp.int32, bits)[None]).sum(1, dtype=jnp.int32)

@@ -3,6 +3,7 @@
 Sarfi et al., Communication Efficient LLM Pre-training with SparseLoCo, 2025. arXiv:2508.15706
 """
 
+from functools import partial
 from typing import Any
 
 import jax
@@ -12,7 +13,9 @@ from jax import lax
 from jaxdist.arguments import check_integer
 from jaxdist.compress.base import Compressor, normalized, require_floating
 from jaxdist.compress.bits import pack_wide, unpack_wide
+from jaxdist.compress.sparsify import scatter_rows
 from jaxdist.type_aliases import PyTree
+from jaxdist.worker.flat import flatten, from_rows, map_rows, to_rows, unflatten
 from jaxdist.worker.precision import widened
 
 EXAMPLE = "compress.chunked_top_k(64, chunk=4096, bits=2)"
@@ -48,54 +51,69 @@ def chunked_top_k(k: int, *, chunk: int, bits: int | None = None) -> Compressor:
         bits = check_integer(EXAMPLE, bits, what="a number of bits", most=8)
     index_bits = (chunk - 1).bit_length()
 
-    def sizes(size: int) -> tuple[int, int, int, int]:
-        """The number of chunks, their length, the entries kept per chunk, and the entries kept in total."""
+    def sizes(size: int) -> tuple[int, int, int]:
+        """The length of a chunk, the entries kept per chunk, and the entries kept in total."""
         length = max(min(chunk, size), 1)
         each = min(k, length)
-        return -(-size // length), length, each, size // length * each + min(each, size % length)
+        return length, each, size // length * each + min(each, size % length)
 
     def encode(key: jax.Array, x: jax.Array) -> PyTree:
-        chunks, length, each, count = sizes(x.size)
-        rows = jnp.pad(widened(x).ravel(), (0, chunks * length - x.size)).reshape(chunks, length)
-        # Ties go to the first entry, so padding is chosen last.
-        indices = lax.top_k(jnp.abs(rows), each)[1]
-        values = jnp.take_along_axis(rows, indices, axis=1)
-        values = jnp.where(jnp.isfinite(rows).all(1, keepdims=True), values, jnp.nan)
+        length, each, count = sizes(x.size)
+        rows = to_rows(widened(flatten(x)), length)
+        values, indices, scales = map_rows(partial(_sparse, each=each, bits=bits), rows)
         if bits is None:
-            payload = {"values": values.ravel()[:count].astype(x.dtype)}
+            payload = {"values": from_rows(values, count).astype(x.dtype)}
         else:
-            # Not `indices[:, :1]`: XLA on CPU would then sort whole chunks, ten times as slowly.
-            first = jnp.abs(rows).argmax(1, keepdims=True).astype(indices.dtype)
-            codes, is_kept, scales = _quantized(values, bits)
-            indices = jnp.where(is_kept, indices, first)
-            payload = {"values": pack_wide(codes.ravel()[:count], bits=bits), "scales": scales}
+            payload = {"values": pack_wide(from_rows(values, count), bits=bits), "scales": scales}
         if index_bits:
-            payload["indices"] = pack_wide(indices.ravel()[:count], bits=index_bits)
+            payload["indices"] = pack_wide(from_rows(indices, count), bits=index_bits)
         return payload
 
     def decode(payload: PyTree, like: Any) -> jax.Array:
-        chunks, length, each, count = sizes(like.size)
-        values, row = payload["values"], jnp.arange(count, dtype=jnp.int32) // each
-        if bits is not None:
-            codes, scales = unpack_wide(values, bits=bits, size=count), payload["scales"]
+        length, each, count = sizes(like.size)
+        if bits is None:
+            values = to_rows(payload["values"], each)
+        else:
+            codes, scales = unpack_wide(payload["values"], bits=bits, size=count), payload["scales"]
             levels = (1 - 2 * (codes & 1)) * ((codes >> 1) + 1)
-            values = levels.astype(scales.dtype) * scales[row]
-        column = unpack_wide(payload["indices"], bits=index_bits, size=count) if index_bits else 0
-        is_spoiled = jnp.zeros(chunks, bool).at[row].max(jnp.isnan(values))
-        rows = (
-            jnp.zeros((chunks, length), like.dtype).at[row, column].set(values.astype(like.dtype))
-        )
-        return (
-            jnp.where(is_spoiled[:, None], jnp.nan, rows).ravel()[: like.size].reshape(like.shape)
-        )
+            values = to_rows(levels, each).astype(scales.dtype) * scales[:, None]
+        rows = values.astype(like.dtype)
+        if index_bits:
+            columns = unpack_wide(payload["indices"], bits=index_bits, size=count)
+            rows = map_rows(
+                partial(_dense, length=length), rows, to_rows(columns, each, fill=length)
+            )
+        return unflatten(from_rows(rows, like.size), like.shape)
 
     def error(size: int) -> float:
-        _, length, each, _ = sizes(size)
+        length, each, _ = sizes(size)
         # The largest entry can be exact, and each other one is off by at most half a level.
         return 1 - (each if bits is None else max(1, each * (1 - each / 4**bits))) / length
 
     name = f"chunked_top_k({k}, chunk={chunk}{'' if bits is None else f', bits={bits}'})"
-    return require_floating(Compressor(name, encode, decode, False, error, route="gather"))
+    return require_floating(
+        Compressor(name, encode, decode, False, error, route="gather", shards=True)
+    )
+
+
+def _sparse(rows: jax.Array, *, each: int, bits: int | None) -> tuple[jax.Array, jax.Array, Any]:
+    """The values or codes of the largest entries of each row, their columns, and the scales of codes."""
+    # Ties go to the first entry, so padding is chosen last.
+    indices = lax.top_k(jnp.abs(rows), each)[1]
+    values = jnp.take_along_axis(rows, indices, axis=1)
+    values = jnp.where(jnp.isfinite(rows).all(1, keepdims=True), values, jnp.nan)
+    if bits is None:
+        return values, indices, None
+    # Not `indices[:, :1]`: XLA on CPU would then sort whole chunks, ten times as slowly.
+    first = jnp.abs(rows).argmax(1, keepdims=True).astype(indices.dtype)
+    codes, is_kept, scales = _quantized(values, bits)
+    return codes, jnp.where(is_kept, indices, first), scales
+
+
+def _dense(values: jax.Array, columns: jax.Array, *, length: int) -> jax.Array:
+    """Rows with the values in their columns; a NaN fills its row."""
+    rows = scatter_rows(values, columns, length=length)
+    return jnp.where(jnp.isnan(values).any(1, keepdims=True), jnp.nan, rows)
 
 
 def _quantized(values: jax.Array, bits: int) -> tuple[jax.Array, jax.Array, jax.Array]:

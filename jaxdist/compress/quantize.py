@@ -11,6 +11,7 @@ from jaxdist.compress import bits
 from jaxdist.compress.base import Compressor, normalized, require_floating
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import PyTree
+from jaxdist.worker.flat import flatten, from_rows, to_rows, unflatten
 from jaxdist.worker.precision import widened
 
 
@@ -80,6 +81,7 @@ def cast(dtype: Any, summed: bool = False) -> Compressor:
             lambda size: rounding + size * step**2,
             route="sum" if summed else "exchange",
             sum_dtype=jnp.dtype(dtype) if summed else None,
+            shards=True,
         )
     )
 
@@ -109,7 +111,14 @@ def int8(block: int = 256) -> Compressor:
         return _scale_blocks(payload["values"], payload["scales"], like, block=block, top=127)
 
     return require_floating(
-        Compressor(f"int8({block})", encode, decode, True, lambda n: _block_error(n, block, 127))
+        Compressor(
+            f"int8({block})",
+            encode,
+            decode,
+            True,
+            lambda n: _block_error(n, block, 127),
+            shards=True,
+        )
     )
 
 
@@ -137,7 +146,9 @@ def int4(block: int = 64) -> Compressor:
         return _scale_blocks(levels, payload["scales"], like, block=block, top=7)
 
     return require_floating(
-        Compressor(f"int4({block})", encode, decode, True, lambda n: _block_error(n, block, 7))
+        Compressor(
+            f"int4({block})", encode, decode, True, lambda n: _block_error(n, block, 7), shards=True
+        )
     )
 
 
@@ -162,7 +173,7 @@ def qsgd(levels: int) -> Compressor:
     dtype = jnp.int8 if levels <= 127 else jnp.int16
 
     def encode(key: jax.Array, x: jax.Array) -> PyTree:
-        x = widened(x.ravel())
+        x = widened(flatten(x))
         largest = jnp.abs(x).max(initial=0)
         scale = largest * jnp.linalg.norm(normalized(x, largest))
         return {
@@ -173,12 +184,12 @@ def qsgd(levels: int) -> Compressor:
     def decode(payload: PyTree, like: Any) -> jax.Array:
         scale = payload["scale"]
         parts = payload["values"].astype(scale.dtype) / levels
-        return (parts * scale).reshape(like.shape).astype(like.dtype)
+        return unflatten(parts * scale, like.shape).astype(like.dtype)
 
     def error(size: int) -> float:
         return min(size / levels**2, math.sqrt(size) / levels)
 
-    return require_floating(Compressor(f"qsgd({levels})", encode, decode, True, error))
+    return require_floating(Compressor(f"qsgd({levels})", encode, decode, True, error, shards=True))
 
 
 def ternary() -> Compressor:
@@ -197,7 +208,7 @@ def ternary() -> Compressor:
     """
 
     def encode(key: jax.Array, x: jax.Array) -> PyTree:
-        x = widened(x.ravel())
+        x = widened(flatten(x))
         scale = jnp.abs(x).max(initial=0)
         signs = _round(key, normalized(x, scale), 1)
         return {"values": bits.pack((signs + 1).astype(jnp.uint8), bits=2), "scale": scale}
@@ -205,11 +216,13 @@ def ternary() -> Compressor:
     def decode(payload: PyTree, like: Any) -> jax.Array:
         scale = payload["scale"]
         signs = bits.unpack(payload["values"], bits=2, size=like.size).astype(scale.dtype) - 1
-        return (signs * scale).reshape(like.shape).astype(like.dtype)
+        return unflatten(signs * scale, like.shape).astype(like.dtype)
 
     # The bound is reached by an array with one entry of 1 and all others equal.
     return require_floating(
-        Compressor("ternary()", encode, decode, True, lambda size: (math.sqrt(size) - 1) / 2)
+        Compressor(
+            "ternary()", encode, decode, True, lambda size: (math.sqrt(size) - 1) / 2, shards=True
+        )
     )
 
 
@@ -220,25 +233,21 @@ def _round(key: jax.Array, x: jax.Array, most: int) -> jax.Array:
     return jnp.clip(below + up.astype(x.dtype), -most, most).astype(jnp.int32)
 
 
-def _blocks(flat: jax.Array, block: int) -> jax.Array:
-    return jnp.pad(flat, (0, -flat.size % block)).reshape(-1, block)
-
-
 def _round_blocks(
     key: jax.Array, x: jax.Array, *, block: int, top: int
 ) -> tuple[jax.Array, jax.Array]:
-    rows = _blocks(widened(x.ravel()), block)
+    rows = to_rows(widened(flatten(x)), block)
     scales = jnp.abs(rows).max(axis=1, initial=0)
     levels = _round(key, normalized(rows, scales[:, None]) * top, top)
-    return levels.ravel()[: x.size], scales
+    return from_rows(levels, x.size), scales
 
 
 def _scale_blocks(
     levels: jax.Array, scales: jax.Array, like: Any, *, block: int, top: int
 ) -> jax.Array:
     # Divide the level before multiplying by the scale, which could overflow.
-    rows = _blocks(levels.astype(scales.dtype) / top, block) * scales[:, None]
-    return rows.ravel()[: like.size].reshape(like.shape).astype(like.dtype)
+    rows = to_rows(levels.astype(scales.dtype) / top, block) * scales[:, None]
+    return unflatten(from_rows(rows, like.size), like.shape).astype(like.dtype)
 
 
 def _block_error(size: int, block: int, top: int) -> float:

@@ -13,6 +13,7 @@ import jax.numpy as jnp
 from jaxdist.compress import bits
 from jaxdist.compress.base import Compressor, require_floating
 from jaxdist.type_aliases import PyTree
+from jaxdist.worker.flat import flatten, unflatten
 from jaxdist.worker.precision import widened
 
 
@@ -34,17 +35,17 @@ def sign() -> Compressor:
     """
 
     def encode(key: jax.Array, x: jax.Array) -> PyTree:
-        x = widened(x.ravel())
+        x = widened(x)
         # Scaled by a power of two, which is exact, because the sum of large magnitudes could overflow.
         share = 2.0 ** -max(x.size, 1).bit_length()
         scale = (jnp.abs(x) * share).sum() / (max(x.size, 1) * share)
-        return {"bits": bits.pack((x >= 0).astype(jnp.uint8), bits=1), "scale": scale}
+        return {"bits": bits.pack(flatten((x >= 0).astype(jnp.uint8)), bits=1), "scale": scale}
 
     def decode(payload: PyTree, like: Any) -> jax.Array:
         scale = payload["scale"]
-        positive = bits.unpack(payload["bits"], bits=1, size=like.size) > 0
-        return jnp.where(positive, scale, -scale).reshape(like.shape).astype(like.dtype)
+        positive = unflatten(bits.unpack(payload["bits"], bits=1, size=like.size), like.shape) > 0
+        return jnp.where(positive, scale, -scale).astype(like.dtype)
 
     return require_floating(
-        Compressor("sign()", encode, decode, False, lambda size: 1 - 1 / max(size, 1))
+        Compressor("sign()", encode, decode, False, lambda size: 1 - 1 / max(size, 1), shards=True)
     )

@@ -6,6 +6,7 @@ Peng et al., DeMo: Decoupled Momentum Optimization, 2024. arXiv:2411.19870 (the 
 
 import math
 from collections.abc import Callable
+from functools import partial
 from typing import Any, NamedTuple
 
 import jax
@@ -16,6 +17,8 @@ from jax import lax
 from jaxdist.arguments import check_integer
 from jaxdist.compress.base import Compressor, check_ratio, require_floating
 from jaxdist.type_aliases import PyTree
+from jaxdist.worker import selection
+from jaxdist.worker.flat import flatten, from_rows, map_rows, to_rows, unflatten
 from jaxdist.worker.precision import widened
 
 
@@ -46,10 +49,11 @@ def top_k(ratio: float) -> Compressor:
     check_ratio("top_k(0.01)", ratio)
 
     def encode(key: jax.Array, x: jax.Array) -> PyTree:
-        flat = x.ravel()
-        _, indices = lax.top_k(jnp.abs(flat), kept(ratio, flat.size))
+        selection.check_size("jd.compress.top_k", x.size)
+        flat = flatten(x)
+        values, indices = selection.top_entries(flat, kept(ratio, flat.size))
         return {
-            "values": _propagate_nan(flat[indices], flat),
+            "values": _propagate_nan(values, flat),
             "indices": indices.astype(_index_dtype(flat.size)),
         }
 
@@ -60,7 +64,7 @@ def top_k(ratio: float) -> Compressor:
         return 1 - kept(ratio, size) / max(size, 1)
 
     return require_floating(
-        Compressor(f"top_k({ratio:g})", encode, decode, False, error, route="gather")
+        Compressor(f"top_k({ratio:g})", encode, decode, False, error, route="gather", shards=True)
     )
 
 
@@ -69,7 +73,8 @@ def random_k(ratio: float) -> Compressor:
 
     Payload: `values` [k] in the array's dtype, multiplied by size / k, and `seed`, uint32 [2], from which
     the receiver draws the same indices. Unbiased. If all workers use the same key, their indices agree, and
-    a mean over workers is one all-reduce of `values`.
+    a mean over workers is one all-reduce of `values`. The indices come from a permutation of the whole array,
+    which every device of a worker computes, so FSDP does not reduce the memory that this needs.
 
     Args:
       ratio: the fraction of entries to keep.
@@ -87,6 +92,7 @@ def random_k(ratio: float) -> Compressor:
         return jax.random.permutation(key, size)[: kept(ratio, size)]
 
     def encode(key: jax.Array, x: jax.Array) -> PyTree:
+        selection.check_size("jd.compress.random_k", x.size)
         flat = x.ravel()
         seed = jax.random.bits(key, (2,), jnp.uint32)
         values = flat[places(seed, flat.size)] * (flat.size / max(kept(ratio, flat.size), 1))
@@ -135,17 +141,20 @@ def dct_top_k(keep: int, *, chunk: int | tuple[int, int] = 64) -> Compressor:
         size, transform = chunk, flat_dct(chunk)
     keep = check_integer("compress.dct_top_k(8, chunk=64)", keep, most=size)
 
+    def largest(components: jax.Array) -> tuple[jax.Array, jax.Array]:
+        _, indices = lax.top_k(jnp.abs(components), min(keep, components.shape[1]))
+        return jnp.take_along_axis(components, indices, axis=1), indices
+
     def encode(key: jax.Array, x: jax.Array) -> PyTree:
-        components = transform.forward(widened(x))
-        each = components.shape[1]
-        _, indices = lax.top_k(jnp.abs(components), min(keep, each))
-        values = jnp.take_along_axis(components, indices, axis=1)
+        values, indices = map_rows(largest, transform.forward(widened(x)))
+        each = transform.size(x.shape)
         return {"values": _propagate_nan(values, x), "indices": indices.astype(_index_dtype(each))}
 
     def decode(payload: PyTree, like: Any) -> jax.Array:
         values, indices = payload["values"], payload["indices"].astype(jnp.int32)
-        components = jnp.zeros((len(values), transform.size(like.shape)), values.dtype)
-        components = components.at[jnp.arange(len(values))[:, None], indices].set(values)
+        components = map_rows(
+            partial(scatter_rows, length=transform.size(like.shape)), values, indices
+        )
         return transform.backward(components, like).astype(like.dtype)
 
     return require_floating(
@@ -157,8 +166,15 @@ def dct_top_k(keep: int, *, chunk: int | tuple[int, int] = 64) -> Compressor:
             # If everything is kept, only the rounding error of the transform remains.
             lambda _: 1 - keep / size if keep < size else 1e-10,
             route="gather",
+            shards=True,
         )
     )
+
+
+def scatter_rows(values: jax.Array, columns: jax.Array, *, length: int) -> jax.Array:
+    """Rows of zeros with the values `[rows, k]` in their columns; a column from `length` on is left out."""
+    rows = jnp.arange(len(values), dtype=jnp.int32)[:, None]
+    return jnp.zeros((len(values), length), values.dtype).at[rows, columns].set(values, mode="drop")
 
 
 def _index_dtype(size: int) -> Any:
@@ -172,10 +188,9 @@ def _propagate_nan(values: jax.Array, x: jax.Array) -> jax.Array:
 
 def _scatter(values: jax.Array, indices: jax.Array, like: Any) -> jax.Array:
     """An array with the values at their indices and zeros elsewhere; all NaN if any value is."""
-    flat = jnp.zeros(like.size, like.dtype)
-    flat = flat.at[indices.astype(jnp.int32)].set(values.astype(like.dtype))
+    flat = selection.from_entries(values.astype(like.dtype), indices.astype(jnp.int32), like.size)
     flat = jnp.where(jnp.isnan(values).any(), jnp.full_like(flat, jnp.nan), flat)
-    return flat.reshape(like.shape)
+    return unflatten(flat, like.shape)
 
 
 class Transform(NamedTuple):
@@ -209,12 +224,12 @@ def flat_dct(chunk: int) -> Transform:
     waves = dct_basis(chunk)
 
     def forward(x: jax.Array) -> jax.Array:
-        rows = jnp.pad(x.ravel(), (0, -x.size % chunk)).reshape(-1, chunk)
+        rows = to_rows(flatten(x), chunk)
         return jnp.dot(rows, jnp.asarray(waves.T, x.dtype), precision="highest")
 
     def backward(components: jax.Array, like: Any) -> jax.Array:
         rows = jnp.dot(components, jnp.asarray(waves, components.dtype), precision="highest")
-        return rows.ravel()[: like.size].reshape(like.shape)
+        return unflatten(from_rows(rows, like.size), like.shape)
 
     return Transform(forward, backward, lambda shape: chunk)
 
@@ -222,31 +237,30 @@ def flat_dct(chunk: int) -> Transform:
 def block_dct(sides: tuple[int, int]) -> Transform:
     """The transform of blocks of the last two axes; each side is its axis's largest divisor up to `sides`."""
 
-    def cut(shape: tuple[int, ...]) -> tuple[int, int, int, int, int]:
-        """The shape in which blocks have their own axes: matrices, blocks, rows, blocks, columns."""
+    def cut(shape: tuple[int, ...]) -> tuple[int, int, int]:
+        """The shape of a band, which is a row of blocks: its rows, its blocks, and their columns."""
         height, width = shape[-2:] if len(shape) > 1 else (1, math.prod(shape))
         h, w = _divisor(height, sides[0]), _divisor(width, sides[1])
-        return math.prod(shape[:-2]), height // h, h, width // w, w
+        return h, max(width // w, 1), w
 
     def waves(h: int, w: int, dtype: Any) -> tuple[jax.Array, jax.Array]:
         return jnp.asarray(dct_basis(h), dtype), jnp.asarray(dct_basis(w), dtype)
 
     def forward(x: jax.Array) -> jax.Array:
-        shape = cut(x.shape)
-        _, _, h, _, w = shape
-        both = waves(h, w, x.dtype)
-        blocks = jnp.einsum("mahbw,fh,gw->mabfg", x.reshape(shape), *both, precision="highest")
-        return blocks.reshape(-1, h * w)
+        h, b, w = cut(x.shape)
+        bands = to_rows(flatten(x), h * b * w).reshape(-1, h, b, w)
+        blocks = jnp.einsum("ahbw,fh,gw->abfg", bands, *waves(h, w, x.dtype), precision="highest")
+        return from_rows(blocks.reshape(-1, b, h * w), len(blocks) * b)
 
     def backward(components: jax.Array, like: Any) -> jax.Array:
-        matrices, a, h, b, w = cut(like.shape)
+        h, b, w = cut(like.shape)
         both = waves(h, w, components.dtype)
-        blocks = components.reshape(matrices, a, b, h, w)
-        x = jnp.einsum("mabfg,fh,gw->mahbw", blocks, *both, precision="highest")
-        return x.reshape(like.shape)
+        blocks = to_rows(components, b).reshape(-1, b, h, w)
+        bands = jnp.einsum("abfg,fh,gw->ahbw", blocks, *both, precision="highest")
+        return unflatten(from_rows(bands.reshape(-1, h * b * w), like.size), like.shape)
 
     def size(shape: tuple[int, ...]) -> int:
-        _, _, h, _, w = cut(shape)
+        h, _, w = cut(shape)
         return h * w
 
     return Transform(forward, backward, size)

@@ -15,11 +15,18 @@ import numpy as np
 from jax import lax
 
 from jaxdist import keys, worker
-from jaxdist.compress.base import Compressor, decode_leaves, encode_leaves, size_bytes
+from jaxdist.compress.base import (
+    Compressor,
+    decode_leaves,
+    encode_leaves,
+    size_bytes,
+    warn_unless_sharded,
+)
 from jaxdist.reduction.base import mean, mean_bytes, wide_shape
 from jaxdist.simulation import faults
 from jaxdist.type_aliases import PyTree
-from jaxdist.worker import buckets
+from jaxdist.worker import buckets, layout
+from jaxdist.worker.flat import to_parts, unflatten
 from jaxdist.worker.precision import widened
 from jaxdist.worker.shapes import cached_eval_shape
 
@@ -129,12 +136,15 @@ def _exchanged(tree: PyTree, compressor: Compressor, key: jax.Array, residual: P
     workers, me = worker.count(), worker.index()
     leaves, structure = jax.tree.flatten(tree)
     cuts = [parts_of(x, workers) for x in leaves]
+    warn_unless_sharded(compressor, leaves)
     owned = [c.astype(wide_shape(x).dtype) for c, x in zip(cuts, leaves, strict=True)]
 
     def whole(payloads: list[PyTree], cuts: list[Parts]) -> PyTree:
         """Decodes the payloads of all parts."""
         decoded = [decode_each(compressor, p, c) for p, c in zip(payloads, cuts, strict=True)]
-        shaped = [f.reshape(x.shape).astype(x.dtype) for f, x in zip(decoded, leaves, strict=True)]
+        shaped = [
+            unflatten(f.astype(x.dtype), x.shape) for f, x in zip(decoded, leaves, strict=True)
+        ]
         return jax.tree.unflatten(structure, shaped)
 
     def decoded_part(payload: PyTree, parts: Parts) -> jax.Array:
@@ -216,30 +226,31 @@ def encode_each(compressor: Compressor, part_keys: jax.Array, x: jax.Array, part
       x: the array.
       parts: how it is split.
     """
-    (size,), flat = parts.like.shape, x.ravel()
-    end = parts.full * size
-    rows = [
-        jax.vmap(compressor.encode)(part_keys[: parts.full], flat[:end].reshape(parts.full, size))
-    ]
+    cut = to_parts(x, parts.workers)
+    rows = [jax.vmap(compressor.encode)(part_keys[: parts.full], cut[: parts.full])]
     if parts.rest:
-        short = compressor.encode(part_keys[parts.full], flat[end:])
+        short = compressor.encode(
+            part_keys[parts.full], layout.with_length(cut[parts.full], parts.rest)
+        )
         rows.append(jax.tree.map(lambda p: p[None], _pad_payload(compressor, short, parts)))
 
-    def stacked(*payloads: jax.Array) -> jax.Array:
-        joined = jnp.concatenate(payloads)
-        return jnp.pad(joined, [(0, parts.workers - len(joined)), *[(0, 0)] * (joined.ndim - 1)])
-
-    return jax.tree.map(stacked, *rows)
+    return jax.tree.map(partial(_stacked, parts), *rows)
 
 
 def decode_each(compressor: Compressor, payloads: PyTree, parts: Parts) -> jax.Array:
-    """Decodes the payloads of all parts into the flat array."""
+    """Decodes the payloads of all parts into shape `[workers, part]`."""
     full = jax.tree.map(lambda p: p[: parts.full], payloads)
-    decoded = jax.vmap(lambda p: compressor.decode(p, parts.like))(full).ravel()
-    if not parts.rest:
-        return decoded
-    short = jax.tree.map(lambda p: p[parts.full], payloads)
-    return jnp.concatenate([decoded, _decode_short(compressor, short, parts)])
+    rows = [jax.vmap(lambda p: compressor.decode(p, parts.like))(full)]
+    if parts.rest:
+        short = jax.tree.map(lambda p: p[parts.full], payloads)
+        rows.append(_decode_short(compressor, short, parts)[None])
+    return _stacked(parts, *rows)
+
+
+def _stacked(parts: Parts, *rows: jax.Array) -> jax.Array:
+    """Concatenates the rows of the full parts and of the short one, and adds zeros for the empty parts."""
+    joined = jnp.concatenate(rows)
+    return jnp.pad(joined, [(0, parts.workers - len(joined)), *[(0, 0)] * (joined.ndim - 1)])
 
 
 def encode_part(compressor: Compressor, key: jax.Array, x: jax.Array, parts: Parts, me: Any) -> Any:
@@ -247,47 +258,40 @@ def encode_part(compressor: Compressor, key: jax.Array, x: jax.Array, parts: Par
     payload = compressor.encode(key, x)
     if not parts.rest:
         return payload
-    short = _pad_payload(compressor, compressor.encode(key, x[: parts.rest]), parts)
+    short = _pad_payload(
+        compressor, compressor.encode(key, layout.with_length(x, parts.rest)), parts
+    )
     return jax.tree.map(lambda a, b: jnp.where(me == parts.full, b, a), payload, short)
 
 
 def decode_part(compressor: Compressor, payload: PyTree, parts: Parts, me: Any) -> jax.Array:
     """Decodes the payload of part `me` (traced) into shape `[part]`, with zeros after its last entry."""
-    (size,) = parts.like.shape
     decoded = compressor.decode(payload, parts.like)
     if parts.rest:
-        short = jnp.pad(_decode_short(compressor, payload, parts), (0, size - parts.rest))
-        decoded = jnp.where(me == parts.full, short, decoded)
+        decoded = jnp.where(me == parts.full, _decode_short(compressor, payload, parts), decoded)
     filled = parts.full + (parts.rest > 0)
     return decoded if filled == parts.workers else jnp.where(me < filled, decoded, 0)
-
-
-def _short_shape(parts: Parts) -> jax.ShapeDtypeStruct:
-    return jax.ShapeDtypeStruct((parts.rest,), parts.like.dtype)
 
 
 def _payload_shapes(compressor: Compressor, like: jax.ShapeDtypeStruct) -> PyTree:
     return jax.eval_shape(compressor.encode, jax.eval_shape(lambda: jax.random.key(0)), like)
 
 
+def _with_shape(x: jax.Array, like: jax.ShapeDtypeStruct) -> jax.Array:
+    """Pads or cuts the end of each dimension."""
+    for axis, length in enumerate(like.shape):
+        if x.shape[axis] != length:
+            x = layout.with_length(x, length, axis)
+    return x
+
+
 def _pad_payload(compressor: Compressor, payload: PyTree, parts: Parts) -> PyTree:
     """Pads the payload of the short part to the shapes of that of a full one."""
-
-    def filled(x: jax.Array, like: jax.ShapeDtypeStruct) -> jax.Array:
-        if x.shape == like.shape:
-            return x
-        return jnp.pad(x, [(0, b - a) for a, b in zip(x.shape, like.shape, strict=True)])
-
-    return jax.tree.map(filled, payload, _payload_shapes(compressor, parts.like))
+    return jax.tree.map(_with_shape, payload, _payload_shapes(compressor, parts.like))
 
 
 def _decode_short(compressor: Compressor, payload: PyTree, parts: Parts) -> jax.Array:
-    """Decodes a padded payload of the short part into shape `[rest]`."""
-
-    def unpadded(x: jax.Array, like: jax.ShapeDtypeStruct) -> jax.Array:
-        return x[tuple(slice(n) for n in like.shape)]
-
-    like = _short_shape(parts)
-    return compressor.decode(
-        jax.tree.map(unpadded, payload, _payload_shapes(compressor, like)), like
-    )
+    """Decodes a padded payload of the short part into shape `[part]`, with zeros after its last entry."""
+    like = jax.ShapeDtypeStruct((parts.rest,), parts.like.dtype)
+    unpadded = jax.tree.map(_with_shape, payload, _payload_shapes(compressor, like))
+    return _with_shape(compressor.decode(unpadded, like), parts.like)

@@ -16,6 +16,7 @@ from jaxdist import keys, worker
 from jaxdist.compress.feedback import PowerSGD
 from jaxdist.reduction.base import Reducer, Residual, mean, mean_bytes, wide_shape
 from jaxdist.type_aliases import PyTree
+from jaxdist.worker.flat import to_parts, unflatten
 
 
 def low_rank(settings: PowerSGD) -> Reducer:
@@ -90,7 +91,10 @@ def _products(
     """The mean as products P Q^T, the next warm start Q, and the new residuals of this worker."""
     dot = partial(jnp.dot, precision="highest")
     large, small = _by_size(tree, rank)
-    matrices = [x.reshape(e.shape).astype(e.dtype) + e for x, e in zip(large, kept, strict=True)]
+    matrices = [
+        (x if x.ndim == 2 else to_parts(x, len(x))).astype(e.dtype) + e
+        for x, e in zip(large, kept, strict=True)
+    ]
     p, small = mean(([dot(m, q) for m, q in zip(matrices, warm, strict=True)], small))
     p = [jnp.linalg.qr(x)[0] for x in p]
     right = [dot(m.T, x) for m, x in zip(matrices, p, strict=True)]
@@ -102,7 +106,7 @@ def _products(
     exact = iter(small)
     leaves, structure = jax.tree.flatten(tree)
     out = [
-        next(approximate).reshape(x.shape).astype(x.dtype) if _matrix(x, rank) else next(exact)
+        unflatten(next(approximate), x.shape).astype(x.dtype) if _matrix(x, rank) else next(exact)
         for x in leaves
     ]
     return jax.tree.unflatten(structure, out), warm, worker.vary(kept)

@@ -1,5 +1,6 @@
 """The majority vote of signs, sent as bits."""
 
+from functools import partial
 from typing import Any
 
 import jax
@@ -9,6 +10,7 @@ from jaxdist import worker
 from jaxdist.compress import bits
 from jaxdist.type_aliases import PyTree
 from jaxdist.worker import buckets
+from jaxdist.worker.flat import to_parts, unflatten
 
 
 def majority(tree: PyTree) -> PyTree:
@@ -30,28 +32,28 @@ def majority(tree: PyTree) -> PyTree:
     leaves, structure = jax.tree.flatten(tree)
     votes = []
     for x in leaves:
-        ballots = (x.ravel() >= 0).astype(jnp.uint8)
-        rest = 8 * workers * _ballot_bytes(x) - x.size
-        packed = bits.pack(jnp.pad(ballots, (0, rest)), bits=1).reshape(workers, -1)
-        spoiled = jnp.isnan(x).any().astype(jnp.uint8)
-        votes.append(jnp.pad(packed, ((0, 0), (0, 1)), constant_values=spoiled))
+        ballots = to_parts((x >= 0).astype(jnp.uint8), workers)
+        spoiled = jnp.full(workers, jnp.isnan(x).any(), jnp.uint8)
+        votes.append((jax.vmap(partial(bits.pack, bits=1))(ballots), spoiled))
+
+    def unpacked(rows: jax.Array, x: jax.Array) -> jax.Array:
+        return jax.vmap(partial(bits.unpack, bits=1, size=-(-x.size // workers)))(rows)
+
     buffers, restore = buckets.pack(votes, leading=1)
     won = []
-    for rows in restore(worker.all_to_all(buffers)):
-        packed, spoiled = rows[:, :-1], rows[:, -1]
-        ballots = bits.unpack(packed.ravel(), bits=1, size=8 * packed.size).reshape(workers, -1)
+    for (packed, spoiled), x in zip(restore(worker.all_to_all(buffers)), leaves, strict=True):
+        ballots = unpacked(packed, x)
         if alive is not None:
             ballots = jnp.where(alive[:, None], ballots, jnp.zeros_like(ballots))
             spoiled = jnp.where(alive, spoiled, jnp.zeros_like(spoiled))
         most = (2 * worker.ordered_sum(ballots.astype(jnp.int32)) >= voters).astype(jnp.uint8)
-        won.append(jnp.append(bits.pack(most, bits=1), spoiled.max()))
+        won.append((bits.pack(most, bits=1), spoiled.max()))
     buffers, restore = buckets.pack(won)
     results = []
-    for rows, x in zip(restore(worker.all_gather(buffers)), leaves, strict=True):
-        packed, spoiled = rows[:, :-1], rows[:, -1].max() > 0
-        positive = bits.unpack(packed.ravel(), bits=1, size=x.size).reshape(x.shape) > 0
+    for (packed, spoiled), x in zip(restore(worker.all_gather(buffers)), leaves, strict=True):
+        positive = unflatten(unpacked(packed, x), x.shape) > 0
         signs = jnp.where(positive, jnp.ones((), x.dtype), -jnp.ones((), x.dtype))
-        results.append(jnp.where(spoiled, jnp.full_like(signs, jnp.nan), signs))
+        results.append(jnp.where(spoiled.max() > 0, jnp.full_like(signs, jnp.nan), signs))
     return jax.tree.unflatten(structure, results)
 
 

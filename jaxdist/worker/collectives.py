@@ -78,13 +78,7 @@ def permute(tree: PyTree, source: Sequence[int] | np.ndarray) -> PyTree:
         return devices.permute(x, wanted.tolist())
 
     def lanes(block: jax.Array) -> jax.Array:
-        plan = lane_permutes.plan(wanted, lanes=len(block))
-        me = devices.index()
-        held = [block]
-        for senders, row in zip(plan.senders, plan.rows, strict=True):
-            mine = lax.dynamic_slice_in_dim(block, jnp.asarray(row)[me], 1)
-            held.append(devices.permute(mine, senders.tolist()))
-        return jnp.concatenate(held)[jnp.asarray(plan.pick)[me]]
+        return lane_permutes.permuted(block, wanted, devices.index(), devices.permute)
 
     return communicate("permute", tree, plain=plain, lanes=lanes, shape=lambda x: x)
 

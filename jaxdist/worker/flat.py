@@ -5,7 +5,7 @@ The functions here have the results of `ravel`, `pad` and `reshape`, and are jus
 
 An array is viewed as a matrix of which every device holds some columns. One all-to-all then gives each device
 the whole rows that cover its piece of the flat array. Layouts that have no such view need one more all-to-all
-for each mesh axis.
+for each mesh axis, unless a shard is only a few contiguous blocks, which are then sent directly.
 """
 
 import math
@@ -18,7 +18,10 @@ import numpy as np
 from jax import lax
 from jax.sharding import PartitionSpec
 
-from jaxdist.worker import layout
+from jaxdist.worker import lane_permutes, layout
+
+# A shard that consists of at most this number of contiguous blocks sends them one by one.
+FEW_BLOCKS = 32
 
 
 def flatten(x: jax.Array) -> jax.Array:
@@ -33,7 +36,7 @@ def flatten(x: jax.Array) -> jax.Array:
 
 
 def to_parts(x: jax.Array, parts: int) -> jax.Array:
-    """The flat array as `[parts, ceil(size / parts)]`, padded with zeros; each device has a piece of each part.
+    """The flat array as `[parts, ceil(size / parts)]`, padded with zeros; a device has a piece of each.
 
     >>> to_parts(jnp.arange(1, 6), 2).tolist()
     [[1, 2, 3], [4, 5, 0]]
@@ -42,6 +45,8 @@ def to_parts(x: jax.Array, parts: int) -> jax.Array:
     if not layout.is_split(x.size):
         return layout.with_length(x.ravel(), parts * length).reshape(parts, length)
     plan = _plan(x.shape, parts)
+    if (source := _block_sources(x.shape, plan)) is not None:
+        return _move_blocks(x, source, layout.spec_of(x.shape), layout.along(1), (parts, length))
     x = layout.with_length(x, plan.shape[0]) if x.ndim == 1 else layout.mirrored(x)
     move = layout.on_shards(plan.pieces, (plan.spec, layout.along(1)), layout.along(1))
     return layout.with_length(move(plan.view(x), plan.offsets), length, 1)
@@ -60,6 +65,10 @@ def unflatten(flat: jax.Array, shape: tuple[int, ...]) -> jax.Array:
         return flat.ravel()[:size].reshape(shape)
     parts = layout.evened(jnp.atleast_2d(flat), 1)
     plan = _plan(shape, len(parts))
+    if (source := _block_sources(shape, plan)) is not None:
+        return _move_blocks(
+            parts, np.argsort(source), layout.along(1), layout.spec_of(shape), shape
+        )
 
     def transposed(function: Callable[..., jax.Array], shape: Any, y: jax.Array) -> jax.Array:
         # Moving and padding entries is linear, and its transpose moves them back.
@@ -140,9 +149,9 @@ class _Plan(NamedTuple):
     @property
     def shard_shape(self) -> tuple[int, ...]:
         """The shape of a shard of `view`."""
-        whole = (*self.leading, *self.axes.values(), self.columns)
-        names = layout.names_of(self.spec, len(whole))
-        return tuple(n // _count(part, self.axes) for n, part in zip(whole, names, strict=True))
+        return _shard_shape(
+            (*self.leading, *self.axes.values(), self.columns), self.spec, self.axes
+        )
 
     def view(self, x: jax.Array) -> jax.Array:
         """Cuts the rows into one group of columns for each device: `[*leading, *mesh, columns]`."""
@@ -176,6 +185,53 @@ class _Plan(NamedTuple):
 
 def _count(names: tuple[str, ...], axes: dict[str, int]) -> int:
     return math.prod(axes[name] for name in names)
+
+
+def _shard_shape(
+    shape: tuple[int, ...], spec: PartitionSpec, axes: dict[str, int]
+) -> tuple[int, ...]:
+    names = layout.names_of(spec, len(shape))
+    return tuple(n // _count(part, axes) for n, part in zip(shape, names, strict=True))
+
+
+def _block_sources(shape: tuple[int, ...], plan: _Plan) -> np.ndarray | None:
+    """For each block of the pieces, its number among the blocks of the shards; both are counted by device.
+
+    None if the blocks are many or uneven, or if one all-to-all is enough.
+    """
+    names, (parts, devices) = layout.names_of(layout.spec_of(shape), len(shape)), plan.starts.shape
+    is_even = parts * devices * plan.length == math.prod(shape)
+    if not (is_even and any(plan.names) and tuple(plan.axes) in names):
+        return None
+    run = math.prod(shape[names.index(tuple(plan.axes)) :]) // devices
+    block = math.gcd(run, plan.length)
+    if parts * plan.length > FEW_BLOCKS * block:
+        return None
+    blocks = np.arange(math.prod(shape) // block)
+    held, wanted = (
+        blocks.reshape(-1, devices, n // block).swapaxes(0, 1).ravel() for n in (run, plan.length)
+    )
+    return np.argsort(held)[wanted]
+
+
+def _move_blocks(
+    x: jax.Array,
+    source: np.ndarray,
+    before: PartitionSpec,
+    after: PartitionSpec,
+    shape: tuple[int, ...],
+) -> jax.Array:
+    """Reshapes an array, and changes its layout, by a permutation of equal blocks."""
+    axes, each = layout.axes(), len(source) // layout.device_count()
+
+    def send(block: jax.Array, senders: list[int]) -> jax.Array:
+        return lax.ppermute(block, tuple(axes), [(s, d) for d, s in enumerate(senders)])
+
+    def move(shard: jax.Array, device: jax.Array) -> jax.Array:
+        blocks = lane_permutes.permuted(shard.reshape(each, -1), source, device[0], send)
+        return blocks.reshape(_shard_shape(shape, after, axes))
+
+    return layout.on_shards(move, (before, layout.along(0)), after)(x, layout.device_numbers())
 
 
 def _plan(shape: tuple[int, ...], parts: int) -> _Plan:

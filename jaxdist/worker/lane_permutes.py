@@ -1,8 +1,12 @@
 """Permutations of workers by device permutes, if several workers share a device."""
 
+from collections.abc import Callable
 from typing import NamedTuple
 
+import jax
+import jax.numpy as jnp
 import numpy as np
+from jax import lax
 
 from jaxdist.topology import permutations
 
@@ -49,3 +53,17 @@ def plan(source: np.ndarray, *, lanes: int) -> Plan:
     pick[to[crossing], lane[crossing]] = lanes + colors
     senders = np.array([permutations.complete(permutation) for permutation in partial], np.int32)
     return Plan(senders.reshape(permutes, devices), rows, pick)
+
+
+def permuted(
+    block: jax.Array,
+    source: np.ndarray,
+    device: jax.Array,
+    send: Callable[[jax.Array, list[int]], jax.Array],
+) -> jax.Array:
+    """This device's rows after the permutation of `plan`; `send(row, senders)` is one device permute."""
+    steps, held = plan(source, lanes=len(block)), [block]
+    for senders, row in zip(steps.senders, steps.rows, strict=True):
+        mine = lax.dynamic_slice_in_dim(block, jnp.asarray(row)[device], 1)
+        held.append(send(mine, senders.tolist()))
+    return jnp.concatenate(held)[jnp.asarray(steps.pick)[device]]

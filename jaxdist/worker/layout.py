@@ -148,6 +148,14 @@ def on_shards(function: Callable[..., Any], in_specs: Any, out_specs: Any) -> Ca
     )
 
 
+def device_numbers() -> jax.Array:
+    """An argument for `on_shards` from which each device learns its number, in place of `lax.axis_index`.
+
+    JAX cannot lower that function in a nested `shard_map`.
+    """
+    return jnp.arange(device_count(), dtype=jnp.int32)
+
+
 def shard_by_shard(
     function: Callable[[jax.Array], jax.Array], x: jax.Array, *, whole: int | None = None
 ) -> jax.Array:

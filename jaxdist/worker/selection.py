@@ -111,10 +111,8 @@ def from_entries(values: jax.Array, indices: jax.Array, size: int) -> jax.Array:
 
 def _on_pieces(function: Callable[..., Any], *arrays: jax.Array) -> Any:
     """Calls a function with each device's piece of flat arrays, and with the device's number, `[1]`."""
-    # `lax.axis_index` cannot be lowered in a nested `shard_map`.
-    numbers = jnp.arange(layout.device_count(), dtype=jnp.int32)
     mapped = layout.on_shards(function, layout.along(0), layout.along(0))
-    return mapped(*map(layout.evened, arrays), numbers)
+    return mapped(*map(layout.evened, arrays), layout.device_numbers())
 
 
 def _to_next(tree: Any, names: tuple[str, ...]) -> Any:

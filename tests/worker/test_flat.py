@@ -15,6 +15,7 @@ from jaxdist.worker import flat
 LAYOUTS = [
     ((4, 32, 256), P(None, None, ("fsdp", "model"))),
     ((3, 52, 211), P(None, ("fsdp", "model"))),
+    ((6, 56, 64), P(None, ("fsdp", "model"))),
     ((3, 52, 211), P(None, ("model", "fsdp"))),
     ((5, 66, 130), P(None, "model", "fsdp")),
     ((8, 64, 64), P(("fsdp", "model"))),
