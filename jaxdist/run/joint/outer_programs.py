@@ -13,7 +13,7 @@ from jax.sharding import NamedSharding
 from jaxdist import keys, reduction
 from jaxdist.algorithms.base import UPDATE, State
 from jaxdist.compress import Compressor, Feedback
-from jaxdist.compress.base import decode_leaves, encode_leaves
+from jaxdist.compress.base import decode_leaves
 from jaxdist.errors import Refused
 from jaxdist.execution import program, state_sharding
 from jaxdist.execution.trainer import Trainer
@@ -21,6 +21,7 @@ from jaxdist.features.ema import Averaged, WithAverages
 from jaxdist.features.partitioned_algorithm import WithStatistics
 from jaxdist.reduction import robust, shards
 from jaxdist.reduction.robust_sharded import aggregate_shards
+from jaxdist.run.joint.encoding import encode_delta
 from jaxdist.type_aliases import PyTree
 
 # The keys of values that travel with the model delta but are not differences themselves, such as batch
@@ -78,10 +79,13 @@ class Layout(NamedTuple):
       of_state: `of_state(state)` returns the shardings that the state keeps. It returns () if each worker has
         one device, because XLA then keeps them by itself.
       shared: `shared(tree)` shards a value that all workers share over the devices of a worker.
+      in_worker: `in_worker(function)` runs a function of such values inside a worker, where compressors know
+        its devices and work shard by shard.
     """
 
     of_state: Callable[[State], tuple[NamedSharding, ...]]
     shared: Callable[[PyTree], PyTree]
+    in_worker: Callable[[Callable[..., PyTree]], Callable[..., PyTree]]
 
 
 def outer_programs(
@@ -195,7 +199,7 @@ def _with_robust_aggregator(
 def _layout(trainer: Trainer) -> Layout:
     spec, mesh = trainer.spec, trainer.mesh
     if not state_sharding.model_axes(mesh):
-        return Layout(lambda state: (), lambda tree: tree)
+        return Layout(lambda state: (), lambda tree: tree, lambda function: function)
     rule = program.sharding_rule(spec, mesh)
 
     def of_state(state: State) -> tuple[NamedSharding, ...]:
@@ -204,10 +208,16 @@ def _layout(trainer: Trainer) -> Layout:
         )
 
     def shared(tree: PyTree) -> PyTree:
-        where = state_sharding.shardings(tree, mesh, annotated=(), rule=rule, local=False)
+        where = state_sharding.shardings(
+            tree, mesh, annotated=(), rule=rule, local=False, layouts=program.layouts(spec, mesh)
+        )
         return jax.lax.with_sharding_constraint(tree, where)
 
-    return Layout(of_state, shared)
+    def in_worker(function: Callable[..., PyTree]) -> Callable[..., PyTree]:
+        over_workers = program.mapping(spec, mesh)
+        return lambda *args: shared(over_workers(function, (None,) * len(args), None)(*args))
+
+    return Layout(of_state, shared, in_worker)
 
 
 def _map_delta(function: Callable[..., PyTree], mean: PyTree, *like: PyTree) -> PyTree:
@@ -216,6 +226,11 @@ def _map_delta(function: Callable[..., PyTree], mean: PyTree, *like: PyTree) -> 
         return function(mean, *like)
     inside = (x.algorithm for x in like)
     return mean._replace(algorithm=_map_delta(function, mean.algorithm, *inside))
+
+
+def _delta(mean: PyTree) -> PyTree:
+    """The model delta in a message."""
+    return _delta(mean.algorithm) if isinstance(mean, WITH_VALUES) else mean
 
 
 def _is_finite(mean: PyTree) -> jax.Array:
@@ -245,18 +260,16 @@ def _messages(
         mean = layout.shared(mean)
         finite = _is_finite(mean)
         shapes[:] = [jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), mean)]
-        if compressor is None:
+        if how is None:
             return Message(mean, schedules), finite, None
+        delta = _delta(mean)
         if isinstance(how, Feedback) and error is not None:
-            decay = how.decay
-            mean = _map_delta(lambda x, e: optax.tree.add_scale(x, decay, e), mean, error)
+            delta = optax.tree.add_scale(delta, how.decay, error)
         # The key is the same after a restart, and differs between sites.
         key = jax.random.fold_in(keys.key(spec.seed), state.step)
         key = jax.random.fold_in(jax.random.fold_in(key, UPDATE), spec.first)
-        payload = _map_delta(partial(encode_leaves, compressor, key), mean)
-        if isinstance(how, Feedback):
-            error = layout.shared(_map_delta(optax.tree.sub, mean, decoded(payload)))
-        return Message(payload, schedules), finite, error
+        payloads, error = layout.in_worker(partial(encode_delta, how))(key, delta)
+        return Message(_map_delta(lambda _: payloads, mean), schedules), finite, error
 
     @partial(jax.jit, keep_unused=True)
     def no_error(state: State) -> PyTree:
@@ -270,7 +283,8 @@ def _messages(
     def decoded(mean: PyTree) -> PyTree:
         if compressor is None:
             return mean
-        return _map_delta(partial(decode_leaves, compressor), mean, shapes[0])
+        decode = partial(decode_leaves, compressor)
+        return layout.in_worker(lambda mean: _map_delta(decode, mean, shapes[0]))(mean)
 
     def weighted(mean: PyTree, weight: Any) -> PyTree:
         return jax.tree.map(lambda x: weight.astype(x.dtype) * x, decoded(mean))

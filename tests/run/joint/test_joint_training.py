@@ -197,7 +197,18 @@ def test_statistics_of_a_model_are_those_of_all_workers(tmp_path, standard_promo
 
 @pytest.mark.slow
 @pytest.mark.optimized
-def test_workers_of_several_devices_keep_the_parameters_of_the_others(tmp_path, standard_promotion):
+@pytest.mark.parametrize(
+    "compressor",
+    [
+        None,
+        jd.compress.int8(),
+        jd.compress.error_feedback(jd.compress.chunked_top_k(8, chunk=100, bits=2)),
+    ],
+    ids=str,
+)
+def test_workers_of_several_devices_keep_the_parameters_of_the_others(
+    tmp_path, standard_promotion, compressor
+):
     def trained(job, axes):
         made = jd.Experiment(
             algorithm=jd.diloco(optax.adam(1e-3), OUTER, period=5),
@@ -206,7 +217,7 @@ def test_workers_of_several_devices_keep_the_parameters_of_the_others(tmp_path, 
             workers=4,
             writers=(),
             execution=jd.Execution(model_axes=axes),
-            joint=jd.Joint(tmp_path / "joint", job=job, jobs=2),
+            joint=jd.Joint(tmp_path / "joint", job=job, jobs=2, compressor=compressor),
         )
         params = jd.train(made, tmp_path / str(job), say=lambda line: None).params
         return jax.tree.map(np.asarray, params)

@@ -139,3 +139,26 @@ def test_a_method_without_an_outer_step_is_rejected():
     trainer = jd.execute(jd.all_reduce(optax.sgd(0.1)), cases.loss, workers=2)
     with pytest.raises(jd.Refused, match="has no outer step; write jd.diloco"):
         outer_programs(trainer)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "compressor",
+    [
+        jd.compress.int8(),
+        jd.compress.error_feedback(jd.compress.sign()),
+        jd.compress.error_feedback(jd.compress.chunked_top_k(64, chunk=4096, bits=2)),
+    ],
+    ids=str,
+)
+def test_a_message_is_encoded_in_less_than_twice_a_devices_share_of_the_model(compressor):
+    params = [jax.ShapeDtypeStruct((8, 1024, 4096), jnp.float32)] * 5
+    mesh = jd.make_mesh((1, 8), ("worker", "fsdp"))
+    trainer = jd.execute(
+        jd.diloco(optax.sgd(0.1), optax.sgd(0.7), period=2), noisy, workers=1, mesh=mesh
+    )
+    message = jax.jit(outer_programs(trainer, compressor).message)
+    compiled = message.lower(trainer.abstract_state(params)).compile()
+    assert compiled.memory_analysis().temp_size_in_bytes < 2 * sum(4 * x.size for x in params) / 8
+    for x in jax.tree.leaves(compiled.out_info[0].mean):
+        assert x.sharding.shard_shape(x.shape) == tuple(n // 8 for n in x.shape)

@@ -1,0 +1,44 @@
+"""Encodes the model delta of a site, one array after the other, and shard by shard under FSDP."""
+
+import jax
+import jax.numpy as jnp
+
+from jaxdist.compress import Compressor, Feedback
+from jaxdist.compress.base import warn_unless_sharded
+from jaxdist.type_aliases import PyTree
+from jaxdist.worker import layout
+from jaxdist.worker.shapes import size_bytes
+
+
+def encode_delta(
+    how: Compressor | Feedback, key: jax.Array, delta: PyTree
+) -> tuple[list[PyTree], PyTree]:
+    """The payloads of `encode_leaves`, and with error feedback what they lose of the delta, else None."""
+    compressor = how.compressor if isinstance(how, Feedback) else how
+    leaves, structure = jax.tree.flatten(delta)
+    warn_unless_sharded(compressor, leaves)
+    payloads, errors = [], []
+    for i, x in enumerate(leaves):
+        if layout.axes() and payloads:
+            key, x = _after((errors or payloads)[-1], (key, x))
+        payloads.append(compressor.encode(jax.random.fold_in(key, i), x))
+        if isinstance(how, Feedback):
+            errors.append(x - compressor.decode(payloads[-1], x))
+    # The result of a program can be sharded only where the devices divide it.
+    layout.warn_of_whole(
+        f"the part of a message of {compressor!r} whose lengths the devices do not divide",
+        size_bytes([x for x in jax.tree.leaves(payloads) if not any(layout.spec_of(x.shape))]),
+        "use blocks, chunks and fractions that are powers of two, such as jd.compress.top_k(1 / 128)",
+    )
+    return payloads, structure.unflatten(errors) if isinstance(how, Feedback) else None
+
+
+def _after(earlier: PyTree, tree: PyTree) -> PyTree:
+    """Returns `tree`, in such a way that XLA computes `earlier` first.
+
+    XLA on CPU would otherwise hold the temporaries of all arrays at once. It ignores an optimization barrier
+    when it orders operations, so this is a condition that always holds, which XLA does not know.
+    """
+    total = sum(x.astype(jnp.float32).sum() for x in jax.tree.leaves(earlier))
+    is_done = jnp.logical_not((total < 0) & (total > 0))
+    return jax.tree.map(lambda x: jnp.where(is_done, x, jnp.zeros_like(x)), tree)
