@@ -137,7 +137,7 @@ def evened(x: jax.Array, axis: int = 0, *, fill: Any = 0) -> jax.Array:
 
 def on_shards(function: Callable[..., Any], in_specs: Any, out_specs: Any) -> Callable[..., Any]:
     """`jax.shard_map` over the devices of this worker, for operations that XLA would not partition."""
-    if not axes():
+    if current().me is None or not get_abstract_mesh().auto_axes:
         return function
     return jax.shard_map(
         function,
@@ -160,6 +160,9 @@ def shard_by_shard(
     function: Callable[[jax.Array], jax.Array], x: jax.Array, *, whole: int | None = None
 ) -> jax.Array:
     """Applies a function to each shard of an array; it may combine and resize only the dimension `whole`."""
+    # XLA on CPU aborts at a sum in half precision under automatic axes, even if they have size 1.
+    if not axes() and x.dtype.itemsize >= 4:
+        return function(x)
     if not is_split(x.size):
         return on_shards(function, PartitionSpec(), PartitionSpec())(x)
     free = tuple(1 if d == whole else n for d, n in enumerate(x.shape))
