@@ -20,11 +20,15 @@ from pathlib import Path
 HERE = Path(__file__).parent
 LOANS = "--file loans.csv --label defaulted --by branch --learning-rate 1 --local-steps 4"
 NOVEL = "--file novel.txt --model gpt --lora 2 --context 16 --method all_reduce"
-FEATURES = """
-    module module_with_state module_frozen module_personal mask_by_attribute mask_by_key personal ema
-    ema_of_gossip sharded_by_element sharded_by_leaf sparse centered_clipping byzantine faulty
-    asynchronous_local
-"""
+# By the release whose `features.py` has them.
+FEATURES = {
+    "b35e487": "spikes one_bit spread_fragments frozen_by_glob ema_of_all sharded_and_clipped",
+    "5736411": """
+        module module_with_state module_frozen module_personal mask_by_attribute mask_by_key personal ema
+        ema_of_gossip sharded_by_element sharded_by_leaf sparse centered_clipping byzantine faulty
+        asynchronous_local
+    """,
+}
 # The runs that are asked to stop: frozen and mutable variables, users' data, LoRA, several processes.
 STOPPED = {
     "parts": "b5f7793/parts.py --method-name gossip --steps 24",
@@ -34,7 +38,11 @@ STOPPED = {
     # By a prime number above 100 each step is a call of its own, after which the run can stop.
     "lora": f"b5f7793/gpt_finetune.py {NOVEL} --steps 101",
     "elastic": "b5f7793/parts.py --steps 40 --slow 0.1",
-    **{name: f"5736411/features.py --feature {name}" for name in FEATURES.split()},
+    **{
+        name: f"{release}/features.py --feature {name}"
+        for release, names in FEATURES.items()
+        for name in names.split()
+    },
 }
 
 
