@@ -48,7 +48,8 @@ def voted(
         each = [
             x.astype(jnp.int32) if is_pool else x[None].astype(jnp.int32) for x in masks.values()
         ]
-        sizes = jnp.stack([x.reshape(len(x), -1).sum(1).min() for x in each])
+        # For groups it only matters whether all weights are kept, and their number may exceed int32.
+        sizes = jnp.stack([(x if groups else x.sum(range(1, x.ndim))).min() for x in each])
         with worker.forbid_messages(""):  # the sparsity follows a schedule, not the data
             sizes = worker.all_gather(sizes)
         sizes = jnp.where(worker.present()[:, None], sizes, sizes.max()).min(0)
@@ -63,7 +64,7 @@ def _kept(x: jax.Array, votes: jax.Array, size: jax.Array, groups: Groups | None
     scores = votes.astype(jnp.float32) + magnitude / (2 * jnp.maximum(magnitude.max(), 1e-30))
     if groups is None:
         return largest(scores, size)
-    return largest_of_groups(scores, groups) | (size == x.size)
+    return largest_of_groups(scores, groups) | (size > 0)
 
 
 def has_other_masks(params: Params, state: State) -> bool:

@@ -16,6 +16,7 @@ from jaxdist.algorithms.optax_tools import pruning_masks
 from jaxdist.arguments import check_period, is_count
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import Params, PyTree
+from jaxdist.worker.layout import LONGEST
 
 
 class PrunedState(NamedTuple):
@@ -81,6 +82,11 @@ def magnitude(
         )
 
     def largest(x: jax.Array, count: jax.Array) -> jax.Array:
+        if x.size > LONGEST:
+            raise Refused(
+                f"jd.pruning.magnitude takes arrays of up to {LONGEST:,} entries, and one has the shape "
+                f"{x.shape}; stack fewer layers in one array, or write jd.pruning.structured(optimizer)"
+            )
         share = sparsity(count) if callable(sparsity) else sparsity
         return pruning_masks.largest(jnp.abs(x), jnp.round((1 - jnp.asarray(share)) * x.size))
 

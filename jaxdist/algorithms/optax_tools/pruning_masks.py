@@ -5,6 +5,8 @@ from dataclasses import dataclass
 import jax
 import jax.numpy as jnp
 
+from jaxdist.worker import selection
+
 
 @jax.tree_util.register_static
 @dataclass(frozen=True)
@@ -21,10 +23,8 @@ class Groups:
 
 
 def largest(scores: jax.Array, count: jax.Array) -> jax.Array:
-    """The mask of the `count` largest scores; ties go to the first."""
-    order = jnp.argsort(-scores.ravel())
-    rank = jnp.zeros_like(order).at[order].set(jnp.arange(scores.size, dtype=order.dtype))
-    return (rank < count.astype(rank.dtype)).reshape(scores.shape)
+    """The mask of the `count` largest scores; ties go to the first, and NaN comes last."""
+    return selection.largest(jnp.where(jnp.isnan(scores), -jnp.inf, scores), count)
 
 
 def largest_of_groups(scores: jax.Array, groups: Groups) -> jax.Array:
