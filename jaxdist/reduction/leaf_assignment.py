@@ -3,6 +3,9 @@
 Arrays of one *kind* have the same shapes, and are kept in *stacks* `[arrays, ...]`. A worker's *assignment*
 is the number of arrays that it has of each kind. All workers run one program, so each keeps its arrays in
 flat buffers of the same length, one for each dtype.
+
+A worker of several devices cannot branch on its assignment, because collectives inside a branch deadlock. Its
+assignment is given as None: each stack then has the largest length of any worker, and is padded with zeros.
 """
 
 import heapq
@@ -16,10 +19,12 @@ import numpy as np
 from jax import lax
 
 from jaxdist import worker
+from jaxdist.worker import flat, layout, segments
 from jaxdist.worker.precision import widened
 
 # A list of stacks for each kind. If the entries are shapes, they are those of a single array, not of a stack.
 Stacks = Sequence[Sequence[Any]]
+Assignment = Sequence[int] | None
 Buffers = dict[str, Any]  # by the name of the dtype
 
 
@@ -58,34 +63,40 @@ class Layout(NamedTuple):
                 sizes[str(x.dtype)] = sizes.get(str(x.dtype), 0) + counts * x.size
         return sizes
 
-    def packed(self, stacks: Stacks) -> Buffers:
+    def packed(self, stacks: Stacks, assignment: Assignment) -> Buffers:
         """The buffers of one worker, from stacks of its arrays."""
-        flat = [x.ravel() for fields in stacks for x in fields]
-        return {
-            dtype: _concatenate_padded(
-                [x for x in flat if str(x.dtype) == dtype], int(sizes.max()), dtype
-            )
-            for dtype, sizes in self.sizes().items()
-        }
+        arrays = jax.tree.leaves(self._zero_padded(stacks) if assignment is None else stacks)
 
-    def unpacked(self, buffers: Buffers, assignment: Sequence[int]) -> list[list[jax.Array]]:
+        def buffer(dtype: str, length: int) -> jax.Array:
+            parts = [x for x in arrays if str(x.dtype) == dtype]
+            if assignment is not None:
+                return segments.concatenated(parts, length) if parts else jnp.zeros(length, dtype)
+            vectors = [*map(flat.flatten, parts)]
+            return segments.regrouped(vectors, [length], write_at=self._starts(dtype))[0]
+
+        return {dtype: buffer(dtype, int(sizes.max())) for dtype, sizes in self.sizes().items()}
+
+    def unpacked(self, buffers: Buffers, assignment: Assignment) -> list[list[jax.Array]]:
         """The inverse of `packed`."""
-        taken = dict.fromkeys(buffers, 0)
+        counts = self.assignments.max(0) if assignment is None else np.asarray(assignment)
 
-        def stack(count: int, x: Any) -> jax.Array:
-            begin, dtype = taken[str(x.dtype)], str(x.dtype)
-            taken[dtype] += count * x.size
-            return buffers[dtype][begin : taken[dtype]].reshape(count, *x.shape)
+        def vectors(dtype: str) -> list[jax.Array]:
+            sizes = self._lengths(dtype, counts).tolist()
+            if assignment is not None:
+                return segments.cut(buffers[dtype], sizes)
+            return segments.regrouped([buffers[dtype]], sizes, read_at=self._starts(dtype))
 
-        return [
-            [stack(int(n), x) for x in fields]
-            for n, fields in zip(assignment, self.like, strict=True)
+        parts = {dtype: iter(vectors(dtype)) for dtype in buffers}
+        stacks = [
+            [flat.unflatten(next(parts[str(x.dtype)]), (int(n), *x.shape)) for x in fields]
+            for n, fields in zip(counts, self.like, strict=True)
         ]
+        return self._zero_padded(stacks) if assignment is None else stacks
 
     def table(self, stacks: Stacks) -> Buffers:
         """The buffers of all workers, `[workers, ...]`, from whole stacks."""
-        rows = [*map(self.packed, self._by_worker(stacks))]
-        return jax.tree.map(lambda *x: jnp.stack(x), *rows)
+        rows = map(self.packed, self._by_worker(stacks), self.assignments.tolist())
+        return jax.tree.map(lambda *x: layout.split(jnp.stack(x), 1), *rows)
 
     def stacks(self, table: Buffers) -> list[list[jax.Array]]:
         """The inverse of `table`."""
@@ -114,14 +125,12 @@ class Layout(NamedTuple):
         """The whole stacks, the same for every worker, from each worker's buffers."""
         if not self.is_padded_much():
             return self.stacks(worker.all_gather(buffers))
-        lines, sizes = {}, self.sizes()
-        for dtype, x in buffers.items():
-            zeros = jnp.zeros(int(sizes[dtype].sum()) + len(x), x.dtype)
-            placed = lax.dynamic_update_slice_in_dim(zeros, x, _begin(sizes[dtype]), 0)
-            lines[dtype] = worker.sum(placed[: int(sizes[dtype].sum())])
-        begins = {dtype: np.cumsum(x) - x for dtype, x in sizes.items()}
+        rows = {
+            dtype: segments.cut(worker.sum(_placed(buffers[dtype], sizes)), sizes.tolist())
+            for dtype, sizes in self.sizes().items()
+        }
         return self._assemble_stacks(
-            [{dtype: x[begins[dtype][i] :] for dtype, x in lines.items()} for i in self._holders()]
+            [{dtype: x[i] for dtype, x in rows.items()} for i in self._holders()]
         )
 
     def bytes(self, dtype: Any) -> int:
@@ -135,6 +144,27 @@ class Layout(NamedTuple):
             else:
                 total += sizes.max() * (len(sizes) * summed + jnp.dtype(name).itemsize)
         return int(total)
+
+    def _lengths(self, dtype: str, counts: np.ndarray) -> np.ndarray:
+        """The entries of each stack of a dtype, for assignments `[..., kinds]`."""
+        stacks = [(k, x) for k, fields in enumerate(self.like) for x in fields]
+        return np.stack([counts[..., k] * x.size for k, x in stacks if str(x.dtype) == dtype], -1)
+
+    def _starts(self, dtype: str) -> np.ndarray:
+        """Where the stacks of a dtype begin in each worker's buffer: `[workers, stacks]`."""
+        lengths = self._lengths(dtype, self.assignments)
+        return np.cumsum(lengths, 1) - lengths
+
+    def _zero_padded(self, stacks: Stacks) -> list[list[jax.Array]]:
+        """Sets the arrays beyond this worker's assignment to zero."""
+
+        def masked(x: jax.Array, count: jax.Array) -> jax.Array:
+            return jnp.where(
+                lax.broadcasted_iota(jnp.int32, x.shape, 0) < count, x, jnp.zeros_like(x)
+            )
+
+        counts = jnp.asarray(self.assignments, jnp.int32)[worker.index()]
+        return [[masked(x, n) for x in fields] for fields, n in zip(stacks, counts, strict=True)]
 
     def _holders(self) -> list[int]:
         return np.flatnonzero(self.assignments.any(1)).tolist()
@@ -163,10 +193,12 @@ class Layout(NamedTuple):
 
     def _concatenated(self, stacks: Stacks) -> Buffers:
         """The rows of the table, concatenated without padding."""
-        flat = [x.ravel() for x in jax.tree.leaves(self._by_worker(stacks))]
+        arrays = jax.tree.leaves(self._by_worker(stacks))
         return {
-            dtype: jnp.concatenate([x for x in flat if str(x.dtype) == dtype])
-            for dtype in self.sizes()
+            dtype: segments.concatenated(
+                [x for x in arrays if str(x.dtype) == dtype], int(sizes.sum())
+            )
+            for dtype, sizes in self.sizes().items()
         }
 
     def _own_buffers(self, lines: Buffers) -> Buffers:
@@ -174,6 +206,12 @@ class Layout(NamedTuple):
 
         def row(line: jax.Array, sizes: np.ndarray) -> jax.Array:
             length = int(sizes.max())
+            if layout.is_split(line.size):  # Zeros overwrite what follows the segment.
+                ends = np.cumsum(sizes)[:, None]
+                places = {"write_at": ends * [0, 1], "read_at": ends - sizes[:, None]}
+                return segments.regrouped(
+                    [line, jnp.zeros(length, line.dtype)], [length], **places
+                )[0]
             x = lax.dynamic_slice_in_dim(jnp.pad(line, (0, length)), _begin(sizes), length)
             return jnp.where(jnp.arange(length) < jnp.asarray(sizes)[worker.index()], x, 0)
 
@@ -195,5 +233,12 @@ def _begin(sizes: np.ndarray) -> jax.Array:
     return jnp.asarray(np.cumsum(sizes) - sizes)[worker.index()]
 
 
-def _concatenate_padded(parts: list[jax.Array], length: int, dtype: str) -> jax.Array:
-    return jnp.concatenate([*parts, jnp.zeros(length - sum(map(len, parts)), dtype)])
+def _placed(buffer: jax.Array, sizes: np.ndarray) -> jax.Array:
+    """The segments of all workers in one vector, with zeros for those of the others."""
+    total = int(sizes.sum())
+    if layout.is_split(total):
+        return segments.regrouped([buffer], [total], write_at=(np.cumsum(sizes) - sizes)[:, None])[
+            0
+        ]
+    zeros = jnp.zeros(total + len(buffer), buffer.dtype)
+    return lax.dynamic_update_slice_in_dim(zeros, buffer, _begin(sizes), 0)[:total]

@@ -13,7 +13,7 @@ from jaxdist.errors import Refused
 from jaxdist.reduction import shards
 from jaxdist.reduction.base import Reducer, Residual, wide_shape
 from jaxdist.type_aliases import PyTree
-from jaxdist.worker import buckets
+from jaxdist.worker import buckets, segments
 from jaxdist.worker.precision import widened
 from jaxdist.worker.shapes import cached_eval_shape, size_bytes
 
@@ -22,7 +22,7 @@ class Messages(NamedTuple):
     """This worker's shard of n messages.
 
     Attributes:
-      rows: one row for each message, `[n, share]`.
+      rows: one row for each message, `[n, share]`. The columns are in any order, and some may be padding.
       weights: `[n]`, the same for every worker; a message of weight 0 does not count.
       center: `[share]`, the previous result if the aggregator uses it, else zeros.
     """
@@ -77,16 +77,14 @@ def aggregate_shards(
     leaves, structure = jax.tree.flatten(shares)
     if not leaves:
         return shares
-    dtype, n = np.result_type(*(x.dtype for x in leaves)), len(weights)
-    rows = jnp.concatenate([x.reshape(n, -1).astype(dtype) for x in leaves], 1)
+    dtype = np.result_type(*(x.dtype for x in leaves))
+    rows, restore = segments.side_by_side([x.astype(dtype) for x in leaves])
     start = jnp.zeros(rows.shape[1], dtype)
     if aggregator.remembers:
-        start = jnp.concatenate(
-            [x.ravel() for x in jax.tree.leaves(shards.share(center))], dtype=dtype
-        )
-    flat = aggregator.combine(Messages(rows, weights.astype(dtype), start))
-    parts = jnp.split(flat, np.cumsum([x.size // n for x in leaves])[:-1].tolist())
-    mine = (p.reshape(x.shape[1:]).astype(x.dtype) for p, x in zip(parts, leaves, strict=True))
+        parts = [x[None].astype(dtype) for x in jax.tree.leaves(shards.share(center))]
+        start = segments.side_by_side(parts)[0][0]
+    parts = restore(aggregator.combine(Messages(rows, weights.astype(dtype), start)))
+    mine = (part.astype(x.dtype) for part, x in zip(parts, leaves, strict=True))
     return shards.gathered(structure.unflatten(mine), like)
 
 

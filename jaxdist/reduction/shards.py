@@ -4,20 +4,25 @@
 number of workers, and cut into equal rows. `rows` cuts every leaf separately, along an axis that is divisible
 by the number of workers, because accelerators store arrays in tiles, and flattening would copy them. Row i
 belongs to worker i.
+
+If a worker has several devices, they split the other axes of a leaf while it is cut. If those do not divide
+among them, as in a vector, the rows are made as flat arrays, and get their shape afterwards.
 """
 
 import math
+from functools import partial
 from typing import Any
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import lax
+from jax.sharding import PartitionSpec
 
 from jaxdist import worker
 from jaxdist.simulation import faults
 from jaxdist.type_aliases import PyTree
-from jaxdist.worker import buckets
+from jaxdist.worker import buckets, flat, layout, segments
 from jaxdist.worker.precision import widened
 
 
@@ -28,11 +33,17 @@ def split(tree: PyTree, workers: int) -> list[jax.Array]:
     [(4, 3)]
     """
     leaves = jax.tree.leaves(tree)
-    rows = []
-    for members in _by_dtype(leaves):
-        flat = jnp.concatenate([leaves[i].ravel() for i in members])
-        rows.append(jnp.pad(flat, (0, -len(flat) % workers)).reshape(workers, -1))
-    return rows
+    return [_table([leaves[i] for i in members], workers) for members in _by_dtype(leaves)]
+
+
+def _table(leaves: list[jax.Array], workers: int) -> jax.Array:
+    size = sum(x.size for x in leaves)
+    if len(leaves) == 1:
+        return flat.to_parts(leaves[0], workers)
+    if not layout.is_split(size):
+        return flat.to_parts(segments.concatenated(leaves, size), workers)
+    parts = segments.regrouped([*map(flat.flatten, leaves)], [-(-size // workers)] * workers)
+    return layout.split(jnp.stack(parts), 1)
 
 
 def join(rows: list[jax.Array], like: PyTree) -> PyTree:
@@ -40,9 +51,13 @@ def join(rows: list[jax.Array], like: PyTree) -> PyTree:
     leaves, structure = jax.tree.flatten(like)
     out: list[Any] = [None] * len(leaves)
     for members, table in zip(_by_dtype(leaves), rows, strict=True):
-        ends = np.cumsum([leaves[i].size for i in members]).tolist()
-        for i, part in zip(members, jnp.split(table.ravel(), ends)[:-1], strict=True):
-            out[i] = part.reshape(leaves[i].shape)
+        sizes = [leaves[i].size for i in members]
+        if layout.is_split(table.size):
+            parts = segments.regrouped([*layout.split(table, 1)], sizes)
+        else:
+            parts = jnp.split(table.ravel(), np.cumsum(sizes).tolist())[:-1]
+        for i, part in zip(members, parts, strict=True):
+            out[i] = flat.unflatten(part, leaves[i].shape)
     return jax.tree.unflatten(structure, out)
 
 
@@ -64,7 +79,13 @@ def rows(tree: PyTree, workers: int, leading: bool = False) -> PyTree:
 
     def of_leaf(x: jax.Array) -> jax.Array:
         axis = 0 if leading else axis_of(x.shape, workers)
-        return split(x, workers)[0] if axis is None else cut(x, axis, workers)
+        if axis is None:
+            return flat.to_parts(x, workers)
+        if not _is_cut_flat(x.shape, axis):
+            return cut(_whole_along(x, axis), axis, workers)
+        x = jnp.moveaxis(x, axis, 0)
+        unflatten = partial(flat.unflatten, shape=(len(x) // workers, *x.shape[1:]))
+        return jnp.moveaxis(jax.vmap(unflatten)(flat.to_parts(x, workers)), 1, axis + 1)
 
     return jax.tree.map(of_leaf, tree)
 
@@ -73,8 +94,34 @@ def from_rows(x: Any, shape: tuple[int, ...], leading: bool = False) -> Any:
     """The inverse of `rows` for one leaf of this shape; works on NumPy and JAX arrays."""
     axis = 0 if leading else axis_of(shape, len(x))
     if axis is None:
-        return x.reshape(-1)[: math.prod(shape)].reshape(shape)
-    return x.transpose(*range(1, axis + 1), 0, *range(axis + 1, x.ndim)).reshape(shape)
+        return flat.unflatten(x, shape)
+    if _is_cut_flat(shape, axis):
+        x = jnp.moveaxis(x, axis + 1, 1)
+        whole = flat.unflatten(jax.vmap(flat.flatten)(x), (shape[axis], *x.shape[2:]))
+        return jnp.moveaxis(whole, 0, axis)
+    whole = x.transpose(*range(1, axis + 1), 0, *range(axis + 1, x.ndim)).reshape(shape)
+    return _whole_along(whole, axis)
+
+
+def _spec_without(shape: tuple[int, ...], axis: int) -> PartitionSpec:
+    """The layout of a leaf, with the mesh axes of one dimension moved to others that they divide."""
+    names = layout.names_of(layout.spec_of(shape), len(shape))
+    names[axis] = ()
+    return layout.completed((*shape[:axis], 1, *shape[axis + 1 :]), names, layout.axes())
+
+
+def _whole_along(x: jax.Array, axis: int) -> jax.Array:
+    """Moves a leaf so that every device can cut its own shard along an axis."""
+    if not layout.is_split(x.size):
+        return x
+    return lax.with_sharding_constraint(x, _spec_without(x.shape, axis))
+
+
+def _is_cut_flat(shape: tuple[int, ...], axis: int) -> bool:
+    """Whether the devices of a worker cannot split a leaf without this axis."""
+    if not layout.is_split(math.prod(shape)):
+        return False
+    return len(jax.tree.leaves([*_spec_without(shape, axis)])) < len(layout.axes())
 
 
 def axis_of(shape: tuple[int, ...], workers: int) -> int | None:
@@ -96,13 +143,19 @@ def cut(x: Any, axis: int, workers: int) -> Any:
     return parts.transpose(axis, *range(axis), *range(axis + 1, parts.ndim))
 
 
+def own_row(table: jax.Array) -> jax.Array:
+    """This worker's row of an array `[workers, ...]`; plain indexing would want int64 for long rows."""
+    return lax.dynamic_index_in_dim(table, worker.index(), keepdims=False)
+
+
 def share(tree: PyTree) -> PyTree:
     """This worker's row of `rows`."""
     workers, me = worker.count(), worker.index()
 
     def of_leaf(x: jax.Array) -> jax.Array:
-        if (axis := axis_of(x.shape, workers)) is None:
-            return split(x, workers)[0][me]
+        axis = axis_of(x.shape, workers)
+        if axis is None or layout.is_split(x.size):
+            return own_row(rows(x, workers))
         size = x.shape[axis] // workers
         return lax.dynamic_slice_in_dim(x, me * size, size, axis)
 
@@ -113,7 +166,12 @@ def unpadded(length: int, whole: int) -> jax.Array | None:
     """Which of this worker's `length` rows are among the first `whole` of all workers; None if all are."""
     if length * worker.count() == whole:
         return None
-    return worker.index() * length + jnp.arange(length, dtype=jnp.int32) < whole
+    real = np.clip(
+        whole - np.arange(worker.count()) * length, 0, length
+    )  # `whole` may exceed int32
+    return (
+        jnp.arange(length, dtype=jnp.int32) < jnp.asarray(real.tolist(), jnp.int32)[worker.index()]
+    )
 
 
 def with_finite_padding(new: jax.Array, old: jax.Array, whole: int) -> jax.Array:
@@ -130,8 +188,18 @@ def with_finite_padding(new: jax.Array, old: jax.Array, whole: int) -> jax.Array
 
 def _large_leaf_axes(leaves: list[jax.Array], leading: bool) -> dict[int, int]:
     """The split axis of each large leaf, by its index. These are sent unchanged, to save a copy on TPUs."""
-    axes = {i: 0 if leading else axis_of(x.shape, worker.count()) for i, x in enumerate(leaves)}
-    return {i: axis for i, axis in axes.items() if axis is not None and buckets.is_large(leaves[i])}
+    axes = {
+        i: 0 if leading else axis_of(x.shape, worker.count())
+        for i, x in enumerate(leaves)
+        if x.size
+    }
+    return {
+        i: axis
+        for i, axis in axes.items()
+        if axis is not None
+        and buckets.is_large(leaves[i])
+        and not _is_cut_flat(leaves[i].shape, axis)
+    }
 
 
 def scattered_mean(tree: PyTree, dtype: Any = None, *, leading: bool = False) -> PyTree:

@@ -137,13 +137,13 @@ def test_history_per_device_falls_as_one_over_the_workers():
         state = trainer.init(jnp.zeros(size))
         batch = trainer.put_batch(np.zeros((workers, size), np.float32))
         compiled = trainer.compiled.lower(state, batch).compile()
-        return compiled.memory_analysis()
+        return jd.audit.inspect(compiled)
 
     kept = {W: held(W) for W in (1, 2, 8)}
     for W, analysis in kept.items():
         state = 4 * size * (1 + (2 * memory + 2) / W)
-        assert abs(analysis.alias_size_in_bytes - state) < 100
-    assert kept[8].peak_memory_in_bytes < kept[1].peak_memory_in_bytes / 3
+        assert abs(analysis.alias_bytes - state) < 100
+    assert kept[8].peak_bytes < kept[1].peak_bytes / 3
 
 
 @pytest.mark.medium
@@ -154,7 +154,7 @@ def test_a_line_search_trial_sends_only_two_scalars():
     assert [(c.kind, c.shape) for c in collectives if c.loop] == [("all_reduce", (2,))]
     kinds = sorted((c.kind, c.shape) for c in collectives if not c.loop)
     gathered, gram = ("all_gather", (1, 2)), ("all_reduce", (23 * 23 + 1,))
-    assert kinds == [gathered, ("all_reduce", ()), gram, ("reduce_scatter", (16,))]
+    assert kinds == [gathered, ("all_reduce", ()), gram, ("reduce_scatter", (8, 2))]
 
 
 @pytest.mark.slow

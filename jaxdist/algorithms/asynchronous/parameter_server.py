@@ -20,7 +20,7 @@ from jaxdist import worker
 from jaxdist.algorithms.base import apply, size_bytes
 from jaxdist.algorithms.optax_tools.elementwise import check_elementwise
 from jaxdist.arguments import check_choice
-from jaxdist.reduction.shards import join, split
+from jaxdist.reduction.shards import join, own_row, split
 from jaxdist.simulation import faults
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.worker import buckets
@@ -141,7 +141,7 @@ def _sharded(
     check: Callable[..., None],
 ) -> Server:
     def init(params):
-        shares = [rows[worker.index()] for rows in split(params, workers)]
+        shares = [*map(own_row, split(params, workers))]
         dtypes = [x.dtype for x in shares]
         check(params, shares, of=[dtypes.index(x.dtype) for x in jax.tree.leaves(params)])
         return (), worker.vary(ServerState(shares, inner.init(shares)))

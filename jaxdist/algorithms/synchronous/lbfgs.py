@@ -7,17 +7,17 @@ from typing import Any, Literal, NamedTuple, Never
 import jax
 import jax.numpy as jnp
 from jax import lax
-from jax.flatten_util import ravel_pytree
 
 from jaxdist import worker
 from jaxdist.algorithms.base import Algorithm, State, refuse_others, widest
 from jaxdist.algorithms.resize_rules import keep_shared, reshard
 from jaxdist.arguments import check_choice, check_period
 from jaxdist.errors import Refused
+from jaxdist.reduction import shards
 from jaxdist.simulation import faults, waiting
 from jaxdist.type_aliases import Params
+from jaxdist.worker import layout
 from jaxdist.worker.sequential_vmap import isolated
-from jaxdist.worker.shapes import cached_eval_shape
 
 LineSearch = Literal["wolfe", "armijo"]
 EXACT = lax.Precision.HIGHEST  # a TPU would otherwise multiply in bfloat16
@@ -143,7 +143,7 @@ def lbfgs(
 
 def _lbfgs(memory: int, wolfe: bool, searching: Callable[..., Any]) -> Algorithm:
     def init(params: Params) -> State:
-        x = _local_row(_flat(params))
+        x = shards.own_row(_rows(params))
         nothing = jnp.zeros((memory, *x.shape), x.dtype)
         local = LbfgsLocal(nothing, nothing, x, jnp.zeros_like(x))
         shared = LbfgsShared(params, jnp.zeros((), x.dtype), jnp.int32(0))
@@ -159,16 +159,13 @@ def _lbfgs(memory: int, wolfe: bool, searching: Callable[..., Any]) -> Algorithm
                 "optimizer.update(grads, state, params, value=loss, value_fn=loss_of_params)"
             )
         params = state.shared.params
-        flat = _flat(params)
-        x, g = (
-            _local_row(flat),
-            worker.reduce_scatter(_padded(_flat(grads)).ravel()) / worker.count(),
-        )
+        x = shards.own_row(_rows(params))
+        g = worker.reduce_scatter(_rows(grads))[0] / worker.count()
         S, Y = _with_newest(state.local, x, g)
         basis = jnp.concatenate([S, Y, g[None]])
         gram, loss = _gram(basis, value)
         coefficients, newest = _two_loops(gram)
-        d = worker.all_gather(_dot(coefficients, basis)).ravel()[: flat.size]
+        d = worker.all_gather(_dot(coefficients, basis))
         moved, along = _line(params, d, objective, slopes=wolfe)
 
         slope = jnp.dot(gram[-1], coefficients, precision=EXACT)
@@ -182,10 +179,9 @@ def _lbfgs(memory: int, wolfe: bool, searching: Callable[..., Any]) -> Algorithm
 
     def bytes_per_step(params: Params, step: int) -> int:
         workers = worker.count()
-        flat = cached_eval_shape(_flat, params)
-        share = -(-flat.size // workers)
+        share = -(-sum(x.size for x in jax.tree.leaves(params)) // workers)
         numbers = (2 * memory + 3) ** 2 + 1 + (2 if wolfe else 1)
-        return (workers * share + share + numbers) * flat.dtype.itemsize
+        return (workers * share + share + numbers) * jnp.dtype(widest(params)).itemsize
 
     return Algorithm(
         name="lbfgs",
@@ -228,10 +224,10 @@ def _line(
 
     The slope is NaN unless `slopes` is set.
     """
-    _, restore = ravel_pytree(_wide(params))
+    direction = shards.join([d], _wide(params))
 
     def moved(length: jax.Array) -> Params:
-        step = restore(length * d)
+        step = jax.tree.map(lambda u: length * u, direction)
         return jax.tree.map(lambda x, u: (x.astype(u.dtype) + u).astype(x.dtype), params, step)
 
     def along(length: jax.Array) -> tuple[jax.Array, jax.Array]:
@@ -239,7 +235,7 @@ def _line(
         if not slopes:
             return worker.mean(objective(point).astype(d.dtype)), jnp.full((), jnp.nan, d.dtype)
         loss, gradient = jax.value_and_grad(objective)(point)
-        slope = _dot(_flat(gradient), d)
+        slope = _slope(_wide(gradient), direction, d)
         both = worker.mean(jnp.stack([loss.astype(d.dtype), slope]))
         return both[0], both[1]
 
@@ -287,18 +283,18 @@ def _wide(tree: Params) -> Params:
     return jax.tree.map(lambda x: x.astype(dtype), tree)
 
 
-def _flat(tree: Params) -> jax.Array:
-    return ravel_pytree(_wide(tree))[0]
+def _rows(tree: Params) -> jax.Array:
+    """All leaves as one vector, padded and split into one row for each worker."""
+    return shards.split(_wide(tree), worker.count())[0]
 
 
-def _padded(x: jax.Array) -> jax.Array:
-    """A vector, padded and split into one row for each worker."""
-    workers = worker.count()
-    return jnp.pad(x, (0, -x.size % workers)).reshape(workers, -1)
-
-
-def _local_row(x: jax.Array) -> jax.Array:
-    return _padded(x)[worker.index()]
+def _slope(gradient: Params, direction: Params, rows: jax.Array) -> jax.Array:
+    """The dot product of a gradient with a direction, which is also given as `_rows`."""
+    if layout.axes():  # Flattening the gradient would move it between the devices.
+        products = jax.tree.leaves(jax.tree.map(jnp.multiply, gradient, direction))
+        return isolated(lambda *each: sum(map(jnp.sum, each)))(*products)
+    flat = shards.split(gradient, 1)[0][0]
+    return _dot(flat, rows.ravel()[: flat.size])
 
 
 def _line_search(

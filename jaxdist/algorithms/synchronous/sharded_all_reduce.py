@@ -92,8 +92,8 @@ def sharded_all_reduce(
     optimizer treats the positions along a leaf's leading axis separately, as Muon does with the layers of a
     scan (`muon_weight_dimension_numbers`) and Adam with the rows of an embedding, these are assigned one by
     one. Global norms and `optax.apply_if_finite` work here too. What precedes such a reduction is computed
-    twice, so clip before Muon and not after it. If a worker has several devices, each of them computes all
-    matrices of the worker.
+    twice, so clip before Muon and not after it. If a worker has several devices, they split its matrices,
+    and it computes as many matrices of each shape as the worker that has the most.
 
     Args:
       inner: the optax optimizer for the mean gradient. Its state is sharded.

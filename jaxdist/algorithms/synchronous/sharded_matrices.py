@@ -1,6 +1,6 @@
 """`sharded_all_reduce(unit="leaf")`: every worker updates some whole matrices."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -15,8 +15,9 @@ from jaxdist.algorithms.base import MeanUpdate, Resize, State
 from jaxdist.algorithms.optax_tools import leafwise, sharded_totals
 from jaxdist.algorithms.synchronous.matrix_plan import Plan, plan_of
 from jaxdist.reduction import shards
-from jaxdist.reduction.leaf_assignment import Buffers
+from jaxdist.reduction.leaf_assignment import Assignment, Buffers
 from jaxdist.type_aliases import Params, PyTree
+from jaxdist.worker import layout
 from jaxdist.worker.precision import widened
 from jaxdist.worker.sequential_vmap import isolated
 from jaxdist.worker.shapes import cached_eval_shape, size_bytes
@@ -57,13 +58,14 @@ def by_matrices(inner: optax.GradientTransformation, dtype: Any) -> dict[str, An
         mine = plan.params.mine(plan.stacks([[x] for x in leaves]))
         even = [parts.leaves[i].init({i: x}) for i, x in _shares(plan, leaves).items()]
 
-        def of_assignment(assignment: Sequence[int], mine: Buffers) -> Buffers:
+        def of_assignment(assignment: Assignment, mine: Buffers) -> Buffers:
             stacks = zip(plan.kinds, plan.params.unpacked(mine, assignment), strict=True)
             return plan.state.packed(
                 [
                     jax.vmap(lambda x, i=i: parts.leaves[i].init({i: x}))(x)
                     for (i, *_), (x,) in stacks
-                ]
+                ],
+                assignment,
             )
 
         local = MatricesLocal(even, _switch_assignment(plan, of_assignment, mine), mine)
@@ -123,13 +125,14 @@ def _step(
         return [optax.apply_updates(x, u)], new
 
     def of_assignment(
-        assignment: Sequence[int], common: Any, x: Buffers, g: Buffers, old: Buffers
+        assignment: Assignment, common: Any, x: Buffers, g: Buffers, old: Buffers
     ) -> Any:
         made = [
             jax.vmap(partial(moved, plan.kinds[k][0], common))(*stacks)
             for k, stacks in _stacks(plan, assignment, x, g, old).items()
         ]
-        return plan.params.packed([x for x, _ in made]), plan.state.packed([new for _, new in made])
+        params = plan.params.packed([x for x, _ in made], assignment)
+        return params, plan.state.packed([new for _, new in made], assignment)
 
     even = [isolated(partial(moved, i))(common, x, g, old) for (i, x), g, old in each]
     kept = [
@@ -156,12 +159,12 @@ def _arguments(
 
 
 def _stacks(
-    plan: Plan, assignment: Sequence[int], x: Buffers, g: Buffers, old: Buffers
+    plan: Plan, assignment: Assignment, x: Buffers, g: Buffers, old: Buffers
 ) -> dict[int, Any]:
     """The stacked parameters, gradients and state of each kind that is assigned to this worker."""
     given = plan.params.unpacked(x, assignment), plan.params.unpacked(g, assignment)
     stacks = zip(*given, plan.state.unpacked(old, assignment), strict=True)
-    return {k: (x, g, old) for k, ((x,), (g,), old) in enumerate(stacks) if assignment[k]}
+    return {k: (x, g, old) for k, ((x,), (g,), old) in enumerate(stacks) if len(x)}
 
 
 def _partial_totals(
@@ -181,7 +184,7 @@ def _partial_totals(
         return [parts.totals[k].of(operands[k](given)[0], where) for k in wanted[i]]
 
     def of_assignment(
-        assignment: Sequence[int], common: Any, *buffers: Buffers
+        assignment: Assignment, common: Any, *buffers: Buffers
     ) -> list[list[jax.Array]]:
         stacks, results = _stacks(plan, assignment, *buffers), []
         for k, ((i, *_), places) in enumerate(
@@ -210,11 +213,16 @@ def _partial_totals(
 
 def _shares(plan: Plan, leaves: list[jax.Array]) -> dict[int, jax.Array]:
     """This worker's pieces of the leaves that are split evenly."""
-    return {i: plan.cut(i, leaves[i])[worker.index()] for i in plan.even}
+    return {
+        i: shards.rows(plan.padded(i, leaves[i]), worker.count(), leading=True)[worker.index()]
+        for i in plan.even
+    }
 
 
 def _switch_assignment(plan: Plan, function: Callable[..., PyTree], *args: PyTree) -> PyTree:
     """Calls `function(assignment, *args)` with this worker's assignment, in about one branch per kind."""
+    if layout.is_split(sum(int(x.sum()) for x in plan.params.sizes().values())):
+        return isolated(partial(function, None))(*args)
     assignments, which = np.unique(plan.params.assignments, axis=0, return_inverse=True)
     branches = [
         lambda *args, assignment=assignment: _replicate(function(assignment, *_replicate(args)))

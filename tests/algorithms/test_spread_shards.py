@@ -1,0 +1,70 @@
+"""Algorithms that cut or rank arrays have the same state whether a worker has one device or several."""
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+
+import jaxdist as jd
+from jaxdist.algorithms.optax_tools import pruning_masks
+
+WORKERS = 4
+SGD = optax.sgd(0.1, momentum=0.9)
+CLOCK = jd.clock.speeds([1.0, 0.9, 0.8, 0.5])
+FACTORED = optax.chain(
+    optax.clip_by_global_norm(1.0), optax.adafactor(0.1, min_dim_size_to_factor=8)
+)
+# The workers divide no axis of the first array, and only the one that the devices split of the second.
+UNEVEN = (67, 69), (3, 44, 53), (), (0, 3)
+EVEN = (64, 256), (8192,)
+CASES = {
+    "zero": (jd.sharded_all_reduce(SGD), UNEVEN),
+    "zero-even": (jd.sharded_all_reduce(SGD), EVEN),
+    "matrices": (jd.sharded_all_reduce(FACTORED), [(64, 72)] * 3 + [(33, 40)] * 2),
+    "few-matrices": (jd.sharded_all_reduce(FACTORED), [(64, 72), (9, 11)]),
+    "clipping": (jd.all_reduce(SGD, reducer=jd.robust.centered_clipping(1.0)), UNEVEN),
+    "krum": (jd.all_reduce(SGD, reducer=jd.robust.krum(0)), EVEN),
+    "server": (jd.downpour(SGD, clock=CLOCK, server="sharded"), UNEVEN),
+    "lbfgs": (jd.lbfgs(memory=2), EVEN),
+    "pruning": (jd.local_sgd(jd.pruning.magnitude(SGD, 0.5, every=1), period=3), UNEVEN),
+}
+
+
+def loss(params, batch, key):
+    return sum(jnp.sum((x - jnp.sin(x * batch.mean())) ** 2) for x in params) / 10, {}
+
+
+def trained(algorithm, shapes, devices):
+    mesh = jd.make_mesh(devices, ("worker", "fsdp"), devices=jax.devices()[: np.prod(devices)])
+    trainer, random = (
+        jd.execute(algorithm, loss, workers=WORKERS, mesh=mesh),
+        np.random.default_rng(0),
+    )
+    state = trainer.init([np.asarray(random.normal(size=x), np.float32) for x in shapes])
+    batch = random.normal(size=(WORKERS, 4)).astype(np.float32)
+    for _ in range(2):
+        state, _ = trainer.step(state, batch)
+    return jax.tree.leaves((state, trainer.readout(state)))
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("standard_promotion")
+@pytest.mark.parametrize("devices", [(4, 2), (2, 4)], ids=str)
+@pytest.mark.parametrize("name", CASES)
+def test_the_state_does_not_depend_on_the_devices_of_a_worker(name, devices):
+    for x, wanted in zip(
+        trained(*CASES[name], devices), trained(*CASES[name], (1, 1)), strict=True
+    ):
+        np.testing.assert_allclose(x, wanted, atol=1e-5 * np.abs(wanted).max(initial=0))
+
+
+def test_pruning_keeps_the_first_of_equal_weights_and_drops_nan():
+    kept = pruning_masks.largest(jnp.array([[jnp.nan, 1.0], [1.0, 2.0]]), jnp.int32(2))
+    assert kept.tolist() == [[False, True], [False, True]]
+
+
+def test_pruning_rejects_an_array_whose_entries_it_cannot_count():
+    optimizer, x = jd.pruning.magnitude(SGD, 0.5), jax.ShapeDtypeStruct((2**16, 2**15), jnp.float32)
+    with pytest.raises(jd.Refused, match="stack fewer layers"):
+        jax.eval_shape(lambda x: optimizer.update(x, optimizer.init(x), x), x)
