@@ -151,3 +151,16 @@ def jit_cache_size() -> Any:
 
     _require(jax.jit(abs), "_cache_size")
     return lambda jitted: jitted._cache_size()
+
+
+@_optional(
+    "optax.contrib._muon.orthogonalize_via_newton_schulz",
+    consequence="Muon sends several times the bytes between the devices of a worker.",
+)
+def muon() -> Any:
+    """The module of optax in which Muon looks up its Newton-Schulz iteration."""
+    from optax.contrib import _muon
+
+    signature = inspect.signature(_muon.orthogonalize_via_newton_schulz)
+    signature.bind_partial(x=None, dimension_numbers=None)
+    return _muon

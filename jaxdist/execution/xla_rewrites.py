@@ -16,6 +16,7 @@
   into `a * (1 / b)`, if it fuses both. What it fuses depends on the shapes, and so on how many workers
   share a device.
 - The gradients of a scan over layers are sent layer by layer; see `overlap_reduce_scatter`.
+- Each device of a worker orthogonalizes other matrices for Muon; see `newton_schulz`.
 
 The rewrites depend on the form of JAX's jaxprs. `JAXDIST_REWRITES=0` switches them all off, in case a new
 version of JAX breaks one.
@@ -23,7 +24,7 @@ version of JAX breaks one.
 
 import math
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import cache, partial
 from typing import Any
 
@@ -36,11 +37,13 @@ from jax.extend.core import ClosedJaxpr, Jaxpr, Primitive, jaxpr_as_fun, primiti
 from jaxdist import worker
 from jaxdist.algorithms.optax_tools.jaxprs import with_equations
 from jaxdist.errors import Refused
+from jaxdist.execution import newton_schulz
 from jaxdist.execution.overlap_reduce_scatter import hoist_reduce_scatters
 from jaxdist.type_aliases import PyTree
 
 # Maps the parameters and operands of a primitive to the function that replaces it, or to None to keep it.
 Rule = Callable[..., Callable[..., Any] | None]
+Rules = Mapping[Primitive, Rule]
 
 SWITCH = "JAXDIST_REWRITES"
 
@@ -95,9 +98,7 @@ def rules(*, lanes: int, on_cpu: bool, spread: bool, reproducible: bool) -> dict
     return chosen
 
 
-def rewritten(
-    function: Callable[..., PyTree], by: Mapping[Primitive, Rule]
-) -> Callable[..., PyTree]:
+def rewritten(function: Callable[..., PyTree], by: Rules) -> Callable[..., PyTree]:
     """Applies rewrite rules to the jaxpr of a function, also inside its loops, branches and calls.
 
     >>> wide = rules(lanes=1, on_cpu=True, spread=False, reproducible=False)
@@ -113,34 +114,38 @@ def rewritten(
         def workers(*args: PyTree) -> PyTree:
             return function(*args)
 
-        program, result = jax.make_jaxpr(workers, return_shape=True)(*args)
-        replaced = _rewrite_jaxprs(program, _replacer(by), {})
+        with newton_schulz.marking():
+            program, result = jax.make_jaxpr(workers, return_shape=True)(*args)
+        replaced = _rewrite_jaxprs(program, by, _replacer(by), {})
         leaves = jaxpr_as_fun(replaced)(*jax.tree.leaves(args))
         return jax.tree.unflatten(jax.tree.structure(result), leaves)
 
     return call
 
 
-def _rewrite_jaxprs(value: Any, call: Callable[..., Any], known: dict[int, Any]) -> Any:
+def _rewrite_jaxprs(value: Any, by: Rules, call: Callable[..., Any], known: dict[int, Any]) -> Any:
     """Rewrites a jaxpr, or the jaxprs in a parameter of an equation."""
     if type(value) is tuple:
-        return tuple(_rewrite_jaxprs(part, call, known) for part in value)
+        return tuple(_rewrite_jaxprs(part, by, call, known) for part in value)
     if not isinstance(value, ClosedJaxpr | Jaxpr):
         return value
+
+    def change(equations: Sequence[Any]) -> list[Any]:
+        each = partial(_rewrite_equation, by=by, call=call, known=known)
+        inside = partial(rewritten, by=by)
+        return hoist_reduce_scatters(newton_schulz.distribute(equations, each, inside))
+
     if id(value) not in known:
-        known[id(value)] = with_equations(
-            value,
-            lambda equations: hoist_reduce_scatters(
-                [_rewrite_equation(x, call, known) for x in equations]
-            ),
-        )
+        known[id(value)] = with_equations(value, change)
     return known[id(value)]
 
 
-def _rewrite_equation(equation: Any, call: Callable[..., Any], known: dict[int, Any]) -> Any:
+def _rewrite_equation(
+    equation: Any, by: Rules, call: Callable[..., Any], known: dict[int, Any]
+) -> Any:
     primitive, options = equation.primitive, equation.params
     if primitive in _nested_primitives():
-        inside = {name: _rewrite_jaxprs(x, call, known) for name, x in options.items()}
+        inside = {name: _rewrite_jaxprs(x, by, call, known) for name, x in options.items()}
         return equation.replace(params=inside)
     made = call(equation)
     return (
@@ -148,7 +153,7 @@ def _rewrite_equation(equation: Any, call: Callable[..., Any], known: dict[int, 
     )
 
 
-def _replacer(by: Mapping[Primitive, Rule]) -> Callable[[Any], Any]:
+def _replacer(by: Rules) -> Callable[[Any], Any]:
     """Returns a function from an equation to a call of its replacement, or to None if it has none."""
 
     # Layers of one shape have the same operations: each is traced once.

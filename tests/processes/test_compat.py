@@ -30,6 +30,7 @@ PRIVATE = {
         "_batch_fn",
     ),
     "is_zonal": ("gcsfs.extended_gcsfs", "ExtendedGcsFileSystem"),
+    "muon": ("optax.contrib", "_muon"),
 }
 # The library itself still needs the name, so only code of jaxdist finds it missing.
 HIDE = """
