@@ -1,11 +1,8 @@
 """jaxdist plan --check: reports where a config does not fit a target, before any hardware is rented."""
 
-import math
 import sys
 from collections.abc import Callable, Sequence
 from functools import partial
-
-import jax
 
 from jaxdist import audit, terminal
 from jaxdist.audit import jaxpr_flops
@@ -110,17 +107,13 @@ def check(
 
 
 def _uneven(experiment: Experiment, shapes: RunShapes) -> list[str]:
-    """A message if the devices of a worker cannot share the examples of its batch evenly."""
-    devices = dict(experiment.execution.model_axes).get("fsdp", 1)
-    held = batch_axes.examples(experiment.execution.batch_axes, shapes.batch)
-    leaves = zip(jax.tree.leaves(shapes.batch), held, strict=True)
-    examples = min((x.shape[1] for x, of in leaves if of and x.ndim > 1), default=devices)
-    if examples % devices == 0:
-        return []
-    return [
-        f"batch: {examples} examples cannot be shared by the {devices} devices of a worker (fsdp), and each "
-        f"computes all of them; write a batch size of {math.ceil(examples / devices) * devices}"
-    ]
+    """A message if the devices of a worker cannot share the examples of a microbatch evenly."""
+    how = experiment.execution
+    devices = dict(how.model_axes).get("fsdp", 1)
+    line = batch_axes.uneven_shares(
+        how.batch_axes, shapes.batch, parts=how.accumulate, devices=devices
+    )
+    return [f"batch: {line}"] if line else []
 
 
 def _step_seconds(

@@ -5,6 +5,7 @@ a worker, None for leaves without examples. Keys missing in a dict default to 0.
 """
 
 from collections.abc import Mapping
+from itertools import compress
 from typing import Any
 
 import jax
@@ -98,6 +99,31 @@ def check(axes: PyTree, batch: PyTree, *, leading: int, parts: int, cast: bool) 
                 f"{name} has {shape[0]} examples a worker, which accumulate={parts} does not divide; give "
                 f"every worker a multiple of {parts} examples"
             )
+
+
+def uneven_shares(axes: PyTree, batch: PyTree, *, parts: int, devices: int) -> str:
+    """A message if the devices of a worker cannot share the examples of a microbatch evenly; else empty.
+
+    Args:
+      axes: `batch_axes` of `jd.execute`.
+      batch: leaves `[workers, ...]`.
+      parts: number of microbatches.
+      devices: the size of the mesh axis "fsdp".
+    """
+    shapes = compress(map(jnp.shape, jax.tree.leaves(batch)), examples(axes, batch))
+    multiple = parts * devices
+    count = min((shape[1] for shape in shapes if len(shape) > 1), default=0)
+    if devices == 1 or count % multiple == 0:
+        return ""
+    what, fix = f"{count} examples", f"a batch size of {count + -count % multiple}"
+    if parts > 1:
+        what = f"with accumulate={parts}, microbatches of {count // parts} of the {what}"
+    if fewer := [n for n in range(1, parts) if count % (n * devices) == 0]:
+        fix = f"accumulate={fewer[-1]}, or {fix}"
+    return (
+        f"{what} cannot be shared by the {devices} devices of a worker (fsdp), which then exchange "
+        f"activations and may send many times the bytes; write {fix}"
+    )
 
 
 def check_returned(axes: PyTree, batch: PyTree, aux: Mapping[str, Any]) -> None:

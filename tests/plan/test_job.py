@@ -33,6 +33,7 @@ import jaxdist as jd
 
 def experiment(
     *, rows: int = 1 << 16, workers: int = 2, batch_size: int = 8, method: str = "all_reduce", fsdp: int = 1,
+    accumulate: int = 1,
 ) -> jd.Experiment:
     """Fits a table."""
     examples = {"row": np.arange(64, dtype=np.int32), "y": np.ones(64, np.float32)}
@@ -67,7 +68,7 @@ def experiment(
         workers=workers,
         save_every=2,
         writers=(),
-        execution=jd.Execution(model_axes=(("fsdp", fsdp),)),
+        execution=jd.Execution(model_axes=(("fsdp", fsdp),), accumulate=accumulate),
     )
 '''
 NEEDS = Job(8, 2, *[1e6] * 7, 1.0, 1e6, 1e6)
@@ -227,6 +228,10 @@ def test_a_job_that_does_not_fit_gives_a_one_line_error_with_a_suggested_fix(cha
             ["--workers", "8", "--fsdp", "2", "--batch-size", "7"],
             "batch: 7 examples cannot be shared by the 2 devices of a worker (fsdp)",
         ),
+        (
+            ["--workers", "4", "--fsdp", "4", "--accumulate", "4"],
+            "many times the bytes; write accumulate=2, or a batch size of 16",
+        ),
     ],
 )
 def test_check_rejects_a_job_that_does_not_fit_before_it_compiles(
@@ -238,6 +243,25 @@ def test_check_rejects_a_job_that_does_not_fit_before_it_compiles(
     assert line in output.err
     assert len(output.err.splitlines()) == 1
     assert "fits" not in output.out
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("batch_size", "accumulate", "fixes"),
+    [
+        (8, 4, ["--accumulate 2, or a batch size of 16"]),
+        (12, 2, ["--accumulate 1, or a batch size of 16"]),
+        (6, 1, ["a batch size of 8"]),
+        (8, 2, []),
+    ],
+)
+def test_train_warns_of_the_microbatches_that_check_rejects(
+    capsys, tmp_path, table, batch_size, accumulate, fixes
+):
+    words = f"--rows 64 --fsdp 4 --batch-size {batch_size} --accumulate {accumulate}".split()
+    assert main.main(["train", table, *words, "--workdir", str(tmp_path / "run")]) == 0
+    lines = "".join(capsys.readouterr()).splitlines()
+    assert [x.split("; write ")[1] for x in lines if "cannot be shared" in x] == fixes
 
 
 @pytest.mark.tpu

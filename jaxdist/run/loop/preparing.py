@@ -11,13 +11,14 @@ import jax.numpy as jnp
 from jaxdist.adapter.split_model import entries_of
 from jaxdist.adapter.structure import Role
 from jaxdist.checkpoint import step_folders
-from jaxdist.execution import state_sharding
+from jaxdist.execution import batch_axes, state_sharding
 from jaxdist.execution.sharded_init import is_materialized
 from jaxdist.execution.trainer import Trainer
 from jaxdist.features.partition import trained_shapes, with_frozen
 from jaxdist.processes import barriers, coordinator
 from jaxdist.run import changed_runs, data_summary, handshake, saved_state, warm_start
 from jaxdist.run.batch_loading import redundant_reads, resumed_batch
+from jaxdist.run.config import flag_names
 from jaxdist.run.config.config_file import Config, record_fields
 from jaxdist.run.context import RunContext
 from jaxdist.run.evaluation_checks import directions
@@ -258,7 +259,7 @@ def _log_start(
         common = [*data_summary.lines(experiment.task, flags), _extended(run, record)]
         common.append("" if run.is_complete else parameter_counts(checked.params))
         on = f" on {state_sharding.devices_of(run.trainer.mesh)}"
-    for line in filter(None, (origin, *common, *_notes(run, checked.initial))):
+    for line in filter(None, (origin, *common, *_notes(run, checked))):
         context.log(line)
     where = f"{experiment.workers} workers{on}, in {context.folder}"
     context.log(
@@ -282,12 +283,18 @@ def _extended(run: PreparedRun, record: dict[str, Any]) -> str:
     return f"the run is {extend_run.note(earlier, config.experiment.steps, config.source)}"
 
 
-def _notes(run: PreparedRun, initial: Any) -> Iterator[str]:
+def _notes(run: PreparedRun, checked: Checked) -> Iterator[str]:
     """Notes on the memory that a run needs, and on settings that waste work or lose precision."""
     yield redundant_reads(run.experiment.task.stream, run.trainer)
     if not run.is_complete:
         kept = run.experiment.keep.newest + 1
         yield memory.announcement(run.trainer, run.state, kept=kept)
+        how, devices = run.experiment.execution, run.trainer.mesh.shape.get("fsdp", 1)
+        if line := batch_axes.uneven_shares(
+            how.batch_axes, checked.batch, parts=how.accumulate, devices=devices
+        ):
+            flags = run.config.keywords if run.config.path else ()
+            yield f"warning: {flag_names.as_flags(line, flags)}"
     if any(x.dtype == jnp.bfloat16 for x in jax.tree.leaves(run.params)):
         yield (
             "warning: the trained weights are bfloat16, which rounds away every update below about 0.3 % of "
@@ -308,7 +315,7 @@ def _notes(run: PreparedRun, initial: Any) -> Iterator[str]:
             "the bytes that a worker sends are not recorded, because the algorithm sends them in a branch "
             "or a loop; write Algorithm(..., bytes_per_step=lambda params, step: ...)"
         )
-    if state_sharding.model_axes(run.trainer.mesh) and is_materialized(initial):
+    if state_sharding.model_axes(run.trainer.mesh) and is_materialized(checked.initial):
         yield (
             "every process makes all initial parameters, because the task's init(key) does not draw them "
             "with JAX; write it as for jax.jit, and each device makes only its own part"
