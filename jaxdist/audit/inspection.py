@@ -3,6 +3,8 @@
 import time
 from typing import Any, NamedTuple
 
+import jax
+
 from jaxdist.audit import hlo
 from jaxdist.audit.flops import flops
 from jaxdist.audit.traffic import Transfer, transfers
@@ -19,7 +21,7 @@ class Inspection(NamedTuple):
       argument_bytes: size of its arguments (state and batch).
       alias_bytes: size of the donated arguments (the state).
       temporary_bytes: size of temporary buffers.
-      peak_bytes: peak memory.
+      peak_bytes: peak memory, including arguments, temporaries and results.
       compile_seconds: compile time; None if the program was already compiled.
     """
 
@@ -85,9 +87,22 @@ def inspect(program: Any) -> Inspection:
         memory.argument_size_in_bytes,
         memory.alias_size_in_bytes,
         memory.temp_size_in_bytes,
-        memory.peak_memory_in_bytes,
+        _peak_bytes(memory, on_cpu=_is_for_cpu(program)),
         seconds,
     )
+
+
+def _peak_bytes(memory: Any, *, on_cpu: bool) -> int:
+    """XLA's peak memory, except on CPUs, where that figure leaves out the temporaries."""
+    if not on_cpu:
+        return memory.peak_memory_in_bytes
+    results = memory.output_size_in_bytes - memory.alias_size_in_bytes
+    return memory.argument_size_in_bytes + memory.temp_size_in_bytes + results
+
+
+def _is_for_cpu(compiled: Any) -> bool:
+    shardings = jax.tree.leaves((compiled.input_shardings, compiled.output_shardings))
+    return all(device.platform == "cpu" for x in shardings[:1] for device in x.device_set)
 
 
 def _compile(lowered: Any) -> Any:

@@ -27,6 +27,13 @@ def lowered(algorithm, *, layers=4, width=32, workers=8):
     return trainer.lower(params, np.zeros((workers, 16, width), np.float32))
 
 
+def test_the_peak_includes_the_temporaries():
+    x = jax.ShapeDtypeStruct((512, 2), jnp.float32)
+    seen = jd.audit.inspect(jax.jit(lambda x: jnp.sort(x @ x.T) @ x).lower(x))
+    assert seen.temporary_bytes >= 4 * 512**2
+    assert seen.peak_bytes == seen.temporary_bytes + 2 * 4 * x.size
+
+
 def test_a_step_lowered_from_shapes_is_the_step_that_runs():
     trainer = jd.execute(jd.gossip(optax.sgd(0.1), jd.topology.ring(8)), mlp_loss, workers=8)
     params, batch = [jnp.ones((4, 4))], np.ones((8, 2, 4), np.float32)

@@ -124,10 +124,10 @@ def test_the_collectives_are_those_of_the_baseline_step(both):
 @pytest.mark.medium
 def test_memory_and_donation_are_those_of_the_baseline_step(both):
     ours, hand, held = both
-    mine, theirs = ours.compile().memory_analysis(), hand.compile().memory_analysis()
-    assert mine.alias_size_in_bytes == theirs.alias_size_in_bytes == held
+    mine, theirs = jd.audit.inspect(ours), jd.audit.inspect(hand)
+    assert mine.alias_bytes == theirs.alias_bytes == held
     flags = ours.as_text().count("stablehlo.while")  # a byte says whether an outer step is due
-    assert mine.peak_memory_in_bytes <= theirs.peak_memory_in_bytes + flags
+    assert mine.peak_bytes <= theirs.peak_bytes + flags
 
 
 def rounds_program(leaves, rounds, **options):
