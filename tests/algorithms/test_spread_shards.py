@@ -59,6 +59,21 @@ def test_the_state_does_not_depend_on_the_devices_of_a_worker(name, devices):
         np.testing.assert_allclose(x, wanted, atol=1e-5 * np.abs(wanted).max(initial=0))
 
 
+@pytest.mark.medium
+def test_a_worker_of_several_devices_sends_each_layer_inside_the_backward_scan():
+    def deep(layers, batch, key):
+        return jax.lax.scan(lambda h, w: (jnp.tanh(h @ w), None), batch, layers)[0].sum(), {}
+
+    random, mesh = np.random.default_rng(0), jd.make_mesh((2, 4), ("worker", "fsdp"))
+    layers, batch = (random.normal(0, 0.1, x).astype(np.float32) for x in [(3, 64, 64), (2, 8, 64)])
+    trainer = jd.execute(jd.sharded_all_reduce(optax.sgd(1.0)), deep, workers=2, mesh=mesh)
+    lines = trainer.lower(layers, batch).compile().as_text().splitlines()
+    assert ["while/body" in x for x in lines if " reduce-scatter(" in x] == [True]
+    state, _ = trainer.step(trainer.init(layers), batch)
+    gradient, _ = jax.grad(deep, has_aux=True)(layers, batch, None)
+    np.testing.assert_allclose(trainer.readout(state), layers - gradient / 2, atol=1e-6)
+
+
 def test_pruning_keeps_the_first_of_equal_weights_and_drops_nan():
     kept = pruning_masks.largest(jnp.array([[jnp.nan, 1.0], [1.0, 2.0]]), jnp.int32(2))
     assert kept.tolist() == [[False, True], [False, True]]
