@@ -9,6 +9,7 @@ from flax import linen as nn
 from jax.sharding import PartitionSpec
 
 from jaxdist.errors import Refused
+from jaxdist.worker import layout
 
 
 def scanned(block: type[nn.Module], *, layers: int, remat: bool) -> Any:
@@ -86,6 +87,38 @@ def devices_along(axis: str, length: int) -> int:
     """The size of an automatic mesh axis if it divides a length; otherwise 1."""
     mesh = jax.sharding.get_abstract_mesh()
     return mesh.shape[axis] if axis in mesh.auto_axes and length % mesh.shape[axis] == 0 else 1
+
+
+def embedded(table: jax.Array, tokens: jax.Array) -> jax.Array:
+    """`table[tokens]`. Under FSDP with tensor parallelism, each device looks into its own shard.
+
+    XLA's partitioner would abort the process at a lookup of one worker in a table that both axes split.
+    """
+    table, mesh = jnp.asarray(table), jax.sharding.get_abstract_mesh()
+    sizes = {axis: mesh.shape[axis] if axis in mesh.auto_axes else 1 for axis in ("fsdp", "model")}
+    if not mesh.manual_axes or 1 in sizes.values():
+        return table[tokens]
+    (words, width), groups = table.shape, devices_along("model", len(table))
+    rows = ("model",) * (groups > 1)
+    columns = layout.completed((width,), [()], {a: n for a, n in sizes.items() if a not in rows})[0]
+
+    def of_shard(shard: jax.Array, places: jax.Array) -> jax.Array:
+        return shard.at[places].get(mode="fill", fill_value=0, wrap_negative_indices=False)
+
+    tokens = tokens.astype(jnp.int32)
+    tokens = jnp.clip(
+        jnp.where(tokens < 0, tokens + words, tokens), 0, words - 1
+    )  # as indexing does
+    first = jnp.arange(0, words, words // groups, dtype=jnp.int32)
+    found = jax.shard_map(
+        of_shard,
+        axis_names={*mesh.auto_axes},
+        in_specs=(PartitionSpec(rows, columns), PartitionSpec(rows)),
+        out_specs=PartitionSpec(rows, None, None, columns),
+        check_vma=False,
+    )(table, tokens[None] - first[:, None, None]).sum(0)
+    # XLA gets from this layout to that of `by_examples` by one all-to-all.
+    return jax.lax.with_sharding_constraint(found, PartitionSpec(None, None, "fsdp"))
 
 
 def by_examples(x: jax.Array) -> jax.Array:

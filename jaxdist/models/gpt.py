@@ -5,6 +5,7 @@ Vaswani et al., Attention Is All You Need, NeurIPS 2017. arXiv:1706.03762
 Hendrycks and Gimpel, Gaussian Error Linear Units (GELUs), 2016. arXiv:1606.08415
 """
 
+import math
 from collections.abc import Callable
 from dataclasses import field
 from functools import partial
@@ -20,7 +21,10 @@ from jax.sharding import PartitionSpec
 from jaxdist.errors import Refused
 from jaxdist.models import decoder
 from jaxdist.models.attention import Attention, attend
+from jaxdist.worker import layout
 
+# From this number of entries on, `gpt_sharding` splits an array over all devices, whatever its path is.
+_LARGE_SIZE = 1 << 20
 _HEADS = "query", "key", "value"  # `Llama` has a layer for each
 # The mesh axis of each dimension of a parameter, by the end of its path. The first dimension of a parameter
 # of the blocks counts the layers. Attention is split by heads, the MLP by hidden units, so that a block needs
@@ -170,12 +174,13 @@ class GPT(nn.Module):
         normal, width = nn.initializers.normal(0.02), self.width
         embedding = self.param("token_embedding", normal, (self.vocabulary, width))
         positions = self.param("position_embedding", normal, (self.context, width))
+        words = decoder.embedded(embedding, tokens)
         if decoder.continues(self):
-            x = embedding[tokens] + positions[None, decoder.next_positions(self, tokens.shape[1])]
+            x = words + positions[None, decoder.next_positions(self, tokens.shape[1])]
         elif segments is None:
-            x = embedding[tokens] + positions[None, : tokens.shape[1]]
+            x = words + positions[None, : tokens.shape[1]]
         else:
-            x = embedding[tokens] + jnp.asarray(positions)[decoder.positions_in(segments)]
+            x = words + jnp.asarray(positions)[decoder.positions_in(segments)]
         x = decoder.by_examples(x if self.dtype is None else x.astype(self.dtype))
         blocks = decoder.scanned(Block, layers=self.layers, remat=self.remat)
         of_block = partial(blocks, self.heads, self.layers, self.dtype, self.attention)
@@ -200,8 +205,8 @@ def gpt_sharding(
     """How the parameters of `GPT` or `Llama` are split over the devices of one worker.
 
     Over the axis `model` every device has some heads and hidden units (tensor parallelism). Over `fsdp` it
-    has a part of each matrix, which is gathered before it is used. A dimension that the axis does not divide
-    is not split; with both axes, neither is the token embedding.
+    has a part of each matrix, which is gathered before it is used. If an axis does not divide its dimension,
+    or the path is unknown, an array of 2^20 entries or more is split along the longest dimension that fits.
 
     Args:
       fsdp: the size of the mesh axis "fsdp"; 1: the mesh has none.
@@ -222,18 +227,19 @@ def gpt_sharding(
       Shoeybi et al., Megatron-LM: Training Multi-Billion Parameter Language Models Using Model Parallelism,
       2019. arXiv:1909.08053
     """
-    sizes = {"fsdp": fsdp, "model": model}
+    sizes = {axis: size for axis, size in (("fsdp", fsdp), ("model", model)) if size > 1}
 
     def rule(path: str, shape: tuple[int, ...]) -> PartitionSpec:
         axes = next((axes for end, axes in _AXES.items() if path.endswith(end)), ())
-        # With both axes and several workers, XLA aborts the process at a lookup in a table that is split.
-        lookup = path.endswith("['token_embedding']") and min(fsdp, model) > 1
-        if lookup or len(axes) != len(shape):
-            return PartitionSpec()
-        split = [
-            axis if axis and sizes[axis] > 1 and length % sizes[axis] == 0 else None
-            for axis, length in zip(axes, shape, strict=True)
-        ]
-        return PartitionSpec(*split)
+        axes = axes if len(axes) == len(shape) else ()
+        split = PartitionSpec(
+            *(
+                a if a in sizes and n % sizes[a] == 0 else None
+                for a, n in zip(axes, shape, strict=False)
+            )
+        )
+        if math.prod(shape) < _LARGE_SIZE:
+            return split
+        return layout.completed(shape, layout.names_of(split, len(shape)), sizes)
 
     return rule

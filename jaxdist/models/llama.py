@@ -130,7 +130,7 @@ class Llama(nn.Module):
         decoder.check_tokens("Llama", tokens, segments, context=self.context)
         normal, shape = nn.initializers.normal(0.02), (self.vocabulary, self.width)
         embedding = self.param("token_embedding", normal, shape)
-        x = jnp.asarray(embedding)[tokens]
+        x = decoder.embedded(embedding, tokens)
         if self.padding_token is not None:
             x = jnp.where((tokens == self.padding_token)[..., None], jax.lax.stop_gradient(x), x)
         x = decoder.by_examples(x if self.dtype is None else x.astype(self.dtype))
