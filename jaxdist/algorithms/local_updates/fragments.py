@@ -8,6 +8,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
+from jax import lax
 
 from jaxdist import reduction, worker
 from jaxdist.algorithms.base import apply
@@ -17,6 +18,7 @@ from jaxdist.algorithms.periodic import when
 from jaxdist.arguments import check_count
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import Params, PyTree
+from jaxdist.worker import layout
 from jaxdist.worker.shapes import cached_eval_shape
 
 
@@ -177,7 +179,25 @@ def _of_layers(params: Params, prefix: str, parts: int, spread: bool) -> list[li
 
 def take_pieces(leaves: list[Any], which: list[Piece]) -> list[Any]:
     """Selects some pieces from the leaves."""
-    return [leaves[i] if rows is None else leaves[i][rows] for i, rows in which]
+    return [leaves[i] if rows is None else _rows(leaves[i], rows) for i, rows in which]
+
+
+def _rows(x: Any, rows: slice) -> Any:
+    """`x[rows]`; that may be a gather, for which XLA replicates an array that is split over devices."""
+    if isinstance(x, np.ndarray) or not layout.axes():
+        return x[rows]
+    return lax.slice_in_dim(x, rows.start, len(x), rows.step)
+
+
+def _with_rows(x: jax.Array, rows: slice, new: jax.Array) -> jax.Array:
+    """`x.at[rows].set(new)`, without a scatter if the array is split over devices."""
+    if not layout.axes():
+        return x.at[rows].set(new)
+    gaps = rows.start, len(x) - 1 - range(len(x))[rows][-1], rows.step - 1
+    spaced = lax.pad(new, jnp.zeros((), new.dtype), [gaps, *[(0, 0, 0)] * (x.ndim - 1)])
+    return jnp.where(
+        lax.broadcasted_iota(np.int32, x.shape, 0) % rows.step == rows.start, spaced, x
+    )
 
 
 def piece_shapes(leaves: list[Any], which: list[Piece]) -> list[jax.ShapeDtypeStruct]:
@@ -193,7 +213,7 @@ def put_pieces(values: list[Any], which: list[Piece], new: list[Any]) -> list[An
     """A copy of the list of leaves in which some pieces are replaced."""
     values = [*values]
     for (i, rows), value in zip(which, new, strict=True):
-        values[i] = value if rows is None else values[i].at[rows].set(value)
+        values[i] = value if rows is None else _with_rows(values[i], rows, value)
     return values
 
 
