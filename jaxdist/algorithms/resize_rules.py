@@ -37,7 +37,9 @@ def averaged(old: PyTree, fresh: PyTree) -> PyTree:
 
 def _mean(old: Any, fresh: Any) -> Any:
     if isinstance(old, Tracer):  # a large leaf, which stays on its devices
-        mean = worker.ordered_sum(widened(old)) / len(old)
+        is_whole = not jnp.issubdtype(old.dtype, jnp.inexact)
+        mean = worker.ordered_sum(old.astype(jnp.float32) if is_whole else widened(old)) / len(old)
+        mean = jnp.rint(mean) if is_whole else mean
         return jnp.broadcast_to(mean.astype(fresh.dtype), (len(fresh), *mean.shape))
     if may_be_raw_key(fresh) and fresh.ndim > 1 and (fresh != fresh[:1]).any():
         # Only keys differ between workers in an initial state.

@@ -1,6 +1,7 @@
 """`resize`: continues a run with another number of workers."""
 
-from collections.abc import Callable
+import warnings
+from functools import partial
 from typing import Any, NamedTuple
 
 import jax
@@ -14,10 +15,12 @@ from jaxdist.errors import Refused
 from jaxdist.execution import program
 from jaxdist.execution.placement import put_global
 from jaxdist.execution.resize_in_place import resized_in_place
+from jaxdist.execution.state_sharding import model_axes
 from jaxdist.execution.trainer import Trainer
 from jaxdist.features.resizing import without_outliers
 from jaxdist.keys import is_key
 from jaxdist.processes.global_arrays import on_host
+from jaxdist.worker.layout import LARGE_BYTES
 
 PARAMETERS_ONLY = (
     "the algorithm does not define how to resize: parameters are kept, all other state is reset"
@@ -95,15 +98,9 @@ def resize(state: State, before: Trainer, after: Trainer, *, donate: bool = Fals
 def _resized(state: State, before: Trainer, after: Trainer, *, donate: bool) -> Resized:
     old, new = (trainer.algorithm.name for trainer in (before, after))
     resizing = after.algorithm.resize
-    present = _present(before, state)
-
-    def checked(state: State, fresh: State) -> State:
-        assert resizing is not None
-        state = without_outliers(before.algorithm, state, present=present, workers=after.workers)
-        return _checked(resizing.rule, new, state, fresh)
-
+    checked = partial(converted, before, after, _present(before, state))
     if old == new and resizing is not None:
-        made = resized_in_place(state, before, after, checked, on_host, donate=donate)
+        made = resized_in_place(state, before, after, checked, donate=donate)
         if made is not None:
             return Resized(made, resizing.summary)
     fresh = after.init(merge(before.programs.restart_at(state)))
@@ -114,6 +111,13 @@ def _resized(state: State, before: Trainer, after: Trainer, *, donate: bool) -> 
         )
     if resizing is None:
         return Resized(fresh, PARAMETERS_ONLY)
+    size = sum(x.size * x.dtype.itemsize for x in jax.tree.leaves((state, fresh)))
+    if size >= LARGE_BYTES and model_axes(after.mesh):
+        warnings.warn(
+            f"the resize of {new} runs on the host, where every process needs {size / 1e9:.2f} GB for both "
+            "states; it stays on the devices if Algorithm.resize can be traced for arrays of 1 MiB or more",
+            stacklevel=4,
+        )
     made = checked(jax.tree.map(on_host, state), jax.tree.map(on_host, fresh))
     return Resized(jax.tree.map(_put_like, made, fresh), resizing.summary)
 
@@ -126,11 +130,14 @@ def _present(trainer: Trainer, state: State) -> np.ndarray | None:
     return on_host(jax.jit(over_workers(alive, (program.STATE_AXES,), None))(state))
 
 
-def _checked(
-    convert: Callable[[State, State], State], name: str, state: State, fresh: State
+def converted(
+    before: Trainer, after: Trainer, present: np.ndarray | None, state: State, fresh: State
 ) -> State:
     """Calls the algorithm's resize function; rejects a result whose arrays do not match those of `fresh`."""
-    made = convert(state, fresh)
+    name, resizing = after.algorithm.name, after.algorithm.resize
+    assert resizing is not None
+    state = without_outliers(before.algorithm, state, present=present, workers=after.workers)
+    made = resizing.rule(state, fresh)
     if _signature(made) != _signature(fresh):
         raise Refused(
             f"before and after both run {name}, but their states hold different arrays: expected the same "

@@ -3,7 +3,7 @@
 import itertools
 import warnings
 from collections.abc import Callable, Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -14,13 +14,79 @@ from jax.sharding import NamedSharding, PartitionSpec
 from jaxdist.algorithms.base import State
 from jaxdist.algorithms.optax_tools.jaxprs import pruned
 from jaxdist.errors import Refused
+from jaxdist.execution.move_shards import moved
+from jaxdist.execution.placement import put_global
+from jaxdist.execution.program import state_shardings
 from jaxdist.execution.trainer import Trainer
+from jaxdist.processes.global_arrays import on_host
+from jaxdist.type_aliases import Params
+from jaxdist.worker import AXIS, layout
 
-# Resize functions use NumPy for arrays on the host. Only floating-point leaves of at least this size stay on
+# Resize functions use NumPy for arrays on the host. Only leaves of at least this size stay on
 # the devices, and the function is traced for them.
 HOST_BYTES = 1 << 20
 # Each part is compiled separately. More parts need less memory and more compile time.
 PARTS = 8
+
+
+class Conversion(NamedTuple):
+    """A resize as a program on the new devices. It is made from shapes, by `conversion`.
+
+    Attributes:
+      given: the shapes and shardings of its arguments: the old state, and on another set of devices the
+        parameters from which new workers start.
+      like: the shapes and shardings of the new state.
+      fresh: `fresh(*given)` -> the initial state of the new workers.
+    """
+
+    given: tuple[State, Params | None]
+    like: State
+    fresh: Callable[[State, Params | None], State]
+
+    def traced(
+        self, convert: Callable[[State, State], State], small: list[Any], small_fresh: list[Any]
+    ) -> ClosedJaxpr:
+        """Traces a resize function, with the values of `small_leaves` of the old and the fresh state."""
+        mesh = self.like.step.sharding.mesh
+
+        def program(state: State, params: Params | None) -> State:
+            fresh = _with_host_leaves(self.fresh(state, params), small_fresh)
+            made = convert(_with_host_leaves(state, small), fresh)
+            # A leaf that is returned as it came would share its memory with the old state.
+            return jax.tree.map(lambda x: jnp.copy(x) if isinstance(x, Tracer) else x, made)
+
+        with warnings.catch_warnings(action="error"):  # a float64 computation would be truncated
+            return jax.make_jaxpr(program)(*self.given)
+
+
+def conversion(state: State, before: Trainer, after: Trainer) -> Conversion:
+    """Plans the resize of a state of `before`, which may be shapes with shardings."""
+    params = jax.eval_shape(before.programs.restart_at, state)
+    like = after.abstract_state(params)
+    where = tuple(x.sharding for x in jax.tree.leaves(like))
+
+    def fresh(state: State, params: Params | None) -> State:
+        start = before.programs.restart_at(state) if params is None else params
+        return after.programs.start(where, start)
+
+    if [*before.mesh.devices.flat] == [*after.mesh.devices.flat]:
+        return Conversion((state, None), like, fresh)
+    return Conversion(_on_new_devices(state, params, after), like, fresh)
+
+
+def _on_new_devices(state: State, params: Params, after: Trainer) -> tuple[State, Params]:
+    """Lays out the old state like the new one; a worker axis that does not fit splits another dimension."""
+    mesh = after.mesh
+    both = state._replace(shared=(state.shared, params))
+
+    def placed(x: Any, where: NamedSharding) -> jax.ShapeDtypeStruct:
+        names = layout.names_of(where.spec, x.ndim)
+        if names[:1] == [(AXIS,)] and len(x) % mesh.shape[AXIS]:
+            where = NamedSharding(mesh, layout.completed(x.shape, [(), *names[1:]], mesh.shape))
+        return jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=where)
+
+    made = jax.tree.map(placed, both, state_shardings(after.spec, mesh, both, ()))
+    return made._replace(shared=made.shared[0]), made.shared[1]
 
 
 def resized_in_place(
@@ -28,7 +94,6 @@ def resized_in_place(
     before: Trainer,
     after: Trainer,
     convert: Callable[[State, State], State],
-    on_host: Callable[[Any], Any],
     *,
     donate: bool = False,
 ) -> State | None:
@@ -39,76 +104,65 @@ def resized_in_place(
       before: the trainer that made the state.
       after: the trainer to continue with.
       convert: the algorithm's resize function, see `jaxdist.algorithms.base.Resize`.
-      on_host: copies an array of all processes to each of them.
       donate: whether to delete each leaf of `state` as soon as no further part needs it.
 
     Returns:
-      The state; None if it is small, the trainers have different devices, or `convert` cannot be traced.
+      The state; None if it is small, or `convert` cannot be traced.
 
     Raises:
       Refused: `convert` rejects the state.
     """
-    large = [*map(_is_large, jax.tree.leaves(state))]
-    if [*before.mesh.devices.flat] != [*after.mesh.devices.flat] or not any(large):
+    if not any(map(_is_large, jax.tree.leaves(state))):
         return None
-    like = after.abstract_state(jax.eval_shape(before.programs.readout, state))
-    where = jax.tree.map(lambda x: x.sharding, like)
-    new_large = [*map(_is_large, jax.tree.leaves(like))]
-
-    def fresh_of(state: State) -> State:
-        return after.programs.start(
-            tuple(jax.tree.leaves(where)), before.programs.restart_at(state)
-        )
-
-    replicated = NamedSharding(after.mesh, PartitionSpec())
-    small = jax.jit(
-        lambda state: [x for x, big in _leaves(fresh_of(state), new_large) if not big],
-        out_shardings=replicated,
-    )(state)
-    held = [None if big else on_host(x) for x, big in _leaves(state, large)]
-    new_held = iter(map(on_host, small))
-    fresh_held = [None if big else next(new_held) for big in new_large]
-
-    def program(state: State) -> State:
-        made = convert(
-            _with_host_leaves(state, held), _with_host_leaves(fresh_of(state), fresh_held)
-        )
-        # A leaf that is returned as it came would share its memory with the old state.
-        return jax.tree.map(lambda x: jnp.copy(x) if isinstance(x, Tracer) else x, made)
-
+    plan = conversion(state, before, after)
+    params = None
+    if plan.given[1] is not None:
+        params = jax.tree.map(_placed, before.programs.restart_at(state), plan.given[1])
+    small_fresh = jax.jit(
+        lambda *given: small_leaves(plan.fresh(*given)),
+        out_shardings=NamedSharding(after.mesh, PartitionSpec()),
+    )(state if params is None else None, params)
+    small = jax.tree.map(on_host, (small_leaves(state), small_fresh))
     try:
-        with warnings.catch_warnings(action="error"):  # a float64 computation would be truncated
-            traced = jax.make_jaxpr(program)(state)
+        traced = plan.traced(convert, *small)
     except Refused:
         raise
     except Exception:  # A library that gets a tracer may raise any exception.
         return None
-    made = _in_parts(traced, jax.tree.leaves(state), jax.tree.leaves(like), donate=donate)
-    return jax.tree.unflatten(jax.tree.structure(like), made)
+    made = _in_parts(traced, jax.tree.leaves((state, params)), plan, donate=donate)
+    return jax.tree.unflatten(jax.tree.structure(plan.like), made)
+
+
+def _placed(x: jax.Array, like: Any) -> jax.Array:
+    if x.sharding == like.sharding:
+        return x
+    return moved(x, like.sharding) if _is_large(x) else put_global(on_host(x), like.sharding)
 
 
 def _in_parts(
-    program: ClosedJaxpr, given: list[jax.Array], like: list[Any], *, donate: bool
+    program: ClosedJaxpr, given: list[jax.Array], plan: Conversion, *, donate: bool
 ) -> Iterator[jax.Array]:
     """Runs a jaxpr in up to `PARTS` parts, each of which computes some of its results.
 
     Args:
       program: the jaxpr.
-      given: its arguments.
-      like: shape, dtype and sharding of its results.
+      given: its arguments. Each part moves those that it needs to the new devices.
+      plan: the shardings of its arguments and results.
       donate: see `resized_in_place`.
     """
+    like, pairs = (
+        jax.tree.leaves(plan.like),
+        [*zip(given, jax.tree.leaves(plan.given), strict=True)],
+    )
     parts = _parts([x.size * x.dtype.itemsize for x in like])
     cut = [pruned(program, [i in part for i in range(len(like))]) for part in parts]
     for number, (part, (smaller, needed)) in enumerate(zip(parts, cut, strict=True)):
-        run = jaxpr_as_fun(smaller)
-        where = [like[i].sharding for i in part]
-        made = jax.jit(run, out_shardings=where)(*itertools.compress(given, needed))
-        if donate:
-            jax.block_until_ready(made)
-            for i, x in enumerate(given):
-                if not any(used[i] for _, used in cut[number + 1 :]):
-                    x.delete()
+        run = jax.jit(jaxpr_as_fun(smaller), out_shardings=[like[i].sharding for i in part])
+        made = run(*itertools.starmap(_placed, itertools.compress(pairs, needed)))
+        jax.block_until_ready(made)
+        for i, x in enumerate(given if donate else ()):
+            if not any(used[i] for _, used in cut[number + 1 :]):
+                x.delete()
         yield from made
 
 
@@ -129,15 +183,17 @@ def _parts(sizes: list[int]) -> list[range]:
 
 
 def _is_large(x: Any) -> bool:
-    return jnp.issubdtype(x.dtype, jnp.floating) and x.size * x.dtype.itemsize >= HOST_BYTES
+    # The mean of wide integers needs float64, which only the host is sure to have.
+    is_traced = jnp.issubdtype(x.dtype, jnp.floating) or x.dtype.itemsize <= 2
+    return is_traced and x.size * x.dtype.itemsize >= HOST_BYTES
 
 
-def _leaves(tree: Any, large: list[bool]) -> list[tuple[Any, bool]]:
-    return [*zip(jax.tree.leaves(tree), large, strict=True)]
+def small_leaves(state: State) -> list[Any]:
+    """The leaves that a resize function gets on the host."""
+    return [x for x in jax.tree.leaves(state) if not _is_large(x)]
 
 
-def _with_host_leaves(tree: State, held: list[Any]) -> State:
-    """Replaces the traced leaves of a tree by their copies on the host, where these exist."""
-    leaves, structure = jax.tree.flatten(tree)
-    mixed = [x if kept is None else kept for x, kept in zip(leaves, held, strict=True)]
-    return jax.tree.unflatten(structure, mixed)
+def _with_host_leaves(state: State, small: list[Any]) -> State:
+    """Replaces the `small_leaves` of a traced state by their copies on the host."""
+    held = iter(small)
+    return jax.tree.map(lambda x: x if _is_large(x) else next(held), state)

@@ -124,7 +124,7 @@ class Clients(NamedTuple):
                     f"{new.shape[0] * new.shape[1]} are expected; write "
                     f"jd.federated(..., clients={rows.shape[0] * rows.shape[1]})"
                 )
-            return np.asarray(rows).reshape(new.shape)
+            return rows.reshape(new.shape)
 
         return jax.tree.map(reassigned, bank, fresh)
 
