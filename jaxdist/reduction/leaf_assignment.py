@@ -5,7 +5,7 @@ is the number of arrays that it has of each kind. All workers run one program, s
 flat buffers of the same length, one for each dtype.
 
 A worker of several devices cannot branch on its assignment, because collectives inside a branch deadlock. Its
-assignment is given as None: each stack then has the largest length of any worker, and is padded with zeros.
+traced index stands for the assignment. Each stack is then padded with zeros to its largest length.
 """
 
 import heapq
@@ -24,7 +24,7 @@ from jaxdist.worker.precision import widened
 
 # A list of stacks for each kind. If the entries are shapes, they are those of a single array, not of a stack.
 Stacks = Sequence[Sequence[Any]]
-Assignment = Sequence[int] | None
+Assignment = Sequence[int] | jax.Array
 Buffers = dict[str, Any]  # by the name of the dtype
 
 
@@ -65,33 +65,42 @@ class Layout(NamedTuple):
 
     def packed(self, stacks: Stacks, assignment: Assignment) -> Buffers:
         """The buffers of one worker, from stacks of its arrays."""
-        arrays = jax.tree.leaves(self._zero_padded(stacks) if assignment is None else stacks)
+        arrays = jax.tree.leaves(
+            self._zero_padded(stacks, assignment) if isinstance(assignment, jax.Array) else stacks
+        )
 
         def buffer(dtype: str, length: int) -> jax.Array:
             parts = [x for x in arrays if str(x.dtype) == dtype]
-            if assignment is not None:
+            if not isinstance(assignment, jax.Array):
                 return segments.concatenated(parts, length) if parts else jnp.zeros(length, dtype)
             vectors = [*map(flat.flatten, parts)]
-            return segments.regrouped(vectors, [length], write_at=self._starts(dtype))[0]
+            starts = self._starts(dtype)
+            return segments.regrouped(vectors, [length], write_at=starts, row=assignment)[0]
 
         return {dtype: buffer(dtype, int(sizes.max())) for dtype, sizes in self.sizes().items()}
 
     def unpacked(self, buffers: Buffers, assignment: Assignment) -> list[list[jax.Array]]:
         """The inverse of `packed`."""
-        counts = self.assignments.max(0) if assignment is None else np.asarray(assignment)
+        counts = (
+            self.assignments.max(0) if isinstance(assignment, jax.Array) else np.asarray(assignment)
+        )
 
         def vectors(dtype: str) -> list[jax.Array]:
             sizes = self._lengths(dtype, counts).tolist()
-            if assignment is not None:
+            if not isinstance(assignment, jax.Array):
                 return segments.cut(buffers[dtype], sizes)
-            return segments.regrouped([buffers[dtype]], sizes, read_at=self._starts(dtype))
+            return segments.regrouped(
+                [buffers[dtype]], sizes, read_at=self._starts(dtype), row=assignment
+            )
 
         parts = {dtype: iter(vectors(dtype)) for dtype in buffers}
         stacks = [
             [flat.unflatten(next(parts[str(x.dtype)]), (int(n), *x.shape)) for x in fields]
             for n, fields in zip(counts, self.like, strict=True)
         ]
-        return self._zero_padded(stacks) if assignment is None else stacks
+        return (
+            self._zero_padded(stacks, assignment) if isinstance(assignment, jax.Array) else stacks
+        )
 
     def table(self, stacks: Stacks) -> Buffers:
         """The buffers of all workers, `[workers, ...]`, from whole stacks."""
@@ -155,7 +164,7 @@ class Layout(NamedTuple):
         lengths = self._lengths(dtype, self.assignments)
         return np.cumsum(lengths, 1) - lengths
 
-    def _zero_padded(self, stacks: Stacks) -> list[list[jax.Array]]:
+    def _zero_padded(self, stacks: Stacks, me: jax.Array) -> list[list[jax.Array]]:
         """Sets the arrays beyond this worker's assignment to zero."""
 
         def masked(x: jax.Array, count: jax.Array) -> jax.Array:
@@ -163,7 +172,7 @@ class Layout(NamedTuple):
                 lax.broadcasted_iota(jnp.int32, x.shape, 0) < count, x, jnp.zeros_like(x)
             )
 
-        counts = jnp.asarray(self.assignments, jnp.int32)[worker.index()]
+        counts = jnp.asarray(self.assignments, jnp.int32)[me]
         return [[masked(x, n) for x in fields] for fields, n in zip(stacks, counts, strict=True)]
 
     def _holders(self) -> list[int]:
@@ -208,10 +217,14 @@ class Layout(NamedTuple):
             length = int(sizes.max())
             if layout.is_split(line.size):  # Zeros overwrite what follows the segment.
                 ends = np.cumsum(sizes)[:, None]
-                places = {"write_at": ends * [0, 1], "read_at": ends - sizes[:, None]}
-                return segments.regrouped(
-                    [line, jnp.zeros(length, line.dtype)], [length], **places
-                )[0]
+                [mine] = segments.regrouped(
+                    [line, jnp.zeros(length, line.dtype)],
+                    [length],
+                    write_at=ends * [0, 1],
+                    read_at=ends - sizes[:, None],
+                    row=worker.index(),
+                )
+                return mine
             x = lax.dynamic_slice_in_dim(jnp.pad(line, (0, length)), _begin(sizes), length)
             return jnp.where(jnp.arange(length) < jnp.asarray(sizes)[worker.index()], x, 0)
 
@@ -237,8 +250,7 @@ def _placed(buffer: jax.Array, sizes: np.ndarray) -> jax.Array:
     """The segments of all workers in one vector, with zeros for those of the others."""
     total = int(sizes.sum())
     if layout.is_split(total):
-        return segments.regrouped([buffer], [total], write_at=(np.cumsum(sizes) - sizes)[:, None])[
-            0
-        ]
+        begins = (np.cumsum(sizes) - sizes)[:, None]
+        return segments.regrouped([buffer], [total], write_at=begins, row=worker.index())[0]
     zeros = jnp.zeros(total + len(buffer), buffer.dtype)
     return lax.dynamic_update_slice_in_dim(zeros, buffer, _begin(sizes), 0)[:total]

@@ -229,7 +229,7 @@ def scattered_mean(tree: PyTree, dtype: Any = None, *, leading: bool = False) ->
     leaves, structure = jax.tree.flatten(tree)
     wide = widened(leaves)
     sums = {
-        i: worker.reduce_scatter(wide[i], dtype, axis=axis)
+        i: worker.reduce_scatter(_whole_along(wide[i], axis), dtype, axis=axis)
         for i, axis in _large_leaf_axes(wide, leading).items()
     }
     others = {i: x for i, x in enumerate(wide) if i not in sums}

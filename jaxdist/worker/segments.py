@@ -18,7 +18,6 @@ from jax.sharding import PartitionSpec
 
 from jaxdist.errors import Refused
 from jaxdist.worker import flat, layout
-from jaxdist.worker.scope import index
 
 # The entries of a block, if that divides all lengths. Accelerators pad shorter rows.
 BLOCK = 128
@@ -54,15 +53,17 @@ def regrouped(
     *,
     write_at: np.ndarray | None = None,
     read_at: np.ndarray | None = None,
+    row: jax.Array | None = None,
 ) -> list[jax.Array]:
     """Segments of the concatenation of vectors, which continues with zeros; for a worker of several devices.
 
     Args:
       vectors: arrays of one dtype, as `flat.flatten` returns them.
       sizes: the length of each segment.
-      write_at: where each vector begins, in ascending order; it overwrites the end of earlier ones. With a
-        leading axis of workers, each worker uses its own row. None means one after the other.
+      write_at: where each vector begins, in ascending order; it overwrites the end of earlier ones. None
+        means one after the other.
       read_at: the same for the segments.
+      row: which row to use, if these positions are matrices, such as with one row for each worker.
 
     Raises:
       Refused: there are too many blocks for positions in int32.
@@ -105,7 +106,7 @@ def regrouped(
         return segments
 
     blocks = [_to_blocks(x, turns(len(x)) * devices, block) for x in vectors]
-    places = [_places(at // block, devices) for at in (write_at, read_at)]
+    places = [_places(at // block, devices, row) for at in (write_at, read_at)]
     split, whole = layout.along(0), PartitionSpec()
     move = layout.on_shards(on_device, (split, whole, whole, *[split] * len(blocks)), split)
     made = move(layout.device_numbers(), *places, *blocks)
@@ -165,7 +166,7 @@ def _to_blocks(vector: jax.Array, count: int, block: int) -> jax.Array:
     return layout.with_length(vector, count * block).reshape(count, block)
 
 
-def _places(blocks: np.ndarray, devices: int) -> jax.Array:
-    """The turn and the device of each of these blocks, for this worker: `[blocks, 2]`."""
+def _places(blocks: np.ndarray, devices: int, row: jax.Array | None) -> jax.Array:
+    """The turn and the device of each of these blocks: `[blocks, 2]`."""
     places = jnp.asarray(np.stack(np.divmod(blocks, devices), -1), jnp.int32)
-    return places[index()] if blocks.ndim > 1 else places
+    return places[row] if blocks.ndim > 1 else places

@@ -35,10 +35,10 @@ def loss(params, batch, key):
     return sum(jnp.sum((x - jnp.sin(x * batch.mean())) ** 2) for x in params) / 10, {}
 
 
-def trained(algorithm, shapes, devices):
+def trained(algorithm, shapes, devices, reproducible=False):
     mesh = jd.make_mesh(devices, ("worker", "fsdp"), devices=jax.devices()[: np.prod(devices)])
     trainer, random = (
-        jd.execute(algorithm, loss, workers=WORKERS, mesh=mesh),
+        jd.execute(algorithm, loss, workers=WORKERS, mesh=mesh, reproducible=reproducible),
         np.random.default_rng(0),
     )
     state = trainer.init([np.asarray(random.normal(size=x), np.float32) for x in shapes])
@@ -50,11 +50,13 @@ def trained(algorithm, shapes, devices):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("standard_promotion")
-@pytest.mark.parametrize("devices", [(4, 2), (2, 4)], ids=str)
+@pytest.mark.parametrize(
+    ("devices", "reproducible"), [((4, 2), False), ((2, 4), False), ((2, 3), True)], ids=str
+)
 @pytest.mark.parametrize("name", CASES)
-def test_the_state_does_not_depend_on_the_devices_of_a_worker(name, devices):
+def test_the_state_does_not_depend_on_the_devices_of_a_worker(name, devices, reproducible):
     for x, wanted in zip(
-        trained(*CASES[name], devices), trained(*CASES[name], (1, 1)), strict=True
+        trained(*CASES[name], devices, reproducible), trained(*CASES[name], (1, 1)), strict=True
     ):
         np.testing.assert_allclose(x, wanted, atol=1e-5 * np.abs(wanted).max(initial=0))
 

@@ -222,7 +222,7 @@ def _shares(plan: Plan, leaves: list[jax.Array]) -> dict[int, jax.Array]:
 def _switch_assignment(plan: Plan, function: Callable[..., PyTree], *args: PyTree) -> PyTree:
     """Calls `function(assignment, *args)` with this worker's assignment, in about one branch per kind."""
     if layout.is_split(sum(int(x.sum()) for x in plan.params.sizes().values())):
-        return isolated(partial(function, None))(*args)
+        return isolated(function)(worker.index(), *args)
     assignments, which = np.unique(plan.params.assignments, axis=0, return_inverse=True)
     branches = [
         lambda *args, assignment=assignment: _replicate(function(assignment, *_replicate(args)))
