@@ -27,6 +27,7 @@ BENCHMARKS = (
         "growth",
         "gpu",
         "memory",
+        "sharded_memory",
         "start_up",
         "language_model",
         "less_communication",
