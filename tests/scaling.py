@@ -3,7 +3,7 @@
     python tests/scaling.py 'diloco*' 'sign: *' --layouts default tensor --checks step equal
     python tests/scaling.py features --list
 
-Cases are names or patterns of `scaling_cases.py`, or its groups. Programs are compiled from shapes, for workers
+Cases are patterns or groups of `scaling_cases.py`. Programs are compiled from shapes, for workers
 of 4 and of 16 devices, and never run. The loss needs no memory, so the figures are the algorithm's own. The
 check `equal` takes real steps with a small model, and compares them with unsharded ones. This is a program of
 its own because it needs many devices, and because a failure of XLA's partitioner aborts the process.
@@ -36,7 +36,7 @@ from jaxdist.execution.resize import converted
 from jaxdist.execution.resize_in_place import conversion, small_leaves
 
 LAYOUTS = "default", "gpt", "annotated", "tensor"
-# `resize` doubles the workers on the same devices, and `move` on twice as many.
+# `resize` doubles the workers. Before that, `move` brings the state to another mesh of the same devices.
 CHECKS = "init", "step", "readout", "resize", "move", "equal"
 # Neither 4 nor 16 devices divide the layers.
 LARGE = (6, 2048, 8192), (6, 8192, 2048), (32768, 2048)
@@ -98,8 +98,11 @@ def lowered(case, layout, check, devices):
         ]
         where = tuple(x.sharding for x in jax.tree.leaves(state))
         return programs.start.lower(where, structure.unflatten(placed))
-    after = trainer_of(case, layout, 2 * case.workers, devices if check == "move" else devices // 2)
+    after = trainer_of(case, layout, 2 * case.workers, devices // 2 if check == "move" else devices)
     plan = conversion(state, trainer, after)
+    if check == "move":
+        where = jax.tree.map(lambda x: x.sharding, plan.given[0])
+        return jax.jit(lambda x: x, out_shardings=where).lower(state)
     small = ([*map(zeros_like, small_leaves(x))] for x in (state, plan.like))
     present = None if trainer.algorithm.alive is None else np.arange(case.workers) != 1
     traced = plan.traced(functools.partial(converted, trainer, after, present), *small)

@@ -1,12 +1,15 @@
 """Conversions of an algorithm's state when the number of workers changes (`jd.resize`)."""
 
+import math
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 from jax.core import Tracer
+from jax.sharding import PartitionSpec
 
 from jaxdist import worker
 from jaxdist.algorithms.base import Resize, State
@@ -15,6 +18,7 @@ from jaxdist.errors import Refused
 from jaxdist.keys import is_key
 from jaxdist.reduction import FeedbackResidual, shards
 from jaxdist.type_aliases import PyTree
+from jaxdist.worker import layout, segments
 from jaxdist.worker.precision import widened
 
 
@@ -70,6 +74,8 @@ def reshard(old: PyTree, fresh: PyTree) -> PyTree:
     def cut(old: Any, fresh: Any) -> Any:
         if fresh.ndim < 2:
             return _mean(old, fresh)
+        if fresh.ndim == 2 and _is_spread(fresh):
+            return _in_each_worker(_regrouped, old, fresh)
         numpy: Any = jnp if isinstance(old, Tracer) or isinstance(fresh, Tracer) else np
         whole, new = (numpy.moveaxis(numpy.asarray(x), 0, -2) for x in (old, fresh))
         whole, shape = whole.reshape(*whole.shape[:-2], -1), new.shape
@@ -100,6 +106,8 @@ def recut(old: PyTree, fresh: PyTree, whole: PyTree) -> PyTree:
         numpy: Any = jnp if isinstance(old, Tracer) or isinstance(fresh, Tracer) else np
         if old.shape[1:] == like.shape == fresh.shape[1:]:
             return numpy.broadcast_to(old[:1], fresh.shape)
+        if _is_spread(fresh):
+            return _in_each_worker(partial(_cut_again, shape=like.shape), old, fresh)
         made = shards.from_rows(old, like.shape)
         axis = shards.axis_of(like.shape, len(fresh))
         if axis is not None:
@@ -108,6 +116,43 @@ def recut(old: PyTree, fresh: PyTree, whole: PyTree) -> PyTree:
         return numpy.concatenate(flat).reshape(fresh.shape)
 
     return jax.tree.map(of_leaf, old, fresh, whole)
+
+
+def _is_spread(x: Any) -> bool:
+    """Whether a leaf is traced for a mesh on which a worker has several devices."""
+    sizes = jax.typeof(x).sharding.mesh.shape if isinstance(x, Tracer) else {}
+    return worker.AXIS in sizes and math.prod(sizes.values()) > sizes[worker.AXIS]
+
+
+def _in_each_worker(function: Callable[..., jax.Array], old: Any, fresh: Any) -> jax.Array:
+    """Lets every worker convert all rows of a leaf, which stay split over its devices."""
+    mesh, whole = jax.typeof(fresh).sharding.mesh, PartitionSpec()
+    return jax.shard_map(
+        function,
+        mesh=mesh,
+        axis_names={worker.AXIS},
+        in_specs=whole,
+        out_specs=whole,
+        check_vma=False,
+    )(old, fresh)
+
+
+def _regrouped(old: jax.Array, fresh: jax.Array) -> jax.Array:
+    rows = segments.regrouped([*layout.split(old, 1)], [fresh.shape[1]] * len(fresh))
+    return _with_padding(jnp.stack(rows), fresh, old.size)
+
+
+def _cut_again(old: jax.Array, fresh: jax.Array, *, shape: tuple[int, ...]) -> jax.Array:
+    rows = shards.rows(shards.from_rows(old, shape), len(fresh))
+    return rows if rows.size == math.prod(shape) else _with_padding(rows, fresh, math.prod(shape))
+
+
+def _with_padding(rows: jax.Array, fresh: jax.Array, size: int) -> jax.Array:
+    """The first `size` entries of a table, followed by those of `fresh`."""
+    count, length = rows.shape
+    real = np.clip(size - np.arange(count) * length, 0, length).astype(np.uint32)
+    is_real = jnp.arange(length, dtype=jnp.uint32)[None] < real[:, None]
+    return layout.split(jnp.where(is_real, rows, fresh), 1)
 
 
 def residuals(old: PyTree, fresh: PyTree) -> PyTree:

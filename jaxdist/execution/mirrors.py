@@ -1,4 +1,4 @@
-"""Finds the parameter that an array of a state mirrors, such as a momentum or a copy, and gives it its layout.
+"""Finds the parameter that an array of a state mirrors, such as a momentum, and gives it its layout.
 
 An array mirrors a parameter if it has its shape, possibly with further leading dimensions (a history) or with
 fewer rows (a fragment of stacked layers). Its path decides among several such parameters. If it cannot, as in
@@ -96,7 +96,7 @@ def _closest(shape: Shape, layouts: Sequence[Annotation]) -> list[Annotation]:
 
 
 def told_apart(params: PyTree, layouts: Annotations) -> tuple[PyTree, Annotations]:
-    """The shapes and layouts of a model in which arrays that differ in layout differ in their last dimension."""
+    """The shapes and layouts of a model whose arrays of different layouts differ in their last dimension."""
     kinds = [*dict.fromkeys((x.spec, len(x.shape)) for x in layouts)]
     step = max(x.shape[-1] for x in layouts if x.shape)
 

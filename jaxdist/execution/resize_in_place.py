@@ -9,14 +9,19 @@ import jax
 import jax.numpy as jnp
 from jax.core import Tracer
 from jax.extend.core import ClosedJaxpr, jaxpr_as_fun
-from jax.sharding import NamedSharding, PartitionSpec
+from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
+from jaxdist.adapter.annotations import restricted
+from jaxdist.adapter.leaves import Leaf, leaves_of, name_of
 from jaxdist.algorithms.base import State
 from jaxdist.algorithms.optax_tools.jaxprs import pruned
 from jaxdist.errors import Refused
+from jaxdist.execution import mirrors
+from jaxdist.execution.annotations import SPARE
 from jaxdist.execution.move_shards import moved
 from jaxdist.execution.placement import put_global
 from jaxdist.execution.program import state_shardings
+from jaxdist.execution.state_sharding import default_rule, divides, model_axes
 from jaxdist.execution.trainer import Trainer
 from jaxdist.processes.global_arrays import on_host
 from jaxdist.type_aliases import Params
@@ -33,7 +38,7 @@ class Conversion(NamedTuple):
     """A resize as a program on the new devices. It is made from shapes, by `conversion`.
 
     Attributes:
-      given: the shapes and shardings of its arguments: the old state, and on another set of devices the
+      given: the shapes and shardings of its arguments: the old state, and if that moves to the new mesh, the
         parameters from which new workers start.
       like: the shapes and shardings of the new state.
       fresh: `fresh(*given)` -> the initial state of the new workers.
@@ -47,7 +52,6 @@ class Conversion(NamedTuple):
         self, convert: Callable[[State, State], State], small: list[Any], small_fresh: list[Any]
     ) -> ClosedJaxpr:
         """Traces a resize function, with the values of `small_leaves` of the old and the fresh state."""
-        mesh = self.like.step.sharding.mesh
 
         def program(state: State, params: Params | None) -> State:
             fresh = _with_host_leaves(self.fresh(state, params), small_fresh)
@@ -62,16 +66,39 @@ class Conversion(NamedTuple):
 def conversion(state: State, before: Trainer, after: Trainer) -> Conversion:
     """Plans the resize of a state of `before`, which may be shapes with shardings."""
     params = jax.eval_shape(before.programs.restart_at, state)
-    like = after.abstract_state(params)
+    like = after.abstract_state(_with_annotations(params, before, after.mesh))
     where = tuple(x.sharding for x in jax.tree.leaves(like))
 
     def fresh(state: State, params: Params | None) -> State:
         start = before.programs.restart_at(state) if params is None else params
         return after.programs.start(where, start)
 
-    if [*before.mesh.devices.flat] == [*after.mesh.devices.flat]:
+    # XLA may abort at a program with two meshes that spread their workers in different ways.
+    is_spread = bool({*model_axes(before.mesh), *model_axes(after.mesh)} - {SPARE})
+    if before.mesh == after.mesh or (_same_devices(before.mesh, after.mesh) and not is_spread):
         return Conversion((state, None), like, fresh)
     return Conversion(_on_new_devices(state, params, after), like, fresh)
+
+
+def _same_devices(mesh: Any, other: Any) -> bool:
+    return [*mesh.devices.flat] == [*other.devices.flat]
+
+
+def _with_annotations(params: Params, before: Trainer, mesh: Mesh) -> Params:
+    """Gives shapes the layouts that the arrays of the model had by themselves, where these fit the mesh."""
+    if before.spec.execution.sharding is not None:
+        return params
+    rule = default_rule(before.mesh)
+    own = {x.path: x for x in before.spec.axes.layouts if x.spec != rule("", x.shape)}
+
+    def of_leaf(leaf: Leaf) -> Any:
+        x = leaf.value
+        if (param := mirrors.namesake(name_of(leaf.path), x.shape, own)) is None:
+            return x
+        where = NamedSharding(mesh, restricted(param.spec, mesh.axis_names))
+        return x.update(sharding=where) if divides(where.spec, x.shape, mesh) else x
+
+    return jax.tree.structure(params).unflatten(map(of_leaf, leaves_of(params)))
 
 
 def _on_new_devices(state: State, params: Params, after: Trainer) -> tuple[State, Params]:
@@ -136,7 +163,13 @@ def resized_in_place(
 def _placed(x: jax.Array, like: Any) -> jax.Array:
     if x.sharding == like.sharding:
         return x
+    if isinstance(x.sharding, NamedSharding) and _same_devices(x.sharding.mesh, like.sharding.mesh):
+        return jax.jit(_unchanged, out_shardings=like.sharding)(x)
     return moved(x, like.sharding) if _is_large(x) else put_global(on_host(x), like.sharding)
+
+
+def _unchanged(x: jax.Array) -> jax.Array:
+    return x
 
 
 def _in_parts(

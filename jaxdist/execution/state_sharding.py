@@ -219,7 +219,7 @@ def shardings(
     """The sharding of every leaf of the parameters, of `State.shared` or of `State.local`.
 
     A parameter is placed by its annotation, or else by `rule`. A leaf that mirrors a parameter (a momentum, a
-    copy, a residual) takes its layout, unless it has the parameter's name and `rule` splits it in another way.
+    copy, a residual) takes its layout, unless it has the parameter's name and `rule` splits it otherwise.
     Any other large leaf is split over all devices of the worker.
 
     Args:
@@ -251,7 +251,7 @@ def shardings(
                 return spec
         check_axes(name, spec := rule(name, shape), mesh)
         is_enough = math.prod(shape) < layout.SMALL_SIZE or axes_in(spec) >= {*axes}
-        fits = is_enough and _divides(spec, shape, mesh)
+        fits = is_enough and divides(spec, shape, mesh)
         return spec if fits else layout.spec_for(shape, known, axes)
 
     def place(name: str, leaf: Leaf, param: Annotation | None) -> NamedSharding:
@@ -264,7 +264,8 @@ def shardings(
     return structure.unflatten(map(place, names, leaves_of(tree), params))
 
 
-def _divides(spec: PartitionSpec, shape: tuple[int, ...], mesh: Mesh) -> bool:
+def divides(spec: PartitionSpec, shape: tuple[int, ...], mesh: Mesh) -> bool:
+    """Whether an array of this shape can have this layout."""
     counts = [math.prod(mesh.shape[a] for a in part) for part in layout.names_of(spec, len(shape))]
     return len(counts) == len(shape) and not np.any(np.mod(shape, counts))
 

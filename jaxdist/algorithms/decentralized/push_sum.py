@@ -1,6 +1,6 @@
 """Stochastic gradient push: gossip on directed graphs, optionally with delayed or compressed messages."""
 
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -321,13 +321,30 @@ def _compressed(
     )
 
 
+def _product_and_error(factor: np.ndarray, x: jax.Array) -> tuple[jax.Array, jax.Array]:
+    """A rounded product and its error, from products of half the digits, which are exact (Dekker, 1971).
+
+    >>> high, low = _product_and_error(np.array([1 / 3]), jnp.float32([0.7]))
+    >>> abs(high.item() + low.item() - float(np.float32(0.7)) / 3) < 1e-14
+    True
+    """
+    kind, rounded = jnp.finfo(x.dtype), factor.astype(x.dtype)
+    a, b = (jax.lax.reduce_precision(y, kind.nexp, (kind.nmant - 1) // 2) for y in (rounded, x))
+    high = compensated.times(rounded, x)
+    low = (a * b - high) + a * (x - b) + (rounded - a) * b + (rounded - a) * (x - b)
+    return high, low + (factor - rounded).astype(x.dtype) * x
+
+
 def _resize_compressed(topology: Topology) -> Resize:
     """Converts the state for another number of workers, whose graph is `topology`."""
     surplus = topology.matrix(0).sum(1) - 1
 
     # sum_j A_ij h_j - h_i on the new topology if all copies are equal to h; its sum over workers is 0.
-    def flow_of(h: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-        whole = surplus.reshape(-1, *[1] * (h.ndim - 1)) * h.astype(np.float64)
+    def flow_of(h: Any) -> tuple[Any, Any]:
+        factor = surplus.reshape(-1, *[1] * (h.ndim - 1))
+        if isinstance(h, jax.Array):  # a large leaf, on devices that may lack float64
+            return _product_and_error(factor, h)
+        whole = factor * h.astype(np.float64)
         high = whole.astype(h.dtype)
         return high, (whole - high).astype(h.dtype)
 

@@ -1,0 +1,95 @@
+"""A state has the layouts of its parameters, and nothing large is replicated silently."""
+
+import math
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+from jax import P
+from jax.sharding import Mesh, NamedSharding
+
+import jaxdist as jd
+from jaxdist.execution import move_shards, resize_in_place
+
+SGD = optax.sgd(0.1, momentum=0.5)
+SIGN = jd.all_reduce(SGD, compressor=jd.compress.error_feedback(jd.compress.sign()))
+
+
+def loss(params, batch, key):
+    return sum(jnp.sum((x - batch.mean()) ** 2) for x in jax.tree.leaves(params)), {}
+
+
+def trainer_of(algorithm, workers, sharding=None, **axes):
+    devices = jax.devices()[: workers * math.prod(axes.values())]
+    mesh = Mesh(np.reshape(devices, (workers, *axes.values())), ("worker", *axes))
+    return jd.execute(algorithm, loss, workers=workers, mesh=mesh, sharding=sharding)
+
+
+def shape(*sizes):
+    return jax.ShapeDtypeStruct(sizes, jnp.float32)
+
+
+def shard_shapes(tree):
+    return [x.sharding.shard_shape(x.shape) for x in jax.tree.leaves(tree) if x.ndim > 1]
+
+
+@pytest.mark.medium
+def test_lists_and_fragments_take_the_layouts_of_parameters_of_equal_shape():
+    algorithm = jd.streaming_diloco(SGD, SGD, period=2, fragments=jd.layers("", 2))
+    layouts = {"a": P(None, None, "model"), "b": P(None, "model")}
+    trainer = trainer_of(algorithm, 2, layouts, model=4)
+    shared = trainer.abstract_state(dict.fromkeys("ab", shape(3, 64, 64))).shared
+    assert shard_shapes(shared.params) == [(3, 64, 16), (3, 16, 64)]
+    assert shard_shapes(shared.outer) == [(2, 64, 16), (2, 16, 64), (1, 64, 16), (1, 16, 64)]
+
+
+@pytest.mark.parametrize("path", ["['token_embedding']", "['unknown']"])
+def test_gpt_sharding_splits_a_large_array_whose_rows_the_devices_do_not_divide(path):
+    assert jd.models.gpt_sharding(fsdp=2, model=4)(path, (50257, 768)) == P(None, ("fsdp", "model"))
+
+
+@pytest.mark.medium
+def test_a_large_replicated_array_is_named_once():
+    trainer = trainer_of(jd.all_reduce(SGD), 2, {"a": P("model")}, model=4)
+    params = dict.fromkeys("ab", shape(8192, 8192))
+    named = r"0.54 GB .*params\['b'\] \(8192, 8192\) with 0.27 GB.*sharding="
+    with pytest.warns(UserWarning, match=named):
+        trainer.abstract_state(params)
+    trainer.abstract_state(params)
+
+
+@pytest.mark.medium
+def test_a_flat_share_that_the_devices_do_not_divide_is_named_with_advice_that_works():
+    params = shape(8192, 16384)
+    with pytest.warns(UserWarning, match=r"second.* \(44739243,\).*workers x devices divides"):
+        trainer_of(SIGN, 3, fsdp=2).abstract_state(params)
+    trainer_of(SIGN, 4, fsdp=2).abstract_state(params)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("algorithm", "workers", "fsdp"),
+    [(SIGN, 3, 2), (SIGN, 2, 4), (jd.sharded_all_reduce(optax.adagrad(0.1)), 3, 2)],
+)
+def test_a_resize_to_another_mesh_equals_that_on_the_host(monkeypatch, algorithm, workers, fsdp):
+    before, after = trainer_of(algorithm, 4, fsdp=2), trainer_of(algorithm, workers, fsdp=fsdp)
+    params = np.random.default_rng(0).normal(size=(64, 1024)).astype(np.float32)
+    state = before.init(jax.device_put(params, NamedSharding(before.mesh, P("fsdp"))))
+    state, _ = before.step(state, np.arange(16, dtype=np.float32).reshape(4, 4) / 16)
+    expected = jd.resize(state, before, after).state
+    monkeypatch.setattr(resize_in_place, "HOST_BYTES", 1024)
+    monkeypatch.setattr("jaxdist.execution.resize.on_host", None)
+    made = jd.resize(state, before, after, donate=True).state
+    assert shard_shapes(made.shared.params) == [(64 // fsdp, 1024)]
+    jax.tree.map(lambda x, y: np.testing.assert_allclose(x, y, atol=1e-6), made, expected)
+
+
+@pytest.mark.medium
+def test_the_shard_of_any_device_reaches_all_devices():
+    where = NamedSharding(trainer_of(SIGN, 2, fsdp=2).mesh, P(None, "fsdp"))
+    x = np.arange(8).reshape(2, 4) % 3 == 0
+    for device, shard in enumerate(2 * np.split(x, 2, axis=1)):
+        sent = move_shards._broadcast(where, jax.device_put(x, where), device)
+        np.testing.assert_array_equal(sent, shard)
