@@ -23,8 +23,8 @@ from jax.sharding import AbstractMesh, PartitionSpec, get_abstract_mesh
 
 from jaxdist import compat
 from jaxdist.algorithms.optax_tools.jaxprs import pruned
-from jaxdist.execution.whole_matrices import Stack, map_matrices
 from jaxdist.worker import layout, scope
+from jaxdist.worker.whole_matrices import Stack, map_matrices
 
 # Optax's default. It only decides which of two ways sends less.
 ITERATIONS = 5
