@@ -37,8 +37,8 @@ PACKAGES: dict[str, str] = {
     "processes": "errors compat keys lazy_names terminal lifecycle",
     "checkpoint": "errors compat keys any_mesh arguments storage lifecycle processes",
     "joint": "errors arguments compress topology algorithms storage processes checkpoint",
-    "execution": "errors compat any_mesh keys adapter arguments topology worker simulation reduction algorithms "
-    "features data processes",
+    "execution": "errors compat any_mesh keys adapter arguments topology worker simulation reduction "
+    "algorithms features data processes",
     "testing": "errors compat keys any_mesh text_tables arguments topology worker compress reduction "
     "algorithms audit processes checkpoint execution",
     "plan": "errors text_tables topology simulation compress algorithms audit",
