@@ -8,6 +8,7 @@ import pytest
 
 import jaxdist as jd
 from jaxdist.algorithms.optax_tools import pruning_masks
+from jaxdist.execution import resize_in_place
 
 WORKERS = 4
 SGD = optax.sgd(0.1, momentum=0.9)
@@ -59,6 +60,24 @@ def test_the_state_does_not_depend_on_the_devices_of_a_worker(name, devices, rep
         trained(*CASES[name], devices, reproducible), trained(*CASES[name], (1, 1)), strict=True
     ):
         np.testing.assert_allclose(x, wanted, atol=1e-5 * np.abs(wanted).max(initial=0))
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("standard_promotion")
+@pytest.mark.parametrize("devices", [(4, 2), (3, 2)], ids=str)
+def test_matrices_are_assigned_again_on_the_devices_as_on_the_host(devices, monkeypatch):
+    def trainer(shape):
+        mesh = jd.make_mesh(shape, ("worker", "fsdp"), devices=jax.devices()[: np.prod(shape)])
+        return jd.execute(
+            jd.sharded_all_reduce(SGD, unit="leaf"), loss, workers=shape[0], mesh=mesh
+        )
+
+    before, after, random = trainer((2, 4)), trainer(devices), np.random.default_rng(0)
+    params = [random.normal(size=x).astype(np.float32) for x in [(5, 64, 72), (64, 256)]]
+    state, _ = before.step(before.init(params), random.normal(size=(2, 4)).astype(np.float32))
+    wanted = jd.resize(state, before, after)
+    monkeypatch.setattr(resize_in_place, "HOST_BYTES", 1024)
+    jax.tree.map(np.testing.assert_array_equal, jd.resize(state, before, after), wanted)
 
 
 @pytest.mark.medium

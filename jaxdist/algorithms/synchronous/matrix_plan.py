@@ -42,10 +42,9 @@ class Plan(NamedTuple):
     total_bytes: int
 
     def cut(self, i: int, x: jax.Array) -> jax.Array:
-        """Reshapes leaf i, or an array of its state, to `[pieces, ...]`."""
+        """Reshapes leaf i of `kinds`, or an array of its state, to `[pieces, ...]`."""
         if not self.rows[i]:
             return x[None]
-        x = self.padded(i, x) if i in self.even else x
         return x.reshape(-1, self.rows[i], *x.shape[1:])
 
     def padded(self, i: int, x: jax.Array) -> jax.Array:

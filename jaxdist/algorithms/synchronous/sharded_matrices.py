@@ -236,9 +236,9 @@ def _switch_assignment(plan: Plan, function: Callable[..., PyTree], *args: PyTre
 
 def _replicate(tree: PyTree) -> PyTree:
     """Replicates arrays over the devices of a worker, because collectives inside a branch would deadlock."""
-    mesh = jax.sharding.get_abstract_mesh()
-    is_spread = any(mesh.shape[axis] > 1 for axis in mesh.auto_axes)
-    return lax.with_sharding_constraint(tree, jax.sharding.PartitionSpec()) if is_spread else tree
+    return (
+        lax.with_sharding_constraint(tree, jax.sharding.PartitionSpec()) if layout.axes() else tree
+    )
 
 
 def _common(parts: leafwise.Parts, arrays: list[jax.Array]) -> PyTree:
@@ -265,9 +265,17 @@ def whole_state(inner: optax.GradientTransformation, state: State) -> PyTree:
     params, local = state.shared.params, state.local
     leaves, plan = jax.tree.leaves(params), _plan_for(inner, params, local)
     parts = leafwise.split_by_leaf(inner, plan.pieces)
-    whole = plan.whole(plan.state.stacks(local.dealt), leaves)
-    for i, kept in zip(plan.even, local.even, strict=True):
-        whole[i] = [x.reshape(-1, *x.shape[2:])[: len(leaves[i])] for x in kept]
+
+    def assembled(even: list[list[jax.Array]], dealt: Buffers) -> dict[int, list[jax.Array]]:
+        whole = plan.whole(plan.state.stacks(dealt), leaves)
+        for i, kept in zip(plan.even, even, strict=True):
+            padded = [
+                shards.from_rows(x, (len(x) * x.shape[1], *x.shape[2:]), leading=True) for x in kept
+            ]
+            whole[i] = [x[: len(leaves[i])] for x in padded]
+        return whole
+
+    whole = shards.in_each_worker(assembled, local.even, local.dealt)
     arrays = dict(zip(parts.common.state, jax.tree.leaves(state.shared.inner), strict=True))
     for i, fields in whole.items():
         arrays |= zip(parts.leaves[i].state, fields, strict=True)
@@ -282,7 +290,14 @@ def with_whole_state(
     plan = _plan_for(inner, params, fresh.local)
     parts = leafwise.split_by_leaf(inner, plan.pieces)
     fields = [[arrays[k] for k in part.state] for part in parts.leaves]
-    even = [[plan.cut(i, x) for x in fields[i]] for i in plan.even]
-    local = fresh.local._replace(even=even, dealt=plan.state.table(plan.stacks(fields)))
+
+    def assigned(_: MatricesLocal, fields: list[list[jax.Array]]) -> tuple[PyTree, Buffers]:
+        padded = [[plan.padded(i, x) for x in fields[i]] for i in plan.even]
+        even = shards.rows(padded, len(plan.params.assignments), leading=True)
+        return even, plan.state.table(plan.stacks(fields))
+
+    # The first argument only tells the mesh of the new workers.
+    even, dealt = shards.in_each_worker(assigned, fresh.local, fields)
+    local = fresh.local._replace(even=even, dealt=dealt)
     common = _common(parts, [arrays[k] for k in parts.common.state])
     return State(state.step, MatricesShared(params, common), local)
