@@ -36,8 +36,7 @@ from jaxdist.execution.resize import converted
 from jaxdist.execution.resize_in_place import conversion, small_leaves
 
 LAYOUTS = "default", "gpt", "annotated", "tensor"
-# `resize` doubles the workers. Before that, `move` brings the state to another mesh of the same devices.
-CHECKS = "init", "step", "readout", "resize", "move", "equal"
+CHECKS = "init", "step", "readout", "resize", "equal"
 # Neither 4 nor 16 devices divide the layers.
 LARGE = (6, 2048, 8192), (6, 8192, 2048), (32768, 2048)
 SMALL = (3, 64, 128), (3, 128, 64), (320, 64)
@@ -98,11 +97,8 @@ def lowered(case, layout, check, devices):
         ]
         where = tuple(x.sharding for x in jax.tree.leaves(state))
         return programs.start.lower(where, structure.unflatten(placed))
-    after = trainer_of(case, layout, 2 * case.workers, devices // 2 if check == "move" else devices)
+    after = trainer_of(case, layout, 2 * case.workers, devices)
     plan = conversion(state, trainer, after)
-    if check == "move":
-        where = jax.tree.map(lambda x: x.sharding, plan.given[0])
-        return jax.jit(lambda x: x, out_shardings=where).lower(state)
     small = ([*map(zeros_like, small_leaves(x))] for x in (state, plan.like))
     present = None if trainer.algorithm.alive is None else np.arange(case.workers) != 1
     traced = plan.traced(functools.partial(converted, trainer, after, present), *small)

@@ -1,10 +1,11 @@
-"""Copies an array to another set of devices, one shard at a time.
+"""Copies an array to another mesh, if need be through the host, one shard at a time.
 
-`jax.device_put` would assemble the whole array on the host, and cannot move it between processes.
+For other devices, `jax.device_put` would assemble the whole array on the host, and cannot move it between
+processes. On the same devices, XLA replicates it for many pairs of meshes.
 """
 
 from collections.abc import Iterator
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any
 
 import jax
@@ -22,12 +23,30 @@ def moved(x: jax.Array, where: NamedSharding) -> jax.Array:
 
     All processes must call this function.
     """
+    if (program := _on_devices(x.shape, x.dtype, x.sharding, where)) is not None:
+        return program(x)
     wanted = {_box(i, x.shape) for i in where.addressable_devices_indices_map(x.shape).values()}
     parts = {box: np.empty([end - start for start, end in box], x.dtype) for box in wanted}
     for source, shard in _shards(x):
         for target, part in parts.items():
             part[_overlap(target, source)] = shard[_overlap(source, target)]
     return jax.make_array_from_callback(x.shape, where, lambda i: parts[_box(i, x.shape)])
+
+
+@lru_cache(64)
+def _on_devices(shape: tuple[int, ...], dtype: Any, source: Any, target: Any) -> Any:
+    """A program that changes the sharding, if the devices are the same and it needs only a few shards."""
+    devices = [*source.mesh.devices.flat] if isinstance(source, NamedSharding) else []
+    if devices != [*target.mesh.devices.flat]:
+        return None
+    given = jax.ShapeDtypeStruct(shape, dtype, sharding=source)
+    try:
+        program = jax.jit(lambda x: x, out_shardings=target).lower(given).compile()
+    except jax.errors.JaxRuntimeError:  # The compiler for TPUs rejects what does not fit.
+        return None
+    memory: Any = program.memory_analysis()
+    held = memory.argument_size_in_bytes + memory.output_size_in_bytes
+    return program if memory.temp_size_in_bytes <= 2 * held else None
 
 
 def _box(index: Any, shape: tuple[int, ...]) -> Box:

@@ -75,13 +75,10 @@ def conversion(state: State, before: Trainer, after: Trainer) -> Conversion:
 
     # XLA may abort at a program with two meshes that spread their workers in different ways.
     is_spread = bool({*model_axes(before.mesh), *model_axes(after.mesh)} - {SPARE})
-    if before.mesh == after.mesh or (_same_devices(before.mesh, after.mesh) and not is_spread):
+    same_devices = [*before.mesh.devices.flat] == [*after.mesh.devices.flat]
+    if before.mesh == after.mesh or (same_devices and not is_spread):
         return Conversion((state, None), like, fresh)
     return Conversion(_on_new_devices(state, params, after), like, fresh)
-
-
-def _same_devices(mesh: Any, other: Any) -> bool:
-    return [*mesh.devices.flat] == [*other.devices.flat]
 
 
 def _with_annotations(params: Params, before: Trainer, mesh: Mesh) -> Params:
@@ -163,13 +160,7 @@ def resized_in_place(
 def _placed(x: jax.Array, like: Any) -> jax.Array:
     if x.sharding == like.sharding:
         return x
-    if isinstance(x.sharding, NamedSharding) and _same_devices(x.sharding.mesh, like.sharding.mesh):
-        return jax.jit(_unchanged, out_shardings=like.sharding)(x)
     return moved(x, like.sharding) if _is_large(x) else put_global(on_host(x), like.sharding)
-
-
-def _unchanged(x: jax.Array) -> jax.Array:
-    return x
 
 
 def _in_parts(

@@ -93,3 +93,14 @@ def test_the_shard_of_any_device_reaches_all_devices():
     for device, shard in enumerate(2 * np.split(x, 2, axis=1)):
         sent = move_shards._broadcast(where, jax.device_put(x, where), device)
         np.testing.assert_array_equal(sent, shard)
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize(("workers", "fsdp"), [(4, 2), (3, 2), (1, 3)])
+def test_an_array_keeps_its_values_on_any_other_mesh(workers, fsdp):
+    x = np.arange(12 * 6 * 4, dtype=np.float32).reshape(12, 6, 4)
+    source = NamedSharding(trainer_of(SIGN, 2, fsdp=2, model=2).mesh, P("worker", "model", "fsdp"))
+    target = NamedSharding(trainer_of(SIGN, workers, fsdp=fsdp).mesh, P("worker", "fsdp"))
+    made = move_shards.moved(jax.device_put(x, source), target)
+    assert made.sharding == target
+    np.testing.assert_array_equal(made, x)
