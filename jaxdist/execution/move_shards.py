@@ -36,7 +36,7 @@ def moved(x: jax.Array, where: NamedSharding) -> jax.Array:
 @lru_cache(64)
 def _on_devices(shape: tuple[int, ...], dtype: Any, source: Any, target: Any) -> Any:
     """A program that changes the sharding, if the devices are the same and it needs only a few shards."""
-    devices = [*source.mesh.devices.flat] if isinstance(source, NamedSharding) else []
+    devices = [*source.mesh.devices.flat] if hasattr(source, "mesh") else []
     if devices != [*target.mesh.devices.flat]:
         return None
     given = jax.ShapeDtypeStruct(shape, dtype, sharding=source)
@@ -65,10 +65,10 @@ def _shards(x: jax.Array) -> Iterator[tuple[Box, np.ndarray]]:
         for box, shard in {_box(s.index, x.shape): s for s in x.addressable_shards}.items():
             yield box, np.asarray(shard.data)
         return
-    assert isinstance(x.sharding, NamedSharding)
-    indices, devices = x.sharding.devices_indices_map(x.shape), x.sharding.mesh.devices.flat
+    where: Any = x.sharding
+    indices, devices = where.devices_indices_map(x.shape), where.mesh.devices.flat
     for box, number in {_box(indices[d], x.shape): i for i, d in enumerate(devices)}.items():
-        yield box, np.asarray(_broadcast(x.sharding, x, number).addressable_data(0))
+        yield box, np.asarray(_broadcast(where, x, number).addressable_data(0))
 
 
 @partial(jax.jit, static_argnums=0)
