@@ -11,7 +11,7 @@ import scaling_cases
 from runs import ROOT
 
 # The cases that cannot scale. They warn with the size instead, and docs/sharding.md lists them.
-WHOLE: set[str] = set()
+WHOLE = {"random_k: all_reduce", "random_k: feedback"}
 
 
 def each_of(cases):
