@@ -74,7 +74,7 @@ def reshard(old: PyTree, fresh: PyTree) -> PyTree:
     def cut(old: Any, fresh: Any) -> Any:
         if fresh.ndim < 2:
             return _mean(old, fresh)
-        if fresh.ndim == 2 and _is_spread(fresh):
+        if _is_spread(fresh):
             return _in_each_worker(_regrouped, old, fresh)
         numpy: Any = jnp if isinstance(old, Tracer) or isinstance(fresh, Tracer) else np
         whole, new = (numpy.moveaxis(numpy.asarray(x), 0, -2) for x in (old, fresh))
@@ -138,6 +138,9 @@ def _in_each_worker(function: Callable[..., jax.Array], old: Any, fresh: Any) ->
 
 
 def _regrouped(old: jax.Array, fresh: jax.Array) -> jax.Array:
+    if old.ndim > 2:  # a history of vectors, which are converted one after the other
+        each = tuple(layout.split(x, -1).swapaxes(0, 1) for x in (old, fresh))
+        return layout.split(jax.lax.map(lambda pair: _regrouped(*pair), each), -1).swapaxes(0, 1)
     rows = segments.regrouped([*layout.split(old, 1)], [fresh.shape[1]] * len(fresh))
     return _with_padding(jnp.stack(rows), fresh, old.size)
 

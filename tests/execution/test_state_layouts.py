@@ -71,13 +71,19 @@ def test_a_flat_share_that_the_devices_do_not_divide_is_named_with_advice_that_w
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("algorithm", "workers", "fsdp"),
-    [(SIGN, 3, 2), (SIGN, 2, 4), (jd.sharded_all_reduce(optax.adagrad(0.1)), 3, 2)],
+    [
+        (SIGN, 3, 2),
+        (SIGN, 2, 4),
+        (jd.lbfgs(memory=2), 3, 2),
+        (jd.sharded_all_reduce(optax.adagrad(0.1)), 3, 2),
+    ],
 )
 def test_a_resize_to_another_mesh_equals_that_on_the_host(monkeypatch, algorithm, workers, fsdp):
     before, after = trainer_of(algorithm, 4, fsdp=2), trainer_of(algorithm, workers, fsdp=fsdp)
     params = np.random.default_rng(0).normal(size=(64, 1024)).astype(np.float32)
     state = before.init(jax.device_put(params, NamedSharding(before.mesh, P("fsdp"))))
-    state, _ = before.step(state, np.arange(16, dtype=np.float32).reshape(4, 4) / 16)
+    for batch in np.arange(32, dtype=np.float32).reshape(2, 4, 4) / 16:
+        state, _ = before.step(state, batch)
     expected = jd.resize(state, before, after).state
     monkeypatch.setattr(resize_in_place, "HOST_BYTES", 1024)
     monkeypatch.setattr("jaxdist.execution.resize.on_host", None)
