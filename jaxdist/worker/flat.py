@@ -70,15 +70,16 @@ def unflatten(flat: jax.Array, shape: tuple[int, ...]) -> jax.Array:
             parts, np.argsort(source), layout.along(1), layout.spec_of(shape), shape
         )
 
-    def transposed(function: Callable[..., jax.Array], shape: Any, y: jax.Array) -> jax.Array:
-        # Moving and padding entries is linear, and its transpose moves them back.
-        return jax.linear_transpose(function, jax.ShapeDtypeStruct(shape, y.dtype))(y)[0]
-
     def shard(pieces: jax.Array, offsets: jax.Array) -> jax.Array:
-        return transposed(lambda x: plan.pieces(x, offsets), plan.shard_shape, pieces)
+        # Moving and padding entries is linear, and its transpose moves them back.
+        like = jax.ShapeDtypeStruct(plan.shard_shape, pieces.dtype)
+        back = jax.linear_transpose(lambda x: plan.pieces(x, offsets)[None], like)
+        return back(pieces[None])[
+            0
+        ]  # An argument itself may have the type of a user's `shard_map`.
 
     view = layout.on_shards(shard, layout.along(1), plan.spec)(parts, plan.offsets)
-    x = transposed(plan.view, plan.shape, view)
+    x = view.reshape(*plan.leading, -1)[..., : plan.width].reshape(plan.shape)
     return layout.with_length(x, size) if len(shape) == 1 else layout.mirrored(x)
 
 

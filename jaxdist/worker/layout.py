@@ -27,10 +27,13 @@ LONGEST = 2**31 - 1
 
 def axes() -> dict[str, int]:
     """The sizes of the mesh axes over which this worker is spread; none outside a step or on a shard."""
-    if current().me is None:
-        return {}
+    return {name: size for name, size in _automatic_axes().items() if size > 1}
+
+
+def _automatic_axes() -> dict[str, int]:
     mesh = get_abstract_mesh()
-    return {name: mesh.shape[name] for name in mesh.auto_axes if mesh.shape[name] > 1}
+    is_inside = current().axis in mesh.manual_axes
+    return {name: mesh.shape[name] for name in mesh.auto_axes} if is_inside else {}
 
 
 def device_count() -> int:
@@ -137,11 +140,11 @@ def evened(x: jax.Array, axis: int = 0, *, fill: Any = 0) -> jax.Array:
 
 def on_shards(function: Callable[..., Any], in_specs: Any, out_specs: Any) -> Callable[..., Any]:
     """`jax.shard_map` over the devices of this worker, for operations that XLA would not partition."""
-    if current().me is None or not get_abstract_mesh().auto_axes:
+    if not _automatic_axes():
         return function
     return jax.shard_map(
         function,
-        axis_names={*get_abstract_mesh().auto_axes},
+        axis_names={*_automatic_axes()},
         in_specs=in_specs,
         out_specs=out_specs,
         check_vma=False,

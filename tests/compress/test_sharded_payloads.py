@@ -3,6 +3,7 @@
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 import pytest
 from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
@@ -59,3 +60,35 @@ def test_an_array_whose_positions_would_overflow_is_rejected(compressor):
     encode, _ = on_two_workers(lambda x: compressor.encode(jax.random.key(0), x))
     with pytest.raises(jd.Refused, match="2,147,483,647 entries"):
         encode.eval_shape(jax.ShapeDtypeStruct((2, 64, 8192, 8192), jnp.float32))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("check_vma", [False, True])
+@pytest.mark.parametrize("name", ["int8", "summed in bfloat16", "chunked_top_k", "top_k"])
+def test_as_optax_compresses_shard_by_shard_in_a_shard_map_of_the_user(name, check_vma):
+    compressor = jd.compress.error_feedback(CATALOGUE[name]())
+    optimizer = jd.as_optax(
+        jd.diloco(optax.sgd(1.0), optax.sgd(1.0), period=2, compressor=compressor)
+    )
+    grads = np.random.default_rng(0).normal(size=(2, 3, 63, 256)).astype(np.float32)
+
+    def two_steps(params, grads):
+        state = optimizer.init(params)
+        for _ in range(2):
+            _, state = optimizer.update(grads[0], state, params)
+        return state.shared.params
+
+    def updates(fsdp):
+        step = jax.shard_map(
+            two_steps,
+            mesh=jd.make_mesh((2, fsdp), ("worker", "fsdp")),
+            axis_names={"worker"},
+            in_specs=(P(), P("worker")),
+            out_specs=P(),
+            check_vma=check_vma,
+        )
+        return jax.jit(step)(grads[0], grads)
+
+    sharded = updates(4)
+    assert sharded.addressable_shards[0].data.size == sharded.size // 4
+    np.testing.assert_allclose(sharded, updates(1), atol=1e-6)
