@@ -116,9 +116,14 @@ def test_the_iterations_are_divided_wherever_muon_stands(name, monkeypatch):
     assert sent[0] < sent[1] / 2
 
 
-def test_zero_divides_the_layers_of_a_worker_among_its_devices():
+@pytest.mark.parametrize(
+    "first", [optax.identity(), optax.clip_by_global_norm(1.0)], ids=["plain", "clipped"]
+)
+def test_zero_divides_the_layers_of_a_worker_among_its_devices(first):
     model = MODELS["stacked"]
-    ours, adam = (jd.sharded_all_reduce(x, unit="leaf") for x in (muon(), optax.adam(0.1)))
+    ours, adam = (
+        jd.sharded_all_reduce(optax.chain(first, x), unit="leaf") for x in (muon(), optax.adam(0.1))
+    )
     assert_as_unsharded(ours, model)
     assert inspected(ours, model).sent() <= 2 * inspected(adam, model).sent()
     assert inspected(ours, model).flops <= inspected(ours, (*model[:3], {})).flops / 4

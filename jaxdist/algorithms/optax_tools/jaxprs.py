@@ -146,7 +146,8 @@ def inlined(program: ClosedJaxpr, is_chosen: Callable[[Any], bool]) -> ClosedJax
 
     def apply(equation: Any, operands: list[Any]) -> Sequence[Any]:
         primitive, params = equation.primitive, equation.params
-        if primitive.name in CALLS:
+        # `execution/newton_schulz.py` finds the iterations of Muon by the name of their call.
+        if primitive.name in CALLS and params.get("name") != "newton_schulz":
             return run(called(equation), *operands)
         if primitive.name == "cond" and is_chosen(equation):
             ends = [run(branch, *operands[1:]) for branch in params["branches"]]
