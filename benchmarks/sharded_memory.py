@@ -80,6 +80,15 @@ def peak_bytes(algorithm: jd.Algorithm, size: str, fsdp: int) -> int:
     return jd.audit.inspect(trainer.lower(params, batch).compile(QUICKLY)).peak_bytes
 
 
+def cell(algorithm: jd.Algorithm, size: str, fsdp: int) -> str:
+    """The peak in gigabytes, unless the algorithm rejects arrays of this size."""
+    try:
+        return f"{peak_bytes(algorithm, size, fsdp) / 1e9:.1f}"
+    except jd.Refused as error:
+        print(error, file=sys.stderr)
+        return "rejected"
+
+
 def measure(*, rows: tuple[str, ...] = ()) -> str:
     """The gigabytes that each device of a worker needs in a step.
 
@@ -93,7 +102,7 @@ def measure(*, rows: tuple[str, ...] = ()) -> str:
     heads = " | ".join(f"{size} on {fsdp} devices" for size, fsdp in COLUMNS)
     lines = [f"| GB on each device of a worker | {heads} |", "|---|" + "--:|" * len(COLUMNS)]
     for row in rows or known:
-        cells = " | ".join(f"{peak_bytes(known[row], *column) / 1e9:.1f}" for column in COLUMNS)
+        cells = " | ".join(cell(known[row], *column) for column in COLUMNS)
         lines.append(f"| {row} | {cells} |")
         print(lines[-1], file=sys.stderr, flush=True)
     return "\n".join(lines)
