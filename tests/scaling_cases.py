@@ -79,6 +79,9 @@ ALGORITHMS = {
     "streaming_diloco: a fragment a step, by label": streaming(model_of(*"bab"), delay=1),
     "streaming_diloco: spread": streaming(jd.layers(BLOCKS, 2, spread=True), delay=1),
     "federated: a pool": Case(lambda W: federated(clients=24, correction=jd.scaffold())),
+    "sharded_all_reduce: matrices": Case(
+        lambda W: jd.sharded_all_reduce(optax.adafactor(0.01, momentum=0.9))
+    ),
     "federated: clipped": Case(lambda W: federated(clip=1.0)),
 }
 

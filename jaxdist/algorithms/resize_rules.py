@@ -9,7 +9,6 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax.core import Tracer
-from jax.sharding import PartitionSpec
 
 from jaxdist import worker
 from jaxdist.algorithms.base import Resize, State
@@ -75,7 +74,7 @@ def reshard(old: PyTree, fresh: PyTree) -> PyTree:
         if fresh.ndim < 2:
             return _mean(old, fresh)
         if _is_spread(fresh):
-            return _in_each_worker(_regrouped, old, fresh)
+            return layout.in_each_worker(_regrouped, old, fresh)
         numpy: Any = jnp if isinstance(old, Tracer) or isinstance(fresh, Tracer) else np
         whole, new = (numpy.moveaxis(numpy.asarray(x), 0, -2) for x in (old, fresh))
         whole, shape = whole.reshape(*whole.shape[:-2], -1), new.shape
@@ -107,7 +106,7 @@ def recut(old: PyTree, fresh: PyTree, whole: PyTree) -> PyTree:
         if old.shape[1:] == like.shape == fresh.shape[1:]:
             return numpy.broadcast_to(old[:1], fresh.shape)
         if _is_spread(fresh):
-            return _in_each_worker(partial(_cut_again, shape=like.shape), old, fresh)
+            return layout.in_each_worker(partial(_cut_again, shape=like.shape), old, fresh)
         made = shards.from_rows(old, like.shape)
         axis = shards.axis_of(like.shape, len(fresh))
         if axis is not None:
@@ -122,19 +121,6 @@ def _is_spread(x: Any) -> bool:
     """Whether a leaf is traced for a mesh on which a worker has several devices."""
     sizes = jax.typeof(x).sharding.mesh.shape if isinstance(x, Tracer) else {}
     return worker.AXIS in sizes and math.prod(sizes.values()) > sizes[worker.AXIS]
-
-
-def _in_each_worker(function: Callable[..., jax.Array], old: Any, fresh: Any) -> jax.Array:
-    """Lets every worker convert all rows of a leaf, which stay split over its devices."""
-    mesh, whole = jax.typeof(fresh).sharding.mesh, PartitionSpec()
-    return jax.shard_map(
-        function,
-        mesh=mesh,
-        axis_names={worker.AXIS},
-        in_specs=whole,
-        out_specs=whole,
-        check_vma=False,
-    )(old, fresh)
 
 
 def _regrouped(old: jax.Array, fresh: jax.Array) -> jax.Array:

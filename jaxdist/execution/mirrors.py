@@ -71,14 +71,14 @@ def mirrored(
 
     def of_leaf(i: int) -> Annotation | None:
         shape = np.shape(leaves[i].value)[int(local) :]
-        found = _closest(shape, named(name_of(leaves[i].path), by_path))
+        matches = _closest(shape, named(name_of(leaves[i].path), by_path))
         # A position in a list of some leaves need not be that in a list of parameters.
-        if found and not "".join(found[0].path).isdigit():
-            return found[0]
-        found += candidates(shape)
-        if len({x.spec for x in found}) > 1:
-            found = [x for x in found if x.path in probed()[i]] or found
-        return found[0] if found else None
+        if matches and not "".join(matches[0].path).isdigit():
+            return matches[0]
+        matches += candidates(shape)
+        if len({x.spec for x in matches}) > 1:
+            matches = [x for x in matches if x.path in probed()[i]] or matches
+        return matches[0] if matches else None
 
     return [*map(of_leaf, range(len(leaves)))]
 

@@ -18,7 +18,6 @@ from jaxdist.algorithms.optax_tools.jaxprs import pruned
 from jaxdist.errors import Refused
 from jaxdist.execution import mirrors
 from jaxdist.execution.annotations import SPARE
-from jaxdist.execution.move_shards import moved
 from jaxdist.execution.placement import put_global
 from jaxdist.execution.program import state_shardings
 from jaxdist.execution.state_sharding import default_rule, divides, model_axes
@@ -26,6 +25,7 @@ from jaxdist.execution.trainer import Trainer
 from jaxdist.processes.global_arrays import on_host
 from jaxdist.type_aliases import Params
 from jaxdist.worker import AXIS, layout
+from jaxdist.worker.move_shards import moved
 
 # Resize functions use NumPy for arrays on the host. Only leaves of at least this size stay on
 # the devices, and the function is traced for them.
@@ -86,11 +86,11 @@ def _with_annotations(params: Params, before: Trainer, mesh: Mesh) -> Params:
     if before.spec.execution.sharding is not None:
         return params
     rule = default_rule(before.mesh)
-    own = {x.path: x for x in before.spec.axes.layouts if x.spec != rule("", x.shape)}
+    chosen = {x.path: x for x in before.spec.axes.layouts if x.spec != rule("", x.shape)}
 
     def of_leaf(leaf: Leaf) -> Any:
         x = leaf.value
-        if (param := mirrors.namesake(name_of(leaf.path), x.shape, own)) is None:
+        if (param := mirrors.namesake(name_of(leaf.path), x.shape, chosen)) is None:
             return x
         where = NamedSharding(mesh, restricted(param.spec, mesh.axis_names))
         return x.update(sharding=where) if divides(where.spec, x.shape, mesh) else x
@@ -110,7 +110,8 @@ def _on_new_devices(state: State, params: Params, after: Trainer) -> tuple[State
         return jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=where)
 
     made = jax.tree.map(placed, both, state_shardings(after.spec, mesh, both, ()))
-    return made._replace(shared=made.shared[0]), made.shared[1]
+    shared, params = made.shared
+    return made._replace(shared=shared), params
 
 
 def resized_in_place(

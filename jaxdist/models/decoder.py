@@ -94,9 +94,8 @@ def embedded(table: jax.Array, tokens: jax.Array) -> jax.Array:
 
     XLA's partitioner would abort the process at a lookup of one worker in a table that both axes split.
     """
-    table, mesh = jnp.asarray(table), jax.sharding.get_abstract_mesh()
-    sizes = {axis: mesh.shape[axis] if axis in mesh.auto_axes else 1 for axis in ("fsdp", "model")}
-    if not mesh.manual_axes or 1 in sizes.values():
+    table, sizes = jnp.asarray(table), {a: layout.axes().get(a, 1) for a in ("fsdp", "model")}
+    if 1 in sizes.values():
         return table[tokens]
     (words, width), groups = table.shape, devices_along("model", len(table))
     rows = ("model",) * (groups > 1)
@@ -106,19 +105,14 @@ def embedded(table: jax.Array, tokens: jax.Array) -> jax.Array:
         return shard.at[places].get(mode="fill", fill_value=0, wrap_negative_indices=False)
 
     tokens = tokens.astype(jnp.int32)
-    tokens = jnp.clip(
-        jnp.where(tokens < 0, tokens + words, tokens), 0, words - 1
-    )  # as indexing does
+    # Indexing treats tokens outside the table in the same way.
+    tokens = jnp.clip(jnp.where(tokens < 0, tokens + words, tokens), 0, words - 1)
     first = jnp.arange(0, words, words // groups, dtype=jnp.int32)
-    found = jax.shard_map(
-        of_shard,
-        axis_names={*mesh.auto_axes},
-        in_specs=(PartitionSpec(rows, columns), PartitionSpec(rows)),
-        out_specs=PartitionSpec(rows, None, None, columns),
-        check_vma=False,
-    )(table, tokens[None] - first[:, None, None]).sum(0)
+    given = PartitionSpec(rows, columns), PartitionSpec(rows)
+    look_up = layout.on_shards(of_shard, given, PartitionSpec(rows, None, None, columns))
+    vectors = look_up(table, tokens[None] - first[:, None, None]).sum(0)
     # XLA gets from this layout to that of `by_examples` by one all-to-all.
-    return jax.lax.with_sharding_constraint(found, PartitionSpec(None, None, "fsdp"))
+    return jax.lax.with_sharding_constraint(vectors, PartitionSpec(None, None, "fsdp"))
 
 
 def by_examples(x: jax.Array) -> jax.Array:

@@ -10,7 +10,6 @@ among them, as in a vector, the rows are made as flat arrays, and get their shap
 """
 
 import math
-from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -18,7 +17,6 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import lax
-from jax.core import Tracer
 from jax.sharding import PartitionSpec
 
 from jaxdist import worker
@@ -162,23 +160,6 @@ def share(tree: PyTree) -> PyTree:
         return lax.dynamic_slice_in_dim(x, me * size, size, axis)
 
     return jax.tree.map(of_leaf, tree)
-
-
-def in_each_worker(function: Callable[..., PyTree], *trees: PyTree) -> PyTree:
-    """Calls a function of the rows of all workers, in a resize, and keeps them split over devices."""
-    for x in jax.tree.leaves(trees):
-        mesh = jax.typeof(x).sharding.mesh if isinstance(x, Tracer) else None
-        if mesh is not None and mesh.size > mesh.shape.get(worker.AXIS, mesh.size):
-            whole = PartitionSpec()
-            return jax.shard_map(
-                function,
-                mesh=mesh,
-                axis_names={worker.AXIS},
-                in_specs=whole,
-                out_specs=whole,
-                check_vma=False,
-            )(*trees)
-    return function(*trees)
 
 
 def unpadded(length: int, whole: int) -> jax.Array | None:

@@ -12,10 +12,11 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 from jax import lax
+from jax.core import Tracer
 from jax.sharding import PartitionSpec, get_abstract_mesh
 
 from jaxdist.errors import Refused
-from jaxdist.worker.scope import Layouts, current
+from jaxdist.worker.scope import AXIS, Layouts, current
 
 # XLA chooses the layout of arrays with fewer entries, which may then be whole on every device.
 SMALL_SIZE = 1 << 12
@@ -149,6 +150,23 @@ def on_shards(function: Callable[..., Any], in_specs: Any, out_specs: Any) -> Ca
         out_specs=out_specs,
         check_vma=False,
     )
+
+
+def in_each_worker(function: Callable[..., Any], *trees: Any) -> Any:
+    """Calls a function of the rows of all workers, in a resize, and keeps them split over devices."""
+    for x in jax.tree.leaves(trees):
+        mesh = jax.typeof(x).sharding.mesh if isinstance(x, Tracer) else None
+        if mesh is not None and mesh.size > mesh.shape.get(AXIS, mesh.size):
+            whole = PartitionSpec()
+            return jax.shard_map(
+                function,
+                mesh=mesh,
+                axis_names={AXIS},
+                in_specs=whole,
+                out_specs=whole,
+                check_vma=False,
+            )(*trees)
+    return function(*trees)
 
 
 def device_numbers() -> jax.Array:

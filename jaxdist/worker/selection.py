@@ -45,8 +45,8 @@ def largest(scores: jax.Array, count: int | jax.Array) -> jax.Array:
 def _bisect(holds: Callable[[jax.Array], jax.Array], bits: int, dtype: Any) -> jax.Array:
     """The largest integer of so many bits up to which a condition holds."""
 
-    def with_bit(found: jax.Array, bit: jax.Array) -> tuple[jax.Array, None]:
-        return jnp.where(holds(found | bit), found | bit, found), None
+    def with_bit(prefix: jax.Array, bit: jax.Array) -> tuple[jax.Array, None]:
+        return jnp.where(holds(prefix | bit), prefix | bit, prefix), None
 
     powers = jnp.ones(bits, dtype) << jnp.arange(bits, dtype=dtype)
     return lax.scan(with_bit, jnp.zeros((), dtype), powers, reverse=True)[0]
@@ -78,8 +78,8 @@ def top_entries(flat: jax.Array, count: int) -> tuple[jax.Array, jax.Array]:
         def fill(entries: Any, turn: jax.Array) -> tuple[Any, None]:
             rank = (me - turn) % devices * each + jnp.arange(each, dtype=jnp.int32) - before
             is_mine, at = (rank >= 0) & (rank < kept), places[jnp.clip(rank, 0, len(places) - 1)]
-            own = piece[at], me * len(piece) + at
-            filled = jax.tree.map(lambda new, old: jnp.where(is_mine, new, old), own, entries)
+            mine = piece[at], me * len(piece) + at
+            filled = jax.tree.map(lambda new, old: jnp.where(is_mine, new, old), mine, entries)
             return _to_next(filled, names), None
 
         empty = jnp.zeros(each, piece.dtype), jnp.zeros(each, jnp.int32)

@@ -47,11 +47,16 @@ def test_a_payload_means_the_same_whichever_side_is_sharded(name, shape):
 
 @pytest.mark.parametrize("route", ["sum", "gather", "exchange"])
 def test_a_compressor_that_is_not_known_to_shard_gets_a_warning_with_the_size(route):
-    own = jd.compress.Compressor(
-        "own()", lambda key, x: x.ravel(), lambda p, x: p.reshape(x.shape), True, lambda n: 0, route
+    custom = jd.compress.Compressor(
+        "custom()",
+        lambda key, x: x.ravel(),
+        lambda p, x: p.reshape(x.shape),
+        True,
+        lambda n: 0,
+        route,
     )
-    mean, _ = on_two_workers(lambda x: jd.reduction.average(x, own, key=jax.random.key(0)).mean)
-    with pytest.warns(UserWarning, match=r"own\(\).* 1\.07 GB .* 4 devices"):
+    mean, _ = on_two_workers(lambda x: jd.reduction.average(x, custom, key=jax.random.key(0)).mean)
+    with pytest.warns(UserWarning, match=r"custom\(\).* 1\.07 GB .* 4 devices"):
         mean.eval_shape(jax.ShapeDtypeStruct((2, 4, 8192, 8192), jnp.float32))
 
 

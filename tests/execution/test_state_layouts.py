@@ -11,7 +11,8 @@ from jax import P
 from jax.sharding import Mesh, NamedSharding
 
 import jaxdist as jd
-from jaxdist.execution import move_shards, resize_in_place
+from jaxdist.execution import resize_in_place
+from jaxdist.worker import move_shards
 
 SGD = optax.sgd(0.1, momentum=0.5)
 SIGN = jd.all_reduce(SGD, compressor=jd.compress.error_feedback(jd.compress.sign()))

@@ -104,6 +104,9 @@ def collectives(path: str, source: str) -> list[str]:
         elif name == "shard_map" and module_of(path)[1:] not in (
             ["execution", "worker_map"],
             ["models", "attention"],
+            ["execution", "overlap_reduce_scatter"],
+            ["worker", "layout"],
+            ["worker", "move_shards"],
             ["worker", "whole_matrices"],
         ):
             cure = "only execution/worker_map.py maps over devices: use jd.execute"

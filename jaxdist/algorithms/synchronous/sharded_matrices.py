@@ -275,7 +275,7 @@ def whole_state(inner: optax.GradientTransformation, state: State) -> PyTree:
             whole[i] = [x[: len(leaves[i])] for x in padded]
         return whole
 
-    whole = shards.in_each_worker(assembled, local.even, local.dealt)
+    whole = layout.in_each_worker(assembled, local.even, local.dealt)
     arrays = dict(zip(parts.common.state, jax.tree.leaves(state.shared.inner), strict=True))
     for i, fields in whole.items():
         arrays |= zip(parts.leaves[i].state, fields, strict=True)
@@ -297,7 +297,7 @@ def with_whole_state(
         return even, plan.state.table(plan.stacks(fields))
 
     # The first argument only tells the mesh of the new workers.
-    even, dealt = shards.in_each_worker(assigned, fresh.local, fields)
+    even, dealt = layout.in_each_worker(assigned, fresh.local, fields)
     local = fresh.local._replace(even=even, dealt=dealt)
     common = _common(parts, [arrays[k] for k in parts.common.state])
     return State(state.step, MatricesShared(params, common), local)
