@@ -98,10 +98,17 @@ def _with_annotations(params: Params, before: Trainer, mesh: Mesh) -> Params:
     return jax.tree.structure(params).unflatten(map(of_leaf, leaves_of(params)))
 
 
+class _WithParams(NamedTuple):
+    """The shared state together with the parameters of new workers, so that both are laid out alike."""
+
+    kept: Any
+    params: Params
+
+
 def _on_new_devices(state: State, params: Params, after: Trainer) -> tuple[State, Params]:
     """Lays out the old state like the new one; a worker axis that does not fit splits another dimension."""
     mesh = after.mesh
-    both = state._replace(shared=(state.shared, params))
+    both = state._replace(shared=_WithParams(state.shared, params))
 
     def placed(x: Any, where: NamedSharding) -> jax.ShapeDtypeStruct:
         names = layout.names_of(where.spec, x.ndim)
@@ -110,8 +117,7 @@ def _on_new_devices(state: State, params: Params, after: Trainer) -> tuple[State
         return jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=where)
 
     made = jax.tree.map(placed, both, state_shardings(after.spec, mesh, both, ()))
-    shared, params = made.shared
-    return made._replace(shared=shared), params
+    return made._replace(shared=made.shared.kept), made.shared.params
 
 
 def resized_in_place(

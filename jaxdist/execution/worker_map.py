@@ -95,6 +95,7 @@ def over_workers(
             on_cpu=isinstance(mesh, Mesh) and mesh.devices.flat[0].platform == "cpu",
             spread=mesh.size > mesh.shape[axis],
             reproducible=reproducible,
+            layouts=layouts,
         )
         blocks = xla_rewrites.rewritten(blocks, rules)
     inputs, outputs = tuple(_specs(axes, axis) for axes in in_axes), _specs(out_axes, axis)

@@ -15,6 +15,7 @@
   anything else is done with them. XLA turns `a * b + c` into one operation that rounds once, and `a / b`
   into `a * (1 / b)`, if it fuses both. What it fuses depends on the shapes, and so on how many workers
   share a device.
+- Embeddings are looked up shard by shard where XLA would abort; see `sharded_lookup`.
 - The gradients of a scan over layers are sent layer by layer; see `overlap_reduce_scatter`.
 - Each device of a worker orthogonalizes other matrices for Muon; see `newton_schulz`.
 
@@ -37,9 +38,10 @@ from jax.extend.core import ClosedJaxpr, Jaxpr, Primitive, jaxpr_as_fun, primiti
 from jaxdist import worker
 from jaxdist.algorithms.optax_tools.jaxprs import with_equations
 from jaxdist.errors import Refused
-from jaxdist.execution import newton_schulz
+from jaxdist.execution import newton_schulz, sharded_lookup
 from jaxdist.execution.overlap_reduce_scatter import hoist_reduce_scatters
 from jaxdist.type_aliases import PyTree
+from jaxdist.worker.scope import Layouts
 
 # Maps the parameters and operands of a primitive to the function that replaces it, or to None to keep it.
 Rule = Callable[..., Callable[..., Any] | None]
@@ -74,7 +76,14 @@ def _nested_primitives() -> set[Primitive]:
     }  # fmt: skip
 
 
-def rules(*, lanes: int, on_cpu: bool, spread: bool, reproducible: bool) -> dict[Primitive, Rule]:
+def rules(
+    *,
+    lanes: int,
+    on_cpu: bool,
+    spread: bool,
+    reproducible: bool,
+    layouts: Callable[[], Layouts] = tuple,
+) -> dict[Primitive, Rule]:
     """The rules for the step of a trainer.
 
     Args:
@@ -82,6 +91,7 @@ def rules(*, lanes: int, on_cpu: bool, spread: bool, reproducible: bool) -> dict
       on_cpu: whether the devices are CPUs.
       spread: whether a worker has several devices. Merging sharded axes would then move data.
       reproducible: whether results must not depend on the layout of the workers.
+      layouts: returns the layouts of the parameters.
     """
     sums = primitives.reduce_sum_p, primitives.reduce_window_sum_p, primitives.scatter_add_p
     chosen: dict[Primitive, Rule] = {sum: partial(_sum_in_float32, sum) for sum in sums}
@@ -91,6 +101,12 @@ def rules(*, lanes: int, on_cpu: bool, spread: bool, reproducible: bool) -> dict
         chosen[primitives.conv_general_dilated_p] = split
     if on_cpu and not spread:
         chosen[primitives.dot_general_p] = _product_over_one_axis
+    if spread:
+        chosen[primitives.gather_p] = lambda *given: sharded_lookup.gather(layouts(), *given)
+        wide = chosen[primitives.scatter_add_p]
+        chosen[primitives.scatter_add_p] = lambda *given: (
+            sharded_lookup.scatter_add(layouts(), *given) or wide(*given)
+        )
     if reproducible:
         factors = primitives.mul_p, primitives.integer_pow_p
         chosen |= {product: partial(_rounded_product, product) for product in factors}

@@ -9,7 +9,7 @@ from jax import lax
 from jax.sharding import Mesh, NamedSharding, PartitionSpec, make_single_device_sharding
 
 from jaxdist import keys, worker
-from jaxdist.execution import worker_map
+from jaxdist.execution import mirrors, worker_map
 from jaxdist.execution.model_calls import on_split_model
 from jaxdist.execution.placement import local_workers, put_batch, rows_in
 from jaxdist.execution.worker_axes import NO_AXES, WorkerAxes
@@ -116,7 +116,14 @@ def measure_on(
 
     def over_workers(axis_of_params: int | None) -> Callable[..., PyTree]:
         in_axes = (axis_of_params, 0 if per_worker else None, None)
-        return worker_map.over_workers(keyed, in_axes, 0, workers=workers, mesh=mesh)
+        return worker_map.over_workers(
+            keyed,
+            in_axes,
+            0,
+            workers=workers,
+            mesh=mesh,
+            layouts=lambda: mirrors.by_shape(axes.layouts),
+        )
 
     def jitted(function: Callable[..., PyTree], result: NamedSharding) -> Callable[..., PyTree]:
         return jax.jit(lambda *args: lax.with_sharding_constraint(function(*args), result))

@@ -111,3 +111,23 @@ def test_an_array_keeps_its_values_on_any_other_mesh(workers, fsdp):
     made = move_shards.moved(jax.device_put(x, source), target)
     assert made.sharding == target
     np.testing.assert_array_equal(made, x)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("workers", [2, 4])
+@pytest.mark.parametrize(
+    "spec", [P("model", "fsdp"), P(("fsdp", "model")), P("fsdp"), P(None, "model")], ids=str
+)
+def test_any_model_looks_up_tokens_in_a_table_that_is_split_on_two_axes(spec, workers):
+    draw = np.random.default_rng(0)
+    table, tokens = draw.normal(size=(256, 64)), draw.integers(0, 256, (workers, 4, 16), np.int32)
+    trainer = jd.execute(
+        jd.local_sgd(optax.sgd(0.1), period=1),
+        lambda table, tokens, key: (jnp.sum(table[tokens] ** 2) / 2, {}),
+        workers=workers,
+        mesh=jd.make_mesh((2, 2, 2), ("worker", "fsdp", "model")),
+        sharding=lambda path, shape: spec if shape == table.shape else P(),
+    )
+    state, _ = trainer.step(trainer.init(table.astype(np.float32)), tokens)
+    uses = np.bincount(tokens.ravel(), minlength=256)[:, None] / workers
+    np.testing.assert_allclose(trainer.readout(state), table * (1 - 0.1 * uses), atol=1e-6)
