@@ -273,10 +273,14 @@ def divides(spec: PartitionSpec, shape: tuple[int, ...], mesh: Mesh) -> bool:
 def whole_note(state: State, mesh: Mesh) -> str:
     """A warning that names the large arrays of a state that are replicated within a worker, or else "".
 
-    An array that is split over "fsdp" may be replicated along other axes, as under sequence parallelism.
+    If the mesh has "fsdp" or "model", other axes do not count: they may be for sequence parallelism.
     """
     axes = {*model_axes(mesh)} - {SPARE}
-    axes = axes & {"fsdp"} or axes
+    groups = [{axis} for axis in ("fsdp", "model") if axis in axes] or [axes]
+    return ". ".join(filter(None, (_whole_along(state, mesh, group) for group in groups)))
+
+
+def _whole_along(state: State, mesh: Mesh, axes: set[str]) -> str:
     devices = math.prod(mesh.shape[axis] for axis in axes)
     whole, advice = [], {}
     for keys, x in jax.tree.leaves_with_path(state) if axes else ():

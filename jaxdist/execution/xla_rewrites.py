@@ -41,6 +41,7 @@ from jaxdist.errors import Refused
 from jaxdist.execution import newton_schulz, sharded_lookup
 from jaxdist.execution.overlap_reduce_scatter import hoist_reduce_scatters
 from jaxdist.type_aliases import PyTree
+from jaxdist.worker import layout
 from jaxdist.worker.scope import Layouts
 
 # Maps the parameters and operands of a primitive to the function that replaces it, or to None to keep it.
@@ -102,6 +103,7 @@ def rules(
     if on_cpu and not spread:
         chosen[primitives.dot_general_p] = _product_over_one_axis
     if spread:
+        chosen[primitives.reshape_p] = lambda *given: _warn_of_ravel(layouts(), *given)
         chosen[primitives.gather_p] = lambda *given: sharded_lookup.gather(layouts(), *given)
         wide = chosen[primitives.scatter_add_p]
         chosen[primitives.scatter_add_p] = lambda *given: (
@@ -204,6 +206,20 @@ def _sum_in_float32(primitive: Primitive, options: dict[str, Any], *operands: An
         return add(*[x.astype(wide) if x.dtype == narrow else x for x in values]).astype(narrow)
 
     return in_float32
+
+
+def _warn_of_ravel(layouts: Layouts, options: dict[str, Any], x: Any) -> None:
+    """Keeps a reshape, and warns if it flattens an array like a parameter for which XLA gathers it."""
+    for shape, spec in dict(layouts).items():
+        is_ravel = x.shape[-len(shape) :] == shape and options["new_sizes"][-1:] == (
+            math.prod(shape),
+        )
+        if is_ravel and any(layout.names_of(spec, len(shape))[1:]):
+            layout.warn_of_whole(
+                f"flattening a sharded array of shape {shape}, as x.ravel() and optax.flatten do,",
+                x.size * x.dtype.itemsize,
+                "leave out optax.flatten, and in your own code write jd.worker.flatten(x)",
+            )
 
 
 def _product_over_one_axis(options: dict[str, Any], *_: Any) -> Any:

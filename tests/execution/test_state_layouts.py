@@ -131,3 +131,16 @@ def test_any_model_looks_up_tokens_in_a_table_that_is_split_on_two_axes(spec, wo
     state, _ = trainer.step(trainer.init(table.astype(np.float32)), tokens)
     uses = np.bincount(tokens.ravel(), minlength=256)[:, None] / workers
     np.testing.assert_allclose(trainer.readout(state), table * (1 - 0.1 * uses), atol=1e-6)
+
+
+def test_an_axis_for_tensor_parallelism_that_splits_nothing_gets_a_warning():
+    trainer = trainer_of(jd.all_reduce(optax.sgd(0.1)), 1, fsdp=2, model=4)
+    with pytest.warns(UserWarning, match=r"0.13 GB .* 4 devices along \['model'\].*'w'"):
+        trainer.abstract_state({"w": jax.ShapeDtypeStruct((8192, 8192), jnp.float32)})
+
+
+def test_an_optimizer_that_flattens_a_sharded_array_gets_a_warning():
+    trainer = trainer_of(jd.all_reduce(optax.flatten(optax.sgd(0.1))), 2, fsdp=4)
+    params = [jax.ShapeDtypeStruct((4096, 8192), jnp.float32)]
+    with pytest.warns(UserWarning, match=r"\(4096, 8192\), as x.ravel.* 0.13 GB"):
+        trainer.lower(params, np.ones((2, 4), np.float32))
