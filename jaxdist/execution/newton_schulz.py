@@ -120,10 +120,11 @@ def _warn_of_large(stack: Stack, itemsize: int) -> None:
     sides = [stack.shape[d] for d in stack.matrix]
     needed = min(sides) ** 2 if _stays_split(stack, arrays=1) else math.prod(sides)
     share = sum(math.prod(shape) for shape, _ in scope.current().layouts) / layout.device_count()
+    needed *= 3  # the matrix, its next iterate and their products
     if needed > share:
         layout.warn_of_whole(
             f"Muon, for a matrix of shape {sides},",
-            3 * needed * itemsize,  # the matrix, its next iterate and their products
+            needed * itemsize,
             "if that is too much, leave it to Adam with muon_weight_dimension_numbers",
         )
 

@@ -104,3 +104,15 @@ def test_pruning_rejects_an_array_whose_entries_it_cannot_count():
     optimizer, x = jd.pruning.magnitude(SGD, 0.5), jax.ShapeDtypeStruct((2**16, 2**15), jnp.float32)
     with pytest.raises(jd.Refused, match="stack fewer layers"):
         jax.eval_shape(lambda x: optimizer.update(x, optimizer.init(x), x), x)
+
+
+@pytest.mark.slow
+def test_structured_pruning_gathers_nothing_if_its_groups_cross_shards():
+    algorithm, shape = jd.local_sgd(jd.pruning.structured(SGD), period=3), (500, 64)
+    trainer = jd.execute(algorithm, loss, workers=1, mesh=jd.make_mesh((1, 4), ("worker", "fsdp")))
+    params, batch = [np.random.default_rng(0).normal(size=shape).astype("f")], np.ones((1, 4), "f")
+    assert "all-gather" not in trainer.lower(params, batch).compile().as_text()
+    whole = jd.execute(algorithm, loss, workers=1)
+    got, wanted = (x.readout(x.step(x.init(params), batch)[0])[0] for x in (trainer, whole))
+    assert (np.asarray(got) == 0).mean() == 0.5
+    np.testing.assert_allclose(got, wanted, atol=1e-6)

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 import jax
 import jax.numpy as jnp
 
-from jaxdist.worker import selection
+from jaxdist.worker import layout, selection
 
 
 @jax.tree_util.register_static
@@ -32,6 +32,11 @@ def largest_of_groups(scores: jax.Array, groups: Groups) -> jax.Array:
     *leading, rows, columns = scores.shape
     if rows % groups.of:
         return jnp.ones_like(scores, bool)
+    if layout.is_split(scores.size) and rows % (groups.of * layout.device_count()):
+        # Groups could cross the borders of shards, so each device gets whole columns.
+        return layout.shard_by_shard(
+            lambda x: largest_of_groups(x, groups), scores, whole=len(leading)
+        )
     grouped = jnp.moveaxis(scores, -2, -1).reshape(*leading, columns, -1, groups.of)
     # Ties go to the first.
     first = jnp.tri(groups.of, k=-1, dtype=bool)
