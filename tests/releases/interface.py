@@ -37,6 +37,8 @@ def public(module: types.ModuleType) -> list[str]:
 
 def arguments(value: Any) -> list[Any]:
     """Name, kind and default of every argument; defaults that are no plain values count as given."""
+    if isinstance(value, types.GenericAlias):  # Only some releases of Python give it a signature.
+        return []
     try:
         listed = inspect.signature(value).parameters.values()
     except (TypeError, ValueError):
