@@ -28,6 +28,7 @@ def largest(scores: jax.Array, count: int | jax.Array) -> jax.Array:
     unsigned = jnp.dtype(f"uint{bits}").type
     raw, sign = lax.bitcast_convert_type(scores, unsigned), unsigned(1 << bits - 1)
     order, wanted = jnp.where(raw >= sign, ~raw, raw | sign), jnp.asarray(count).astype(jnp.int32)
+    order = lax.optimization_barrier(order)  # XLA could round the scores differently for each use.
     least = _bisect(lambda x: (order >= x).sum(dtype=jnp.int32) >= wanted, bits, unsigned)
     is_tied, ties = order == least, wanted - (order > least).sum(dtype=jnp.int32)
 

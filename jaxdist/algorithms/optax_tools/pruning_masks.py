@@ -38,10 +38,9 @@ def largest_of_groups(scores: jax.Array, groups: Groups) -> jax.Array:
             lambda x: largest_of_groups(x, groups), scores, whole=len(leading)
         )
     grouped = jnp.moveaxis(scores, -2, -1).reshape(*leading, columns, -1, groups.of)
-    # Ties go to the first.
-    first = jnp.tri(groups.of, k=-1, dtype=bool)
-    a, b = grouped[..., :, None], grouped[..., None, :]
-    equal = b == a
-    before = (b > a) | (equal & jnp.broadcast_to(first, equal.shape))
+    a, b = jnp.broadcast_arrays(grouped[..., :, None], grouped[..., None, :])
+    # Ties go to the first. No score is compared with itself, because XLA may round it twice in two ways.
+    first = jnp.broadcast_to(jnp.tri(groups.of, k=-1, dtype=bool), a.shape)
+    before = (first & (b >= a)) | (first.mT & (b > a))
     stays = before.sum(-1) < groups.keep
     return jnp.moveaxis(stays.reshape(*leading, columns, rows), -1, -2)
