@@ -14,7 +14,7 @@ from jaxdist.deprecated import keep_arguments
 from jaxdist.errors import Refused
 from jaxdist.execution import program
 from jaxdist.execution.placement import put_global
-from jaxdist.execution.resize_in_place import resized_in_place
+from jaxdist.execution.resize_in_place import resized_in_place, restart_params
 from jaxdist.execution.state_sharding import model_axes
 from jaxdist.execution.trainer import Trainer
 from jaxdist.features.resizing import without_outliers
@@ -103,7 +103,7 @@ def _resized(state: State, before: Trainer, after: Trainer, *, donate: bool) -> 
         made = resized_in_place(state, before, after, checked, donate=donate)
         if made is not None:
             return Resized(made, resizing.summary)
-    fresh = after.init(merge(before.programs.restart_at(state)))
+    fresh = after.init(merge(restart_params(state, before, after)))
     if old != new:
         raise Refused(
             f"before runs {old} and after runs {new}: expected the same algorithm; write "

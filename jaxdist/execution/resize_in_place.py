@@ -81,6 +81,17 @@ def conversion(state: State, before: Trainer, after: Trainer) -> Conversion:
     return Conversion(_on_new_devices(state, params, after), like, fresh)
 
 
+def restart_params(state: State, before: Trainer, after: Trainer) -> Params:
+    """The parameters for `after.init`, which would take the layout of another mesh for an annotation."""
+    params = before.programs.restart_at(state)
+    old, new = (
+        {a: x.mesh.shape[a] for a in model_axes(x.mesh) if a != SPARE} for x in (before, after)
+    )
+    if not old or old == new:
+        return params
+    return jax.tree.map(_placed, params, conversion(state, before, after).given[1])
+
+
 def _with_annotations(params: Params, before: Trainer, mesh: Mesh) -> Params:
     """Gives shapes the layouts that the arrays of the model had by themselves, where these fit the mesh."""
     if before.spec.execution.sharding is not None:

@@ -17,6 +17,8 @@ from jaxdist.compress.feedback import PowerSGD
 from jaxdist.reduction.base import Reducer, Residual, mean, mean_bytes, wide_shape
 from jaxdist.type_aliases import PyTree
 from jaxdist.worker.flat import to_parts, unflatten
+from jaxdist.worker.layout import warn_of_whole
+from jaxdist.worker.shapes import size_bytes
 
 
 def low_rank(settings: PowerSGD) -> Reducer:
@@ -96,6 +98,11 @@ def _products(
         for x, e in zip(large, kept, strict=True)
     ]
     p, small = mean(([dot(m, q) for m, q in zip(matrices, warm, strict=True)], small))
+    warn_of_whole(
+        f"power_sgd({rank}), whose QR decomposition takes the whole factor of the tallest matrix,",
+        max(map(size_bytes, p), default=0),
+        "write a smaller rank, or compress with jd.compress.chunked_top_k(64, chunk=4096)",
+    )
     p = [jnp.linalg.qr(x)[0] for x in p]
     right = [dot(m.T, x) for m, x in zip(matrices, p, strict=True)]
     warm = mean(right)

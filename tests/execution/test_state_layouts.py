@@ -144,3 +144,26 @@ def test_an_optimizer_that_flattens_a_sharded_array_gets_a_warning():
     params = [jax.ShapeDtypeStruct((4096, 8192), jnp.float32)]
     with pytest.warns(UserWarning, match=r"\(4096, 8192\), as x.ravel.* 0.13 GB"):
         trainer.lower(params, np.ones((2, 4), np.float32))
+
+
+def test_power_sgd_warns_of_the_factor_of_a_tall_table():
+    trainer = trainer_of(jd.all_reduce(SGD, reducer=jd.compress.power_sgd(4)), 2, fsdp=4)
+    with pytest.warns(UserWarning, match=r"power_sgd\(4\).* 0.16 GB"):
+        trainer.lower([jax.ShapeDtypeStruct((10**7, 64), jnp.float32)], np.ones((2, 4), np.float32))
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize(
+    "old", [{"fsdp": 4}, {"model": 4, "sharding": {"w": P(None, "model")}}], ids=["fsdp", "model"]
+)
+def test_a_small_state_takes_the_layout_of_the_new_mesh_in_a_resize(old):
+    before, after = (
+        trainer_of(jd.all_reduce(SGD), 1, **old),
+        trainer_of(jd.all_reduce(SGD), 2, fsdp=3),
+    )
+    weights = np.random.default_rng(0).normal(size=(96, 128)).astype(np.float32)
+    state, _ = jd.resize(before.init({"w": weights}), before, after)
+    assert {x.addressable_shards[0].data.shape for x in jax.tree.leaves(state.shared)} == {
+        (32, 128)
+    }
+    np.testing.assert_array_equal(after.readout(state)["w"], weights)
