@@ -238,13 +238,15 @@ def encode_each(compressor: Compressor, part_keys: jax.Array, x: jax.Array, part
 
 
 def decode_each(compressor: Compressor, payloads: PyTree, parts: Parts) -> jax.Array:
-    """Decodes the payloads of all parts into shape `[workers, part]`."""
+    """Decodes the payloads of all parts, for `unflatten`."""
     full = jax.tree.map(lambda p: p[: parts.full], payloads)
-    rows = [jax.vmap(lambda p: compressor.decode(p, parts.like))(full)]
-    if parts.rest:
-        short = jax.tree.map(lambda p: p[parts.full], payloads)
-        rows.append(_decode_short(compressor, short, parts)[None])
-    return _stacked(parts, *rows)
+    rows = jax.vmap(lambda p: compressor.decode(p, parts.like))(full)
+    if not parts.rest:
+        return _stacked(parts, rows)
+    short = _decode_short(compressor, jax.tree.map(lambda p: p[parts.full], payloads), parts)
+    if not layout.axes():  # Padding would slow down the step.
+        return jnp.concatenate([rows.ravel(), short])
+    return _stacked(parts, rows, _with_shape(short, parts.like)[None])
 
 
 def _stacked(parts: Parts, *rows: jax.Array) -> jax.Array:
@@ -268,7 +270,8 @@ def decode_part(compressor: Compressor, payload: PyTree, parts: Parts, me: Any) 
     """Decodes the payload of part `me` (traced) into shape `[part]`, with zeros after its last entry."""
     decoded = compressor.decode(payload, parts.like)
     if parts.rest:
-        decoded = jnp.where(me == parts.full, _decode_short(compressor, payload, parts), decoded)
+        short = _with_shape(_decode_short(compressor, payload, parts), parts.like)
+        decoded = jnp.where(me == parts.full, short, decoded)
     filled = parts.full + (parts.rest > 0)
     return decoded if filled == parts.workers else jnp.where(me < filled, decoded, 0)
 
@@ -291,7 +294,7 @@ def _pad_payload(compressor: Compressor, payload: PyTree, parts: Parts) -> PyTre
 
 
 def _decode_short(compressor: Compressor, payload: PyTree, parts: Parts) -> jax.Array:
-    """Decodes a padded payload of the short part into shape `[part]`, with zeros after its last entry."""
+    """Decodes a padded payload of the short part into shape `[rest]`."""
     like = jax.ShapeDtypeStruct((parts.rest,), parts.like.dtype)
     unpadded = jax.tree.map(_with_shape, payload, _payload_shapes(compressor, like))
-    return _with_shape(compressor.decode(unpadded, like), parts.like)
+    return compressor.decode(unpadded, like)
