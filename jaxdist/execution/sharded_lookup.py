@@ -2,6 +2,7 @@
 
 With several workers, XLA's partitioner aborts the process at a lookup in a table that is split on such a
 mesh, and at its gradient. Here every device looks up all tokens in some columns of the table.
+The same happens when a loss takes its labels from split logits, so every device gets whole rows of those.
 """
 
 from collections.abc import Callable
@@ -17,16 +18,23 @@ from jaxdist.worker.scope import Layouts
 _FLAGS = "indices_are_sorted", "unique_indices", "mode"
 
 
+Specs = tuple[PartitionSpec, PartitionSpec, PartitionSpec]
+
+
 def gather(
-    layouts: Layouts, options: dict[str, Any], table: Any, *_: Any
+    layouts: Layouts, options: dict[str, Any], table: Any, _: Any
 ) -> Callable[..., Any] | None:
-    """The rewrite of a gather that takes whole rows of a split matrix of parameters; None for any other."""
-    numbers, (*sizes, width) = options["dimension_numbers"], options["slice_sizes"] or (0,)
-    specs = _specs(layouts, table, numbers.start_index_map, numbers.offset_dims, width)
+    """The rewrite of a gather of rows of a split parameter, or of labels from logits; None for any other."""
+    numbers, sizes = options["dimension_numbers"], options["slice_sizes"]
+    indexed, window = numbers.start_index_map, numbers.offset_dims
+    batch = dict(
+        zip(numbers.start_indices_batching_dims, numbers.operand_batching_dims, strict=True)
+    )
+    specs = _specs(layouts, table, indexed, window, sizes[-1] if sizes else 0, batch)
     flags = {name: options[name] for name in (*_FLAGS, "fill_value")}
 
     def of_shard(shard: jax.Array, indices: jax.Array) -> jax.Array:
-        return lax.gather(shard, indices, numbers, (*sizes, shard.shape[-1]), **flags)
+        return lax.gather(shard, indices, numbers, tuple(map(min, sizes, shard.shape)), **flags)
 
     return layout.on_shards(of_shard, specs[:2], specs[2]) if specs else None
 
@@ -36,9 +44,11 @@ def scatter_add(
 ) -> Callable[..., Any] | None:
     """The same for the gradient of such a gather, which is summed in at least float32."""
     numbers, wide = options["dimension_numbers"], accumulation_dtype(table.dtype)
-    window = numbers.update_window_dims
-    width = rows.shape[window[-1]] if window else 0
-    specs = _specs(layouts, table, numbers.scatter_dims_to_operand_dims, window, width)
+    indexed, window = numbers.scatter_dims_to_operand_dims, numbers.update_window_dims
+    batch = dict(
+        zip(numbers.scatter_indices_batching_dims, numbers.operand_batching_dims, strict=True)
+    )
+    specs = _specs(layouts, table, indexed, window, rows.shape[window[-1]] if window else 0, batch)
     flags = {name: options[name] for name in _FLAGS}
 
     def of_shard(shard: jax.Array, indices: jax.Array, rows: jax.Array) -> jax.Array:
@@ -49,16 +59,30 @@ def scatter_add(
 
 
 def _specs(
-    layouts: Layouts, table: Any, indexed: tuple[int, ...], window: tuple[int, ...], width: int
-) -> tuple[PartitionSpec, PartitionSpec, PartitionSpec] | None:
-    """The layouts of the table, the indices and the rows, if the operation has to be rewritten."""
-    axes, matrix = layout.axes(), table.shape[-2:]
-    spec = next((of for shape, of in layouts if shape == matrix and any(of)), None)
-    if spec is None or len(axes) < 2 or devices.size() == 1:
+    layouts: Layouts,
+    table: Any,
+    indexed: tuple[int, ...],
+    window: tuple[int, ...],
+    width: int,
+    batch: dict[int, int],
+) -> Specs | None:
+    """The layouts of the table, the indices and the rows, if the operation has to be rewritten.
+
+    `batch` maps each batch dimension of the indices to that of the table.
+    """
+    axes, split = layout.axes(), {shape: spec for shape, spec in layouts if any(spec)}
+    if len(axes) < 2 or devices.size() == 1:
         return None
-    if tuple(indexed) != (table.ndim - 2,) or not 1 < width == matrix[-1]:
+    last, matrix = table.ndim - 1, table.shape[-2:]
+    if tuple(indexed) == (last,) and batch and batch == {d: d for d in range(last)} and not window:
+        if not any(table.shape[last] in shape for shape in split):
+            return None
+        by_examples = ("fsdp",) * ("fsdp" in axes and table.shape[0] % axes["fsdp"] == 0)
+        spec = layout.completed(table.shape[:last], [by_examples, *[()] * (last - 1)], axes)
+        return spec, spec, spec
+    if tuple(indexed) != (last - 1,) or matrix not in split or not 1 < width == matrix[-1]:
         return None
-    held = tuple(a for a in layout.names_of(spec, 2)[-1] if a in axes)
+    held = tuple(a for a in layout.names_of(split[matrix], 2)[-1] if a in axes)
     columns = layout.completed((width,), [held], axes)
-    of_table, of_rows = (PartitionSpec(*[None] * d, *columns) for d in (table.ndim - 1, window[-1]))
+    of_table, of_rows = (PartitionSpec(*[None] * d, *columns) for d in (last, window[-1]))
     return of_table, PartitionSpec(), of_rows

@@ -167,3 +167,21 @@ def test_a_small_state_takes_the_layout_of_the_new_mesh_in_a_resize(old):
         (32, 128)
     }
     np.testing.assert_array_equal(after.readout(state)["w"], weights)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("workers", "rows"), [(2, 4), (4, 2), (2, 1)])
+def test_a_loss_takes_its_labels_from_the_logits_of_a_tied_table(workers, rows):
+    def tied(table, tokens, key):
+        logits = table[tokens] @ table.T
+        return optax.softmax_cross_entropy_with_integer_labels(logits, tokens[:, ::-1]).mean(), {}
+
+    draw = np.random.default_rng(0)
+    table = draw.normal(0, 0.2, (132, 72)).astype(np.float32)
+    tokens = draw.integers(0, 132, (workers, rows, 6), np.int32)
+    mesh = jd.make_mesh((2, 2, 2), ("worker", "fsdp", "model"))
+    algorithm = jd.local_sgd(optax.sgd(1.0), period=1)
+    trainer = jd.execute(algorithm, tied, workers=workers, mesh=mesh, sharding=P("model", "fsdp"))
+    state, _ = trainer.step(trainer.init(table), tokens)
+    gradient, _ = jax.jit(jax.grad(tied, has_aux=True))(table, tokens.reshape(-1, 6), None)
+    np.testing.assert_allclose(trainer.readout(state), table - gradient, atol=1e-6)
