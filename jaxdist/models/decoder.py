@@ -1,6 +1,7 @@
 """What `GPT` and `Llama` share: the scan over layers, the cache of keys and values, and the logits."""
 
-from typing import Any
+from collections.abc import Callable
+from typing import Any, Literal
 
 import jax
 import jax.numpy as jnp
@@ -11,13 +12,25 @@ from jax.sharding import PartitionSpec
 from jaxdist.errors import Refused
 from jaxdist.worker import layout
 
+RematPolicy = Literal["nothing", "dots"] | Callable[..., Any]
+# The products with batch dimensions are those of the attention, whose scores grow with the length squared.
+POLICIES = {"nothing": None, "dots": jax.checkpoint_policies.dots_with_no_batch_dims_saveable}
 
-def scanned(block: type[nn.Module], *, layers: int, remat: bool) -> Any:
+
+def scanned(
+    block: type[nn.Module], *, layers: int, remat: bool, policy: RematPolicy = "nothing"
+) -> Any:
     """A module that applies a block once for each layer; all layers get the same second argument."""
+    if not callable(policy) and policy not in POLICIES:
+        raise Refused(
+            f'remat_policy={policy!r}: expected "nothing", "dots" or one of jax.checkpoint_policies; write '
+            'remat_policy="dots"'
+        )
     same: Any = nn.broadcast
+    saves = policy if callable(policy) else POLICIES[policy]
     # The body of a scan is not merged with its backward pass anyway: `prevent_cse` would only cost time.
     return nn.scan(
-        nn.remat(block, prevent_cse=False) if remat else block,
+        nn.remat(block, prevent_cse=False, policy=saves) if remat or saves else block,
         variable_axes={"params": 0, "lora": 0, "cache": 0},
         split_rngs={"params": True},
         in_axes=same,

@@ -132,6 +132,9 @@ class GPT(nn.Module):
         parameter of their own, `output_embedding`.
       special_tokens: `bos_token_id`, `eos_token_id` and `pad_token_id`, as transformers names the tokens that
         begin, end and pad a text. They change no logits, but `jd.models.save_pretrained` writes them.
+      remat_policy: what activation checkpointing keeps besides the input of each block. `"dots"` keeps the
+        products with the weights, so that they are not computed twice; any of `jax.checkpoint_policies` works
+        too. Every policy but `"nothing"` implies `remat`.
 
     Example:
       GPT-2 has 124 million parameters. `jax.eval_shape` does not allocate them.
@@ -159,6 +162,7 @@ class GPT(nn.Module):
     special_tokens: FrozenDict[str, Any] = field(
         default_factory=FrozenDict, kw_only=True, compare=False
     )
+    remat_policy: decoder.RematPolicy = field(default="nothing", kw_only=True)
 
     def __call__(self, tokens: jax.Array, segments: jax.Array | None = None) -> jax.Array:
         """The logits of the token after each position."""
@@ -182,7 +186,9 @@ class GPT(nn.Module):
         else:
             x = words + jnp.asarray(positions)[decoder.positions_in(segments)]
         x = decoder.by_examples(x if self.dtype is None else x.astype(self.dtype))
-        blocks = decoder.scanned(Block, layers=self.layers, remat=self.remat)
+        blocks = decoder.scanned(
+            Block, layers=self.layers, remat=self.remat, policy=self.remat_policy
+        )
         of_block = partial(blocks, self.heads, self.layers, self.dtype, self.attention)
         x, _ = of_block(context=self.context, name="blocks")(x, segments)
         x = nn.LayerNorm(epsilon=1e-5, dtype=self.dtype, name="final_norm")(x)

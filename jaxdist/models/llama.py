@@ -82,6 +82,7 @@ class Llama(nn.Module):
       special_tokens: `bos_token_id`, `eos_token_id` and `pad_token_id`, which `jd.models.save_pretrained`
         writes.
       generation_config: the defaults with which transformers generates; `save_pretrained` writes them.
+      remat_policy: what activation checkpointing keeps, see `GPT`.
 
     Example:
       >>> tokens = jnp.zeros((8, 1024), int)
@@ -115,6 +116,8 @@ class Llama(nn.Module):
     # These do not affect the logits, so comparisons of models ignore them.
     special_tokens: FrozenDict[str, Any] = field(default_factory=FrozenDict, compare=False)
     generation_config: FrozenDict[str, Any] = field(default_factory=FrozenDict, compare=False)
+    # Keyword-only, because `parent` and `name`, which Flax adds, keep their positions.
+    remat_policy: decoder.RematPolicy = field(default="nothing", kw_only=True)
 
     def __call__(self, tokens: jax.Array, segments: jax.Array | None = None) -> jax.Array:
         """The logits of the token after each position."""
@@ -141,7 +144,9 @@ class Llama(nn.Module):
         )
         wide = np.promote_types(x.dtype, np.float32)
         angles = places.astype(wide)[:, None] * frequencies(self, wide)[None]
-        blocks = decoder.scanned(Block, layers=self.layers, remat=self.remat)
+        blocks = decoder.scanned(
+            Block, layers=self.layers, remat=self.remat, policy=self.remat_policy
+        )
         # As an attribute of the block, a module would become its submodule.
         sizes = Sizes(*(getattr(self, name) for name in Sizes._fields))
         sizes = sizes._replace(head_size=size_of_head(self))
