@@ -76,6 +76,8 @@ def experiment(
     outer_rate: float = OUTER_RATE,
     compress: Compress | None = None,
     warmup: float = 0.1,
+    frozen_bfloat16: bool = False,
+    remat_policy: Literal["nothing", "dots"] = "nothing",
 ) -> jd.Experiment:
     """The experiment; its keywords are command-line options.
 
@@ -121,8 +123,13 @@ def experiment(
       compress: the messages of DiLoCo; the last three have error feedback (default: sign to pre-train on one
         site, else none)
       warmup: the share of the steps in which the learning rate rises
+      frozen_bfloat16: keep the frozen weights of LoRA in bfloat16, which halves their memory
+      remat_policy: what activation checkpointing keeps; dots keeps the matrix products, and implies --remat
     """
-    is_new = model is None or from_scratch
+    if frozen_bfloat16 and not lora:
+        raise jd.Refused("--frozen-bfloat16 is for the frozen weights of LoRA: write --lora 8")
+    is_new = (model is None or from_scratch) and not lora
+    frozen_dtype = "bfloat16" if frozen_bfloat16 else None
     diloco_options = {
         "--period": period is not None,
         "--compress": compress not in (None, "none"),
@@ -137,7 +144,7 @@ def experiment(
     )
     joint = site(job, jobs, folder, COMPRESSORS[compress])
     check_optimizers(warmup, momentum, outer_momentum, outer_rate)
-    if lora and not is_new and inner == "muon":
+    if lora and inner == "muon":
         raise jd.Refused("--inner muon does not train LoRA matrices: write --inner adamw")
     context = context if context is not None else 512 if model else 128
     if model is None:
@@ -149,9 +156,9 @@ def experiment(
     elif (layers, width, vocabulary) != (None, None, None):
         raise jd.Refused("--model has its own sizes: leave out --layers, --width and --vocabulary")
     else:
-        network, params, tokenizer = loaded(model, max(1, workers // jobs), fsdp)
+        network, params, tokenizer = loaded(model, max(1, workers // jobs), fsdp, frozen_dtype)
         params = None if from_scratch else params
-    if lora and params is None:
+    if lora and params is None and not frozen_bfloat16:
         raise jd.Refused(
             f"--lora {lora} needs pretrained weights: write --model, without --from-scratch"
         )
@@ -161,7 +168,9 @@ def experiment(
         )
     task = jd.tasks.text(
         workers,
-        model=network.clone(dtype=jnp.bfloat16 if bfloat16 else None, remat=remat),
+        model=network.clone(
+            dtype=jnp.bfloat16 if bfloat16 else None, remat=remat, remat_policy=remat_policy
+        ),
         params=params,
         tokenizer=tokenizer,
         file=[*file] or None,
@@ -171,6 +180,7 @@ def experiment(
         end_token=end_token,
         context=context,
         lora_rank=lora,
+        frozen_dtype=frozen_dtype,
         test_windows=test_windows,
         batch_size=batch_size,
         sites=jobs,
@@ -274,13 +284,15 @@ def new_model(
     )
 
 
-def loaded(name: str, workers: int, fsdp: int) -> tuple[Any, Any, Any]:
+def loaded(name: str, workers: int, fsdp: int, dtype: str | None) -> tuple[Any, Any, Any]:
     """A model, its weights and its tokenizer; with `fsdp` each device reads only its part of the weights."""
     mesh = None
     if 1 < fsdp <= jax.device_count():  # the mesh that the run will have
         rows = max(n for n in range(1, jax.device_count() // fsdp + 1) if workers % n == 0)
         mesh = jd.make_mesh((rows, fsdp), ("worker", "fsdp"))
-    model, params, tokenizer, *_ = jd.models.load_pretrained(name, mesh=mesh)
+    model, params, tokenizer, *_ = jd.models.load_pretrained(
+        name, mesh=mesh, dtype=dtype or "float32"
+    )
     if not isinstance(model, jd.models.Llama | jd.models.GPT):
         raise jd.Refused(f"--model {name} is not a language model")
     return model, params, tokenizer

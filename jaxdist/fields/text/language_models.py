@@ -41,11 +41,16 @@ class LanguageModel(NamedTuple):
     separates: bool = True
 
 
-def of_decoder(
-    model: GPT | Llama, params: Params, *, context: int, lora_rank: int
-) -> LanguageModel:
+class Lora(NamedTuple):
+    """The options of `jd.tasks.text` for LoRA; the rank 0 means that all weights are trained."""
+
+    rank: int = 0
+    frozen_dtype: Any = None
+
+
+def of_decoder(model: GPT | Llama, params: Params, *, context: int, adapter: Lora) -> LanguageModel:
     """A model of jaxdist, whose logits the loss computes in tiles."""
-    apply = _apply(model, lora_rank)
+    apply = _apply(model, adapter.rank)
 
     def losses(params: Params, tokens: Any, segments: Any, key: Any, labels: Any) -> jax.Array:
         states, embedding = apply(params, tokens, segments, method="features")
@@ -57,12 +62,12 @@ def of_decoder(
     def logits(params: Params, tokens: Any, segments: Any, key: Any) -> jax.Array:
         return apply(params, tokens, segments)
 
-    init = partial(_initial, model, params, context, lora_rank, lambda tokens: {})
+    init = partial(_initial, model, params, context, adapter, lambda tokens: {})
     return LanguageModel(init, logits, losses, model.vocabulary)
 
 
 def of_any(
-    model: Any, params: Params, *, forward: Callable[..., Any] | None, context: int, lora_rank: int
+    model: Any, params: Params, *, forward: Callable[..., Any] | None, context: int, adapter: Lora
 ) -> LanguageModel:
     """The model of another library; see `jd.tasks.text` for what it may be.
 
@@ -70,9 +75,9 @@ def of_any(
       Refused: it cannot be called with tokens, or returns no logits.
     """
     is_linen, is_function = isinstance(model, nn.Module), _is_function(model)
-    if lora_rank and (not is_linen or forward is not None):
+    if adapter.rank and (not is_linen or forward is not None):
         raise Refused(
-            f"lora_rank={lora_rank} needs a module of Flax Linen and no forward; with the LoRA layers of "
+            f"lora_rank={adapter.rank} needs a module of Flax Linen and no forward; with the LoRA layers of "
             "NNX, leave it out and write task._replace(frozen=nnx.Not(nnx.LoRAParam))"
         )
     if params is not None and not (is_linen or is_function):
@@ -80,9 +85,9 @@ def of_any(
     if is_function and params is not None:
         forward = forward or model
     if is_linen:
-        names, apply = _names(model.__call__), _apply(model, lora_rank)
+        names, apply = _names(model.__call__), _apply(model, adapter.rank)
         of_tokens = partial(_arguments, names, segments=None, key=None)
-        init = partial(_initial, model, params, context, lora_rank, of_tokens)
+        init = partial(_initial, model, params, context, adapter, of_tokens)
     else:
         apply, held = None, model if params is None else params
         init = model if is_function and params is None else lambda key: held
@@ -112,15 +117,27 @@ def _apply(model: nn.Module, lora_rank: int) -> Callable[..., Any]:
 
 
 def _initial(
-    model: nn.Module, params: Params, context: int, rank: int, arguments: Any, key: jax.Array
+    model: nn.Module, params: Params, context: int, adapter: Lora, arguments: Any, key: jax.Array
 ) -> Params:
     """The parameters of a module of Linen, with the matrices of LoRA if they have a rank."""
     tokens = jnp.zeros((1, context), jnp.int32)
+    stored = partial(_as_dtype, dtype=adapter.frozen_dtype)
     if params is None and isinstance(model, Llama):  # compiled, it skips the forward pass
-        params = jax.jit(model.init)(key, tokens[:, :1])["params"]
+        params = jax.jit(lambda key, x: stored(model.init(key, x)["params"]))(key, tokens[:, :1])
     elif params is None:
         params = model.init(key, tokens, **arguments(tokens))["params"]
-    return lora.init(model, params, tokens, rank=rank, key=key) if rank else params
+    if not adapter.rank:
+        return params
+    return lora.init(model, stored(params), tokens, rank=adapter.rank, key=key)
+
+
+def _as_dtype(params: Params, dtype: Any) -> Params:
+    """Converts the floats of another dtype, and copies nothing else."""
+
+    def converted(x: Any) -> Any:
+        return x.astype(dtype) if x.dtype != dtype and jnp.issubdtype(x.dtype, jnp.floating) else x
+
+    return params if dtype is None else jax.tree.map(converted, params)
 
 
 def _is_function(model: Any) -> bool:

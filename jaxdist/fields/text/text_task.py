@@ -73,6 +73,7 @@ def text(
     end_token: int | None = None,
     forward: Callable[..., Any] | None = None,
     sites: int = 1,
+    frozen_dtype: Any = None,
 ) -> Task:
     """Predicts the next token of texts, chats or token shards; by default the bytes of Python's reference.
 
@@ -130,6 +131,9 @@ def text(
         training.
       sites: the number of sites of a `jd.Joint` if each has its own files. The workers of a site then share
         all of that site's data.
+      frozen_dtype: the dtype in which LoRA keeps the frozen weights, such as `"bfloat16"`. None means that of
+        `params`. A `GPT` or `Llama` without a `dtype` still computes in float32. Pass the same dtype to
+        `load_pretrained`, so that no wider copy is made.
 
     Returns:
       A `Task`. Batches have `tokens`, integers [workers, batch_size, context + 1]; for a `GPT` on bytes their
@@ -146,11 +150,16 @@ def text(
       (4, 8, 65)
     """
     size = _context(model, context)
+    adapter = language_models.Lora(lora_rank, frozen_dtype)
+    if frozen_dtype is not None and not lora_rank:
+        raise Refused(f"frozen_dtype={frozen_dtype!r} is for LoRA: write lora_rank=8")
+    if frozen_dtype is not None and isinstance(model, GPT | Llama) and model.dtype is None:
+        model = model.clone(dtype=jnp.float32)
     if isinstance(model, GPT | Llama) and forward is None:
-        network = language_models.of_decoder(model, params, context=size, lora_rank=lora_rank)
+        network = language_models.of_decoder(model, params, context=size, adapter=adapter)
     else:
         network = language_models.of_any(
-            model, params, forward=forward, context=size, lora_rank=lora_rank
+            model, params, forward=forward, context=size, adapter=adapter
         )
     if tokens is not None and file is not None:
         raise Refused(f"file={file!r} and tokens={tokens!r}: expected one of them")

@@ -8,6 +8,7 @@ import os
 import re
 import shutil
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from types import ModuleType
 from typing import Any, NamedTuple, Protocol
@@ -17,6 +18,7 @@ import numpy as np
 from flax import linen as nn
 from flax.traverse_util import flatten_dict, unflatten_dict
 from jax.sharding import Mesh, NamedSharding
+from jax.typing import DTypeLike
 from safetensors.numpy import save_file
 
 from jaxdist import limits
@@ -26,7 +28,7 @@ from jaxdist.models.gpt import GPT, gpt_sharding
 from jaxdist.models.llama import Llama
 from jaxdist.models.pretrained import gpt2, hub, llama, resnet, tokenizer_settings, vit
 from jaxdist.models.pretrained.hub import TOKENIZER
-from jaxdist.models.pretrained.tensor_files import INDEX, WEIGHTS, tensors
+from jaxdist.models.pretrained.tensor_files import DTYPES, INDEX, WEIGHTS, read, tensors
 from jaxdist.models.resnet import ResNet
 from jaxdist.models.vit import ViT
 from jaxdist.type_aliases import Params
@@ -61,7 +63,7 @@ class Pretrained(NamedTuple):
 
     Attributes:
       model: the Flax module: `model.apply({"params": params}, inputs)` returns the logits.
-      params: its parameters in float32.
+      params: its parameters.
       tokenizer: a `tokenizers.Tokenizer`: `tokenizer.encode("a text").ids`; None for image models. Like a
         tokenizer of transformers, it has the model's `chat_template` as an attribute.
       pixels: mean and standard deviation of the red, green and blue in the training images: the model expects
@@ -76,14 +78,16 @@ class Pretrained(NamedTuple):
     classes: tuple[str, ...] | None = None
 
 
-def load_pretrained(name: str | os.PathLike[str], *, mesh: Mesh | None = None) -> Pretrained:
+def load_pretrained(
+    name: str | os.PathLike[str], *, mesh: Mesh | None = None, dtype: DTypeLike = "float32"
+) -> Pretrained:
     """Loads a model by its name on Hugging Face, or from a folder.
 
     It reads Llama, SmolLM2, Qwen2 and Qwen3 (`HuggingFaceTB/SmolLM2-135M-Instruct`), GPT-2 in all sizes
     (`distilbert/distilgpt2`), vision transformers (`google/vit-base-patch16-224`), ResNets of timm
     (`timm/resnet18.a1_in1k`), and what was fine-tuned from them. A model that is named is downloaded once,
-    into the cache of Hugging Face. The weights may be in several files, and become float32 whatever their
-    dtype is there. The running statistics of a ResNet are part of its scales, see `jd.models.ResNet`.
+    into the cache of Hugging Face. The weights may be in several files. The running statistics of a ResNet
+    are part of its scales, see `jd.models.ResNet`.
 
     Args:
       name: the name, or a folder with `config.json` and `*.safetensors`, as `save_pretrained` writes it, here
@@ -91,6 +95,8 @@ def load_pretrained(name: str | os.PathLike[str], *, mesh: Mesh | None = None) -
       mesh: the devices of a worker that is spread over several, with axes "fsdp" and "model" as in
         `jd.models.gpt_sharding`: each device then reads only its part of the weights. None means NumPy
         arrays.
+      dtype: that of the parameters, whatever the files have. `"bfloat16"` halves the memory of weights that
+        stay frozen; it would round the small updates of trained ones away.
 
     Raises:
       Refused: there is no such model, no network, a damaged file, a model of another family, or an option
@@ -111,6 +117,7 @@ def load_pretrained(name: str | os.PathLike[str], *, mesh: Mesh | None = None) -
       >>> jax.tree.all(jax.tree.map(np.array_equal, loaded.params, params))
       True
     """
+    dtype = _checked_dtype(dtype)
     folder = Path(name) if Path(name).is_dir() else hub.download(str(name))
     config = _read_json(folder / CONFIG)
     generation = _read_json(folder / GENERATION) if (folder / GENERATION).exists() else {}
@@ -131,7 +138,7 @@ def load_pretrained(name: str | os.PathLike[str], *, mesh: Mesh | None = None) -
             f"{folder} has {left[0]}, for which the {type(model).__name__} has no place: expected the "
             f"weights that {CONFIG} describes"
         )
-    params = unflatten_dict({path: _read(path, leaf, mesh) for path, leaf in leaves.items()})
+    params = unflatten_dict({path: _read(path, leaf, mesh, dtype) for path, leaf in leaves.items()})
     classes = None if family in (gpt2, llama) else family.classes_of(config)
     names = tuple(classes) if classes else None
     tokenizer = hub.tokenizer(folder)
@@ -330,15 +337,20 @@ def _pixels(folder: Path, config: Mapping[str, Any]) -> Pixels | None:
     return (tuple(mean), tuple(deviation)) if mean and deviation else None
 
 
-def _read(path: tuple[str, ...], leaf: Any, mesh: Mesh | None) -> Any:
+def _checked_dtype(dtype: Any) -> np.dtype[Any]:
+    try:
+        if dtype is not None and np.dtype(dtype) in DTYPES.values():
+            return np.dtype(dtype)
+    except TypeError:
+        pass
+    raise Refused(f'dtype={dtype!r}: expected floats of 16 to 64 bits; write dtype="bfloat16"')
+
+
+def _read(path: tuple[str, ...], leaf: Any, mesh: Mesh | None, dtype: Any) -> Any:
     """Reads a parameter into a NumPy array, or with a mesh into one of which each device reads its shard."""
-
-    def part(index: Any) -> np.ndarray:
-        return np.array(leaf[index], np.float32, order="C")
-
     if mesh is None:
-        return part((slice(None),) * len(leaf.shape))
+        return read(leaf, dtype)
     rule = gpt_sharding(**{axis: mesh.shape.get(axis, 1) for axis in ("fsdp", "model")})
     key = "".join(f"[{name!r}]" for name in path)
     where = NamedSharding(mesh, rule(key, leaf.shape))
-    return jax.make_array_from_callback(leaf.shape, where, part)
+    return jax.make_array_from_callback(leaf.shape, where, partial(read, leaf, dtype))

@@ -1,6 +1,8 @@
 """Weights in safetensors files, of which only the parts that are needed are read."""
 
 import json
+import math
+import mmap
 import struct
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -17,13 +19,15 @@ WEIGHTS = "model.safetensors"
 INDEX = f"{WEIGHTS}.index.json"
 # Tensors of other dtypes are counters, not weights.
 DTYPES = {"F64": np.float64, "F32": np.float32, "F16": np.float16, "BF16": bfloat16}
+ALIGNMENT = 64  # XLA on CPUs uses an array at such an address without a copy
+ROWS = 256  # so many rows are copied at a time, which keeps a transposition in the cache
 
 
 class Stacked:
     """Arrays of one shape, which are stacked along a new axis when a part of them is read.
 
     >>> rows = Stacked([np.arange(3), np.arange(3, 6)], axis=0)
-    >>> rows.shape, rows[:, 1:].tolist()
+    >>> rows.shape, read(rows, int, np.s_[:, 1:]).tolist()
     ((2, 3), [[1, 2], [4, 5]])
     """
 
@@ -32,9 +36,40 @@ class Stacked:
         inner = parts[0].shape
         self.shape = (*inner[:axis], len(parts), *inner[axis:])
 
-    def __getitem__(self, index: tuple[slice, ...]) -> np.ndarray:
-        inner = (*index[: self.axis], *index[self.axis + 1 :])
-        return np.stack([part[inner] for part in self.parts[index[self.axis]]], self.axis)
+
+def read(leaf: Any, dtype: Any, index: tuple[slice, ...] | None = None) -> np.ndarray:
+    """Copies an array or a `Stacked`, or a part of it, with no more memory than the result needs."""
+    index = index or (slice(None),) * len(leaf.shape)
+    shape = [len(range(size)[part]) for size, part in zip(leaf.shape, index, strict=True)]
+    size = math.prod(shape) * np.dtype(dtype).itemsize
+    memory = np.empty(size + ALIGNMENT, np.uint8)
+    result = memory[-memory.ctypes.data % ALIGNMENT :][:size].view(dtype).reshape(shape)
+    _copy(leaf, index, result)
+    return result
+
+
+def _copy(leaf: Any, index: tuple[slice, ...], target: np.ndarray) -> None:
+    if isinstance(leaf, Stacked):
+        inner = (*index[: leaf.axis], *index[leaf.axis + 1 :])
+        places = np.moveaxis(target, leaf.axis, 0)
+        for part, place in zip(leaf.parts[index[leaf.axis]], places, strict=True):
+            _copy(part, inner, place)
+        return
+    source, target = np.atleast_1d(leaf[index], target)
+    slowest = int(np.argmax(source.strides))
+    source, target = np.moveaxis(source, slowest, 0), np.moveaxis(target, slowest, 0)
+    count = ROWS if source.ndim > 1 else ROWS * ROWS
+    for start in range(0, len(source), count):
+        target[start : start + count] = source[start : start + count]
+        _release(source)
+
+
+def _release(array: Any) -> None:
+    """Gives back the pages of a mapped file, which would otherwise count as a second copy of the weights."""
+    while isinstance(array, np.ndarray) and not isinstance(array.base, mmap.mmap):
+        array = array.base
+    if isinstance(array, np.memmap) and array.mode == "r" and isinstance(array.base, mmap.mmap):
+        array.base.madvise(mmap.MADV_DONTNEED)
 
 
 class Tensors:
