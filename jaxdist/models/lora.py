@@ -3,10 +3,11 @@
 Hu et al., LoRA: Low-Rank Adaptation of Large Language Models, ICLR 2022. arXiv:2106.09685
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from math import prod
-from typing import Any
+from math import inf, prod
+from numbers import Real
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -17,8 +18,18 @@ from flax.traverse_util import flatten_dict, unflatten_dict
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import Params
 
-# α / r of the paper. Adam takes steps of the same size for any gradient, so it acts like a learning rate.
+# The default of α / r. Adam takes steps of the same size for any gradient, so it acts like a learning rate.
 SCALE = 2.0
+# Any other α is a part of the name of b, where no optimizer can change it and no file can lose it.
+WITH_ALPHA = "b_alpha_"
+
+
+class Factors(NamedTuple):
+    """The update `scale * a @ b` of a kernel; a is [..., inputs, rank] and b is [..., rank, outputs]."""
+
+    a: Any
+    b: Any
+    scale: float
 
 
 def init(
@@ -28,8 +39,9 @@ def init(
     rank: int,
     key: jax.Array,
     layers: Sequence[str] | None = None,
+    alpha: float | None = None,
 ) -> Params:
-    """Adds two matrices a and b to each dense layer, whose kernel then acts as W + 2ab.
+    """Adds two matrices a and b to each dense layer, whose kernel then acts as W + (alpha / rank) ab.
 
     b is zero, so that the model is the same at first. Only a and b are to be trained: with the rank r they
     have r (inputs + outputs) numbers, W has inputs x outputs. They have the dtype of W, at least float32,
@@ -42,12 +54,14 @@ def init(
       rank: the number of columns of a, 4 to 64 for most texts.
       key: a random key, for a.
       layers: the names of the layers. None means all dense ones.
+      alpha: `lora_alpha` of PEFT. None means twice the rank. Any other value is stored in the name of b,
+        such as `b_alpha_32`, so that `apply`, `merge` and exports know it.
 
     Returns:
       `{"base": params, "lora": matrices}`, for `apply` and `merge`.
 
     Raises:
-      Refused: the rank is not positive, or the model has no such layer.
+      Refused: the rank or alpha is not positive, or the model lacks one of the layers.
 
     Example:
       >>> from jaxdist.models import GPT
@@ -61,17 +75,21 @@ def init(
     """
     if rank < 1:
         raise Refused(f"rank={rank} of LoRA: expected one or more; write rank=8")
+    if alpha is not None and not (isinstance(alpha, Real) and 0 < float(alpha) < inf):
+        raise Refused(
+            f"the alpha of LoRA is {alpha!r}: expected a positive number, such as {2 * rank}"
+        )
 
     def make(params: Params, *inputs: Any) -> Params:
-        with nn.intercept_methods(partial(_adding, rank=rank, layers=layers)):
+        with nn.intercept_methods(partial(_adding, rank=rank)):
             return model.apply({"params": params}, *inputs, mutable=["lora"])[1]
 
-    made = flatten_dict(jax.eval_shape(make, params, *inputs).get("lora", {}))
-    if not made:
-        raise Refused(f"the model has no dense layer{'' if layers is None else f' of {layers}'}")
+    made = _chosen(flatten_dict(jax.eval_shape(make, params, *inputs).get("lora", {})), layers)
+    names = {"a": "a", "b": name_of_b(rank, SCALE * rank if alpha is None else alpha)}
     keys = jax.random.split(key, len(made))
     matrices = {
-        path: jax.random.normal(part, x.shape, x.dtype) / x.shape[-2] ** 0.5
+        (*path[:-1], names[path[-1]]): jax.random.normal(part, x.shape, x.dtype)
+        / x.shape[-2] ** 0.5
         if path[-1] == "a"
         else jnp.zeros(x.shape, x.dtype)
         for part, (path, x) in zip(keys, made.items(), strict=True)
@@ -79,22 +97,70 @@ def init(
     return {"base": params, "lora": unflatten_dict(matrices)}
 
 
-def apply(model: nn.Module, params: Params, *inputs: Any, **options: Any) -> Any:
-    """The output of the model with the parameters of `init`; the options are those of `model.apply`."""
+def apply(
+    model: nn.Module,
+    params: Params,
+    *inputs: Any,
+    collections: Mapping[str, Any] | None = None,
+    **options: Any,
+) -> Any:
+    """The output of the model with the parameters of `init`; the options are those of `model.apply`.
+
+    `collections` are the model's other variable collections, such as `{"batch_stats": ...}`.
+    """
+    variables = {**(collections or {}), "params": params["base"], "lora": params["lora"]}
     with nn.intercept_methods(_using):
-        return model.apply({"params": params["base"], "lora": params["lora"]}, *inputs, **options)
+        return model.apply(variables, *inputs, **options)
 
 
 def merge(params: Params) -> Params:
-    """The parameters of the model itself, with W + 2ab in place of W: for `save_pretrained`."""
+    """The parameters of the model itself, with W + (alpha / rank) ab in place of W, in the dtype of W."""
     merged: dict[Any, Any] = flatten_dict(params["base"])
-    matrices: dict[Any, Any] = flatten_dict(params["lora"])
-    for path, a in matrices.items():
-        if path[-1] == "a":
-            kernel = merged[*path[:-1], "kernel"]
-            added = SCALE * (a @ matrices[*path[:-1], "b"])
-            merged[*path[:-1], "kernel"] = kernel + added.reshape(kernel.shape).astype(kernel.dtype)
+    for path, (a, b, scale) in factors(params["lora"]).items():
+        kernel = merged[*path, "kernel"]
+        added = scale * (a @ b)
+        merged[*path, "kernel"] = kernel + added.reshape(kernel.shape).astype(kernel.dtype)
     return unflatten_dict(merged)
+
+
+def factors(matrices: Params) -> dict[tuple[str, ...], Factors]:
+    """The matrices of `params["lora"]` with their scale, by the path of their layer."""
+    layers: dict[tuple[str, ...], dict[str, Any]] = {}
+    for (*path, name), matrix in flatten_dict(matrices).items():
+        layers.setdefault((*path,), {})[name] = matrix
+    return {path: _factors_of(layer) for path, layer in layers.items()}
+
+
+def name_of_b(rank: int, alpha: float) -> str:
+    """The name of the second matrix of a layer.
+
+    >>> name_of_b(8, 16), name_of_b(8, 32)
+    ('b', 'b_alpha_32')
+    """
+    return "b" if alpha == SCALE * rank else f"{WITH_ALPHA}{float(alpha):.12g}"
+
+
+def _factors_of(layer: Mapping[str, Any]) -> Factors:
+    a, names = layer["a"], [name for name in layer if name != "a"]
+    if len(names) != 1:
+        raise Refused(f"a layer has the LoRA matrices {[*layer]}: expected the two of lora.init")
+    scale = SCALE if names == ["b"] else float(names[0].removeprefix(WITH_ALPHA)) / a.shape[-1]
+    return Factors(a, layer[names[0]], scale)
+
+
+def _chosen(matrices: Mapping[Any, Any], layers: Sequence[str] | None) -> dict[Any, Any]:
+    """The matrices of the layers with these names."""
+    if not matrices:
+        raise Refused("the model has no dense layer")
+    if layers is None:
+        return {**matrices}
+    layers = [layers] if isinstance(layers, str) else layers
+    known = sorted({name for path in matrices for name in path[-2:-1]})
+    if (unknown := [name for name in layers if name not in known]) or not layers:
+        raise Refused(
+            f"the model has no dense layer of {unknown}: expected some of {', '.join(known)}"
+        )
+    return {path: x for path, x in matrices.items() if path[-2] in layers}
 
 
 def _dense(context: Any) -> bool:
@@ -102,19 +168,11 @@ def _dense(context: Any) -> bool:
     return dense and context.method_name == "__call__"
 
 
-def _adding(
-    call: Callable[..., Any],
-    args: Any,
-    kwargs: Any,
-    context: Any,
-    *,
-    rank: int,
-    layers: Sequence[str] | None,
-) -> Any:
+def _adding(call: Callable[..., Any], args: Any, kwargs: Any, context: Any, *, rank: int) -> Any:
     """Adds the LoRA matrices to a layer; only their shapes and dtypes matter."""
     result = call(*args, **kwargs)
     layer = context.module
-    if _dense(context) and (layers is None or layer.name in layers):
+    if _dense(context):
         features = layer.features if isinstance(layer.features, int) else prod(layer.features)
         kernel = layer.get_variable("params", "kernel")
         # Half precision would round small updates away.
@@ -125,12 +183,13 @@ def _adding(
 
 
 def _using(call: Callable[..., Any], args: Any, kwargs: Any, context: Any) -> Any:
-    """Adds 2xab to the output of a layer, which takes less time than a product with W + 2ab."""
+    """Adds the scaled xab to the output of a layer, which takes less time than merging ab into W."""
     result = call(*args, **kwargs)
     layer = context.module
     if not _dense(context) or not layer.has_variable("lora", "a"):
         return result
-    a, b = (layer.get_variable("lora", name).astype(result.dtype) for name in "ab")
+    a, b, scale = _factors_of(layer.variables["lora"])
+    a, b = a.astype(result.dtype), b.astype(result.dtype)
     kept = result.ndim - (1 if isinstance(layer.features, int) else len(layer.features))
     x = args[0].astype(result.dtype).reshape(*result.shape[:kept], -1)
-    return result + SCALE * (x @ a @ b).reshape(result.shape)
+    return result + scale * (x @ a @ b).reshape(result.shape)

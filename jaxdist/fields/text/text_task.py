@@ -196,11 +196,15 @@ def text(
             if has_chats
             else _separated(loaded, network, end_token, tells=tokens is not None)
         )
-    task = _task(_ending(model, end_token), network, loaded, is_trained=params is not None)
+    task = _task(
+        _ending(model, end_token), network, loaded, batch_size, is_trained=params is not None
+    )
     return task._replace(frozen=("base",) if lora_rank else ())
 
 
-def _task(model: Any, network: LanguageModel, loaded: Data, *, is_trained: bool) -> Task:
+def _task(
+    model: Any, network: LanguageModel, loaded: Data, batch_size: int, *, is_trained: bool
+) -> Task:
     unit = "bytes" if "bytes" in loaded.test else "tokens"
     size, tokenizer = loaded.test[unit].shape[1] - 1, loaded.tokenizer
 
@@ -238,7 +242,7 @@ def _task(model: Any, network: LanguageModel, loaded: Data, *, is_trained: bool)
         init=network.init,
         loss_fn=lambda params, batch, key: (losses(params, batch, key).mean(), {}),
         stream=loaded.stream,
-        evaluations={"test": test},
+        evaluations={"test": test._replace(training_batch_size=batch_size)},
         samples=samples,
         predict=predict,
         example=loaded.test[unit][:1, :-1].astype(np.int32),
