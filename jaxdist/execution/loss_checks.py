@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import re
 import warnings
 from collections.abc import Callable, Collection, Iterator
 from typing import Any, NamedTuple
@@ -121,18 +122,19 @@ def _check_private(name: str, program: Any, aux: Any, weights: Weights, inputs: 
 
 @contextlib.contextmanager
 def _without_communication(name: str) -> Iterator[None]:
-    """Raises an error if a function that is traced in the block communicates over the worker axis."""
+    """Raises an error if a function that is traced in the block uses an axis that it does not map itself."""
     try:
         with worker.forbid_communication():
             yield
     except (NameError, AssertionError) as error:
-        if not worker.is_unbound(error):
+        unbound = re.search(r"unbound axis name: ([^\s.]+)", str(error))
+        if unbound is None:
             raise
         raise Refused(
-            f"{name} communicates over the axis {worker.AXIS!r}: expected the loss of one worker; leave "
-            "averaging to the algorithm. For a loss over the examples of all devices (CLIP, synchronized "
-            "BatchNorm), write it without collectives, and spread one worker over them: workers=1, "
-            f'mesh=jd.make_mesh((1, n), ("{worker.AXIS}", "fsdp"))'
+            f"{name} communicates over the axis {unbound[1]!r}: expected the loss of one worker. For a loss "
+            "over the examples of all devices (CLIP, synchronized BatchNorm), keep your pmap loop with "
+            f"jd.as_optax(algorithm, axis_name={unbound[1]!r}), or leave out the collectives and spread one "
+            f'worker over the devices: workers=1, mesh=jd.make_mesh((1, n), ("{worker.AXIS}", "fsdp"))'
         ) from error
 
 

@@ -1,6 +1,7 @@
 """`as_optax`: an `Algorithm` as an optax transformation, for your own training loop."""
 
 import functools
+import warnings
 from collections.abc import Callable
 from typing import Any
 
@@ -9,34 +10,48 @@ import jax.numpy as jnp
 import optax
 
 from jaxdist import keys, worker
+from jaxdist.adapter.roles import NOTHING
 from jaxdist.algorithms.base import UPDATE, Algorithm, State, check_real
 from jaxdist.errors import Refused
+from jaxdist.features.changed_params import holds_params, with_params
+from jaxdist.features.compose import compose
 from jaxdist.type_aliases import Params
-from jaxdist.worker import scope
+from jaxdist.worker import devices, scope
 
 
-def as_optax(algorithm: Algorithm, *, seed: int = 0) -> optax.GradientTransformationExtraArgs:
-    """Converts an algorithm to an optax transformation that communicates over the named axis `worker`.
+class Optimizer(optax.GradientTransformationExtraArgs):
+    """An optax transformation that also has `readout(state)`, the global or averaged model."""
+
+    readout: Callable[[State], Params]
+
+
+def as_optax(algorithm: Algorithm, *, seed: int = 0, axis_name: str = worker.AXIS) -> Optimizer:
+    """Converts an algorithm to an optax transformation that communicates over a named axis.
 
     Given the same gradients and seed, it takes the same steps as `jd.execute` with one worker per device. In
     algorithms where some workers skip a step (a clock, `clients_per_round`, `jd.faulty`), the gradients of
     these workers are ignored.
 
-    The optax state is the algorithm's `State`. The returned update is the algorithm's next point minus the
-    caller's parameters, so that rounding errors do not accumulate. The caller's parameters may differ from
-    the `State` in the last bit.
+    The optax state is the algorithm's `State`. Each step starts from the parameters that you pass, also if
+    you have changed them. Before the first step such a change replaces the initial model; later it counts as
+    local progress of that worker. If the workers share one model, change it in the same way on all of them.
 
     Args:
       algorithm: any `Algorithm`.
       seed: seed of the keys passed to the algorithm, as in `jd.execute(..., seed=seed)`. Keys for your loss
         are up to you.
+      axis_name: the name of the axis of the workers in your `pmap`, `shard_map` or `vmap`.
 
     Returns:
-      An optax transformation whose `update` must run inside `jax.pmap(..., axis_name="worker")` or a
-      `shard_map` that is manual over `worker`, with one worker per device, or inside `jax.vmap(...,
-      axis_name="worker")`, with all workers on one. It takes `value` (this worker's loss) and `value_fn`
-      (its loss as a function) for algorithms that need them. Pass the gradient of this worker's own loss; do
-      not average it over workers.
+      An optax transformation with a third function, `readout(state)`, for the global or averaged model. Call
+      all three inside a `jax.pmap` or `jax.shard_map` over the axis, with one worker per device, or inside a
+      `jax.vmap`, with all workers on one. `update` takes `value` (this worker's loss) and `value_fn` (its
+      loss as a function) for algorithms that need them. Pass the gradient of this worker's own loss; do not
+      average it over workers.
+
+    Raises:
+      Refused: `update` is called outside the axis, or in a `shard_map` with a gradient that is already summed
+        or averaged over the workers.
 
     Example:
       >>> import jaxdist as jd
@@ -54,12 +69,10 @@ def as_optax(algorithm: Algorithm, *, seed: int = 0) -> optax.GradientTransforma
 
     seed = keys.check_seed(seed)
 
-    @_also_under_vmap
     def init(params: Params) -> Any:
         check_real(params)
         return algorithm.init(params)
 
-    @_also_under_vmap
     def update(
         updates: Any,
         state: Any,
@@ -73,6 +86,10 @@ def as_optax(algorithm: Algorithm, *, seed: int = 0) -> optax.GradientTransforma
             raise Refused(
                 "as_optax needs the parameters; write optimizer.update(grads, state, params)"
             )
+        _check_gradient(updates, axis_name)
+        state = with_params(algorithm, state, params)
+        if not holds_params(algorithm, state):
+            params = algorithm.gradient_at(state)  # A change then stays in the caller's copy.
         # As in `worker_step`: the same keys, and zero gradients from idle workers.
         key = jax.random.fold_in(jax.random.fold_in(keys.key(seed), state.step), UPDATE)
         if algorithm.active is not None:
@@ -80,20 +97,46 @@ def as_optax(algorithm: Algorithm, *, seed: int = 0) -> optax.GradientTransforma
         new: State = algorithm.update(updates, state, key=key, value=value, objective=value_fn)
         return jax.tree.map(jnp.subtract, algorithm.gradient_at(new), params), new
 
-    return optax.GradientTransformationExtraArgs(init, update)
+    optimizer = Optimizer(_over_axis(init, axis_name), _over_axis(update, axis_name))
+    optimizer.readout = _over_axis(compose(algorithm, NOTHING).readout, axis_name)
+    return optimizer
 
 
-def _also_under_vmap(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Lets a function also run under a `jax.vmap` over workers, whose axis is not in any mesh."""
+def _over_axis(function: Callable[..., Any], axis: str) -> Callable[..., Any]:
+    """Lets a function communicate over an axis, also that of a `jax.vmap`, which is not in any mesh."""
 
     @functools.wraps(function)
     def called(*args: Any, **given: Any) -> Any:
-        if not worker.in_scope() or worker.AXIS in jax.sharding.get_abstract_mesh().manual_axes:
-            return function(*args, **given)
-        with scope.enter(worker.index(), workers=worker.count(), lanes=1, mapped=False):
-            return function(*args, **given)
+        with scope.with_axis(axis):
+            if not worker.in_scope() or axis in jax.sharding.get_abstract_mesh().manual_axes:
+                return function(*args, **given)
+            with scope.enter(
+                worker.index(), workers=worker.count(), lanes=1, mapped=False, axis=axis
+            ):
+                return function(*args, **given)
 
     return called
+
+
+def _check_gradient(grads: Params, axis: str) -> None:
+    """Rejects a gradient that is not one worker's. Its type does not tell a sum from a mean."""
+    if not worker.in_scope():
+        raise Refused(
+            f"the update of jd.as_optax was called outside a worker axis named {axis!r}: call it inside "
+            "jax.pmap, jax.shard_map or jax.vmap, and name their axis: jd.as_optax(algorithm, axis_name=...)"
+        )
+    if not devices.is_typed() or worker.count() == 1:
+        return
+    leaves = [(path, x) for path, x in jax.tree.leaves_with_path(grads) if x.size]
+    if summed := [path for path, x in leaves if not devices.is_varying(x)]:
+        message = (
+            f"grads{jax.tree_util.keystr(summed[0])} does not vary over {axis!r}: expected this worker's own "
+            "gradient, but in jax.shard_map that of replicated parameters is summed over the workers; take "
+            f"the gradient at jax.lax.pcast(params, {axis!r}, to='varying'), and leave out any pmean"
+        )
+        if len(summed) == len(leaves):
+            raise Refused(message)
+        warnings.warn(message, stacklevel=4)
 
 
 def _zero_if_idle(active: jax.Array, values: Any) -> Any:

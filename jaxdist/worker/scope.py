@@ -120,6 +120,13 @@ def enter(
 
 
 @contextlib.contextmanager
+def with_axis(name: str) -> Iterator[None]:
+    """Sets the name of the worker axis, for a `pmap`, `shard_map` or `vmap` of the user."""
+    with _replaced({"axis": name}), _TRACE(object()):
+        yield
+
+
+@contextlib.contextmanager
 def with_faults(faults: Masks) -> Iterator[None]:
     """Applies faults to everything that is traced inside."""
     with _replaced({"faults": faults}), _TRACE(object()):

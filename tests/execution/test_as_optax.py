@@ -6,6 +6,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from flax import linen as nn
 from trajectories import batch, mesh_of, problem, shared_trainer
 
 import jaxdist as jd
@@ -103,3 +104,124 @@ def test_workers_under_vmap_match_workers_on_devices(x64, name, label):
         own_loop(case.make(W), data, 6, parts=case.parts, mapped=mapped) for mapped in MAPS.values()
     ]
     np.testing.assert_allclose(points[0], points[1], rtol=0, atol=1e-10)
+
+
+def with_changes(optimizer, change, *, start=0.0, axis="batch"):
+    """Parameters and state after four steps along fixed gradients; `change(params, t)` precedes each."""
+    grads = np.random.default_rng(0).normal(size=(4, 4, 5))
+
+    def train(grads):
+        def step(carry, given):
+            params = jax.tree.map(lambda x: change(x, given[0]), carry[0])
+            updates, state = optimizer.update(jnp.split(given[1], [2, 3]), carry[1], params)
+            return (optax.apply_updates(params, updates), state), None
+
+        params = jnp.split(jnp.full(5, start, float), [2, 3])
+        params, state = jax.lax.scan(
+            step, (params, optimizer.init(params)), (jnp.arange(4), grads)
+        )[0]
+        return params, optimizer.readout(state) if hasattr(optimizer, "readout") else params
+
+    return [*map(cases.flat, jax.jit(jax.vmap(train, axis_name=axis))(grads))]
+
+
+SGD, RING = optax.sgd(0.1, momentum=0.5), jd.topology.ring(4)
+CLOCK = jd.clock.speeds([1.0, 1.0, 0.5, 0.5])
+CHANGED = {
+    "diloco": lambda: jd.diloco(SGD, optax.sgd(1.0), period=2),
+    "gossip": lambda: jd.gossip(SGD, RING),
+    "push_sum": lambda: jd.push_sum(SGD, jd.topology.exponential(4)),
+    "gradient_tracking": lambda: jd.gradient_tracking(SGD, RING),
+    "delayed": lambda: jd.delayed(SGD, delay=2),
+    "server": lambda: jd.downpour(SGD, clock=CLOCK),
+    "sharded server": lambda: jd.downpour(SGD, clock=CLOCK, server="sharded"),
+    "zero": lambda: jd.sharded_all_reduce(SGD),
+    "whole leaves": lambda: jd.sharded_all_reduce(
+        optax.chain(optax.clip_by_block_rms(0.1), SGD), unit="leaf"
+    ),
+}
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("name", CHANGED)
+def test_a_change_of_the_parameters_lasts_and_reaches_the_readout(x64, name):
+    optimizer = jd.as_optax(CHANGED[name](), axis_name="batch")
+    shifted = with_changes(optimizer, lambda x, t: jnp.where(t == 1, x + 5, x))
+    np.testing.assert_allclose(shifted, np.add(with_changes(optimizer, lambda x, t: x), 5))
+
+
+@pytest.mark.medium
+def test_weights_that_are_loaded_after_init_are_the_initial_model(x64):
+    algorithm = jd.averaged(jd.diloco(SGD, optax.sgd(0.7, momentum=0.9), period=2), decay=0.9)
+    optimizer = jd.as_optax(algorithm, axis_name="batch")
+    loaded = with_changes(optimizer, lambda x, t: jnp.where(t == 0, 5.0, x))
+    np.testing.assert_allclose(loaded, with_changes(optimizer, lambda x, t: x, start=5.0))
+
+
+@pytest.mark.medium
+def test_weight_clipping_and_decay_equal_those_of_optax(x64):
+    inner = optax.chain(optax.add_decayed_weights(0.5), SGD)
+    plain = optax.chain(optax.stateless(lambda g, _: jax.lax.pmean(g, "batch")), inner)
+    optimizers = jd.as_optax(jd.all_reduce(inner), axis_name="batch"), plain
+    np.testing.assert_allclose(
+        *(with_changes(x, lambda x, t: x.clip(-0.02, 0.02)) for x in optimizers)
+    )
+
+
+def test_a_gradient_that_shard_map_has_summed_is_rejected_and_the_fix_works():
+    optimizer = jd.as_optax(jd.all_reduce(optax.sgd(0.1)))
+
+    def stepped(cast):
+        @jax.shard_map(mesh=mesh_of(4), in_specs=(jax.P(), jax.P("worker")), out_specs=jax.P())
+        def step(params, x):
+            grads = jax.grad(lambda params: jnp.mean(x * params))(cast(params))
+            return optimizer.update(grads, optimizer.init(params), params)
+
+        return jax.jit(step)(jnp.zeros(()), jnp.arange(4.0))[0]
+
+    with pytest.raises(Refused, match=r"summed over the workers.*pcast"):
+        stepped(lambda x: x)
+    assert float(stepped(lambda x: jax.lax.pcast(x, "worker", to="varying"))) == pytest.approx(
+        -0.15
+    )
+
+
+@pytest.mark.slow
+def test_both_ways_to_a_loss_over_all_devices_equal_pmap(standard_promotion):
+    x = np.random.default_rng(0).normal(size=(4, 2, 3)).astype(np.float32)
+
+    def network(axis):
+        return nn.Sequential([nn.Dense(3), nn.BatchNorm(False, axis_name=axis)])
+
+    def contrastive(variables, x, key, axis="batch"):
+        y, updates = network(axis).apply(variables, x, mutable=["batch_stats"])
+        others = jax.lax.all_gather(y, axis, tiled=True) if axis else y
+        return jnp.mean(jax.nn.logsumexp(x @ others.T, 1) - (x * y).sum(1)), updates
+
+    def by_pmap(optimizer):
+        def step(x):
+            params = start["params"]
+            grads, updates = jax.grad(
+                lambda p: contrastive({**start, "params": p}, x, None), has_aux=True
+            )(params)
+            change, _ = optimizer.update(grads, optimizer.init(params), params)
+            return {"params": optax.apply_updates(params, change), **updates}
+
+        return jax.tree.map(lambda x: np.asarray(x)[0], jax.pmap(step, "batch")(x))
+
+    start, algorithm = jax.jit(network(None).init)(jax.random.key(0), x[0]), jd.all_reduce(SGD)
+    trainer = jd.execute(algorithm, contrastive, workers=4, mutable="batch_stats")
+    with pytest.raises(Refused, match=r"as_optax\(algorithm, axis_name='batch'\).*workers=1.*fsdp"):
+        trainer.check(trainer.abstract_state(start), x)
+    mesh = jax.make_mesh((1, 4), ("worker", "fsdp"))
+    trainer = jd.execute(
+        algorithm,
+        lambda *given: contrastive(*given, None),
+        workers=1,
+        mesh=mesh,
+        mutable="batch_stats",
+    )
+    spread = trainer.readout(trainer.step(trainer.init(start), x.reshape(1, 8, 3))[0])
+    expected = by_pmap(optax.chain(optax.stateless(lambda g, _: jax.lax.pmean(g, "batch")), SGD))
+    for model in spread, by_pmap(jd.as_optax(algorithm, axis_name="batch")):
+        jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, atol=1e-6), model, expected)

@@ -1,0 +1,114 @@
+"""Puts parameters that the caller has changed between two steps into the state of an algorithm."""
+
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from jaxdist import reduction
+from jaxdist.algorithms.asynchronous.delayed import DelayedShared
+from jaxdist.algorithms.asynchronous.pairwise import PairwiseLocal
+from jaxdist.algorithms.asynchronous.parameter_server import ServerState
+from jaxdist.algorithms.base import Algorithm, State
+from jaxdist.algorithms.decentralized.gradient_tracking import GradientTrackingLocal
+from jaxdist.algorithms.decentralized.push_sum import CompressedPushSumLocal, PushSumLocal
+from jaxdist.algorithms.periodic import when
+from jaxdist.algorithms.synchronous.sharded_matrices import MatricesLocal
+from jaxdist.type_aliases import Params, PyTree
+from jaxdist.worker import devices
+
+# These states hold the parameters in another form than `gradient_at` returns, or a second time.
+_INDIRECT = (
+    PushSumLocal,
+    CompressedPushSumLocal,
+    GradientTrackingLocal,
+    DelayedShared,
+    PairwiseLocal,
+    ServerState,
+    MatricesLocal,
+)
+
+
+def with_params(algorithm: Algorithm, state: State, params: Params) -> State:
+    """The state in which this worker has these parameters.
+
+    Before the first step, the mean over the workers replaces the initial model. Later, a change counts as
+    local progress of this worker, which the algorithm exchanges like any other.
+    """
+    point = algorithm.gradient_at(state)
+    # The caller may hold a rounded copy of the parameters.
+    params = jax.tree.map(
+        lambda x, old: jnp.where(x == old.astype(x.dtype), old, x.astype(old.dtype)), params, point
+    )
+
+    def start_again(state: State) -> State:
+        before, after = map(algorithm.init, reduction.mean((point, params)))
+        return _typed_like(jax.tree.map(_where_changed, state, before, after), state)
+
+    # The step stays outside of the loop, whose results `jax.vmap` may batch.
+    state = when(state.step == 0, start_again, state)._replace(step=state.step)
+    return _typed_like(_moved(algorithm, state, params), state)
+
+
+def holds_params(algorithm: Algorithm, state: State) -> bool:
+    """Whether `with_params` finds the parameters. A custom algorithm may compute them from its state."""
+    leaves = jax.tree.leaves(state, _is_indirect)
+    point = jax.tree.leaves(algorithm.gradient_at(state))
+    return any(map(_is_indirect, leaves)) or {*map(id, point)} <= {*map(id, leaves)}
+
+
+def _is_indirect(x: Any) -> bool:
+    return isinstance(x, _INDIRECT)
+
+
+def _where_changed(x: jax.Array, before: jax.Array, after: jax.Array) -> jax.Array:
+    if not jnp.issubdtype(x.dtype, jnp.floating):
+        return x
+    return jnp.where(before == after, x, jnp.asarray(after, x.dtype))
+
+
+def _moved(algorithm: Algorithm, state: State, params: Params) -> State:
+    """Replaces the arrays that `gradient_at` returns, and moves the states of `_INDIRECT` alike."""
+    point = algorithm.gradient_at(state)
+    change = optax.tree.sub(params, point)
+    new = dict(zip(map(id, jax.tree.leaves(point)), jax.tree.leaves(params), strict=True))
+
+    def weighted(tree: PyTree, weight: jax.Array) -> PyTree:
+        return jax.tree.map(lambda x, d: x + weight.astype(x.dtype) * d, tree, change)
+
+    def as_stored_in(node: Any, tree: Params) -> PyTree:
+        nodes = jax.tree.leaves(algorithm.init(tree), _is_indirect)
+        return next(x.params for x in nodes if type(x) is type(node))
+
+    def moved(node: Any) -> Any:
+        match node:
+            case PushSumLocal() | CompressedPushSumLocal():
+                return node._replace(numerator=weighted(node.numerator, node.weight))
+            case GradientTrackingLocal() if not isinstance(node.weight, tuple):
+                return node._replace(params=weighted(node.params, node.weight))
+            case DelayedShared():
+                return node._replace(
+                    history=jax.tree.map(lambda x, d: x + d[None], node.history, change)
+                )
+            case PairwiseLocal():
+                return node._replace(params=optax.tree.add(node.params, change), copy=params)
+            case ServerState():
+                mean = as_stored_in(node, reduction.mean(change))
+                return node._replace(params=optax.tree.add(node.params, mean))
+            case MatricesLocal():
+                return node._replace(params=as_stored_in(node, params))
+        return jax.tree.map(lambda x: new.get(id(x), x), node)
+
+    return jax.tree.map(moved, state, is_leaf=_is_indirect)
+
+
+def _typed_like(new: State, old: State) -> State:
+    """Gives each array the type of the old one in a `shard_map`: varying over workers, or not."""
+
+    def like(x: jax.Array, old: jax.Array) -> jax.Array:
+        if devices.is_varying(old):
+            return devices.vary(x)
+        return devices.as_invariant([x])[0] if devices.is_varying(x) else x
+
+    return jax.tree.map(like, new, old) if devices.is_typed() else new
