@@ -30,7 +30,7 @@ PACKAGES: dict[str, str] = {
     "algorithms": "errors compat keys arguments topology worker simulation compress mixing reduction",
     "features": "errors keys arguments adapter worker simulation reduction algorithms",
     "audit": "errors text_tables",
-    "models": "errors lazy_names worker",
+    "models": "errors compat lazy_names worker",
     "data": "errors compat keys lazy_names arguments storage",
     "lifecycle": "errors compat terminal storage",
     "supervise": "errors terminal storage lifecycle",

@@ -18,6 +18,7 @@ from jaxdist.type_aliases import PyTree
 # A running training may replace its checkpoints faster than they are read. A reader gives up after this many
 # have vanished.
 MOST_REMOVED = 10
+Reader = Callable[[Path, int, dict[str, jax.ShapeDtypeStruct]], dict[str, Any]]
 
 
 @keep_arguments
@@ -66,6 +67,7 @@ def read_arrays(
     step: int | None = None,
     heartbeat: Callable[[], None] = lambda: None,
     partial: int | None = None,
+    reader: Reader | None = None,
 ) -> Restored | None:
     """Restores arrays by their paths in a state, in a list.
 
@@ -76,6 +78,7 @@ def read_arrays(
       heartbeat: see `read`.
       partial: the format of the paths (`manifest.FORMAT`), if the state may have other arrays too, which are
         not read. None means that the leaves are a whole state in the newest format.
+      reader: reads the verified files in place of `orbax_arrays.read`.
     """
     root = step_folders.root_of(directory)
     others = keepalive.exchange("restore", heartbeat)
@@ -92,7 +95,9 @@ def read_arrays(
     while present:
         number = present.pop()
         with step_folders.local_folder(root) as local:
-            restored = _restored(root, local, number, leaves, others, partial=partial)
+            restored = _restored(
+                root, local, number, leaves, others, partial=partial, reader=reader
+            )
         if isinstance(restored, Restored):
             return restored._replace(refused=tuple(refused))
         if manifest.NEWER in restored:
@@ -124,6 +129,7 @@ def _restored(
     others: keepalive.Exchange,
     *,
     partial: int | None,
+    reader: Reader | None,
 ) -> Restored | str:
     """Restores the arrays of a step, or returns a description of the fault that any process found."""
 
@@ -144,7 +150,7 @@ def _restored(
     # trusted.
     data: dict[str, jax.Array] = {}
     try:
-        data = orbax_arrays.read(local, step, targets)
+        data = (reader or orbax_arrays.read)(local, step, targets)
     except Exception:
         if not (fault := verified_files.change(stored, fetched, listed)):
             raise

@@ -108,13 +108,13 @@ def _export_by_config(
 
 def _export(model: "Model", to: Path, *, steps: int, transformers: bool) -> None:
     from jaxdist.models import pretrained
-    from jaxdist.run.export import exported_model
+    from jaxdist.run.export import exported_model, model_folder
 
     if transformers:
         size = _for_transformers(model, to)
     elif not to.suffix:
         size = _for_transformers(model, to) if pretrained.is_described(model.metadata) else 0
-        size += exported_model.write_model(to, model)
+        size += model_folder.write_model(to, model)
         if not exported_model.is_readable(model.program):
             printing.row(
                 "cannot predict",
@@ -122,7 +122,7 @@ def _export(model: "Model", to: Path, *, steps: int, transformers: bool) -> None
             )
     else:
         if not (is_program := to.suffix == PROGRAM):
-            exported_model.check_dtypes(model)
+            model_folder.check_dtypes(model)
         data = model.bound_program() if is_program else weights(named(model.params), _about(model))
         _write(to, data)
         size = len(data)

@@ -4,12 +4,12 @@ import contextlib
 import contextvars
 import threading
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from queue import Empty, SimpleQueue
-from typing import Any, TypeVar, cast
+from typing import Any, BinaryIO, TypeVar, cast
 
-from jaxdist.storage import paths
+from jaxdist.storage import atomic, paths, scratch
 
 Item = TypeVar("Item")
 
@@ -45,6 +45,20 @@ def upload(
         heartbeat()
 
     each(copy, names)
+
+
+@contextlib.contextmanager
+def replacing(file: Path) -> Iterator[BinaryIO]:
+    """Writes a large file atomically, on a disk or, through a temporary file, in object storage."""
+    remote = cast(Any, file)
+    if not paths.is_remote(file) or remote.protocol in ("file", "local"):
+        with atomic.replacing(Path(remote.path) if paths.is_remote(file) else file) as handle:
+            yield handle
+        return
+    with scratch.folder() as folder:
+        with (folder / file.name).open("wb") as handle:
+            yield handle
+        upload(folder, file.parent, [file.name])
 
 
 def download(

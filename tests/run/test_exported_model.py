@@ -17,7 +17,7 @@ import jaxdist as jd
 from jaxdist.checkpoint import migrations, orbax_arrays
 from jaxdist.cli import main
 from jaxdist.run import saved_state
-from jaxdist.run.export import exported_model, stablehlo_export
+from jaxdist.run.export import exported_model, model_folder, stablehlo_export
 from jaxdist.run.loop.outcome import Outcome
 from jaxdist.storage import manifest
 
@@ -156,7 +156,7 @@ def test_export_needs_no_program(finished, tmp_path, capsys):
 def test_parameters_of_any_type_come_back_from_an_exported_folder(tmp_path, dtype):
     values = jnp.arange(4).astype(dtype)
     model = exported_model.Model(1, "all_reduce", {}, [["w"]], [values], b"")
-    exported_model.write_model(tmp_path, model)
+    model_folder.write_model(tmp_path, model)
     loaded = jd.load_model(tmp_path).params["w"]
     assert loaded.dtype == dtype
     np.testing.assert_array_equal(np.float32(loaded), np.float32(values))

@@ -7,10 +7,9 @@ A run writes at each start into model/ of its folder:
     readout.stablehlo   a program from a checkpoint to the parameters, where `readout_ir` does not suffice
     client.stablehlo    the same for the model of one client, if it has personal parameters
 
-`jaxdist export RUN --to FOLDER` writes the parameters themselves, as params.safetensors.
+`jaxdist export RUN --to FOLDER` writes the parameters themselves, see `model_folder`.
 """
 
-import json
 import os
 import re
 from collections import Counter
@@ -26,14 +25,13 @@ import numpy as np
 from jax.sharding import make_single_device_sharding
 from jax.tree_util import GetAttrKey
 from safetensors import deserialize
-from safetensors import numpy as safetensors
 
 from jaxdist import limits
 from jaxdist.adapter.abstract import abstract_model
 from jaxdist.adapter.filling import filled
-from jaxdist.adapter.leaves import name_of, path_of, text_of
+from jaxdist.adapter.leaves import name_of, path_of
 from jaxdist.any_mesh import under_any_mesh
-from jaxdist.checkpoint.reading import read_arrays
+from jaxdist.checkpoint.reading import Reader, read_arrays
 from jaxdist.data import aligned_arrays
 from jaxdist.errors import NoRoom, Refused
 from jaxdist.keys import is_key
@@ -42,6 +40,7 @@ from jaxdist.processes.global_arrays import host_device
 from jaxdist.run.export import readout_ir
 from jaxdist.run.saved_state import CHECKPOINTS, FROZEN
 from jaxdist.storage import paths
+from jaxdist.storage.tensor_writing import TYPES
 from jaxdist.type_aliases import PyTree
 
 Name = list[str | int]
@@ -51,16 +50,8 @@ READOUT, PREDICT, PARAMS = "readout.stablehlo", "predict.stablehlo", "params.saf
 OF_CLIENT = "client.stablehlo"
 # JAX can lower for all of these platforms without having the devices, and the file hardly grows.
 PLATFORMS = ("cpu", "cuda", "tpu")
-# Maps the dtype names of safetensors to those of NumPy and JAX.
-TYPES = {
-    f"{kind[0].upper()}{bits}": f"{kind}{bits}"
-    for kind in ("int", "uint")
-    for bits in (8, 16, 32, 64)
-}
-TYPES |= {"F16": "float16", "F32": "float32", "F64": "float64", "C64": "complex64", "BOOL": "bool"}
-TYPES |= {"BF16": "bfloat16", "F8_E4M3": "float8_e4m3fn", "F8_E5M2": "float8_e5m2"}
-TYPES |= {f"F8_{kind}FNUZ": f"float8_{kind.lower()}fnuz" for kind in ("E4M3", "E5M2")}
-TYPES |= {"F8_E8M0": "float8_e8m0fnu"}
+# The name of `PARAMS` next to a language model, because servers take every *.safetensors for its weights.
+SERVED_PARAMS = "params.jaxdist"
 # The JAX option that holds a regex for what to remove from the names of source files.
 SOURCES = "jax_hlo_source_file_canonicalization_regex"
 # The path of the frozen arrays in a state.
@@ -177,7 +168,7 @@ def load_model(
       >>> model.predict(task.example).shape, sorted(model.params)
       ((1, 10), ['Dense_0', 'Dense_1'])
     """
-    model = _stored(paths.folder(folder), step, worker)
+    model = stored_model(paths.folder(folder), step, worker)
     if like is None:
         return model
     stored = dict(zip(map(name_of, model.names), model.data, strict=True))
@@ -185,7 +176,10 @@ def load_model(
 
 
 @under_any_mesh
-def _stored(root: Path, step: int | None, worker: int | str | None) -> Model:
+def stored_model(
+    root: Path, step: int | None, worker: int | str | None, read: Callable[..., Any] | None = None
+) -> Model:
+    """The model in a folder; `read` takes the place of `_read_data` for the readout of a run."""
     exported = paths.exists(root / ABOUT)
     source = root if exported else root / FOLDER
     try:
@@ -204,7 +198,8 @@ def _stored(root: Path, step: int | None, worker: int | str | None) -> Model:
             "same model; leave it out"
         )
     if exported:
-        stored = _arrays_of(paths.read(root / PARAMS))
+        file = program_in(root, SERVED_PARAMS, about) if about.get("served") else root / PARAMS
+        stored = _arrays_of(paths.read(file))
         data, at = [stored[str(i)] for i in range(len(stored))], about["step"]
     elif worker is not None and (clients := about.get("clients")):
         index = _client(root, about, worker, clients["count"])
@@ -213,7 +208,9 @@ def _stored(root: Path, step: int | None, worker: int | str | None) -> Model:
         data, at = _read_data(root, clients["arrays"], readout, step, about["format"], place)
     else:
         readout = about.get("readout") or paths.read(program_in(source, READOUT, about))
-        data, at = _read_data(root, about["arrays"], readout, step, about.get("format", 3))
+        data, at = (read or _read_data)(
+            root, about["arrays"], readout, step, about.get("format", 3)
+        )
         if worker is not None:
             data = _with_personal(root, about, data, worker, step=at)
     method, metadata, names = about["method"], about["metadata"], about["parameters"]
@@ -239,7 +236,7 @@ def _stored(root: Path, step: int | None, worker: int | str | None) -> Model:
         if name not in metadata.get("workers", ()):
             return None
         try:
-            return _stored(root, at, name)
+            return stored_model(root, at, name)
         except Refused:  # The worker belongs to another site.
             return None
 
@@ -307,41 +304,6 @@ def is_in(folder: Path) -> bool:
     return paths.exists(folder / FOLDER / ABOUT)
 
 
-def write_model(folder: Path, model: Model) -> int:
-    """Writes a model into a folder, and returns its size in bytes."""
-    about = {
-        "step": model.step,
-        "method": model.method,
-        "metadata": model.metadata,
-        "parameters": [*model.names],
-        "ties": [*model.ties],
-        "worker": model.worker if model.worker is None else str(model.worker),
-    }
-    check_dtypes(model)
-    arrays = {str(i): np.asarray(x, order="C") for i, x in enumerate(model.data)}
-    files = {
-        PARAMS: safetensors.save(arrays),
-        PREDICT: model.program,
-        # This is written last, because without it the folder has no model.
-        ABOUT: json.dumps(about).encode(),
-    }
-    with paths.explain_os_errors(folder.parent, folder.name):
-        paths.make(folder)
-        for name, data in files.items():
-            paths.write(folder / name, data)
-    return sum(map(len, files.values()))
-
-
-def check_dtypes(model: Model) -> None:
-    """Rejects a model that a safetensors file cannot hold."""
-    for name, x in zip(model.names, model.data, strict=True):
-        if str(x.dtype) not in TYPES.values():
-            raise Refused(
-                f"the parameter {text_of(name)} is {x.dtype}, which safetensors cannot store; use the model "
-                "with jd.load_model(RUN), or export a program: --to model.stablehlo"
-            )
-
-
 def _arrays_of(file: bytes) -> dict[str, np.ndarray]:
     """Parses a safetensors file, including dtypes that the library's NumPy reader lacks."""
     return {
@@ -350,7 +312,6 @@ def _arrays_of(file: bytes) -> dict[str, np.ndarray]:
     }
 
 
-@coordinator.alone()
 def _read_data(
     root: Path,
     wanted: list[Any],
@@ -369,6 +330,23 @@ def _read_data(
       form: the format of checkpoints (`manifest.FORMAT`) in which the arrays have these names.
       indices: further arguments of `readout`, which it also returns last.
     """
+    arrays, at = read_state(root, wanted, step, form)
+    results = [*readout_of(readout)(*arrays.values(), *indices)]
+    return results[: len(results) - len(indices)], at
+
+
+def readout_of(stored: bytes | dict[str, Any]) -> Callable[..., Sequence[Any]]:
+    """The function of a stored readout."""
+    if isinstance(stored, bytes):
+        return _deserialized(stored).call
+    return lambda *data: readout_ir.run_operations(stored, data)
+
+
+@coordinator.alone()
+def read_state(
+    root: Path, wanted: list[Any], step: int | None, form: int, reader: Reader | None = None
+) -> tuple[dict[str, Any], int]:
+    """Some arrays of a run's state by name, and their step; see `_read_data` and `read_arrays`."""
     cpu = make_single_device_sharding(host_device())
     like = {
         name: jax.ShapeDtypeStruct(tuple(shape), jnp.dtype(dtype), sharding=cpu)
@@ -377,22 +355,17 @@ def _read_data(
     # Frozen arrays are stored once for all checkpoints.
     frozen = {name: x for name, x in like.items() if name.startswith(ONCE)}
     changing = [(name, x) for name, x in like.items() if name not in frozen]
-    restored = read_arrays(root / CHECKPOINTS, changing, step=step, partial=form)
+    restored = read_arrays(root / CHECKPOINTS, changing, step=step, partial=form, reader=reader)
     if restored is None:
         raise Refused(f"{root} has no checkpoint yet; run jaxdist train first")
     arrays = {name: x for (name, _), x in zip(changing, restored.state, strict=True)}
     if frozen:
         stored = [(name.removeprefix(ONCE).lstrip("."), x) for name, x in frozen.items()]
-        entries = read_arrays(root / FROZEN, stored, partial=form)
+        entries = read_arrays(root / FROZEN, stored, partial=form, reader=reader)
         if entries is None:
             raise Refused(f"{root / FROZEN} is gone, which holds parameters of this run")
         arrays |= dict(zip(frozen, entries.state, strict=True))
-    data = [*(arrays[name] for name in like), *indices]
-    if isinstance(readout, bytes):
-        results = [*_deserialized(readout).call(*data)]
-    else:
-        results = readout_ir.run_operations(readout, data)
-    return results[: len(results) - len(indices)], restored.step
+    return {name: arrays[name] for name in like}, restored.step
 
 
 def portable(function: Callable[..., PyTree], *shapes: PyTree) -> bytes:

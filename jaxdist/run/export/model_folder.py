@@ -1,0 +1,80 @@
+"""Writes the files that `jd.load_model` reads in an exported folder."""
+
+import contextlib
+import json
+from pathlib import Path
+
+from jaxdist.adapter.leaves import text_of
+from jaxdist.errors import Refused
+from jaxdist.run.export.exported_model import (
+    ABOUT,
+    PARAMS,
+    PREDICT,
+    SERVED_PARAMS,
+    Model,
+    read_about,
+)
+from jaxdist.storage import paths, tensor_writing, transfers
+
+PREFIXES = "", "new_"
+
+
+def write_model(folder: Path, model: Model, *, is_served: bool = False) -> int:
+    """Writes a model into a folder, and returns its size in bytes.
+
+    Args:
+      folder: a path or a URL.
+      model: the model.
+      is_served: whether the folder also has the model for transformers.
+    """
+    check_dtypes(model)
+    # The files of an earlier model stay until model.json names the new ones.
+    prefix = PREFIXES[is_served and _prefix_in(folder) == ""]
+    about = {
+        "step": model.step,
+        "method": model.method,
+        "metadata": model.metadata,
+        "parameters": [*model.names],
+        "ties": [*model.ties],
+        "worker": model.worker if model.worker is None else str(model.worker),
+    }
+    text = json.dumps(about | ({"served": True, "prefix": prefix} if is_served else {}))
+    params, predict = prefix + (SERVED_PARAMS if is_served else PARAMS), prefix + PREDICT
+    tensors = {str(i): tensor_writing.of_array(x) for i, x in enumerate(model.data)}
+    with paths.explain_os_errors(folder.parent, folder.name):
+        paths.make(folder)
+        with transfers.replacing(folder / params) as file:
+            size = tensor_writing.write(file, tensors)
+        paths.write(folder / predict, model.program)
+        paths.write(folder / ABOUT, text)
+        remove_model(folder, but=(ABOUT, params, predict))
+    return size + len(model.program) + len(text)
+
+
+def remove_model(folder: Path, *, but: tuple[str, ...] = ()) -> None:
+    """Removes the files of an earlier export, from which `jd.load_model` would read an outdated model."""
+    if _prefix_in(folder) is None:
+        return
+    present = {file.name for file in paths.children(folder)}
+    for name in (ABOUT, PARAMS, *(x + y for x in PREFIXES for y in (SERVED_PARAMS, PREDICT))):
+        if name in present and name not in but:
+            paths.unlink(folder / name)
+
+
+def _prefix_in(folder: Path) -> str | None:
+    """The prefix of the files of the export in a folder; None if it has no export."""
+    with contextlib.suppress(FileNotFoundError, NotADirectoryError, ValueError):
+        about = read_about(folder)
+        if isinstance(about, dict) and {"step", "method", "parameters"} <= about.keys():
+            return about.get("prefix", "")
+    return None
+
+
+def check_dtypes(model: Model) -> None:
+    """Rejects a model that a safetensors file cannot hold."""
+    for name, x in zip(model.names, model.data, strict=True):
+        if str(x.dtype) not in tensor_writing.TYPES.values():
+            raise Refused(
+                f"the parameter {text_of(name)} is {x.dtype}, which safetensors cannot store; use the model "
+                "with jd.load_model(RUN), or export a program: --to model.stablehlo"
+            )
