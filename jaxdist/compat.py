@@ -164,3 +164,17 @@ def muon() -> Any:
     signature = inspect.signature(_muon.orthogonalize_via_newton_schulz)
     signature.bind_partial(x=None, dimension_numbers=None)
     return _muon
+
+
+@_optional(
+    "jax._src.cudnn.fused_attention_stablehlo",
+    consequence="cuDNN gets documents as a mask, and with FSDP your own calls of it need jax.shard_map.",
+)
+def cudnn_attention() -> Any:
+    """The module of JAX that has the packed layout of cuDNN's attention, and the primitives of its kernel."""
+    from jax._src.cudnn import fused_attention_stablehlo as module
+
+    packed = dict.fromkeys(("q_seqlen", "kv_seqlen", "q_offsets", "kv_offsets"))
+    inspect.signature(module.dot_product_attention).bind_partial(**packed, scale=1, mask_type=0)
+    kernels = "_dot_product_attention_fwd_p_wrapper", "_dot_product_attention_bwd_p_wrapper"
+    return _require(module, "MaskType", *kernels)

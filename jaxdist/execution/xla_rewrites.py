@@ -16,6 +16,7 @@
   into `a * (1 / b)`, if it fuses both. What it fuses depends on the shapes, and so on how many workers
   share a device.
 - Embeddings are looked up shard by shard where XLA would abort; see `sharded_lookup`.
+- cuDNN's attention is called shard by shard; see `sharded_cudnn`.
 - The gradients of a scan over layers are sent layer by layer; see `overlap_reduce_scatter`.
 - Each device of a worker orthogonalizes other matrices for Muon; see `newton_schulz`.
 
@@ -38,7 +39,7 @@ from jax.extend.core import ClosedJaxpr, Jaxpr, Primitive, jaxpr_as_fun, primiti
 from jaxdist import worker
 from jaxdist.algorithms.optax_tools.jaxprs import with_equations
 from jaxdist.errors import Refused
-from jaxdist.execution import newton_schulz, sharded_lookup
+from jaxdist.execution import newton_schulz, sharded_cudnn, sharded_lookup
 from jaxdist.execution.overlap_reduce_scatter import hoist_reduce_scatters
 from jaxdist.type_aliases import PyTree
 from jaxdist.worker import layout
@@ -96,6 +97,8 @@ def rules(
     """
     sums = primitives.reduce_sum_p, primitives.reduce_window_sum_p, primitives.scatter_add_p
     chosen: dict[Primitive, Rule] = {sum: partial(_sum_in_float32, sum) for sum in sums}
+    if spread or not on_cpu:  # an automatic axis of size 1 needs it too
+        chosen |= sharded_cudnn.rules()
     if on_cpu:
         # With `reproducible` the workers of a device are computed one after the other.
         split = partial(_convolution, 1 if reproducible else lanes)

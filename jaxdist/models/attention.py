@@ -11,6 +11,9 @@ import jax
 import jax.numpy as jnp
 from jax.sharding import PartitionSpec
 
+from jaxdist.errors import Refused
+from jaxdist.models import cudnn_attention
+
 Attention = Literal["xla", "cudnn"]
 
 # Below this length XLA is as fast as a kernel on TPUs, whose blocks have at most so many positions.
@@ -39,29 +42,54 @@ def attend(
         platform that it is for. All are equal within rounding.
       segments: integers [batch, length]; a position attends only to those in the same segment.
     """
-    plain = partial(_plain, causal=causal)
     given = (query, key, value) if segments is None else (query, key, value, segments)
-    by_xla = partial(plain, implementation="xla")
-    if implementation:
-        return plain(*given, implementation=implementation)
+    if implementation not in (None, "xla", "cudnn"):
+        raise Refused(f'attention={implementation!r}: expected "xla", "cudnn" or None')
+    on_gpu, on_tpu = _choices(given, implementation)
     kernels = {}
-    # An exported program may have a symbolic batch size, which the kernels do not support.
-    if all(isinstance(length, int) for length in query.shape):
-        split = _partition_spec(key.shape)
-        if split is not None and _fits_splash(query):
-            kernels["tpu"] = _on_each_device(partial(splash, causal=causal), split, len(given))
-        # XLA can partition cuDNN's kernel, but not inside a `shard_map`. Without a mesh the program may be
-        # exported for several platforms, which JAX rejects with that kernel, so only a process with a GPU
-        # uses it then.
-        inside = jax.sharding.get_abstract_mesh().manual_axes
-        unmapped_gpu = not inside and jax.default_backend() == "gpu"
-        if (split is not None or unmapped_gpu) and _fits_cudnn(*given):
-            kernels["cuda"] = _on_each_device(
-                partial(plain, implementation="cudnn"), split, len(given)
-            )
-    if not kernels:
-        return by_xla(*given)
-    return jax.lax.platform_dependent(*given, default=by_xla, **kernels)
+    if on_tpu == "splash":
+        kernels["tpu"] = _on_each_device(partial(splash, causal=causal), given)
+    if on_gpu.startswith("cudnn"):
+        by_cudnn = cudnn_attention.kernel(causal=causal, packed=on_gpu == "cudnn_packed")
+        kernels["cuda"] = _on_each_device(by_cudnn, given)
+    by_xla = partial(_plain, causal=causal)
+    with jax.named_scope(f"attention.gpu_{on_gpu}.tpu_{on_tpu}"):
+        if implementation == "cudnn":
+            return kernels["cuda"](*given)
+        if not kernels:
+            return by_xla(*given)
+        return jax.lax.platform_dependent(*given, default=by_xla, **kernels)
+
+
+def _choices(given: tuple[jax.Array, ...], implementation: Attention | None) -> tuple[str, str]:
+    """For GPUs and for TPUs, the kernel or the obstacle to one; `audit/attention.py` explains the names."""
+    query, mesh = given[0], jax.sharding.get_abstract_mesh()
+    if implementation == "xla":
+        return "requested", "requested"
+    if implementation == "cudnn":
+        return _cudnn_layout(given), "cudnn"
+    if not all(isinstance(length, int) for length in query.shape):  # in an exported program
+        return "symbolic", "symbolic"
+    # XLA cannot partition a TPU kernel, so each device calls it for its own shard. Outside of a mesh JAX does
+    # not tell whether a program is for several devices.
+    of_mesh = "no_mesh" if mesh.empty else ""
+    if mesh.explicit_axes or not _spread() <= {*AXES}:
+        of_mesh = "axes"
+    # XLA can partition cuDNN's kernel, but not inside a `shard_map`. Without a mesh the program may be
+    # exported for several platforms, which JAX rejects with that kernel, so only a process with a GPU uses it
+    # then.
+    if of_mesh and (mesh.manual_axes or jax.default_backend() != "gpu"):
+        return of_mesh, of_mesh
+    on_tpu = "splash" if query.dtype in (jnp.float32, jnp.bfloat16) else "tpu_dtype"
+    on_tpu = of_mesh or ("short" if query.shape[1] < BLOCK else on_tpu)
+    return cudnn_attention.obstacle(*given) or _cudnn_layout(given), on_tpu
+
+
+def _cudnn_layout(given: tuple[jax.Array, ...]) -> str:
+    # The packed layout loops over rows, which XLA would not partition.
+    if _is_per_device() and cudnn_attention.can_pack(*given):
+        return "cudnn_packed"
+    return "cudnn_masked" if len(given) == 4 else "cudnn"
 
 
 def _plain(
@@ -71,11 +99,10 @@ def _plain(
     segments: jax.Array | None = None,
     *,
     causal: bool,
-    implementation: Attention,
 ) -> jax.Array:
     mask = None if segments is None else segments[:, None, :, None] == segments[:, None, None, :]
     return jax.nn.dot_product_attention(
-        query, key, value, mask=mask, is_causal=causal, implementation=implementation
+        query, key, value, mask=mask, is_causal=causal, implementation="xla"
     )
 
 
@@ -135,47 +162,29 @@ def splash(
     return attended.swapaxes(1, 2)[:, :length]
 
 
-def _partition_spec(shape: tuple[Any, ...]) -> PartitionSpec | None:
-    """How arrays of this shape are sharded over the devices of a worker; None if that is unknown.
-
-    XLA cannot partition a TPU kernel, so each device calls it for its own shard. Outside of a mesh JAX does
-    not tell whether a program is for several devices.
-    """
+def _spread() -> set[str]:
+    """The mesh axes along which XLA may split the arrays."""
     mesh = jax.sharding.get_abstract_mesh()
-    spread = {axis for axis in mesh.auto_axes if mesh.shape[axis] > 1}
-    if mesh.empty or mesh.explicit_axes or not spread <= {*AXES}:
-        return None
-    return PartitionSpec(
-        *(
-            axis if axis in spread and length % mesh.shape[axis] == 0 else None
-            for axis, length in zip(AXES, shape, strict=True)
-        )
-    )
+    return {axis for axis in mesh.auto_axes if mesh.shape[axis] > 1}
 
 
-def _on_each_device(kernel: Any, split: PartitionSpec | None, arguments: int) -> Any:
-    axes = {*jax.sharding.get_abstract_mesh().auto_axes}
-    if split is None or not axes:
-        return kernel
-    specs = (split, split, split, PartitionSpec(*split[:2]))[:arguments]
-    return jax.shard_map(kernel, in_specs=specs, out_specs=split, axis_names=axes, check_vma=False)
-
-
-def _fits_splash(query: jax.Array) -> bool:
-    return query.shape[1] >= BLOCK and query.dtype in (jnp.float32, jnp.bfloat16)
-
-
-def _fits_cudnn(*given: jax.Array) -> bool:
-    """Whether cuDNN is installed and has a kernel, also for the gradient."""
-    by_cudnn = partial(_plain, causal=False, implementation="cudnn")
-    like = [jax.ShapeDtypeStruct(x.shape, x.dtype) for x in given]
-    try:
-        jax.eval_shape(lambda *args: jax.vjp(by_cudnn, *args)[0], *like)
-    except (RuntimeError, ValueError):
+def _is_per_device() -> bool:
+    """Whether each device calls a kernel for its own shard. Otherwise XLA has to partition the kernel."""
+    mesh = jax.sharding.get_abstract_mesh()
+    if mesh.empty or mesh.explicit_axes:
         return False
-    if jax.default_backend() != "gpu":
-        return True
-    # cuDNN needs Ampere (8.0), but tracing does not check that. AMD's capabilities are names, not numbers.
-    capability = str(getattr(jax.local_devices()[0], "compute_capability", ""))
-    major = capability.split(".")[0]
-    return major.isdigit() and int(major) >= 8
+    return bool(mesh.manual_axes) or _spread() <= {*AXES}
+
+
+def _on_each_device(kernel: Any, given: tuple[jax.Array, ...]) -> Any:
+    mesh = jax.sharding.get_abstract_mesh()
+    if not _is_per_device() or not mesh.auto_axes:
+        return kernel
+    names = [
+        axis if axis in _spread() and length % mesh.shape[axis] == 0 else None
+        for axis, length in zip(AXES, given[1].shape, strict=True)
+    ]
+    specs = tuple(PartitionSpec(*names[: x.ndim]) for x in given)
+    return jax.shard_map(
+        kernel, in_specs=specs, out_specs=specs[0], axis_names={*mesh.auto_axes}, check_vma=False
+    )

@@ -31,6 +31,7 @@ PRIVATE = {
     ),
     "is_zonal": ("gcsfs.extended_gcsfs", "ExtendedGcsFileSystem"),
     "muon": ("optax.contrib", "_muon"),
+    "cudnn_attention": ("jax._src.cudnn", "fused_attention_stablehlo"),
 }
 # The library itself still needs the name, so only code of jaxdist finds it missing.
 HIDE = """

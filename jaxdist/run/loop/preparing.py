@@ -31,7 +31,7 @@ from jaxdist.run.loop.history import History, recorded_evaluations, stops_early
 from jaxdist.run.loop.hooks import Hook
 from jaxdist.run.loop.profiling import check_folder
 from jaxdist.run.loop.restore_or_init import InitialState, Origin, restore_or_init
-from jaxdist.run.loop.throughput import Meter, meter_of
+from jaxdist.run.loop.throughput import Meter, attention_of, meter_of
 from jaxdist.run.record import extend_run, run_folder
 from jaxdist.run.sent_bytes import Sent, sent_bytes
 from jaxdist.run.task_checks import Checked, check_next_step, check_start
@@ -257,7 +257,9 @@ def _log_start(
     common, on = [], ""
     if not is_swept:
         common = [*data_summary.lines(experiment.task, flags), _extended(run, record)]
-        common.append("" if run.is_complete else parameter_counts(checked.params))
+        if not run.is_complete:
+            kernel = attention_of(run.trainer, checked.params, checked.batch)
+            common += [parameter_counts(checked.params), kernel and f"attention: {kernel}"]
         on = f" on {state_sharding.devices_of(run.trainer.mesh)}"
     for line in filter(None, (origin, *common, *_notes(run, checked))):
         context.log(line)

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
+from jaxdist.audit import attention
 from jaxdist.audit.jaxpr_flops import flops
 from jaxdist.execution import batch_axes, worker_traces
 from jaxdist.execution.trainer import Trainer
@@ -136,6 +137,13 @@ def traced_gradient(trainer: Trainer, params: PyTree, batch: PyTree) -> Any:
 
     shapes = worker_traces.without_axes(params, 0), worker_traces.without_axes(batch, 1)
     return worker_traces.gradient_trace(trainer.spec, trainer.mesh, *shapes)
+
+
+def attention_of(trainer: Trainer, params: PyTree, batch: PyTree) -> str:
+    """The attention kernel of a step, or why it has none; see `audit.attention.kernels`."""
+    shapes = worker_traces.without_axes(params, 0), worker_traces.without_axes(batch, 1)
+    traced = worker_traces.loss_trace(trainer.spec, trainer.mesh, *shapes)
+    return attention.kernels(traced.program, trainer.mesh.devices.flat[0].platform)
 
 
 def _rounded(value: float) -> float:

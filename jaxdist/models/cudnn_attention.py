@@ -1,0 +1,159 @@
+"""Attention by cuDNN's fused kernel for NVIDIA GPUs, for any number of workers on a device.
+
+All arrays are [batch, length, heads, size], and segments are [batch, length].
+"""
+
+import math
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+from jax import lax
+
+from jaxdist import compat
+from jaxdist.models.fold_vmap import fold_vmap
+
+# XLA declares each document slot of the packed layout as a whole row, and for each row cuDNN's gradient has a
+# float32 buffer like the queries. So the slots of a row are limited, and so are the buffers of one call.
+MOST_DOCUMENTS, WORKSPACE_BYTES = 16, 1 << 30
+
+
+def kernel(*, causal: bool, packed: bool) -> Callable[..., jax.Array]:
+    """Returns attention as a function of query, key, value and optionally segments.
+
+    Args:
+      causal: whether a position attends only to itself and to those before it.
+      packed: whether cuDNN gets the offsets of the segments in place of a mask; see `can_pack`.
+    """
+    # JAX's vmap of this kernel fails with a mask of one head, and with the packed layout.
+    if packed:
+        # The softmax statistics of this layout do not belong to rows, so the gradient computes them again.
+        return fold_vmap(_recomputed(partial(_in_groups, causal=causal)))
+    return fold_vmap(_recomputed(partial(_masked, causal=causal), policy=_is_kernel))
+
+
+def obstacle(*given: jax.Array) -> str:
+    """Why cuDNN cannot compute this attention and its gradient, as a key of `audit.attention`; else empty."""
+    if jax.default_backend() == "gpu":
+        # cuDNN needs Ampere (8.0), but tracing does not check that. AMD's capabilities are names.
+        major = str(getattr(jax.local_devices()[0], "compute_capability", "")).split(".")[0]
+        if not major.isdigit() or int(major) < 8:
+            return "old_gpu"
+    if {x.dtype.name for x in given[:3]} not in ({"bfloat16"}, {"float16"}):
+        return "not_16_bits"
+    try:
+        _trace(_masked, *given)
+    except (NotImplementedError, ValueError):
+        return "shape"
+    except RuntimeError:
+        return "no_cudnn"
+    return ""
+
+
+def can_pack(*given: jax.Array) -> bool:
+    """Whether there are segments, and JAX offers the packed layout, which it does from Hopper (9.0) on."""
+    if len(given) < 4 or _slots(given[0]) < 2 or compat.cudnn_attention() is None:
+        return False
+    try:
+        _trace(_packed, *given)
+    except NotImplementedError:
+        return False
+    return True
+
+
+def _trace(attention: Callable[..., jax.Array], *given: jax.Array) -> None:
+    shapes = [jax.ShapeDtypeStruct((1, *x.shape[1:]), x.dtype) for x in given]
+    jax.eval_shape(lambda *args: jax.vjp(partial(attention, causal=False), *args)[0], *shapes)
+
+
+def _recomputed(function: Callable[..., jax.Array], policy: Any = None) -> Callable[..., jax.Array]:
+    return jax.checkpoint(function, prevent_cse=False, policy=policy)
+
+
+def _is_kernel(primitive: Any, *_: Any, **__: Any) -> bool:
+    return primitive.name.startswith("dot_product_attention")
+
+
+def _masked(
+    query: jax.Array,
+    key: jax.Array,
+    value: jax.Array,
+    segments: jax.Array | None = None,
+    *,
+    causal: bool,
+) -> jax.Array:
+    mask = None if segments is None else segments[:, None, :, None] == segments[:, None, None, :]
+    return jax.nn.dot_product_attention(
+        query, key, value, mask=mask, is_causal=causal, implementation="cudnn"
+    )
+
+
+def _in_groups(*given: jax.Array, causal: bool) -> jax.Array:
+    """Attends to as many rows at once as fit the workspace. Rows that cannot be packed get a mask."""
+    query = given[0]
+    slots, rows = _slots(query), len(query)
+    most = min(rows, WORKSPACE_BYTES // (slots * _slot_bytes(query)))
+    size = max(count for count in range(1, most + 1) if rows % count == 0)
+    layouts = [_recomputed(partial(layout, causal=causal)) for layout in (_packed, _masked)]
+
+    def of_group(group: list[jax.Array]) -> jax.Array:
+        return lax.cond(_fits_slots(group[3], slots), *layouts, *group)
+
+    groups = [x.reshape(rows // size, size, *x.shape[1:]) for x in given]
+    return lax.collapse(lax.map(of_group, groups), 0, 2)
+
+
+def _packed(
+    query: jax.Array, key: jax.Array, value: jax.Array, segments: jax.Array, *, causal: bool
+) -> jax.Array:
+    cudnn = compat.cudnn_attention()
+    _, length, heads, size = query.shape
+    starts = _starts(segments, _slots(query))
+    is_used = starts < length
+    offsets = jnp.where(is_used, starts, -1)
+    lengths = jnp.where(is_used[:, :-1], jnp.diff(starts), -1)
+    # JAX 0.10 multiplies the offsets of the keys by the heads of the queries. With fewer heads cuDNN would
+    # silently read the wrong keys.
+    key, value = (jnp.repeat(x, heads // x.shape[2], axis=2) for x in (key, value))
+    return cudnn.dot_product_attention(
+        query,
+        key,
+        value,
+        q_seqlen=lengths,
+        kv_seqlen=lengths,
+        q_offsets=offsets,
+        kv_offsets=offsets,
+        scale=size**-0.5,
+        mask_type=cudnn.MaskType.PADDING_CAUSAL if causal else cudnn.MaskType.PADDING,
+    )
+
+
+def _slot_bytes(query: jax.Array) -> int:
+    return 4 * math.prod(query.shape[1:])
+
+
+def _slots(query: jax.Array) -> int:
+    return min(MOST_DOCUMENTS, WORKSPACE_BYTES // _slot_bytes(query))
+
+
+def _starts(segments: jax.Array, slots: int) -> jax.Array:
+    """Where the first `slots + 1` documents of each row begin. Missing ones begin at the end of the row.
+
+    >>> _starts(jnp.array([[7, 7, 3, 3, 3]]), 3).tolist()
+    [[0, 2, 5, 5]]
+    """
+    begins = jnp.pad(segments[:, 1:] != segments[:, :-1], ((0, 0), (1, 0)))
+    documents = jnp.cumsum(begins, axis=1, dtype=jnp.int32)
+    numbers = jnp.arange(slots + 1, dtype=jnp.int32)
+    return jnp.sum(documents[:, None, :] < numbers[None, :, None], axis=2, dtype=jnp.int32)
+
+
+def _fits_slots(segments: jax.Array, slots: int) -> jax.Array:
+    """Whether every row has at most `slots` segments, each in one piece."""
+    starts = _starts(segments, slots)
+    is_used = starts < segments.shape[1]
+    numbers = jnp.take_along_axis(segments, starts, axis=1, mode="clip")
+    returns = jnp.tril(numbers[:, :, None] == numbers[:, None, :], -1) & is_used[:, :, None]
+    return ~(is_used[:, -1].any() | returns.any())
