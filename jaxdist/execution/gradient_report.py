@@ -5,12 +5,12 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-import optax
 from jax import lax
 from jax.custom_batching import sequential_vmap
 
 from jaxdist import worker
 from jaxdist.algorithms.base import State
+from jaxdist.algorithms.optax_tools.skipped_steps import skips_non_finite
 from jaxdist.algorithms.optax_tools.spikes import skipped_in
 from jaxdist.type_aliases import PyTree
 from jaxdist.worker.precision import widened
@@ -76,20 +76,9 @@ def finite_or_skipped(finite: jax.Array, state: State, point: PyTree) -> jax.Arr
       state: after the step.
       point: the parameters at which this worker takes its next gradient.
     """
-    if not _skips_steps(state):
+    if not skips_non_finite(state):
         return finite
     return finite | jnp.stack([_all_finite(x) for x in jax.tree.leaves(point)]).all()
-
-
-def _skips_steps(state: State) -> bool:
-    """Whether an optimizer in a state skips steps with a gradient that is not finite."""
-
-    def skips(x: Any) -> bool:
-        # `optax.MultiSteps` has this state only if it was given a `should_skip_update_fn`.
-        several = isinstance(x, optax.MultiStepsState) and bool(jax.tree.leaves(x.skip_state))
-        return several or isinstance(x, optax.ApplyIfFiniteState)
-
-    return any(map(skips, jax.tree.leaves((state.shared, state.local), is_leaf=skips)))
 
 
 def _known_finite(value: jax.Array, grads: PyTree) -> jax.Array:

@@ -200,6 +200,7 @@ def worker_step(
     )
     new = compose.with_statistics(algorithm, state, new, updated, active=active)
     observed = _optional_metrics(spec.execution, new, used, sharded=sharded, of_all=with_gradient)
+    observed = where_active(lambda x: x, observed, active=active, alone=False)
     finite: Any = ()
     if spec.execution.finite and together:
         common = grads if sharded else used

@@ -9,6 +9,11 @@ import jax.numpy as jnp
 
 from jaxdist import worker
 from jaxdist.algorithms.base import Features, State
+from jaxdist.algorithms.optax_tools.skipped_steps import (
+    skips_non_finite,
+    unless_skipped,
+    was_skipped,
+)
 from jaxdist.features import aggregates, lags
 from jaxdist.features.partition import (
     SharedEntries,
@@ -68,6 +73,25 @@ def with_updated(
         moved(shared, common | dict(zip(averaged, means, strict=True))),
         moved(local, each | mine)._replace(key_changes=changes),
     )
+
+
+def without_skipped(
+    old: State, new: State, updated: Mapping[int, Any], *, active: jax.Array | None
+) -> Mapping[int, Any]:
+    """The updates of a loss, with the old values if the optimizer has skipped the step between two states.
+
+    Random keys advance in any case, or the same draw would spoil every later step.
+    """
+    if not updated or (skipped := was_skipped(old, new)) is None:
+        return updated
+    arrays = mutable_arrays(old)
+    values = {i: _cast_like(arrays[i], x) for i, x in updated.items() if x.dtype != jnp.uint32}
+    if skips_non_finite(old):  # It may get the gradient later, or never if an aggregator drops it.
+        for i, x in values.items():
+            skipped |= (jnp.isfinite(arrays[i]) & ~jnp.isfinite(x)).any()
+    if active is not None:
+        skipped &= active
+    return {**updated, **unless_skipped(skipped, values, {i: arrays[i] for i in values})}
 
 
 def _cast_like(old: jax.Array, new: jax.Array) -> jax.Array:

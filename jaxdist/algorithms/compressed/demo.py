@@ -8,6 +8,11 @@ import optax
 
 from jaxdist import reduction, worker
 from jaxdist.algorithms.base import Algorithm, State, apply, check_optimizer, refuse_others
+from jaxdist.algorithms.optax_tools.skipped_steps import (
+    unless_skipped,
+    was_skipped,
+    with_hidden_nan,
+)
 from jaxdist.algorithms.resize_rules import AVERAGED
 from jaxdist.compress import dct_top_k
 from jaxdist.simulation import waiting
@@ -105,8 +110,12 @@ def demo(
         momentum = jax.tree.map(lambda m, g: decay * m + g, state.local.momentum, grads)
         fast = reduction.average(momentum, compressor, key=key)
         momentum = jax.tree.map(jnp.subtract, momentum, fast.decoded)
+        mean = with_hidden_nan(fast.mean, grads, shared.inner)
         params, inner_state = apply(
-            inner, fast.mean, shared.inner, shared.params, value=worker.mean(value)
+            inner, mean, shared.inner, shared.params, value=worker.mean(value)
+        )
+        momentum = unless_skipped(
+            was_skipped(shared.inner, inner_state), momentum, state.local.momentum
         )
         return State(state.step + 1, DemoShared(params, inner_state), DemoLocal(momentum))
 

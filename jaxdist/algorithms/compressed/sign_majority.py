@@ -8,6 +8,7 @@ import optax
 
 from jaxdist import reduction, worker
 from jaxdist.algorithms.base import Algorithm, State, apply, check_optimizer, refuse_others
+from jaxdist.algorithms.optax_tools.skipped_steps import with_hidden_nan
 from jaxdist.algorithms.resize_rules import AVERAGED
 from jaxdist.arguments import check_choice
 from jaxdist.simulation import waiting
@@ -91,6 +92,7 @@ def sign_majority(
     def update(grads, state: State, *, key, value, objective) -> State:
         shared: SignMajorityShared = state.shared
         vote = mirrored(reduction.majority(mirrored(grads, state.step)), state.step)
+        vote = with_hidden_nan(vote, grads, shared.inner)
         params, inner_state = apply(
             inner, vote, shared.inner, shared.params, value=worker.mean(value)
         )

@@ -11,6 +11,7 @@ from jaxdist.algorithms.base import Algorithm, check_optimizer, local_init, size
 from jaxdist.algorithms.decentralized.on_graph import on_graph
 from jaxdist.algorithms.decentralized.push_sum_weights import quotient, unit_weight, weight_bytes
 from jaxdist.algorithms.decentralized.topology_checks import check_columns, messages_per_step
+from jaxdist.algorithms.optax_tools.skipped_steps import may_skip, unless_skipped, was_skipped
 from jaxdist.arguments import check_choice
 from jaxdist.mixing.compensated import Sum, plus, zero_sum
 from jaxdist.topology import Topology
@@ -114,12 +115,18 @@ def gradient_tracking(
         n, w = kept.params, kept.weight
         # The correction is 0 at step 0, so that y_0 = g_0.
         y = jax.tree.map(lambda high, low, g: _add(high, g) + low, *kept.correction, grads)
-        change = zero_sum(n)
+        change, skipped, tried = zero_sum(n), None, None
+        if may_skip(kept.inner):
+            # The optimizer has to decide before the tracker is sent. A worker that skips sends zeros.
+            tried = updates(inner, _message(y, grads), kept.inner, quotient(n, w), **loss)
+            skipped = was_skipped(kept.inner, tried[1])
+            y = unless_skipped(skipped, y, optax.tree.zeros_like(y))
         if order == "adapt_then_combine":
             change = mixing.change(_message(y, grads), topology, t - 1)
             change = jax.tree.map(lambda x: jnp.where(t == 0, jnp.zeros_like(x), x), change)
             y = jax.tree.map(jnp.add, y, change.high)
         u, inner_state = updates(inner, _message(y, grads), kept.inner, quotient(n, w), **loss)
+        u, inner_state = unless_skipped(skipped, (u, inner_state), tried)
         moved = optax.apply_updates(n, u)
         sent = n if order == "combine_while_adapt" else moved
         if order == "adapt_then_combine":

@@ -9,6 +9,7 @@ import optax
 from jaxdist.algorithms.base import local_init
 from jaxdist.algorithms.optax_tools.optimizer_states import by_state, raw_keys
 from jaxdist.algorithms.optax_tools.pruning import PrunedState
+from jaxdist.algorithms.optax_tools.spikes import SkipSpikesState
 from jaxdist.errors import Refused
 from jaxdist.keys import is_key
 from jaxdist.type_aliases import Params, PyTree
@@ -19,6 +20,8 @@ CountFrom = Literal["global", "round"]
 # These states hold accumulated gradients. If they were reset like moments, an optimizer that accumulates more
 # gradients than a round has would never take a step.
 ACCUMULATING = (optax.MultiStepsState, optax.ApplyEvery)
+# These states must not see the zero loss and gradient of a client that sits out a round.
+WAITING = (*ACCUMULATING, SkipSpikesState, optax.contrib.ReduceLROnPlateauState)
 # The hyperparameters in these states may be arrays, but they are not moments.
 INJECTED = (optax.InjectHyperparamsState, optax.InjectStatefulHyperparamsState)
 
@@ -51,18 +54,22 @@ def next_round(
 
     kept = kept_leaves(inner, params, schedule=schedule)
     new = jax.tree.map(at_start, local_init(inner, params), old, kept, raw_keys(inner, params))
-    # Pruning masks are kept because the readout needs them. If the step count restarts, the first step of the
-    # round chooses new masks anyway.
-    return jax.tree.map(
-        lambda new, old: new._replace(kept=old.kept) if _prunes(new) else new,
-        new,
-        old,
-        is_leaf=_prunes,
-    )
+    return _with_records(new, old)
 
 
-def _prunes(state: Any) -> bool:
-    return isinstance(state, PrunedState)
+def _with_records(new: PyTree, old: PyTree) -> PyTree:
+    """Keeps the pruning masks for the readout, and the numbers of skipped steps for the metrics.
+
+    If the step count restarts, the first step of the round chooses new masks anyway.
+    """
+    fields = {PrunedState: "kept", SkipSpikesState: "skipped"}
+
+    def of(new: Any, old: Any) -> Any:
+        if (name := fields.get(type(new))) is None:
+            return new
+        return new._replace(inner=_with_records(new.inner, old.inner), **{name: getattr(old, name)})
+
+    return jax.tree.map(of, new, old, is_leaf=lambda x: type(x) in fields)
 
 
 def kept_leaves(
@@ -114,7 +121,7 @@ def hold_accumulation(
 
     Such a client gets zeros as gradients, which must not change its accumulated gradients.
     """
-    waiting = by_state(inner, params, lambda state, has_moments: isinstance(state, ACCUMULATING))
+    waiting = by_state(inner, params, lambda state, has_moments: isinstance(state, WAITING))
     if not any(jax.tree.leaves(waiting)):
         return new
     return jax.tree.map(

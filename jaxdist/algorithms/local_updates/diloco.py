@@ -1,5 +1,6 @@
 """DiLoCo: many local steps, then an outer step with the mean model delta as its pseudo-gradient."""
 
+from functools import partial
 from typing import NamedTuple, Never
 
 import jax
@@ -18,6 +19,11 @@ from jaxdist.algorithms.base import (
 )
 from jaxdist.algorithms.local_updates.outer_step import outer_step, with_aggregator, with_local
 from jaxdist.algorithms.optax_tools.optimizer_states import keeps_moments
+from jaxdist.algorithms.optax_tools.skipped_steps import (
+    unless_skipped,
+    was_skipped,
+    with_hidden_nan,
+)
 from jaxdist.algorithms.periodic import every
 from jaxdist.algorithms.resize_rules import AVERAGED, averaged, by_field, keep_shared, residuals
 from jaxdist.arguments import check_period
@@ -129,24 +135,27 @@ def diloco(
             DilocoLocal(params, inner_state, residual.local),
         )
 
-    def along(d: PyTree, shared: DilocoShared) -> DilocoShared:
-        z = shared.params
-        d = jax.tree.map(lambda d, z: d.astype(z.dtype), d, z)
-        z, outer_state = apply(outer, d, shared.outer, z)
-        return DilocoShared(z, outer_state, shared.residual)
-
+    along = partial(_along, outer)
     parts = outer_step(inner, period, along)
 
     def update(grads, state: State, *, key, **loss) -> State:
         def meet(new: State) -> State:
-            d, residual = chosen_reducer.mean(
+            mine, before = (
                 parts.displacement(new),
                 reduction.Residual(new.shared.residual, new.local.residual),
+            )
+            d, residual = chosen_reducer.mean(
+                mine,
+                before,
                 key=key,
                 step=state.step // period,
                 remembered=keeps_moments(outer, new.shared.params),
             )
-            shared = along(d, new.shared._replace(residual=residual.shared))
+            if jax.tree.leaves(before.local):
+                d = with_hidden_nan(d, mine, new.shared.outer)
+            shared = along(d, new.shared)
+            residual = unless_skipped(was_skipped(new.shared.outer, shared.outer), residual, before)
+            shared = shared._replace(residual=residual.shared)
             return parts.restart(shared, with_local(new, residual=residual.local))
 
         return every(period, state.step + 1, meet, parts.update(grads, state, key=key, **loss))
@@ -176,3 +185,11 @@ def diloco(
         inner=inner,
         features=Features(is_robust=is_robust),
     )
+
+
+def _along(outer: optax.GradientTransformation, d: PyTree, shared: DilocoShared) -> DilocoShared:
+    """A step of the outer optimizer along the pseudo-gradient d."""
+    z = shared.params
+    d = jax.tree.map(lambda d, z: d.astype(z.dtype), d, z)
+    z, outer_state = apply(outer, d, shared.outer, z)
+    return DilocoShared(z, outer_state, shared.residual)

@@ -1,7 +1,8 @@
 """Federated averaging: in every round a few clients take many steps on their own data."""
 
+from collections.abc import Callable
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -48,6 +49,11 @@ from jaxdist.algorithms.local_updates.private_clients import (
     check_round,
     clip_private,
     server_step,
+)
+from jaxdist.algorithms.optax_tools.skipped_steps import (
+    may_skip,
+    unless_skipped,
+    was_skipped,
 )
 from jaxdist.algorithms.periodic import every
 from jaxdist.algorithms.resize_rules import averaged, by_field
@@ -238,10 +244,8 @@ def _federated(
         kept: FederatedLocal = state.local
         round, last = state.step // local_steps, (state.step + 1) % local_steps == 0
         present = jnp.bool_(True) if clients.per_round is None else delivers(round)
-        direction, grad_sum, dc = corrected(
-            correction, grads, state, local_steps=local_steps, last=last, present=present
-        )
-        new = with_local(parts.update(direction, state, **given), grad_sum=grad_sum)
+        when = dict(local_steps=local_steps, last=last, present=present)
+        new, dc = _corrected_step(partial(parts.update, **given), correction, grads, state, **when)
         if clients.per_round is None:
             return new, dc
         x = jax.tree.map(partial(jnp.where, present), new.local.params, kept.params)
@@ -289,6 +293,25 @@ def _federated(
         else Bank(clients.total, lambda t: clients.slot(t // local_steps)),
         features=Features(is_robust=parts.reducer is not None),
     )
+
+
+def _corrected_step(
+    update: Callable[..., State],
+    correction: FedProx | Scaffold | None,
+    grads: Params,
+    state: State,
+    **when: Any,
+) -> tuple[State, PyTree]:
+    """The state after a local step along the corrected gradient, and dc_i; `when` is for `corrected`."""
+    direction, grad_sum, dc = corrected(correction, grads, state, **when)
+    new = update(direction, state)
+    if isinstance(correction, Scaffold) and may_skip(state.local.inner):
+        # The client's last estimate of its gradient stands in for a gradient that is skipped.
+        grads = unless_skipped(
+            was_skipped(state.local.inner, new.local.inner), grads, state.local.control
+        )
+        _, grad_sum, dc = corrected(correction, grads, state, **when)
+    return with_local(new, grad_sum=grad_sum), dc
 
 
 def _outer_step(

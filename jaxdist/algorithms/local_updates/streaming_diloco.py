@@ -30,6 +30,12 @@ from jaxdist.algorithms.local_updates.fragments import (
     switch_fragment,
 )
 from jaxdist.algorithms.optax_tools.optimizer_states import keeps_moments
+from jaxdist.algorithms.optax_tools.skipped_steps import (
+    all_finite,
+    skips_non_finite,
+    unless_skipped,
+    with_hidden_nan,
+)
 from jaxdist.algorithms.resize_rules import AVERAGED, averaged, by_field, keep_shared, residuals
 from jaxdist.arguments import check_fraction, check_period, is_whole
 from jaxdist.compress import Compressor, Feedback
@@ -170,6 +176,16 @@ def streaming_diloco(
     return _streaming(inner, outer, Turns(period, count, delay), fragments, blend, compressor)
 
 
+def _without_nan(
+    mean: PyTree, mine: PyTree, new: PyTree, old: PyTree, outer_state: PyTree
+) -> tuple[PyTree, PyTree]:
+    """The mean and the residual; the old residual if the outer optimizer is going to skip that mean."""
+    if not (jax.tree.leaves(old) and skips_non_finite(outer_state)):
+        return mean, new
+    mean = with_hidden_nan(mean, mine, outer_state)
+    return mean, unless_skipped(~all_finite(mean), new, old)
+
+
 def _streaming(
     inner: optax.GradientTransformation,
     outer: optax.GradientTransformation,
@@ -193,7 +209,8 @@ def _streaming(
 
         def mean(p: int, tree: list[jax.Array], residual: reduction.Residual):
             count = turns.means_before(p, state.step + turns.early)
-            return reducer.mean(tree, residual, key=key, step=count, remembered=remembered)
+            d, new = reducer.mean(tree, residual, key=key, step=count, remembered=remembered)
+            return _without_nan(d, tree, new, residual, state.shared.outer)
 
         sent = partial(send, z=state.shared.params, members=members, mean=mean)
         applied = partial(

@@ -18,6 +18,11 @@ from jaxdist.algorithms.base import (
     refuse_others,
 )
 from jaxdist.algorithms.optax_tools.optimizer_states import keeps_moments
+from jaxdist.algorithms.optax_tools.skipped_steps import (
+    unless_skipped,
+    was_skipped,
+    with_hidden_nan,
+)
 from jaxdist.algorithms.resize_rules import REDUCED
 from jaxdist.compress import Compressor, Feedback, PowerSGD
 from jaxdist.errors import Refused
@@ -127,12 +132,17 @@ def all_reduce(
         return State(jnp.int32(0), shared, AllReduceLocal(residual.local))
 
     def compressed(grads, state: State, *, key, **given: Any) -> State:
-        residual = reduction.Residual(state.shared.residual, state.local.residual)
+        before = reduction.Residual(state.shared.residual, state.local.residual)
         remembered = keeps_moments(inner, state.shared.params)
         mean, residual = chosen_reducer.mean(
-            grads, residual, key=key, step=state.step, remembered=remembered
+            grads, before, key=key, step=state.step, remembered=remembered
         )
+        if not is_robust:  # One Byzantine worker must not be able to stop the training.
+            mean = with_hidden_nan(mean, grads, state.shared.inner)
         new = step(mean, state, key=key, **given)
+        residual = unless_skipped(
+            was_skipped(state.shared.inner, new.shared.inner), residual, before
+        )
         shared = new.shared._replace(residual=residual.shared)
         return State(new.step, shared, AllReduceLocal(residual.local))
 

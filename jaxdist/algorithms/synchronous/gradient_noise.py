@@ -16,6 +16,7 @@ from jaxdist.algorithms.base import (
     updates,
     widest,
 )
+from jaxdist.algorithms.optax_tools.skipped_steps import unless_skipped, was_skipped
 from jaxdist.algorithms.resize_rules import AVERAGED
 from jaxdist.arguments import check_fraction
 from jaxdist.errors import Refused
@@ -132,6 +133,8 @@ def noise_scale(
         params, inner_state = apply(
             inner, mean, shared.inner, shared.params, value=worker.mean(value)
         )
+        skipped = was_skipped(shared.inner, inner_state)
+        noise, signal = unless_skipped(skipped, (noise, signal), (shared.noise, shared.signal))
         return State(state.step + 1, NoiseScaleShared(params, inner_state, noise, signal), ())
 
     def report(state: State) -> dict[str, jax.Array]:
@@ -238,8 +241,9 @@ def adascale(
         u, inner_state = updates(inner, mean, shared.inner, shared.params, value=worker.mean(value))
         u = jax.tree.map(lambda u: factor.astype(u.dtype) * u, u)
         params = optax.apply_updates(shared.params, u)
-        shared = AdaScaleShared(params, inner_state, tau + gain, gain, mean_square, square_of_mean)
-        return State(state.step + 1, shared, ())
+        new = AdaScaleShared(params, (), tau + gain, gain, mean_square, square_of_mean)
+        new = unless_skipped(was_skipped(shared.inner, inner_state), new, shared._replace(inner=()))
+        return State(state.step + 1, new._replace(inner=inner_state), ())
 
     return Algorithm(
         name="adascale",

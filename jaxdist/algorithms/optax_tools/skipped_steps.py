@@ -1,0 +1,73 @@
+"""Keeps a step that an optimizer has skipped out of the state around that optimizer.
+
+None of these functions traces anything for an optimizer that never skips.
+"""
+
+from functools import reduce
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from jaxdist import worker
+from jaxdist.algorithms.optax_tools.spikes import skipped_in
+from jaxdist.type_aliases import PyTree
+
+
+def _guards(state: PyTree) -> list[Any]:
+    """The states of the optimizers that skip gradients which are not finite."""
+
+    def is_guard(x: Any) -> bool:
+        # `optax.MultiSteps` has this state only if it was given a `should_skip_update_fn`.
+        several = isinstance(x, optax.MultiStepsState) and bool(jax.tree.leaves(x.skip_state))
+        return several or isinstance(x, optax.ApplyIfFiniteState)
+
+    return [*filter(is_guard, jax.tree.leaves(state, is_leaf=is_guard))]
+
+
+def skips_non_finite(state: PyTree) -> bool:
+    """Whether an optimizer in a state skips steps with a gradient that is not finite."""
+    return bool(_guards(state))
+
+
+def may_skip(state: PyTree) -> bool:
+    """Whether an optimizer in a state skips any steps."""
+    return skips_non_finite(state) or bool(skipped_in(state))
+
+
+def was_skipped(old: PyTree, new: PyTree) -> jax.Array | None:
+    """Whether an optimizer has skipped the step between two states; None if there is no such optimizer."""
+    flags = [b > a for a, b in zip(skipped_in(old), skipped_in(new), strict=True)]
+    for a, b in zip(_guards(old), _guards(new), strict=True):
+        if isinstance(a, optax.ApplyIfFiniteState):
+            flags += jax.tree.leaves(
+                jax.tree.map(jnp.greater, b.total_notfinite, a.total_notfinite)
+            )
+        elif isinstance(b.skip_state, dict) and "should_skip" in b.skip_state:
+            flags += jax.tree.leaves(b.skip_state["should_skip"])
+    return reduce(jnp.logical_or, map(jnp.any, flags)) if flags else None
+
+
+def unless_skipped(skipped: jax.Array | None, new: PyTree, old: PyTree) -> PyTree:
+    """The new values, or the old ones if the result of `was_skipped` is true."""
+    return new if skipped is None else optax.tree.where(skipped, old, new)
+
+
+def all_finite(tree: PyTree) -> jax.Array:
+    """Whether all numbers of a pytree are finite."""
+    return reduce(
+        jnp.logical_and, (jnp.isfinite(x).all() for x in jax.tree.leaves(tree)), jnp.bool_(True)
+    )
+
+
+def with_hidden_nan(mean: PyTree, mine: PyTree, state: PyTree) -> PyTree:
+    """Makes a compressed mean NaN if any worker's term is not finite, so that the optimizer skips it.
+
+    A compressor may leave a NaN in its residual without sending it. This costs an all-reduce of one number,
+    and only if the optimizer with this state skips such steps.
+    """
+    if not skips_non_finite(state):
+        return mean
+    is_spoiled = worker.sum((~all_finite(mine)).astype(jnp.int32)) > 0
+    return jax.tree.map(lambda x: jnp.where(is_spoiled, jnp.nan, x), mean)
