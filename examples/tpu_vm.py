@@ -1,13 +1,15 @@
-"""Trains a config on a TPU VM with gcloud: creates the VM, trains, fetches the results, deletes the VM.
+"""Trains a config on TPU slices with gcloud: creates them, trains, fetches the results, deletes them.
 
     python examples/tpu_vm.py --workdir gs://BUCKET/demo --name demo --zone europe-west4-b \\
         --accelerator v5litepod-8 --runtime v2-alpha-tpuv5-lite --dry-run
 
 Prints every command before running it. With --dry-run it only prints, and needs neither gcloud nor an
-account. Read examples/tpu_vm.md first: it explains the costs, and what was not tested.
+account. Read examples/tpu_vm.md first: it fine-tunes a language model on two slices, and explains the costs
+and what was not tested.
 """
 
 import argparse
+import os
 import shlex
 import subprocess
 import sys
@@ -25,27 +27,28 @@ def commands(options: argparse.Namespace) -> dict[str, list[list[str]]]:
     if options.project:
         where.append(f"--project={options.project}")
     queue = [*tpus, "queued-resources"]
-    vm = [*tpus, "tpu-vm"]
+    vm, nodes, hosts = [*tpus, "tpu-vm"], f"--node-id={options.name}", ["--worker=all"]
+    if options.slices > 1:
+        vm, nodes = queue, f"--node-count={options.slices}"
+        # By default gcloud waits for 64 hosts to finish before it starts the next ones.
+        hosts = ["--node=all", "--worker=all", "--batch-size=all"]
 
     def everywhere(command: str) -> list[str]:
-        return [*vm, "ssh", options.name, *where, "--worker=all", f"--command={command}"]
+        return [*vm, "ssh", options.name, *where, *hosts, f"--command={command}"]
 
     python = shlex.quote(options.python)
     create = [
         *queue,
         "create",
         options.name,
-        f"--node-id={options.name}",
+        nodes,
         *where,
         f"--accelerator-type={options.accelerator}",
         f"--runtime-version={options.runtime}",
     ]
     if options.spot:
         create.append("--spot")
-    config = options.config
-    if config.startswith("/") or ".." in config.split("/"):
-        raise SystemExit(f"--config {config}: expected a path inside the checkout")
-    train = ["jaxdist", "train", config, "--workdir", options.workdir, *options.rest]
+    train = ["jaxdist", "train", options.config, "--workdir", options.workdir, *options.rest]
     inside = f"cd {CHECKOUT} && . .venv/bin/activate"
     if "://" in options.workdir:
         fetch = ["gcloud", "storage", "cp", "--recursive", options.workdir, options.output]
@@ -57,19 +60,39 @@ def commands(options: argparse.Namespace) -> dict[str, list[list[str]]]:
         "wait": [[*queue, "describe", options.name, *where, "--format=value(state.state)"]],
         "install": [
             shlex.split(PACK),
-            [*vm, "scp", "jaxdist-checkout.tar.gz", f"{options.name}:", *where, "--worker=all"],
+            [*vm, "scp", "jaxdist-checkout.tar.gz", f"{options.name}:", *where, *hosts],
             everywhere(
                 f"mkdir -p {CHECKOUT} && tar -xzf jaxdist-checkout.tar.gz -C {CHECKOUT} && "
                 # The Python 3.11 of Ubuntu 22.04 is a release candidate, so uv downloads a current one.
                 f"cd {CHECKOUT} && python3 -m pip install --quiet --upgrade --target .uv uv && "
                 f".uv/bin/uv venv --seed --clear --managed-python --python {python} .venv && "
-                ".venv/bin/pip install --quiet -c constraints.txt '.[tpu,stores]' gcsfs"
+                ".venv/bin/pip install --quiet -c constraints.txt '.[tpu,stores,pretrained]' gcsfs"
             ),
+        ],
+        "data": [
+            [*vm, "scp", path, f"{options.name}:{CHECKOUT}/", "--recurse", *where, *hosts]
+            for path in options.data
         ],
         "train": [everywhere(f"{inside} && {shlex.join(train)}")],
         "fetch": [["mkdir", "-p", options.output], fetch],
         "delete": [[*queue, "delete", options.name, *where, "--force", "--quiet"]],
     }
+
+
+def check(options: argparse.Namespace) -> None:
+    """Rejects options that would fail only when the TPU already costs money."""
+    if options.config.startswith("/") or ".." in options.config.split("/"):
+        raise SystemExit(f"--config {options.config}: expected a path inside the checkout")
+    if options.slices < 1:
+        raise SystemExit(f"--slices {options.slices}: expected 1 or more")
+    is_shared = "://" in options.workdir or options.workdir.startswith("/")
+    if options.slices > 1 and "train" in options.stages and not is_shared:
+        raise SystemExit(
+            f"--workdir {options.workdir}: slices share no disk; write --workdir gs://BUCKET/NAME"
+        )
+    for path in options.data if "data" in options.stages and not options.dry_run else ():
+        if not os.path.exists(path):
+            raise SystemExit(f"--data {path}: expected a file or a folder on this machine")
 
 
 def _remote(workdir: str) -> str:
@@ -107,16 +130,23 @@ def _wait(command: list[str]) -> int:
 
 def main(arguments: list[str] | None = None) -> int:
     """Parses the command line, then prints and runs the stages."""
-    stages = ("create", "wait", "install", "train", "fetch", "delete")
+    stages = ("create", "wait", "install", "data", "train", "fetch", "delete")
     parser = argparse.ArgumentParser(
         description=__doc__.splitlines()[0],
         epilog="Arguments after -- are passed to jaxdist train: -- --workers 16",
     )
-    parser.add_argument("--name", required=True, help="the name of the TPU VM")
+    parser.add_argument("--name", required=True, help="the name of the queued resource")
     parser.add_argument("--zone", required=True)
     parser.add_argument("--project", help="default: the project of gcloud")
     parser.add_argument("--accelerator", required=True, help="for example v5litepod-8")
     parser.add_argument("--runtime", required=True, help="for example v2-alpha-tpuv5-lite")
+    parser.add_argument("--slices", type=int, default=1, help="the number of such slices")
+    parser.add_argument(
+        "--data",
+        nargs="+",
+        default=[],
+        help="files or folders to copy into the checkout of every host",
+    )
     parser.add_argument("--spot", action="store_true", help="cheaper, but may be preempted")
     parser.add_argument("--python", default="3.11", help="the Python to install, 3.11 or newer")
     parser.add_argument("--config", default="configs/digits_gossip.py")
@@ -132,8 +162,11 @@ def main(arguments: list[str] | None = None) -> int:
     cut = given.index("--") if "--" in given else len(given)
     options = parser.parse_args(given[:cut])
     options.rest = given[cut + 1 :]
+    check(options)
     made = commands(options)
-    return run(made, [s for s in stages if s in options.stages], dry_run=options.dry_run)
+    return run(
+        made, [s for s in stages if s in options.stages and made[s]], dry_run=options.dry_run
+    )
 
 
 if __name__ == "__main__":

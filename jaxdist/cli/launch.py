@@ -8,6 +8,8 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Annotated, Any
 
+from tyro.conf import UseAppendAction
+
 from jaxdist import limits, terminal
 from jaxdist.cli import printing, status, train
 from jaxdist.cli.types import LOCAL_FOLDER, SITE
@@ -45,6 +47,10 @@ def run(
     http: str | None = None,
     on_event: str | None = None,
     slices: int | None = None,
+    volume: UseAppendAction[tuple[str, ...]] = (),
+    service_account: str | None = None,
+    env: UseAppendAction[tuple[str, ...]] = (),
+    secret: UseAppendAction[tuple[str, ...]] = (),
 ) -> int:
     """Train in several processes on this host and restart them after failures, or print a cluster job.
 
@@ -78,7 +84,11 @@ def run(
       http: serve /healthz, and /metrics for Prometheus, on a local port, or on the network with 0.0.0.0:9100
       on_event: a program with its arguments to run at each event; it gets JAXDIST_EVENT (failed, restart,
         waiting, left_out, stopped, done), JAXDIST_CAUSE, JAXDIST_STEP and JAXDIST_RUN
-      slices: with --topology: the number of TPU slices (default: 1)
+      slices: with --topology or --on tpu-vm: the number of TPU slices (default: 1)
+      volume: with --on gke-jobset: mount a PersistentVolumeClaim, as CLAIM:/PATH or CLAIM:/PATH:ro
+      service_account: with --on gke-jobset: the Kubernetes service account of the pods
+      env: with --on gke-jobset: an environment variable, as NAME=VALUE
+      secret: with --on gke-jobset: a Kubernetes secret whose keys become environment variables
 
     Returns:
       The exit code.
@@ -109,6 +119,10 @@ def run(
         "partition": partition,
         "account": account,
         "slices": slices,
+        "volume": volume or None,
+        "service_account": service_account,
+        "env": env or None,
+        "secret": secret or None,
     }
     written = {option: value for option, value in sorted(options.items()) if value is not None}
     if on:

@@ -3,9 +3,12 @@
 import importlib.util
 import re
 import shlex
+import subprocess
 
 import pytest
 import runs
+
+from jaxdist.cli import main
 
 SCRIPT = runs.ROOT / "examples" / "tpu_vm.py"
 PAGE = SCRIPT.with_suffix(".md")
@@ -49,7 +52,9 @@ def test_a_dry_run_prints_every_command_and_runs_none(script, capsys):
     assert copy[4:7] == ["scp", "jaxdist-checkout.tar.gz", "demo:"]
     for command in (copy, install, train):
         assert "--worker=all" in command
-    assert install[-1].endswith("pip install --quiet -c constraints.txt '.[tpu,stores]' gcsfs")
+    assert install[-1].endswith(
+        "pip install --quiet -c constraints.txt '.[tpu,stores,pretrained]' gcsfs"
+    )
     assert train[-1] == (
         "--command=cd jaxdist-checkout && . .venv/bin/activate && "
         "jaxdist train configs/digits_gossip.py --workdir gs://BUCKET/demo"
@@ -128,12 +133,61 @@ def test_it_waits_until_the_tpu_is_there(script, monkeypatch, capsys):
     assert script.main([*GIVEN, "--stages", "wait"]) == 1
 
 
-def test_the_page_says_what_is_not_tested_and_its_first_command_runs(script, capsys):
-    text = PAGE.read_text()
-    assert "None of this was run" in text
-    block = re.search(r"```bash\n(python examples/tpu_vm.py.*?)```", text, re.S)
-    _, _, *arguments = shlex.split(block.group(1).replace("\\\n", " "))
-    assert arguments == [*GIVEN, "--dry-run"]
-    # Every gcloud command of the page by hand is a verb that the script uses, or makes and deletes.
-    verbs = set(re.findall(r"gcloud compute tpus tpu-vm (\w+)", text))
-    assert verbs == {"create", "scp", "ssh", "delete"}
+def on_the_page():
+    """The arguments of each call of the script on its page."""
+    calls = re.findall(r"```bash\npython examples/tpu_vm.py(.*?)```", PAGE.read_text(), re.S)
+    return [shlex.split(call.replace("\\\n", " ")) for call in calls]
+
+
+def assert_fine_tunes_on_two_slices(commands):
+    """These calls of gcloud run the command of the guide on all hosts, after they have its data and extra."""
+    guide = (runs.ROOT / "docs" / "language_models.md").read_text().split("## Two TPU slices")[1]
+    config, *options = re.search(r"^jaxdist train (.*) --workdir", guide, re.M)[1].split()
+    queued = [x[4:] for x in commands if x[:4] == ["gcloud", "compute", "tpus", "queued-resources"]]
+    assert [x[0] for x in queued] == ["create", "describe", "scp", "ssh", "scp", "ssh", "delete"]
+    create, _, copy, install, data, train, _ = queued
+    assert {"--node-count=2", "--accelerator-type=v5litepod-16"} <= {*create}
+    assert not any(word.startswith("--node-id") for word in create)  # gcloud takes only one of both
+    assert all({"--node=all", "--worker=all"} <= {*x} for x in (copy, install, data, train))
+    assert ",pretrained]" in install[-1]
+    assert data[1:3] == [options[options.index("--file") + 1], "chat:jaxdist-checkout/"]
+    assert train[-1].startswith("--command=cd jaxdist-checkout &&")
+    remote = train[-1].split("jaxdist train ")[1].split()
+    assert [*remote[:2], *remote[3:]] == [config, "--workdir", *options]
+
+
+def test_the_page_says_what_is_not_tested_and_its_script_fine_tunes_on_two_slices(script, capsys):
+    assert "None of this was run" in PAGE.read_text()
+    two_slices, one_host = on_the_page()
+    assert one_host == [*GIVEN, "--dry-run"]
+    assert script.main(two_slices) == 0
+    assert_fine_tunes_on_two_slices(map(shlex.split, capsys.readouterr().out.splitlines()))
+
+
+def test_the_commands_without_the_script_do_the_same(tmp_path):
+    section = PAGE.read_text().split("## Without the script")[1]
+    stubs = r"""git() { :; }; gcloud() { printf '%s\0' gcloud "$@"; printf '\0'; }; """
+    code = stubs + "".join(re.findall(r"```bash\n(.*?)```", section, re.S))
+    calls = subprocess.check_output(["bash", "-euc", code], cwd=tmp_path, text=True).split("\0\0")
+    assert_fine_tunes_on_two_slices([call.split("\0") for call in calls])
+
+
+def test_launch_starts_several_slices_like_the_script(script, capsys):
+    _, (expected,) = printed(script, capsys, "--slices", "2", "--stages", "train")
+    launch = ["launch", "--on", "tpu-vm", "--dry-run", "--slices", "2", *GIVEN[2:6], "--"]
+    assert main.main([*launch, "train", "configs/digits_gossip.py", *GIVEN[:2]]) == 0
+    assert shlex.split(capsys.readouterr().out) == expected
+    assert "--batch-size=all" in expected
+
+
+@pytest.mark.parametrize(
+    ("options", "words"),
+    [
+        (["--slices", "0"], "expected 1 or more"),
+        (["--slices", "2", "--workdir", "runs/a"], "slices share no disk"),
+        (["--data", "missing.jsonl"], "expected a file or a folder"),
+    ],
+)
+def test_mistakes_are_rejected_before_a_tpu_is_created(script, options, words):
+    with pytest.raises(SystemExit, match=words):
+        script.main([*GIVEN, *options])

@@ -17,14 +17,14 @@ from typing import Any
 from jaxdist.errors import Refused
 from jaxdist.supervise import children
 from jaxdist.supervise.elastic import world_sizes
-from jaxdist.supervise.schedulers import gke_jobset, slurm, tpu_vm
+from jaxdist.supervise.schedulers import gke_jobset, pod_options, slurm, tpu_vm
 from jaxdist.supervise.schedulers.job import FINAL as FINAL
-from jaxdist.supervise.schedulers.job import JobSpec, check_forms, flag, hosts, option
+from jaxdist.supervise.schedulers.job import JobSpec, check_forms, flag, hosts, option, values
 
 SCHEDULERS: dict[str, ModuleType] = {"tpu-vm": tpu_vm, "slurm": slurm, "gke-jobset": gke_jobset}
 HERE = ""  # No scheduler: the job runs on this host.
 USES_HERE = ("processes", "devices_per_process", "max_restarts", "min", "max", "address")
-OF_TPUS = ("accelerator", "chips", "slices")  # valid only together with a topology
+OF_TPUS = ("accelerator", "chips", "slices")  # a JobSet takes them only together with a topology
 # Scripts are not restarted by default, because only the author knows whether a script can resume.
 OF_SCRIPTS = {"max_restarts": 0}
 
@@ -63,7 +63,8 @@ def text(site: str, command: Sequence[str], given: Mapping[str, Any]) -> str:
         job = job._replace(min=size.least, max=size.most)
     if job.topology and "processes" not in given:
         job = job._replace(processes=hosts(job))
-    if not job.topology and (alone := [name for name in OF_TPUS if name in given]):
+    alone = [name for name in OF_TPUS if name in given and not job.topology]
+    if alone and "topology" in SCHEDULERS[site].USES:
         raise Refused(
             f"--{alone[0]} applies to TPU nodes only: add --topology 4x4, or leave it out"
         )
@@ -111,11 +112,14 @@ def remarks(site: str, command: Sequence[str], given: Mapping[str, Any]) -> Iter
     workdir = option(command, "--workdir")
     scheme, separator, _ = workdir.partition("://")
     local = not separator or scheme in ("file", "local", "memory")
-    if site == "gke-jobset" and local and not script:
+    is_shared = not local or pod_options.is_on_volume(workdir, given.get("volume", ()))
+    if site == "gke-jobset" and not is_shared and not script:
         yield (
             f"--workdir {workdir or 'runs/CONFIG'}: pods share no disk, and lose their files when they end: "
-            "mount a volume there, or write --workdir gs://BUCKET/run"
+            "mount a volume there with --volume CLAIM:/PATH, or write --workdir gs://BUCKET/run"
         )
-    options = [word for name, value in given.items() for word in (flag(name), str(value))]
+    options = [
+        word for name in given for text in values(given[name]) for word in (flag(name), text)
+    ]
     again = shlex.join(["jaxdist", "launch", "--on", site, "--dry-run", *options, "--", *command])
     yield f"to submit it: {again} | {SCHEDULERS[site].SUBMIT}"

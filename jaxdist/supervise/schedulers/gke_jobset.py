@@ -6,6 +6,7 @@ from typing import Any
 
 from jaxdist.errors import Refused
 from jaxdist.lifecycle import protocol
+from jaxdist.supervise.schedulers import pod_options
 from jaxdist.supervise.schedulers.job import (
     FINAL,
     PORT,
@@ -18,6 +19,7 @@ from jaxdist.supervise.schedulers.job import (
 
 USES = ("name", "processes", "max_restarts", "image", "topology", "accelerator", "chips")
 USES += ("gpus_per_node", "cpus_per_task", "mem", "slices")
+USES += ("volume", "service_account", "env", "secret")
 SUBMIT = "kubectl apply -f -"
 # The node labels of GPUs by their usual names; a100 is the one with 40 GB.
 GPU_LABELS = {
@@ -164,7 +166,7 @@ def _pod(command: Sequence[str], job: JobSpec, name: str) -> dict[str, Any]:
     container: dict[str, Any] = {
         "name": "jaxdist",
         "image": job.image,
-        "command": program(command),
+        "command": [*map(pod_options.literal, program(command))],
         "ports": [{"containerPort": PORT}],
         "resources": _resources(job),
     }
@@ -186,6 +188,7 @@ def _pod(command: Sequence[str], job: JobSpec, name: str) -> dict[str, Any]:
             pod["nodeSelector"] = {"cloud.google.com/gke-accelerator": _gpu_label(kind)}
     restarter = {"name": protocol.RESTARTER, "value": "gke-jobset"}
     container["env"] = [restarter, *_variables(job, name)]
+    pod_options.add_to(pod, job)
     return pod
 
 

@@ -16,7 +16,9 @@ PORT = 1234  # The port of the coordinator. Each pod has its own ports, so any n
 # finite, but Python also exits with 1 after other errors, and a scheduler cannot tell them apart.
 FINAL = tuple(code for code in protocol.REFUSED if code != protocol.NOT_FINITE)
 CHIPS = (4, 2, 1)  # possible numbers of chips per host, the largest first
-# For each option: a pattern for its text, what is expected, and an example. No pattern allows a line break.
+OBJECT_NAME = r"[a-z\d]([a-z\d-]*[a-z\d])?(\.[a-z\d]([a-z\d-]*[a-z\d])?)*"  # in Kubernetes
+# For each option: a pattern for its text, what is expected, and an example. No option that goes into a shell
+# script may have a line break.
 FORMS = {
     "gpus_per_node": (
         r"([\w.-]+:)?(0|[1-9]\d*)",
@@ -27,6 +29,14 @@ FORMS = {
     "time": (r"(\d+-)?\d+(:\d+){0,2}", "minutes, H:MM:SS or D-H:MM:SS", "4:00:00"),
     "partition": (r"[\w.,+-]+", "a name, or several with commas", "gpu"),
     "account": (r"[\w.@+-]+", "a name", "my-lab"),
+    "volume": (
+        rf"{OBJECT_NAME}:/[^:/][^:]*(:ro)?",
+        "a PersistentVolumeClaim, an absolute path and optionally ro",
+        "my-claim:/data",
+    ),
+    "service_account": (OBJECT_NAME, "the name of a Kubernetes service account", "trainer"),
+    "env": (r"(?s)[A-Za-z_]\w*=.*", "NAME=VALUE", "HF_HOME=/data/cache"),
+    "secret": (OBJECT_NAME, "the name of a Kubernetes secret", "hugging-face"),
 }
 
 
@@ -51,6 +61,10 @@ class JobSpec(NamedTuple):
       partition: the SLURM partition.
       account: the SLURM account.
       slices: the number of TPU slices, each with this topology and `processes` hosts.
+      volume: the PersistentVolumeClaims of the pods, each as "CLAIM:/PATH" or "CLAIM:/PATH:ro".
+      service_account: the Kubernetes service account of the pods.
+      env: their environment variables, each as "NAME=VALUE".
+      secret: the Kubernetes secrets whose keys become environment variables.
     """
 
     name: str = "jaxdist"
@@ -70,6 +84,10 @@ class JobSpec(NamedTuple):
     partition: str = ""
     account: str = ""
     slices: int = 1
+    volume: tuple[str, ...] = ()
+    service_account: str = ""
+    env: tuple[str, ...] = ()
+    secret: tuple[str, ...] = ()
 
     @property
     def gpus(self) -> int:
@@ -89,10 +107,16 @@ def flag(name: str) -> str:
 def check_forms(given: Mapping[str, Any]) -> None:
     """Rejects options whose text does not match `FORMS`."""
     for name, (form, expected, example) in FORMS.items():
-        if name in given and not re.fullmatch(form, given[name], re.ASCII):
-            raise Refused(
-                f"{flag(name)} {given[name]!r}: expected {expected}; write {flag(name)} {example}"
-            )
+        for text in values(given.get(name, ())):
+            if not re.fullmatch(form, text, re.ASCII):
+                raise Refused(
+                    f"{flag(name)} {text!r}: expected {expected}; write {flag(name)} {example}"
+                )
+
+
+def values(given: Any) -> tuple[str, ...]:
+    """The text of an option for each time that it was written."""
+    return given if isinstance(given, tuple) else (str(given),)
 
 
 def program(command: Sequence[str]) -> list[str]:
