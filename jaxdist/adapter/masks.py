@@ -1,5 +1,6 @@
 """`jd.select`: optax masks and label functions from the selectors that `frozen=` takes."""
 
+import warnings
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -56,7 +57,14 @@ def select(
     values: dict[int, Any] = {}
     if labels:
         for label, given in labels.items():
-            values = dict.fromkeys(_selected(label, given, flat), label) | values
+            chosen = _selected(label, given, flat)
+            if chosen and chosen <= values.keys() and given is not ...:
+                warnings.warn(
+                    f"no array gets the label {label!r}, because the first label that matches counts; write "
+                    f"it before {values[min(chosen)]!r}",
+                    stacklevel=2,
+                )
+            values = dict.fromkeys(chosen, label) | values
     else:
         chosen = _selected("selector", selector, flat)
         values = {i: i in chosen for i in range(len(flat.entries))}

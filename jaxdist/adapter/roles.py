@@ -1,5 +1,6 @@
 """Gives each array of a model its role, from `frozen=`, `mutable=` and `personal=`."""
 
+import warnings
 from typing import Any, NamedTuple
 
 from jaxdist.adapter import selectors
@@ -61,12 +62,19 @@ def assigned(flat: Flat, untrained: Untrained) -> tuple[Entry, ...]:
       Refused: a selector matches nothing, or nothing is left to train.
     """
     roles = [entry.role for entry in flat.entries]
+    frozen = {i for selector in untrained.frozen for i in _frozen_by(selector, flat)}
     for selector in untrained.mutable:
-        for i in selectors.select("mutable", selector, flat):
+        mutable = selectors.select("mutable", selector, flat)
+        if mutable and mutable <= frozen:
+            warnings.warn(
+                f"mutable={selectors.shown(selector)} has no effect, because frozen= also selects all of its "
+                "arrays, which then never change; leave them out of one of the two",
+                stacklevel=2,
+            )
+        for i in mutable:
             roles[i] = Role.MUTABLE
-    for selector in untrained.frozen:
-        for i in _frozen_by(selector, flat):
-            roles[i] = Role.FROZEN
+    for i in frozen:
+        roles[i] = Role.FROZEN
     for selector in untrained.personal:
         chosen = sorted(selectors.select("personal", selector, flat))
         trained = [i for i in chosen if roles[i] in (Role.TRAINED, Role.PERSONAL)]

@@ -1,7 +1,7 @@
 """Selects arrays of a model by paths, globs, NNX filters, boolean trees and predicates."""
 
 import inspect
-from collections.abc import Callable, Iterable, Iterator, Sequence, Set, ValuesView
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set, ValuesView
 from fnmatch import fnmatchcase
 from typing import Any
 
@@ -18,6 +18,10 @@ Selector = Any
 # The keys under which an algorithm sees the arrays of an NNX module that is split.
 PARAMS, VARIABLES = "params", "nnx_variables"
 
+_NO_LABELS = (
+    "{0} was given labels: expected booleans; write {0}=jax.tree.map(lambda x: x == 'NAME', labels)"
+)
+
 
 def as_tuple(argument: str, given: Selector) -> tuple[Selector, ...]:
     """The single selectors of an argument.
@@ -31,12 +35,14 @@ def as_tuple(argument: str, given: Selector) -> tuple[Selector, ...]:
         given = [*given]
     if given is ... or isinstance(given, str) or _is_boolean_tree(given):
         return (given,)
+    if isinstance(given, Mapping) and any(isinstance(x, str) for x in jax.tree.leaves(given)):
+        raise Refused(_NO_LABELS.format(argument))
     if callable(given) and jax.tree_util.all_leaves([given]):
         return (given,)
     if isinstance(given, Iterable) and not hasattr(given, "shape") and not isinstance(given, bytes):
         return tuple(x for each in given for x in as_tuple(argument, each))
     raise Refused(
-        f"{argument}={_shown(given)}: expected paths, globs, NNX filters, predicates or a tree of booleans; "
+        f"{argument}={shown(given)}: expected paths, globs, NNX filters, predicates or a tree of booleans; "
         f"write {argument}=['params/encoder']"
     )
 
@@ -66,6 +72,8 @@ def select(argument: str, selector: Selector, flat: Flat) -> set[int]:
         return {*range(len(flat.entries))}
     if _is_boolean_tree(selector):
         chosen = _by_tree(argument, selector, flat)
+    elif (mask := _mask_of(argument, selector, flat)) is not None:
+        chosen = _by_tree(argument, mask, flat)
     else:
         matches = _predicate(selector)
         chosen = {
@@ -75,9 +83,25 @@ def select(argument: str, selector: Selector, flat: Flat) -> set[int]:
         }
     if not chosen:
         raise Refused(
-            f"{argument}={_shown(selector)} matches no array of the model; its arrays are {_listed(flat)}"
+            f"{argument}={shown(selector)} matches no array of the model; its arrays are {_listed(flat)}"
         )
     return chosen
+
+
+def _mask_of(argument: str, function: Any, flat: Flat) -> Any:
+    """The result of a function from all parameters to a tree of booleans, as optax takes it; else None."""
+    if isinstance(function, type):
+        return None
+    try:
+        inspect.signature(function).bind(None)
+        mask = function(flat.structure.merge([leaf.value for leaf in flat.leaves]))
+    except Exception:  # A predicate of one array may fail for a whole model in any way.
+        return None
+    if jax.tree_util.all_leaves([mask]):
+        return None
+    if any(isinstance(x, str) for x in jax.tree.leaves(mask)):
+        raise Refused(_NO_LABELS.format(argument))
+    return mask if _is_boolean_tree(mask) else None
 
 
 def _by_path(argument: str, pattern: str, flat: Flat) -> set[int]:
@@ -174,7 +198,8 @@ def _predicate(selector: Any) -> Callable[[Any, Any], bool]:
     return lambda path, leaf: selector(path, variable(leaf))
 
 
-def _shown(selector: Any) -> str:
+def shown(selector: Any) -> str:
+    """A selector, for messages."""
     if _is_boolean_tree(selector):
         return "<a tree of booleans>"
     return getattr(selector, "__name__", None) or " ".join(repr(selector).split())[:80]

@@ -32,6 +32,7 @@ class Layout:
       mutable: those that the loss updates.
       named: the paths that the user has given as mutable.
       is_whole: whether `trained` is the model itself, and only some of its arrays are personal.
+      has_gaps: whether `personal` and `common` have the structure of `trained`; see `views.with_gaps`.
     """
 
     structure: Structure
@@ -42,6 +43,7 @@ class Layout:
     mutable: View
     named: frozenset[str]
     is_whole: bool
+    has_gaps: bool = False
 
     def __repr__(self) -> str:
         return f"Layout({len(self.entries)} arrays)"
@@ -69,11 +71,14 @@ class Layout:
     @functools.cached_property
     def personal(self) -> View:
         """The arrays that each worker trains for itself."""
-        return views.part(self.trained, self.indices(Role.PERSONAL))
+        part = views.with_gaps if self.has_gaps else views.part
+        return part(self.trained, self.indices(Role.PERSONAL))
 
     @functools.cached_property
     def common(self) -> View:
         """The arrays that the algorithm trains."""
+        if self.has_gaps:
+            return views.with_gaps(self.trained, self.indices(Role.TRAINED))
         return views.part(self.trained, self.indices(Role.TRAINED), empty=())
 
     @functools.cached_property
@@ -216,3 +221,17 @@ def other_views(params: Any) -> Iterator[SplitModel]:
     if layout.structure.is_module:
         for view in views.states_of_module(layout.structure, layout.trained.indices):
             yield SplitModel(params.tree, dataclasses.replace(layout, trained=view))
+
+
+def views_with_gaps(params: Any) -> Iterator[SplitModel]:
+    """The same model for masks and labels that also cover arrays which the optimizer does not get."""
+    if not isinstance(params, SplitModel):
+        return
+    layout, kept = params.layout, {*params.layout.trained.indices}
+    covered = [layout.trained, layout.whole]
+    if layout.structure.is_module:
+        weights = {i for i, entry in enumerate(layout.entries) if entry.is_param}
+        covered += views.states_of_module(layout.structure, weights)
+    for view in covered:
+        trained = views.with_gaps(view, kept)
+        yield SplitModel(params.tree, dataclasses.replace(layout, trained=trained, has_gaps=True))

@@ -160,6 +160,15 @@ def part(view: View, kept: Collection[int], *, empty: Collection[str] | None = N
     return view_of({} if tree is _ABSENT else tree)
 
 
+def with_gaps(view: View, kept: Collection[int]) -> View:
+    """Some arrays of a view with None in place of each other, which an optax mask for all of them fits.
+
+    >>> with_gaps(view_of({"a": 0, "b": {"c": 1}}), {0}).numbered
+    {'a': 0, 'b': {'c': None}}
+    """
+    return view_of(view.treedef.unflatten([i if i in kept else None for i in view.indices]))
+
+
 def states_of_module(structure: Structure, kept: Collection[int]) -> Iterator[View]:
     """Some arrays of an NNX module as `nnx.state` and as `nnx.to_pure_dict` would return them."""
     from flax import nnx

@@ -1,6 +1,7 @@
 """Runs any algorithm on a model of which some arrays are frozen or mutable."""
 
 import contextlib
+import itertools
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -14,6 +15,7 @@ from jaxdist.adapter.split_model import (
     other_views,
     split,
     trained_part,
+    views_with_gaps,
 )
 from jaxdist.algorithms import resize_rules
 from jaxdist.algorithms.base import Algorithm, OuterStep, State
@@ -106,7 +108,7 @@ def _initial(start: Callable[[Params], State], model: Params, algorithm: Algorit
     except Refused:
         raise
     except (ValueError, TypeError, AttributeError, LookupError) as error:
-        for other in other_views(model):
+        for other in itertools.chain(other_views(model), views_with_gaps(model)):
             with contextlib.suppress(ValueError, TypeError, AttributeError, LookupError):
                 return start(other)
         if not isinstance(model, SplitModel):

@@ -176,3 +176,51 @@ def test_an_optimizer_that_reads_no_paths_is_not_traced_for_that_check():
     counted = adamw._replace(update=lambda *given: updates.append(given) or adamw.update(*given))
     warn_of_missed_names(counted, nnx.eval_shape(Net))
     assert not updates
+
+
+TREE = {name: {"w": np.float32(1), "bias": np.float32(1)} for name in ("body", "head")}
+
+
+def no_bias(params):
+    return jax.tree.map_with_path(lambda path, _: "bias" not in jax.tree_util.keystr(path), params)
+
+
+def by_labels(labels):
+    return optax.partition({"a": decay(no_bias), "b": optax.add_decayed_weights(2.0)}, labels)
+
+
+AS_IN_OPTAX = {
+    "mask": lambda: decay(no_bias(TREE)),
+    "prefix": lambda: decay({"body": False, "head": True}),
+    "labels": lambda: by_labels({"body": "a", "head": "b"}),
+    "label function": lambda: by_labels(lambda params: {"body": "b", "head": "a"}),
+}
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("role", ["personal", "frozen"])
+@pytest.mark.parametrize("name", AS_IN_OPTAX)
+def test_masks_and_labels_of_the_whole_model_mean_what_they_mean_in_optax(name, role):
+    optimizer = AS_IN_OPTAX[name]()
+    updates, _ = optimizer.update(optax.tree.zeros_like(TREE), optimizer.init(TREE), TREE)
+    expected = optax.apply_updates(TREE, updates) | (
+        {"body": TREE["body"]} if role == "frozen" else {}
+    )
+    algorithm = jd.federated(optimizer, local_steps=1)
+    trainer = jd.execute(algorithm, lambda *_: (jnp.zeros(()), {}), workers=2, **{role: "body"})
+    assert trainer.readout(trainer.step(trainer.init(TREE), np.zeros((2, 1)))[0]) == expected
+
+
+def test_a_mask_function_is_a_selector_and_labels_are_not():
+    assert having("personal", TREE, personal=no_bias) == ["body/w", "head/w"]
+    assert jd.select(TREE, no_bias)(TREE) == no_bias(TREE)
+    for labels in {"body": "frozen"}, lambda params: {"body": "frozen", "head": "trained"}:
+        with pytest.raises(jd.Refused, match="frozen was given labels"):
+            having("frozen", TREE, frozen=labels)
+
+
+def test_a_selector_that_another_cancels_is_named():
+    with pytest.warns(UserWarning, match="mutable='out' has no effect"):
+        having("frozen", Net(), frozen=nnx.Not(nnx.LoRAParam), mutable="out")
+    with pytest.warns(UserWarning, match="no array gets the label 'muon'.* before 'adam'"):
+        jd.select(TREE, adam=..., muon="**/w")

@@ -284,13 +284,11 @@ def test_a_loss_that_returns_other_arrays_is_rejected():
         lambda tree: optax.partition({True: optax.sgd(0.1), False: optax.sgd(0.2)}, tree),
     ],
 )
-def test_an_optimizer_with_a_tree_of_all_parameters_is_rejected_by_name(rule, standard_promotion):
+def test_an_optimizer_takes_a_tree_of_all_or_of_the_trained_parameters(rule, standard_promotion):
     every = jax.tree.map(lambda x: x.ndim > 0, start())
     options = {"workers": W, "mutable": "stats", "frozen": "shift"}
-    with pytest.raises(jd.Refused, match=r"gets only those that are trained: .* mask=jd.select"):
-        jd.execute(jd.all_reduce(rule(every)), loss, **options).init(start())
-    some = {name: every[name] for name in ("x", "b")}
-    jd.execute(jd.all_reduce(rule(some)), loss, **options).init(start())
+    for tree in every, {name: every[name] for name in ("x", "b")}:
+        jd.execute(jd.all_reduce(rule(tree)), loss, **options).abstract_state(start())
 
 
 @pytest.mark.medium
