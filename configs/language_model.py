@@ -78,6 +78,9 @@ def experiment(
     warmup: float = 0.1,
     frozen_bfloat16: bool = False,
     remat_policy: Literal["nothing", "dots"] = "nothing",
+    lora_alpha: float | None = None,
+    lora_layers: tuple[str, ...] = (),
+    adapter: str | None = None,
 ) -> jd.Experiment:
     """The experiment; its keywords are command-line options.
 
@@ -125,10 +128,18 @@ def experiment(
       warmup: the share of the steps in which the learning rate rises
       frozen_bfloat16: keep the frozen weights of LoRA in bfloat16, which halves their memory
       remat_policy: what activation checkpointing keeps; dots keeps the matrix products, and implies --remat
+      lora_alpha: LoRA's update is scaled by alpha / rank (default: twice the rank)
+      lora_layers: the layers that get LoRA, such as q_proj v_proj (default: all dense layers of the blocks)
+      adapter: the name or folder of a LoRA adapter for --model in PEFT's format, which is trained further
     """
-    if frozen_bfloat16 and not lora:
-        raise jd.Refused("--frozen-bfloat16 is for the frozen weights of LoRA: write --lora 8")
-    is_new = (model is None or from_scratch) and not lora
+    has_lora, is_random = bool(lora or adapter), model is None or from_scratch
+    lora_options = {
+        "--frozen-bfloat16": frozen_bfloat16,
+        "--lora-alpha": lora_alpha is not None,
+        "--lora-layers": bool(lora_layers),
+    }
+    check_lora(lora, adapter, [name for name, x in lora_options.items() if x], is_random=is_random)
+    is_new = is_random and not has_lora
     frozen_dtype = "bfloat16" if frozen_bfloat16 else None
     diloco_options = {
         "--period": period is not None,
@@ -144,7 +155,7 @@ def experiment(
     )
     joint = site(job, jobs, folder, COMPRESSORS[compress])
     check_optimizers(warmup, momentum, outer_momentum, outer_rate)
-    if lora and inner == "muon":
+    if has_lora and inner == "muon":
         raise jd.Refused("--inner muon does not train LoRA matrices: write --inner adamw")
     context = context if context is not None else 512 if model else 128
     if model is None:
@@ -156,12 +167,15 @@ def experiment(
     elif (layers, width, vocabulary) != (None, None, None):
         raise jd.Refused("--model has its own sizes: leave out --layers, --width and --vocabulary")
     else:
-        network, params, tokenizer = loaded(model, max(1, workers // jobs), fsdp, frozen_dtype)
-        params = None if from_scratch else params
-    if lora and params is None and not frozen_bfloat16:
-        raise jd.Refused(
-            f"--lora {lora} needs pretrained weights: write --model, without --from-scratch"
+        network, params, tokenizer = loaded(
+            model,
+            max(1, workers // jobs),
+            fsdp,
+            dtype=frozen_dtype or "float32",
+            adapter=adapter,
+            weights=jd.models.needs_weights() and not from_scratch,
         )
+        params = None if from_scratch else params
     if weights and not len(weights) == len(tokens) == len({*tokens}):
         raise jd.Refused(
             f"--weights has {len(weights)} numbers: expected one for each pattern of --tokens"
@@ -180,13 +194,20 @@ def experiment(
         end_token=end_token,
         context=context,
         lora_rank=lora,
+        lora_alpha=lora_alpha,
+        lora_layers=lora_layers or None,
+        base_model=None if is_random or model == adapter else model,
         frozen_dtype=frozen_dtype,
         test_windows=test_windows,
         batch_size=batch_size,
         sites=jobs,
         seed=seed,
     )
-    default = 1e-3 if lora else 5e-5
+    if has_lora and is_random:
+        task = task._replace(
+            read=[*task.read, "the frozen weights are random: this run only tests speed"]
+        )
+    default = 1e-3 if has_lora else 5e-5
     if is_new:
         default = (1.0 if inner == "muon" else 0.4) / network.width
     peak = default if learning_rate is None else learning_rate
@@ -196,7 +217,7 @@ def experiment(
     local = optax.chain(optax.clip_by_global_norm(1.0), optimizer(inner, schedule, momentum))
     local = jd.skip_spikes(local) if skip_spikes else local
     outer = optax.sgd(outer_rate, momentum=outer_momentum, nesterov=True)
-    parts = jd.layers("lora/blocks" if lora else "blocks", fragments, spread=True)
+    parts = jd.layers("lora/blocks" if has_lora else "blocks", fragments, spread=True)
     compressor = None if joint else COMPRESSORS[compress]  # a site compresses what it writes
     return jd.Experiment(
         algorithm=algorithm(
@@ -251,6 +272,22 @@ def reject_unused(method: Method, diloco_options: list[str], fragments: int) -> 
         raise jd.Refused("--fragments is for streaming DiLoCo: write --method streaming_diloco")
 
 
+def check_lora(rank: int, adapter: str | None, options: list[str], *, is_random: bool) -> None:
+    """Rejects options of LoRA that would be ignored, and LoRA without a model to adapt."""
+    if options and not (rank or adapter):
+        raise jd.Refused(f"{options[0]} is for LoRA: write --lora 8")
+    if adapter and (rank or {*options} - {"--frozen-bfloat16"}):
+        raise jd.Refused(
+            "--adapter has its own settings: leave out --lora, --lora-alpha and --lora-layers"
+        )
+    # Random weights in bfloat16 show the memory and the speed of a large model without its files.
+    if is_random and (adapter or (rank and "--frozen-bfloat16" not in options)):
+        option = f"--adapter {adapter}" if adapter else f"--lora {rank}"
+        raise jd.Refused(
+            f"{option} needs pretrained weights: write --model, without --from-scratch"
+        )
+
+
 def check_optimizers(
     warmup: float, momentum: float, outer_momentum: float, outer_rate: float
 ) -> None:
@@ -284,15 +321,13 @@ def new_model(
     )
 
 
-def loaded(name: str, workers: int, fsdp: int, dtype: str | None) -> tuple[Any, Any, Any]:
+def loaded(name: str, workers: int, fsdp: int, **options: Any) -> tuple[Any, Any, Any]:
     """A model, its weights and its tokenizer; with `fsdp` each device reads only its part of the weights."""
     mesh = None
-    if 1 < fsdp <= jax.device_count():  # the mesh that the run will have
+    if options["weights"] and 1 < fsdp <= jax.device_count():  # the mesh that the run will have
         rows = max(n for n in range(1, jax.device_count() // fsdp + 1) if workers % n == 0)
         mesh = jd.make_mesh((rows, fsdp), ("worker", "fsdp"))
-    model, params, tokenizer, *_ = jd.models.load_pretrained(
-        name, mesh=mesh, dtype=dtype or "float32"
-    )
+    model, params, tokenizer, *_ = jd.models.load_pretrained(name, mesh=mesh, **options)
     if not isinstance(model, jd.models.Llama | jd.models.GPT):
         raise jd.Refused(f"--model {name} is not a language model")
     return model, params, tokenizer

@@ -30,7 +30,7 @@ PACKAGES: dict[str, str] = {
     "algorithms": "errors compat keys arguments topology worker simulation compress mixing reduction",
     "features": "errors keys arguments adapter worker simulation reduction algorithms",
     "audit": "errors text_tables",
-    "models": "errors compat lazy_names worker",
+    "models": "errors any_mesh storage compat lazy_names worker",
     "data": "errors compat keys lazy_names arguments storage",
     "lifecycle": "errors compat terminal storage",
     "supervise": "errors terminal storage lifecycle",
@@ -49,7 +49,7 @@ PACKAGES: dict[str, str] = {
     "fields": "errors text_tables arguments storage readers algorithms models data processes tasks",
     "templates": "",
     "cli": "errors compat worker adapter topology execution testing audit plan models data tasks storage "
-    "terminal lifecycle supervise processes joint run",
+    "algorithms terminal lifecycle supervise processes joint run",
     "__main__": "cli",
 }
 

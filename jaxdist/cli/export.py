@@ -1,12 +1,14 @@
 """jaxdist export: writes a trained model as safetensors, as StableHLO, or as a folder with all of it."""
 
+import contextlib
 import dataclasses
 import json
+import re
 import tempfile
 from collections.abc import Callable, Mapping
 from importlib import metadata
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 
 from jaxdist.cli import printing
 from jaxdist.cli.types import FOLDER_OR_URL
@@ -21,6 +23,25 @@ if TYPE_CHECKING:
     from jaxdist.run.restored import RestoredRun
 
 WEIGHTS, PROGRAM = ".safetensors", ".stablehlo"
+# Other formats of models, and misspellings of ours. Any other ending belongs to the name of a folder.
+OTHER_FILES = (
+    r"(?i)\.(np[yz]|pth?|bin|ckpt|pkl|pickle|h5|keras|onnx|gguf|tflite|pb|msgpack|json|zip|tar|gz"
+    r"|mlir|saf\w*ten\w*|\w*hlo)"
+)
+
+
+class Serving(NamedTuple):
+    """The options of `run` for the folder of a language model."""
+
+    transformers: bool
+    adapter: bool
+    bfloat16: bool
+    shard_bytes: float | None
+
+    @property
+    def flags(self) -> str:
+        """Those that the user has given."""
+        return " ".join(f"--{name.replace('_', '-')}" for name, x in self._asdict().items() if x)
 
 
 def run(
@@ -34,6 +55,9 @@ def run(
     int8: bool = False,
     worker: str | None = None,
     transformers: bool = False,
+    adapter: bool = False,
+    bfloat16: bool = False,
+    shard_bytes: float | None = None,
 ) -> None:
     """Export the model of a run, for use without the program that trained it.
 
@@ -49,17 +73,13 @@ def run(
         before and after
       worker: the name or number of the worker whose personal parameters are exported (default: their mean)
       transformers: write only the files that transformers needs of a language model, half as many bytes
+      adapter: write only the LoRA matrices and the tokenizer of a language model, in PEFT's format
+      bfloat16: write a language model or its adapter in bfloat16, without the copy for jd.load_model
+      shard_bytes: the largest size of a file of a language model's weights (default: 5e9)
     """
     folder = printing.run_of(run_folder, workdir, "jaxdist export WORKDIR --to model.safetensors")
-    if to.suffix not in (WEIGHTS, PROGRAM, ""):
-        raise Refused(
-            f"--to {to}: expected a file name that ends in {WEIGHTS}, for the parameters, or in {PROGRAM}, "
-            f"for the program, or a folder; write --to model{WEIGHTS}"
-        )
-    if int8 and not to.suffix:
-        raise Refused(f"--to {to} --int8: expected a file; write --to model{WEIGHTS}")
-    if transformers and to.suffix:
-        raise Refused(f"--to {to} --transformers: expected a folder; write --to tuned")
+    serving = Serving(transformers, adapter, bfloat16, shard_bytes)
+    _check_target(to, serving, int8=int8)
     if worker is not None and (int8 or config):
         raise Refused("--worker with --int8 or --config: expected one of them")
     from jaxdist.run.export import exported_model
@@ -67,18 +87,79 @@ def run(
 
     if config is None and not int8 and (worker is not None or exported_model.is_in(folder)):
         steps = read_record(folder)["steps"]
-        _export(
-            exported_model.load_model(folder, step=step, worker=worker),
-            to,
-            steps=steps,
-            transformers=transformers,
-        )
+        _export(_load(folder, to, serving, step=step, worker=worker), to, serving, steps=steps)
         return
-    _export_by_config(folder, to, step=step, config=config, int8=int8, transformers=transformers)
+    _export_by_config(folder, to, serving, step=step, config=config, int8=int8)
+
+
+def _is_file(to: Path) -> bool:
+    return to.suffix in (WEIGHTS, PROGRAM)
+
+
+def _check_target(to: Path, serving: Serving, *, int8: bool) -> None:
+    """Rejects options that do not fit the kind of export."""
+    is_other_file = not _is_file(to) and (re.fullmatch(OTHER_FILES, to.suffix) or paths.exists(to))
+    if is_other_file and not paths.is_folder(to):
+        raise Refused(
+            f"--to {to}: expected a file name that ends in {WEIGHTS}, for the parameters, or in {PROGRAM}, "
+            f"for the program, or a folder; write --to model{WEIGHTS}"
+        )
+    if int8 and not _is_file(to):
+        raise Refused(f"--to {to} --int8: expected a file; write --to model{WEIGHTS}")
+    if serving.flags and _is_file(to):
+        raise Refused(f"--to {to} {serving.flags}: expected a folder; write --to tuned")
+    if serving.shard_bytes is not None and not 1 <= serving.shard_bytes < float("inf"):
+        raise Refused(
+            f"--shard-bytes {serving.shard_bytes:g}: expected a positive size, such as 2e9"
+        )
+    if serving.adapter and (serving.transformers or serving.shard_bytes):
+        raise Refused(
+            f"{serving.flags}: expected an adapter or a whole model; write only --adapter"
+        )
+
+
+def _is_served(metadata: Mapping[str, Any], names: Any, to: Path, serving: Serving) -> bool:
+    """Whether the export is the folder of a language model; rejects options that the model does not allow."""
+    from jaxdist.models import pretrained
+    from jaxdist.models.pretrained import folder_writing
+
+    if _is_file(to) or not pretrained.is_described(metadata):
+        if serving.flags:
+            raise Refused(
+                f"{serving.flags}: the run has trained no pretrained GPT-2 and no Llama; write only --to {to}"
+            )
+        return False
+    if serving.adapter and not any(name[0] == "lora" for name in names):
+        raise Refused(
+            "--adapter: the run has trained all weights, without LoRA; write --transformers"
+        )
+    folder_writing.check_folder(to, is_adapter=serving.adapter)
+    return True
+
+
+def _load(folder: Path, to: Path, serving: Serving, *, step: Any, worker: str | None) -> "Model":
+    """The model of a run. A language model is unpacked onto the disk of the export, and not into memory."""
+    from jaxdist.run.export import exported_model, unpacking
+
+    about = {}
+    with contextlib.suppress(FileNotFoundError, ValueError):  # `load_model` explains these
+        about = exported_model.read_about(folder / exported_model.FOLDER)
+    if (
+        worker is not None
+        or not about
+        or not _is_served(about["metadata"], about["parameters"], to, serving)
+    ):
+        return exported_model.load_model(folder, step=step, worker=worker)
+    scratch = None if paths.is_remote(to) else next(x for x in (to, *to.parents) if x.is_dir())
+    with paths.explain_os_errors(
+        scratch or Path(tempfile.gettempdir()), "a temporary copy of the model"
+    ):
+        without = "base" if serving.adapter else ""
+        return unpacking.unpacked_model(folder, step, scratch=scratch, without=without)
 
 
 def _export_by_config(
-    folder: Path, to: Path, *, step: int | None, config: str | None, int8: bool, transformers: bool
+    folder: Path, to: Path, serving: Serving, *, step: int | None, config: str | None, int8: bool
 ) -> None:
     """Exports a model by running its config to restore the checkpoint."""
     from jaxdist.run import restored
@@ -91,7 +172,7 @@ def _export_by_config(
         made.task, readout, step=saved.step, method=made.algorithm.name, axes=axes
     )
     if not int8:
-        _export(model, to, steps=made.steps, transformers=transformers)
+        _export(model, to, serving, steps=made.steps)
         return
     params = int8_weights.to_int8(readout)
     if to.suffix == WEIGHTS:
@@ -106,20 +187,15 @@ def _export_by_config(
         printing.row(name, f"{as_text(exact)}, and {as_text(rounded)} as int8")
 
 
-def _export(model: "Model", to: Path, *, steps: int, transformers: bool) -> None:
-    from jaxdist.models import pretrained
-    from jaxdist.run.export import exported_model, model_folder
+def _export(model: "Model", to: Path, serving: Serving, *, steps: int) -> None:
+    from jaxdist.run.export import model_folder
 
-    if transformers:
-        size = _for_transformers(model, to)
-    elif not to.suffix:
-        size = _for_transformers(model, to) if pretrained.is_described(model.metadata) else 0
-        size += model_folder.write_model(to, model)
-        if not exported_model.is_readable(model.program):
-            printing.row(
-                "cannot predict",
-                "this JAX cannot read its program; repeat jaxdist train to renew it",
-            )
+    if _is_served(model.metadata, model.names, to, serving):
+        with paths.explain_os_errors(to.parent, to.name):
+            _for_servers(model, to, serving)
+        size = sum(paths.size(x) for x, is_folder in paths.entries(to).items() if not is_folder())
+    elif not _is_file(to):
+        size = _for_load_model(model, to, is_served=False)
     else:
         if not (is_program := to.suffix == PROGRAM):
             model_folder.check_dtypes(model)
@@ -129,17 +205,33 @@ def _export(model: "Model", to: Path, *, steps: int, transformers: bool) -> None
     _report(model, to, size, steps=steps)
 
 
-def _for_transformers(model: "Model", to: Path) -> int:
-    """Writes a language model with its tokenizer and chat template; returns the bytes of its weights."""
-    from jaxdist.models import pretrained
+def _for_servers(model: "Model", to: Path, serving: Serving) -> None:
+    """Writes a language model or its adapter, with the tokenizer and the chat template."""
+    from jaxdist.models.pretrained import saving
+    from jaxdist.run.export import model_folder
 
-    with paths.explain_os_errors(to.parent, to.name), tempfile.TemporaryDirectory() as scratch:
-        local = Path(scratch) if paths.is_remote(to) else to
-        pretrained.save_pretrained(local, model)
-        # The config is written last, because without it the folder has no model.
-        for file in sorted(Path(scratch).iterdir(), key=lambda x: x.name == pretrained.CONFIG):
-            _write(to / file.name, file.read_bytes())
-        return (local / pretrained.WEIGHTS).stat().st_size
+    dtype = "bfloat16" if serving.bfloat16 else "float32"
+    if serving.adapter:
+        saving.save_adapter(to, model, dtype=dtype)
+        unknown = "unknown; write PeftModel.from_pretrained(base, folder)"
+        printing.row("base model", model.metadata.get("base_model", unknown))
+        return
+    shard_bytes = int(serving.shard_bytes or saving.SHARD_BYTES)
+    saving.save_pretrained(to, model, dtype=dtype, shard_bytes=shard_bytes)
+    if serving.transformers or serving.bfloat16:
+        model_folder.remove_model(to)
+    else:
+        _for_load_model(model, to, is_served=True)
+
+
+def _for_load_model(model: "Model", to: Path, *, is_served: bool) -> int:
+    from jaxdist.run.export import exported_model, model_folder
+
+    if not exported_model.is_readable(model.program):
+        printing.row(
+            "cannot predict", "this JAX cannot read its program; repeat jaxdist train to renew it"
+        )
+    return model_folder.write_model(to, model, is_served=is_served)
 
 
 def _write(to: Path, data: bytes) -> None:

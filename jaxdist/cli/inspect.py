@@ -33,13 +33,15 @@ def run(
 
     from jaxdist import audit
     from jaxdist.execution import state_sharding
+    from jaxdist.models import planning
     from jaxdist.plan import targets
     from jaxdist.run import experiment
     from jaxdist.run.config import config_file
 
     # Simulated devices must be configured before JAX creates its first array.
     devices = targets.devices(target)
-    loaded = config_file.read(config, arguments)
+    with planning.shapes_only():
+        loaded = config_file.read(config, arguments)
     made = loaded.experiment
     axes = made.execution.model_axes
     with config_file.naming_flags(loaded):

@@ -63,6 +63,7 @@ def run(
     """
     accelerators.leave_accelerators_alone()
     from jaxdist.cli import plan_check, plan_job
+    from jaxdist.models import planning
     from jaxdist.plan import goodput, predict
     from jaxdist.run.config import config_file
     from jaxdist.run.predict_scaling import predict_scaling
@@ -72,7 +73,8 @@ def run(
     @cache
     def experiment(**keywords: int) -> "Experiment":
         words = [word for name, value in keywords.items() for word in (f"--{name}", str(value))]
-        return config_file.read(config, [*arguments, *words]).experiment
+        with planning.shapes_only():
+            return config_file.read(config, [*arguments, *words]).experiment
 
     chips = chips_per_worker or plan_job.devices_per_worker(experiment())
     rate = utilisation or predict.UTILISATION

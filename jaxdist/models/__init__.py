@@ -27,9 +27,11 @@ if TYPE_CHECKING:
     from jaxdist.models.gru import GRU as GRU
     from jaxdist.models.llama import Llama as Llama
     from jaxdist.models.mlp import MLP as MLP
+    from jaxdist.models.planning import needs_weights as needs_weights
     from jaxdist.models.pretrained import Pretrained as Pretrained
     from jaxdist.models.pretrained import load_pretrained as load_pretrained
-    from jaxdist.models.pretrained import save_pretrained as save_pretrained
+    from jaxdist.models.pretrained.saving import save_adapter as save_adapter
+    from jaxdist.models.pretrained.saving import save_pretrained as save_pretrained
     from jaxdist.models.resnet import ResNet as ResNet
     from jaxdist.models.vit import ViT as ViT
 else:  # each when it is first used

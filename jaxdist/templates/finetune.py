@@ -27,7 +27,7 @@ def experiment(
     """The experiment; its keyword arguments are command-line options."""
     if not file:
         raise jd.Refused("pass the text to train on: --file novel.txt")
-    pretrained = jd.models.load_pretrained(model)
+    pretrained = jd.models.load_pretrained(model, weights=jd.models.needs_weights())
     return jd.Experiment(
         algorithm=jd.diloco(
             optax.adamw(learning_rate),
@@ -42,6 +42,7 @@ def experiment(
             file=file,
             context=context,
             lora_rank=lora,  # 8 trains only LoRA matrices of rank 8
+            base_model=model,
             test_windows=32,
             batch_size=batch_size,
             seed=seed,

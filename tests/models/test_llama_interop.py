@@ -8,7 +8,7 @@ from flax.traverse_util import flatten_dict
 from small_llama import TEMPLATE, chat, tokenizer, write_chats
 
 import jaxdist as jd
-from jaxdist.models.pretrained import llama
+from jaxdist.models.pretrained import layer_tensors, llama
 
 pytestmark = [pytest.mark.interop, pytest.mark.slow]
 
@@ -51,7 +51,8 @@ def assert_same_logits_and_gradients(theirs, loaded, tokens):
     scores, labels = result.logits[:, :-1].flatten(0, 1), torch.tensor(tokens)[:, 1:].flatten()
     torch.nn.functional.cross_entropy(scores, labels).backward()
     np.testing.assert_allclose(logits, result.logits.detach().numpy(), rtol=0, atol=1e-4)
-    named = llama.tensors_of(flatten_dict(grads), loaded.model)
+    tensors = layer_tensors.tensors_of(llama, flatten_dict(grads), {}, np.float32)
+    named = {name: tensor.make() for name, tensor in tensors.items()}
     expected = {name: x.grad.numpy() for name, x in theirs.named_parameters()}
     assert named.keys() == expected.keys()
     for name, x in expected.items():

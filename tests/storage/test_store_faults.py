@@ -103,4 +103,4 @@ def test_a_full_disk_of_the_hub_s_cache_is_named(monkeypatch):
 
     monkeypatch.setattr(huggingface_hub, "snapshot_download", full)
     with pytest.raises(NoRoom, match="is full; free some space, or set HF_HUB_CACHE"):
-        hub.download("some/model")
+        hub.folder_of("some/model")

@@ -1,7 +1,7 @@
 """Any model that maps tokens to logits, behind the few functions that the text task needs."""
 
 import inspect
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -9,10 +9,13 @@ import jax
 import jax.numpy as jnp
 import optax
 from flax import linen as nn
+from flax.traverse_util import flatten_dict
 
 from jaxdist.errors import Refused
 from jaxdist.models import GPT, Llama, decoder, lora
 from jaxdist.models.cross_entropy import TILE, tiled_cross_entropy
+from jaxdist.models.planning import needs_weights
+from jaxdist.models.pretrained import peft
 from jaxdist.tasks.perplexity import evaluated
 from jaxdist.type_aliases import Params
 
@@ -46,6 +49,54 @@ class Lora(NamedTuple):
 
     rank: int = 0
     frozen_dtype: Any = None
+    alpha: float | None = None
+    layers: Sequence[str] | None = None
+
+
+def check_params(params: Params) -> None:
+    """Rejects the shapes of `load_pretrained(name, weights=False)` where they would be trained."""
+    if needs_weights() and any(map(_is_shape, jax.tree.leaves(params))):
+        raise Refused(
+            "params has only shapes: load the weights, or write params=None for random ones"
+        )
+
+
+def checked_lora(given: Lora, model: Any, params: Params) -> Lora:
+    """Completes the options from the model and the adapter in its parameters, and rejects unused ones."""
+    options = {
+        "lora_alpha": given.alpha,
+        "lora_layers": given.layers,
+        "lora_rank": given.rank or None,
+    }
+    named = [f"{name}={x!r}" for name, x in options.items() if x is not None]
+    if isinstance(model, nn.Module) and _has_adapter(params):
+        if named:
+            raise Refused(
+                f"{named[0]}, but the adapter has its own rank, alpha and layers: leave it out"
+            )
+        return given._replace(
+            rank=max(x.a.shape[-1] for x in lora.factors(params["lora"]).values())
+        )
+    if not given.rank and (named or given.frozen_dtype is not None):
+        option = named[0] if named else f"frozen_dtype={given.frozen_dtype!r}"
+        raise Refused(f"{option} is for LoRA: write lora_rank=8")
+    if given.layers is not None and isinstance(model, GPT | Llama):
+        return given._replace(layers=peft.layer_names(model, given.layers))
+    return given
+
+
+def _has_adapter(params: Params) -> bool:
+    """Whether these are parameters of `jd.models.lora`; a user's model may have layers of the same names."""
+    if not isinstance(params, Mapping) or {*params} != {"base", "lora"}:
+        return False
+    kernels, matrices = flatten_dict(params["base"]), flatten_dict(params["lora"])
+    return any(
+        path[-1] == "a" and (*path[:-1], "kernel") in kernels for path in matrices if path[1:]
+    )
+
+
+def _is_shape(x: Any) -> bool:
+    return isinstance(x, jax.ShapeDtypeStruct)
 
 
 def of_decoder(model: GPT | Llama, params: Params, *, context: int, adapter: Lora) -> LanguageModel:
@@ -126,9 +177,20 @@ def _initial(
         params = jax.jit(lambda key, x: stored(model.init(key, x)["params"]))(key, tokens[:, :1])
     elif params is None:
         params = model.init(key, tokens, **arguments(tokens))["params"]
+    params = jax.tree.map(lambda x: jnp.zeros_like(x) if _is_shape(x) else x, params)  # only traced
     if not adapter.rank:
         return params
-    return lora.init(model, stored(params), tokens, rank=adapter.rank, key=key)
+    if _has_adapter(params):
+        return {"base": stored(params["base"]), "lora": params["lora"]}
+    return lora.init(
+        model,
+        stored(params),
+        tokens,
+        rank=adapter.rank,
+        key=key,
+        layers=adapter.layers,
+        alpha=adapter.alpha,
+    )
 
 
 def _as_dtype(params: Params, dtype: Any) -> Params:

@@ -74,6 +74,9 @@ def text(
     forward: Callable[..., Any] | None = None,
     sites: int = 1,
     frozen_dtype: Any = None,
+    lora_alpha: float | None = None,
+    lora_layers: Sequence[str] | None = None,
+    base_model: str | None = None,
 ) -> Task:
     """Predicts the next token of texts, chats or token shards; by default the bytes of Python's reference.
 
@@ -108,7 +111,8 @@ def text(
       seed: the seed of the split and of the order of the rows.
       tokenizer: a `tokenizers.Tokenizer`, or a tokenizer of transformers; the files may then be larger than
         memory. None means that texts are read as bytes.
-      params: the parameters to start from. None means random ones.
+      params: the parameters to start from. None means random ones. If they have LoRA matrices, as after
+        `load_pretrained(name, adapter=...)`, only these are trained.
       lora_rank: if at least 1, only LoRA matrices of this rank are trained, and the model's own weights are
         frozen; see `jd.models.lora`. The parameters are then `{"base": params, "lora": matrices}`.
       context: the number of tokens that a row predicts. None means the model's context, for a `Llama` at
@@ -134,6 +138,10 @@ def text(
       frozen_dtype: the dtype in which LoRA keeps the frozen weights, such as `"bfloat16"`. None means that of
         `params`. A `GPT` or `Llama` without a `dtype` still computes in float32. Pass the same dtype to
         `load_pretrained`, so that no wider copy is made.
+      lora_alpha: LoRA's update is scaled by `lora_alpha / lora_rank`. None means twice the rank.
+      lora_layers: the layers that get LoRA, by their names in the model or, for a `Llama` or `GPT`, in PEFT:
+        `["q_proj", "v_proj"]`. None means all dense layers.
+      base_model: the name or folder of the pretrained model, which an exported LoRA adapter refers to.
 
     Returns:
       A `Task`. Batches have `tokens`, integers [workers, batch_size, context + 1]; for a `GPT` on bytes their
@@ -150,9 +158,10 @@ def text(
       (4, 8, 65)
     """
     size = _context(model, context)
-    adapter = language_models.Lora(lora_rank, frozen_dtype)
-    if frozen_dtype is not None and not lora_rank:
-        raise Refused(f"frozen_dtype={frozen_dtype!r} is for LoRA: write lora_rank=8")
+    language_models.check_params(params)
+    adapter = language_models.Lora(lora_rank, frozen_dtype, lora_alpha, lora_layers)
+    if forward is None or adapter != language_models.Lora():  # a `forward` may apply LoRA itself
+        adapter = language_models.checked_lora(adapter, model, params)
     if frozen_dtype is not None and isinstance(model, GPT | Llama) and model.dtype is None:
         model = model.clone(dtype=jnp.float32)
     if isinstance(model, GPT | Llama) and forward is None:
@@ -199,7 +208,12 @@ def text(
     task = _task(
         _ending(model, end_token), network, loaded, batch_size, is_trained=params is not None
     )
-    return task._replace(frozen=("base",) if lora_rank else ())
+    named = {"base_model": str(base_model)} if base_model else {}
+    return (
+        task._replace(frozen=("base",), metadata={**task.metadata, **named})
+        if adapter.rank
+        else task
+    )
 
 
 def _task(

@@ -15,6 +15,7 @@ from jaxdist.models.gpt import GPT
 from jaxdist.models.pretrained import known_values
 from jaxdist.models.pretrained.hub import END
 from jaxdist.models.pretrained.tensor_files import Stacked, Tensors
+from jaxdist.storage import mapped_arrays
 
 # The tensor names of a block, by their paths in `GPT`.
 BLOCK: dict[tuple[str, ...], str] = {
@@ -137,19 +138,19 @@ def output_weights(
             f"{OUTPUT} differs from the token embedding, though config.json says that both are one: write "
             '"tie_word_embeddings": false there, or remove the tensor'
         )
+    mapped_arrays.release(tensors.given.get(OUTPUT))
     return {}
 
 
-def tensors_of(params: Mapping[tuple[str, ...], np.ndarray], model: GPT) -> dict[str, np.ndarray]:
-    """The tensors of GPT-2 by name; the opposite of `params_of`."""
-    shapes = matrix_shapes(model)
-    tensors = {PREFIX + name: params[path] for path, name in OUTSIDE.items()}
-    if not model.tied:
-        tensors[OUTPUT] = params["output_embedding",]
-    for path, name in BLOCK.items():
-        for layer, array in enumerate(params["blocks", *path]):
-            if path in shapes:  # a matrix, or the bias of one
-                inputs = () if path[-1] == "bias" else (model.width,)
-                array = array.reshape(*inputs, -1)
-            tensors[f"{PREFIX}h.{layer}.{name}"] = array
-    return tensors
+def tensor_of(path: tuple[str, ...], x: np.ndarray) -> np.ndarray:
+    """A parameter of one block as transformers stores it."""
+    if path[-1] != "kernel":
+        return x.ravel()
+    return x.reshape(-1, x.shape[-1]) if path[-2] == "attention_out" else x.reshape(len(x), -1)
+
+
+def name_of(path: tuple[str, ...], layer: int | None = None) -> str:
+    """The name in transformers of a parameter, or of one layer of it."""
+    if layer is None:
+        return OUTPUT if path == ("output_embedding",) else PREFIX + OUTSIDE[path]
+    return f"{PREFIX}h.{layer}.{BLOCK[path[1:]]}"

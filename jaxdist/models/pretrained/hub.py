@@ -7,13 +7,28 @@ from typing import Any
 from jaxdist import limits
 from jaxdist.errors import NoRoom, Refused
 
-TOKENIZER = "tokenizer.json"
+CONFIG, TOKENIZER = "config.json", "tokenizer.json"
+# The defaults with which transformers generates text. Its special tokens take precedence over those of the
+# config.
+GENERATION = "generation_config.json"
 END = "<|endoftext|>"
 VOCABULARY, MERGES = "vocab.json", "merges.txt"
 # Where transformers keeps tokens that were added to these two files, by their text.
 ADDED = "added_tokens.json"
-FILES = ["*.json", "*.safetensors", "*.jinja", MERGES]
+FILES = ["*.json", "adapter_model.safetensors", "*.jinja", MERGES]
 INSTALL = "pip install 'tokenizers<1' huggingface_hub"
+
+
+def read_json(file: Path) -> dict[str, Any]:
+    """The options in one of a model's JSON files."""
+    try:
+        return {**limits.parsed_json(limits.file_bytes(file, limits.SMALL_FILE_BYTES), file)}
+    except Refused:
+        raise
+    except (OSError, ValueError, TypeError):
+        raise Refused(
+            f"{file} cannot be read: expected a model that save_pretrained has written"
+        ) from None
 
 
 def tokenizer(folder: Path) -> Any:
@@ -62,15 +77,20 @@ def _tokenizers() -> Any:
     return tokenizers
 
 
-def download(name: str) -> Path:
-    """The folder of a model in the cache, which is downloaded if it is not there.
+def folder_of(name: str, *, weights: bool = True, revision: str | None = None) -> Path:
+    """The folder of a model; one from Hugging Face is downloaded into its cache.
 
     Args:
-      name: as on Hugging Face: `openai-community/gpt2`.
+      name: a folder, or a name on Hugging Face such as `openai-community/gpt2`.
+      weights: whether to download the weights too.
+      revision: a branch, tag or commit on Hugging Face.
 
     Raises:
       Refused: there is neither a folder nor a model of this name, or no network.
     """
+    if Path(name).is_dir():
+        return Path(name)
+    files = [*FILES, "*.safetensors"] if weights else FILES
     try:
         import huggingface_hub as hub
     except ModuleNotFoundError:
@@ -78,11 +98,13 @@ def download(name: str) -> Path:
             f"{name} is not a folder, and downloading it needs a package: {INSTALL}"
         ) from None
     try:
-        return Path(hub.snapshot_download(name, allow_patterns=FILES))
+        return Path(hub.snapshot_download(name, allow_patterns=files, revision=revision))
     except hub.errors.HFValidationError:
         reason = "it is neither a folder nor a name like openai-community/gpt2"
     except hub.errors.RepositoryNotFoundError:
         reason = "Hugging Face has no model of this name, or access to it is restricted"
+    except hub.errors.RevisionNotFoundError:
+        reason = f"it has no revision {revision}"
     except Exception as error:
         if getattr(error, "errno", None) in (errno.ENOSPC, errno.EDQUOT) or "No space left" in str(
             error

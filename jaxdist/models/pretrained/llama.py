@@ -203,18 +203,23 @@ def generation_of(model: Llama) -> dict[str, Any]:
     return model.generation_config.unfreeze()
 
 
+def shapes_of(model: Any) -> dict[Any, Any]:
+    """The shapes of the parameters of a `Llama` or a `GPT`, by their path."""
+    tokens = jax.ShapeDtypeStruct((1, 1), np.int32)
+    return flatten_dict(
+        jax.eval_shape(lambda x: model.init(jax.random.key(0), x)["params"], tokens)
+    )
+
+
 def params_of(tensors: Tensors, model: Llama) -> dict[Path, Any]:
     """The parameters of `Llama` by their path, as views of the tensors.
 
     Raises:
       Refused: a tensor has another shape than config.json says.
     """
-    tokens = jax.ShapeDtypeStruct((1, 1), np.int32)
-    made = jax.eval_shape(lambda x: model.init(jax.random.key(0), x)["params"], tokens)
-    shapes: dict[Any, Any] = flatten_dict(made)
 
     def view(path: Path, name: str, shape: tuple[int, ...]) -> np.ndarray:
-        inputs = _input_axes(path)
+        inputs = input_axes(path)
         stored = (prod(shape[inputs:]), prod(shape[:inputs])) if inputs else shape
         stored = (prod(shape),) if path[-1] == "bias" else stored
         if (tensor := tensors[name]).shape != stored:
@@ -224,31 +229,30 @@ def params_of(tensors: Tensors, model: Llama) -> dict[Path, Any]:
         return (tensor.T if inputs else tensor).reshape(shape)
 
     params: dict[Path, Any] = {}
-    for path, x in shapes.items():
+    for path, x in shapes_of(model).items():
         if path[0] == "blocks":
-            layers = [view(path, _name(path, layer), x.shape[1:]) for layer in range(model.layers)]
+            layers = [
+                view(path, name_of(path, layer), x.shape[1:]) for layer in range(model.layers)
+            ]
             params[path] = Stacked(layers, axis=0)
         else:
             params[path] = view(path, OUTSIDE[path[0]], x.shape)
     return params | gpt2.output_weights(tensors, params, tied=model.tied)
 
 
-def tensors_of(params: Mapping[Path, np.ndarray], model: Llama) -> dict[str, np.ndarray]:
-    """The tensors of transformers by name; the opposite of `params_of`."""
-    tensors = {OUTSIDE[path[0]]: x for path, x in params.items() if path[0] != "blocks"}
-    for path, stacked in params.items():
-        for layer, x in enumerate(stacked if path[0] == "blocks" else ()):
-            inputs = _input_axes(path)
-            tensors[_name(path, layer)] = (
-                x.reshape(prod(x.shape[:inputs]), -1).T if inputs else x.ravel()
-            )
-    return tensors
+def tensor_of(path: Path, x: np.ndarray) -> np.ndarray:
+    """A parameter of one block as transformers stores it."""
+    inputs = input_axes(path)
+    return x.reshape(prod(x.shape[:inputs]), -1).T if inputs else x.ravel()
 
 
-def _name(path: Path, layer: int) -> str:
+def name_of(path: Path, layer: int | None = None) -> str:
+    """The name in transformers of a parameter, or of one layer of it."""
+    if layer is None:
+        return OUTSIDE[path[0]]
     return f"model.layers.{layer}.{BLOCK[path[1]]}.{'bias' if path[2] == 'bias' else 'weight'}"
 
 
-def _input_axes(path: Path) -> int:
+def input_axes(path: Path) -> int:
     """How many axes of a kernel are inputs, which transformers stores last; 0 for other parameters."""
     return 0 if path[-1] != "kernel" else 2 if path[-2] == "attention_out" else 1

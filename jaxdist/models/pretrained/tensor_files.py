@@ -2,7 +2,6 @@
 
 import json
 import math
-import mmap
 import struct
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -14,13 +13,13 @@ from safetensors import SafetensorError, safe_open
 
 from jaxdist import limits
 from jaxdist.errors import Refused
+from jaxdist.storage import mapped_arrays
 
 WEIGHTS = "model.safetensors"
 INDEX = f"{WEIGHTS}.index.json"
 # Tensors of other dtypes are counters, not weights.
 DTYPES = {"F64": np.float64, "F32": np.float32, "F16": np.float16, "BF16": bfloat16}
 ALIGNMENT = 64  # XLA on CPUs uses an array at such an address without a copy
-ROWS = 256  # so many rows are copied at a time, which keeps a transposition in the cache
 
 
 class Stacked:
@@ -35,6 +34,16 @@ class Stacked:
         self.parts, self.axis = parts, axis
         inner = parts[0].shape
         self.shape = (*inner[:axis], len(parts), *inner[axis:])
+
+
+def checked_dtype(dtype: Any) -> np.dtype[Any]:
+    """The dtype of weights that a user has asked for."""
+    try:
+        if dtype is not None and np.dtype(dtype) in DTYPES.values():
+            return np.dtype(dtype)
+    except TypeError:
+        pass
+    raise Refused(f'dtype={dtype!r}: expected floats of 16 to 64 bits; write dtype="bfloat16"')
 
 
 def read(leaf: Any, dtype: Any, index: tuple[slice, ...] | None = None) -> np.ndarray:
@@ -54,22 +63,8 @@ def _copy(leaf: Any, index: tuple[slice, ...], target: np.ndarray) -> None:
         places = np.moveaxis(target, leaf.axis, 0)
         for part, place in zip(leaf.parts[index[leaf.axis]], places, strict=True):
             _copy(part, inner, place)
-        return
-    source, target = np.atleast_1d(leaf[index], target)
-    slowest = int(np.argmax(source.strides))
-    source, target = np.moveaxis(source, slowest, 0), np.moveaxis(target, slowest, 0)
-    count = ROWS if source.ndim > 1 else ROWS * ROWS
-    for start in range(0, len(source), count):
-        target[start : start + count] = source[start : start + count]
-        _release(source)
-
-
-def _release(array: Any) -> None:
-    """Gives back the pages of a mapped file, which would otherwise count as a second copy of the weights."""
-    while isinstance(array, np.ndarray) and not isinstance(array.base, mmap.mmap):
-        array = array.base
-    if isinstance(array, np.memmap) and array.mode == "r" and isinstance(array.base, mmap.mmap):
-        array.base.madvise(mmap.MADV_DONTNEED)
+    else:
+        mapped_arrays.copy(leaf[index], target)
 
 
 class Tensors:
@@ -92,20 +87,20 @@ def tensors(folder: Path) -> Tensors:
     Raises:
       Refused: there is no file, or one is damaged.
     """
-    files = _files(folder)
+    files = files_in(folder)
     if not files:
         raise Refused(
             f"{folder} has no *.safetensors: expected a model that save_pretrained has written"
         )
-    return Tensors({name: x for file in files for name, x in _tensors_of(file).items()})
+    return Tensors({name: x for file in files for name, x in tensors_of(file).items()})
 
 
-def _files(folder: Path) -> list[Path]:
+def files_in(folder: Path) -> list[Path]:
     """The files that transformers would read; all of them if none has the usual name."""
     if (folder / WEIGHTS).exists():
         return [folder / WEIGHTS]
     if not (folder / INDEX).exists():
-        return sorted(folder.glob("*.safetensors"))
+        return sorted({*folder.glob("*.safetensors")} - {folder / "adapter_model.safetensors"})
     try:
         index = limits.parsed_json(
             limits.file_bytes(folder / INDEX, limits.SMALL_FILE_BYTES), INDEX
@@ -118,7 +113,8 @@ def _files(folder: Path) -> list[Path]:
     return files
 
 
-def _tensors_of(file: Path) -> dict[str, np.ndarray]:
+def tensors_of(file: Path) -> dict[str, np.ndarray]:
+    """The tensors in one file by name, memory-mapped."""
     try:
         with safe_open(file, framework="np"):  # checks the header against the length of the file
             pass

@@ -18,6 +18,11 @@ NAMES = "bos_token", "eos_token", "unk_token", "sep_token", "pad_token", "cls_to
 DROPPED = "auto_map", "added_tokens_decoder", "tokenizer_file", "vocab_file", "merges_file"
 
 
+def plain(tokenizer: Any) -> Any:
+    """The `tokenizers.Tokenizer` inside a fast tokenizer of transformers."""
+    return getattr(tokenizer, "backend_tokenizer", tokenizer)
+
+
 def in_folder(folder: Path) -> dict[str, Any]:
     """The content of a tokenizer_config.json, completed by the files beside it."""
     settings: dict[str, Any] = {}

@@ -98,5 +98,5 @@ def test_two_sites_with_their_own_chats_end_with_one_model(folder):
         last = runs.lines(folder / "runs" / site)[-1]
         assert last["test/perplexity"] < last["test/perplexity_before"]
     assert main.main([*export, "--transformers"]) == 0
-    assert not (folder / "tuned" / "params.safetensors").exists()
+    assert not (folder / "tuned" / "params.jaxdist").exists()
     assert_exported("runs/north")

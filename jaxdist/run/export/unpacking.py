@@ -1,0 +1,101 @@
+"""Unpacks the model of a run into temporary files, so that an export never holds it in memory.
+
+A compressed chunk of a checkpoint spans many layers. Reading it once for each of them would take many times
+as long as unpacking it once.
+"""
+
+import itertools
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import tensorstore as ts
+
+from jaxdist.checkpoint import orbax_folders
+from jaxdist.errors import Refused
+from jaxdist.processes import host_memory
+from jaxdist.processes.global_arrays import host_device
+from jaxdist.run.export import exported_model
+from jaxdist.run.export.exported_model import FOLDER, ONCE, Model
+from jaxdist.storage import mapped_arrays
+
+
+def unpacked_model(
+    root: Path, step: int | None, *, scratch: Path | None, without: str = ""
+) -> Model:
+    """Like `jd.load_model` of a run, with large arrays in memory-mapped files.
+
+    Args:
+      root: the run's folder.
+      step: the step of the checkpoint.
+      scratch: a folder on the disk that gets the files. None means the system's temporary folder.
+      without: the name of a frozen parameter subtree that is neither read nor returned.
+    """
+    names = exported_model.read_about(root / FOLDER)["parameters"]
+    kept = [i for i, name in enumerate(names) if name[:1] != [without]]
+
+    def read(root: Path, wanted: list[Any], readout: Any, step: Any, form: int) -> Any:
+        needed = [x for x in wanted if not x[0].startswith(f"{ONCE}[{without!r}]")]
+        arrays, at = exported_model.read_state(root, needed, step, form, partial(_unpack, scratch))
+        results = None if isinstance(readout, bytes) else readout["results"]
+        compute = partial(_computed, exported_model.readout_of(readout), wanted, arrays, scratch)
+        return [
+            arrays[wanted[results[i]][0]]
+            if results and results[i] in range(len(wanted))
+            else compute(i)
+            for i in kept
+        ], at
+
+    model = exported_model.stored_model(root, step, None, read)
+    return replace(model, names=[names[i] for i in kept])
+
+
+def _unpack(
+    scratch: Path | None, root: Path, step: int, targets: Mapping[str, jax.ShapeDtypeStruct]
+) -> dict[str, np.ndarray]:
+    """Reads arrays of a verified checkpoint one chunk at a time."""
+    arrays = {}
+    with orbax_folders.merged(root, step) as view:
+        files = orbax_folders.files_in(view / str(step) / "state")
+        for name, target in targets.items():
+            store = {"driver": "ocdbt", "base": files, "path": name}
+            stored = ts.open({"driver": "zarr", "kvstore": store}, read=True).result()
+            if (stored.shape, stored.dtype.name) != (target.shape, target.dtype.name):
+                raise Refused(
+                    f"array {name} is stored as {stored.dtype.name}{[*stored.shape]}: expected "
+                    f"{target.dtype}{[*target.shape]}"
+                )
+            arrays[name] = mapped_arrays.temporary(scratch, target.shape, target.dtype)
+            sizes = zip(target.shape, stored.chunk_layout.read_chunk.shape or (), strict=True)
+            parts = [[slice(i, min(i + n, size)) for i in range(0, size, n)] for size, n in sizes]
+            for box in itertools.product(*parts):
+                mapped_arrays.copy(stored[box].read().result(), arrays[name][*box, ...])
+            host_memory.release()
+    return arrays
+
+
+def _computed(
+    readout: Callable[..., Sequence[Any]],
+    wanted: list[Any],
+    arrays: Mapping[str, Any],
+    scratch: Path | None,
+    index: int,
+) -> np.ndarray:
+    """One result of a readout, such as a mean over workers. XLA touches only the files that it needs."""
+
+    @jax.jit
+    def select(given: Mapping[str, Any]) -> Any:
+        data = [given[name] if name in given else jnp.zeros(*like) for name, *like in wanted]
+        return readout(*data)[index]
+
+    value = np.asarray(select(jax.device_put(jax.tree.map(np.asarray, arrays), host_device())))
+    for array in arrays.values():
+        mapped_arrays.release(array)
+    result = mapped_arrays.temporary(scratch, value.shape, value.dtype)
+    mapped_arrays.copy(value, result)
+    return result
