@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 from jaxdist.checkpoint import step_folders
 from jaxdist.errors import Refused
 from jaxdist.execution.trainer import Trainer
-from jaxdist.run import experiment, saved_state
+from jaxdist.run import experiment, role_migration, saved_state
 from jaxdist.run.config import config_file
 from jaxdist.run.experiment import Experiment, initializer
 from jaxdist.run.record import run_folder
@@ -47,7 +47,7 @@ def restore(folder: Path, *, config: str | None, step: int | None = None, log: L
         raise Refused(f"{folder} has no checkpoint yet; run jaxdist train first")
     trainer = experiment.trainer_of(made)
     like = trainer.abstract_state(initializer(made))
-    restored = saved_state.read(folder, like, step=step)
+    restored = role_migration.read(folder, trainer, like, step=step)
     assert restored is not None, "the checkpoints were removed while they were read"
     for line in restored.refused:
         log(line)

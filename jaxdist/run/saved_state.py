@@ -1,6 +1,7 @@
 """The state of a run on disk: its checkpoints, and the frozen arrays, which are stored only once."""
 
-from collections.abc import Callable
+import re
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any
@@ -12,10 +13,14 @@ from jaxdist.checkpoint import async_save, checkpoint, step_folders
 from jaxdist.checkpoint.reading import Restored
 from jaxdist.errors import Refused
 from jaxdist.features.partition import frozen_entries, with_frozen
+from jaxdist.processes import coordinator
 from jaxdist.run.context import RunContext
+from jaxdist.storage import paths
 
 # Subfolders of the run folder.
-CHECKPOINTS, FROZEN = "checkpoints", "frozen"
+CHECKPOINTS, FROZEN, MODEL = "checkpoints", "frozen", "model"
+# After a change of roles at step N, model/until_N/ describes the checkpoints up to N, and has this file.
+MIGRATION = "migration.txt"
 
 
 def saving(
@@ -40,9 +45,47 @@ def saving(
 def write_frozen(context: RunContext, state: State) -> None:
     """Saves the frozen arrays of a state, unless the run has them already."""
     frozen = frozen_entries(state)
-    if jax.tree.leaves(frozen):
-        with saving(context, FROZEN, asynchronously=False) as saver:
-            saver.save(0, frozen)
+    if not jax.tree.leaves(frozen):
+        return
+    folder, step, first = context.folder, int(state.step), 0
+    if coordinator.is_first() and (migrated := [x for x in migrations(folder) if x <= step]):
+        first = migrated[-1] + 1
+        step_folders.set_aside(folder / FROZEN, after=step)  # They may be for other roles.
+    with saving(context, FROZEN, asynchronously=False) as saver:
+        saver.save(coordinator.broadcast_json("frozen step", first), frozen)
+
+
+def frozen_step(folder: Path, step: int) -> int | None:
+    """The number under which the frozen arrays of a checkpoint are stored: the first step that has them."""
+    return max((x for x in step_folders.steps(folder / FROZEN) if x <= step), default=None)
+
+
+def migrations(folder: Path) -> list[int]:
+    """The steps after which arrays of a run have changed their role, in order."""
+    matches = ((x, re.fullmatch(r"until_(\d+)", x.name)) for x in paths.children(folder / MODEL))
+    return sorted(int(match[1]) for x, match in matches if match and paths.exists(x / MIGRATION))
+
+
+def model_folder(folder: Path, step: int | None) -> Path:
+    """The folder that says how a model follows from a checkpoint; None means the newest intact one."""
+    migrated = migrations(folder)
+    if migrated and step is None:
+        step = step_folders.latest(folder / CHECKPOINTS)
+    later = [x for x in migrated if x >= (step or 0)]
+    return folder / MODEL / f"until_{later[0]}" if later else folder / MODEL
+
+
+def record_migration(folder: Path, step: int, lines: Sequence[str]) -> None:
+    """Keeps the description of the checkpoints up to a step, which the next save would replace."""
+    source, target = model_folder(folder, step), folder / MODEL / f"until_{step}"
+    paths.make(target)
+    for file, is_folder in paths.entries(source).items():
+        if source != target and not is_folder() and file.name != MIGRATION:
+            paths.write(target / file.name, paths.read(file))
+    paths.write(target / MIGRATION, "\n".join([*lines, ""]))  # This completes the folder.
+    for later in migrations(folder):
+        if later > step:  # The run has fallen back to an earlier checkpoint.
+            paths.unlink(folder / MODEL / f"until_{later}" / MIGRATION)
 
 
 def read(
@@ -68,7 +111,9 @@ def read(
     restored = checkpoint.read(folder / CHECKPOINTS, changing, step=step, heartbeat=heartbeat)
     if restored is None or not jax.tree.leaves(frozen):
         return restored
-    stored: Any = checkpoint.read(folder / FROZEN, frozen, heartbeat=heartbeat)
+    stored: Any = checkpoint.read(
+        folder / FROZEN, frozen, step=frozen_step(folder, restored.step), heartbeat=heartbeat
+    )
     if stored is None:
         raise Refused(f"{folder / FROZEN} is gone, which holds the frozen parameters of this run")
     return restored._replace(state=with_frozen(restored.state, stored.state))

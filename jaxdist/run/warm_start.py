@@ -17,7 +17,7 @@ from jaxdist.errors import Refused
 from jaxdist.execution.annotations import SPARE
 from jaxdist.execution.resize import resize
 from jaxdist.execution.trainer import Trainer
-from jaxdist.run import saved_state
+from jaxdist.run import role_migration
 from jaxdist.run.config.config_file import Config, read_recorded
 from jaxdist.run.context import RunContext
 from jaxdist.run.experiment import initializer, model_shapes, trainer_of
@@ -108,7 +108,7 @@ def inherit_state(
         mesh = _mesh_for(other.experiment.workers, trainer.mesh, model_axes=axes)
         old = trainer_of(other.experiment, mesh=mesh)
         like = _split_further(old.abstract_state(initializer(other.experiment)), mesh)
-    restored = saved_state.read(folder, like, heartbeat=context.heartbeat)
+    restored = role_migration.read(folder, old, like, heartbeat=context.heartbeat)
     if restored is None:
         raise Refused(f"--init-from {folder} has no checkpoint; run jaxdist train there first")
     where = f"from step {restored.step} of {folder}, {other.experiment.workers} workers"

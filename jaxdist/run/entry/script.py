@@ -6,7 +6,10 @@ import os
 from collections.abc import Callable
 from typing import Any
 
-from jaxdist.adapter.split_model import SplitModel, merge
+import jax
+import jax.numpy as jnp
+
+from jaxdist.adapter.split_model import SplitModel, merge, other_views
 from jaxdist.any_mesh import under_any_mesh
 from jaxdist.data import ProcessLocal
 from jaxdist.errors import Refused
@@ -108,7 +111,7 @@ def as_config(experiment: Experiment) -> Config:
         They recorded the hash of the whole first batch, and overlooked plain arrays in NNX modules.
         """
         recorded = then.get("parameters", facts["parameters"])
-        if recorded != facts["parameters"] and recorded in _without_plain_arrays(experiment):
+        if recorded != facts["parameters"] and recorded in _other_descriptions(experiment):
             then = {**then, "parameters": facts["parameters"]}
         stream = experiment.task.stream
         known = then.get("data") == facts["data"] or isinstance(stream, ProcessLocal)
@@ -121,9 +124,21 @@ def as_config(experiment: Experiment) -> Config:
     )
 
 
-def _without_plain_arrays(experiment: Experiment) -> list[str]:
-    """Describes a model's shapes without its plain NNX arrays, in both the split and the merged form."""
+def _other_descriptions(experiment: Experiment) -> list[str]:
+    """Describes the shapes of a model as they were recorded if its arrays had other roles."""
     params = model_shapes(experiment)
+    forms: list[Any] = [*other_views(params)]
+    if isinstance(params, SplitModel) and not params.layout.structure.has_cycle:
+        # Release 0.2.0 trained the Python floats of Equinox modules, and each path of a tied array.
+        numbers = jax.tree.map(
+            lambda x: jnp.asarray(x) if isinstance(x, float) else x, merge(params)
+        )
+        forms.append(jax.tree.map(lambda x: x if hasattr(x, "dtype") else None, numbers))
+    return [*map(shapes_text, forms), *_without_plain_arrays(params)]
+
+
+def _without_plain_arrays(params: Any) -> list[str]:
+    """Describes a model's shapes without its plain NNX arrays, in both the split and the merged form."""
     if not isinstance(params, SplitModel) or not any(x.is_plain for x in params.layout.entries):
         return []
     pairs = zip(params.layout.entries, params.arrays, strict=True)

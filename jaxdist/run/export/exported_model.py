@@ -37,6 +37,7 @@ from jaxdist.errors import NoRoom, Refused
 from jaxdist.keys import is_key
 from jaxdist.processes import coordinator
 from jaxdist.processes.global_arrays import host_device
+from jaxdist.run import saved_state
 from jaxdist.run.export import readout_ir
 from jaxdist.run.saved_state import CHECKPOINTS, FROZEN
 from jaxdist.storage import paths
@@ -45,7 +46,7 @@ from jaxdist.type_aliases import PyTree
 
 Name = list[str | int]
 
-FOLDER, ABOUT = "model", "model.json"
+FOLDER, ABOUT = saved_state.MODEL, "model.json"
 READOUT, PREDICT, PARAMS = "readout.stablehlo", "predict.stablehlo", "params.safetensors"
 OF_CLIENT = "client.stablehlo"
 # JAX can lower for all of these platforms without having the devices, and the file hardly grows.
@@ -181,7 +182,7 @@ def stored_model(
 ) -> Model:
     """The model in a folder; `read` takes the place of `_read_data` for the readout of a run."""
     exported = paths.exists(root / ABOUT)
-    source = root if exported else root / FOLDER
+    source = root if exported else saved_state.model_folder(root, step)
     try:
         about = read_about(source)
     except (NoRoom, Refused):  # The object store has failed for minutes, or the file is too large.
@@ -361,7 +362,8 @@ def read_state(
     arrays = {name: x for (name, _), x in zip(changing, restored.state, strict=True)}
     if frozen:
         stored = [(name.removeprefix(ONCE).lstrip("."), x) for name, x in frozen.items()]
-        entries = read_arrays(root / FROZEN, stored, partial=form, reader=reader)
+        at = saved_state.frozen_step(root, restored.step)
+        entries = read_arrays(root / FROZEN, stored, step=at, partial=form, reader=reader)
         if entries is None:
             raise Refused(f"{root / FROZEN} is gone, which holds parameters of this run")
         arrays |= dict(zip(frozen, entries.state, strict=True))
