@@ -47,3 +47,24 @@ def follows_layout(x: jax.Array) -> bool:
 def folded(keys: jax.Array, number: jax.Array) -> jax.Array:
     """`jax.random.fold_in` for each of an array of keys."""
     return jax.vmap(lambda key: jax.random.fold_in(key, number))(keys.ravel()).reshape(keys.shape)
+
+
+def wrapped_like(like: Any, data: jax.Array) -> jax.Array:
+    """Converts stored data back to keys if `like`, an array or its shape, holds keys."""
+    if not is_key(like):
+        return data
+    impl: list[Any] = []
+    jax.eval_shape(lambda key: impl.append(jax.random.key_impl(key)), like)
+    return jax.random.wrap_key_data(data, impl=impl[0])
+
+
+def dtype_named(name: str) -> Any:
+    """The dtype with this name, which may be that of random keys.
+
+    >>> dtype_named("key<fry>"), dtype_named("int8")
+    (key<fry>, dtype('int8'))
+    """
+    if not name.startswith("key<"):
+        return jnp.dtype(name)
+    known = jax.eval_shape(lambda: [jax.random.key(0, impl=x) for x in (IMPL, "rbg", "unsafe_rbg")])
+    return {str(x.dtype): x.dtype for x in known}[name]

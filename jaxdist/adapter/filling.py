@@ -14,14 +14,14 @@ from jaxdist.adapter import views
 from jaxdist.adapter.annotations import restricted
 from jaxdist.adapter.leaves import Name, name_of, text_of
 from jaxdist.adapter.split_model import SplitModel
-from jaxdist.adapter.structure import Entry, Structure, flatten
+from jaxdist.adapter.structure import Entry, Role, Structure, flatten
 from jaxdist.errors import Refused
 
 
 def filled(like: Any, stored: Mapping[Name, Any], *, ties: Sequence[Sequence[Name]] = ()) -> Any:
     """A new model of the type of `like`, with the stored arrays.
 
-    Random keys are not stored with a model. They are those of `like`, or new ones if it has only shapes.
+    Only frozen random keys are stored. The others are those of `like`, or new ones if it has only shapes.
 
     Args:
       like: a model, split or not, with arrays or their shapes.
@@ -46,9 +46,15 @@ def filled(like: Any, stored: Mapping[Name, Any], *, ties: Sequence[Sequence[Nam
     names = max(_namings(structure, entries, stored), key=lambda x: len({*x} & stored.keys()))
     arrays = []
     for i, (entry, name, x) in enumerate(zip(entries, names, wanted, strict=True)):
-        if name in stored:
+        is_key = hasattr(x, "dtype") and keys.is_key(x)
+        if name in stored and is_key and not keys.is_key(stored[name]):
+            data = _checked(
+                stored[name], jax.eval_shape(jax.random.key_data, x), text_of(entry.path)
+            )
+            arrays.append(keys.wrapped_like(x, data))
+        elif name in stored:
             arrays.append(_sharded_like(_checked(stored[name], x, text_of(entry.path)), x, entry))
-        elif hasattr(x, "dtype") and keys.is_key(x):
+        elif is_key:
             arrays.append(
                 x if isinstance(x, jax.Array) and not isinstance(x, Tracer) else new_key(x, i)
             )
@@ -109,6 +115,23 @@ def _sharded_like(x: Any, like: Any, entry: Entry) -> Any:
         where = NamedSharding(mesh, restricted(spec, mesh.axis_names))
     on_host = np.asarray(x)
     return jax.make_array_from_callback(on_host.shape, where, on_host.__getitem__)
+
+
+def with_frozen_key_data(params: Any) -> Any:
+    """Replaces the frozen keys of a split model by their data, which are stored like any other array."""
+    if not isinstance(params, SplitModel):
+        return params
+
+    def stored(entry: Entry, x: Any) -> Any:
+        if entry.role != Role.FROZEN or entry.is_stream or not keys.is_key(x):
+            return x
+        return (
+            jax.random.key_data(x)
+            if isinstance(x, jax.Array)
+            else jax.eval_shape(jax.random.key_data, x)
+        )
+
+    return params.layout.of([*map(stored, params.layout.entries, params.arrays)])
 
 
 def ties_of(params: Any) -> list[list[Name]]:

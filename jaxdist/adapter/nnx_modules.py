@@ -1,5 +1,6 @@
 """What the adapter needs from Flax NNX: the graph of modules, all paths of tied arrays, and modes."""
 
+import inspect
 import sys
 from collections.abc import Iterator, Sequence
 from typing import Any
@@ -92,5 +93,20 @@ def _is_cycle(a: Path, b: Path) -> bool:
 
 
 def set_evaluation_mode(module: Any) -> None:
-    """Turns dropout off, and lets batch normalization use its running statistics."""
-    module.set_attributes(raise_if_not_found=False, deterministic=True, use_running_average=True)
+    """Turns dropout off, lets batch normalization use its running statistics, and calls `eval`."""
+    from flax import nnx
+
+    flags: dict[str, Any] = {"deterministic": True, "use_running_average": True}
+    for _, node in nnx.iter_graph(module):  # as `nnx.view`, but in place
+        if is_module(node) and hasattr(node, "set_view"):
+            names = flags.keys() & inspect.signature(node.set_view).parameters.keys()
+            if names:
+                node.set_view(**dict.fromkeys(names, True))
+    module.set_attributes(raise_if_not_found=False, **flags)
+    # A module may override `eval` to set flags of its own, or use that name for a function of its inputs.
+    method = type(module).eval
+    try:
+        inspect.signature(method).bind(module)
+    except TypeError:
+        return
+    method(module)

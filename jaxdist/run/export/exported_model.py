@@ -28,13 +28,13 @@ from safetensors import deserialize
 
 from jaxdist import limits
 from jaxdist.adapter.abstract import abstract_model
-from jaxdist.adapter.filling import filled
+from jaxdist.adapter.filling import filled, with_frozen_key_data
 from jaxdist.adapter.leaves import name_of, path_of
 from jaxdist.any_mesh import under_any_mesh
 from jaxdist.checkpoint.reading import Reader, read_arrays
 from jaxdist.data import aligned_arrays
 from jaxdist.errors import NoRoom, Refused
-from jaxdist.keys import is_key
+from jaxdist.keys import dtype_named, is_key
 from jaxdist.processes import coordinator
 from jaxdist.processes.global_arrays import host_device
 from jaxdist.run import saved_state
@@ -151,7 +151,7 @@ def load_model(
       like: a model of the type that `params` is to have, such as an NNX or Equinox module; it is not changed.
         It may have shapes for arrays, or be a function that makes the model from no argument or from a key,
         which is only traced. Arrays are matched by path, and are sharded like its own, or as it annotates
-        them if a mesh is set. Random keys are not stored: they are those of `like`, or else new ones.
+        them if a mesh is set. Random keys that are not frozen are those of `like`, or else new ones.
 
     Raises:
       Refused: the folder has no model, no checkpoint yet, or no personal parameters of this worker; or `like`
@@ -350,7 +350,7 @@ def read_state(
     """Some arrays of a run's state by name, and their step; see `_read_data` and `read_arrays`."""
     cpu = make_single_device_sharding(host_device())
     like = {
-        name: jax.ShapeDtypeStruct(tuple(shape), jnp.dtype(dtype), sharding=cpu)
+        name: jax.ShapeDtypeStruct(tuple(shape), dtype_named(dtype), sharding=cpu)
         for name, shape, dtype in wanted
     }
     # Frozen arrays are stored once for all checkpoints.
@@ -367,6 +367,7 @@ def read_state(
         if entries is None:
             raise Refused(f"{root / FROZEN} is gone, which holds parameters of this run")
         arrays |= dict(zip(frozen, entries.state, strict=True))
+    arrays = {name: jax.random.key_data(x) if is_key(x) else x for name, x in arrays.items()}
     return {name: arrays[name] for name in like}, restored.step
 
 
@@ -427,8 +428,8 @@ def shape_of(x: Any) -> jax.ShapeDtypeStruct:
 
 
 def without_keys(params: PyTree) -> list[tuple[Any, Any]]:
-    """The parameters with their paths, without random keys."""
-    flat = jax.tree_util.tree_leaves_with_path(params)
+    """The parameters with their paths, with the data of frozen keys, and without other random keys."""
+    flat = jax.tree_util.tree_leaves_with_path(with_frozen_key_data(params))
     return [(path, x) for path, x in flat if not (hasattr(x, "dtype") and is_key(x))]
 
 

@@ -1,28 +1,39 @@
 """Stores the readout of a checkpoint as a list of operations in JSON, which any version of JAX can run.
 
-Programs of `jax.export` stay readable only for some months or years. Most readouts select an array of the
-state or average it over the workers, and need no such program.
+Programs of `jax.export` stay readable only for some months. The built-in readouts need no such program: they
+select, average, sort and mask the arrays of a state.
 """
 
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import lax
-from jax.extend.core import Jaxpr, Literal
+from jax.extend.core import Literal
+
+from jaxdist.keys import is_key
 
 # These primitives are inlined, which is valid because the mesh has one device.
-CALLS = ("jit", "shard_map")
+CALLS = ("jit", "shard_map", "closed_call", "custom_jvp_call", "custom_vmap_call")
 # These primitives change only the type of an array on such a mesh.
-UNCHANGED = ("pvary", "pcast")
+UNCHANGED = (
+    "pvary",
+    "pcast",
+    "copy",
+    "optimization_barrier",
+    "stop_gradient",
+    "random_wrap",
+    "random_unwrap",
+)
 # For each supported primitive: the names of its options, and a function of its operands and these options.
-STEPS: dict[str, tuple[tuple[str, ...], Callable[..., jax.Array]]] = {
+STEPS: dict[str, tuple[tuple[str, ...], Callable[..., Any]]] = {
     "add": ((), jnp.add),
     "sub": ((), jnp.subtract),
     "mul": ((), jnp.multiply),
-    "div": ((), jnp.divide),
+    "div": ((), lax.div),
     "slice": (("start_indices", "limit_indices", "strides"), lax.slice),
     "select_n": ((), lax.select_n),
     "dynamic_slice": (("slice_sizes",), lambda x, *rest: lax.dynamic_slice(x, rest[:-1], rest[-1])),
@@ -31,46 +42,109 @@ STEPS: dict[str, tuple[tuple[str, ...], Callable[..., jax.Array]]] = {
     "pow": ((), jnp.power),
     "squeeze": (("dimensions",), lax.squeeze),
     "convert_element_type": (("new_dtype",), lax.convert_element_type),
+    "bitcast_convert_type": (("new_dtype",), lax.bitcast_convert_type),
+    "reshape": (("new_sizes", "dimensions"), lax.reshape),
+    "transpose": (("permutation",), lax.transpose),
+    "rev": (("dimensions",), lax.rev),
+    "pad": (("padding_config",), lax.pad),
+    "iota": (("dtype", "shape", "dimension"), lax.broadcasted_iota),
+    "integer_pow": (("y",), lax.integer_pow),
+    "cumsum": (("axis", "reverse"), lax.cumsum),
+    "split": (("sizes", "axis"), lax.split),
+    "concatenate": (("dimension",), lambda *x: lax.concatenate(x[:-1], x[-1])),
+    "stack": (("axis",), lambda *x: jnp.stack(x[:-1], x[-1])),
+    "unstack": (("axis",), lambda x, axis: jnp.unstack(x, axis=axis)),
+    "sort": (("dimension", "is_stable", "num_keys"), lambda *x: lax.sort(x[:-3], *x[-3:])),
+    "top_k": (("k", "axis"), lambda x, k, axis: lax.top_k(x, k, axis=axis)),
+    "argmax": (("axes", "index_dtype"), lambda x, axes, dtype: lax.argmax(x, axes[0], dtype)),
+    "dynamic_update_slice": ((), lambda x, new, *start: lax.dynamic_update_slice(x, new, start)),
+    "gather": (("dimension_numbers", "slice_sizes", "mode", "fill_value"), lambda *x: _gather(*x)),
+    "scan": (("jaxpr", "length", "reverse"), lambda *x: _scan(x[:-5], *x[-5:])),
+    "axis_index": ((), lambda: jnp.int32(0)),
+    "constant": ((), lambda values, dtype, shape: jnp.asarray(values, dtype).reshape(shape)),
+    "cond": (("branches",), lambda i, *x: lax.switch(i, [partial(_run, p) for p in x[-1]], x[:-1])),
+    **{
+        x: ((), getattr(lax, x))
+        for x in ("eq", "ne", "le", "gt", "ge", "min", "max", "clamp", "rem")
+    },
+    **{x: ((), getattr(lax, x)) for x in ("abs", "neg", "sign", "sqrt", "floor", "is_finite")},
+    **{
+        f"shift_{x}": ((), getattr(lax, f"shift_{x}"))
+        for x in ("left", "right_logical", "right_arithmetic")
+    },
+    **{x: ((), getattr(lax, f"bitwise_{x}")) for x in ("and", "or", "xor", "not")},
+    **{
+        f"reduce_{x}": (("axes",), getattr(lax, f"reduce_{x}"))
+        for x in ("sum", "min", "max", "and", "or")
+    },
 }
+# Larger constants would make the JSON slow to read.
+MOST_CONSTANTS = 10_000
 
 
-def to_operations(jaxpr: Jaxpr) -> dict[str, Any] | None:
-    """Converts a jaxpr to operations in JSON; None if it uses a primitive that is not in `STEPS`.
+def to_operations(jaxpr: Any) -> dict[str, Any] | None:
+    """Converts a jaxpr, closed or not, to JSON; None if it uses a primitive that is not in `STEPS`.
 
     An operand is the index of a value: first come the arguments, then the results of the operations. A
-    constant is a pair of its dtype and value.
+    scalar constant is a pair of its dtype and value.
     """
-    steps: list[Any] = []
-    count = len(jaxpr.invars)
+    try:
+        return _operations(jaxpr)
+    except KeyError:
+        return None
 
-    def results_of(jaxpr: Jaxpr, given: Sequence[Any]) -> list[Any]:
+
+def _operations(program: Any) -> dict[str, Any]:
+    steps: list[Any] = []
+    count = len(getattr(program, "jaxpr", program).invars)
+
+    def append(name: str, operands: list[Any], options: list[Any], results: int) -> range:
+        nonlocal count
+        steps.append([name, operands, options])
+        count += results
+        return range(count - results, count)
+
+    def constant(value: Any, aval: Any) -> Any:
+        if aval.size > MOST_CONSTANTS or is_key(aval):
+            raise KeyError(aval)
+        values, dtype = np.asarray(value).tolist(), str(aval.dtype)
+        return (
+            append("constant", [], [values, dtype, aval.shape], 1)[0]
+            if aval.shape
+            else [dtype, values]
+        )
+
+    def results_of(program: Any, given: Sequence[Any]) -> list[Any]:
+        jaxpr = getattr(program, "jaxpr", program)
         values: dict[Any, Any] = dict(zip(jaxpr.invars, given, strict=True))
+        for x, value in zip(jaxpr.constvars, getattr(program, "consts", ()), strict=False):
+            values[x] = constant(value, x.aval)
 
         def operand(x: Any) -> Any:
-            if not isinstance(x, Literal):
-                return values[x]
-            aval: Any = x.aval
-            return [str(aval.dtype), np.asarray(x.val).item()]
+            return constant(x.val, x.aval) if isinstance(x, Literal) else values[x]
 
         for equation in jaxpr.eqns:
-            operands, options = [*map(operand, equation.invars)], equation.params
-            if equation.primitive.name in CALLS:
-                inner = options["jaxpr"]  # A closed-over constant causes a KeyError, and so None.
-                made = results_of(getattr(inner, "jaxpr", inner), operands)
-            elif equation.primitive.name in UNCHANGED:
+            operands, options, name = (
+                [*map(operand, equation.invars)],
+                equation.params,
+                equation.primitive.name,
+            )
+            if name in CALLS:
+                made = results_of(
+                    options.get("call") or options.get("call_jaxpr") or options["jaxpr"], operands
+                )
+            elif name in UNCHANGED:
                 made = operands
+            elif any(is_key(x.aval) for x in equation.outvars):
+                raise KeyError(name)  # The data of a key have one more axis.
             else:
-                name = equation.primitive.name
                 chosen = [_as_json(options[option]) for option in STEPS[name][0]]
-                steps.append([name, operands, chosen])
-                made = [count + len(steps) - 1]
+                chosen += _scan_counts(equation) if name == "scan" else []
+                made = append(name, operands, chosen, len(equation.outvars))
             values |= dict(zip(equation.outvars, made, strict=True))
         return [*map(operand, jaxpr.outvars)]
 
-    try:
-        return {"results": results_of(jaxpr, range(count)), "steps": steps}
-    except KeyError:
-        return None
+    return {"results": results_of(program, range(count)), "steps": steps}
 
 
 def run_operations(program: Mapping[str, Any], arrays: Sequence[jax.Array]) -> list[jax.Array]:
@@ -80,25 +154,61 @@ def run_operations(program: Mapping[str, Any], arrays: Sequence[jax.Array]) -> l
     >>> [x.tolist() for x in run_operations(mean, [jnp.array([1.0, 2.0]), jnp.array([3.0, 4.0])])]
     [[2.0, 3.0]]
     """
+    return jax.jit(partial(_run, program))([*arrays])
 
-    @jax.jit
-    def take(arrays: list[jax.Array]) -> list[jax.Array]:
-        values = [*arrays]
 
-        def value(operand: Any) -> Any:
-            if isinstance(operand, int):
-                return values[operand]
-            dtype, number = operand
-            return jnp.asarray(number, dtype)
+def _run(program: Mapping[str, Any], arrays: Sequence[jax.Array]) -> list[jax.Array]:
+    values = [*arrays]
 
-        for name, operands, options in program["steps"]:
-            values.append(STEPS[name][1](*map(value, operands), *options))
-        return [*map(value, program["results"])]
+    def value(operand: Any) -> Any:
+        if isinstance(operand, int):
+            return values[operand]
+        dtype, number = operand
+        return jnp.asarray(number, dtype)
 
-    return take([*arrays])
+    for name, operands, options in program["steps"]:
+        values += jax.tree.leaves(STEPS[name][1](*map(value, operands), *map(_as_tuples, options)))
+    return [*map(value, program["results"])]
+
+
+def _scan_counts(equation: Any) -> list[int]:
+    """The numbers of the constants and of the carries of a scan: those that have no axis of steps."""
+    body = equation.params["jaxpr"]
+    given, carried = (
+        sum(x.aval.ndim == y.ndim for x, y in zip(*pair, strict=True))
+        for pair in ((equation.invars, body.in_avals), (equation.outvars, body.out_avals))
+    )
+    return [given - carried, carried]
+
+
+def _scan(x: Sequence[Any], body: Any, length: int, reverse: bool, fixed: int, carried: int) -> Any:
+    def step(carry: list[Any], elements: Any) -> tuple[list[Any], list[Any]]:
+        results = _run(body, [*x[:fixed], *carry, *elements])
+        return results[:carried], results[carried:]
+
+    return lax.scan(step, [*x[fixed : fixed + carried]], x[fixed + carried :], length, reverse)
+
+
+def _gather(
+    x: jax.Array, indices: jax.Array, numbers: Any, sizes: Any, mode: str, fill: Any
+) -> jax.Array:
+    kind = lax.GatherScatterMode[mode]
+    return lax.gather(
+        x, indices, lax.GatherDimensionNumbers(*numbers), sizes, mode=kind, fill_value=fill
+    )
 
 
 def _as_json(option: Any) -> Any:
-    if option is None or isinstance(option, tuple):
-        return option and tuple(map(int, option))
-    return str(jnp.dtype(option))
+    if isinstance(option, np.generic):
+        return option.item()
+    if option is None or isinstance(option, int | float):
+        return option
+    if isinstance(option, tuple | list):
+        return [*map(_as_json, option)]
+    if isinstance(option, lax.GatherScatterMode):
+        return option.name
+    return _operations(option) if hasattr(option, "eqns") else str(jnp.dtype(option))
+
+
+def _as_tuples(option: Any) -> Any:
+    return tuple(map(_as_tuples, option)) if isinstance(option, list) else option

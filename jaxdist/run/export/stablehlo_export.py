@@ -14,7 +14,7 @@ from jax import lax
 from jax.extend.core import jaxpr_as_fun
 from jax.sharding import Mesh
 
-from jaxdist.adapter.filling import new_key, ties_of
+from jaxdist.adapter.filling import new_key, ties_of, with_frozen_key_data
 from jaxdist.algorithms.base import State
 from jaxdist.algorithms.optax_tools.jaxprs import pruned
 from jaxdist.checkpoint import orbax_arrays
@@ -25,7 +25,7 @@ from jaxdist.execution.step import StepSpec
 from jaxdist.execution.trainer import Trainer
 from jaxdist.execution.worker_axes import WorkerAxes
 from jaxdist.features.personal import with_one_client
-from jaxdist.keys import is_key
+from jaxdist.keys import is_key, wrapped_like
 from jaxdist.processes.global_arrays import host_device
 from jaxdist.run.export import readout_ir
 from jaxdist.run.export.exported_model import (
@@ -169,7 +169,7 @@ def _from_state(
     leaves, structure = jax.tree.flatten(state)
 
     def model(data: list[jax.Array], *given: jax.Array) -> list[jax.Array]:
-        made = jax.tree.unflatten(structure, map(_from_stored, leaves, data))
+        made = jax.tree.unflatten(structure, map(wrapped_like, leaves, data))
         return [*(x for _, x in without_keys(read(spec, mesh, made, *given))), *given]
 
     data = [jax.eval_shape(jax.random.key_data, x) if is_key(x) else x for x in leaves]
@@ -178,7 +178,7 @@ def _from_state(
     closed = jax.make_jaxpr(model)(data, *given)
     closed, used = pruned(closed, [True] * len(closed.jaxpr.outvars))
     signature = orbax_arrays.signature(orbax_arrays.leaves_with_paths(state))
-    made = None if closed.consts else readout_ir.to_operations(closed.jaxpr)
+    made = readout_ir.to_operations(closed)
     if made is None:
         made = portable(jaxpr_as_fun(closed), *compress(data + given, used))
     return made, [*compress(signature, used)]
@@ -213,14 +213,18 @@ def _predict(task: Task, params: PyTree, axes: tuple[str, ...]) -> bytes:
     if task.predict is None or task.example is None:
         return b""
     leaves, structure = jax.tree.flatten(params)
+    stored = jax.tree.leaves(with_frozen_key_data(params))
     predict = on_split_model(task.predict, WorkerAxes(axes))
 
     def model(data: list[jax.Array], inputs: PyTree) -> PyTree:
         given = iter(data)
-        whole = [new_key(x, 0) if is_key(x) else next(given) for x in leaves]
+        whole = [
+            new_key(x, 0) if is_key(y) else wrapped_like(x, next(given))
+            for x, y in zip(leaves, stored, strict=True)
+        ]
         return predict(jax.tree.unflatten(structure, whole), inputs)
 
-    data = [shape_of(x) for x in leaves if not is_key(x)]
+    data = [shape_of(x) for x in stored if not is_key(x)]
     try:
         return export_polymorphic(model, task.example, data)
     except Exception:  # It may call the host, or need a GPU.
@@ -249,12 +253,3 @@ def export_polymorphic(model: Callable[..., PyTree], example: PyTree, *given: Py
         return portable(model, *given, inputs)
     except Exception:  # It may have to know how many examples there are, as for `len(x)`.
         return portable(one_by_one, *given, inputs)
-
-
-def _from_stored(like: jax.ShapeDtypeStruct, data: jax.Array) -> jax.Array:
-    """Converts stored data back to the array of a state, since random keys are stored as integers."""
-    if not is_key(like):
-        return data
-    impl: list[Any] = []
-    jax.eval_shape(lambda key: impl.append(jax.random.key_impl(key)), like)
-    return jax.random.wrap_key_data(data, impl=impl[0])
