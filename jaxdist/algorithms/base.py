@@ -114,10 +114,15 @@ class Bank(NamedTuple):
     Attributes:
       clients: the total number of clients.
       slot: `slot(step)` -> the index, within this worker's block, of the client that it runs at that step.
+      drawn: `drawn(step, workers)` -> the client of each worker, on the host. A run compares it with the
+        shards of its stream. None means unknown.
+      is_anonymous: whether the algorithm has no weight and no state for any particular client.
     """
 
     clients: int
     slot: Callable[[jax.Array], jax.Array]
+    drawn: Callable[[int, int], np.ndarray] | None = None
+    is_anonymous: bool = False
 
 
 class Features(NamedTuple):

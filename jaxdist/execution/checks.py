@@ -1,5 +1,6 @@
 """Checks of parameters, states and batches, before anything is compiled."""
 
+import warnings
 from collections.abc import Collection
 from typing import Any
 
@@ -23,6 +24,21 @@ def check_metrics(metrics: Any) -> None:
             f'metrics={metrics!r}: expected "mean" for means over workers, or "workers" for the values of '
             'each worker; write metrics="mean"'
         )
+
+
+def warn_of_numbers(*, learning_rate: Any, gradient_norm: Any) -> None:
+    """Warns of a number or a schedule for an option that only switches a metric on."""
+    options = (
+        ("learning_rate", learning_rate, "optax.adam(learning_rate)"),
+        ("gradient_norm", gradient_norm, "optax.chain(optax.clip_by_global_norm(norm), optimizer)"),
+    )
+    for name, value, fix in options:
+        if not isinstance(value, bool | np.bool_ | None):
+            warnings.warn(
+                f"{name}={value!r} changes no update: expected True or False, for whether to report that "
+                f"metric; give the value to the optimizer: {fix}",
+                stacklevel=4,
+            )
 
 
 def check_algorithm(algorithm: Any) -> None:

@@ -189,6 +189,9 @@ def run_with(
     state_sharding.check_mesh(mesh, workers)
     workers = int(workers)
     execution = execution._replace(accumulate=check_count("accumulate", execution.accumulate))
+    checks.warn_of_numbers(
+        learning_rate=execution.learning_rate, gradient_norm=execution.gradient_norm
+    )
     checks.check_metrics(execution.metrics)
     mesh = any_mesh.automatic(mesh)
     if isinstance(mesh, Mesh) and state_sharding.is_cpu_cluster(mesh):

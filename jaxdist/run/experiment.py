@@ -16,6 +16,7 @@ from jaxdist.checkpoint.retention import Keep, check_keep
 from jaxdist.data import ProcessLocal
 from jaxdist.deprecated import keep_arguments
 from jaxdist.errors import Refused
+from jaxdist.execution.checks import warn_of_numbers
 from jaxdist.execution.execute import run_with
 from jaxdist.execution.placement import check_integers
 from jaxdist.execution.sharded_init import param_shapes, traced
@@ -125,6 +126,8 @@ class Experiment:
                 f"execution={self.execution!r} is not a jd.Execution; write "
                 "execution=jd.Execution(compute_dtype=jnp.bfloat16)"
             )
+        how = self.execution
+        warn_of_numbers(learning_rate=how.learning_rate, gradient_norm=how.gradient_norm)
         if self.joint is not None:
             from jaxdist.joint.checks import check_joint
 

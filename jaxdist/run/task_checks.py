@@ -18,6 +18,7 @@ from jaxdist.execution.model_calls import on_split_model
 from jaxdist.execution.sharded_init import TracedParams, param_shapes
 from jaxdist.execution.trainer import Trainer
 from jaxdist.run.batch_loading import local_only
+from jaxdist.run.cohort_check import check_cohort
 from jaxdist.run.evaluation_checks import Traced, check_first_batches
 from jaxdist.tasks.base import Task
 from jaxdist.type_aliases import PyTree
@@ -98,6 +99,7 @@ def check_start(task: Task, trainer: Trainer, *, seed: int, needs_values: bool =
     axes = trainer.spec.axes
     # Restores the working directory: a function that changes it must not move the run's folder.
     with contextlib.chdir("."):
+        check_cohort(trainer.algorithm, task)
         only = local_only(task.stream, trainer)
         loaded = task.stream.batch(0, **only)
         (task.check or check_batch)(loaded)

@@ -13,7 +13,6 @@ from numpy.typing import ArrayLike
 from jaxdist import reduction, worker
 from jaxdist.algorithms.base import (
     Algorithm,
-    Bank,
     Features,
     OuterStep,
     Resize,
@@ -288,9 +287,7 @@ def _federated(
         if controlled or not clients.are_workers()
         else parts._replace(update=lambda *args, **given: local_step(*args, **given)[0]),
         inner=inner,
-        bank=None
-        if clients.total is None
-        else Bank(clients.total, lambda t: clients.slot(t // local_steps)),
+        bank=clients.pool(local_steps, controlled=controlled),
         features=Features(is_robust=parts.reducer is not None),
     )
 

@@ -9,6 +9,7 @@ from jax import lax
 from numpy.typing import ArrayLike
 
 from jaxdist import reduction, worker
+from jaxdist.algorithms.base import Bank
 from jaxdist.algorithms.local_updates.client_sampling import Cohort, cohort
 from jaxdist.algorithms.local_updates.privacy import shortened
 from jaxdist.algorithms.periodic import every
@@ -61,6 +62,17 @@ class Clients(NamedTuple):
                 "one for each; write np.array([len(shard) for shard in shards])"
             )
         return sampled
+
+    def pool(self, local_steps: int, *, controlled: bool) -> Bank | None:
+        """The client pool, if there is one; `controlled` means that each client has a control variate."""
+        if self.total is None:
+            return None
+        return Bank(
+            self.total,
+            lambda step: self.slot(step // local_steps),
+            lambda step, workers: self.drawn(workers)(step // local_steps),
+            is_anonymous=self.weights is None and not controlled,
+        )
 
     def take_part(self, round: jax.Array) -> jax.Array:
         """Which workers take part in a round: bool [workers]."""

@@ -1,0 +1,43 @@
+"""Checks that a stream delivers the examples of the clients that the algorithm draws."""
+
+import math
+
+import numpy as np
+
+from jaxdist.algorithms.base import Algorithm
+from jaxdist.data import Stream
+from jaxdist.errors import Refused
+from jaxdist.tasks.base import Task
+
+
+def check_cohort(algorithm: Algorithm, task: Task) -> None:
+    """Rejects a stream that would train a client's weight or state on the examples of another.
+
+    The stream may number the clients in another order, as long as each has one shard of its own.
+    """
+    pool, stream = algorithm.bank, task.stream
+    if pool is None or pool.drawn is None or not isinstance(stream, Stream) or stream.visit is None:
+        return
+    if pool.is_anonymous and not task.untrained.personal:
+        return
+    workers, shard_of, client_of = stream.workers, {}, {}
+    period = algorithm.synchronization.period if algorithm.synchronization else 1
+    # In so many rounds, about 32 clients or more are drawn twice.
+    rounds = 16 + 8 * math.isqrt(pool.clients) // workers
+    for step in (n * period + late for n in range(rounds) for late in (0, period - 1)):
+        try:
+            shards = np.asarray(stream.visit(step)).tolist()
+        except LookupError:  # A table of visits may end with the run.
+            return
+        clients = pool.drawn(step, workers).tolist()
+        for client, shard in zip(clients, shards, strict=True):
+            if (shard_of.setdefault(client, shard), client_of.setdefault(shard, client)) != (
+                shard,
+                client,
+            ):
+                raise Refused(
+                    f"at step {step} the algorithm runs the clients {clients[:8]} of {pool.clients}, and the "
+                    f"stream visits {shards[:8]} of {len(stream.shards)}: expected the same; give "
+                    "jd.federated and jd.cohort the same clients and seed, and write "
+                    f"visit=lambda step: cohort(step // {period})"
+                )

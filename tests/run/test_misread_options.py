@@ -1,0 +1,48 @@
+"""Options that do not do what they seem to, or that contradict each other, are named."""
+
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+
+import jaxdist as jd
+from jaxdist.run.cohort_check import check_cohort
+
+SGD, DRAWN = optax.sgd(0.1), jd.cohort(400, 4, 3)
+WEIGHTED = jd.federated(SGD, local_steps=5, clients=400, seed=3, client_weights=np.arange(1, 401))
+
+
+def task(visit):
+    stream = jd.data.Stream(
+        np.zeros(400), np.arange(400)[:, None], batch_size=1, seed=0, visit=visit
+    )
+    return jd.tasks.Task(
+        init=lambda key: jnp.ones(()), loss_fn=lambda w, x, key: (w, {}), stream=stream
+    )
+
+
+@pytest.mark.parametrize(
+    ("cohort", "period"),
+    [(jd.cohort(400, 4, 0), 5), (jd.cohort(200, 4, 3), 5), (DRAWN, 1), (DRAWN, 10)],
+)
+def test_a_run_rejects_a_stream_of_other_clients_where_it_matters(cohort, period, tmp_path):
+    other = task(lambda step: cohort(step // period))
+    with pytest.raises(jd.Refused, match=r"the same clients and seed.*step // 5"):
+        jd.train(jd.Experiment(algorithm=WEIGHTED, task=other, steps=5, workers=4), tmp_path)
+    check_cohort(jd.federated(SGD, local_steps=5, clients=400, seed=3), other)
+    check_cohort(WEIGHTED, task(lambda step: DRAWN(step // 5)))
+    check_cohort(WEIGHTED, task(lambda step: 399 - DRAWN(step // 5)))
+
+
+@pytest.mark.parametrize("name", ["learning_rate", "gradient_norm"])
+def test_a_number_for_the_switch_of_a_metric_is_named(name):
+    with pytest.warns(UserWarning, match=f"{name}=0.001 changes no update"):
+        jd.execute(WEIGHTED, task(DRAWN).loss_fn, workers=4, **{name: 0.001})
+    with pytest.warns(UserWarning, match=f"{name}=0.001 changes no update"):
+        jd.Experiment(
+            algorithm=WEIGHTED,
+            task=task(DRAWN),
+            steps=1,
+            workers=4,
+            execution=jd.Execution(**{name: 0.001}),
+        )
