@@ -1,5 +1,6 @@
 """jaxdist plan: predicts step times and needs of a config on other hardware, or checks whether it fits."""
 
+import sys
 from collections.abc import Sequence
 from functools import cache
 from json import dumps
@@ -116,7 +117,27 @@ def run(
         printing.check_writable(picture.parent)
         draw_plan(scaling.rows, picture, title=f"{config} on {target}")
         printing.row("drawn", picture)
+    _warn_of_memory(jobs, target, chips)
     return 0
+
+
+def _warn_of_memory(jobs: "Sequence[Job]", target: str, chips: int) -> None:
+    """Prints one warning for all numbers of workers that exceed the memory of a chip by the same amount."""
+    from jaxdist.plan import costs, fit
+
+    counts: dict[str, list[str]] = {}
+    for needed in jobs:
+        for message in fit.device_memory(
+            needed, costs.lay_out(target, needed.workers, chips=chips)
+        ):
+            counts.setdefault(message, []).append(str(needed.workers))
+    sys.stdout.flush()
+    for message, workers in counts.items():
+        print(
+            f"jaxdist: warning: --workers {','.join(workers)} may not fit {target}: {message}. This is an "
+            "estimate from a CPU program; --check compiles the step for the chip",
+            file=sys.stderr,
+        )
 
 
 def _usual_workers(target: str, chips: int) -> list[int]:

@@ -9,7 +9,7 @@ import jax
 import numpy as np
 
 from jaxdist.data import Stream
-from jaxdist.execution import program, state_sharding
+from jaxdist.execution import frozen, program, state_sharding
 from jaxdist.execution.trainer import Trainer
 from jaxdist.plan.costs import lay_out
 from jaxdist.plan.job import Contents, Job, bytes_of, job
@@ -116,6 +116,11 @@ def contents_of(experiment: Experiment, shapes: RunShapes, *, gradient_bytes: fl
       gradient_bytes: see `Contents`.
     """
     stream, state = experiment.task.stream, shapes.trainer.abstract_state(shapes.params)
+    frozen_bytes = bytes_of(frozen.apart(shapes.params)[1])
+    if gradient_bytes and (parts := experiment.execution.accumulate) > 1:
+        # A microbatch has a share of the activations, and its gradient is added to a sum.
+        trained = bytes_of(shapes.params) - frozen_bytes
+        gradient_bytes = (gradient_bytes - trained) / parts + 2 * trained
     return Contents(
         state=state,
         params=shapes.params,
@@ -125,6 +130,7 @@ def contents_of(experiment: Experiment, shapes: RunShapes, *, gradient_bytes: fl
         resident=experiment.resident,
         gradient_bytes=gradient_bytes,
         export_bytes=program.export_bytes(shapes.trainer.programs, state),
+        frozen_bytes=frozen_bytes,
     )
 
 

@@ -48,7 +48,7 @@ def misfits(
       reads_store: whether batches are read from the storage, and not from the memory of the hosts.
       save_every_seconds: the time between two checkpoints.
     """
-    yield from _device_memory(job, layout)
+    yield from device_memory(job, layout)
     yield from _host_memory(job, layout)
     if reads_store and (all_hosts := job.read_bytes * job.hosts) > store_bandwidth:
         yield (
@@ -64,7 +64,7 @@ def misfits(
         )
 
 
-def _device_memory(job: Job, layout: Layout) -> Iterator[str]:
+def device_memory(job: Job, layout: Layout) -> Iterator[str]:
     """Reports the first phase in which a device runs out of memory; later ones have the same fix."""
     available = layout.chip.memory_bytes
     moments = {
@@ -83,7 +83,7 @@ def _device_memory(job: Job, layout: Layout) -> Iterator[str]:
 
 
 def _host_memory(job: Job, layout: Layout) -> Iterator[str]:
-    """As `_device_memory`, for the main memory of a host."""
+    """As `device_memory`, for the main memory of a host."""
     available = layout.chip.host.memory_bytes
     moments = {
         "at the start": job.host_start_bytes,

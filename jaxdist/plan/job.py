@@ -51,6 +51,7 @@ class Contents(NamedTuple):
       resident: whether every device holds these examples too.
       gradient_bytes: the memory of one worker's gradient in addition to its arguments.
       export_bytes: the memory of the host that exports the model.
+      frozen_bytes: the part of the parameters that is frozen, which a device holds only in the state.
     """
 
     state: State
@@ -61,6 +62,7 @@ class Contents(NamedTuple):
     resident: bool
     gradient_bytes: float
     export_bytes: float
+    frozen_bytes: float = 0.0
 
 
 class CompiledStep(NamedTuple):
@@ -134,8 +136,9 @@ def job(
         step = CompiledStep(state.device, peak)
     # If a worker has one device, the parameters are created on the first device of a host, and then put on
     # the mesh. The devices of a larger worker create only their own shards.
-    whole, with_model = chips == 1, step.state_bytes + params / chips
-    start = with_model + (params if whole else 0.0)
+    whole, copied = chips == 1, params - contents.frozen_bytes
+    with_model = max(step.state_bytes, contents.frozen_bytes / chips) + copied / chips
+    start = with_model + (copied if whole else 0.0)
     resident = contents.examples_bytes if contents.resident else 0.0
     in_step = step.peak_bytes + resident + WAITING_BATCHES * batch / chips
     of_host = on_host / chips

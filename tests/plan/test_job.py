@@ -1,5 +1,6 @@
 """What a job needs: against arrays on devices, against real processes, and what does not fit."""
 
+import dataclasses
 import json
 
 import jax
@@ -114,6 +115,26 @@ def test_a_state_takes_on_each_device_the_bytes_of_its_shapes(method, fsdp):
     assert {*held.values()} == {share.device}
     assert share.total == whole
     assert whole / (2 * fsdp) <= share.written < whole
+
+
+@pytest.mark.medium
+def test_a_plan_warns_without_check_if_a_chip_is_too_small(table, capsys):
+    options = ["--target", "v5e:2x2", "--workers", "4", "--rows", "10000000"]
+    assert main.main(["plan", table, *options]) == 0
+    assert "warning: --workers 4 may not fit v5e:2x2: device memory" in capsys.readouterr().err
+
+
+def test_frozen_weights_count_once_and_microbatches_share_the_activations(table):
+    made, size = config_file.read(table, ["--accumulate", "4"]).experiment, 4 * 256 * (1 << 16)
+    task = made.task._replace(
+        init=lambda key: {**made.task.init(key), "bias": jnp.zeros(1)}, frozen=["table"]
+    )
+    tuning = dataclasses.replace(made, task=task)
+    contents = plan_job.contents_of(tuning, plan_job.run_shapes(tuning), gradient_bytes=size)
+    needed = job(contents, on_small_hosts(2), step_seconds=1, store_bandwidth=1e9)
+    assert (needed.start_bytes, needed.evaluation_bytes) == pytest.approx(
+        (size, 1.25 * size), rel=1e-3
+    )
 
 
 def on_small_hosts(workers, *, chips=1):
