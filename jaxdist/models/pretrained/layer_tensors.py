@@ -47,7 +47,7 @@ def tensors_of(
     family: ModuleType, params: Leaves, matrices: Params, dtype: Any
 ) -> dict[str, Tensor]:
     """The tensors of transformers by name; none is read or computed before it is written."""
-    updates = {(*path, "kernel"): x for path, x in lora.factors(matrices).items()}
+    updates: Leaves = {(*path, "kernel"): x for path, x in lora.factors(matrices).items()}
 
     def of_block(path: tuple[str, ...], layer: int) -> np.ndarray:
         x = _of_layer(params[path], layer)

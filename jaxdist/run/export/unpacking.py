@@ -20,8 +20,9 @@ from jaxdist.checkpoint import orbax_folders
 from jaxdist.errors import Refused
 from jaxdist.processes import host_memory
 from jaxdist.processes.global_arrays import host_device
+from jaxdist.run import saved_state
 from jaxdist.run.export import exported_model
-from jaxdist.run.export.exported_model import FOLDER, ONCE, Model
+from jaxdist.run.export.exported_model import ONCE, Model
 from jaxdist.storage import mapped_arrays
 
 
@@ -36,7 +37,7 @@ def unpacked_model(
       scratch: a folder on the disk that gets the files. None means the system's temporary folder.
       without: the name of a frozen parameter subtree that is neither read nor returned.
     """
-    names = exported_model.read_about(root / FOLDER)["parameters"]
+    names = exported_model.read_about(saved_state.model_folder(root, step))["parameters"]
     kept = [i for i, name in enumerate(names) if name[:1] != [without]]
 
     def read(root: Path, wanted: list[Any], readout: Any, step: Any, form: int) -> Any:
@@ -71,7 +72,8 @@ def _unpack(
                     f"{target.dtype}{[*target.shape]}"
                 )
             arrays[name] = mapped_arrays.temporary(scratch, target.shape, target.dtype)
-            sizes = zip(target.shape, stored.chunk_layout.read_chunk.shape or (), strict=True)
+            chunk: Any = stored.chunk_layout.read_chunk.shape or ()
+            sizes = zip(target.shape, chunk, strict=True)
             parts = [[slice(i, min(i + n, size)) for i in range(0, size, n)] for size, n in sizes]
             for box in itertools.product(*parts):
                 mapped_arrays.copy(stored[box].read().result(), arrays[name][*box, ...])

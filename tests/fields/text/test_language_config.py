@@ -3,9 +3,11 @@
 import jax
 import numpy as np
 import pytest
+from small_llama import MODEL, random_params
 from source_tree import ROOT
 
 import jaxdist as jd
+from jaxdist.cli import main
 from jaxdist.run.config import config_module
 
 CONFIG = config_module.load(ROOT / "configs" / "language_model.py")
@@ -33,6 +35,11 @@ def test_the_recipe_is_the_default_only_for_pre_training_on_one_site(method, sit
         ({"method": "gossip", "compress": "int4"}, "--compress is for DiLoCo, not gossip"),
         ({"method": "zero", "inner": "muon"}, "--inner adamw"),
         ({"model": "any", "lora": 4, "inner": "muon"}, "does not train LoRA"),
+        ({"frozen_bfloat16": True}, "--frozen-bfloat16 is for LoRA"),
+        ({"lora_alpha": 4.0}, "--lora-alpha is for LoRA"),
+        ({"adapter": "any"}, "needs pretrained weights"),
+        ({"model": "any", "adapter": "any", "lora": 4}, "--adapter has its own settings"),
+        ({"lora": 4, "frozen_bfloat16": True, "lora_layers": ("q_proj", "v")}, "no layer 'v'"),
         ({"warmup": 100.0}, "a share of the steps"),
         ({"momentum": 1.0}, "--momentum 1.0: expected at least 0"),
         ({"outer_momentum": -1.0}, "--outer-momentum -1.0: expected at least 0"),
@@ -47,6 +54,55 @@ def test_the_recipe_is_the_default_only_for_pre_training_on_one_site(method, sit
 def test_options_that_would_be_ignored_or_wrong_are_rejected(options, message):
     with pytest.raises(jd.Refused, match=message):
         CONFIG.experiment(**options)
+
+
+@pytest.fixture
+def files(tmp_path, monkeypatch, standard_promotion):
+    """The options for a small model and its data, which are in the working directory."""
+    monkeypatch.chdir(tmp_path)
+    jd.models.save_pretrained("model", MODEL, random_params(MODEL))
+    np.save("tokens.npy", np.arange(2000) % 199)
+    return {"model": "model", "tokens": ("tokens.npy",), "context": 8}
+
+
+@pytest.mark.slow
+def test_an_adapter_is_trained_further_in_float32_on_frozen_bfloat16_weights(files):
+    draw = np.random.default_rng(0)
+    shapes = {"a": (2, 16, 2), "b_alpha_1": (2, 2, 24)}
+    matrices = {
+        "blocks": {"mlp_up": {n: np.float32(draw.normal(size=x)) for n, x in shapes.items()}}
+    }
+    jd.models.save_adapter("adapter", MODEL, {"lora": matrices})
+    task = CONFIG.experiment(adapter="adapter", frozen_bfloat16=True, **files).task
+    params = task.init(jax.random.key(0))
+    assert (task.frozen, task.metadata["base_model"]) == (("base",), "model")
+    jax.tree.map(np.testing.assert_array_equal, params["lora"], matrices)
+    assert {(x.dtype.name, x.ctypes.data % 64) for x in jax.tree.leaves(params["base"])} == {
+        ("bfloat16", 0)
+    }
+    merged = jd.models.lora.merge(jax.tree.map(np.float32, params))
+    expected = jax.jit(MODEL.apply)({"params": merged}, task.example)
+    np.testing.assert_allclose(jax.jit(task.predict)(params, task.example), expected, atol=1e-5)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("command", ["plan --target v5e:2x2 --fsdp 2", "inspect --lora 2"])
+def test_commands_that_need_only_shapes_work_without_the_weights(files, tmp_path, capsys, command):
+    (tmp_path / "model" / "model.safetensors").unlink()
+    name, *options = f"{command} --model model --tokens tokens.npy --context 8 --workers 2".split()
+    assert main.main([name, str(ROOT / "configs/language_model.py"), *options]) == 0, (
+        capsys.readouterr().err
+    )
+    assert "warning" not in capsys.readouterr().err
+    assert (
+        CONFIG.experiment(from_scratch=True, **files).task.metadata["config"]["hidden_size"] == 16
+    )
+    with pytest.raises(jd.Refused, match="has no .*safetensors"):
+        CONFIG.experiment(**files)
+    with pytest.raises(jd.Refused, match="params has only shapes"):
+        jd.tasks.text(
+            1, model=MODEL, params=jd.models.load_pretrained("model", weights=False).params
+        )
 
 
 @pytest.mark.medium
