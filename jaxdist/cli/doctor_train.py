@@ -15,6 +15,7 @@ import numpy as np
 from jax.sharding import NamedSharding, PartitionSpec
 
 from jaxdist import worker
+from jaxdist.cli import doctor_llama
 from jaxdist.errors import NoRoom, Refused
 from jaxdist.execution.device_order import make_mesh
 from jaxdist.execution.program import link_of
@@ -44,8 +45,26 @@ def examine(parent: Path) -> Iterator[tuple[str, str]]:
     for name, case in cases.items():
         yield name, _tried(lambda case=case: _compared(case.error(workers)))
     yield "save and resume", _tried(partial(_resumed, cases["diloco"], workers, parent))
+    yield from _language_model()
     for name in ("all-reduce", "ring"):
         yield f"bandwidth, {name}", _tried(partial(_bandwidth, name))
+
+
+def _language_model() -> Iterator[tuple[str, str]]:
+    count = jax.device_count()
+    yield "attention", _tried(lambda: _like_xla(doctor_llama.attention()))
+    yield "Llama, 2 per device", _tried(lambda: _like_xla(doctor_llama.llama(workers=2 * count)))
+    if count == 1:
+        yield "Llama with FSDP", f"{NOT_TRIED}: there is one device"
+        return
+    fsdp = next(size for size in range(2, count + 1) if count % size == 0)
+    spread = partial(doctor_llama.llama, workers=count // fsdp, fsdp=fsdp)
+    yield "Llama with FSDP", _tried(lambda: _like_xla(spread()))
+
+
+def _like_xla(comparison: doctor_llama.Comparison) -> str:
+    verdict = "ok" if comparison.error <= doctor_llama.TOLERANCE else FAILED
+    return f"{verdict}: differs from XLA in float32 by {comparison.error:.0e}; {comparison.kernel}"
 
 
 def _tried(check: Callable[[], str]) -> str:

@@ -1,10 +1,12 @@
 """`jaxdist doctor` connects to no other host unless it is asked to, and `--train` finds what is broken."""
 
+import emulated_cudnn
 import pytest
 import runs
 
-from jaxdist.cli import doctor, doctor_train, main
+from jaxdist.cli import doctor, doctor_llama, doctor_train, main
 from jaxdist.data import preparing
+from jaxdist.models import cudnn_attention
 from jaxdist.testing import references
 
 
@@ -29,7 +31,9 @@ def test_the_network_is_tried_only_on_request(capsys, monkeypatch, options, answ
 def test_two_processes_pass_every_check_and_leave_nothing(tmp_path):
     words = ["doctor", "--train", "--checkpoints", str(tmp_path)]
     program = f"from jaxdist.cli.main import main; raise SystemExit(main({words}))"
-    (first, _), (second, _) = runs.together(program)
+    # The language model compiles for long, and has its own tests below.
+    shorter = "from jaxdist.cli import doctor_train; doctor_train._language_model = tuple; "
+    (first, _), (second, _) = runs.together(shorter + program)
     assert first.count("ok: differs from NumPy") == len(references.cases(4)) + 1
     assert first.count("GB/s from each device") == 2
     assert first.endswith("all checks passed. Paste this whole report into an issue.\n")
@@ -43,9 +47,40 @@ def test_a_wrong_result_and_an_error_fail_their_own_checks(monkeypatch, capsys, 
     wrong = {"diloco": cases["diloco"]._replace(algorithm=cases["all_reduce"].algorithm)}
     monkeypatch.setattr(references, "cases", lambda workers: wrong)
     monkeypatch.setattr(doctor_train, "CPU_BYTES", 1 << 20)
+    errors = {(16, 1): 0.01, (4, 2): 0.1}  # by the workers and the devices of each
+    monkeypatch.setattr(
+        doctor_llama, "attention", lambda: doctor_llama.Comparison(float("nan"), "")
+    )
+    monkeypatch.setattr(
+        doctor_llama,
+        "llama",
+        lambda workers, fsdp=1: doctor_llama.Comparison(errors[workers, fsdp], ""),
+    )
     (tmp_path / "file").touch()
     assert main.main(["doctor", "--train", "--checkpoints", str(tmp_path / "file" / "x")]) == 1
     out = capsys.readouterr().out
     assert "FAILED: differs from NumPy" in out
-    assert "\nFAILED: diloco, save and resume. Paste" in out
+    assert "\nFAILED: diloco, save and resume, attention, Llama with FSDP. Paste" in out
     assert out.count("GB/s from each device") == 2
+
+
+CHECKS = {
+    "attention": doctor_llama.attention,
+    "two workers on a device": lambda: doctor_llama.llama(workers=16),
+    "fsdp": lambda: doctor_llama.llama(workers=4, fsdp=2),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("check", CHECKS)
+@pytest.mark.parametrize("is_broken", [False, True])
+def test_a_kernel_passes_unless_it_mixes_documents(check, is_broken, standard_promotion):
+    with emulated_cudnn.running(8.0) as patch:
+        if is_broken:
+            masked = cudnn_attention._masked
+            patch.setattr(
+                cudnn_attention, "_masked", lambda *x, causal: masked(*x[:3], causal=causal)
+            )
+        error, kernel = CHECKS[check]()
+    assert kernel
+    assert error > 2 * doctor_llama.TOLERANCE if is_broken else error < doctor_llama.TOLERANCE / 2
