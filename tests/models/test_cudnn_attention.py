@@ -7,9 +7,11 @@ import emulated_cudnn
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 import pytest
 from jax.sharding import AbstractMesh, Mesh
 
+import jaxdist as jd
 from jaxdist.audit.attention import kernels
 from jaxdist.execution.worker_map import over_workers
 from jaxdist.models import cudnn_attention
@@ -198,3 +200,20 @@ def test_a_trace_tells_that_cudnn_is_missing_or_that_the_gpu_is_not_one_for_it(m
     assert described("gpu") == "no fused kernel, because JAX finds no cuDNN"
     monkeypatch.setattr(jax, "default_backend", lambda: "gpu")
     assert "compute capability 8.0" in described("gpu")
+
+
+@pytest.mark.medium
+def test_a_run_says_why_it_has_no_kernel(tmp_path):
+    task = jd.tasks.Task(
+        init=lambda key: jnp.ones(()),
+        loss_fn=lambda scale, x, key: (scale * attend(x, x, x, causal=True).sum(), {}),
+        stream=jd.data.Stream(
+            np.ones((2, 2, 1, 2), np.float32), [np.arange(2)], batch_size=2, seed=0
+        ),
+    )
+    run = jd.Experiment(
+        algorithm=jd.all_reduce(optax.sgd(0.1)), task=task, steps=1, workers=1, writers=()
+    )
+    lines = []
+    jd.train(run, tmp_path / "run", say=lines.append)
+    assert f"attention: {described('cpu')}" in lines

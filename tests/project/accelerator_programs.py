@@ -1,0 +1,66 @@
+"""Lowers or compiles the step and the evaluations of a command for accelerators, and prints their kernels.
+
+It runs as a program, because it needs more devices than the tests have:
+
+    python accelerator_programs.py lower|compile TARGET CONFIG [OPTIONS]
+"""
+
+import json
+import re
+import sys
+from unittest import mock
+
+import emulated_cudnn
+import jax
+import numpy as np
+
+from jaxdist.execution import frozen, program, state_sharding, xla_rewrites
+from jaxdist.models import planning
+from jaxdist.plan import target_names, targets
+from jaxdist.plan.chips import GPUS
+from jaxdist.run import eval_step, experiment
+from jaxdist.run.config import config_file
+from jaxdist.run.eval_batches import in_microbatches
+from jaxdist.run.loop.evaluate import measures_of
+
+
+def traces(devices, config, *options):
+    """Yields the traced step, and each evaluation of the readout and of the workers' models."""
+    with planning.shapes_only():
+        run = config_file.read(config, options).experiment
+    mesh = state_sharding.default_mesh(run.workers, devices, model_axes=run.execution.model_axes)
+    trainer, params = experiment.trainer_of(run, mesh=mesh), experiment.model_shapes(run)
+    # `Trainer.lower` would lower for the platform of the devices.
+    with mock.patch.object(jax.stages.Traced, "lower", lambda traced: traced):
+        step = trainer.lower(params, run.task.stream.batch(0))
+    yield step
+    for name, measure in measures_of(run.task.evaluations, trainer, seed=0).items():
+        evaluation = in_microbatches(run.task.evaluations[name], trainer)
+        batch = next(iter(evaluation.batches()))
+        where = eval_step.batch_shardings(batch, mesh, per_worker=evaluation.per_worker)
+        given = trainer.abstract_state(params), program.with_shardings(batch, where)
+        yield of_state(measure.readout, trainer.programs.readout).trace(*given)
+        yield of_state(measure.workers, frozen.sharing(trainer.programs.evaluated_at)).trace(*given)
+
+
+def of_state(measure, read):
+    return jax.jit(lambda state, batch: measure(read(state), batch, np.int32(0)))
+
+
+def kernels(mode, target, *command):
+    """Yields the kernels of each program of a command."""
+    chips = target_names.read(target)
+    simulated = f"cpu:{chips.slice_chips * (chips.slices or 1)}"
+    for traced in traces(targets.devices(target if mode == "compile" else simulated), *command):
+        lowered = traced.lower(lowering_platforms=("cuda" if chips.kind in GPUS else "tpu",))
+        text = lowered.as_text()
+        assert "CustomSPMDPartitioning" not in text  # XLA fails on it inside of a shard_map
+        text = lowered.compile().as_text() if mode == "compile" else text
+        yield sorted({*re.findall(r"fmhaSoftmax\b|tpu_custom_call", text)})
+
+
+if __name__ == "__main__":
+    rules = xla_rewrites.rules
+    with emulated_cudnn.installed() as patch:
+        patch.setattr(xla_rewrites, "rules", lambda **given: rules(**given | {"on_cpu": False}))
+        print(json.dumps([*kernels(*sys.argv[1:])]))

@@ -1,0 +1,102 @@
+"""Every command of the guides for GPUs or TPUs lowers and compiles, with its evaluation and its kernel.
+
+The commands keep their layouts and sizes. Only a pretrained model is replaced, by a small one.
+"""
+
+import json
+import re
+import shlex
+import subprocess
+import sys
+
+import pytest
+import runs
+import small_llama
+from pages import blocks
+
+import jaxdist as jd
+from jaxdist.supervise.schedulers.job import option
+
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
+PAGES = [runs.ROOT / "README.md", *sorted((runs.ROOT / "docs").glob("*.md"))]
+FOR_ACCELERATORS = r"--target (?!cpu)\w+:|--bfloat16|--fsdp|--gpus-per-node|--topology \d"
+NOT_OF_CONFIGS = r" --(target|workdir|picture) \S+| --check"
+
+
+def commands():
+    """The commands for accelerators; the guide says how to make one of its first command."""
+    for page in PAGES:
+        code = "".join(x.code for x in blocks(page.read_text("utf-8")) if x.language == "bash")
+        lines = re.findall(r"^jaxdist .*configs/.*", code.replace("\\\n", ""), re.M)
+        if page.stem == "language_models":
+            lines[0] = re.sub(r"--context \d+", "--context 2048 --bfloat16", lines[0])
+        yield from (line for line in lines if re.search(FOR_ACCELERATORS, line))
+
+
+def jobs_of(line):
+    """The target and the config's words. A command that names no hardware gets both GPUs and TPUs."""
+    line = re.sub(r"(?<=--workers )(\d+,)+", "", line)  # the most workers of a plan
+    words = shlex.split(line, comments=True)
+    fsdp, gpus = int(option(words, "--fsdp") or 0), option(words, "--gpus-per-node")
+    chips = fsdp * int(option(words, "--workers") or 2)
+    both = [f"h100:{chips}", f"v5litepod-{fsdp}*{chips // fsdp}"] if fsdp else ["h100:1", "v5e:1x1"]
+    named = option(words, "--target") or (gpus and f"h100:{gpus}")
+    config = re.sub(NOT_OF_CONFIGS, "", line[line.index("configs/") :])
+    config = re.sub(r"--model \S+/\S+", "--model model", config)
+    return [(x, *shlex.split(config, comments=True)) for x in ([named] if named else both)]
+
+
+JOBS = sorted({job for line in commands() for job in jobs_of(line)})
+
+
+def check(mode, job, folder):
+    model = small_llama.MODEL.clone(context=8192, width=64, hidden=64, head_size=64, qk_norm=True)
+    params, tokenizer = small_llama.random_params(model), small_llama.tokenizer()
+    jd.models.save_pretrained(folder / "model", model, params, tokenizer)
+    chats = [small_llama.chat(f"Who is {i}?", "Z" * 1000) for i in range(80)]
+    small_llama.write_chats(folder / "chats.jsonl", chats)
+    target, config, *options = job
+    script = runs.ROOT / "tests" / "project" / "accelerator_programs.py"
+    variables = {"PYTHONPATH": f"{runs.ROOT}:{runs.ROOT / 'tests'}", "XDG_CACHE_HOME": str(folder)}
+    done = subprocess.run(
+        [sys.executable, script, mode, target, runs.ROOT / config, *options],
+        cwd=folder,
+        env=runs.environment(**variables),
+        capture_output=True,
+        text=True,
+    )
+    assert done.returncode == 0, done.stderr
+    if target.startswith("h100"):
+        expected = ["fmhaSoftmax"] * ("--bfloat16" in job)  # the kernel without a mask
+    else:
+        expected = ["tpu_custom_call"] * bool({"--size", "--context"} & {*job})
+    assert json.loads(done.stdout.splitlines()[-1]) == [expected] * 3
+
+
+OF_LLAMA = [job for job in JOBS if "configs/language_model.py" in job]
+
+
+def test_the_commands_for_one_gpu_and_for_two_slices_are_among_them():
+    assert {"h100:1", "v5litepod-16*2"} <= {target for target, *_ in OF_LLAMA}
+
+
+# CI runs one case of each function, and one of these commands is to be among them.
+@pytest.mark.parametrize("job", OF_LLAMA, ids=" ".join)
+def test_a_command_for_the_language_model_lowers_with_its_evaluation(job, tmp_path):
+    check("lower", job, tmp_path)
+
+
+@pytest.mark.parametrize("job", [job for job in JOBS if job not in OF_LLAMA], ids=" ".join)
+def test_any_other_command_lowers_with_its_evaluation(job, tmp_path):
+    check("lower", job, tmp_path)
+
+
+@pytest.mark.tpu
+@pytest.mark.optimized
+@pytest.mark.parametrize("job", JOBS, ids=" ".join)
+def test_a_command_compiles_with_its_evaluation(job, tmp_path):
+    try:
+        jd.targets.devices(job[0])
+    except jd.Refused as error:  # without the extra aot
+        pytest.skip(str(error))
+    check("compile", job, tmp_path)
