@@ -13,6 +13,9 @@ The model leaves out the optimizer, stragglers, input, host, routing around fail
 between the chips of one worker. `docs/plan.md` compares it with published measurements.
 """
 
+import math
+import re
+from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, NamedTuple
@@ -243,11 +246,28 @@ def gradient_cost(
         return loss_fn(params, examples, jax.random.key(0))
 
     gradient = jax.value_and_grad(loss, has_aux=True)
-    cost = audit.inspect(jax.jit(gradient).lower(params, examples))
+    compiled = jax.jit(gradient).lower(params, examples).compile()
+    cost = audit.inspect(compiled)
+    widened = _widened_bytes(compiled.as_text() or "", (params, examples))
     operations = roofline.operations_of(gradient, params, examples, axes=axes)
     # The CPU program has no Pallas kernels, so its additional FLOPs are those that the kernels compute.
     kernels = Operation(max(0, cost.flops - sum(flops for flops, _ in operations)), 0)
-    return GradientCost(cost.flops, cost.temporary_bytes + bytes_of(params), (*operations, kernels))
+    temporary = max(0, cost.temporary_bytes - widened)
+    return GradientCost(cost.flops, temporary + bytes_of(params), (*operations, kernels))
+
+
+def _widened_bytes(program: str, arguments: Any) -> int:
+    """The bytes of the float32 copies that XLA makes, only on CPUs, of the bfloat16 arguments of a loop."""
+
+    def shapes(dtype: str) -> Counter[tuple[int, ...]]:
+        leaves = jax.tree.leaves(arguments)
+        return Counter(x.shape for x in leaves if str(getattr(x, "dtype", "")) == dtype)
+
+    def of_loop(operands: str) -> int:
+        wide = Counter((*map(int, x.split(",")),) for x in re.findall(r"f32\[([\d,]+)\]", operands))
+        return 4 * sum(map(math.prod, ((wide - shapes("float32")) & shapes("bfloat16")).elements()))
+
+    return max((of_loop(line) for line in program.splitlines() if " while(" in line), default=0)
 
 
 class Row(NamedTuple):

@@ -12,7 +12,7 @@ import runs
 import jaxdist as jd
 from jaxdist.cli import main, plan_job
 from jaxdist.execution import state_sharding
-from jaxdist.plan import costs, fit, targets
+from jaxdist.plan import costs, fit, predict, targets
 from jaxdist.plan.job import PROCESS_BYTES, Job, job, state_share
 from jaxdist.run.config import config_file
 
@@ -135,6 +135,14 @@ def test_frozen_weights_count_once_and_microbatches_share_the_activations(table)
     assert (needed.start_bytes, needed.evaluation_bytes) == pytest.approx(
         (size, 1.25 * size), rel=1e-3
     )
+
+
+def test_the_memory_of_a_gradient_has_no_float32_copy_of_frozen_bfloat16_layers():
+    def loss(x, layers, key):
+        return jax.lax.scan(lambda x, w: (x @ w, None), x, layers)[0].sum(), {}
+
+    x, layers = (jax.ShapeDtypeStruct(shape, jnp.bfloat16) for shape in ((8, 256), (64, 256, 256)))
+    assert predict.gradient_cost(loss, x, layers).bytes < layers.size
 
 
 def on_small_hosts(workers, *, chips=1):
