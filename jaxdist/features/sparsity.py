@@ -96,10 +96,10 @@ def _masks(
         if not isinstance(node, PrunedState):
             continue
         shapes = {at: x.shape for at, x in jax.tree.leaves_with_path(params)}
-        masks = dict(jax.tree.leaves_with_path(node.kept, lambda x: x is None))
+        kept = jax.tree.leaves_with_path(node.kept, lambda x: x is None)
         # The parameters have None too, for the static leaves of a module and for arrays of other roles.
         places = {at[:n] for at in shapes for n in range(len(at) + 1)}
-        masks = {at: x for at, x in masks.items() if x is not None or at in places}
+        masks: dict[Any, Any] = {at: x for at, x in kept if x is not None or at in places}
         fits = all(x is not None and shapes.get(at) == x.shape[leading:] for at, x in masks.items())
         # An outer optimizer may see only some of the parameters, under other paths.
         if fits and GetAttrKey("outer") not in path:
