@@ -110,7 +110,7 @@ def llama(*, workers: int, fsdp: int = 1) -> Comparison:
         np.concatenate(jax.tree.leaves(jax.device_get(x)), axis=None)
         for x in (start, whole(readout), expected)
     )
-    of_update = _relative_error(end - begin, expected_end - begin)
+    of_update = float(_relative_error(end - begin, expected_end - begin))
     of_loss = abs((loss - expected_loss) / (loss_before - expected_loss))
     return Comparison(float(np.max([of_update, of_loss])), kernel)
 

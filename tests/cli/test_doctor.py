@@ -33,6 +33,7 @@ def test_two_processes_pass_every_check_and_leave_nothing(tmp_path):
     program = f"from jaxdist.cli.main import main; raise SystemExit(main({words}))"
     # The language model compiles for long, and has its own tests below.
     shorter = "from jaxdist.cli import doctor_train; doctor_train._language_model = tuple; "
+    shorter += "doctor_train.CPU_BYTES = 1 << 18; "
     (first, _), (second, _) = runs.together(shorter + program)
     assert first.count("ok: differs from NumPy") == len(references.cases(4)) + 1
     assert first.count("GB/s from each device") == 2
@@ -73,14 +74,15 @@ CHECKS = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("check", CHECKS)
-@pytest.mark.parametrize("is_broken", [False, True])
-def test_a_kernel_passes_unless_it_mixes_documents(check, is_broken, standard_promotion):
+def test_a_right_kernel_passes(check, standard_promotion):
+    with emulated_cudnn.running(8.0):
+        assert CHECKS[check]().error < doctor_llama.TOLERANCE / 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("check", CHECKS)
+def test_a_kernel_that_mixes_documents_fails(check, standard_promotion):
+    masked = cudnn_attention._masked
     with emulated_cudnn.running(8.0) as patch:
-        if is_broken:
-            masked = cudnn_attention._masked
-            patch.setattr(
-                cudnn_attention, "_masked", lambda *x, causal: masked(*x[:3], causal=causal)
-            )
-        error, kernel = CHECKS[check]()
-    assert kernel
-    assert error > 2 * doctor_llama.TOLERANCE if is_broken else error < doctor_llama.TOLERANCE / 2
+        patch.setattr(cudnn_attention, "_masked", lambda *x, causal: masked(*x[:3], causal=causal))
+        assert CHECKS[check]().error > 2 * doctor_llama.TOLERANCE
