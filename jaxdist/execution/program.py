@@ -11,11 +11,13 @@ from jax import lax
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jaxdist.adapter.abstract import is_function
+from jaxdist.adapter.split_model import split
 from jaxdist.algorithms.base import State
 from jaxdist.algorithms.optax_tools.jaxprs import pruned
 from jaxdist.execution import annotations as annotations_of
-from jaxdist.execution import mirrors, state_sharding, worker_map
+from jaxdist.execution import frozen, mirrors, sharded_init, state_sharding, worker_map
 from jaxdist.execution.annotations import SPARE, Annotations
+from jaxdist.execution.one_model import as_in_a_step
 from jaxdist.execution.state_checks import check_state_by_tracing
 from jaxdist.execution.step import (
     StepSpec,
@@ -61,9 +63,11 @@ class Programs(NamedTuple):
         chooses them.
       step: `step(state, batch)` -> the next state and metrics; donates `state`.
       steps: `step` over many batches, by a scan.
+      sharing_step: `step` for a state with frozen arrays, which it neither donates nor copies.
+      sharing_steps: the same for `steps`.
       gradient_at: the parameters at which each worker takes its next gradient.
       evaluated_at: the parameters at which each worker's model is evaluated.
-      readout: the parameters to evaluate and deploy.
+      readout: the parameters to evaluate and deploy, which share the frozen arrays with the state.
       restart_at: the parameters from which new workers start.
       metric_of_workers: `metric_of_workers(metric, state, batch)` -> the metric of each worker's model.
       metric_of_readout: `metric_of_readout(metric, params, batch)` -> the metric of one model.
@@ -72,6 +76,8 @@ class Programs(NamedTuple):
     start: Any
     step: Any
     steps: Any
+    sharing_step: Any
+    sharing_steps: Any
     gradient_at: Callable[[State], Params]
     evaluated_at: Callable[[State], Params]
     readout: Callable[[State], Params]
@@ -119,6 +125,32 @@ def annotations(spec: StepSpec, params: Params) -> Annotations:
     return annotations_of.annotations(
         params, None if is_function(given) else given, spec.axes.names
     )
+
+
+def param_shardings(spec: StepSpec, mesh: Mesh, params: Params, annotated: Annotations) -> PyTree:
+    """The sharding of each array of a split model."""
+    rule = sharding_rule(spec, mesh)
+    return state_sharding.shardings(params, mesh, annotated=annotated, rule=rule, local=False)
+
+
+def put_model(spec: StepSpec, mesh: Mesh, params: Any, frozen_arrays: PyTree = None) -> Params:
+    """A split model on the devices, for which no array is copied that is there already.
+
+    Args:
+      spec: the step to run.
+      mesh: the devices.
+      params: a model, or `TracedParams`.
+      frozen_arrays: those of a state, to use in place of the model's.
+    """
+    if isinstance(params, sharded_init.TracedParams):
+        model = params.shapes
+    else:
+        model = split(params, spec.untrained)
+        params = sharded_init.traced(lambda: model)
+    where = param_shardings(spec, mesh, params.shapes, annotations(spec, model))
+    if frozen_arrays is not None:
+        where = frozen.apart(where)[0].joined(frozen_arrays)
+    return sharded_init.put_params(params, where, mesh)
 
 
 def state_shardings(
@@ -223,23 +255,29 @@ def build(spec: StepSpec, mesh: Mesh) -> Programs:
             lambda state: mirrors.constrained(read(state), spec.axes.layouts, mesh, local=axis == 0)
         )
 
+    step, sharing_step = _stepping(spec, mesh, over_workers, scan=False)
+    steps, sharing_steps = _stepping(spec, mesh, over_workers, scan=True)
     return Programs(
         start=jax.jit(start, static_argnums=0),
-        step=_stepping(spec, mesh, over_workers, scan=False),
-        steps=_stepping(spec, mesh, over_workers, scan=True),
+        step=step,
+        steps=steps,
+        sharing_step=sharing_step,
+        sharing_steps=sharing_steps,
         gradient_at=reading(partial(gradient_point, spec), 0),
         evaluated_at=reading(partial(evaluation_point, spec), 0),
-        readout=reading(spec.algorithm.readout, None),
+        readout=frozen.sharing(reading(spec.algorithm.readout, None)),
         restart_at=reading(spec.algorithm.restart_at or spec.algorithm.readout, None),
         metric_of_workers=metric_of_workers,
         metric_of_readout=jax.jit(
-            lambda metric, params, batch: metric(params, batch), static_argnums=0
+            lambda metric, *args: as_in_a_step(metric, mesh, spec.axes)(*args), static_argnums=0
         ),
     )
 
 
-def _stepping(spec: StepSpec, mesh: Mesh, over_workers: Callable[..., Any], *, scan: bool) -> Any:
-    """A step of all workers, or a scan over the steps of many batches."""
+def _stepping(
+    spec: StepSpec, mesh: Mesh, over_workers: Callable[..., Any], *, scan: bool
+) -> tuple[Any, Any]:
+    """A step of all workers, or a scan over many; once with the frozen arrays donated, and once shared."""
     one_worker = partial(step_of_any_variant, spec)
     mapped = over_workers(one_worker, (STATE_AXES, 0), (STATE_AXES, (0, None)), scan=scan)
 
@@ -251,7 +289,8 @@ def _stepping(spec: StepSpec, mesh: Mesh, over_workers: Callable[..., Any], *, s
         return constrain_shardings(state, where), metrics
 
     if not state_sharding.model_axes(mesh):
-        return jax.jit(partial(stepped, ()), donate_argnums=0)
+        donating = jax.jit(partial(stepped, ()), donate_argnums=0)
+        return donating, frozen.donating_the_rest(stepped, lambda state: ())
 
     def layout(state: State) -> tuple[NamedSharding, ...]:
         # Leaves that are not on this mesh get the default shardings.
@@ -259,4 +298,5 @@ def _stepping(spec: StepSpec, mesh: Mesh, over_workers: Callable[..., Any], *, s
             state, lambda: state_shardings(spec, mesh, state, ()), mesh
         )
 
-    return SpreadStep(jax.jit(stepped, static_argnums=0, donate_argnums=1), layout)
+    donating = SpreadStep(jax.jit(stepped, static_argnums=0, donate_argnums=1), layout)
+    return donating, frozen.donating_the_rest(stepped, layout)

@@ -53,6 +53,13 @@ class TracedParams:
         given = [x for equation in self.program.eqns for x in equation.invars]
         return [*self.constants, *(x.val for x in given if isinstance(x, Literal))]
 
+    @property
+    def sources(self) -> dict[int, int]:
+        """The index among the constants of each parameter that exists already, by its index as a leaf."""
+        jaxpr = self.program.jaxpr
+        places = {id(x): i for i, x in enumerate(jaxpr.constvars)}
+        return {i: places[id(x)] for i, x in enumerate(jaxpr.outvars) if id(x) in places}
+
     def make(self, *constants: Any) -> PyTree:
         """The parameters, from constants that are on the devices; called under `jax.jit`."""
         program = self.program.replace(consts=[*constants])
@@ -143,14 +150,40 @@ def _with_given_shardings(shapes: PyTree, program: ClosedJaxpr, typed: list[Any]
     return jax.tree.unflatten(structure, sharded)
 
 
-def put_constants(params: TracedParams, mesh: Mesh) -> list[Any]:
+def put_params(params: TracedParams, where: PyTree, mesh: Mesh) -> PyTree:
+    """The parameters on the devices. Those that exist already are moved there if need be, but never copied.
+
+    Args:
+      params: the traced function.
+      where: for each parameter its sharding, or an array that takes its place.
+      mesh: the devices.
+    """
+    leaves, structure = jax.tree.leaves(where), jax.tree.structure(params.shapes)
+    constants, sources = [*params.constants], params.sources
+    for i, source in sources.items():
+        if isinstance(leaves[i], NamedSharding):
+            x = constants[source]
+            leaves[i] = put_global(x if isinstance(x, jax.Array) else np.asarray(x), leaves[i])
+        constants[source] = leaves[i]
+    missing = {i: x for i, x in enumerate(leaves) if isinstance(x, NamedSharding)}
+
+    def make(*constants: Any) -> dict[int, jax.Array]:
+        return {
+            i: x for i, x in enumerate(jax.tree.leaves(params.make(*constants))) if i in missing
+        }
+
+    made = jax.jit(make, out_shardings=missing)(*put_constants(constants, mesh)) if missing else {}
+    return structure.unflatten(made.get(i, x) for i, x in enumerate(leaves))
+
+
+def put_constants(constants: list[Any], mesh: Mesh) -> list[Any]:
     """Puts the constants of a traced function on the devices; large ones are split over those of a worker."""
     rules = [largest_axis(axis, mesh.shape[axis]) for axis in model_axes(mesh)]
 
     def put(x: Any) -> Any:
+        if getattr(getattr(x, "sharding", None), "mesh", None) == mesh:
+            return x
         if _is_on_mesh(x):  # the host must not gather it
-            if x.sharding.mesh == mesh:
-                return x
             return jax.device_put(
                 x, NamedSharding(mesh, rules[0]("", x.shape) if rules else PartitionSpec())
             )
@@ -158,7 +191,7 @@ def put_constants(params: TracedParams, mesh: Mesh) -> list[Any]:
             return put_global(x, NamedSharding(mesh, PartitionSpec()))
         return put_global(np.asarray(x), NamedSharding(mesh, rules[0]("", x.shape)))
 
-    return [put(x) for x in params.constants]
+    return [put(x) for x in constants]
 
 
 def _is_on_mesh(x: Any) -> bool:

@@ -18,7 +18,15 @@ from jaxdist.any_mesh import under_any_mesh
 from jaxdist.arguments import check_function
 from jaxdist.deprecated import keep_arguments
 from jaxdist.execution import batch_axes as axes_of_batch
-from jaxdist.execution import checks, mirrors, program, sharded_init, state_sharding, worker_traces
+from jaxdist.execution import (
+    checks,
+    frozen,
+    mirrors,
+    program,
+    sharded_init,
+    state_sharding,
+    worker_traces,
+)
 from jaxdist.execution.annotations import Annotations, replicated_note
 from jaxdist.execution.gradient import Loss
 from jaxdist.execution.jit_cache_key import same
@@ -35,6 +43,7 @@ from jaxdist.execution.placement import (
 )
 from jaxdist.execution.sharded_init import TracedParams
 from jaxdist.execution.step import StepSpec
+from jaxdist.features.partition import with_frozen
 from jaxdist.processes import equal_values
 from jaxdist.type_aliases import Params, PyTree
 
@@ -115,7 +124,7 @@ class Trainer:
         return self.mesh.size > 1 and self.mesh.devices.flat[0].platform == "cpu"
 
     @under_any_mesh
-    def init(self, params: Params | Callable[[], Params]) -> State:
+    def init(self, params: Params | Callable[[], Params], *, share_frozen: bool = False) -> State:
         """The initial state for these parameters, which are copied.
 
         Args:
@@ -123,16 +132,20 @@ class Trainer:
             function that makes it: `trainer.init(lambda: model.init(key, x)["params"])`. If a worker is
             spread over several devices, the function is compiled, and each device makes only its own part of
             every parameter. A function that cannot be traced is called in every process.
+          share_frozen: use the frozen arrays themselves instead of a copy. Do not change, delete or donate
+            them afterwards; `step` does not either.
         """
         if is_function(params):
             params = sharded_init.initial(params, self.spec.untrained, self.spec.axes)
+        if share_frozen and frozen.is_in(sharded_init.param_shapes(params, self.spec.untrained)):
+            return self._init_sharing(params)
         if isinstance(params, TracedParams):
             return self._init_in_place(params)
         params = checks.as_params(params, self.spec.untrained)
         annotated = self._annotations(params)
         self._check_state_once(params)
         self._check_close("params", params)
-        where = self._param_shardings(params, annotated)
+        where = program.param_shardings(self.spec, self.mesh, params, annotated)
         pinned = ()
         if self._spread:  # else no sharding is pinned, which saves tracing the state
             state = self._abstract_state(params, annotated)
@@ -147,7 +160,7 @@ class Trainer:
         types = {x.path: x.spec for x in annotated if x.spec is not None and x.is_type}
         self.spec.axes.specs = {**self.spec.axes.specs, **types}
         if self._spread:
-            where = self._param_shardings(params, annotated)
+            where = program.param_shardings(self.spec, self.mesh, params, annotated)
             self.spec.axes.layouts = mirrors.layouts_of(params, where)
         self._warn_once(replicated_note(annotated))
         return annotated
@@ -167,25 +180,33 @@ class Trainer:
         """The initial state, made by one program together with the parameters."""
         self._check_close("the function that makes params: number", params.inputs)
         pinned = tuple(x.sharding for x in jax.tree.leaves(self.abstract_state(params)))
-        where = self._param_shardings(params.shapes, self._annotations(params.shapes))
+        where = program.param_shardings(
+            self.spec, self.mesh, params.shapes, self._annotations(params.shapes)
+        )
 
         def start(*constants: Any) -> State:
             made = jax.lax.with_sharding_constraint(params.make(*constants), where)
             return self.programs.start(pinned, made)
 
-        constants = sharded_init.put_constants(params, self.mesh)
+        constants = sharded_init.put_constants(params.constants, self.mesh)
         return jax.block_until_ready(jax.jit(start)(*constants))  # as in `init`
+
+    def _init_sharing(self, params: Params | TracedParams) -> State:
+        """The initial state around the frozen arrays of these parameters."""
+        is_traced = isinstance(params, TracedParams)
+        self._check_close(
+            "params", params.inputs if is_traced else split(params, self.spec.untrained)
+        )
+        pinned = tuple(x.sharding for x in jax.tree.leaves(self.abstract_state(params)))
+        start = partial(self.programs.start, pinned if self._spread else ())
+        model = program.put_model(self.spec, self.mesh, params)
+        rest = jax.jit(lambda model: with_frozen(start(model), {}))(model)
+        return jax.block_until_ready(with_frozen(rest, frozen.apart(model)[1]))
 
     def _check_close(self, name: str, tree: PyTree) -> None:
         """Rejects arrays that differ between processes, if the mesh spans all processes."""
         if {x.process_index for x in self.mesh.devices.flat} == {*range(jax.process_count())}:
             equal_values.check_close(name, tree)
-
-    def _param_shardings(self, params: Params, annotated: Annotations) -> PyTree:
-        rule = program.sharding_rule(self.spec, self.mesh)
-        return state_sharding.shardings(
-            params, self.mesh, annotated=annotated, rule=rule, local=False
-        )
 
     @under_any_mesh
     def abstract_state(self, params: Params | Callable[[], Params]) -> State:
@@ -223,7 +244,8 @@ class Trainer:
           means over the workers that took part in the step. The algorithm's own report is added. With
           `metrics="workers"`, `metrics["workers"]` holds the values of each worker instead of the means.
         """
-        return self._run(self.programs.step, state, batch, leading=0)
+        step = self.programs.sharing_step if frozen.is_in(state) else self.programs.step
+        return self._run(step, state, batch, leading=0)
 
     @under_any_mesh
     def steps(self, state: State, batches: PyTree) -> tuple[State, Metrics]:
@@ -237,7 +259,8 @@ class Trainer:
           The state after k steps, and metrics `[k, ...]`. Means over workers are taken once, after the last
           step. Until then each device holds loss and aux of all k steps: keep aux or k small.
         """
-        return self._run(self.programs.steps, state, batches, leading=1)
+        steps = self.programs.sharing_steps if frozen.is_in(state) else self.programs.steps
+        return self._run(steps, state, batches, leading=1)
 
     @under_any_mesh
     def check(self, state: State, batch: PyTree, *, leading: int = 0) -> None:
@@ -274,10 +297,17 @@ class Trainer:
         return merge(self.programs.evaluated_at(state))
 
     @under_any_mesh
-    def readout(self, state: State) -> Params:
-        """The readout: the global or averaged model, whose parameters you evaluate and deploy."""
+    def readout(self, state: State, *, share_frozen: bool = False) -> Params:
+        """The readout: the global or averaged model, whose parameters you evaluate and deploy.
+
+        Args:
+          state: the current state; not donated.
+          share_frozen: return the state's frozen arrays instead of a copy. They stay valid after `step` and
+            `steps`, but not after `compiled` or another function that donates the whole state.
+        """
         checks.check_state(state)
-        return merge(self.programs.readout(state))
+        model = self.programs.readout(state)
+        return merge(model if share_frozen else frozen.copied(model))
 
     @under_any_mesh
     def evaluate(

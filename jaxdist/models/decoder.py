@@ -10,6 +10,7 @@ from flax import linen as nn
 from jax.sharding import PartitionSpec
 
 from jaxdist.errors import Refused
+from jaxdist.models.attention import Attention, attend
 from jaxdist.worker import layout
 
 RematPolicy = Literal["nothing", "dots"] | Callable[..., Any]
@@ -52,16 +53,31 @@ def next_positions(module: nn.Module, count: int) -> jax.Array:
 
 
 def attend_with_cache(
-    module: nn.Module, query: jax.Array, key: jax.Array, value: jax.Array, *, context: int
+    module: nn.Module,
+    query: jax.Array,
+    key: jax.Array,
+    value: jax.Array,
+    *,
+    context: int,
+    implementation: Attention | None,
 ) -> jax.Array:
     """Attention to all positions so far, whose keys and values the module keeps for the next call."""
     shape = (len(key), context, *key.shape[2:])
+    is_prompt = not module.has_variable("cache", "keys")
     keys, values = (
         module.variable("cache", name, jnp.zeros, shape, key.dtype) for name in ("keys", "values")
     )
     places = next_positions(module, query.shape[1])
     for kept, new in ((keys, key), (values, value)):
         kept.value = jax.lax.dynamic_update_slice_in_dim(kept.value, new, places[0], axis=1)
+    if is_prompt:  # It has any length, so a kernel is used only if it fits.
+        return attend(
+            query,
+            key,
+            value,
+            causal=True,
+            implementation="xla" if implementation == "xla" else None,
+        )
     seen = jnp.arange(context)[None, :] <= places[:, None]
     return jax.nn.dot_product_attention(query, keys.value, values.value, mask=seen[None, None])
 

@@ -8,6 +8,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jaxdist.errors import Refused
+from jaxdist.models import lora
 from jaxdist.models.gpt import GPT
 from jaxdist.models.llama import Llama
 
@@ -26,7 +27,7 @@ def generate(
 
     Args:
       model: the model.
-      params: its parameters.
+      params: its parameters, or those of `jd.models.lora`, which need not be merged.
       tokens: the prompts, integers [batch, tokens] with at least one token.
       length: the number of new tokens; together with `tokens` at most the model's context.
       key: a random key.
@@ -67,24 +68,24 @@ def _generate(
     key: jax.Array,
     temperature: jax.Array,
 ) -> jax.Array:
-    def following(cache: Any, tokens: jax.Array, key: jax.Array) -> tuple[Any, jax.Array]:
-        logits, new = model.apply({"params": params, **cache}, tokens, mutable=["cache"])
+    def read(cache: Any, tokens: jax.Array) -> tuple[jax.Array, Any]:
+        if "lora" in params:
+            return lora.apply(model, params, tokens, collections=cache, mutable=["cache"])
+        return model.apply({"params": params, **cache}, tokens, mutable=["cache"])
+
+    def step(carry: Any, key: jax.Array) -> tuple[Any, jax.Array]:
+        logits, cache = read(*carry)
         scores = logits[:, -1].astype(jnp.float32)
         if top is not None:
             least = jax.lax.top_k(scores, min(top, model.vocabulary))[0][:, -1:]
             scores = jnp.where(scores < least, -jnp.inf, scores)
         drawn = jax.random.categorical(key, scores / jnp.maximum(temperature, 1e-6))
-        return new, drawn.astype(jnp.int32)
+        drawn = drawn.astype(jnp.int32)
+        return (cache, drawn[:, None]), drawn
 
-    def step(carry: Any, key: jax.Array) -> tuple[Any, jax.Array]:
-        cache, token = carry
-        cache, new = following(cache, token[:, None], key)
-        return (cache, new), new
-
-    first, *rest = jax.random.split(key, length)
-    carry = following({}, tokens, first)
-    drawn = carry[1][:, None]
-    if not rest:
-        return drawn
-    _, others = jax.lax.scan(step, carry, jnp.stack(rest))
-    return jnp.concatenate([drawn, others.T], 1)
+    # The last token of the prompt is left to the scan, so that the logits of the others are never computed.
+    if tokens.shape[1] > 1:
+        cache = read({}, tokens[:, :-1])[1]
+    else:
+        cache = jax.tree.map(jnp.zeros_like, read({}, tokens)[1])
+    return jax.lax.scan(step, (cache, tokens[:, -1:]), jax.random.split(key, length))[1].T

@@ -87,7 +87,9 @@ class Block(nn.Module):
         qkv = dense((3, self.heads, width // self.heads), name="qkv")(normed)
         query, key, value = (qkv[:, :, i] for i in range(3))
         if self.context and decoder.continues(self):
-            attended = decoder.attend_with_cache(self, query, key, value, context=self.context)
+            attended = decoder.attend_with_cache(
+                self, query, key, value, context=self.context, implementation=self.attention
+            )
         else:
             attended = attend(
                 query,

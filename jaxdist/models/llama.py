@@ -183,7 +183,9 @@ class Block(nn.Module):
             query, key = norm(name="query_norm")(query), norm(name="key_norm")(key)
         query, key = _rotated(query, cos, sin), _rotated(key, cos, sin)
         if decoder.continues(self):
-            attended = decoder.attend_with_cache(self, query, key, value, context=of.context)
+            attended = decoder.attend_with_cache(
+                self, query, key, value, context=of.context, implementation=of.attention
+            )
         else:
             attended = attend(
                 query, key, value, causal=True, implementation=of.attention, segments=segments

@@ -1,6 +1,7 @@
 """Compiles the evaluation step, `Evaluation.measure`, for one model or for each worker's model."""
 
 from collections.abc import Callable
+from functools import cache
 from typing import Any, NamedTuple
 
 import jax
@@ -9,8 +10,9 @@ from jax import lax
 from jax.sharding import Mesh, NamedSharding, PartitionSpec, make_single_device_sharding
 
 from jaxdist import keys, worker
-from jaxdist.execution import mirrors, worker_map
+from jaxdist.execution import frozen, mirrors, worker_map
 from jaxdist.execution.model_calls import on_split_model
+from jaxdist.execution.one_model import as_in_a_step
 from jaxdist.execution.placement import local_workers, put_batch, rows_in
 from jaxdist.execution.worker_axes import NO_AXES, WorkerAxes
 from jaxdist.type_aliases import Params, PyTree
@@ -51,6 +53,19 @@ def traced_measure(
     return jax.make_jaxpr(on_split_model(measure, axes))(params, jax.tree.map(shape, batch), key)
 
 
+def batch_shardings(batch: PyTree, mesh: Mesh, *, per_worker: bool = False) -> PyTree:
+    """The shardings of an evaluation's batch. As in a step, the devices along "fsdp" share its examples."""
+
+    def of_leaf(x: Any) -> NamedSharding:
+        count = (*np.shape(x)[per_worker:], 0)[0]
+        is_shared = "fsdp" in mesh.shape and count > 0 and count % mesh.shape["fsdp"] == 0
+        return NamedSharding(
+            mesh, PartitionSpec(*[worker.AXIS] * per_worker, *["fsdp"] * is_shared)
+        )
+
+    return jax.tree.map(of_leaf, batch)
+
+
 class Measure(NamedTuple):
     """The jitted forms of an evaluation step on a mesh.
 
@@ -63,7 +78,7 @@ class Measure(NamedTuple):
       readout: `readout(params, batch, index)` returns the measure of one model. With `per_worker`, one
         measure for the examples of each worker: leaves `[workers, ...]`.
       workers: `workers(points, batch, index)` returns the measure of each worker's model, leaves `[workers,
-        ...]`.
+        ...]`. The frozen arrays of `points` have no worker axis.
       sharding: the sharding of leaves `[workers, ...]`.
       alone: `alone(params, batch, index)` computes `readout` on one device of this process, from a batch on
         the host.
@@ -108,22 +123,21 @@ def measure_on(
     """
     replicated = NamedSharding(mesh, PartitionSpec())
     of_workers = NamedSharding(mesh, PartitionSpec(worker.AXIS))
-    where = of_workers if per_worker else replicated
 
     def keyed(params: Params, batch: PyTree, index: jax.Array) -> PyTree:
         key = jax.random.fold_in(jax.random.fold_in(keys.key(seed), MEASURE), index)
         return on_split_model(measure, axes)(params, batch, key)
 
     def over_workers(axis_of_params: int | None) -> Callable[..., PyTree]:
-        in_axes = (axis_of_params, 0 if per_worker else None, None)
-        return worker_map.over_workers(
-            keyed,
-            in_axes,
+        mapped = worker_map.over_workers(
+            lambda changing, fixed, *more: keyed(changing.joined(fixed), *more),
+            (axis_of_params, None, 0 if per_worker else None, None),
             0,
             workers=workers,
             mesh=mesh,
             layouts=lambda: mirrors.by_shape(axes.layouts),
         )
+        return lambda params, *more: mapped(*frozen.apart(params), *more)
 
     def jitted(function: Callable[..., PyTree], result: NamedSharding) -> Callable[..., PyTree]:
         return jax.jit(lambda *args: lax.with_sharding_constraint(function(*args), result))
@@ -132,17 +146,22 @@ def measure_on(
 
     def put(batch: PyTree) -> PyTree:
         rows = rows_in(batch, held, workers=workers, axis=0) if per_worker else None
-        return put_batch(batch, jax.tree.map(lambda _: where, batch), rows)
+        return put_batch(batch, batch_shardings(batch, mesh, per_worker=per_worker), rows)
 
-    jitted_alone = jax.jit(keyed)
+    @cache
+    def on_one_device() -> Callable[..., PyTree]:
+        return jax.jit(as_in_a_step(keyed, Mesh(mesh.local_devices[:1], (worker.AXIS,))))
 
     def alone(params: Params, batch: PyTree, index: np.int32) -> PyTree:
         device = make_single_device_sharding(mesh.local_devices[0])
-        return jitted_alone(params, put_batch(batch, jax.tree.map(lambda _: device, batch)), index)
+        return on_one_device()(
+            params, put_batch(batch, jax.tree.map(lambda _: device, batch)), index
+        )
 
+    of_one_model = jitted(as_in_a_step(keyed, mesh, axes), replicated)
     return Measure(
         put=put,
-        readout=jitted(over_workers(None), of_workers) if per_worker else jitted(keyed, replicated),
+        readout=jitted(over_workers(None), of_workers) if per_worker else of_one_model,
         workers=jitted(over_workers(0), of_workers),
         sharding=of_workers,
         alone=alone,

@@ -62,6 +62,8 @@ class Evaluation(NamedTuple):
         `{"accuracy": "higher", "loss": "lower"}`. Metrics without a direction have no worst worker.
       every: steps between two evaluations. None means the experiment's `evaluate_every`. There is always one
         after the last step.
+      training_batch_size: the examples of a worker in a training step. A run then regroups the batches into
+        microbatches of the step's size, which are known to fit. None means that it takes them as they are.
 
     Example:
       Perplexity is the exponential of a mean over tokens, not a mean of perplexities. The model here has one
@@ -91,6 +93,7 @@ class Evaluation(NamedTuple):
     per_worker: bool = False
     better: Direction | Mapping[str, Direction] | None = None
     every: int | None = None
+    training_batch_size: int | None = None
 
 
 class Site(NamedTuple):

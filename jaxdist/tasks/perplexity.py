@@ -1,17 +1,40 @@
 """The perplexity of a language model on held-out windows, during training and before it."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from functools import cache
 from typing import Any
 
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.sharding import NamedSharding, PartitionSpec
 
 from jaxdist.adapter.split_model import split
 from jaxdist.execution.model_calls import on_split_model
+from jaxdist.execution.one_model import as_in_a_step, mesh_of
 from jaxdist.tasks import evaluation
 from jaxdist.tasks.base import Evaluation
+
+
+@dataclass(frozen=True)
+class WithBaseline:
+    """An `Evaluation.compute` that adds `METRIC_before`, each metric of the model before training.
+
+    Attributes:
+      compute: computes the metrics of one model.
+      params: returns the model before training. A run evaluates it like the readout, on the step's mesh.
+      without_run: returns the metrics of that model to a caller that has no mesh.
+    """
+
+    compute: Callable[[Any], Mapping[str, float]]
+    params: Callable[[], Any]
+    without_run: Callable[[], Mapping[str, float]]
+
+    def __call__(self, merged: Any) -> dict[str, float]:
+        """The metrics of both models."""
+        before = {f"{name}_before": x for name, x in self.without_run().items()}
+        return {**self.compute(merged), **before}
 
 
 def perplexity(
@@ -38,26 +61,37 @@ def perplexity(
     """
 
     def measure(params: Any, batch: Any, key: jax.Array) -> dict[str, jax.Array]:
-        of_each = losses(params, batch)
+        # Unless the devices along "fsdp" get equally many windows, each of them computes all.
+        count = len(jax.tree.leaves(batch)[0])
+        if missing := -count % jax.sharding.get_abstract_mesh().shape.get("fsdp", 1):
+            batch = jax.tree.map(lambda x: jnp.concatenate([x, x[:1].repeat(missing, 0)]), batch)
+        of_each = losses(params, batch)[:count]
         return {"loss": of_each.sum(), "windows": jnp.int32(len(of_each))}
 
     def compute(sums: Any) -> dict[str, float]:
-        return {"perplexity": float(np.exp(sums["loss"] / sums["windows"])), **of_start()}
+        return {"perplexity": float(np.exp(sums["loss"] / sums["windows"]))}
 
     @cache
     def of_start() -> dict[str, float]:
-        if before is None:
-            return {}
+        assert before is not None
         function, params = evaluated(measure, before())
         # Arrays that are sharded over several hosts must stay where they are.
         start = jax.tree.map(lambda x: x if isinstance(x, jax.Array) else jax.device_put(x), params)
         measured = jax.jit(function)
         parts = [jax.device_get(measured(start, batch, None)) for batch in batches()]
-        loss, count = (sum(float(part[name]) for part in parts) for name in ("loss", "windows"))
-        return {"perplexity_before": float(np.exp(loss / count))}
+        return compute({name: sum(float(part[name]) for part in parts) for name in parts[0]})
 
     batches = evaluation.batched(windows, batch_size)
-    return Evaluation(batches, measure, compute, better={"perplexity": "lower"})
+    both = compute if before is None else WithBaseline(compute, before, of_start)
+    return Evaluation(batches, measure, both, better={"perplexity": "lower"})
+
+
+def on_mesh_of(params: Any, function: Callable[..., Any]) -> Callable[..., Any]:
+    """Jits a function `as_in_a_step` if these parameters come from a trainer, and plainly otherwise."""
+    if (mesh := mesh_of(params)) is None:
+        return jax.jit(function)
+    mapped, replicated = as_in_a_step(function, mesh), NamedSharding(mesh, PartitionSpec())
+    return jax.jit(mapped, out_shardings=replicated)
 
 
 def evaluated(function: Callable[..., Any], model: Any) -> tuple[Callable[..., Any], Any]:

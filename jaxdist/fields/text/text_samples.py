@@ -7,8 +7,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jaxdist.models import GPT, Llama, generate, lora
-from jaxdist.tasks.perplexity import evaluated
+from jaxdist.models import GPT, Llama, generate
+from jaxdist.tasks.perplexity import evaluated, on_mesh_of
 
 BYTES = 256
 # The lengths in tokens of the prompt from the held-out text, and of its continuation.
@@ -45,10 +45,17 @@ def continued(
         added = tokenizer.get_added_tokens_decoder()
         ends = {last} & {*added} or {number for number, token in added.items() if token.special}
     if is_ours:
-        whole = lora.merge(params) if "lora" in params else params
         length = min(CONTINUATION, context - len(start))
-        options: dict[str, Any] = {"key": key, "temperature": 0.0 if is_chat else 0.9, "top": 50}
-        drawn = generate(model, whole, start[None], length=length, **options)[0] if length else []
+        options: dict[str, Any] = {
+            "length": length,
+            "temperature": 0.0 if is_chat else 0.9,
+            "top": 50,
+        }
+
+        def draw(params: Any, key: jax.Array) -> jax.Array:
+            return generate(model, params, start[None], key=key, **options)[0]
+
+        drawn = on_mesh_of(params, draw)(params, key) if length else []
     else:
         drawn = _drawn(
             logits, params, start, key, context=context, length=min(CONTINUATION, context)
@@ -113,4 +120,4 @@ def _drawn(
         window = jnp.asarray(np.pad(start, (0, context - len(start)), "edge"), jnp.int32)
         return jax.lax.scan(extended, (window, jnp.int32(len(start))), keys)[1]
 
-    return np.asarray(jax.jit(draw)(params, jax.random.split(key, length)))
+    return np.asarray(on_mesh_of(params, draw)(params, jax.random.split(key, length)))

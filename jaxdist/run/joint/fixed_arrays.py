@@ -75,7 +75,8 @@ def _projections(x: jax.Array, has_workers: bool) -> jax.Array:
     scale = jnp.where(jnp.isfinite(x), jnp.abs(x), 0).max()
     # XLA divides by multiplying with the reciprocal, which underflows to zero for the largest floats.
     root = jnp.sqrt(jnp.where(scale > 0, scale, 1))
-    x = jax.lax.optimization_barrier(x / root) / root
+    # The selection keeps the two divisions apart. A barrier would too, but with a copy of the array.
+    x = jnp.where(x == 0, x, x / root) / root
     x = jnp.nan_to_num(x, nan=3, posinf=2, neginf=-2)
     sums = [(x * _factors(x.shape, seed)).sum() for seed in (1, 2)]
     return jnp.stack([scale, jnp.sqrt((x * x).sum()), *sums])

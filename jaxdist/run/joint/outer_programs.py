@@ -15,7 +15,7 @@ from jaxdist.algorithms.base import UPDATE, State
 from jaxdist.compress import Compressor, Feedback
 from jaxdist.compress.base import decode_leaves
 from jaxdist.errors import Refused
-from jaxdist.execution import program, state_sharding
+from jaxdist.execution import frozen, program, state_sharding
 from jaxdist.execution.trainer import Trainer
 from jaxdist.features.ema import Averaged, WithAverages
 from jaxdist.features.partitioned_algorithm import WithStatistics
@@ -122,12 +122,12 @@ def outer_programs(
         return outer.restart(agreed, outer.with_schedules(schedules, state))._replace(step=step)
 
     def changing(function: Callable[..., State], *axes: int | None) -> Callable[..., State]:
-        @partial(jax.jit, static_argnums=0, donate_argnums=1)
-        def changed(where: Any, state: State, *given: Any) -> State:
+        def changed(where: Any, state: State, *given: Any) -> tuple[State, None]:
             new = over_workers(function, (rooms, *axes), rooms)(state, *given)
-            return program.constrain_shardings(new, where)
+            return program.constrain_shardings(new, where), None
 
-        return lambda state, *given: changed(layout.of_state(state), state, *given)
+        jitted = frozen.donating_the_rest(changed, layout.of_state)
+        return lambda state, *given: jitted(state, *given)[0]
 
     take, skip = changing(stepped, None, None, None), changing(skipped, 0, None)
     rejoin = changing(rejoined, None, 0, None)

@@ -1,23 +1,26 @@
 """Runs the evaluations of an experiment, for the readout and for each worker's parameters."""
 
+import itertools
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 
-from jaxdist.adapter.split_model import common_part
 from jaxdist.errors import Refused
+from jaxdist.execution import frozen, program, sharded_init
 from jaxdist.execution.trainer import Trainer
+from jaxdist.features.partition import frozen_entries
 from jaxdist.processes import coordinator
 from jaxdist.processes.equal_values import digest
 from jaxdist.processes.global_arrays import gather_rows, local_rows
+from jaxdist.run.eval_batches import in_microbatches
 from jaxdist.run.eval_step import Measure, measure_on
 from jaxdist.run.evaluation_checks import checked_metrics, direction
 from jaxdist.run.experiment import Experiment
+from jaxdist.run.loop.consensus import distance
 from jaxdist.run.loop.memory import is_large
 from jaxdist.run.loop.merged_results import (
     can_be_split,
@@ -28,6 +31,7 @@ from jaxdist.run.loop.merged_results import (
 )
 from jaxdist.storage.metric_records import DISTANCE, worst_of
 from jaxdist.tasks.base import Evaluation
+from jaxdist.tasks.perplexity import WithBaseline
 from jaxdist.type_aliases import Log, Params, PyTree
 
 
@@ -39,10 +43,12 @@ class Evaluator(NamedTuple):
         is due, and an empty list if only the consensus distance is.
       measure: `measure(state, names)` returns numbers by `NAME/METRIC`, `NAME/worst_METRIC` and
         `consensus_distance`; some may be NaN or infinite.
+      rehearse: `rehearse(state)` measures the first batch of each evaluation, to show that it fits in memory.
     """
 
     due: Callable[[int, bool], list[str] | None]
     measure: Callable[[PyTree, Sequence[str]], dict[str, float]]
+    rehearse: Callable[[PyTree], None]
 
 
 def evaluator(
@@ -63,7 +69,13 @@ def evaluator(
       measures: compiled measures by name, which a sweep shares between runs. None means `measures_of`.
     """
     measures = measures or measures_of(evaluations, trainer, seed=seed)
-    points_of = trainer.programs.evaluated_at
+    points_of = frozen.sharing(trainer.programs.evaluated_at)
+    evaluations = {name: in_microbatches(x, trainer) for name, x in evaluations.items()}
+    baselines = {
+        n: x.compute for n, x in evaluations.items() if isinstance(x.compute, WithBaseline)
+    }
+    evaluations |= {n: evaluations[n]._replace(compute=x.compute) for n, x in baselines.items()}
+    before: dict[str, dict[str, float]] = {}
     # A large model has no room for a copy of the workers' parameters, so each program takes them from the
     # state.
     fused = {
@@ -76,7 +88,7 @@ def evaluator(
         }
         for large, on in ((False, measures), (True, fused))
     }
-    distances = {False: _distance_of_points, True: jax.jit(partial(_distance, points_of))}
+    distances = {False: _distance_of_points, True: jax.jit(partial(distance, points_of))}
 
     def due(step: int, last: bool) -> list[str] | None:
         names = [
@@ -87,14 +99,38 @@ def evaluator(
         return names if names or last or step % every == 0 else None
 
     def measure(state: PyTree, names: Sequence[str]) -> dict[str, float]:
+        # This comes first, so that the model before training is gone when the readout is made.
+        for name in names:
+            if name in baselines and name not in before:
+                run = _evaluation_pass(
+                    name, evaluations[name]._replace(better=None), trainer, measures[name]
+                )
+                numbers = run(_on_devices(baselines[name].params, trainer, state), None)
+                before[name] = {f"{metric}_before": x for metric, x in numbers.items()}
         large = is_large(trainer, state)
         readout, points = trainer.programs.readout(state), state if large else points_of(state)
         line: dict[str, float] = {}
         for name in names:
-            line |= passes[large][name](readout, points)
+            line |= passes[large][name](readout, points) | before.get(name, {})
         return {**line, DISTANCE: float(distances[large](points, readout))}
 
-    return Evaluator(due, measure)
+    def rehearse(state: PyTree) -> None:
+        readout = trainer.programs.readout(state)
+        for name, evaluation in evaluations.items():
+            for batch in itertools.islice(evaluation.batches(), 1):
+                given = fused[name].put(batch), np.int32(0)
+                jax.block_until_ready(fused[name].readout(readout, *given))
+                if evaluation.better:
+                    jax.block_until_ready(fused[name].workers(state, *given))
+
+    return Evaluator(due, measure, rehearse)
+
+
+def _on_devices(make: Callable[[], Params], trainer: Trainer, state: PyTree) -> Params:
+    """The model that a function makes, sharded like the readout and with the frozen arrays of a state."""
+    with jax.set_mesh(trainer.mesh):
+        params = sharded_init.traced(make, trainer.spec.untrained, trainer.spec.axes)
+    return program.put_model(trainer.spec, trainer.mesh, params, frozen_entries(state))
 
 
 def evaluator_of(experiment: Experiment, trainer: Trainer) -> Evaluator:
@@ -275,22 +311,7 @@ def _one_step_behind(parts: Iterable[PyTree]) -> Iterator[PyTree]:
     yield from jax.tree.map(local_rows, waiting)
 
 
-def _distance(points_of: Callable[[PyTree], Params], state: PyTree, readout: Params) -> jax.Array:
-    def apart(state: PyTree, readout: Params) -> list[jax.Array]:
-        common = (jax.tree.leaves(common_part(x)) for x in (points_of(state), readout))
-        return [(x - mean[None]).astype(jnp.float32) for x, mean in zip(*common, strict=True)]
-
-    # Scaled by the largest difference, since squares of 1e-30 and 1e30 are 0 and infinity in float32.
-    largest = jnp.stack([jnp.abs(x).max(initial=0) for x in apart(state, readout)]).max()
-    scale = jnp.where((largest > 0) & jnp.isfinite(largest), largest, 1)
-    # The barrier makes XLA compute the differences again. Keeping them would need the memory of another
-    # model.
-    state, readout, scale = jax.lax.optimization_barrier((state, readout, scale))
-    squares = [jnp.sum(jnp.square(x / scale)) / len(x) for x in apart(state, readout)]
-    return scale * jnp.sqrt(sum(squares))
-
-
-_distance_of_points = jax.jit(partial(_distance, lambda points: points))
+_distance_of_points = jax.jit(partial(distance, lambda points: points))
 
 
 def evaluations_due(evaluator: Evaluator, passed: range, last: int) -> list[str] | None:

@@ -1,5 +1,7 @@
 """What a large run needs in memory and on disk, while it trains, evaluates, saves and is exported."""
 
+import re
+from collections.abc import Callable
 from typing import Any
 
 import jax
@@ -15,7 +17,32 @@ from jaxdist.plan.job import bytes_of, size
 
 def is_large(trainer: Trainer, state: Any) -> bool:
     """Whether a copy of the parameters may not fit, so that avoiding it is worth another compiled program."""
-    return bool(model_axes(trainer.mesh)) or bytes_of(state) >= SMALL_BYTES
+    return bool(model_axes(trainer.mesh)) or has_many_bytes(state)
+
+
+def has_many_bytes(state: Any) -> bool:
+    """Whether a state is so large that its run may come near the limit of a device or a host."""
+    return bytes_of(state) >= SMALL_BYTES
+
+
+def shortage(evaluate: Callable[[], None]) -> str:
+    """Runs an evaluation, and returns the end of an error message if it has run out of memory.
+
+    The exception is dropped, because its traceback would keep the evaluation's arrays alive during a save.
+    """
+    try:
+        evaluate()
+    except (MemoryError, RuntimeError, ValueError) as error:
+        text = " ".join(str(error).split())
+        if not isinstance(error, MemoryError) and not re.search(
+            "RESOURCE_EXHAUSTED|Out of memory", text
+        ):
+            raise
+        return (
+            f"ran out of memory ({text[:200] or 'MemoryError'}); give the evaluation a smaller batch_size, "
+            "or use devices with more memory"
+        )
+    return ""
 
 
 def announcement(trainer: Trainer, state: State, *, kept: int) -> str:

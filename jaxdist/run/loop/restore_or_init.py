@@ -64,7 +64,8 @@ def restore_or_init(
             f"--resume never: {folder} has a checkpoint of step {restored.step}; choose another folder"
         )
     if restored is None:
-        return InitialState(state if make else trainer.init(initial), 0, metric_records.NOTHING)
+        state = state if make else trainer.init(initial, share_frozen=True)
+        return InitialState(state, 0, metric_records.NOTHING)
     if (step := int(restored.state.step)) != restored.step:
         raise Refused(
             f"{folder}/checkpoints/{restored.step} holds the state of step {step}: expected that of step "

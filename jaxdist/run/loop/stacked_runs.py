@@ -76,6 +76,11 @@ class StackedTracker:
                     )
                     del self._active[row]
 
+    def wait_for_saves(self) -> None:
+        """Returns when the checkpoints of all runs are on disk."""
+        for tracker in self._active.values():
+            tracker.wait_for_saves()
+
     @contextlib.contextmanager
     def _ending_if_diverged(self, row: int) -> Iterator[None]:
         try:

@@ -154,6 +154,10 @@ class Tracker:
             stablehlo_export.write_programs(self.context.folder, task, trainer, state)
         self._after_write()
 
+    def wait_for_saves(self) -> None:
+        """Returns when all checkpoints are on disk."""
+        self._saver.wait()
+
     def _finite(self, step: int, metrics: Mapping[str, float]) -> dict[str, float]:
         return drop_non_finite(step, metrics, log=self.context.log, undefined=self._warned)
 

@@ -6,10 +6,11 @@ from dataclasses import dataclass, field
 import jax
 
 from jaxdist.algorithms.base import State
+from jaxdist.errors import NoMemory
 from jaxdist.execution.trainer import Trainer
 from jaxdist.processes import barriers
 from jaxdist.run.context import RunContext
-from jaxdist.run.loop import call_sizes
+from jaxdist.run.loop import call_sizes, memory
 from jaxdist.run.loop.evaluate import evaluations_due
 from jaxdist.run.loop.hooks import Hook, HookResult, StopRequested
 from jaxdist.run.loop.preparing import PreparedRun
@@ -58,6 +59,8 @@ class TrainingLoop:
             if self._call_hook(hook, hook.on_start) and tracker.is_over():
                 self._evaluate_and_save(range(self.step, self.step + 1))
 
+        if not (self._is_stopped or tracker.is_over()):
+            self._rehearse()
         with Profiler(self.context.folder, self.run.experiment.profile) as profiler:
             batches, first_step = self.batches_from(self.step), self.step
             while not (self._is_stopped or tracker.is_over() or self.context.stop_requested()):
@@ -91,12 +94,22 @@ class TrainingLoop:
             if self.step > self.run.first_step and (self._is_stopped or not tracker.is_over()):
                 self._save()
 
+    def _rehearse(self) -> None:
+        """Tries the evaluations of a large model at once, because a host without memory kills the process."""
+        if isinstance(self.trainer, Trainer) and memory.has_many_bytes(self.state):
+            self._barrier("compile")
+            if reason := memory.shortage(lambda: self.run.evaluator.rehearse(self.state)):
+                raise NoMemory(f"no step was taken, because the evaluation {reason}")
+
     def _evaluate_and_save(self, passed: range) -> None:
         """Runs the evaluations and saves that are due at this step or at steps a hook has skipped."""
         due = evaluations_due(self.run.evaluator, passed, self.run.experiment.steps)
         if due is not None:
             self._barrier("evaluate")
-            self.tracker.evaluate(self.state, self.step, due)
+            if reason := memory.shortage(lambda: self.tracker.evaluate(self.state, self.step, due)):
+                self._save()
+                self.tracker.wait_for_saves()
+                raise NoMemory(f"step {self.step} is saved, but its evaluation {reason}")
         if any(map(self.tracker.is_save_due, passed)):
             self._save()
 
