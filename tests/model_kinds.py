@@ -114,7 +114,7 @@ def with_collections(init, apply, frozen, is_frozen):
         grads, updates = zip(*map(partial(gradient, params), models, batch), strict=True)
         new = stepped(params, grads)
         new = {name: params[name] if frozen and is_frozen(name) else new[name] for name in new}
-        return [{"params": new, **each} for each in updates]
+        return [{**models[0], "params": new, **each} for each in updates]
 
     return Kind(init, forward, lambda v, x: apply(v, x, False)[0], step, frozen, "batch_stats")
 
@@ -145,13 +145,37 @@ def linen():
     return with_collections(init, apply, "params/fir?t", lambda name: name == "first")
 
 
+def linen_with_unnamed_state():
+    """A BatchNorm in inference mode and a sown value, which no selector names."""
+
+    class Model(nn.Module):
+        @nn.compact
+        def __call__(self, x):
+            x = nn.Dense(D, name="first")(x)
+            self.sow("losses", "size", jnp.mean(x**2))
+            return nn.BatchNorm(use_running_average=True)(x)
+
+    def apply(variables, x, train):
+        return Model().apply(variables, x), variables["batch_stats"]
+
+    init = jax.jit(lambda key: Model().init(key, X[0, 0]))
+    kind = with_collections(init, apply, "params/first", lambda name: name == "first")
+    return kind._replace(mutable=(), forward=lambda variables, x: (kind.predict(variables, x), {}))
+
+
 def haiku():
     hk = pytest.importorskip("haiku")
+
+    class Encoder(hk.Module):
+        def __call__(self, x):
+            return hk.Linear(D)(x + hk.get_parameter("position", (D,), init=jnp.ones))
 
     @hk.transform_with_state
     def network(x, train):
         # Behind a ReLU a variance is nearly zero, and dividing by it would magnify rounding errors.
-        return hk.BatchNorm(True, True, 0.5)(hk.nets.MLP([D, D], activation=jnp.tanh)(x), train)
+        return hk.BatchNorm(True, True, 0.5)(
+            hk.nets.MLP([D, D], activation=jnp.tanh)(Encoder()(x)), train
+        )
 
     def init(key):
         params, state = network.init(key, X[0, 0], True)
@@ -160,7 +184,12 @@ def haiku():
     def apply(variables, x, train):
         return network.apply(variables["params"], variables["batch_stats"], None, x, train)
 
-    return with_collections(init, apply, "**/linear_0", lambda name: name == "mlp/~/linear_0")
+    return with_collections(
+        init,
+        apply,
+        ["**/linear_0", "params/encoder"],
+        {"mlp/~/linear_0", "encoder", "encoder/linear"}.__contains__,
+    )
 
 
 def equinox():
@@ -346,6 +375,7 @@ KINDS = {
     "list": partial(plain, lambda a, b: [a, b], tuple, [True, False]),
     "dataclass": partial(plain, Attention, lambda x: (x.value, x.query), "value"),
     "linen": linen,
+    "linen with unnamed state": linen_with_unnamed_state,
     "equinox": equinox,
     "haiku": haiku,
     "nnx with only weights": partial(of_nnx, ["list", "annotation"]),

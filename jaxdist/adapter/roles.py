@@ -62,6 +62,7 @@ def assigned(flat: Flat, untrained: Untrained) -> tuple[Entry, ...]:
       Refused: a selector matches nothing, or nothing is left to train.
     """
     roles = [entry.role for entry in flat.entries]
+    named: set[int] = set()
     frozen = {i for selector in untrained.frozen for i in _frozen_by(selector, flat)}
     for selector in untrained.mutable:
         mutable = selectors.select("mutable", selector, flat)
@@ -71,10 +72,9 @@ def assigned(flat: Flat, untrained: Untrained) -> tuple[Entry, ...]:
                 "arrays, which then never change; leave them out of one of the two",
                 stacklevel=2,
             )
-        for i in mutable:
-            roles[i] = Role.MUTABLE
-    for i in frozen:
-        roles[i] = Role.FROZEN
+        named |= mutable
+    for i in named | frozen:
+        roles[i] = Role.FROZEN if i in frozen else Role.MUTABLE
     for selector in untrained.personal:
         chosen = sorted(selectors.select("personal", selector, flat))
         trained = [i for i in chosen if roles[i] in (Role.TRAINED, Role.PERSONAL)]
@@ -88,7 +88,10 @@ def assigned(flat: Flat, untrained: Untrained) -> tuple[Entry, ...]:
     if not {*roles} & {Role.TRAINED, Role.PERSONAL}:
         names = sorted({text_of(entry.path[:1]) for entry in flat.entries})
         raise Refused(f"nothing is left to train: all of {names} are mutable or frozen")
-    return tuple(x._replace(role=role) for x, role in zip(flat.entries, roles, strict=True))
+    return tuple(
+        x._replace(role=roles[i], is_optional=x.is_optional and i not in named and i not in frozen)
+        for i, x in enumerate(flat.entries)
+    )
 
 
 def _frozen_by(selector: Selector, flat: Flat) -> set[int]:

@@ -105,7 +105,7 @@ def _mask_of(argument: str, function: Any, flat: Flat) -> Any:
 
 
 def _by_path(argument: str, pattern: str, flat: Flat) -> set[int]:
-    """The arrays at or below a path. A literal key wins over a glob or path that reads the same."""
+    """The arrays at or below a path. A literal key wins over a glob that reads the same."""
     parts = (*pattern.split("/"),)
     searches = [(_begins_with, parts), (_matches, parts)]
     if flat.structure.is_module and parts[0] == PARAMS:
@@ -140,7 +140,8 @@ def _indices_matching(flat: Flat, matches: Callable[[Name], bool]) -> set[int]:
 
 
 def _begins_with(name: Name, parts: Sequence[str]) -> bool:
-    return name[: len(parts)] == (*parts,)
+    """Haiku keeps a submodule next to its parent, under a key such as "encoder/linear"."""
+    return text_of(name).split("/")[: len(parts)] == [*parts]
 
 
 def _matches(name: Name, parts: Sequence[str]) -> bool:

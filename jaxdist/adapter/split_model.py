@@ -88,7 +88,7 @@ class Layout:
         An NNX module is updated in place, so a metric may have the name of one of its attributes.
         """
         outside = [x for x in self.entries if x.role == Role.MUTABLE and x.module is None]
-        paths = [*(text_of(entry.path) for entry in outside), *self.named]
+        paths = [*(text_of(entry.path) for entry in outside if not entry.is_optional), *self.named]
         return frozenset(() if self.structure.is_module else (x.split("/")[0] for x in paths))
 
     def join(self, trained: PyTree, frozen: PyTree, mutable: PyTree) -> "SplitModel":

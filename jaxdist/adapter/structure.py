@@ -8,9 +8,17 @@ import jax
 import jax.numpy as jnp
 from jax.sharding import PartitionSpec
 
-from jaxdist.adapter import nnx_modules
+from jaxdist.adapter import linen_collections, nnx_modules
 from jaxdist.adapter.annotations import spec_of
-from jaxdist.adapter.leaves import Leaf, Path, is_equinox_state, is_module, is_static, leaves_of
+from jaxdist.adapter.leaves import (
+    Leaf,
+    Path,
+    is_equinox_state,
+    is_instance,
+    is_module,
+    is_static,
+    leaves_of,
+)
 
 
 class Role(enum.Enum):
@@ -31,6 +39,8 @@ class Entry(NamedTuple):
       spec: its sharding annotation, or None.
       module: the index of the NNX module that holds it, or None.
       variable: the type of the `nnx.Variable` that holds it in such a module, or None.
+      is_state: whether its library says that it is not a weight.
+      is_optional: whether it is mutable, but the loss need not return it.
     """
 
     paths: tuple[Path, ...]
@@ -38,6 +48,8 @@ class Entry(NamedTuple):
     spec: PartitionSpec | None = None
     module: int | None = None
     variable: type | None = None
+    is_state: bool = False
+    is_optional: bool = False
 
     @property
     def path(self) -> Path:
@@ -61,7 +73,9 @@ class Entry(NamedTuple):
 
     @property
     def may_be_constant(self) -> bool:
-        """Whether it is NNX state other than a `Param` or `BatchStat`, such as a lookup table or a mask."""
+        """Whether it is optional, or NNX state other than a `Param` or `BatchStat`, such as a table."""
+        if self.is_optional:
+            return True
         kinds = "Param", "BatchStat"
         return self.module is not None and not any(
             nnx_modules.is_kind(self.variable, x) for x in kinds
@@ -148,7 +162,8 @@ def flatten(model: Any) -> Flat:
     slots = tuple(map(_slot, outer))
     structure = Structure(jax.tree.structure(model, is_module), slots)
     leaves = [leaf for leaf, slot in zip(outer, slots, strict=True) if slot.kind == "array"]
-    entries = [Entry((leaf.path,), _role(leaf), spec_of(leaf)) for leaf in leaves]
+    collections = linen_collections.without_weights(model)
+    entries = [_entry(leaf, collections) for leaf in leaves]
     if modules := [leaf.value for leaf in outer if is_module(leaf.value)]:
         graph, state, ties = nnx_modules.split(modules)
         places, inner = structure.modules, leaves_of(state)
@@ -156,7 +171,9 @@ def flatten(model: Any) -> Flat:
             paths = [(*places[x[0]], *x[1:]) for x in nnx_modules.all_paths(leaf.path, ties)]
             variable = None if leaf.box is None else type(leaf.box)
             role = Role.TRAINED if nnx_modules.is_kind(variable, "Param") else Role.MUTABLE
-            entries.append(Entry((*paths,), role, spec_of(leaf), leaf.path[0], variable))
+            entries.append(
+                Entry((*paths,), role, spec_of(leaf), leaf.path[0], variable, role == Role.MUTABLE)
+            )
             leaves.append(leaf._replace(path=paths[0]))
         structure = structure._replace(
             graph=graph, state=jax.tree.structure(state), has_cycle=nnx_modules.has_cycle(ties)
@@ -170,10 +187,19 @@ def _slot(leaf: Leaf) -> Slot:
     return Slot("static", leaf.path, leaf.value) if is_static(leaf) else Slot("array", leaf.path)
 
 
-def _role(leaf: Leaf) -> Role:
-    """Equinox trains only floating-point arrays, and keeps what changes in an `eqx.nn.State`."""
-    if leaf.owner is None:
-        return Role.TRAINED
+def _entry(leaf: Leaf, collections: set[Path]) -> Entry:
+    """An array outside of NNX modules, in the role that its library gives it; see `without_weights`."""
+    entry = Entry((leaf.path,), Role.TRAINED, spec_of(leaf))
+    collection = next((x[-1] for x in collections if leaf.path[: len(x)] == x), None)
     if is_equinox_state(leaf.owner):
-        return Role.MUTABLE
-    return Role.TRAINED if jnp.issubdtype(leaf.value.dtype, jnp.inexact) else Role.FROZEN
+        return entry._replace(role=Role.MUTABLE, is_state=True)
+    is_nnx_state = any(
+        is_instance(leaf.box, "flax.nnx", x) for x in ("BatchStat", "Cache", "Intermediate")
+    )
+    if is_nnx_state or collection == linen_collections.STATISTICS:
+        return entry._replace(role=Role.MUTABLE, is_state=True, is_optional=True)
+    if collection is not None:
+        return entry._replace(role=Role.FROZEN, is_state=True)
+    if leaf.owner is not None and not jnp.issubdtype(leaf.value.dtype, jnp.inexact):
+        return entry._replace(role=Role.FROZEN)  # as by `eqx.filter_grad`
+    return entry

@@ -1,27 +1,20 @@
-"""Detects a loss whose updates of Flax running statistics or of weights would be lost.
+"""Detects a loss whose updates of Flax running statistics would be lost.
 
 `nnx.merge(..., copy=True)` makes new variables at each call, and `nnx.BatchNorm` writes its statistics into
 these, which nobody keeps. A Linen model that is applied with `mutable=` returns them beside its output.
 """
 
 import contextlib
-import functools
 import sys
-import warnings
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import jax
 import jax.numpy as jnp
 
-from jaxdist.adapter.leaves import is_module, text_of
-from jaxdist.adapter.split_model import Layout
-from jaxdist.adapter.structure import Role, flatten
+from jaxdist.adapter.linen_collections import STATISTICS
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import PyTree
-
-# Linen's variable collection for running statistics.
-STATISTICS = "batch_stats"
 
 
 @contextlib.contextmanager
@@ -39,14 +32,14 @@ def written_statistics() -> Iterator[list[Any]]:
     with contextlib.ExitStack() as stack:
         # A library that is not imported cannot be in use. Flax's own hooks for this are deprecated.
         if nnx := sys.modules.get("flax.nnx"):
-            stack.enter_context(_spy_on(nnx.BatchStat, "set_value", of_nnx))
+            stack.enter_context(spy_on(nnx.BatchStat, "set_value", of_nnx))
         if scope := sys.modules.get("flax.core.scope"):
-            stack.enter_context(_spy_on(scope.Scope, "put_variable", of_linen))
+            stack.enter_context(spy_on(scope.Scope, "put_variable", of_linen))
         yield written
 
 
 @contextlib.contextmanager
-def _spy_on(kind: Any, method: str, listener: Callable[..., None]) -> Iterator[None]:
+def spy_on(kind: Any, method: str, listener: Callable[..., None]) -> Iterator[None]:
     """Patches a method within the block, so that a listener is called before it."""
     original = getattr(kind, method)
 
@@ -59,34 +52,6 @@ def _spy_on(kind: Any, method: str, listener: Callable[..., None]) -> Iterator[N
         yield
     finally:
         setattr(kind, method, original)
-
-
-def with_write_warning(loss_fn: Callable[..., Any], layout: Layout | None) -> Callable[..., Any]:
-    """Wraps a loss to warn if it writes to a trained `nnx.Param`: NNX keeps such writes, jaxdist does not."""
-    if (nnx := sys.modules.get("flax.nnx")) is None:
-        return loss_fn
-
-    @functools.wraps(loss_fn)
-    def loss(model: Any, *args: Any) -> Any:
-        if not any(map(is_module, jax.tree.leaves(model, is_module))):
-            return loss_fn(model, *args)
-        flat, written = flatten(model), set()
-        with _spy_on(nnx.Param, "set_value", lambda variable, *_, **__: written.add(id(variable))):
-            result = loss_fn(model, *args)
-        for entry, leaf in zip(
-            layout.entries if layout else flat.entries, flat.leaves, strict=True
-        ):
-            if id(leaf.box) in written and entry.role in (Role.TRAINED, Role.PERSONAL):
-                path = text_of(entry.path)
-                warnings.warn(
-                    f"the loss writes to the weight {path!r}: only the optimizer changes weights, so the "
-                    f"next step does not see it; if the array is not to be trained, write mutable={path!r}",
-                    stacklevel=2,
-                )
-                break
-        return result
-
-    return loss
 
 
 def check_returned(name: str, written: list[Any], kept: PyTree, trained: PyTree) -> None:

@@ -13,9 +13,10 @@ import numpy as np
 from jax.extend.core import ClosedJaxpr, Literal, jaxpr_as_fun, jaxprs_in_params
 
 from jaxdist import keys, worker
+from jaxdist.adapter.linen_collections import STATISTICS
 from jaxdist.algorithms.optax_tools.jaxprs import pruned
 from jaxdist.errors import Refused
-from jaxdist.execution.batch_stats_check import STATISTICS, check_returned, written_statistics
+from jaxdist.execution.batch_stats_check import check_returned, written_statistics
 from jaxdist.execution.model_calls import UPDATED, Inputs, Weights
 from jaxdist.type_aliases import PyTree
 
@@ -88,7 +89,12 @@ def check_loss(
         _warn_of_constant_randomness(name, program)
     loss, aux = result
     _check_names(name, aux, taken)
-    check_returned(name, written, (aux, _frozen_state(weights, inputs)), weights.trained)
+    # If the model has statistics, those among the metrics were returned under a wrong path.
+    has_statistics = inputs.layout and any(
+        x.is_optional and x.is_state for x in inputs.layout.entries
+    )
+    kept = aux.get(UPDATED) if has_statistics else aux
+    check_returned(name, written, (kept, _frozen_state(weights, inputs)), weights.trained)
     if getattr(loss, "shape", None) != () or not jnp.issubdtype(loss.dtype, jnp.floating):
         raise Refused(
             f"{name} returned a loss of {_as_text(loss)}, expected one floating-point number, shape (); "
@@ -157,11 +163,7 @@ def _frozen_state(weights: Weights, inputs: Inputs) -> list[Any]:
         return []
     arrays = layout.frozen.arrays(weights.frozen).items()
     entries = [(layout.entries[i], x) for i, x in arrays]
-    return [
-        x
-        for at, x in entries
-        if STATISTICS in at.path or (at.module is not None and not at.is_param)
-    ]
+    return [x for at, x in entries if STATISTICS in at.path or at.is_state]
 
 
 def _warn_of_constant_randomness(name: str, program: Any) -> None:

@@ -5,12 +5,11 @@ from functools import wraps
 from typing import Any, NamedTuple
 
 import jax
-import jax.numpy as jnp
 
 from jaxdist.adapter import annotations, manual_axes, nnx_modules
-from jaxdist.adapter.leaves import is_module, leaves_of, name_of, text_of
+from jaxdist.adapter.leaves import is_module
 from jaxdist.adapter.split_model import Layout, SplitModel
-from jaxdist.errors import Refused
+from jaxdist.execution import state_updates
 from jaxdist.execution.worker_axes import NO_AXES, WorkerAxes
 from jaxdist.features.partition import fold_in_all
 from jaxdist.keys import is_key
@@ -55,11 +54,11 @@ def loss_arguments(params: Params, batch: PyTree) -> tuple[Weights, Inputs]:
 
 
 def cast_weights(cast: Callable[[Any], Any], weights: Weights, layout: Layout | None) -> Weights:
-    """Casts the weights. The tables and statistics of an NNX module keep their dtype, also if frozen."""
+    """Casts the weights. Arrays that their library calls state keep their dtype, also if frozen."""
     if layout is None:
         return jax.tree.map(cast, weights)
     frozen = {
-        i: cast(x) if layout.entries[i].module is None or layout.entries[i].is_param else x
+        i: x if layout.entries[i].is_state else cast(x)
         for i, x in layout.frozen.arrays(weights.frozen).items()
     }
     return Weights(jax.tree.map(cast, weights.trained), layout.frozen.of(frozen))
@@ -76,14 +75,14 @@ def loss_of(
             return _call(loss_fn, params, batch, key)
         layout, arrays = params.layout, params.arrays
         model = layout.structure.merge(_with_new_streams(layout, arrays, key))
-        modules = [x for x in jax.tree.leaves(model, is_module) if is_module(x)]
+        holders = state_updates.holders_in(model)
         result = _call(loss_fn, model, batch, key)
         if not (isinstance(result, tuple) and result and isinstance(result[-1], Mapping)):
             return result
         *value, aux = result
-        updates = {x: aux[x] for x in aux if _is_update(layout, x)}
+        updates = {x: aux[x] for x in aux if state_updates.is_update(layout, x, aux[x])}
         metrics = {x: aux[x] for x in aux if x not in updates}
-        if updated := _updated_arrays(name, layout, arrays, updates, modules):
+        if updated := state_updates.collected(name, layout, arrays, updates, holders):
             metrics[UPDATED] = updated
         return *value, metrics
 
@@ -188,82 +187,3 @@ def _with_new_streams(layout: Layout, arrays: list[Any], key: jax.Array) -> list
         return arrays
     new = fold_in_all(streams, jax.random.bits(key))
     return [new.get(i, x) for i, x in enumerate(arrays)]
-
-
-def _is_update(layout: Layout, key: Any) -> bool:
-    """Whether a key of aux holds mutable arrays rather than a metric."""
-    return str(key).split("/")[0] in layout.returned
-
-
-def _updated_arrays(
-    loss: str, layout: Layout, arrays: list[Any], updates: Mapping[Any, Any], modules: list[Any]
-) -> dict[int, jax.Array]:
-    """The mutable arrays after the loss: from aux, or from the NNX module that holds them.
-
-    A key that the loss carries is returned as its data. The streams of `nnx.Rngs` and the constants of
-    modules stay as they are, and are left out.
-
-    Raises:
-      Refused: an array is missing, unknown, or has another shape.
-    """
-    returned = {
-        text_of((key, *leaf.path)): leaf.value
-        for key in updates
-        for leaf in leaves_of(updates[key])
-    }
-    places = layout.structure.modules
-    wanted = any(layout.entries[i].module is not None for i in layout.mutable.indices)
-    # Variables that the loss has added to a module, such as intermediates, are not kept.
-    held = {
-        name_of((*places[leaf.path[0]], *leaf.path[1:])): leaf.value
-        for leaf in (nnx_modules.arrays_of(modules) if wanted else ())
-    }
-    known = {text_of(path) for entry in layout.entries for path in entry.paths}
-    known |= {text_of(slot.path) for slot in layout.structure.slots}
-    if unknown := sorted(returned.keys() - known):
-        raise Refused(
-            f"{loss} returns {unknown[0]!r} among the updates of mutable arrays, but the model has no such "
-            "array; return the arrays that it was given, and metrics under other names"
-        )
-    updated = {}
-    for i in layout.mutable.indices:
-        entry, old = layout.entries[i], arrays[i]
-        path = text_of(entry.path)
-        new = [returned[x] for x in map(text_of, entry.paths) if x in returned]
-        new += [held[x] for x in map(name_of, entry.paths) if x in held]
-        if not new:
-            raise Refused(
-                _missing_update_message(
-                    loss, entry.path, updates, in_module=entry.module is not None
-                )
-            )
-        # A mean of equal numbers may round or overflow.
-        if new[0] is old and entry.may_be_constant and not is_key(old):
-            continue
-        new = jnp.asarray(new[0])
-        if new.shape != old.shape or is_key(new) != is_key(old):
-            raise Refused(
-                f"{loss} updates {path!r} to {new.dtype}{[*new.shape]}: expected {old.dtype}{[*old.shape]}, "
-                "as it was given"
-            )
-        if not is_key(old):
-            updated[i] = new
-        elif not entry.is_stream:
-            updated[i] = jax.random.key_data(new)
-    return updated
-
-
-def _missing_update_message(
-    loss: str, path: tuple[Any, ...], updates: Mapping[Any, Any], in_module: bool
-) -> str:
-    if in_module:
-        return (
-            f"{loss} removes the variable {text_of(path)!r} of its module: expected those that it was "
-            "given; keep the variable"
-        )
-    first = str(path[0])
-    name = text_of(path) if first in map(str, updates) else first
-    return (
-        f"{loss} does not return {name!r}, which is mutable: its updates would be lost; write "
-        f"return loss, {{{first!r}: updates[{first!r}]}}, with the updates that the model returns"
-    )

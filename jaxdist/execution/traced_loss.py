@@ -10,8 +10,8 @@ from typing import Any
 import jax
 from jax.extend.core import jaxpr_as_fun
 
-from jaxdist.execution.batch_stats_check import with_write_warning
 from jaxdist.execution.loss_checks import LossTrace, trace_loss
+from jaxdist.execution.lost_updates import with_warnings
 from jaxdist.execution.model_calls import Inputs, Weights, loss_of
 from jaxdist.execution.worker_axes import WorkerAxes
 from jaxdist.keys import key as new_key
@@ -38,7 +38,7 @@ class TracedLoss:
         """The trace for these shapes; call it outside the map over workers, with the mesh of a worker."""
         key = jax.eval_shape(lambda: new_key(0))
         if (signature := _signature(weights, inputs, key)) not in self._traces:
-            loss = loss_of(with_write_warning(self._loss_fn, inputs.layout), self._axes)
+            loss = loss_of(with_warnings(self._loss_fn, inputs.layout), self._axes)
             self._traces[signature] = trace_loss(loss, weights, inputs, key)
         return self._traces[signature]
 

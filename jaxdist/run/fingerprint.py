@@ -48,7 +48,7 @@ PARTS = {
 OF_PROGRAMS = ("step", "readout", "stream", "stop", "evaluations")
 # The parts that may depend on the number of steps, as a schedule does.
 OF_STEPS = ("step", "stream", "stop")
-FORMAT = 4  # increase it when the digests change, or the jaxpr that jaxdist traces for the same experiment
+FORMAT = 5  # increase it when the digests change, or the jaxpr that jaxdist traces for the same experiment
 MOST_NUMBERS, MOST_SHARDS = 200, 4096
 SAMPLED = 256  # elements sampled from each parameter, and indices from each shard
 # Random initial parameters differ in their last bits between kinds of processors.

@@ -74,7 +74,8 @@ def test_a_run_is_resumed_loaded_and_exported(name, frozen, tmp_path):
     outcome = jd.train(model_kinds.experiment(name, frozen=frozen), run, say=lines.append)
     assert any(line.startswith(f"resuming: step {STEPS // 2}") for line in lines)
     (counts,) = (line for line in lines if line.startswith("parameters: "))
-    assert frozen is not (" 0 frozen" in counts) or name == "equinox"  # which has integers
+    has_constants = name in ("equinox", "linen with unnamed state")  # integers, and a sown value
+    assert (frozen or has_constants) is not (" 0 frozen" in counts)
     expected = predictions(name, frozen=frozen)
     (reported,) = (float(line.split()[1]) for line in lines if line.startswith("output "))
     for output in (reported, outcome.last["test/output"]):

@@ -77,9 +77,9 @@ def test_a_frozen_layer_keeps_updating_its_statistics_unless_they_are_named():
     assert having("mutable", {"teacher": model, "student": Net()}, frozen="teacher") == []
 
 
-def test_a_key_that_reads_like_a_path_or_a_glob_counts_as_the_key():
+def test_a_key_with_slashes_is_a_path_and_one_with_brackets_is_no_glob():
     model = {"a": {"w": 1.0}, "a/b": {"w": 1.0}, "c[0]": 1.0, "c0": 1.0}
-    assert having("frozen", model, frozen="a") == ["a/w"]
+    assert having("frozen", model, frozen="a") == ["a/b/w", "a/w"]
     assert having("frozen", model, frozen="a/b") == ["a/b/w"]
     assert having("frozen", model, frozen="c[0]") == ["c[0]"]
 

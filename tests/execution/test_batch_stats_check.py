@@ -69,7 +69,8 @@ def test_a_linen_loss_returns_them_or_is_rejected(standard_promotion):
     np.testing.assert_allclose(trained["batch_stats"]["mean"], BATCH.mean((0, 1)), atol=1e-6)
     with pytest.raises(jd.Refused, match="dropped does not return 'batch_stats', which is mutable"):
         linen_step(variables, dropped, mutable=["batch_stats"])
-    with pytest.raises(jd.Refused, match=r"would be trained as weights; write mutable=\["):
-        linen_step(variables, kept)
+    jax.tree.map(np.testing.assert_array_equal, linen_step(variables, kept), trained)
+    with pytest.raises(jd.Refused, match="dropped updates the running statistics"):
+        linen_step(variables, dropped)
     with pytest.raises(jd.Refused, match="of_a_constant updates the running statistics of a Batch"):
         linen_step(variables["params"], of_a_constant)

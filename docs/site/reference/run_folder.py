@@ -15,7 +15,8 @@ FILES = {
     "metrics.jsonl": "The [metrics](#metrics), as one JSON object per step.",
     "checkpoints/": "The newest two checkpoints (see `keep` in `jd.Experiment`), each in a folder named by "
     "its step, with checksums and the running totals of the metrics.",
-    "model/": "What `jd.load_model` needs in addition to a checkpoint.",
+    "model/": "What `jd.load_model` needs in addition to a checkpoint. If arrays have changed their role "
+    "after step N, `until_N/` has the same for the checkpoints up to that step.",
     "frozen/": "Parameters that never change (see `frozen` in `jd.tasks.Task`).",
     "run.png": "Plots of the loss and the metrics, drawn at the end of the run.",
     "samples/": "The files that the task's `samples` function makes at the end.",

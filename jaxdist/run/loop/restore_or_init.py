@@ -5,7 +5,7 @@ from typing import Any, Literal, NamedTuple
 
 from jaxdist.errors import Refused
 from jaxdist.execution.trainer import Trainer
-from jaxdist.run import saved_state
+from jaxdist.run import role_migration
 from jaxdist.run.context import RunContext
 from jaxdist.storage import metric_records
 from jaxdist.storage.metric_records import Sums
@@ -56,7 +56,9 @@ def restore_or_init(
     """
     folder = context.folder
     state = make(initial) if make else trainer.abstract_state(initial)
-    restored = saved_state.read(folder, state, heartbeat=context.heartbeat)
+    restored = role_migration.read(
+        folder, trainer, state, heartbeat=context.heartbeat, resumes=True
+    )
     if resume == "must" and restored is None:
         raise Refused(f"--resume must: {folder} has no checkpoint; write --resume auto")
     if resume == "never" and restored is not None:

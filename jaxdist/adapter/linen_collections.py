@@ -1,0 +1,40 @@
+"""Finds the variable collections of Flax Linen that hold no weights."""
+
+from collections.abc import Mapping
+from typing import Any
+
+import jax
+
+from jaxdist.adapter.leaves import Path, is_module, path_of
+
+WEIGHTS, STATISTICS = "params", "batch_stats"
+# The default collections of `Module.sow` and `Module.perturb`.
+RECORDS = "intermediates", "perturbations"
+
+
+def without_weights(model: Any) -> set[Path]:
+    """The paths of the statistics and the sown values in each dict of a model that has the key "params".
+
+    >>> sorted(without_weights({"params": 1.0, "batch_stats": 2.0, "losses": {"kl": (3.0,)}, "lora": 4.0}))
+    [('batch_stats',), ('losses',)]
+    """
+    nodes = jax.tree.leaves_with_path(model, lambda x: is_module(x) or _is_variables(x))
+    return {
+        (*path_of(keys), name)
+        for keys, node in nodes
+        if _is_variables(node)
+        for name, collection in node.items()
+        if name in (STATISTICS, *RECORDS) or (name != WEIGHTS and _is_sown(collection))
+    }
+
+
+def _is_variables(x: Any) -> bool:
+    return isinstance(x, Mapping) and WEIGHTS in x
+
+
+def _is_sown(collection: Any) -> bool:
+    """`Module.sow` appends to a tuple, which has one array after `init`."""
+    values = jax.tree.leaves(collection, lambda x: not isinstance(x, Mapping))
+    return isinstance(collection, Mapping) and all(
+        type(x) is tuple and len(x) == 1 and jax.tree_util.all_leaves(x) for x in values
+    )

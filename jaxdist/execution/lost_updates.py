@@ -1,0 +1,139 @@
+"""Warns if a loss changes something that the next step does not see, or has state among its weights."""
+
+import contextlib
+import functools
+import sys
+import warnings
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+
+from jaxdist.adapter.leaves import is_instance, is_module, leaves_of, name_of, text_of
+from jaxdist.adapter.linen_collections import WEIGHTS
+from jaxdist.adapter.split_model import Layout
+from jaxdist.adapter.structure import Flat, Role, flatten
+from jaxdist.execution.batch_stats_check import spy_on
+from jaxdist.execution.state_updates import by_path
+
+UNSEEN = "so the next step does not see it"
+
+
+def with_warnings(loss_fn: Callable[..., Any], layout: Layout | None) -> Callable[..., Any]:
+    """Wraps a loss for one trace, to warn of the first such array or attribute."""
+
+    @functools.wraps(loss_fn)
+    def loss(model: Any, *args: Any, **options: Any) -> Any:
+        flat = flatten(model)
+        flat = flat._replace(entries=layout.entries) if layout else flat
+        modules = {
+            text_of(x.path): x.value for x in leaves_of(model, is_module) if is_module(x.value)
+        }
+        before = _attributes(modules)
+        with _written_variables() as written, _linen_collections() as collections:
+            result = loss_fn(model, *args, **options)
+        aux = result[-1] if isinstance(result, tuple) and result else None
+        returned = by_path(aux) if isinstance(aux, Mapping) else {}
+        messages = [
+            *_of_arrays(flat, written, collections, returned),
+            *_of_attributes(before, _attributes(modules)),
+        ]
+        if messages:
+            warnings.warn(messages[0], stacklevel=2)
+        return result
+
+    return loss
+
+
+@contextlib.contextmanager
+def _written_variables() -> Iterator[set[int]]:
+    """Collects the ids of the NNX weights that are assigned. Transforms of NNX replace all their arrays."""
+    written: set[int] = set()
+
+    def of_update(node: Any, *states: Any) -> None:
+        names = {name_of(leaf.path) for state in states for leaf in leaves_of(state)}
+        written.update(
+            id(x.box)
+            for x in flatten(node).leaves
+            if x.box is not None and name_of(x.path) in names
+        )
+
+    with contextlib.ExitStack() as stack:
+        if nnx := sys.modules.get("flax.nnx"):
+            stack.enter_context(
+                spy_on(nnx.Param, "set_value", lambda x, *_, **__: written.add(id(x)))
+            )
+            stack.enter_context(spy_on(nnx, "update", of_update))
+        yield written
+
+
+@contextlib.contextmanager
+def _linen_collections() -> Iterator[list[tuple[str, Any]]]:
+    """Collects the arrays that Linen models get outside of "params", each with the name of its collection."""
+    arrays: list[tuple[str, Any]] = []
+
+    def of_scope(scope: Any, variables: Any = None, *_: Any, **__: Any) -> None:
+        for name in {*(variables or ())} - {WEIGHTS}:
+            arrays.extend((name, x) for x in jax.tree.leaves(variables[name]))
+
+    scope = sys.modules.get("flax.core.scope")
+    with spy_on(scope.Scope, "__init__", of_scope) if scope else contextlib.nullcontext():
+        yield arrays
+
+
+def _of_arrays(
+    flat: Flat, written: set[int], collections: list[tuple[str, Any]], returned: Mapping[str, Any]
+) -> Iterator[str]:
+    # If nothing is trained under "params", the other collections are trained on purpose, as with LoRA.
+    has_weights = any(WEIGHTS in x.path and x.role != Role.FROZEN for x in flat.entries)
+    kinds = {id(x): f"in the Linen collection {name!r}" for name, x in collections if has_weights}
+    for entry, leaf in zip(flat.entries, flat.leaves, strict=True):
+        path = text_of(entry.path)
+        if entry.role == Role.MUTABLE or entry.is_state:
+            continue
+        fix = f"if the loss is to update it, write mutable={path!r}"
+        if id(leaf.box) in written:
+            yield f"the loss writes to the weight {path!r}, which is {entry.role.value}, {UNSEEN}; {fix}"
+        if entry.role == Role.FROZEN:
+            continue
+        # A scalar under the name of a weight is usually a metric, such as a temperature.
+        new = returned.get(path, leaf.value)
+        if new is not leaf.value and getattr(new, "shape", ()) == jnp.shape(leaf.value) != ():
+            yield f"the loss returns a value for {path!r}, which is trained, {UNSEEN}; {fix}"
+        kind = kinds.get(id(leaf.value))
+        if is_instance(leaf.box, "flax.nnx", "Variable") and not is_instance(
+            leaf.box, "flax.nnx", "Param"
+        ):
+            kind = f"a {type(leaf.box).__name__} and not an nnx.Param"
+        if kind:
+            yield f"{path!r} is trained, although it is {kind}; {fix}, and if it is constant, frozen={path!r}"
+
+
+def _attributes(modules: Mapping[str, Any]) -> dict[str, Any]:
+    """The Python numbers of NNX modules by path, and None for each array that should outlast a step."""
+    if not modules:
+        return {}
+    from flax import nnx
+
+    attributes: dict[str, Any] = {}
+    for path, x in nnx.iter_graph(modules):
+        is_record = isinstance(x, nnx.Intermediate | nnx.Perturbation | nnx.RngState)
+        if isinstance(x, nnx.Variable | jax.Array) and not is_record:
+            attributes[text_of(path)] = None
+        for name, value in vars(x).items() if is_module(x) else ():
+            if type(value) in (int, float):
+                attributes[text_of((*path, name))] = repr(value)
+            elif isinstance(value, jax.Array):
+                attributes[text_of((*path, name))] = None
+    return {path.lstrip("/"): x for path, x in attributes.items()}
+
+
+def _of_attributes(before: Mapping[str, Any], after: Mapping[str, Any]) -> Iterator[str]:
+    for path, value in after.items():
+        is_new_array = value is None and path not in before
+        if is_new_array or before.get(path, value) != value:
+            yield (
+                f"the loss sets {path!r} of its module, which was not an array at the start, {UNSEEN}; "
+                "create it in __init__, as in nnx.Variable(jnp.zeros(shape))"
+            )

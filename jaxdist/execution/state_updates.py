@@ -1,0 +1,124 @@
+"""Collects the mutable arrays that a loss has returned, or has changed in place."""
+
+import warnings
+from collections.abc import Mapping
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+
+from jaxdist.adapter import nnx_modules
+from jaxdist.adapter.leaves import Leaf, is_instance, is_module, leaves_of, text_of
+from jaxdist.adapter.split_model import Layout
+from jaxdist.errors import Refused
+from jaxdist.keys import is_key
+
+
+def by_path(aux: Mapping[Any, Any]) -> dict[str, Any]:
+    """The leaves of aux by their paths."""
+    return {text_of((key, *leaf.path)): leaf.value for key in aux for leaf in leaves_of(aux[key])}
+
+
+def is_update(layout: Layout, key: Any, value: Any) -> bool:
+    """Whether an item of aux holds mutable arrays rather than a metric."""
+    if str(key).split("/")[0] in layout.returned:
+        return True
+    optional = {text_of(x.path) for x in layout.entries if x.is_optional and x.module is None}
+    return bool(optional and optional & by_path({key: value}).keys())
+
+
+def holders_in(model: Any) -> list[Leaf]:
+    """The NNX modules of a model and the variables outside of them, which a loss can change in place."""
+
+    def is_holder(x: Any) -> bool:
+        return is_module(x) or is_instance(x, "flax.nnx", "Variable")
+
+    return [leaf for leaf in leaves_of(model, is_holder) if is_holder(leaf.value)]
+
+
+def _held(layout: Layout, holders: list[Leaf]) -> dict[str, Any]:
+    """The arrays that the `holders_in` a model have now, by path."""
+    held = by_path({text_of(x.path): x.value for x in holders if not is_module(x.value)})
+    if any(layout.entries[i].module is not None for i in layout.mutable.indices):
+        places = layout.structure.modules
+        for leaf in nnx_modules.arrays_of([x.value for x in holders if is_module(x.value)]):
+            held[text_of((*places[leaf.path[0]], *leaf.path[1:]))] = leaf.value
+    return held
+
+
+def collected(
+    loss: str, layout: Layout, arrays: list[Any], updates: Mapping[Any, Any], holders: list[Leaf]
+) -> dict[int, jax.Array]:
+    """The mutable arrays after the loss: from aux, or from the NNX module or variable that holds them.
+
+    A key that the loss carries is returned as its data. The streams of `nnx.Rngs` and the constants of
+    modules stay as they are, and are left out.
+
+    Raises:
+      Refused: an array is missing, unknown, or has another shape.
+    """
+    returned, held = by_path(updates), _held(layout, holders)
+    known = {text_of(path) for entry in layout.entries for path in entry.paths}
+    known |= {text_of(slot.path) for slot in layout.structure.slots}
+    if unknown := sorted(returned.keys() - known):
+        raise Refused(
+            f"{loss} returns {unknown[0]!r} among the updates of mutable arrays, but the model has no such "
+            "array; return the arrays that it was given, and metrics under other names"
+        )
+    updated = {}
+    for i in layout.mutable.indices:
+        entry, old = layout.entries[i], arrays[i]
+        paths, in_module = [*map(text_of, entry.paths)], entry.module is not None
+        new = [returned[x] for x in paths if x in returned]
+        new += [held[x] for x in paths if x in held and (in_module or held[x] is not old)]
+        if not new and not entry.is_optional:
+            raise Refused(_missing(loss, entry.path, updates, in_module=in_module))
+        # A mean of equal numbers may round or overflow.
+        if (not new or new[0] is old) and entry.may_be_constant and not is_key(old):
+            continue
+        value = checked(loss, paths[0], old, new[0] if new else old)
+        if not (entry.is_stream and is_key(old)):
+            updated[i] = value
+    return updated
+
+
+def checked(function: str, path: str, old: jax.Array, new: Any) -> jax.Array:
+    """A new value of a mutable array, or the data of a new key; warns if the old dtype cannot hold it.
+
+    Raises:
+      Refused: it has another shape, or only one of the two is a key.
+    """
+    new = jnp.asarray(new)
+    if new.shape != old.shape or is_key(new) != is_key(old):
+        raise Refused(
+            f"{function} updates {path!r} to {new.dtype}{[*new.shape]}: expected {old.dtype}{[*old.shape]}, "
+            "as it was given"
+        )
+    if is_key(old):
+        return jax.random.key_data(new)
+    with jax.numpy_dtype_promotion("standard"):
+        wide = jnp.result_type(old.dtype, new)
+    # With 64-bit types enabled, a NumPy constant widens any result.
+    if wide != old.dtype and not (wide.kind == old.dtype.kind and old.dtype.itemsize >= 4):
+        warnings.warn(
+            f"{function} updates {path!r} to {new.dtype}, but it began as {old.dtype}, to which every update "
+            f"is cut; begin with jnp.asarray(value, jnp.{wide}), or cast the update yourself",
+            stacklevel=2,
+        )
+    return new
+
+
+def _missing(
+    loss: str, path: tuple[Any, ...], updates: Mapping[Any, Any], *, in_module: bool
+) -> str:
+    if in_module:
+        return (
+            f"{loss} removes the variable {text_of(path)!r} of its module: expected those that it was "
+            "given; keep the variable"
+        )
+    first = str(path[0])
+    name = text_of(path) if first in map(str, updates) else first
+    return (
+        f"{loss} does not return {name!r}, which is mutable: its updates would be lost; write "
+        f"return loss, {{{first!r}: updates[{first!r}]}}, with the updates that the model returns"
+    )

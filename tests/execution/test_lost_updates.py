@@ -1,0 +1,104 @@
+"""State is not trained, and whatever a loss changes is applied exactly or named in a warning."""
+
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+from flax import linen as nn
+from flax import nnx
+
+import jaxdist as jd
+
+pytestmark = pytest.mark.usefixtures("standard_promotion")
+X = np.random.default_rng(0).normal(size=(3, 4, 2)).astype(np.float32)
+
+
+def trainer_of(loss, **options):
+    return jd.execute(jd.all_reduce(optax.adamw(0.1, weight_decay=0.5)), loss, workers=3, **options)
+
+
+def check(model, change, **options):
+    def loss(model, x, key):
+        return x.sum(), change(model) or {}
+
+    trainer = trainer_of(loss, **options)
+    trainer.check(trainer.abstract_state(model), X)
+
+
+class Net(nnx.Module):
+    def __init__(self):
+        self.online, self.target = (nnx.Linear(2, 2, rngs=nnx.Rngs(0)) for _ in range(2))
+        self.carry, self.calls = nnx.data(None), 0
+
+
+class Codebook(nn.Module):
+    @nn.compact
+    def __call__(self):
+        self.variable("codes", "table", jnp.ones, 2)
+
+
+def copy_to_target(net):
+    nnx.update(net.target, nnx.state(net.online))
+
+
+ONES = np.ones(2, np.float32)
+LOST = {
+    "'b' to float32, but it began as int32": (
+        lambda: {"w": ONES, "b": 0},
+        lambda m: {"b": m["b"] + 0.5},
+        {"mutable": "b"},
+    ),
+    "began as bfloat16": (
+        lambda: {"w": ONES, "b": ONES.astype(jnp.bfloat16)},
+        lambda m: {"b": m["w"]},
+        {"mutable": "b"},
+    ),
+    "sets 'carry' of its module": (Net, lambda net: setattr(net, "carry", jnp.ones(())), {}),
+    "sets 'calls' of its module": (Net, lambda net: setattr(net, "calls", 1), {}),
+    "sets 'net/new' of its module": (
+        lambda: {"net": Net()},
+        lambda m: setattr(m["net"], "new", nnx.Cache(jnp.ones(2))),
+        {},
+    ),
+    "'target/bias', which is trained": (Net, copy_to_target, {}),
+    "'target/bias', which is frozen": (Net, copy_to_target, {"frozen": "target"}),
+    "returns a value for 'state/mean'": (
+        lambda: {"state": {"mean": ONES}},
+        lambda m: {"state": {"mean": 2 * ONES}},
+        {},
+    ),
+    "in the Linen collection 'codes'": (
+        lambda: {"params": {"w": ONES}, "codes": {"table": ONES}},
+        Codebook().apply,
+        {},
+    ),
+    "a Variable and not an nnx.Param": (
+        lambda: {"w": nnx.Variable(jnp.ones(2))},
+        lambda m: None,
+        {},
+    ),
+}
+
+
+@pytest.mark.parametrize("message", LOST)
+def test_an_update_that_is_not_applied_exactly_is_named(message):
+    make, change, options = LOST[message]
+    with pytest.warns(UserWarning, match=message):
+        check(make(), change, **options)
+
+
+def test_modes_sown_values_and_updates_of_mutable_weights_get_no_warning():
+    def change(net):
+        net.eval()
+        net.seen = nnx.Intermediate(jnp.ones(2))
+        copy_to_target(net)
+
+    check(Net(), change, mutable="target")
+
+
+@pytest.mark.medium
+def test_statistics_in_the_state_of_a_module_are_updated_as_by_the_module():
+    graph, state = nnx.split(nnx.BatchNorm(2, momentum=0.5, rngs=nnx.Rngs(0)))
+    trainer = trainer_of(lambda state, x, key: (nnx.merge(graph, state)(x).sum(), {}))
+    trained = trainer.readout(trainer.step(trainer.init(state), X)[0])
+    np.testing.assert_allclose(trained["mean"][...], X.mean((0, 1)) / 2, atol=1e-6)
