@@ -9,7 +9,7 @@ from jax.sharding import Mesh
 
 from jaxdist import any_mesh, keys, worker
 from jaxdist.adapter.roles import NOTHING, Untrained, checked
-from jaxdist.adapter.selectors import Selector
+from jaxdist.adapter.selectors import Selector, as_tuple
 from jaxdist.algorithms.base import Algorithm
 from jaxdist.arguments import check_count, check_function, is_count
 from jaxdist.execution import batch_axes as axes_of_batch
@@ -49,6 +49,7 @@ def execute(
     frozen: Selector = (),
     average_mutable: bool = False,
     personal: Selector = (),
+    keep_dtype: Selector = (),
 ) -> Trainer:
     """Builds a `Trainer` that runs an algorithm with any number of workers on any number of devices.
 
@@ -96,6 +97,7 @@ def execute(
         arXiv:1912.00818). The algorithm's `inner` optimizer trains them with a separate state, and they are
         never sent. With a client pool, each client has its own. `trainer.evaluated_at` returns each worker's
         own, and the readout combines them like mutable arrays.
+      keep_dtype: the arrays that `compute_dtype` does not cast, such as a noise schedule; see `frozen`.
 
     `jd.Execution` describes `accumulate`, `compute_dtype` and the other options that it shares with this
     function in more detail.
@@ -152,6 +154,7 @@ def execute(
             gradient_norm=gradient_norm,
             learning_rate=learning_rate,
             metrics=metrics,
+            keep_dtype=keep_dtype,
         ),
         untrained=checked(mutable, frozen, average=average_mutable, personal=personal),
     )
@@ -211,5 +214,9 @@ def loss_for(loss: Callable[..., Any], execution: Execution) -> LocalLoss:
     """The loss and gradient of one worker with these options, from a function like `TracedLoss`."""
     examples = partial(axes_of_batch.examples, execution.batch_axes)
     return local_loss(
-        loss, parts=execution.accumulate, dtype=execution.compute_dtype, examples=examples
+        loss,
+        parts=execution.accumulate,
+        dtype=execution.compute_dtype,
+        examples=examples,
+        keep_dtype=as_tuple("keep_dtype", execution.keep_dtype),
     )

@@ -51,6 +51,7 @@ def local_loss(
     parts: int,
     dtype: Any,
     examples: Callable[[PyTree], list[bool]],
+    keep_dtype: tuple[Any, ...] = (),
 ) -> LocalLoss:
     """The loss and gradient of one worker, over the whole batch or accumulated over microbatches.
 
@@ -60,6 +61,7 @@ def local_loss(
       dtype: dtype to which floating parameters and examples are cast; None: no cast.
       examples: `examples(batch)` -> for each leaf whether it holds examples. Leaves without examples are
         passed whole to every microbatch.
+      keep_dtype: the selectors of the parameters that are not cast.
     """
 
     def held(inputs: Inputs) -> list[bool]:
@@ -67,7 +69,7 @@ def local_loss(
 
     def cast(weights: Weights, inputs: Inputs) -> tuple[Weights, Inputs]:
         narrow = partial(_cast, dtype=dtype)
-        return cast_weights(narrow, weights, inputs.layout), _map_chosen(
+        return cast_weights(narrow, weights, inputs, keep_dtype), _map_chosen(
             held(inputs), narrow, inputs
         )
 

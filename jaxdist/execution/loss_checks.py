@@ -3,6 +3,7 @@
 import contextlib
 import os
 import re
+import sys
 import warnings
 from collections.abc import Callable, Collection, Iterator
 from typing import Any, NamedTuple
@@ -104,13 +105,28 @@ def check_loss(
         _check_private(name, program, aux, weights, inputs)
     if has_custom_derivative(program):
         with _without_communication(f"a custom derivative in {name}"):
-            rest = jax.tree.leaves((weights.frozen, inputs, jax.eval_shape(lambda: keys.key(0))))
-
-            def value(trained: PyTree, rest: list[Any]) -> jax.Array:
-                return jaxpr_as_fun(program)(*jax.tree.leaves(trained), *rest)[0]
-
-            jax.eval_shape(jax.grad(value), weights.trained, rest)
+            _trace_gradient(program, weights, inputs)
     return {key: x for key, x in aux.items() if key != UPDATED}
+
+
+def _trace_gradient(program: ClosedJaxpr, weights: Weights, inputs: Inputs) -> None:
+    rest = jax.tree.leaves((weights.frozen, inputs, jax.eval_shape(lambda: keys.key(0))))
+
+    def value(trained: PyTree, rest: list[Any]) -> jax.Array:
+        return jaxpr_as_fun(program)(*jax.tree.leaves(trained), *rest)[0]
+
+    jax.eval_shape(jax.grad(value), weights.trained, rest)
+
+
+def fails_under_mesh(trace: LossTrace, weights: Weights, inputs: Inputs) -> bool:
+    """Whether the gradient fails as that of an Equinox loop does, which compares the meshes of arrays."""
+    if "equinox" not in sys.modules or not has_custom_derivative(trace.program):
+        return False
+    try:
+        _trace_gradient(trace.program, weights, inputs)
+    except Exception as error:  # `check_loss` reports any other.
+        return "Closure-converted function" in str(error)
+    return False
 
 
 def _check_private(name: str, program: Any, aux: Any, weights: Weights, inputs: Inputs) -> None:

@@ -5,10 +5,13 @@ from functools import wraps
 from typing import Any, NamedTuple
 
 import jax
+from jax.extend.core import jaxpr_as_fun
 
-from jaxdist.adapter import annotations, manual_axes, nnx_modules
+from jaxdist.adapter import annotations, manual_axes, nnx_modules, selectors
 from jaxdist.adapter.leaves import is_module
-from jaxdist.adapter.split_model import Layout, SplitModel
+from jaxdist.adapter.split_model import Layout, SplitModel, merge
+from jaxdist.adapter.structure import flatten
+from jaxdist.any_mesh import tracing_without_mesh
 from jaxdist.execution import state_updates
 from jaxdist.execution.worker_axes import NO_AXES, WorkerAxes
 from jaxdist.features.partition import fold_in_all
@@ -53,19 +56,22 @@ def loss_arguments(params: Params, batch: PyTree) -> tuple[Weights, Inputs]:
     return Weights(trained, frozen), Inputs(batch, mutable, params.layout)
 
 
-def cast_weights(cast: Callable[[Any], Any], weights: Weights, layout: Layout | None) -> Weights:
-    """Casts the weights. Arrays that their library calls state keep their dtype, also if frozen."""
-    if layout is None:
-        return jax.tree.map(cast, weights)
-    frozen = {
-        i: x if layout.entries[i].is_state else cast(x)
-        for i, x in layout.frozen.arrays(weights.frozen).items()
-    }
-    return Weights(jax.tree.map(cast, weights.trained), layout.frozen.of(frozen))
+def cast_weights(
+    cast: Callable[[Any], Any], weights: Weights, inputs: Inputs, keep: tuple[Any, ...]
+) -> Weights:
+    """Casts the weights, except those of the selectors `keep`, and what the model's library calls state."""
+    layout, kept = inputs.layout, set()
+    if layout is not None:
+        frozen = layout.frozen.arrays(weights.frozen)
+        kept = {id(x) for i, x in frozen.items() if layout.entries[i].is_state}
+    for selector in keep:
+        flat = flatten(merge(_split_model(weights, inputs)))
+        kept |= {id(flat.leaves[i].value) for i in selectors.select("keep_dtype", selector, flat)}
+    return jax.tree.map(lambda x: x if id(x) in kept else cast(x), weights)
 
 
 def loss_of(
-    loss_fn: Callable[..., Any], axes: WorkerAxes
+    loss_fn: Callable[..., Any], axes: WorkerAxes, *, sees_mesh: bool = True
 ) -> Callable[[Weights, Inputs, jax.Array], Any]:
     """The loss as a function of `Weights` and `Inputs`; `aux[UPDATED]` has the new mutable arrays."""
     name = getattr(loss_fn, "__name__", "the loss")
@@ -88,9 +94,10 @@ def loss_of(
 
     @wraps(loss_fn)
     def loss(weights: Weights, inputs: Inputs, key: jax.Array) -> Any:
-        explicit = _on_explicit_axes(of_params, axes)
+        explicit = _in_context(of_params, axes.explicit)
+        function = of_params if sees_mesh else _in_context(of_params, _without_mesh)
         return axes.call(
-            of_params, _split_model(weights, inputs), inputs.batch, key, explicit=explicit
+            function, _split_model(weights, inputs), inputs.batch, key, explicit=explicit
         )
 
     return loss
@@ -102,8 +109,20 @@ def _split_model(weights: Weights, inputs: Inputs) -> Params:
     return weights.trained if layout is None else layout.join(*weights, inputs.mutable)
 
 
-def _on_explicit_axes(loss: Callable[..., Any], axes: WorkerAxes) -> Callable[..., Any]:
-    """A loss whose gradient is also taken on explicit axes: JAX cannot carry residuals out of them."""
+def _without_mesh(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Traces a function without any mesh, and evaluates its jaxpr in the present one."""
+
+    def call(*args: Any) -> Any:
+        with tracing_without_mesh():
+            shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), args)
+            program, result = jax.make_jaxpr(function, return_shape=True)(*shapes)
+        return jax.tree.structure(result).unflatten(jaxpr_as_fun(program)(*jax.tree.leaves(args)))
+
+    return call
+
+
+def _in_context(loss: Callable[..., Any], wrap: Callable[..., Any]) -> Callable[..., Any]:
+    """A loss whose gradient is also taken inside `wrap`: JAX cannot carry residuals out of another mesh."""
 
     def with_gradient(params: Params, batch: PyTree, key: jax.Array) -> Any:
         (trained, frozen), inputs = loss_arguments(params, batch)
@@ -115,10 +134,10 @@ def _on_explicit_axes(loss: Callable[..., Any], axes: WorkerAxes) -> Callable[..
 
     @jax.custom_vjp
     def of_parts(weights: Weights, inputs: Inputs, key: jax.Array) -> Any:
-        return axes.explicit(loss)(_split_model(weights, inputs), inputs.batch, key)
+        return wrap(loss)(_split_model(weights, inputs), inputs.batch, key)
 
     def forward(weights: Weights, inputs: Inputs, key: jax.Array) -> Any:
-        return axes.explicit(with_gradient)(_split_model(weights, inputs), inputs.batch, key)
+        return wrap(with_gradient)(_split_model(weights, inputs), inputs.batch, key)
 
     def backward(grads: Params, cotangents: Any) -> Any:
         trained = jax.tree.map(lambda g: g * cotangents[0].astype(g.dtype), grads)

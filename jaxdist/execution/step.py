@@ -63,6 +63,8 @@ class Execution(NamedTuple):
         at which workers wait for each other. `"workers"` reports each worker's values in
         `metrics["workers"]`, leaves `[workers, ...]`, and sends nothing. If not all workers take part in
         every step, `metrics["active"]`, bool `[workers]`, marks those that did; the others report zeros.
+      keep_dtype: the arrays of the model that `compute_dtype` does not cast, such as a noise schedule; a
+        selector as for `frozen` of `jd.execute`.
     """
 
     accumulate: int = 1
@@ -79,6 +81,7 @@ class Execution(NamedTuple):
     gradient_norm: bool = False
     learning_rate: bool = False
     metrics: Literal["mean", "workers"] = "mean"
+    keep_dtype: Any = ()
 
 
 class StepSpec(NamedTuple):

@@ -10,7 +10,7 @@ from typing import Any
 import jax
 from jax.extend.core import jaxpr_as_fun
 
-from jaxdist.execution.loss_checks import LossTrace, trace_loss
+from jaxdist.execution.loss_checks import LossTrace, fails_under_mesh, trace_loss
 from jaxdist.execution.lost_updates import with_warnings
 from jaxdist.execution.model_calls import Inputs, Weights, loss_of
 from jaxdist.execution.worker_axes import WorkerAxes
@@ -39,7 +39,11 @@ class TracedLoss:
         key = jax.eval_shape(lambda: new_key(0))
         if (signature := _signature(weights, inputs, key)) not in self._traces:
             loss = loss_of(with_warnings(self._loss_fn, inputs.layout), self._axes)
-            self._traces[signature] = trace_loss(loss, weights, inputs, key)
+            trace = trace_loss(loss, weights, inputs, key)
+            if fails_under_mesh(trace, weights, inputs):
+                self._function = loss_of(self._loss_fn, self._axes, sees_mesh=False)
+                trace = trace_loss(self._function, weights, inputs, key)
+            self._traces[signature] = trace
         return self._traces[signature]
 
     def __call__(self, weights: Weights, inputs: Inputs, key: jax.Array) -> Any:

@@ -8,7 +8,7 @@ from jax.extend.core import ClosedJaxpr
 from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec
 
 from jaxdist import keys
-from jaxdist.execution import batch_axes
+from jaxdist.execution import batch_axes, input_uses
 from jaxdist.execution.loss_checks import LossTrace, check_loss
 from jaxdist.execution.model_calls import Inputs, Weights, loss_arguments
 from jaxdist.execution.state_sharding import mesh_of_worker
@@ -61,7 +61,13 @@ def check(
         # A loss may use the axes over which its worker is spread, as in the step.
         with jax.sharding.use_abstract_mesh(mesh_of_worker(mesh)):
             given = _cast_arguments(spec, params, batch)
-            return check_loss(spec.traced.trace(*given), *given, taken=taken, is_private=is_private)
+            trace = spec.traced.trace(*given)
+            input_uses.warn_of_rounded_tables(
+                trace.program, loss_arguments(params, batch)[0], *given
+            )
+            if spec.workers > 1 or spec.first:
+                input_uses.warn_of_legacy_keys(trace.program, *given)
+            return check_loss(trace, *given, taken=taken, is_private=is_private)
 
     try:
         aux = aux_of(_microbatch(spec, rows))
