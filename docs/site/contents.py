@@ -17,6 +17,7 @@ HEADINGS = {
     },
     "Training": {
         "docs/models": "",
+        "docs/several_networks": "",
         "docs/own_loop": "",
         "docs/data": "",
         "docs/evaluation": "",

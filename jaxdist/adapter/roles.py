@@ -1,6 +1,7 @@
 """Gives each array of a model its role, from `frozen=`, `mutable=` and `personal=`."""
 
 import warnings
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from jaxdist.adapter import selectors
@@ -18,12 +19,14 @@ class Untrained(NamedTuple):
       frozen: never changed.
       average: whether all workers share the mean of the mutable arrays; else each has its own.
       personal: trained by each worker for itself.
+      after_update: changes mutable arrays after each update, so that the loss need not return them.
     """
 
     mutable: tuple[Selector, ...] = ()
     frozen: tuple[Selector, ...] = ()
     average: bool = False
     personal: tuple[Selector, ...] = ()
+    after_update: Callable[..., Any] | None = None
 
 
 NOTHING = Untrained()
@@ -34,7 +37,9 @@ def paths_in(given: tuple[Selector, ...]) -> frozenset[str]:
     return frozenset(x for x in given if isinstance(x, str))
 
 
-def checked(mutable: Any, frozen: Any, *, average: Any, personal: Any = ()) -> Untrained:
+def checked(
+    mutable: Any, frozen: Any, *, average: Any, personal: Any = (), after_update: Any = None
+) -> Untrained:
     """An `Untrained` from the arguments of the user."""
     if not isinstance(average, bool):
         raise Refused(f"average_mutable={average!r}: expected True or False")
@@ -43,6 +48,7 @@ def checked(mutable: Any, frozen: Any, *, average: Any, personal: Any = ()) -> U
         selectors.as_tuple("frozen", frozen),
         average,
         selectors.as_tuple("personal", personal),
+        after_update,
     )
     mutable, frozen = paths_in(untrained.mutable), paths_in(untrained.frozen)
     if twice := mutable & frozen:
@@ -88,9 +94,10 @@ def assigned(flat: Flat, untrained: Untrained) -> tuple[Entry, ...]:
     if not {*roles} & {Role.TRAINED, Role.PERSONAL}:
         names = sorted({text_of(entry.path[:1]) for entry in flat.entries})
         raise Refused(f"nothing is left to train: all of {names} are mutable or frozen")
+    optional = {i for i, x in enumerate(flat.entries) if x.is_optional} - named
+    optional = (optional | named if untrained.after_update else optional) - frozen
     return tuple(
-        x._replace(role=roles[i], is_optional=x.is_optional and i not in named and i not in frozen)
-        for i, x in enumerate(flat.entries)
+        x._replace(role=roles[i], is_optional=i in optional) for i, x in enumerate(flat.entries)
     )
 
 

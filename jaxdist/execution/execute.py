@@ -16,6 +16,7 @@ from jaxdist.execution import batch_axes as axes_of_batch
 from jaxdist.execution import checks, program, state_sharding
 from jaxdist.execution.gradient import LocalLoss, Loss, local_loss
 from jaxdist.execution.step import Execution, StepSpec
+from jaxdist.execution.step_argument import at_step
 from jaxdist.execution.traced_loss import TracedLoss
 from jaxdist.execution.trainer import Trainer
 from jaxdist.execution.worker_axes import WorkerAxes
@@ -50,6 +51,7 @@ def execute(
     average_mutable: bool = False,
     personal: Selector = (),
     keep_dtype: Selector = (),
+    after_update: Callable[..., Any] | None = None,
 ) -> Trainer:
     """Builds a `Trainer` that runs an algorithm with any number of workers on any number of devices.
 
@@ -59,7 +61,7 @@ def execute(
         scalar; `aux` is a dict of arrays that are averaged over workers and reported. `params` has the type
         of the model that `trainer.init` was given. The loss must not communicate between workers; it may
         call `jax.shard_map` over further axes of the mesh. The means of integers are float32, which is exact
-        up to 2^24.
+        up to 2^24. A further parameter `step`, without a default, gets the number of steps taken so far.
       workers: number of workers, W.
       mesh: the devices. The size of its axis "worker" must divide W; further axes (for example "fsdp") spread
         one worker over several devices. None means the most devices whose number divides W.
@@ -98,6 +100,9 @@ def execute(
         never sent. With a client pool, each client has its own. `trainer.evaluated_at` returns each worker's
         own, and the readout combines them like mutable arrays.
       keep_dtype: the arrays that `compute_dtype` does not cast, such as a noise schedule; see `frozen`.
+      after_update: `after_update(model) -> model`, a pure function that each worker runs after each update,
+        for target networks and teachers. It may change only mutable arrays, which the loss then need not
+        return. A further parameter `step` gets the number of steps including this one.
 
     `jd.Execution` describes `accumulate`, `compute_dtype` and the other options that it shares with this
     function in more detail.
@@ -156,7 +161,9 @@ def execute(
             metrics=metrics,
             keep_dtype=keep_dtype,
         ),
-        untrained=checked(mutable, frozen, average=average_mutable, personal=personal),
+        untrained=checked(
+            mutable, frozen, average=average_mutable, personal=personal, after_update=after_update
+        ),
     )
 
 
@@ -179,7 +186,9 @@ def run_with(
     """
     checks.check_algorithm(algorithm)
     script.warn_if_alone()
-    check_function("loss_fn", loss_fn, "params", "batch", "key")
+    check_function("loss_fn", at_step(loss_fn, 0), "params", "batch", "key")
+    if untrained.after_update is not None:
+        check_function("after_update", at_step(untrained.after_update, 0, after=1), "model")
     seed = keys.check_seed(seed)
     checks.check_clock(execution.clock, execution.network, workers)
     algorithm = compose(algorithm, untrained, clock=execution.clock, network=execution.network)

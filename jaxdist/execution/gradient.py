@@ -65,7 +65,10 @@ def local_loss(
     """
 
     def held(inputs: Inputs) -> list[bool]:
-        return [*examples(inputs.batch), *[False] * len(jax.tree.leaves(inputs.mutable))]
+        return [
+            *examples(inputs.batch),
+            *[False] * len(jax.tree.leaves((inputs.mutable, inputs.step))),
+        ]
 
     def cast(weights: Weights, inputs: Inputs) -> tuple[Weights, Inputs]:
         narrow = partial(_cast, dtype=dtype)

@@ -5,6 +5,7 @@ from functools import wraps
 from typing import Any, NamedTuple
 
 import jax
+import jax.numpy as jnp
 from jax.extend.core import jaxpr_as_fun
 
 from jaxdist.adapter import annotations, manual_axes, nnx_modules, selectors
@@ -13,6 +14,7 @@ from jaxdist.adapter.split_model import Layout, SplitModel, merge
 from jaxdist.adapter.structure import flatten
 from jaxdist.any_mesh import tracing_without_mesh
 from jaxdist.execution import state_updates
+from jaxdist.execution.step_argument import at_step
 from jaxdist.execution.worker_axes import NO_AXES, WorkerAxes
 from jaxdist.features.partition import fold_in_all
 from jaxdist.keys import is_key
@@ -41,11 +43,13 @@ class Inputs(NamedTuple):
       batch: this worker's examples.
       mutable: the mutable arrays.
       layout: how to merge all arrays into the model; None if the trained arrays are the model.
+      step: the number of steps taken so far; None if the loss does not ask for it.
     """
 
     batch: PyTree
     mutable: PyTree
     layout: Layout | None = None
+    step: Any = None
 
 
 def loss_arguments(params: Params, batch: PyTree) -> tuple[Weights, Inputs]:
@@ -76,13 +80,14 @@ def loss_of(
     """The loss as a function of `Weights` and `Inputs`; `aux[UPDATED]` has the new mutable arrays."""
     name = getattr(loss_fn, "__name__", "the loss")
 
-    def of_params(params: Params, batch: PyTree, key: jax.Array) -> Any:
+    def of_params(params: Params, given: tuple[PyTree, Any], key: jax.Array) -> Any:
+        batch, function = given[0], at_step(loss_fn, given[1])
         if not isinstance(params, SplitModel):
-            return _call(loss_fn, params, batch, key)
+            return _call(function, params, batch, key)
         layout, arrays = params.layout, params.arrays
         model = layout.structure.merge(_with_new_streams(layout, arrays, key))
         holders = state_updates.holders_in(model)
-        result = _call(loss_fn, model, batch, key)
+        result = _call(function, model, batch, key)
         if not (isinstance(result, tuple) and result and isinstance(result[-1], Mapping)):
             return result
         *value, aux = result
@@ -97,7 +102,11 @@ def loss_of(
         explicit = _in_context(of_params, axes.explicit)
         function = of_params if sees_mesh else _in_context(of_params, _without_mesh)
         return axes.call(
-            function, _split_model(weights, inputs), inputs.batch, key, explicit=explicit
+            function,
+            _split_model(weights, inputs),
+            (inputs.batch, inputs.step),
+            key,
+            explicit=explicit,
         )
 
     return loss
@@ -159,7 +168,7 @@ def of_trained(
     weights, inputs = loss_arguments(params, batch)
 
     def loss(trained: Params, given: tuple[PyTree, Inputs], key: jax.Array) -> Any:
-        frozen, inputs = given
+        frozen, inputs = given[0], given[1]._replace(step=jnp.int32(0))
         return loss_of(loss_fn, axes)(Weights(trained, frozen), inputs, key)
 
     return loss, weights.trained, (weights.frozen, inputs)

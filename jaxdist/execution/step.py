@@ -11,7 +11,7 @@ from jax import lax
 from jaxdist import keys, reduction, worker
 from jaxdist.adapter.roles import NOTHING, Untrained
 from jaxdist.algorithms.base import UPDATE, Algorithm, MeanUpdate, State
-from jaxdist.execution import counters, gradient_report, mirrors
+from jaxdist.execution import after_update, counters, gradient_report, mirrors
 from jaxdist.execution.gradient import LocalLoss, where_active
 from jaxdist.execution.model_calls import UPDATED, Inputs, Weights
 from jaxdist.execution.traced_loss import TracedLoss
@@ -166,7 +166,8 @@ def worker_step(
     key = jax.random.fold_in(keys.key(spec.seed), state.step)
     loss_key = jax.random.fold_in(key, worker.global_index())
     weights = Weights(gradient_point(spec, state), partition.frozen_entries(state))
-    inputs = Inputs(batch, partition.mutable_entries(state), partition.layout_of(state))
+    step = state.step if spec.traced.takes_step else None
+    inputs = Inputs(batch, partition.mutable_entries(state), partition.layout_of(state), step)
     active = None if algorithm.active is None else worker.vary(algorithm.active(state))
     by_mean = algorithm.update if isinstance(algorithm.update, MeanUpdate) else None
     # One gradient for all workers of a device sums their examples in an order that depends on the layout.
@@ -201,6 +202,7 @@ def worker_step(
         objective=_objective(spec, weights.frozen, inputs, loss_key),
         **variant,
     )
+    updated = after_update.applied(spec.untrained.after_update, algorithm, new, updated, active)
     new = compose.with_statistics(algorithm, state, new, updated, active=active)
     observed = _optional_metrics(spec.execution, new, used, sharded=sharded, of_all=with_gradient)
     observed = where_active(lambda x: x, observed, active=active, alone=False)

@@ -13,6 +13,7 @@ from jax.extend.core import jaxpr_as_fun
 from jaxdist.execution.loss_checks import LossTrace, fails_under_mesh, trace_loss
 from jaxdist.execution.lost_updates import with_warnings
 from jaxdist.execution.model_calls import Inputs, Weights, loss_of
+from jaxdist.execution.step_argument import takes_step
 from jaxdist.execution.worker_axes import WorkerAxes
 from jaxdist.keys import key as new_key
 from jaxdist.type_aliases import PyTree
@@ -32,6 +33,7 @@ class TracedLoss:
     def __init__(self, loss_fn: Callable[..., Any], axes: WorkerAxes) -> None:
         self._function = loss_of(loss_fn, axes)
         self._loss_fn, self._axes = loss_fn, axes
+        self.takes_step = takes_step(loss_fn)
         self._traces: dict[Any, LossTrace] = {}
 
     def trace(self, weights: Weights, inputs: Inputs) -> LossTrace:

@@ -8,7 +8,7 @@ from jax.extend.core import ClosedJaxpr
 from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec
 
 from jaxdist import keys
-from jaxdist.execution import batch_axes, input_uses
+from jaxdist.execution import after_update, batch_axes, input_uses
 from jaxdist.execution.loss_checks import LossTrace, check_loss
 from jaxdist.execution.model_calls import Inputs, Weights, loss_arguments
 from jaxdist.execution.state_sharding import mesh_of_worker
@@ -39,7 +39,7 @@ def gradient_trace(spec: StepSpec, mesh: Mesh, params: Params, rows: PyTree) -> 
     """The jaxpr of one worker's gradient; the arguments are those of `loss_trace`."""
     loss_trace(spec, mesh, params, rows)
     with jax.sharding.use_abstract_mesh(of_worker := mesh_of_worker(mesh)):
-        arguments = _on_mesh(of_worker, loss_arguments(params, rows))
+        arguments = _on_mesh(of_worker, _arguments(spec, params, rows))
         return jax.make_jaxpr(lambda x, y: spec.loss.unmapped_gradient(x, y, keys.key(0)))(
             *arguments
         )
@@ -75,6 +75,8 @@ def check(
         if how.accumulate > 1:  # the cause may be statistics in the batch, which were split
             batch_axes.check_returned(how.batch_axes, rows, aux_of(rows))
         raise
+    with jax.sharding.use_abstract_mesh(mesh_of_worker(mesh)):
+        after_update.check(spec.untrained.after_update, params, is_private=is_private)
     is_changed = how.accumulate > 1 or how.compute_dtype is not None
     if is_changed and isinstance(rows, Mapping) and rows.keys() & aux.keys():
         batch_axes.check_returned(how.batch_axes, rows, aux_of(rows))
@@ -87,8 +89,15 @@ def _microbatch(spec: StepSpec, rows: PyTree) -> PyTree:
     return batch_axes.part(rows, parts=parts, held=held)
 
 
+def _arguments(spec: StepSpec, params: Params, batch: PyTree) -> tuple[Weights, Inputs]:
+    weights, inputs = loss_arguments(params, batch)
+    return weights, inputs._replace(
+        step=jax.ShapeDtypeStruct((), "int32") if spec.traced.takes_step else None
+    )
+
+
 def _cast_arguments(spec: StepSpec, params: Params, batch: PyTree) -> tuple[Weights, Inputs]:
-    given = loss_arguments(params, batch)
+    given = _arguments(spec, params, batch)
     if spec.execution.compute_dtype is not None:
         given = jax.eval_shape(spec.loss.cast, *given)
     return _on_mesh(jax.sharding.get_abstract_mesh(), given)

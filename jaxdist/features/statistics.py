@@ -51,12 +51,12 @@ def with_updated(
     # In the order of the pytree, in which their means are sent.
     averaged = [i for i in common if i in updated and common[i] is not None and i not in carried]
     means = aggregates.over_workers(
-        [_cast_like(common[i], updated[i]) for i in averaged],
+        [cast_like(common[i], updated[i]) for i in averaged],
         is_robust=features.is_robust,
         active=active,
         otherwise=[common[i] for i in averaged],
     )
-    mine = {i: _cast_like(x, updated[i]) for i, x in each.items() if i in updated and x is not None}
+    mine = {i: cast_like(x, updated[i]) for i, x in each.items() if i in updated and x is not None}
     if active is not None:
         mine = {i: jnp.where(active, x, each[i]) for i, x in mine.items()}
         changes = jax.tree.map(partial(jnp.where, active), changes, local.key_changes)
@@ -85,7 +85,7 @@ def without_skipped(
     if not updated or (skipped := was_skipped(old, new)) is None:
         return updated
     arrays = mutable_arrays(old)
-    values = {i: _cast_like(arrays[i], x) for i, x in updated.items() if x.dtype != jnp.uint32}
+    values = {i: cast_like(arrays[i], x) for i, x in updated.items() if x.dtype != jnp.uint32}
     if skips_non_finite(old):  # It may get the gradient later, or never if an aggregator drops it.
         for i, x in values.items():
             skipped |= (jnp.isfinite(arrays[i]) & ~jnp.isfinite(x)).any()
@@ -94,7 +94,7 @@ def without_skipped(
     return {**updated, **unless_skipped(skipped, values, {i: arrays[i] for i in values})}
 
 
-def _cast_like(old: jax.Array, new: jax.Array) -> jax.Array:
+def cast_like(old: jax.Array, new: jax.Array) -> jax.Array:
     """The new value with the dtype of the old one; a mean of booleans becomes their majority."""
     if old.dtype == jnp.bool_ and new.dtype != jnp.bool_:
         return new >= 0.5

@@ -16,6 +16,7 @@ from jaxdist.errors import Refused
 from jaxdist.execution import checks, sharded_init
 from jaxdist.execution.model_calls import on_split_model
 from jaxdist.execution.sharded_init import TracedParams, param_shapes
+from jaxdist.execution.step_argument import at_step
 from jaxdist.execution.trainer import Trainer
 from jaxdist.run.batch_loading import local_only
 from jaxdist.run.cohort_check import check_cohort
@@ -65,7 +66,7 @@ def check_task(task: Any) -> None:
             "task=jd.tasks.Task(init=..., loss_fn=..., stream=...)"
         )
     check_function("init", task.init, "key", of=OF_TASK)
-    check_function("loss_fn", task.loss_fn, "params", "batch", "key", of=OF_TASK)
+    check_function("loss_fn", at_step(task.loss_fn, 0), "params", "batch", "key", of=OF_TASK)
     _ = task.untrained  # validates the selectors
     stream = task.stream
     if not hasattr(stream, "workers") or not callable(getattr(stream, "batch", None)):

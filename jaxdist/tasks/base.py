@@ -156,6 +156,8 @@ class Task(NamedTuple):
         only. It is called before training if the stream is a `jd.data.ProcessLocal`, to fit one encoding to
         the data of all sites: `site.exchange(name, summary)` sends JSON, and returns a dict with that of the
         sites that began the training. It may be called several times.
+      after_update: `after_update(model) -> model` changes mutable arrays after each update, such as a target
+        network; see `jd.execute`.
 
     Example:
       A linear regression, with the loss as its metric.
@@ -191,10 +193,15 @@ class Task(NamedTuple):
     meaning: Mapping[str, Any] | None = None
     tokens_per_example: int = 0
     for_site: Callable[["Task", Site], "Task"] | None = None
+    after_update: Callable[..., Params] | None = None
 
     @property
     def untrained(self) -> Untrained:
         """The selectors of the arrays that are mutable, frozen or personal."""
         return checked(
-            self.mutable, self.frozen, average=self.average_mutable, personal=self.personal
+            self.mutable,
+            self.frozen,
+            average=self.average_mutable,
+            personal=self.personal,
+            after_update=self.after_update,
         )

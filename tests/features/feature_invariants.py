@@ -106,7 +106,7 @@ def ema(setup):
     for name in plain.records[0].readout:
         readouts = [x.readout[name] for x in made.records + made.resized[1:]]
         expected = recursion([x.readout[name] for x in plain.records + plain.resized[1:]])
-        if name == "statistics" or (name == "head" and "personal" in setup):
+        if name in ("statistics", "target") or (name == "head" and "personal" in setup):
             each = recursion([x.models[name] for x in plain.records])
             assert_close(setup, [x.models[name] for x in made.records], each, name)
             expected = [aggregate(setup, x) for x in each] + expected[len(each) :]
@@ -225,4 +225,25 @@ def resize(setup):
 
 def joint(setup):
     """Sites train the model of one launch."""
-    assert_same(setup, run(setup), run(setup.without("joint")), fields=["points", "readout"])
+    names = {*runs.start(setup)} - {"target"}  # which a site updates before its outer step
+    assert_same(
+        setup, run(setup), run(setup.without("joint")), fields=["points", "readout"], names=names
+    )
+
+
+def after_update(setup):
+    """A target follows each worker's updated weights, and the training does not notice."""
+    assert_same(setup, run(setup), run(setup.without("after_update")))
+    each, records = np.zeros((WORKERS, 4)), run(setup.without("ema")).records
+    for record in records[1 : PERIOD if "joint" in setup else None]:
+        each = (each + record.points["body"][:, 0]) / 2
+        assert_close(setup, record.models["target"][:LOST], each[:LOST])
+        if has_all_workers(setup):
+            assert_close(setup, record.readout["target"], aggregate(setup, each))
+
+
+def skipping(setup):
+    """A guard changes no finite step, and keeps the NaN of a worker's data out of the whole state."""
+    assert_same(setup, run(setup), run(setup.without("skipping")))
+    for path, x in jax.tree.leaves_with_path(run(setup, bad=np.nan).state):
+        assert x.dtype not in (np.float32, np.float64) or not np.isnan(x).any(), path

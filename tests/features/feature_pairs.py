@@ -26,6 +26,8 @@ FEATURES = {
     "fsdp": "FSDP",
     "resize": "`jd.resize`",
     "joint": "`jd.Joint`",
+    "after_update": "`after_update=`",
+    "skipping": "skipped steps",
 }
 
 # The features for which an algorithm has no argument.
@@ -71,6 +73,10 @@ REJECTED = {
     ("personal", "privacy"): (
         "would reach the readout without noise",
         "The readout would contain the personal parameters without noise.",
+    ),
+    ("privacy", "after_update"): (
+        "a copy of a client's weights would reach the readout",
+        "A target network would publish a client's weights without noise.",
     ),
     ("privacy", "robust"): (
         "by more than the noise is calibrated for",

@@ -97,11 +97,14 @@ def optimizer_of(setup):
         )
 
         def eval_params(state, params):
+            state = state.inner_state if "skipping" in setup else state
             state = state.inner if "pruning" in setup else state
             return optax.contrib.schedule_free_eval_params(state, params)
 
     if "pruning" in setup:
         made = jd.pruning.magnitude(made, SPARSITY, every=1)
+    if "skipping" in setup:
+        made = optax.apply_if_finite(made, 100)
     return (jd.privacy.clipped(made, norm=NORM) if "privacy" in setup else made), eval_params
 
 
@@ -169,7 +172,12 @@ def rows(tree, workers):
 
 def start(setup):
     more = {"frozen": {"scale": SCALE}, "mutable": {"statistics": np.zeros(4)}}
+    more["after_update"] = {"target": np.zeros(4)}
     return START | {k: x for name in more.keys() & setup.features for k, x in more[name].items()}
+
+
+def follow(model):
+    return {**model, "target": (model["target"] + model["body"][0]) / 2}
 
 
 def rows_apart(path, shape):
@@ -182,7 +190,8 @@ def experiment_of(setup, workers, *, folder="unused", steps=STEPS):
         loss_fn=loss,
         stream=Constant(workers),
         frozen=["scale"] * ("frozen" in setup),
-        mutable=["statistics"] * ("mutable" in setup),
+        mutable=["statistics"] * ("mutable" in setup) + ["target"] * ("after_update" in setup),
+        after_update=follow if "after_update" in setup else None,
         personal=["head"] * ("personal" in setup),
     )
     execution = jd.Execution(

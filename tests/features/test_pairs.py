@@ -72,6 +72,8 @@ ROWS = {
     "frozen": "frozen",
     "mutable average_mutable": "mutable",
     "personal": "personal",
+    "after_update": "after_update",
+    "skip_spikes": "skipping",
     "averaged decay": "ema",
     "pruning": "pruning",
     "privacy": "privacy",

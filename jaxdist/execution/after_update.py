@@ -1,0 +1,99 @@
+"""Runs the user's `after_update`, which sets target networks and teachers from the updated weights."""
+
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+
+from jaxdist import worker
+from jaxdist.adapter import manual_axes
+from jaxdist.adapter.leaves import text_of
+from jaxdist.adapter.split_model import SplitModel, merge
+from jaxdist.adapter.structure import Role, flatten
+from jaxdist.algorithms.base import Algorithm, State
+from jaxdist.errors import Refused
+from jaxdist.execution import state_updates
+from jaxdist.execution.gradient import where_active
+from jaxdist.execution.step_argument import at_step
+from jaxdist.features import partition
+from jaxdist.features.statistics import cast_like
+from jaxdist.keys import is_key, wrapped_like
+from jaxdist.type_aliases import Params
+from jaxdist.worker.sequential_vmap import isolated
+
+
+def applied(
+    function: Callable[..., Any] | None,
+    algorithm: Algorithm,
+    new: State,
+    updated: Mapping[int, Any],
+    active: jax.Array | None,
+) -> Mapping[int, Any]:
+    """Adds the changes of the function to the mutable arrays that the loss has `updated`.
+
+    Args:
+      function: the user's function, or None.
+      algorithm: has made the state.
+      new: the state after its update.
+      updated: as for `statistics.with_updated`.
+      active: whether this worker took part. None means all did.
+    """
+    if function is None:
+        return updated
+    mutable = new.shared.layout.mutable.arrays(partition.mutable_entries(new))
+    for i, x in updated.items():
+        mutable[i] = (wrapped_like if is_key(mutable[i]) else cast_like)(mutable[i], x)
+    model = partition.model_of(new, algorithm.gradient_at(new), mutable)
+    changes = isolated(partial(_changes, function))
+    return {
+        **updated,
+        **where_active(lambda x: changes(x, new.step), model, active=active, alone=False),
+    }
+
+
+def check(function: Callable[..., Any] | None, params: Params, *, is_private: bool) -> None:
+    """Rejects a function whose result cannot be applied, from the shapes of the split model."""
+    if function is None:
+        return
+    if is_private:
+        raise Refused(
+            "after_update and jd.privacy cannot be combined: a copy of a client's weights would reach the "
+            "readout without noise; leave out one of them"
+        )
+    has_state = isinstance(params, SplitModel) and params.layout.mutable.indices
+    step = jax.ShapeDtypeStruct((), jnp.int32)
+    if not has_state or not jax.eval_shape(partial(_changes, function), params, step):
+        raise Refused(
+            "after_update changes no mutable array: expected it to return the model with new values for "
+            "some; name them, as in mutable='target'"
+        )
+
+
+def _changes(
+    function: Callable[..., Any], params: SplitModel, step: jax.Array
+) -> dict[int, jax.Array]:
+    """The arrays that the function changes, by their index in the model."""
+    model, entries = merge(params), params.layout.entries
+    with worker.forbid_communication(), manual_axes.patch_libraries():
+        result = at_step(function, step, after=1)(model)
+    arrays = {text_of(x.path): x.value for x in flatten(model if result is None else result).leaves}
+    if other := arrays.keys() ^ {text_of(entry.path) for entry in entries}:
+        raise Refused(
+            f"the result of after_update and the model differ at {min(other)!r}: expected the whole model; "
+            "write return {**model, 'target': target}"
+        )
+    changes = {}
+    for i, (entry, old) in enumerate(zip(entries, params.arrays, strict=True)):
+        path = text_of(entry.path)
+        if arrays[path] is old or entry.is_stream:
+            continue
+        if entry.role != Role.MUTABLE:
+            raise Refused(
+                f"after_update changes {path!r}, which is {entry.role.value}: expected only mutable arrays "
+                f"to change; return the others as they are, or write mutable={path!r}. To clip or project "
+                "weights, chain a transformation to the optimizer"
+            )
+        changes[i] = state_updates.checked("after_update", path, old, arrays[path])
+    return changes
