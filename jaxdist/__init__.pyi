@@ -84,6 +84,7 @@ from .plan import targets as targets
 from .reduction import mean as mean
 from .reduction import robust as robust
 from .run import writers as writers
+from .run.callback import Callback as Callback
 from .run.early_stopping import early_stopping as early_stopping
 from .run.entry.script import train as train
 from .run.experiment import Experiment as Experiment

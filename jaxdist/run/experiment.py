@@ -1,7 +1,7 @@
 """The definition of an experiment, and the trainer made from it."""
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Literal
@@ -24,6 +24,7 @@ from jaxdist.execution.step import Execution
 from jaxdist.execution.trainer import Trainer
 from jaxdist.execution.worker_axes import WorkerAxes
 from jaxdist.joint.settings import Joint
+from jaxdist.run.callback import Callback, check_callbacks
 from jaxdist.run.early_stopping import Stop
 from jaxdist.run.evaluation_checks import check_evaluations, directions
 from jaxdist.run.schedules import check_schedules
@@ -74,6 +75,7 @@ class Experiment:
         jobs=2)`. The experiment has the workers and the data of all sites.
       peak_flops: the FLOP/s of one device, of which `mfu` is a share. None means the bfloat16 peak of a TPU
         or a common GPU; on other devices no `mfu` is recorded then.
+      callbacks: functions to call with the model every n steps: `[jd.Callback(function, every=100)]`.
 
     Raises:
       Refused: a number is not positive, the stream has another number of workers, or a field has the wrong
@@ -104,6 +106,7 @@ class Experiment:
     execution: Execution = DEFAULT_EXECUTION
     joint: Joint | None = None
     peak_flops: float | None = None
+    callbacks: Sequence[Callback] = ()
 
     def __post_init__(self) -> None:
         for name in ("steps", "workers", "evaluate_every", "save_every"):
@@ -114,6 +117,7 @@ class Experiment:
         limits.check(limits.WORKERS, self.workers, "the experiment")
         limits.check(limits.STEPS, self.steps, "the experiment")
         self._set("seed", check_seed(self.seed, bits=32))
+        self._set("callbacks", check_callbacks(self.callbacks))
         check_task(self.task)
         if self.task.stream.workers != self.workers:
             raise Refused(
@@ -227,6 +231,7 @@ def intervals(experiment: Experiment) -> dict[str, int]:
         **reports,
         **({"the period of outer steps": outer.period} if outer else {}),
         **evaluations,
+        **{f"callbacks[{i}].every": x.every for i, x in enumerate(experiment.callbacks)},
     }
 
 

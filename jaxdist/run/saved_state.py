@@ -15,10 +15,12 @@ from jaxdist.errors import Refused
 from jaxdist.features.partition import frozen_entries, with_frozen
 from jaxdist.processes import coordinator
 from jaxdist.run.context import RunContext
-from jaxdist.storage import paths
+from jaxdist.storage import manifest, paths
 
 # Subfolders of the run folder.
 CHECKPOINTS, FROZEN, MODEL = "checkpoints", "frozen", "model"
+# Keys of a checkpoint's `extra`: its metrics, and the name and the direction of `Keep.best`.
+EVALUATION, BEST = "evaluation", "best"
 # After a change of roles at step N, model/until_N/ describes the checkpoints up to N, and has this file.
 MIGRATION = "migration.txt"
 
@@ -58,6 +60,27 @@ def write_frozen(context: RunContext, state: State) -> None:
 def frozen_step(folder: Path, step: int) -> int | None:
     """The number under which the frozen arrays of a checkpoint are stored: the first step that has them."""
     return max((x for x in step_folders.steps(folder / FROZEN) if x <= step), default=None)
+
+
+def best_step(folder: Path) -> int:
+    """The checkpoint that `Keep(best=...)` has kept; of equal ones the newest.
+
+    Raises:
+      Refused: the run does not rank its checkpoints, or none of them has that metric.
+    """
+    saves = folder / CHECKPOINTS
+    extras = {step: manifest.read_extra(saves / str(step)) for step in step_folders.steps(saves)}
+    metric, better = next((x[BEST] for x in reversed(extras.values()) if BEST in x), ("", ""))
+    scores = {
+        step: x[EVALUATION][metric] for step, x in extras.items() if metric in x.get(EVALUATION, {})
+    }
+    if not scores:
+        raise Refused(
+            f"step='best', but no checkpoint in {folder} is ranked by a metric: write one of the steps "
+            f"{[*extras]}, or train with keep=jd.checkpoint.Keep(best='test/accuracy') and save evaluated "
+            "steps"
+        )
+    return max(scores, key=lambda step: (scores[step] * (1 if better == "higher" else -1), step))
 
 
 def migrations(folder: Path) -> list[int]:

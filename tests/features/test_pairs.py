@@ -91,7 +91,7 @@ ROWS = {
     "algorithm inner others loss_fn task workers seed steps execution execute as_optax rebuild": "",
     "reproducible overlap bucket_bytes steps_per_call resident": "",
     "finite gradient_norm learning_rate metrics evaluate_every report_every writers schedules profile": "",
-    "peak_flops": "",
+    "peak_flops callbacks": "",
     "save_every keep stop": "",
 }
 

@@ -24,7 +24,16 @@ from jaxdist.storage import home, paths
 from jaxdist.type_aliases import Resume
 
 # Fields that do not affect parameters or metrics: they may differ when a run resumes.
-MONITORING = ("report_every", "save_every", "keep", "writers", "schedules", "profile", "peak_flops")
+MONITORING = (
+    "report_every",
+    "save_every",
+    "keep",
+    "writers",
+    "schedules",
+    "profile",
+    "peak_flops",
+    "callbacks",
+)
 
 
 @under_any_mesh

@@ -8,6 +8,7 @@ from jaxdist.processes import signals
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.context import RunContext
 from jaxdist.run.loop import input_pipeline, outcome, throughput
+from jaxdist.run.loop.callback_hook import CallbackHook
 from jaxdist.run.loop.hooks import Hook
 from jaxdist.run.loop.outcome import Outcome
 from jaxdist.run.loop.preparing import prepare
@@ -59,6 +60,8 @@ def train(
         stack.enter_context(run_folder.marking_divergence(folder))
 
         run = prepare(config, context, hooks, resume=resume, init_from=init_from)
+        if run.experiment.callbacks:
+            hooks.append(CallbackHook(run))
         hooks = [] if run.is_complete else hooks
         watch, seconds = throughput.phase_seconds(watch)
         context = context._replace(watch=watch, stop_requested=stop_requested)

@@ -17,7 +17,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cache, cached_property
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import jax
 import jax.numpy as jnp
@@ -137,7 +137,7 @@ class Model:
 def load_model(
     folder: str | os.PathLike[str],
     *,
-    step: int | None = None,
+    step: int | Literal["best"] | None = None,
     worker: int | str | None = None,
     like: Any = None,
 ) -> Model:
@@ -145,7 +145,8 @@ def load_model(
 
     Args:
       folder: a run's folder, or one that `jaxdist export RUN --to FOLDER` has written; a path or a URL.
-      step: the step of the checkpoint. None means the newest intact one.
+      step: the step of the checkpoint. None means the newest intact one, and `"best"` the best one by
+        the metric of the run's `jd.checkpoint.Keep(best=...)`.
       worker: in a run with `Task.personal`, whose model to load, as it was evaluated: the index of a worker
         of this run or of a client, or a name in `metadata["workers"]`. None means the readout.
       like: a model of the type that `params` is to have, such as an NNX or Equinox module; it is not changed.
@@ -169,6 +170,12 @@ def load_model(
       >>> model.predict(task.example).shape, sorted(model.params)
       ((1, 10), ['Dense_0', 'Dense_1'])
     """
+    if isinstance(step, str):
+        if step != "best":
+            raise Refused(
+                f"step={step!r}: expected a number, 'best', or None for the newest checkpoint"
+            )
+        step = saved_state.best_step(paths.folder(folder))
     model = stored_model(paths.folder(folder), step, worker)
     if like is None:
         return model

@@ -8,13 +8,12 @@ from typing import Any
 from jaxdist.checkpoint.retention import kept
 from jaxdist.processes import coordinator
 from jaxdist.run.experiment import Experiment, better_of
+from jaxdist.run.saved_state import BEST, EVALUATION
 from jaxdist.storage import manifest
 from jaxdist.storage.metric_records import is_evaluated, may_be_evaluated, stream_metrics
 
 History = list[dict[str, float]]
 Stay = Callable[[list[int]], Collection[int]]
-
-EVALUATION = "evaluation"  # the key of the metrics in a checkpoint's `extra`
 
 
 def recorded_evaluations(experiment: Experiment, folder: Path, step: int) -> History:
@@ -50,6 +49,12 @@ def stops_early(experiment: Experiment, history: History) -> bool:
     first = coordinator.is_first()
     now = first and bool(experiment.stop(history, partial(better_of, experiment)))
     return bool(coordinator.all_gather_json("stop", now)[0])
+
+
+def ranking(experiment: Experiment) -> dict[str, Any]:
+    """What a checkpoint stores so that `saved_state.best_step` can choose without the experiment."""
+    best = experiment.keep.best
+    return {} if best is None else {BEST: [best, better_of(experiment, best)]}
 
 
 def retention(experiment: Experiment, saves: Path) -> Stay:

@@ -14,7 +14,7 @@ from jaxdist.run.context import RunContext
 from jaxdist.run.export import stablehlo_export
 from jaxdist.run.loop import worker_metrics
 from jaxdist.run.loop.evaluate import drop_non_finite
-from jaxdist.run.loop.history import EVALUATION, evaluation_record, retention, stops_early
+from jaxdist.run.loop.history import EVALUATION, evaluation_record, ranking, retention, stops_early
 from jaxdist.run.loop.hooks import Hook
 from jaxdist.run.loop.memory import is_large
 from jaxdist.run.loop.preparing import PreparedRun
@@ -112,7 +112,7 @@ class Tracker:
 
     def add_metrics(self, step: int, metrics: Mapping[str, float]) -> None:
         """Adds metrics to the record of a step that has not been reported yet."""
-        self._added[step] = metrics
+        self._added[step] = {**self._added.get(step, {}), **metrics}
 
     def report(self, calls: dict[int, Metrics], last_step: int) -> None:
         """Records every step of the calls, which are keyed by their first step, and clears them."""
@@ -148,7 +148,7 @@ class Tracker:
         extra = {**self._recorder.sums().as_extra(), EVALUATION: self._newest.get(step, {})}
         for hook in self._hooks:
             extra |= hook.checkpoint_extra()
-        extra |= stream_extra(task.stream, step)
+        extra |= stream_extra(task.stream, step) | ranking(self.run.experiment)
         self._saver.save(step, with_frozen(state, {}), extra)
         if coordinator.is_first():
             stablehlo_export.write_programs(self.context.folder, task, trainer, state)

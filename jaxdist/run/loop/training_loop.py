@@ -122,6 +122,8 @@ class TrainingLoop:
         self, hook: Hook, method: Callable[[State, int, StopRequested], HookResult]
     ) -> bool:
         """Hands the state to a hook, and returns whether the hook has skipped ahead."""
+        if self._is_stopped:  # by an earlier hook
+            return False
         self._barrier(hook.phase)
         # After the last step a stop request is ignored, or the run could never be completed.
         is_last = self.step == self.run.experiment.steps

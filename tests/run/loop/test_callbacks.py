@@ -1,0 +1,73 @@
+"""A run hands its model to the user's function, and its best checkpoint can be loaded."""
+
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+
+import jaxdist as jd
+from jaxdist.storage.metric_records import stream_metrics
+
+pytestmark = pytest.mark.usefixtures("standard_promotion")
+X = np.ones(2, np.float32)
+
+
+def experiment(steps, better="lower", **options):
+    """After n steps the weight is 0 + 1 + ... + (n - 1), which is best at 6."""
+
+    def distance(w, x):
+        return {"distance": x * abs(w - 6) * (1 if better == "lower" else -1)}
+
+    task = jd.tasks.Task(
+        init=lambda key: jnp.zeros(()),
+        loss_fn=lambda w, x, key, step: (-w * step, {}),
+        stream=jd.data.Stream(X, [[0], [1]], batch_size=1, seed=0),
+        evaluations={"test": jd.tasks.evaluation.mean(distance, X, better=better)},
+    )
+    return jd.Experiment(
+        algorithm=jd.all_reduce(optax.sgd(1.0)),
+        task=task,
+        steps=steps,
+        workers=2,
+        evaluate_every=2,
+        save_every=2,
+        writers=(),
+        **options,
+    )
+
+
+@pytest.mark.slow
+def test_a_callback_gets_the_model_every_n_steps_also_after_a_resume(tmp_path):
+    seen = []
+    callbacks = [
+        jd.Callback(lambda *given: seen.append(given), 3),
+        jd.Callback(lambda w, step: {"w": w}, 4),
+    ]
+    for steps in 3, 8:
+        jd.train(experiment(steps, callbacks=callbacks), tmp_path, say=str)
+    assert seen == [(3, 3), (15, 6)]
+    assert {x["step"]: x["callback.w"] for x in stream_metrics(tmp_path) if "callback.w" in x} == {
+        4: 6,
+        8: 28,
+    }
+    with pytest.raises(jd.Refused, match=r"write one of the steps \[6, 8\]"):
+        jd.load_model(tmp_path, step="best")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("better", ["lower", "higher"])
+def test_the_best_checkpoint_is_loaded(better, tmp_path):
+    keep = jd.checkpoint.Keep(newest=3, best="test/distance")
+    jd.train(experiment(6, better, keep=keep), tmp_path, say=str)
+    best = jd.load_model(tmp_path, step="best")
+    assert (best.step, best.params) == (4, 6)
+
+
+def test_an_invalid_callback_is_rejected():
+    for callback, message in [
+        (print, "a list of jd"),
+        (jd.Callback(abs, 1), "model, step"),
+        (jd.Callback(print, 0), "every=0"),
+    ]:
+        with pytest.raises(jd.Refused, match=message):
+            experiment(1, callbacks=[callback])
