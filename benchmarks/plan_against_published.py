@@ -61,6 +61,9 @@ More workers use more slices or hosts. [chips.py](../jaxdist/plan/chips.py) has 
 their sources. Each GPU has its own link to other hosts: InfiniBand, or 100 Gb/s Ethernet for the L40S.
 Eight L4 share one such link. A TPU7x chip is two devices, and counts as two chips.
 
+`plan` and `inspect` need only the shapes of a pretrained language model, and do not download its weights.
+In your own config, write `jd.models.load_pretrained(name, weights=jd.models.needs_weights())` for that.
+
 ## The cost model
 
 The batch per worker is constant. Each operation of the gradient is bound either by computation or by memory
@@ -100,8 +103,9 @@ jaxdist plan configs/gpt_sharded.py --target v5e:4x4 --workers 16 --size 1B --ch
 If everything fits, it compiles a step for the target and checks its memory. That takes minutes, and needs the
 extra `aot`.
 
-Without `--check`, the memory of a step is that of a gradient compiled for the CPU, and a TPU can differ
-widely. `configs/recommend_dlrm.py --target v5e:2x4 --workers 8` needs eleven times as much there, and
+Without `--check`, `plan` only warns if a chip has too little memory. The memory of a step is then that of a
+gradient compiled for the CPU, and an accelerator can differ widely.
+`configs/recommend_dlrm.py --target v5e:2x4 --workers 8` needs eleven times as much there, and
 `configs/gpt_sharded.py --size 124M --bfloat16` needs 0.6 times as much. Two CPU processes needed 0.7 to 0.9
 times the predicted memory (`python -m pytest -m slow tests/plan/test_job.py`).
 
