@@ -185,7 +185,9 @@ def _summary(
     for array, role in roles_in(stored).items():
         if after[array] != role:
             changes[f"from {role} to {after[array]}"].append(array)
-    lost = [x.name for x, source in zip(wanted, sources, strict=True) if not (source or x.is_value)]
+    # Packed copies of the parameters were made from the stored weights.
+    new = [x for x, source in zip(wanted, sources, strict=True) if source is None]
+    lost = [x.name for x in new if not x.is_value and "params" not in x.field]
     parts = [f"{_listed(arrays)} changed {change}" for change, arrays in changes.items()]
     but = f", but {_listed(lost)} started from scratch" if lost else ""
     return f"{'; '.join(parts)}. The weights and the state of what is still trained were kept{but}"
