@@ -30,12 +30,21 @@ BENCHMARKS = (
         "sharded_memory",
         "start_up",
         "language_model",
+        "lora",
         "less_communication",
     ),
 )
-# Left out of `python -m benchmarks`: the first needs compilers and an hour, the next three install other
+# Left out of `python -m benchmarks`: the first needs compilers and an hour, the next four install other
 # frameworks, the next needs a GPU, and the last trains for an hour.
-BY_REQUEST = ("compiled", "processes", "frameworks", "language_model", "gpu", "less_communication")
+BY_REQUEST = (
+    "compiled",
+    "processes",
+    "frameworks",
+    "language_model",
+    "lora",
+    "gpu",
+    "less_communication",
+)
 
 
 def run(name: str, words: Sequence[str]) -> None:

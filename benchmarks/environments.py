@@ -23,6 +23,7 @@ PACKAGES = {
         "scipy==1.12.0",
     ),
     "transformers": (*TORCH, "transformers==5.27.1"),
+    "peft": (*TORCH, "transformers==5.27.1", "peft==0.22.0"),
     "decent_dp": (*TORCH, "decent-dp==0.2.3"),
 }
 

@@ -1,6 +1,7 @@
 """Tokens per second and peak memory of a Llama in two processes, compared with transformers and DDP."""
 
 import tempfile
+from collections.abc import Sequence
 from contextlib import ExitStack
 from functools import partial
 
@@ -35,26 +36,32 @@ def measure(*, layers: int = 8, rounds: int = 5) -> str:
     Raises:
       Refused: a program did not start, or the programs reach different losses.
     """
-    programs, losses = {}, {}
-    with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
+    with tempfile.TemporaryDirectory() as folder:
         write_model(folder, layers)
-        variables = {LLAMA_FOLDER: folder, **HUGE_PAGES}
-        for row in ROWS:
-            programs[row.title], losses[row.title] = start(row, NAME, variables=variables)
+        return f"{compared(ROWS, NAME, folder, rounds=rounds)} The model has {layers} layers."
+
+
+def compared(rows: Sequence[Row], workload: str, model: str, *, rounds: int) -> str:
+    """The table of speed and memory of programs that train a model in turns; the last is another library."""
+    programs, losses = {}, {}
+    with ExitStack() as stack:
+        variables = {LLAMA_FOLDER: model, **HUGE_PAGES}
+        for row in rows:
+            programs[row.title], losses[row.title] = start(row, workload, variables=variables)
             stack.callback(program_process.stop, programs[row.title])
         if not np.allclose([*losses.values()], losses["jaxdist"], rtol=ROUNDING):
             raise Refused(f"the programs do not compute the same: their losses are {losses}")
         turns = {title: partial(program_process.turn, x) for title, x in programs.items()}
         seconds = alternating.seconds(turns, rounds)
         peaks = {title: peak_bytes(program) for title, program in programs.items()}
-    speed = rate(NAME, seconds["jaxdist"]) * WORKLOADS[NAME].batch * LLAMA_TOKENS
+    speed = rate(workload, seconds["jaxdist"]) * WORKLOADS[workload].batch * LLAMA_TOKENS
     noise = alternating.noise([np.median(seconds["jaxdist"] / seconds.pop("again"))])
     lines = ["| | tokens per second | peak memory of a process |", "|---|---|---|"]
     for title, times in seconds.items():
         figure = alternating.scaled(speed, seconds["jaxdist"] / times)
         lines.append(f"| {title} | {figure} | {peaks[title] / 1e9:.2f} GB |")
-    versions = ", ".join(environments.PACKAGES["transformers"])
-    return "\n".join([*lines, "", f"The model has {layers} layers. {noise} Versions: {versions}."])
+    versions = ", ".join(environments.PACKAGES[rows[-1].environment])
+    return "\n".join([*lines, "", f"{noise} Versions: {versions}."])
 
 
 def write_model(folder: str, layers: int) -> None:

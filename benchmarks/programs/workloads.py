@@ -14,7 +14,7 @@ LEARNING_RATE = 1e-3
 LOCAL_LEARNING_RATE = 0.05
 # The tokens in a row of the workload llama, its vocabulary, and the variable that names its weights.
 LLAMA_TOKENS, LLAMA_VOCABULARY, LLAMA_FOLDER = 256, 49152, "BENCHMARK_MODEL"
-WEIGHT_DECAY = 0.01
+WEIGHT_DECAY, LORA_RANK = 0.01, 8
 
 Arrays = dict[str, np.ndarray]
 
@@ -46,6 +46,7 @@ WORKLOADS = {
     "convnet": Workload("convnet", workers=2, batch=64, steps=10, repeats=2),
     "gpt": Workload("gpt", workers=2, batch=8, steps=2, repeats=1),
     "llama": Workload("llama", workers=2, batch=4, steps=2, repeats=1),
+    "lora": Workload("llama", workers=1, batch=4, steps=2, repeats=1),
     # The steps of these are the local steps of a round, and what lies between two means of the models.
     "fedavg": Workload("mlp", workers=64, batch=64 * 32, steps=10, repeats=1, rule="fedavg"),
     "gossip": Workload("mlp", workers=4, batch=4 * 32, steps=50, repeats=4, rule="gossip"),
@@ -64,6 +65,11 @@ def batches(work: Workload) -> tuple[np.ndarray, np.ndarray]:
     shape = {"mlp": (784,), "convnet": (28, 28, 1)}[work.model]
     x = draw.standard_normal((work.steps, work.batch, *shape), np.float32)
     return x, draw.integers(0, CLASSES, (work.steps, work.batch)).astype(np.int32)
+
+
+def lora_matrix(inputs: int) -> np.ndarray:
+    """The first value of LoRA's matrix a in every layer with so many inputs, `[inputs, rank]`."""
+    return np.random.default_rng(0).standard_normal((inputs, LORA_RANK), np.float32) / inputs**0.5
 
 
 def parameters(model: str) -> Arrays:

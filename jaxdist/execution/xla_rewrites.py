@@ -16,6 +16,7 @@
   into `a * (1 / b)`, if it fuses both. What it fuses depends on the shapes, and so on how many workers
   share a device.
 - Embeddings are looked up shard by shard where XLA would abort; see `sharded_lookup`.
+- Slices of large bfloat16 arrays on CPU need no float32 copy; see `bfloat16_slices`.
 - cuDNN's attention is called shard by shard; see `sharded_cudnn`.
 - The gradients of a scan over layers are sent layer by layer; see `overlap_reduce_scatter`.
 - Each device of a worker orthogonalizes other matrices for Muon; see `newton_schulz`.
@@ -39,7 +40,7 @@ from jax.extend.core import ClosedJaxpr, Jaxpr, Primitive, jaxpr_as_fun, primiti
 from jaxdist import worker
 from jaxdist.algorithms.optax_tools.jaxprs import with_equations
 from jaxdist.errors import Refused
-from jaxdist.execution import newton_schulz, sharded_cudnn, sharded_lookup
+from jaxdist.execution import bfloat16_slices, newton_schulz, sharded_cudnn, sharded_lookup
 from jaxdist.execution.overlap_reduce_scatter import hoist_reduce_scatters
 from jaxdist.type_aliases import PyTree
 from jaxdist.worker import layout
@@ -105,6 +106,7 @@ def rules(
         chosen[primitives.conv_general_dilated_p] = split
     if on_cpu and not spread:
         chosen[primitives.dot_general_p] = _product_over_one_axis
+        chosen |= bfloat16_slices.rules()
     if spread:
         chosen[primitives.reshape_p] = lambda *given: _warn_of_ravel(layouts(), *given)
         chosen[primitives.gather_p] = lambda *given: sharded_lookup.gather(layouts(), *given)
@@ -167,7 +169,7 @@ def _rewrite_equation(
     primitive, options = equation.primitive, equation.params
     if primitive in _nested_primitives():
         inside = {name: _rewrite_jaxprs(x, by, call, known) for name, x in options.items()}
-        return equation.replace(params=inside)
+        equation = equation.replace(params=inside)
     made = call(equation)
     return (
         equation if made is None else made.replace(invars=equation.invars, outvars=equation.outvars)

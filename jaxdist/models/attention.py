@@ -12,7 +12,7 @@ import jax.numpy as jnp
 from jax.sharding import PartitionSpec
 
 from jaxdist.errors import Refused
-from jaxdist.models import cudnn_attention
+from jaxdist.models import cpu_attention, cudnn_attention
 
 Attention = Literal["xla", "cudnn"]
 
@@ -52,7 +52,8 @@ def attend(
     if on_gpu.startswith("cudnn"):
         by_cudnn = cudnn_attention.kernel(causal=causal, packed=on_gpu == "cudnn_packed")
         kernels["cuda"] = _on_each_device(by_cudnn, given)
-    by_xla = partial(_plain, causal=causal)
+    in_blocks = causal and implementation is None and cpu_attention.fits(query)
+    by_xla = cpu_attention.causal_attention if in_blocks else partial(_plain, causal=causal)
     with jax.named_scope(f"attention.gpu_{on_gpu}.tpu_{on_tpu}"):
         if implementation == "cudnn":
             return kernels["cuda"](*given)

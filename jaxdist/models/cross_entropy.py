@@ -4,20 +4,33 @@ Wijmans et al., Cut Your Losses in Large-Vocabulary Language Models, ICLR 2025. 
 """
 
 from functools import partial
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 import optax
 from jax.ad_checkpoint import checkpoint_name
+from jax.custom_derivatives import SymbolicZero
 
 from jaxdist.errors import Refused
 from jaxdist.models import decoder
+from jaxdist.models.cpu_attention import is_on_one_cpu
 
 TILE = 1 << 25  # logits on one device: 134 MB in float32
 LANES = 128  # of a TPU; the words of a tile are a multiple of it
 # XLA on CPU does not block large matrix products for the cache. With 49,152 words, tiles of 512 words save
 # a quarter of the time of loss and gradient. Small vocabularies gain nothing.
 CPU_TILE_WORDS, CPU_SMALL_VOCABULARY = 512, 8192
+
+
+class Tiling(NamedTuple):
+    """A number of tiles, each with `size` words from each of the `groups` devices along "model"."""
+
+    groups: int
+    tiles: int
+    size: int
+    keeps_logits: bool
 
 
 def tiled_cross_entropy(
@@ -29,7 +42,7 @@ def tiled_cross_entropy(
     costs a fourth matrix product in addition to the usual three. If all logits fit into `tile_size`, they are
     computed only once. With a mesh axis "fsdp", the devices send no more bytes than without tiles, except
     that they gather the embedding a second time. A worker on one CPU device computes a large vocabulary in
-    small tiles that fit into the cache.
+    small tiles that fit into the cache. If the embedding is frozen, as with LoRA, nothing is computed twice.
 
     Args:
       states: the last hidden states, [batch, length, width]. The products are computed in their dtype, and
@@ -55,18 +68,101 @@ def tiled_cross_entropy(
             f"states {states.shape}, embedding {embedding.shape} and labels {labels.shape}: expected [batch, "
             "length, width], [vocabulary, width] and [batch, length]"
         )
-    embedding, vocabulary = embedding.astype(states.dtype), len(embedding)
+    vocabulary = len(embedding)
     # Each device along "model" has its own words, and every tile takes some words from each.
     groups = decoder.devices_along("model", vocabulary)
     words = vocabulary // groups
     tokens = labels.size // decoder.devices_along("fsdp", len(labels))
-    fits, for_cache = tokens * words <= tile_size, words > CPU_SMALL_VOCABULARY and _is_on_one_cpu()
+    fits, for_cache = tokens * words <= tile_size, words > CPU_SMALL_VOCABULARY and is_on_one_cpu()
     if (fits and not for_cache) or words <= LANES:
-        logits = decoder.logits(states, embedding)
+        logits = decoder.logits(states, embedding.astype(states.dtype))
         return optax.softmax_cross_entropy_with_integer_labels(logits, labels)
     largest_tile = max(LANES, tile_size // tokens // LANES * LANES)
     count = -(-words // (min(largest_tile, CPU_TILE_WORDS) if for_cache else largest_tile))
     size = -(-words // (count * LANES)) * LANES
+    return _losses(Tiling(groups, count, size, fits), states, embedding, labels.astype(jnp.int32))
+
+
+@partial(jax.custom_jvp, nondiff_argnums=(0,))
+def _losses(
+    tiling: Tiling, states: jax.Array, embedding: jax.Array, labels: jax.Array
+) -> jax.Array:
+    return _in_one_pass(tiling, states, embedding, labels, with_gradient=False)[0]
+
+
+@partial(_losses.defjvp, symbolic_zeros=True)
+def _derivative(tiling: Tiling, primals: Any, tangents: Any) -> Any:
+    (states, embedding, labels), (of_states, of_embedding, _) = primals, tangents
+    if isinstance(of_states, SymbolicZero):
+        of_states = jnp.zeros_like(states)
+    if isinstance(of_embedding, SymbolicZero):
+        losses, gradient = _in_one_pass(tiling, *primals, with_gradient=True)
+        return losses, (gradient * of_states.astype(gradient.dtype)).sum(-1)
+    return jax.jvp(
+        partial(_recomputing, tiling, labels), (states, embedding), (of_states, of_embedding)
+    )
+
+
+def _in_one_pass(
+    tiling: Tiling,
+    states: jax.Array,
+    embedding: jax.Array,
+    labels: jax.Array,
+    *,
+    with_gradient: bool,
+) -> tuple[jax.Array, Any]:
+    """The losses, and optionally their gradients with respect to the states; the embedding is not copied.
+
+    The gradient is the mean embedding under the softmax, less that of the label. The scan accumulates this
+    mean as FlashAttention accumulates its output.
+    """
+    groups, wide = tiling.groups, np.promote_types(states.dtype, np.float32)
+    table = jnp.reshape(embedding, (groups, -1, embedding.shape[1]))
+    words, lowest = table.shape[1], jnp.finfo(wide).min
+    size = min(tiling.size, words)
+
+    def add(carry: Any, first: jax.Array) -> tuple[Any, None]:
+        top, total, chosen, mean = carry
+        # The last tile may overlap the one before, whose words then do not count again.
+        start = jnp.minimum(first, words - size)
+        places = start + jnp.arange(size, dtype=jnp.int32)[None]
+        ids = jnp.where(
+            places < first, -1, places + words * jnp.arange(groups, dtype=jnp.int32)[:, None]
+        )
+        ids = ids.reshape(1, 1, -1)
+        tile = jax.lax.dynamic_slice_in_dim(table, start, size, axis=1)
+        tile = tile.reshape(groups * size, -1).astype(states.dtype)
+        logits = decoder.by_examples(decoder.logits(states, tile))
+        if tiling.tiles * size > words:
+            logits = jnp.where(ids >= 0, logits, lowest)
+        new_top = jnp.maximum(top, logits.max(-1))
+        weights, decay = jnp.exp(logits - new_top[..., None]), jnp.exp(top - new_top)
+        chosen += jnp.where(ids == labels[..., None], logits, 0).sum(-1)
+        if with_gradient:
+            added = jnp.einsum(
+                "btv,vd->btd", weights.astype(tile.dtype), tile, preferred_element_type=wide
+            )
+            mean = decoder.by_examples(mean * decay[..., None] + added)
+        return (new_top, total * decay + weights.sum(-1), chosen, mean), None
+
+    zeros = jnp.zeros_like(states[..., 0], wide) + jnp.zeros_like(labels, wide)
+    mean = jnp.broadcast_to(zeros[..., None], states.shape) if with_gradient else None
+    firsts = jnp.arange(0, words, size, dtype=jnp.int32)
+    (top, total, chosen, mean), _ = jax.lax.scan(add, (zeros + lowest, zeros, zeros, mean), firsts)
+    losses = jnp.log(total) + (top - chosen)
+    if mean is None:
+        return losses, None
+    of_labels = decoder.embedded(embedding, labels).astype(states.dtype).astype(wide)
+    return losses, mean / total[..., None] - decoder.by_examples(of_labels)
+
+
+def _recomputing(
+    tiling: Tiling, labels: jax.Array, states: jax.Array, embedding: jax.Array
+) -> jax.Array:
+    """The losses in a form whose gradient computes the logits of each tile again, unless they all fit."""
+    groups, count, size, fits = tiling
+    embedding, vocabulary = embedding.astype(states.dtype), len(embedding)
+    words = vocabulary // groups
 
     def tiles(x: jax.Array, fill: int) -> jax.Array:
         padding = (0, 0), (0, count * size - words), (0, 0)
@@ -78,7 +174,7 @@ def tiled_cross_entropy(
     saved = ("largest_logit", "logits") if fits else ("largest_logit",)
     policy = jax.checkpoint_policies.save_only_these_names(*saved)
     of_tile = jax.checkpoint(
-        partial(_of_tile, states, labels.astype(jnp.int32), is_padded=count * size > words),
+        partial(_of_tile, states, labels, is_padded=count * size > words),
         policy=policy,
         prevent_cse=False,
     )
@@ -86,14 +182,6 @@ def tiled_cross_entropy(
     largest, sums, chosen = jax.lax.map(of_tile, (tiles(embedding, 0), ids))
     top = largest.max(0)
     return jnp.log((sums * jnp.exp(largest - top[None])).sum(0)) + (top - chosen.sum(0))
-
-
-def _is_on_one_cpu() -> bool:
-    """Whether a worker is one CPU device. Only a mesh tells what a program is compiled for."""
-    mesh = jax.sharding.get_abstract_mesh()
-    device = mesh.abstract_device
-    is_spread = any(mesh.shape[axis] > 1 for axis in (*mesh.auto_axes, *mesh.explicit_axes))
-    return device is not None and device.device_kind == "cpu" and not is_spread
 
 
 def _of_tile(

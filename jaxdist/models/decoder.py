@@ -16,27 +16,40 @@ from jaxdist.worker import layout
 RematPolicy = Literal["nothing", "dots"] | Callable[..., Any]
 # The products with batch dimensions are those of the attention, whose scores grow with the length squared.
 POLICIES = {"nothing": None, "dots": jax.checkpoint_policies.dots_with_no_batch_dims_saveable}
+CHEAP = {
+    *("convert_element_type", "reshape", "transpose", "broadcast_in_dim", "select_n"),
+    *("mul", "div", "sub", "logistic", "tanh", "integer_pow"),
+}
 
 
-def scanned(
-    block: type[nn.Module], *, layers: int, remat: bool, policy: RematPolicy = "nothing"
-) -> Any:
-    """A module that applies a block once for each layer; all layers get the same second argument."""
+def scanned(block: type[nn.Module], model: Any) -> Any:
+    """A module that applies a block for each layer of a model; all layers get the same second argument."""
+    policy = model.remat_policy
     if not callable(policy) and policy not in POLICIES:
         raise Refused(
             f'remat_policy={policy!r}: expected "nothing", "dots" or one of jax.checkpoint_policies; write '
             'remat_policy="dots"'
         )
     same: Any = nn.broadcast
-    saves = policy if callable(policy) else POLICIES[policy]
+    saves: Any = policy if callable(policy) else POLICIES[policy]
+    if not (model.remat or saves) and model.has_variable("lora", "blocks"):
+        saves = _is_costly
     # The body of a scan is not merged with its backward pass anyway: `prevent_cse` would only cost time.
     return nn.scan(
-        nn.remat(block, prevent_cse=False, policy=saves) if remat or saves else block,
+        nn.remat(block, prevent_cse=False, policy=saves) if model.remat or saves else block,
         variable_axes={"params": 0, "lora": 0, "cache": 0},
         split_rngs={"params": True},
         in_axes=same,
-        length=layers,
+        length=model.layers,
     )
+
+
+def _is_costly(primitive: Any, *_: Any, **__: Any) -> bool:
+    """The policy for LoRA without `remat`, which recomputes only elementwise operations and layouts.
+
+    Without a policy, JAX would keep a second copy of the frozen weights in the dtype of the computation.
+    """
+    return primitive.name not in CHEAP
 
 
 def continues(module: nn.Module) -> bool:

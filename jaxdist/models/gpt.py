@@ -188,9 +188,7 @@ class GPT(nn.Module):
         else:
             x = words + jnp.asarray(positions)[decoder.positions_in(segments)]
         x = decoder.by_examples(x if self.dtype is None else x.astype(self.dtype))
-        blocks = decoder.scanned(
-            Block, layers=self.layers, remat=self.remat, policy=self.remat_policy
-        )
+        blocks = decoder.scanned(Block, self)
         of_block = partial(blocks, self.heads, self.layers, self.dtype, self.attention)
         x, _ = of_block(context=self.context, name="blocks")(x, segments)
         x = nn.LayerNorm(epsilon=1e-5, dtype=self.dtype, name="final_norm")(x)

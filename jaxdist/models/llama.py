@@ -144,9 +144,7 @@ class Llama(nn.Module):
         )
         wide = np.promote_types(x.dtype, np.float32)
         angles = places.astype(wide)[:, None] * frequencies(self, wide)[None]
-        blocks = decoder.scanned(
-            Block, layers=self.layers, remat=self.remat, policy=self.remat_policy
-        )
+        blocks = decoder.scanned(Block, self)
         # As an attribute of the block, a module would become its submodule.
         sizes = Sizes(*(getattr(self, name) for name in Sizes._fields))
         sizes = sizes._replace(head_size=size_of_head(self))

@@ -192,4 +192,4 @@ def _using(call: Callable[..., Any], args: Any, kwargs: Any, context: Any) -> An
     a, b = a.astype(result.dtype), b.astype(result.dtype)
     kept = result.ndim - (1 if isinstance(layer.features, int) else len(layer.features))
     x = args[0].astype(result.dtype).reshape(*result.shape[:kept], -1)
-    return result + scale * (x @ a @ b).reshape(result.shape)
+    return result + ((scale * (x @ a)) @ b).reshape(result.shape)
