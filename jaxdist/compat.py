@@ -10,6 +10,7 @@ import functools
 import inspect
 import warnings
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any
 
 # These two are only compared with other names. If JAX changes them, a diagnosis is less precise.
@@ -171,10 +172,16 @@ def muon() -> Any:
     consequence="cuDNN gets documents as a mask, and with FSDP your own calls of it need jax.shard_map.",
 )
 def cudnn_attention() -> Any:
-    """The module of JAX that has the packed layout of cuDNN's attention, and the primitives of its kernel."""
+    """JAX's function for cuDNN's attention, which has the packed layout, and the primitives of its kernel."""
     from jax._src.cudnn import fused_attention_stablehlo as module
 
     packed = dict.fromkeys(("q_seqlen", "kv_seqlen", "q_offsets", "kv_offsets"))
     inspect.signature(module.dot_product_attention).bind_partial(**packed, scale=1, mask_type=0)
-    kernels = "_dot_product_attention_fwd_p_wrapper", "_dot_product_attention_bwd_p_wrapper"
-    return _require(module, "MaskType", *kernels)
+    return SimpleNamespace(
+        dot_product_attention=module.dot_product_attention,
+        MaskType=module.MaskType,
+        primitives=(
+            module._dot_product_attention_fwd_p_wrapper,
+            module._dot_product_attention_bwd_p_wrapper,
+        ),
+    )

@@ -20,8 +20,7 @@ def rules() -> dict[Primitive, Callable[..., Any]]:
     """The rewrites of the kernel and of its gradient."""
     if (cudnn := compat.cudnn_attention()) is None:
         return {}
-    forward = cudnn._dot_product_attention_fwd_p_wrapper
-    backward = cudnn._dot_product_attention_bwd_p_wrapper
+    forward, backward = cudnn.primitives
     return {forward: partial(_forward, forward), backward: partial(_backward, backward)}
 
 
@@ -45,7 +44,8 @@ def _backward(kernel: Primitive, options: dict[str, Any], *operands: Any) -> Cal
     def gradients(*arrays: jax.Array) -> list[jax.Array]:
         results = specs[:3], [of_terms] * has_bias_gradient
         of_inputs, terms = layout.on_shards(of_shards, (*specs,), results)(*arrays)
-        return [*of_inputs, *(x.sum(0) for x in terms)]
+        # Each device has one term, so this is an all-reduce.
+        return [*of_inputs, *(jax.lax.reduce_sum(x, (0,)) for x in terms)]
 
     return gradients
 

@@ -16,7 +16,9 @@ from jaxdist.run.record import run_folder as run_folder_source
 from jaxdist.storage import metric_records
 
 # Strings in the source that are spelled like environment variables.
-NOT_VARIABLES = re.compile(r"F8_\w+|\w+_EXCEEDED|\w+_EXHAUSTED|LC_MESSAGES|ONE_TO_ONE|MY_API_KEY")
+NOT_VARIABLES = re.compile(
+    r"F8_\w+|\w+_EXCEEDED|\w+_EXHAUSTED|LC_MESSAGES|ONE_TO_ONE|CAUSAL_LM|MY_API_KEY"
+)
 
 
 @pytest.fixture(scope="module")
