@@ -22,7 +22,7 @@ from jaxdist.algorithms.base import State
 from jaxdist.any_mesh import explicit
 from jaxdist.arguments import check_function
 from jaxdist.errors import Refused
-from jaxdist.execution import checks
+from jaxdist.execution import checks, frozen
 from jaxdist.execution.placement import put_global
 from jaxdist.execution.state_sharding import largest_axis, model_axes
 from jaxdist.execution.worker_axes import NO_AXES, NO_MESH, WorkerAxes
@@ -162,8 +162,7 @@ def put_params(params: TracedParams, where: PyTree, mesh: Mesh) -> PyTree:
     constants, sources = [*params.constants], params.sources
     for i, source in sources.items():
         if isinstance(leaves[i], NamedSharding):
-            x = constants[source]
-            leaves[i] = put_global(x if isinstance(x, jax.Array) else np.asarray(x), leaves[i])
+            leaves[i] = _moved(constants[source], leaves[i])
         constants[source] = leaves[i]
     missing = {i: x for i, x in enumerate(leaves) if isinstance(x, NamedSharding)}
 
@@ -174,6 +173,16 @@ def put_params(params: TracedParams, where: PyTree, mesh: Mesh) -> PyTree:
 
     made = jax.jit(make, out_shardings=missing)(*put_constants(constants, mesh)) if missing else {}
     return structure.unflatten(made.get(i, x) for i, x in enumerate(leaves))
+
+
+def _moved(x: Any, where: NamedSharding) -> jax.Array:
+    if not isinstance(x, jax.Array):
+        return put_global(np.asarray(x), where)
+    if is_key(x) or len(x.devices()) > 1 or not where.is_fully_replicated:
+        return put_global(x, where)
+    # A transfer to all devices would also copy the array on the device that has it.
+    copies = [jax.device_put(x, device) for device in where.addressable_devices]
+    return jax.make_array_from_single_device_arrays(x.shape, where, copies, dtype=x.dtype)
 
 
 def put_constants(constants: list[Any], mesh: Mesh) -> list[Any]:
@@ -198,6 +207,21 @@ def _is_on_mesh(x: Any) -> bool:
     """Whether an array is on a mesh of several devices, as after `load_pretrained(name, mesh=mesh)`."""
     where = getattr(x, "sharding", None)
     return isinstance(where, NamedSharding) and where.mesh.size > 1 and not is_key(x)
+
+
+def existing_arrays(
+    params: PyTree | TracedParams, untrained: Untrained
+) -> tuple[list[Any], list[Any]]:
+    """The arrays of a model that take memory before its state is made: those that change, and the frozen."""
+    if isinstance(params, TracedParams):
+        structure, sources = jax.tree.structure(params.shapes), params.sources
+        parts = map(jax.tree.leaves, frozen.apart(structure.unflatten(range(structure.num_leaves))))
+        changing, fixed = (
+            [params.constants[sources[i]] for i in part if i in sources] for part in parts
+        )
+    else:
+        changing, fixed = map(jax.tree.leaves, frozen.apart(split(params, untrained)))
+    return changing, fixed
 
 
 def is_materialized(params: PyTree | TracedParams) -> bool:

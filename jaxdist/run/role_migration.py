@@ -41,13 +41,14 @@ def read(
     step: int | None = None,
     heartbeat: Callable[[], None] = lambda: None,
     resumes: bool = False,
+    held: Callable[[], Any] = dict,
 ) -> Restored | None:
     """`saved_state.read` that migrates the state if need be, and says so in `Restored.refused`.
 
     With `resumes` the run is going to continue in this folder, which then records the migration.
     """
     try:
-        return saved_state.read(folder, like, step=step, heartbeat=heartbeat)
+        return saved_state.read(folder, like, step=step, heartbeat=heartbeat, held=held)
     except NothingIntact:
         raise
     except Refused:

@@ -3,19 +3,22 @@
 import re
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import jax
+import jax.numpy as jnp
 
 from jaxdist.algorithms.base import State
-from jaxdist.checkpoint import async_save, checkpoint, step_folders
-from jaxdist.checkpoint.reading import Restored
+from jaxdist.checkpoint import async_save, checkpoint, host_copies, orbax_arrays, step_folders
+from jaxdist.checkpoint.reading import Restored, read_arrays
 from jaxdist.errors import Refused
 from jaxdist.features.partition import frozen_entries, with_frozen
 from jaxdist.processes import coordinator
 from jaxdist.run.context import RunContext
 from jaxdist.storage import manifest, paths
+from jaxdist.type_aliases import PyTree
 
 # Subfolders of the run folder.
 CHECKPOINTS, FROZEN, MODEL = "checkpoints", "frozen", "model"
@@ -23,6 +26,7 @@ CHECKPOINTS, FROZEN, MODEL = "checkpoints", "frozen", "model"
 EVALUATION, BEST = "evaluation", "best"
 # After a change of roles at step N, model/until_N/ describes the checkpoints up to N, and has this file.
 MIGRATION = "migration.txt"
+PIECES = 10  # in which frozen arrays are compared with those of the task
 
 
 def saving(
@@ -117,6 +121,7 @@ def read(
     *,
     step: int | None = None,
     heartbeat: Callable[[], None] = lambda: None,
+    held: Callable[[], PyTree] = dict,
 ) -> Restored | None:
     """Restores the newest intact checkpoint of a run, or that of a step; None if there is none.
 
@@ -125,6 +130,8 @@ def read(
       like: arrays or shapes with shardings, as for `checkpoint.restore`.
       step: the step of the checkpoint.
       heartbeat: called whenever any process makes progress.
+      held: returns frozen arrays that are on the devices already. The state shares those that equal the
+        stored ones.
 
     Raises:
       Refused: see `checkpoint.restore`, or the frozen arrays are gone.
@@ -134,9 +141,39 @@ def read(
     restored = checkpoint.read(folder / CHECKPOINTS, changing, step=step, heartbeat=heartbeat)
     if restored is None or not jax.tree.leaves(frozen):
         return restored
-    stored: Any = checkpoint.read(
-        folder / FROZEN, frozen, step=frozen_step(folder, restored.step), heartbeat=heartbeat
+    known = {str(place): x for place, x in enumerate(jax.tree.leaves(held()))}
+    stored = read_arrays(
+        folder / FROZEN,
+        orbax_arrays.leaves_with_paths(frozen),
+        step=frozen_step(folder, restored.step),
+        heartbeat=heartbeat,
+        reader=partial(_read_unless_held, known) if known else orbax_arrays.read,
     )
     if stored is None:
         raise Refused(f"{folder / FROZEN} is gone, which holds the frozen parameters of this run")
-    return restored._replace(state=with_frozen(restored.state, stored.state))
+    frozen = jax.tree.structure(frozen).unflatten(stored.state)
+    return restored._replace(state=with_frozen(restored.state, frozen))
+
+
+def _read_unless_held(
+    held: dict[str, jax.Array], root: Path, step: int, targets: dict[str, Any]
+) -> dict[str, Any]:
+    """Reads a few arrays at a time, and replaces each by an equal one that is on the devices already."""
+
+    def of_piece(names: list[str]) -> dict[str, Any]:
+        arrays = orbax_arrays.read(root, step, {name: targets[name] for name in names})
+        return {
+            name: held[name] if _is_same(held.get(name), x) else x for name, x in arrays.items()
+        }
+
+    names, sizes = [*targets], [held[name].size if name in held else 0 for name in targets]
+    pieces = host_copies.pieces(sizes, sum(sizes) / PIECES)
+    return {name: x for piece in pieces for name, x in of_piece(names[piece]).items()}
+
+
+def _is_same(held: jax.Array | None, x: jax.Array) -> bool:
+    if held is None or (held.shape, held.dtype) != (x.shape, x.dtype):
+        return False
+    return held.sharding.is_equivalent_to(x.sharding, x.ndim) and bool(
+        jax.jit(jnp.array_equal)(held, x)
+    )

@@ -8,7 +8,9 @@ import jax
 
 from jaxdist.algorithms.base import State
 from jaxdist.checkpoint.host_copies import SMALL_BYTES, shard_bytes
-from jaxdist.execution.program import export_bytes
+from jaxdist.execution import frozen
+from jaxdist.execution.program import export_bytes, param_shardings, with_shardings
+from jaxdist.execution.sharded_init import TracedParams, existing_arrays
 from jaxdist.execution.state_sharding import model_axes
 from jaxdist.execution.trainer import Trainer
 from jaxdist.features.partition import with_frozen
@@ -45,23 +47,34 @@ def shortage(evaluate: Callable[[], None]) -> str:
     return ""
 
 
-def announcement(trainer: Trainer, state: State, *, kept: int) -> str:
+def announcement(trainer: Trainer, state: State, initial: Any, *, kept: int) -> str:
     """Describes the memory and disk space that a run needs; empty if the state is small.
 
     Args:
       trainer: the trainer of the run.
       state: its state, on the devices.
+      initial: the task's initial parameters, or the traced function that makes them.
       kept: the largest number of checkpoints that are on disk at a time.
     """
     total, saved = bytes_of(state), bytes_of(with_frozen(state, {}))
     if total < SMALL_BYTES:
         return ""
-    held = sum(map(shard_bytes, jax.tree.leaves(state)))
-    devices = trainer.mesh.size // trainer.mesh.shape["worker"]
-    readout = bytes_of(jax.eval_shape(trainer.programs.readout, state))
+    changing, fixed = existing_arrays(initial, trainer.spec.untrained)
+    # The task keeps the arrays that its function closes over. The state shares only the frozen ones.
+    of_task = [
+        x for x in changing if isinstance(x, jax.Array) and isinstance(initial, TracedParams)
+    ]
+    held = sum(map(shard_bytes, jax.tree.leaves((state, of_task))))
+    on_host = bytes_of(
+        [x for x in (*changing, *fixed) if hasattr(x, "dtype") and not isinstance(x, jax.Array)]
+    )
+    model = jax.eval_shape(trainer.programs.readout, state)
+    where = param_shardings(trainer.spec, trainer.mesh, model, trainer.spec.axes.layouts)
+    readout = sum(map(shard_bytes, jax.tree.leaves(frozen.apart(with_shardings(model, where))[0])))
+    largest_save = max(saved, total - saved) / jax.process_count()
     return (
-        f"memory besides gradients and activations: {size(held)} on each device, and "
-        f"{size(held + readout / devices)} in an evaluation; {size(saved / jax.process_count())} on the host "
-        f"for each process in a save, if it has room; {size(export_bytes(trainer.programs, state))} on one "
-        f"host to export the model. On disk the run takes up to {size(total - saved + kept * saved)}"
+        f"memory besides gradients and activations: {size(held)} on each device, and {size(held + readout)} "
+        f"in an evaluation; up to {size(on_host + largest_save)} on the host for each process in a save; up "
+        f"to {size(export_bytes(trainer.programs, state))} on one host to export the model. On disk the run "
+        f"takes up to {size(total - saved + kept * saved)}"
     )

@@ -290,7 +290,7 @@ def _notes(run: PreparedRun, checked: Checked) -> Iterator[str]:
     yield redundant_reads(run.experiment.task.stream, run.trainer)
     if not run.is_complete:
         kept = run.experiment.keep.newest + 1
-        yield memory.announcement(run.trainer, run.state, kept=kept)
+        yield memory.announcement(run.trainer, run.state, checked.initial, kept=kept)
         how, devices = run.experiment.execution, run.trainer.mesh.shape.get("fsdp", 1)
         if line := batch_axes.uneven_shares(
             how.batch_axes, checked.batch, parts=how.accumulate, devices=devices

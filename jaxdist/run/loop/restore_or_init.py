@@ -3,10 +3,14 @@
 from collections.abc import Callable, Mapping
 from typing import Any, Literal, NamedTuple
 
+import jax
+
 from jaxdist.errors import Refused
+from jaxdist.execution import frozen, program, sharded_init
 from jaxdist.execution.trainer import Trainer
 from jaxdist.run import role_migration
 from jaxdist.run.context import RunContext
+from jaxdist.run.loop import memory
 from jaxdist.storage import metric_records
 from jaxdist.storage.metric_records import Sums
 from jaxdist.type_aliases import Resume
@@ -57,7 +61,12 @@ def restore_or_init(
     folder = context.folder
     state = make(initial) if make else trainer.abstract_state(initial)
     restored = role_migration.read(
-        folder, trainer, state, heartbeat=context.heartbeat, resumes=True
+        folder,
+        trainer,
+        state,
+        heartbeat=context.heartbeat,
+        resumes=True,
+        held=lambda: _frozen_of(trainer, initial) if memory.has_many_bytes(state) else {},
     )
     if resume == "must" and restored is None:
         raise Refused(f"--resume must: {folder} has no checkpoint; write --resume auto")
@@ -77,3 +86,12 @@ def restore_or_init(
         context.log(line)
     sums = metric_records.sums(restored.extra, folder, restored.step)
     return InitialState(restored.state, restored.step, sums, "checkpoint", restored.extra)
+
+
+def _frozen_of(trainer: Trainer, initial: Any) -> Any:
+    """The frozen arrays of the initial parameters if they take device memory already, and else none."""
+    _, arrays = sharded_init.existing_arrays(initial, trainer.spec.untrained)
+    is_cpu = trainer.mesh.devices.flat[0].platform == "cpu"
+    if not any(is_cpu or isinstance(x, jax.Array) for x in arrays):
+        return {}
+    return frozen.apart(program.put_model(trainer.spec, trainer.mesh, initial))[1]

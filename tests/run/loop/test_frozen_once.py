@@ -119,3 +119,20 @@ def test_an_evaluation_without_memory_costs_no_step(tmp_path, monkeypatch):
     assert jd.train(made, tmp_path, say=lines.append).last["step"] == 6
     assert sum(line.startswith("resuming: step 3") for line in lines) == 2
     assert [record["step"] for record in stream_metrics(tmp_path)] == [1, 2, 3, 4, 5, 6]
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("is_same", [True, False])
+def test_a_resumed_run_shares_the_tasks_weights_only_if_they_are_the_stored_ones(
+    tmp_path, monkeypatch, is_same
+):
+    monkeypatch.setattr(memory, "SMALL_BYTES", 0)
+    test, seen, lines = perplexity(losses, X, batch_size=16), [], []
+    jd.train(experiment_of(test, steps=2), tmp_path, say=lines.append)
+    base = jnp.asarray(BASE if is_same else BASE + 1)
+    longer = experiment_of(
+        test, base=base, samples=lambda params, key: seen.append(params["base"]) or {}
+    )
+    jd.train(longer, tmp_path, say=lines.append)
+    np.testing.assert_array_equal(seen[0], BASE)
+    assert (buffers(base)[0] in buffers(seen[0])) == is_same

@@ -35,5 +35,5 @@ def test_a_large_run_evaluates_like_a_small_one_and_announces_its_memory(tmp_pat
         assert large[name] == pytest.approx(small[name], rel=1e-6)
     (line,) = (line for line in lines if line.startswith("memory"))
     # A model has 1 kB. An export reads those of four workers, and holds their mean twice.
-    assert "1.00 kB on each device, and 2.00 kB in an evaluation; 4.00 kB on the host" in line
+    assert "1.00 kB on each device, and 2.00 kB in an evaluation; up to 4.00 kB on the host" in line
     assert "6.00 kB on one host to export" in line
