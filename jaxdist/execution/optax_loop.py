@@ -3,7 +3,7 @@
 import functools
 import warnings
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Literal
 
 import jax
 import jax.numpy as jnp
@@ -25,7 +25,13 @@ class Optimizer(optax.GradientTransformationExtraArgs):
     readout: Callable[[State], Params]
 
 
-def as_optax(algorithm: Algorithm, *, seed: int = 0, axis_name: str = worker.AXIS) -> Optimizer:
+def as_optax(
+    algorithm: Algorithm,
+    *,
+    seed: int = 0,
+    axis_name: str = worker.AXIS,
+    reduced: Literal["sum", "mean"] | None = None,
+) -> Optimizer:
     """Converts an algorithm to an optax transformation that communicates over a named axis.
 
     Given the same gradients and seed, it takes the same steps as `jd.execute` with one worker per device. In
@@ -41,6 +47,10 @@ def as_optax(algorithm: Algorithm, *, seed: int = 0, axis_name: str = worker.AXI
       seed: seed of the keys passed to the algorithm, as in `jd.execute(..., seed=seed)`. Keys for your loss
         are up to you.
       axis_name: the name of the axis of the workers in your `pmap`, `shard_map` or `vmap`.
+      reduced: whether the gradient is already the `"sum"` over the workers, as `shard_map` makes it for
+        replicated parameters, or their `"mean"`. A sum is divided by the number of workers, except for leaves
+        whose type varies over the axis. None expects each worker's own gradient, and warns if its type shows
+        otherwise.
 
     Returns:
       An optax transformation with a third function, `readout(state)`, for the global or averaged model. Call
@@ -50,8 +60,7 @@ def as_optax(algorithm: Algorithm, *, seed: int = 0, axis_name: str = worker.AXI
       average it over workers.
 
     Raises:
-      Refused: `update` is called outside the axis, or in a `shard_map` with a gradient that is already summed
-        or averaged over the workers.
+      Refused: `reduced` has another value, or the algorithm communicates outside the axis.
 
     Example:
       >>> import jaxdist as jd
@@ -68,6 +77,10 @@ def as_optax(algorithm: Algorithm, *, seed: int = 0, axis_name: str = worker.AXI
     """
 
     seed = keys.check_seed(seed)
+    if reduced not in (None, "sum", "mean"):
+        raise Refused(
+            f"reduced={reduced!r}: expected 'sum' or 'mean'; leave it out for each worker's own gradient"
+        )
 
     def init(params: Params) -> Any:
         check_real(params)
@@ -86,9 +99,13 @@ def as_optax(algorithm: Algorithm, *, seed: int = 0, axis_name: str = worker.AXI
             raise Refused(
                 "as_optax needs the parameters; write optimizer.update(grads, state, params)"
             )
-        _check_gradient(updates, axis_name)
-        state = with_params(algorithm, state, params)
-        if not holds_params(algorithm, state):
+        if reduced is None:
+            _warn_if_reduced(updates, axis_name)
+        elif reduced == "sum":
+            updates = jax.tree.map(_mean_from_sum, updates)
+        if worker.in_scope():  # A custom algorithm that sends nothing needs no axis.
+            state = with_params(algorithm, state, params)
+        if not (worker.in_scope() and holds_params(algorithm, state)):
             params = algorithm.gradient_at(state)  # A change then stays in the caller's copy.
         # As in `worker_step`: the same keys, and zero gradients from idle workers.
         key = jax.random.fold_in(jax.random.fold_in(keys.key(seed), state.step), UPDATE)
@@ -118,25 +135,23 @@ def _over_axis(function: Callable[..., Any], axis: str) -> Callable[..., Any]:
     return called
 
 
-def _check_gradient(grads: Params, axis: str) -> None:
-    """Rejects a gradient that is not one worker's. Its type does not tell a sum from a mean."""
-    if not worker.in_scope():
-        raise Refused(
-            f"the update of jd.as_optax was called outside a worker axis named {axis!r}: call it inside "
-            "jax.pmap, jax.shard_map or jax.vmap, and name their axis: jd.as_optax(algorithm, axis_name=...)"
-        )
+def _mean_from_sum(x: jax.Array) -> jax.Array:
+    return x if devices.is_typed() and devices.is_varying(x) else x / worker.count()
+
+
+def _warn_if_reduced(grads: Params, axis: str) -> None:
+    """Warns of a gradient that is not one worker's. Its type does not tell a sum from a mean."""
     if not devices.is_typed() or worker.count() == 1:
         return
     leaves = [(path, x) for path, x in jax.tree.leaves_with_path(grads) if x.size]
     if summed := [path for path, x in leaves if not devices.is_varying(x)]:
-        message = (
-            f"grads{jax.tree_util.keystr(summed[0])} does not vary over {axis!r}: expected this worker's own "
-            "gradient, but in jax.shard_map that of replicated parameters is summed over the workers; take "
-            f"the gradient at jax.lax.pcast(params, {axis!r}, to='varying'), and leave out any pmean"
+        warnings.warn(
+            f"grads{jax.tree_util.keystr(summed[0])} does not vary over {axis!r}. jax.shard_map sums the "
+            f"gradient of replicated parameters, so it may be {worker.count()} times too large: take it at "
+            f"jax.lax.pcast(params, {axis!r}, to='varying') and leave out any pmean, or write "
+            "jd.as_optax(algorithm, reduced='sum'), or reduced='mean' if it is the mean over the workers",
+            stacklevel=4,
         )
-        if len(summed) == len(leaves):
-            raise Refused(message)
-        warnings.warn(message, stacklevel=4)
 
 
 def _zero_if_idle(active: jax.Array, values: Any) -> Any:

@@ -195,7 +195,8 @@ def allowed(name: str) -> Scope:
     if not in_scope():
         raise Refused(
             f"jaxdist.worker.{name} was called outside a worker axis; call it from an algorithm's update or "
-            f"readout run by jd.execute, or inside jax.pmap(..., axis_name={AXIS!r}); to find out what an "
+            f"readout run by jd.execute, or inside jax.pmap(..., axis_name={now.axis!r}), whose name "
+            "jd.as_optax takes as axis_name; to find out what an "
             "algorithm sends: with jd.worker.with_worker_count(8): algorithm.bytes_per_step(params, step)"
         )
     return now

@@ -168,22 +168,31 @@ def test_weight_clipping_and_decay_equal_those_of_optax(x64):
     )
 
 
-def test_a_gradient_that_shard_map_has_summed_is_rejected_and_the_fix_works():
-    optimizer = jd.as_optax(jd.all_reduce(optax.sgd(0.1)))
+def test_a_reduced_gradient_gets_a_warning_and_each_fix_gives_the_mean_step():
+    def stepped(gradient, **options):
+        optimizer = jd.as_optax(jd.all_reduce(optax.sgd(1.0)), **options)
 
-    def stepped(cast):
         @jax.shard_map(mesh=mesh_of(4), in_specs=(jax.P(), jax.P("worker")), out_specs=jax.P())
         def step(params, x):
-            grads = jax.grad(lambda params: jnp.mean(x * params))(cast(params))
-            return optimizer.update(grads, optimizer.init(params), params)
+            return optimizer.update(gradient(params, x), optimizer.init(params), params)
 
-        return jax.jit(step)(jnp.zeros(()), jnp.arange(4.0))[0]
+        return -float(jax.jit(step)(jnp.zeros(()), jnp.arange(4.0))[0])
 
-    with pytest.raises(Refused, match=r"summed over the workers.*pcast"):
-        stepped(lambda x: x)
-    assert float(stepped(lambda x: jax.lax.pcast(x, "worker", to="varying"))) == pytest.approx(
-        -0.15
-    )
+    summed = jax.grad(lambda params, x: jnp.mean(x * params))
+
+    def local(params, x):
+        return summed(jax.lax.pcast(params, "worker", to="varying"), x)
+
+    def averaged(params, x):
+        return jax.lax.pmean(local(params, x), "worker")
+
+    for gradient, reduced, as_given in (summed, "sum", 6.0), (averaged, "mean", 1.5):
+        with pytest.warns(UserWarning, match=r"4 times too large.*pcast.*reduced='sum'"):
+            assert stepped(gradient) == as_given
+        assert stepped(gradient, reduced=reduced) == 1.5
+    assert stepped(local) == stepped(local, reduced="sum") == 1.5
+    with pytest.raises(Refused, match="reduced=True: expected 'sum' or 'mean'"):
+        stepped(local, reduced=True)
 
 
 @pytest.mark.slow
