@@ -24,7 +24,9 @@ def without_weights(model: Any) -> set[Path]:
         for keys, node in nodes
         if _is_variables(node)
         for name, collection in node.items()
-        if name in (STATISTICS, *RECORDS) or (name != WEIGHTS and _is_sown(collection))
+        if name == STATISTICS
+        or (name in RECORDS and isinstance(collection, Mapping))
+        or (name != WEIGHTS and _is_sown(collection))
     }
 
 

@@ -100,13 +100,17 @@ def set_evaluation_mode(module: Any) -> None:
     for _, node in nnx.iter_graph(module):  # as `nnx.view`, but in place
         if is_module(node) and hasattr(node, "set_view"):
             names = flags.keys() & inspect.signature(node.set_view).parameters.keys()
-            if names:
+            if names and _accepts(node.set_view, **dict.fromkeys(names, True)):
                 node.set_view(**dict.fromkeys(names, True))
     module.set_attributes(raise_if_not_found=False, **flags)
     # A module may override `eval` to set flags of its own, or use that name for a function of its inputs.
-    method = type(module).eval
+    if _accepts(type(module).eval, module):
+        type(module).eval(module)
+
+
+def _accepts(function: Any, *args: Any, **options: Any) -> bool:
     try:
-        inspect.signature(method).bind(module)
+        inspect.signature(function).bind(*args, **options)
     except TypeError:
-        return
-    method(module)
+        return False
+    return True

@@ -84,7 +84,9 @@ def assigned(flat: Flat, untrained: Untrained) -> tuple[Entry, ...]:
     for selector in untrained.personal:
         chosen = sorted(selectors.select("personal", selector, flat))
         trained = [i for i in chosen if roles[i] in (Role.TRAINED, Role.PERSONAL)]
-        if chosen and not trained:
+        # Statistics that are not averaged already belong to each worker.
+        are_local = all(flat.entries[i].is_optional and i not in frozen for i in chosen)
+        if chosen and not trained and (untrained.average or not are_local):
             raise Refused(
                 f"{text_of(flat.entries[chosen[0]].path)!r} is personal, but also "
                 f"{roles[chosen[0]].value}: expected one of them"

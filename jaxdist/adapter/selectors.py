@@ -1,6 +1,7 @@
 """Selects arrays of a model by paths, globs, NNX filters, boolean trees and predicates."""
 
 import inspect
+import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set, ValuesView
 from fnmatch import fnmatchcase
 from typing import Any
@@ -36,7 +37,10 @@ def as_tuple(argument: str, given: Selector) -> tuple[Selector, ...]:
     if given is ... or isinstance(given, str) or _is_boolean_tree(given):
         return (given,)
     if isinstance(given, Mapping) and any(isinstance(x, str) for x in jax.tree.leaves(given)):
-        raise Refused(_NO_LABELS.format(argument))
+        warnings.warn(
+            f"{_NO_LABELS.format(argument)}. All of {[*given]} are selected, whatever their labels are",
+            stacklevel=2,
+        )
     if callable(given) and jax.tree_util.all_leaves([given]):
         return (given,)
     if isinstance(given, Iterable) and not hasattr(given, "shape") and not isinstance(given, bytes):

@@ -11,7 +11,7 @@ import jax
 import jax.numpy as jnp
 
 from jaxdist.adapter.leaves import is_instance, is_module, leaves_of, name_of, text_of
-from jaxdist.adapter.linen_collections import WEIGHTS
+from jaxdist.adapter.linen_collections import STATISTICS, WEIGHTS
 from jaxdist.adapter.split_model import Layout
 from jaxdist.adapter.structure import Flat, Role, flatten
 from jaxdist.execution.batch_stats_check import spy_on
@@ -70,11 +70,11 @@ def _written_variables() -> Iterator[set[int]]:
 
 @contextlib.contextmanager
 def _linen_collections() -> Iterator[list[tuple[str, Any]]]:
-    """Collects the arrays that Linen models get outside of "params", each with the name of its collection."""
+    """Collects the arrays that Linen models get, each with the name of its collection."""
     arrays: list[tuple[str, Any]] = []
 
     def of_scope(scope: Any, variables: Any = None, *_: Any, **__: Any) -> None:
-        for name in {*(variables or ())} - {WEIGHTS}:
+        for name in variables or ():
             arrays.extend((name, x) for x in jax.tree.leaves(variables[name]))
 
     scope = sys.modules.get("flax.core.scope")
@@ -87,9 +87,20 @@ def _of_arrays(
 ) -> Iterator[str]:
     # If nothing is trained under "params", the other collections are trained on purpose, as with LoRA.
     has_weights = any(WEIGHTS in x.path and x.role != Role.FROZEN for x in flat.entries)
-    kinds = {id(x): f"in the Linen collection {name!r}" for name, x in collections if has_weights}
+    kinds = {
+        id(x): f"in the Linen collection {name!r}"
+        for name, x in collections
+        if has_weights and name != WEIGHTS
+    }
     for entry, leaf in zip(flat.entries, flat.leaves, strict=True):
         path = text_of(entry.path)
+        is_plain = entry.module is None and leaf.box is None and leaf.owner is None
+        is_sown = is_plain and entry.is_state and STATISTICS not in entry.path
+        if is_sown and entry.role == Role.FROZEN and not collections:
+            yield (
+                f"{path!r} is not trained, because it looks like a value that Linen has sown, but the loss "
+                f"calls no Linen model; if it is a weight, move it under {WEIGHTS!r}"
+            )
         if entry.role == Role.MUTABLE or entry.is_state:
             continue
         fix = f"if the loss is to update it, write mutable={path!r}"

@@ -1,6 +1,7 @@
 """Checks that a stream delivers the examples of the clients that the algorithm draws."""
 
 import math
+import warnings
 
 import numpy as np
 
@@ -13,7 +14,8 @@ from jaxdist.tasks.base import Task
 def check_cohort(algorithm: Algorithm, task: Task) -> None:
     """Rejects a stream that would train a client's weight or state on the examples of another.
 
-    The stream may number the clients in another order, as long as each has one shard of its own.
+    The stream may number the clients in another order. If clients share fewer shards, or a client has
+    several, that may be on purpose, and gets a warning.
     """
     pool, stream = algorithm.bank, task.stream
     if pool is None or pool.drawn is None or not isinstance(stream, Stream) or stream.visit is None:
@@ -21,6 +23,7 @@ def check_cohort(algorithm: Algorithm, task: Task) -> None:
     if pool.is_anonymous and not task.untrained.personal:
         return
     workers, shard_of, client_of = stream.workers, {}, {}
+    moves, shares, message = False, False, ""
     period = algorithm.synchronization.period if algorithm.synchronization else 1
     # In so many rounds, about 32 clients or more are drawn twice.
     rounds = 16 + 8 * math.isqrt(pool.clients) // workers
@@ -28,16 +31,19 @@ def check_cohort(algorithm: Algorithm, task: Task) -> None:
         try:
             shards = np.asarray(stream.visit(step)).tolist()
         except LookupError:  # A table of visits may end with the run.
-            return
+            break
         clients = pool.drawn(step, workers).tolist()
         for client, shard in zip(clients, shards, strict=True):
-            if (shard_of.setdefault(client, shard), client_of.setdefault(shard, client)) != (
-                shard,
-                client,
-            ):
-                raise Refused(
-                    f"at step {step} the algorithm runs the clients {clients[:8]} of {pool.clients}, and the "
-                    f"stream visits {shards[:8]} of {len(stream.shards)}: expected the same; give "
-                    "jd.federated and jd.cohort the same clients and seed, and write "
-                    f"visit=lambda step: cohort(step // {period})"
-                )
+            moves |= shard_of.setdefault(client, shard) != shard
+            shares |= client_of.setdefault(shard, client) != client
+        if (moves or shares) and not message:
+            message = (
+                f"at step {step} the algorithm runs the clients {clients[:8]} of {pool.clients}, and the "
+                f"stream visits {shards[:8]} of {len(stream.shards)}: expected the same; give "
+                "jd.federated and jd.cohort the same clients and seed, and write "
+                f"visit=lambda step: cohort(step // {period})"
+            )
+        if shares and (moves or len(stream.shards) >= pool.clients):
+            raise Refused(message)
+    if message:
+        warnings.warn(message, stacklevel=2)

@@ -214,9 +214,17 @@ def test_masks_and_labels_of_the_whole_model_mean_what_they_mean_in_optax(name, 
 def test_a_mask_function_is_a_selector_and_labels_are_not():
     assert having("personal", TREE, personal=no_bias) == ["body/w", "head/w"]
     assert jd.select(TREE, no_bias)(TREE) == no_bias(TREE)
-    for labels in {"body": "frozen"}, lambda params: {"body": "frozen", "head": "trained"}:
-        with pytest.raises(jd.Refused, match="frozen was given labels"):
-            having("frozen", TREE, frozen=labels)
+    with pytest.warns(UserWarning, match="frozen was given labels"):
+        assert having("frozen", TREE, frozen={"body": "x"}) == having("frozen", TREE, frozen="body")
+    with pytest.raises(jd.Refused, match="frozen was given labels"):
+        having("frozen", TREE, frozen=lambda params: {"body": "frozen", "head": "trained"})
+
+
+def test_the_names_of_linen_collections_do_not_break_other_selections():
+    attack = {"params": 1.0, "perturbations": 1.0}
+    assert having("trained", attack, frozen="params") == ["perturbations"]
+    variables = {"params": 1.0, "batch_stats": {"mean": 1.0}}
+    assert having("mutable", variables, personal="batch_stats") == ["batch_stats/mean"]
 
 
 def test_a_selector_that_another_cancels_is_named():

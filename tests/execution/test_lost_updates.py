@@ -72,6 +72,11 @@ LOST = {
         Codebook().apply,
         {},
     ),
+    "'head/w/0' is not trained": (
+        lambda: {"params": ONES, "head": {"w": (ONES,)}},
+        lambda m: None,
+        {},
+    ),
     "a Variable and not an nnx.Param": (
         lambda: {"w": nnx.Variable(jnp.ones(2))},
         lambda m: None,
@@ -85,6 +90,13 @@ def test_an_update_that_is_not_applied_exactly_is_named(message):
     make, change, options = LOST[message]
     with pytest.warns(UserWarning, match=message):
         check(make(), change, **options)
+
+
+def test_state_that_begins_as_the_warning_advises_keeps_its_fractions():
+    trainer = trainer_of(lambda m, x, key: (m["w"], {"b": 0.9 * m["b"] + 0.5}), mutable="b")
+    state = trainer.init({"w": 1.0, "b": jnp.asarray(0, jnp.float32)})
+    state, _ = trainer.steps(state, np.stack([X] * 10))
+    assert float(trainer.readout(state)["b"]) == pytest.approx(5 * (1 - 0.9**10))
 
 
 def test_modes_sown_values_and_updates_of_mutable_weights_get_no_warning():

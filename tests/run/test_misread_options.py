@@ -12,9 +12,9 @@ SGD, DRAWN = optax.sgd(0.1), jd.cohort(400, 4, 3)
 WEIGHTED = jd.federated(SGD, local_steps=5, clients=400, seed=3, client_weights=np.arange(1, 401))
 
 
-def task(visit):
+def task(visit, shards=400):
     stream = jd.data.Stream(
-        np.zeros(400), np.arange(400)[:, None], batch_size=1, seed=0, visit=visit
+        np.zeros(400), np.arange(shards)[:, None], batch_size=1, seed=0, visit=visit
     )
     return jd.tasks.Task(
         init=lambda key: jnp.ones(()), loss_fn=lambda w, x, key: (w, {}), stream=stream
@@ -46,3 +46,10 @@ def test_a_number_for_the_switch_of_a_metric_is_named(name):
             workers=4,
             execution=jd.Execution(**{name: 0.001}),
         )
+
+
+def test_equal_weights_and_clients_that_share_a_shard_are_not_rejected():
+    equal = jd.federated(SGD, local_steps=5, clients=400, client_weights=np.full(400, 7))
+    check_cohort(equal, task(DRAWN))
+    with pytest.warns(UserWarning, match="the same clients and seed"):
+        check_cohort(WEIGHTED, task(lambda step: DRAWN(step // 5) // 2, 200))

@@ -71,7 +71,8 @@ class Clients(NamedTuple):
             self.total,
             lambda step: self.slot(step // local_steps),
             lambda step, workers: self.drawn(workers)(step // local_steps),
-            is_anonymous=self.weights is None and not controlled,
+            is_anonymous=(self.weights is None or len(np.unique(self.weights)) == 1)
+            and not controlled,
         )
 
     def take_part(self, round: jax.Array) -> jax.Array:
