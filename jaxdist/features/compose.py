@@ -133,7 +133,7 @@ def with_statistics(
     active: jax.Array | None,
 ) -> State:
     """Stores the mutable arrays that the loss has updated in `new`, the state one step after `old`."""
-    updated = statistics.without_skipped(old, new, updated, active=active)
+    updated = statistics.without_skipped(algorithm, old, new, updated, active=active)
     made = statistics.with_updated(new, updated, algorithm.features, active=active)
     if algorithm.alive is None or not updated:
         return made

@@ -81,6 +81,31 @@ def test_an_outer_optimizer_skips_a_nan_under_error_feedback(make, options):
     jax.tree.map(np.testing.assert_array_equal, trained(trainer, np.nan), trained(trainer, None))
 
 
+@pytest.mark.parametrize("delay", [0, 1, 2])
+def test_a_spike_that_streaming_diloco_skips_stays_out_of_the_residual(delay):
+    outer = jd.skip_spikes(optax.sgd(0.5), window=4, deviations=100.0)
+    trainer = trainer_of(
+        jd.streaming_diloco(
+            optax.sgd(0.1), outer, period=3, fragments=1, delay=delay, compressor=FEEDBACK
+        )
+    )
+    state, residuals = trainer.init(START), []
+    for step in range(21):
+        state, metrics = trainer.step(state, X * (1e6 if step == 15 else 1))
+        residuals.append(np.array(jax.tree.leaves(state.local.algorithm.residual)))
+    assert metrics["skipped_steps"] == 1
+    np.testing.assert_array_equal(residuals[17], residuals[14])
+    assert (residuals[20] != residuals[17]).any()
+
+
+def test_whole_leaf_zero_of_one_array_keeps_a_skipped_step_out_of_all_statistics():
+    optimizer = optax.apply_if_finite(jd.skip_spikes(SGD, window=8, deviations=30.0), 3)
+    trainer = trainer_of(jd.sharded_all_reduce(optimizer, unit="leaf"), frozen="b")
+    expected, _ = trained(trainer, None)
+    for bad in 1e6, np.nan:
+        jax.tree.map(np.testing.assert_array_equal, trained(trainer, bad)[0], expected)
+
+
 def test_a_waiting_worker_changes_neither_metrics_nor_its_best_loss():
     optimizer = optax.chain(
         optax.inject_hyperparams(optax.sgd)(0.125), optax.contrib.reduce_on_plateau()

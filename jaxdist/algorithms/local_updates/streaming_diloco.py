@@ -20,20 +20,22 @@ from jaxdist.algorithms.base import (
 )
 from jaxdist.algorithms.local_updates.fragments import (
     Layers,
+    Piece,
     Turns,
     groups,
     outer_init,
     outer_step,
     piece_deltas,
     piece_shapes,
+    put_pieces,
     send,
     switch_fragment,
 )
 from jaxdist.algorithms.optax_tools.optimizer_states import keeps_moments
 from jaxdist.algorithms.optax_tools.skipped_steps import (
-    all_finite,
-    skips_non_finite,
+    may_skip,
     unless_skipped,
+    was_skipped,
     with_hidden_nan,
 )
 from jaxdist.algorithms.resize_rules import AVERAGED, averaged, by_field, keep_shared, residuals
@@ -176,14 +178,18 @@ def streaming_diloco(
     return _streaming(inner, outer, Turns(period, count, delay), fragments, blend, compressor)
 
 
-def _without_nan(
-    mean: PyTree, mine: PyTree, new: PyTree, old: PyTree, outer_state: PyTree
-) -> tuple[PyTree, PyTree]:
-    """The mean and the residual; the old residual if the outer optimizer is going to skip that mean."""
-    if not (jax.tree.leaves(old) and skips_non_finite(outer_state)):
-        return mean, new
-    mean = with_hidden_nan(mean, mine, outer_state)
-    return mean, unless_skipped(~all_finite(mean), new, old)
+def _will_skip(
+    p: int,
+    d: list[jax.Array],
+    shared: StreamingDilocoShared,
+    pieces: list[Piece],
+    applied: Callable[..., Any],
+) -> jax.Array | None:
+    """Whether the outer optimizer will skip this delta; its state does not change until the delta arrives."""
+    z = shared.params
+    d = [x.astype(z[i].dtype) for x, (i, _) in zip(d, pieces, strict=True)]
+    _, after, _ = applied(p, (z, shared.outer, z), put_pieces(z, pieces, d))
+    return was_skipped(shared.outer[p], after[p])
 
 
 def _streaming(
@@ -210,7 +216,11 @@ def _streaming(
         def mean(p: int, tree: list[jax.Array], residual: reduction.Residual):
             count = turns.means_before(p, state.step + turns.early)
             d, new = reducer.mean(tree, residual, key=key, step=count, remembered=remembered)
-            return _without_nan(d, tree, new, residual, state.shared.outer)
+            if not (jax.tree.leaves(residual) and may_skip(state.shared.outer)):
+                return d, new
+            d = with_hidden_nan(d, tree, state.shared.outer)
+            skipped = _will_skip(p, d, state.shared, members[p], applied)
+            return d, unless_skipped(skipped, new, residual)
 
         sent = partial(send, z=state.shared.params, members=members, mean=mean)
         applied = partial(

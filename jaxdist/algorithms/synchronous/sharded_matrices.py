@@ -12,7 +12,7 @@ from jax import lax
 
 from jaxdist import worker
 from jaxdist.algorithms.base import MeanUpdate, Resize, State
-from jaxdist.algorithms.optax_tools import leafwise, sharded_totals
+from jaxdist.algorithms.optax_tools import leafwise, sharded_totals, skipped_steps
 from jaxdist.algorithms.synchronous.matrix_plan import Plan, plan_of
 from jaxdist.reduction import shards
 from jaxdist.reduction.leaf_assignment import Assignment, Buffers
@@ -147,6 +147,39 @@ def _step(
     params = structure.unflatten(new[i][0] for i in range(n))
     shared = MatricesShared(params, _common(parts, parts.common.update(common)))
     return State(state.step + 1, shared, MatricesLocal(kept, dealt, mine))
+
+
+def was_skipped(
+    inner: optax.GradientTransformation, params: Params, old: MatricesLocal, new: MatricesLocal
+) -> jax.Array | None:
+    """Whether a step was skipped, if only the worker that updates a leaf knows; else None.
+
+    That is so for an optimizer that guards a single leaf. It costs an all-reduce of one number.
+    """
+    plan = plan_of(inner, params, worker.count())
+    parts = leafwise.split_by_leaf(inner, plan.pieces)
+    structure = jax.tree.structure(parts.state)
+
+    def of_leaf(i: int, *states: list[Any]) -> Any:
+        given = (dict(zip(parts.leaves[i].state, x, strict=True)) for x in states)
+        return skipped_steps.was_skipped(
+            *(structure.unflatten(map(x.get, range(structure.num_leaves))) for x in given)
+        )
+
+    guarded = {
+        k: i
+        for k, (i, *_) in enumerate(plan.kinds)
+        if jax.eval_shape(partial(of_leaf, i), *[plan.state.like[k]] * 2) is not None
+    }
+    if not guarded:
+        return None
+
+    def of_assignment(assignment: Assignment, *buffers: Buffers) -> jax.Array:
+        before, after = (plan.state.unpacked(x, assignment) for x in buffers)
+        flags = [of_leaf(i, before[k], after[k]) for k, i in guarded.items()]
+        return jnp.stack(flags).sum(dtype=jnp.int32)
+
+    return worker.sum(_switch_assignment(plan, of_assignment, old.dealt, new.dealt)) > 0
 
 
 def _arguments(
