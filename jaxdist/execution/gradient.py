@@ -11,7 +11,7 @@ from jax.extend.core import jaxprs_in_params
 from jax.extend.core.primitives import custom_vjp_call_p
 
 from jaxdist import worker
-from jaxdist.execution import counters
+from jaxdist.execution import counters, exact_tables
 from jaxdist.execution.model_calls import UPDATED, Inputs, Weights, cast_weights
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.worker.precision import widened
@@ -79,7 +79,7 @@ def local_loss(
     @partial(jax.jit, inline=True)  # traced once, whoever calls it
     def microbatch_loss(weights: Weights, inputs: Inputs, key: jax.Array):
         with worker.forbid_communication():
-            loss, aux = loss_of_inputs(*cast(weights, inputs), key)
+            loss, aux = exact_tables.call(loss_of_inputs, weights, *cast(weights, inputs), key)
         if parts > 1:
             aux = _to_average(inputs.batch, aux)
         return widened(loss), aux

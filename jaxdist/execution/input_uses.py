@@ -1,7 +1,7 @@
-"""Warns of two arrays that only their use in the loss identifies: legacy random keys and rounded tables."""
+"""Finds two kinds of array that only their use in the loss identifies: legacy random keys and tables."""
 
 import warnings
-from collections.abc import Generator, Sequence
+from collections.abc import Collection, Generator, Sequence
 from typing import Any
 
 import jax
@@ -9,60 +9,100 @@ import jax.numpy as jnp
 from jax.extend.core import Literal, jaxprs_in_params
 
 from jaxdist.adapter.leaves import text_of
+from jaxdist.algorithms.optax_tools.jaxprs import pruned
 from jaxdist.execution.model_calls import Inputs, Weights
 from jaxdist.keys import is_key
 
-# The inputs that a value is computed from, by their index in the model. None stands for an input that rules
-# the warning out.
+# The numbers of the inputs that a value is computed from. None means that it depends on an excluded input.
 Sources = frozenset[int] | None
 
 
-def warn_of_legacy_keys(program: Any, weights: Weights, inputs: Inputs) -> None:
-    """Warns if the loss draws from a carried `jax.random.PRNGKey` alone, which all workers have in common."""
+def may_be_key(x: Any) -> bool:
+    """Whether an array has the type of a `jax.random.PRNGKey`, or of several."""
+    return x.dtype == jnp.uint32 and x.shape[-1:] in ((2,), (4,))
+
+
+def legacy_keys(program: Any, weights: Weights, inputs: Inputs) -> dict[int, bool]:
+    """The mutable arrays from which all workers would draw the same, and whether that is certainly unwanted.
+
+    It is if the array is only used as a key, the loss replaces it, and nothing else that it draws differs
+    between workers. Otherwise it may be a counter, or workers may share these numbers on purpose.
+    """
     if (layout := inputs.layout) is None:
-        return
-    mutable = layout.mutable.arrays(inputs.mutable)
+        return {}
     given: list[Sources] = [frozenset()] * len(jax.tree.leaves(weights))
     given += [None] * len(jax.tree.leaves(inputs.batch))
-    for i, x in mutable.items():
-        is_legacy = x.dtype == jnp.uint32 and x.shape[-1:] in ((2,), (4,))
-        given.append(None if is_key(x) else frozenset([i] * is_legacy))
+    jaxpr, variables = program.jaxpr, {}
+    for i, x in layout.mutable.arrays(inputs.mutable).items():
+        variables[i] = jaxpr.invars[len(given)]
+        given.append(None if is_key(x) else frozenset([i] * may_be_key(x)))
     given += [frozenset()] * (len(program.in_avals) - len(given) - 1) + [None]  # The key is last.
-    for equation, sources in _uses(program, given) if any(given) else ():
-        if equation.primitive.name == "random_bits":
-            path = text_of(layout.entries[min(sources)].path)
-            warnings.warn(
-                f"the loss draws from {path!r}, a key of uint32 as from jax.random.PRNGKey, so all workers "
-                "draw the same numbers; begin with jax.random.key(seed), which each worker folds with its "
-                "index, or draw from the key that the loss is given",
-                stacklevel=2,
-            )
-            return
-
-
-def warn_of_rounded_tables(program: Any, stored: Weights, cast: Weights, inputs: Inputs) -> None:
-    """Warns if the loss looks values up in a frozen vector that `compute_dtype` has rounded."""
-    if (layout := inputs.layout) is None:
-        return
-    before, after = (layout.frozen.arrays(x.frozen) for x in (stored, cast))
-    rounded = {
-        i for i, x in after.items() if x.ndim == 1 and x.dtype.itemsize < before[i].dtype.itemsize
+    if not any(given):
+        return {}
+    differing = [frozenset([0] * (sources is None)) for sources in given]
+    has_others = bool(_drawn_from(program, differing))
+    returned = _returned(program, given)
+    return {
+        i: not has_others and i in returned and _is_only_wrapped(jaxpr, variables[i])
+        for i in sorted(_drawn_from(program, given))
     }
-    given: list[Sources] = [None] * len(jax.tree.leaves(cast.trained))
-    given += [frozenset([i]) if i in rounded else None for i in layout.frozen.indices]
-    given += [None] * (len(program.in_avals) - len(given))
-    for equation, sources in _uses(program, given) if rounded else ():
+
+
+def warn_of_legacy_keys(program: Any, weights: Weights, inputs: Inputs) -> None:
+    """Warns of the `legacy_keys` that the step leaves the same for all workers."""
+    left = [i for i, is_certain in legacy_keys(program, weights, inputs).items() if not is_certain]
+    if left and inputs.layout:
+        path = text_of(inputs.layout.entries[left[0]].path)
+        warnings.warn(
+            f"the loss draws from {path!r}, a key of uint32 as from jax.random.PRNGKey, so all workers "
+            "draw the same numbers; begin with jax.random.key(seed), which each worker folds with its "
+            "index, or draw from the key that the loss is given",
+            stacklevel=2,
+        )
+
+
+def _drawn_from(program: Any, given: Sequence[Sources]) -> set[int]:
+    uses = _uses(program, given)
+    return {i for x, sources in uses if x.primitive.name == "random_bits" for i in sources}
+
+
+def _returned(program: Any, given: Sequence[Sources]) -> set[int]:
+    """The sources that a result with the type of a key depends on."""
+    _, needed = pruned(program, [*map(may_be_key, program.out_avals)])
+    return {
+        i
+        for sources, is_needed in zip(given, needed, strict=True)
+        if is_needed
+        for i in sources or ()
+    }
+
+
+def _is_only_wrapped(jaxpr: Any, variable: Any) -> bool:
+    """Whether a variable is neither returned as it is, nor read as anything but a key."""
+    for equation in jaxpr.eqns:
+        name = equation.primitive.name
+        for position, x in enumerate(equation.invars):
+            if x is not variable or name == "random_wrap":
+                continue
+            if name not in ("jit", "scan"):
+                return False
+            (inner,) = jaxprs_in_params(equation.params)
+            if not _is_only_wrapped(inner, inner.invars[position]):
+                return False
+    return not any(x is variable for x in jaxpr.outvars)
+
+
+def looked_up(program: Any, vectors: Collection[int]) -> set[int]:
+    """Those of some arguments of a jaxpr, by their position, in which it looks values up."""
+    given = [frozenset([i]) if i in vectors else None for i in range(len(program.in_avals))]
+    tables: set[int] = set()
+    for equation, sources in _uses(program, given):
         name = equation.primitive.name
         if name == "gather" or (
             name in ("slice", "dynamic_slice") and equation.outvars[0].aval.size == 1
         ):
-            path = text_of(layout.entries[min(sources)].path)
-            warnings.warn(
-                f"compute_dtype rounds {path!r} to {after[min(sources)].dtype}, and the loss reads it as a "
-                f"table; to keep it exact, write keep_dtype={path!r} next to compute_dtype",
-                stacklevel=2,
-            )
-            return
+            tables |= sources
+    return tables
 
 
 def _uses(

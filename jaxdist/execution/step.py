@@ -11,7 +11,15 @@ from jax import lax
 from jaxdist import keys, reduction, worker
 from jaxdist.adapter.roles import NOTHING, Untrained
 from jaxdist.algorithms.base import UPDATE, Algorithm, MeanUpdate, State
-from jaxdist.execution import after_update, counters, gradient_report, mirrors
+from jaxdist.execution import (
+    after_update,
+    batch_axes,
+    counters,
+    gradient_report,
+    input_uses,
+    legacy_keys,
+    mirrors,
+)
 from jaxdist.execution.gradient import LocalLoss, where_active
 from jaxdist.execution.model_calls import UPDATED, Inputs, Weights
 from jaxdist.execution.traced_loss import TracedLoss
@@ -168,6 +176,7 @@ def worker_step(
     weights = Weights(gradient_point(spec, state), partition.frozen_entries(state))
     step = state.step if spec.traced.takes_step else None
     inputs = Inputs(batch, partition.mutable_entries(state), partition.layout_of(state), step)
+    inputs, bits = _with_keys_of_worker(spec, weights, inputs)
     active = None if algorithm.active is None else worker.vary(algorithm.active(state))
     by_mean = algorithm.update if isinstance(algorithm.update, MeanUpdate) else None
     # One gradient for all workers of a device sums their examples in an order that depends on the layout.
@@ -182,7 +191,7 @@ def worker_step(
     (value, aux), (grads, values) = where_active(compute, weights, active=active, alone=spec.alone)
     if layout.axes():
         grads = mirrors.constrained(grads, spec.axes.layouts)
-    updated, aux = aux.get(UPDATED, {}), _metrics(aux)
+    updated, aux = legacy_keys.flipped(aux.get(UPDATED, {}), bits), _metrics(aux)
     sharded = by_mean is not None and by_mean.sharded
     # Between processes every message costs a round trip, so loss and aux are sent with the gradient.
     with_gradient = by_mean is not None and not sharded and active is None
@@ -223,6 +232,29 @@ def worker_step(
         reported, report = {}, {**observed, "loss": mean_loss, **mean_aux, **report}
     outputs = StepOutputs(reported, () if active is None else active, finite)
     return State(new.step, new.shared, worker.vary(new.local)), (worker.vary(outputs), report)
+
+
+def microbatch_shapes(spec: StepSpec, rows: PyTree) -> PyTree:
+    """The shapes with which the loss gets the batch of one worker."""
+    if (parts := spec.execution.accumulate) == 1:
+        return rows
+    held = batch_axes.examples(spec.execution.batch_axes, rows)
+    return batch_axes.part(rows, parts=parts, held=held)
+
+
+def _with_keys_of_worker(
+    spec: StepSpec, weights: Weights, inputs: Inputs
+) -> tuple[Inputs, dict[int, jax.Array]]:
+    """The inputs with this worker's legacy keys, and the result of `legacy_keys.masks`."""
+    if inputs.layout is None or not any(
+        map(input_uses.may_be_key, jax.tree.leaves(inputs.mutable))
+    ):
+        return inputs, {}
+    part = inputs._replace(batch=microbatch_shapes(spec, inputs.batch))
+    bits = legacy_keys.masks(spec.traced, *jax.eval_shape(spec.loss.cast, weights, part))
+    view = inputs.layout.mutable
+    mine = view.of(legacy_keys.flipped(view.arrays(inputs.mutable), bits))
+    return inputs._replace(mutable=mine), bits
 
 
 def _objective(spec: StepSpec, *given: Any) -> jax.tree_util.Partial:

@@ -12,7 +12,7 @@ from jaxdist.execution import after_update, batch_axes, input_uses
 from jaxdist.execution.loss_checks import LossTrace, check_loss
 from jaxdist.execution.model_calls import Inputs, Weights, loss_arguments
 from jaxdist.execution.state_sharding import mesh_of_worker
-from jaxdist.execution.step import StepSpec
+from jaxdist.execution.step import StepSpec, microbatch_shapes
 from jaxdist.type_aliases import Params, PyTree
 
 
@@ -32,7 +32,7 @@ def loss_trace(spec: StepSpec, mesh: Mesh, params: Params, rows: PyTree) -> Loss
       rows: the shapes of one worker's batch.
     """
     with jax.sharding.use_abstract_mesh(mesh_of_worker(mesh)):
-        return spec.traced.trace(*_cast_arguments(spec, params, _microbatch(spec, rows)))
+        return spec.traced.trace(*_cast_arguments(spec, params, microbatch_shapes(spec, rows)))
 
 
 def gradient_trace(spec: StepSpec, mesh: Mesh, params: Params, rows: PyTree) -> ClosedJaxpr:
@@ -62,15 +62,12 @@ def check(
         with jax.sharding.use_abstract_mesh(mesh_of_worker(mesh)):
             given = _cast_arguments(spec, params, batch)
             trace = spec.traced.trace(*given)
-            input_uses.warn_of_rounded_tables(
-                trace.program, loss_arguments(params, batch)[0], *given
-            )
             if spec.workers > 1 or spec.first:
                 input_uses.warn_of_legacy_keys(trace.program, *given)
             return check_loss(trace, *given, taken=taken, is_private=is_private)
 
     try:
-        aux = aux_of(_microbatch(spec, rows))
+        aux = aux_of(microbatch_shapes(spec, rows))
     except Exception:
         if how.accumulate > 1:  # the cause may be statistics in the batch, which were split
             batch_axes.check_returned(how.batch_axes, rows, aux_of(rows))
@@ -80,13 +77,6 @@ def check(
     is_changed = how.accumulate > 1 or how.compute_dtype is not None
     if is_changed and isinstance(rows, Mapping) and rows.keys() & aux.keys():
         batch_axes.check_returned(how.batch_axes, rows, aux_of(rows))
-
-
-def _microbatch(spec: StepSpec, rows: PyTree) -> PyTree:
-    if (parts := spec.execution.accumulate) == 1:
-        return rows
-    held = batch_axes.examples(spec.execution.batch_axes, rows)
-    return batch_axes.part(rows, parts=parts, held=held)
 
 
 def _arguments(spec: StepSpec, params: Params, batch: PyTree) -> tuple[Weights, Inputs]:

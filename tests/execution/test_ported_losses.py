@@ -35,14 +35,58 @@ def test_tables_and_frozen_statistics_stay_exact_in_mixed_precision():
         "frozen": ["alphas", "batch_stats", "**/bias"],
         "compute_dtype": jnp.bfloat16,
     }
-    trainer = jd.execute(SGD, loss, **options)
-    with pytest.warns(UserWarning, match="write keep_dtype='alphas'"):
-        trainer.check(trainer.abstract_state(model), X)
     trainer = jd.execute(SGD, loss, **options, keep_dtype=["alphas", "**/norm"])
     assert float(trainer.step(trainer.init(model), X)[1]["noise"]) == pytest.approx(
         np.sqrt(1 - close[0])
     )
     assert seen[-1] == {"params": {"w": 2, "norm": 4, "bias": 2}, "batch_stats": 4, "alphas": 4}
+
+
+def test_what_is_computed_from_a_table_is_rounded_last_and_keeps_the_compute_dtype():
+    alphas = np.cumprod(1 - np.linspace(1e-4, 0.02, 1000, dtype=np.float32))
+
+    def noise(alphas, t):
+        return jnp.sqrt(jnp.ones_like(alphas[t]) - jnp.take(alphas, t))
+
+    def gradient(noise):
+        def loss(model, t, key):
+            scaled = jax.lax.mul(model["w"], noise(model["alphas"], t))  # It needs equal dtypes.
+            return jax.nn.relu(scaled).sum(), {}
+
+        trainer = jd.execute(SGD, loss, workers=2, frozen="alphas", compute_dtype=jnp.bfloat16)
+        state = trainer.init({"w": jnp.ones(2), "alphas": alphas})
+        return 1 - trainer.readout(trainer.step(state, np.int32([[0, 9]] * 2))[0])["w"]
+
+    np.testing.assert_allclose(gradient(noise), np.sqrt(1 - alphas[[0, 9]]), rtol=2**-8)
+    with pytest.warns(UserWarning, match="write keep_dtype='alphas'"):
+        gradient(jax.checkpoint(noise))
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize(
+    "options", [{}, {"accumulate": 2, "mesh": mesh_of(1)}, {"compute_dtype": jnp.bfloat16}]
+)
+def test_each_worker_continues_its_own_chain_from_a_carried_legacy_key(options):
+    def draw(rng, _):
+        later, now = jax.random.split(rng)
+        return later, jax.random.normal(now)
+
+    def loss(model, x, key):
+        later, noise = jax.lax.scan(draw, model["rng"], length=1)
+        words = jax.lax.bitcast_convert_type(later, jnp.uint16).astype(jnp.float32)
+        return model["w"] * noise[0], {"rng": later, "counts": model["counts"] + 1, "words": words}
+
+    start = jax.random.PRNGKey(3)
+    trainer = jd.execute(
+        SGD, loss, workers=2, mutable=["rng", "counts"], metrics="workers", **options
+    )
+    state = trainer.init({"w": 1.0, "rng": start, "counts": np.uint32([0, 3])})
+    state, metrics = trainer.steps(state, np.stack([X, X]))
+    first, second = np.asarray(metrics["workers"]["words"], np.uint16).view(np.uint32)[..., 0]
+    assert (first[0] != first[1]).all()
+    np.testing.assert_array_equal(first[0], jax.random.split(start)[0])
+    np.testing.assert_array_equal(second, [jax.random.split(x)[0] for x in first])
+    np.testing.assert_array_equal(trainer.evaluated_at(state)["counts"], [[2, 5]] * 2)
 
 
 def test_a_legacy_key_is_named_if_all_workers_draw_the_same_from_it():

@@ -1,0 +1,132 @@
+"""Keeps frozen tables, such as a noise schedule, exact under mixed precision.
+
+In bfloat16, `1 - alphas[t]` is zero for the first levels of a schedule. So what a loss computes from tables
+and constants alone stays in their dtype, and is rounded where it meets other values. The loss still sees only
+`compute_dtype`: a table in float32 would promote all activations after it, or fail in a convolution.
+"""
+
+import warnings
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+from jax import lax
+from jax.extend.core import ClosedJaxpr, Jaxpr, Literal, jaxpr_as_fun, jaxprs_in_params
+
+from jaxdist.adapter.leaves import text_of
+from jaxdist.execution import input_uses
+from jaxdist.execution.model_calls import Inputs, Weights
+
+# The parameters of these primitives do not depend on the dtype.
+_NAMES = """
+    gather slice dynamic_slice reshape squeeze broadcast_in_dim transpose concatenate split stack unstack pad
+    rev copy select_n stop_gradient add sub mul div neg abs max min clamp sqrt rsqrt square pow integer_pow
+    exp exp2 expm1 log log1p logistic sin cos tan tanh asin acos atan atan2 cumsum cumprod reduce_sum
+    reduce_prod reduce_max reduce_min eq ne lt le gt ge
+"""
+OF_ANY_DTYPE = frozenset(_NAMES.split())
+
+
+class Value(NamedTuple):
+    """A value of a jaxpr.
+
+    Attributes:
+      array: it may be wider than the jaxpr says if it comes from a table.
+      table: the path of a table that it is computed from, without any other floating-point input.
+      is_constant: whether it depends on no input.
+    """
+
+    array: Any
+    table: str = ""
+    is_constant: bool = False
+
+
+def call(loss: Callable[..., Any], stored: Weights, cast: Weights, inputs: Inputs, key: Any) -> Any:
+    """`loss(cast, inputs, key)`, with the tables of the `stored` weights."""
+    if (layout := inputs.layout) is None:
+        return loss(cast, inputs, key)
+    before, after = (layout.frozen.arrays(x.frozen) for x in (stored, cast))
+    rounded = {
+        position: i
+        for position, i in enumerate(layout.frozen.indices, len(jax.tree.leaves(cast.trained)))
+        if after[i].ndim == 1 and after[i].dtype.itemsize < before[i].dtype.itemsize
+    }
+    if not rounded:
+        return loss(cast, inputs, key)
+    program, result = jax.make_jaxpr(lambda *x: loss(*x), return_shape=True)(cast, inputs, key)
+    if not (tables := input_uses.looked_up(program, rounded)):
+        return loss(cast, inputs, key)
+    given = [*map(Value, jax.tree.leaves((cast, inputs, key)))]
+    for position in tables:
+        i = rounded[position]
+        given[position] = Value(before[i], text_of(layout.entries[i].path))
+    results = map(_rounded, _evaluate(program, given), program.jaxpr.outvars)
+    return jax.tree.structure(result).unflatten(results)
+
+
+def _evaluate(program: ClosedJaxpr, given: Sequence[Value]) -> list[Value]:
+    jaxpr = program.jaxpr
+    constants = [Value(x, is_constant=True) for x in program.consts]
+    known = dict(zip([*jaxpr.constvars, *jaxpr.invars], [*constants, *given], strict=True))
+
+    def read(x: Any) -> Value:
+        return Value(x.val, is_constant=True) if isinstance(x, Literal) else known[x]
+
+    for equation in jaxpr.eqns:
+        operands = [*map(read, equation.invars)]
+        results = _exactly(equation, operands) or _as_traced(jaxpr, equation, operands)
+        known |= zip(equation.outvars, results, strict=True)
+    return [*map(read, jaxpr.outvars)]
+
+
+def _exactly(equation: Any, operands: list[Value]) -> list[Value] | None:
+    """The results in the dtype of a table; None if the operands have to be rounded first."""
+    primitive = equation.primitive
+    if (first := next((x for x in operands if x.table), None)) is None:
+        return None
+    if primitive.name == "jit":
+        return _evaluate(equation.params["jaxpr"], operands)
+    if primitive.name == "convert_element_type":
+        dtype = equation.params["new_dtype"]
+        is_narrow = _is_float(equation.outvars[0].aval) and dtype.itemsize < 4
+        return [first if is_narrow else Value(first.array.astype(dtype))]
+    pairs = [(x, _is_float(atom.aval)) for x, atom in zip(operands, equation.invars, strict=True)]
+    is_alone = all(x.table or x.is_constant for x, is_float in pairs if is_float)
+    if is_alone and primitive.name in OF_ANY_DTYPE:
+        wide = [
+            jnp.asarray(x.array, first.array.dtype) if is_float else x.array
+            for x, is_float in pairs
+        ]
+        results = jax.tree.leaves(primitive.bind(*wide, **equation.params))
+        return [Value(x, first.table if _is_float(x) else "") for x in results]
+    if is_alone or [*jaxprs_in_params(equation.params)]:
+        warnings.warn(
+            f"compute_dtype rounds the table {first.table!r} where the loss passes it to {primitive.name}; "
+            f"to keep it exact, write keep_dtype={first.table!r} next to compute_dtype",
+            stacklevel=2,
+        )
+    return None
+
+
+def _as_traced(jaxpr: Any, equation: Any, operands: list[Value]) -> list[Value]:
+    pairs = zip(equation.invars, operands, strict=True)
+    given = {atom: _rounded(x, atom) for atom, x in pairs if not isinstance(atom, Literal)}
+    single = Jaxpr(
+        [],
+        [*given],
+        equation.outvars,
+        [equation],
+        equation.effects,
+        jaxpr.debug_info.with_unknown_names(),
+    )
+    results = jaxpr_as_fun(ClosedJaxpr(single, []))(*given.values())
+    return [Value(x, is_constant=all(y.is_constant for y in operands)) for x in results]
+
+
+def _rounded(x: Value, atom: Any) -> Any:
+    return lax.convert_element_type(x.array, atom.aval.dtype) if x.table else x.array
+
+
+def _is_float(x: Any) -> bool:
+    return jnp.issubdtype(x.dtype, jnp.floating)
