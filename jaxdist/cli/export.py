@@ -214,7 +214,15 @@ def _for_servers(model: "Model", to: Path, serving: Serving) -> None:
     if serving.adapter:
         saving.save_adapter(to, model, dtype=dtype)
         unknown = "unknown; write PeftModel.from_pretrained(base, folder)"
-        printing.row("base model", model.metadata.get("base_model", unknown))
+        base = model.metadata.get("base_model", unknown)
+        is_relative = Path(base).is_dir() and not Path(base).is_absolute()
+        printing.row(
+            "base model", base + ", which PEFT looks for in its working directory" * is_relative
+        )
+        if frozen := model.metadata.get("frozen_dtype"):
+            printing.row(
+                "trained on", f"base weights that were rounded to {frozen}; load them in that dtype"
+            )
         return
     shard_bytes = int(serving.shard_bytes or saving.SHARD_BYTES)
     saving.save_pretrained(to, model, dtype=dtype, shard_bytes=shard_bytes)

@@ -4,17 +4,23 @@ A jitted function copies every argument that it returns, unless the argument is 
 never return a frozen array from a program, and never donate one, since other models may share it.
 """
 
+import operator
 from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 
 from jaxdist.adapter.split_model import Layout, SplitModel
 from jaxdist.algorithms.base import State
 from jaxdist.features.partition import frozen_entries, with_frozen
+from jaxdist.keys import is_key
+from jaxdist.processes.global_arrays import whole_array
 from jaxdist.type_aliases import Params, PyTree
+
+SAMPLED = 4096  # elements by which two arrays are compared
 
 
 class Changing(NamedTuple):
@@ -64,6 +70,33 @@ def copied(model: Params) -> Params:
 
 
 _copy = jax.jit(partial(jax.tree.map, jnp.copy))
+
+
+def differ(given: list[Any], state: State) -> bool:
+    """Whether the frozen arrays of a state are others than these, as after `--init-from` another model.
+
+    It compares a random sample of each array, because the device may have no room for a second copy. An
+    incomplete list, from a function that computes some of the arrays, counts as equal.
+    """
+    held = jax.tree.leaves(frozen_entries(state))
+    if len(given) != len(held):
+        return False
+    pairs = [
+        (x, y) for x, y in zip(given, held, strict=True) if x is not y and y.size and not is_key(y)
+    ]
+    return not all(np.array_equal(_sample(x, y), _sample(y, y)) for x, y in pairs)
+
+
+def _sample(x: Any, like: jax.Array) -> np.ndarray:
+    """The bytes of some elements, in the dtype of another array."""
+    draw = np.random.default_rng(0)
+    places = tuple(draw.integers(0, length, SAMPLED, np.int32) for length in like.shape)
+    taken = (
+        whole_array(jax.jit(operator.getitem)(x, places))
+        if isinstance(x, jax.Array)
+        else np.asarray(x)[places]
+    )
+    return np.ravel(taken).astype(like.dtype).view(np.uint8)
 
 
 def donating_the_rest(

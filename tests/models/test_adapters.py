@@ -5,6 +5,7 @@ import shutil
 
 import jax
 import numpy as np
+import optax
 import pytest
 from jax.sharding import Mesh
 from safetensors.numpy import load_file, save_file
@@ -168,3 +169,34 @@ def test_peft_and_jaxdist_give_the_same_logits_for_each_other_s_adapters(tmp_pat
     assert_same(peft.AutoPeftModelForCausalLM.from_pretrained(tmp_path / "ours"), params)
     jd.models.save_pretrained(tmp_path / "merged", model, params, shard_bytes=9000)
     assert_same(AutoModelForCausalLM.from_pretrained(tmp_path / "merged"), params)
+
+
+@pytest.mark.medium
+def test_blocks_without_lora_stay_out_of_an_exported_adapter(base, tmp_path):
+    loaded = jd.models.load_pretrained(base, adapter=write_adapter(tmp_path / "first"))
+    jd.models.save_adapter(tmp_path / "second", loaded, base_model=base)
+    assert len(load_file(tmp_path / "second" / "adapter_model.safetensors")) == 2
+    assert_adapted(jd.models.load_pretrained(tmp_path / "second").params)
+
+
+@pytest.mark.slow
+def test_no_adapter_names_a_base_model_that_it_was_not_trained_on(
+    base, tmp_path, standard_promotion
+):
+    np.save(tmp_path / "tokens.npy", np.tile(TOKENS.ravel(), 20))
+    options = {"tokens": tmp_path / "tokens.npy", "context": 8, "test_windows": 1, "lora_rank": 1}
+
+    def perplexity_before(name, steps, message):
+        model, params, *_ = jd.models.load_pretrained(name)
+        task = jd.tasks.text(1, model=model, params=params, base_model=name, **options)
+        algorithm = jd.all_reduce(optax.sgd(0.1))
+        made = jd.Experiment(
+            algorithm=algorithm, task=task._replace(samples=None), steps=steps, workers=1
+        )
+        last = jd.train(made, tmp_path / "run", say=lambda line: None).last
+        with pytest.raises(jd.Refused, match=message):
+            jd.models.save_adapter(tmp_path / "out", jd.load_model(tmp_path / "run"))
+        return last["test/perplexity_before"]
+
+    merged = perplexity_before(write_adapter(tmp_path / "first"), 1, "has merged the adapter")
+    assert perplexity_before(base, 2, "frozen weights are not those of") != pytest.approx(merged)

@@ -83,7 +83,7 @@ def text(
     The loss is the mean cross entropy in nats over all tokens of a step that count, however they fall on
     workers and microbatches. The evaluation `test` has the `perplexity` of held-out data, the exponential of
     the loss: as if the model chose among this many equally likely tokens. With `params` there is also
-    `perplexity_before`, that of the model before training. A `GPT` on bytes has `bits_per_byte` instead, of
+    `perplexity_before`, that of these very parameters. A `GPT` on bytes has `bits_per_byte` instead, of
     which a model that knows nothing needs 8. At the end of a run the model writes a text into `samples/`.
 
     To fine-tune a model, pass what `jd.models.load_pretrained` returns: `model`, `params` and `tokenizer`.
@@ -208,7 +208,7 @@ def text(
     task = _task(
         _ending(model, end_token), network, loaded, batch_size, is_trained=params is not None
     )
-    named = {"base_model": str(base_model)} if base_model else {}
+    named = pretrained.peft.about_base(base_model, frozen_dtype)
     return (
         task._replace(frozen=("base",), metadata={**task.metadata, **named})
         if adapter.rank

@@ -77,6 +77,18 @@ def _tokenizers() -> Any:
     return tokenizers
 
 
+def has_file(name: str, file: str) -> bool:
+    """Whether a folder or a downloaded model has a file; this needs no network."""
+    if Path(name).is_dir():
+        return Path(name, file).exists()
+    try:
+        from huggingface_hub import try_to_load_from_cache
+
+        return isinstance(try_to_load_from_cache(name, file), str)
+    except (ModuleNotFoundError, ValueError):  # Nothing was downloaded under this name.
+        return False
+
+
 def folder_of(name: str, *, weights: bool = True, revision: str | None = None) -> Path:
     """The folder of a model; one from Hugging Face is downloaded into its cache.
 

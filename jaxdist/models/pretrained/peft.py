@@ -118,10 +118,13 @@ def stored_form(
     model: Any, matrices: Params, base_model: str | None
 ) -> tuple[dict[str, Any], dict[str, np.ndarray]]:
     """The config and the tensors of an adapter, with one rank and one alpha for all layers."""
-    layers, tensors = lora.factors(matrices), {}
+    layers, tensors, absent = lora.factors(matrices), {}, []
     uniform = _uniform([*layers.values()])
     for path, (a, b, _) in zip(layers, uniform, strict=True):
         for module, *pair in zip(_modules(model, path), a, b, strict=True):
+            if not any(x.any() for x in pair):  # `read` has filled up a block without LoRA
+                absent.append(module)
+                continue
             for matrix, x in zip("AB", pair, strict=True):
                 tensors[TENSOR.format(module=module, matrix=matrix)] = x.T
     rank = uniform[0].a.shape[-1]
@@ -135,11 +138,24 @@ def stored_form(
         "r": rank,
         "lora_alpha": int(alpha) if alpha.is_integer() else alpha,
         "target_modules": sorted(map(".".join, names)),
+        **({"exclude_modules": absent} if absent else {}),
         "lora_dropout": 0.0,
         "bias": "none",
         "fan_in_fan_out": is_gpt,
         "inference_mode": True,
     }, tensors
+
+
+def about_base(name: str | None, frozen_dtype: Any) -> dict[str, str]:
+    """What the export of an adapter must know of the frozen model, for `Task.metadata`."""
+    about = {} if frozen_dtype is None else {"frozen_dtype": np.dtype(frozen_dtype).name}
+    if not name:
+        return about
+    # `load_pretrained` has merged that adapter, so no stored model has the frozen weights.
+    return {
+        **about,
+        "merged_adapter" if hub.has_file(str(name), CONFIG) else "base_model": str(name),
+    }
 
 
 def layer_names(model: GPT | Llama, names: Sequence[str]) -> list[str]:

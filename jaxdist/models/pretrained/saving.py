@@ -150,6 +150,16 @@ def save_adapter(
     """
     dtype = checked_dtype(dtype)
     if not isinstance(model, nn.Module | Pretrained):
+        if (merged := model.metadata.get("merged_adapter")) and not base_model:
+            raise Refused(
+                f"the run has merged the adapter {merged} into its frozen weights, which PEFT would not do: "
+                f"export the whole model, or train that adapter further with --adapter {merged}"
+            )
+        if model.metadata.get("has_other_base") and not base_model:
+            raise Refused(
+                f"the run's frozen weights are not those of {model.metadata['base_model']}, so its adapter "
+                "would not fit that model: export the whole model"
+            )
         base_model, model = base_model or model.metadata.get("base_model"), described(model)
     if isinstance(model, Pretrained):
         model, params, tokenizer, *_ = model

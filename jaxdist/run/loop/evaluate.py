@@ -127,10 +127,12 @@ def evaluator(
 
 
 def _on_devices(make: Callable[[], Params], trainer: Trainer, state: PyTree) -> Params:
-    """The model that a function makes, sharded like the readout and with the frozen arrays of a state."""
+    """The model that a function makes, sharded like the readout; it shares equal frozen arrays."""
     with jax.set_mesh(trainer.mesh):
         params = sharded_init.traced(make, trainer.spec.untrained, trainer.spec.axes)
-    return program.put_model(trainer.spec, trainer.mesh, params, frozen_entries(state))
+    _, given = sharded_init.existing_arrays(params, trainer.spec.untrained)
+    shared = None if frozen.differ(given, state) else frozen_entries(state)
+    return program.put_model(trainer.spec, trainer.mesh, params, shared)
 
 
 def evaluator_of(experiment: Experiment, trainer: Trainer) -> Evaluator:

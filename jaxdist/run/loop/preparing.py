@@ -1,5 +1,6 @@
 """Prepares a run before its loop: checks shapes, creates shardings, restores the state."""
 
+import dataclasses
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -11,8 +12,8 @@ import jax.numpy as jnp
 from jaxdist.adapter.split_model import entries_of
 from jaxdist.adapter.structure import Role
 from jaxdist.checkpoint import step_folders
-from jaxdist.execution import batch_axes, state_sharding
-from jaxdist.execution.sharded_init import is_materialized
+from jaxdist.execution import batch_axes, frozen, state_sharding
+from jaxdist.execution.sharded_init import existing_arrays, is_materialized
 from jaxdist.execution.trainer import Trainer
 from jaxdist.features.partition import trained_shapes, with_frozen
 from jaxdist.processes import barriers, coordinator
@@ -159,6 +160,7 @@ def prepare(
     else:
         make = compiled.init if compiled else None
         initial = restore_or_init(context, trainer, checked.initial, make, resume=resume)
+    config = _with_true_base_model(config, context, checked, initial)
     run = _with_state(config, context, checked, initial, evaluator=evaluator, meter=meter)
 
     # Write the folder. Every check that may reject the run has to come before this.
@@ -176,6 +178,23 @@ def prepare(
     _log_changes(run, context, verdict, record)
     _log_start(run, context, checked, record, origin, is_swept=bool(compiled))
     return run
+
+
+def _with_true_base_model(
+    config: Config, context: RunContext, checked: Checked, initial: InitialState
+) -> Config:
+    """Marks a run whose stored frozen weights are not those of the base model that its task names."""
+    task = config.experiment.task
+    if initial.origin == "init" or "base_model" not in task.metadata:
+        return config
+    if not frozen.differ(existing_arrays(checked.initial, task.untrained)[1], initial.state):
+        return config
+    context.log(
+        f"warning: the frozen weights come from the {initial.origin}, and differ from those of "
+        f"{task.metadata['base_model']}; the run can export a whole model, but no adapter"
+    )
+    task = task._replace(metadata={**task.metadata, "has_other_base": True})
+    return config._replace(experiment=dataclasses.replace(config.experiment, task=task))
 
 
 def _with_state(
