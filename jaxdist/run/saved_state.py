@@ -54,11 +54,19 @@ def write_frozen(context: RunContext, state: State) -> None:
     if not jax.tree.leaves(frozen):
         return
     folder, step, first = context.folder, int(state.step), 0
+    if coordinator.is_first() and not step_folders.steps(folder / CHECKPOINTS):
+        # A start that has saved no step may have had other frozen arrays.
+        for stale in step_folders.steps(folder / FROZEN):
+            step_folders.discard(step_folders.root_of(folder / FROZEN) / str(stale))
     if coordinator.is_first() and (migrated := [x for x in migrations(folder) if x <= step]):
         first = migrated[-1] + 1
         step_folders.set_aside(folder / FROZEN, after=step)  # They may be for other roles.
+    if coordinator.is_first() and not step_folders.steps(folder / CHECKPOINTS):
+        # An attempt that ended before its first checkpoint may have had other frozen arrays.
+        step_folders.set_aside(folder / FROZEN, after=-1)
+    first = coordinator.broadcast_json("frozen step", first)
     with saving(context, FROZEN, asynchronously=False) as saver:
-        saver.save(coordinator.broadcast_json("frozen step", first), frozen)
+        saver.save(first, frozen)
 
 
 def frozen_step(folder: Path, step: int) -> int | None:

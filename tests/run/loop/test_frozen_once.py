@@ -136,3 +136,12 @@ def test_a_resumed_run_shares_the_tasks_weights_only_if_they_are_the_stored_ones
     jd.train(longer, tmp_path, say=lines.append)
     np.testing.assert_array_equal(seen[0], BASE)
     assert (buffers(base)[0] in buffers(seen[0])) == is_same
+
+
+@pytest.mark.medium
+def test_a_start_that_saved_no_step_leaves_no_frozen_weights_behind(tmp_path):
+    test = perplexity(losses, X, batch_size=16)
+    with pytest.raises(FloatingPointError):
+        jd.train(experiment_of(test, base=BASE * 1e30), tmp_path, say=lambda line: None)
+    outcome = jd.train(experiment_of(test), tmp_path, say=lambda line: None)
+    np.testing.assert_array_equal(outcome.params["base"], BASE)
