@@ -99,3 +99,22 @@ def test_other_selectors_keep_weights_and_momentum_also_after_a_crash(name, tmp_
     assert_steps(trained(tmp_path, algorithm, 5, **roles), a=3, b=2, c=5)
     assert_steps(jd.load_model(tmp_path, step=2).params, a=0, b=2, c=2)
     assert_steps(trained(tmp_path, algorithm, 6, **roles), a=4, b=2, c=6)
+
+
+def test_a_retry_before_any_checkpoint_stores_its_own_frozen_arrays(tmp_path, monkeypatch):
+    algorithm = jd.all_reduce(MOMENTUM)
+    with monkeypatch.context() as patch:
+        patch.setattr(TrainingLoop, "train", lambda self: 1 / 0)
+        with pytest.raises(ZeroDivisionError):
+            trained(tmp_path, algorithm, 2, frozen="a")
+    trained(tmp_path, algorithm, 2, frozen="b")
+    assert_steps(jd.load_model(tmp_path).params, a=2, b=0, c=2)
+
+
+def test_a_migration_names_the_bias_of_new_moments_and_a_dropped_ema(tmp_path):
+    algorithm = jd.averaged(jd.all_reduce(optax.adam(0.1)), decay=0.5)
+    trained(tmp_path, algorithm, 1, frozen="a")
+    trained(tmp_path, algorithm, 2, frozen="b")
+    message = (tmp_path / "model/until_1/migration.txt").read_text()
+    assert "does not correct the bias" in message
+    assert "The EMA of b was dropped" in message
