@@ -22,7 +22,7 @@ from jaxdist.worker import devices, scope
 class Optimizer(optax.GradientTransformationExtraArgs):
     """An optax transformation that also has `readout(state)`, the global or averaged model."""
 
-    readout: Callable[[State], Params]
+    readout: Callable[..., Params]
 
 
 def as_optax(
@@ -57,7 +57,7 @@ def as_optax(
       all three inside a `jax.pmap` or `jax.shard_map` over the axis, with one worker per device, or inside a
       `jax.vmap`, with all workers on one. `update` takes `value` (this worker's loss) and `value_fn` (its
       loss as a function) for algorithms that need them. Pass the gradient of this worker's own loss; do not
-      average it over workers.
+      average it over workers. `readout(state, params)` also sees your changes since the last `update`.
 
     Raises:
       Refused: `reduced` has another value, or the algorithm communicates outside the axis.
@@ -114,8 +114,12 @@ def as_optax(
         new: State = algorithm.update(updates, state, key=key, value=value, objective=value_fn)
         return jax.tree.map(jnp.subtract, algorithm.gradient_at(new), params), new
 
+    def readout(state: State, params: Params | None = None) -> Params:
+        state = state if params is None else with_params(algorithm, state, params)
+        return compose(algorithm, NOTHING).readout(state)
+
     optimizer = Optimizer(_over_axis(init, axis_name), _over_axis(update, axis_name))
-    optimizer.readout = _over_axis(compose(algorithm, NOTHING).readout, axis_name)
+    optimizer.readout = _over_axis(readout, axis_name)
     return optimizer
 
 

@@ -168,6 +168,16 @@ def test_weight_clipping_and_decay_equal_those_of_optax(x64):
     )
 
 
+def test_the_readout_sees_a_change_after_the_last_update():
+    optimizer = jd.as_optax(jd.all_reduce(optax.sgd(1.0)))
+
+    def clipped(params):
+        updates, state = optimizer.update(-params, optimizer.init(params), params)
+        return optimizer.readout(state, (params + updates).clip(0, 1.5))
+
+    np.testing.assert_array_equal(MAPS["vmap"](clipped)(jnp.ones(2)), 1.5)
+
+
 def test_a_reduced_gradient_gets_a_warning_and_each_fix_gives_the_mean_step():
     def stepped(gradient, **options):
         optimizer = jd.as_optax(jd.all_reduce(optax.sgd(1.0)), **options)
