@@ -104,8 +104,8 @@ def set_evaluation_mode(module: Any) -> None:
                 node.set_view(**dict.fromkeys(names, True))
     module.set_attributes(raise_if_not_found=False, **flags)
     # A module may override `eval` to set flags of its own, or use that name for a function of its inputs.
-    if _accepts(type(module).eval, module):
-        type(module).eval(module)
+    if _accepts(method := type(module).eval, module):
+        method(module)
 
 
 def _accepts(function: Any, *args: Any, **options: Any) -> bool:

@@ -1,11 +1,13 @@
 """Runs the user's `after_update`, which sets target networks and teachers from the updated weights."""
 
-from collections.abc import Callable, Mapping
+import warnings
+from collections.abc import Callable, Collection, Mapping
 from functools import partial
 from typing import Any
 
 import jax
 import jax.numpy as jnp
+import optax
 
 from jaxdist import worker
 from jaxdist.adapter import manual_axes
@@ -15,7 +17,6 @@ from jaxdist.adapter.structure import Role, flatten
 from jaxdist.algorithms.base import Algorithm, State
 from jaxdist.errors import Refused
 from jaxdist.execution import state_updates
-from jaxdist.execution.gradient import where_active
 from jaxdist.execution.step_argument import at_step
 from jaxdist.features import partition
 from jaxdist.features.statistics import cast_like
@@ -24,14 +25,16 @@ from jaxdist.type_aliases import Params
 from jaxdist.worker.sequential_vmap import isolated
 
 
-def applied(
+def changes(
     function: Callable[..., Any] | None,
     algorithm: Algorithm,
     new: State,
     updated: Mapping[int, Any],
     active: jax.Array | None,
 ) -> Mapping[int, Any]:
-    """Adds the changes of the function to the mutable arrays that the loss has `updated`.
+    """The mutable arrays that the function changes, after the loss has `updated` some.
+
+    It also runs in a skipped step and on a waiting worker, which would otherwise miss a periodic copy.
 
     Args:
       function: the user's function, or None.
@@ -41,20 +44,23 @@ def applied(
       active: whether this worker took part. None means all did.
     """
     if function is None:
-        return updated
+        return {}
     mutable = new.shared.layout.mutable.arrays(partition.mutable_entries(new))
     for i, x in updated.items():
-        mutable[i] = (wrapped_like if is_key(mutable[i]) else cast_like)(mutable[i], x)
+        value = (wrapped_like if is_key(mutable[i]) else cast_like)(mutable[i], x)
+        mutable[i] = value if active is None else optax.tree.where(active, value, mutable[i])
     model = partition.model_of(new, algorithm.gradient_at(new), mutable)
-    changes = isolated(partial(_changes, function))
-    return {
-        **updated,
-        **where_active(lambda x: changes(x, new.step), model, active=active, alone=False),
-    }
+    return isolated(partial(_changes, function))(model, new.step)
 
 
-def check(function: Callable[..., Any] | None, params: Params, *, is_private: bool) -> None:
-    """Rejects a function whose result cannot be applied, from the shapes of the split model."""
+def check(
+    function: Callable[..., Any] | None,
+    params: Params,
+    updated: Collection[int],
+    *,
+    is_private: bool,
+) -> None:
+    """Rejects a function whose result cannot be applied; `updated` are the arrays that the loss changes."""
     if function is None:
         return
     if is_private:
@@ -64,11 +70,20 @@ def check(function: Callable[..., Any] | None, params: Params, *, is_private: bo
         )
     has_state = isinstance(params, SplitModel) and params.layout.mutable.indices
     step = jax.ShapeDtypeStruct((), jnp.int32)
-    if not has_state or not jax.eval_shape(partial(_changes, function), params, step):
+    if not has_state or not (changed := jax.eval_shape(partial(_changes, function), params, step)):
         raise Refused(
             "after_update changes no mutable array: expected it to return the model with new values for "
             "some; name them, as in mutable='target'"
         )
+    for i, entry in enumerate(params.layout.entries):
+        is_named = entry.is_optional and not entry.is_state
+        if is_named and i not in changed and i not in updated:
+            warnings.warn(
+                f"{text_of(entry.path)!r} is mutable, but neither the loss nor after_update changes it; "
+                "return its update in aux under that path, or name it in frozen=",
+                stacklevel=2,
+            )
+            return
 
 
 def _changes(
@@ -76,7 +91,8 @@ def _changes(
 ) -> dict[int, jax.Array]:
     """The arrays that the function changes, by their index in the model."""
     model, entries = merge(params), params.layout.entries
-    with worker.forbid_communication(), manual_axes.patch_libraries():
+    # A jitted function would return new objects also for the arrays that it leaves alone.
+    with worker.forbid_communication(), manual_axes.patch_libraries(), jax.disable_jit():
         result = at_step(function, step, after=1)(model)
     arrays = {text_of(x.path): x.value for x in flatten(model if result is None else result).leaves}
     if other := arrays.keys() ^ {text_of(entry.path) for entry in entries}:
@@ -84,7 +100,7 @@ def _changes(
             f"the result of after_update and the model differ at {min(other)!r}: expected the whole model; "
             "write return {**model, 'target': target}"
         )
-    changes = {}
+    changed = {}
     for i, (entry, old) in enumerate(zip(entries, params.arrays, strict=True)):
         path = text_of(entry.path)
         if arrays[path] is old or entry.is_stream:
@@ -95,5 +111,5 @@ def _changes(
                 f"to change; return the others as they are, or write mutable={path!r}. To clip or project "
                 "weights, chain a transformation to the optimizer"
             )
-        changes[i] = state_updates.checked("after_update", path, old, arrays[path])
-    return changes
+        changed[i] = state_updates.checked("after_update", path, old, arrays[path])
+    return changed

@@ -75,7 +75,7 @@ def check_returned(name: str, written: list[Any], kept: PyTree, trained: PyTree)
         raise Refused(
             f"{name} updates the running statistics of a BatchNorm, and drops them, so that evaluations "
             f'would use those of the start; write mutable=["{STATISTICS}"], and return the updates in aux '
-            "under this name (docs/models.md)"
+            "under this name; if they are nested in the model, use their whole path for both (docs/models.md)"
         )
 
 

@@ -61,6 +61,22 @@ def warn_of_legacy_keys(program: Any, weights: Weights, inputs: Inputs) -> None:
         )
 
 
+def warn_of_equal_microbatches(program: Any, weights: Weights, inputs: Inputs) -> None:
+    """Warns if the loss draws from a carried key alone, with which every microbatch begins."""
+    if (layout := inputs.layout) is None:
+        return
+    given: list[Sources] = [None] * len(jax.tree.leaves((weights, inputs.batch)))
+    for i, x in layout.mutable.arrays(inputs.mutable).items():
+        given.append(frozenset([i] * (is_key(x) or may_be_key(x))))
+    given += [None] * (len(program.in_avals) - len(given))
+    if any(given) and (drawn := _drawn_from(program, given)):
+        warnings.warn(
+            f"the loss draws from {text_of(layout.entries[min(drawn)].path)!r}, so with accumulate all "
+            "microbatches of a step draw the same numbers; draw from the key that the loss is given",
+            stacklevel=2,
+        )
+
+
 def _drawn_from(program: Any, given: Sequence[Sources]) -> set[int]:
     uses = _uses(program, given)
     return {i for x, sources in uses if x.primitive.name == "random_bits" for i in sources}

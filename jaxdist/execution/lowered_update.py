@@ -10,7 +10,7 @@ from jaxdist import keys, worker
 from jaxdist.algorithms.base import State
 from jaxdist.execution import worker_map
 from jaxdist.execution.trainer import Trainer
-from jaxdist.features import compose, partition
+from jaxdist.features import compose, partition, statistics
 from jaxdist.type_aliases import Params
 
 
@@ -30,9 +30,9 @@ def lowered_update(trainer: Trainer, params: Params) -> Any:
         objective = jax.tree_util.Partial(lambda value, params: value, value)
         given = {"key": keys.key(0), "value": value, "objective": objective}
         new = algorithm.update(grads, state, **given)
-        new = compose.with_statistics(
-            algorithm, state, new, partition.unchanged(state), active=active
-        )
+        updated = partition.unchanged(state)
+        updated = statistics.without_skipped(algorithm, state, new, updated, active=active)
+        new = compose.with_statistics(algorithm, state, new, updated, active=active)
         return State(new.step, new.shared, worker.vary(new.local))
 
     mesh = AbstractMesh((trainer.workers,), (worker.AXIS,), axis_types=(AxisType.Auto,))

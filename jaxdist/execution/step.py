@@ -24,7 +24,7 @@ from jaxdist.execution.gradient import LocalLoss, where_active
 from jaxdist.execution.model_calls import UPDATED, Inputs, Weights
 from jaxdist.execution.traced_loss import TracedLoss
 from jaxdist.execution.worker_axes import WorkerAxes
-from jaxdist.features import compose, partition
+from jaxdist.features import compose, partition, statistics
 from jaxdist.simulation.clock import Clock
 from jaxdist.simulation.network import Network
 from jaxdist.type_aliases import Params, PyTree
@@ -211,8 +211,7 @@ def worker_step(
         objective=_objective(spec, weights.frozen, inputs, loss_key),
         **variant,
     )
-    updated = after_update.applied(spec.untrained.after_update, algorithm, new, updated, active)
-    new = compose.with_statistics(algorithm, state, new, updated, active=active)
+    new = _with_model_state(spec, state, new, updated, active)
     observed = _optional_metrics(spec.execution, new, used, sharded=sharded, of_all=with_gradient)
     observed = where_active(lambda x: x, observed, active=active, alone=False)
     finite: Any = ()
@@ -232,6 +231,18 @@ def worker_step(
         reported, report = {}, {**observed, "loss": mean_loss, **mean_aux, **report}
     outputs = StepOutputs(reported, () if active is None else active, finite)
     return State(new.step, new.shared, worker.vary(new.local)), (worker.vary(outputs), report)
+
+
+def _with_model_state(
+    spec: StepSpec, old: State, new: State, updated: dict[int, Any], active: jax.Array | None
+) -> State:
+    """The new state with the mutable arrays from the loss and from `after_update`."""
+    algorithm = spec.algorithm
+    kept = statistics.without_skipped(algorithm, old, new, updated, active=active)
+    changes = after_update.changes(spec.untrained.after_update, algorithm, new, kept, active)
+    return compose.with_statistics(
+        algorithm, old, new, {**kept, **changes}, active=active, of_all=changes.keys()
+    )
 
 
 def microbatch_shapes(spec: StepSpec, rows: PyTree) -> PyTree:

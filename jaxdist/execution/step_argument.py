@@ -1,4 +1,4 @@
-"""A function of the user asks for the step number by a parameter `step` that has no default."""
+"""A function of the user asks for the step number by a parameter `step`."""
 
 import inspect
 from functools import partial
@@ -8,6 +8,8 @@ from typing import Any
 def takes_step(function: Any, *, after: int = 3) -> bool:
     """Whether a function has that parameter after so many others; a loss has three.
 
+    That of a loss must have no default, because a loss of an earlier release may mean a step size by it.
+
     >>> takes_step(lambda w, x, key, step: 0), takes_step(lambda w, x, key, step=0.1: 0)
     (True, False)
     """
@@ -16,7 +18,9 @@ def takes_step(function: Any, *, after: int = 3) -> bool:
     except (TypeError, ValueError):
         return False
     return any(
-        x.name == "step" and x.default is x.empty and (i >= after or x.kind == x.KEYWORD_ONLY)
+        x.name == "step"
+        and (x.default is x.empty or after < 3)
+        and (i >= after or x.kind == x.KEYWORD_ONLY)
         for i, x in enumerate(parameters)
     )
 

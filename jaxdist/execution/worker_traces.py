@@ -10,7 +10,7 @@ from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec
 from jaxdist import keys
 from jaxdist.execution import after_update, batch_axes, input_uses
 from jaxdist.execution.loss_checks import LossTrace, check_loss
-from jaxdist.execution.model_calls import Inputs, Weights, loss_arguments
+from jaxdist.execution.model_calls import UPDATED, Inputs, Weights, loss_arguments
 from jaxdist.execution.state_sharding import mesh_of_worker
 from jaxdist.execution.step import StepSpec, microbatch_shapes
 from jaxdist.type_aliases import Params, PyTree
@@ -64,6 +64,8 @@ def check(
             trace = spec.traced.trace(*given)
             if spec.workers > 1 or spec.first:
                 input_uses.warn_of_legacy_keys(trace.program, *given)
+            if how.accumulate > 1:
+                input_uses.warn_of_equal_microbatches(trace.program, *given)
             return check_loss(trace, *given, taken=taken, is_private=is_private)
 
     try:
@@ -72,8 +74,9 @@ def check(
         if how.accumulate > 1:  # the cause may be statistics in the batch, which were split
             batch_axes.check_returned(how.batch_axes, rows, aux_of(rows))
         raise
+    updated = loss_trace(spec, mesh, params, rows).result[1].get(UPDATED, {})
     with jax.sharding.use_abstract_mesh(mesh_of_worker(mesh)):
-        after_update.check(spec.untrained.after_update, params, is_private=is_private)
+        after_update.check(spec.untrained.after_update, params, updated, is_private=is_private)
     is_changed = how.accumulate > 1 or how.compute_dtype is not None
     if is_changed and isinstance(rows, Mapping) and rows.keys() & aux.keys():
         batch_axes.check_returned(how.batch_axes, rows, aux_of(rows))

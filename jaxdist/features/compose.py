@@ -10,7 +10,7 @@ here, on the whole state, so no wrapper has to know another:
 """
 
 import contextlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import partial
 from typing import Any
 
@@ -131,10 +131,10 @@ def with_statistics(
     updated: Mapping[int, Any],
     *,
     active: jax.Array | None,
+    of_all: Collection[int] = (),
 ) -> State:
     """Stores the mutable arrays that the loss has updated in `new`, the state one step after `old`."""
-    updated = statistics.without_skipped(algorithm, old, new, updated, active=active)
-    made = statistics.with_updated(new, updated, algorithm.features, active=active)
+    made = statistics.with_updated(new, updated, algorithm.features, active=active, of_all=of_all)
     if algorithm.alive is None or not updated:
         return made
     return unless_absent(algorithm.alive(old), made, new)

@@ -1,6 +1,6 @@
 """Updates and reads the mutable arrays of a model: batch statistics, counters and random keys."""
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from functools import partial
 from typing import Any
 
@@ -34,7 +34,12 @@ Arrays = dict[int, jax.Array]  # by their index in the model
 
 
 def with_updated(
-    state: State, updated: Mapping[int, Any], features: Features, *, active: jax.Array | None
+    state: State,
+    updated: Mapping[int, Any],
+    features: Features,
+    *,
+    active: jax.Array | None,
+    of_all: Collection[int] = (),
 ) -> State:
     """The state after a step, with the mutable arrays that the loss has updated.
 
@@ -43,6 +48,7 @@ def with_updated(
       updated: the arrays by their index in the model; of a random key, its data.
       features: tell whether to take medians, and whether to keep an EMA.
       active: whether this worker took part; if not, `updated` is zeros. None means all did.
+      of_all: the arrays that a worker has updated even if it did not take part.
     """
     if not updated:
         return state
@@ -54,15 +60,20 @@ def with_updated(
     changes = {name: updated[i] ^ jax.random.key_data(first[i]) for i, name in carried.items()}
     # In the order of the pytree, in which their means are sent.
     averaged = [i for i in common if i in updated and common[i] is not None and i not in carried]
+    terms = {i: cast_like(common[i], updated[i]) for i in averaged}
+    if active is not None:
+        terms |= {
+            i: jnp.where(active, x, jnp.zeros_like(x)) for i, x in terms.items() if i in of_all
+        }
     means = aggregates.over_workers(
-        [cast_like(common[i], updated[i]) for i in averaged],
+        [*terms.values()],
         is_robust=features.is_robust,
         active=active,
         otherwise=[common[i] for i in averaged],
     )
     mine = {i: cast_like(x, updated[i]) for i, x in each.items() if i in updated and x is not None}
     if active is not None:
-        mine = {i: jnp.where(active, x, each[i]) for i, x in mine.items()}
+        mine |= {i: jnp.where(active, x, each[i]) for i, x in mine.items() if i not in of_all}
         changes = jax.tree.map(partial(jnp.where, active), changes, local.key_changes)
 
     def moved(part: Any, arrays: Arrays) -> Any:

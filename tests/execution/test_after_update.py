@@ -67,3 +67,23 @@ def test_a_change_that_cannot_be_applied_is_rejected(function, mutable, message)
     trainer = jd.execute(SGD, loss, workers=2, mutable=mutable, after_update=function)
     with pytest.raises(jd.Refused, match=message):
         trainer.check(trainer.abstract_state(START), X[0])
+
+
+@pytest.mark.medium
+def test_neither_a_skipped_step_nor_a_waiting_client_misses_a_copy():
+    optimizer, x = optax.apply_if_finite(optax.sgd(0.1), 3), X[:2].copy()
+    x[1] = np.nan
+    algorithm = jd.federated(optimizer, local_steps=2, clients_per_round=1)
+    after = jax.jit(lambda model, step=1: copy_weights(model, step))
+    trainer = jd.execute(algorithm, loss, workers=2, mutable="target", after_update=after)
+    model = trainer.readout(trainer.steps(trainer.init(START), x)[0])
+    assert (np.abs(model["online"] - 1) > 0).all()
+    np.testing.assert_array_equal(model["target"], model["online"])
+
+
+def test_a_mutable_array_that_nothing_updates_is_named():
+    trainer = jd.execute(
+        SGD, loss, workers=2, mutable=["target", "mean"], after_update=copy_weights
+    )
+    with pytest.warns(UserWarning, match="'mean' is mutable, but neither"):
+        trainer.check(trainer.abstract_state({**START, "mean": 0.0}), X[0])

@@ -30,6 +30,7 @@ def with_key():
 
 @pytest.mark.medium
 @pytest.mark.parametrize("options", [{}, {"accumulate": 2}, {"average_mutable": True}])
+@pytest.mark.filterwarnings("ignore:.*all microbatches")
 def test_each_worker_carries_a_key_of_its_own(options):
     mesh = default_mesh(W, jax.devices()[:1])
     trainer = jd.execute(

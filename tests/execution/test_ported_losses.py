@@ -66,6 +66,7 @@ def test_what_is_computed_from_a_table_is_rounded_last_and_keeps_the_compute_dty
 @pytest.mark.parametrize(
     "options", [{}, {"accumulate": 2, "mesh": mesh_of(1)}, {"compute_dtype": jnp.bfloat16}]
 )
+@pytest.mark.filterwarnings("ignore:.*all microbatches")
 def test_each_worker_continues_its_own_chain_from_a_carried_legacy_key(options):
     def draw(rng, _):
         later, now = jax.random.split(rng)
@@ -90,7 +91,7 @@ def test_each_worker_continues_its_own_chain_from_a_carried_legacy_key(options):
 
 
 def test_a_legacy_key_is_named_if_all_workers_draw_the_same_from_it():
-    def check(rng, mixed=lambda rng, key: rng):
+    def check(rng, mixed=lambda rng, key: rng, **options):
         def loss(model, x, key):
             later, now = jax.random.split(mixed(model["rng"], key))
             _, noise = jax.lax.scan(
@@ -98,12 +99,14 @@ def test_a_legacy_key_is_named_if_all_workers_draw_the_same_from_it():
             )
             return model["w"] * noise.sum() * jax.random.normal(key), {"rng": later}
 
-        trainer = jd.execute(SGD, loss, workers=2, mutable="rng")
+        trainer = jd.execute(SGD, loss, workers=2, mutable="rng", **options)
         trainer.check(trainer.abstract_state({"w": 1.0, "rng": rng}), X)
 
     with pytest.warns(UserWarning, match="draws from 'rng'.* all workers draw the same"):
         check(jax.random.PRNGKey(0))
     check(jax.random.key(0))
+    with pytest.warns(UserWarning, match="all microbatches of a step draw the same"):
+        check(jax.random.key(0), accumulate=2)
     check(jax.random.PRNGKey(0), lambda rng, key: jax.random.fold_in(rng, jax.random.bits(key)))
 
 
