@@ -118,6 +118,8 @@ FEATURES = {
     "ema: gossip": Case(lambda W: jd.averaged(gossip(W), decay=0.6)),
     "pruning: magnitude": Case(lambda W: diloco(inner=jd.pruning.magnitude(INNER, 0.5, every=1))),
     "pruning: structured": Case(lambda W: jd.all_reduce(jd.pruning.structured(INNER, every=1))),
+    "after_update": Case(diloco, {"mutable": TABLE, "after_update": lambda model: model}),
+    "skipping": Case(lambda W: diloco(inner=optax.apply_if_finite(INNER, 3))),
     "privacy": Case(private),
     "faults: workers": Case(lambda W: jd.faulty(diloco(), jd.faults.workers_lost([1]))),
     "faults: links": Case(lambda W: jd.faulty(gossip(W), jd.faults.link_loss(0.3, seed=0))),

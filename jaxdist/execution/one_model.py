@@ -47,7 +47,8 @@ def as_in_a_step(
 
 def mesh_of(params: Params) -> Mesh | None:
     """The mesh of parameters that come from a trainer; None for any others."""
-    mesh = getattr(getattr(jax.tree.leaves(params)[0], "sharding", None), "mesh", None)
+    first = next(iter(jax.tree.leaves(params)), None)
+    mesh = getattr(getattr(first, "sharding", None), "mesh", None)
     return mesh if isinstance(mesh, Mesh) and worker.AXIS in mesh.auto_axes else None
 
 

@@ -61,9 +61,6 @@ def write_frozen(context: RunContext, state: State) -> None:
     if coordinator.is_first() and (migrated := [x for x in migrations(folder) if x <= step]):
         first = migrated[-1] + 1
         step_folders.set_aside(folder / FROZEN, after=step)  # They may be for other roles.
-    if coordinator.is_first() and not step_folders.steps(folder / CHECKPOINTS):
-        # An attempt that ended before its first checkpoint may have had other frozen arrays.
-        step_folders.set_aside(folder / FROZEN, after=-1)
     first = coordinator.broadcast_json("frozen step", first)
     with saving(context, FROZEN, asynchronously=False) as saver:
         saver.save(first, frozen)

@@ -30,7 +30,7 @@ LISTS = {
     "sharded_totals.REDUCTIONS": sharded_totals.REDUCTIONS,
     "optimizer_states.PARTS": optimizer_states.PARTS,
     "readout_ir.CALLS": readout_ir.CALLS,
-    "readout_ir.STEPS": readout_ir.STEPS,
+    "readout_ir.STEPS": readout_ir.STEPS.keys() - {"constant"},  # which stands for a literal
     "jaxpr_interpreter.PROGRAMS": jaxpr_interpreter.PROGRAMS,
     "jaxpr_interpreter.OF_ONE_DEVICE": jaxpr_interpreter.OF_ONE_DEVICE,
 }
