@@ -30,12 +30,8 @@ UNSAFE_MODULES = {"pickle", "dill", "cloudpickle", "marshal", "shelve", "torch",
 UNSAFE_CALLS = {"eval", "exec", "__import__", "import_module", "allow_pickle"}
 VAGUE = {"utils", "util", "core", "common", "_src", "helpers", "misc"}
 PLAIN_BASES = {"NamedTuple", "Protocol", "Enum", "IntEnum", "StrEnum"}
-ASKED_FOR = {
-    "optax_loop": "GradientTransformationExtraArgs",
-    "server": "BaseHTTPRequestHandler",
-    "config_module": "SourceLoader",
-}
-ASKED_FOR["host_copies"] = "ArrayHandler"
+ASKED_FOR = {"server": "BaseHTTPRequestHandler", "config_module": "SourceLoader"}
+ASKED_FOR |= {"host_copies": "ArrayHandler", "optax_loop": "GradientTransformationExtraArgs"}
 
 
 def used_names(tree: ast.AST) -> Iterator[tuple[int, str]]:
