@@ -104,7 +104,13 @@ AGGREGATORS = {
 }
 
 TABLE = ["token_embedding"]
+
+
 # Each name begins with a row of `features/feature_pairs.py`.
+def halve_table(model):
+    return {name: x / 2 if name in TABLE else x for name, x in model.items()}
+
+
 FEATURES = {
     "frozen": Case(diloco, {"frozen": TABLE}),
     "mutable": Case(diloco, {"mutable": TABLE}),
@@ -118,7 +124,7 @@ FEATURES = {
     "ema: gossip": Case(lambda W: jd.averaged(gossip(W), decay=0.6)),
     "pruning: magnitude": Case(lambda W: diloco(inner=jd.pruning.magnitude(INNER, 0.5, every=1))),
     "pruning: structured": Case(lambda W: jd.all_reduce(jd.pruning.structured(INNER, every=1))),
-    "after_update": Case(diloco, {"mutable": TABLE, "after_update": lambda model: model}),
+    "after_update": Case(diloco, {"mutable": TABLE, "after_update": halve_table}),
     "skipping": Case(lambda W: diloco(inner=optax.apply_if_finite(INNER, 3))),
     "privacy": Case(private),
     "faults: workers": Case(lambda W: jd.faulty(diloco(), jd.faults.workers_lost([1]))),
