@@ -39,7 +39,7 @@ def run(
     planned = made.experiment
     with printing.memory_explained(), config_file.naming_flags(made):
         trainer = experiment.trainer_of(planned)
-        checked = check_start(planned.task, trainer, seed=planned.seed)
+        checked = check_start(planned.task, trainer, seed=planned.seed, is_new=True)
         params, batch = checked.params, checked.batch
         state = trainer.abstract_state(checked.initial)
         check_next_step(batch, trainer, state)

@@ -84,7 +84,9 @@ def check_task(task: Any) -> None:
         check_function("predict", task.predict, "params", "inputs", of=OF_TASK)
 
 
-def check_start(task: Task, trainer: Trainer, *, seed: int, needs_values: bool = True) -> Checked:
+def check_start(
+    task: Task, trainer: Trainer, *, seed: int, needs_values: bool = True, is_new: bool = False
+) -> Checked:
     """Checks the functions of a task by tracing each once; nothing is compiled.
 
     Args:
@@ -92,6 +94,7 @@ def check_start(task: Task, trainer: Trainer, *, seed: int, needs_values: bool =
       trainer: decides which rows this process loads, and over which mesh axes a worker is spread.
       seed: the seed of the key for `task.init`.
       needs_values: whether the initial parameters are needed, and not only their shapes.
+      is_new: whether the run has no checkpoint; see `check_cohort`.
 
     Raises:
       Refused: the first batch is not fit for training, or an evaluation returns the wrong type. Exceptions in
@@ -100,7 +103,7 @@ def check_start(task: Task, trainer: Trainer, *, seed: int, needs_values: bool =
     axes = trainer.spec.axes
     # Restores the working directory: a function that changes it must not move the run's folder.
     with contextlib.chdir("."):
-        check_cohort(trainer.algorithm, task)
+        check_cohort(trainer.algorithm, task, is_new=is_new)
         only = local_only(task.stream, trainer)
         loaded = task.stream.batch(0, **only)
         (task.check or check_batch)(loaded)
