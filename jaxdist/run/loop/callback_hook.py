@@ -19,6 +19,7 @@ class CallbackHook:
 
     def __init__(self, run: PreparedRun) -> None:
         self._trainer, self._callbacks = run.trainer, run.experiment.callbacks
+        self._first_to_return: dict[str, int] = {}
 
     def check(self, shapes: PyTree, *, is_new: bool) -> None:
         """Accepts any run."""
@@ -41,12 +42,18 @@ class CallbackHook:
     def after_step(self, state: State, step: int, stop: StopRequested) -> HookResult:
         """Calls the functions that are due, each with a model of its own."""
         metrics: dict[str, float] = {}
-        for function, every in self._callbacks:
-            if step % every == 0:
-                with contextlib.chdir("."):  # The function must not move the run's folder.
-                    metrics |= _as_metrics(
-                        function(self._trainer.readout(state, share_frozen=True), step)
+        for i, (function, every) in enumerate(self._callbacks):
+            if step % every:
+                continue
+            with contextlib.chdir("."):  # The function must not move the run's folder.
+                result = function(self._trainer.readout(state, share_frozen=True), step)
+            for name, value in _as_metrics(result).items():
+                if (first := self._first_to_return.setdefault(name, i)) != i:
+                    raise Refused(
+                        f"callbacks[{first}] and callbacks[{i}] both return the metric {name!r}: expected "
+                        "different names; rename one of them"
                     )
+                metrics[name] = value
         return HookResult(state, step, metrics)
 
     def checkpoint_extra(self) -> dict[str, Any]:

@@ -71,3 +71,10 @@ def test_an_invalid_callback_is_rejected():
     ]:
         with pytest.raises(jd.Refused, match=message):
             experiment(1, callbacks=[callback])
+
+
+@pytest.mark.medium
+def test_two_callbacks_cannot_share_the_name_of_a_metric(tmp_path):
+    callbacks = [jd.Callback(lambda w, step: {"w": w}, 1)] * 2
+    with pytest.raises(jd.Refused, match=r"callbacks\[1\] both return the metric 'callback.w'"):
+        jd.train(experiment(1, callbacks=callbacks), tmp_path, say=str)
