@@ -36,9 +36,12 @@ def learning_rate(state: State, *, of_all: bool) -> dict[str, jax.Array]:
 
 def skipped_steps(state: State, *, of_all: bool) -> dict[str, jax.Array]:
     """How many steps `jd.skip_spikes` has skipped; empty if no optimizer has it. See `learning_rate`."""
-    mine, shared = (
-        [x.astype(jnp.float32) for x in skipped_in(part)] for part in (state.local, state.shared)
-    )
+
+    def total(x: jax.Array) -> jax.Array:
+        # The personal parameters of a client pool have a count for each client.
+        return (x.sum() if x.ndim else x).astype(jnp.float32)
+
+    mine, shared = ([*map(total, skipped_in(part))] for part in (state.local, state.shared))
     counts = [*(worker.mean(mine) if of_all and mine else mine), *shared]
     return {"skipped_steps": sum(counts[1:], start=counts[0])} if counts else {}
 

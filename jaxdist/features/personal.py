@@ -19,8 +19,9 @@ from jaxdist.adapter.split_model import Layout, SplitModel, trained_part
 from jaxdist.algorithms import resize_rules
 from jaxdist.algorithms.base import Algorithm, OuterStep, State, apply, local_init
 from jaxdist.algorithms.local_updates.schedule_state import with_schedules_of
+from jaxdist.algorithms.optax_tools.skipped_steps import may_skip, unless_skipped, with_counts_of
 from jaxdist.errors import Refused
-from jaxdist.features import aggregates, lags, sparsity
+from jaxdist.features import aggregates, lags, skips, sparsity
 from jaxdist.features.wrapping import wrapped
 from jaxdist.type_aliases import Params, PyTree
 
@@ -255,11 +256,14 @@ def _update(
     of_mine = Partial(_loss_of_mine, loss, layout, worker.vary(algorithm.gradient_at(before)))
     # Take the schedules from the algorithm: a client skips steps, and the algorithm may restart its schedules
     # or count the gradients of all workers.
-    optimizer_state = worker.vary(with_schedules_of(before, inner, mine, optimizer_state))
+    scheduled = with_schedules_of(before, inner, mine, optimizer_state)
+    optimizer_state = worker.vary(with_counts_of(optimizer_state, scheduled))
     client = Client(
         *apply(inner, my_grads, optimizer_state, mine, value=given["value"], objective=of_mine),
         kept,
     )
+    if may_skip(optimizer_state):
+        client = unless_skipped(skips.has_skipped(algorithm, before, new), client, old)
     if algorithm.active is not None:
         client = optax.tree.where(algorithm.active(before), client, old)
     if kept is not None and decay is not None:

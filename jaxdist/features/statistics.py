@@ -9,16 +9,8 @@ import jax.numpy as jnp
 
 from jaxdist import worker
 from jaxdist.algorithms.base import Algorithm, Features, State
-from jaxdist.algorithms.optax_tools.skipped_steps import (
-    may_skip,
-    skips_non_finite,
-    unless_skipped,
-    was_skipped,
-)
-from jaxdist.algorithms.synchronous import sharded_matrices
-from jaxdist.algorithms.synchronous.sharded_all_reduce import ShardedAllReduceShared
-from jaxdist.algorithms.synchronous.sharded_matrices import MatricesLocal, MatricesShared
-from jaxdist.features import aggregates, lags
+from jaxdist.algorithms.optax_tools.skipped_steps import skips_non_finite, unless_skipped
+from jaxdist.features import aggregates, lags, skips
 from jaxdist.features.partition import (
     SharedEntries,
     carried_keys,
@@ -102,7 +94,7 @@ def without_skipped(
 
     Random keys advance in any case, or the same draw would spoil every later step.
     """
-    if not updated or (skipped := _was_skipped(algorithm, old, new)) is None:
+    if not updated or (skipped := skips.has_skipped(algorithm, old, new)) is None:
         return updated
     arrays = mutable_arrays(old)
     values = {i: cast_like(arrays[i], x) for i, x in updated.items() if x.dtype != jnp.uint32}
@@ -112,28 +104,6 @@ def without_skipped(
     if active is not None:
         skipped &= active
     return {**updated, **unless_skipped(skipped, values, {i: arrays[i] for i in values})}
-
-
-def _was_skipped(algorithm: Algorithm, old: State, new: State) -> jax.Array | None:
-    """`was_skipped` that also finds the counters which whole-leaf ZeRO has packed into buffers."""
-
-    def nodes(state: State, kind: Any) -> list[Any]:
-        return [
-            x for x in jax.tree.leaves(state, lambda x: isinstance(x, kind)) if isinstance(x, kind)
-        ]
-
-    skipped, before = was_skipped(old, new), nodes(old, MatricesLocal)
-    if not before or algorithm.inner is None:
-        return skipped
-    params = nodes(old, MatricesShared | ShardedAllReduceShared)[0].params
-    if not may_skip(jax.eval_shape(algorithm.inner.init, params)):
-        return skipped
-    packed = sharded_matrices.was_skipped(
-        algorithm.inner, params, before[0], nodes(new, MatricesLocal)[0]
-    )
-    if packed is None:
-        return skipped
-    return packed if skipped is None else packed | skipped
 
 
 def cast_like(old: jax.Array, new: jax.Array) -> jax.Array:

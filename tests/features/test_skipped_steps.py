@@ -116,3 +116,14 @@ def test_a_waiting_worker_changes_neither_metrics_nor_its_best_loss():
     state, metrics = trainer.step(trainer.init(START), X)
     assert metrics["learning_rate"] == 0.125
     assert np.isinf(state.local.algorithm.inner[1].best_value).sum() == 2
+
+
+@pytest.mark.parametrize("name", ["plain", "error feedback"])
+def test_personal_parameters_skip_with_the_others_and_the_step_counts_once(name):
+    optimizer = optax.apply_if_finite(jd.skip_spikes(SGD, window=8, deviations=30.0), 3)
+    trainer = trainer_of(TOGETHER[name](optimizer), personal="b")
+    expected, _ = trained(trainer, None)
+    for bad, spikes in (1e6, 1), (np.nan, 0):
+        models, metrics = trained(trainer, bad)
+        jax.tree.map(np.testing.assert_array_equal, models, expected)
+        assert metrics["skipped_steps"] == spikes

@@ -54,6 +54,20 @@ def unless_skipped(skipped: jax.Array | None, new: PyTree, old: PyTree) -> PyTre
     return new if skipped is None else optax.tree.where(skipped, old, new)
 
 
+def with_counts_of(source: PyTree, state: PyTree) -> PyTree:
+    """An optimizer state in which each `optax.apply_if_finite` has the counts of that in `source`."""
+
+    def is_guard(x: Any) -> bool:
+        return isinstance(x, optax.ApplyIfFiniteState)
+
+    def merged(source: Any, state: Any) -> Any:
+        if not is_guard(source):
+            return state
+        return source._replace(inner_state=with_counts_of(source.inner_state, state.inner_state))
+
+    return jax.tree.map(merged, source, state, is_leaf=is_guard)
+
+
 def all_finite(tree: PyTree) -> jax.Array:
     """Whether all numbers of a pytree are finite."""
     return reduce(
