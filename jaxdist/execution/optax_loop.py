@@ -12,7 +12,9 @@ import optax
 from jaxdist import keys, worker
 from jaxdist.adapter.roles import NOTHING
 from jaxdist.algorithms.base import UPDATE, Algorithm, State, check_real
+from jaxdist.algorithms.optax_tools.skipped_steps import unless_skipped
 from jaxdist.errors import Refused
+from jaxdist.execution.outer_guards import skipped_by_another
 from jaxdist.features.changed_params import holds_params, with_params
 from jaxdist.features.compose import compose
 from jaxdist.type_aliases import Params
@@ -39,8 +41,9 @@ def as_optax(
     these workers are ignored.
 
     The optax state is the algorithm's `State`. Each step starts from the parameters that you pass, also if
-    you have changed them. Before the first step such a change replaces the initial model; later it counts as
-    local progress of that worker. If the workers share one model, change it in the same way on all of them.
+    you have changed them. Before the first step, and directly after an outer step, their mean replaces the
+    global model; otherwise a change counts as local progress of that worker. If the workers share one model,
+    change it in the same way on all of them.
 
     Args:
       algorithm: any `Algorithm`.
@@ -60,7 +63,8 @@ def as_optax(
       average it over workers. `readout(state, params)` also sees your changes since the last `update`.
 
     Raises:
-      Refused: `reduced` has another value, or the algorithm communicates outside the axis.
+      Refused: `reduced` has another value, or is `"sum"` where JAX sums no gradient; or the
+        algorithm communicates outside the axis.
 
     Example:
       >>> import jaxdist as jd
@@ -84,7 +88,10 @@ def as_optax(
 
     def init(params: Params) -> Any:
         check_real(params)
-        return algorithm.init(params)
+        state = algorithm.init(params)
+        if devices.is_typed() and any(map(devices.is_varying, jax.tree.leaves(params))):
+            return _with_shared_types(state)._replace(local=worker.vary(state.local))
+        return state
 
     def update(
         updates: Any,
@@ -103,6 +110,8 @@ def as_optax(
             _warn_if_reduced(updates, axis_name)
         elif reduced == "sum":
             updates = jax.tree.map(_mean_from_sum, updates)
+        skipped = None if reduced else skipped_by_another(updates)
+        old, state = state, _with_shared_types(state)
         if worker.in_scope():  # A custom algorithm that sends nothing needs no axis.
             state = with_params(algorithm, state, params)
         if not (worker.in_scope() and holds_params(algorithm, state)):
@@ -112,9 +121,12 @@ def as_optax(
         if algorithm.active is not None:
             updates, value = _zero_if_idle(worker.vary(algorithm.active(state)), (updates, value))
         new: State = algorithm.update(updates, state, key=key, value=value, objective=value_fn)
-        return jax.tree.map(jnp.subtract, algorithm.gradient_at(new), params), new
+        new = _varying_like(new, old)
+        change = jax.tree.map(jnp.subtract, algorithm.gradient_at(new), params)
+        return unless_skipped(skipped, (change, new), (optax.tree.zeros_like(change), old))
 
     def readout(state: State, params: Params | None = None) -> Params:
+        state = _with_shared_types(state)
         state = state if params is None else with_params(algorithm, state, params)
         return compose(algorithm, NOTHING).readout(state)
 
@@ -139,8 +151,31 @@ def _over_axis(function: Callable[..., Any], axis: str) -> Callable[..., Any]:
     return called
 
 
+def _with_shared_types(state: State) -> State:
+    """Marks the step and the shared state as the same on all workers, also if the caller has stacked them."""
+    if not devices.is_typed():
+        return state
+    step, shared = jax.tree.map(
+        lambda x: devices.as_invariant([x])[0] if devices.is_varying(x) else x,
+        (state.step, state.shared),
+    )
+    return State(step, shared, state.local)
+
+
+def _varying_like(new: State, old: State) -> State:
+    """Lets the arrays vary over workers that did so before, as the carry of the caller's scan must."""
+    if not devices.is_typed() or jax.tree.structure(new) != jax.tree.structure(old):
+        return new
+    return jax.tree.map(lambda x, y: devices.vary(x) if devices.is_varying(y) else x, new, old)
+
+
 def _mean_from_sum(x: jax.Array) -> jax.Array:
-    return x if devices.is_typed() and devices.is_varying(x) else x / worker.count()
+    if not devices.is_typed():
+        raise Refused(
+            "reduced='sum', but JAX sums no gradient under pmap, vmap or check_vma=False: expected each "
+            "worker's own gradient; leave out reduced=, and any psum of the gradients"
+        )
+    return x if devices.is_varying(x) else x / worker.count()
 
 
 def _warn_if_reduced(grads: Params, axis: str) -> None:

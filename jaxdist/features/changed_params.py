@@ -6,17 +6,20 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jaxdist import reduction
+from jaxdist import reduction, worker
 from jaxdist.algorithms.asynchronous.delayed import DelayedShared
 from jaxdist.algorithms.asynchronous.pairwise import PairwiseLocal
 from jaxdist.algorithms.asynchronous.parameter_server import ServerState
 from jaxdist.algorithms.base import Algorithm, State
 from jaxdist.algorithms.decentralized.gradient_tracking import GradientTrackingLocal
 from jaxdist.algorithms.decentralized.push_sum import CompressedPushSumLocal, PushSumLocal
+from jaxdist.algorithms.local_updates import privacy
 from jaxdist.algorithms.periodic import when
 from jaxdist.algorithms.synchronous.sharded_matrices import MatricesLocal
+from jaxdist.features.ema import Averaged, sends_nothing
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.worker import devices
+from jaxdist.worker.precision import widened
 
 # These states hold the parameters in another form than `gradient_at` returns, or a second time.
 _INDIRECT = (
@@ -33,8 +36,9 @@ _INDIRECT = (
 def with_params(algorithm: Algorithm, state: State, params: Params) -> State:
     """The state in which this worker has these parameters.
 
-    Before the first step, the mean over the workers replaces the initial model. Later, a change counts as
-    local progress of this worker, which the algorithm exchanges like any other.
+    Before the first step, the mean over the workers replaces the initial model. Directly after an outer
+    step, it replaces the global model. Otherwise a change counts as local progress of this worker, which the
+    algorithm exchanges like any other.
     """
     point = algorithm.gradient_at(state)
     # The caller may hold a rounded copy of the parameters.
@@ -48,7 +52,8 @@ def with_params(algorithm: Algorithm, state: State, params: Params) -> State:
 
     # The step stays outside of the loop, whose results `jax.vmap` may batch.
     state = when(state.step == 0, start_again, state)._replace(step=state.step)
-    return _typed_like(_moved(algorithm, state, params), state)
+    new = _moved(algorithm, _with_global_model(algorithm, state, params), params)
+    return _typed_like(_with_last_term(algorithm, state, new), state)
 
 
 def holds_params(algorithm: Algorithm, state: State) -> bool:
@@ -66,6 +71,58 @@ def _where_changed(x: jax.Array, before: jax.Array, after: jax.Array) -> jax.Arr
     if not jnp.issubdtype(x.dtype, jnp.floating):
         return x
     return jnp.where(before == after, x, jnp.asarray(after, x.dtype))
+
+
+def _with_global_model(algorithm: Algorithm, state: State, params: Params) -> State:
+    """Moves the global model by the mean change, if all workers have just started a round from it.
+
+    This sends two numbers in each round, and the mean only if there is a change.
+    """
+    read, rounds = algorithm.restart_at or algorithm.readout, algorithm.synchronization
+    # A plain mean would bypass the aggregator or the noise, or include workers that have dropped out.
+    if algorithm.features.is_robust or algorithm.alive or privacy.bounds(state.shared, state.local):
+        return state
+    if rounds is None or not sends_nothing(read, state):
+        return state
+    model, point, given = map(jax.tree.leaves, (read(state), algorithm.gradient_at(state), params))
+    shared, local = ({*map(id, jax.tree.leaves(x, _is_indirect))} for x in state[1:])
+    if not ({*map(id, model)} <= shared and {*map(id, point)} <= local):
+        return state
+
+    def moved(model: Params) -> Params:
+        return optax.apply_updates(model, reduction.mean(optax.tree.sub(given, point)))
+
+    def if_changed(model: Params) -> Params:
+        flags = [[*map(jnp.array_equal, point, model)], [*map(_is_rounded, given, point)]]
+        apart, changed = worker.sum((~jnp.array(flags).all(1)).astype(jnp.int32))
+        return when((apart == 0) & (changed > 0), moved, model)
+
+    arrays = when(state.step % rounds.period == 0, if_changed, model)
+    new = dict(zip(map(id, model), arrays, strict=True))
+    return state._replace(shared=jax.tree.map(lambda x: new.get(id(x), x), state.shared))
+
+
+def _is_rounded(x: jax.Array, exact: jax.Array) -> jax.Array:
+    """Whether two arrays differ only as much as `optax.apply_updates` rounds."""
+    return (abs(x - exact) <= 4 * float(jnp.finfo(x.dtype).eps) * abs(exact).max(initial=0)).all()
+
+
+def _with_last_term(algorithm: Algorithm, old: State, new: State) -> State:
+    """Corrects an EMA, whose last term was the model before the caller changed it."""
+    if (decay := algorithm.features.decay) is None:
+        return new
+
+    def corrected(part: Any, read: Any) -> Any:
+        def of(node: Any) -> Any:
+            if not isinstance(node, Averaged) or node.average is None:
+                return node
+            change = optax.tree.sub(*widened((read(new), read(old))))
+            return node._replace(average=optax.tree.add_scale(node.average, 1 - decay, change))
+
+        return jax.tree.map(of, part, is_leaf=lambda x: isinstance(x, Averaged))
+
+    shared = corrected(new.shared, algorithm.restart_at)
+    return State(new.step, shared, corrected(new.local, algorithm.gradient_at))
 
 
 def _moved(algorithm: Algorithm, state: State, params: Params) -> State:

@@ -98,7 +98,7 @@ def averaged(algorithm: Algorithm, *, decay: float) -> Algorithm:
 
     def init(params: Params) -> State:
         state = algorithm.init(params)
-        if _sends_nothing(algorithm.readout, state):
+        if sends_nothing(algorithm.readout, state):
             return _wrap(state, widened(algorithm.readout(state)), None)
         return _wrap(state, None, *worker.vary((widened(point_of(state)), gap_of(state))))
 
@@ -274,7 +274,7 @@ def _wrap(state: State, shared: Params, local: Params, gap: Params = None) -> St
     return State(state.step, Averaged(state.shared, shared), Averaged(state.local, local, gap))
 
 
-def _sends_nothing(readout: Any, state: State) -> bool:
+def sends_nothing(readout: Any, state: State) -> bool:
     """Whether a readout needs no communication, which shows that all workers share it."""
     try:
         with worker.forbid_messages("the readout communicates"):

@@ -244,3 +244,81 @@ def test_both_ways_to_a_loss_over_all_devices_equal_pmap(standard_promotion):
     expected = by_pmap(optax.chain(optax.stateless(lambda g, _: jax.lax.pmean(g, "batch")), SGD))
     for model in spread, by_pmap(jd.as_optax(algorithm, axis_name="batch")):
         jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, atol=1e-6), model, expected)
+
+
+def stacked(function):
+    """Maps a function over four workers by a `shard_map` that splits all arguments."""
+
+    @jax.shard_map(mesh=mesh_of(4), in_specs=jax.P("worker"), out_specs=jax.P("worker"))
+    def of_block(*given):
+        return jax.tree.map(lambda x: x[None], function(*jax.tree.map(lambda x: x[0], given)))
+
+    return jax.jit(of_block)
+
+
+GRADS = np.random.default_rng(0).normal(size=(4, 4, 5))  # [workers, steps, parameters]
+
+
+def scanned(optimizer, params, state, grads, change=lambda x: x):
+    def step(carry, grads):
+        updates, state = optimizer.update(grads, carry[1], carry[0])
+        return (change(carry[0] + updates), state), None
+
+    return jax.lax.scan(step, (params, state), grads)[0]
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("name", CHANGED)
+def test_a_shard_map_takes_a_stacked_state_and_one_that_it_has_just_made(x64, name):
+    optimizer, start = jd.as_optax(CHANGED[name]()), jnp.ones((4, 5))
+
+    def train(params, grads, state=None):
+        params, state = scanned(optimizer, params, state or optimizer.init(params), grads)
+        return optimizer.readout(state, params)
+
+    expected = MAPS["vmap"](train)(start, GRADS)
+    for state in None, stacked(optimizer.init)(start):
+        np.testing.assert_allclose(stacked(train)(start, GRADS, state), expected)
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("rate", [0.7, 1.0])
+@pytest.mark.parametrize("mapped", [stacked, MAPS["vmap"]], ids=["shard_map", "vmap"])
+def test_the_global_model_and_its_ema_are_those_of_the_clipped_weights(x64, rate, mapped):
+    sgd, is_local = optax.sgd(1.0), rate == 1
+    inner = jd.local_sgd(sgd, period=2) if is_local else jd.diloco(sgd, optax.sgd(rate), period=2)
+    optimizer = jd.as_optax(jd.averaged(inner, decay=0.5))
+
+    def train(x, grads):
+        x, state = scanned(optimizer, x, optimizer.init(x), grads, lambda x: x.clip(-0.3, 0.3))
+        return optimizer.readout(state, x)
+
+    x = z = average = np.zeros((4, 5))
+    for t in range(4):
+        x = x - GRADS[:, t]
+        if t % 2:
+            x = z = (z + rate * (x - z).mean(0)).clip(-0.3, 0.3)
+        x = x.clip(-0.3, 0.3)
+        average = (average + (x.mean(0) if is_local else z)) / 2
+    np.testing.assert_allclose(mapped(train)(jnp.zeros((4, 5)), GRADS), average, atol=1e-12)
+
+
+@pytest.mark.medium
+def test_a_guard_around_it_skips_on_all_workers_of_a_vmap_and_is_named_elsewhere(x64):
+    optimizer = optax.apply_if_finite(jd.as_optax(jd.all_reduce(optax.sgd(1.0))), 3)
+    start, grads = jnp.zeros((4, 5)), GRADS.copy()
+    grads[2, 1, 0] = np.nan
+
+    def train(x, grads):
+        return scanned(optimizer, x, optimizer.init(x), grads)[0]
+
+    expected = -GRADS[:, [0, 2, 3]].sum(1).mean(0)
+    np.testing.assert_allclose(MAPS["vmap"](train)(start, grads), [expected] * 4)
+    with pytest.warns(UserWarning, match="apply_if_finite around jd.as_optax"):
+        jax.eval_shape(jax.pmap(train, "worker"), start, grads)
+
+
+def test_a_sum_is_rejected_where_jax_makes_none():
+    optimizer = jd.as_optax(jd.all_reduce(SGD), reduced="sum")
+    with pytest.raises(Refused, match="JAX sums no gradient"):
+        MAPS["pmap"](lambda x: optimizer.update(x, optimizer.init(x), x))(jnp.ones(W))
