@@ -191,6 +191,8 @@ def _summary(
     lost = [x.name for x in new if not x.is_value and "params" not in x.field]
     parts = [f"{_listed(arrays)} changed {change}" for change, arrays in changes.items()]
     but = f", but {_listed(lost)} started from scratch" if lost else ""
+    if is_packed := any(x.array is None and x.name in lost for x in new):
+        but += ". Such a buffer packs the state of several arrays, also of those that are still trained"
     kept = {x.field for x, source in zip(wanted, sources, strict=True) if source}
     has_count = any(field[-1] == "count" for field in kept)
     if has_count and any({"nu", "dealt", "even"} & {*x.field} for x in new):
@@ -201,7 +203,8 @@ def _summary(
     averaged = {x.array for x in stored if x.array and "average" in x.field}
     if frozen := sorted(x for x in averaged if after[x] == "frozen"):
         but += f". The EMA of {_listed(frozen)} was dropped"
-    return f"{'; '.join(parts)}. The weights and the state of what is still trained were kept{but}"
+    what = "" if is_packed else " and the state of what is still trained"
+    return f"{'; '.join(parts)}. The weights{what} were kept{but}"
 
 
 def _listed(names: Sequence[str]) -> str:
