@@ -68,6 +68,7 @@ from .algorithms.synchronous.sharded_all_reduce import sharded_all_reduce as sha
 from .errors import Refused as Refused
 from .execution.device_order import make_mesh as make_mesh
 from .execution.execute import execute as execute
+from .execution.mixed_precision import MixedPrecision as MixedPrecision
 from .execution.optax_loop import as_optax as as_optax
 from .execution.resize import resize as resize
 from .execution.step import Execution as Execution

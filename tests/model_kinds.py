@@ -270,7 +270,10 @@ class Scanned(nnx.Module):
         self.layers = nnx.vmap(layer)(jax.random.split(rngs(), 2))
 
     def __call__(self, x):
-        scan = nnx.scan(lambda x, layer: layer(x), in_axes=(nnx.Carry, 0), out_axes=nnx.Carry)
+        # The statistics of an NNX BatchNorm promote its output to float32.
+        scan = nnx.scan(
+            lambda x, layer: layer(x).astype(x.dtype), in_axes=(nnx.Carry, 0), out_axes=nnx.Carry
+        )
         return scan(x, self.layers)
 
 
@@ -374,6 +377,7 @@ KINDS = {
     "dict": partial(plain, lambda a, b: {"a": a, "b": b}, lambda x: (x["a"], x["b"]), "a"),
     "list": partial(plain, lambda a, b: [a, b], tuple, [True, False]),
     "dataclass": partial(plain, Attention, lambda x: (x.value, x.query), "value"),
+    "tuple": partial(plain, lambda a, b: {"a": {"w": (a,)}, "params": b}, jax.tree.leaves, "a"),
     "linen": linen,
     "linen with unnamed state": linen_with_unnamed_state,
     "equinox": equinox,

@@ -8,8 +8,9 @@ import jax
 from jaxdist.adapter.leaves import Path, is_module, path_of
 
 WEIGHTS, STATISTICS = "params", "batch_stats"
-# The default collections of `Module.sow` and `Module.perturb`.
-RECORDS = "intermediates", "perturbations"
+# The collection of `Module.perturb`, and the usual ones of `Module.sow`. A tuple under any other name may
+# hold a weight, so it is trained, and `lost_updates` warns if a Linen model gets it.
+PERTURBATIONS, SOWN = "perturbations", ("intermediates", "losses")
 
 
 def without_weights(model: Any) -> set[Path]:
@@ -25,8 +26,8 @@ def without_weights(model: Any) -> set[Path]:
         if _is_variables(node)
         for name, collection in node.items()
         if name == STATISTICS
-        or (name in RECORDS and isinstance(collection, Mapping))
-        or (name != WEIGHTS and _is_sown(collection))
+        or (name == PERTURBATIONS and isinstance(collection, Mapping))
+        or (name in SOWN and _is_sown(collection))
     }
 
 
@@ -35,8 +36,6 @@ def _is_variables(x: Any) -> bool:
 
 
 def _is_sown(collection: Any) -> bool:
-    """`Module.sow` appends to a tuple, which has one array after `init`."""
+    """`Module.sow` appends to a tuple."""
     values = jax.tree.leaves(collection, lambda x: not isinstance(x, Mapping))
-    return isinstance(collection, Mapping) and all(
-        type(x) is tuple and len(x) == 1 and jax.tree_util.all_leaves(x) for x in values
-    )
+    return isinstance(collection, Mapping) and all(type(x) is tuple for x in values)

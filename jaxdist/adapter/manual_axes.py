@@ -1,6 +1,6 @@
 """Lets layers of Flax and Equinox that were not written for `jax.shard_map` run inside a step.
 
-Two public functions are wrapped while a model is traced. Calls that work without the wrappers are unchanged.
+Three public functions are wrapped while a model is traced. Calls that work without them are unchanged.
 """
 
 import contextlib
@@ -23,8 +23,9 @@ def patch_libraries() -> Iterator[None]:
     """The context in which a user's model is traced."""
     with contextlib.ExitStack() as stack:
         stack.enter_context(_wrapped(jax.sharding, "auto_axes", _auto_axes))
-        if state := getattr(sys.modules.get("equinox.nn"), "State", None):
-            stack.enter_context(_wrapped(state, "set", _set))
+        if layers := sys.modules.get("equinox.nn"):
+            stack.enter_context(_wrapped(layers.State, "set", _set))
+            stack.enter_context(_wrapped(layers.BatchNorm, "__call__", _normalize))
         yield
 
 
@@ -57,6 +58,8 @@ def _set(original: Any, state: Any, item: Any, value: Any) -> Any:
     """Equinox wants a new state value to have the old one's type, including its mesh; constants have none."""
 
     def like(old: Any, new: Any) -> Any:
+        if jnp.result_type(new) in (jnp.bfloat16, jnp.float16) and old.dtype == jnp.float32:
+            new = new.astype(old.dtype)  # `compute_dtype` casts the examples, but not the state.
         before, after = jax.typeof(old), jax.typeof(jnp.asarray(new))
         fits = (before.shape, before.dtype) == (after.shape, after.dtype)
         return jnp.where(True, new, old) if fits and before != after else new
@@ -64,3 +67,14 @@ def _set(original: Any, state: Any, item: Any, value: Any) -> Any:
     if jax.tree.structure(old := state.get(item)) == jax.tree.structure(value):
         value = jax.tree.map(like, old, value)
     return original(state, item, value)
+
+
+def _normalize(original: Any, norm: Any, x: Any, state: Any, **options: Any) -> Any:
+    """In the mode "ema", Equinox's BatchNorm trains only on inputs with the dtype of its statistics."""
+    index, inference = getattr(norm, "ema_state_index", None), options.get("inference")
+    if index is None or (norm.inference if inference is None else inference):
+        return original(norm, x, state, **options)
+    if (dtype := state.get(index)[0].dtype).itemsize <= x.dtype.itemsize:
+        return original(norm, x, state, **options)
+    y, state = original(norm, x.astype(dtype), state, **options)
+    return y.astype(x.dtype), state

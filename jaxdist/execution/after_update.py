@@ -8,6 +8,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import optax
+from jax.extend.core import Literal
 
 from jaxdist import worker
 from jaxdist.adapter import manual_axes
@@ -17,6 +18,7 @@ from jaxdist.adapter.structure import Role, flatten
 from jaxdist.algorithms.base import Algorithm, State
 from jaxdist.errors import Refused
 from jaxdist.execution import state_updates
+from jaxdist.execution.model_calls import Inputs, Weights
 from jaxdist.execution.step_argument import at_step
 from jaxdist.features import partition
 from jaxdist.features.statistics import cast_like
@@ -51,6 +53,31 @@ def changes(
         mutable[i] = value if active is None else optax.tree.where(active, value, mutable[i])
     model = partition.model_of(new, algorithm.gradient_at(new), mutable)
     return isolated(partial(_changes, function))(model, new.step)
+
+
+def teachers(function: Callable[..., Any] | None, weights: Weights, inputs: Inputs) -> list[int]:
+    """The indices of the mutable arrays that the function computes from trained weights of their shape."""
+    if function is None or (layout := inputs.layout) is None:
+        return []
+
+    def changed(weights: Weights, mutable: Any) -> dict[int, jax.Array]:
+        return _changes(function, layout.join(*weights, mutable), jnp.int32(0))
+
+    program, result = jax.make_jaxpr(changed, return_shape=True)(weights, inputs.mutable)
+    trained = jax.tree.leaves(weights.trained)
+    shapes, derived = {x.shape for x in trained}, {*program.jaxpr.invars[: len(trained)]}
+
+    def is_derived(x: Any) -> bool:
+        return not isinstance(x, Literal) and x in derived
+
+    for equation in program.eqns:
+        if any(map(is_derived, equation.invars)):
+            derived.update(equation.outvars)
+    return [
+        i
+        for i, x in zip(sorted(result), program.jaxpr.outvars, strict=True)
+        if is_derived(x) and result[i].shape in shapes and not layout.entries[i].is_state
+    ]
 
 
 def check(

@@ -26,6 +26,8 @@ _NAMES = """
     reduce_prod reduce_max reduce_min eq ne lt le gt ge
 """
 OF_ANY_DTYPE = frozenset(_NAMES.split())
+# An array with so many columns is a matrix of weights, whose rows are activations.
+EMBEDDING_WIDTH = 16
 
 
 class Value(NamedTuple):
@@ -34,7 +36,7 @@ class Value(NamedTuple):
     Attributes:
       array: it may be wider than the jaxpr says if it comes from a table.
       table: the path of a table that it is computed from, without any other floating-point input.
-      is_constant: whether it depends on no input.
+      is_constant: whether it depends on no input but indices.
     """
 
     array: Any
@@ -50,14 +52,17 @@ def call(loss: Callable[..., Any], stored: Weights, cast: Weights, inputs: Input
     rounded = {
         position: i
         for position, i in enumerate(layout.frozen.indices, len(jax.tree.leaves(cast.trained)))
-        if after[i].ndim == 1 and after[i].dtype.itemsize < before[i].dtype.itemsize
+        if input_uses.columns(after[i]) < EMBEDDING_WIDTH
+        and after[i].dtype.itemsize < before[i].dtype.itemsize
     }
     if not rounded:
         return loss(cast, inputs, key)
     program, result = jax.make_jaxpr(lambda *x: loss(*x), return_shape=True)(cast, inputs, key)
     if not (tables := input_uses.looked_up(program, rounded)):
         return loss(cast, inputs, key)
-    given = [*map(Value, jax.tree.leaves((cast, inputs, key)))]
+    given = [
+        Value(x, is_constant=input_uses.is_index(x)) for x in jax.tree.leaves((cast, inputs, key))
+    ]
     for position in tables:
         i = rounded[position]
         given[position] = Value(before[i], text_of(layout.entries[i].path))
@@ -93,17 +98,20 @@ def _exactly(equation: Any, operands: list[Value]) -> list[Value] | None:
         return [first if is_narrow else Value(first.array.astype(dtype))]
     pairs = [(x, _is_float(atom.aval)) for x, atom in zip(operands, equation.invars, strict=True)]
     is_alone = all(x.table or x.is_constant for x, is_float in pairs if is_float)
-    if is_alone and primitive.name in OF_ANY_DTYPE:
+    if is_alone and primitive.name in {*OF_ANY_DTYPE, "dot_general"}:
+        options = dict(equation.params)
+        if primitive.name == "dot_general":  # A product with a one-hot vector is a lookup.
+            options |= {"preferred_element_type": None, "precision": (lax.Precision.HIGHEST,) * 2}
         wide = [
             jnp.asarray(x.array, first.array.dtype) if is_float else x.array
             for x, is_float in pairs
         ]
-        results = jax.tree.leaves(primitive.bind(*wide, **equation.params))
+        results = jax.tree.leaves(primitive.bind(*wide, **options))
         return [Value(x, first.table if _is_float(x) else "") for x in results]
     if is_alone or [*jaxprs_in_params(equation.params)]:
         warnings.warn(
             f"compute_dtype rounds the table {first.table!r} where the loss passes it to {primitive.name}; "
-            f"to keep it exact, write keep_dtype={first.table!r} next to compute_dtype",
+            f"to keep it exact, write compute_dtype=jd.MixedPrecision(dtype, keep={first.table!r})",
             stacklevel=2,
         )
     return None

@@ -14,9 +14,11 @@ from jaxdist.algorithms.base import Algorithm
 from jaxdist.arguments import check_count, check_function, is_count
 from jaxdist.execution import batch_axes as axes_of_batch
 from jaxdist.execution import checks, program, state_sharding
+from jaxdist.execution.after_update import teachers
 from jaxdist.execution.gradient import LocalLoss, Loss, local_loss
+from jaxdist.execution.mixed_precision import MixedPrecision
 from jaxdist.execution.step import Execution, StepSpec
-from jaxdist.execution.step_argument import at_step
+from jaxdist.execution.step_argument import at_step, warn_of_default
 from jaxdist.execution.traced_loss import TracedLoss
 from jaxdist.execution.trainer import Trainer
 from jaxdist.execution.worker_axes import WorkerAxes
@@ -50,7 +52,6 @@ def execute(
     frozen: Selector = (),
     average_mutable: bool = False,
     personal: Selector = (),
-    keep_dtype: Selector = (),
     after_update: Callable[..., Any] | None = None,
 ) -> Trainer:
     """Builds a `Trainer` that runs an algorithm with any number of workers on any number of devices.
@@ -68,7 +69,8 @@ def execute(
       seed: seed of the random keys. Step t uses `fold_in(key(seed), t)`; the loss of worker i gets that key
         folded with i. Keys always use threefry, because the numbers that "rbg" draws depend on the layout.
       accumulate: number of microbatches per step; only one is in memory at a time.
-      compute_dtype: dtype of parameters and examples inside the loss, for example `jnp.bfloat16`.
+      compute_dtype: dtype of parameters and examples inside the loss, for example `jnp.bfloat16`. A
+        `jd.MixedPrecision` exempts some arrays.
       batch_axes: which leaves of a batch hold examples, like `in_axes` of `jax.vmap`.
       reproducible: give the same bits on any number of devices.
       finite: report which losses and gradients are finite.
@@ -99,7 +101,6 @@ def execute(
         arXiv:1912.00818). The algorithm's `inner` optimizer trains them with a separate state, and they are
         never sent. With a client pool, each client has its own. `trainer.evaluated_at` returns each worker's
         own, and the readout combines them like mutable arrays.
-      keep_dtype: the arrays that `compute_dtype` does not cast, such as a noise schedule; see `frozen`.
       after_update: `after_update(model) -> model`, a pure function that each worker runs after each update,
         for target networks and teachers. It may change only mutable arrays, which the loss then need not
         return. A further parameter `step` gets the number of steps including this one.
@@ -159,7 +160,6 @@ def execute(
             gradient_norm=gradient_norm,
             learning_rate=learning_rate,
             metrics=metrics,
-            keep_dtype=keep_dtype,
         ),
         untrained=checked(
             mutable, frozen, average=average_mutable, personal=personal, after_update=after_update
@@ -187,6 +187,7 @@ def run_with(
     checks.check_algorithm(algorithm)
     script.warn_if_alone()
     check_function("loss_fn", at_step(loss_fn, 0), "params", "batch", "key")
+    warn_of_default(loss_fn)
     if untrained.after_update is not None:
         check_function("after_update", at_step(untrained.after_update, 0, after=1), "model")
     seed = keys.check_seed(seed)
@@ -212,20 +213,26 @@ def run_with(
         jax.config.update("jax_traceback_in_locations_limit", 0)
     axes = WorkerAxes.of_mesh(mesh)
     traced = TracedLoss(loss_fn, axes)
-    local, alone = loss_for(traced, execution), workers == mesh.shape[worker.AXIS]
+    local = loss_for(traced, execution, untrained)
+    alone = workers == mesh.shape[worker.AXIS]
     spec = StepSpec(
         algorithm, local, workers, alone, seed, execution, axes, traced, untrained, first
     )
     return Trainer(loss_fn, spec, mesh, program.build(spec, mesh))
 
 
-def loss_for(loss: Callable[..., Any], execution: Execution) -> LocalLoss:
+def loss_for(
+    loss: Callable[..., Any], execution: Execution, untrained: Untrained = NOTHING
+) -> LocalLoss:
     """The loss and gradient of one worker with these options, from a function like `TracedLoss`."""
     examples = partial(axes_of_batch.examples, execution.batch_axes)
+    given = execution.compute_dtype
+    dtype, keep = given if isinstance(given, MixedPrecision) else (given, ())
     return local_loss(
         loss,
         parts=execution.accumulate,
-        dtype=execution.compute_dtype,
+        dtype=dtype,
         examples=examples,
-        keep_dtype=as_tuple("keep_dtype", execution.keep_dtype),
+        keep_dtype=as_tuple("keep", keep),
+        teachers=partial(teachers, None if dtype is None else untrained.after_update),
     )

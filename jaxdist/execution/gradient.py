@@ -1,6 +1,6 @@
 """Loss and gradient of one worker: microbatches, mixed precision, idle workers."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -12,8 +12,15 @@ from jax.extend.core.primitives import custom_vjp_call_p
 
 from jaxdist import worker
 from jaxdist.execution import counters, exact_tables
-from jaxdist.execution.model_calls import UPDATED, Inputs, Weights, cast_weights
+from jaxdist.execution.model_calls import (
+    UPDATED,
+    Inputs,
+    Weights,
+    cast_weights,
+    with_exact_teachers,
+)
 from jaxdist.type_aliases import Params, PyTree
+from jaxdist.worker import layout
 from jaxdist.worker.precision import widened
 from jaxdist.worker.sequential_vmap import isolated
 
@@ -52,6 +59,7 @@ def local_loss(
     dtype: Any,
     examples: Callable[[PyTree], list[bool]],
     keep_dtype: tuple[Any, ...] = (),
+    teachers: Callable[[Weights, Inputs], Collection[int]] = lambda *_: (),
 ) -> LocalLoss:
     """The loss and gradient of one worker, over the whole batch or accumulated over microbatches.
 
@@ -62,6 +70,7 @@ def local_loss(
       examples: `examples(batch)` -> for each leaf whether it holds examples. Leaves without examples are
         passed whole to every microbatch.
       keep_dtype: the selectors of the parameters that are not cast.
+      teachers: returns the indices of the mutable arrays that are cast like parameters.
     """
 
     def held(inputs: Inputs) -> list[bool]:
@@ -72,14 +81,16 @@ def local_loss(
 
     def cast(weights: Weights, inputs: Inputs) -> tuple[Weights, Inputs]:
         narrow = partial(_cast, dtype=dtype)
-        return cast_weights(narrow, weights, inputs, keep_dtype), _map_chosen(
-            held(inputs), narrow, inputs
-        )
+        chosen = teachers(weights, inputs)
+        weights, inputs = cast_weights(narrow, weights, inputs, keep_dtype, chosen)
+        return weights, _map_chosen(held(inputs), narrow, inputs)
 
     @partial(jax.jit, inline=True)  # traced once, whoever calls it
     def microbatch_loss(weights: Weights, inputs: Inputs, key: jax.Array):
+        narrow = cast(weights, inputs)
         with worker.forbid_communication():
-            loss, aux = exact_tables.call(loss_of_inputs, weights, *cast(weights, inputs), key)
+            loss, aux = exact_tables.call(loss_of_inputs, weights, *narrow, key)
+        aux = with_exact_teachers(aux, inputs, narrow[1])
         if parts > 1:
             aux = _to_average(inputs.batch, aux)
         return widened(loss), aux
@@ -223,7 +234,11 @@ def _microbatches(
 
     def split(x: jax.Array) -> jax.Array:
         each = x.shape[axis] // count
-        return jnp.moveaxis(x.reshape(*x.shape[:axis], count, each, *x.shape[axis + 1 :]), axis, 0)
+        x = jnp.moveaxis(x.reshape(*x.shape[:axis], count, each, *x.shape[axis + 1 :]), axis, 0)
+        if (devices := layout.axes().get("fsdp")) is None or each % devices:
+            return x
+        # Otherwise each microbatch stays on the few devices that hold its rows.
+        return lax.with_sharding_constraint(x, jax.P(*[None] * (axis + 1), "fsdp"))
 
     def part(rows: list[Any], number: jax.Array) -> tuple[PyTree, jax.Array]:
         remaining = iter(rows)

@@ -108,14 +108,28 @@ def _is_only_wrapped(jaxpr: Any, variable: Any) -> bool:
     return not any(x is variable for x in jaxpr.outvars)
 
 
-def looked_up(program: Any, vectors: Collection[int]) -> set[int]:
-    """Those of some arguments of a jaxpr, by their position, in which it looks values up."""
-    given = [frozenset([i]) if i in vectors else None for i in range(len(program.in_avals))]
+def columns(x: Any) -> int:
+    """The number of entries of an array for each position along its longest axis."""
+    return x.size // max((1, *x.shape))
+
+
+def is_index(x: Any) -> bool:
+    """Whether an array has the dtype of indices, and not that of pixels or audio samples."""
+    return x.dtype in (jnp.int32, jnp.int64)
+
+
+def looked_up(program: Any, candidates: Collection[int]) -> set[int]:
+    """Those of some arguments of a jaxpr, by their position, that it indexes or subtracts from constants."""
+    given: list[Sources] = [
+        frozenset([i]) if i in candidates else frozenset() if is_index(x) else None
+        for i, x in enumerate(program.in_avals)
+    ]
     tables: set[int] = set()
     for equation, sources in _uses(program, given):
         name = equation.primitive.name
-        if name == "gather" or (
-            name in ("slice", "dynamic_slice") and equation.outvars[0].aval.size == 1
+        if name in ("gather", "sub") or (
+            name in ("slice", "dynamic_slice")
+            and equation.outvars[0].aval.size <= columns(equation.invars[0].aval)
         ):
             tables |= sources
     return tables
@@ -124,7 +138,10 @@ def looked_up(program: Any, vectors: Collection[int]) -> set[int]:
 def _uses(
     program: Any, given: Sequence[Sources]
 ) -> Generator[tuple[Any, frozenset[int]], None, list[Sources]]:
-    """Yields each equation whose first operand has sources, with them; returns those of the results."""
+    """Yields each equation whose first operand has sources, with them; returns those of the results.
+
+    Of a subtraction, both operands count.
+    """
     jaxpr = getattr(program, "jaxpr", program)
     known = dict(zip(jaxpr.invars, given, strict=True))
 
@@ -133,9 +150,9 @@ def _uses(
 
     for equation in jaxpr.eqns:
         operands = [*map(of, equation.invars)]
-        if operands and operands[0]:
-            yield equation, operands[0]
         joined = None if None in operands else frozenset(i for x in operands for i in x or ())
+        if operands and (sources := joined if equation.primitive.name == "sub" else operands[0]):
+            yield equation, sources
         results = [joined] * len(equation.outvars)
         for inner in jaxprs_in_params(equation.params):
             # A body takes the last operands: a conditional begins with its index.

@@ -1,6 +1,6 @@
 """Calls the user's loss and metrics with a model of the user's own type, and collects its state updates."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from functools import wraps
 from typing import Any, NamedTuple
 
@@ -61,17 +61,41 @@ def loss_arguments(params: Params, batch: PyTree) -> tuple[Weights, Inputs]:
 
 
 def cast_weights(
-    cast: Callable[[Any], Any], weights: Weights, inputs: Inputs, keep: tuple[Any, ...]
-) -> Weights:
-    """Casts the weights, except those of the selectors `keep`, and what the model's library calls state."""
+    cast: Callable[[Any], Any],
+    weights: Weights,
+    inputs: Inputs,
+    keep: tuple[Any, ...],
+    teachers: Collection[int],
+) -> tuple[Weights, Inputs]:
+    """Casts the weights, except those of the selectors `keep`, and what the model's library calls state.
+
+    `teachers` are the indices of the mutable arrays that are weights too.
+    """
     layout, kept = inputs.layout, set()
     if layout is not None:
         frozen = layout.frozen.arrays(weights.frozen)
         kept = {id(x) for i, x in frozen.items() if layout.entries[i].is_state}
     for selector in keep:
         flat = flatten(merge(_split_model(weights, inputs)))
-        kept |= {id(flat.leaves[i].value) for i in selectors.select("keep_dtype", selector, flat)}
-    return jax.tree.map(lambda x: x if id(x) in kept else cast(x), weights)
+        kept |= {id(flat.leaves[i].value) for i in selectors.select("keep", selector, flat)}
+    if layout is not None and teachers:
+        arrays = layout.mutable.arrays(inputs.mutable)
+        arrays |= {i: cast(arrays[i]) for i in teachers if id(arrays[i]) not in kept}
+        inputs = inputs._replace(mutable=layout.mutable.of(arrays))
+    return jax.tree.map(lambda x: x if id(x) in kept else cast(x), weights), inputs
+
+
+def with_exact_teachers(aux: dict[str, Any], stored: Inputs, cast: Inputs) -> dict[str, Any]:
+    """Undoes the cast of mutable weights that the loss returns unchanged, as transforms of NNX do."""
+    if stored.layout is None or UPDATED not in aux:
+        return aux
+    exact, given = (stored.layout.mutable.arrays(x.mutable) for x in (stored, cast))
+    restored = {
+        i: jnp.where(x == given[i].astype(x.dtype), exact[i], x.astype(exact[i].dtype))
+        for i, x in aux[UPDATED].items()
+        if given[i].dtype != exact[i].dtype
+    }
+    return {**aux, UPDATED: aux[UPDATED] | restored}
 
 
 def loss_of(

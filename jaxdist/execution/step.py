@@ -39,7 +39,7 @@ class Execution(NamedTuple):
         Loss, aux and gradient are averaged over them in float32 or wider. A loss that divides by the sum of
         its own mask needs weights to stay exact: `jd.data.mask_weights`.
       compute_dtype: cast floating parameters and examples to this dtype inside the loss
-        (`jnp.bfloat16`); the state stays as it is.
+        (`jnp.bfloat16`); the state stays as it is. A `jd.MixedPrecision` exempts some arrays.
       batch_axes: which leaves of a batch hold examples: a pytree prefix of the batch, like `in_axes` of
         `jax.vmap`. 0 marks examples; None marks other leaves (class weights, running statistics), which
         `accumulate` does not split and `compute_dtype` does not cast. Keys missing in a dict default to 0.
@@ -71,8 +71,6 @@ class Execution(NamedTuple):
         at which workers wait for each other. `"workers"` reports each worker's values in
         `metrics["workers"]`, leaves `[workers, ...]`, and sends nothing. If not all workers take part in
         every step, `metrics["active"]`, bool `[workers]`, marks those that did; the others report zeros.
-      keep_dtype: the arrays of the model that `compute_dtype` does not cast, such as a noise schedule; a
-        selector as for `frozen` of `jd.execute`.
     """
 
     accumulate: int = 1
@@ -89,7 +87,6 @@ class Execution(NamedTuple):
     gradient_norm: bool = False
     learning_rate: bool = False
     metrics: Literal["mean", "workers"] = "mean"
-    keep_dtype: Any = ()
 
 
 class StepSpec(NamedTuple):
@@ -173,9 +170,7 @@ def worker_step(
     algorithm, variant = spec.algorithm, {} if branch is None else {"branch": branch}
     key = jax.random.fold_in(keys.key(spec.seed), state.step)
     loss_key = jax.random.fold_in(key, worker.global_index())
-    weights = Weights(gradient_point(spec, state), partition.frozen_entries(state))
-    step = state.step if spec.traced.takes_step else None
-    inputs = Inputs(batch, partition.mutable_entries(state), partition.layout_of(state), step)
+    weights, inputs = _loss_arguments(spec, state, batch)
     inputs, bits = _with_keys_of_worker(spec, weights, inputs)
     active = None if algorithm.active is None else worker.vary(algorithm.active(state))
     by_mean = algorithm.update if isinstance(algorithm.update, MeanUpdate) else None
@@ -231,6 +226,14 @@ def worker_step(
         reported, report = {}, {**observed, "loss": mean_loss, **mean_aux, **report}
     outputs = StepOutputs(reported, () if active is None else active, finite)
     return State(new.step, new.shared, worker.vary(new.local)), (worker.vary(outputs), report)
+
+
+def _loss_arguments(spec: StepSpec, state: State, batch: PyTree) -> tuple[Weights, Inputs]:
+    weights = Weights(gradient_point(spec, state), partition.frozen_entries(state))
+    step = state.step if spec.traced.takes_step else None
+    return weights, Inputs(
+        batch, partition.mutable_entries(state), partition.layout_of(state), step
+    )
 
 
 def _with_model_state(

@@ -1,6 +1,7 @@
 """A function of the user asks for the step number by a parameter `step`."""
 
 import inspect
+import warnings
 from functools import partial
 from typing import Any
 
@@ -13,18 +14,34 @@ def takes_step(function: Any, *, after: int = 3) -> bool:
     >>> takes_step(lambda w, x, key, step: 0), takes_step(lambda w, x, key, step=0.1: 0)
     (True, False)
     """
-    try:
-        parameters = [*inspect.signature(function).parameters.values()]
-    except (TypeError, ValueError):
-        return False
     return any(
         x.name == "step"
         and (x.default is x.empty or after < 3)
         and (i >= after or x.kind == x.KEYWORD_ONLY)
-        for i, x in enumerate(parameters)
+        for i, x in enumerate(_parameters(function))
     )
 
 
 def at_step(function: Any, step: Any, *, after: int = 3) -> Any:
     """The function with the step filled in, if it asks for one."""
     return partial(function, step=step) if takes_step(function, after=after) else function
+
+
+def warn_of_default(loss: Any) -> None:
+    """Warns of a parameter `step` whose default looks like a step number, and not like a step size."""
+    if isinstance(loss, partial) and "step" in loss.keywords:
+        return
+    for x in _parameters(loss)[3:]:
+        if x.name == "step" and (x.default is None or isinstance(x.default, int)):
+            warnings.warn(
+                f"the loss has the parameter step={x.default}, which keeps this value in every step; remove "
+                "the default to get the number of steps taken so far, or rename the parameter",
+                stacklevel=4,
+            )
+
+
+def _parameters(function: Any) -> list[inspect.Parameter]:
+    try:
+        return [*inspect.signature(function).parameters.values()]
+    except (TypeError, ValueError):
+        return []

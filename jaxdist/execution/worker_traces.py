@@ -10,6 +10,7 @@ from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec
 from jaxdist import keys
 from jaxdist.execution import after_update, batch_axes, input_uses
 from jaxdist.execution.loss_checks import LossTrace, check_loss
+from jaxdist.execution.microbatch_state import warn_of_averaged_state
 from jaxdist.execution.model_calls import UPDATED, Inputs, Weights, loss_arguments
 from jaxdist.execution.state_sharding import mesh_of_worker
 from jaxdist.execution.step import StepSpec, microbatch_shapes
@@ -74,7 +75,10 @@ def check(
         if how.accumulate > 1:  # the cause may be statistics in the batch, which were split
             batch_axes.check_returned(how.batch_axes, rows, aux_of(rows))
         raise
-    updated = loss_trace(spec, mesh, params, rows).result[1].get(UPDATED, {})
+    trace = loss_trace(spec, mesh, params, rows)
+    updated = trace.result[1].get(UPDATED, {})
+    if how.accumulate > 1:
+        warn_of_averaged_state(trace, *loss_arguments(params, rows))
     with jax.sharding.use_abstract_mesh(mesh_of_worker(mesh)):
         after_update.check(spec.untrained.after_update, params, updated, is_private=is_private)
     is_changed = how.accumulate > 1 or how.compute_dtype is not None

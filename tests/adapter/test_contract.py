@@ -51,6 +51,17 @@ def test_any_model_trains_and_is_evaluated(name):
     np.testing.assert_equal(model_kinds.arrays(start), before)
 
 
+def test_any_model_takes_mixed_precision_and_accumulation_without_a_warning(name):
+    kind, options = kind_of(name), {"compute_dtype": jax.numpy.bfloat16, "accumulate": 2}
+    trainer = jd.execute(
+        jd.all_reduce(OPTIMIZER), kind.loss, workers=WORKERS, mutable=kind.mutable, **options
+    )
+    state = trainer.abstract_state(kind.init(model_kinds.key()))
+    trainer.check(state, X[0])
+    new, _ = jax.eval_shape(trainer.compiled, state, X[0])
+    assert [x.dtype for x in jax.tree.leaves(new)] == [x.dtype for x in jax.tree.leaves(state)]
+
+
 def test_a_subtree_is_frozen_while_it_is_sharded(name):
     def rule(path, shape):
         return PartitionSpec("fsdp") if shape == (model_kinds.D,) * 2 else PartitionSpec()

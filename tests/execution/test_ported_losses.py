@@ -33,9 +33,9 @@ def test_tables_and_frozen_statistics_stay_exact_in_mixed_precision():
     options = {
         "workers": 2,
         "frozen": ["alphas", "batch_stats", "**/bias"],
-        "compute_dtype": jnp.bfloat16,
+        "compute_dtype": jd.MixedPrecision(jnp.bfloat16, keep=["alphas", "**/norm"]),
     }
-    trainer = jd.execute(SGD, loss, **options, keep_dtype=["alphas", "**/norm"])
+    trainer = jd.execute(SGD, loss, **options)
     assert float(trainer.step(trainer.init(model), X)[1]["noise"]) == pytest.approx(
         np.sqrt(1 - close[0])
     )
@@ -58,7 +58,7 @@ def test_what_is_computed_from_a_table_is_rounded_last_and_keeps_the_compute_dty
         return 1 - trainer.readout(trainer.step(state, np.int32([[0, 9]] * 2))[0])["w"]
 
     np.testing.assert_allclose(gradient(noise), np.sqrt(1 - alphas[[0, 9]]), rtol=2**-8)
-    with pytest.warns(UserWarning, match="write keep_dtype='alphas'"):
+    with pytest.warns(UserWarning, match="keep='alphas'"):
         gradient(jax.checkpoint(noise))
 
 
@@ -91,7 +91,7 @@ def test_each_worker_continues_its_own_chain_from_a_carried_legacy_key(options):
 
 
 def test_a_legacy_key_is_named_if_all_workers_draw_the_same_from_it():
-    def check(rng, mixed=lambda rng, key: rng, **options):
+    def check(rng, mixed=lambda rng, key: rng, workers=2, **options):
         def loss(model, x, key):
             later, now = jax.random.split(mixed(model["rng"], key))
             _, noise = jax.lax.scan(
@@ -99,14 +99,15 @@ def test_a_legacy_key_is_named_if_all_workers_draw_the_same_from_it():
             )
             return model["w"] * noise.sum() * jax.random.normal(key), {"rng": later}
 
-        trainer = jd.execute(SGD, loss, workers=2, mutable="rng", **options)
-        trainer.check(trainer.abstract_state({"w": 1.0, "rng": rng}), X)
+        trainer = jd.execute(SGD, loss, workers=workers, mutable="rng", **options)
+        trainer.check(trainer.abstract_state({"w": 1.0, "rng": rng}), X[:workers])
 
     with pytest.warns(UserWarning, match="draws from 'rng'.* all workers draw the same"):
         check(jax.random.PRNGKey(0))
     check(jax.random.key(0))
-    with pytest.warns(UserWarning, match="all microbatches of a step draw the same"):
-        check(jax.random.key(0), accumulate=2)
+    for rng in jax.random.key(0), jax.random.PRNGKey(0):
+        with pytest.warns(UserWarning, match="all microbatches of a step draw the same"):
+            check(rng, accumulate=2, workers=1)
     check(jax.random.PRNGKey(0), lambda rng, key: jax.random.fold_in(rng, jax.random.bits(key)))
 
 
@@ -128,3 +129,50 @@ def test_the_default_adjoint_of_diffrax_gives_the_gradient_of_plain_jax(devices)
     trained = trainer.readout(trainer.step(trainer.init(jnp.ones(2)), X)[0])
     gradient, _ = jax.jit(jax.grad(loss, has_aux=True))(jnp.ones(2), X.reshape(8, 2), None)
     np.testing.assert_allclose(trained, 1 - gradient, atol=1e-6)
+
+
+def test_tables_of_any_shape_and_lookups_by_a_product_are_rounded_last():
+    alphas = np.cumprod(1 - np.linspace(1e-4, 0.02, 100, dtype=np.float32))
+    tables = [alphas[:, None, None, None], np.stack([alphas] * 2, 1), alphas, alphas[0]]
+
+    def loss(model, t, key):
+        images, pairs, vector, scalar = model["tables"]
+        rows = images[t], pairs[0], jax.nn.one_hot(t, 100, dtype=vector.dtype) @ vector, scalar
+        return model["w"], {"noise": [jnp.sqrt(1 - x).max() for x in rows]}
+
+    trainer = jd.execute(SGD, loss, workers=1, frozen="tables", compute_dtype=jnp.bfloat16)
+    _, metrics = trainer.step(trainer.init({"w": 1.0, "tables": tables}), np.int32([[0]]))
+    np.testing.assert_allclose(np.float32(metrics["noise"]), 0.01, rtol=2**-8)
+
+
+def test_a_teacher_computes_in_the_compute_dtype_and_is_stored_exactly():
+    def loss(model, x, key):
+        assert (model["teacher"].dtype, model["center"].dtype) == (jnp.bfloat16, jnp.float32)
+        return 0 * model["w"], {"teacher": jnp.copy(model["teacher"])}
+
+    def follow(model):
+        teacher = optax.incremental_update(model["w"], model["teacher"], 0.001)
+        return {**model, "teacher": teacher, "center": model["center"] / 2}
+
+    options = {"mutable": ["teacher", "center"], "compute_dtype": jnp.bfloat16}
+    trainer = jd.execute(SGD, loss, workers=2, after_update=follow, **options)
+    state = trainer.init({"w": 2.0, "teacher": 1.0, "center": 1.0})
+    model = trainer.readout(trainer.steps(state, np.stack([X] * 3))[0])
+    assert float(model["teacher"]) == pytest.approx(2 - 0.999**3)
+
+
+def test_a_step_number_with_a_default_is_named_and_a_step_size_is_not():
+    with pytest.warns(UserWarning, match="step=0, which keeps this value"):
+        jd.execute(SGD, lambda w, x, key, step=0: (w, {}), workers=2)
+    jd.execute(SGD, lambda w, x, key, step=0.1: (w, {}), workers=2)
+
+
+@pytest.mark.medium
+def test_each_microbatch_is_split_over_all_devices_of_a_worker():
+    def loss(w, x, key):
+        return jnp.tanh(w * x).mean(), {}
+
+    mesh = jax.make_mesh((1, 4), ("worker", "fsdp"))
+    trainer = jd.execute(SGD, loss, workers=1, mesh=mesh, accumulate=2)
+    program = trainer.lower(jnp.ones(()), np.ones((1, 24, 7), np.float32)).compile().as_text()
+    assert "f32[3,7]{1,0} tanh(" in program

@@ -84,7 +84,7 @@ ROWS = {
     "timed clock network": "simulated_time",
     "with_eval_params eval_params": "schedule_free",
     "accumulate batch_axes": "accumulation",
-    "compute_dtype keep_dtype": "compute_dtype",
+    "compute_dtype": "compute_dtype",
     "mesh model_axes sharding": "fsdp",
     "resize": "resize",
     "joint not_joint": "joint",

@@ -53,10 +53,6 @@ def changed(then: list[Any], now: list[Any]) -> list[str]:
     takes_all = any(kind == "VAR_KEYWORD" for _, kind, _ in now)
     wrong = [f"({name}=) is gone" for name in known - has.keys() if not takes_all]
     for name, _, default in then:
-        if (
-            name == "execution" and name in has and default
-        ):  # `jd.Execution` may gain fields at its end.
-            has[name] = [*has[name][:2], [has[name][2][0][: len(default[0])]]]
         if name in has and default not in (None, ["..."], has[name][2]):
             wrong.append(f"({name}={default[0]!r}) has the default {has[name][2]}")
     before, after = ([x[0] for x in y if x[1] == "POSITIONAL_OR_KEYWORD"] for y in (then, now))
