@@ -210,6 +210,8 @@ def _for_servers(model: "Model", to: Path, serving: Serving) -> None:
     from jaxdist.models.pretrained import saving
     from jaxdist.run.export import model_folder
 
+    if remark := model.metadata.get("tokenizer_remark"):
+        printing.row("tokenizer", remark)
     dtype = "bfloat16" if serving.bfloat16 else "float32"
     if serving.adapter:
         saving.save_adapter(to, model, dtype=dtype)

@@ -137,6 +137,7 @@ class GPT(nn.Module):
       remat_policy: what activation checkpointing keeps besides the input of each block. `"dots"` keeps the
         products with the weights, so that they are not computed twice; any of `jax.checkpoint_policies` works
         too. Every policy but `"nothing"` implies `remat`.
+      generation_config: the defaults with which transformers generates; `save_pretrained` writes them.
 
     Example:
       GPT-2 has 124 million parameters. `jax.eval_shape` does not allocate them.
@@ -165,6 +166,7 @@ class GPT(nn.Module):
         default_factory=FrozenDict, kw_only=True, compare=False
     )
     remat_policy: decoder.RematPolicy = field(default="nothing", kw_only=True)
+    generation_config: FrozenDict[str, Any] = field(default_factory=FrozenDict, compare=False)
 
     def __call__(self, tokens: jax.Array, segments: jax.Array | None = None) -> jax.Array:
         """The logits of the token after each position."""

@@ -22,6 +22,8 @@ from jaxdist.type_aliases import Params
 SCALE = 2.0
 # Any other α is a part of the name of b, where no optimizer can change it and no file can lose it.
 WITH_ALPHA = "b_alpha_"
+# A trained row of an embedding has its token in its name, for the same reason.
+ROW, EMBEDDINGS = "row_", ("token_embedding", "output_embedding")
 
 
 class Factors(NamedTuple):
@@ -97,6 +99,39 @@ def init(
     return {"base": params, "lora": unflatten_dict(matrices)}
 
 
+def with_tokens(params: Params, tokens: Sequence[int]) -> Params:
+    """Adds the embeddings of some tokens of a `Llama` or a `GPT` to the trained parameters of `init`.
+
+    The matrices of the blocks cannot tell apart tokens with equal embeddings, such as the reserved ones of a
+    base model. These rows replace the frozen ones, as `trainable_token_indices` of PEFT do.
+    """
+    base, matrices = params["base"], {**params["lora"]}
+    for name in filter(base.__contains__, EMBEDDINGS):
+        dtype = np.promote_types(base[name].dtype, np.float32)
+        added = {f"{ROW}{token}": base[name][token].astype(dtype) for token in tokens}
+        matrices[name] = {**added, **matrices.get(name, {})}
+    return {"base": base, "lora": matrices}
+
+
+def rows(matrices: Params) -> dict[str, dict[int, Any]]:
+    """The rows of `with_tokens` in `params["lora"]`, by their embedding and their token."""
+    tables: dict[str, dict[int, Any]] = {}
+    for path, row in flatten_dict(matrices).items():
+        if path[-1].startswith(ROW):
+            tables.setdefault(path[0], {})[int(path[-1].removeprefix(ROW))] = row
+    return tables
+
+
+def _with_rows(params: Params) -> Params:
+    """The frozen parameters with the trained rows; a selection keeps the sharding, unlike a scatter."""
+    base = {**params["base"]}
+    for name, trained in rows(params["lora"]).items():
+        for token, row in trained.items():
+            is_token = jnp.arange(len(base[name]))[:, None] == token
+            base[name] = jnp.where(is_token, row[None].astype(base[name].dtype), base[name])
+    return base
+
+
 def apply(
     model: nn.Module,
     params: Params,
@@ -108,14 +143,14 @@ def apply(
 
     `collections` are the model's other variable collections, such as `{"batch_stats": ...}`.
     """
-    variables = {**(collections or {}), "params": params["base"], "lora": params["lora"]}
+    variables = {**(collections or {}), "params": _with_rows(params), "lora": params["lora"]}
     with nn.intercept_methods(_using):
         return model.apply(variables, *inputs, **options)
 
 
 def merge(params: Params) -> Params:
     """The parameters of the model itself, with W + (alpha / rank) ab in place of W, in the dtype of W."""
-    merged: dict[Any, Any] = flatten_dict(params["base"])
+    merged: dict[Any, Any] = flatten_dict(_with_rows(params))
     for path, (a, b, scale) in factors(params["lora"]).items():
         kernel = merged[*path, "kernel"]
         added = scale * (a @ b)
@@ -127,7 +162,8 @@ def factors(matrices: Params) -> dict[tuple[str, ...], Factors]:
     """The matrices of `params["lora"]` with their scale, by the path of their layer."""
     layers: dict[tuple[str, ...], dict[str, Any]] = {}
     for (*path, name), matrix in flatten_dict(matrices).items():
-        layers.setdefault((*path,), {})[name] = matrix
+        if not name.startswith(ROW):
+            layers.setdefault((*path,), {})[name] = matrix
     return {path: _factors_of(layer) for path, layer in layers.items()}
 
 

@@ -76,7 +76,8 @@ PARAMS = random_params(MODEL)
 def test_a_saved_model_loads_again_with_its_chat_template(tmp_path, kind):
     model, params = KINDS[kind], random_params(KINDS[kind])
     (tmp_path / "chat_template.jinja").write_text("of an earlier model")
-    jd.models.save_pretrained(tmp_path, model, params, tokenizer())
+    with pytest.warns(UserWarning, match="removed chat_template.jinja"):
+        jd.models.save_pretrained(tmp_path, model, params, tokenizer())
     loaded = jd.models.load_pretrained(tmp_path)
     assert json.loads((tmp_path / "config.json").read_text())["model_type"] == kind
     assert (loaded.model, loaded.tokenizer.chat_template) == (model, TEMPLATE)

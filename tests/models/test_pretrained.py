@@ -119,10 +119,13 @@ def test_a_text_ends_with_the_token_that_ended_it_before(tmp_path):
 
     assert saved(model, None) == (None, None), "not known"
     assert saved(model, tokenizer) == (1, None)
-    chosen = {"eos_token_id": [1, 2], "pad_token_id": 3}
+    chosen = {"eos_token_id": [1, 2], "pad_token_id": 3, "top_k": 5}
     (tmp_path / "generation_config.json").write_text(json.dumps(chosen), "utf-8")
     loaded = jd.models.load_pretrained(tmp_path)
     assert saved(loaded.model, loaded.tokenizer) == ([1, 2], 3)
+    assert json.loads((tmp_path / "generation_config.json").read_text("utf-8")) == chosen
+    with pytest.warns(UserWarning, match="removed generation_config.json"):
+        saved(model, tokenizer)
     assert not (tmp_path / "generation_config.json").exists(), "it is of the earlier model"
     assert hash(loaded.model), "a jitted function can take the model as a static argument"
 

@@ -5,6 +5,7 @@ Each family has a file that maps its tensors to the parameters of a model of jax
 
 import os
 import re
+import warnings
 from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -13,6 +14,7 @@ from typing import Any, NamedTuple, Protocol
 
 import jax
 from flax import linen as nn
+from flax.core import FrozenDict
 from flax.traverse_util import unflatten_dict
 from jax.sharding import Mesh, NamedSharding
 from jax.typing import DTypeLike
@@ -33,7 +35,6 @@ from jaxdist.models.pretrained import (
 )
 from jaxdist.models.pretrained.hub import CONFIG, GENERATION, read_json
 from jaxdist.models.pretrained.tensor_files import checked_dtype, files_in, read, tensors
-from jaxdist.models.pretrained.tokenizer_settings import plain
 from jaxdist.type_aliases import Params
 
 Pixels = tuple[Sequence[float], Sequence[float]]
@@ -134,7 +135,8 @@ def load_pretrained(
     trained = None if adapter is None else hub.folder_of(os.fspath(adapter), weights=False)
     folder = _base_folder(given, weights=weights)
     config = read_json(folder / CONFIG)
-    generation = read_json(folder / GENERATION) if (folder / GENERATION).exists() else {}
+    folders = [*dict.fromkeys(x for x in (trained, given, folder) if x)]
+    generation = next((read_json(x / GENERATION) for x in folders if (x / GENERATION).exists()), {})
     kind = config.get("model_type", "" if "architecture" in config else "unknown")
     family = FAMILIES.get(kind)
     if family is None:
@@ -165,7 +167,8 @@ def load_pretrained(
     )
     params = {"base": params, "lora": matrices} if matrices else params
     classes = None if is_language else family.classes_of(config)
-    tokenizer = _tokenizer(family, [x for x in (trained, given, folder) if x])
+    tokenizer = _tokenizer(family, folders)
+    _name_unused(folders, tokenizer)
     return Pretrained(
         model, params, tokenizer, _pixels(folder, config), tuple(classes) if classes else None
     )
@@ -202,28 +205,37 @@ def _leaves(family: ModuleType, folder: Path, model: nn.Module) -> layer_tensors
 
 
 def _tokenizer(family: ModuleType, folders: Sequence[Path]) -> Any:
-    """The tokenizer of the first folder that has one, or None."""
+    """The tokenizer of the first folder that has one, with the settings of the folders up to it, or None."""
+    settings: dict[str, Any] = {}
     for folder in folders:
+        settings = tokenizer_settings.in_folder(folder) | settings
         if (tokenizer := hub.tokenizer(folder)) is not None:
-            tokenizer_settings.attach(tokenizer, tokenizer_settings.in_folder(folder))
-            if family is llama:
-                tokenizer_settings.split_like_transformers(tokenizer)
-            return tokenizer
+            return tokenizer_settings.completed(tokenizer, settings, is_llama=family is llama)
     return None
+
+
+def _name_unused(folders: Sequence[Path], tokenizer: Any) -> None:
+    """Warns of the files that transformers would use, and that have not been read."""
+    names, fix = [hub.CUSTOM_GENERATE], ""
+    if tokenizer is None:
+        names += [hub.SENTENCEPIECE, *tokenizer_settings.FILES, tokenizer_settings.TEMPLATES]
+        fix = f"; a tokenizer needs {hub.TOKENIZER}, which tokenizer.save_pretrained of transformers writes"
+    if unused := [str(x / name) for x in folders for name in names if (x / name).exists()]:
+        warnings.warn(f"jaxdist neither uses nor exports {', '.join(unused)}{fix}", stacklevel=3)
 
 
 def about(model: GPT | Llama, tokenizer: Any) -> dict[str, Any]:
     """The config and tokenizer of a language model as JSON, for `Task.metadata`."""
     metadata: dict[str, Any] = {}
     if tokenizer is not None:
-        model = gpt2.with_end(model, plain(tokenizer))
-        metadata["tokenizer"] = plain(tokenizer).to_str()
+        model = gpt2.with_end(model, tokenizer)
+        metadata["tokenizer"] = tokenizer_settings.file_of(tokenizer)
         if settings := tokenizer_settings.to_save(tokenizer, is_gpt=isinstance(model, GPT)):
             metadata["tokenizer_config"] = settings
-    if isinstance(model, GPT):
-        return {"config": gpt2.config_of(model, {}), **metadata}
-    generation = llama.generation_of(model)
-    return {"config": llama.config_of(model, {}), "generation_config": generation, **metadata}
+        if remark := tokenizer_settings.difference(tokenizer, is_gpt=isinstance(model, GPT)):
+            metadata["tokenizer_remark"] = remark
+    config = gpt2.config_of(model, {}) if isinstance(model, GPT) else llama.config_of(model, {})
+    return {"config": config, "generation_config": model.generation_config.unfreeze(), **metadata}
 
 
 def is_described(metadata: Mapping[str, Any]) -> bool:
@@ -255,14 +267,16 @@ def described(trained: Trained) -> Pretrained:
     if "tokenizer" not in metadata:
         return Pretrained(model, trained.params)
     tokenizer = hub.tokenizer_of(metadata["tokenizer"])
-    tokenizer_settings.attach(tokenizer, metadata.get("tokenizer_config", {}))
+    settings = metadata.get("tokenizer_config", {})
+    tokenizer_settings.completed(tokenizer, settings, is_llama=isinstance(model, Llama))
     return Pretrained(model, trained.params, tokenizer)
 
 
 def _model_of(family: ModuleType, config: Mapping[str, Any], generation: Mapping[str, Any]) -> Any:
     if family is llama:
         return llama.model_of(config, generation)
-    return family.model_of({**config, **generation})
+    model = family.model_of({**config, **generation})
+    return model.clone(generation_config=FrozenDict(generation)) if family is gpt2 else model
 
 
 def _pixels(folder: Path, config: Mapping[str, Any]) -> Pixels | None:

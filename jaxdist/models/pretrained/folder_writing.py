@@ -9,12 +9,13 @@ import contextlib
 import json
 import os
 import re
+import warnings
 from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any
 
 from jaxdist.errors import Refused
-from jaxdist.models.pretrained import peft, tokenizer_settings
+from jaxdist.models.pretrained import hub, peft, tokenizer_settings
 from jaxdist.models.pretrained.hub import CONFIG, GENERATION, TOKENIZER
 from jaxdist.models.pretrained.tensor_files import INDEX, WEIGHTS
 from jaxdist.storage import paths, tensor_writing, transfers
@@ -111,7 +112,7 @@ def _index(files: Mapping[str, Tensors]) -> str:
 
 def _differs(folder: Path, texts: Mapping[str, str], present: Collection[str]) -> bool:
     """Whether the files in a folder would describe the new weights wrongly."""
-    return any(
+    return bool(_outdated(folder, texts, present)) or any(
         name in present and paths.read(folder / name) != x.encode() for name, x in texts.items()
     )
 
@@ -129,8 +130,31 @@ def _write(file: Path, tensors: Tensors, *, outdates: str | None = None) -> None
 def _write_texts(
     folder: Path, texts: Mapping[str, str], present: Collection[str], *, last: str
 ) -> None:
-    for name in (GENERATION, *(tokenizer_settings.FILES if TOKENIZER in texts else ())):
-        if name in present and name not in texts:
-            paths.unlink(folder / name)
+    outdated = _outdated(folder, texts, present)
+    for name in outdated:
+        paths.unlink(folder / name)
     for name in sorted(texts, key=last.__eq__):
         paths.write(folder / name, texts[name])
+    if outdated:
+        warnings.warn(
+            f"removed {', '.join(outdated)} of the earlier model from {folder}", stacklevel=4
+        )
+    used = [hub.CUSTOM_GENERATE.partition("/")[0]]
+    if TOKENIZER not in texts:
+        used += [TOKENIZER, hub.VOCABULARY, hub.SENTENCEPIECE, *tokenizer_settings.FILES]
+    if left := [name for name in used if name in present]:
+        warnings.warn(
+            f"{folder} still has {', '.join(left)}, which transformers will use with the new model",
+            stacklevel=4,
+        )
+
+
+def _outdated(folder: Path, texts: Mapping[str, str], present: Collection[str]) -> list[str]:
+    """The files of an earlier model that would override the settings of the new one."""
+    names = [GENERATION, *(tokenizer_settings.FILES if TOKENIZER in texts else ())]
+    names = [name for name in names if name in present and name not in texts]
+    if TOKENIZER in texts and (further := tokenizer_settings.TEMPLATES) in present:
+        names += [
+            f"{further}/{x.name}" for x in paths.children(folder / further) if x.suffix == ".jinja"
+        ]
+    return names

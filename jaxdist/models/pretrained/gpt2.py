@@ -12,7 +12,7 @@ from flax.core import FrozenDict
 
 from jaxdist.errors import Refused
 from jaxdist.models.gpt import GPT
-from jaxdist.models.pretrained import known_values
+from jaxdist.models.pretrained import known_values, tokenizer_settings
 from jaxdist.models.pretrained.hub import END
 from jaxdist.models.pretrained.tensor_files import Stacked, Tensors
 from jaxdist.storage import mapped_arrays
@@ -94,10 +94,12 @@ def config_of(model: GPT, params: Mapping[tuple[str, ...], np.ndarray]) -> dict[
 
 def with_end(model: Any, tokenizer: Any) -> Any:
     """Sets a model's end-of-text token from a tokenizer, unless the model has special tokens already."""
-    end = tokenizer.token_to_id(END)
+    named = tokenizer_settings.special_tokens(tokenizer)
+    number_of = tokenizer_settings.plain(tokenizer).token_to_id
+    begin, end = (number_of(named.get(name, END)) for name in ("bos_token", "eos_token"))
     if model.special_tokens or end is None:
         return model
-    return model.clone(special_tokens=FrozenDict(bos_token_id=end, eos_token_id=end))
+    return model.clone(special_tokens=special_tokens({"bos_token_id": begin, "eos_token_id": end}))
 
 
 def matrix_shapes(model: GPT) -> dict[tuple[str, ...], tuple[int, ...]]:

@@ -15,6 +15,8 @@ END = "<|endoftext|>"
 VOCABULARY, MERGES = "vocab.json", "merges.txt"
 # Where transformers keeps tokens that were added to these two files, by their text.
 ADDED = "added_tokens.json"
+# transformers can use these two, and jaxdist cannot.
+SENTENCEPIECE, CUSTOM_GENERATE = "tokenizer.model", "custom_generate/generate.py"
 FILES = ["*.json", "adapter_model.safetensors", "*.jinja", MERGES]
 INSTALL = "pip install 'tokenizers<1' huggingface_hub"
 
@@ -34,7 +36,14 @@ def read_json(file: Path) -> dict[str, Any]:
 def tokenizer(folder: Path) -> Any:
     """The tokenizer in a folder, in one file or in the two of the first GPT-2; None if it has none."""
     if (folder / TOKENIZER).exists():
-        return tokenizer_of((folder / TOKENIZER).read_text("utf-8"))
+        try:
+            return tokenizer_of(limits.file_bytes(folder / TOKENIZER).decode())
+        except Refused:
+            raise
+        except Exception as error:  # the package raises no more specific one
+            raise Refused(
+                f"{folder / TOKENIZER} is damaged ({error!s:.100}): copy or download it again"
+            ) from None
     if not all((folder / name).exists() for name in (VOCABULARY, MERGES)):
         return None
     package = _tokenizers()
@@ -61,12 +70,14 @@ def tokenizer(folder: Path) -> Any:
 
 
 def tokenizer_of(text: str) -> Any:
-    """The tokenizer that a tokenizer.json describes.
+    """The tokenizer that a tokenizer.json describes; its attribute `file_text` keeps that text.
 
     Raises:
       Refused: the package tokenizers is not installed.
     """
-    return _tokenizers().Tokenizer.from_str(text)
+    made = _tokenizers().Tokenizer.from_str(text)
+    made.file_text = text
+    return made
 
 
 def _tokenizers() -> Any:

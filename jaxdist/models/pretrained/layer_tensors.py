@@ -34,13 +34,30 @@ class Merged:
         return part
 
 
+class Replaced:
+    """An embedding, into which the trained rows of some tokens are put when a part of it is read."""
+
+    def __init__(self, table: Any, rows: Mapping[int, Any]) -> None:
+        self.table, self.rows, self.shape = table, rows, table.shape
+
+    def __getitem__(self, index: tuple[slice, ...]) -> np.ndarray:
+        part, tokens = (
+            read(np.asanyarray(self.table), np.float32, index),
+            range(self.shape[0])[index[0]],
+        )
+        for token, row in self.rows.items():
+            if token in tokens:
+                part[tokens.index(token)] = np.asarray(row)[index[1]]
+        return part
+
+
 def with_merged(leaves: Leaves, matrices: Params) -> Leaves:
     """The result of a family's `params_of`, with the LoRA matrices merged in."""
     merged = {**leaves}
     for path, factors in lora.factors(matrices).items():
         layers = enumerate(leaves[*path, "kernel"].parts)
         merged[*path, "kernel"] = Stacked([Merged(x, factors, i) for i, x in layers], axis=0)
-    return merged
+    return merged | {(name,): Replaced(leaves[name,], x) for name, x in lora.rows(matrices).items()}
 
 
 def tensors_of(
@@ -53,10 +70,14 @@ def tensors_of(
         x = _of_layer(params[path], layer)
         return family.tensor_of(path, Merged(x, updates[path], layer)[()] if path in updates else x)
 
+    def outside(path: tuple[str, ...]) -> np.ndarray:
+        rows = lora.rows(matrices).get(path[0])
+        return Replaced(params[path], rows)[:, :] if rows else np.asarray(params[path])
+
     tensors = {}
     for path, x in sorted(params.items()):
         if path[0] != "blocks":
-            tensors[family.name_of(path)] = Tensor(x.shape, dtype, partial(np.asarray, x))
+            tensors[family.name_of(path)] = Tensor(x.shape, dtype, partial(outside, path))
             continue
         shape = family.tensor_of(path, np.broadcast_to(False, x.shape[1:])).shape
         for layer in range(len(x)):

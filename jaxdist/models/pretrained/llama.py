@@ -198,11 +198,6 @@ def config_of(model: Llama, params: Mapping[Path, np.ndarray]) -> dict[str, Any]
     }
 
 
-def generation_of(model: Llama) -> dict[str, Any]:
-    """The generation_config.json of a model; empty if it has none."""
-    return model.generation_config.unfreeze()
-
-
 def shapes_of(model: Any) -> dict[Any, Any]:
     """The shapes of the parameters of a `Llama` or a `GPT`, by their path."""
     tokens = jax.ShapeDtypeStruct((1, 1), np.int32)

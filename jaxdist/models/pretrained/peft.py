@@ -26,9 +26,14 @@ from jaxdist.type_aliases import Params
 CONFIG, WEIGHTS = "adapter_config.json", "adapter_model.safetensors"
 BASE = "base_model_name_or_path"
 TENSOR = "base_model.model.{module}.lora_{matrix}.weight"
+TOKENS, ROWS = (
+    "trainable_token_indices",
+    "base_model.model.{module}.token_adapter.trainable_tokens_delta",
+)
 # The options that are used, with their types.
 READ: dict[str, Any] = {
     "r": int,
+    TOKENS: list | dict,
     "use_rslora": bool,
     "layers_to_transform": int | list,
     **dict.fromkeys((BASE, "revision"), str),
@@ -101,6 +106,7 @@ def read(folder: Path, model: Any, *, is_trained: bool) -> Params:
         raise Refused(
             f"{error.pattern!r} in {CONFIG} is not a regular expression: {error}"
         ) from None
+    matrices |= _read_rows(stored, config.get(TOKENS) or {}, model)
     if stored.unread:
         raise Refused(
             f"{folder / WEIGHTS} has {min(stored.unread)}: expected only LoRA matrices of the target_modules "
@@ -127,6 +133,11 @@ def stored_form(
                 continue
             for matrix, x in zip("AB", pair, strict=True):
                 tensors[TENSOR.format(module=module, matrix=matrix)] = x.T
+    tokens = {}
+    for name, rows in lora.rows(matrices).items():
+        module = _embeddings(model)[name]
+        tokens[module.split(".")[-1]] = [*rows]
+        tensors[ROWS.format(module=module)] = np.stack([*rows.values()])
     rank = uniform[0].a.shape[-1]
     alpha = float(f"{uniform[0].scale * rank:.12g}")
     is_gpt = isinstance(model, GPT)  # which has two layers named c_proj
@@ -139,6 +150,7 @@ def stored_form(
         "lora_alpha": int(alpha) if alpha.is_integer() else alpha,
         "target_modules": sorted(map(".".join, names)),
         **({"exclude_modules": absent} if absent else {}),
+        **({TOKENS: tokens} if tokens else {}),
         "lora_dropout": 0.0,
         "bias": "none",
         "fan_in_fan_out": is_gpt,
@@ -198,6 +210,33 @@ def _modules(model: Any, path: tuple[str, ...]) -> list[str]:
     """The name in transformers of a dense layer in each block."""
     name_of = _family(model).name_of
     return [name_of((*path, "kernel"), i).removesuffix(".weight") for i in range(model.layers)]
+
+
+def _embeddings(model: Any) -> dict[str, str]:
+    """The names in transformers of a model's embeddings."""
+    names = lora.EMBEDDINGS[: 1 if model.tied else 2]
+    return {name: _family(model).name_of((name,)).removesuffix(".weight") for name in names}
+
+
+def _read_rows(stored: Tensors, given: Any, model: Any) -> dict[tuple[str, ...], Any]:
+    """The trained rows of the embeddings. A list of tokens is for the input embedding."""
+    modules, tables = _embeddings(model), {}
+    for end, tokens in (
+        given if isinstance(given, dict) else {modules["token_embedding"]: given}
+    ).items():
+        name = next((name for name, module in modules.items() if _matches([end], module)), "")
+        tensor = ROWS.format(module=modules.get(name))
+        are_tokens = isinstance(tokens, list) and all(x in range(model.vocabulary) for x in tokens)
+        if not (
+            are_tokens and tensor in stored and stored[tensor].shape == (len(tokens), model.width)
+        ):
+            raise Refused(
+                f"{TOKENS}={given!r:.80} in {CONFIG}: expected tokens of {' or '.join(modules.values())}, "
+                f"each with a row in {WEIGHTS}; check the base model, or {MERGE}"
+            )
+        rows = zip(tokens, np.array(stored[tensor], np.float32), strict=True)
+        tables[name,] = {f"{lora.ROW}{int(token)}": row for token, row in rows}
+    return tables
 
 
 def _matches(names: str | Sequence[str], module: str) -> bool:

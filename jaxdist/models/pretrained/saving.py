@@ -33,7 +33,6 @@ from jaxdist.models.pretrained import (
 from jaxdist.models.pretrained.folder_writing import SHARD_BYTES, as_text
 from jaxdist.models.pretrained.hub import CONFIG, GENERATION, TOKENIZER
 from jaxdist.models.pretrained.tensor_files import checked_dtype
-from jaxdist.models.pretrained.tokenizer_settings import plain
 from jaxdist.models.resnet import ResNet
 from jaxdist.models.vit import ViT
 from jaxdist.storage import paths
@@ -90,7 +89,7 @@ def save_pretrained(
             f"{type(model).__name__} cannot be saved as a pretrained model: expected {names}"
         )
     if isinstance(model, GPT | Llama) and tokenizer is not None:
-        model = gpt2.with_end(model, plain(tokenizer))
+        model = gpt2.with_end(model, tokenizer)
     config, tensors = _stored_form(family, model, params, dtype)
     if dtype != np.float32:
         config["torch_dtype"] = dtype.name
@@ -100,7 +99,7 @@ def save_pretrained(
             raise Refused(f"classes={[*classes]}: expected {outputs} names, one for each logit")
         config |= family.labelled(classes)
     texts = _tokenizer_files(model, tokenizer)
-    if isinstance(model, Llama) and (generation := llama.generation_of(model)):
+    if isinstance(model, GPT | Llama) and (generation := model.generation_config.unfreeze()):
         texts[GENERATION] = as_text(generation)
     if pixels is not None and family is resnet:
         config["pretrained_cfg"] = dict(zip(("mean", "std"), map(list, pixels), strict=True))
@@ -170,6 +169,11 @@ def save_adapter(
     config, arrays = peft.stored_form(model, params["lora"], base_model and str(base_model))
     tensors = {name: of_array(x)._replace(dtype=dtype) for name, x in arrays.items()}
     texts = {**_tokenizer_files(model, tokenizer), peft.CONFIG: as_text(config)}
+    # An adapter has no config.json that could name the tokens at which the tuned model stops.
+    if isinstance(model, GPT | Llama) and (
+        generation := model.generation_config or model.special_tokens
+    ):
+        texts[GENERATION] = as_text(generation.unfreeze())
     folder_writing.write_adapter(paths.folder(_path(folder)), tensors, texts)
 
 
@@ -197,7 +201,7 @@ def _stored_form(
 def _tokenizer_files(model: Any, tokenizer: Any) -> dict[str, str]:
     if tokenizer is None:
         return {}
-    texts = {TOKENIZER: plain(tokenizer).to_str()}
+    texts = {TOKENIZER: tokenizer_settings.file_of(tokenizer)}
     if settings := tokenizer_settings.to_save(tokenizer, is_gpt=isinstance(model, GPT)):
         texts[tokenizer_settings.FILE] = as_text(settings)
     return texts
