@@ -13,6 +13,7 @@ That is the recipe of docs/benchmarks.md: `--method all_reduce` sends 85 times a
 writes `samples/text.txt`. docs/language_models.md shows LoRA, two sites, and two TPU slices.
 """
 
+import math
 from typing import Any, Literal
 
 import jax
@@ -25,7 +26,7 @@ import jaxdist as jd
 Method = Literal["all_reduce", "zero", "diloco", "streaming_diloco", "gossip"]
 Inner = Literal["adamw", "muon"]
 Compress = Literal["none", "int8", "int4", "sign", "sparse"]
-OUTER_RATE, OUTER_MOMENTUM, FRAGMENTS = 0.7, 0.5, 2
+OUTER_RATE, OUTER_MOMENTUM, FRAGMENTS, STEPS = 0.7, 0.5, 2, 300
 COMPRESSORS = {
     "none": None,
     "int8": jd.compress.int8(),
@@ -65,7 +66,7 @@ def experiment(
     remat: bool = False,
     learning_rate: float | None = None,
     skip_spikes: bool = False,
-    steps: int = 300,
+    steps: int = STEPS,
     evaluate_every: int = 200,
     save_every: int = 200,
     test_windows: int = 32,
@@ -81,16 +82,20 @@ def experiment(
     lora_alpha: float | None = None,
     lora_layers: tuple[str, ...] = (),
     adapter: str | None = None,
+    epochs: float | None = None,
+    column: tuple[str, ...] = (),
+    chat_template: str | None = None,
+    lora_tokens: tuple[str, ...] = (),
 ) -> jd.Experiment:
     """The experiment; its keywords are command-line options.
 
     Args:
-      file: texts, or chats in .jsonl files (default: the Python language reference)
+      file: texts or chats, as plain text, JSON, Parquet or a folder (default: the Python language reference)
       tokens: patterns of token shards, instead of --file
       weights: one for each pattern of --tokens, to mix them (default: all shards are one data set)
       held_out: the files to evaluate on (default: a part of the training data)
       encoding: of --file (default: UTF-8)
-      end_token: the token between two documents (default: that of the model)
+      end_token: the token after each document (default: that of the model)
       model: a name on Hugging Face, or a folder (default: a new model of --layers and --width)
       from_scratch: take only the architecture and the tokenizer of --model, and not its weights
       lora: train only LoRA matrices of this rank
@@ -131,6 +136,10 @@ def experiment(
       lora_alpha: LoRA's update is scaled by alpha / rank (default: twice the rank)
       lora_layers: the layers that get LoRA, such as q_proj v_proj (default: all dense layers of the blocks)
       adapter: the name or folder of a LoRA adapter for --model in PEFT's format, which is trained further
+      epochs: the passes over the training data, instead of --steps
+      column: the field of the records with the text or the messages, or those of a question and its answer
+      chat_template: plain, chatml, concatenated, a Jinja file, or a model's folder (default: that of --model)
+      lora_tokens: tokens whose embeddings LoRA trains too (default: a new closing token of --chat-template)
     """
     has_lora, is_random = bool(lora or adapter), model is None or from_scratch
     lora_options = {
@@ -138,6 +147,7 @@ def experiment(
         "--lora-alpha": lora_alpha is not None,
         "--lora-layers": bool(lora_layers),
     }
+    check_epochs(epochs, steps, jobs)
     check_lora(lora, adapter, [name for name, x in lora_options.items() if x], is_random=is_random)
     is_new = is_random and not has_lora
     frozen_dtype = "bfloat16" if frozen_bfloat16 else None
@@ -202,7 +212,13 @@ def experiment(
         batch_size=batch_size,
         sites=jobs,
         seed=seed,
+        column=column or None,
+        chat_template=chat_template,
+        lora_tokens=lora_tokens or None,
     )
+    if epochs is not None:
+        multiple = max(1, period) if method.endswith("diloco") else 1
+        steps = multiple * max(1, math.ceil(round(epochs * max(task.epoch_steps) / multiple, 9)))
     if has_lora and is_random:
         task = task._replace(
             read=[*task.read, "the frozen weights are random: this run only tests speed"]
@@ -285,6 +301,20 @@ def check_lora(rank: int, adapter: str | None, options: list[str], *, is_random:
         option = f"--adapter {adapter}" if adapter else f"--lora {rank}"
         raise jd.Refused(
             f"{option} needs pretrained weights: write --model, without --from-scratch"
+        )
+
+
+def check_epochs(epochs: float | None, steps: int, jobs: int) -> None:
+    """Rejects a number of epochs that does not determine the steps."""
+    if epochs is None:
+        return
+    if not 0 < epochs < 1e9:
+        raise jd.Refused(f"--epochs {epochs}: expected a positive number; write --epochs 3")
+    if steps != STEPS:
+        raise jd.Refused(f"--epochs {epochs:g} and --steps {steps}: expected one of them")
+    if jobs > 1:
+        raise jd.Refused(
+            "--epochs with --jobs: all sites need the same number of steps; write --steps"
         )
 
 

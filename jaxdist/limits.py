@@ -114,14 +114,26 @@ def parsed_json(
     Traceback (most recent call last):
     jaxdist.Refused: a.json has more than 100 levels of nesting, which is the limit; see docs/limits.md
     """
-    deep = f"{name} has more than {JSON_DEPTH.most} {JSON_DEPTH.unit}, which is the limit; see docs/limits.md"
     try:
         value = json.loads(text, object_hook=hook)
     except RecursionError:
-        raise Refused(deep) from None
+        raise too_deep(name) from None
+    check_nesting(value, name)
+    return value
+
+
+def check_nesting(value: Any, name: object) -> None:
+    """Rejects lists and dicts that are nested too deeply."""
     level = [value] if isinstance(value, dict | list) else []
     for _ in range(JSON_DEPTH.most):
         inside = (x for each in level for x in (each.values() if isinstance(each, dict) else each))
         if not (level := [x for x in inside if isinstance(x, (dict, list))]):
-            return value
-    raise Refused(deep)
+            return
+    raise too_deep(name)
+
+
+def too_deep(name: object) -> Refused:
+    """The error for JSON that is nested too deeply."""
+    return Refused(
+        f"{name} has more than {JSON_DEPTH.most} {JSON_DEPTH.unit}, which is the limit; see docs/limits.md"
+    )

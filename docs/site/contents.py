@@ -24,6 +24,7 @@ HEADINGS = {
         "docs/checkpointing": "",
         "docs/fine_tuning": "",
         "docs/language_models": "",
+        "docs/text_data": "",
         "docs/configs_and_sweeps": "",
         "docs/tasks": "",
         "docs/combining": "",

@@ -53,6 +53,10 @@ def run(
         printing.row(name, value)
     for line in data_summary.lines(planned.task, made.keywords):
         printing.row("data", line)
+    if epochs := data_summary.epochs(planned.task, planned.steps):
+        printing.row("epochs", epochs)
+    if planned.task.preview:
+        printing.row("first row", planned.task.preview(checked.loaded))
     printing.row("parameters", f"{sum(x.size for x in jax.tree.leaves(params)):,}")
     (sent,) = sent_bytes(trainer, params)([0])
     printing.row("bytes sent at step 0", "unknown" if sent is None else f"{sent:,} per worker")

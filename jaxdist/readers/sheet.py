@@ -245,7 +245,7 @@ def no_column(file: str, wanted: Collection[str], names: Sequence[str]) -> str:
     known = {same_name(name): name for name in titles(names)}
     missing = next((name for name in wanted if same_name(name) not in known), "")
     near = difflib.get_close_matches(same_name(missing), known, n=1)
-    shown = ", ".join([*known.values()][:20]) or "none"
+    shown = ", ".join(x[:60] + "..." * (len(x) > 60) for x in [*known.values()][:20]) or "none"
     more = f" and {len(known) - 20} more" if len(known) > 20 else ""
     cure = "; if these are not names, write a line with the names of all columns above them"
     if near:

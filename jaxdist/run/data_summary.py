@@ -21,3 +21,16 @@ def lines(task: Task, options: Collection[str] = ()) -> list[str]:
     more = len(task.read) - MOST
     last = [f"and {more:,} more"] if more > 0 else []
     return [*(terminal.printable(as_flags(line, options)) for line in task.read[:MOST]), *last]
+
+
+def epochs(task: Task, steps: int) -> str:
+    """How many times a run will see its training data; empty if the task does not tell.
+
+    >>> from types import SimpleNamespace
+    >>> epochs(SimpleNamespace(epoch_steps=[2.125]), 300)
+    'in 300 steps the model sees the training data 141 times'
+    """
+    counts = [steps / each for each in task.epoch_steps]
+    times = " and ".join(f"{x:,.0f}" if x >= 100 else f"{x:.3g}" for x in counts)
+    what = "data sets" if counts[1:] else "training data"
+    return times and f"in {steps:,} steps the model sees the {what} {times} times"

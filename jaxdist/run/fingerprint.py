@@ -39,6 +39,7 @@ PARTS = {
     "batch": "the first batch",
     "batch_of_worker_0": "the first batch",
     "examples": "the training data",
+    "data": "the training data",
     "stream": "the code of the stream",
     "stop": "the stopping criterion",
     "evaluations": "the evaluations",
@@ -72,6 +73,8 @@ def of(config: Config, checked: Checked) -> Fingerprint:
         shards = np.concatenate([shard[:SAMPLED] for shard in stream.shards[:MOST_SHARDS]])
         made["stream"] += digests.of_function(stream.visit)
         made["examples"] = _of_tree([stream.examples, sizes, shards])
+    if experiment.task.data_digest:
+        made["data"] = experiment.task.data_digest()
     # A process may read the rows of its own workers only. What it has not read is not compared.
     if has_all:
         made["batch"] = _of_tree(checked.loaded)

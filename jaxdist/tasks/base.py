@@ -158,6 +158,10 @@ class Task(NamedTuple):
         sites that began the training. It may be called several times.
       after_update: `after_update(model) -> model` changes mutable arrays after each update, such as a target
         network; see `jd.execute`.
+      epoch_steps: the steps of one pass over the training data, for each data set of a mixture. A run then
+        says how many times it will see them.
+      preview: `preview(batch)` -> an example of a batch as text, which `jaxdist check` prints.
+      data_digest: `data_digest()` -> a hash of the training data, by which a resumed run notices a change.
 
     Example:
       A linear regression, with the loss as its metric.
@@ -194,6 +198,9 @@ class Task(NamedTuple):
     tokens_per_example: int = 0
     for_site: Callable[["Task", Site], "Task"] | None = None
     after_update: Callable[..., Params] | None = None
+    epoch_steps: Sequence[float] = ()
+    preview: Callable[[PyTree], str] | None = None
+    data_digest: Callable[[], str] | None = None
 
     @property
     def untrained(self) -> Untrained:

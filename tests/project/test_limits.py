@@ -17,7 +17,6 @@ import jaxdist as jd
 from jaxdist import limits
 from jaxdist.cli import main
 from jaxdist.fields.detection import coco
-from jaxdist.fields.text import documents
 from jaxdist.readers import table_files
 
 DEEP = "[" * 100_000 + "]" * 100_000
@@ -57,9 +56,6 @@ def test_unpacking_stops_at_the_limit(tmp_path, monkeypatch, pack):
         assert tracemalloc.get_traced_memory()[1] < 20 * 2**20
     finally:
         tracemalloc.stop()
-    if pack is gzip.compress:
-        with pytest.raises(jd.Refused, match="more than 100 times its size"):
-            [*documents.pieces(file)]
 
 
 def test_a_large_file_with_a_usual_ratio_is_read(tmp_path, monkeypatch):
@@ -101,7 +97,7 @@ def test_deeply_nested_json_is_rejected(tmp_path, text):
     for name, read in {
         "model.json": lambda file: jd.load_model(file.parent),
         "boxes.json": coco._content,
-        "texts.jsonl": lambda file: [*documents.pieces(file)],
+        "texts.jsonl": lambda file: jd.data.text.load(file, context=8),
     }.items():
         (tmp_path / name).write_text(text)
         with pytest.raises(jd.Refused, match="more than 100 levels of nesting"):

@@ -1,34 +1,23 @@
-"""Chats in JSON Lines files, tokenized once and packed into rows; the loss counts the assistant's tokens."""
+"""Chats, tokenized once and packed into rows; the loss counts the assistant's tokens."""
 
-import itertools
+import hashlib
+import json
 import zlib
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import closing
-from pathlib import Path
+from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 import numpy as np
 
-from jaxdist.errors import Refused
-from jaxdist.fields.text import tokens
-from jaxdist.fields.text.chat_templates import BEGIN, END, PLAIN, ChatTemplate, Message, Span
-from jaxdist.fields.text.documents import json_lines, pieces
-from jaxdist.fields.text.row_stream import Arrays, Rows
-from jaxdist.models.pretrained import tokenizer_settings
-from jaxdist.type_aliases import StrPath
+from jaxdist.fields.text import chat_omissions, chat_templates, chat_turns, token_cache, tokens
+from jaxdist.fields.text.chat_records import Chat
+from jaxdist.fields.text.examples import Reader, check_characters
+from jaxdist.fields.text.row_stream import Arrays, Rows, digest_of
+from jaxdist.fields.text.special_tokens import plain_copy
 
-EXAMPLE = (
-    '{"messages": [{"role": "user", "content": "Hi"}, {"role": "assistant", "content": "Hello"}]}'
-)
-ROLES = "system", "user", "assistant", "tool", "developer", "function", "ipython"
-COUNTS, BEGINS = (
-    1,
-    2,
-)  # the flags of a token: it counts for the loss; it begins a chat or the padding
+# The flags of a token: it counts for the loss; it begins a chat or the padding.
+COUNTS, BEGINS = 1, 2
 OPEN_ROWS = 64  # a chat goes into the fullest of these open rows that it fits into
-TOTALS: tuple[str, ...] = "train", "test", "cut", "dropped"
-FORMAT = 1  # increase it when the cached rows are made differently
 
 
 class Chats(NamedTuple):
@@ -37,108 +26,114 @@ class Chats(NamedTuple):
     Attributes:
       train: the rows to train on.
       test: the rows of the held-out chats.
-      totals: the numbers of chats in `train` and `test`, of those that were `cut` to the context, and of
-        those that were `dropped` because no token of the assistant was left.
+      digests: a hash of each chat in `train`, uint64.
+      totals: the numbers of chats in `train` and `test`, of those that were `cut` to the context or
+        `dropped` because no answer was left in it, of those that are `unanswered` at any length, and of
+        `copies` of training chats; and the numbers of answers that are `blank`, or `emptied` by the template.
+      omitted: the number of each kind of part that the template has left out.
+      closing: the tokens that close an answer.
+      remarks: log messages about the records.
     """
 
     train: Rows
     test: Rows
-    totals: dict[str, int]
+    digests: np.ndarray
+    totals: Counter[str]
+    omitted: dict[str, int]
+    closing: list[int]
+    remarks: list[str]
 
 
-class _Chat(NamedTuple):
+class _Rendered(NamedTuple):
     text: str
-    spans: list[Span]
-
-
-def holds_chats(file: Path, *, encoding: str | None, prefers_text: bool) -> bool:
-    """Whether the first line of a file is a chat. With `prefers_text`, a line that has a "text" is not.
-
-    Raises:
-      Refused: the file has chats in another form.
-    """
-    if not {".jsonl", ".ndjson", ".json"} & {suffix.lower() for suffix in file.suffixes}:
-        return False
-    with closing(json_lines(file, encoding=encoding)) as lines:
-        number, first = next(lines, (1, {}))
-    if isinstance(first, dict) and "text" not in first and "conversations" in first:
-        raise Refused(
-            f'line {number} of {file} has "conversations": expected lines such as {EXAMPLE}'
-        )
-    if isinstance(first, dict):
-        return "messages" in first and not (prefers_text and "text" in first)
-    with closing(pieces(file, encoding=encoding, as_lines=False)) as parts:
-        if '"messages"' in next(parts).text:
-            raise Refused(
-                f"line {number} of {file} is not a whole JSON object: expected one chat on each line, "
-                f"such as {EXAMPLE}"
-            )
-    return False
-
-
-def with_template(tokenizer: Any) -> tuple[Any, bool]:
-    """A copy of a tokenizer that has a chat template, and whether that is the plain one."""
-    copy, settings = (
-        tokens.plain_copy(tokenizer),
-        tokenizer_settings.to_save(tokenizer, is_gpt=True),
-    )
-    is_plain = "chat_template" not in settings
-    if is_plain and (end := tokens.ending(copy)) is not None:
-        settings.setdefault("eos_token", copy.id_to_token(end))
-    tokenizer_settings.attach(copy, {"chat_template": PLAIN, **settings})
-    return copy, is_plain
+    spans: list[chat_turns.Span]
 
 
 def load(
-    files: Sequence[Path],
+    reader: Reader,
     tokenizer: Any,
     *,
     context: int,
-    holds_out: bool,
-    packs: bool = True,
-    encoding: str | None = None,
-    cache: StrPath | None = None,
+    packs: bool,
+    holds_out: bool = False,
+    trained: Chats | None = None,
 ) -> Chats:
-    """Packs the chats of some files into rows of `context + 1` tokens, which are kept on disk.
+    """Packs the chats of a source into rows of `context + 1` tokens, which are kept on disk.
 
     Args:
-      files: JSON Lines files with one chat on each line.
-      tokenizer: a result of `with_template`.
+      reader: the source.
+      tokenizer: a result of `chat_templates.with_template`.
       context: the number of tokens that a row predicts. A longer chat loses its end.
-      holds_out: whether one chat in ten goes into `test`.
       packs: whether a row may have several chats.
-      encoding: see `tokens.load`.
-      cache: see `tokens.load`.
+      holds_out: whether one chat in ten goes into `test`. Its copies go with it.
+      trained: if given, all chats go into `test`, except for the copies of these.
 
     Raises:
-      Refused: a line is not a chat, or the template rejects it.
+      Refused: a record is not a chat, or the template rejects it.
     """
-    plain = tokens.plain_copy(tokenizer)
+    plain = plain_copy(tokenizer)
     plain.post_processor = None  # it would trim the offsets of tokens that are white space
-    about = tokenizer.chat_template, tokenizer.special_tokens_map, context, holds_out, packs, FORMAT
-    dtype = tokens.dtype_of(plain)
 
     def parts() -> Iterator[Arrays]:
-        totals: Counter[str] = Counter()
-        packers = {
-            name: _Packer(name, context + 1, dtype, packs=packs) for name in ("train", "test")
-        }
-        for whole, flags in _tokenized(_rendered(files, tokenizer, encoding), plain):
-            if not (flags[: context + 1] & COUNTS).any():
-                totals["dropped"] += 1
+        renderer, dtype = _Renderer(tokenizer), token_cache.dtype_of(plain)
+        packers = {x: _Packer(x, context + 1, dtype, packs=packs) for x in ("train", "test")}
+        totals = renderer.totals
+        sides: dict[int, str] = dict.fromkeys(trained.digests.tolist(), "copies") if trained else {}
+        for ids, flags, is_cut in _tokenized(reader.chats(renderer.render), plain, context + 1):
+            if not (flags & COUNTS).any():
+                totals["dropped" if is_cut else "unanswered"] += 1
                 continue
-            name = (
-                "test" if holds_out and _is_held_out(totals["train"] + totals["test"]) else "train"
-            )
-            totals.update({name: 1, "cut": int((flags[context + 1 :] & COUNTS).any())})
-            yield from packers[name].add(whole[: context + 1], flags[: context + 1])
+            digest = np.frombuffer(hashlib.sha256(ids.tobytes()).digest()[:8], np.uint64)
+            is_test = trained or (holds_out and _is_held_out(totals["train"], totals["test"]))
+            side = sides.setdefault(digest.item(), "test" if is_test else "train")
+            totals.update({side: 1, "cut": int(is_cut)})
+            if side in packers:
+                yield {f"{side}_digests": digest}
+                yield from packers[side].add(ids, flags)
         for packer in packers.values():
             yield from packer.finish()
-        yield {"totals": np.array([totals[name] for name in TOTALS], np.int64)}
+        closing = sorted(map(plain.token_to_id, renderer.closing))
+        yield {
+            "summary": token_cache.as_array([totals, renderer.omitted, closing, reader.remarks()])
+        }
 
-    arrays = tokens.kept(files, parts, about=(plain.to_str(), encoding, *about), cache=cache)
-    totals = dict(zip(TOTALS, arrays["totals"].tolist(), strict=True))
-    return Chats(_rows(arrays, "train", context), _rows(arrays, "test", context), totals)
+    about = plain.to_str(), tokenizer.chat_template, tokenizer.special_tokens_map, context, packs
+    split = trained.train.digest() if trained else holds_out
+    arrays = token_cache.kept(reader, parts, about=(*about, split))
+    totals, *summary = json.loads(arrays["summary"].tobytes())
+    train, test = (_rows(arrays, name, context) for name in ("train", "test"))
+    return Chats(train, test, arrays.get("train_digests", np.zeros(0)), Counter(totals), *summary)
+
+
+class _Renderer:
+    """Renders chats, and counts what the template does to them; see `Chats` for the attributes."""
+
+    def __init__(self, tokenizer: Any) -> None:
+        self.default = chat_templates.of_tokenizer(tokenizer)
+        self.for_tools = chat_templates.of_tokenizer(tokenizer, "tool_use")
+        added = tokenizer.get_added_tokens_decoder().values()
+        self.special = tuple(token.content for token in added if token.special)
+        self.totals: Counter[str] = Counter()
+        self.omitted: Counter[str] = Counter()
+        self.closing = {self.default.closing} - {""}
+
+    def render(self, chat: Chat) -> _Rendered:
+        template = self.for_tools if "tools" in chat.variables else self.default
+        chat = chat._replace(messages=[*map(template.adapted, chat.messages)])
+        omitted, emptied = chat_omissions.of(template, chat)
+        answers = {i: x for i, x in enumerate(chat.messages) if x["role"] == "assistant"}
+        skipped = emptied | {i for i, x in answers.items() if x.get("weight") == 0}
+        text, spans = chat_turns.marked(template, chat, skipped)
+        check_characters(text)
+        counted = [x for i, x in answers.items() if i not in skipped]
+        blank = sum("tool_calls" not in x and not x["content"].strip() for x in counted)
+        self.totals.update(emptied=len(emptied), blank=blank)
+        self.omitted.update(omitted)
+        # Llama 3 closes some tool calls with another token than its answers.
+        for turn in (text[begin:end].rstrip() for begin, end in spans):
+            if not turn.endswith((*self.closing,)):
+                self.closing.update(filter(turn.endswith, self.special))
+        return _Rendered(text, spans)
 
 
 def _rows(arrays: Arrays, name: str, context: int) -> Rows:
@@ -154,13 +149,16 @@ def _rows(arrays: Arrays, name: str, context: int) -> Rows:
             "weight": flags[:, 1:] & COUNTS > 0,
         }
 
-    return Rows(len(counted), read, counted)
+    digests = arrays.get(f"{name}_digests", np.zeros(0))
+    return Rows(len(counted), read, counted, lambda: digest_of([digests, counted]))
 
 
-def _is_held_out(number: int) -> bool:
-    """True for the second chat, and for one in each later ten, at a position that is not periodic."""
-    block, place = divmod(number, 10)
-    return place == (zlib.crc32(str(block).encode()) % 10 if block else 1)
+def _is_held_out(train: int, test: int) -> bool:
+    """True for the second different chat, and for one in each later ten, at a place that is not periodic."""
+    block, place = divmod(train + test, 10)
+    if not test:
+        return train > 0
+    return block > 0 and place == zlib.crc32(str(block).encode()) % 10
 
 
 class _Packer:
@@ -198,89 +196,22 @@ class _Packer:
         }
 
 
-def _tokenized(chats: Iterator[_Chat], tokenizer: Any) -> Iterator[tuple[np.ndarray, np.ndarray]]:
-    """The tokens of each chat, and their flags."""
-    while some := [*itertools.islice(chats, tokens.PIECES)]:
-        encoded = tokenizer.encode_batch([chat.text for chat in some], add_special_tokens=False)
-        for chat, made in zip(some, encoded, strict=True):
-            begins, ends = np.array(made.offsets, np.int64).reshape(-1, 2).T
+def _tokenized(
+    chats: Iterator[_Rendered], tokenizer: Any, length: int
+) -> Iterator[tuple[np.ndarray, np.ndarray, bool]]:
+    """The first `length` tokens of each chat, their flags, and whether an answer goes on after them."""
+    enough = length + tokens.MARGIN
+    for some in tokens.batches(chats):
+        starts = [chat.text[: 8 * enough] for chat in some]
+        encoded = tokenizer.encode_batch(starts, add_special_tokens=False)
+        for chat, start, made in zip(some, starts, encoded, strict=True):
+            while len(made) < enough and len(start) < len(chat.text):
+                start = chat.text[: 2 * len(start)]
+                made = tokenizer.encode(start, add_special_tokens=False)
+            begins, ends = np.array(made.offsets, np.int64).reshape(-1, 2).T.copy()
             flags = np.zeros(len(begins), np.uint8)
             for begin, end in chat.spans:
-                flags[(ends > begin) & (begins < end)] = COUNTS
+                flags[ends.searchsorted(begin, side="right") : begins.searchsorted(end)] = COUNTS
             flags[:1] = BEGINS  # nothing of its own chat comes before the first token
-            yield np.array(made.ids, np.uint32), flags
-
-
-def _rendered(files: Sequence[Path], tokenizer: Any, encoding: str | None) -> Iterator[_Chat]:
-    added = [token.content for token in tokenizer.get_added_tokens_decoder().values()]
-    sources = tokenizer.chat_template
-    sources = sources if isinstance(sources, Mapping) else {"default": sources}
-    if "default" not in sources:
-        raise Refused(
-            f"the tokenizer has the chat templates {[*sources]}: expected one named 'default'"
-        )
-    templates = {
-        name: ChatTemplate(
-            sources.get(name, sources["default"]), tokenizer.special_tokens_map, added
-        )
-        for name in ("default", "tool_use")
-    }
-    for file in files:
-        for number, line in json_lines(file, encoding=encoding):
-            try:
-                messages = _messages(line)
-                extras = {name: line[name] for name in ("tools", "documents") if line.get(name)}
-                template = templates["tool_use" if "tools" in extras else "default"]
-                text, spans = template.marked(messages, extras)
-                chat = _Chat(text, _weighted(spans, messages))
-            except Refused as error:
-                raise Refused(f"line {number} of {file}: {error}") from None
-            yield chat
-
-
-def _weighted(spans: list[Span], messages: Sequence[Message]) -> list[Span]:
-    """The turns that count: OpenAI's format leaves one out by `"weight": 0`."""
-    weights = [message.get("weight", 1) for message in messages if message["role"] == "assistant"]
-    if all(weight == 1 for weight in weights):
-        return spans
-    if len(weights) != len(spans) or any(weight not in (0, 1) for weight in weights):
-        raise Refused(
-            f"the assistant's {len(spans)} turns have the weights {weights}: expected 0 or 1 each"
-        )
-    return [*itertools.compress(spans, weights)]
-
-
-def _messages(line: Any) -> list[Message]:
-    """The messages of a line, without the entries that are null, which transformers drops too."""
-    given = line.get("messages") if isinstance(line, dict) else None
-    if not isinstance(given, list) or not all(isinstance(message, dict) for message in given):
-        what = "it is not valid JSON" if line is None else 'it has no list of "messages"'
-        raise Refused(f"{what}; expected a chat such as {EXAMPLE}")
-    messages = [{name: x for name, x in message.items() if x is not None} for message in given]
-    for number, message in enumerate(messages, 1):
-        if message.get("role") not in ROLES:
-            raise Refused(
-                f'message {number} has the "role" {message.get("role")!r}: expected system, user, assistant '
-                "or tool"
-            )
-        if "content" in message or not message.get("tool_calls"):
-            message["content"] = _text(message.get("content"), number)
-    if not any(message["role"] == "assistant" for message in messages):
-        raise Refused(
-            "no message is the assistant's, so there is nothing to learn from; remove the line"
-        )
-    return messages
-
-
-def _text(content: Any, number: int) -> str:
-    """The content of a message, which may be a list of parts that are all text."""
-    parts = content if isinstance(content, list) else [{"text": content}]
-    texts: list[Any] = [part.get("text") if isinstance(part, dict) else None for part in parts]
-    if not all(isinstance(text, str) for text in texts):
-        raise Refused(f'message {number} has the "content" {str(content)[:40]}: expected a text')
-    text = "".join(texts)
-    if BEGIN in text or END in text or text != text.encode(errors="replace").decode():
-        raise Refused(
-            f"message {number} has a code point that is no character, such as half of an emoji"
-        )
-    return text
+            is_cut = flags[length:].any() or any(end > len(start) for _, end in chat.spans)
+            yield np.array(made.ids[:length], np.uint32), flags[:length], bool(is_cut)

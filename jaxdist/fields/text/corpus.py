@@ -1,20 +1,27 @@
 """The data of a language model, from token shards, chats or texts: rows to train on, and held-out rows."""
 
 import math
+import os
 from collections.abc import Mapping, Sequence
-from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
 
 from jaxdist import data
 from jaxdist.errors import Refused
-from jaxdist.fields.text import chats, shards, text, tokens
-from jaxdist.fields.text.documents import find
-from jaxdist.fields.text.row_stream import Arrays, Rows
-from jaxdist.type_aliases import StrPath
+from jaxdist.fields.text import (
+    chat_templates,
+    chats,
+    examples,
+    shards,
+    sources,
+    text_windows,
+    tokens,
+)
+from jaxdist.fields.text.row_stream import Arrays, Rows, digest_of
+from jaxdist.fields.text.sources import Files, Source, listed
+from jaxdist.fields.text.special_tokens import Special
 
-Files = StrPath | Sequence[StrPath]
 TEST_ROWS = 1024  # the most windows that are held out of a source, and evaluated by default
 
 
@@ -24,9 +31,9 @@ class Reading(NamedTuple):
     context: int
     vocabulary: int
     tokenizer: Any
-    held_out: Files | None
-    encoding: str | None
-    cache: StrPath | None
+    special: Special
+    held_out: Any
+    options: examples.Options
 
 
 class Corpus(NamedTuple):
@@ -37,20 +44,20 @@ class Corpus(NamedTuple):
       weights: the weight of each source in the mixture.
       test: the held-out rows of each source.
       read: log messages that describe what was read.
-      tokenizer: the one to store with the model; for chats it has their template.
-      separators: the tokens with which a document begins.
+      separators: the tokens with which a document begins, unless the rows have `segments`.
+      closing: the tokens that close an answer.
     """
 
     train: Sequence[Rows]
     weights: Sequence[float]
     test: Sequence[Rows]
     read: Sequence[str]
-    tokenizer: Any = None
     separators: tuple[int, ...] = ()
+    closing: Sequence[int] = ()
 
 
-def of_shards(given: Files | Mapping[Any, float], how: Reading, *, ends: tuple[int, ...]) -> Corpus:
-    """The windows of token files; `ends` are the tokens that separate documents if there is no tokenizer."""
+def of_shards(given: Files | Mapping[Any, float], how: Reading) -> Corpus:
+    """The windows of token files."""
     weights = dict(given) if isinstance(given, Mapping) else {None: 1.0}
     numbers = all(
         isinstance(x, int | float | np.number) and 0 < x < math.inf for x in weights.values()
@@ -60,87 +67,151 @@ def of_shards(given: Files | Mapping[Any, float], how: Reading, *, ends: tuple[i
             f'tokens={given!r}: expected a positive weight for each pattern; write tokens={{"web_*.bin": '
             '0.8, "code_*.bin": 0.2}'
         )
-    train, test, lines, names = [], [], [], set()
-    for key, weight in weights.items():
-        files: Any = given if key is None else key
-        opened = shards.opened(files, vocabulary=how.vocabulary)
-        names |= {Path(shard.name).resolve() for shard in opened}
-        name = opened[0].name + (f" and {len(opened) - 1:,} more" if opened[1:] else "")
-        mine, held = _split(opened, name, how)
-        train, test = [*train, mine], [*test, *held]
-        kinds = "; ".join(dict.fromkeys(shard.kind for shard in opened))
+    groups = [_windows(given if key is None else key, how) for key in weights]
+    train, lines = [], []
+    for windows, weight in zip(groups, weights.values(), strict=True):
+        train.append(Rows(_training_size(windows, how), windows.read, digest=windows.digest))
+        kinds = "; ".join(dict.fromkeys(shard.kind for shard in windows.shards))
         share = f", {weight / sum(weights.values()):.1%} of the batches" if len(weights) > 1 else ""
-        lines.append(f"{name}: {sum(shard.size for shard in opened):,} tokens ({kinds}){share}")
+        lines.append(f"{_name(windows)}: {windows.offsets[-1]:,} tokens ({kinds}){share}")
+    if unused := sum(windows.unused for windows in groups):
+        lines.append(f"{unused:,} tokens at the ends of files fill no row, and are not used")
+    trained = [shard for windows in groups for shard in windows.shards]
+    if how.held_out is None:
+        held = [_unseen(x, rows.size, trained) for x, rows in zip(groups, train, strict=True)]
+    else:
+        windows = _windows(how.held_out, how)
+        _training_size(windows, how)
+        held = [_unseen(windows, 0, trained)]
+    lines += left_out(sum(copies for _, copies in held), "files")
+    test = [rows for rows, _ in held]
+    return Corpus(train, [*map(float, weights.values())], test, lines, how.special.separators)
+
+
+def _windows(files: Any, how: Reading) -> shards.Windows:
+    opened = shards.opened(files, vocabulary=how.vocabulary)
+    return shards.Windows(opened, context=how.context, vocabulary=how.vocabulary)
+
+
+def _unseen(
+    windows: shards.Windows, start: int, trained: Sequence[shards.Shard]
+) -> tuple[Rows, int]:
+    """The windows from `start` on that lie in no copy of a training shard, and the number of such copies."""
+    first, _ = next(windows.parts(start))
+    copies = shards.copies(windows.shards[first:], trained)
+    for shard, other in copies.items():
+        _check_disjoint([other.name], [shard.name])
+    kept: Sequence[int] = range(start, windows.size)
+    if copies:
+        kept = [
+            i for i in kept if not any(windows.shards[n] in copies for n, _ in windows.parts(i))
+        ]
+    return Rows(len(kept), lambda at: windows.read(np.array([kept[i] for i in at]))), len(copies)
+
+
+def of_text(source: Source | None, how: Reading) -> Corpus:
+    """The windows of documents, as tokens or as bytes."""
+
+    def windows(name: str, documents: tokens.Documents) -> shards.Windows:
+        shard = shards.Shard(name, len(documents.tokens), lambda: documents.tokens, "text")
+        return shards.Windows([shard], context=how.context, vocabulary=how.vocabulary)
+
+    name = source.name if source else "the Python language reference"
+    whole = text_windows.documents(source, how.options, how.tokenizer, how.special)
+    size = _training_size(windows(name, whole), how)
+    unit = "bytes" if how.tokenizer is None else "tokens"
+    lines = [f"{name}: {len(whole.tokens):,} {unit}", *whole.remarks]
+    if how.held_out is None:
+        held, copies = tokens.unseen(whole, size * how.context, whole)
+    else:
+        other = _held_out_source(source, how)
+        given = text_windows.documents(other, how.options, how.tokenizer, how.special)
+        _training_size(windows(other.name, given), how)
+        held, copies = tokens.unseen(given, 0, whole)
+        lines.append(f"held out: {other.name}, {len(given.tokens):,} {unit}")
+    has_several = len(whole.ends) > 1 or whole.remarks or how.special.origin == "end_token"
+    separators = how.special.separators if has_several else ()
+    train, test = (_rows(windows(name, x), x.inner, separators) for x in (whole, held))
+    train = train._replace(size=size, digest=lambda: digest_of([whole.digests]))
+    return Corpus([train], [1.0], [test], lines + left_out(copies, "documents"), separators)
+
+
+def _rows(windows: shards.Windows, inner: np.ndarray, separators: Sequence[int]) -> Rows:
+    """Rows of documents. They have `segments` if their tokens alone do not tell where the records end."""
+
+    def read(indices: np.ndarray) -> Arrays:
+        rows = windows.read(indices)
+        places = indices[:, None] * windows.context + np.arange(windows.context)
+        is_inner = inner.take(inner.searchsorted(places), mode="clip") == places
+        begins = np.isin(rows["tokens"][:, :-1], separators) & ~is_inner
+        return {**rows, "segments": 1 + np.cumsum(begins, axis=1, dtype=np.int32)}
+
+    return Rows(windows.size, read if len(inner) else windows.read)
+
+
+def of_chats(source: Source, how: Reading, *, packs: bool, template: str) -> Corpus:
+    """The rows of chats; without `packs` each has one chat. `template` is its name for the log."""
+
+    def load(source: Source, **split: Any) -> chats.Chats:
+        reader = examples.Reader(source, how.options)
+        return chats.load(reader, how.tokenizer, context=how.context, packs=packs, **split)
+
+    mine = held = load(source, holds_out=how.held_out is None)
+    remarks = _chat_remarks(mine, how)
     if how.held_out is not None:
-        _check_disjoint(names, find(how.held_out, option="held_out"))
-        test = [_held_out(shards.opened(how.held_out, vocabulary=how.vocabulary), how)]
-    ends = ends if how.tokenizer is None else tokens.separators(how.tokenizer)
-    return Corpus(train, [*map(float, weights.values())], test, lines, how.tokenizer, ends)
-
-
-def of_text(file: Files | None, how: Reading) -> Corpus:
-    """The windows of text files, as tokens or as bytes."""
-
-    def shard(file: Files | None) -> shards.Shard:
-        whole = text.joined(
-            file, how.tokenizer, encoding=how.encoding, cache=how.cache, begins=True
-        )
-        name = "the Python language reference" if file is None else _name(find(file))
-        return shards.Shard(name, len(whole), lambda: whole, "text")
-
-    mine, files = shard(file), [] if file is None else find(file)
-    train, test = _split([mine], mine.name, how)
-    if how.held_out is not None:
-        _check_disjoint({file.resolve() for file in files}, find(how.held_out, option="held_out"))
-        test = [_held_out([shard(how.held_out)], how)]
-    several = len(files) > 1 or any(".jsonl" in file.suffixes for file in files)
-    ends = tokens.separators(how.tokenizer) if how.tokenizer is not None and several else ()
-    line = f"{mine.name}: {mine.size:,} {'bytes' if how.tokenizer is None else 'tokens'}"
-    return Corpus([train], [1.0], test, [line], how.tokenizer, ends)
-
-
-def of_chats(files: Sequence[Path], how: Reading, *, packs: bool) -> Corpus:
-    """The rows of chat files; without `packs` each has one chat."""
-    if how.tokenizer is None:
+        held = load(_held_out_source(source, how), trained=mine)
+        remarks += [f"held out: {line}" for line in _chat_remarks(held, how)]
+    train, test = mine.totals["train"], held.totals["test"]
+    has_copies = held.totals["copies"] if held is not mine else train > 1
+    if not train or not (test or has_copies):
+        fix = "give more chats, or write a larger context"
+        if mine.totals["emptied"]:
+            fix = f"choose a chat_template that does not leave out the {listed([*mine.omitted], 5)}"
         raise Refused(
-            f"{files[0]} holds chats, which need a tokenizer: expected a pretrained model, such as "
-            "HuggingFaceTB/SmolLM2-135M-Instruct, with its tokenizer"
+            f"{source.name} has {train} chats to train on and {test} to evaluate with an answer within "
+            f"context={how.context} tokens: expected one or more of each; {fix}"
         )
-    tokenizer, is_plain = chats.with_template(how.tokenizer)
-
-    def load(files: Sequence[Path], *, holds_out: bool) -> chats.Chats:
-        options = {"context": how.context, "encoding": how.encoding, "cache": how.cache}
-        return chats.load(files, tokenizer, holds_out=holds_out, packs=packs, **options)
-
-    train, test, totals = load(files, holds_out=how.held_out is None)
-    if how.held_out is not None:
-        others = find(how.held_out, option="held_out")
-        _check_disjoint({file.resolve() for file in files}, others)
-        test, _, more = load(others, holds_out=False)
-        totals = {**totals, "test": more["train"]}
-    if not train.size or not test.size:
-        raise Refused(
-            f"{_name(files)} has {totals['train']} chats to train on and {totals['test']} to evaluate with "
-            f"an answer within context={how.context} tokens: expected one or more of each; give more chats, "
-            "or write a larger context"
-        )
-    assert train.counted is not None
-    whose = (
-        "a plain chat template, because the model has none"
-        if is_plain
-        else "the model's chat template"
-    )
+    assert mine.train.counted is not None
     lines = [
-        f"{_name(files)}: {totals['train']:,} chats in {train.size:,} rows of {how.context:,} tokens, and "
-        f"{totals['test']:,} held-out chats",
-        f"the loss counts the assistant's {int(train.counted.sum()):,} tokens, with {whose}",
+        f"{source.name}: {train:,} chats in {mine.train.size:,} rows of {how.context:,} tokens, and "
+        f"{test:,} held-out chats",
+        f"the loss counts the assistant's {int(mine.train.counted.sum()):,} tokens, with {template}",
+        *remarks,
+        *left_out(held.totals["copies"], "chats"),
+        *mine.remarks,
     ]
+    if "strftime_now" in str(how.tokenizer.chat_template):
+        lines.append(f"the chat template gets the date {chat_templates.DATE:%Y-%m-%d} on every day")
+    if not mine.closing:
+        lines.append(
+            "no special token closes an answer, so the model will not learn to stop; write "
+            "chat_template='plain', or a template whose tokens the tokenizer has"
+        )
+    return Corpus([mine.train], [1.0], [held.test], lines, closing=mine.closing)
+
+
+def _chat_remarks(loaded: chats.Chats, how: Reading) -> list[str]:
+    """Log messages about the parts of chats that the model will not learn."""
+    totals, lines = loaded.totals, []
     if totals["cut"] or totals["dropped"]:
         lines.append(
             f"context={how.context} is too short for some chats: {totals['cut']:,} lose the end of an "
             f"answer, and {totals['dropped']:,} without any answer in it are left out"
         )
-    return Corpus([train], [1.0], [test], lines, tokenizer)
+    if omitted := [f"{count:,} {kind}" for kind, count in loaded.omitted.items()]:
+        lines.append(f"the chat template leaves out {listed(omitted, 20)}")
+    meanings = {
+        "emptied": "answers do not count, because the template leaves them empty",
+        "unanswered": "chats are left out, because none of their answers counts",
+        "blank": 'answers are empty in the data, and are learned so unless they get "weight": 0',
+    }
+    return lines + [f"{totals[name]:,} {what}" for name, what in meanings.items() if totals[name]]
+
+
+def left_out(copies: int, kind: str) -> list[str]:
+    """The log message about held-out examples that are also trained on, if there are any."""
+    line = f"the evaluation leaves out {copies:,} {kind} that are also in the training data"
+    return [line] if copies else []
 
 
 def held_out_rows(corpus: Corpus, count: int | None) -> Arrays:
@@ -148,41 +219,46 @@ def held_out_rows(corpus: Corpus, count: int | None) -> Arrays:
     if count is not None and count < 1:
         raise Refused(f"test_windows={count}: expected one or more; write test_windows=64")
     shares = np.array(corpus.weights if len(corpus.test) > 1 else [1.0])
+    shares, tests = shares[[x.size > 0 for x in corpus.test]], [x for x in corpus.test if x.size]
+    if not tests:
+        return {}
     shares /= shares.sum()
     total = min(
-        count or TEST_ROWS, *(x.size / share for x, share in zip(corpus.test, shares, strict=True))
+        count or TEST_ROWS, *(x.size / share for x, share in zip(tests, shares, strict=True))
     )
     parts = []
-    for rows, share in zip(corpus.test, shares, strict=True):
+    for rows, share in zip(tests, shares, strict=True):
         taken = max(1, round(total * share))
         parts.append(rows.read(np.arange(taken) * rows.size // taken))
     arrays = {name: np.concatenate([part[name] for part in parts]) for name in parts[0]}
     return arrays | ({"weight": data.mask_weights(arrays["weight"])} if "weight" in arrays else {})
 
 
-def _split(opened: Sequence[shards.Shard], name: str, how: Reading) -> tuple[Rows, list[Rows]]:
-    """The windows to train on, and the last ones for the evaluation unless that has files of its own."""
-    rows = shards.windows(opened, context=how.context, vocabulary=how.vocabulary)
-    held = 0 if how.held_out is not None else min(TEST_ROWS, max(1, rows.size // 10))
-    if (size := rows.size - held) < 1:
+def _training_size(windows: shards.Windows, how: Reading) -> int:
+    """The number of windows that are not held out; rejects a source that has none."""
+    held = 0 if how.held_out is not None else min(TEST_ROWS, max(1, windows.size // 10))
+    if windows.size - held < 1:
         raise Refused(
-            f"{name} has {sum(shard.size for shard in opened):,} tokens, too few for context={how.context}: "
-            f"expected at least {(1 + held) * how.context + 1:,} in one file; write a smaller context"
+            f"{_name(windows)} has {windows.offsets[-1]:,} tokens, too few for context={how.context}: "
+            f"expected at least {(1 + held) * how.context + 1:,}; write a smaller context"
         )
-    last = Rows(held, lambda indices: rows.read(indices + size))
-    return rows._replace(size=size), [last] if held else []
+    return windows.size - held
 
 
-def _held_out(opened: Sequence[shards.Shard], how: Reading) -> Rows:
-    return _split(opened, opened[0].name, how)[0]
+def _held_out_source(trained: Source | None, how: Reading) -> Source:
+    source = sources.find(how.held_out, option="held_out")
+    _check_disjoint(trained.files if trained else (), source.files)
+    return source
 
 
-def _check_disjoint(trained: set[Path], held_out: Sequence[Path]) -> None:
-    if both := [file for file in held_out if file.resolve() in trained]:
+def _check_disjoint(trained: Sequence[Any], held_out: Sequence[Any]) -> None:
+    names = {*map(os.path.realpath, trained)}
+    if both := [file for file in held_out if os.path.realpath(file) in names]:
         raise Refused(
-            f"{both[0]} is held out and also among the training files: write a narrower pattern"
+            f"{both[0]} is held out and also among the training files: name it only once, with a narrower "
+            "pattern if necessary"
         )
 
 
-def _name(files: Sequence[Path]) -> str:
-    return f"{files[0]}" + (f" and {len(files) - 1:,} more" if files[1:] else "")
+def _name(windows: shards.Windows) -> str:
+    return listed([shard.name for shard in windows.shards], 1)

@@ -51,6 +51,7 @@ class Lora(NamedTuple):
     frozen_dtype: Any = None
     alpha: float | None = None
     layers: Sequence[str] | None = None
+    tokens: Sequence[int] = ()
 
 
 def check_params(params: Params) -> None:
@@ -69,7 +70,7 @@ def checked_lora(given: Lora, model: Any, params: Params) -> Lora:
         "lora_rank": given.rank or None,
     }
     named = [f"{name}={x!r}" for name, x in options.items() if x is not None]
-    if isinstance(model, nn.Module) and _has_adapter(params):
+    if isinstance(model, nn.Module) and has_adapter(params):
         if named:
             raise Refused(
                 f"{named[0]}, but the adapter has its own rank, alpha and layers: leave it out"
@@ -85,7 +86,7 @@ def checked_lora(given: Lora, model: Any, params: Params) -> Lora:
     return given
 
 
-def _has_adapter(params: Params) -> bool:
+def has_adapter(params: Params) -> bool:
     """Whether these are parameters of `jd.models.lora`; a user's model may have layers of the same names."""
     if not isinstance(params, Mapping) or {*params} != {"base", "lora"}:
         return False
@@ -97,6 +98,15 @@ def _has_adapter(params: Params) -> bool:
 
 def _is_shape(x: Any) -> bool:
     return isinstance(x, jax.ShapeDtypeStruct)
+
+
+def of(
+    model: Any, params: Params, *, forward: Callable[..., Any] | None, context: int, adapter: Lora
+) -> LanguageModel:
+    """The language model for the arguments of `jd.tasks.text`."""
+    if isinstance(model, GPT | Llama) and forward is None:
+        return of_decoder(model, params, context=context, adapter=adapter)
+    return of_any(model, params, forward=forward, context=context, adapter=adapter)
 
 
 def of_decoder(model: GPT | Llama, params: Params, *, context: int, adapter: Lora) -> LanguageModel:
@@ -180,17 +190,12 @@ def _initial(
     params = jax.tree.map(lambda x: jnp.zeros_like(x) if _is_shape(x) else x, params)  # only traced
     if not adapter.rank:
         return params
-    if _has_adapter(params):
-        return {"base": stored(params["base"]), "lora": params["lora"]}
-    return lora.init(
-        model,
-        stored(params),
-        tokens,
-        rank=adapter.rank,
-        key=key,
-        layers=adapter.layers,
-        alpha=adapter.alpha,
-    )
+    if has_adapter(params):
+        both = {"base": stored(params["base"]), "lora": params["lora"]}
+    else:
+        options = {"rank": adapter.rank, "layers": adapter.layers, "alpha": adapter.alpha}
+        both = lora.init(model, stored(params), tokens, key=key, **options)
+    return lora.with_tokens(both, adapter.tokens) if adapter.tokens else both
 
 
 def _as_dtype(params: Params, dtype: Any) -> Params:

@@ -1,6 +1,7 @@
 """Batches of rows of tokens from a mixture of sources, without an index of the rows in memory."""
 
-from collections.abc import Callable, Sequence
+import hashlib
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -22,11 +23,21 @@ class Rows(NamedTuple):
       read: `read(indices)` -> `tokens`, [rows, context + 1]; for chats also `segments` and the boolean
         `weight`, both [rows, context].
       counted: for each row, how many of its tokens count for the loss. None means all.
+      digest: `digest()` -> a hash of the data, which does not depend on the names of their files.
     """
 
     size: int
     read: Callable[[np.ndarray], Arrays]
     counted: np.ndarray | None = None
+    digest: Callable[[], str] = str
+
+
+def digest_of(arrays: Iterable[np.ndarray]) -> str:
+    """A hash of the bytes of some arrays."""
+    digest = hashlib.sha256()
+    for x in arrays:
+        digest.update(np.ascontiguousarray(x).data)
+    return digest.hexdigest()
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)
@@ -95,6 +106,16 @@ class RowStream:
             scales *= batch["weight"].shape[-1]
             batch["weight"] = batch["weight"] * scales.astype(np.float32)[:, None, None]
         return batch
+
+    def digest(self) -> str:
+        """A hash of the data of all sources."""
+        return " ".join(source.digest() for source in self.sources)
+
+    @property
+    def epoch_steps(self) -> list[float]:
+        """The steps in which a site sees each source once."""
+        rows = [self._slots * weight / sum(self.weights) for weight in self.weights]
+        return [x.size / taken for x, taken in zip(self.sources, rows, strict=True)]
 
     @property
     def _slots(self) -> int:

@@ -1,7 +1,8 @@
 """Files of tokens as nanoGPT, llm.c and NumPy write them, and the windows in them."""
 
 import codecs
-from collections.abc import Callable, Sequence
+import re
+from collections.abc import Callable, Iterator, Sequence
 from functools import lru_cache, partial
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
@@ -9,23 +10,18 @@ from typing import BinaryIO, NamedTuple
 import numpy as np
 
 from jaxdist.errors import Refused
-from jaxdist.fields.text.documents import find
-from jaxdist.fields.text.row_stream import Arrays, Rows
+from jaxdist.fields.text.row_stream import Arrays, digest_of
+from jaxdist.fields.text.sources import find
+from jaxdist.readers.byte_streams import format_of
+from jaxdist.readers.text_files import MARKS
 from jaxdist.type_aliases import StrPath
 
 # llm.c writes 256 int32 first: a magic number, a version and the number of tokens.
 LLMC_BYTES, LLMC = 1024, {20240520: (1, "<u2"), 20240801: (7, "<u4")}
 NPY = np.lib.format.MAGIC_PREFIX
-# The magic bytes of file formats that cannot be memory-mapped as tokens.
-OTHERS = {
-    b"\x1f\x8b\x08": "compressed with gzip",
-    b"\x28\xb5\x2f\xfd": "compressed with zstd",
-    b"PK\x03\x04": "an archive, such as .npz or .pt",
-    b"PAR1": "a Parquet file",
-    b"MMIDIDX": "an index of Megatron-LM",
-    (20240522).to_bytes(4, "little"): "an evaluation file of llm.c",
-}
 SAMPLE_BYTES = 1 << 15
+# A resumed run compares up to this many tokens of a source, and beyond that some blocks of each shard.
+COMPARED_TOKENS, BLOCKS, BLOCK_TOKENS = 1 << 28, 16, 2048
 OPEN_FILES = 128  # every memory map keeps its file open
 
 
@@ -60,7 +56,7 @@ def opened(files: StrPath | Sequence[StrPath], *, vocabulary: int) -> list[Shard
             raise Refused(f"{file} has changed since the run began ({error}): restore it") from None
 
     shards = []
-    for file in find(files, option="tokens"):
+    for file in find(files, option="tokens").files:
         try:
             with file.open("rb") as handle:
                 kind, dtype, offset, size = _layout(file, handle, vocabulary)
@@ -76,29 +72,84 @@ def opened(files: StrPath | Sequence[StrPath], *, vocabulary: int) -> list[Shard
     return shards
 
 
-def windows(shards: Sequence[Shard], *, context: int, vocabulary: int) -> Rows:
-    """The windows of `context + 1` tokens; each begins with the last token of the one before.
+class Windows:
+    """The windows of `context + 1` tokens in some shards; each begins with the last token of the one before.
 
-    What is left over at the end of a shard is dropped. Tokens are checked when their window is read.
+    A window lies in one shard, unless that would lose a whole shard or a tenth of the tokens. Then the
+    windows run through all shards. Tokens are checked when their window is read.
+
+    Attributes:
+      size: the number of windows.
+      unused: the number of tokens that are in no window.
 
     Example:
-      >>> rows = windows([Shard("a", 8, lambda: np.arange(8))], context=3, vocabulary=8)
-      >>> rows.size, rows.read(np.array([1]))["tokens"].tolist()
-      (2, [[3, 4, 5, 6]])
+      >>> shards = [Shard("a", 5, lambda: np.arange(5)), Shard("b", 3, lambda: np.arange(3))]
+      >>> windows = Windows(shards, context=3, vocabulary=8)
+      >>> windows.read(np.arange(windows.size))["tokens"].tolist(), windows.unused
+      ([[0, 1, 2, 3], [3, 4, 0, 1]], 1)
     """
-    starts = np.cumsum([0, *(max(0, shard.size - 1) // context for shard in shards)])
 
-    def read(indices: np.ndarray) -> Arrays:
-        tokens = np.empty((len(indices), context + 1), np.int32)
-        numbers = np.searchsorted(starts, indices, side="right") - 1
-        for row, number, index in zip(tokens, numbers, indices, strict=True):
-            first = int(index - starts[number]) * context
-            window = shards[number].tokens()[first : first + context + 1]
-            _check_vocabulary(shards[number], window, first=first, vocabulary=vocabulary)
-            row[:] = window
+    def __init__(self, shards: Sequence[Shard], *, context: int, vocabulary: int) -> None:
+        self.shards, self.context, self.vocabulary = shards, context, vocabulary
+        sizes = np.array([shard.size for shard in shards], np.int64)
+        self.offsets = np.concatenate([[0], np.cumsum(sizes)])
+        counts, rests = np.divmod(np.maximum(sizes - 1, 0), context)
+        if sizes[counts == 0].any() or 10 * rests.sum() > sizes.sum():
+            counts, rests = np.divmod([sizes.sum() - 1], context)
+        self.starts = np.concatenate([[0], np.cumsum(counts)])
+        self.size, self.unused = int(counts.sum()), int(rests.sum())
+
+    def parts(self, index: int) -> Iterator[tuple[int, slice]]:
+        """The numbers of the shards that a window lies in, and its place in each."""
+        group = self.starts.searchsorted(index, side="right") - 1
+        begin = int(self.offsets[group] + (index - self.starts[group]) * self.context)
+        end = begin + self.context + 1
+        first, last = self.offsets.searchsorted([begin, end - 1], side="right") - 1
+        for number in range(first, last + 1):
+            offset = int(self.offsets[number])
+            yield number, slice(max(0, begin - offset), end - offset)
+
+    def read(self, indices: np.ndarray) -> Arrays:
+        """See `Rows.read`."""
+        tokens = np.empty((len(indices), self.context + 1), np.int32)
+        for row, index in zip(tokens, indices, strict=True):
+            for number, place in self.parts(index):
+                shard = self.shards[number]
+                part = shard.tokens()[place]
+                _check_vocabulary(shard, part, first=place.start, vocabulary=self.vocabulary)
+                row[: len(part)], row = part, row[len(part) :]
         return {"tokens": tokens}
 
-    return Rows(int(starts[-1]), read)
+    def digest(self) -> str:
+        """See `Rows.digest`."""
+        is_small = self.offsets[-1] <= COMPARED_TOKENS
+        return digest_of(x.tokens() if is_small else _sample(x) for x in self.shards)
+
+
+def copies(shards: Sequence[Shard], others: Sequence[Shard]) -> dict[Shard, Shard]:
+    """Maps each of the shards that has the same tokens as another one among `others` to that one."""
+
+    def key(shard: Shard) -> tuple[int, str]:
+        return shard.size, digest_of([shard.tokens()[:BLOCK_TOKENS]])
+
+    sizes, similar = {shard.size for shard in shards} - {0}, {}
+    for other in others:
+        if other.size in sizes:
+            similar.setdefault(key(other), []).append(other)
+    originals = {}
+    for shard in shards:
+        for other in similar.get(key(shard), ()):
+            if other is not shard and np.array_equal(_sample(shard), _sample(other)):
+                originals[shard] = other
+                break
+    return originals
+
+
+def _sample(shard: Shard) -> np.ndarray:
+    if shard.size <= BLOCKS * BLOCK_TOKENS:
+        return shard.tokens()
+    starts = np.linspace(0, shard.size - BLOCK_TOKENS, BLOCKS).astype(np.int64)
+    return np.concatenate([shard.tokens()[x : x + BLOCK_TOKENS] for x in starts])
 
 
 def holds_tokens(file: Path) -> bool:
@@ -111,13 +162,13 @@ def holds_tokens(file: Path) -> bool:
     except OSError:
         return False
     has_header = start.startswith(NPY) or int.from_bytes(start[:4], "little") in LLMC
-    return has_header or (file.suffix == ".bin" and not _is_text(start))
+    return has_header or (file.suffix == ".bin" and not _is_text(start) and not format_of(start))
 
 
 def _layout(file: Path, handle: BinaryIO, vocabulary: int) -> tuple[str, np.dtype, int, int]:
     """The format of a shard, its dtype, the bytes before the tokens, and the number of tokens."""
     start, length = handle.read(SAMPLE_BYTES), file.stat().st_size
-    if what := next((what for magic, what in OTHERS.items() if start.startswith(magic)), None):
+    if what := format_of(start):
         raise Refused(
             f"{file} is {what}: expected tokens as nanoGPT, llm.c or numpy.save write them; convert it, or "
             "leave it out of the pattern"
@@ -136,6 +187,11 @@ def _layout(file: Path, handle: BinaryIO, vocabulary: int) -> tuple[str, np.dtyp
     elif _is_text(start):
         raise Refused(
             f"{file} is a text: expected tokens; write file={str(file)!r} instead of tokens="
+        )
+    elif what := _other_numbers(start):
+        raise Refused(
+            f"{file} has {what} in its first {len(start):,} bytes: expected tokens; write it again with "
+            "tokens.astype(np.uint32).tofile(file)"
         )
     else:
         kind, dtype, offset = "no header", _dtype_of(start, vocabulary), 0
@@ -181,13 +237,34 @@ def _dtype_of(start: bytes, vocabulary: int) -> np.dtype:
     return np.dtype("<u4" if is_wide else "<u2")
 
 
+def _other_numbers(start: bytes) -> str:
+    """What a file without a header has if that cannot be tokens; otherwise empty."""
+    if len(start) < 256:
+        return ""
+    if not any(start):
+        return "only zeros"
+    for dtype in ("<f8", "<f4"):
+        values = np.frombuffer(start[: len(start) // 8 * 8], dtype)
+        if not np.isfinite(values).all():
+            continue
+        sizes = np.abs(values[values != 0])
+        is_whole = (sizes % 1 == 0).all() and (sizes < 1 << 20).all()
+        is_centered = 0.3 < (values < 0).mean() < 0.7 and ((sizes > 1e-12) & (sizes < 1e4)).all()
+        if is_whole or is_centered:
+            return f"numbers of the dtype {values.dtype}"
+    return ""
+
+
 def _is_text(start: bytes) -> bool:
-    """Whether bytes are UTF-8 without control characters, which is unlikely for many tokens in a row."""
+    """Whether bytes are a text without control characters, which is unlikely for many tokens in a row."""
+    marked = next((name for mark, name in MARKS.items() if start.startswith(mark)), "utf-8")
     try:
-        text = codecs.getincrementaldecoder("utf-8")().decode(start)
-    except UnicodeDecodeError:
-        return False
-    return not any(letter < "\t" for letter in text)
+        text = codecs.getincrementaldecoder(marked)().decode(start)
+    except UnicodeDecodeError:  # in a Western code page, most bytes are still those of ASCII
+        text = start.decode("ascii", "ignore")
+        if len(text) < max(256, 0.8 * len(start)):
+            return False
+    return not re.search(r"[\x00-\x08]", text)
 
 
 def _check_vocabulary(shard: Shard, tokens: np.ndarray, *, first: int, vocabulary: int) -> None:

@@ -1,6 +1,7 @@
-"""The text that a language model writes at the end of a run."""
+"""The text that a language model writes at the end of a run, and a training row as text."""
 
-from collections.abc import Callable, Mapping
+import itertools
+from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
 import jax
@@ -15,6 +16,31 @@ BYTES = 256
 PROMPT, CONTINUATION = 32, 200
 
 
+def preview(batch: Mapping[str, Any], *, tokenizer: Any, is_bytes: bool) -> str:
+    """The first row of a batch as text, with the tokens that the loss counts in double brackets.
+
+    >>> batch = {"bytes": np.array([[[*b"Hi Ho", 0]]]), "weight": np.array([[[0, 0, 1, 1, 0]]])}
+    >>> preview(batch, tokenizer=None, is_bytes=True)
+    'Hi ⟦Ho⟧ (and 1 more that the loss does not count)'
+    """
+    row = np.asarray(batch["bytes" if "bytes" in batch else "tokens"])[0, 0]
+    weights = np.asarray(batch["weight"])[0, 0] if "weight" in batch else np.ones(len(row) - 1)
+    counts = np.trim_zeros(np.append(False, weights > 0), "b")
+
+    def decoded(tokens: list[int]) -> str:
+        if tokenizer is not None:
+            return tokenizer.decode(tokens, skip_special_tokens=False)
+        parts = (bytes([x]) if is_bytes and x < BYTES else b"<%d>" % x for x in tokens)
+        return b"".join(parts).decode(errors="replace")
+
+    text = ""
+    for is_counted, places in itertools.groupby(range(len(counts)), counts.__getitem__):
+        part = decoded(row[[*places]].tolist())
+        text += f"⟦{part}⟧" if is_counted else part
+    rest = len(row) - len(counts)
+    return text + (f" (and {rest:,} more that the loss does not count)" if rest else "")
+
+
 def continued(
     model: Any,
     logits: Callable[[Any, jax.Array], jax.Array],
@@ -23,6 +49,7 @@ def continued(
     *,
     test: Mapping[str, np.ndarray],
     tokenizer: Any,
+    stops: Collection[int],
 ) -> str:
     """How a model continues a held-out text, or answers a held-out chat.
 
@@ -33,17 +60,14 @@ def continued(
       key: a random key.
       test: the held-out rows.
       tokenizer: None means that the sample lists token ids.
+      stops: the tokens that end an answer, which are those of the exported model.
     """
-    row, ends = test["tokens"][0].astype(np.int32), set()
+    row = test["tokens"][0].astype(np.int32)
     is_ours, is_chat = isinstance(model, GPT | Llama), "weight" in test
     context = model.context if is_ours else len(row) - 1
     start = row[: max(1, min(PROMPT, context // 2))]
     if is_chat:
-        counts = np.append(test["weight"][0] > 0, False)
-        first = int(counts.argmax())
-        start, last = row[: first + 1], int(row[first + counts[first:].argmin()])
-        added = tokenizer.get_added_tokens_decoder()
-        ends = {last} & {*added} or {number for number, token in added.items() if token.special}
+        start = row[: int((test["weight"][0] > 0).argmax()) + 1]
     if is_ours:
         length = min(CONTINUATION, context - len(start))
         options: dict[str, Any] = {
@@ -61,7 +85,7 @@ def continued(
             logits, params, start, key, context=context, length=min(CONTINUATION, context)
         )
     new = np.asarray(drawn).tolist()
-    end = next((place + 1 for place, token in enumerate(new) if token in ends), None)
+    end = next((place + 1 for place, token in enumerate(new) if is_chat and token in stops), None)
     tokens = [*start.tolist(), *new[:end]]
     if tokenizer is None:
         return " ".join(map(str, tokens))

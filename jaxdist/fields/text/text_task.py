@@ -2,23 +2,30 @@
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 import jax
 import jax.numpy as jnp
 import numpy as np
-from flax.core import FrozenDict
 
-from jaxdist import data
 from jaxdist.arguments import is_count
 from jaxdist.errors import Refused
-from jaxdist.fields.text import chats, corpus, language_models
+from jaxdist.fields.text import (
+    chat_templates,
+    corpus,
+    examples,
+    language_models,
+    sources,
+    special_tokens,
+    text_data,
+    trained_tokens,
+)
 from jaxdist.fields.text.chat_templates import PLAIN
-from jaxdist.fields.text.documents import find
 from jaxdist.fields.text.language_models import LanguageModel
-from jaxdist.fields.text.row_stream import Arrays, RowStream
-from jaxdist.fields.text.text_samples import BYTES, continued, written
-from jaxdist.fields.text.tokens import plain_copy
+from jaxdist.fields.text.row_stream import RowStream
+from jaxdist.fields.text.special_tokens import plain_copy
+from jaxdist.fields.text.text_data import Data
+from jaxdist.fields.text.text_samples import BYTES, continued, preview, written
 from jaxdist.models import GPT, Llama, pretrained
 from jaxdist.tasks import evaluation
 from jaxdist.tasks.base import Task
@@ -31,26 +38,10 @@ LOGITS = 1 << 26
 # Its tokens show how a tokenizer treats case, accents, digits and white space.
 PROBE = "The caf\u00e9 isn't OPEN  until 10:45,\n\tand the sites don't know it."
 CONTEXT = 2048  # the default for a `Llama`, whose own context may be 131,072
-
-
-class Data(NamedTuple):
-    """The data of the task.
-
-    Attributes:
-      stream: the training batches.
-      test: the held-out rows.
-      tokenizer: the one to store with the model.
-      is_bytes: whether the tokens are the bytes of a text.
-      separators: the tokens with which a document begins.
-      read: log messages that describe what was read.
-    """
-
-    stream: Any
-    test: Arrays
-    tokenizer: Any
-    is_bytes: bool
-    separators: tuple[int, ...] = ()
-    read: Sequence[str] = ()
+NO_EVALUATION = (
+    "nothing is evaluated, because the held-out data repeat the training data; remove the copies, or write "
+    "held_out='OTHER_FILE'"
+)
 
 
 def text(
@@ -58,7 +49,7 @@ def text(
     *,
     model: Any = SMALL,
     batch_size: int = 8,
-    file: StrPath | Sequence[StrPath] | None = None,
+    file: sources.Given | None = None,
     paragraphs: bool = False,
     seed: int = 0,
     tokenizer: Any = None,
@@ -69,7 +60,7 @@ def text(
     encoding: str | None = None,
     cache: StrPath | None = None,
     tokens: StrPath | Sequence[StrPath] | Mapping[Any, float] | None = None,
-    held_out: StrPath | Sequence[StrPath] | None = None,
+    held_out: sources.Given | None = None,
     end_token: int | None = None,
     forward: Callable[..., Any] | None = None,
     sites: int = 1,
@@ -77,6 +68,9 @@ def text(
     lora_alpha: float | None = None,
     lora_layers: Sequence[str] | None = None,
     base_model: str | None = None,
+    column: str | Sequence[str] | None = None,
+    chat_template: StrPath | None = None,
+    lora_tokens: Sequence[str] | None = None,
 ) -> Task:
     """Predicts the next token of texts, chats or token shards; by default the bytes of Python's reference.
 
@@ -88,8 +82,9 @@ def text(
 
     To fine-tune a model, pass what `jd.models.load_pretrained` returns: `model`, `params` and `tokenizer`.
 
-    A `.jsonl` file whose lines have `messages` holds chats. They are rendered with `tokenizer.chat_template`,
-    or with a plain template if there is none, and packed into rows. Only the assistant's tokens count.
+    A record with `text` is a document. One with `messages`, `conversations`, `prompt` and `completion`, or
+    `instruction` and `output` is a chat. Chats are rendered with a chat template and packed into rows, and
+    only the assistant's tokens count. `Task.read` names whatever is not used; see docs/text_data.md.
 
     The documents and chats of a row do not attend to each other. There are two exceptions: a `GPT` on text
     files, unless `end_token`, `held_out` or `sites` is given; and texts for a model that takes neither a mask
@@ -103,8 +98,9 @@ def text(
         `params` a function `model(params, tokens)`. It gets further arguments as `forward` does, and may
         return a tuple that begins with the logits.
       batch_size: rows per worker and step.
-      file: the path of a text or of chats, a pattern, or several of these. None means the Python language
-        reference, which depends on the version of Python (see `jd.data.text.load`).
+      file: a path, a pattern, the folder of a data set, several of these, or a sequence of dicts such as a
+        Hugging Face `Dataset`. Files may be plain text, JSON or Parquet, and may be compressed. None means
+        the Python language reference, which depends on the version of Python (see `jd.data.text.load`).
       paragraphs: train on single paragraphs, which are padded to whole windows, instead of windows that run
         through the text. Each byte has the same weight then, for any number of workers and microbatches
         (`jd.data.mask_weights`). These weights need four times the memory of the text.
@@ -119,15 +115,16 @@ def text(
         most 2,048.
       test_windows: how many held-out rows to evaluate, evenly spread. None means all, but at most 1,024
         except for a `GPT` on text files.
-      encoding: the encoding of files that are tokenized, see `jd.data.text.load`.
+      encoding: the encoding of the files, see `jd.data.text.load`.
       cache: the folder for the tokens, see `jd.data.text.load`.
       tokens: instead of `file`, the path or the pattern of token shards, as nanoGPT, llm.c or `numpy.save`
         write them. They are mapped into memory, and a process reads only its own rows. A dict mixes several
         patterns by weights: `{"web_*.bin": 0.8, "code_*.bin": 0.2}`.
       held_out: the files for the evaluation, of the same kind as those for training. None means one chat in
         ten, or the last tenth of the windows, but at most 1,024 of them except for a `GPT` on text files.
-      end_token: the token between two documents. None means that of the tokenizer, or for `tokens` without a
-        tokenizer the model's `eos_token_id`.
+        Examples that are also trained on are left out, and if none remains, there is no evaluation.
+      end_token: the token after each document, and the `eos_token` of a chat template. None means the
+        tokenizer's `eos_token`, or else the model's `eos_token_id`.
       forward: `forward(params, tokens, ...)` -> the logits, where `params` may be a module. It gets those of
         these arguments that it names: `positions` or `position_ids`, which restart in each document;
         `segments` or `segment_ids`, which number the documents from 1; `mask` or `attention_mask`, bool
@@ -142,11 +139,18 @@ def text(
       lora_layers: the layers that get LoRA, by their names in the model or, for a `Llama` or `GPT`, in PEFT:
         `["q_proj", "v_proj"]`. None means all dense layers.
       base_model: the name or folder of the pretrained model, which an exported LoRA adapter refers to.
+      column: the field of the records that has the text or the messages. Of several fields, the last is the
+        answer, and the others are joined to the prompt: `["question", "answer"]`.
+      chat_template: `"plain"`, `"chatml"`, `"concatenated"`, the name of one of the model's templates, a
+        Jinja file or its text, or the folder of another model. None means `tokenizer.chat_template`, or the
+        plain one if there is none. It is exported with the model.
+      lora_tokens: tokens whose embeddings are trained with LoRA: `["<|im_end|>"]`. None means the token that
+        closes an answer in `chat_template=`, unless the model stops at it already.
 
     Returns:
       A `Task`. Batches have `tokens`, integers [workers, batch_size, context + 1]; for a `GPT` on bytes their
       name is `bytes`. Chats and paragraphs also have `weight`, float32 [workers, batch_size, context], and
-      chats have `segments` of that shape.
+      chats and records that contain the end token have `segments` of that shape.
 
     Raises:
       Refused: the model has fewer tokens than the data, or a file cannot be read, is damaged or is too short.
@@ -164,56 +168,49 @@ def text(
         adapter = language_models.checked_lora(adapter, model, params)
     if frozen_dtype is not None and isinstance(model, GPT | Llama) and model.dtype is None:
         model = model.clone(dtype=jnp.float32)
-    if isinstance(model, GPT | Llama) and forward is None:
-        network = language_models.of_decoder(model, params, context=size, adapter=adapter)
-    else:
-        network = language_models.of_any(
-            model, params, forward=forward, context=size, adapter=adapter
+    if tokens is not None and (file is not None or column):
+        raise Refused(
+            f"{'column' if file is None else 'file'} and tokens={tokens!r}: expected one of them"
         )
-    if tokens is not None and file is not None:
-        raise Refused(f"file={file!r} and tokens={tokens!r}: expected one of them")
+    source = None if file is None else sources.find(file)
+    options = examples.Options(column, encoding, cache)
+    is_gpt, is_bytes = isinstance(model, GPT), tokenizer is None and tokens is None
+    special = special_tokens.of(tokenizer, None if is_bytes else model, end_token)
+    reader, template = source and examples.Reader(source, options), ""
+    if reader and not is_bytes and reader.holds_chats(prefers_text=is_gpt):
+        tokenizer, template = chat_templates.with_template(tokenizer, chat_template, special)
+    elif chat_template is not None:
+        raise Refused("chat_template is only for chats with a tokenizer: leave it out")
+    adapter = trained_tokens.added(
+        adapter, lora_tokens, model, tokenizer, has_new_template=chat_template is not None
+    )
+    network = language_models.of(model, params, forward=forward, context=size, adapter=adapter)
     if tokens is None:
         _check_vocabulary(model, network.vocabulary, tokenizer, is_trained=params is not None)
-    how = corpus.Reading(size, network.vocabulary, tokenizer, held_out, encoding, cache)
-    order = {"workers": workers, "batch_size": batch_size, "seed": seed}
-    is_gpt = isinstance(model, GPT)
-    # GPT runs of earlier releases must keep their batches.
-    is_plain = tokens is None and held_out is None and end_token is None and sites == 1
-    files = [] if file is None or (is_gpt and is_plain and tokenizer is None) else find(file)
-    has_chats = any(chats.holds_chats(x, encoding=encoding, prefers_text=is_gpt) for x in files[:1])
-    if paragraphs and (has_chats or not is_plain):
+    if end_token is not None and end_token >= network.vocabulary:
+        raise Refused(f"end_token={end_token}: expected a token from 0 to {network.vocabulary - 1}")
+    how = corpus.Reading(size, network.vocabulary, tokenizer, special, held_out, options)
+    order = text_data.Order(workers, batch_size, seed, sites, test_windows)
+    is_plain = all(x is None for x in (tokens, held_out, end_token)) and sites == 1 and not template
+    if paragraphs and not is_plain:
         raise Refused(
             "paragraphs=True is for the bytes of a text, without held_out, end_token and sites"
         )
-    if paragraphs or (is_gpt and is_plain and not has_chats):
-        loaded = _windows(file, how, paragraphs=paragraphs, test_windows=test_windows, **order)
-    else:
-        if tokens is not None:
-            read = corpus.of_shards(tokens, how, ends=_ends(model))
-        else:
-            read = (
-                corpus.of_chats(files, how, packs=network.separates)
-                if has_chats
-                else corpus.of_text(file, how)
-            )
-        stream = RowStream(sources=read.train, weights=read.weights, sites=sites, **order)
-        test = corpus.held_out_rows(read, test_windows)
-        is_bytes = tokenizer is None and tokens is None
-        loaded = Data(stream, test, read.tokenizer, is_bytes, read.separators, read.read)
-        loaded = (
-            loaded
-            if has_chats
-            else _separated(loaded, network, end_token, tells=tokens is not None)
+    if paragraphs or (is_gpt and is_plain):  # GPT runs of earlier releases must keep their batches
+        loaded = text_data.of_windows(source, how, order, paragraphs=paragraphs)
+    elif source and template:
+        loaded = text_data.of_chats(
+            source, how, order, separates=network.separates, template=template
         )
-    task = _task(
-        _ending(model, end_token), network, loaded, batch_size, is_trained=params is not None
-    )
+        loaded.read.extend(trained_tokens.remarks(adapter, loaded.ends, model, params, tokenizer))
+    else:
+        loaded = text_data.of_documents(source, tokens, how, order, separates=network.separates)
+    loaded.read.extend(source.remarks if source else ())
+    task = _task(model, network, loaded, batch_size, is_trained=params is not None)
+    if not adapter.rank:
+        return task
     named = pretrained.peft.about_base(base_model, frozen_dtype)
-    return (
-        task._replace(frozen=("base",), metadata={**task.metadata, **named})
-        if adapter.rank
-        else task
-    )
+    return task._replace(frozen=("base",), metadata={**task.metadata, **named})
 
 
 def _task(
@@ -221,6 +218,8 @@ def _task(
 ) -> Task:
     unit = "bytes" if "bytes" in loaded.test else "tokens"
     size, tokenizer = loaded.test[unit].shape[1] - 1, loaded.tokenizer
+    model = special_tokens.stopping_at(model, tokenizer, loaded.ends)
+    stops = special_tokens.stops(model) or loaded.ends
 
     def predict(params: Any, tokens: jax.Array) -> Any:
         return network.logits(params, tokens, None, None)
@@ -228,14 +227,13 @@ def _task(
     def samples(params: Any, key: jax.Array) -> dict[str, str]:
         if loaded.is_bytes:
             return {"text": written(predict, params, key, context=size, length=min(4 * size, 1024))}
-        return {
-            "text": continued(model, predict, params, key, test=loaded.test, tokenizer=tokenizer)
-        }
+        options = {"test": loaded.test, "tokenizer": tokenizer, "stops": stops}
+        return {"text": continued(model, predict, params, key, **options)}
 
     def losses(params: Any, batch: Any, key: jax.Array | None = None) -> jax.Array:
         """The mean cross entropy of each row, in nats."""
         tokens, segments = batch[unit].astype(jnp.int32), batch.get("segments")
-        if loaded.separators:
+        if loaded.separators and segments is None:
             begins = jnp.isin(tokens[:, :-1], np.array(loaded.separators, np.int32))
             segments = 1 + jnp.cumsum(begins, axis=1, dtype=jnp.int32)
         of_each = network.losses(params, tokens[:, :-1], segments, key, tokens[:, 1:])
@@ -252,18 +250,24 @@ def _task(
         before = partial(network.init, jax.random.key(0)) if is_trained else None
         test = perplexity(losses, loaded.test, batch_size=rows, before=before)
     is_known = isinstance(model, Llama) or (isinstance(model, GPT) and not loaded.is_bytes)
+    metadata = pretrained.about(model, tokenizer) if is_known else {}
+    remarks = metadata.get("tokenizer_remark"), None if loaded.is_held_out else NO_EVALUATION
+    test = test._replace(training_batch_size=batch_size)
     return Task(
         init=network.init,
         loss_fn=lambda params, batch, key: (losses(params, batch, key).mean(), {}),
         stream=loaded.stream,
-        evaluations={"test": test._replace(training_batch_size=batch_size)},
+        evaluations={"test": test} if loaded.is_held_out else {},
         samples=samples,
         predict=predict,
         example=loaded.test[unit][:1, :-1].astype(np.int32),
-        metadata=pretrained.about(model, tokenizer) if is_known else {},
-        read=loaded.read,
+        metadata=metadata,
+        read=[*loaded.read, *filter(None, remarks)],
         meaning=_meaning(loaded, network.vocabulary),
         tokens_per_example=size if isinstance(loaded.stream, RowStream) else 0,
+        epoch_steps=loaded.epoch_steps,
+        preview=partial(preview, tokenizer=tokenizer, is_bytes=loaded.is_bytes),
+        data_digest=loaded.digest,
     )
 
 
@@ -281,70 +285,6 @@ def _meaning(loaded: Data, vocabulary: int) -> dict[str, Any]:
     # A site with texts has the model's template too, and may train with one that has chats.
     template = getattr(loaded.tokenizer, "chat_template", None) or PLAIN
     return meaning_of(loaded.tokenizer) | ({} if template == PLAIN else {"chat template": template})
-
-
-def _windows(
-    file: Any,
-    how: corpus.Reading,
-    *,
-    paragraphs: bool,
-    test_windows: int | None,
-    workers: int,
-    batch_size: int,
-    seed: int,
-) -> Data:
-    """The windows or paragraphs of a text, of which each worker has a fixed share."""
-    options = {"tokenizer": how.tokenizer, "encoding": how.encoding, "cache": how.cache}
-    loaded = data.text.load(file, context=how.context, paragraphs=paragraphs, **options)
-
-    def arrays(windows: np.ndarray) -> Arrays:
-        # Normalized over the whole data set, so that no worker needs the batches of the others.
-        weights = {"weight": data.mask_weights(windows[:, 1:] != 0)} if paragraphs else {}
-        return {"bytes" if how.tokenizer is None else "tokens": windows, **weights}
-
-    shares = data.split.iid(len(loaded.train), workers, seed=seed)
-    stream = data.Stream(arrays(loaded.train), shares, batch_size=batch_size, seed=seed)
-    return Data(
-        stream, arrays(spread(loaded.test, test_windows)), how.tokenizer, how.tokenizer is None
-    )
-
-
-def _separated(loaded: Data, network: LanguageModel, end_token: int | None, *, tells: bool) -> Data:
-    """Sets the tokens that separate documents, and logs them; with `tells`, also if there are none."""
-    if end_token is not None and not (
-        is_count(end_token, least=0) and end_token < network.vocabulary
-    ):
-        raise Refused(
-            f"end_token={end_token!r}: expected a token from 0 to {network.vocabulary - 1}"
-        )
-    ends = tuple(sorted(loaded.separators)) if end_token is None else (int(end_token),)
-    if ends and network.separates:
-        line = f"documents are split at token {' and '.join(map(str, ends))}, and do not attend to each other"
-    elif ends:
-        ends, line = (
-            (),
-            "documents attend to each other, because the model takes neither mask nor segments",
-        )
-    elif tells:
-        line = "no token is known to end a document, so all attend to each other; GPT-2 has end_token=50256"
-    else:
-        return loaded
-    return loaded._replace(separators=ends, read=[*loaded.read, line])
-
-
-def _ending(model: Any, end_token: int | None) -> Any:
-    """The model to export: if it has no end token, it gets the one that separates the documents."""
-    if end_token is None or not isinstance(model, GPT | Llama):
-        return model
-    known = {name: x for name, x in model.special_tokens.items() if x is not None}
-    return model.clone(special_tokens=FrozenDict({"eos_token_id": int(end_token), **known}))
-
-
-def _ends(model: Any) -> tuple[int, ...]:
-    end: Any = (
-        model.special_tokens.get("eos_token_id", ()) if isinstance(model, GPT | Llama) else ()
-    )
-    return end if isinstance(end, tuple) else (end,)
 
 
 def _context(model: Any, context: int | None) -> int:
@@ -382,16 +322,3 @@ def _check_vocabulary(model: Any, vocabulary: int, tokenizer: Any, *, is_trained
             f"the model has vocabulary={vocabulary}: expected a token for every {what}; write "
             f"{name}(vocabulary={known}, ...)"
         )
-
-
-def spread(windows: np.ndarray, count: int | None) -> np.ndarray:
-    """At most `count` windows, evenly spread over the text; None: all.
-
-    >>> spread(np.arange(10), 3).tolist()
-    [0, 3, 6]
-    """
-    if count is None or count >= len(windows):
-        return windows
-    if count < 1:
-        raise Refused(f"test_windows={count}: expected one or more; write test_windows=64")
-    return windows[np.arange(count) * len(windows) // count]

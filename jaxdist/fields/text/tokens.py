@@ -1,192 +1,196 @@
-"""The tokens of texts that may be larger than memory, packed one document after another and kept on disk."""
+"""The tokens or bytes of documents, one document after another."""
 
 import hashlib
 import itertools
 import json
 import os
-import shutil
-import tempfile
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack
-from pathlib import Path
-from typing import Any
+import re
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any, NamedTuple
 
 import numpy as np
 
-from jaxdist.errors import Refused
-from jaxdist.fields.text.documents import find, pieces
-from jaxdist.storage import home, paths
-from jaxdist.storage.array_cache import cached
-from jaxdist.type_aliases import StrPath
+from jaxdist import limits
+from jaxdist.fields.text import token_cache
+from jaxdist.fields.text.examples import Document, Reader
+from jaxdist.fields.text.row_stream import Arrays
+from jaxdist.fields.text.special_tokens import Special, plain_copy
 
-# The end-of-document tokens of known models.
-ENDS = ("<|endoftext|>", "</s>", "<|end_of_text|>", "<eos>", "<|im_end|>", "[SEP]")
-PIECES = 64  # the number of pieces that are tokenized in parallel
+# A tokenizer needs about 100 bytes for each character, so it gets a long text in pieces of this length.
+CHARACTERS = 1 << 16
+MARGIN = 256  # the characters on each side of a cut that may change the tokens there
+WORD_END = re.compile(r"\S(?=\s)")
 
 
-def load(
-    file: StrPath | Sequence[StrPath],
-    tokenizer: Any,
-    *,
-    encoding: str | None = None,
-    cache: StrPath | None = None,
-    begins: bool = False,
-) -> np.ndarray:
-    """The tokens of all documents, one after another, each followed by the token that ends a text.
+class Documents(NamedTuple):
+    """Documents in one array.
 
-    They are made once, for each tokenizer and until a file changes, and then mapped into memory: a process
-    reads only those that it uses. If several processes share the folder, only one tokenizes.
-
-    Args:
-      file: see `jaxdist.data.documents`.
-      tokenizer: a `tokenizers.Tokenizer`, or a fast tokenizer of transformers.
-      encoding: the text encoding; None means that of the byte-order mark, or UTF-8.
-      cache: the folder in which the tokens are kept, 2 bytes each if all are below 65,536, else 4;
-        None: `~/.cache/jaxdist/tokens`.
-      begins: whether each document begins with the tokens that the tokenizer puts before a text.
-
-    Returns:
-      uint16 or uint32 [tokens], read-only.
-
-    Raises:
-      Refused: a file cannot be read, or `tokenizer` is not a tokenizer.
+    Attributes:
+      tokens: those of all documents, with their special tokens.
+      ends: the position after each document.
+      digests: a hash of each document, uint64; 0 for an empty one.
+      inner: the positions of the separators that are inside of a record, and so do not end a document.
+      remarks: log messages about the records; empty for plain text.
     """
-    files = find(file)
+
+    tokens: np.ndarray
+    ends: np.ndarray
+    digests: np.ndarray
+    inner: np.ndarray
+    remarks: Sequence[str] = ()
+
+
+class _Piece(NamedTuple):
+    """A part of a document. Its first `overlap` tokens repeat the end of the piece before."""
+
+    text: str
+    overlap: int
+    is_last: bool
+    is_record: bool
+
+
+def load(reader: Reader, tokenizer: Any, special: Special) -> Documents:
+    """The documents of a source: as tokens in the cache, or without a tokenizer as bytes in memory."""
+    arrays = _bytes(reader, special) if tokenizer is None else _tokens(reader, tokenizer, special)
+    tokens, ends, digests, inner = (arrays.get(x, np.zeros(0, int)) for x in Documents._fields[:4])
+    return Documents(tokens, ends, digests, inner, json.loads(arrays["remarks"].tobytes()))
+
+
+def _tokens(reader: Reader, tokenizer: Any, special: Special) -> Arrays:
     plain = plain_copy(tokenizer)
-    dtype, start = dtype_of(plain), _beginning(plain) if begins else []
-    # Earlier releases cached such tokens in two bytes, so their cache must not be reused.
-    wider = ["uint32"] if plain.get_vocab_size() <= 1 << 16 and dtype == np.uint32 else []
+    dtype = np.promote_types(token_cache.dtype_of(plain), np.min_scalar_type(special.last or 0))
+    end = None if special.last is None else plain.id_to_token(special.last)
 
-    def parts() -> Iterator[dict[str, np.ndarray]]:
-        for part in _tokenized(files, plain, encoding, start):
-            yield {"tokens": part.astype(dtype)}
+    def encode(texts: list[str]) -> list[list[int]]:
+        return [x.ids for x in plain.encode_batch_fast(texts, add_special_tokens=False)]
 
-    about = plain.to_str(), encoding, *start
-    return kept(files, parts, about=about, cache=cache, version=wider).get(
-        "tokens", np.empty(0, dtype)
-    )
+    def encoded() -> Iterator[tuple[_Piece, np.ndarray]]:
+        pieces = (x for each in reader.documents() for x in _pieces(each, encode, end))
+        for some in batches(pieces):
+            for piece, ids in zip(some, encode([x.text for x in some]), strict=True):
+                yield piece, np.array(ids[piece.overlap :], dtype)
+
+    about = plain.to_str(), special.first, special.last, special.separators
+    return token_cache.kept(reader, lambda: _joined(reader, encoded(), special), about=about)
 
 
-def kept(
-    files: Sequence[Path],
-    parts: Callable[[], Iterator[dict[str, np.ndarray]]],
-    *,
-    about: Sequence[Any],
-    cache: StrPath | None,
-    version: Sequence[str] = (),
-) -> dict[str, np.ndarray]:
-    """Arrays that are made from files once, piece by piece, and then mapped into memory.
+def _bytes(reader: Reader, special: Special) -> Arrays:
+    dtype = np.min_scalar_type(special.last or 0)
+    for file in reader.source.files:
+        limits.check(limits.FILE_BYTES, file.stat().st_size if os.path.isfile(file) else 0, file)
 
-    Args:
-      files: the arrays are made again when one of them changes.
-      parts: `parts()` yields the next pieces of some arrays, by name.
-      about: all else that the arrays depend on, as JSON.
-      cache: see `load`.
-      version: tells these arrays from those that an earlier release has made of the same files.
+    def encoded() -> Iterator[tuple[_Piece, np.ndarray]]:
+        for chunks, is_record in reader.documents(keeps_bytes=True):
+            texts = filter(None, chunks)
+            for text, following in itertools.pairwise(
+                itertools.chain([next(texts, "")], texts, [""])
+            ):
+                ids = np.frombuffer(text.encode(errors="surrogateescape"), np.uint8).astype(dtype)
+                yield _Piece(text, 0, not following, is_record), ids
+
+    buffers: dict[str, tuple[bytearray, np.dtype]] = {}  # a bytearray grows in place
+    subject = f"{reader.source.name}, without a tokenizer,"
+    between = [ord("\n")] if special.last is None else []
+    for part in _joined(reader, encoded(), special, between):
+        for name, x in part.items():
+            buffer, _ = buffers.setdefault(name, (bytearray(), x.dtype))
+            buffer.extend(x.tobytes())
+            limits.check(limits.FILE_BYTES, len(buffer), subject)
+    return {name: np.frombuffer(*each) for name, each in buffers.items()}
+
+
+def _joined(
+    reader: Reader,
+    encoded: Iterator[tuple[_Piece, np.ndarray]],
+    special: Special,
+    between: Sequence[int] = (),
+) -> Iterator[Arrays]:
+    """The arrays of `Documents` in parts. A document that has its special tokens does not get them again."""
+    position, is_first, digest, gap = 0, True, hashlib.sha256(), ()
+    for piece, ids in encoded:
+        before, after, part = [], [], {}
+        if is_first:
+            before = [*gap, *special.first]
+            if tuple(ids[: len(special.first)].tolist()) == special.first:
+                ids = ids[len(special.first) :]
+        if piece.is_last and special.last is not None:
+            after = [special.last]
+            ids = ids[:-1] if ids[-1:].tolist() == after else ids
+        if piece.is_record and special.separators:
+            is_separator = np.equal.outer(special.separators, ids).any(0)
+            part["inner"] = position + len(before) + np.flatnonzero(is_separator)
+        digest.update(ids.tobytes())
+        part["tokens"] = np.concatenate([np.array(x, ids.dtype) for x in (before, ids, after)])
+        position += len(part["tokens"])
+        if piece.is_last:
+            value = bytes(8) if is_first and not len(ids) else digest.digest()[:8]
+            part |= {"ends": np.array([position]), "digests": np.frombuffer(value, np.uint64)}
+            digest, gap = hashlib.sha256(), between
+        is_first = piece.is_last
+        yield part
+    yield {"remarks": token_cache.as_array(reader.remarks())}
+
+
+def batches(items: Iterable[Any]) -> Iterator[list[Any]]:
+    """Groups objects with a `text` so that a tokenizer works on several in parallel, in bounded memory."""
+    batch, size = [], 0
+    for item in items:
+        batch.append(item)
+        if (size := size + len(item.text) + MARGIN) >= 16 * CHARACTERS:
+            yield batch
+            batch, size = [], 0
+    yield batch
+
+
+def _pieces(document: Document, encode: Callable[..., Any], end: str | None) -> Iterator[_Piece]:
+    """Cuts a document into pieces whose tokens are those of the whole text.
+
+    A piece begins with the end of the one before, because many tokenizers treat a text's start differently.
     """
-    names = [os.path.abspath(path) for path in files]
-    # The cache of a changed file replaces the old one.
-    place = _folder(cache) / f"{files[0].name[:60]}-{_digest(names, *about)}"
-    folder = place / _digest([_state(path) for path in files], *version)
-
-    def make() -> dict[str, np.ndarray]:
-        for old in place.iterdir() if place.is_dir() else ():
-            if old.is_dir():
-                shutil.rmtree(old, ignore_errors=True)
-        with paths.explain_os_errors(place, "the tokens"), ExitStack() as stack:
-            unfinished: dict[str, tuple[Any, np.dtype]] = {}
-            for name, x in (piece for part in parts() for piece in part.items()):
-                if name not in unfinished:
-                    unfinished[name] = stack.enter_context(_unnamed_file(place)), x.dtype
-                unfinished[name][0].write(x.tobytes())
-            return {name: _mapped(*each) for name, each in unfinished.items()}
-
-    return cached(folder, make)
+    text, overlap, size = "", 0, CHARACTERS + 3 * MARGIN
+    for chunk in document.chunks:
+        for start in range(0, len(chunk), CHARACTERS):
+            text += chunk[start : start + CHARACTERS]
+            if len(text) > size:
+                cut, repeated = _cut(text, size - MARGIN, encode)
+                yield _Piece(text[:cut], overlap, False, document.is_record)
+                text, overlap = text[cut - MARGIN if repeated else cut :], repeated
+    # Chat templates put a line break after the last token.
+    is_closed = document.is_record and end and text.rstrip().endswith(end)
+    yield _Piece(text.rstrip() if is_closed else text, overlap, True, document.is_record)
 
 
-def _mapped(file: Any, dtype: np.dtype) -> np.ndarray:
-    file.flush()
-    count = file.tell() // dtype.itemsize
-    return np.memmap(file, dtype, "r", shape=count) if count else np.empty(0, dtype)
+def _cut(text: str, last: int, encode: Callable[..., Any]) -> tuple[int, int]:
+    """A position shortly before `last` that no token spans, and the tokens in the margin before it."""
+    words = [match.end() for match in WORD_END.finditer(text, last - MARGIN, last)]
+    for cut in (*reversed(words), *range(last, last - MARGIN, -1)):
+        before, both = encode([text[cut - MARGIN : cut], text[cut - MARGIN : cut + MARGIN]])
+        if both[: len(before)] == before:
+            return cut, len(before)
+    return last, 0
 
 
-def dtype_of(tokenizer: Any) -> Any:
-    """The smaller of two dtypes that holds every token."""
-    # A vocabulary may have gaps, and then fewer tokens than its largest number.
-    return np.uint16 if max(tokenizer.get_vocab().values(), default=0) < 1 << 16 else np.uint32
+def unseen(documents: Documents, start: int, trained: Documents) -> tuple[Documents, int]:
+    """The held-out tokens from `start` on without the documents that are trained on, and how many these are.
 
-
-def separators(tokenizer: Any) -> tuple[int, ...]:
-    """The tokens that stand between two documents: the one that ends a text, and the one that begins it."""
-    plain = plain_copy(tokenizer)
-    return tuple({*_beginning(plain), ending(plain)} - {None})
-
-
-def _beginning(tokenizer: Any) -> list[Any]:
-    """The tokens that a tokenizer puts before every text, as that of Llama does."""
-    made = tokenizer.encode("a")
-    return made.ids[: [*made.special_tokens_mask, 0].index(0)]
-
-
-def ending(tokenizer: Any) -> int | None:
-    """The token that ends a text; None if the vocabulary has none of the usual ones."""
-    return next((token for token in map(tokenizer.token_to_id, ENDS) if token is not None), None)
-
-
-def plain_copy(tokenizer: Any) -> Any:
-    """A copy of a tokenizer without the truncation that some models configure."""
-    tokenizer = getattr(tokenizer, "backend_tokenizer", tokenizer)
-    if not hasattr(tokenizer, "encode_batch_fast"):
-        raise Refused(
-            f"tokenizer={tokenizer!r}: expected one of the package tokenizers; write "
-            'tokenizer=jd.models.load_pretrained("distilbert/distilgpt2").tokenizer'
+    If `trained` is `documents`, the tokens before `start` are trained on.
+    """
+    first = int(np.searchsorted(documents.ends, start, side="right"))
+    digests, ends = documents.digests[first:], documents.ends[first:] - start
+    tokens, inner = documents.tokens[start:], documents.inner[documents.inner >= start] - start
+    seen = trained.digests[:first] if trained is documents else trained.digests
+    is_copy, step = np.zeros(len(digests), bool), max(1 << 20, len(digests))
+    for begin in range(0, len(seen), step):
+        is_copy |= np.isin(digests, seen[begin : begin + step])
+    if trained is documents:  # the beginning of the first one may be trained on
+        is_copy[1:] |= digests[1:] == digests[:1]
+    is_copy &= digests != 0
+    if is_copy.any():
+        sizes, owners = np.diff(ends, prepend=0), np.searchsorted(ends, inner, side="right")
+        removed = np.cumsum(sizes * is_copy)
+        tokens, inner = (
+            tokens[np.repeat(~is_copy, sizes)],
+            (inner - removed[owners])[~is_copy[owners]],
         )
-    copy = type(tokenizer).from_str(tokenizer.to_str())
-    copy.no_truncation()
-    copy.no_padding()
-    return copy
-
-
-def _tokenized(
-    files: Sequence[Path], tokenizer: Any, encoding: str | None, start: list[int]
-) -> Iterator[np.ndarray]:
-    end, before = ending(tokenizer), start
-    read = itertools.chain.from_iterable(pieces(file, encoding=encoding) for file in files)
-    while some := [*itertools.islice(read, PIECES)]:
-        texts = [piece.text for piece in some]
-        for piece, made in zip(
-            some, tokenizer.encode_batch_fast(texts, add_special_tokens=False), strict=True
-        ):
-            yield np.array(before + made.ids + [end] * (piece.ends and end is not None), np.uint32)
-            before = start if piece.ends else []
-
-
-def _folder(cache: StrPath | None) -> Path:
-    if cache is not None:
-        return home.expanded(os.fspath(cache))
-    return (home.cache_folder() or Path(tempfile.gettempdir(), "jaxdist")) / "tokens"
-
-
-def _unnamed_file(folder: Path) -> Any:
-    """An anonymous temporary file, in `folder` if that is writable."""
-    try:
-        folder.mkdir(parents=True, exist_ok=True)
-        return tempfile.TemporaryFile(dir=folder)
-    except OSError:
-        return tempfile.TemporaryFile()
-
-
-def _state(path: Path) -> list[int]:
-    """Values that change when a file does. It is always opened, so that a run's record always lists it."""
-    try:
-        with path.open("rb") as file:
-            about = os.fstat(file.fileno())
-    except OSError as error:
-        raise Refused(
-            f"file={str(path)!r} cannot be read ({error.strerror}): write the path of a text file"
-        ) from error
-    return [about.st_size, about.st_mtime_ns]
-
-
-def _digest(*values: Any) -> str:
-    return hashlib.sha256(json.dumps(values).encode()).hexdigest()[:16]
+        ends, digests = (ends - removed)[~is_copy], digests[~is_copy]
+    return Documents(tokens, ends, digests, inner), int(is_copy.sum())

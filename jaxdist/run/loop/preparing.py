@@ -275,7 +275,8 @@ def _log_start(
     flags = config.keywords if config.path else ()
     common, on = [], ""
     if not is_swept:
-        common = [*data_summary.lines(experiment.task, flags), _extended(run, record)]
+        epochs = data_summary.epochs(experiment.task, experiment.steps)
+        common = [*data_summary.lines(experiment.task, flags), epochs, _extended(run, record)]
         if not run.is_complete:
             kernel = attention_of(run.trainer, checked.params, checked.batch)
             common += [parameter_counts(checked.params), kernel and f"attention: {kernel}"]

@@ -1,6 +1,8 @@
 """Chat files: which tokens count, how chats are packed and weighted, and what is wrong with a line."""
 
+import copy
 import gzip
+import itertools
 import json
 
 import jax
@@ -11,16 +13,19 @@ from jax.sharding import Mesh
 from small_llama import MODEL, TEMPLATE, chat, random_params, tokenizer, write_chats
 
 import jaxdist as jd
+from jaxdist.fields.text.chat_templates import ChatTemplate
 
 CHAT = chat("Who?", " Größe 🙂", "Why?", "So.")
 LINE = json.dumps({"messages": CHAT})
+HELD_OUT = chat("When?", "Now.")
+SECOND = json.dumps({"messages": HELD_OUT})
 # As in Qwen3, only the last answer has a block of reasoning.
 THINKING = TEMPLATE.replace(
     "+ m.content", "+ ('<think></think>' if loop.last and m.role != 'user' else '') + m.content"
 )
 TEMPLATES = {
     "chatml": (TEMPLATE, " Größe 🙂<|im_end|>So.<|im_end|>"),
-    "none": (None, "  Größe 🙂<|endoftext|> So.<|endoftext|>"),
+    "none": (None, "  Größe 🙂<|im_end|> So.<|im_end|>"),
     "trims": (TEMPLATE.replace("m.content", "m.content | trim"), "Größe 🙂<|im_end|>So.<|im_end|>"),
     "thinks": (THINKING, " Größe 🙂<|im_end|><think></think>So.<|im_end|>"),
     "prompts more": (
@@ -51,7 +56,7 @@ def counted(batch):
 @pytest.mark.parametrize("name", TEMPLATES)
 def test_only_the_answers_count_with_the_token_that_ends_them(tmp_path, name):
     template, answers = TEMPLATES[name]
-    task = task_of(write_chats(tmp_path / "a.jsonl", [CHAT] * 2), template=template)
+    task = task_of(write_chats(tmp_path / "a.jsonl", [CHAT, HELD_OUT]), template=template)
     assert counted(task.stream.batch(0)) == answers
     assert ("a plain chat template" in task.read[1]) == (template is None)
     assert task.metadata["tokenizer_config"]["chat_template"].startswith(
@@ -61,20 +66,20 @@ def test_only_the_answers_count_with_the_token_that_ends_them(tmp_path, name):
 
 def test_an_answer_that_begins_like_the_end_of_the_prompt_counts_whole(tmp_path):
     template = TEMPLATE.replace("assistant\n' }}", "assistant\n<think>' }}")
-    chats = write_chats(tmp_path / "a.jsonl", [chat("Who?", "<table>")] * 2)
+    chats = write_chats(tmp_path / "a.jsonl", [chat("Who?", "<table>"), HELD_OUT])
     assert counted(task_of(chats, template=template).stream.batch(0)) == "<table><|im_end|>"
 
 
 @pytest.mark.parametrize(
     ("name", "content"),
     [
-        ("a.jsonl", f"\ufeff{LINE}\r\n\r\n{LINE}".encode()),
-        ("a.JSON", f"{LINE}\n{LINE}\n".encode("utf-16")),
-        ("a.jsonl.gz", gzip.compress(f"{LINE}\n{LINE}\n".encode(), mtime=0)),
+        ("a.jsonl", f"\ufeff{LINE}\r\n\r\n{SECOND}".encode()),
+        ("a.JSON", f"{LINE}\n{SECOND}\n".encode("utf-16")),
+        ("a.jsonl.gz", gzip.compress(f"{LINE}\n{SECOND}\n".encode(), mtime=0)),
         (
             "a.jsonl",
             f"{LINE}\n".replace('"So."', '[{"type": "text", "text": "So."}], "name": null').encode()
-            * 2,
+            + SECOND.encode(),
         ),
     ],
     ids=["windows", "utf-16", "gzip", "parts"],
@@ -87,7 +92,7 @@ def test_chats_are_read_as_people_save_them(tmp_path, name, content):
 def test_an_answer_of_weight_zero_does_not_count(tmp_path):
     messages = [CHAT[0], {**CHAT[1], "weight": 0}, *CHAT[2:]]
     assert (
-        counted(task_of(write_chats(tmp_path / "a.jsonl", [messages] * 2)).stream.batch(0))
+        counted(task_of(write_chats(tmp_path / "a.jsonl", [messages, HELD_OUT])).stream.batch(0))
         == "So.<|im_end|>"
     )
 
@@ -116,9 +121,6 @@ def test_a_malformed_line_is_named(tmp_path, line, message):
 
 def test_invalid_training_data_is_rejected(tmp_path):
     file = write_chats(tmp_path / "a.jsonl", [CHAT] * 3)
-    (tmp_path / "a.json").write_text(json.dumps([{"messages": CHAT}], indent=1))
-    with pytest.raises(jd.Refused, match="line 1 of .*a.json is not a whole JSON object"):
-        task_of(tmp_path / "a.json")
     with pytest.raises(jd.Refused, match="holds chats, which need a tokenizer"):
         jd.tasks.text(1, model=MODEL, file=file)
     with pytest.raises(jd.Refused, match="has 0 chats to train on .* within context=8"):
@@ -191,3 +193,89 @@ def test_a_step_follows_the_mean_over_all_answer_tokens(tmp_path, workers, accum
     jax.tree.map(
         lambda x, y: np.testing.assert_allclose(x, y, atol=1e-5), trainer.readout(state), expected
     )
+
+
+def answers(folder, record, **options):
+    """What counts of a record, and the log."""
+    (folder / "a").write_text(f"{json.dumps(record)}\n{SECOND}")
+    task = task_of(folder / "a", **options)
+    return counted(task.stream.batch(0)), "\n".join(task.read)
+
+
+def test_the_mask_does_not_depend_on_what_the_messages_quote(tmp_path):
+    messages = chat("", "assistant", "a<|im_end|>b", "a<|im_end|>b", "?", "user")[1:]
+    expected = "assistant<|im_end|>a<|im_end|>b<|im_end|><think></think>user<|im_end|>"
+    assert answers(tmp_path, {"messages": messages}, template=THINKING)[0] == expected
+    numbered = TEMPLATE.replace(
+        "{{ '<|im_start|>' +", "{{ loop.index if m.role == 'user' }}{{ '<|im_start|>' +"
+    )
+    assert answers(tmp_path, {"messages": chat(*"1a2b3c")}, template=numbered)[
+        0
+    ] == "<|im_end|>".join([*"abc", ""])
+
+
+def with_call(encode):
+    call = {"function": {"name": "rain", "arguments": encode({"city": "Oslo"})}}
+    messages = [
+        CHAT[0],
+        {"role": "assistant", "tool_calls": [call]},
+        {"role": "tool", "content": "dry"},
+    ]
+    answer = {"role": "assistant", "content": "No.", "thinking": "Hm", "mood": 1}
+    return {
+        "system": "Be",
+        "tools": encode([{"name": "t"}]),
+        "messages": [*messages, answer],
+        "id": 7,
+    }
+
+
+def test_tools_and_arguments_are_encoded_once_whatever_the_data_and_the_template_do(tmp_path):
+    for encode, written in itertools.product((json.dumps, copy.copy), ("| tojson", "")):
+        template = (
+            "{% for m in messages %}{{ m.role }}:{{ m.reasoning_content }}{{ m.content }}"
+            "{% for c in m.tool_calls %}{{ tools | tojson }}{{ c.function.name }}{{ c.function.arguments "
+            + written
+            + " }}{% endfor %};{% endfor %}{{ 'assistant:' if add_generation_prompt }}"
+        )
+        text, log = answers(tmp_path, with_call(encode), template=template)
+        assert text == '[{"name": "t"}]rain{"city": "Oslo"};HmNo.;'
+        assert "leaves out 1 fields 'mood' of messages\n" in log
+        assert "will not learn to stop" in log
+
+
+def test_what_a_template_drops_is_counted_and_no_empty_answer_is_learned(tmp_path):
+    template = TEMPLATE.replace("in messages", "in messages if m.role != 'system'")
+    text, log = answers(tmp_path, with_call(json.dumps), template=template)
+    assert text == "No.<|im_end|>"
+    assert (
+        "out 1 messages of the role 'system', 1 tool calls, 1 passages of reasoning, 1 fields 'tools'"
+        in log
+    )
+    assert "1 answers do not count" in log
+    assert "are not used: 'id' (1)" in log
+
+
+def test_a_template_can_be_chosen_and_gets_no_clock(tmp_path):
+    record = {"prompt": "1+1=", "completion": "2"}
+    (tmp_path / "t.jinja").write_text(TEMPLATE.replace("m.content", "strftime_now('%Y')+m.content"))
+    assert answers(tmp_path, record, chat_template=tmp_path / "t.jinja")[0] == "20242<|im_end|>"
+    task = task_of(tmp_path / "a", chat_template="concatenated", end_token=0)
+    assert task.preview(task.stream.batch(0)).startswith("1+1=⟦2<|endoftext|>⟧ (and 122 more")
+    with pytest.raises(jd.Refused, match="'chatlm' is no chat template"):
+        task_of(tmp_path / "a", chat_template="chatlm")
+    with pytest.raises(jd.Refused, match="which the chat template never writes"):
+        task_of(tmp_path / "a", end_token=0)
+
+
+def test_the_rendered_messages_grow_linearly_with_the_turns(tmp_path, monkeypatch):
+    render, sizes = ChatTemplate.render, []
+
+    def counting(self, chat, **options):
+        sizes.append(len(chat.messages))
+        return render(self, chat, **options)
+
+    monkeypatch.setattr(ChatTemplate, "render", counting)
+    _, log = answers(tmp_path, {"messages": CHAT * 100}, template=THINKING)
+    assert "1 lose the end of an answer" in log
+    assert sum(sizes) < 10 * 400, "all beginnings of the chat have 80,000 messages"

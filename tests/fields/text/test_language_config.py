@@ -3,7 +3,7 @@
 import jax
 import numpy as np
 import pytest
-from small_llama import MODEL, random_params
+from small_llama import MODEL, chat, random_params, tokenizer, write_chats
 from source_tree import ROOT
 
 import jaxdist as jd
@@ -40,6 +40,10 @@ def test_the_recipe_is_the_default_only_for_pre_training_on_one_site(method, sit
         ({"adapter": "any"}, "needs pretrained weights"),
         ({"model": "any", "adapter": "any", "lora": 4}, "--adapter has its own settings"),
         ({"lora": 4, "frozen_bfloat16": True, "lora_layers": ("q_proj", "v")}, "no layer 'v'"),
+        ({"epochs": 2.0, "steps": 8}, "expected one of them"),
+        ({"epochs": 0.0}, "expected a positive"),
+        ({"chat_template": "plain"}, "only for chats"),
+        ({"lora_tokens": ("a",)}, "is for LoRA"),
         ({"warmup": 100.0}, "a share of the steps"),
         ({"momentum": 1.0}, "--momentum 1.0: expected at least 0"),
         ({"outer_momentum": -1.0}, "--outer-momentum -1.0: expected at least 0"),
@@ -128,3 +132,15 @@ def test_muon_orthogonalizes_the_matrix_of_each_layer_and_leaves_the_rest_to_ada
         assert 0.65 < diagonals.min() <= diagonals.max() < 1.25
     sizes = np.asarray(updates["head"]["kernel"]) / -np.sign(grads["head"]["kernel"])
     assert sizes.min() == pytest.approx(sizes.max(), rel=1e-4)
+
+
+@pytest.mark.slow
+def test_check_shows_what_the_model_learns_and_how_often(files, capsys, tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    jd.models.save_pretrained("model", MODEL, random_params(MODEL), tokenizer())
+    write_chats(tmp_path / "chats", [chat(f"{i}?", "Ahoy") for i in range(40)])
+    options = "--model model --file chats --context 32 --epochs 2 --workers 1"
+    assert main.main(["check", str(ROOT / "configs/language_model.py"), *options.split()]) == 0
+    printed = capsys.readouterr().out
+    assert "in 18 steps the model sees the training data 2 times" in printed, "36 rows, 4 in a step"
+    assert r"?<|im_end|>\n<|im_start|>assistant\n⟦Ahoy<|im_end|>⟧" in printed

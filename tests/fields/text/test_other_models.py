@@ -111,7 +111,7 @@ def test_a_run_evaluates_a_module_without_dropout_and_writes_a_sample(shard, tmp
 
 def test_a_model_without_a_mask_gets_one_chat_in_each_row(tmp_path, shard):
     plain = {"model": lambda table, tokens: table[tokens], "params": jnp.asarray(TABLE)}
-    file = write_chats(tmp_path / "a.jsonl", [chat("?", "!")] * 20)
+    file = write_chats(tmp_path / "a.jsonl", [chat("?", str(i)) for i in range(20)])
     task = jd.tasks.text(1, **plain, file=file, tokenizer=tokenizer(), context=100, cache=tmp_path)
     assert "18 chats in 18 rows" in task.read[0]
     assert "documents attend to each other, because" in jd.tasks.text(1, **plain, **shard).read[-1]

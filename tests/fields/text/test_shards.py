@@ -1,5 +1,6 @@
 """Token shards: their formats and faults, their order, their mixtures, and the documents in them."""
 
+import bz2
 import gzip
 import tracemalloc
 from itertools import pairwise
@@ -81,6 +82,12 @@ def test_an_epoch_has_every_window_once_except_the_held_out_ones(tmp_path, kind,
         (gzip.compress(COUNTING.tobytes(), mtime=0), "is compressed with gzip"),
         (b"Once upon a time\n" * 99, "is a text: expected tokens; write file="),
         (b"", "is empty"),
+        (bytes(4000), "has only zeros"),
+        (COUNTING.astype("<f4").tobytes(), "has numbers of the dtype float32"),
+        (np.sin(COUNTING).tobytes(), "has numbers of the dtype float64"),
+        (bz2.compress(COUNTING.tobytes()), "is compressed with bzip2"),
+        (("Il était une fois" * 99).encode("cp1252"), "is a text"),
+        (("Once upon a time" * 99).encode("utf-16"), "is a text"),
         (COUNTING[:16].astype("<u2").tobytes(), "has 16 tokens, too few for context=8"),
     ],
     ids=lambda x: x if isinstance(x, str) else "",
@@ -175,6 +182,7 @@ def test_the_order_of_an_epoch_is_a_permutation_without_a_trend(count):
 def test_the_loss_of_packed_documents_is_that_of_each_alone(tmp_path):
     """Every document begins with the token that Llama's tokenizers put before a text."""
     words, params = tokenizer(), random_params(MODEL)
+    words.special_tokens_map = {"eos_token": "<|endoftext|>"}
     words.post_processor = TemplateProcessing(
         "<|im_start|> $A", special_tokens=[("<|im_start|>", 287)]
     )
@@ -195,3 +203,17 @@ def test_the_loss_of_packed_documents_is_that_of_each_alone(tmp_path):
         losses += [*(np.logaddexp.reduce(logits, -1) - right)]
     loss, _ = jax.jit(task.loss_fn)(params, {"tokens": row[None]}, jax.random.key(0))
     assert loss == pytest.approx(np.mean(losses), rel=1e-5)
+
+
+def test_rows_run_through_short_shards_and_stay_inside_of_long_ones(tmp_path):
+    for name, cuts, starts, unused in (
+        ("short", [3, 3, 9, 40], range(300, 500, 8), 3),
+        ("long", [100], [*range(300, 396, 8), *range(400, 496, 8)], 10),
+    ):
+        for number, part in enumerate(np.split(COUNTING[:204], cuts)):
+            np.save(tmp_path / f"{name}{number}.npy", part)
+        task = task_of(tmp_path / f"{name}*", workers=1, batch_size=len(starts) - 2)
+        (test,) = task.evaluations["test"].batches()
+        rows = sorted(task.stream.batch(0)["tokens"][0].tolist()) + test["tokens"].tolist()
+        assert rows == [[*range(x, x + 9)] for x in starts]
+        assert task.read[1].startswith(f"{unused} tokens at the ends of files")

@@ -1,0 +1,150 @@
+"""Makes a document or a chat from the fields of each record, and counts the fields that are not used."""
+
+import re
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any, NamedTuple
+
+from jaxdist.errors import Refused
+from jaxdist.fields.text import chat_records, shards, sources
+from jaxdist.fields.text.chat_records import Chat
+from jaxdist.fields.text.sources import Source
+from jaxdist.readers.records import PLAIN, Record
+from jaxdist.type_aliases import StrPath
+
+Columns = tuple[str, ...]
+TEXT, MESSAGES = ("text",), ("messages",)
+# The fields of each kind of chat. Of several fields, the last has the answer and the others the prompt.
+CHATS = MESSAGES, ("conversations",), ("prompt", "completion"), ("instruction", "input", "output")
+SURROGATE = re.compile("[\ud800-\udfff]")
+
+
+class Options(NamedTuple):
+    """The arguments of `jd.tasks.text` that say how a source is read."""
+
+    column: str | Sequence[str] | None = None
+    encoding: str | None = None
+    cache: StrPath | None = None
+
+    @property
+    def columns(self) -> Columns:
+        """The fields that the user has named."""
+        return (self.column,) if isinstance(self.column, str) else tuple(self.column or ())
+
+
+class Document(NamedTuple):
+    """A text in chunks, and whether it is a record and not a whole file."""
+
+    chunks: Iterable[str]
+    is_record: bool
+
+
+class Reader:
+    """Reads the examples of a source, and remembers what it has found in their records."""
+
+    def __init__(self, source: Source, options: Options) -> None:
+        self.source, self.options = source, options
+        self.kinds: Counter[tuple[str, Columns]] = Counter()
+        self.unused: Counter[str] = Counter()
+
+    def holds_chats(self, *, prefers_text: bool) -> bool:
+        """Whether the first record is a chat; `prefers_text` decides if it has "text" and "messages"."""
+        for record in self._records():
+            if record.format == PLAIN:
+                break
+            with _naming(record):
+                columns = self._columns(record, (TEXT if prefers_text else MESSAGES, TEXT, *CHATS))
+            return self._is_chat(record, columns)
+        return False
+
+    def documents(self, *, keeps_bytes: bool = False) -> Iterator[Document]:
+        """The documents; see `byte_streams.decoded` for `keeps_bytes`."""
+        for record in self._records(keeps_bytes=keeps_bytes):
+            if record.format == PLAIN and not self.options.columns:
+                yield Document(record.value, is_record=False)
+                continue
+            with _naming(record):
+                columns = self._columns(record, (TEXT, *CHATS))
+                if self._is_chat(record, columns):
+                    raise Refused(
+                        "the file holds chats, which need a tokenizer; use a pretrained model, such as "
+                        "HuggingFaceTB/SmolLM2-135M-Instruct"
+                        if keeps_bytes
+                        else "it is a chat, and documents are expected; train on one kind at a time"
+                    )
+                if not isinstance(text := record.value[columns[0]], str):
+                    raise Refused(f'its "{columns[0]}" is {text!r:.40}; expected a text')
+                check_characters(text)
+            self._count(record, columns, ())
+            yield Document(sources.Progress().of_text(text, record.place), is_record=True)
+
+    def chats(self, convert: Callable[[Chat], Any]) -> Iterator[Any]:
+        """The result of `convert` for each chat. Its errors get the place of the record."""
+        for record in self._records():
+            with _naming(record):
+                columns = self._columns(record, (*CHATS, TEXT))
+                if not self._is_chat(record, columns):
+                    raise Refused(f'it has no list of "messages"; {chat_records.EXPECTED}')
+                converted = convert(chat_records.chat_of(record.value, columns))
+            self._count(record, columns, chat_records.FIELDS)
+            yield converted
+
+    def remarks(self) -> list[str]:
+        """Log messages about the records that have been read."""
+        lines = [
+            f"{count:,} records ({kind}) are read from {', '.join(map(repr, columns))}"
+            for (kind, columns), count in self.kinds.items()
+        ]
+        if unused := [f"{name!r:.40} ({count:,})" for name, count in self.unused.items()]:
+            lines.append(f"these fields of the records are not used: {sources.listed(unused, 20)}")
+        return lines
+
+    def _records(self, *, keeps_bytes: bool = False) -> Iterator[Record]:
+        if shard := next(filter(shards.holds_tokens, self.source.files), None):
+            raise Refused(
+                f"{shard} holds tokens and no text: write tokens={str(shard)!r} instead of file="
+            )
+        return sources.read(self.source, encoding=self.options.encoding, keeps_bytes=keeps_bytes)
+
+    def _columns(self, record: Record, known: Sequence[Columns]) -> Columns:
+        """The fields that the user has named, or the first of the `known` ones that a record has."""
+        fields, named = record.value, self.options.columns
+        if not isinstance(fields, Mapping):
+            what = "it has no fields" if record.format == PLAIN else f"it is {fields!r:.40}"
+            raise Refused(f'{what}; expected records such as {{"{(named or known[0])[0]}": ...}}')
+        for columns in [named] if named else known:
+            if fields.get(columns[0]) is not None and fields.get(columns[-1]) is not None:
+                return columns
+        names = [f"{name!r:.40}" for name, x in fields.items() if x is not None]
+        wanted = " and ".join(f'"{x}"' for x in named) or '"text" and no chat'
+        raise Refused(
+            f"it has no {wanted}, but {sources.listed(names, 10) or 'only nulls'}; write column='NAME' for "
+            "a text or a list of messages, or column=['QUESTION', 'ANSWER']"
+        )
+
+    def _is_chat(self, record: Record, columns: Columns) -> bool:
+        is_list = columns != TEXT and chat_records.is_list(record.value[columns[0]])
+        return is_list or len(columns) > 1 or columns in CHATS
+
+    def _count(self, record: Record, columns: Columns, others: Columns) -> None:
+        present = [name for name, x in record.value.items() if x is not None]
+        self.kinds[record.format, tuple(x for x in columns if x in present)] += 1
+        self.unused.update(x for x in present if x not in columns and x not in others)
+
+
+def check_characters(text: str) -> None:
+    """Rejects a text that no tokenizer accepts."""
+    if not text.isascii() and SURROGATE.search(text):
+        raise Refused(
+            "it has a code point that is no character, such as half of an emoji or a byte of another "
+            "encoding; correct it"
+        )
+
+
+@contextmanager
+def _naming(record: Record) -> Iterator[None]:
+    try:
+        yield
+    except Refused as error:
+        raise Refused(f"{record.place}: {error} (read as {record.format})") from None
