@@ -46,7 +46,8 @@ PACKAGES: dict[str, str] = {
     "run": "errors compat any_mesh text_tables keys arguments readers topology worker simulation compress "
     "adapter reduction algorithms features "
     "execution audit plan data tasks storage terminal lifecycle supervise processes checkpoint joint",
-    "fields": "errors terminal text_tables arguments storage readers algorithms models data processes tasks",
+    "fields": "errors terminal text_tables arguments storage readers algorithms models data processes "
+    "execution tasks",
     "templates": "",
     "cli": "errors compat worker adapter topology execution testing audit plan models data tasks storage "
     "algorithms terminal lifecycle supervise processes joint run",

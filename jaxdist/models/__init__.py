@@ -17,11 +17,11 @@ if TYPE_CHECKING:
     from jaxdist.fields.sentiment.bag_of_embeddings import BagOfEmbeddings as BagOfEmbeddings
     from jaxdist.fields.signals.signal_convnet import SignalConvNet as SignalConvNet
     from jaxdist.fields.speech.speech_convnet import SpeechConvNet as SpeechConvNet
+    from jaxdist.fields.text.generation import generate as generate
     from jaxdist.fields.translation.encoder_decoder import EncoderDecoder as EncoderDecoder
     from jaxdist.models import lora as lora
     from jaxdist.models.convnet import ConvNet as ConvNet
     from jaxdist.models.cross_entropy import tiled_cross_entropy as tiled_cross_entropy
-    from jaxdist.models.generation import generate as generate
     from jaxdist.models.gpt import GPT as GPT
     from jaxdist.models.gpt import gpt_sharding as gpt_sharding
     from jaxdist.models.gru import GRU as GRU

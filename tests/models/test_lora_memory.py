@@ -117,3 +117,13 @@ def test_the_policy_dots_recomputes_only_the_two_products_of_the_attention():
     assert products() + 2 == products(remat_policy="dots") == products(remat=True) - 6
     with pytest.raises(jd.Refused, match="remat_policy='all'"):
         products(remat_policy="all")
+
+
+@pytest.mark.medium
+@pytest.mark.usefixtures("standard_promotion")
+def test_sampling_makes_no_float32_copy_of_bfloat16_weights():
+    model = SMALL.clone(layers=32, width=256, hidden=1024, dtype=jnp.float32)
+    params = jax.eval_shape(lambda: adapted(model))["base"]
+    sample = jax.jit(lambda x, key: jd.models.generate(model, x, TOKENS[:, :1], length=3, key=key))
+    needs = sample.lower(params, jax.random.key(0)).compile().memory_analysis()
+    assert needs.temp_size_in_bytes < 0.2 * needs.argument_size_in_bytes

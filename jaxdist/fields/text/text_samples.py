@@ -8,7 +8,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jaxdist.models import GPT, Llama, generate
+from jaxdist.fields.text.generation import generate
+from jaxdist.models import GPT, Llama
 from jaxdist.tasks.perplexity import evaluated, on_mesh_of
 
 BYTES = 256
