@@ -9,11 +9,13 @@ and what was not tested.
 """
 
 import argparse
+import glob
 import os
 import shlex
 import subprocess
 import sys
 import time
+from pathlib import Path
 
 CHECKOUT = "jaxdist-checkout"
 # The committed files only, without the outputs of runs.
@@ -93,6 +95,32 @@ def check(options: argparse.Namespace) -> None:
     for path in options.data if "data" in options.stages and not options.dry_run else ():
         if not os.path.exists(path):
             raise SystemExit(f"--data {path}: expected a file or a folder on this machine")
+    for word in options.rest if "train" in options.stages else ():
+        _check_path(word.partition("=")[2] if word.startswith("--") else word, options)
+
+
+def _check_path(word: str, options: argparse.Namespace) -> None:
+    """Reports an argument of the config that names a local file which the hosts will not have there."""
+    place = Path(os.path.abspath(word))
+    copied = [Path(os.path.abspath(path)) for path in options.data]
+    if not word or any(Path(word).is_relative_to(path.name) for path in copied):
+        return
+    if not os.path.isabs(word) and glob.glob(word):
+        listed = subprocess.run(["git", "ls-files", "--", word], capture_output=True)
+        if listed.stdout and not word.startswith(".."):
+            return
+    for path in copied:
+        if place.is_relative_to(path):
+            raise SystemExit(
+                f"{word}: --data copies it to another place; write {place.relative_to(path.parent)}"
+            )
+    # The hosts may have mounted the same disk, or have the file from an earlier call.
+    if glob.glob(word):
+        print(
+            f"# warning: {word} is on this machine, and is not copied to the hosts; unless they have it, "
+            f"write --data {word} before --, and {place.name} after it",
+            file=sys.stderr,
+        )
 
 
 def _remote(workdir: str) -> str:

@@ -191,3 +191,13 @@ def test_launch_starts_several_slices_like_the_script(script, capsys):
 def test_mistakes_are_rejected_before_a_tpu_is_created(script, options, words):
     with pytest.raises(SystemExit, match=words):
         script.main([*GIVEN, *options])
+
+
+def test_a_local_path_that_the_hosts_lack_is_reported(script, tmp_path, capsys):
+    (file := tmp_path / "chats.jsonl").touch()
+    with pytest.raises(SystemExit, match=f"write {tmp_path.name}/chats.jsonl"):
+        script.main([*GIVEN, "--dry-run", "--data", str(tmp_path), "--", f"--file={file}"])
+    script.main([*GIVEN, "--dry-run", "--data", str(file), "--", "--file", file.name])
+    assert not capsys.readouterr().err
+    script.main([*GIVEN, "--dry-run", "--", "--file", str(file)])
+    assert f"write --data {file} before --" in capsys.readouterr().err

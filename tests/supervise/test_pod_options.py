@@ -56,7 +56,8 @@ def test_pods_get_volumes_secrets_and_a_service_account_also_by_the_printed_comm
 def test_only_a_run_folder_on_a_writable_volume_gets_no_warning(capsys, workdir):
     command = "train", "a.py", "--workdir", workdir
     _, remarks = launched(capsys, "--volume=a:/runs", "--volume=b:/runs/old:ro", command=command)
-    assert ("pods share no disk" in remarks) == (workdir != "/runs/a")
+    assert ("pods share no disk" in remarks) == (workdir not in ("/runs/a", "/runs/old/a"))
+    assert ("the volume at /runs/old is read-only" in remarks) == (workdir == "/runs/old/a")
 
 
 @pytest.mark.parametrize(

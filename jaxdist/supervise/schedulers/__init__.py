@@ -112,8 +112,10 @@ def remarks(site: str, command: Sequence[str], given: Mapping[str, Any]) -> Iter
     workdir = option(command, "--workdir")
     scheme, separator, _ = workdir.partition("://")
     local = not separator or scheme in ("file", "local", "memory")
-    is_shared = not local or pod_options.is_on_volume(workdir, given.get("volume", ()))
-    if site == "gke-jobset" and not is_shared and not script:
+    mount, is_read_only = pod_options.mount_of(workdir, given.get("volume", ()))
+    if is_read_only and not script:
+        yield f"--workdir {workdir}: the volume at {mount} is read-only: remove its :ro, or choose another"
+    if site == "gke-jobset" and local and not mount and not script:
         yield (
             f"--workdir {workdir or 'runs/CONFIG'}: pods share no disk, and lose their files when they end: "
             "mount a volume there with --volume CLAIM:/PATH, or write --workdir gs://BUCKET/run"

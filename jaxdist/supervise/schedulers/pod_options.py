@@ -48,12 +48,11 @@ def add_to(pod: dict[str, Any], job: JobSpec) -> None:
         pod.setdefault("volumes", []).extend(volumes.values())
 
 
-def is_on_volume(folder: str, volumes: Sequence[str]) -> bool:
-    """Whether pods can write to a folder on one of the volumes of `--volume`."""
+def mount_of(folder: str, volumes: Sequence[str]) -> tuple[str, bool]:
+    """The path of the innermost volume that has a folder, or else "", and whether it is read-only."""
     place = PurePosixPath(posixpath.normpath(folder))
     above = [mount[1:] for mount in map(_mount, volumes) if place.is_relative_to(mount[1])]
-    _, is_read_only = max(above, default=("", True))  # the innermost
-    return not is_read_only
+    return max(above, default=("", False))
 
 
 def _mount(volume: str) -> tuple[str, str, bool]:
