@@ -1,6 +1,7 @@
 """Runs a function of one model, such as the readout, in the context in which a step runs the loss."""
 
-from collections.abc import Callable
+import warnings
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import jax
@@ -20,7 +21,8 @@ def as_in_a_step(
 
     Only inside the mesh can a model choose its attention kernel and shard its activations over the devices
     of a worker. Two kinds of function stay outside: one that cannot be traced there, because it uses the
-    worker axis itself, and one that calls the host, which every device would then do.
+    worker axis itself, and one that calls the host, which every device would then do. A warning says so if a
+    transformer of jaxdist loses its kernel or its sharding by that.
     """
 
     @jax.jit
@@ -37,10 +39,19 @@ def as_in_a_step(
     def call(*args: Any) -> Any:
         try:
             program = mapped.trace(*args).jaxpr.jaxpr
-        except Exception:  # An error that the mesh has not caused is raised again below.
-            program = None
-        stays_outside = program is None or (mesh.size > 1 and _calls_the_host(program))
-        return function(*args) if stays_outside else mapped(*args)
+        except Exception as error:  # An error that the mesh has not caused is raised again below.
+            reason = f"tracing it there fails ({' '.join(str(error).split()):.200})"
+        else:
+            if mesh.size == 1 or not _calls_the_host(program):
+                return mapped(*args)
+            reason = "it calls the host; remove its callbacks and jax.debug.print"
+        if (lost := _lost_outside(mesh)) and _has_attention(jax.make_jaxpr(function)(*args).jaxpr):
+            warnings.warn(
+                f"an evaluation runs without {lost}, and may need much more memory than a step. It cannot "
+                f"run on the step's mesh, because {reason}",
+                stacklevel=2,
+            )
+        return function(*args)
 
     return call
 
@@ -52,7 +63,24 @@ def mesh_of(params: Params) -> Mesh | None:
     return mesh if isinstance(mesh, Mesh) and worker.AXIS in mesh.auto_axes else None
 
 
+def _lost_outside(mesh: Mesh) -> str:
+    """What a transformer has only inside this mesh. cuDNN's kernel works outside too."""
+    features = {
+        "the attention kernel": mesh.devices.flat[0].platform == "tpu",
+        "sharded activations": mesh.shape.get("fsdp", 1) > 1,
+    }
+    return " and ".join(name for name, is_lost in features.items() if is_lost)
+
+
+def _has_attention(program: Any) -> bool:
+    return any("attention.gpu_" in str(x.source_info.name_stack) for x in _equations(program))
+
+
 def _calls_the_host(program: Any) -> bool:
-    names = (equation.primitive.name for equation in program.eqns)
-    is_here = any(name.endswith("_callback") or name == "debug_print" for name in names)
-    return is_here or any(map(_calls_the_host, subjaxprs(program)))
+    return any(x.primitive.name.endswith(("_callback", "debug_print")) for x in _equations(program))
+
+
+def _equations(program: Any) -> Iterator[Any]:
+    yield from program.eqns
+    for inner in subjaxprs(program):
+        yield from _equations(inner)

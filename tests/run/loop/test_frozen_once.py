@@ -8,6 +8,8 @@ import pytest
 
 import jaxdist as jd
 from jaxdist.errors import NoMemory
+from jaxdist.execution.one_model import as_in_a_step
+from jaxdist.models.attention import attend
 from jaxdist.run.loop import memory
 from jaxdist.storage.metric_records import stream_metrics
 from jaxdist.tasks.perplexity import perplexity
@@ -145,3 +147,17 @@ def test_a_start_that_saved_no_step_leaves_no_frozen_weights_behind(tmp_path):
         jd.train(experiment_of(test, base=BASE * 1e30), tmp_path, say=lambda line: None)
     outcome = jd.train(experiment_of(test), tmp_path, say=lambda line: None)
     np.testing.assert_array_equal(outcome.params["base"], BASE)
+
+
+def test_a_transformer_that_cannot_be_evaluated_on_its_mesh_says_what_it_loses():
+    def metric(x):
+        jax.debug.print("evaluating")
+        return attend(x, x, x, causal=True)
+
+    def trace(*shape):
+        mesh = jd.make_mesh(shape, ("worker", "fsdp"), devices=jax.devices()[:2])
+        jax.eval_shape(as_in_a_step(metric, mesh), X.reshape(2, 8, 2, 4))
+
+    trace(2, 1)
+    with pytest.warns(UserWarning, match="without sharded activations.* it calls the host"):
+        trace(1, 2)
