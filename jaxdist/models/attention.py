@@ -53,7 +53,8 @@ def attend(
         by_cudnn = cudnn_attention.kernel(causal=causal, packed=on_gpu == "cudnn_packed")
         kernels["cuda"] = _on_each_device(by_cudnn, given)
     in_blocks = causal and implementation is None and cpu_attention.fits(query)
-    by_xla = cpu_attention.causal_attention if in_blocks else partial(_plain, causal=causal)
+    plain = partial(cudnn_attention.masked, causal=causal, implementation="xla")
+    by_xla = cpu_attention.causal_attention if in_blocks else plain
     with jax.named_scope(f"attention.gpu_{on_gpu}.tpu_{on_tpu}"):
         if implementation == "cudnn":
             return kernels["cuda"](*given)
@@ -91,20 +92,6 @@ def _cudnn_layout(given: tuple[jax.Array, ...]) -> str:
     if _is_per_device() and cudnn_attention.can_pack(*given):
         return "cudnn_packed"
     return "cudnn_masked" if len(given) == 4 else "cudnn"
-
-
-def _plain(
-    query: jax.Array,
-    key: jax.Array,
-    value: jax.Array,
-    segments: jax.Array | None = None,
-    *,
-    causal: bool,
-) -> jax.Array:
-    mask = None if segments is None else segments[:, None, :, None] == segments[:, None, None, :]
-    return jax.nn.dot_product_attention(
-        query, key, value, mask=mask, is_causal=causal, implementation="xla"
-    )
 
 
 def splash(

@@ -6,7 +6,7 @@ All arrays are [batch, length, heads, size], and segments are [batch, length].
 import math
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, Literal
 
 import jax
 import jax.numpy as jnp
@@ -76,18 +76,23 @@ def _is_kernel(primitive: Any, *_: Any, **__: Any) -> bool:
     return primitive.name.startswith("dot_product_attention")
 
 
-def _masked(
+def masked(
     query: jax.Array,
     key: jax.Array,
     value: jax.Array,
     segments: jax.Array | None = None,
     *,
     causal: bool,
+    implementation: Literal["xla", "cudnn"],
 ) -> jax.Array:
+    """JAX's attention, with a dense mask between segments."""
     mask = None if segments is None else segments[:, None, :, None] == segments[:, None, None, :]
     return jax.nn.dot_product_attention(
-        query, key, value, mask=mask, is_causal=causal, implementation="cudnn"
+        query, key, value, mask=mask, is_causal=causal, implementation=implementation
     )
+
+
+_masked = partial(masked, implementation="cudnn")
 
 
 def _in_groups(*given: jax.Array, causal: bool) -> jax.Array:
