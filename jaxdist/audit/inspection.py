@@ -114,7 +114,8 @@ def _compile(lowered: Any) -> Any:
             raise
         raise Refused(
             f"the step does not fit into the target's memory: {message[message.index('RESOURCE') :][:300]}; "
-            "shard parameters over an fsdp axis, use a smaller batch, or set accumulate"
+            "shard parameters over an fsdp axis or, if a device has several examples, use a smaller batch, "
+            "or set accumulate"
         ) from error
 
 

@@ -58,7 +58,7 @@ def run(
     if planned.task.preview:
         printing.row("first row", planned.task.preview(checked.loaded))
     printing.row("parameters", f"{sum(x.size for x in jax.tree.leaves(params)):,}")
-    (sent,) = sent_bytes(trainer, params)([0])
+    (sent,) = sent_bytes(trainer, params, is_site=planned.joint is not None)([0])
     printing.row("bytes sent at step 0", "unknown" if sent is None else f"{sent:,} per worker")
     printing.row("devices", state_sharding.devices_of(trainer.mesh))
     for path, leaf in jax.tree_util.tree_leaves_with_path(batch):

@@ -9,12 +9,14 @@ import jax
 import numpy as np
 
 from jaxdist.data import Stream
-from jaxdist.execution import frozen, program, state_sharding
+from jaxdist.execution import frozen, state_sharding
 from jaxdist.execution.trainer import Trainer
 from jaxdist.plan.costs import lay_out
 from jaxdist.plan.job import Contents, Job, bytes_of, job
 from jaxdist.run import batch_loading
 from jaxdist.run.experiment import Experiment, model_shapes, trainer_of
+from jaxdist.run.export.export_memory import export_bytes
+from jaxdist.run.loop.throughput import examples_in
 from jaxdist.run.predict_scaling import Scaling
 
 MOST_DEVICES = 512  # The most devices of one worker. Simulating them takes 0.1 s.
@@ -121,6 +123,8 @@ def contents_of(experiment: Experiment, shapes: RunShapes, *, gradient_bytes: fl
         # A microbatch has a share of the activations, and its gradient is added to a sum.
         trained = bytes_of(shapes.params) - frozen_bytes
         gradient_bytes = (gradient_bytes - trained) / parts + 2 * trained
+    how = experiment.execution
+    shares = experiment.workers * how.accumulate * dict(how.model_axes).get("fsdp", 1)
     return Contents(
         state=state,
         params=shapes.params,
@@ -129,8 +133,9 @@ def contents_of(experiment: Experiment, shapes: RunShapes, *, gradient_bytes: fl
         examples_bytes=bytes_of(stream.examples) if isinstance(stream, Stream) else 0,
         resident=experiment.resident,
         gradient_bytes=gradient_bytes,
-        export_bytes=program.export_bytes(shapes.trainer.programs, state),
+        export_bytes=export_bytes(shapes.trainer, state, experiment.task.metadata),
         frozen_bytes=frozen_bytes,
+        can_split_batch=examples_in(shapes.trainer, shapes.batch) > shares,
     )
 
 

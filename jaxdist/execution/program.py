@@ -3,7 +3,6 @@
 import warnings
 from collections.abc import Callable
 from functools import cache, partial
-from itertools import compress
 from typing import Any, NamedTuple
 
 import jax
@@ -13,7 +12,6 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from jaxdist.adapter.abstract import is_function
 from jaxdist.adapter.split_model import split
 from jaxdist.algorithms.base import State
-from jaxdist.algorithms.optax_tools.jaxprs import pruned
 from jaxdist.execution import annotations as annotations_of
 from jaxdist.execution import frozen, mirrors, sharded_init, state_sharding, worker_map
 from jaxdist.execution.annotations import SPARE, Annotations
@@ -206,14 +204,6 @@ def abstract_state(spec: StepSpec, mesh: Mesh, params: Params, annotated: Annota
             return None
 
     return with_shardings(shapes, state_shardings(spec, mesh, shapes, annotated, probe))
-
-
-def export_bytes(programs: Programs, state: State) -> int:
-    """The host memory needed to export a model: the arrays that the readout reads, and the model twice."""
-    traced, model = jax.make_jaxpr(programs.readout, return_shape=True)(state)
-    _, used = pruned(traced, [True] * len(traced.jaxpr.outvars))
-    arrays = [*compress(jax.tree.leaves(state), used), *2 * jax.tree.leaves(model)]
-    return sum(x.size * x.dtype.itemsize for x in arrays)
 
 
 def with_shardings(shapes: PyTree, where: PyTree) -> Any:

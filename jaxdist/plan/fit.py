@@ -74,7 +74,12 @@ def device_memory(job: Job, layout: Layout) -> Iterator[str]:
     }
     for moment, needed in moments.items():
         if needed > available:
-            smaller = "" if moment == "at the start" else ", write a smaller batch or accumulate=2"
+            fix = (
+                ", write a smaller batch or accumulate=2"
+                if job.can_split_batch
+                else ", or use shorter or smaller examples"
+            )
+            smaller = "" if moment == "at the start" else fix
             yield (
                 f"device memory: {moment} each needs {size(needed)}, and has {size(available)}; "
                 f"{_fsdp_fix(layout, needed / available)}{smaller}"

@@ -52,6 +52,7 @@ class Contents(NamedTuple):
       gradient_bytes: the memory of one worker's gradient in addition to its arguments.
       export_bytes: the memory of the host that exports the model.
       frozen_bytes: the part of the parameters that is frozen, which a device holds only in the state.
+      can_split_batch: whether a device computes more than one example at a time.
     """
 
     state: State
@@ -63,6 +64,7 @@ class Contents(NamedTuple):
     gradient_bytes: float
     export_bytes: float
     frozen_bytes: float = 0.0
+    can_split_batch: bool = True
 
 
 class CompiledStep(NamedTuple):
@@ -93,6 +95,7 @@ class Job(NamedTuple):
       save_seconds: time until a checkpoint is stored.
       evaluation_bytes: memory of a device in an evaluation whose batches are like those of a step.
       export_bytes: memory of the one host that exports the model.
+      can_split_batch: whether a device computes more than one example at a time.
     """
 
     workers: int
@@ -107,6 +110,7 @@ class Job(NamedTuple):
     save_seconds: float
     evaluation_bytes: float
     export_bytes: float
+    can_split_batch: bool = True
 
 
 def job(
@@ -160,6 +164,7 @@ def job(
         # The readout takes the place of the gradient, and the activations are at most those of a step.
         evaluation_bytes=max(in_step, with_model + resident + WAITING_BATCHES * batch / chips),
         export_bytes=PROCESS_BYTES + contents.export_bytes,
+        can_split_batch=contents.can_split_batch,
     )
 
 

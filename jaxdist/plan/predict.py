@@ -192,6 +192,7 @@ def over_a_period(
 
     steps = range(synchronization.start, synchronization.start + synchronization.period)
     sent = bytes_at_steps(algorithm, params, steps, workers=workers)
+    sent = [0] * len(sent) if has_no_peer(algorithm, workers) else sent
     exchanges = [
         seconds(synchronization.exchange(t, workers), size)
         for t, size in zip(steps, sent, strict=True)
@@ -203,6 +204,11 @@ def over_a_period(
         for exchanged in exchanges
     ]
     return Prediction(compute_seconds, *(float(np.mean(x)) for x in (exchanges, taken, sent)))
+
+
+def has_no_peer(algorithm: Algorithm, workers: int) -> bool:
+    """Whether a worker has nobody to send to. A client pool and an asynchronous algorithm model a server."""
+    return workers == 1 and algorithm.bank is None and algorithm.synchronization is not None
 
 
 def exchange_seconds(layout: Layout, exchange: Exchange, sent: int) -> float:

@@ -10,18 +10,22 @@ from jaxdist.algorithms.base import bytes_at_steps
 from jaxdist.execution.lowered_update import lowered_update
 from jaxdist.execution.trainer import Trainer
 from jaxdist.keys import is_key
+from jaxdist.plan.predict import has_no_peer
 from jaxdist.type_aliases import Params
 
 Sent = Callable[[Sequence[int]], Sequence[int | None]]
 
 
-def sent_bytes(trainer: Trainer, params: Params) -> Sent:
+def sent_bytes(trainer: Trainer, params: Params, *, is_site: bool = True) -> Sent:
     """Returns `sent(steps)`, which gives the bytes that one worker sends at each step, or None if unknown.
 
     Args:
       params: all parameters, or their shapes.
+      is_site: whether the run is a site of `jd.Joint`, where even a single worker sends.
     """
     algorithm, workers = trainer.algorithm, trainer.workers
+    if has_no_peer(algorithm, workers) and not is_site:
+        return lambda steps: [0] * len(steps)
     if algorithm.bytes_per_step is None:
         size = count_in_hlo(trainer, params)
         return lambda steps: [size] * len(steps)

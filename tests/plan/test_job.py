@@ -197,6 +197,16 @@ def test_an_export_needs_what_the_readout_reads(table, method, models):
     assert contents.export_bytes == (models + 2) * 4 * 256 * (1 << 16)
 
 
+def test_a_smaller_batch_is_suggested_only_if_there_is_one(table):
+    made = config_file.read(table, ["--workers", "2"]).experiment
+    layout = costs.lay_out("v5e:2x4", 2)
+    for parts in (4, 8):  # of eight examples
+        split = dataclasses.replace(made, execution=jd.Execution(accumulate=parts))
+        contents = plan_job.contents_of(split, plan_job.run_shapes(split), gradient_bytes=1e12)
+        needed = job(contents, layout, step_seconds=1.0, store_bandwidth=1e9)
+        assert ("smaller batch" in next(fit.device_memory(needed, layout))) == (parts == 4)
+
+
 def test_a_job_reads_and_saves_in_the_time_that_its_bytes_take(table):
     made = config_file.read(table, ["--workers", "16"]).experiment
     contents = plan_job.contents_of(made, plan_job.run_shapes(made), gradient_bytes=0)

@@ -1,7 +1,7 @@
 """What a large run needs in memory and on disk, while it trains, evaluates, saves and is exported."""
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import jax
@@ -9,12 +9,13 @@ import jax
 from jaxdist.algorithms.base import State
 from jaxdist.checkpoint.host_copies import SMALL_BYTES, shard_bytes
 from jaxdist.execution import frozen
-from jaxdist.execution.program import export_bytes, param_shardings, with_shardings
+from jaxdist.execution.program import param_shardings, with_shardings
 from jaxdist.execution.sharded_init import TracedParams, existing_arrays
 from jaxdist.execution.state_sharding import model_axes
 from jaxdist.execution.trainer import Trainer
 from jaxdist.features.partition import with_frozen
 from jaxdist.plan.job import bytes_of, size
+from jaxdist.run.export.export_memory import export_bytes
 
 
 def is_large(trainer: Trainer, state: Any) -> bool:
@@ -47,7 +48,14 @@ def shortage(evaluate: Callable[[], None]) -> str:
     return ""
 
 
-def announcement(trainer: Trainer, state: State, initial: Any, *, kept: int) -> str:
+def announcement(
+    trainer: Trainer,
+    state: State,
+    initial: Any,
+    *,
+    kept: int,
+    metadata: Mapping[str, Any] | None = None,
+) -> str:
     """Describes the memory and disk space that a run needs; empty if the state is small.
 
     Args:
@@ -55,6 +63,7 @@ def announcement(trainer: Trainer, state: State, initial: Any, *, kept: int) -> 
       state: its state, on the devices.
       initial: the task's initial parameters, or the traced function that makes them.
       kept: the largest number of checkpoints that are on disk at a time.
+      metadata: that of the task.
     """
     total, saved = bytes_of(state), bytes_of(with_frozen(state, {}))
     if total < SMALL_BYTES:
@@ -71,10 +80,11 @@ def announcement(trainer: Trainer, state: State, initial: Any, *, kept: int) -> 
     model = jax.eval_shape(trainer.programs.readout, state)
     where = param_shardings(trainer.spec, trainer.mesh, model, trainer.spec.axes.layouts)
     readout = sum(map(shard_bytes, jax.tree.leaves(frozen.apart(with_shardings(model, where))[0])))
+    export = export_bytes(trainer, state, metadata or {})
     largest_save = max(saved, total - saved) / jax.process_count()
     return (
         f"memory besides gradients and activations: {size(held)} on each device, and {size(held + readout)} "
         f"in an evaluation; up to {size(on_host + largest_save)} on the host for each process in a save; up "
-        f"to {size(export_bytes(trainer.programs, state))} on one host to export the model. On disk the run "
+        f"to {size(export)} on one host to export the model. On disk the run "
         f"takes up to {size(total - saved + kept * saved)}"
     )
