@@ -206,7 +206,7 @@ def experiment(
         lora_rank=lora,
         lora_alpha=lora_alpha,
         lora_layers=lora_layers or None,
-        base_model=None if is_random or model == adapter else model,
+        base_model=None if is_random else network.name_or_path if model == adapter else model,
         frozen_dtype=frozen_dtype,
         test_windows=test_windows,
         batch_size=batch_size,

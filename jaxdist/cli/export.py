@@ -121,7 +121,7 @@ def _check_target(to: Path, serving: Serving, *, int8: bool) -> None:
 def _is_served(metadata: Mapping[str, Any], names: Any, to: Path, serving: Serving) -> bool:
     """Whether the export is the folder of a language model; rejects options that the model does not allow."""
     from jaxdist.models import pretrained
-    from jaxdist.models.pretrained import folder_writing
+    from jaxdist.models.pretrained import base_models, folder_writing
 
     if _is_file(to) or not pretrained.is_described(metadata):
         if serving.flags:
@@ -134,21 +134,27 @@ def _is_served(metadata: Mapping[str, Any], names: Any, to: Path, serving: Servi
             "--adapter: the run has trained all weights, without LoRA; write --transformers"
         )
     folder_writing.check_folder(to, is_adapter=serving.adapter)
+    base_models.check_target(metadata, to)
     return True
 
 
 def _load(folder: Path, to: Path, serving: Serving, *, step: Any, worker: str | None) -> "Model":
     """The model of a run. A language model is unpacked onto the disk of the export, and not into memory."""
+    from jaxdist.models import pretrained
     from jaxdist.run.export import exported_model, unpacking
 
     about = {}
     with contextlib.suppress(FileNotFoundError, ValueError):  # `load_model` explains these
         about = exported_model.read_about(folder / exported_model.FOLDER)
-    if (
-        worker is not None
-        or not about
-        or not _is_served(about["metadata"], about["parameters"], to, serving)
-    ):
+    if about:
+        _is_served(about["metadata"], about["parameters"], to, serving)
+    if not pretrained.is_described(about.get("metadata", {})):
+        return exported_model.load_model(folder, step=step, worker=worker)
+    if worker is not None or to.suffix == PROGRAM:
+        printing.row(
+            "memory",
+            f"{PROGRAM if worker is None else '--worker'} holds the whole model at least twice",
+        )
         return exported_model.load_model(folder, step=step, worker=worker)
     scratch = None if paths.is_remote(to) else next(x for x in (to, *to.parents) if x.is_dir())
     with paths.explain_os_errors(
@@ -165,6 +171,9 @@ def _export_by_config(
     from jaxdist.run import restored
     from jaxdist.run.export import int8_weights, stablehlo_export
 
+    printing.row(
+        "memory", "an export by the config holds the whole checkpoint, and the model twice"
+    )
     saved = restored.restore(folder, config=config, step=step, log=print)
     made, readout = saved.experiment, saved.trainer.programs.readout(saved.state)
     axes = saved.trainer.spec.axes.names
@@ -178,11 +187,10 @@ def _export_by_config(
     if to.suffix == WEIGHTS:
         values, scales = int8_weights.split(params)
         with_scales = {f"{name}.scale": x for name, x in named(scales).items()}
-        data = weights({**named(values), **with_scales}, _about(model))
+        size = write_weights(to, {**named(values), **with_scales}, _about(model))
     else:
-        data = program(made.task.predict, made.task.example, params, axes)
-    _write(to, data)
-    _report(model, to, len(data), steps=made.steps)
+        size = _write(to, program(made.task.predict, made.task.example, params, axes))
+    _report(model, to, size, steps=made.steps)
     for name, (exact, rounded) in _metrics_with_int8(saved).items():
         printing.row(name, f"{as_text(exact)}, and {as_text(rounded)} as int8")
 
@@ -196,12 +204,11 @@ def _export(model: "Model", to: Path, serving: Serving, *, steps: int) -> None:
         size = sum(paths.size(x) for x, is_folder in paths.entries(to).items() if not is_folder())
     elif not _is_file(to):
         size = _for_load_model(model, to, is_served=False)
+    elif to.suffix == PROGRAM:
+        size = _write(to, model.bound_program())
     else:
-        if not (is_program := to.suffix == PROGRAM):
-            model_folder.check_dtypes(model)
-        data = model.bound_program() if is_program else weights(named(model.params), _about(model))
-        _write(to, data)
-        size = len(data)
+        model_folder.check_dtypes(model)
+        size = write_weights(to, named(model.params), _about(model))
     _report(model, to, size, steps=steps)
 
 
@@ -244,10 +251,11 @@ def _for_load_model(model: "Model", to: Path, *, is_served: bool) -> int:
     return model_folder.write_model(to, model, is_served=is_served)
 
 
-def _write(to: Path, data: bytes) -> None:
+def _write(to: Path, data: bytes) -> int:
     with paths.explain_os_errors(to.parent, to.name):
         paths.make(to.parent)
         paths.write(to, data)
+    return len(data)
 
 
 def _report(model: "Model", to: Path, size: int, *, steps: int) -> None:
@@ -297,24 +305,15 @@ def named(params: Any) -> "dict[str, np.ndarray]":
     return leaves
 
 
-def weights(leaves: "Mapping[str, np.ndarray]", about: Mapping[str, str]) -> bytes:
-    """Encodes arrays as a safetensors file, deterministically; every array keeps its dtype.
+def write_weights(to: Path, leaves: "Mapping[str, np.ndarray]", about: Mapping[str, str]) -> int:
+    """Writes arrays with their dtypes as a safetensors file, deterministically, and returns its size."""
+    from jaxdist.storage import tensor_writing, transfers
 
-    >>> import numpy as np
-    >>> weights({"w": np.ones(1, np.int8)}, {"step": "1", "method": "gossip"})[8:-1].decode().strip()
-    '{"__metadata__":{"method":"gossip","step":"1"},"w":{"dtype":"I8","shape":[1],"data_offsets":[0,1]}}'
-    """
-    from safetensors import numpy as safetensors
-
-    data = safetensors.save(dict(leaves), metadata=dict(about))
-    # The package writes the metadata in random order, which would change the checksum of the file. The header
-    # can be replaced by a sorted one, because the offsets of arrays are relative to its end.
-    end = 8 + int.from_bytes(data[:8], "little")
-    header = json.loads(data[8:end])
-    header["__metadata__"] = dict(sorted(about.items()))
-    text = json.dumps(header, separators=(",", ":"), ensure_ascii=False).encode()
-    text += b" " * (-len(text) % 8)
-    return len(text).to_bytes(8, "little") + text + data[end:]
+    tensors = {name: tensor_writing.of_array(leaves[name]) for name in sorted(leaves)}
+    with paths.explain_os_errors(to.parent, to.name):
+        paths.make(to.parent)
+        with transfers.replacing(to) as file:
+            return tensor_writing.write(file, tensors, about)
 
 
 def program(

@@ -138,6 +138,7 @@ class GPT(nn.Module):
         products with the weights, so that they are not computed twice; any of `jax.checkpoint_policies` works
         too. Every policy but `"nothing"` implies `remat`.
       generation_config: the defaults with which transformers generates; `save_pretrained` writes them.
+      name_or_path: the model whose weights `load_pretrained` has read, for `save_adapter`.
 
     Example:
       GPT-2 has 124 million parameters. `jax.eval_shape` does not allocate them.
@@ -167,6 +168,7 @@ class GPT(nn.Module):
     )
     remat_policy: decoder.RematPolicy = field(default="nothing", kw_only=True)
     generation_config: FrozenDict[str, Any] = field(default_factory=FrozenDict, compare=False)
+    name_or_path: str | None = field(default=None, kw_only=True, compare=False, repr=False)
 
     def __call__(self, tokens: jax.Array, segments: jax.Array | None = None) -> jax.Array:
         """The logits of the token after each position."""

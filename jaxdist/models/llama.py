@@ -83,6 +83,7 @@ class Llama(nn.Module):
         writes.
       generation_config: the defaults with which transformers generates; `save_pretrained` writes them.
       remat_policy: what activation checkpointing keeps, see `GPT`.
+      name_or_path: the model whose weights `load_pretrained` has read, for `save_adapter`.
 
     Example:
       >>> tokens = jnp.zeros((8, 1024), int)
@@ -118,6 +119,7 @@ class Llama(nn.Module):
     generation_config: FrozenDict[str, Any] = field(default_factory=FrozenDict, compare=False)
     # Keyword-only, because `parent` and `name`, which Flax adds, keep their positions.
     remat_policy: decoder.RematPolicy = field(default="nothing", kw_only=True)
+    name_or_path: str | None = field(default=None, kw_only=True, compare=False, repr=False)
 
     def __call__(self, tokens: jax.Array, segments: jax.Array | None = None) -> jax.Array:
         """The logits of the token after each position."""

@@ -40,12 +40,15 @@ def of_array(array: Any) -> Tensor:
     return Tensor(array.shape, np.dtype(array.dtype), lambda: array)
 
 
-def write(file: BinaryIO, tensors: Mapping[str, Tensor]) -> int:
+def write(
+    file: BinaryIO, tensors: Mapping[str, Tensor], metadata: Mapping[str, str] | None = None
+) -> int:
     """Writes tensors into an open file, and returns the number of bytes."""
     codes = {name: code for code, name in TYPES.items()}
     # With the widest dtypes first, every tensor is aligned.
     ordered = sorted(tensors.items(), key=lambda item: -item[1].dtype.itemsize)
-    header: dict[str, Any] = {"__metadata__": {"format": "pt"}}  # transformers looks for it
+    metadata = metadata or {"format": "pt"}  # transformers looks for it
+    header: dict[str, Any] = {"__metadata__": dict(sorted(metadata.items()))}
     end = 0
     for name, x in ordered:
         offsets = [end, end := end + x.nbytes]

@@ -82,7 +82,7 @@ TREES = {
 def test_names_types_and_shapes_stay(tree, tmp_path):
     leaves = export.named(tree)
     assert leaves.keys() == traverse_util.flatten_dict(tree, sep="/").keys()
-    (tmp_path / "model").write_bytes(export.weights(leaves, {"step": "1"}))
+    export.write_weights(tmp_path / "model", leaves, {"step": "1"})
     exported = traverse_util.unflatten_dict(safetensors.load_file(tmp_path / "model"), sep="/")
     assert jax.tree.structure(exported) == jax.tree.structure(tree)
     for a, b in zip(jax.tree.leaves(exported), jax.tree.leaves(tree), strict=True):
@@ -110,14 +110,14 @@ def test_flax_boxes_do_not_appear_in_names():
     assert [*export.named({"a": {"value": jnp.ones(1)}})] == ["a/value"]
 
 
-def test_the_same_model_is_the_same_file():
+def test_the_same_model_is_the_same_file(tmp_path):
     about = {str(number): "x" for number in range(20)}
     leaves = export.named(TREES["few bits"])
-    written = [
-        export.weights(leaves, dict(order)) for order in (about.items(), [*about.items()][::-1])
-    ]
-    written += [export.weights(leaves, about) for _ in range(5)]
-    assert len(set(written)) == 1
+    for name, order in ("a", iter), ("b", reversed):
+        export.write_weights(
+            tmp_path / name, dict(order(leaves.items())), dict(order(about.items()))
+        )
+    assert (tmp_path / "a").read_bytes() == (tmp_path / "b").read_bytes()
 
 
 @pytest.mark.parametrize(

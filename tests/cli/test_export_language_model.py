@@ -97,7 +97,8 @@ def test_a_run_with_lora_leaves_as_a_model_or_as_an_adapter(tmp_path):
     export.run(run, to=tmp_path / "adapter", adapter=True)
     config = json.loads((tmp_path / "adapter" / "adapter_config.json").read_text())
     assert (config["base_model_name_or_path"], config["lora_alpha"]) == ("some/model", 6)
-    again = jd.models.load_pretrained(folder, adapter=tmp_path / "adapter").params
+    with pytest.warns(UserWarning, match="trained on some/model, but is applied to .*tuned"):
+        again = jd.models.load_pretrained(folder, adapter=tmp_path / "adapter").params
     jax.tree.map(np.testing.assert_array_equal, again["lora"], params["lora"])
 
 
@@ -122,6 +123,8 @@ def test_an_export_holds_no_copy_of_the_model_and_a_load_holds_one(tmp_path):
     size, folder = sum(x.nbytes for x in jax.tree.leaves(params)), tmp_path / "tuned"
     run = trained(tmp_path, jd.all_reduce(optax.sgd(1e-3)), model, params)
     assert peak_bytes(lambda: export.run(run, to=folder)) < 0.5 * size
+    assert peak_bytes(lambda: export.run(run, to=tmp_path / "one.safetensors")) < 0.5 * size
+    (tmp_path / "one.safetensors").unlink()
     assert peak_bytes(lambda: jd.models.load_pretrained(folder, dtype="bfloat16")) < 0.7 * size
     with pytest.raises(jd.Refused, match="trained all weights, without LoRA"):
         export.run(run, to=tmp_path / "adapter", adapter=True)

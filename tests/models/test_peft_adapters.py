@@ -2,6 +2,7 @@
 
 import json
 import shutil
+from types import SimpleNamespace
 
 import jax
 import numpy as np
@@ -13,6 +14,7 @@ from small_llama import MODEL, TEMPLATE, random_params, tokenizer
 
 import jaxdist as jd
 from jaxdist.models import lora
+from jaxdist.models.pretrained import base_models
 
 PARAMS = random_params(MODEL)
 GPT = jd.models.GPT(vocabulary=289, context=16, layers=2, heads=2, width=16)
@@ -53,8 +55,10 @@ def test_an_adapter_is_applied_exactly_once_wherever_it_lies(base, tmp_path):
     loaded = jd.models.load_pretrained(base, adapter=alone)
     assert_adapted(lora.merge(loaded.params))
     assert loaded.tokenizer.chat_template == TEMPLATE
-    jd.models.save_adapter(alone, loaded._replace(tokenizer=tokenizer("new")), base_model=base)
+    jd.models.save_adapter(alone, loaded._replace(tokenizer=tokenizer("new")))
     assert jd.models.load_pretrained(alone).tokenizer.chat_template == "new"
+    assert jd.models.load_pretrained(alone, adapter=alone).model.name_or_path == str(base)
+    assert jd.models.load_pretrained(alone).model.name_or_path is None
     write_adapter(base)
     assert_adapted(jd.models.load_pretrained(base).params)
     assert_adapted(lora.merge(jd.models.load_pretrained(base, adapter=base).params))
@@ -101,6 +105,15 @@ def test_dropout_and_further_tensors_are_not_passed_over(base, tmp_path):
     save_file({**load_file(file), "base_model.model.lm_head.weight": A}, file)
     with pytest.raises(jd.Refused, match="has base_model.model.lm_head.weight"):
         jd.models.load_pretrained(adapter)
+
+
+def test_the_base_model_of_a_run_is_not_replaced_from_any_directory(base, monkeypatch):
+    monkeypatch.chdir(base.parent)
+    about = [base_models.about(x, None) for x in ("base", write_adapter(base.parent / "merged"))]
+    monkeypatch.chdir(base)
+    for metadata in (*about, {"base_model": str(base)}):
+        with pytest.raises(jd.Refused, match="has the base model of this run"):
+            jd.models.save_pretrained(".", SimpleNamespace(metadata=metadata, params=PARAMS))
 
 
 def test_alpha_travels_with_the_parameters_and_every_layer_must_exist():

@@ -209,7 +209,9 @@ def text(
     task = _task(model, network, loaded, batch_size, is_trained=params is not None)
     if not adapter.rank:
         return task
-    named = pretrained.peft.about_base(base_model, frozen_dtype)
+    named: dict[str, Any] = pretrained.base_models.about(base_model, frozen_dtype)
+    if isinstance(params, Mapping) and (padding := pretrained.peft.padding(params.get("lora", {}))):
+        named["padding_parameters"] = padding
     return task._replace(frozen=("base",), metadata={**task.metadata, **named})
 
 

@@ -24,6 +24,7 @@ from jaxdist.models.gpt import GPT, gpt_sharding
 from jaxdist.models.llama import Llama
 from jaxdist.models.planning import needs_weights
 from jaxdist.models.pretrained import (
+    base_models,
     gpt2,
     hub,
     layer_tensors,
@@ -105,7 +106,7 @@ def load_pretrained(
         stay frozen; it would round the small updates of trained ones away.
       adapter: the name or folder of a LoRA adapter in PEFT's format, which is not merged, so that it can be
         trained further. The parameters are then those of `jd.models.lora`, and the tokenizer is the
-        adapter's if it has one. It may be `name` itself.
+        adapter's if it has one. It may be `name` itself. A warning says if it names another base model.
       weights: False returns a `jax.ShapeDtypeStruct` for each weight. Those of a language model are not even
         downloaded. See `jd.models.needs_weights`.
 
@@ -156,6 +157,9 @@ def load_pretrained(
     except KeyError as error:
         raise Refused(f"{folder} has no {error} in its {CONFIG} or its weights") from None
     matrices = trained and peft.read(trained, model, is_trained=True)
+    if is_language:
+        base = base_models.name_of(os.fspath(name), given, trained, folder=folder)
+        model = model.clone(name_or_path=base)
     if weights and (given / peft.CONFIG).exists() and not (trained and trained.samefile(given)):
         leaves = layer_tensors.with_merged(leaves, peft.read(given, model, is_trained=False))
     mesh = mesh if needs_weights() else None  # each simulated worker would get a copy

@@ -88,16 +88,17 @@ def _tokenizers() -> Any:
     return tokenizers
 
 
-def has_file(name: str, file: str) -> bool:
-    """Whether a folder or a downloaded model has a file; this needs no network."""
+def local_folder(name: str, file: str = CONFIG) -> Path | None:
+    """The absolute folder of a local or downloaded model if it has a file; this needs no network."""
     if Path(name).is_dir():
-        return Path(name, file).exists()
+        return Path(name).resolve() if Path(name, file).exists() else None
     try:
         from huggingface_hub import try_to_load_from_cache
 
-        return isinstance(try_to_load_from_cache(name, file), str)
+        cached = try_to_load_from_cache(name, file)
     except (ModuleNotFoundError, ValueError):  # Nothing was downloaded under this name.
-        return False
+        return None
+    return Path(cached).parent.resolve() if isinstance(cached, str) else None
 
 
 def folder_of(name: str, *, weights: bool = True, revision: str | None = None) -> Path:

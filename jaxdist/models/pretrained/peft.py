@@ -158,16 +158,13 @@ def stored_form(
     }, tensors
 
 
-def about_base(name: str | None, frozen_dtype: Any) -> dict[str, str]:
-    """What the export of an adapter must know of the frozen model, for `Task.metadata`."""
-    about = {} if frozen_dtype is None else {"frozen_dtype": np.dtype(frozen_dtype).name}
-    if not name:
-        return about
-    # `load_pretrained` has merged that adapter, so no stored model has the frozen weights.
-    return {
-        **about,
-        "merged_adapter" if hub.has_file(str(name), CONFIG) else "base_model": str(name),
-    }
+def padding(matrices: Params) -> int:
+    """The number of zeros with which `read` has filled up the matrices, and which never get a gradient."""
+    return sum(
+        int((~a.any(-2) & ~b.any(-1)).sum()) * (a.shape[-2] + b.shape[-1])
+        for a, b, _ in lora.factors(matrices).values()
+        if isinstance(a, np.ndarray)
+    )
 
 
 def layer_names(model: GPT | Llama, names: Sequence[str]) -> list[str]:

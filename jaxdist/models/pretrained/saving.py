@@ -20,6 +20,7 @@ from jaxdist.models.pretrained import (
     Pixels,
     Pretrained,
     Trained,
+    base_models,
     described,
     folder_writing,
     gpt2,
@@ -72,13 +73,16 @@ def save_pretrained(
         split.
 
     Raises:
-      Refused: the model is of another family or has another number of classes, or the folder has an adapter.
+      Refused: the model is of another family or has another number of classes, or the folder has an adapter
+        or the base model of the run.
     """
     dtype = checked_dtype(dtype)
     if not shard_bytes >= 1:
         raise Refused(
             f"shard_bytes={shard_bytes}: expected a positive size; write shard_bytes={SHARD_BYTES}"
         )
+    if not isinstance(model, nn.Module | Pretrained):
+        base_models.check_target(model.metadata, paths.folder(_path(folder)))
     if not isinstance(model, nn.Module):
         whole = model if isinstance(model, Pretrained) else described(model)
         model, params, tokenizer, pixels, classes = whole
@@ -130,8 +134,8 @@ def save_adapter(
       model: the model, `jd.load_model(RUN)`, or what `load_pretrained` returns; see `save_pretrained`.
       params: the parameters of `jd.models.lora`.
       tokenizer: that of `load_pretrained`, or None. Its chat template is written too.
-      base_model: the name or folder of the frozen model, by which PEFT finds it. None means that of the run,
-        if it is known.
+      base_model: the name or folder of the frozen model, by which PEFT finds it. None means that of the run
+        or of the result of `load_pretrained`, if it is known.
       dtype: that of the matrices in the file.
 
     Raises:
@@ -162,6 +166,7 @@ def save_adapter(
         base_model, model = base_model or model.metadata.get("base_model"), described(model)
     if isinstance(model, Pretrained):
         model, params, tokenizer, *_ = model
+        base_model = base_model or getattr(model, "name_or_path", None)
     if "lora" not in (params or {}):
         raise Refused(
             "the parameters have no LoRA matrices: write save_pretrained for a whole model"

@@ -4,7 +4,6 @@ A compressed chunk of a checkpoint spans many layers. Reading it once for each o
 as long as unpacking it once.
 """
 
-import itertools
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -14,11 +13,9 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
-import tensorstore as ts
 
-from jaxdist.checkpoint import orbax_folders
+from jaxdist.checkpoint import stored_chunks
 from jaxdist.errors import Refused
-from jaxdist.processes import host_memory
 from jaxdist.processes.global_arrays import host_device
 from jaxdist.run import saved_state
 from jaxdist.run.export import exported_model
@@ -61,23 +58,16 @@ def _unpack(
 ) -> dict[str, np.ndarray]:
     """Reads arrays of a verified checkpoint one chunk at a time."""
     arrays = {}
-    with orbax_folders.merged(root, step) as view:
-        files = orbax_folders.files_in(view / str(step) / "state")
-        for name, target in targets.items():
-            store = {"driver": "ocdbt", "base": files, "path": name}
-            stored = ts.open({"driver": "zarr", "kvstore": store}, read=True).result()
-            if (stored.shape, stored.dtype.name) != (target.shape, target.dtype.name):
-                raise Refused(
-                    f"array {name} is stored as {stored.dtype.name}{[*stored.shape]}: expected "
-                    f"{target.dtype}{[*target.shape]}"
-                )
-            arrays[name] = mapped_arrays.temporary(scratch, target.shape, target.dtype)
-            chunk: Any = stored.chunk_layout.read_chunk.shape or ()
-            sizes = zip(target.shape, chunk, strict=True)
-            parts = [[slice(i, min(i + n, size)) for i in range(0, size, n)] for size, n in sizes]
-            for box in itertools.product(*parts):
-                mapped_arrays.copy(stored[box].read().result(), arrays[name][*box, ...])
-            host_memory.release()
+    for name, stored in stored_chunks.opened(root, step, targets):
+        target = targets[name]
+        if (stored.shape, stored.dtype.name) != (target.shape, target.dtype.name):
+            raise Refused(
+                f"array {name} is stored as {stored.dtype.name}{[*stored.shape]}: expected "
+                f"{target.dtype}{[*target.shape]}"
+            )
+        arrays[name] = mapped_arrays.temporary(scratch, target.shape, target.dtype)
+        for box in stored_chunks.boxes(stored):
+            mapped_arrays.copy(stored[box].read().result(), arrays[name][*box, ...])
     return arrays
 
 
