@@ -1,8 +1,10 @@
 """The step-dependent scalars of an optimizer state, which a returning worker copies from the others."""
 
+from itertools import compress
 from typing import Any
 
 import jax
+import jax.numpy as jnp
 import optax
 
 from jaxdist.algorithms.base import State
@@ -11,34 +13,42 @@ from jaxdist.algorithms.optax_tools.optimizer_states import by_state
 from jaxdist.keys import is_key
 from jaxdist.type_aliases import Params, PyTree
 
+COUNTS = "count", "step", "steps", "step_count", "t"
+
 
 def schedule_numbers(
     inner: optax.GradientTransformation, params: Params, state: PyTree
 ) -> list[jax.Array]:
     """The counts of schedules and the hyperparameters in the state of an optimizer, in order.
 
-    The count of a state with moments belongs to these moments, and is not included.
+    The count of a state with moments belongs to these moments, and is not included. Other scalars may
+    depend on the data, as the best loss of `reduce_on_plateau` does. Zeros hold their places, so that they
+    never leave a site.
 
-    >>> import jax.numpy as jnp
     >>> optimizer = optax.chain(optax.scale_by_adam(), optax.scale_by_schedule(lambda count: 0.1))
     >>> _, state = optimizer.update(jnp.ones(3), optimizer.init(jnp.zeros(3)))
     >>> [x.item() for x in schedule_numbers(optimizer, jnp.zeros(3), state)]
     [1]
     """
-    follows = _schedule_mask(inner, params, state)
-    return [x for x, is_chosen in zip(jax.tree.leaves(state), follows, strict=True) if is_chosen]
+    chosen = compress(jax.tree.leaves_with_path(state), _schedule_mask(inner, params, state))
+    return [x if _is_public(path, x) else jnp.zeros_like(x) for path, x in chosen]
 
 
 def with_schedule_numbers(
     inner: optax.GradientTransformation, params: Params, state: PyTree, numbers: list[jax.Array]
 ) -> PyTree:
     """Replaces the `schedule_numbers` in an optimizer state by those of another worker."""
-    leaves, structure = jax.tree.flatten(state)
-    new = iter(numbers)
-    follows = _schedule_mask(inner, params, state)
-    return structure.unflatten(
-        [next(new) if is_chosen else x for x, is_chosen in zip(leaves, follows, strict=True)]
-    )
+    leaves, structure = jax.tree.flatten_with_path(state)
+    places = compress(range(len(leaves)), _schedule_mask(inner, params, state))
+    new = {i: x for i, x in zip(places, numbers, strict=True) if _is_public(*leaves[i])}
+    return structure.unflatten(new.get(i, x) for i, (_, x) in enumerate(leaves))
+
+
+def _is_public(path: tuple[Any, ...], x: jax.Array) -> bool:
+    """Whether a scalar is known to be a count of steps or an injected hyperparameter."""
+    names = [jax.tree_util.keystr((key,), simple=True) for key in path] or ["0"]
+    is_count = names[-1] in COUNTS or names[-1].isdecimal()
+    return "hyperparams" in names or (is_count and jnp.issubdtype(x.dtype, jnp.integer))
 
 
 def with_schedules_of(
