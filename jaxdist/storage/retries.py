@@ -46,6 +46,14 @@ def is_denied(error: Exception) -> bool:
     return isinstance(error, PermissionError) or (isinstance(error, OSError) and is_forbidden)
 
 
+def _check_clock(error: Exception) -> None:
+    """S3 rejects the signature of a host with a wrong clock, which s3fs reports as a missing permission."""
+    if "RequestTimeTooSkewed" in f"{error} {error.__cause__}":
+        raise NoRoom(
+            "S3 needs a clock within 15 minutes of the true time: set the clock of this host"
+        ) from None
+
+
 def retried(
     may_fail: Callable[[Path], bool], function: Callable[Concatenate[Path, Rest], Result]
 ) -> Callable[Concatenate[Path, Rest], Result]:
@@ -74,9 +82,10 @@ def retried(
         while True:
             try:
                 return function(path, *given, **named)
-            except ANSWERS:
-                raise
             except Exception as error:
+                _check_clock(error)
+                if isinstance(error, ANSWERS):
+                    raise
                 fails = may_fail(path)
                 if is_denied(error):
                     raise PermissionError(errno.EACCES, " ".join(str(error).split())) from error
