@@ -95,7 +95,7 @@ def experiment(*, job: int, steps: int, round_seconds: float, key_file: str) -> 
         save_every=100,
         steps_per_call=1,
         writers=(),
-        joint=jd.Joint(f"s3://{BUCKET}/{FOLDER}", job=job, jobs=SITES, **timing),
+        joint=jd.Joint(f"s3://{BUCKET}/{FOLDER}", site=job, sites=SITES, **timing),
     )
 
 
@@ -151,15 +151,15 @@ class Witness:
             training = json.loads(data)[agreement.TRAINING]
             self._shared = dataclasses.replace(self._shared, training=training)
         elif name.startswith(
-            (message_metadata.MESSAGES, message_metadata.SNAPSHOTS, rounds.MEMBERS)
+            (message_metadata.MESSAGES, message_metadata.SNAPSHOTS, rounds.ROUNDS)
         ):
             plain = self._shared.opened(name, data)
-            if match := re.fullmatch(rf"{rounds.MEMBERS}/(\d+)", name):
-                self.rounds[int(match[1])] = rounds.Round(**json.loads(plain))
+            if match := re.fullmatch(rf"{rounds.ROUNDS}/(\d+)", name):
+                self.rounds[int(match[1])] = rounds.from_json(json.loads(plain), int(match[1]))
             elif match := re.fullmatch(
                 rf"{message_metadata.MESSAGES}/(\d+)/(\d+){message_metadata.HEAD}", name
             ):
-                stamp = message_metadata.metadata_from_json(json.loads(plain)["stamp"])
+                stamp = rounds.known_fields(message_metadata.Metadata, json.loads(plain)["stamp"])
                 self.heads[stamp.token] = int(match[1]), int(match[2]), stamp
                 self.spoiled |= {stamp.token} if is_damaged else set()
             elif is_damaged:
@@ -303,7 +303,7 @@ def audit(witness: Witness, models: list[np.ndarray]) -> dict[str, Any]:
 
     A damaged message may count once, if its own site has decided the round: the others then take its model.
     """
-    deliveries = [x for chosen in witness.rounds.values() for x in chosen.delivered()]
+    deliveries = [x for chosen in witness.rounds.values() for x in chosen.deliveries]
     counts, expected = Counter(x.token for x in deliveries), np.zeros_like(models[0])
     for x in deliveries:
         job, _, stamp = witness.heads[x.token]
@@ -312,14 +312,14 @@ def audit(witness: Witness, models: list[np.ndarray]) -> dict[str, Any]:
     # A site writes a damaged message again. If the others have left it out by then, it was not lost.
     damaged = {witness.heads[token][:2] for token in witness.spoiled & witness.heads.keys()}
     too_late = {token for token in sound - counts.keys() if witness.heads[token][:2] in damaged}
-    weights = np.bincount([x.job for x in deliveries], [x.weight for x in deliveries], SITES)
+    weights = np.bincount([x.site for x in deliveries], [x.weight for x in deliveries], SITES)
     sent = witness.heads.values()
     work = np.bincount([job for job, _, _ in sent], [x.steps for _, _, x in sent], SITES)
     weights, work = weights / weights.sum(), work / work.sum()
     return {
         "rounds": len(witness.rounds),
         "updates": len(witness.heads),
-        "late": sum(x.number < n for n, each in witness.rounds.items() for x in each.delivered()),
+        "late": sum(x.number < n for n, each in witness.rounds.items() for x in each.deliveries),
         "damaged_and_left_out": len(witness.spoiled - counts.keys()),
         "written_again_too_late": len(too_late),
         "lost": len(sound - counts.keys() - too_late),

@@ -272,7 +272,9 @@ def _task(value: Any, args: Args, given: Given) -> tuple[Args, Given]:
                     "sums": {"accuracy": accuracy(params, batch)},
                     "weight": 1,
                 },
-                compute=lambda merged: {"accuracy": float(merged["sums"]["accuracy"])},
+                compute=lambda merged: {
+                    "accuracy": float(merged["sums"]["accuracy"] / merged["weight"])
+                },
                 better="higher",
             )
         }

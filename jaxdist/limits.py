@@ -55,6 +55,7 @@ SAMPLE_RATE, AUDIO_SECONDS = Limit(384_000, "samples per second"), Limit(3_600, 
 OPTIONS = {
     "workers": WORKERS,
     "jobs": Limit(4_096, "sites"),
+    "sites": Limit(4_096, "sites"),
     "clients": Limit(10_000_000, "clients"),
     "layers": Limit(1_024, "layers"),
     "heads": Limit(4_096, "heads"),

@@ -127,5 +127,5 @@ def decided(root, number):
 
 def returning(root, job, number):
     """An event that waits until a job has asked the others to wait for it in a round."""
-    file = root / rounds.RETURNING / str(job)
+    file = root / "returning" / str(job)
     return lambda: runs.until(lambda: file.exists() and file.read_text() == str(number))

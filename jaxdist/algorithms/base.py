@@ -91,6 +91,7 @@ class OuterStep(NamedTuple):
       advance: `advance(agreed, step)` -> `agreed` just before the outer step at that step of the training.
       start: `start(state)` -> the first `State` of a site, from that of the algorithm.
       averages_memory: whether all workers have the same optimizer state after `restart`.
+      weights: the weight of each worker of all sites in the mean; None means equal weights.
     """
 
     period: int
@@ -106,6 +107,7 @@ class OuterStep(NamedTuple):
     advance: Callable[[PyTree, jax.Array], PyTree] = lambda agreed, step: agreed
     start: Callable[[State], State] = lambda state: state
     averages_memory: bool = False
+    weights: tuple[float, ...] | None = None
 
 
 class Bank(NamedTuple):

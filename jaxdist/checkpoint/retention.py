@@ -14,7 +14,7 @@ class Keep(NamedTuple):
       newest: how many of the newest to keep; with two or more, a run survives a damaged checkpoint.
       every: also keep checkpoints whose step is a multiple of this.
       best: also keep the best checkpoint by this metric, for example `"test/accuracy"`. Only steps that were
-        evaluated are compared, so make `save_every` a multiple of `evaluate_every`.
+        both evaluated and saved are compared, so make `save_every` equal to `evaluate_every`.
 
     Example:
       >>> Keep(newest=2, every=100, best="test/accuracy")

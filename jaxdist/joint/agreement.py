@@ -1,6 +1,7 @@
 """Rejects a site whose experiment or model differs from that of the other sites in the folder."""
 
 import base64
+import contextlib
 import json
 import secrets
 from collections.abc import Mapping
@@ -11,7 +12,7 @@ from jaxdist import limits
 from jaxdist.errors import Refused
 from jaxdist.joint import message_metadata, rounds, sealing
 from jaxdist.joint.settings import RUN_FILES
-from jaxdist.joint.shared_folder import Invalid, Shared
+from jaxdist.joint.shared_folder import Shared
 from jaxdist.storage import paths
 
 RECORD, PLACE, KEY_PLACE, SUMMARIES = RUN_FILES
@@ -31,6 +32,8 @@ STEPS, NUMBERS, FORMULA = (
 )
 # The prefix of the entries of `Task.meaning`, which every site must have.
 MEANING = "the task's "
+# The sites of a training may change this fact, for example when one of them is gone for good.
+MINIMUM = "min_sites"
 
 
 def read(folder: Path, name: str = RECORD) -> dict[str, Any]:
@@ -54,21 +57,32 @@ def opened(root: Path, key: bytes | None) -> tuple[Shared, dict[str, Any]]:
     Raises:
       Refused: the key is wrong, or only one of this site and the training has a key.
     """
-    stored = read(root) or read(root, EARLY_RECORD)
+    name, stored = RECORD, read(root)
+    if not stored:
+        name, stored = EARLY_RECORD, read(root, EARLY_RECORD)
     is_old = bool(stored) and key is None and FORMAT not in stored
     shared = Shared(root, key, str(stored.get(TRAINING, "")), has_checkpoints=is_old)
     if stored and (SEALED in stored) != (key is not None):
         raise Refused(_needs_key(root) if key is None else _takes_no_key(root))
-    if SEALED not in stored:
-        return shared, stored
-    try:
-        facts = shared.opened(RECORD, base64.b64decode(str(stored[SEALED])))
-    except (Invalid, ValueError):
+    facts = _unsealed(shared, name, stored[SEALED]) if SEALED in stored else stored
+    # A record without facts would turn off the comparison of sites.
+    if facts is None or (name == RECORD and facts.keys() <= {TRAINING, FORMAT}):
+        problem = f"this key is not that of the training in {root}, or its {name} was altered"
         raise Refused(
-            f"this key is not that of the training in {root}, or its {RECORD} was altered: use the key of "
-            "the other sites, or choose another folder"
-        ) from None
-    return shared, json.loads(facts)
+            f"{problem if key else f'{root / name} was altered'}: use the key of the other sites, copy "
+            f"{RECORD} back from the run of one, or choose another folder"
+        )
+    return shared, facts
+
+
+def _unsealed(shared: Shared, name: str, text: Any) -> dict[str, Any] | None:
+    """The facts of a sealed record; None if they are not authentic."""
+    for context in (name, RECORD):
+        with contextlib.suppress(ValueError):
+            facts = json.loads(shared.opened(context, base64.b64decode(str(text))))
+            # Release 0.3.0 sealed its early record, which has no facts, under the name of the other.
+            return facts if context == name or not facts else None
+    return None
 
 
 def _needs_key(folder: Path) -> str:
@@ -89,17 +103,19 @@ def begin(root: Path, key: bytes | None) -> Shared:
     """Opens the shared folder, and gives its training a name if it has none."""
     if not (shared := opened(root, key)[0]).training and not shared.has_checkpoints:
         paths.make(root)
-        paths.create(root / EARLY_RECORD, _text(Shared(root, key, secrets.token_hex(8)), {}))
+        paths.create(
+            root / EARLY_RECORD, _text(Shared(root, key, secrets.token_hex(8)), {}, EARLY_RECORD)
+        )
     return opened(root, key)[0]
 
 
-def _text(shared: Shared, facts: Mapping[str, Any]) -> str:
+def _text(shared: Shared, facts: Mapping[str, Any], name: str = RECORD) -> str:
     """Serializes a record for storage, and encrypts its facts if there is a key."""
     plain: dict[str, Any] = {TRAINING: shared.training} if shared.training else {}
     plain |= {} if shared.has_checkpoints else {FORMAT: 1}
     if shared.key is None:
         return json.dumps({**facts, **plain})
-    sealed = shared.sealed(RECORD, json.dumps(facts).encode())
+    sealed = shared.sealed(name, json.dumps(facts).encode())
     return json.dumps({**plain, SEALED: base64.b64encode(sealed).decode()})
 
 
@@ -133,6 +149,7 @@ def check(
     shared, known = opened(root, key)
     compared = _of_any_length(known) if may_extend and _is_longer(facts, known) else known
     names = [x for x in facts if x in compared and not _is_same(compared[x], facts[x])]
+    names = [x for x in names if not (may_extend and x == MINIMUM)]
     if may_extend and STEPS in names:
         raise Refused(
             f"the training in {root} has {known[STEPS]:,} steps now, and this site {facts[STEPS]:,}: write "
@@ -171,7 +188,7 @@ def _check_declared(root: Path, known: Mapping[str, Any], facts: Mapping[str, An
 def _difference(name: str, then: Any, now: Any) -> str:
     if name.startswith(FORMULA):
         return name.partition(",")[0]
-    return f"{name}={then!r} there and {now!r} here"
+    return f"{'sites' if name == 'jobs' else name}={then!r} there and {now!r} here"
 
 
 def _is_same(then: Any, now: Any) -> bool:
@@ -209,10 +226,12 @@ def record(
     if not read(root):
         paths.create(root / RECORD, _text(begin(root, key), {**facts, **(more or {})}))
     known = check(root, facts, key=key, may_extend=may_extend)
-    if may_extend and _is_longer(facts, known):
-        known = _of_any_length(known) | facts
-        paths.write(root / RECORD, _text(opened(root, key)[0], known))
-    return known
+    new = known | {x: facts[x] for x in (MINIMUM,) if x in facts and x in known}
+    if _is_longer(facts, known):
+        new = _of_any_length(known) | facts
+    if may_extend and json.dumps(new) != json.dumps(known):
+        paths.write(root / RECORD, _text(opened(root, key)[0], new))
+    return new
 
 
 def belongs(root: Path, run: Path) -> bool:
@@ -222,7 +241,7 @@ def belongs(root: Path, run: Path) -> bool:
 
 
 def check_training(
-    root: Path, run: Path, job: int, *, is_new: bool, key: bytes | None = None
+    root: Path, run: Path, site: int, *, is_new: bool, key: bytes | None = None
 ) -> None:
     """Rejects a run that does not belong to the training in a folder. Changes nothing.
 
@@ -231,7 +250,7 @@ def check_training(
     Args:
       root: the folder that the sites share.
       run: the folder of the run.
-      job: the number of the site.
+      site: the number of the site.
       is_new: whether the run has not begun yet.
       key: the key that the sites share, or None.
 
@@ -244,22 +263,27 @@ def check_training(
             f"{root} does not hold the training of {run}: mount its disk, or bring it back; to continue in "
             f"an empty folder, copy {run / RECORD} to it"
         )
+    if not known and rounds.decided(Shared(root)) and not read(root):
+        raise Refused(
+            f"{root} has the rounds of a training, but no {RECORD} to compare this site with: copy it back "
+            "from the run of another site, or choose another folder"
+        )
     if SEALED in mine and (SEALED not in known or known.get(TRAINING) != mine.get(TRAINING)):
         raise Refused(
             f"{root} holds another training than the sealed one of {run}: bring that back, or start this "
             "site with a new --workdir"
         )
     is_another = known.get(TRAINING) != mine.get(TRAINING) if mine else is_new
-    if known and is_another and _has_sent(opened(root, key)[0], job):
+    if known and is_another and _has_sent(opened(root, key)[0], site):
         raise Refused(
-            f"site {job} of the training in {root} was another run than {run}: resume that one, or choose "
+            f"site {site} of the training in {root} was another run than {run}: resume that one, or choose "
             f"another folder for a new training; if that run is lost, copy {root / RECORD} to {run}"
         )
 
 
-def _has_sent(shared: Shared, job: int) -> bool:
+def _has_sent(shared: Shared, site: int) -> bool:
     """Whether a site has a valid message. A forged message must not lock the real site out."""
-    folder = message_metadata.message_folder(job)
+    folder = message_metadata.message_folder(site)
     return any(
         message_metadata.read_metadata(shared, folder, n)
         for n in message_metadata.stored(shared, folder)
@@ -273,7 +297,7 @@ def join(root: Path, run: Path, *, taken: int, version: str, key_file: Path | No
       root: the folder that the sites share.
       run: the folder of the run.
       taken: the rounds that the run has taken.
-      version: the version of its outer parameters; see `rounds.Round`.
+      version: the version of its outer parameters; see `protocol.records.Round`.
       key_file: its path is noted, so that `jaxdist status` finds the key.
 
     Raises:

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from jaxdist.algorithms.base import Algorithm
+from jaxdist.algorithms.base import Algorithm, OuterStep
 from jaxdist.algorithms.decentralized.topology_checks import check_doubly_stochastic
 from jaxdist.errors import Refused
 from jaxdist.joint.settings import Joint
@@ -18,7 +18,7 @@ def check_joint(joint: Any, algorithm: Algorithm, *, steps: int, workers: int, c
     if not isinstance(joint, Joint):
         raise Refused(
             f"joint={joint!r}: expected the place of this site among others; write "
-            'joint=jd.Joint("gs://BUCKET/model", job=0, jobs=2)'
+            'joint=jd.Joint("gs://BUCKET/model", site=0, sites=2)'
         )
     outer = algorithm.outer_step
     if outer is None and algorithm.features.not_joint:
@@ -26,9 +26,9 @@ def check_joint(joint: Any, algorithm: Algorithm, *, steps: int, workers: int, c
     if outer is None:
         raise Refused(
             f"joint and {algorithm!r}: expected an algorithm whose workers meet only at outer steps; write "
-            "jd.diloco, jd.local_sgd or jd.federated, without compressor, start, clients, clients_per_round, "
-            "client_weights or SCAFFOLD; sites gossip by jd.local_sgd and jd.Joint(..., "
-            "topology=jd.topology.ring(jobs)), and compress by jd.Joint(..., compressor=...)"
+            "jd.diloco, jd.local_sgd or jd.federated, without compressor, start, clients, clients_per_round "
+            "or SCAFFOLD; sites gossip by jd.local_sgd and jd.Joint(..., "
+            "topology=jd.topology.ring(sites)), and compress by jd.Joint(..., compressor=...)"
         )
     if not outer.compressible and (joint.compressor is not None or not joint.is_lockstep):
         what = "quorum or round_seconds" if joint.compressor is None else "compressor"
@@ -38,18 +38,19 @@ def check_joint(joint: Any, algorithm: Algorithm, *, steps: int, workers: int, c
             f"no {what}; write jd.diloco(optimizer, optax.sgd(1.0), period=...)"
         )
     if outer.reducer is not None:
-        outer.reducer.check(joint.jobs, "sites")
+        outer.reducer.check(joint.sites, "sites")
         if joint.quorum is not None and joint.quorum < outer.reducer.least:
             raise Refused(
                 f"jd.robust.{outer.reducer} needs at least {outer.reducer.least} sites in a round, and "
                 f"quorum={joint.quorum}; write quorum={outer.reducer.least}"
             )
+    _check_votes(joint, outer, joint.workers or workers)
     if joint.topology is not None:
         _check_topology(joint, joint.topology, algorithm)
-    if joint.workers is None and workers % joint.jobs:
-        up = -(-workers // joint.jobs) * joint.jobs
+    if joint.workers is None and workers % joint.sites:
+        up = -(-workers // joint.sites) * joint.sites
         raise Refused(
-            f"workers={workers} cannot be divided evenly among jobs={joint.jobs}; write workers={up}"
+            f"workers={workers} cannot be divided evenly among sites={joint.sites}; write workers={up}"
         )
     if steps % outer.period:
         up = -(-steps // outer.period) * outer.period
@@ -61,20 +62,52 @@ def check_joint(joint: Any, algorithm: Algorithm, *, steps: int, workers: int, c
         raise Refused("joint and a simulated clock: sites take real time; leave out clock")
 
 
+def needed_sites(joint: Joint, outer: OuterStep) -> int:
+    """The sites that the aggregator needs in a round. A median withstands a faulty site only among three."""
+    if outer.reducer is None:
+        return 1
+    return max(outer.reducer.least, min(3, joint.sites) if "median" in str(outer.reducer) else 1)
+
+
+def default_minimum(joint: Joint, outer: OuterStep) -> int:
+    """The default of `min_sites`. An aggregator that relies on a majority also needs the whole quorum."""
+    needed = needed_sites(joint, outer)
+    return max(needed, joint.quorum or 1) if needed > 1 else 1
+
+
+def _check_votes(joint: Joint, outer: OuterStep, workers: int) -> None:
+    """Rejects a minimum or a weight that the algorithm cannot honor."""
+    if joint.min_sites is not None and joint.min_sites < (needed := needed_sites(joint, outer)):
+        raise Refused(
+            f"jd.robust.{outer.reducer} needs at least {needed} sites in a round, and "
+            f"min_sites={joint.min_sites}; write min_sites={needed}"
+        )
+    if joint.weight is not None and outer.weights is not None:
+        raise Refused(f"weight={joint.weight} and client_weights: expected only one of them")
+    if joint.weight is not None and outer.reducer is not None:
+        raise Refused(
+            f"weight={joint.weight} and jd.robust.{outer.reducer}, under which a site has one vote and "
+            "cannot choose its own weight: leave out weight"
+        )
+    if outer.weights is not None and len(outer.weights) != workers:
+        raise Refused(
+            f"client_weights has {len(outer.weights)} entries: expected one for each of the {workers} "
+            "workers of all sites; if a site knows only its own size, write jd.Joint(..., weight=size)"
+        )
+
+
 def warnings_of(joint: Joint, algorithm: Algorithm) -> list[str]:
     """Warnings about combinations that `check_joint` lets pass because release 0.2.0 accepted them."""
     outer, lines = algorithm.outer_step, []
     assert outer is not None, "see check_joint"
-    if algorithm.features.eval_params is not None and not outer.averages_memory and joint.jobs > 1:
+    if algorithm.features.eval_params is not None and not outer.averages_memory and joint.sites > 1:
         lines.append(
-            "warning: the sites will end with different models, because jd.with_eval_params reads the state "
+            "warning: the sites end with different models, because jd.with_eval_params reads the state "
             'of the optimizer, which each site keeps to itself; write jd.local_sgd(..., memory="averaged")'
         )
-    fewest = joint.quorum or joint.jobs
-    if outer.reducer is not None and "median" in str(outer.reducer) and fewest < 3:
-        cure = "write quorum=3" if joint.jobs >= 3 else "it needs three sites"
+    if outer.reducer is not None and "median" in str(outer.reducer) and joint.sites < 3:
         lines.append(
-            f"warning: jd.robust.{outer.reducer} withstands no faulty site in a round of {fewest}; {cure}"
+            f"warning: jd.robust.{outer.reducer} withstands no faulty site among {joint.sites}; use three"
         )
     return lines
 
@@ -82,10 +115,10 @@ def warnings_of(joint: Joint, algorithm: Algorithm) -> list[str]:
 def _check_topology(joint: Joint, topology: Any, algorithm: Algorithm) -> None:
     """Rejects a graph that the sites cannot average over, or an algorithm that averages no parameters."""
     check_doubly_stochastic("jd.Joint", topology)
-    if topology.size != joint.jobs:
+    if topology.size != joint.sites:
         raise Refused(
-            f"topology={topology.name} has {topology.size} nodes and jobs={joint.jobs}: expected a node for "
-            f"each site; write topology=jd.topology.ring({joint.jobs})"
+            f"topology={topology.name} has {topology.size} nodes and sites={joint.sites}: expected a node "
+            f"for each site; write topology=jd.topology.ring({joint.sites})"
         )
     if algorithm.outer_step is not None and algorithm.outer_step.compressible:
         raise Refused(

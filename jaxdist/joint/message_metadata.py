@@ -3,40 +3,13 @@
 import json
 from typing import Any, NamedTuple
 
+from jaxdist.joint.protocol.records import Metadata
+from jaxdist.joint.protocol.requests import MESSAGES, SNAPSHOTS
+from jaxdist.joint.rounds import known_fields
 from jaxdist.joint.shared_folder import Shared
 from jaxdist.storage import manifest, paths
 
-MESSAGES, SNAPSHOTS, HEAD = "messages", "snapshots", ".head"
-
-# The site that wrote a message, and its round.
-MessageId = tuple[int, int]
-
-
-class Metadata(NamedTuple):
-    """The metadata of a message. Snapshots, and messages of earlier releases, have only the first two fields.
-
-    Attributes:
-      version: the version of the outer parameters that the message starts from, or that the snapshot holds;
-        see `rounds.Round`.
-      saved: the round from which the site would resume after a kill. It may still need the messages since
-        then.
-      steps: the local steps that the site has taken since it adopted these outer parameters.
-      examples: the examples in these steps.
-      size_bytes: the size of the arrays.
-      waited_seconds: how long the site waited for the others at the previous outer step.
-      time: seconds since the epoch, by the clock of the site. It is only shown to users.
-      token: a random name of these arrays, which their files have too.
-    """
-
-    version: str = ""
-    saved: int = 0
-    step: int = 0
-    steps: int = 0
-    examples: int = 0
-    size_bytes: int = 0
-    waited_seconds: float = 0.0
-    time: float = 0.0
-    token: str = ""
+HEAD = ".head"
 
 
 class Head(NamedTuple):
@@ -54,19 +27,14 @@ class Head(NamedTuple):
     codec: str = ""
 
 
-def message_folder(job: int) -> str:
+def message_folder(site: int) -> str:
     """The folder of the messages of a site."""
-    return f"{MESSAGES}/{job}"
+    return f"{MESSAGES}/{site}"
 
 
-def snapshot_folder(job: int) -> str:
+def snapshot_folder(site: int) -> str:
     """The folder of the outer states that a site has stored."""
-    return f"{SNAPSHOTS}/{job}"
-
-
-def metadata_from_json(fields: dict[str, Any]) -> Metadata:
-    """Makes the metadata from stored fields, and ignores those of later releases."""
-    return Metadata(**{name: fields[name] for name in Metadata._fields if name in fields})
+    return f"{SNAPSHOTS}/{site}"
 
 
 def stored(shared: Shared, folder: str) -> list[int]:
@@ -92,9 +60,9 @@ def read_head(shared: Shared, folder: str, number: int) -> Head | None:
     except FileNotFoundError:
         old = shared.path(f"{folder}/{number}")
         if shared.has_checkpoints and paths.exists(old / manifest.MANIFEST):
-            return Head(metadata_from_json(manifest.read_extra(old)), None)
+            return Head(known_fields(Metadata, manifest.read_extra(old)), None)
         return None
-    return Head(metadata_from_json(fields["stamp"]), fields["leaves"], fields["codec"])
+    return Head(known_fields(Metadata, fields["stamp"]), fields["leaves"], fields["codec"])
 
 
 def read_metadata(shared: Shared, folder: str, number: int) -> Metadata | None:

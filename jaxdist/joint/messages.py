@@ -5,7 +5,7 @@ Every process writes and reads only what its devices hold, and all files are ver
 """
 
 import secrets
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from typing import NamedTuple
 
 import jax
@@ -13,9 +13,10 @@ import jax
 from jaxdist.checkpoint import orbax_arrays, step_folders
 from jaxdist.checkpoint.reading import read_arrays
 from jaxdist.errors import NoRoom
-from jaxdist.joint import array_files, message_metadata, rounds
-from jaxdist.joint.message_metadata import HEAD, SNAPSHOTS, Head, Metadata
+from jaxdist.joint import array_files, message_metadata
+from jaxdist.joint.message_metadata import HEAD, Head
 from jaxdist.joint.pieces import Leaf
+from jaxdist.joint.protocol.records import Metadata
 from jaxdist.joint.shared_folder import Invalid, Shared
 from jaxdist.processes import coordinator, keepalive
 from jaxdist.storage import manifest, paths
@@ -153,54 +154,6 @@ def read(
 
 def _prefix(folder: str, number: int, stamp: Metadata) -> str:
     return f"{folder}/{ARRAYS}/{number}/{stamp.token}"
-
-
-def snapshots(shared: Shared, *, most: int) -> list[tuple[int, int]]:
-    """The stored outer states of rounds up to `most` as (round, site), newest first."""
-    jobs = shared.numbers(SNAPSHOTS)
-    stored = [
-        (n, job)
-        for job in jobs
-        for n in message_metadata.stored(shared, message_metadata.snapshot_folder(job))
-    ]
-    return sorted((place for place in stored if place[0] <= most), reverse=True)
-
-
-def version_of(shared: Shared, job: int, number: int) -> str:
-    """The version of the outer state that a site has stored after a round; empty if that is gone."""
-    return (
-        message_metadata.read_metadata(shared, message_metadata.snapshot_folder(job), number)
-        or Metadata()
-    ).version
-
-
-def is_stored(shared: Shared, job: int, number: int) -> bool:
-    """Whether a site has stored the outer state after a round, with a valid header."""
-    return (
-        message_metadata.read_metadata(shared, message_metadata.snapshot_folder(job), number)
-        is not None
-    )
-
-
-def oldest_needed(shared: Shared, number: int, *, readers: Collection[int], snapshot: int) -> int:
-    """The oldest round of which a site may still need a message.
-
-    A killed site repeats its steps since its newest checkpoint. A site that dropped out for longer loads a
-    snapshot, and replays the outer steps since then.
-
-    Args:
-      shared: the folder of the sites.
-      number: a round to which all its members have contributed.
-      readers: the sites that may read the messages.
-      snapshot: the round of the newest outer state.
-    """
-    before = rounds.read(shared, number)
-    members = sorted({*readers} & {*(before.jobs if before else ())})
-    each = (
-        message_metadata.read_metadata(shared, message_metadata.message_folder(job), number)
-        for job in members
-    )
-    return min([snapshot, *(stamp.saved if stamp else 0 for stamp in each)])
 
 
 def prune(

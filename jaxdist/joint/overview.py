@@ -3,8 +3,10 @@
 from pathlib import Path
 from typing import NamedTuple
 
-from jaxdist.joint import agreement, message_metadata, presence, rounds, sealing, totals
-from jaxdist.joint.rounds import Round
+from jaxdist.joint import agreement, message_metadata, presence, rounds, sealing
+from jaxdist.joint.protocol.records import Round
+from jaxdist.joint.protocol.requests import ROUNDS
+from jaxdist.joint.protocol.weights import shares
 from jaxdist.joint.shared_folder import Shared
 from jaxdist.storage import paths
 
@@ -52,7 +54,7 @@ def shared_folder(folder: Path) -> Path | None:
     if place := _noted(folder, agreement.PLACE):
         return paths.folder(place)
     # In object storage the locks are gone after the end.
-    has_sites = (paths.children(folder / name) for name in (presence.LOCKS, rounds.MEMBERS))
+    has_sites = (paths.children(folder / name) for name in (presence.LOCKS, ROUNDS))
     return folder if paths.exists(folder / agreement.RECORD) and any(has_sites) else None
 
 
@@ -75,7 +77,7 @@ def parts(root: Path, *, now: float, key: bytes | None = None) -> list[SiteStatu
     shared, facts = agreement.opened(root, key)
     numbers, jobs = rounds.decided(shared)[-RECENT:], facts.get("jobs", 0)
     newest = rounds.read(shared, numbers[-1]) if numbers else None
-    result = _whole(newest, jobs) if newest and newest.totals else _recent(shared, numbers, jobs)
+    result = _whole(newest) if newest and newest.totals else _recent(shared, numbers, jobs)
     for job, part in enumerate(result):
         folder = message_metadata.message_folder(job)
         for last in message_metadata.stored(shared, folder)[-1:]:
@@ -90,10 +92,10 @@ def parts(root: Path, *, now: float, key: bytes | None = None) -> list[SiteStatu
     return result
 
 
-def _whole(newest: Round, jobs: int) -> list[SiteStatus]:
-    sums, result = totals.from_json(newest.totals, jobs), []
-    for job, x in enumerate(sums):
-        weight, work = totals.shares(sums, job)
+def _whole(newest: Round) -> list[SiteStatus]:
+    sums, result = newest.totals, []
+    each = zip(sums, shares([x.weight for x in sums]), shares([x.work for x in sums]), strict=True)
+    for job, (x, weight, work) in enumerate(each):
         part = SiteStatus(
             job, x.rounds, newest.summed, weight, work=work, late=x.late, ignored=x.ignored
         )
@@ -112,9 +114,9 @@ def _recent(shared: Shared, numbers: list[int], jobs: int) -> list[SiteStatus]:
 
 def _weights(chosen: Round) -> dict[int, float]:
     """The weight of each site that counts in a round."""
-    if not chosen.deliveries:
-        return dict.fromkeys(chosen.jobs, 1 / len(chosen.jobs))
-    weights: dict[int, float] = {}
-    for delivery in chosen.delivered():
-        weights[delivery.job] = weights.get(delivery.job, 0.0) + delivery.weight
+    weights = dict.fromkeys(chosen.members(), 0.0)
+    for x, share in zip(
+        chosen.deliveries, shares([x.weight for x in chosen.deliveries]), strict=True
+    ):
+        weights[x.site] += share
     return weights

@@ -1,7 +1,7 @@
 """`jd.Joint`: the place of a site among several that train one model."""
 
 import os
-from dataclasses import dataclass, field
+from dataclasses import dataclass, fields
 from pathlib import Path
 
 from jaxdist.arguments import check_count, check_number, check_period, is_whole
@@ -17,12 +17,12 @@ from jaxdist.topology import Topology
 RUN_FILES = "joint.json", "joint_folder.txt", "joint_key_file.txt", "joint_inputs.json"
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, init=False)
 class Joint:
     """Cross-site training: several sites train one model, and synchronize through a shared folder.
 
-    A site, or replica group, is one independently launched run; the arguments and messages call it a job. The
-    experiment describes the whole training, with the workers of all sites. Site j of J trains workers j W / J
+    A site, or replica group, is one independently launched run. The experiment describes the whole
+    training, with the workers of all sites. Site j of J trains workers j W / J
     to (j + 1) W / J - 1: it reads only their data, and takes the local steps that they would take in a single
     run. At every outer step, each site writes the mean model delta of its workers to the folder, waits for
     the others, and takes the same outer step as they do. So the result is that of a single run with all
@@ -32,25 +32,31 @@ class Joint:
 
     A site that drops out is left out of the outer steps after `deadline_seconds`, and the others wait for it
     again when it is back. It then takes over the outer parameters and the step of the others, and keeps the
-    moments of its own optimizers. So does a site whose outer parameters differ, whatever the cause. A site
-    may also start later than the others. A new training needs a new folder.
+    moments of its own optimizers. A site may also start later than the others. In each round the sites
+    compare a sketch of their outer parameters. One that has drifted takes over the model of the others, and
+    one that computes another outer step ends with an error. A new training needs a new folder.
+
+    `Experiment.stop` and `Keep.best` are decided once for all sites, at the end of each round in which an
+    evaluation is due. They use the pooled metrics, if sites share them. Otherwise each site votes by its own
+    metrics: a stop needs all votes, and a new best model half of them.
 
     Sites of unequal speed need not wait for each other. Unlike in the asynchronous algorithms, this is not
     simulated. With `round_seconds`, a round lasts a fixed time, in which each site takes as many steps as it
     can. The step count is then that of the fastest site: at an outer step the others skip to its step, and
     take over its schedules. With `quorum`, an outer step is taken when that many sites have sent their
-    updates, and a late update counts in the next one. With either option, an update from n examples in k
-    steps that is s outer steps late has the weight n^2 / k / (1 + s). The last round waits for
-    every site that is running, and gives each the mean weight of its earlier updates. A robust aggregator
-    gets one message from each site, the weighted mean of its updates. Results then depend on the timing.
+    updates, and a late update counts in the next one. With either option, an update that is s outer steps
+    late has the weight w / (1 + s), where w is the site's `weight`, or else the number of its local steps.
+    The last round waits for every site that is running, and without `weight` gives each the mean weight of
+    its earlier updates. With a robust aggregator or `clip`, each site has one vote. Results depend on the
+    timing.
 
     With a key, everything in the folder that carries parameters, statistics or summaries is encrypted and
     authenticated. A message that was altered, replayed or written without the key is ignored and named.
 
     Args:
       folder: a path or a URL, `gs://bucket/model`, that all sites can read and write.
-      job: the index of this site, starting at 0.
-      jobs: the number of sites. It must divide the number of workers.
+      site: the index of this site, starting at 0.
+      sites: the number of sites. It must divide the number of workers.
       deadline_seconds: how long to wait for another site at an outer step, after this site has reached it.
         Choose it longer than the slowest site lags behind the fastest one, and longer than a restart that is
         worth waiting for.
@@ -59,7 +65,7 @@ class Joint:
         `jd.compress.error_feedback(...)` a site keeps its residual in memory, and loses it when it is
         restarted or left out.
       workers: the number of workers of all sites; set by the run.
-      topology: which sites average with each other: `jd.topology.ring(jobs)` for gossip, in which a site
+      topology: which sites average with each other: `jd.topology.ring(sites)` for gossip, in which a site
         reads only what its neighbors write, however many sites there are. The last outer step averages over
         all sites. It needs an algorithm that averages parameters, such as `jd.local_sgd`. None means all
         sites, at every outer step.
@@ -70,9 +76,19 @@ class Joint:
         ten times as long as an outer step takes (`outer_seconds` in the metrics). None means the period.
       key_file: the file with the key that all sites share, made by `jaxdist key`. None means the key in the
         environment variable `JAXDIST_KEY`, or no key if that is not set. It needs the extra `sealed`.
+      weight: the weight of this site in the mean, such as its number of examples. All sites declare one, or
+        none does. None means the sum of its `client_weights` or `Task.worker_weights`, or else equal weights.
+      min_sites: no round has fewer sites. While too few are there, the others wait; after
+        `deadline_seconds` they save and end with an error, and can be resumed. None means 1, or what a robust
+        aggregator needs: 3 for a median, and its whole `quorum`.
+      share_metrics: whether this site shares the sums and counts of its evaluations. All sites then record
+        the metrics of the pooled examples of those that do, as `NAME/pooled_METRIC`.
+      min_examples: an evaluation with fewer examples at this site is not shared.
+      job: the earlier name of `site`.
+      jobs: the earlier name of `sites`.
 
     Raises:
-      Refused: `job` is out of range, a number is not positive, or `compressor` is not a compressor.
+      Refused: `site` is out of range, a number is not positive, or `compressor` is not a compressor.
 
     Example:
       >>> import jaxdist as jd, optax
@@ -81,45 +97,82 @@ class Joint:
       ...     task=jd.tasks.digits(8),
       ...     steps=500,
       ...     workers=8,
-      ...     joint=jd.Joint("memory://model", job=0, jobs=2),
+      ...     joint=jd.Joint("memory://model", site=0, sites=2),
       ... )
     """
 
     folder: str | os.PathLike[str]
-    job: int = field(kw_only=True)
-    jobs: int = field(kw_only=True)
-    deadline_seconds: float = field(default=600.0, kw_only=True)
-    compressor: Compressor | Feedback | None = field(default=None, kw_only=True)
-    workers: int | None = field(default=None, kw_only=True)
-    topology: Topology | None = field(default=None, kw_only=True)
-    quorum: int | None = field(default=None, kw_only=True)
-    round_seconds: float | None = field(default=None, kw_only=True)
-    key_file: str | os.PathLike[str] | None = field(default=None, kw_only=True)
+    site: int
+    sites: int
+    deadline_seconds: float
+    compressor: Compressor | Feedback | None
+    workers: int | None
+    topology: Topology | None
+    quorum: int | None
+    round_seconds: float | None
+    key_file: str | os.PathLike[str] | None
+    weight: float | None
+    min_sites: int | None
+    share_metrics: bool
+    min_examples: int
 
-    def __post_init__(self) -> None:
+    def __init__(
+        self,
+        folder: str | os.PathLike[str],
+        *,
+        site: int | None = None,
+        sites: int | None = None,
+        deadline_seconds: float = 600.0,
+        compressor: Compressor | Feedback | None = None,
+        workers: int | None = None,
+        topology: Topology | None = None,
+        quorum: int | None = None,
+        round_seconds: float | None = None,
+        key_file: str | os.PathLike[str] | None = None,
+        weight: float | None = None,
+        min_sites: int | None = None,
+        share_metrics: bool = False,
+        min_examples: int = 10,
+        job: int | None = None,
+        jobs: int | None = None,
+    ) -> None:
+        # The earlier names take precedence, because `dataclasses.replace(joint, job=1)` passes both.
+        site, sites = site if job is None else job, sites if jobs is None else jobs
+        given = locals()
+        for field in fields(self):
+            object.__setattr__(self, field.name, given[field.name])
+        self._check()
+
+    def _check(self) -> None:
         if not isinstance(self.folder, str | os.PathLike) or not str(self.folder):
             raise Refused(
                 f"folder={self.folder!r}: expected a folder that all sites reach; write "
-                'jd.Joint("gs://BUCKET/model", job=0, jobs=2)'
+                'jd.Joint("gs://BUCKET/model", site=0, sites=2)'
             )
-        object.__setattr__(self, "jobs", check_count("jobs", self.jobs))
-        if not is_whole(self.job) or not 0 <= self.job < self.jobs:
+        object.__setattr__(self, "sites", check_count("sites", self.sites))
+        if not is_whole(self.site) or not 0 <= self.site < self.sites:
             raise Refused(
-                f"job={self.job!r} of jobs={self.jobs}: expected a number from 0 to {self.jobs - 1}; write "
-                f"job=0 for the first site and job={self.jobs - 1} for the last"
+                f"site={self.site!r} of sites={self.sites}: expected a number from 0 to {self.sites - 1}; "
+                f"write site=0 for the first site and site={self.sites - 1} for the last"
             )
-        object.__setattr__(self, "job", check_period("job", self.job, least=0))
+        object.__setattr__(self, "site", check_period("site", self.site, least=0))
         seconds, what = self.deadline_seconds, "how long to wait for another site"
         check_number("deadline_seconds", seconds, write="deadline_seconds=600", what=what)
         if self.round_seconds is not None:
             check_number("round_seconds", self.round_seconds, write="round_seconds=60", zero=False)
-        if self.quorum is not None:
-            if not is_whole(self.quorum) or not 1 <= self.quorum <= self.jobs:
-                raise Refused(
-                    f"quorum={self.quorum!r} of jobs={self.jobs}: expected a number from 1 to {self.jobs}; "
-                    "write quorum=1 to wait for nobody"
-                )
-            object.__setattr__(self, "quorum", int(self.quorum))
+        for name in ("quorum", "min_sites"):
+            if (count := getattr(self, name)) is not None:
+                if not is_whole(count) or not 1 <= count <= self.sites:
+                    raise Refused(
+                        f"{name}={count!r} of sites={self.sites}: expected a number from 1 to {self.sites}; "
+                        f"write {name}=1 to let a site continue alone"
+                    )
+                object.__setattr__(self, name, int(count))
+        if self.weight is not None:
+            check_number("weight", self.weight, write="weight=len(examples)", zero=False)
+        object.__setattr__(self, "min_examples", check_count("min_examples", self.min_examples))
+        if not isinstance(self.share_metrics, bool):
+            raise Refused(f"share_metrics={self.share_metrics!r}: expected True or False")
         if self.key_file is not None:
             sealing.check_name(self.key_file)
         if isinstance(self.compressor, Feedback):
@@ -132,9 +185,19 @@ class Joint:
             check_compressor("jd.Joint", self.compressor)
 
     @property
+    def job(self) -> int:
+        """The earlier name of `site`."""
+        return self.site
+
+    @property
+    def jobs(self) -> int:
+        """The earlier name of `sites`."""
+        return self.sites
+
+    @property
     def is_lockstep(self) -> bool:
         """Whether all sites take the same steps in a round, and wait for each other."""
-        return self.round_seconds is None and self.quorum in (None, self.jobs)
+        return self.round_seconds is None and self.quorum in (None, self.sites)
 
     @property
     def root(self) -> Path:

@@ -1,18 +1,12 @@
 """The folder that sites share. With a key, every file is sealed and bound to its training and its name.
 
-    joint.json            what all sites must have in common, see `agreement.py`
-    inputs/               the summaries from which sites fit one encoding, see `summaries.py`
-    members/N             who counts in round N, see `rounds.py`
-    messages/J/N.head     what site J contributes to round N, see `messages.py`
-    snapshots/J/N.head    the outer state after round N
-    returning/J, jobs/J   the round from which site J asks to be waited for, and its lock; never sealed
-
 A file's name includes the site and the round, so a sealed file is valid under no other name.
 """
 
 import errno
 import hashlib
 import json
+import re
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -23,6 +17,25 @@ from jaxdist.joint import sealing
 from jaxdist.storage import paths
 
 CHECKSUM_BYTES = 32
+# All files that a site may write, where S is a site and N a round. docs/site_security.md says what they hold,
+# and a test compares that page with a real folder.
+ALLOWED = (
+    *("training.json", "joint.json", "inputs/S", "inputs/agreed"),
+    *("messages/S/N.head", "messages/S/arrays/N/*", "snapshots/S/N.head", "snapshots/S/arrays/N/*"),
+    *("members/N", "reports/S/N", "verdicts/N", "returning/*", "jobs/S/*"),
+)
+
+
+def kind_of(name: str) -> str:
+    """The entry of `ALLOWED` that a file belongs to. Any other name is a bug.
+
+    >>> kind_of("messages/3/12.head")
+    'messages/S/N.head'
+    """
+    for kind in ALLOWED:
+        if re.fullmatch(re.sub("[SN]", "[0-9]+", re.escape(kind)).replace(r"\*", "[^/]+"), name):
+            return kind
+    raise AssertionError(f"{name} is not among the files that may leave a site")
 
 
 class Invalid(Refused):
@@ -60,7 +73,7 @@ class Shared:
         """Writes a file atomically, sealed or with a checksum."""
         if self.key is None:
             data = _checksum(name, data) + data
-        self._write(name, self.sealed(name, data))
+        self.write_plain(name, self.sealed(name, data))
 
     def read(self, name: str) -> bytes | memoryview:
         """Reads and verifies a file that `write` has written.
@@ -79,10 +92,11 @@ class Shared:
 
     def write_json(self, name: str, value: Any) -> None:
         """Writes JSON, which is encrypted if there is a key."""
-        self._write(name, self.sealed(name, json.dumps(value).encode()))
+        self.write_plain(name, self.sealed(name, json.dumps(value).encode()))
 
     def create_json(self, name: str, value: Any) -> bool:
         """As `write_json`, but returns False if the file exists."""
+        kind_of(name)
         paths.make(self.path(name).parent)
         return paths.create(self.path(name), self.sealed(name, json.dumps(value).encode()))
 
@@ -117,7 +131,9 @@ class Shared:
     def _context(self, name: str) -> bytes:
         return json.dumps(["jaxdist", self.training, name]).encode()
 
-    def _write(self, name: str, data: bytes) -> None:
+    def write_plain(self, name: str, data: bytes) -> None:
+        """Writes a file as it is."""
+        kind_of(name)
         paths.make(self.path(name).parent)
         paths.write(self.path(name), data)
 

@@ -14,7 +14,10 @@ from collections.abc import Callable
 from typing import Any
 
 from jaxdist.errors import Refused
-from jaxdist.joint import presence, rounds
+from jaxdist.joint import presence, transport
+from jaxdist.joint.protocol.meeting import QUIET_SECONDS
+from jaxdist.joint.protocol.narration import listed
+from jaxdist.joint.protocol.rules import poll_intervals
 from jaxdist.joint.settings import Joint
 from jaxdist.joint.shared_folder import Invalid, Shared
 from jaxdist.storage import paths
@@ -62,9 +65,9 @@ class Exchange:
         self._shared, self._joint = shared, joint
         self._say, self._pause, self._clock = log, pause, clock
         self._written: dict[str, Any] = {}
-        self._others = {*range(joint.jobs)} - {joint.job}
+        self._others = {*range(joint.sites)} - {joint.site}
         self._named: set[int] = set()
-        self._first = rounds.Wait(clock(), joint.deadline_seconds, self._waiting)
+        self._began = clock()
 
     def begin(self) -> None:
         """Forgets the stages so far."""
@@ -80,23 +83,29 @@ class Exchange:
         # them.
         basis = hashlib.sha256(json.dumps(self.used).encode()).hexdigest()
         self._written[name] = [basis, value]
-        self._shared.write_json(f"{INPUTS}/{self._joint.job}", self._written)
-        seconds = max(self._joint.deadline_seconds, LEAST_SECONDS)
-        wait = rounds.Wait(self._clock(), seconds, self._waiting) if self.used else self._first
+        self._shared.write_json(f"{INPUTS}/{self._joint.site}", self._written)
+        began, seconds, is_reported = self._began, self._joint.deadline_seconds, False
+        if self.used:
+            began, seconds = self._clock(), max(seconds, LEAST_SECONDS)
         first = next(iter(self.used), name)
-        for pause in rounds.poll_intervals(self._shared.root):
-            files = {job: self._read(job) for job in sorted({*self._others, self._joint.job})}
-            begun = {str(job): x[first][1] for job, x in files.items() if first in x}
+        for pause in poll_intervals(*transport.pauses(self._shared.root)):
+            files = {site: self._read(site) for site in sorted({*self._others, self._joint.site})}
+            begun = {str(site): x[first][1] for site, x in files.items() if first in x}
             if agreed(self._shared) is not None or begun != self.used.get(first, begun):
                 raise Changed
-            sent = {job: x[name][1] for job, x in files.items() if x.get(name, [""])[0] == basis}
+            sent = {site: x[name][1] for site, x in files.items() if x.get(name, [""])[0] == basis}
             missing = sorted(({*map(int, begun)} if self.used else self._others) - sent.keys())
-            if not missing or not wait.goes_on(self._clock(), missing):
+            if not missing or (waited := self._clock() - began) >= seconds:
                 if missing and self.used:
                     self._others -= {*missing}
                     raise Changed
-                self.used[name] = {str(job): x for job, x in sent.items()}
+                self.used[name] = {str(site): x for site, x in sent.items()}
                 return self.used[name]
+            if waited >= QUIET_SECONDS and not is_reported:
+                is_reported = True
+                self._say(
+                    f"waiting for {listed(missing)}, up to {seconds:g} s, for a summary of the inputs"
+                )
             self._pause(pause)
         raise AssertionError("there is always another pause")
 
@@ -109,33 +118,30 @@ class Exchange:
         """Returns the error for mismatched summaries, after giving the other sites time to see it too."""
         root = self._shared.root
         others = sorted(
-            {int(job) for stage in self.used.values() for job in stage} - {self._joint.job}
+            {int(site) for stage in self.used.values() for site in stage} - {self._joint.site}
         )
         if not others:
             return error
         is_remote = paths.is_remote(root)
-        self._pause(2 * (rounds.PAUSES_OF_STORE if is_remote else rounds.PAUSES)[1])
+        self._pause(2 * transport.pauses(root)[1])
         stale = f"; if a site has been stopped, remove its summary from {self._shared.path(INPUTS)}"
         return Refused(f"{error}{stale}") if is_remote else error
 
     def end(self) -> None:
         """Removes this site's summaries, so that a later attempt does not read stale ones."""
         with contextlib.suppress(OSError):
-            paths.unlink(self._shared.path(f"{INPUTS}/{self._joint.job}"), missing_ok=True)
+            paths.unlink(self._shared.path(f"{INPUTS}/{self._joint.site}"), missing_ok=True)
 
-    def _waiting(self, line: str) -> None:
-        self._say(f"{line}, for a summary of its inputs")
-
-    def _read(self, job: int) -> dict[str, Any]:
-        if job == self._joint.job:
+    def _read(self, site: int) -> dict[str, Any]:
+        if site == self._joint.site:
             return json.loads(json.dumps(self._written))
-        if presence.has_died(self._shared.root, job):  # The site may come back with other files.
+        if presence.has_died(self._shared.root, site):  # The site may come back with other files.
             return {}
         try:
-            stages = self._shared.read_json(f"{INPUTS}/{job}")
+            stages = self._shared.read_json(f"{INPUTS}/{site}")
         except Invalid as error:
-            if job not in self._named:
-                self._named.add(job)
-                self._say(f"the summary of site {job} is ignored: {error}")
+            if site not in self._named:
+                self._named.add(site)
+                self._say(f"the summary of site {site} is ignored: {error}")
             return {}
         return stages if isinstance(stages, dict) else {}

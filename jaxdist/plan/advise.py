@@ -80,7 +80,7 @@ STARTS = {
         "jd.compress.chunked_top_k(64, chunk=4096, bits=2), decay=0.95))",
     ),
 }
-_TIMED = "jd.Joint(folder, job=0, jobs=2, quorum=1, round_seconds=60{}); simulated: jd.asynchronous_local"
+_TIMED = "jd.Joint(folder, site=0, sites=2, quorum=1, round_seconds=60{}); simulated: jd.asynchronous_local"
 STRAGGLERS = (
     "only jd.Joint with a quorum really does not wait for a slow worker; jd.asynchronous_local, jd.downpour "
     "and the other asynchronous algorithms run in lockstep on a simulated clock"

@@ -110,6 +110,9 @@ def compare_with_record(
         fingerprint.differences(then, now),
         extend_run.recorded_steps(record, config.keywords),
     )
+    if edits and is_upgraded and config.experiment.joint is not None:
+        # A site cannot repeat its losses alone. The shared folder compares its model and its optimizers.
+        return Verdict(now, f"the versions and the code ({edits[0]})", has_new_code=True)
     if edits:
         _check_edits(config, folder, record, now, edits, is_swept=is_swept)
         # A schedule may depend on the number of steps.

@@ -71,8 +71,8 @@ class Experiment:
       profile: the first and the last step, counted from 1, to trace with JAX's profiler, into `profile/`.
       execution: precision, gradient accumulation, sharding of a worker over devices, and simulated clocks, as
         in `jd.execute`. The run sets `finite`, `gradient_norm`, `learning_rate` and `metrics` itself.
-      joint: the place of this run among several sites that train one model: `jd.Joint(folder, job=0,
-        jobs=2)`. The experiment has the workers and the data of all sites.
+      joint: the place of this run among several sites that train one model: `jd.Joint(folder, site=0,
+        sites=2)`. The experiment has the workers and the data of all sites.
       peak_flops: the FLOP/s of one device, of which `mfu` is a share. None means the bfloat16 peak of a TPU
         or a common GPU; on other devices no `mfu` is recorded then.
       callbacks: functions to call with the model every n steps: `[jd.Callback(function, every=100)]`.
@@ -142,6 +142,8 @@ class Experiment:
                 workers=self.workers,
                 clock=self.execution.clock,
             )
+        if len(self.task.worker_weights):
+            _check_worker_weights(self)
         if self.steps_per_call is not None:
             _check_steps_per_call(self.steps_per_call, intervals(self))
         if self.resident:
@@ -151,6 +153,16 @@ class Experiment:
 
     def _set(self, name: str, value: Any) -> None:
         object.__setattr__(self, name, value)  # the dataclass is frozen
+
+
+def _check_worker_weights(experiment: Experiment) -> None:
+    joint, weights = experiment.joint, experiment.task.worker_weights
+    count = joint and (joint.workers or experiment.workers) // joint.sites
+    if len(weights) != count or not all(0 < x < math.inf for x in weights):
+        raise Refused(
+            f"worker_weights={weights!r:.80}: expected a positive number for each worker of this site of "
+            "jd.Joint; without sites write jd.federated(..., client_weights=...)"
+        )
 
 
 def _check_watched(experiment: Experiment) -> None:
@@ -210,7 +222,7 @@ def trainer_of(experiment: Experiment, *, mesh: Mesh | None = None) -> Trainer:
 def first_worker(experiment: Experiment) -> int:
     """The index of this site's first worker among the workers of all sites; 0 without `joint`."""
     joint = experiment.joint
-    return joint.job * experiment.workers if joint and joint.workers else 0
+    return joint.site * experiment.workers if joint and joint.workers else 0
 
 
 def intervals(experiment: Experiment) -> dict[str, int]:

@@ -1,7 +1,7 @@
 """The state of a run on disk: its checkpoints, and the frozen arrays, which are stored only once."""
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
 from pathlib import Path
@@ -17,6 +17,7 @@ from jaxdist.errors import Refused
 from jaxdist.features.partition import frozen_entries, with_frozen
 from jaxdist.processes import coordinator
 from jaxdist.run.context import RunContext
+from jaxdist.run.record import run_folder
 from jaxdist.storage import manifest, paths
 from jaxdist.type_aliases import PyTree
 
@@ -24,6 +25,8 @@ from jaxdist.type_aliases import PyTree
 CHECKPOINTS, FROZEN, MODEL = "checkpoints", "frozen", "model"
 # Keys of a checkpoint's `extra`: its metrics, and the name and the direction of `Keep.best`.
 EVALUATION, BEST = "evaluation", "best"
+# The same for what the sites of `jd.Joint` have decided together.
+BEST_STEP, STOPPED_EARLY = "best_step", "stopped_early"
 # After a change of roles at step N, model/until_N/ describes the checkpoints up to N, and has this file.
 MIGRATION = "migration.txt"
 PIECES = 10  # in which frozen arrays are compared with those of the task
@@ -71,18 +74,26 @@ def frozen_step(folder: Path, step: int) -> int | None:
     return max((x for x in step_folders.steps(folder / FROZEN) if x <= step), default=None)
 
 
-def best_step(folder: Path) -> int:
+def best_step(folder: Path, ranking: Sequence[str] = ("", "")) -> int:
     """The checkpoint that `Keep(best=...)` has kept; of equal ones the newest.
+
+    Args:
+      ranking: the metric and its direction, for checkpoints that do not name them.
 
     Raises:
       Refused: the run does not rank its checkpoints, or none of them has that metric.
     """
     saves = folder / CHECKPOINTS
     extras = {step: manifest.read_extra(saves / str(step)) for step in step_folders.steps(saves)}
-    metric, better = next((x[BEST] for x in reversed(extras.values()) if BEST in x), ("", ""))
-    scores = {
-        step: x[EVALUATION][metric] for step, x in extras.items() if metric in x.get(EVALUATION, {})
-    }
+    if chosen := extras and extras[max(extras)].get(BEST_STEP):
+        if chosen not in extras or extras[chosen].get(BEST_STEP, chosen) != chosen:
+            raise Refused(
+                f"the sites have chosen step {chosen} as the best, which {folder} has missed or not kept: "
+                "load it from the run of another site"
+            )
+        return chosen
+    metric, better = next((x[BEST] for x in reversed(extras.values()) if BEST in x), ranking)
+    scores = comparable_scores(folder, extras, metric)
     if not scores:
         raise Refused(
             f"step='best', but no checkpoint in {folder} is ranked by a metric: write one of the steps "
@@ -90,6 +101,16 @@ def best_step(folder: Path) -> int:
             "steps"
         )
     return max(scores, key=lambda step: (scores[step] * (1 if better == "higher" else -1), step))
+
+
+def comparable_scores(folder: Path, extras: Mapping[int, Any], metric: str) -> dict[int, float]:
+    """The metric of each checkpoint since the evaluations were last changed, or of all if none has it yet."""
+    scores = {
+        step: x[EVALUATION][metric] for step, x in extras.items() if metric in x.get(EVALUATION, {})
+    }
+    changes = run_folder.recorded_changes(run_folder.read_record(folder)) if scores else []
+    since = max((x["step"] for x in changes if "evaluations" in x["changed"]), default=0)
+    return {step: x for step, x in scores.items() if step > since} or scores
 
 
 def migrations(folder: Path) -> list[int]:

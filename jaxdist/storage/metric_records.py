@@ -28,6 +28,7 @@ SUMS = "sums"  # the key of the totals in a checkpoint's `extra`
 DISTANCE = "consensus_distance"  # how far the workers are apart
 EVALUATED = DISTANCE.encode()
 WORST = "worst_"  # prefix of a metric's value for the worst worker
+POOLED = "pooled_"  # prefix of its value on the examples of several sites
 # The metrics of the first release, with their present names.
 FIRST_NAMES = {
     "accuracy": "test/accuracy",
@@ -221,7 +222,7 @@ def better_of(record: Mapping[str, Any], name: str) -> Literal["higher", "lower"
     ends = record.get("better")
     end = ends.get(evaluation) if isinstance(ends, Mapping) else None
     if isinstance(end, Mapping):
-        end = end.get(metric)
+        end = end.get(metric) or end.get(metric.removeprefix(POOLED))
     return end if end in ("higher", "lower") else ""
 
 

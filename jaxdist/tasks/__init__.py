@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from jaxdist.fields.translation.translation_task import translation as translation
     from jaxdist.tasks import evaluation as evaluation
     from jaxdist.tasks.base import Evaluation as Evaluation
+    from jaxdist.tasks.base import Pooling as Pooling
     from jaxdist.tasks.base import Stream as Stream
     from jaxdist.tasks.base import Task as Task
 else:  # each name is imported when it is first used

@@ -28,6 +28,18 @@ class Stream(Protocol):
         ...
 
 
+class Pooling(NamedTuple):
+    """How the sites of `jd.Joint` combine an evaluation without sharing its examples.
+
+    Attributes:
+      summarize: `summarize(merged)` -> the number of examples, and a dict of the sums that leave the site.
+      compute: `compute(sums)` -> a dict of metrics, from the sums of all sites.
+    """
+
+    summarize: Callable[[PyTree], tuple[int, Mapping[str, Any]]]
+    compute: Callable[[Mapping[str, Any]], Mapping[str, float]]
+
+
 class Evaluation(NamedTuple):
     """An evaluation of the model during training: any number of metrics from one pass over some data.
 
@@ -64,6 +76,8 @@ class Evaluation(NamedTuple):
         after the last step.
       training_batch_size: the examples of a worker in a training step. A run then regroups the batches into
         microbatches of the step's size, which are known to fit. None means that it takes them as they are.
+      pooling: what a site shares with `jd.Joint(share_metrics=True)`. None means the merged results with
+        `merge="sum"`, and nothing with `merge="stack"`.
 
     Example:
       Perplexity is the exponential of a mean over tokens, not a mean of perplexities. The model here has one
@@ -94,6 +108,7 @@ class Evaluation(NamedTuple):
     better: Direction | Mapping[str, Direction] | None = None
     every: int | None = None
     training_batch_size: int | None = None
+    pooling: Pooling | None = None
 
 
 class Site(NamedTuple):
@@ -109,6 +124,16 @@ class Site(NamedTuple):
     job: int
     jobs: int
     exchange: Callable[[str, Any], dict[int, Any]]
+
+    @property
+    def site(self) -> int:
+        """Its number, as `jd.Joint` calls it."""
+        return self.job
+
+    @property
+    def sites(self) -> int:
+        """The number of sites, as `jd.Joint` calls it."""
+        return self.jobs
 
 
 @keep_arguments
@@ -162,6 +187,8 @@ class Task(NamedTuple):
         says how many times it will see them.
       preview: `preview(batch)` -> an example of a batch as text, which `jaxdist check` prints.
       data_digest: `data_digest()` -> a hash of the training data, by which a resumed run notices a change.
+      worker_weights: at a site of `jd.Joint`, the weight of each of its workers in the mean, such as the
+        number of its examples. Their sum is the weight of the site. Other runs reject it.
 
     Example:
       A linear regression, with the loss as its metric.
@@ -201,6 +228,7 @@ class Task(NamedTuple):
     epoch_steps: Sequence[float] = ()
     preview: Callable[[PyTree], str] | None = None
     data_digest: Callable[[], str] | None = None
+    worker_weights: Sequence[float] = ()
 
     @property
     def untrained(self) -> Untrained:

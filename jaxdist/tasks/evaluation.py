@@ -10,8 +10,8 @@ import numpy as np
 
 from jaxdist.arguments import is_count
 from jaxdist.errors import Refused
-from jaxdist.tasks import binary_metrics
-from jaxdist.tasks.base import Direction, Evaluation
+from jaxdist.tasks import binary_metrics, pooling
+from jaxdist.tasks.base import Direction, Evaluation, Pooling
 from jaxdist.type_aliases import Params, PyTree
 
 
@@ -87,13 +87,20 @@ def mean(
         whole = float(merged["weight"]) or np.nan
         return {name: float(value) / whole for name, value in merged["sums"].items()}
 
+    batches = batched(examples, batch_size, axis=int(per_worker))
+
+    def summarize(merged: PyTree) -> tuple[int, dict[str, Any]]:
+        count = sum(np.count_nonzero(x[weight]) for x in batches()) if weight else merged["weight"]
+        return int(count), {name: [x, merged["weight"]] for name, x in merged["sums"].items()}
+
     return Evaluation(
-        batches=batched(examples, batch_size, axis=int(per_worker)),
+        batches=batches,
         measure=measure,
         compute=compute,
         per_worker=per_worker,
         better=better,
         every=every,
+        pooling=Pooling(summarize, pooling.means_of_sums),
     )
 
 
@@ -227,17 +234,7 @@ def binary(
     first = first_worker or 0
     owner = np.broadcast_to(np.arange(first, first + shape[0], dtype=np.int32)[:, None], shape)
     if worker_names is not None:
-        names = [*worker_names]
-        fit = all(isinstance(x, str) and x.isprintable() and "/" not in x for x in names)
-        complete = (
-            len(names) == shape[0] if first_worker is None else len(names) >= first + shape[0]
-        )
-        if not (per_worker and fit and complete and len({*names}) == len(names)):
-            raise Refused(
-                f"worker_names={worker_names!r} of evaluation.binary: expected per_worker=True, and a "
-                'different name without "/" for each worker; write per_worker=True, '
-                f"worker_names={[f'branch_{w}' for w in range(min(len(owner), 3))]}"
-            )
+        _check_worker_names(worker_names, shape[0], first_worker, per_worker)
 
     def measure(params: Params, batch: PyTree, key: jax.Array) -> PyTree:
         rows, owners = batch
@@ -265,6 +262,12 @@ def binary(
             for w in np.unique(merged["worker"])
         }
 
+    def summarize(merged: PyTree) -> tuple[int, dict[str, Any]]:
+        scores, labels = (merged[name][merged["counts"]] for name in ("score", "label"))
+        return len(labels), pooling.binary_sums(
+            scores, labels, calibration_bins=int(calibration_bins)
+        )
+
     return Evaluation(
         batches=batched(
             (examples, owner if per_worker else owner[0]), batch_size, axis=int(per_worker)
@@ -275,7 +278,24 @@ def binary(
         per_worker=per_worker,
         better=binary_metrics.BETTER,
         every=every,
+        pooling=Pooling(summarize, pooling.binary_of_sums),
     )
+
+
+def _check_worker_names(
+    worker_names: Sequence[str], workers: int, first_worker: int | None, per_worker: bool
+) -> None:
+    names = [*worker_names]
+    fit = all(isinstance(x, str) and x.isprintable() and "/" not in x for x in names)
+    complete = (
+        len(names) == workers if first_worker is None else len(names) >= first_worker + workers
+    )
+    if not (per_worker and fit and complete and len({*names}) == len(names)):
+        raise Refused(
+            f"worker_names={worker_names!r} of evaluation.binary: expected per_worker=True, and a "
+            'different name without "/" for each worker; write per_worker=True, '
+            f"worker_names={[f'branch_{w}' for w in range(min(workers, 3))]}"
+        )
 
 
 def batched(

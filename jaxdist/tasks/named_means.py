@@ -7,8 +7,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jaxdist.tasks.base import Direction, Evaluation
+from jaxdist.tasks.base import Direction, Evaluation, Pooling
 from jaxdist.tasks.evaluation import batched
+from jaxdist.tasks.pooling import means_of_sums
 from jaxdist.type_aliases import Params
 
 
@@ -63,10 +64,15 @@ def named_means(
         present = [w for w in range(len(names)) if merged["count"][w] > 0]
         return whole | {f"{first}_{names[w]}": of(w)[first] for w in present}
 
+    def summarize(merged: Any) -> tuple[int, dict[str, Any]]:
+        count = int(merged["count"].sum())  # The sums of single workers stay at the site.
+        return count, {name: [x.sum(), count] for name, x in merged["sums"].items()}
+
     return Evaluation(
         batches=batched(dict(examples), batch_size, axis=int(bool(names))),
         measure=measure,
         compute=compute,
         per_worker=bool(names),
         better=better,
+        pooling=Pooling(summarize, lambda sums: metrics(means_of_sums(sums))),
     )

@@ -107,7 +107,7 @@ def test_a_run_is_resumed_loaded_and_exported(name, frozen, tmp_path):
 
 def test_two_sites_train_any_model(name, tmp_path):
     def site(job):
-        made = model_kinds.experiment(name, joint=jd.Joint(tmp_path / "joint", job=job, jobs=2))
+        made = model_kinds.experiment(name, joint=jd.Joint(tmp_path / "joint", site=job, sites=2))
 
         def train():
             with jax.numpy_dtype_promotion("standard"), jax.numpy_rank_promotion("allow"):

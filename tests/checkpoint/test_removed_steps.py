@@ -12,7 +12,10 @@ import runs
 import jaxdist as jd
 from jaxdist.checkpoint import orbax_arrays, reading, step_folders, verified_files
 from jaxdist.joint import message_metadata, messages
+from jaxdist.joint.protocol.records import Metadata
+from jaxdist.joint.protocol.requests import SNAPSHOTS, Read
 from jaxdist.joint.shared_folder import Shared
+from jaxdist.joint.transport import Transport
 from jaxdist.storage import manifest
 
 
@@ -120,11 +123,15 @@ def test_a_stamp_that_is_removed_while_it_is_read_is_unknown(tmp_path, monkeypat
     shared = Shared(tmp_path, has_checkpoints=True)
     folder = shared.path(message_metadata.snapshot_folder(0))
     jd.checkpoint.save(folder, 8, state_of(1), extra={"version": "a"})
-    assert messages.version_of(shared, 0, 8) == "a"
+
+    def version():
+        return (Transport(shared, 0).answer(Read(SNAPSHOTS, 8, 0)) or Metadata()).version
+
+    assert version() == "a"
     before(monkeypatch, manifest, "read", stale)
-    assert messages.version_of(shared, 0, 8) == ""
+    assert version() == ""
     before(monkeypatch, manifest, "read", lambda: step_folders.discard(folder / "8"))
-    assert messages.version_of(shared, 0, 8) == ""
+    assert version() == ""
 
 
 TWO_READERS = """

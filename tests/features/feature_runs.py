@@ -208,7 +208,7 @@ def experiment_of(setup, workers, *, folder="unused", steps=STEPS):
         steps=steps,
         workers=workers,
         execution=execution,
-        joint=jd.Joint(folder, job=0, jobs=sites) if "joint" in setup else None,
+        joint=jd.Joint(folder, site=0, sites=sites) if "joint" in setup else None,
         writers=(),
     )
 
@@ -282,6 +282,6 @@ def _trained(setup, workers, states, batch, steps):
             total = None
             for state in states:
                 total = outer.add(total, outer.message(state)[0].mean)
-            states = [outer.take(state, total, len(states)) for state in states]
+            states = [outer.take(x, *outer.aggregate(total, len(states), x)) for x in states]
         records.append(record())
     return records, states, stepped[0][1]

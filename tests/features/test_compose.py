@@ -273,7 +273,7 @@ def test_private_clients_are_not_averaged_by_a_resize_within_a_round():
 
 
 def test_a_wrapper_that_sites_would_bypass_is_rejected():
-    algorithm, joint = jd.diloco(SGD, SGD, period=2), jd.Joint("unused", job=0, jobs=1)
+    algorithm, joint = jd.diloco(SGD, SGD, period=2), jd.Joint("unused", site=0, sites=1)
     options = {"task": jd.tasks.digits(2), "steps": 2, "workers": 2, "joint": joint}
     with pytest.raises(jd.Refused, match="its update was replaced"):
         jd.Experiment(algorithm=sharing_gradients(algorithm), **options)
@@ -288,7 +288,7 @@ def test_sites_run_a_wrapper_that_replaces_both_updates(tmp_path):
     plain, task = jd.diloco(SGD, SGD, period=2), jd.tasks.digits(2)
     outer = plain.outer_step._replace(update=zeroed(plain.outer_step.update))
     algorithm = plain._replace(update=zeroed(plain.update), outer_step=outer)
-    joint = jd.Joint(tmp_path / "sites", job=0, jobs=1)
+    joint = jd.Joint(tmp_path / "sites", site=0, sites=1)
     made = jd.Experiment(
         algorithm=algorithm, task=task, steps=2, workers=2, joint=joint, writers=()
     )

@@ -11,7 +11,6 @@ import pytest
 import jaxdist as jd
 from jaxdist.cli.main import main
 from jaxdist.joint import agreement, messages, pieces, rounds, sealing
-from jaxdist.joint.inbox import Inbox
 from jaxdist.joint.shared_folder import Shared
 from jaxdist.storage import paths
 
@@ -80,15 +79,20 @@ def test_a_sealed_message_is_valid_only_as_and_where_it_was_written(tmp_path, ch
         messages.read(shared, "messages/0", 2, MESSAGE)
 
 
-def test_a_forged_header_is_named_once_and_the_real_one_counts(tmp_path):
-    shared, lines = Shared(tmp_path, KEY, "a"), []
-    inbox = Inbox(shared, lines.append)
-    joint_jobs.write(Shared(tmp_path), 1, 2, MESSAGE)
-    assert [inbox.fetch(1, 2), inbox.fetch(1, 2), len(lines)] == [False, False, 1]
-    assert lines[0].startswith("the message of site 1 for round 2 is ignored")
-    joint_jobs.write(shared, 1, 2, MESSAGE)
-    assert inbox.fetch(1, 2)
-    assert not inbox.invalid
+@pytest.mark.parametrize("key", [KEY, None])
+def test_no_copy_or_deletion_turns_off_the_comparison_of_sites(tmp_path, key):
+    agreement.record(tmp_path, {"steps": 1}, key=key)
+    shared, record = agreement.opened(tmp_path, key)[0], tmp_path / agreement.RECORD
+    # The second is the early record as release 0.3.0 sealed it.
+    for early in ((tmp_path / agreement.EARLY_RECORD).read_text(), agreement._text(shared, {})):
+        record.write_text(early)
+        with pytest.raises(jd.Refused, match=r"joint\.json was altered"):
+            agreement.check(tmp_path, {"steps": 2}, key=key)
+        record.rename(tmp_path / agreement.EARLY_RECORD)
+        assert agreement.opened(tmp_path, key)[0] == shared
+    rounds.decide(shared, 1, rounds.Round([0]))
+    with pytest.raises(jd.Refused, match=r"no joint\.json to compare"):
+        agreement.check_training(tmp_path, tmp_path / "run", 1, is_new=True, key=key)
 
 
 def test_a_sealed_training_reads_no_plain_checkpoint_round_or_record(tmp_path):
@@ -130,13 +134,13 @@ def test_a_new_key_is_private_and_is_read_as_people_pass_it_on(tmp_path, monkeyp
         assert sealing.read_key(copy) == key
     assert sealing.read_key(None) is None
     monkeypatch.setenv(sealing.VARIABLE, text)
-    assert jd.Joint("shared", job=0, jobs=2).key == key
+    assert jd.Joint("shared", site=0, sites=2).key == key
     for wrong in ("", text[:-1], str(file)):
         monkeypatch.setenv(sealing.VARIABLE, wrong)
         with pytest.raises(jd.Refused, match="variable JAXDIST_KEY holds no key") as raised:
             sealing.read_key(None)
         assert key.hex()[:20] not in str(raised.value)
     with pytest.raises(jd.Refused, match="key_file is a key: expected the path of its file"):
-        jd.Joint("shared", job=0, jobs=2, key_file=text)
+        jd.Joint("shared", site=0, sites=2, key_file=text)
     with pytest.raises(jd.Refused, match=r"lost\.key cannot be read: No such file"):
         sealing.read_key(tmp_path / "lost.key")

@@ -1,14 +1,15 @@
-"""Who takes part in a round: decided once, after a deadline, and for all jobs alike."""
+"""The records, the locks and the settings of sites, on a disk and in object storage."""
 
+import dataclasses
 import threading
 
 import pytest
 
-from jaxdist.errors import Refused
-from jaxdist.joint import agreement, message_metadata, rounds
+from jaxdist.errors import NoRoom, Refused
+from jaxdist.joint import agreement, presence, rounds, transport
 from jaxdist.joint.settings import Joint
 from jaxdist.joint.shared_folder import Shared
-from jaxdist.storage import paths
+from jaxdist.storage import lease, paths, retries
 
 
 @pytest.fixture(params=["disk", "memory"])
@@ -19,158 +20,94 @@ def root(request, tmp_path):
     )
 
 
-def contribute(root, job, number):
-    message_metadata.write_head(
-        root,
-        message_metadata.message_folder(job),
-        number,
-        message_metadata.Head(message_metadata.Metadata(), []),
-    )
-
-
 def decide(root, number, text):
-    paths.make(root.path(rounds.MEMBERS))
-    paths.create(root.path(f"{rounds.MEMBERS}/{number}"), text)
-
-
-def deciding(root, number, seconds, job=0, jobs=3, version="", **given):
-    """`look()` -> the members of a round, or None; see `rounds.Lockstep`."""
-    given = {"job": job, "jobs": jobs, "deadline_seconds": 10, **given}
-    clock, stamp = iter([0, *seconds]).__next__, message_metadata.Metadata(version)
-    waiting = rounds.Lockstep(root, number, clock=clock, stamp=stamp, **given)
-
-    def look():
-        seen = waiting.look()
-        return (
-            seen
-            and (seen.round if seen.is_decided else rounds.conclude(root, number, seen.round)).jobs
-        )
-
-    return look
-
-
-def test_all_sites_are_waited_for_in_the_first_round(root):
-    look = deciding(root, 1, [1, 2, 3])
-    assert look() is None
-    contribute(root, 2, 1)
-    assert look() is None
-    contribute(root, 1, 1)
-    assert look() == [0, 1, 2]
-
-
-def test_a_site_is_left_out_after_the_deadline_and_not_waited_for_again(root):
-    contribute(root, 1, 1)
-    look = deciding(root, 1, [9, 10])
-    assert look() is None
-    assert look() == [0, 1]
-    contribute(root, 1, 2)
-    assert deciding(root, 2, [1])() == [0, 1]
-
-
-def test_a_site_whose_message_was_ignored_is_waited_for_in_the_next_round(root):
-    rounds.decide(root, 1, rounds.Round([0], ignored=[(1, 1)]))
-    given = {"job": 0, "jobs": 2, "deadline_seconds": 60, "stamp": message_metadata.Metadata()}
-    assert rounds.Lockstep(root, 2, **given).look() is None
-
-
-def test_a_site_logs_once_which_sites_it_waits_for(root):
-    contribute(root, 1, 1)
-    lines = []
-    look = deciding(root, 1, [9, 11, 12], jobs=4, deadline_seconds=600, log=lines.append)
-    assert [look(), look(), look()] == [None] * 3
-    assert lines == ["waiting for site 2, 3, up to 600 s"]
-
-
-@pytest.mark.parametrize("number", [3, 5])
-def test_a_site_that_is_back_is_waited_for_also_if_the_others_have_continued(root, number):
-    decide(root, 4, "[0, 1]")
-    contribute(root, 1, 5)
-    rounds.ask(root, 2, number)
-    look = deciding(root, 5, [1, 2])
-    assert look() is None
-    contribute(root, 2, 5)
-    assert look() == [0, 1, 2]
-    assert rounds.asked(root) == {}
-
-
-def test_a_site_that_is_back_and_does_not_come_is_waited_for_once(root):
-    decide(root, 4, "[0]")
-    rounds.ask(root, 1, 5)
-    assert deciding(root, 5, [10])() == [0]
-    assert rounds.read(root, 5).absent == [1]
-    assert deciding(root, 6, [1])() == [0]
-
-
-def test_a_site_that_needs_the_outer_state_is_not_waited_for_before_it_is_stored(root):
-    decide(root, 4, "[0, 1, 2]")
-    contribute(root, 1, 5)
-    rounds.ask(root, 2, 6)
-    assert deciding(root, 5, [1])() == [0, 1]
-    assert rounds.read(root, 5).absent == [2]
-    assert deciding(root, 6, [1])() is None
-
-
-def test_a_round_leads_from_a_version_of_the_outer_parameters_to_a_new_one(root):
-    assert deciding(root, 1, [10], version="a")() == [0]
-    assert deciding(root, 2, [1], version="b")() == [0]
-    first, second = rounds.read(root, 1), rounds.read(root, 2)
-    assert (first.before, second.before) == ("a", "b")
-    assert len({"a", "b", first.version, second.version}) == 4
+    paths.make(root.path(rounds.ROUNDS))
+    paths.create(root.path(f"{rounds.ROUNDS}/{number}"), text)
 
 
 def test_rounds_of_earlier_and_later_releases_are_read(root):
     decide(root, 1, "[0, 2]")
-    decide(root, 2, '{"jobs": [1], "version": "a", "late": {"0": 1}}')
-    assert rounds.read(root, 1) == rounds.Round([0, 2])
-    assert rounds.read(root, 2) == rounds.Round([1], version="a")
+    decide(
+        root,
+        2,
+        '{"jobs": [1], "version": "a", "new": 1, "deliveries": [[1, 1, 9, 0.5, 3, "t", 7]]}',
+    )
+    assert [(x.site, x.number, x.weight) for x in rounds.read(root, 1).deliveries] == [
+        (0, 1, 1),
+        (2, 1, 1),
+    ]
+    assert rounds.read(root, 2)[:5] == ([1], "", "a", (), [(1, 1, 9, 0.5, 3, "t")])
 
 
-def test_what_one_site_has_decided_holds_for_one_that_comes_later(root):
-    assert deciding(root, 1, [10])() == [0]
-    contribute(root, 1, 1)
-    assert deciding(root, 1, [10], job=1)() == [0]
-
-
-def test_sites_that_decide_at_the_same_time_get_the_same_members(tmp_path):
+def test_of_sites_that_decide_at_the_same_time_exactly_one_succeeds(tmp_path):
     for number in range(1, 21):
-        start, chosen = threading.Barrier(4), []
+        start, winners = threading.Barrier(4), []
 
-        def decide(job, number=number, start=start, chosen=chosen):
-            contribute(Shared(tmp_path), job, number)
-            look = deciding(Shared(tmp_path), number, [10], job=job, jobs=4)
+        def propose(site, number=number, start=start, winners=winners):
             start.wait()
-            chosen.append((look(), rounds.read(Shared(tmp_path), number)))
+            winners += [site] * rounds.decide(Shared(tmp_path), number, rounds.Round([site]))
 
-        threads = [threading.Thread(target=decide, args=(job,)) for job in range(4)]
+        threads = [threading.Thread(target=propose, args=(site,)) for site in range(4)]
         for thread in threads:
             thread.start()
         for thread in threads:
             thread.join()
-        assert chosen == [chosen[0]] * 4
-    assert sorted(path.name for path in (tmp_path / rounds.MEMBERS).iterdir()) == sorted(
-        map(str, range(1, 21))
+        assert rounds.read(Shared(tmp_path), number).sites == winners
+    assert len([*(tmp_path / rounds.ROUNDS).iterdir()]) == 20
+
+
+def test_a_store_that_ignores_create_if_absent_is_rejected(tmp_path, monkeypatch):
+    root = paths.folder(f"memory://{tmp_path.name}")
+    transport.check_store(root, 0)
+    write = type(root.fs).pipe_file
+    monkeypatch.setattr(
+        type(root.fs), "pipe_file", lambda fs, path, data, mode: write(fs, path, data)
     )
+    with pytest.raises(Refused, match="overwrites a file that it should create only if absent"):
+        transport.check_store(root, 0)
 
 
-def test_old_rounds_are_forgotten(root):
-    for number in (8, 9, 10, 11):
-        deciding(root, number, [10])()
-    rounds.forget(root, 10)
-    assert rounds.decided(root) == [10, 11]
+def test_a_wrong_clock_is_named_in_the_error_of_s3(tmp_path):
+    from botocore.exceptions import ClientError
+    from s3fs.errors import translate_boto_error
+
+    def read(path):
+        answer = {"Error": {"Code": "RequestTimeTooSkewed", "Message": "too large"}}
+        raise translate_boto_error(ClientError(answer, "GetObject"))
+
+    with pytest.raises(NoRoom, match="clock within 15 minutes"):
+        retries.retried(lambda path: True, read)(tmp_path)
+
+
+def test_a_lock_in_object_storage_that_is_not_renewed_belongs_to_no_running_site(tmp_path):
+    root = paths.folder(f"memory://{tmp_path.name}")
+    watch, lock = presence.Presence(root), presence.lock_folder(root, 1) / lease.LOCK
+    assert not watch.is_running(1, 0)
+    for now, beat, is_running in ((1, 0, True), (30, 1, True), (59, 1, True), (60, 1, False)):
+        paths.write(lock, f'{{"beat": {beat}}}')
+        assert watch.is_running(1, now) == is_running
 
 
 def test_a_damaged_list_of_members_is_rejected(root):
-    paths.make(root.path(rounds.MEMBERS))
+    paths.make(root.path(rounds.ROUNDS))
     for text in ("", "[]", "{}", '["a"]', "[true]"):
         paths.write(root.path("members/1"), text)
         with pytest.raises(Refused, match="was not written by jaxdist"):
             rounds.read(root, 1)
 
 
-def test_pauses_grow_up_to_a_limit(root):
-    pauses = [pause for pause, _ in zip(rounds.poll_intervals(root.root), range(50), strict=False)]
-    assert pauses == sorted(pauses)
-    assert pauses[-1] == (5.0 if paths.is_remote(root.root) else 1.0)
+def test_job_and_jobs_are_other_names_of_site_and_sites():
+    joint = Joint("model", job=1, jobs=3)
+    assert (joint, joint.job, joint.jobs) == (Joint("model", site=1, sites=3), 1, 3)
+    assert dataclasses.replace(joint, job=2) == dataclasses.replace(joint, site=2) != joint
+
+
+def test_only_a_site_of_the_training_may_change_its_minimum(tmp_path):
+    agreement.record(tmp_path, {"min_sites": 3})
+    with pytest.raises(Refused, match="min_sites=3 there and 2 here"):
+        agreement.record(tmp_path, {"min_sites": 2})
+    agreement.record(tmp_path, {"min_sites": 2}, may_extend=True)
+    assert agreement.check(tmp_path, {"min_sites": 2})["min_sites"] == 2
 
 
 def test_another_experiment_is_rejected_and_changes_nothing(root):
@@ -178,7 +115,7 @@ def test_another_experiment_is_rejected_and_changes_nothing(root):
     assert agreement.check(root, facts) == {}
     assert agreement.record(root, facts, more={"norm": 1.5})["norm"] == 1.5
     assert agreement.record(root, facts, more={"norm": 2.5})["norm"] == 1.5
-    with pytest.raises(Refused, match="jobs=2 there and 3 here"):
+    with pytest.raises(Refused, match="sites=2 there and 3 here"):
         agreement.record(root, {**facts, "jobs": 3})
     # A later release may compare more.
     assert agreement.check(root, {**facts, "new": 1}) == agreement.read(root)
@@ -190,11 +127,13 @@ def test_another_experiment_is_rejected_and_changes_nothing(root):
 @pytest.mark.parametrize(
     ("given", "message"),
     [
-        ({"job": 2, "jobs": 2}, "job=2 of jobs=2: expected a number from 0 to 1"),
+        ({"job": 2, "jobs": 2}, "site=2 of sites=2: expected a number from 0 to 1"),
         ({"job": -1, "jobs": 2}, "expected a number from 0 to 1"),
         ({"job": True, "jobs": 2}, "expected a number from 0 to 1"),
         ({"job": 0, "jobs": 2, "folder": None}, "folder=None: expected a folder that all sites"),
-        ({"job": 0, "jobs": 0}, "jobs=0 is not a positive integer"),
+        ({"job": 0, "jobs": 0}, "sites=0 is not a positive integer"),
+        ({"site": 0, "sites": 2, "min_sites": 3}, "min_sites=3 of sites=2"),
+        ({"site": 0, "sites": 2, "weight": 0}, "weight=0"),
         ({"job": 0, "jobs": 2, "deadline_seconds": -1}, "deadline_seconds=-1: expected how long"),
         ({"job": 0, "jobs": 2, "deadline_seconds": float("nan")}, "deadline_seconds=nan"),
         ({"job": 0, "jobs": 2, "deadline_seconds": "60"}, "deadline_seconds='60'"),

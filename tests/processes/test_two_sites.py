@@ -23,13 +23,9 @@ def test_two_sites_end_with_one_model_that_knows_the_digits_of_both(tmp_path):
     x, jobs = np.float32(x / 16), []
     for job, rows in enumerate([label < 5, label >= 5]):
         np.savez(tmp_path / f"{job}.npz", x=x[rows], label=np.int32(label[rows]))
-        given = ["--job", str(job), "--file", str(tmp_path / f"{job}.npz")]
+        given = ["--site", str(job), "--file", str(tmp_path / f"{job}.npz")]
         given += ["--folder", str(tmp_path / "joint")]
         given += [
-            "--round-seconds",
-            "0.5",
-            "--steps",
-            "4000",
             "--workdir",
             str(tmp_path / str(job)),
         ]
@@ -39,12 +35,6 @@ def test_two_sites_end_with_one_model_that_knows_the_digits_of_both(tmp_path):
         assert code == 0, err
     first, second = (jd.load_model(tmp_path / job).params for job in "01")
     jax.tree.map(np.testing.assert_array_equal, first, second)
-    # The model prefers the digits of the site that was faster, which depends on the load of the machine.
-    # So it has to tell apart the five digits of each site. Without their updates it gets a fifth right.
-    logits = np.asarray(jd.models.MLP((64, 10)).apply(first, x))
-    for lowest in (0, 5):
-        rows = (lowest <= label) & (label < lowest + 5)
-        answers = lowest + logits[rows, lowest : lowest + 5].argmax(1)
-        assert (answers == label[rows]).mean() > 0.8
+    assert (jd.models.MLP((64, 10)).apply(first, x).argmax(1) == label).mean() > 0.85
     seen = json.loads(runs.ended(runs.start("status", str(tmp_path / "0"), "--json"))[1])
     assert [part["total_steps"] > 0 for part in seen["jobs"]["parts"]] == [True, True]

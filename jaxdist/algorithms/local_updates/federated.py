@@ -284,7 +284,7 @@ def _federated(
         ),
         rooms=(FederatedShared, FederatedLocal),
         outer_step=None
-        if controlled or not clients.are_workers()
+        if controlled or not clients._replace(weights=None).are_workers()
         else parts._replace(update=lambda *args, **given: local_step(*args, **given)[0]),
         inner=inner,
         bank=clients.pool(local_steps, controlled=controlled),
@@ -338,6 +338,8 @@ def _outer_step(
         return clients.clipped(model_delta(state.shared.params, state.local.params))
 
     parts = outer_step(inner, local_steps, step)._replace(displacement=of_site, restart=restart)
+    if clients.weights is not None:
+        parts = parts._replace(weights=tuple(clients.weights.tolist()))
     clip, aggregator = clients.clip, clients.reducer
     return with_aggregator(parts, aggregator if clip is None else robust.clipped(clip, aggregator))
 

@@ -51,7 +51,8 @@ def check_round(
     limits = _bounds(inner, server, params)
     _check(limits, clients, correction)
     _check_noise(cached_eval_shape(inner.init, params), cached_eval_shape(server.init, params))
-    drawn = clients.drawn()
+    # A site has the weights of the workers of all sites. The step of any other run checks their number.
+    drawn = clients._replace(weights=None).drawn()
     for bound in limits:
         if bound.clients is not None and bound.clients > drawn.clients_per_round:
             raise Refused(

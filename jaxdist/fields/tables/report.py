@@ -32,6 +32,7 @@ def report(
     *,
     penalty: float,
     class_weights: np.ndarray | None,
+    has_all_rows: bool = True,
 ) -> dict[str, Any]:
     """`Task.report` for the rows of this process; `penalty` and `class_weights` are those of the model."""
     label, call = loaded.label, jax.jit(predict)
@@ -53,7 +54,9 @@ def report(
     features = loaded.features[test.rows]
     each = {MODEL: predicted(features, test.workers)}
     each |= quality.constant(label, truth[train.rows], len(features))
-    each |= _pooled(loaded, train.rows, features, penalty, class_weights)
+    is_pooled = has_all_rows and all(x is not None for x in models)
+    name = "one pooled linear model" if is_pooled else "a linear model of the rows here"
+    each |= _linear(name, loaded, train.rows, features, penalty, class_weights)
     judged = Quality(label, truth[test.rows], each)
     lines = judged.lines()
     if len(label.classes) == 2:
@@ -81,19 +84,20 @@ def _some(shares: Sequence[np.ndarray], models: Sequence[Any], most: int) -> Row
     return Rows(rows[order], workers[order])
 
 
-def _pooled(
+def _linear(
+    name: str,
     loaded: Dataset,
     rows: np.ndarray,
     features: np.ndarray,
     penalty: float,
     weights: np.ndarray | None,
 ) -> dict[str, np.ndarray]:
-    """Predicts with a scikit-learn linear model, fitted with the same loss to the pooled training rows."""
+    """Predicts with a scikit-learn linear model, fitted with the same loss to some training rows."""
     from scipy.linalg import LinAlgWarning
     from sklearn.exceptions import ConvergenceWarning
     from sklearn.linear_model import LogisticRegression, Ridge
 
-    label, name, strength = loaded.label, "one pooled linear model", max(penalty, 1e-9) * len(rows)
+    label, strength = loaded.label, max(penalty, 1e-9) * len(rows)
     x, y = loaded.features[rows].astype(np.float64), loaded.targets[rows]
     with warnings.catch_warnings():
         for kind in (ConvergenceWarning, LinAlgWarning):  # without a penalty

@@ -1,6 +1,7 @@
 """The summaries that the sites of `jd.Joint` exchange about their tables, so that all use one encoding."""
 
-from collections.abc import Callable, Mapping, Sequence
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from jaxdist import data
@@ -14,6 +15,8 @@ from jaxdist.tasks.base import Site, Task
 
 # The fields of a task that follow from the encoding, besides its stream and its evaluations.
 FITTED = "init", "loss_fn", "predict", "example", "check", "report", "meaning"
+LABEL_KIND = "kind of the label"
+TENFOLD = 8.0  # Two samples of a column whose units differ tenfold may differ a little less.
 
 
 def before_exchange(name: str, value: Any) -> list[Any]:
@@ -30,12 +33,10 @@ class SiteExchange:
     """A site's exchange with the others. The names of its files and branches never leave it.
 
     Attributes:
-      rows: the number of training rows of each worker, at this site and at the other known sites.
       notes: what the user should know.
     """
 
     def __init__(self, site: Site) -> None:
-        self.rows: list[int] = []
         self.notes: list[str] = []
         self._site = site
         self._mine: dict[str, Any] = {}
@@ -48,15 +49,30 @@ class SiteExchange:
         elif name == COLUMNS:
             self._mine = value
             value = {key: x for key, x in value.items() if key not in ("names", "test")}
+            if not self._may_be_classes(value["label"]) and value["label"]["kind"] != "text":
+                value["label"] = {**value["label"], "classes": None}
         agreed = self._site.exchange(name, value)
         if name == KINDS:
             _check_kinds([*agreed.values()], value)
         elif name == COLUMNS:
             every = {**agreed, job: value}
             _check_columns(every, job)
-            self.rows = [rows for site in every.values() for rows in site["train"]]
-            self.notes = _unknown_texts([*agreed.values()], value)
+            self.notes = [*_unknown_texts([*agreed.values()], value), *_mismatches(every)]
         return [*agreed.values()]
+
+    def _may_be_classes(self, label: Mapping[str, Any]) -> bool:
+        """Whether the values of a label may be sent: all sites have few integers, which repeat at one."""
+        classes = label["classes"]
+        repeats = classes and (
+            {*classes} <= {"0", "1"} or 2 * len(classes) <= sum(classes.values())
+        )
+        try:
+            answers = self._site.exchange(
+                LABEL_KIND, repeats if label["kind"] != "date" else None
+            ).values()
+        except Refused:  # An earlier release has fitted the encoding, so nothing is sent any more.
+            return True
+        return None not in answers and any(answers)
 
     def of_site(self, loaded: Dataset) -> Dataset:
         """Restricts a data set's `sites` to this site's own summary, and adds the notes of the exchange."""
@@ -67,7 +83,7 @@ class SiteExchange:
         site = self._site
         return [
             name if job == site.job else f"worker_{i}_of_site_{job}"
-            for job in range(site.jobs)
+            for job in range(site.sites)
             for i, name in enumerate(names)
         ]
 
@@ -116,6 +132,41 @@ def _unknown_texts(agreed: Sequence[Any], mine: Any) -> list[str]:
     return notes
 
 
+def _mismatches(every: Mapping[int, Any]) -> Iterator[str]:
+    """Notes on labels that do not overlap between sites, and on numbers that may have other units."""
+    labels = {site: x["label"] for site, x in every.items()}
+    for site, label in labels.items():
+        others = [x for other, x in labels.items() if other != site]
+        if others and not any(_overlap(label, x) for x in others):
+            yield f"the labels of site {site} do not overlap with the others: are they written alike?"
+            break
+    columns = {"the label": {site: x for site, x in labels.items() if not x["classes"]}}
+    for site, summary in every.items():
+        for name, column in summary["columns"].items():
+            columns.setdefault(name, {})[site] = column
+    for name, each in columns.items():
+        numbers = {site: x for site, x in each.items() if x["kind"] == "number"}
+        sizes = sorted((math.hypot(x["mean"], _deviation(x)), site) for site, x in numbers.items())
+        if (sizes := [x for x in sizes if x[0]]) and sizes[-1][0] >= TENFOLD * sizes[0][0]:
+            yield (
+                f"{name} is about {sizes[-1][0] / sizes[0][0]:,.0f} times as large at site {sizes[-1][1]} as "
+                f"at site {sizes[0][1]}: do they use the same unit?"
+            )
+
+
+def _overlap(first: Mapping[str, Any], second: Mapping[str, Any]) -> bool:
+    """Whether two sites have a class in common, or numbers within two deviations of both their means."""
+    if first["classes"] and second["classes"]:
+        return not {*map(spelling, first["classes"])}.isdisjoint(map(spelling, second["classes"]))
+    if not (first.get("count") and second.get("count")):
+        return True
+    return abs(first["mean"] - second["mean"]) <= 2 * (_deviation(first) + _deviation(second))
+
+
+def _deviation(summary: Mapping[str, Any]) -> float:
+    return math.sqrt(summary["squares"] / max(summary["count"], 1))
+
+
 def refitted(first: Task, make: Callable[[Site], Task], task: Task, site: Site) -> Task:
     """Implements `Task.for_site` for a table: rebuilds the task with the encoding of all sites.
 
@@ -141,8 +192,8 @@ def refitted(first: Task, make: Callable[[Site], Task], task: Task, site: Site) 
         )
     if stream.workers != rows.workers:
         raise Refused(
-            f"each of {site.jobs} sites has {stream.workers} workers, and the table has {rows.workers}; "
-            f"write jd.tasks.table(..., sites={site.jobs}) and workers=task.stream.workers"
+            f"each of {site.sites} sites has {stream.workers} workers, and the table has {rows.workers}; "
+            f"write jd.tasks.table(..., sites={site.sites}) and workers=task.stream.workers"
         )
     made = make(site)
     evaluations = {
@@ -158,6 +209,7 @@ def refitted(first: Task, make: Callable[[Site], Task], task: Task, site: Site) 
         example=None if task.example is None else made.example,
         metadata={**task.metadata, **made.metadata},
         read=made.read,
+        worker_weights=task.worker_weights if len(task.worker_weights) else made.worker_weights,
         **kept,
     )
 

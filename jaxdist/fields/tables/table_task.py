@@ -1,5 +1,6 @@
 """Your own table: predicts a column from the others, with a worker for each branch that has rows."""
 
+import dataclasses
 import math
 import warnings
 from collections.abc import Callable, Mapping, Sequence
@@ -190,10 +191,18 @@ def _of_site(read: Callable[..., Dataset], how: _Training, site: Site) -> Task:
         f"site_{site.job}" if how.personal and not how.by else None,
     )
     loaded = among.of_site(read(site=name, exchange=among))
-    task = _task(loaded, how, among, rows=among.rows)
+    task, rows = _task(loaded, how, among), [len(x) for x in loaded.shares.train]
+    stream: Any = task.stream
+    if how.batch_size is None:  # A full batch weights the workers of this site by itself.
+        rows = [sum(rows) / len(rows)] * len(rows)
+    else:  # The rows count in the mean of the updates, and not in the loss, whose scale Adam would undo.
+        examples = {**stream.examples, "weight": np.ones_like(stream.examples["weight"])}
+        stream = dataclasses.replace(stream, examples=examples)
     first, report_of = site.job * task.stream.workers, task.report
     assert report_of is not None
     return task._replace(
+        stream=stream,
+        worker_weights=rows,
         metadata={**task.metadata, "workers": among.all_names(loaded.shares.names)},
         report=lambda params_of: report_of(lambda worker: params_of(first + worker)),
     )
@@ -205,9 +214,8 @@ def _task(
     exchange: dataset.Exchange,
     *,
     first: int | None = None,
-    rows: Sequence[int] = (),
 ) -> Task:
-    """Builds the task. `first` is the index of its first worker, and `rows` all workers' row counts."""
+    """Builds the task. `first` is the index of its first worker."""
     if loaded.notes:
         warnings.warn("; ".join(loaded.notes), stacklevel=3)
     names = [name for site in loaded.sites for name in site["names"]]
@@ -215,7 +223,7 @@ def _task(
     stream: Any = weighted_stream(
         examples,
         loaded.shares.train,
-        rows=rows or [count for site in loaded.sites for count in site["train"]],
+        rows=[count for site in loaded.sites for count in site["train"]],
         batch_size=how.batch_size,
         seed=how.seed,
     )
@@ -242,7 +250,14 @@ def _task(
         read=loaded.lines,
         frozen=() if how.trained is None else body,
         personal=head if how.personal else (),
-        report=partial(report, loaded, predict, penalty=penalty, class_weights=weights),
+        report=partial(
+            report,
+            loaded,
+            predict,
+            penalty=penalty,
+            class_weights=weights,
+            has_all_rows=exchange is dataset.alone,
+        ),
         meaning=_meaning(loaded),
     )
 

@@ -19,6 +19,8 @@ from jaxdist.errors import Refused
 HELP = {"-h", "--help"}
 SHOWN = (tyro.conf.PositionalMetavarFromFieldName,)
 NO_DEFAULT = tyro.conf.arg(help_behavior_hint="")
+# The flags of the sites of `jd.Joint` have two names. Records of runs keep the name of the keyword.
+SITE_FLAGS = {"job": "site", "jobs": "sites"}
 TYPES = ConstructorRegistry()
 
 
@@ -187,9 +189,16 @@ def _binding(function: Callable[..., Any]) -> Callable[..., inspect.BoundArgumen
     def bind(*given: Any, **named: Any) -> inspect.BoundArguments:
         return signature.bind(*given, **named)
 
-    if unset := [name for name in signature.parameters if _is_unset(function, signature, name)]:
+    marks = {
+        name: NO_DEFAULT for name in signature.parameters if _is_unset(function, signature, name)
+    }
+    if signature.parameters.keys() & {*SITE_FLAGS, *SITE_FLAGS.values()} == SITE_FLAGS.keys():
+        marks |= {
+            old: tyro.conf.arg(name=new, aliases=[f"--{old}"]) for old, new in SITE_FLAGS.items()
+        }
+    if marks:
         hints = get_type_hints(function, include_extras=True)
-        hints |= {name: Annotated[hints[name], NO_DEFAULT] for name in unset if name in hints}
+        hints |= {name: Annotated[hints[name], x] for name, x in marks.items() if name in hints}
         bind.__annotations__ = hints
         # tyro would follow `__wrapped__` to the annotations of the function itself.
         del bind.__wrapped__

@@ -62,8 +62,6 @@ def record_fields(config: Config) -> dict[str, Any]:
         "source": config.source,
         "modules": config.modules,
         "config": config.path,
-        # The outer step between sites is not part of a fingerprint.
-        "may_be_edited": config.experiment.joint is None,
         "complete": lambda then: with_defaults(
             config.renewed(then) | _site_options(config) | _extended_steps(config, then),
             config.experiment,
@@ -89,7 +87,7 @@ def _site_options(config: Config) -> dict[str, Any]:
     An option counts if it has the name and the value of a field of `jd.Joint`.
     """
     joint = config.experiment.joint
-    names = "folder", "deadline_seconds", "quorum", "round_seconds", "key_file"
+    names = "folder", "deadline_seconds", "quorum", "min_sites", "round_seconds", "key_file"
     given = {name: as_json(getattr(joint, name, None)) for name in names}
     return {name: x for name, x in given.items() if joint and config.keywords.get(name) == x}
 

@@ -9,6 +9,7 @@ from collections.abc import Callable, Collection, Iterator
 from typing import Any
 
 from jaxdist.errors import Refused
+from jaxdist.run.config.command_line import SITE_FLAGS
 
 # `name=value` with a literal value, as a word of its own: not part of a path, an option or a longer name.
 _ARGUMENT = re.compile(
@@ -31,7 +32,9 @@ def of(function: Callable[..., Any]) -> Iterator[None]:
         listed = inspect.signature(function).parameters.values()
         options = [x for x in listed if x.kind is not x.POSITIONAL_ONLY]
         switches = {x.name for x in options if x.annotation in (bool, "bool")}
-        error.args = (as_flags(str(error), {x.name for x in options}, switches=switches),)
+        names = {x.name for x in options}
+        names |= {*SITE_FLAGS.values()} if names >= SITE_FLAGS.keys() else set()
+        error.args = (as_flags(str(error), names, switches=switches),)
         raise
 
 

@@ -179,5 +179,5 @@ def signature(experiment: Experiment) -> dict[str, Any]:
         "data": handshake.data_fingerprint(task.stream),
         "evaluations": [*task.evaluations],
         # The folder may move, and the deadline may change.
-        "joint": joint and {"job": joint.job, "jobs": joint.jobs},
+        "joint": joint and {"job": joint.site, "jobs": joint.sites},
     }

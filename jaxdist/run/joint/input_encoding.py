@@ -28,12 +28,10 @@ def agree(joint: Joint, config: Config, context: RunContext) -> Config:
     open_shared_folder(joint)  # A wrong key is reported first.
     if not site_experiment.is_fitted(config.experiment):
         return config
-    known = _broadcast_or_reject(
-        context.heartbeat, lambda: _agreed_summaries(joint, context.folder)
-    )
+    known = on_first_process(context.heartbeat, lambda: _agreed_summaries(joint, context.folder))
     if known is None:
         known = _exchanged(config.experiment, joint, context)
-    if known and str(joint.job) not in next(iter(known.values())):
+    if known and str(joint.site) not in next(iter(known.values())):
         context.log(
             "this site uses the encoding of the inputs on which the others have agreed before"
         )
@@ -55,7 +53,7 @@ def _exchanged(experiment: Experiment, joint: Joint, context: RunContext) -> sum
     The summaries are recorded as agreed only if one encoding fits them all.
     """
     heartbeat = context.heartbeat
-    _broadcast_or_reject(heartbeat, lambda: agreement.begin(joint.root, joint.key).training)
+    on_first_process(heartbeat, lambda: agreement.begin(joint.root, joint.key).training)
     shared, current = open_shared_folder(joint), [heartbeat]
 
     def pause(seconds: float) -> None:
@@ -69,16 +67,16 @@ def _exchanged(experiment: Experiment, joint: Joint, context: RunContext) -> sum
             with contextlib.suppress(summaries.Changed):
                 return exchange.stage(name, value)
 
-        if (values := _broadcast_or_reject(heartbeat, sent, current)) is None:
+        if (values := on_first_process(heartbeat, sent, current)) is None:
             raise summaries.Changed
         return values
 
     try:
-        while (known := _broadcast_or_reject(heartbeat, lambda: summaries.agreed(shared))) is None:
+        while (known := on_first_process(heartbeat, lambda: summaries.agreed(shared))) is None:
             exchange.begin()
             with contextlib.suppress(summaries.Changed):
                 site_experiment.fitted_by(experiment, stage)
-                return _broadcast_or_reject(heartbeat, exchange.conclude)
+                return on_first_process(heartbeat, exchange.conclude)
         return known
     except Refused as error:
         raise exchange.explained(error) from None
@@ -87,7 +85,7 @@ def _exchanged(experiment: Experiment, joint: Joint, context: RunContext) -> sum
             exchange.end()
 
 
-def _broadcast_or_reject(
+def on_first_process(
     heartbeat: Callable[[], None], function: Callable[[], Any], tells: list[Any] | None = None
 ) -> Any:
     """Calls a function in process 0, and broadcasts its result or its `Refused`.

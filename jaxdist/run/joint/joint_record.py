@@ -15,25 +15,29 @@ from jaxdist.algorithms.base import OuterStep, State
 from jaxdist.errors import Refused
 from jaxdist.execution.trainer import Trainer
 from jaxdist.joint import agreement, summaries
+from jaxdist.joint.protocol.records import distance
+from jaxdist.joint.protocol.rules import Position
 from jaxdist.joint.settings import Joint
 from jaxdist.joint.shared_folder import Shared
 from jaxdist.processes import barriers, coordinator
 from jaxdist.processes.global_arrays import whole_array
 from jaxdist.run import fingerprint
+from jaxdist.run.context import RunContext
 from jaxdist.run.experiment import Experiment
-from jaxdist.run.joint import fixed_arrays, site_experiment
+from jaxdist.run.joint import model_probe, site_experiment, site_rules, sketches
 from jaxdist.run.joint.hyperparameter_fingerprint import formula_digests, optimizer_constants
 from jaxdist.run.joint.outer_programs import outer_programs
-from jaxdist.run.joint.round_state import RoundState
 from jaxdist.run.joint.task_signature import meaning_of
+from jaxdist.run.loop.preparing import PreparedRun
 from jaxdist.run.record import digests
 from jaxdist.run.record.as_json import shapes_text
 from jaxdist.storage import home
+from jaxdist.type_aliases import Log
 
 # The key for the norm of the initial parameters, and its tolerance, since other devices may round
 # differently.
 NORM, SAME = "norm", 1e-3
-FIXED, INITIAL = "frozen and plain arrays", "initial arrays"
+FIXED, INITIAL, PROBE = "frozen and plain arrays", "initial arrays", "model on made-up inputs"
 SAME_ARRAY = 1e-2  # The tolerance for the sketch of an initial array.
 
 
@@ -68,47 +72,38 @@ def check(experiment: Experiment, params: Any, folder: Path, *, is_new: bool) ->
         agreement.check(
             joint.root, facts, key=joint.key, may_extend=agreement.belongs(joint.root, folder)
         )
-        agreement.check_training(joint.root, folder, joint.job, is_new=is_new, key=joint.key)
+        agreement.check_training(joint.root, folder, joint.site, is_new=is_new, key=joint.key)
 
     _with_facts(experiment, params, compare)
 
 
-def write(
-    experiment: Experiment,
-    params: Any,
-    trainer: Trainer,
-    state: State,
-    folder: Path,
-    *,
-    begins: bool,
-    position: RoundState,
-) -> None:
+def write(run: PreparedRun, params: Any, context: RunContext, position: Position) -> None:
     """Records the experiment in the shared folder if this site is the first, and otherwise compares it again.
 
     Args:
-      experiment: the share of the experiment that this site trains.
       params: the shapes of the trained parameters.
-      state: the state that the run starts from.
-      begins: whether that state is new, and not from a checkpoint of this run.
       position: the round that the state is in.
 
     Raises:
       Refused: for the reasons of `check`, or a new site has other initial parameters than the first one had,
         or an option cannot be combined with `jd.Joint`.
     """
-    joint, outer = experiment.joint, experiment.algorithm.outer_step
-    if joint is None or outer is None:
+    experiment, trainer, state, folder = run.experiment, run.trainer, run.state, context.folder
+    joint, begins = experiment.joint, run.origin != "checkpoint"
+    if joint is None:
         return
     programs = outer_programs(trainer, joint.compressor)
     jax.eval_shape(programs.message, state)
-    more: dict[str, Any] = {FIXED: fixed_arrays.sketches_of(state, is_initial=begins)}
+    more: dict[str, Any] = {FIXED: sketches.sketches_of(state, is_initial=begins)}
     more |= _initial(trainer, state) if begins else {}
+    if begins and joint.sites > 1:
+        more[PROBE] = model_probe.probe(run)
 
     def record(joint: Joint, facts: dict[str, Any]) -> None:
         # Other versions of JAX or optax may compute the same with other constants, so each version has its
         # own entry.
         versions = f"JAX {jax.__version__} and optax {optax.__version__}"
-        numbers = optimizer_constants(trainer, outer_programs(trainer, by_mean=True), state)
+        numbers = optimizer_constants(trainer, outer_programs(trainer), state)
         facts |= {f"{agreement.NUMBERS} of {versions}": numbers}
         tracing = digests.of_texts(sorted(fingerprint.versions().items()))
         for name, digest in formula_digests(trainer, state).items():
@@ -118,10 +113,13 @@ def write(
         # The arrays are compared before the training is extended, and again because another site may have
         # written first.
         _compare_arrays(root, agreement.opened(root, key)[1], more)
-        _compare_arrays(
-            root, agreement.record(root, facts, more=more, key=key, may_extend=may_extend), more
-        )
-        taken = position.with_round(int(state.step), outer.period).round[0] + position.is_due
+        known = agreement.record(root, facts, more=more, key=key, may_extend=may_extend)
+        _compare_arrays(root, known, more)
+        if PROBE in more:
+            _compare_functions(root, known.get(PROBE), more[PROBE], context.log)
+        if joint.sites > 1 and (line := _skipped_comparison(known, facts)):
+            context.log(line)
+        taken = position.taken + position.is_due
         key_file = home.expanded(os.fspath(joint.key_file)) if joint.key_file else None
         agreement.join(root, folder, taken=taken, version=position.version, key_file=key_file)
         _keep_summaries(agreement.opened(root, key)[0], folder)
@@ -139,13 +137,48 @@ def _compare_arrays(root: Path, known: dict[str, Any], mine: dict[str, Any]) -> 
         )
     for kind, same, what in (
         (INITIAL, SAME_ARRAY, "begins with other parameters"),
-        (FIXED, fixed_arrays.SAME, "has other frozen weights or constants"),
+        (FIXED, sketches.SAME, "has other frozen weights or constants"),
     ):
-        if names := fixed_arrays.differing(known.get(kind, {}), mine.get(kind, {}), same=same):
+        if names := sketches.differing(known.get(kind, {}), mine.get(kind, {}), same=same):
             more = f" and {len(names) - 3} more" if len(names) > 3 else ""
             raise Refused(
                 f"this site {what} than the first site in {root} ({', '.join(names[:3])}{more}): {cure}"
             )
+
+
+def _compare_functions(root: Path, known: Any, mine: dict[str, Any], log: Log) -> None:
+    """Rejects a model that predicts something else from the same parameters. A loss may differ on purpose."""
+    known = known or {"skipped": "an earlier release began the training"}
+    why = mine.get("skipped") or known.get("skipped")
+    if not why and any(known[name] != mine[name] for name in ("function", "inputs")):
+        why = "the first site has inputs of other shapes, or only one of the tasks has predict"
+    if why:
+        return log(f"what the model computes is not compared between the sites, because {why}")
+    tolerance = max(known["sketch"][0], mine["sketch"][0])
+    if distance(*([tolerance, *x["sketch"][1:]] for x in (known, mine))) > 1:
+        line = (
+            f"the task's {mine['function']} computes another function of the same parameters and inputs "
+            f"than at the first site in {root}"
+        )
+        if mine["function"] == model_probe.PREDICT:
+            raise Refused(f"{line}: start all sites with the same model")
+        log(
+            f"warning: {line}; unless only the losses differ, on purpose, start all sites with the same model"
+        )
+
+
+def _skipped_comparison(known: dict[str, Any], facts: dict[str, Any]) -> str:
+    """Says what the record cannot tell about the optimizers; empty if it tells all."""
+    for prefix, what in (
+        (agreement.NUMBERS, "hyperparameters and formulas"),
+        (agreement.FORMULA, "formulas"),
+    ):
+        if not any(name.startswith(prefix) and name in known for name in facts):
+            return (
+                f"the {what} of the optimizers are not compared with those of the first site, which needs "
+                "equal versions and kinds of devices; the outer parameters are compared in each round"
+            )
+    return ""
 
 
 def _keep_summaries(shared: Shared, folder: Path) -> None:
@@ -165,11 +198,11 @@ def _initial(trainer: Trainer, state: State) -> dict[str, Any]:
         params = trainer.programs.gradient_at(state)
         leaves = jax.tree.leaves_with_path(params)
         names[:] = [text_of(path_of(path)) or "the only array" for path, _ in leaves]
-        sketches = [fixed_arrays.sketch_of_trained(x) for _, x in leaves]
-        return optax.tree.norm(params), jnp.stack(sketches)
+        each = [sketches.sketch_of_trained(x) for _, x in leaves]
+        return optax.tree.norm(params), jnp.stack(each)
 
-    norm, sketches = map(whole_array, numbers(state))
-    return {NORM: float(norm), INITIAL: dict(zip(names, sketches.tolist(), strict=True))}
+    norm, each = map(whole_array, numbers(state))
+    return {NORM: float(norm), INITIAL: dict(zip(names, each.tolist(), strict=True))}
 
 
 def _with_facts(
@@ -183,8 +216,9 @@ def _with_facts(
     if coordinator.is_first():
         outer = experiment.algorithm.outer_step
         assert isinstance(outer, OuterStep), "the experiment has checked it"
+        rules = site_rules.rules_of(experiment, joint)
         facts = {
-            "jobs": joint.jobs,
+            "jobs": joint.sites,
             "workers": joint.workers,
             "algorithm": experiment.algorithm.name,
             "period": outer.period,
@@ -202,6 +236,9 @@ def _with_facts(
             "topology": repr(joint.topology),
             "quorum below jobs or round_seconds": not joint.is_lockstep,
             "round_seconds given": joint.round_seconds is not None,
+            agreement.MINIMUM: rules.min_sites,
+            "weight given": bool(rules.weight),
+            "client_weights": outer.weights and digests.of_texts([repr(outer.weights)]),
         }
         try:
             function(joint, facts)

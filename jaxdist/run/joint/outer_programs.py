@@ -10,7 +10,7 @@ import numpy as np
 import optax
 from jax.sharding import NamedSharding
 
-from jaxdist import keys, reduction
+from jaxdist import keys, reduction, worker
 from jaxdist.algorithms.base import UPDATE, State
 from jaxdist.compress import Compressor, Feedback
 from jaxdist.compress.base import decode_leaves
@@ -22,6 +22,7 @@ from jaxdist.features.partitioned_algorithm import WithStatistics
 from jaxdist.reduction import robust, shards
 from jaxdist.reduction.robust_sharded import aggregate_shards
 from jaxdist.run.joint.encoding import encode_delta
+from jaxdist.run.joint.sketches import sketch_of_tree
 from jaxdist.type_aliases import PyTree
 
 # The keys of values that travel with the model delta but are not differences themselves, such as batch
@@ -60,6 +61,10 @@ class OuterPrograms(NamedTuple):
         donates `state`.
       schedules: `schedules(state)` returns the states of the schedules, as in a `Message`.
       skip: `skip(state, schedules, step)` returns the same state at a later step; donates `state`.
+      sketch: `sketch(agreed)` returns a sketch of the outer parameters and the state of the outer optimizer.
+      preview: `preview(state, total, weight, step)` returns that sketch after `take`, and changes nothing.
+      aggregate: `aggregate(total, weight, state or agreed)` returns the `total` and `weight` for `take` and
+        `follow`, from those of `add`. It applies the reducer, if there is one.
     """
 
     message: Callable[..., tuple[Message, jax.Array, PyTree]]
@@ -70,6 +75,9 @@ class OuterPrograms(NamedTuple):
     rejoin: Callable[[State, PyTree, list[jax.Array], int], State]
     schedules: Callable[[State], list[jax.Array]]
     skip: Callable[[State, list[jax.Array], int], State]
+    sketch: Callable[[PyTree], jax.Array]
+    preview: Callable[[State, PyTree, float, int], jax.Array]
+    aggregate: Callable[..., tuple[PyTree, float]] = lambda total, weight, _: (total, weight)
 
 
 class Layout(NamedTuple):
@@ -89,13 +97,16 @@ class Layout(NamedTuple):
 
 
 def outer_programs(
-    trainer: Trainer, compressor: Compressor | Feedback | None = None, *, by_mean: bool = False
+    trainer: Trainer,
+    compressor: Compressor | Feedback | None = None,
+    *,
+    weights: np.ndarray | None = None,
 ) -> OuterPrograms:
     """The programs of a trainer whose algorithm has an `outer_step`.
 
     Args:
       compressor: compresses the mean model delta of each site.
-      by_mean: whether to use a plain mean in place of the algorithm's reducer.
+      weights: the weights of this site's workers in that mean; None means equal ones.
 
     Raises:
       Refused: the algorithm has no outer step.
@@ -105,7 +116,7 @@ def outer_programs(
         raise Refused(f"{trainer.algorithm!r} has no outer step; write jd.diloco or jd.local_sgd")
     over_workers, rooms = program.mapping(trainer.spec, trainer.mesh), program.STATE_AXES
     layout = _layout(trainer)
-    message, add = _messages(trainer, compressor, layout)
+    message, add = _messages(trainer, compressor, layout, weights)
 
     def after(agreed: PyTree, total: PyTree, weight: Any, step: Any) -> PyTree:
         mean = jax.tree.map(lambda x: x / weight.astype(x.dtype), total)
@@ -133,6 +144,7 @@ def outer_programs(
     rejoin = changing(rejoined, None, 0, None)
     follow = jax.jit(lambda *given: layout.shared(over_workers(after, (None,) * 4, None)(*given)))
     agreed = over_workers(outer.agreed, (rooms,), None)
+    preview = jax.jit(lambda state, *given: _sketch(follow(agreed(state), *given)))
     programs = OuterPrograms(
         message,
         add,
@@ -144,10 +156,20 @@ def outer_programs(
         rejoin=lambda state, new, schedules, step: rejoin(state, new, schedules, np.int32(step)),
         schedules=jax.jit(over_workers(outer.schedules, (rooms,), 0)),
         skip=lambda state, schedules, step: skip(state, schedules, np.int32(step)),
+        sketch=jax.jit(_sketch),
+        preview=lambda state, total, weight, step: preview(
+            state, total, float(weight), np.int32(step)
+        ),
     )
-    if by_mean or outer.reducer is None:
+    if outer.reducer is None:
         return programs
     return _with_robust_aggregator(programs, outer.reducer, over_workers)
+
+
+def _sketch(agreed: PyTree) -> jax.Array:
+    """Statistics and averages are left out. They forget a difference, and their size could hide one."""
+    is_wrapped = isinstance(agreed, (Averaged, *WITH_VALUES))
+    return _sketch(agreed.algorithm) if is_wrapped else sketch_of_tree(agreed)
 
 
 def _with_robust_aggregator(
@@ -175,8 +197,9 @@ def _with_robust_aggregator(
 
     reduce = jax.jit(over_workers(of_worker, (0, None, None), None))
 
-    def result(total: list[tuple[PyTree, float]], agreed: PyTree) -> PyTree:
-        return reduce([x for x, _ in total], np.array([weight for _, weight in total]), agreed)
+    def aggregate(votes: list[tuple[PyTree, float]], _: float, before: Any) -> tuple[PyTree, float]:
+        agreed = plain.agreed(before) if isinstance(before, State) else before
+        return reduce([x for x, _ in votes], np.array([weight for _, weight in votes]), agreed), 1.0
 
     merged = jax.jit(lambda a, b, part: jax.tree.map(lambda x, y: (1 - part) * x + part * y, a, b))
 
@@ -187,13 +210,7 @@ def _with_robust_aggregator(
             vote, weight = merged(earlier, vote, weight / (before + weight)), before + weight
         return [*votes, (vote, weight)]
 
-    def take(state: State, total: Any, _: float, *step: int) -> State:
-        return plain.take(state, result(total, plain.agreed(state)), 1.0, *step)
-
-    def follow(agreed: PyTree, total: Any, _: float, *step: int) -> PyTree:
-        return plain.follow(agreed, result(total, agreed), 1.0, *step)
-
-    return plain._replace(add=add, take=take, follow=follow)
+    return plain._replace(add=add, aggregate=aggregate)
 
 
 def _layout(trainer: Trainer) -> Layout:
@@ -242,7 +259,7 @@ def _is_finite(mean: PyTree) -> jax.Array:
 
 
 def _messages(
-    trainer: Trainer, how: Compressor | Feedback | None, layout: Layout
+    trainer: Trainer, how: Compressor | Feedback | None, layout: Layout, weights: np.ndarray | None
 ) -> tuple[Callable[..., Any], Callable[..., PyTree]]:
     """Builds the programs `message` and `add` of `OuterPrograms`."""
     spec, outer = trainer.spec, trainer.algorithm.outer_step
@@ -252,7 +269,11 @@ def _messages(
 
     def of_worker(state: State) -> tuple[PyTree, list[jax.Array]]:
         assert outer is not None
-        return reduction.mean(outer.displacement(state)), outer.schedules(state)
+        sent = outer.displacement(state)
+        if weights is not None:
+            share = jnp.asarray(weights / weights.mean())[worker.index()]
+            sent = _map_delta(partial(jax.tree.map, lambda x: share.astype(x.dtype) * x), sent)
+        return reduction.mean(sent), outer.schedules(state)
 
     @jax.jit
     def encoded(state: State, error: PyTree) -> tuple[Message, jax.Array, PyTree]:

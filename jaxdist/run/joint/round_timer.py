@@ -1,53 +1,12 @@
 """Ends a timed round at the same step in all processes of a site; see `Joint.round_seconds`."""
 
-import math
 import statistics
 import time
 from collections import deque
 from collections.abc import Callable
 
-from jaxdist.joint.rounds import Round
-
-# However long messages take, a site trains for at least this fraction of a round.
-LEAST_PART = 0.5
 # The clock is checked at least this often in a round, because a machine may slow down.
 LOOKS = 10
-# The last round is planned this many times longer than the fastest site needs, so that no further round
-# follows.
-SPARE = 1.25
-
-
-class RoundStart:
-    """Bounds the start time of the current round on this site's own clock.
-
-    A round begins when the previous one is decided. A site knows only an earliest and a latest time for that.
-    It sends its update one round's length after the earliest, and waits for the others until one round's
-    length after the latest. So a site that was late arrives early once, sees the next decision, and is in
-    sync again.
-
-    Attributes:
-      earliest: the earliest time at which the round can have begun; -inf if it is unknown.
-      due: when the round ends at the latest.
-    """
-
-    def __init__(self, seconds: float) -> None:
-        self.earliest, self.due = -math.inf, 0.0
-        self._seconds, self._was_seen = seconds, False
-
-    def note(self, now: float, *, after: float = -math.inf) -> None:
-        """Notes that a round is decided now, and was still undecided at the moment `after`."""
-        is_seen = after > -math.inf
-        if (
-            not is_seen and self._was_seen
-        ):  # A round that did not wait for this site took its whole time.
-            after = min(self.earliest + self._seconds, now)
-        self.earliest, self.due, self._was_seen = after, now + self._seconds, is_seen
-
-
-def part_of_round(chosen: Round, steps: int) -> float:
-    """The fraction of the next round that the fastest site needs to reach the last step, at most 1."""
-    pace = max((x.steps for x in chosen.delivered()), default=0)
-    return min(SPARE * (steps - chosen.step) / pace, 1.0) if pace else 1.0
 
 
 class RoundTimer:
@@ -59,7 +18,7 @@ class RoundTimer:
     Example:
       >>> now = 0.0
       >>> timer = RoundTimer(10.0, lambda function: function(), clock=lambda: now)
-      >>> timer.begin(0, spent=2.0)
+      >>> timer.begin(0, 8.0)
       >>> step = 0
       >>> while not timer.is_over(step := step + 1):
       ...     now += 0.25
@@ -76,12 +35,12 @@ class RoundTimer:
     ) -> None:
         self._seconds, self._by_first, self._clock = seconds, by_first, clock
         self._paces: deque[float] = deque(maxlen=5)  # The seconds per step between recent checks.
-        self.begin(0, spent=0.0)
+        self.begin(0, seconds)
 
-    def begin(self, step: int, *, spent: float, part: float = 1.0) -> None:
-        """Starts a round, or a fraction of one, of which `spent` seconds are not available for training."""
-        now, seconds = self._clock(), part * self._seconds
-        self._ends = now + max(seconds - spent, LEAST_PART * seconds)
+    def begin(self, step: int, seconds: float) -> None:
+        """Starts the local steps of a round, which may take so many seconds."""
+        now = self._clock()
+        self._ends = now + seconds
         self._looked, self._step, self._next = (now, step), step, step + 1
 
     def is_over(self, step: int) -> bool:

@@ -2,24 +2,29 @@
 
 import contextlib
 from collections.abc import Iterator
+from functools import partial
 from typing import Any
 
 from jaxdist.algorithms.base import State
-from jaxdist.errors import Refused
-from jaxdist.joint import checks, presence
+from jaxdist.errors import NoRoom, Refused
+from jaxdist.joint import checks, presence, transport
+from jaxdist.joint.protocol.member import Member, Outcome
+from jaxdist.joint.protocol.records import Verdict
+from jaxdist.joint.protocol.requests import Procedure
+from jaxdist.joint.protocol.rules import Position
 from jaxdist.joint.settings import Joint
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.context import RunContext
-from jaxdist.run.joint import input_encoding, joint_record
-from jaxdist.run.joint.cross_site_mean import SiteContext, round_schedule
-from jaxdist.run.joint.maintenance import in_background
+from jaxdist.run.joint import input_encoding, joint_record, site_rules
+from jaxdist.run.joint.driver import Driver
+from jaxdist.run.joint.input_encoding import on_first_process
 from jaxdist.run.joint.outer_programs import outer_programs
-from jaxdist.run.joint.outer_steps import OuterSteps
-from jaxdist.run.joint.round_state import round_state_in
+from jaxdist.run.joint.round_timer import RoundTimer
+from jaxdist.run.joint.shared_evaluation import SharedEvaluation, pooled_names
+from jaxdist.run.joint.site_arrays import SiteArrays
 from jaxdist.run.loop.hooks import HookResult, StopRequested
 from jaxdist.run.loop.preparing import PreparedRun
 from jaxdist.run.record import folder_lock
-from jaxdist.run.saved_state import CHECKPOINTS
 from jaxdist.type_aliases import PyTree
 
 
@@ -28,19 +33,23 @@ def joining(joint: Joint, config: Config, context: RunContext) -> Iterator["Site
     """Locks the number of this site in the shared folder, and agrees with the others on the inputs.
 
     Raises:
-      Refused: another run has this number, the key is wrong, or the inputs do not fit those of the others.
+      Refused: another run has this number, the store or the key is wrong, or the inputs do not fit.
     """
     with contextlib.ExitStack() as stack:
         try:
-            folder = presence.lock_folder(joint.root, joint.job)
+            folder = presence.lock_folder(joint.root, joint.site)
             lock = stack.enter_context(
                 folder_lock.locked(folder, log=context.log, now=context.watch.now)
             )
         except Refused as error:
             raise Refused(
-                f"site {joint.job} of {joint.jobs} cannot begin: {str(error).removeprefix('--workdir ')}; "
+                f"site {joint.site} of {joint.sites} cannot begin: {str(error).removeprefix('--workdir ')}; "
                 "every site needs its own number"
             ) from None
+        if joint.sites > 1:
+            on_first_process(
+                context.heartbeat, partial(transport.check_store, joint.root, joint.site)
+            )
         config = input_encoding.agree(joint, config, context)
         yield SiteHook(joint, config, context._replace(assert_lock_held=lock))
 
@@ -65,49 +74,79 @@ class SiteHook:
 
     def register(self, run: PreparedRun, shapes: PyTree) -> None:
         """Records the experiment in the shared folder, or compares it with the record there."""
-        joint_record.write(
-            run.experiment,
-            shapes,
-            run.trainer,
-            run.state,
-            self._context.folder,
-            begins=run.origin != "checkpoint",
-            position=round_state_in(run.extra),
-        )
+        self._rules = site_rules.rules_of(run.experiment, self._joint, run.meter.examples)
+        self._position = site_rules.position_of(run, self._rules, self._context.folder)
+        joint_record.write(run, shapes, self._context, self._position)
 
     @contextlib.contextmanager
     def running(self, run: PreparedRun) -> Iterator[None]:
-        """Compiles the outer step, and maintains the shared folder in a thread."""
-        joint, context = self._joint, self._context
-        counted, programs = (
-            round_schedule(run.experiment),
-            outer_programs(run.trainer, joint.compressor),
-        )
+        """Connects the protocol with the shared folder and with the programs of the outer step."""
+        joint, rules, context = self._joint, self._rules, self._context
         shared = joint_record.open_shared_folder(joint)
-        job = SiteContext(joint, shared, context.folder / CHECKPOINTS, counted, programs, context)
+        weights = site_rules.worker_weights(run.experiment)
         if shared.key is not None:
             context.log(f"the messages in {shared.root} are sealed with the key of the sites")
+        if weights is not None and not rules.weight:
+            context.log(
+                "each site has one vote, whatever its size, because the aggregator is robust"
+            )
         for warning in checks.warnings_of(joint, run.experiment.algorithm):
             context.log(warning)
-        with in_background(job) as upkeep:
-            self._outer_steps = OuterSteps(
-                job, upkeep, round_state_in(run.extra), run.meter.examples
-            )
+        programs = outer_programs(run.trainer, joint.compressor, weights=weights)
+        store = transport.Transport(shared, joint.site, context.assert_lock_held)
+        self._member = Member(rules, self._position, context.log)
+        self._arrays = SiteArrays(rules, shared, programs, context, run.state)
+        self._evaluation = SharedEvaluation(run, joint, context.log)
+        self._driver = Driver(store, self._arrays, self._evaluation, context.heartbeat)
+        self._timer = RoundTimer(
+            joint.round_seconds or 0.0, partial(on_first_process, context.heartbeat)
+        )
+        with self._driver.running():
             yield
-            self._outer_steps.end()
+            if on_first_process(context.heartbeat, self._has_folder):
+                self._driver.run(self._member.finish(), lambda: False)
 
     def on_start(self, state: State, step: int, stop: StopRequested) -> HookResult:
         """Finishes an interrupted outer step, or catches up with the other sites."""
-        return self._outer_steps.begin(state, step, stop)
+        return self._run(self._member.join(step), state, step, stop)
 
     def is_due(self, step: int) -> bool:
         """Whether a round ends after this step."""
-        return self._outer_steps.due(step)
+        if self._rules.round_seconds:
+            return step == self._rules.steps or self._timer.is_over(step)
+        return step % self._rules.period == 0
 
     def after_step(self, state: State, step: int, stop: StopRequested) -> HookResult:
         """Exchanges updates with the other sites, and takes the outer step."""
-        return self._outer_steps.take(state, step, stop)
+        return self._run(self._member.exchange(step), state, step, stop)
 
     def checkpoint_extra(self) -> dict[str, Any]:
         """The round that this site is in."""
-        return self._outer_steps.position.as_extra()
+        return site_rules.as_extra(self._position)
+
+    def _run(
+        self, procedure: Procedure[Outcome], state: State, step: int, stop: StopRequested
+    ) -> HookResult:
+        self._arrays.state, self._arrays.step = state, step
+        outcome, before = Outcome(*self._driver.run(procedure, stop)), self._position
+        self._position = position = Position(*outcome.position)
+        self._timer.begin(outcome.step, outcome.seconds)
+        pooled = pooled_names(Verdict(*outcome.verdict).metrics) if outcome.verdict else {}
+        return HookResult(
+            self._arrays.state,
+            outcome.step,
+            outcome.metrics,
+            is_stopped=outcome.is_interrupted,
+            error=outcome.error,
+            evaluation=self._evaluation.local.pop(outcome.step, {}) | pooled,
+            is_best=position.best == outcome.step != before.best,
+            is_over=position.is_stopped_early,
+        )
+
+    def _has_folder(self) -> bool:
+        """The user may remove the shared folder as soon as one site has ended."""
+        try:
+            self._context.assert_lock_held()
+        except NoRoom:
+            return False
+        return True

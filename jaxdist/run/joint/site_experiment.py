@@ -49,8 +49,8 @@ def share_of_site(experiment: Experiment) -> Experiment:
     joint = experiment.joint
     if joint is None or joint.workers is not None:
         return experiment
-    workers = experiment.workers // joint.jobs
-    mine = range(joint.job * workers, (joint.job + 1) * workers)
+    workers = experiment.workers // joint.sites
+    mine = range(joint.site * workers, (joint.site + 1) * workers)
     task, outer = experiment.task, experiment.algorithm.outer_step
     assert outer is not None, "the experiment has checked it"
     evaluations = {name: _of_workers(each, mine) for name, each in task.evaluations.items()}
@@ -134,9 +134,9 @@ def fitted_by(experiment: Experiment, exchange: Callable[[str, Any], dict[str, A
     assert task.for_site is not None
 
     def by_number(name: str, value: Any) -> dict[int, Any]:
-        return {int(job): x for job, x in exchange(name, value).items()}
+        return {int(site): x for site, x in exchange(name, value).items()}
 
-    fitted = task.for_site(task, Site(joint.job, joint.jobs, by_number))
+    fitted = task.for_site(task, Site(joint.site, joint.sites, by_number))
     return dataclasses.replace(experiment, task=fitted._replace(for_site=None))
 
 

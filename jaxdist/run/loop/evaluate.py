@@ -42,12 +42,13 @@ class Evaluator(NamedTuple):
       due: `due(step, last)` returns the names of the evaluations due after a step. It returns None if nothing
         is due, and an empty list if only the consensus distance is.
       measure: `measure(state, names)` returns numbers by `NAME/METRIC`, `NAME/worst_METRIC` and
-        `consensus_distance`; some may be NaN or infinite.
+        `consensus_distance`; some may be NaN or infinite. A dict as third argument gets the merged results
+        of each evaluation.
       rehearse: `rehearse(state)` measures the first batch of each evaluation, to show that it fits in memory.
     """
 
     due: Callable[[int, bool], list[str] | None]
-    measure: Callable[[PyTree, Sequence[str]], dict[str, float]]
+    measure: Callable[..., dict[str, float]]
     rehearse: Callable[[PyTree], None]
 
 
@@ -98,20 +99,24 @@ def evaluator(
         ]
         return names if names or last or step % every == 0 else None
 
-    def measure(state: PyTree, names: Sequence[str]) -> dict[str, float]:
+    def measure(
+        state: PyTree, names: Sequence[str], merged: dict[str, PyTree] | None = None
+    ) -> dict[str, float]:
+        merged = {} if merged is None else merged
         # This comes first, so that the model before training is gone when the readout is made.
         for name in names:
             if name in baselines and name not in before:
                 run = _evaluation_pass(
                     name, evaluations[name]._replace(better=None), trainer, measures[name]
                 )
-                numbers = run(_on_devices(baselines[name].params, trainer, state), None)
+                numbers, _ = run(_on_devices(baselines[name].params, trainer, state), None)
                 before[name] = {f"{metric}_before": x for metric, x in numbers.items()}
         large = is_large(trainer, state)
         readout, points = trainer.programs.readout(state), state if large else points_of(state)
         line: dict[str, float] = {}
         for name in names:
-            line |= passes[large][name](readout, points) | before.get(name, {})
+            numbers, merged[name] = passes[large][name](readout, points)
+            line |= numbers | before.get(name, {})
         return {**line, DISTANCE: float(distances[large](points, readout))}
 
     def rehearse(state: PyTree) -> None:
@@ -196,8 +201,8 @@ def measures_of(
 
 def _evaluation_pass(
     name: str, evaluation: Evaluation, trainer: Trainer, on: Measure
-) -> Callable[[Params, Params], dict[str, float]]:
-    """Returns `run(readout, points)`, which computes the metrics of one evaluation."""
+) -> Callable[[Params, Params], tuple[dict[str, float], PyTree]]:
+    """Returns `run(readout, points)`, which computes the metrics and the merged results of an evaluation."""
     per_worker, workers = evaluation.per_worker, trainer.workers
     # With personal parameters the readout is not the model of any worker.
     is_personal = per_worker and bool(trainer.spec.untrained.personal)
@@ -216,7 +221,7 @@ def _evaluation_pass(
             each = on.workers(points, placed, index) if evaluation.better or is_personal else ()
             yield each if is_personal else on.readout(readout, placed, index), each
 
-    def run(readout: Params, points: Params) -> dict[str, float]:
+    def run(readout: Params, points: Params) -> tuple[dict[str, float], PyTree]:
         # The axis of the examples in both results: in `each` it comes after the axis of workers.
         axes, batches = (int(per_worker), 1), []
         measured = _one_step_behind(parts(readout, points, batches))
@@ -232,7 +237,7 @@ def _evaluation_pass(
         numbers = _metrics(name, evaluation, whole)
         line = {f"{name}/{metric}": value for metric, value in numbers.items()}
         if not evaluation.better:
-            return line
+            return line, whole
         rows = [jax.tree.map(lambda x, w=w: x[w], each) for w in range(workers)]
         of_worker = [_metrics(name, evaluation, row) for row in rows]
         for metric in numbers:
@@ -242,7 +247,7 @@ def _evaluation_pass(
                 line[worst_of(f"{name}/{metric}")] = float(
                     worst([values[metric] for values in of_worker])
                 )
-        return line
+        return line, whole
 
     return run
 
@@ -258,7 +263,7 @@ def _digesting(batches: Callable[[], Iterable[PyTree]], seen: list[str]) -> Iter
 
 def _split_pass(
     name: str, evaluation: Evaluation, on: Measure, readout: Params, seen: list[str]
-) -> dict[str, float]:
+) -> tuple[dict[str, float], PyTree]:
     """Computes the metrics of an evaluation by splitting its batches among the processes."""
 
     def check(batches: int, result: PyTree) -> None:
@@ -266,7 +271,7 @@ def _split_pass(
 
     parts = measure_split(evaluation, on, readout, check)
     (whole,) = merge_batches(((part,) for part in parts), merge="sum", axes=(0,), name=name)
-    return {f"{name}/{metric}": x for metric, x in _metrics(name, evaluation, whole).items()}
+    return {f"{name}/{metric}": x for metric, x in _metrics(name, evaluation, whole).items()}, whole
 
 
 def check_first_data(evaluations: Mapping[str, Evaluation]) -> None:

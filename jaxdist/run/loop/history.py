@@ -8,7 +8,7 @@ from typing import Any
 from jaxdist.checkpoint.retention import kept
 from jaxdist.processes import coordinator
 from jaxdist.run.experiment import Experiment, better_of
-from jaxdist.run.saved_state import BEST, EVALUATION
+from jaxdist.run.saved_state import BEST, BEST_STEP, comparable_scores
 from jaxdist.storage import manifest
 from jaxdist.storage.metric_records import is_evaluated, may_be_evaluated, stream_metrics
 
@@ -17,11 +17,12 @@ Stay = Callable[[list[int]], Collection[int]]
 
 
 def recorded_evaluations(experiment: Experiment, folder: Path, step: int) -> History:
-    """The recorded evaluations up to a step; empty if the run has no `stop`.
+    """The recorded evaluations up to a step; empty if nothing is decided from them.
 
     Empty in all processes but the first, which decides for all.
     """
-    if experiment.stop is None or not coordinator.is_first():
+    votes_on_best = experiment.joint is not None and experiment.keep.best is not None
+    if (experiment.stop is None and not votes_on_best) or not coordinator.is_first():
         return []
     evaluations = experiment.task.evaluations
     history = []
@@ -57,6 +58,18 @@ def ranking(experiment: Experiment) -> dict[str, Any]:
     return {} if best is None else {BEST: [best, better_of(experiment, best)]}
 
 
+def unsaved_evaluations(experiment: Experiment) -> str:
+    """A warning if `Keep.best` cannot see all evaluations; empty otherwise. Sites save their best step."""
+    evaluation = experiment.task.evaluations.get((experiment.keep.best or "").partition("/")[0])
+    every = evaluation and (evaluation.every or experiment.evaluate_every)
+    if not every or every % experiment.save_every == 0 or experiment.joint:
+        return ""
+    return (
+        f"warning: keep.best chooses only among saved steps, and may miss the best {experiment.keep.best}; "
+        f"write save_every={every}"
+    )
+
+
 def retention(experiment: Experiment, saves: Path) -> Stay:
     """Returns a function that selects the checkpoints to keep, according to `Experiment.keep`.
 
@@ -68,7 +81,7 @@ def retention(experiment: Experiment, saves: Path) -> Stay:
     """
     keep = experiment.keep
     better = better_of(experiment, keep.best or "")
-    known: dict[int, dict[str, float]] = {}
+    known: dict[int, dict[str, Any]] = {}
 
     def stay(steps: list[int]) -> Collection[int]:
         if keep.best is None:
@@ -76,10 +89,14 @@ def retention(experiment: Experiment, saves: Path) -> Stay:
         try:
             for step in steps:
                 if step not in known:
-                    known[step] = manifest.read_extra(saves / str(step)).get(EVALUATION, {})
+                    known[step] = manifest.read_extra(saves / str(step))
+            scores = comparable_scores(
+                saves.parent, {step: known[step] for step in steps}, keep.best
+            )
         except OSError:
             return steps  # The object store did not answer, so all are kept until the next save.
-        scores = {step: known[step][keep.best] for step in steps if keep.best in known[step]}
+        if chosen := known[steps[-1]].get(BEST_STEP):
+            return {chosen, *kept(keep, steps, scores={})}
         return kept(keep, steps, scores=scores, better=better)
 
     return stay

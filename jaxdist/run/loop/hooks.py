@@ -20,13 +20,21 @@ class HookResult(NamedTuple):
       state: the state at `step`.
       step: the current step. A hook may skip ahead, for example to catch up with other sites.
       metrics: numbers to add to the record of the step at which the hook was called.
-      is_stopped: whether a stop request has interrupted the hook. The loop then saves and ends.
+      is_stopped: whether the hook was interrupted. The loop then saves and ends.
+      error: the message with which it then ends; empty after a stop request.
+      evaluation: results of evaluations at `step`, which the loop records and does not repeat.
+      is_best: whether this state is the best so far, and so needs a checkpoint.
+      is_over: whether the run is complete before its last step.
     """
 
     state: State
     step: int
     metrics: Mapping[str, float] = {}
     is_stopped: bool = False
+    error: str = ""
+    evaluation: Mapping[str, float] = {}
+    is_best: bool = False
+    is_over: bool = False
 
 
 class Hook(Protocol):

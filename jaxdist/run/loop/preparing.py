@@ -28,7 +28,7 @@ from jaxdist.run.export.stablehlo_export import renew_programs, write_programs
 from jaxdist.run.loop import memory
 from jaxdist.run.loop.call_sizes import Cadence, cadence
 from jaxdist.run.loop.evaluate import Evaluator, check_first_data, evaluator_of
-from jaxdist.run.loop.history import History, recorded_evaluations, stops_early
+from jaxdist.run.loop.history import History, recorded_evaluations, stops_early, unsaved_evaluations
 from jaxdist.run.loop.hooks import Hook
 from jaxdist.run.loop.profiling import check_folder
 from jaxdist.run.loop.restore_or_init import InitialState, Origin, restore_or_init
@@ -61,6 +61,7 @@ class PreparedRun(NamedTuple):
       sums: the totals so far.
       history: the evaluations so far; empty if the experiment has no stopping criterion.
       is_complete: whether no step is left to take.
+      batch: the shapes of the first batch.
     """
 
     config: Config
@@ -77,6 +78,7 @@ class PreparedRun(NamedTuple):
     sums: Sums
     history: History
     is_complete: bool
+    batch: Any = None
 
     @property
     def experiment(self) -> Experiment:
@@ -215,7 +217,10 @@ def _with_state(
     )
     barriers.check_same_step(step)
     history = recorded_evaluations(experiment, context.folder, step)
-    is_complete = step >= experiment.steps or stops_early(experiment, history)
+    stopped = (initial.extra or {}).get(saved_state.STOPPED_EARLY)
+    is_complete = step >= experiment.steps or (
+        stops_early(experiment, history) if stopped is None else stopped
+    )
     pace = Cadence(1, 1)
     if not is_complete:
         context.watch.enter(
@@ -245,6 +250,7 @@ def _with_state(
         sums=_sums(initial, trainer, sent),
         history=history,
         is_complete=is_complete,
+        batch=jax.eval_shape(lambda batch: batch, checked.batch),
     )
 
 
@@ -309,6 +315,7 @@ def _notes(run: PreparedRun, checked: Checked) -> Iterator[str]:
     """Notes on the memory that a run needs, and on settings that waste work or lose precision."""
     yield redundant_reads(run.experiment.task.stream, run.trainer)
     if not run.is_complete:
+        yield unsaved_evaluations(run.experiment)
         kept = run.experiment.keep.newest + 1
         yield memory.announcement(run.trainer, run.state, checked.initial, kept=kept)
         how, devices = run.experiment.execution, run.trainer.mesh.shape.get("fsdp", 1)

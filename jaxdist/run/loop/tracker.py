@@ -5,6 +5,7 @@ import itertools
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from jaxdist.algorithms.base import State
+from jaxdist.checkpoint import step_folders
 from jaxdist.checkpoint.async_save import Saver
 from jaxdist.features.partition import with_frozen
 from jaxdist.processes import coordinator, host_memory
@@ -14,14 +15,15 @@ from jaxdist.run.context import RunContext
 from jaxdist.run.export import stablehlo_export
 from jaxdist.run.loop import worker_metrics
 from jaxdist.run.loop.evaluate import drop_non_finite
-from jaxdist.run.loop.history import EVALUATION, evaluation_record, ranking, retention, stops_early
-from jaxdist.run.loop.hooks import Hook
+from jaxdist.run.loop.history import evaluation_record, ranking, retention, stops_early
+from jaxdist.run.loop.hooks import Hook, HookResult
 from jaxdist.run.loop.memory import is_large
 from jaxdist.run.loop.preparing import PreparedRun
 from jaxdist.run.loop.recorder import Recorder, recording
 from jaxdist.run.loop.worker_metrics import Metrics
 from jaxdist.run.schedules import at_steps
 from jaxdist.run.writers import Run
+from jaxdist.storage.metric_records import DISTANCE
 
 # A step, its metrics, and the bytes that a worker sent in it.
 StepRecord = tuple[int, dict[str, float], int | None]
@@ -134,10 +136,27 @@ class Tracker:
 
     def evaluate(self, state: State, step: int, names: Sequence[str]) -> None:
         """Runs the evaluations with these names, and applies the stopping criterion."""
-        metrics = self._finite(step, self.run.evaluator.measure(state, names))
+        # A hook that has run the evaluations of this step has measured the consensus distance too.
+        known = self._newest.get(step, {})
+        if DISTANCE not in known:
+            self._note(step, {**self.run.evaluator.measure(state, names), **known})
+        if self.run.experiment.joint is None:  # Sites decide this together.
+            self._is_over = self._is_over or stops_early(self.run.experiment, self.run.history)
+
+    def take_over(self, result: HookResult) -> None:
+        """Notes what a hook has evaluated and decided."""
+        if result.evaluation:
+            self._note(result.step, result.evaluation)
+        self._is_over = (self._is_over or result.is_over) and not result.is_stopped
+        is_outdated = (result.is_best or result.is_over) and result.step == self.run.first_step
+        if is_outdated and coordinator.is_first():
+            # This step was saved while the hook was waiting, and is about to be saved again.
+            step_folders.discard(self.context.folder / saved_state.CHECKPOINTS / str(result.step))
+
+    def _note(self, step: int, metrics: Mapping[str, float]) -> None:
+        metrics = self._finite(step, metrics)
         self._evaluated[step], self._newest = metrics, {step: metrics}
         self.run.history.append(evaluation_record(step, metrics))
-        self._is_over = self._is_over or stops_early(self.run.experiment, self.run.history)
 
     def save(self, state: State, step: int) -> None:
         """Syncs the metrics to disk, and then writes a checkpoint if the parameters are finite."""
@@ -145,7 +164,10 @@ class Tracker:
         finite = worker_metrics.fetch_global(self._finite_check(state), trainer)
         worker_metrics.check_finite(step, finite, self.run.params, of="parameters")
         self._recorder.sync()
-        extra = {**self._recorder.sums().as_extra(), EVALUATION: self._newest.get(step, {})}
+        extra = {
+            **self._recorder.sums().as_extra(),
+            saved_state.EVALUATION: self._newest.get(step, {}),
+        }
         for hook in self._hooks:
             extra |= hook.checkpoint_extra()
         extra |= stream_extra(task.stream, step) | ranking(self.run.experiment)

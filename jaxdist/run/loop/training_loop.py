@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 import jax
 
 from jaxdist.algorithms.base import State
-from jaxdist.errors import NoMemory
+from jaxdist.errors import NoMemory, Refused
 from jaxdist.execution.trainer import Trainer
 from jaxdist.processes import barriers
 from jaxdist.run.context import RunContext
@@ -48,6 +48,7 @@ class TrainingLoop:
     step: int
     hooks: Sequence[Hook] = ()
     _is_stopped: bool = False
+    _must_save: bool = False  # A hook has reached the best or the final state.
     # The metrics that are still on the devices, by the first step of their call.
     _pending: dict[int, Metrics] = field(default_factory=dict)
 
@@ -56,7 +57,8 @@ class TrainingLoop:
         watch, tracker = self.context.watch, self.tracker
         is_report_due = call_sizes.report_due(self.run.cadence.report_every, self.step)
         for hook in self.hooks:
-            if self._call_hook(hook, hook.on_start) and tracker.is_over():
+            self._call_hook(hook, hook.on_start)
+            if self._must_save and not self._is_stopped:
                 self._evaluate_and_save(range(self.step, self.step + 1))
 
         if not (self._is_stopped or tracker.is_over()):
@@ -91,8 +93,13 @@ class TrainingLoop:
                 if not self._is_stopped:
                     self._evaluate_and_save(range(steps[-1] + 1, self.step + 1))
 
-            if self.step > self.run.first_step and (self._is_stopped or not tracker.is_over()):
-                self._save()
+            if self._is_stopped or not tracker.is_over():
+                self._save_unfinished()
+
+    def _save_unfinished(self) -> None:
+        # A checkpoint of the last step would make the run look complete.
+        if self.run.first_step < self.step < self.run.experiment.steps:
+            self._save()
 
     def _rehearse(self) -> None:
         """Tries the evaluations of a large model at once, because a host without memory kills the process."""
@@ -110,13 +117,14 @@ class TrainingLoop:
                 self._save()
                 self.tracker.wait_for_saves()
                 raise NoMemory(f"step {self.step} is saved, but its evaluation {reason}")
-        if any(map(self.tracker.is_save_due, passed)):
+        if self._must_save or any(map(self.tracker.is_save_due, passed)):
             self._save()
 
     def _save(self) -> None:
         self._barrier("save")
         self.tracker.report(self._pending, self.step)
         self.tracker.save(self.state, self.step)
+        self._must_save = False
 
     def _call_hook(
         self, hook: Hook, method: Callable[[State, int, StopRequested], HookResult]
@@ -136,6 +144,15 @@ class TrainingLoop:
             self.tracker.report(self._pending, self.step)
             self.tracker.reach(result.step, has_skipped=True)
         self.state, self.step, self._is_stopped = result.state, result.step, result.is_stopped
+        if result.error:
+            self._save_unfinished()
+            self.tracker.wait_for_saves()
+            raise Refused(f"step {self.step}: {result.error}")
+        if isinstance(self.tracker, Tracker):
+            self.tracker.take_over(result)
+        self._must_save |= (
+            result.is_best or result.is_over or (has_skipped and self.tracker.is_over())
+        )
         return has_skipped
 
     def _barrier(self, phase: str) -> None:

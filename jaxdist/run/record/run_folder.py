@@ -70,7 +70,6 @@ def check(
     complete: Callable[[dict[str, Any]], dict[str, Any]] = dict,
     log: Log = lambda line: None,
     config: Path | None = None,
-    may_be_edited: bool = False,
 ) -> dict[str, Any]:
     """Rejects a folder that holds another run or unrelated files; an empty folder is accepted.
 
@@ -82,7 +81,6 @@ def check(
       complete: adds options that did not exist when a record was written.
       log: gets a message about changes that are allowed: comments, versions and modules.
       config: the path of the config.
-      may_be_edited: whether another text is accepted if there is a fingerprint for the caller to compare.
 
     Returns:
       The record of the run, for `write_record`; empty if there is none yet, and in all processes but the
@@ -95,7 +93,7 @@ def check(
     # Only the first process checks: the others could see files that it has written since.
     if coordinator.is_first():
         try:
-            if before := _record_of(folder, config, keywords, source, complete, may_be_edited):
+            if before := _record_of(folder, config, keywords, source, complete):
                 is_same = config_diff.same_source(before["source"], source)
                 now = {
                     # An edited config is compared by its fingerprint instead.
@@ -118,7 +116,6 @@ def _record_of(
     keywords: dict[str, Any],
     source: str,
     complete: Any,
-    may_be_edited: bool,
 ) -> dict[str, Any]:
     """Reads the record of this run. An empty folder gives an empty one, and other files are rejected."""
     if not paths.exists(folder / RECORD):
@@ -131,14 +128,13 @@ def _record_of(
     if bool(before["source"]) != bool(source):
         made = f"a run of {before['config']}" if before["source"] else "a run of jd.train"
         raise Refused(f"--workdir {folder} holds {made}: resume that run, or choose another folder")
-    can_be_compared = may_be_edited and isinstance(before.get(FINGERPRINT), dict)
+    can_be_compared = isinstance(before.get(FINGERPRINT), dict)
     if not can_be_compared and not config_diff.same_source(before["source"], source):
         raise Refused(
             f"--workdir {folder} holds a run of {before['config']}, which has changed since then "
             f"({config_diff.difference(before['source'], source)}): restore the config from {SOURCE} in "
             f"that folder, or start a new run from its checkpoint: --workdir NEW --init-from {folder}"
-            + may_be_edited
-            * ". After one start with the restored config, edits that do not affect this run are accepted"
+            ". After one start with the restored config, edits that do not affect this run are accepted"
         )
     if changed := changes(complete(before["keywords"]), keywords):
         difference = ", ".join(

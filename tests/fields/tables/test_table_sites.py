@@ -34,7 +34,7 @@ def agreed(root, job, table=None, *, jobs=2, deadline=60.0, change=lambda task: 
     """The task with which a site would train, on all its rows."""
     table = table or table_of(job)
     task = jd.tasks.table(table, **{"label": "ill", "test": table, "sites": jobs, **options})
-    joint = jd.Joint(root / "joint", job=job, jobs=jobs, deadline_seconds=deadline)
+    joint = jd.Joint(root / "joint", site=job, sites=jobs, deadline_seconds=deadline)
     algorithm = jd.federated(optax.sgd(0.1), local_steps=1)
     given = {"steps": 1, "workers": task.stream.workers, "joint": joint}
     made = share_of_site(jd.Experiment(algorithm=algorithm, task=change(task), **given))
@@ -101,11 +101,27 @@ def test_both_sites_hear_that_their_tables_do_not_fit(tmp_path):
 
 def test_the_summary_of_a_site_that_was_killed_is_ignored(tmp_path):
     shared = Shared(tmp_path / "joint")
-    joint = jd.Joint(shared.root, job=0, jobs=2, deadline_seconds=0)
+    joint = jd.Joint(shared.root, site=0, sites=2, deadline_seconds=0)
     summaries.Exchange(shared, dataclasses.replace(joint, job=1)).stage("first", "old")
     presence.lock_folder(shared.root, 1).mkdir(parents=True)
     (presence.lock_folder(shared.root, 1) / "lock").touch()
     assert summaries.Exchange(shared, joint).stage("first", "new") == {"0": "new"}
+
+
+@pytest.mark.parametrize(
+    ("columns", "words"),
+    [
+        ({"age": (12 * AGES[1]).tolist()}, "age is about 12 times as large at site 1 as at site 0"),
+        ({"cost": (AGES[1] + 200.5).tolist()}, "the labels of site 0 do not overlap"),
+    ],
+)
+def test_other_units_are_warned_of_and_a_later_site_counts_by_its_rows(tmp_path, columns, words):
+    table = table_of(1, cost=(AGES[1] + 0.5).tolist())
+    agreed(tmp_path, 0, table, label="cost", deadline=0)
+    with pytest.warns(UserWarning, match=words):
+        task = agreed(tmp_path, 1, {k: 2 * x for k, x in (table | columns).items()}, label="cost")
+    assert task.worker_weights == [80]
+    assert (task.stream.batch(0)["weight"] == 1).all()
 
 
 def test_a_later_site_with_a_new_class_is_rejected(tmp_path):
@@ -130,7 +146,7 @@ def test_a_site_that_dies_within_the_exchange_is_left_out(tmp_path):
     shared, now = Shared(tmp_path), [0.0]
 
     def exchange(job, deadline):
-        joint = jd.Joint(tmp_path, job=job, jobs=2, deadline_seconds=deadline)
+        joint = jd.Joint(tmp_path, site=job, sites=2, deadline_seconds=deadline)
         return summaries.Exchange(shared, joint, pause=now.append, clock=lambda: 10.0 * len(now))
 
     exchange(1, 0).stage("first", "b")
@@ -156,7 +172,7 @@ def test_the_config_of_tables_trains_one_model_that_is_evaluated_without_the_fol
     def trained(job):
         rows = [",".join(map(str, row)) for row in zip(*table_of(job).values(), strict=True)]
         (file := tmp_path / f"{job}.csv").write_text("\n".join(["age,ward,ill", *rows]))
-        words = f"--file {file} --job {job} {options}"
+        words = f"--file {file} --site {job} {options}"
         words += f" --folder {tmp_path / 'joint'} --key-file {tmp_path / 'key'}"
         config = config_file.read(str(path), words.split())
         return lambda: loop.train(config, tmp_path / str(job), log=print)

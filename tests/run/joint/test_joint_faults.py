@@ -5,7 +5,6 @@ import random
 import shutil
 import time
 from functools import partial
-from types import SimpleNamespace
 
 import jax.numpy as jnp
 import joint_jobs
@@ -20,8 +19,6 @@ from jaxdist.errors import NoRoom, Refused
 from jaxdist.joint import agreement, rounds
 from jaxdist.joint.shared_folder import Shared
 from jaxdist.run.config import config_file
-from jaxdist.run.context import RunContext
-from jaxdist.run.joint import recovery
 from jaxdist.run.record import run_folder
 
 # Rules without schedules.
@@ -34,7 +31,7 @@ def job(tmp_path):
 
     def make(number, *, run="", root="joint", deadline=60, jobs=2, lines=None, **more):
         events = {int(name[1:]): more.pop(name) for name in [*more] if name[1:].isdecimal()}
-        joint = jd.Joint(tmp_path / root, job=number, jobs=jobs, deadline_seconds=deadline)
+        joint = jd.Joint(tmp_path / root, site=number, sites=jobs, deadline_seconds=deadline)
         made = joint_jobs.experiment(
             RULE, events=events, joint=joint, **{"steps": 4 * PERIOD, **more}
         )
@@ -159,7 +156,7 @@ def test_a_folder_that_is_renamed_ends_the_sites_which_continue_when_it_is_back(
     moved = tmp_path / "moved"
     with pytest.raises(NoRoom, match="the lock of .*joint/jobs/0 is gone"):
         job(0, deadline=0, s4=lambda: root.rename(moved))()
-    assert not (root / rounds.MEMBERS).exists()
+    assert not (root / rounds.ROUNDS).exists()
     shutil.rmtree(root, ignore_errors=True)
     moved.rename(root)
     job(0, deadline=0)()
@@ -218,13 +215,3 @@ def test_sites_end_with_one_model_whatever_happens(tmp_path, job, seed):
     first, *others = joint_jobs.together(*(partial(lives, number) for number in range(4)))
     for other in others:
         np.testing.assert_array_equal(first, other)
-
-
-def test_a_site_looks_again_if_the_newest_round_is_removed_before_it_is_read(tmp_path, monkeypatch):
-    monkeypatch.setattr(rounds, "decided", lambda root: [3])
-    site = SimpleNamespace(
-        shared=Shared(tmp_path),
-        joint=jd.Joint(tmp_path, job=0, jobs=2),
-        context=RunContext(tmp_path),
-    )
-    assert recovery.plan_recovery(site, 1, "a", recovery.NOTHING) is None

@@ -17,7 +17,7 @@ from twins.absences import diloco_with_absences
 
 import jaxdist as jd
 from jaxdist.cli import status
-from jaxdist.joint import agreement, checks, rounds, sealing
+from jaxdist.joint import agreement, checks, sealing
 from jaxdist.joint.shared_folder import Shared
 from jaxdist.run.experiment import trainer_of
 from jaxdist.run.joint import sites_table
@@ -30,7 +30,7 @@ ALGORITHM = jd.diloco(optax.sgd(0.1), optax.sgd(0.7), period=PERIOD)
 
 
 def site(root, number, count, events=(), *, algorithm=ALGORITHM, lines=None, **options):
-    joint = jd.Joint(root / "joint", job=number, jobs=2, **options)
+    joint = jd.Joint(root / "joint", site=number, sites=2, **options)
     made = joint_jobs.experiment(algorithm, steps=count * PERIOD, joint=joint, events=events)
     return lambda: joint_jobs.train(made, root / str(number), lines)
 
@@ -68,7 +68,9 @@ def test_sealed_sites_ignore_a_forged_message_and_leave_nothing_to_read(tmp_path
 
 @pytest.mark.slow
 def test_a_site_that_has_waited_writes_its_damaged_message_again(tmp_path, monkeypatch):
-    monkeypatch.setattr(rounds, "QUIET_SECONDS", runs.crowd())  # much longer than the writing takes
+    monkeypatch.setattr(
+        "jaxdist.joint.protocol.meeting.QUIET_SECONDS", runs.crowd()
+    )  # much longer than the writing takes
     root, lines = tmp_path / "joint", []
 
     def damages():
@@ -131,7 +133,7 @@ def test_evaluated_parameters_are_the_same_at_all_sites_or_a_warning_says_how(tm
         local = jd.local_sgd(optax.contrib.schedule_free_sgd(0.1), period=PERIOD, **memory)
         return jd.with_eval_params(local, optax.contrib.schedule_free_eval_params)
 
-    (warning,) = checks.warnings_of(jd.Joint(tmp_path, job=0, jobs=2), algorithm())
+    (warning,) = checks.warnings_of(jd.Joint(tmp_path, site=0, sites=2), algorithm())
     assert 'write jd.local_sgd(..., memory="averaged")' in warning
     given = {"algorithm": algorithm(memory="averaged"), "lines": []}
     left, right = joint_jobs.together(*(site(tmp_path, number, 2, **given) for number in (0, 1)))
@@ -139,11 +141,14 @@ def test_evaluated_parameters_are_the_same_at_all_sites_or_a_warning_says_how(tm
     assert not [line for line in given["lines"] if line.startswith("warning")]
 
 
-@pytest.mark.parametrize(("quorum", "count"), [(2, 1), (3, 0), (None, 0)])
-def test_a_median_of_fewer_than_three_sites_is_warned_of(quorum, count):
+def test_a_median_needs_three_sites_and_its_quorum_in_every_round():
     algorithm = jd.diloco(optax.sgd(0.1), optax.sgd(1.0), period=1, reducer=jd.robust.median())
-    lines = checks.warnings_of(jd.Joint("shared", job=0, jobs=4, quorum=quorum), algorithm)
-    assert ["write quorum=3" in line for line in lines] == [True] * count
+    joints = [jd.Joint("shared", site=0, sites=4, quorum=x) for x in (None, 2, 4)]
+    assert [checks.default_minimum(x, algorithm.outer_step) for x in joints] == [3, 3, 4]
+    with pytest.raises(jd.Refused, match="write min_sites=3"):
+        joint_jobs.experiment(algorithm, steps=1, joint=dataclasses.replace(joints[0], min_sites=2))
+    (warning,) = checks.warnings_of(jd.Joint("shared", site=0, sites=2), algorithm)
+    assert "use three" in warning
 
 
 class Masked(nnx.Module):
@@ -158,7 +163,7 @@ def stepped(algorithm, task, workers):
     """The readouts of two sites after one round, which they exchange in memory."""
     sites = []
     for job in (0, 1):
-        joint = jd.Joint("unused", job=job, jobs=2)
+        joint = jd.Joint("unused", site=job, sites=2)
         made = jd.Experiment(algorithm=algorithm, task=task, steps=2, workers=workers, joint=joint)
         sites.append(share_of_site(made))
     trainer = trainer_of(sites[0])
@@ -215,7 +220,7 @@ def test_a_bad_site_that_was_late_has_one_vote_and_a_damaged_late_message_stops_
     events = {1: lambda: sends(1, {1: 0.0, 2: 0.0}), PERIOD + 2: second, 2 * PERIOD + 2: third}
     median = jd.diloco(optax.sgd(0.0), optax.sgd(1.0), period=PERIOD, reducer=jd.robust.median())
     made = joint_jobs.experiment(median, steps=3 * PERIOD, events=events)
-    made = dataclasses.replace(made, joint=jd.Joint(shared.root, job=0, jobs=4, quorum=3))
+    made = dataclasses.replace(made, joint=jd.Joint(shared.root, site=0, sites=4, quorum=3))
     np.testing.assert_array_equal(joint_jobs.train(made, tmp_path / "0", lines), [6.0 + 1.0] * 2)
     assert sum("the message of site 2 for round 2 is ignored" in line for line in lines) == 1
     assert runs.lines(tmp_path / "0")[-1]["outer_jobs"] == 3

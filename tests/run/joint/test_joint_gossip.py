@@ -12,7 +12,7 @@ from twins import inner
 from twins.absences import gossip_with_absences
 
 import jaxdist as jd
-from jaxdist.joint import neighbors
+from jaxdist.joint.protocol.gossip import mixing_row
 
 JOBS = 4
 # Each round has two pairs, and a round without the partner changes nothing.
@@ -91,11 +91,9 @@ def test_before_the_last_round_each_site_has_a_model_of_its_own(tmp_path, x64, s
 
 
 def test_a_late_site_follows_its_neighbors_or_else_all():
-    joint = jd.Joint("memory://x", job=0, jobs=5, topology=jd.topology.ring(5))
-    weights = neighbors.weights_of_members
-    assert weights(joint, 1, [1, 2, 4], last=9) == pytest.approx({1: 1 / 3, 4: 1 / 3})
-    assert weights(joint, 1, [2, 3], last=9) == {2: 1, 3: 1}
-    assert weights(joint, 9, [0, 2], last=9) == {0: 1, 2: 1}
+    ring = jd.topology.ring(5).matrix(0)
+    assert mixing_row(ring, 0, {1: 1, 2: 1, 4: 1}) == pytest.approx({1: 1 / 3, 4: 1 / 3})
+    assert mixing_row(ring, 0, {2: 1, 3: 1}) == {2: 1, 3: 1}
 
 
 @pytest.mark.parametrize(
@@ -108,28 +106,27 @@ def test_a_late_site_follows_its_neighbors_or_else_all():
     ],
     ids=lambda graph: graph.name,
 )
-def test_whichever_site_is_absent_the_mean_of_the_others_stays(graph):
-    for round, members in itertools.product((1, 2, 3), MEMBERS):
-        total = dict.fromkeys(members, 0.0)
-        for job in members:
-            joint = jd.Joint("memory://x", job=job, jobs=6, topology=graph)
-            row = neighbors.weights_of_members(joint, round, members, last=9)
+def test_whichever_site_is_absent_the_weighted_mean_of_the_others_stays(graph):
+    for step, members, power in itertools.product(range(3), MEMBERS, (0, 1)):
+        total, sizes = dict.fromkeys(members, 0.0), {x: (1 + x) ** power for x in members}
+        for site in members:
+            row = mixing_row(graph.matrix(step), site, sizes)
             assert sum(row.values()) == pytest.approx(1)
             for other, weight in row.items():
-                total[other] += weight
-        assert total == pytest.approx(dict.fromkeys(members, 1.0))
+                total[other] += sizes[site] * weight
+        assert total == pytest.approx(sizes)
 
 
 def test_a_graph_over_which_sites_cannot_average_is_rejected():
     def refused(message, topology, algorithm=None):
-        joint = jd.Joint("memory://x", job=0, jobs=4, topology=topology)
+        joint = jd.Joint("memory://x", site=0, sites=4, topology=topology)
         rule = optax.sgd(0.1)
         with pytest.raises(jd.Refused, match=message):
             joint_jobs.experiment(
                 algorithm or jd.local_sgd(rule, period=PERIOD), steps=PERIOD, joint=joint
             )
 
-    refused("has 3 nodes and jobs=4.*ring\\(4\\)", jd.topology.ring(3))
+    refused("has 3 nodes and sites=4.*ring\\(4\\)", jd.topology.ring(3))
     refused("needs a topology and was given 'ring'", "ring")
     diloco = jd.diloco(optax.sgd(0.1), optax.sgd(0.7), period=PERIOD)
     refused("averages parameters; write jd.local_sgd", jd.topology.ring(4), diloco)

@@ -20,7 +20,7 @@ pytestmark = pytest.mark.usefixtures("x64", "standard_promotion")
 
 
 def job(root, number, algorithm, *, jobs=2, steps=STEPS, events=(), **options):
-    joint = jd.Joint(root / "joint", job=number, jobs=jobs, **options)
+    joint = jd.Joint(root / "joint", site=number, sites=jobs, **options)
     made = joint_jobs.experiment(algorithm, steps=steps, joint=joint, events=events)
     return lambda: joint_jobs.train(made, root / str(number))
 
@@ -79,8 +79,10 @@ def test_an_outlier_update_moves_the_model_no_further_than_its_bound(tmp_path, n
 
 @pytest.mark.medium
 def test_a_site_with_another_aggregator_is_rejected(tmp_path):
-    job(tmp_path, 0, diloco(jd.robust.median_norm()), steps=PERIOD, deadline_seconds=0)()
-    with pytest.raises(jd.Refused, match=r"reducer='median_norm\(\)' there and 'None' here"):
+    job(tmp_path, 0, diloco(jd.robust.centered_clipping(1.0)), steps=PERIOD, deadline_seconds=0)()
+    with pytest.raises(
+        jd.Refused, match=r"reducer='centered_clipping\(1.0, 1\)' there and 'None' here"
+    ):
         job(tmp_path, 1, diloco(None), steps=PERIOD)()
 
 
@@ -99,7 +101,7 @@ def test_heads_stay_with_their_sites(tmp_path):
         return joint_jobs.loss(jnp.concatenate([x["body"], x["head"]]), batch, key)
 
     def train(number):
-        joint = jd.Joint(tmp_path / "joint", job=number, jobs=2)
+        joint = jd.Joint(tmp_path / "joint", site=number, sites=2)
         made = joint_jobs.experiment(diloco(None), steps=STEPS, joint=joint, loss_fn=loss)
         start = {"body": jnp.zeros(1), "head": jnp.zeros(1)}
         task = made.task._replace(

@@ -9,7 +9,7 @@ import pytest
 from joint_jobs import PERIOD
 
 import jaxdist as jd
-from jaxdist.run.joint import fixed_arrays
+from jaxdist.run.joint import sketches
 from jaxdist.run.joint.task_signature import meaning_of
 
 ALGORITHM = jd.diloco(optax.sgd(0.1), optax.sgd(1.0), period=PERIOD)
@@ -17,7 +17,7 @@ ALGORITHM = jd.diloco(optax.sgd(0.1), optax.sgd(1.0), period=PERIOD)
 
 def site(root, number, **fields):
     """Trains a site that waits for nobody, with other fields in its task."""
-    joint = jd.Joint(root / "joint", job=number, jobs=2, deadline_seconds=0)
+    joint = jd.Joint(root / "joint", site=number, sites=2, deadline_seconds=0)
     made = joint_jobs.experiment(ALGORITHM, steps=PERIOD, joint=joint)
     made = dataclasses.replace(made, task=made.task._replace(**fields))
     return jd.train(made, root / str(number), say=lambda line: None)
@@ -71,9 +71,7 @@ def test_sketches_tell_arrays_apart_but_not_their_last_digits():
     changed[5, 7] += 1
 
     def is_same(*pair):
-        return not fixed_arrays.differing(
-            *({"x": fixed_arrays._sketch(y, False).tolist()} for y in pair)
-        )
+        return not sketches.differing(*({"x": sketches._sketch(y, False).tolist()} for y in pair))
 
     assert all(
         is_same(y, np.nextafter(y, 0, where=np.isfinite(y), out=y.copy())) for y in (x, mask, huge)

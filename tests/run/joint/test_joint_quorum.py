@@ -45,7 +45,7 @@ def job(tmp_path, x64, standard_promotion):
     def make(number, steps, events=(), *, root=tmp_path, lines=None, **options):
         outer = optax.sgd(0.7, momentum=0.5, nesterov=True)
         algorithm = jd.diloco(optax.sgd(rate, momentum=0.5), outer, period=PERIOD)
-        joint = jd.Joint(root / "joint", job=number, jobs=2, **options)
+        joint = jd.Joint(root / "joint", site=number, sites=2, **options)
         made = joint_jobs.experiment(
             algorithm, steps=steps, events=events, joint=joint, save_every=60
         )
@@ -92,9 +92,9 @@ def test_a_late_update_counts_in_the_next_round_by_its_staleness(tmp_path, job, 
         "0 5 of 5 rounds 92 % 62 % 15 0 0 0",
         "1 2 of 5 rounds 8 % 38 % 9 2 0 0",
     ]
-    (warning,) = (line for line in lines if line.startswith("warning"))
+    (warning,) = (line for line in lines if line.startswith("warning: this site"))
     assert "does 38% of the work and has 8% of the weight, because 2 of its last 3" in warning
-    assert "write round_seconds=60" in warning
+    assert "write round_seconds" in warning
     watch.run((tmp_path / "0", tmp_path / "1"))
     assert capsys.readouterr().out.count("included in") == 1
 
@@ -106,8 +106,8 @@ def recorded(folder):
     ]
     return [
         [
-            (x.job, x.number, range(x.step - int(steps[x.job][x.step]), x.step))
-            for x in rounds.read(Shared(folder / "joint"), number).delivered()
+            (x.site, x.number, range(x.step - int(steps[x.site][x.step]), x.step))
+            for x in rounds.read(Shared(folder / "joint"), number).deliveries
             if x.weight
         ]
         for number in rounds.decided(Shared(folder / "joint"))
@@ -125,7 +125,7 @@ def test_in_timed_rounds_each_site_takes_as_many_steps_as_it_can(
     tmp_path, job, monkeypatch, quorum
 ):
     """Whatever the timing was, the result is that of a recursion which knows only who took which steps."""
-    monkeypatch.setattr(rounds, "forget", lambda root, before: None)
+    monkeypatch.setattr("jaxdist.joint.transport.Transport._remove", lambda *given: None)
     steps, options = 420, {"quorum": quorum, "round_seconds": 2.0}
     left, right = joint_jobs.together(
         job(0, steps, paced(0.03, steps), **options), job(1, steps, paced(0.09, steps), **options)
@@ -142,17 +142,17 @@ def test_in_timed_rounds_each_site_takes_as_many_steps_as_it_can(
 def test_a_site_whose_last_steps_are_late_ends_the_training_by_a_round_without_steps(
     tmp_path, job, monkeypatch
 ):
-    monkeypatch.setattr(rounds, "forget", lambda root, before: None)
+    monkeypatch.setattr("jaxdist.joint.transport.Transport._remove", lambda *given: None)
     root, steps = tmp_path / "joint", 2 * PERIOD
     assert job(1, steps, {1: stops}, quorum=1, round_seconds=1e-6)() is None
     chosen = rounds.read(Shared(root), 1)
-    (root / rounds.MEMBERS / "1").unlink()
+    (root / rounds.ROUNDS / "1").unlink()
     events = {1: lambda: rounds.decide(Shared(root), 1, chosen)}
     left = job(0, steps, events, quorum=1, round_seconds=600)()
     np.testing.assert_allclose(
         left, expected([[(1, 1, range(1))], [(0, 1, range(steps))]]), rtol=1e-12
     )
-    assert [(x.number, x.weight) for x in rounds.read(Shared(root), 2).delivered()] == [
+    assert [(x.number, x.weight) for x in rounds.read(Shared(root), 2).deliveries] == [
         (1, 1.0),
         (2, 0.0),
     ]
@@ -240,7 +240,7 @@ def test_errors_are_fed_back_and_a_site_that_is_started_again_has_none(tmp_path,
 @pytest.mark.parametrize(
     ("options", "words"),
     [
-        ({"quorum": 3}, "quorum=3 of jobs=2: expected a number from 1 to 2"),
+        ({"quorum": 3}, "quorum=3 of sites=2: expected a number from 1 to 2"),
         ({"quorum": 0}, "write quorum=1"),
         ({"round_seconds": 0}, "above 0; write round_seconds=60"),
         ({"compressor": jd.compress.ef21(jd.compress.sign())}, "expected plain error feedback"),
@@ -249,7 +249,7 @@ def test_errors_are_fed_back_and_a_site_that_is_started_again_has_none(tmp_path,
 )
 def test_invalid_settings_are_rejected(options, words):
     def make():
-        joint = jd.Joint("memory://x", job=0, jobs=2, **options)
+        joint = jd.Joint("memory://x", site=0, sites=2, **options)
         return joint_jobs.experiment(
             jd.local_sgd(optax.sgd(0.1), period=PERIOD), steps=PERIOD, joint=joint
         )

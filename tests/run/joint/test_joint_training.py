@@ -118,7 +118,7 @@ def test_training_with_absent_sites_equals_the_reference_recursion(tmp_path, job
     members = [(x, x) for x in (BOTH, BOTH, FIRST, FIRST, BOTH, SECOND)]
     np.testing.assert_allclose(left, expected([*members, (BOTH, SECOND), (BOTH, BOTH)]), rtol=1e-12)
     np.testing.assert_array_equal(left, right)
-    assert [line for line in lines if "site 1" in line] == [
+    assert [line for line in lines if ": site 1" in line] == [
         "step 9: site 1 is left out until it is back: it did not come within 0 s",
         "step 15: site 1 takes part again",
     ]
@@ -186,7 +186,7 @@ def test_statistics_of_a_model_are_those_of_all_workers(tmp_path, standard_promo
             stream=jd.data.Stream(numbers, [[0], [1], [2], [3]], batch_size=1, seed=0),
             mutable="stats",
         )
-        joint = jd.Joint(tmp_path / "joint", job=job, jobs=2, compressor=compressor)
+        joint = jd.Joint(tmp_path / "joint", site=job, sites=2, compressor=compressor)
         given = {"steps": 2 * PERIOD, "workers": 4, "writers": (), "joint": joint}
         made = jd.Experiment(algorithm=diloco(), task=task, **given)
         return jd.train(made, tmp_path / str(job), say=lambda line: None).params
@@ -217,7 +217,7 @@ def test_workers_of_several_devices_keep_the_parameters_of_the_others(
             workers=4,
             writers=(),
             execution=jd.Execution(model_axes=axes),
-            joint=jd.Joint(tmp_path / "joint", job=job, jobs=2, compressor=compressor),
+            joint=jd.Joint(tmp_path / "joint", site=job, sites=2, compressor=compressor),
         )
         params = jd.train(made, tmp_path / str(job), say=lambda line: None).params
         return jax.tree.map(np.asarray, params)

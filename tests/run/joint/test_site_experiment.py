@@ -17,7 +17,7 @@ DILOCO = jd.diloco(RULE, OUTER, period=PERIOD)
 
 
 def joint(tmp_path, job=0, jobs=2, **more):
-    return jd.Joint(tmp_path / "joint", job=job, jobs=jobs, **more)
+    return jd.Joint(tmp_path / "joint", site=job, sites=jobs, **more)
 
 
 class Whole:
@@ -128,7 +128,7 @@ def test_each_worker_keeps_its_examples_for_evaluation(tmp_path):
             r"sends parameters and not their changes: expected no compressor; write jd.diloco",
         ),
         (DILOCO, {"steps": 10}, "steps=10 is not a multiple of period=3.*; write steps=12"),
-        (DILOCO, {"jobs": 3}, "workers=4 cannot be divided evenly among jobs=3; write workers=6"),
+        (DILOCO, {"jobs": 3}, "workers=4 cannot be divided evenly among sites=3; write workers=6"),
         (DILOCO, {"steps_per_call": 2, "save_every": 6}, "write steps_per_call=1"),
         (DILOCO, {"execution": jd.Execution(clock=jd.clock.constant(4))}, "leave out clock"),
         (DILOCO, {"joint": "gs://bucket"}, "joint='gs://bucket': expected the place of this site"),
@@ -151,7 +151,7 @@ def test_another_experiment_in_the_folder_of_the_sites_is_rejected(tmp_path):
     others = [
         ({"steps": 2 * PERIOD}, "steps=3 there and 6 here"),
         ({"seed": 1}, "seed=0 there and 1 here"),
-        ({"joint": joint(tmp_path, job=1, jobs=4)}, "jobs=2 there and 4 here"),
+        ({"joint": joint(tmp_path, job=1, jobs=4)}, "sites=2 there and 4 here"),
         (
             {"algorithm": jd.diloco(optax.sgd(0.3), OUTER, period=PERIOD)},
             r"numbers in the optimizers of JAX.*=\[-0.7, -0.1, .* there and \[-0.7, -0.3, .* here",

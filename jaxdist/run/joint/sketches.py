@@ -1,6 +1,6 @@
-"""Compares the arrays that sites do not exchange: initial and frozen weights, and plain NNX arrays.
+"""Compares arrays that sites do not exchange: outer parameters, initial and frozen weights, and constants.
 
-Other devices may round differently when they initialize these arrays, so each is reduced on the devices to a
+Other devices may round differently when they compute these arrays, so each is reduced on the devices to a
 sketch of a few numbers, which is compared with a tolerance.
 """
 
@@ -16,6 +16,7 @@ from jaxdist.algorithms.base import State
 from jaxdist.features.partition import SharedEntries
 from jaxdist.keys import is_key
 from jaxdist.processes.global_arrays import whole_array
+from jaxdist.type_aliases import PyTree
 
 SAME = 1e-4  # The tolerance for two sketches, relative to the norm of the array.
 
@@ -47,8 +48,32 @@ def sketch_of_trained(x: jax.Array) -> jax.Array:
     """A shorter sketch that needs no copy of the array, so one program can sketch all trained arrays."""
     x = (x.real + x.imag if jnp.iscomplexobj(x) else x).astype(jnp.float32)
     return jnp.nan_to_num(
-        jnp.stack([1.0, jnp.sqrt((x * x).sum()), (x * _factors(x.shape, 1)).sum()])
+        jnp.stack([1.0, jnp.sqrt((x * x).sum()), (x * factors(x.shape, 1)).sum()])
     )
+
+
+def sketch_of_tree(tree: PyTree, *, tolerance: float = 1e-5) -> jax.Array:
+    """The distance that rounding explains, and two projections of all floats; see `records.distance`."""
+    total = jnp.zeros(3, jnp.float32)
+    for i, x in enumerate(jax.tree.leaves(tree)):
+        if not is_key(x) and jnp.issubdtype(x.dtype, jnp.inexact):
+            relative = max(tolerance, 2 * float(jnp.finfo(x.dtype).eps))
+            x = (x.real + x.imag if jnp.iscomplexobj(x) else x).astype(jnp.float32)
+            x = jnp.where(
+                jnp.abs(x) < 1e15, x, 0
+            )  # Placeholders such as infinity would hide all else.
+            terms = [x * factors(x.shape, 2 * i + seed) for seed in (1, 2)]
+            total += _sums([relative**2 * x * x, *terms])
+    return total.at[0].power(0.5)
+
+
+def _sums(terms: list[jax.Array]) -> jax.Array:
+    """Sums arrays of one shape. XLA on CPU would store each of them, unless one reduction takes them all."""
+    # Such a reduction adds one number after the other, so only a short axis keeps its rounding small.
+    if short := [(size, axis) for axis, size in enumerate(terms[0].shape) if 8 <= size <= 2**14]:
+        zeros = [jnp.float32(0)] * len(terms)
+        terms = jax.lax.reduce(terms, zeros, lambda a, b: [*map(jnp.add, a, b)], min(short)[1:])
+    return jnp.stack([x.sum() for x in terms])
 
 
 def differing(known: Sketches, mine: Sketches, *, same: float = SAME) -> list[str]:
@@ -78,11 +103,11 @@ def _projections(x: jax.Array, has_workers: bool) -> jax.Array:
     # The selection keeps the two divisions apart. A barrier would too, but with a copy of the array.
     x = jnp.where(x == 0, x, x / root) / root
     x = jnp.nan_to_num(x, nan=3, posinf=2, neginf=-2)
-    sums = [(x * _factors(x.shape, seed)).sum() for seed in (1, 2)]
+    sums = [(x * factors(x.shape, seed)).sum() for seed in (1, 2)]
     return jnp.stack([scale, jnp.sqrt((x * x).sum()), *sums])
 
 
-def _factors(shape: tuple[int, ...], seed: int) -> Any:
+def factors(shape: tuple[int, ...], seed: int) -> Any:
     """Numbers from -1 to 1 that depend only on their index, by the finalizer of MurmurHash3."""
     bits = jnp.full(shape, seed, jnp.uint32)
     for axis in range(len(shape)):

@@ -1,0 +1,187 @@
+"""A site sends its update, and waits until it or another site has decided the round.
+
+A site that has waited long enough proposes a record, reads and verifies its messages, and then creates the
+record unless another site was faster. So an invalid message counts for nobody, and the site that has decided
+a round can always take its outer step.
+"""
+
+import math
+from collections.abc import Mapping
+
+from jaxdist.joint.protocol import gossip, requests
+from jaxdist.joint.protocol.inbox import Inbox
+from jaxdist.joint.protocol.narration import listed
+from jaxdist.joint.protocol.records import FORGOTTEN, Metadata, Round, names_match
+from jaxdist.joint.protocol.requests import MESSAGES, ROUNDS, Procedure, Summed
+from jaxdist.joint.protocol.rules import Rules, poll_intervals
+from jaxdist.joint.protocol.waiting import GRACE, Waiting
+from jaxdist.type_aliases import Log
+
+QUIET_SECONDS = 10.0  # After this time the user is told which sites are missing.
+# Below `min_sites`, sites that are running are waited for at least this long, whatever the deadline.
+PATIENCE_SECONDS = 600.0
+# An object store answers only hundreds of requests a second, so in lockstep only so many sites are polled.
+POLLED = 4
+
+
+class Meeting:
+    """One site's side of one round.
+
+    Attributes:
+      written_bytes: the size of the message; 0 if none was needed, or one from before a restart is used.
+      writing_seconds: how long the writing took.
+      began: when the wait began.
+      open_at: the latest time at which the round was seen undecided; -inf if it never was.
+      summed: the sum of the decided round, if this site has proposed the same.
+    """
+
+    def __init__(self, rules: Rules, number: int, stamp: Metadata, log: Log) -> None:
+        self.written_bytes, self.writing_seconds = 0, 0.0
+        self.began, self.open_at = 0.0, -math.inf
+        self.summed: Summed | None = None
+        self._rules, self._number, self._stamp, self._log = rules, number, stamp, log
+        self._is_verified = self._has_stored = False
+        self._lines: set[str] = set()
+
+    def attend(self, due: float) -> Procedure[Round]:
+        """Returns the record of the round, or `FORGOTTEN` if this site has lost touch; see `Waiting`."""
+        rules, number = self._rules, self._number
+        saved = yield requests.Encode()
+        # Only a site in lockstep repeats rounds after a kill.
+        saved = saved // rules.period if rules.is_lockstep else number - 1
+        self._stamp, others = self._stamp._replace(saved=saved), gossip.senders(rules, number)[:2]
+        self.began = yield requests.Now()
+        before, record, mine, *theirs = yield [
+            requests.Read(ROUNDS, number - 1),
+            requests.Read(ROUNDS, number),
+            *(requests.Read(MESSAGES, number, site) for site in (rules.site, *others)),
+        ]
+        before, version = before or FORGOTTEN, self._stamp.version
+        if not names_match(record.before if record else before.version, version):
+            self._log("this site has a different model from the others")
+            return FORGOTTEN
+        is_stored = isinstance(mine, Metadata) and names_match(mine.version, version)
+        if is_stored and not (yield requests.ReadBack(number)):
+            self._stamp, self._is_verified = mine, True  # It may have counted already.
+        elif record is None or self._may_count(record):
+            ready = [
+                x for x, head in zip(others, theirs, strict=True) if isinstance(head, Metadata)
+            ]
+            yield from self._send(ready[0] if ready else None)
+        self.began = yield requests.Now()
+        inbox = Inbox(rules, number, before, version, self._log)
+        record = record or (yield from self._wait(inbox, Waiting(rules, number, inbox, due)))
+        for place in record.ignored:
+            inbox.name(place, f"site {record.by} found it invalid, or of another model")
+        return record
+
+    def _may_count(self, record: Round) -> bool:
+        """Whether a message is still of use after its round: it is late, or replaces a damaged one."""
+        if self._rules.is_lockstep:
+            return self._rules.site in record.sites
+        return not record.counted or record.counted[self._rules.site] < self._number
+
+    def _send(self, other: int | None) -> Procedure[None]:
+        began = yield requests.Now()
+        self._stamp = yield requests.Send(self._number, self._stamp, other)
+        self.written_bytes, self._is_verified = self._stamp.size_bytes, False
+        self.writing_seconds = (yield requests.Now()) - began
+
+    def _verify(self, inbox: Inbox) -> Procedure[None]:
+        """Reads this site's message back, and writes it again if it is damaged."""
+        if not self._is_verified and (fault := (yield requests.ReadBack(self._number))):
+            self._log(f"this site writes its message again: {fault}")
+            yield from self._send(None)
+            yield from inbox.add((self._rules.site, self._number), self._stamp)
+        else:
+            self._is_verified = True
+
+    def _wait(self, inbox: Inbox, waiting: Waiting) -> Procedure[Round]:
+        rules, number = self._rules, self._number
+        longest = max(GRACE / 2 * (rules.round_seconds or math.inf), 0.02)
+        pauses = poll_intervals(rules.pauses[0], min(rules.pauses[1], longest))
+        missing: list[int] = []
+        if not rules.is_lockstep:  # Earlier messages of this site may not have counted yet.
+            yield from inbox.fetch([rules.site])
+        yield from inbox.add((rules.site, number), self._stamp)
+        # Such a site cannot store a snapshot for one that it needs, so its message must be readable.
+        if rules.min_sites > 1 and not rules.keeps_outer:
+            yield from self._verify(inbox)
+        while True:
+            now = yield requests.Now()
+            is_overdue = now - self.began >= rules.deadline_seconds
+            is_long = now - self.began >= QUIET_SECONDS and not self._lines
+            few = missing[:POLLED] if rules.is_lockstep and not (is_overdue or is_long) else []
+            yield from inbox.fetch(few)
+            if {*few} <= inbox.arrived():
+                yield from inbox.fetch(range(rules.sites))
+            numbers, announced = yield [requests.Numbers(ROUNDS), requests.Announced()]
+            if max(numbers, default=0) >= number:
+                return (yield requests.Read(ROUNDS, number)) or FORGOTTEN
+            has_time = self.open_at > -math.inf and now - self.began > self.writing_seconds
+            self.open_at, missing = now, (yield from waiting.missing(announced, now))
+            if missing and not is_overdue:
+                if is_long and waiting.quorum_at is None:
+                    self._say(f"waiting for {listed(missing)}, up to {rules.deadline_seconds:g} s")
+            elif len(inbox.members()) < rules.min_sites:
+                yield from self._verify(inbox)
+                yield from self._wait_for_minimum(inbox, announced, now - self.began)
+            else:
+                if has_time:
+                    yield from self._verify(inbox)
+                if record := (yield from self._propose(inbox)):
+                    return record
+            yield from requests.pause(next(pauses))
+
+    def _wait_for_minimum(
+        self, inbox: Inbox, announced: Mapping[int, int], waited: float
+    ) -> Procedure[None]:
+        """Helps the missing sites to return, or gives up."""
+        rules, number, members = self._rules, self._number, inbox.members()
+        absent = {*range(rules.sites)} - members
+        unable = {site for site, n in announced.items() if n > number} - {rules.site}
+        if unable and rules.keeps_outer and not self._has_stored:
+            first = (x for x, n in inbox.counting if n == number and x < rules.site)
+            if not (yield from requests.running({*first} - unable)):
+                self._has_stored = True
+                yield requests.StoreSnapshot(number - 1, self._stamp.version, has_schedules=False)
+        need = f"a round needs a quorum of min_sites={rules.min_sites}"
+        if waited >= rules.deadline_seconds:
+            coming = yield from requests.running(absent)
+            if len(members) + len(coming) < rules.min_sites or waited >= PATIENCE_SECONDS:
+                raise requests.Interrupted(
+                    f"{need}, and {listed(absent)} did not come within {waited:.0f} s: start the missing "
+                    "sites, and then this one again"
+                )
+        if waited >= min(QUIET_SECONDS, rules.deadline_seconds):
+            self._say(f"waiting for {listed(absent)}, because {need}")
+
+    def _propose(self, inbox: Inbox) -> Procedure[Round | None]:
+        """Returns the decided record, or None if a message has turned out to be invalid."""
+        rules, number, proposal = self._rules, self._number, inbox.proposal()
+        updates = gossip.updates_for(rules, number, proposal)
+        summed: Summed = yield requests.Sum(updates, proposal.step)
+        for update, stamp in zip(updates, [*summed.stamps, None], strict=False):
+            if stamp is None:
+                return inbox.reject((update.site, update.number), summed.fault)
+            if stamp.token != update.token:
+                return (yield from inbox.add((update.site, update.number), stamp))
+        numbers, announced = yield [requests.Numbers(ROUNDS), requests.Announced()]
+        record = proposal._replace(
+            version=(yield requests.NewName()),
+            absent=sorted(announced.keys() - {*proposal.sites}),
+            sketch=() if rules.is_gossip(number, proposal) else summed.sketch,
+        )
+        if max(numbers, default=0) < number and (yield requests.Create(ROUNDS, number, record)):
+            self.open_at = yield requests.Now()
+            yield [requests.Announce(site, None) for site, n in announced.items() if n <= number]
+        else:
+            record = (yield requests.Read(ROUNDS, number)) or FORGOTTEN
+        if record.deliveries == proposal.deliveries:
+            self.summed = summed
+        return record
+
+    def _say(self, line: str) -> None:
+        if line not in self._lines:
+            self._lines.add(line)
+            self._log(line)

@@ -1,0 +1,111 @@
+"""Runs the protocol in the first process of a site, which tells the others what to do with their arrays."""
+
+import concurrent.futures
+import contextlib
+import time
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from jaxdist.errors import Refused
+from jaxdist.joint.protocol import requests
+from jaxdist.joint.transport import Transport
+from jaxdist.processes import coordinator, keepalive
+from jaxdist.run.joint.shared_evaluation import SharedEvaluation
+from jaxdist.run.joint.site_arrays import SiteArrays
+from jaxdist.run.loop.hooks import StopRequested
+
+RETURN, RAISE = "return", "raise"
+
+
+class Driver:
+    """Connects the protocol with the transport, the arrays and the evaluations of a site."""
+
+    def __init__(
+        self,
+        transport: Transport,
+        arrays: SiteArrays,
+        evaluation: SharedEvaluation,
+        heartbeat: Callable[[], None],
+    ) -> None:
+        self._transport, self._arrays, self._evaluation = transport, arrays, evaluation
+        self._heartbeat = heartbeat
+        self._stop: StopRequested = lambda: False
+        self._pool = concurrent.futures.ThreadPoolExecutor(2, "upkeep")
+        self._tasks: dict[str, concurrent.futures.Future[None]] = {}
+        together: dict[type, Callable[..., Any]] = {
+            requests.Pause: self._pause,
+            requests.Encode: arrays.encode,
+            requests.Send: arrays.send,
+            requests.ReadBack: arrays.read_back,
+            requests.Sum: arrays.sum,
+            requests.Release: arrays.release,
+            requests.Apply: arrays.apply,
+            requests.Load: arrays.load,
+            requests.Adopt: arrays.adopt,
+            requests.StoreSnapshot: self._store_snapshot,
+            requests.Flush: self._wait,
+            requests.Evaluate: lambda *given: evaluation.report(arrays.state, arrays.step, *given),
+        }
+        self._together = {kind.__name__: function for kind, function in together.items()}
+
+    @contextlib.contextmanager
+    def running(self) -> Iterator[None]:
+        """All work in the background is done when this block ends."""
+        try:
+            if coordinator.is_first():
+                self._transport.prepare()
+            yield
+            self._wait()
+        finally:
+            # With several processes a thread may be waiting for one that has died.
+            self._pool.shutdown(wait=coordinator.rank_and_size()[1] == 1)
+
+    def run(self, procedure: requests.Procedure[Any], stop: StopRequested) -> Any:
+        """Carries out a procedure. All processes call this, and all but the first get the result as JSON."""
+        others, answer, self._stop = keepalive.exchange("outer step", self._heartbeat), None, stop
+        others.collect(None)  # This discards the messages of the previous exchange.
+        while True:
+            name, fields = others.announce(
+                coordinator.is_first() and self._advance(procedure, answer)
+            )
+            if name == RETURN:
+                return fields
+            if name == RAISE:
+                raise Refused(fields)
+            answer = self._together[name](*fields)
+
+    def _advance(self, procedure: requests.Procedure[Any], answer: Any) -> tuple[str, Any]:
+        """Runs a procedure until it needs all processes, or ends."""
+        try:
+            while type(request := procedure.send(answer)).__name__ not in self._together:
+                if isinstance(request, requests.Judge):
+                    answer = self._evaluation.judge(*request)
+                elif isinstance(request, requests.InBackground):
+                    answer = self._wait("cleanup")
+                    self._tasks["cleanup"] = self._pool.submit(
+                        self._transport.run, request.procedure
+                    )
+                else:
+                    answer = self._transport.answer(request)
+        except StopIteration as end:
+            return RETURN, end.value
+        except Refused as error:
+            return RAISE, str(error)
+        return type(request).__name__, request
+
+    def _pause(self, seconds: float) -> bool:
+        if self._stop():
+            return True
+        self._heartbeat()
+        time.sleep(seconds)
+        return False
+
+    def _store_snapshot(self, *fields: Any) -> None:
+        self._wait("snapshot")  # The host holds only one copy at a time.
+        self._tasks["snapshot"] = self._pool.submit(self._arrays.snapshot(*fields))
+
+    def _wait(self, *kinds: str) -> None:
+        """Waits for the background tasks of these kinds, or for all, and raises their errors."""
+        for kind in kinds or [*self._tasks]:
+            if task := self._tasks.pop(kind, None):
+                task.result()

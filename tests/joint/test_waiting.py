@@ -1,0 +1,101 @@
+"""Who waits for whom, and for how long. Sites are simulated, a step takes a second, and a round has four."""
+
+import pytest
+from site_simulation import PERIOD, World
+
+from jaxdist.joint.protocol.requests import MESSAGES, ROUNDS
+from jaxdist.joint.protocol.rules import Rules
+
+
+def started(sites=3, rounds=5, *, late=(), speeds=(), **options):
+    world = World(Rules(0, sites, PERIOD, PERIOD * rounds, pauses=(0.1, 0.5), **options))
+    world.latency = 0.001
+    for number, site in enumerate(world.sites):
+        site.step_seconds = dict(speeds).get(number, 1.0)
+        site.start(after=dict(late).get(number, 0.0))
+    return world
+
+
+def members(world):
+    return [x.sites for x in world.history.values()]
+
+
+def lines(world, site):
+    return [line for _, number, line in world.lines if number == site]
+
+
+@pytest.mark.parametrize("options", [{}, {"round_seconds": 4.5}], ids=str)
+def test_a_site_that_is_gone_is_waited_for_once(options):
+    world = started(deadline_seconds=100, **options).run(6)
+    world.sites[2].kill()
+    assert members(world.run())[:3] == [[0, 1, 2], [0, 1], [0, 1]]
+    assert 120 < world.now < 130
+    assert lines(world, 0).count("step 8: waiting for site 2, up to 100 s") == 1
+    assert "warning: site 2 counted in fewer than half of the rounds" in lines(world, 1)
+
+
+def test_a_site_that_is_back_is_waited_for():
+    world = started(2, late={1: 15.0}, speeds={1: 1.5}, deadline_seconds=5).run()
+    assert members(world) == [[0], [0], [0, 1], [0, 1], [0, 1]]
+
+
+def test_a_site_whose_message_was_ignored_is_waited_for_in_the_next_round():
+    world = started(2, 2, speeds={0: 2.0})
+    world.sites[1].to_damage = "arrays"
+    world.run(5).sites[1].frozen_until = 50
+    assert members(world.run()) == [[0], [0, 1]]
+    assert (
+        lines(world, 0)[0] == "step 4: the message of site 1 for round 1 is ignored: it is damaged"
+    )
+
+
+def test_a_quorum_waits_for_a_slow_site_only_in_the_last_round():
+    world = started(speeds={2: 2.4}, quorum=2).run(19)
+    assert members(world) == [[0, 1]] * 4
+    assert [x.weight for x in world.history[3].deliveries] == pytest.approx([3 / 7, 3 / 7, 1 / 7])
+    assert members(world.run())[4:] == [[0, 1, 2]]
+
+
+def test_all_sites_are_warned_if_the_model_has_never_seen_the_data_of_one():
+    world = started(2, late={1: 100.0}, quorum=1).run()
+    for site in (0, 1):
+        *_, summary, warning = lines(world, site)
+        assert summary.endswith("from the data of site 0 (5 of 5 rounds, 100.0% of the weight)")
+        assert warning.startswith("warning: the model has not seen the data of site 1")
+
+
+def test_below_the_minimum_sites_say_for_whom_they_wait_and_end_and_resume():
+    world = started(late={2: 100.0}, quorum=1, min_sites=3, deadline_seconds=30).run(36)
+    assert not world.history
+    assert lines(world, 0)[0].startswith("step 4: waiting for site 2, because")
+    assert "site 2 did not come within 30 s" in world.sites[0].errors[0]
+    assert members(world.run()) == [[0, 1, 2]] * 5
+
+
+def test_a_site_that_wakes_up_after_its_round_was_removed_decides_nothing():
+    world = started(2, 40, quorum=1, snapshots=2).run(2)
+    world.sites[1].frozen_until = 100
+    world.run(108)
+    assert min(world.files[ROUNDS, None]) > 15
+    assert len(world.files[MESSAGES, 0]) < 6
+    assert world.sites[1].step > 90
+
+
+@pytest.mark.parametrize(
+    ("start", "frozen", "most_late"), [(0, 0, 0), (25, 0, 1), (100, 0, 2), (0, 175, 2)]
+)
+def test_timed_rounds_stay_in_step_without_a_common_clock(start, frozen, most_late):
+    """The steps of the slow site are so long that it ends a round much more than the grace too early."""
+    world = started(
+        2, 50, late={0: start}, speeds={0: 3.0, 1: 9.0}, quorum=1, round_seconds=60
+    ).run(70)
+    world.sites[0].frozen_until = world.now + frozen
+    *_, before, last = world.run().history.values()
+    assert last.totals[0].late <= most_late
+    assert last.totals[1].late == 0
+    assert before.sites == last.sites == [0, 1]
+    assert [x.weight for x in before.deliveries] == pytest.approx([0.75, 0.25], abs=0.02)
+
+
+def test_a_round_that_is_as_long_as_the_training_is_warned_of():
+    assert "averaged their models only 1 time;" in lines(started(round_seconds=60).run(), 0)[-1]
