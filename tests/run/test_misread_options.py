@@ -63,6 +63,8 @@ def test_a_stored_run_with_other_clients_resumes_with_a_warning(tmp_path, monkey
         made = jd.Experiment(algorithm=WEIGHTED, task=task(DRAWN), steps=steps, workers=4)
         return jd.train(made, tmp_path, say=str)
 
+    with pytest.raises(jd.Refused, match="the same clients and seed"):
+        train(1)
     with monkeypatch.context() as earlier_release:
         earlier_release.setattr("jaxdist.run.task_checks.check_cohort", lambda *_, **__: None)
         train(1)

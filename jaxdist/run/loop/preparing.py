@@ -142,8 +142,11 @@ def prepare(
         )
     has_begun = bool(record and step_folders.steps(folder / saved_state.CHECKPOINTS))
     is_restart = has_begun and not compiled and changed_runs.is_unchanged_restart(config, record)
-    is_restart = coordinator.broadcast_json("restart", is_restart)  # only process 0 has the record
-    checked = check_start(task, trainer, seed=experiment.seed, needs_values=not is_restart)
+    # Only process 0 has the record.
+    is_restart, is_new = coordinator.broadcast_json("restart", [is_restart, not has_begun])
+    checked = check_start(
+        task, trainer, seed=experiment.seed, needs_values=not is_restart, is_new=is_new
+    )
     verdict = changed_runs.compare_in_all_processes(
         config, folder, record, checked, has_begun=has_begun
     )
