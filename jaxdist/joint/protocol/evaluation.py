@@ -52,9 +52,9 @@ class Verdicts:
             if verdict is not None:
                 return {}
             missing = [site for site in missing if site not in reports]
-            # A site that waits for a snapshot cannot evaluate. One with more criteria is the better judge.
+            # A site that waits for a snapshot cannot evaluate. One that knows more is the better judge.
             awaited = [site for site in missing if announced.get(site, 0) <= number + 1]
-            awaited += [site for site, x in reports.items() if x.votes.keys() > mine.votes.keys()]
+            awaited += [site for site, x in reports.items() if _knowledge(x) > _knowledge(mine)]
             if waited >= rules.deadline_seconds:
                 awaited = (yield from requests.running(awaited)) if waited < LEAST_SECONDS else []
             if not awaited:
@@ -65,3 +65,8 @@ class Verdicts:
                 is_reported = True
                 self._log(f"waiting for the evaluation of {listed(awaited)}")
             yield from requests.pause(next(pauses))
+
+
+def _knowledge(report: Report) -> tuple[int, int]:
+    """The numbers of criteria and of shared evaluations of a site."""
+    return len(report.votes), len(report.sums)
