@@ -8,10 +8,9 @@ from pathlib import Path
 from typing import Any
 
 import jax
-import jax.numpy as jnp
 
 from jaxdist.algorithms.base import State
-from jaxdist.checkpoint import async_save, checkpoint, host_copies, orbax_arrays, step_folders
+from jaxdist.checkpoint import async_save, checkpoint, orbax_arrays, step_folders, stored_chunks
 from jaxdist.checkpoint.reading import Restored, read_arrays
 from jaxdist.errors import Refused
 from jaxdist.features.partition import frozen_entries, with_frozen
@@ -29,7 +28,6 @@ EVALUATION, BEST = "evaluation", "best"
 BEST_STEP, STOPPED_EARLY = "best_step", "stopped_early"
 # After a change of roles at step N, model/until_N/ describes the checkpoints up to N, and has this file.
 MIGRATION = "migration.txt"
-PIECES = 10  # in which frozen arrays are compared with those of the task
 
 
 def saving(
@@ -173,33 +171,9 @@ def read(
         orbax_arrays.leaves_with_paths(frozen),
         step=frozen_step(folder, restored.step),
         heartbeat=heartbeat,
-        reader=partial(_read_unless_held, known) if known else orbax_arrays.read,
+        reader=partial(stored_chunks.read_unless_held, known) if known else orbax_arrays.read,
     )
     if stored is None:
         raise Refused(f"{folder / FROZEN} is gone, which holds the frozen parameters of this run")
     frozen = jax.tree.structure(frozen).unflatten(stored.state)
     return restored._replace(state=with_frozen(restored.state, frozen))
-
-
-def _read_unless_held(
-    held: dict[str, jax.Array], root: Path, step: int, targets: dict[str, Any]
-) -> dict[str, Any]:
-    """Reads a few arrays at a time, and replaces each by an equal one that is on the devices already."""
-
-    def of_piece(names: list[str]) -> dict[str, Any]:
-        arrays = orbax_arrays.read(root, step, {name: targets[name] for name in names})
-        return {
-            name: held[name] if _is_same(held.get(name), x) else x for name, x in arrays.items()
-        }
-
-    names, sizes = [*targets], [held[name].size if name in held else 0 for name in targets]
-    pieces = host_copies.pieces(sizes, sum(sizes) / PIECES)
-    return {name: x for piece in pieces for name, x in of_piece(names[piece]).items()}
-
-
-def _is_same(held: jax.Array | None, x: jax.Array) -> bool:
-    if held is None or (held.shape, held.dtype) != (x.shape, x.dtype):
-        return False
-    return held.sharding.is_equivalent_to(x.sharding, x.ndim) and bool(
-        jax.jit(jnp.array_equal)(held, x)
-    )

@@ -16,7 +16,7 @@ from jaxdist.type_aliases import Params
 Sent = Callable[[Sequence[int]], Sequence[int | None]]
 
 
-def sent_bytes(trainer: Trainer, params: Params, *, is_site: bool = True) -> Sent:
+def sent_bytes(trainer: Trainer, params: Params, *, is_site: bool) -> Sent:
     """Returns `sent(steps)`, which gives the bytes that one worker sends at each step, or None if unknown.
 
     Args:

@@ -213,3 +213,27 @@ def test_no_adapter_names_a_base_model_that_it_was_not_trained_on(
 
     merged = perplexity_before(write_adapter(tmp_path / "first"), 1, "has merged the adapter")
     assert perplexity_before(base, 2, "frozen weights are not those of") != pytest.approx(merged)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("standard_promotion")
+def test_one_worker_with_a_partial_adapter_reports_what_it_trains_sends_and_needs(
+    base, tmp_path, monkeypatch
+):
+    monkeypatch.setattr("jaxdist.run.loop.memory.SMALL_BYTES", 0)
+    monkeypatch.setattr("jaxdist.run.export.export_memory.COPIED_BYTES", 0)
+    model, params, *_ = jd.models.load_pretrained(base, adapter=write_adapter(tmp_path / "a"))
+    np.save(tmp_path / "tokens.npy", np.arange(500) % 199)
+    task = jd.tasks.text(1, model=model, params=params, tokens=tmp_path / "tokens.npy", context=4)
+
+    def loss_fn(params, batch, key):
+        return sum(x.sum() for x in jax.tree.leaves(params["lora"])) * batch["tokens"].mean(), {}
+
+    task, lines = task._replace(loss_fn=loss_fn, evaluations={}, samples=None, predict=None), []
+    made = jd.Experiment(
+        algorithm=jd.all_reduce(optax.sgd(0.1)), task=task, steps=1, workers=1, writers=()
+    )
+    assert jd.train(made, tmp_path / "run", say=lines.append).last["bytes_sent"] == 0
+    assert f"parameters: {A.size + B.size} trained" in "".join(lines)
+    largest = PARAMS["token_embedding"].nbytes
+    assert f"{2 * largest / 1000:.1f} kB on one host to export" in "".join(lines)

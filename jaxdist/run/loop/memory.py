@@ -54,7 +54,7 @@ def announcement(
     initial: Any,
     *,
     kept: int,
-    metadata: Mapping[str, Any] | None = None,
+    metadata: Mapping[str, Any],
 ) -> str:
     """Describes the memory and disk space that a run needs; empty if the state is small.
 
@@ -80,7 +80,7 @@ def announcement(
     model = jax.eval_shape(trainer.programs.readout, state)
     where = param_shardings(trainer.spec, trainer.mesh, model, trainer.spec.axes.layouts)
     readout = sum(map(shard_bytes, jax.tree.leaves(frozen.apart(with_shardings(model, where))[0])))
-    export = export_bytes(trainer, state, metadata or {})
+    export = export_bytes(trainer, state, metadata)
     largest_save = max(saved, total - saved) / jax.process_count()
     return (
         f"memory besides gradients and activations: {size(held)} on each device, and {size(held + readout)} "

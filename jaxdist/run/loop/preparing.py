@@ -237,7 +237,7 @@ def _with_state(
         pace = cadence(experiment, trainer, checked.params, checked.batch)
     to_save = () if is_complete else with_frozen(state, {})
     run_folder.check_disk_space(context.folder, to_save, kept=experiment.keep.newest)
-    sent = sent_bytes(trainer, checked.params)
+    sent = sent_bytes(trainer, checked.params, is_site=experiment.joint is not None)
     return PreparedRun(
         config=config,
         trainer=trainer,
@@ -288,7 +288,8 @@ def _log_start(
         common = [*data_summary.lines(experiment.task, flags), epochs, _extended(run, record)]
         if not run.is_complete:
             kernel = attention_of(run.trainer, checked.params, checked.batch)
-            common += [parameter_counts(checked.params), kernel and f"attention: {kernel}"]
+            padding = experiment.task.metadata.get("padding_parameters", 0)
+            common += [parameter_counts(checked.params, padding), kernel and f"attention: {kernel}"]
         on = f" on {state_sharding.devices_of(run.trainer.mesh)}"
     for line in filter(None, (origin, *common, *_notes(run, checked))):
         context.log(line)
@@ -320,7 +321,13 @@ def _notes(run: PreparedRun, checked: Checked) -> Iterator[str]:
     if not run.is_complete:
         yield unsaved_evaluations(run.experiment)
         kept = run.experiment.keep.newest + 1
-        yield memory.announcement(run.trainer, run.state, checked.initial, kept=kept)
+        yield memory.announcement(
+            run.trainer,
+            run.state,
+            checked.initial,
+            kept=kept,
+            metadata=run.experiment.task.metadata,
+        )
         how, devices = run.experiment.execution, run.trainer.mesh.shape.get("fsdp", 1)
         if line := batch_axes.uneven_shares(
             how.batch_axes, checked.batch, parts=how.accumulate, devices=devices
@@ -354,8 +361,10 @@ def _notes(run: PreparedRun, checked: Checked) -> Iterator[str]:
         )
 
 
-def parameter_counts(params: Any) -> str:
+def parameter_counts(params: Any, padding: int = 0) -> str:
     """Counts the trained, frozen and mutable values of a split model. A tied array counts once.
+
+    `padding` values of the trained arrays never change, such as those of blocks without LoRA.
 
     >>> import numpy as np
     >>> from jaxdist.adapter.roles import Untrained
@@ -368,7 +377,7 @@ def parameter_counts(params: Any) -> str:
     for entry, x in entries_of(params):
         counts[entry.role] += x.size
     personal = counts[Role.PERSONAL]
-    trained = f"{counts[Role.TRAINED] + personal:,} trained"
+    trained = f"{counts[Role.TRAINED] + personal - padding:,} trained"
     trained += f" ({personal:,} of them personal)" if personal else ""
     return f"parameters: {trained}, {counts[Role.FROZEN]:,} frozen, {counts[Role.MUTABLE]:,} of model state"
 
