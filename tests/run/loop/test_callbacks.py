@@ -1,11 +1,14 @@
 """A run hands its model to the user's function, and its best checkpoint can be loaded."""
 
+import dataclasses
+
 import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
 
 import jaxdist as jd
+from jaxdist.run.loop.history import unsaved_evaluations
 from jaxdist.storage.metric_records import stream_metrics
 
 pytestmark = pytest.mark.usefixtures("standard_promotion")
@@ -61,6 +64,20 @@ def test_the_best_checkpoint_is_loaded(better, tmp_path):
     jd.train(experiment(6, better, keep=keep), tmp_path, say=str)
     best = jd.load_model(tmp_path, step="best")
     assert (best.step, best.params) == (4, 6)
+
+
+@pytest.mark.slow
+def test_scores_of_an_earlier_evaluation_do_not_compete_and_unsaved_ones_are_named(tmp_path):
+    first, lines = experiment(4, keep=jd.checkpoint.Keep(newest=1, best="test/distance")), []
+    jd.train(first, tmp_path, say=lines.append)
+    farther = jd.tasks.evaluation.mean(
+        lambda w, x: {"distance": 100 + w + 0 * x}, X, better="lower"
+    )
+    task = first.task._replace(evaluations={"test": farther})
+    jd.train(dataclasses.replace(first, task=task, steps=8), tmp_path, say=lines.append)
+    assert jd.load_model(tmp_path, step="best").step == 6
+    assert not [line for line in lines if "keep.best" in line]
+    assert "write save_every=2" in unsaved_evaluations(dataclasses.replace(first, save_every=4))
 
 
 def test_an_invalid_callback_is_rejected():
