@@ -33,11 +33,12 @@ class Pooling(NamedTuple):
 
     Attributes:
       summarize: `summarize(merged)` -> the number of examples, and a dict of the sums that leave the site.
-      compute: `compute(sums)` -> a dict of metrics, from the sums of all sites.
+      compute: `compute(sums)` -> a dict of metrics, from the sums of all sites. None means the
+        evaluation's `compute`; the sums then have the structure of the merged results.
     """
 
     summarize: Callable[[PyTree], tuple[int, Mapping[str, Any]]]
-    compute: Callable[[Mapping[str, Any]], Mapping[str, float]]
+    compute: Callable[[Mapping[str, Any]], Mapping[str, float]] | None = None
 
 
 class Evaluation(NamedTuple):

@@ -91,7 +91,7 @@ def mean(
 
     def summarize(merged: PyTree) -> tuple[int, dict[str, Any]]:
         count = sum(np.count_nonzero(x[weight]) for x in batches()) if weight else merged["weight"]
-        return int(count), {name: [x, merged["weight"]] for name, x in merged["sums"].items()}
+        return int(count), merged
 
     return Evaluation(
         batches=batches,
@@ -100,7 +100,7 @@ def mean(
         per_worker=per_worker,
         better=better,
         every=every,
-        pooling=Pooling(summarize, pooling.means_of_sums),
+        pooling=Pooling(summarize),
     )
 
 

@@ -9,7 +9,6 @@ import numpy as np
 
 from jaxdist.tasks.base import Direction, Evaluation, Pooling
 from jaxdist.tasks.evaluation import batched
-from jaxdist.tasks.pooling import means_of_sums
 from jaxdist.type_aliases import Params
 
 
@@ -66,7 +65,10 @@ def named_means(
 
     def summarize(merged: Any) -> tuple[int, dict[str, Any]]:
         count = int(merged["count"].sum())  # The sums of single workers stay at the site.
-        return count, {name: [x.sum(), count] for name, x in merged["sums"].items()}
+        return count, jax.tree.map(np.sum, merged)
+
+    def of_sites(total: Any) -> Mapping[str, float]:
+        return metrics({name: x / total["count"] for name, x in total["sums"].items()})
 
     return Evaluation(
         batches=batched(dict(examples), batch_size, axis=int(bool(names))),
@@ -74,5 +76,5 @@ def named_means(
         compute=compute,
         per_worker=bool(names),
         better=better,
-        pooling=Pooling(summarize, lambda sums: metrics(means_of_sums(sums))),
+        pooling=Pooling(summarize, of_sites),
     )

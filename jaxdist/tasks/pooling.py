@@ -17,28 +17,27 @@ EDGES = 0.1 * np.sinh(np.linspace(-7, 7, 2047))
 
 
 def pooling_of(evaluation: Evaluation, merged: PyTree) -> Pooling | None:
-    """How an evaluation with such results is pooled; None if it keeps single examples."""
-    if evaluation.pooling or evaluation.merge != "sum":
-        return evaluation.pooling
-    leaves, structure = jax.tree.flatten_with_path(merged)
-    names = [jax.tree_util.keystr(path, simple=True, separator=".") for path, _ in leaves]
+    """How an evaluation is pooled, with its sums as a flat dict; None if it keeps single examples."""
+    if evaluation.pooling is None and evaluation.merge != "sum":
+        return None
 
     @functools.cache
     def examples() -> int:
         shapes = (np.shape(jax.tree.leaves(batch)[0]) for batch in evaluation.batches())
         return sum(math.prod(shape[: 1 + evaluation.per_worker]) for shape in shapes)
 
-    return Pooling(
-        lambda merged: (examples(), dict(zip(names, jax.tree.leaves(merged), strict=True))),
-        lambda sums: evaluation.compute(structure.unflatten([sums[name] for name in names])),
-    )
+    summarize, compute = evaluation.pooling or Pooling(lambda merged: (examples(), merged))
+    leaves, structure = jax.tree.flatten_with_path(summarize(merged)[1])
+    names = [jax.tree_util.keystr(path, simple=True, separator=".") for path, _ in leaves]
 
+    def flat(merged: PyTree) -> tuple[int, dict[str, Any]]:
+        count, sums = summarize(merged)
+        return count, dict(zip(names, jax.tree.leaves(sums), strict=True))
 
-def means_of_sums(sums: Mapping[str, np.ndarray]) -> dict[str, float]:
-    """Divides the sum of each metric by its weight."""
-    return {
-        name: float(total) / (float(weight) or np.nan) for name, (total, weight) in sums.items()
-    }
+    def metrics(sums: Mapping[str, Any]) -> Mapping[str, float]:
+        return (compute or evaluation.compute)(structure.unflatten([sums[name] for name in names]))
+
+    return Pooling(flat, metrics)
 
 
 def binary_sums(logits: np.ndarray, labels: np.ndarray, *, calibration_bins: int) -> dict[str, Any]:

@@ -22,6 +22,10 @@ def squares(params, batch):
     return {"square": batch["x"] ** 2}
 
 
+def root(merged):
+    return {"square": np.sqrt(merged["sums"]["square"] / merged["weight"])}
+
+
 def test_pooled_sums_give_the_metrics_of_the_pooled_examples():
     def merged(evaluation):
         return jax.device_get(evaluation.measure(None, *evaluation.batches(), None))
@@ -29,6 +33,7 @@ def test_pooled_sums_give_the_metrics_of_the_pooled_examples():
     for make, examples in (
         (lambda rows: jd.tasks.evaluation.mean(squares, rows, weight="weight"), 200),
         (lambda rows: jd.tasks.evaluation.mean(squares, rows)._replace(pooling=None), 300),
+        (lambda rows: jd.tasks.evaluation.mean(squares, rows)._replace(compute=root), 300),
         (
             lambda rows: jd.tasks.evaluation.binary(
                 lambda _, batch: batch["x"], rows, mask="weight"

@@ -56,6 +56,7 @@ class SharedEvaluation:
         self.local: dict[int, dict[str, float]] = {}
         self._run, self._experiment, self._joint, self._log = run, run.experiment, joint, log
         self._poolings: dict[str, Pooling] = {}
+        self._layouts: dict[str, dict[str, Any]] = {}  # The shapes of the sums of each evaluation.
         self._lines: set[str] = set()
 
     def report(self, state: State, step: int, earlier: Sequence[int], best: int) -> Report:
@@ -82,18 +83,16 @@ class SharedEvaluation:
 
     def _sums(self, name: str, merged: Any) -> dict[str, Any] | None:
         """What may leave the site of an evaluation."""
-        joint = self._joint
-        if pooling := self._poolings.get(name) or pooling_of(
-            self._experiment.task.evaluations[name], merged
-        ):
-            self._poolings[name] = pooling
+        joint, evaluation = self._joint, self._experiment.task.evaluations[name]
+        if not (pooling := self._poolings.get(name) or pooling_of(evaluation, merged)):
+            line = f"the evaluation {name!r} is not shared, because its results are not sums"
+            return self._warn(line) if joint.share_metrics else None
+        examples, arrays = pooling.summarize(merged)
+        # A site that shares nothing may still have to pool the sums of the others.
+        self._poolings[name] = pooling
+        self._layouts[name] = {key: np.shape(x) for key, x in arrays.items()}
         if not joint.share_metrics:
             return None
-        if pooling is None:
-            return self._warn(
-                f"the evaluation {name!r} is not shared, because its results are not sums"
-            )
-        examples, arrays = pooling.summarize(merged)
         if examples < joint.min_examples:
             return self._warn(
                 f"the evaluation {name!r} is not shared, because its {examples} examples are fewer than "
@@ -109,11 +108,11 @@ class SharedEvaluation:
         for name, pooling in self._poolings.items():
             sums = {site: x.sums[name] for site, x in reports.items() if name in x.sums}
             layouts = [{key: np.shape(x) for key, x in each.items()} for each in sums.values()]
-            if any(layout != layouts[0] for layout in layouts):
+            if any(layout != self._layouts[name] for layout in layouts):
                 self._warn(
                     f"the evaluation {name!r} is not pooled, because the sites measure different things"
                 )
-            elif len(sums) > 1:
+            elif len(sums) > 1 and pooling.compute:
                 total = {key: np.sum([x[key] for x in sums.values()], axis=0) for key in layouts[0]}
                 metrics |= {f"{name}/{k}": float(x) for k, x in pooling.compute(total).items()}
                 sites[name] = [*sums]
