@@ -37,7 +37,7 @@ from jaxdist.errors import NoRoom, Refused
 from jaxdist.keys import dtype_named, is_key
 from jaxdist.processes import coordinator
 from jaxdist.processes.global_arrays import host_device
-from jaxdist.run import saved_state
+from jaxdist.run import expired_readout, saved_state
 from jaxdist.run.export import readout_ir
 from jaxdist.run.saved_state import CHECKPOINTS, FROZEN
 from jaxdist.storage import paths
@@ -346,7 +346,9 @@ def _read_data(
 def readout_of(stored: bytes | dict[str, Any]) -> Callable[..., Sequence[Any]]:
     """The function of a stored readout."""
     if isinstance(stored, bytes):
-        return _deserialized(stored).call
+        if is_readable(stored):
+            return _deserialized(stored).call
+        return lambda *data: _deserialized(expired_readout.renewed(stored, data)).call(*data)
     return lambda *data: readout_ir.run_operations(stored, data)
 
 
