@@ -18,6 +18,8 @@
 - Embeddings are looked up shard by shard where XLA would abort; see `sharded_lookup`.
 - Slices of large bfloat16 arrays on CPU need no float32 copy; see `bfloat16_slices`.
 - cuDNN's attention is called shard by shard; see `sharded_cudnn`.
+- A `jax.pure_callback`, as in the error checks of diffrax, runs on each device of a worker with whole
+  arrays. JAX cannot partition it inside the `shard_map` over the workers.
 - The gradients of a scan over layers are sent layer by layer; see `overlap_reduce_scatter`.
 - Each device of a worker orthogonalizes other matrices for Muon; see `newton_schulz`.
 
@@ -98,6 +100,7 @@ def rules(
     """
     sums = primitives.reduce_sum_p, primitives.reduce_window_sum_p, primitives.scatter_add_p
     chosen: dict[Primitive, Rule] = {sum: partial(_sum_in_float32, sum) for sum in sums}
+    chosen[_callback_primitive()] = _callback_on_each_device
     if spread or not on_cpu:  # an automatic axis of size 1 needs it too
         chosen |= sharded_cudnn.rules()
     if on_cpu:
@@ -193,6 +196,17 @@ def _replacer(by: Rules) -> Callable[[Any], Any]:
         return traced(equation.primitive, tuple(equation.params.items()), *kinds)
 
     return call
+
+
+@cache
+def _callback_primitive() -> Primitive:
+    return jax.make_jaxpr(lambda: jax.pure_callback(tuple, ()))().eqns[0].primitive
+
+
+def _callback_on_each_device(options: dict[str, Any], *_: Any) -> Any:
+    if not jax.sharding.get_abstract_mesh().auto_axes:
+        return None
+    return layout.on_shards(partial(_callback_primitive().bind, **options), jax.P(), jax.P())
 
 
 def _sum_in_float32(primitive: Primitive, options: dict[str, Any], *operands: Any) -> Any:

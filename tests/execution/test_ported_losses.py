@@ -113,7 +113,7 @@ def test_a_legacy_key_is_named_if_all_workers_draw_the_same_from_it():
 
 @pytest.mark.slow
 @pytest.mark.interop
-@pytest.mark.parametrize("devices", [1, 2])
+@pytest.mark.parametrize("devices", [1, 2, 4])
 def test_the_default_adjoint_of_diffrax_gives_the_gradient_of_plain_jax(devices):
     diffrax = pytest.importorskip("diffrax")
 
@@ -125,7 +125,8 @@ def test_the_default_adjoint_of_diffrax_gives_the_gradient_of_plain_jax(devices)
 
         return jnp.mean(jax.vmap(solve)(x) ** 2), {}
 
-    trainer = jd.execute(SGD, loss, workers=2, mesh=mesh_of(devices))
+    mesh = jax.make_mesh((2, 2), ("worker", "fsdp")) if devices == 4 else mesh_of(devices)
+    trainer = jd.execute(SGD, loss, workers=2, mesh=mesh)
     trained = trainer.readout(trainer.step(trainer.init(jnp.ones(2)), X)[0])
     gradient, _ = jax.jit(jax.grad(loss, has_aux=True))(jnp.ones(2), X.reshape(8, 2), None)
     np.testing.assert_allclose(trained, 1 - gradient, atol=1e-6)
@@ -176,3 +177,13 @@ def test_each_microbatch_is_split_over_all_devices_of_a_worker():
     trainer = jd.execute(SGD, loss, workers=1, mesh=mesh, accumulate=2)
     program = trainer.lower(jnp.ones(()), np.ones((1, 24, 7), np.float32)).compile().as_text()
     assert "f32[3,7]{1,0} tanh(" in program
+
+
+@pytest.mark.medium
+def test_a_pure_callback_gets_whole_arrays_in_a_worker_with_several_devices():
+    def loss(w, x, key):
+        return w * jax.pure_callback(np.max, x[0, 0], x), {}
+
+    trainer = jd.execute(SGD, loss, workers=2, mesh=jax.make_mesh((2, 2), ("worker", "fsdp")))
+    _, metrics = trainer.step(trainer.init(1.0), X)
+    assert float(metrics["loss"]) == pytest.approx(X.max((1, 2)).mean())

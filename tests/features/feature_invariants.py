@@ -247,3 +247,7 @@ def skipping(setup):
     assert_same(setup, run(setup), run(setup.without("skipping")))
     for path, x in jax.tree.leaves_with_path(run(setup, bad=np.nan).state):
         assert x.dtype not in (np.float32, np.float64) or not np.isnan(x).any(), path
+    if setup.family == "all_reduce" and setup.features <= {"skipping", "personal", "mutable"}:
+        records = run(setup, bad=np.nan).records
+        for old, new in itertools.pairwise(records):  # All arrays of all workers skip together.
+            assert len({np.array_equal(old.models[x], new.models[x]) for x in old.models}) == 1
