@@ -148,7 +148,8 @@ def _has_gradient_of_mean(program: Any) -> bool:
     underflow.
     """
     for equation in program.eqns:
-        if equation.primitive is custom_vjp_call_p:
+        # With `jax_custom_vjp3`, it is one of the opaque primitives that bring their own derivative.
+        if equation.primitive is custom_vjp_call_p or "hi_primitive" in equation.primitive.name:
             return False
         kinds = [x.aval.dtype for x in equation.outvars if hasattr(x.aval, "dtype")]
         if any(jnp.issubdtype(x, jnp.floating) and jnp.finfo(x).minexp > -126 for x in kinds):
