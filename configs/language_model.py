@@ -103,7 +103,7 @@ def experiment(
       width: of a new model, a multiple of 64 (default: 128)
       vocabulary: of a new model (default: 256 bytes, or 50,304 with --tokens)
       context: the tokens of a row (default: 128, or 512 with --model)
-      method: the algorithm; zero is ZeRO-1 (default: diloco to pre-train or with --jobs, else all_reduce)
+      method: the algorithm; zero is ZeRO-1 (default: diloco to pre-train or with --sites, else all_reduce)
       workers: the workers of all sites; each has a copy of the model
       fsdp: the devices over which each worker is spread
       period: the local steps between two outer steps of DiLoCo (default: 4 to pre-train on one site, else 20)
@@ -270,7 +270,7 @@ def recipe(
     is_tuned = is_new and method.endswith("diloco") and not has_sites
     compress = compress or ("sign" if is_tuned else "none")
     if has_sites and method != "diloco":
-        raise jd.Refused(f"--method {method} with --jobs: sites use DiLoCo; write --method diloco")
+        raise jd.Refused(f"--method {method} with --sites: sites use DiLoCo; write --method diloco")
     if (method, period) == ("streaming_diloco", 1):
         raise jd.Refused("--period 1: a fragment is in flight for one step; write --period 2")
     if (method, inner) == ("zero", "muon"):
@@ -314,7 +314,7 @@ def check_epochs(epochs: float | None, steps: int, jobs: int) -> None:
         raise jd.Refused(f"--epochs {epochs:g} and --steps {steps}: expected one of them")
     if jobs > 1:
         raise jd.Refused(
-            "--epochs with --jobs: all sites need the same number of steps; write --steps"
+            "--epochs with --sites: all sites need the same number of steps; write --steps"
         )
 
 
@@ -439,7 +439,7 @@ def site(job: int, jobs: int, folder: str | None, compressor: Any) -> jd.Joint |
         return None
     if folder is None or jobs < 2:
         raise jd.Refused(
-            "a site needs all three options: write --job 0 --jobs 2 --folder FOLDER_OR_BUCKET"
+            "a site needs all three options: write --site 0 --sites 2 --folder FOLDER_OR_BUCKET"
         )
     # The slower site may need many minutes for the local steps of a large model.
-    return jd.Joint(folder, job=job, jobs=jobs, deadline_seconds=1800.0, compressor=compressor)
+    return jd.Joint(folder, site=job, sites=jobs, deadline_seconds=1800.0, compressor=compressor)

@@ -54,7 +54,7 @@ def run(
     for line in data_summary.lines(planned.task, made.keywords):
         printing.row("data", line)
     if epochs := data_summary.epochs(planned.task, planned.steps):
-        printing.row("epochs", epochs)
+        printing.row("data", epochs)
     if planned.task.preview:
         printing.row("first row", planned.task.preview(checked.loaded))
     printing.row("parameters", f"{sum(x.size for x in jax.tree.leaves(params)):,}")

@@ -167,7 +167,9 @@ class GPT(nn.Module):
         default_factory=FrozenDict, kw_only=True, compare=False
     )
     remat_policy: decoder.RematPolicy = field(default="nothing", kw_only=True)
-    generation_config: FrozenDict[str, Any] = field(default_factory=FrozenDict, compare=False)
+    generation_config: FrozenDict[str, Any] = field(
+        default_factory=FrozenDict, kw_only=True, compare=False
+    )
     name_or_path: str | None = field(default=None, kw_only=True, compare=False, repr=False)
 
     def __call__(self, tokens: jax.Array, segments: jax.Array | None = None) -> jax.Array:

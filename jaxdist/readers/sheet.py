@@ -174,8 +174,8 @@ def column_names(
     width = widths[len(widths) // 2]
     if width >= 2 * named and not (names[:1] == [""] and width == named + 1):
         raise Refused(
-            f"{where} names {named} of {width} columns, {', '.join(filter(None, names))}: write a name above "
-            "each column"
+            f"{where} names {named} of {width} columns, {', '.join(filter(None, names)):.300}: write a name "
+            "above each column"
         )
     if any(cell for row in below for cell in row[len(names) :]):
         return names  # the row with further cells is rejected
@@ -214,7 +214,7 @@ def made_of(
     for title, given, cells in zip(titles(names), names, columns, strict=True):
         known, unnamed = same_name(title) in unique, UNNAMED.fullmatch(given)
         if not unnamed and title != given and same_name(given) in unique and not known:
-            raise Refused(f"{name} has two columns {given!r}: give one another name")
+            raise Refused(f"{name} has two columns {given!r:.80}: give one another name")
         if unnamed and not known and cells.missing().all():
             continue
         first = title == "column 1" or given.startswith("__")

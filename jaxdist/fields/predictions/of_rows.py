@@ -118,7 +118,7 @@ def _column(table: NewRows, trained: str | None, label: Label) -> tuple[str, str
     if trained:
         raise Refused(
             f"the model was trained on the column {trained!r}, and {table.name} has "
-            f"{', '.join(worded[:10])}: name the one with the texts, as by --column {longest!r}"
+            f"{', '.join(worded[:10]):.300}: name the one with the texts, as by --column {longest[:60]!r}"
         )
     # Earlier releases did not record the column.
     return (
@@ -179,7 +179,7 @@ def _mark_unreadable(table: NewRows, feature: Feature, columns: Columns) -> None
         for i in np.flatnonzero(np.isin(cells.values, odd)):
             text = cells.texts[cells.values[i]]
             table.problems[rows[i]] = (
-                f"{feature.name} holds {text!r}: expected {WORDS[feature.kind]}"
+                f"{feature.name} holds {text!r:.80}: expected {WORDS[feature.kind]}"
             )
 
 

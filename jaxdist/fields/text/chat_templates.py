@@ -30,7 +30,8 @@ CHATML = (
 # A completion follows its prompt directly, as in TRL.
 CONCATENATED = (
     "{% for message in messages %}{{ message['content'] }}"
-    "{% if message['role'] == 'assistant' %}{{ eos_token }}{% endif %}{% endfor %}"
+    "{% if message['role'] == 'assistant' and not message['content'].endswith(eos_token or '') %}"
+    "{{ eos_token }}{% endif %}{% endfor %}"
 )
 # What `strftime_now` tells a template, so that a run has the same tokens on every day. Llama 3 has this
 # date where it has no clock.

@@ -262,6 +262,8 @@ def test_a_template_can_be_chosen_and_gets_no_clock(tmp_path):
     assert answers(tmp_path, record, chat_template=tmp_path / "t.jinja")[0] == "20242<|im_end|>"
     task = task_of(tmp_path / "a", chat_template="concatenated", end_token=0)
     assert task.preview(task.stream.batch(0)).startswith("1+1=⟦2<|endoftext|>⟧ (and 122 more")
+    closed = {**record, "completion": "2<|im_end|>"}
+    assert answers(tmp_path, closed, chat_template="concatenated")[0] == "2<|im_end|>"
     with pytest.raises(jd.Refused, match="'chatlm' is no chat template"):
         task_of(tmp_path / "a", chat_template="chatlm")
     with pytest.raises(jd.Refused, match="which the chat template never writes"):
