@@ -101,13 +101,18 @@ def best_step(folder: Path, ranking: Sequence[str] = ("", "")) -> int:
     return max(scores, key=lambda step: (scores[step] * (1 if better == "higher" else -1), step))
 
 
+def evaluations_changed_at(folder: Path) -> int:
+    """The step after which a run last resumed with other evaluations or data for them; 0 if it never has."""
+    changes = run_folder.recorded_changes(run_folder.read_record(folder))
+    return max((x["step"] for x in changes if "evaluations" in x["changed"]), default=0)
+
+
 def comparable_scores(folder: Path, extras: Mapping[int, Any], metric: str) -> dict[int, float]:
     """The metric of each checkpoint since the evaluations were last changed, or of all if none has it yet."""
     scores = {
         step: x[EVALUATION][metric] for step, x in extras.items() if metric in x.get(EVALUATION, {})
     }
-    changes = run_folder.recorded_changes(run_folder.read_record(folder)) if scores else []
-    since = max((x["step"] for x in changes if "evaluations" in x["changed"]), default=0)
+    since = evaluations_changed_at(folder) if scores else 0
     return {step: x for step, x in scores.items() if step > since} or scores
 
 

@@ -136,11 +136,14 @@ class Report(NamedTuple):
 
     Attributes:
       sums: the sums and counts of each evaluation that the site shares.
-      votes: for "stop" and "best", if the site has such a criterion, what its own metrics say; None abstains.
+      votes: for "stop" and "best", what the site's own metrics say, if it has the criterion and its metric.
+        None means that it has no earlier value to compare with.
+      changed_at: the step after which the site has changed its evaluations; earlier metrics no longer count.
     """
 
     sums: Mapping[str, Any] = {}
     votes: Mapping[str, bool | None] = {}
+    changed_at: int = 0
 
 
 class Verdict(NamedTuple):

@@ -253,7 +253,8 @@ def _delta(mean: PyTree) -> PyTree:
 def _is_finite(mean: PyTree) -> jax.Array:
     """Whether a mean can be sent. A mutable array may be infinite, as a mask is."""
     if not isinstance(mean, WITH_VALUES):
-        return jnp.stack([jnp.isfinite(x).all() for x in jax.tree.leaves(mean)]).all()
+        # An update whose square overflows would end the other sites too.
+        return jnp.stack([jnp.isfinite(x * x).all() for x in jax.tree.leaves(mean)]).all()
     numbers = (~jnp.isnan(x).any() for x in jax.tree.leaves(mean.statistics))
     return jnp.stack([_is_finite(mean.algorithm), *numbers]).all()
 
@@ -272,7 +273,7 @@ def _messages(
         sent = outer.displacement(state)
         if weights is not None:
             share = jnp.asarray(weights / weights.mean())[worker.index()]
-            sent = _map_delta(partial(jax.tree.map, lambda x: share.astype(x.dtype) * x), sent)
+            sent = jax.tree.map(lambda x: share.astype(x.dtype) * x, sent)
         return reduction.mean(sent), outer.schedules(state)
 
     @jax.jit

@@ -2,7 +2,6 @@
 
 import math
 from collections.abc import Mapping, Sequence
-from functools import partial
 from typing import Any
 
 import numpy as np
@@ -11,14 +10,15 @@ from jaxdist.algorithms.base import State
 from jaxdist.joint.protocol.records import Report, Verdict
 from jaxdist.joint.settings import Joint
 from jaxdist.processes import coordinator
+from jaxdist.run.context import RunContext
 from jaxdist.run.experiment import Experiment, better_of
 from jaxdist.run.loop.evaluate import evaluations_due
 from jaxdist.run.loop.history import evaluation_record
 from jaxdist.run.loop.preparing import PreparedRun
+from jaxdist.run.saved_state import evaluations_changed_at
 from jaxdist.storage.metric_records import POOLED
 from jaxdist.tasks.base import Pooling
 from jaxdist.tasks.pooling import pooling_of
-from jaxdist.type_aliases import Log
 
 STOP, BEST = "stop", "best"
 
@@ -46,15 +46,21 @@ class SharedEvaluation:
     """Answers the protocol's requests `Evaluate` and `Judge`.
 
     A criterion is applied to the pooled metrics if these have what it needs. Otherwise each site applies it
-    to its own metrics and votes: a stop needs all votes, and a new best model half of them.
+    to its own metrics and votes, if it has them: a stop needs all votes, and a new best model half of them.
 
     Attributes:
       local: the newest metrics on this site's own examples, by their step.
     """
 
-    def __init__(self, run: PreparedRun, joint: Joint, log: Log) -> None:
+    def __init__(self, run: PreparedRun, joint: Joint, context: RunContext) -> None:
         self.local: dict[int, dict[str, float]] = {}
-        self._run, self._experiment, self._joint, self._log = run, run.experiment, joint, log
+        self._run, self._experiment, self._joint, self._log = (
+            run,
+            run.experiment,
+            joint,
+            context.log,
+        )
+        self._changed_at = evaluations_changed_at(context.folder) if coordinator.is_first() else 0
         self._poolings: dict[str, Pooling] = {}
         self._layouts: dict[str, dict[str, Any]] = {}  # The shapes of the sums of each evaluation.
         self._lines: set[str] = set()
@@ -69,17 +75,19 @@ class SharedEvaluation:
         self.local = {step: evaluator.measure(state, names, merged)}
         if not coordinator.is_first():
             return Report()
-        now = evaluation_record(step, _finite(self.local[step]))
-        history, votes = {x["step"]: x for x in self._run.history}, {}
-        if experiment.stop is not None:
-            records = [*(history[x] for x in earlier if x in history), now]
-            votes[STOP] = bool(experiment.stop(records, partial(better_of, experiment)))
-        if metric := experiment.keep.best:
+        now, votes = _with_both_names(evaluation_record(step, _finite(self.local[step]))), {}
+        history = {
+            x["step"]: _with_both_names(x)
+            for x in self._run.history
+            if x["step"] > self._changed_at
+        }
+        if (stop := self._stops([*(history[x] for x in earlier if x in history), now])) is not None:
+            votes[STOP] = stop
+        if (metric := experiment.keep.best or "") in now:
             then = history.get(best, {}).get(metric)
-            is_unknown = metric in now and then is None
-            votes[BEST] = None if is_unknown else self._is_better(now.get(metric), then)
+            votes[BEST] = None if then is None else self._is_better(now[metric], then)
         sums = {name: self._sums(name, x) for name, x in merged.items()}
-        return Report({name: x for name, x in sums.items() if x}, votes)
+        return Report({name: x for name, x in sums.items() if x}, votes, self._changed_at)
 
     def _sums(self, name: str, merged: Any) -> dict[str, Any] | None:
         """What may leave the site of an evaluation."""
@@ -98,6 +106,10 @@ class SharedEvaluation:
                 f"the evaluation {name!r} is not shared, because its {examples} examples are fewer than "
                 f"min_examples={joint.min_examples}"
             )
+        if not all(np.isfinite(x).all() for x in arrays.values()):
+            return self._warn(
+                f"the evaluation {name!r} is not shared while its sums are not finite"
+            )
         return {key: np.asarray(x).tolist() for key, x in arrays.items()}
 
     def judge(
@@ -112,56 +124,67 @@ class SharedEvaluation:
                 self._warn(
                     f"the evaluation {name!r} is not pooled, because the sites measure different things"
                 )
-            elif len(sums) > 1 and pooling.compute:
+            elif len(sums) == 1:
+                self._warn(
+                    f"the evaluation {name!r} is not pooled while only site {min(sums)} shares it"
+                )
+            elif sums and pooling.compute:
                 total = {key: np.sum([x[key] for x in sums.values()], axis=0) for key in layouts[0]}
                 metrics |= {f"{name}/{k}": float(x) for k, x in pooling.compute(total).items()}
                 sites[name] = [*sums]
         now = Verdict(step, _finite(metrics), sites, best=earlier[-1].best if earlier else 0)
+        changed_at = max(x.changed_at for x in reports.values())
+        earlier = [x for x in earlier if x.step > changed_at]
         stops, bests = (
             [x.votes[k] for x in reports.values() if k in x.votes] for k in (STOP, BEST)
         )
-        if (stop := self._stops([*earlier, now])) is None:
+        # Metrics of the examples of other sites cannot be compared with the newest ones.
+        alike = [
+            x
+            for x in (*earlier, now)
+            if x.sites and all(sites.get(k, v) == v for k, v in x.sites.items())
+        ]
+        stop = (
+            self._stops([{"step": x.step, **_with_both_names(x.metrics)} for x in alike])
+            if sites
+            else None
+        )
+        if stop is None:
+            if stops and self._joint.share_metrics:
+                self._warn("the sites vote on when to stop while the metric for that is not pooled")
             stop = bool(stops) and all(stops)
         if (is_best := self._is_best(now, earlier)) is None:
-            is_best = bool(bests) and bests.count(True) >= bests.count(False)
+            is_outdated = 0 < now.best <= changed_at
+            is_best = bool(bests) and (is_outdated or bests.count(True) >= bests.count(False))
         return now._replace(stop=stop, best=step if is_best else now.best)
 
-    def _stops(self, verdicts: Sequence[Verdict]) -> bool | None:
-        """What the criterion says of the pooled metrics; None if they have never had what it needs."""
-        criterion, now, needed = self._experiment.stop, verdicts[-1], set[str]()
-        known = {name for x in verdicts for name in _metrics(x)}
-        if criterion is None or not known:
-            return None
+    def _stops(self, records: Sequence[Mapping[str, float]]) -> bool | None:
+        """What the stopping criterion says; None without one, or if the newest record lacks its metric."""
+        criterion, needed = self._experiment.stop, set[str]()
 
         def better(name: str) -> str:
             needed.add(name)
             return better_of(self._experiment, name)
 
-        # Metrics of the examples of other sites cannot be compared with the newest ones.
-        alike = [x for x in verdicts if all(now.sites.get(k, v) == v for k, v in x.sites.items())]
         try:
-            stop = criterion([{"step": x.step, **_metrics(x)} for x in alike if x.metrics], better)
+            stop = None if criterion is None else bool(criterion(records, better))
         except KeyError as error:
-            stop, needed = False, {*error.args}
-        if needed <= known:
-            return bool(stop)
-        return self._warn(f"{min(needed - known)} is not pooled, so the sites vote on when to stop")
+            return self._warn(
+                f"the stopping criterion needs {error}, which is missing or not pooled"
+            )
+        return stop if needed <= records[-1].keys() else None
 
     def _is_best(self, now: Verdict, earlier: Sequence[Verdict]) -> bool | None:
-        """Whether the pooled metric is the best so far; None if it is not pooled."""
+        """Whether the pooled metric is the best so far; None if it is not of the same sites' examples."""
         metric = self._experiment.keep.best or ""
-        best = next((x for x in earlier if x.step == now.best), Verdict(0))
-        new, old = (_metrics(x).get(metric) for x in (now, best))
-        if new is None or old is None:
-            return None if new is old else old is None
-        sites, then = (x.sites[metric.partition("/")[0]] for x in (now, best))
-        return self._is_better(new, old) if sites == then else len(sites) > len(then)
+        best = next((x for x in earlier if x.step == now.best), now)
+        new, old = (_with_both_names(x.metrics).get(metric) for x in (now, best))
+        sites, then = (x.sites.get(metric.partition("/")[0]) for x in (now, best))
+        return None if new is None or old is None or sites != then else self._is_better(new, old)
 
-    def _is_better(self, new: float | None, old: float | None) -> bool:
-        sign = (
-            1 if better_of(self._experiment, self._experiment.keep.best or "") == "higher" else -1
-        )
-        return new is not None and (old is None or sign * new >= sign * old)
+    def _is_better(self, new: float, old: float) -> bool:
+        is_higher = better_of(self._experiment, self._experiment.keep.best or "") == "higher"
+        return new >= old if is_higher else new <= old
 
     def _warn(self, line: str) -> None:
         if line not in self._lines:
@@ -169,9 +192,9 @@ class SharedEvaluation:
             self._log(f"warning: {line}")
 
 
-def _metrics(verdict: Verdict) -> dict[str, float]:
-    """A criterion may name a pooled metric with its prefix or without."""
-    return {**verdict.metrics, **pooled_names(verdict.metrics)}
+def _with_both_names(metrics: Mapping[str, float]) -> dict[str, float]:
+    """A criterion may name a metric with the prefix of the pooled ones, or without."""
+    return {**metrics, **pooled_names(metrics)}
 
 
 def _finite(metrics: Mapping[str, float]) -> dict[str, float]:

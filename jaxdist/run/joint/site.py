@@ -96,7 +96,7 @@ class SiteHook:
         store = transport.Transport(shared, joint.site, context.assert_lock_held)
         self._member = Member(rules, self._position, context.log)
         self._arrays = SiteArrays(rules, shared, programs, context, run.state)
-        self._evaluation = SharedEvaluation(run, joint, context.log)
+        self._evaluation = SharedEvaluation(run, joint, context)
         self._driver = Driver(store, self._arrays, self._evaluation, context.heartbeat)
         self._timer = RoundTimer(
             joint.round_seconds or 0.0, partial(on_first_process, context.heartbeat)

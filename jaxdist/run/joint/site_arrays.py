@@ -65,8 +65,8 @@ class SiteArrays:
         )
         if not bool(is_finite):
             raise NotFinite(
-                f"step {self.step}: the parameters of a worker are not finite; earlier checkpoints are kept, "
-                "and the other sites continue; use a smaller learning rate"
+                f"step {self.step}: the parameters of a worker are not finite or nearly so; earlier "
+                "checkpoints are kept, and the other sites continue; use a smaller learning rate"
             )
         self._shapes, self._is_sent, self._residual = abstract_like(self._message), False, None
         is_needed = self._rules.is_lockstep and coordinator.is_first()

@@ -105,6 +105,33 @@ def test_without_shared_metrics_sites_stop_when_all_want_to(tmp_path):
     assert sum("examples are fewer than min_examples=31" in line for line in lines) == 2
 
 
+@pytest.mark.parametrize("fault", ["leaves", "has new examples", "has no finite metric"])
+def test_the_decisions_follow_the_others_if_a_site_cannot_evaluate_as_before(tmp_path, fault):
+    def train(number, steps, deadline=100, target=3):
+        examples = np.full(10, np.nan if number and "finite" in fault else target, np.float32)
+        task = {
+            "evaluations": {"valid": jd.tasks.evaluation.mean(errors, examples, better="lower")}
+        }
+        stop, keep = (
+            jd.early_stopping("valid/loss", patience=2),
+            jd.checkpoint.Keep(1, best="valid/loss"),
+        )
+        joint = {"share_metrics": True, "deadline_seconds": deadline}
+        return site(
+            tmp_path, number, task=task, steps=steps, joint=joint, stop=stop, keep=keep
+        ).step
+
+    if fault == "leaves":  # Alone, the model of site 0 keeps moving towards 1.5.
+        both(partial(train, steps=2))
+        assert train(0, 8, deadline=0) == 8
+    elif fault == "has new examples":
+        both(partial(train, steps=2, target=1))
+        assert both(partial(train, steps=8, target=9)) == [8, 8]
+    else:
+        assert both(partial(train, steps=20)) == [12, 12]
+    assert jd.load_model(tmp_path / "0", step="best").step == 8
+
+
 @pytest.mark.parametrize("steps", [2, 6])
 def test_a_site_below_the_minimum_ends_and_its_resumed_round_can_be_the_last(tmp_path, steps):
     train = partial(site, tmp_path, steps=steps, stop=lambda lines, better: bool(lines))
