@@ -18,6 +18,7 @@ from jaxdist.adapter.structure import Role, flatten
 from jaxdist.algorithms.base import Algorithm, State
 from jaxdist.errors import Refused
 from jaxdist.execution import state_updates
+from jaxdist.execution.lost_updates import attributes_of
 from jaxdist.execution.model_calls import Inputs, Weights
 from jaxdist.execution.step_argument import at_step
 from jaxdist.features import partition
@@ -118,6 +119,7 @@ def _changes(
 ) -> dict[int, jax.Array]:
     """The arrays that the function changes, by their index in the model."""
     model, entries = merge(params), params.layout.entries
+    before = attributes_of(model)
     # A jitted function would return new objects also for the arrays that it leaves alone.
     with worker.forbid_communication(), manual_axes.patch_libraries(), jax.disable_jit():
         result = at_step(function, step, after=1)(model)
@@ -126,6 +128,11 @@ def _changes(
         raise Refused(
             f"the result of after_update and the model differ at {min(other)!r}: expected the whole model; "
             "write return {**model, 'target': target}"
+        )
+    if lost := [path for path, x in attributes_of(model).items() if before.get(path, x) != x]:
+        raise Refused(
+            f"after_update sets {lost[0]!r}, a Python number, which the next step would not see; make it an "
+            "nnx.Variable(jnp.float32(...))"
         )
     changed = {}
     for i, (entry, old) in enumerate(zip(entries, params.arrays, strict=True)):

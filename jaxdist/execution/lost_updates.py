@@ -27,17 +27,14 @@ def with_warnings(loss_fn: Callable[..., Any], layout: Layout | None) -> Callabl
     def loss(model: Any, *args: Any, **options: Any) -> Any:
         flat = flatten(model)
         flat = flat._replace(entries=layout.entries) if layout else flat
-        modules = {
-            text_of(x.path): x.value for x in leaves_of(model, is_module) if is_module(x.value)
-        }
-        before = _attributes(modules)
+        before = attributes_of(model)
         with _written_variables() as written, _linen_collections() as collections:
             result = loss_fn(model, *args, **options)
         aux = result[-1] if isinstance(result, tuple) and result else None
         returned = by_path(aux) if isinstance(aux, Mapping) else {}
         messages = [
             *_of_arrays(flat, written, collections, returned),
-            *_of_attributes(before, _attributes(modules)),
+            *_of_attributes(before, attributes_of(model)),
         ]
         if messages:
             warnings.warn(messages[0], stacklevel=2)
@@ -121,8 +118,9 @@ def _of_arrays(
             yield f"{path!r} is trained, although it is {kind}; {fix}, and if it is constant, frozen={path!r}"
 
 
-def _attributes(modules: Mapping[str, Any]) -> dict[str, Any]:
+def attributes_of(model: Any) -> dict[str, Any]:
     """The Python numbers of NNX modules by path, and None for each array that should outlast a step."""
+    modules = {text_of(x.path): x.value for x in leaves_of(model, is_module) if is_module(x.value)}
     if not modules:
         return {}
     from flax import nnx

@@ -1,4 +1,4 @@
-"""Warns of model state that gradient accumulation spoils: queues, codebooks, totals and extremes.
+"""Finds out how model state depends on the examples, for gradient accumulation and for skipped steps.
 
 Every microbatch starts from the same state, and the mean of their updates is the next state. That suits means
 over the examples, such as batch statistics.
@@ -6,12 +6,14 @@ over the examples, such as batch statistics.
 
 import enum
 import warnings
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
+import numpy as np
 from jax.extend.core import Literal, jaxprs_in_params
 
+from jaxdist import keys
 from jaxdist.adapter.leaves import text_of
 from jaxdist.execution.loss_checks import LossTrace
 from jaxdist.execution.model_calls import UPDATED, Inputs, Weights
@@ -38,24 +40,58 @@ class Dependence(enum.IntEnum):
     OTHER = 3
 
 
-def warn_of_averaged_state(trace: LossTrace, weights: Weights, inputs: Inputs) -> None:
-    """Warns of the first mutable array whose update is not a mean over the examples."""
-    if inputs.layout is None or UPDATED not in trace.result[1]:
-        return
+Rule = Callable[[Any, Sequence[Dependence]], Dependence]
+
+
+def _of_updates(
+    trace: LossTrace, weights: Weights, inputs: Inputs, examples: Dependence, rule: Rule
+) -> dict[int, Dependence]:
+    """The dependence of each updated array, given that of the examples and a rule for an equation."""
     given = [Dependence.NONE] * len(jax.tree.leaves(weights))
-    given += [Dependence.MEAN] * len(jax.tree.leaves(inputs.batch))
+    given += [examples] * len(jax.tree.leaves(inputs.batch))
     given += [Dependence.NONE] * (len(trace.program.in_avals) - len(given))
-    _, aux = jax.tree.structure(trace.result).unflatten(_of_results(trace.program.jaxpr, given))
-    if spoiled := [i for i, x in aux[UPDATED].items() if x > Dependence.MEAN]:
+    results = _of_results(trace.program.jaxpr, given, rule)
+    return jax.tree.structure(trace.result).unflatten(results)[1].get(UPDATED, {})
+
+
+def loss_scales(loss: Callable[..., Any], weights: Weights, inputs: Inputs) -> set[int]:
+    """The arrays that see of the examples only whether something is finite, as a dynamic loss scale does."""
+
+    def rule(equation: Any, operands: Sequence[Dependence]) -> Dependence:
+        return Dependence.MEAN if equation.primitive.name == "is_finite" else max(operands)
+
+    traced = jax.make_jaxpr(lambda *x: loss(*x), return_shape=True)(weights, inputs, keys.key(0))
+    updates = _of_updates(LossTrace("", *traced, []), weights, inputs, Dependence.OTHER, rule)
+    return {i for i, x in updates.items() if x == Dependence.MEAN}
+
+
+def warn_of_averaged_state(trace: LossTrace, weights: Weights, inputs: Inputs) -> None:
+    """Warns of the mutable arrays whose updates are not means over the examples of this microbatch."""
+    if (layout := inputs.layout) is None:
+        return
+    rows = [x.shape[0] for x in jax.tree.leaves(inputs.batch) if x.shape and x.shape[0] > 1]
+
+    def rule(equation: Any, operands: Sequence[Dependence]) -> Dependence:
+        name = equation.primitive.name
+        if any(operands):
+            return _of_primitive(name, operands)
+        numbers = [x.val for x in equation.invars if isinstance(x, Literal) and not np.ndim(x.val)]
+        counts_examples = name == "add" and any(float(np.real(x)) in rows for x in numbers)
+        return Dependence.TOTAL if counts_examples else Dependence.NONE
+
+    updates = _of_updates(trace, weights, inputs, Dependence.MEAN, rule)
+    if spoiled := [
+        repr(text_of(layout.entries[i].path)) for i, x in updates.items() if x > Dependence.MEAN
+    ]:
         warnings.warn(
-            f"the update of {text_of(inputs.layout.entries[spoiled[0]].path)!r} is not a mean over the "
-            "examples, but with accumulate the next state is the mean of the microbatches' updates; to "
-            "apply them in turn, write accumulate=1 with smaller batches and optax.MultiSteps",
+            f"the update of {', '.join(spoiled[:5])} is not a mean over the examples, but with accumulate "
+            "the next state is the mean of the microbatches' updates; to apply them in turn, write "
+            "accumulate=1 with smaller batches and optax.MultiSteps",
             stacklevel=2,
         )
 
 
-def _of_results(jaxpr: Any, given: Sequence[Dependence]) -> list[Dependence]:
+def _of_results(jaxpr: Any, given: Sequence[Dependence], rule: Rule) -> list[Dependence]:
     known = dict(zip(jaxpr.invars, given, strict=True))
 
     def of(x: Any) -> Dependence:
@@ -63,17 +99,17 @@ def _of_results(jaxpr: Any, given: Sequence[Dependence]) -> list[Dependence]:
 
     for equation in jaxpr.eqns:
         operands = [*map(of, equation.invars)]
-        if not any(operands):
+        if not operands:
             continue
         # A body takes the last operands: a conditional begins with its index.
         bodies = [
-            _of_results(x, operands[-len(x.invars) :])
+            _of_results(x, operands[-len(x.invars) :], rule)
             for x in jaxprs_in_params(equation.params)
             if 0 < len(x.invars) <= len(operands) and len(x.outvars) == len(equation.outvars)
         ]
         name = equation.primitive.name
         if not bodies or name.startswith("scatter"):
-            bodies = [[_of_primitive(name, operands)] * len(equation.outvars)]
+            bodies = [[rule(equation, operands)] * len(equation.outvars)]
         known |= zip(equation.outvars, map(max, zip(*bodies, strict=True)), strict=True)
     return [*map(of, jaxpr.outvars)]
 

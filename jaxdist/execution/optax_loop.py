@@ -14,7 +14,7 @@ from jaxdist.adapter.roles import NOTHING
 from jaxdist.algorithms.base import UPDATE, Algorithm, State, check_real
 from jaxdist.algorithms.optax_tools.skipped_steps import unless_skipped
 from jaxdist.errors import Refused
-from jaxdist.execution.outer_guards import skipped_by_another
+from jaxdist.execution.outer_guards import skipped_by_another, warn_if_chained
 from jaxdist.features.changed_params import holds_params, with_params
 from jaxdist.features.compose import compose
 from jaxdist.type_aliases import Params
@@ -111,6 +111,10 @@ def as_optax(
         elif reduced == "sum":
             updates = jax.tree.map(_mean_from_sum, updates)
         skipped = None if reduced else skipped_by_another(updates)
+        if {*map(id, jax.tree.leaves(algorithm.gradient_at(state)))} - {
+            *map(id, jax.tree.leaves(state.shared))
+        }:
+            warn_if_chained()  # Each worker has parameters of its own.
         old, state = state, _with_shared_types(state)
         if worker.in_scope():  # A custom algorithm that sends nothing needs no axis.
             state = with_params(algorithm, state, params)

@@ -1,11 +1,13 @@
-"""Handles an optimizer that skips steps and is wrapped around `jd.as_optax`.
+"""Handles the transformations of optax that are wrapped around `jd.as_optax`, or chained after it.
 
-Such a guard sees the gradient of one worker, so that worker alone would leave an exchange.
+A guard that skips steps sees the gradient of one worker, so that worker alone would leave an exchange.
 """
 
 import inspect
 import traceback
 import warnings
+from collections.abc import Iterator
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -16,6 +18,24 @@ from jaxdist.type_aliases import Params
 from jaxdist.worker import scope
 
 FINITE, SPIKES = "apply_if_finite", "skip_spikes"
+MULTI_STEPS, CHAIN = "MultiSteps", "chain"
+
+
+def _callers(*names: str) -> Iterator[tuple[str, dict[str, Any]]]:
+    """An optax transformation is told nothing of those around it, so only the call stack shows them."""
+    for frame, _ in traceback.walk_stack(inspect.currentframe()):
+        if (name := frame.f_code.co_qualname.split(".")[0]) in names:
+            yield name, frame.f_locals
+
+
+def warn_if_chained() -> None:
+    """Warns of a later transformation in `optax.chain`, for updates that also synchronize the workers."""
+    if any(x.get("fn") in x.get("update_fns", ())[:-1] for _, x in _callers(CHAIN)):
+        warnings.warn(
+            "optax.chain changes the updates of jd.as_optax, which also contain the averaging of the "
+            "workers; put the learning rate and other transformations inside the algorithm",
+            stacklevel=4,
+        )
 
 
 def skipped_by_another(grads: Params) -> jax.Array | None:
@@ -24,12 +44,12 @@ def skipped_by_another(grads: Params) -> jax.Array | None:
     Under `jax.vmap` a worker that skips still runs the update, so the others can learn of it. On its own
     device it does not.
     """
-    # An optax transformation is told nothing of those around it, so only the call stack shows them.
-    callers = {
-        frame.f_code.co_qualname.split(".")[0]
-        for frame, _ in traceback.walk_stack(inspect.currentframe())
+    guards = {
+        name
+        for name, variables in _callers(FINITE, SPIKES, MULTI_STEPS)
+        if name != MULTI_STEPS or jax.tree.leaves(getattr(variables.get("state"), "skip_state", ()))
     }
-    if not (guards := callers & {FINITE, SPIKES}) or not worker.in_scope() or worker.count() == 1:
+    if not guards or not worker.in_scope() or worker.count() == 1:
         return None
     is_vmap = scope.current().axis not in jax.sharding.get_abstract_mesh().manual_axes
     if is_vmap and guards == {FINITE}:

@@ -21,6 +21,7 @@ from jaxdist.execution import (
     mirrors,
 )
 from jaxdist.execution.gradient import LocalLoss, where_active
+from jaxdist.execution.microbatch_state import loss_scales
 from jaxdist.execution.model_calls import UPDATED, Inputs, Weights
 from jaxdist.execution.traced_loss import TracedLoss
 from jaxdist.execution.worker_axes import WorkerAxes
@@ -206,7 +207,7 @@ def worker_step(
         objective=_objective(spec, weights.frozen, inputs, loss_key),
         **variant,
     )
-    new = _with_model_state(spec, state, new, updated, active)
+    new = _with_model_state(spec, state, new, updated, active, batch)
     observed = _optional_metrics(spec.execution, new, used, sharded=sharded, of_all=with_gradient)
     observed = where_active(lambda x: x, observed, active=active, alone=False)
     finite: Any = ()
@@ -237,11 +238,22 @@ def _loss_arguments(spec: StepSpec, state: State, batch: PyTree) -> tuple[Weight
 
 
 def _with_model_state(
-    spec: StepSpec, old: State, new: State, updated: dict[int, Any], active: jax.Array | None
+    spec: StepSpec,
+    old: State,
+    new: State,
+    updated: dict[int, Any],
+    active: jax.Array | None,
+    batch: PyTree,
 ) -> State:
     """The new state with the mutable arrays from the loss and from `after_update`."""
     algorithm = spec.algorithm
     kept = statistics.without_skipped(algorithm, old, new, updated, active=active)
+    if kept is not updated:  # A loss scale has to fall in the very step that is skipped.
+        weights, inputs = _loss_arguments(spec, old, batch)
+        given = jax.eval_shape(
+            spec.loss.cast, weights, inputs._replace(batch=microbatch_shapes(spec, batch))
+        )
+        kept = {**kept, **{i: updated[i] for i in loss_scales(spec.traced, *given)}}
     changes = after_update.changes(spec.untrained.after_update, algorithm, new, kept, active)
     return compose.with_statistics(
         algorithm, old, new, {**kept, **changes}, active=active, of_all=changes.keys()

@@ -78,7 +78,7 @@ def check(
     trace = loss_trace(spec, mesh, params, rows)
     updated = trace.result[1].get(UPDATED, {})
     if how.accumulate > 1:
-        warn_of_averaged_state(trace, *loss_arguments(params, rows))
+        warn_of_averaged_state(trace, *loss_arguments(params, microbatch_shapes(spec, rows)))
     with jax.sharding.use_abstract_mesh(mesh_of_worker(mesh)):
         after_update.check(spec.untrained.after_update, params, updated, is_private=is_private)
     is_changed = how.accumulate > 1 or how.compute_dtype is not None

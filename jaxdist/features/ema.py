@@ -66,7 +66,8 @@ def averaged(algorithm: Algorithm, *, decay: float) -> Algorithm:
 
     Args:
       algorithm: any algorithm.
-      decay: at least 0 and below 1, for example 0.999.
+      decay: at least 0 and below 1, for example 0.999. It applies in every step, so with
+        `optax.MultiSteps(optimizer, k)` write `decay ** (1 / k)`.
 
     Returns:
       An `Algorithm`. Both its shared state and the state of each worker are an `Averaged`.

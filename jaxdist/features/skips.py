@@ -5,21 +5,21 @@ from typing import Any
 import jax
 
 from jaxdist.algorithms.base import Algorithm, State
-from jaxdist.algorithms.optax_tools.skipped_steps import may_skip, was_skipped
+from jaxdist.algorithms.optax_tools.skipped_steps import may_skip, was_skipped_by_all
 from jaxdist.algorithms.synchronous import sharded_matrices
 from jaxdist.algorithms.synchronous.sharded_all_reduce import ShardedAllReduceShared
 from jaxdist.algorithms.synchronous.sharded_matrices import MatricesLocal, MatricesShared
 
 
 def has_skipped(algorithm: Algorithm, old: State, new: State) -> jax.Array | None:
-    """`was_skipped` that also finds the counters which whole-leaf ZeRO has packed into buffers."""
+    """`was_skipped_by_all` that also finds the counters which whole-leaf ZeRO has packed into buffers."""
 
     def nodes(state: State, kind: Any) -> list[Any]:
         return [
             x for x in jax.tree.leaves(state, lambda x: isinstance(x, kind)) if isinstance(x, kind)
         ]
 
-    skipped, before = was_skipped(old, new), nodes(old, MatricesLocal)
+    skipped, before = was_skipped_by_all(old, new), nodes(old, MatricesLocal)
     if not before or algorithm.inner is None:
         return skipped
     params = nodes(old, MatricesShared | ShardedAllReduceShared)[0].params

@@ -87,3 +87,16 @@ def test_a_mutable_array_that_nothing_updates_is_named():
     )
     with pytest.warns(UserWarning, match="'mean' is mutable, but neither"):
         trainer.check(trainer.abstract_state({**START, "mean": 0.0}), X[0])
+
+
+def test_a_changed_python_number_of_a_module_is_rejected():
+    def after_update(norm):
+        norm.momentum, norm.mean[...] = norm.momentum / 2, norm.bias[...]
+
+    def loss(norm, x, key):
+        return norm(x).sum(), {}
+
+    trainer = jd.execute(jd.all_reduce(optax.sgd(0.1)), loss, workers=1, after_update=after_update)
+    state = trainer.abstract_state(nnx.BatchNorm(2, rngs=nnx.Rngs(0)))
+    with pytest.raises(jd.Refused, match="'momentum', a Python number"):
+        trainer.check(state, jnp.ones((1, 4, 2)))

@@ -318,6 +318,24 @@ def test_a_guard_around_it_skips_on_all_workers_of_a_vmap_and_is_named_elsewhere
         jax.eval_shape(jax.pmap(train, "worker"), start, grads)
 
 
+def test_transformations_that_spoil_an_exchange_from_outside_are_named():
+    def trace(optimizer):
+        jax.eval_shape(
+            MAPS["vmap"](lambda x: optimizer.update(x, optimizer.init(x), x)), jnp.ones(W)
+        )
+
+    local = jd.as_optax(jd.local_sgd(SGD, period=2))
+    trace(optax.chain(optax.clip(1.0), local))
+    trace(optax.chain(jd.as_optax(jd.all_reduce(SGD)), optax.scale(0.1)))
+    with pytest.warns(UserWarning, match="chain changes the updates"):
+        trace(optax.chain(local, optax.scale(0.1)))
+    with (
+        jax.numpy_dtype_promotion("standard"),
+        pytest.warns(UserWarning, match="MultiSteps around"),
+    ):
+        trace(optax.MultiSteps(local, 2, should_skip_update_fn=optax.skip_not_finite))
+
+
 def test_a_sum_is_rejected_where_jax_makes_none():
     optimizer = jd.as_optax(jd.all_reduce(SGD), reduced="sum")
     with pytest.raises(Refused, match="JAX sums no gradient"):

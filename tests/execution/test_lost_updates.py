@@ -134,6 +134,7 @@ def test_state_that_is_no_mean_over_the_examples_is_named_under_accumulation():
         lambda queue, x: jnp.concatenate([queue[len(x) :], x]),
         lambda codes, x: (codes + 0.1 * x.sum()) / (1 + 0.1 * (x > 0).sum()),
         lambda total, x: total + x.sum(),
+        lambda seen, x: seen + len(x),
         lambda largest, x: jnp.maximum(largest, x.max()),
     ):
         with pytest.warns(UserWarning, match="'state' is not a mean over the examples"):

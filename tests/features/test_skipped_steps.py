@@ -127,3 +127,19 @@ def test_personal_parameters_skip_with_the_others_and_the_step_counts_once(name)
         models, metrics = trained(trainer, bad)
         jax.tree.map(np.testing.assert_array_equal, models, expected)
         assert metrics["skipped_steps"] == spikes
+
+
+def test_a_loss_scale_falls_in_a_skipped_step_and_one_network_does_not_skip_for_another():
+    def losses(model, x, key):
+        value = model["a"] * x.sum() * jnp.inf + model["b"]
+        scale = jnp.where(jnp.isfinite(value), model["scale"], model["scale"] / 2)
+        return value, {"scale": scale, "count": model["count"] + 1}
+
+    guard = optax.apply_if_finite(optax.sgd(1.0), 9)
+    each = optax.partition({"a": guard, "b": guard}, lambda params: {name: name for name in params})
+    for optimizer, taken in (guard, 0), (each, 1):
+        trainer = jd.execute(
+            jd.all_reduce(optimizer), losses, workers=W, mutable=["scale", "count"]
+        )
+        state, _ = trainer.step(trainer.init({"a": 1.0, "b": 0.0, "scale": 8.0, "count": 0.0}), X)
+        assert trainer.readout(state) == {"a": 1, "b": -taken, "scale": 4, "count": taken}

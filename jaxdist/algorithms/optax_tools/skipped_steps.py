@@ -11,7 +11,7 @@ import jax.numpy as jnp
 import optax
 
 from jaxdist import worker
-from jaxdist.algorithms.optax_tools.spikes import skipped_in
+from jaxdist.algorithms.optax_tools.spikes import SkipSpikesState, skipped_in
 from jaxdist.type_aliases import PyTree
 
 
@@ -47,6 +47,32 @@ def was_skipped(old: PyTree, new: PyTree) -> jax.Array | None:
         elif isinstance(b.skip_state, dict) and "should_skip" in b.skip_state:
             flags += jax.tree.leaves(b.skip_state["should_skip"])
     return reduce(jnp.logical_or, map(jnp.any, flags)) if flags else None
+
+
+def was_skipped_by_all(old: PyTree, new: PyTree) -> jax.Array | None:
+    """Like `was_skipped`, but the parts of an `optax.partition` count only if all that may skip have."""
+
+    def is_node(x: Any) -> bool:
+        return isinstance(
+            x,
+            (
+                optax.PartitionState,
+                optax.ApplyIfFiniteState,
+                optax.MultiStepsState,
+                SkipSpikesState,
+            ),
+        )
+
+    flags = []
+    for a, b in zip(
+        *(filter(is_node, jax.tree.leaves(x, is_node)) for x in (old, new)), strict=True
+    ):
+        pairs = [(a, b)]
+        if isinstance(a, optax.PartitionState):
+            pairs = [(x, b.inner_states[name]) for name, x in a.inner_states.items()]
+        if parts := [x for pair in pairs if (x := was_skipped(*pair)) is not None]:
+            flags.append(reduce(jnp.logical_and, parts))
+    return reduce(jnp.logical_or, flags) if flags else None
 
 
 def unless_skipped(skipped: jax.Array | None, new: PyTree, old: PyTree) -> PyTree:
