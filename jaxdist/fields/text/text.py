@@ -7,6 +7,7 @@ import numpy as np
 from jaxdist.arguments import is_count
 from jaxdist.errors import Refused
 from jaxdist.fields.text import examples, sources, special_tokens, text_windows
+from jaxdist.fields.text.tokens import Documents
 from jaxdist.type_aliases import StrPath
 
 
@@ -75,12 +76,31 @@ def load(
         raise Refused(
             f"context={context!r}: expected a positive number of bytes; write context=128"
         )
-    source = None if file is None else sources.find(file)
-    special = special_tokens.of(tokenizer)._replace(first=())
-    whole = text_windows.documents(
-        source, examples.Options(column, encoding, cache), tokenizer, special
-    )
+    whole = _documents(file, tokenizer, examples.Options(column, encoding, cache), begins=False)
     train, test, _ = text_windows.split(
         whole, int(context), paragraphs=paragraphs, has_tokens=tokenizer is not None
     )
     return Text(train, test)
+
+
+def joined(
+    file: sources.Given | None,
+    tokenizer: Any,
+    *,
+    encoding: str | None,
+    cache: StrPath | None,
+    begins: bool = False,
+) -> np.ndarray:
+    """All bytes or tokens of a text; see `load`. With `begins`, each document has its first special token."""
+    return _documents(
+        file, tokenizer, examples.Options(None, encoding, cache), begins=begins
+    ).tokens
+
+
+def _documents(
+    file: sources.Given | None, tokenizer: Any, options: examples.Options, *, begins: bool
+) -> Documents:
+    source, special = None if file is None else sources.find(file), special_tokens.of(tokenizer)
+    return text_windows.documents(
+        source, options, tokenizer, special if begins else special._replace(first=())
+    )
