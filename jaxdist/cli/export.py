@@ -85,6 +85,7 @@ def run(
     from jaxdist.run.export import exported_model
     from jaxdist.run.record.run_folder import read_record
 
+    _check_base(read_record(folder, near=config), to)
     if config is None and not int8 and (worker is not None or exported_model.is_in(folder)):
         steps = read_record(folder)["steps"]
         _export(_load(folder, to, serving, step=step, worker=worker), to, serving, steps=steps)
@@ -104,6 +105,12 @@ def _check_target(to: Path, serving: Serving, *, int8: bool) -> None:
             f"--to {to}: expected a file name that ends in {WEIGHTS}, for the parameters, or in {PROGRAM}, "
             f"for the program, or a folder; write --to model{WEIGHTS}"
         )
+    settings = to.parent / "config.json"
+    if to.suffix == WEIGHTS and paths.exists(settings) and b'"model_type"' in paths.read(settings):
+        raise Refused(
+            f"--to {to}: its folder has a model of transformers, which would take this file for its "
+            "weights; choose another folder"
+        )
     if int8 and not _is_file(to):
         raise Refused(f"--to {to} --int8: expected a file; write --to model{WEIGHTS}")
     if serving.flags and _is_file(to):
@@ -116,6 +123,15 @@ def _check_target(to: Path, serving: Serving, *, int8: bool) -> None:
         raise Refused(
             f"{serving.flags}: expected an adapter or a whole model; write only --adapter"
         )
+
+
+def _check_base(record: Mapping[str, Any], to: Path) -> None:
+    """Protects the base model of LoRA by the run's options, because earlier releases stored no other name."""
+    options = record["keywords"]
+    if options.get("lora") and isinstance(options.get("model"), str):
+        from jaxdist.models.pretrained import base_models
+
+        base_models.check_target({"base_model": options["model"]}, to)
 
 
 def _is_served(metadata: Mapping[str, Any], names: Any, to: Path, serving: Serving) -> bool:
@@ -233,6 +249,8 @@ def _for_servers(model: "Model", to: Path, serving: Serving) -> None:
                 "trained on", f"base weights that were rounded to {frozen}; load them in that dtype"
             )
         return
+    if (frozen := model.metadata.get("frozen_dtype", dtype)) != dtype:
+        printing.row("base weights", f"rounded to {frozen}, as in the training")
     shard_bytes = int(serving.shard_bytes or saving.SHARD_BYTES)
     saving.save_pretrained(to, model, dtype=dtype, shard_bytes=shard_bytes)
     if serving.transformers or serving.bfloat16:

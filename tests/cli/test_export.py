@@ -236,3 +236,11 @@ def test_int8_evaluates_the_frozen_weights_that_it_writes_and_keeps_masks(tmp_pa
     stored = safetensors.load_file(file)
     assert stored["params/base"].tolist() == [[127], [0]]
     assert stored["nnx_variables/mask"].tolist() == [[-1e9], [0.5]]
+
+
+def test_no_export_replaces_the_weights_of_a_base_model(tmp_path):
+    (tmp_path / "config.json").write_text('{"model_type": "llama"}')
+    with pytest.raises(jd.Refused, match="has a model of transformers"):
+        export.run(tmp_path / "run", to=tmp_path / "model.safetensors")
+    with pytest.raises(jd.Refused, match="has the base model of this run"):
+        export._check_base({"keywords": {"lora": 8, "model": str(tmp_path)}}, tmp_path)
