@@ -32,8 +32,8 @@ STEPS, NUMBERS, FORMULA = (
 )
 # The prefix of the entries of `Task.meaning`, which every site must have.
 MEANING = "the task's "
-# The sites of a training may change this fact, for example when one of them is gone for good.
-MINIMUM = "min_sites"
+# The sites of a training may change these facts, the first for example when one of them is gone for good.
+MINIMUM, BEST = CHANGEABLE = "min_sites", "keep.best"
 
 
 def read(folder: Path, name: str = RECORD) -> dict[str, Any]:
@@ -149,7 +149,7 @@ def check(
     shared, known = opened(root, key)
     compared = _of_any_length(known) if may_extend and _is_longer(facts, known) else known
     names = [x for x in facts if x in compared and not _is_same(compared[x], facts[x])]
-    names = [x for x in names if not (may_extend and x == MINIMUM)]
+    names = [x for x in names if not (may_extend and x in CHANGEABLE)]
     if may_extend and STEPS in names:
         raise Refused(
             f"the training in {root} has {known[STEPS]:,} steps now, and this site {facts[STEPS]:,}: write "
@@ -226,7 +226,7 @@ def record(
     if not read(root):
         paths.create(root / RECORD, _text(begin(root, key), {**facts, **(more or {})}))
     known = check(root, facts, key=key, may_extend=may_extend)
-    new = known | {x: facts[x] for x in (MINIMUM,) if x in facts and x in known}
+    new = known | {x: facts[x] for x in CHANGEABLE if x in facts and x in known}
     if _is_longer(facts, known):
         new = _of_any_length(known) | facts
     if may_extend and json.dumps(new) != json.dumps(known):

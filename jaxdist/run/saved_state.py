@@ -24,7 +24,8 @@ from jaxdist.type_aliases import PyTree
 CHECKPOINTS, FROZEN, MODEL = "checkpoints", "frozen", "model"
 # Keys of a checkpoint's `extra`: its metrics, and the name and the direction of `Keep.best`.
 EVALUATION, BEST = "evaluation", "best"
-# The same for what the sites of `jd.Joint` have decided together.
+# The same for what the sites of `jd.Joint` have decided: the best step, and the length of the training that
+# they have stopped early. Both are 0 until then.
 BEST_STEP, STOPPED_EARLY = "best_step", "stopped_early"
 # After a change of roles at step N, model/until_N/ describes the checkpoints up to N, and has this file.
 MIGRATION = "migration.txt"

@@ -57,6 +57,8 @@ def binary_sums(logits: np.ndarray, labels: np.ndarray, *, calibration_bins: int
 def binary_of_sums(sums: Mapping[str, np.ndarray]) -> dict[str, float]:
     """The `binary_metrics` of `binary_sums`. For the AUC and the KS statistic, logits in one bin are ties.
 
+    If that can move the AUC by more than 0.005, the result also has this `auc_error_bound`.
+
     >>> sums = binary_sums(np.array([-2, 0.5, 0.3, 3]), np.array([0, 0, 1, 1]), calibration_bins=10)
     >>> {name: round(value, 3) for name, value in binary_of_sums(sums).items()}
     {'auc': 0.75, 'ks': 0.5, 'calibration_error': 0.304, 'brier': 0.146, 'log_loss': 0.426}
@@ -64,7 +66,9 @@ def binary_of_sums(sums: Mapping[str, np.ndarray]) -> dict[str, float]:
     count = np.sum(sums["histograms"]) or np.nan
     is_finite = np.isfinite(sums["log_loss"])
     negative, positive = (x / (is_finite * x.sum() or np.nan) for x in sums["histograms"])
+    bound = float(positive @ negative / 2)
     return {
+        **({"auc_error_bound": bound} if bound > 0.005 else {}),
         "auc": float(positive @ (negative.cumsum() - negative / 2)),
         "ks": float(np.abs(positive.cumsum() - negative.cumsum()).max()),
         "calibration_error": float(np.abs(sums["calibration"]).sum() / count),

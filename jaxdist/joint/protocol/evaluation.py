@@ -34,7 +34,8 @@ class Verdicts:
         if rules.evaluate_every:
             yield requests.WriteReport(number, mine)
         if reports := (yield from self._collect(number, record, mine)):
-            yield requests.Create(VERDICTS, number, (yield requests.Judge(step, reports, earlier)))
+            verdict = yield requests.Judge(step, reports, earlier)
+            yield requests.Create(VERDICTS, number, verdict._replace(steps=rules.steps))
         self._known[number] = yield requests.Read(VERDICTS, number)
         yield requests.Remove(REPORTS, number + 1, rules.site)
         return self._known[number]

@@ -243,7 +243,8 @@ class Member:
         if self._record.evaluators:
             verdict = yield from self._verdicts.on(position.taken, self._record, position.best)
             best, self._verdict = verdict.best or position.best, verdict
-            self._position = position._replace(is_stopped_early=verdict.stop, best=best)
+            stop = verdict.stop and verdict.steps >= self._rules.steps
+            self._position = position._replace(is_stopped_early=stop, best=best)
 
     def _measure(self, **metrics: float) -> None:
         self._metrics = metrics | self._metrics  # A further round without steps changes none.

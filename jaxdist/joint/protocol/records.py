@@ -155,6 +155,8 @@ class Verdict(NamedTuple):
       sites: the sites whose sums were pooled, by the name of the evaluation.
       stop: whether the training ends here.
       best: the step of the best model so far; 0 if none has been chosen.
+      sums: if this is that model, each site's sums for the metric that has chosen it.
+      steps: the length of the training. If it is extended, a stop no longer holds.
     """
 
     step: int
@@ -162,6 +164,8 @@ class Verdict(NamedTuple):
     sites: Mapping[str, list[int]] = {}
     stop: bool = False
     best: int = 0
+    sums: Mapping[str, Any] = {}
+    steps: int = 0
 
 
 def names_match(name: str, other: str) -> bool:

@@ -237,6 +237,7 @@ def _with_facts(
             "quorum below jobs or round_seconds": not joint.is_lockstep,
             "round_seconds given": joint.round_seconds is not None,
             agreement.MINIMUM: rules.min_sites,
+            **({agreement.BEST: experiment.keep.best} if experiment.keep.best else {}),
             "weight given": bool(rules.weight),
             "client_weights": outer.weights and digests.of_texts([repr(outer.weights)]),
         }

@@ -117,7 +117,7 @@ class SharedEvaluation:
     ) -> Verdict:
         """Decides for all sites."""
         metrics, sites = {}, {}
-        for name, pooling in self._poolings.items():
+        for name in self._poolings:
             sums = {site: x.sums[name] for site, x in reports.items() if name in x.sums}
             layouts = [{key: np.shape(x) for key, x in each.items()} for each in sums.values()]
             if any(layout != self._layouts[name] for layout in layouts):
@@ -128,11 +128,10 @@ class SharedEvaluation:
                 self._warn(
                     f"the evaluation {name!r} is not pooled while only site {min(sums)} shares it"
                 )
-            elif sums and pooling.compute:
-                total = {key: np.sum([x[key] for x in sums.values()], axis=0) for key in layouts[0]}
-                metrics |= {f"{name}/{k}": float(x) for k, x in pooling.compute(total).items()}
+            elif sums:
+                metrics |= self._pooled(name, [*sums.values()])
                 sites[name] = [*sums]
-        now = Verdict(step, _finite(metrics), sites, best=earlier[-1].best if earlier else 0)
+        now = Verdict(step, metrics, sites, best=earlier[-1].best if earlier else 0)
         changed_at = max(x.changed_at for x in reports.values())
         earlier = [x for x in earlier if x.step > changed_at]
         stops, bests = (
@@ -153,10 +152,23 @@ class SharedEvaluation:
             if stops and self._joint.share_metrics:
                 self._warn("the sites vote on when to stop while the metric for that is not pooled")
             stop = bool(stops) and all(stops)
-        if (is_best := self._is_best(now, earlier)) is None:
+        name = (self._experiment.keep.best or "").partition("/")[0]
+        ranked = {str(site): reports[site].sums[name] for site in sites.get(name, ())}
+        best = next(
+            (x.sums for x in earlier if x.step == now.best), {} if now.best > changed_at else ranked
+        )
+        if (is_best := self._is_best(name, ranked, best)) is None:
             is_outdated = 0 < now.best <= changed_at
             is_best = bool(bests) and (is_outdated or bests.count(True) >= bests.count(False))
-        return now._replace(stop=stop, best=step if is_best else now.best)
+        return (now._replace(best=step, sums=ranked) if is_best else now)._replace(stop=stop)
+
+    def _pooled(self, name: str, each: Sequence[Mapping[str, Any]]) -> dict[str, float]:
+        """The metrics of an evaluation on the examples of some sites; empty if they have other sums."""
+        compute, layout = self._poolings[name].compute, self._layouts[name]
+        if compute is None or any(x.keys() != layout.keys() for x in each):
+            return {}
+        total = {key: np.sum([x[key] for x in each], axis=0) for key in layout}
+        return _finite({f"{name}/{metric}": float(x) for metric, x in compute(total).items()})
 
     def _stops(self, records: Sequence[Mapping[str, float]]) -> bool | None:
         """What the stopping criterion says; None without one, or if the newest record lacks its metric."""
@@ -174,13 +186,13 @@ class SharedEvaluation:
             )
         return stop if needed <= records[-1].keys() else None
 
-    def _is_best(self, now: Verdict, earlier: Sequence[Verdict]) -> bool | None:
-        """Whether the pooled metric is the best so far; None if it is not of the same sites' examples."""
-        metric = self._experiment.keep.best or ""
-        best = next((x for x in earlier if x.step == now.best), now)
-        new, old = (_with_both_names(x.metrics).get(metric) for x in (now, best))
-        sites, then = (x.sites.get(metric.partition("/")[0]) for x in (now, best))
-        return None if new is None or old is None or sites != then else self._is_better(new, old)
+    def _is_best(self, name: str, now: Mapping[str, Any], best: Mapping[str, Any]) -> bool | None:
+        """Compares two models by the sums of the sites that have evaluated both; None if that fails."""
+        if not (sites := [site for site in now if site in best]):
+            return None
+        both = (self._pooled(name, [x[site] for site in sites]) for x in (now, best))
+        new, old = (_with_both_names(x).get(self._experiment.keep.best or "") for x in both)
+        return None if new is None or old is None else self._is_better(new, old)
 
     def _is_better(self, new: float, old: float) -> bool:
         is_higher = better_of(self._experiment, self._experiment.keep.best or "") == "higher"

@@ -122,7 +122,7 @@ class SiteHook:
 
     def checkpoint_extra(self) -> dict[str, Any]:
         """The round that this site is in."""
-        return site_rules.as_extra(self._position)
+        return site_rules.as_extra(self._position, self._rules)
 
     def _run(
         self, procedure: Procedure[Outcome], state: State, step: int, stop: StopRequested

@@ -76,12 +76,12 @@ def position_of(run: PreparedRun, rules: Rules, folder: Path) -> Position:
     return Position(taken, start, extra.get(OUTER_VERSION, ""), is_due, best=best)
 
 
-def as_extra(position: Position) -> dict[str, Any]:
+def as_extra(position: Position, rules: Rules) -> dict[str, Any]:
     """A position as a checkpoint stores it."""
     return {
         OUTER_DUE: position.is_due,
         OUTER_VERSION: position.version,
         OUTER_ROUND: [position.taken, position.start],
-        STOPPED_EARLY: position.is_stopped_early,
+        STOPPED_EARLY: position.is_stopped_early * rules.steps,
         BEST_STEP: position.best,
     }

@@ -222,7 +222,7 @@ def _with_state(
     history = recorded_evaluations(experiment, context.folder, step)
     stopped = (initial.extra or {}).get(saved_state.STOPPED_EARLY)
     is_complete = step >= experiment.steps or (
-        stops_early(experiment, history) if stopped is None else stopped
+        stops_early(experiment, history) if stopped is None else stopped >= experiment.steps
     )
     pace = Cadence(1, 1)
     if not is_complete:

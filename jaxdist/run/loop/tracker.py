@@ -131,6 +131,8 @@ class Tracker:
             self._last_loss = metrics.get("loss", self._last_loss)
             if self._last_loss is not None:
                 self._recorder.write(step, {**metrics, "loss": self._last_loss}, sent)
+            elif values := [f"{name} {x:.4g}" for name, x in metrics.items() if "/" in name]:
+                self.context.log(f"step {step}, which has no loss to record: {', '.join(values)}")
         calls.clear()
         self._after_write()
 

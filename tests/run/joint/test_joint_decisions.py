@@ -90,6 +90,8 @@ def test_pooled_metrics_stop_all_sites_and_choose_their_best_model(tmp_path):
             jd.load_model(outcome.folder, step="best").params, model_at(8), rtol=1e-6
         )
     assert train(1).step == 12
+    longer = partial(train, steps=42, stop=jd.early_stopping("valid/loss", patience=4))
+    assert [x.step for x in both(longer)] == [16, 16]
 
 
 def test_without_shared_metrics_sites_stop_when_all_want_to(tmp_path):
