@@ -65,13 +65,10 @@ def unpacked(file: Path, handle: io.BufferedReader) -> Iterator[bytes]:
         yield from iter(lambda: handle.read(CHUNK_BYTES), b"")
         return
     try:
-        with _decompressor(kind, handle) as stream:
-            while chunk := stream.read(CHUNK_BYTES):
-                size += len(chunk)
-                limits.check_unpacked(file, packed=handle.tell(), unpacked=size)
-                yield chunk
-            if handle.read(1):  # lzma stops silently at a later stream that is damaged
-                raise EOFError("other data follow")
+        for chunk in _xz_chunks(handle) if kind == XZ else _chunks(kind, handle):
+            size += len(chunk)
+            limits.check_unpacked(file, packed=handle.tell(), unpacked=size)
+            yield chunk
     except (OSError, EOFError, zlib.error, lzma.LZMAError) as error:
         raise Refused(
             f"{file} is {kind}, and is damaged after {size:,} unpacked bytes ({error}): copy or download "
@@ -79,12 +76,32 @@ def unpacked(file: Path, handle: io.BufferedReader) -> Iterator[bytes]:
         ) from None
 
 
+def _chunks(kind: str, handle: io.BufferedReader) -> Iterator[bytes]:
+    with _decompressor(kind, handle) as stream:
+        yield from iter(lambda: stream.read(CHUNK_BYTES), b"")
+
+
 def _decompressor(kind: str, handle: io.BufferedReader) -> Any:
-    if kind in (GZIP, XZ):
-        return gzip.open(handle) if kind == GZIP else lzma.open(handle)
+    if kind == GZIP:
+        return gzip.open(handle)
     import pyarrow as pa
 
     return pa.CompressedInputStream(handle, "zstd" if kind == ZSTD else "bz2")
+
+
+def _xz_chunks(handle: io.BufferedReader) -> Iterator[bytes]:
+    """`lzma.open` would stop without a word at padding, or at a later stream that is damaged."""
+    data = b""
+    while data := data or handle.read(CHUNK_BYTES):
+        if data := data.lstrip(b"\0"):
+            stream = lzma.LZMADecompressor(lzma.FORMAT_XZ)
+            while not stream.eof:
+                if stream.needs_input and not (data := data or handle.read(CHUNK_BYTES)):
+                    raise EOFError("it ends too early")
+                chunk, data = stream.decompress(data, CHUNK_BYTES), b""
+                if chunk:
+                    yield chunk
+            data = stream.unused_data
 
 
 def decoded(

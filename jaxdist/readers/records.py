@@ -20,6 +20,10 @@ EXPECTED = "expected plain text, JSON lines, a JSON array or Parquet"
 STRING = r'"(?:[^"\\\n]|\\.)*+"'
 # An object with a key, or an array of objects or strings. Prose may begin with "[1]" or "{{Infobox".
 JSON = re.compile(rf'[\s\[]*+\{{\s*{STRING}\s*:|\s*\[\s*{STRING}\s*,\s*"')
+# Lines of Python's dicts, JSON lines whose first one is cut, and a YAML list of the usual records.
+OTHER_RECORDS = re.compile(
+    r"""(.*\}\n)?(\{["']\w+["']:.*\}\n){2}|(---\n)?- (instruction|messages|conversations|prompt|text):"""
+)
 SPACE = re.compile(r"[\s\ufeff]*")
 SUFFIX = re.compile(r"\.(\w+?)(\.(gz|zstd?|bz2|xz))?$")
 BATCH_ROWS = 256
@@ -69,6 +73,11 @@ def read(
     elif suffix in ("csv", "tsv", "parquet", "arrow"):
         what = f"a {suffix.upper()} table" if suffix.endswith("sv") else "damaged at its first byte"
         raise Refused(f"{file} is {what}: {EXPECTED}; to learn it as plain text, name it .txt")
+    elif suffix != "txt" and OTHER_RECORDS.match(first):
+        raise Refused(
+            f"{file} holds records, but its first line is not JSON: {EXPECTED}; to learn it as plain text, "
+            "name it .txt"
+        )
     else:
         yield Record(texts, str(file), PLAIN)
 

@@ -75,7 +75,9 @@ class _Finder:
                 with contextlib.suppress(Refused):
                     span = self._span(text, (*head, *rest), head, spans[-1][1])
             spans.append(span or self._span(text, (*range(turn + 1),)))
-        return spans
+        # A span that reaches into the next one has taken in the messages between them.
+        pairs = itertools.pairwise([*spans, None])
+        return [None if x and later and x[1] > later[0] else x for x, later in pairs]
 
     def _span(self, text: str, indices: Indices, head: Indices = (), start: int = 0) -> Span | None:
         """The span in `text` of the last of some messages. The answer that ends `head` ends at `start`."""
@@ -103,7 +105,7 @@ class _Finder:
         if text.startswith(so_far, start):
             return (begin, start + len(so_far)) if len(so_far) >= len(prompt) else None
         # Qwen3 writes the last turn in another way than the others. The answer may quote the closing token.
-        closing, end = self.template.closing, begin
+        closing, end = self.template.earlier_closing, begin
         if not closing:
             return None
         for _ in range(1 + str(self.chat.messages[indices[-1]]).count(closing)):

@@ -25,7 +25,7 @@ NOT_DATA = re.compile(
     r"|.*\.(py|ya?ml|lock)|thumbs\.db|desktop\.ini",
     re.IGNORECASE,
 )
-VALIDATION, TEST = {"validation", "valid", "val", "dev", "eval"}, {"test"}
+VALIDATION, TEST = {"validation", "valid", "val", "dev", "eval"}, {"test", "testset", "testing"}
 PROGRESS_SECONDS = 10
 
 

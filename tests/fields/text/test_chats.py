@@ -32,6 +32,12 @@ TEMPLATES = {
         TEMPLATE.replace("assistant\n' }}", "assistant\n(so)' }}"),
         " Größe 🙂<|im_end|>So.<|im_end|>",
     ),
+    "closes the last otherwise": (
+        "{% for m in messages %}{{ m.role }}:{{ m.content }}"
+        "{{ '<|im_start|>' if loop.last and m.role != 'user' else '<|im_end|>' }}{% endfor %}"
+        "{% if add_generation_prompt %}assistant:{% endif %}",
+        " Größe 🙂<|im_end|>So.<|im_start|>",
+    ),
     "marks": (
         "{% for m in messages %}{{ m.role }}:{% if m.role == 'user' %}{{ m.content }}{% else %}"
         "{%- generation -%} [{{ m.content }}] {%- endgeneration %}{% endif %};{% endfor %}",

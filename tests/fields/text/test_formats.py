@@ -175,3 +175,18 @@ def test_a_dataset_of_hugging_face_is_read_in_memory_and_from_its_folder(tmp_pat
         np.testing.assert_equal(rows_of(file, tmp_path, tokenizer=WORDS), expected)
     with pytest.raises(jd.Refused, match="file is the DatasetDict"):
         rows_of(splits, tmp_path)
+
+
+def test_all_streams_of_an_xz_file_are_read_and_records_do_not_pass_as_plain_text(tmp_path):
+    def read(content):
+        (tmp_path / "data").write_bytes(content)
+        return bytes(jd.data.text.joined(tmp_path / "data", None, encoding=None, cache=None))
+
+    stream = lzma.compress(b"Once " * 30_000)
+    assert read(stream + bytes(8) + stream) == b"Once " * 60_000
+    for damaged in (stream[:-9], stream[:30] + b"?" + stream[31:]):
+        with pytest.raises(jd.Refused, match="is damaged"):
+            read(stream + damaged)
+    for records in (b"{'text': 'a'}\n" * 3, (b'{"text": "a"}\n' * 3)[4:], b"- instruction: a\n"):
+        with pytest.raises(jd.Refused, match="holds records"):
+            read(records)
