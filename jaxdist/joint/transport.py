@@ -102,7 +102,7 @@ class Transport:
                 return shared.write_plain(f"{RETURNING}/{site}", str(number).encode())
             case requests.Announced():
                 return self._announced()
-        raise TypeError(f"{request!r} is not a request to the store")
+        raise AssertionError(f"{request!r} is not a request to the store")
 
     def _read(self, folder: str, number: int, site: int | None) -> Any:
         shared = self._shared

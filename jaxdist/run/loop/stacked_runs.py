@@ -9,6 +9,7 @@ import jax
 from jaxdist.algorithms.base import State
 from jaxdist.errors import NotFinite
 from jaxdist.run.loop import outcome
+from jaxdist.run.loop.hooks import HookResult
 from jaxdist.run.loop.tracker import Tracker
 from jaxdist.run.loop.worker_metrics import Metrics
 from jaxdist.run.record import run_folder
@@ -48,6 +49,15 @@ class StackedTracker:
         """Adds the same metrics to the records of all runs."""
         for tracker in self._active.values():
             tracker.add_metrics(step, metrics)
+
+    def take_over(self, result: HookResult) -> None:
+        """Notes the result of a hook in all runs."""
+        for tracker in self._active.values():
+            tracker.take_over(result)
+
+    def must_save(self) -> bool:
+        """Whether any run has reached its best or final state."""
+        return any(tracker.must_save() for tracker in self._active.values())
 
     def report(self, calls: dict[int, Metrics], last_step: int) -> None:
         """Fetches the metrics of all runs at once, and records them in each."""

@@ -83,7 +83,7 @@ class Tracker:
         self.run, self.context = run, context
         self._hooks, self._recorder, self._saver = hooks, recorder, saver
         self._after_write = after_write
-        self._is_over = run.is_complete
+        self._is_over, self._is_best, self._is_saved = run.is_complete, False, False
         self._finite_check = worker_metrics.finite_check(run.trainer)
         evaluations = (f"{name}/" for name in run.experiment.task.evaluations)
         self._reserved = {*worker_metrics.RESERVED_NAMES, *run.experiment.schedules, *evaluations}
@@ -101,15 +101,20 @@ class Tracker:
         """Whether the run has reached its last step, or `Experiment.stop` has ended it."""
         return self._is_over
 
+    def must_save(self) -> bool:
+        """Whether the state is the final one, or the best by a hook's decision, and is not saved yet."""
+        return (self._is_over or self._is_best) and not self._is_saved
+
     def is_save_due(self, step: int) -> bool:
         """Whether a checkpoint is due after a step."""
-        return self._is_over or step % self.run.experiment.save_every == 0
+        return self.must_save() or step % self.run.experiment.save_every == 0
 
     def reach(self, step: int, *, has_skipped: bool = False) -> None:
         """Notes that a step has been dispatched. Skipped steps do not count toward the throughput."""
         if has_skipped:
             self._recorder.restart_rates()
         self._is_over = step == self.run.experiment.steps
+        self._is_best = self._is_saved = False
         self._recorder.reach(step)
 
     def add_metrics(self, step: int, metrics: Mapping[str, float]) -> None:
@@ -150,6 +155,7 @@ class Tracker:
         if result.evaluation:
             self._note(result.step, result.evaluation)
         self._is_over = (self._is_over or result.is_over) and not result.is_stopped
+        self._is_best |= result.is_best
         is_outdated = (result.is_best or result.is_over) and result.step == self.run.first_step
         if is_outdated and coordinator.is_first():
             # This step was saved while the hook was waiting, and is about to be saved again.
@@ -174,6 +180,7 @@ class Tracker:
             extra |= hook.checkpoint_extra()
         extra |= stream_extra(task.stream, step) | ranking(self.run.experiment)
         self._saver.save(step, with_frozen(state, {}), extra)
+        self._is_saved = True
         if coordinator.is_first():
             stablehlo_export.write_programs(self.context.folder, task, trainer, state)
         self._after_write()

@@ -48,7 +48,6 @@ class TrainingLoop:
     step: int
     hooks: Sequence[Hook] = ()
     _is_stopped: bool = False
-    _must_save: bool = False  # A hook has reached the best or the final state.
     # The metrics that are still on the devices, by the first step of their call.
     _pending: dict[int, Metrics] = field(default_factory=dict)
 
@@ -58,9 +57,8 @@ class TrainingLoop:
         is_report_due = call_sizes.report_due(self.run.cadence.report_every, self.step)
         for hook in self.hooks:
             self._call_hook(hook, hook.on_start)
-            if self._must_save and not self._is_stopped:
+            if not self._is_stopped and tracker.must_save():
                 self._evaluate_and_save(range(self.step, self.step + 1))
-
         if not (self._is_stopped or tracker.is_over()):
             self._rehearse()
         with Profiler(self.context.folder, self.run.experiment.profile) as profiler:
@@ -96,8 +94,7 @@ class TrainingLoop:
             if self._is_stopped or not tracker.is_over():
                 self._save_unfinished()
 
-    def _save_unfinished(self) -> None:
-        # A checkpoint of the last step would make the run look complete.
+    def _save_unfinished(self) -> None:  # The last step would make the run look complete.
         if self.run.first_step < self.step < self.run.experiment.steps:
             self._save()
 
@@ -117,14 +114,13 @@ class TrainingLoop:
                 self._save()
                 self.tracker.wait_for_saves()
                 raise NoMemory(f"step {self.step} is saved, but its evaluation {reason}")
-        if self._must_save or any(map(self.tracker.is_save_due, passed)):
+        if any(map(self.tracker.is_save_due, passed)):
             self._save()
 
     def _save(self) -> None:
         self._barrier("save")
         self.tracker.report(self._pending, self.step)
         self.tracker.save(self.state, self.step)
-        self._must_save = False
 
     def _call_hook(
         self, hook: Hook, method: Callable[[State, int, StopRequested], HookResult]
@@ -135,24 +131,18 @@ class TrainingLoop:
         self._barrier(hook.phase)
         # After the last step a stop request is ignored, or the run could never be completed.
         is_last = self.step == self.run.experiment.steps
-        result = method(
-            self.state, self.step, (lambda: False) if is_last else self.context.stop_requested
-        )
+        stop = (lambda: False) if is_last else self.context.stop_requested
+        result = method(self.state, self.step, stop)
         self.tracker.add_metrics(self.step, result.metrics)
-        has_skipped = result.step > self.step
-        if has_skipped:
+        if has_skipped := result.step > self.step:
             self.tracker.report(self._pending, self.step)
             self.tracker.reach(result.step, has_skipped=True)
         self.state, self.step, self._is_stopped = result.state, result.step, result.is_stopped
+        self.tracker.take_over(result)
         if result.error:
             self._save_unfinished()
             self.tracker.wait_for_saves()
             raise Refused(f"step {self.step}: {result.error}")
-        if isinstance(self.tracker, Tracker):
-            self.tracker.take_over(result)
-        self._must_save |= (
-            result.is_best or result.is_over or (has_skipped and self.tracker.is_over())
-        )
         return has_skipped
 
     def _barrier(self, phase: str) -> None:

@@ -107,6 +107,11 @@ class ProgressLines:
         if not evaluated:
             self._of_loss.update(names)
         metrics = [name for name in names if evaluated and name not in self._of_loss]
+        if metrics:  # An evaluation replaces all its earlier metrics, also those that it lacks now.
+            renewed = (*{name.partition("/")[0] + "/" for name in metrics},)
+            self._newest = {
+                k: x for k, x in self._newest.items() if k in line or not k.startswith(renewed)
+            }
         self._newest.update({name: line[name] for name in ("loss", *metrics)})
         if self._update_bar:
             self._update_bar(description=words(self._newest))
