@@ -1,5 +1,6 @@
 """Finds the assistant's turns in a rendered chat, from the lengths of its rendered beginnings."""
 
+import bisect
 import contextlib
 import itertools
 import re
@@ -7,11 +8,12 @@ from collections.abc import Collection
 from functools import lru_cache
 
 from jaxdist.errors import Refused
-from jaxdist.fields.text.chat_records import Chat
+from jaxdist.fields.text.chat_records import Chat, Message
 from jaxdist.fields.text.chat_templates import BEGIN, END, ChatTemplate
 
 Span = tuple[int, int]
 Indices = tuple[int, ...]
+EDGE = "\ufdd2"  # Like `BEGIN` and `END`, it is reserved for internal use.
 
 
 def marked(template: ChatTemplate, chat: Chat, skipped: Collection[int]) -> tuple[str, list[Span]]:
@@ -49,10 +51,43 @@ def marked(template: ChatTemplate, chat: Chat, skipped: Collection[int]) -> tupl
     if lost := [i for i, span in zip(turns, spans, strict=True) if not span and i not in skipped]:
         raise Refused(
             f"the model's chat template changes the text before message {lost[0] + 1} when more "
-            "messages follow, so the assistant's tokens cannot be found; end the chat with this message, "
+            "messages follow, so the assistant's tokens cannot be found; end the chat before it, "
             "or mark them with {% generation %} in the template"
         )
     return text, [span for i, span in zip(turns, spans, strict=True) if span and i not in skipped]
+
+
+def without(
+    template: ChatTemplate, chat: Chat, text: str, spans: list[Span], skipped: Collection[int]
+) -> list[Span]:
+    """Cuts skipped answers and the results of tools out of the turns into which a template merges them."""
+
+    def enclosed(index: int, message: Message) -> Message:
+        content = message.get("content")
+        if not (isinstance(content, str) and (index in skipped or message["role"] == "tool")):
+            return message
+        core = content.strip()
+        return (
+            {**message, "content": content.replace(core, f"{EDGE}{core}{EDGE}", 1)}
+            if core
+            else message
+        )
+
+    messages, parts = [*itertools.starmap(enclosed, enumerate(chat.messages))], [text]
+    if messages != [*chat.messages]:
+        with contextlib.suppress(Refused):
+            parts = re.sub(
+                f"[{BEGIN}{END}]", "", template.render(chat._replace(messages=messages))
+            ).split(EDGE)
+    # A template that looks into these texts renders them in another way now, and their places are unknown.
+    if len(parts) < 3 or len(parts) % 2 == 0 or "".join(parts) != text:
+        return spans
+    edges, kept = [*itertools.accumulate(map(len, parts[:-1]))], []
+    for begin, end in spans:
+        first = bisect.bisect_right(edges, begin)
+        points = [begin, *edges[first : bisect.bisect_left(edges, end)], end]
+        kept += [*itertools.pairwise(points)][first % 2 :: 2]
+    return kept
 
 
 class _Finder:

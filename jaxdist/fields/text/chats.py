@@ -133,7 +133,7 @@ class _Renderer:
         for turn in (text[begin:end].rstrip() for begin, end in spans):
             if not turn.endswith((*self.closing,)):
                 self.closing.update(filter(turn.endswith, self.special))
-        return _Rendered(text, spans)
+        return _Rendered(text, chat_turns.without(template, chat, text, spans, skipped))
 
 
 def _rows(arrays: Arrays, name: str, context: int) -> Rows:

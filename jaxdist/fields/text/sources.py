@@ -1,6 +1,7 @@
 """Finds the data that an argument names: files, patterns, the folder of a data set, or dicts in Python."""
 
 import glob
+import json
 import os
 import re
 import sys
@@ -22,7 +23,7 @@ Given = Files | Sequence[Mapping[str, Any]]
 # The files in the folder of a data set that describe it, or that a program has left there.
 NOT_DATA = re.compile(
     r"(readme|licen[sc]e|citation)(\.\w+)?|(dataset_(infos?|dict)|state)\.json|cache-\w+\.arrow|_[^.]*"
-    r"|.*\.(py|ya?ml|lock)|thumbs\.db|desktop\.ini",
+    r"|.*\.(py|ya?ml|lock|bak|orig|tmp)|.*~|thumbs\.db|desktop\.ini",
     re.IGNORECASE,
 )
 VALIDATION, TEST = {"validation", "valid", "val", "dev", "eval"}, {"test", "testset", "testing"}
@@ -98,15 +99,34 @@ def _in_folder(folder: Path, option: str) -> tuple[list[Path], list[str]]:
     visible = glob.glob("**", root_dir=folder, recursive=True)
     names = sorted(x for x in visible if not (folder / x).is_dir())
     data = [x for x in names if not NOT_DATA.fullmatch(Path(x).name)]
+    data = _as_saved(folder, data)
     if not data:
         raise Refused(f"{option}={str(folder)!r} is a folder without data: {records.EXPECTED}")
-    splits: dict[str, list[str]] = {"train": [], "validation": [], "test": []}
+    splits: dict[str, list[str]] = {"train": [], "other": [], "validation": [], "test": []}
     for name in data:
         words = {*re.findall("[a-z]+", name.lower())}
-        split = "validation" if words & VALIDATION else "test" if words & TEST else "train"
+        split = "validation" if words & VALIDATION else "test" if words & TEST else "other"
         splits["train" if "train" in words else split].append(name)
-    wanted = splits["validation"] or splits["test"] if option == "held_out" else splits["train"]
+    first, second = ("validation", "test") if option == "held_out" else ("train", "other")
+    wanted = splits[first] or splits[second]
     return [folder / x for x in wanted or data], sorted({*names} - {*(wanted or data)})
+
+
+def _as_saved(folder: Path, names: list[str]) -> list[str]:
+    """Keeps the Arrow files that `Dataset.save_to_disk` has listed, which leaves those of earlier saves."""
+    for part in sorted({Path(x).parent for x in names if x.endswith(".arrow")}):
+        if not (state := folder / part / "state.json").exists():
+            continue
+        try:
+            saved = {
+                str(part / x["filename"]) for x in json.loads(state.read_bytes())["_data_files"]
+            }
+        except (ValueError, KeyError, TypeError):
+            raise Refused(f"{state} is damaged: save the data set again") from None
+        if lost := sorted(saved - {*names}):
+            raise Refused(f"{state} lists {listed(lost, 3)}, which the folder lacks: copy it again")
+        names = [x for x in names if x in saved or Path(x).parent != part]
+    return names
 
 
 class Progress:

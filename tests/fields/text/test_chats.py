@@ -70,6 +70,16 @@ def test_only_the_answers_count_with_the_token_that_ends_them(tmp_path, name):
     )
 
 
+def test_a_skipped_answer_does_not_count_in_a_turn_that_the_template_has_merged(tmp_path):
+    template = (
+        "{% for m in messages %}{{ m.content }}"
+        "{% if loop.last or loop.nextitem.role != m.role %}<|im_end|>{% endif %}{% endfor %}"
+    )
+    merged = [*chat("Who?", "Me."), {"role": "assistant", "content": "Bad", "weight": 0}]
+    chats = write_chats(tmp_path / "a.jsonl", [merged, HELD_OUT])
+    assert counted(task_of(chats, template=template).stream.batch(0)) == "Me.<|im_end|>"
+
+
 def test_an_answer_that_begins_like_the_end_of_the_prompt_counts_whole(tmp_path):
     template = TEMPLATE.replace("assistant\n' }}", "assistant\n<think>' }}")
     chats = write_chats(tmp_path / "a.jsonl", [chat("Who?", "<table>"), HELD_OUT])

@@ -150,6 +150,17 @@ def test_the_limit_on_the_unpacked_size_covers_every_format(tmp_path, monkeypatc
             jd.data.text.load(tmp_path / "a", context=8)
 
 
+def test_a_folder_gives_only_its_training_files_and_the_shards_of_its_last_save(tmp_path):
+    (tmp_path / "train").mkdir()
+    for name in ("train/new.arrow", "train/old.arrow", "heldout.jsonl", "train.jsonl.bak"):
+        (tmp_path / name).touch()
+    (tmp_path / "train/state.json").write_text('{"_data_files": [{"filename": "new.arrow"}]}')
+    assert sources.find(tmp_path).files == [tmp_path / "train/new.arrow"]
+    (tmp_path / "train/new.arrow").unlink()
+    with pytest.raises(jd.Refused, match="which the folder lacks"):
+        sources.find(tmp_path)
+
+
 def test_a_folder_gives_each_option_its_split_and_names_the_rest(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(sources, "PROGRESS_SECONDS", 0)
     for name in ("README.md", ".gitattributes", "c4-train.0", "test-0", "validation-0"):
