@@ -230,7 +230,11 @@ def record(
     if _is_longer(facts, known):
         new = _of_any_length(known) | facts
     if may_extend and json.dumps(new) != json.dumps(known):
-        paths.write(root / RECORD, _text(opened(root, key)[0], new))
+        # On a disk, sites that write at the same time must not share a temporary file.
+        draft = root / (RECORD if paths.is_remote(root) else f"{RECORD}.{secrets.token_hex(8)}")
+        paths.write(draft, _text(opened(root, key)[0], new))
+        if draft.name != RECORD:
+            draft.replace(root / RECORD)
     return new
 
 

@@ -1,6 +1,7 @@
 """The records, the locks and the settings of sites, on a disk and in object storage."""
 
 import dataclasses
+import functools
 import threading
 
 import pytest
@@ -9,7 +10,7 @@ from jaxdist.errors import NoRoom, Refused
 from jaxdist.joint import agreement, presence, rounds, transport
 from jaxdist.joint.settings import Joint
 from jaxdist.joint.shared_folder import Shared
-from jaxdist.storage import lease, paths, retries
+from jaxdist.storage import lease, paths, retries, transfers
 
 
 @pytest.fixture(params=["disk", "memory"])
@@ -94,6 +95,12 @@ def test_a_damaged_list_of_members_is_rejected(root):
         paths.write(root.path("members/1"), text)
         with pytest.raises(Refused, match="was not written by jaxdist"):
             rounds.read(root, 1)
+
+
+def test_sites_may_extend_a_training_at_the_same_time(tmp_path):
+    for steps in range(1, 20):
+        extend = functools.partial(agreement.record, tmp_path, {"steps": steps}, may_extend=True)
+        assert [x["steps"] for x in transfers.together(*[extend] * 4)] == [steps] * 4
 
 
 def test_job_and_jobs_are_other_names_of_site_and_sites():

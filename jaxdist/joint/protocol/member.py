@@ -81,7 +81,9 @@ class Member:
         for name, sites in self._verdict.sites.items() if self._verdict else ():
             metrics = self._verdict.metrics if self._verdict else {}
             values = (f"{k} {x:.4g}" for k, x in metrics.items() if k.startswith(f"{name}/"))
-            self._log(f"on the pooled examples of {listed(sites)}: {', '.join(values)}")
+            self._log(
+                f"the final model on the pooled examples of {listed(sites)}: {', '.join(values)}"
+            )
         self._narrator.end(self._position.taken, self._record)
         yield from cleanup.after_training(self._rules, self._position)
 

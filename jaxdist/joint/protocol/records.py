@@ -137,7 +137,7 @@ class Report(NamedTuple):
     Attributes:
       sums: the sums and counts of each evaluation that the site shares.
       votes: for "stop" and "best", what the site's own metrics say, if it has the criterion and its metric.
-        None means that it has no earlier value to compare with.
+        None means that it has no earlier value to compare with. A "veto" rules out a new best model.
       changed_at: the step after which the site has changed its evaluations; earlier metrics no longer count.
     """
 

@@ -38,6 +38,7 @@ from jaxdist.type_aliases import Log
 # differently.
 NORM, SAME = "norm", 1e-3
 FIXED, INITIAL, PROBE = "frozen and plain arrays", "initial arrays", "model on made-up inputs"
+STOP = "stopping criterion"
 SAME_ARRAY = 1e-2  # The tolerance for the sketch of an initial array.
 
 
@@ -108,6 +109,7 @@ def write(run: PreparedRun, params: Any, context: RunContext, position: Position
         tracing = digests.of_texts(sorted(fingerprint.versions().items()))
         for name, digest in formula_digests(trainer, state).items():
             facts[f"{agreement.FORMULA}{name}, traced by {tracing}"] = digest
+        more[STOP] = [tracing, digests.of_function(run.config.stop)]
         root, key = joint.root, joint.key
         may_extend = agreement.belongs(root, folder)
         # The arrays are compared before the training is extended, and again because another site may have
@@ -115,6 +117,10 @@ def write(run: PreparedRun, params: Any, context: RunContext, position: Position
         _compare_arrays(root, agreement.opened(root, key)[1], more)
         known = agreement.record(root, facts, more=more, key=key, may_extend=may_extend)
         _compare_arrays(root, known, more)
+        if begins and known.get(STOP, [""])[0] == tracing and known[STOP] != more[STOP]:
+            context.log(
+                "warning: this site has another stop= than the first one, and either may end the training"
+            )
         if PROBE in more:
             _compare_functions(root, known.get(PROBE), more[PROBE], context.log)
         if joint.sites > 1 and (line := _skipped_comparison(known, facts)):

@@ -20,7 +20,7 @@ from jaxdist.storage.metric_records import POOLED
 from jaxdist.tasks.base import Pooling
 from jaxdist.tasks.pooling import pooling_of
 
-STOP, BEST = "stop", "best"
+STOP, BEST, VETO = "stop", "best", "veto"
 
 
 def intervals(experiment: Experiment, joint: Joint) -> list[int]:
@@ -86,6 +86,8 @@ class SharedEvaluation:
         if (metric := experiment.keep.best or "") in now:
             then = history.get(best, {}).get(metric)
             votes[BEST] = None if then is None else self._is_better(now[metric], then)
+        elif metric in _with_both_names(self.local[step]) and metric in history.get(best, {}):
+            votes[VETO] = True  # The metric was finite for the best model, and is not for this one.
         sums = {name: self._sums(name, x) for name, x in merged.items()}
         return Report({name: x for name, x in sums.items() if x}, votes, self._changed_at)
 
@@ -160,6 +162,7 @@ class SharedEvaluation:
         if (is_best := self._is_best(name, ranked, best)) is None:
             is_outdated = 0 < now.best <= changed_at
             is_best = bool(bests) and (is_outdated or bests.count(True) >= bests.count(False))
+        is_best = is_best and not any(VETO in x.votes for x in reports.values())
         return (now._replace(best=step, sums=ranked) if is_best else now)._replace(stop=stop)
 
     def _pooled(self, name: str, each: Sequence[Mapping[str, Any]]) -> dict[str, float]:

@@ -15,6 +15,7 @@ from jaxdist.errors import Refused
 from jaxdist.execution.model_calls import on_split_model, to_evaluate
 from jaxdist.processes import coordinator
 from jaxdist.processes.global_arrays import on_host
+from jaxdist.run import saved_state
 from jaxdist.run.context import RunContext
 from jaxdist.run.evaluation_checks import directions
 from jaxdist.run.export.exported_model import load_model, shape_of
@@ -22,7 +23,7 @@ from jaxdist.run.loop import samples
 from jaxdist.run.loop.preparing import PreparedRun
 from jaxdist.run.reports.quality_section import QUALITY
 from jaxdist.run.reports.sample import read_sample
-from jaxdist.storage import paths
+from jaxdist.storage import manifest, paths
 from jaxdist.storage.metric_records import may_be_evaluated, stream_metrics
 from jaxdist.terminal import printable
 
@@ -137,6 +138,12 @@ def finish_run(
         _report(run, context, state)
     evaluated = deque(stream_metrics(folder, wanted=may_be_evaluated), maxlen=1)
     last = evaluated.pop() if evaluated else {}
+    if finished and experiment.joint is not None and last.get("step") != step:
+        # A site that has resumed or joined at its last evaluation has it only in its checkpoint.
+        extra = manifest.read_extra(folder / saved_state.CHECKPOINTS / str(step))
+        newest = next(iter(deque(stream_metrics(folder), maxlen=1)), {})
+        training = {name: x for name, x in newest.items() if "/" not in name}
+        last = training and {**training, **extra.get(saved_state.EVALUATION, {}), "step": step}
     module = Shapes(jax.tree.map(shape_of, jax.eval_shape(run.trainer.programs.readout, state)))
     return Outcome(step, finished, last, folder, module)
 

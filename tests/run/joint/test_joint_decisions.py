@@ -104,6 +104,7 @@ def test_without_shared_metrics_sites_stop_when_all_want_to(tmp_path):
 
     lines = []
     assert [(x.step, "valid/pooled_loss" in x.last) for x in both(train)] == [(6, False)] * 2
+    assert sum("has another stop=" in line for line in lines) == 1
     assert sum("examples are fewer than min_examples=31" in line for line in lines) == 2
 
 
@@ -141,6 +142,7 @@ def test_a_site_below_the_minimum_ends_and_its_resumed_round_can_be_the_last(tmp
         train(0, joint={"min_sites": 2, "deadline_seconds": 0})
     ends = both(partial(train, joint={"min_sites": 2}))
     np.testing.assert_allclose([x.params for x in ends], model_at(2), rtol=1e-6)
+    assert ends[0].last["valid/loss"] == pytest.approx(errors(model_at(2), 1)["loss"], rel=1e-2)
 
 
 def test_a_site_with_another_outer_step_is_stopped_and_then_takes_over_the_model(
