@@ -36,6 +36,8 @@ def chat_of(record: Mapping[str, Any], columns: Sequence[str]) -> Chat:
     >>> chat_of({"q": "Who?", "a": "Me."}, ["q", "a"]).messages
     [{'role': 'user', 'content': 'Who?'}, {'role': 'assistant', 'content': 'Me.'}]
     """
+    if columns[2:]:  # This field becomes a message of its own below.
+        columns = [name for name in columns if name != "system"]
     given = _exchange(record, columns) if columns[1:] else _objects(record, columns[0])
     messages = [_message(x, number) for number, x in enumerate([*_history(record), *given], 1)]
     if not any(message["role"] == "assistant" for message in messages):
@@ -66,7 +68,11 @@ def _exchange(record: Mapping[str, Any], columns: Sequence[str]) -> list[Message
     else:
         prompt = [{"role": "user", "content": "\n\n".join(record[x] for x in asked if record[x])}]
     if is_list(record[answer]):
-        return prompt + _objects(record, answer)
+        messages = _objects(record, answer)
+        # Preference data often repeat the prompt at the start of the answer.
+        first = [x.get("content") for x in messages[: len(prompt)]]
+        is_repeated = messages[len(prompt) :] and first == [x.get("content", "") for x in prompt]
+        return prompt + messages[len(prompt) * bool(is_repeated) :]
     return [*prompt, {"role": "assistant", "content": record[answer]}]
 
 
@@ -82,7 +88,7 @@ def _message(given: Message, number: int) -> Message:
     """A checked message, without the fields that are null."""
     message = {name: x for name, x in given.items() if x is not None}
     if "role" not in message and "from" in message:
-        role, value = str(message.pop("from")), message.pop("value", None)
+        role, value = str(message.pop("from")).lower(), message.pop("value", None)
         if role == "function_call":
             message |= {"role": "assistant", "content": "", "tool_calls": value}
         else:
@@ -92,6 +98,9 @@ def _message(given: Message, number: int) -> Message:
             f'message {number} has the "role" {message.get("role")!r:.40}: expected system, user, '
             "assistant or tool"
         )
+    for name in ("train", "loss"):  # Other trainers have these names for a weight.
+        if message["role"] == "assistant" and isinstance(message.get(name), bool):
+            message.setdefault("weight", int(message.pop(name)))
     if "function_call" in message and "tool_calls" not in message:
         message["tool_calls"] = message.pop("function_call")
     if calls := [*map(_call, _objects(message, "tool_calls"))]:

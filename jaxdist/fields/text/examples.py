@@ -116,6 +116,9 @@ class Reader:
         for columns in [named] if named else known:
             if fields.get(columns[0]) is not None and fields.get(columns[-1]) is not None:
                 return columns
+        for columns in [named] if named else known:
+            if nulls := [x for x in (columns[0], columns[-1]) if fields.get(x, "") is None]:
+                raise Refused(f'it has no "{nulls[0]}", but null; fill it in, or remove the record')
         names = [f"{name!r:.40}" for name, x in fields.items() if x is not None]
         wanted = " and ".join(f'"{x}"' for x in named) or '"text" and no chat'
         raise Refused(
@@ -124,7 +127,11 @@ class Reader:
         )
 
     def _is_chat(self, record: Record, columns: Columns) -> bool:
-        is_list = columns != TEXT and chat_records.is_list(record.value[columns[0]])
+        value = record.value[columns[0]]
+        is_json = isinstance(value, str) and bool(
+            re.match(r'\s*\[\s*\{\s*"(role|content|from)"', value)
+        )
+        is_list = columns != TEXT and (is_json or chat_records.is_list(value))
         return is_list or len(columns) > 1 or columns in CHATS
 
     def _count(self, record: Record, columns: Columns, others: Columns) -> None:

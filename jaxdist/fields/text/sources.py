@@ -26,7 +26,8 @@ NOT_DATA = re.compile(
     r"|.*\.(py|ya?ml|lock|bak|orig|tmp)|.*~|thumbs\.db|desktop\.ini",
     re.IGNORECASE,
 )
-VALIDATION, TEST = {"validation", "valid", "val", "dev", "eval"}, {"test", "testset", "testing"}
+VALIDATION = {"validation", "valid", "val", "dev", "eval", "evaluation", "heldout", "holdout"}
+TEST = {"test", "testset", "testing"}
 PROGRESS_SECONDS = 10
 
 
@@ -104,9 +105,13 @@ def _in_folder(folder: Path, option: str) -> tuple[list[Path], list[str]]:
         raise Refused(f"{option}={str(folder)!r} is a folder without data: {records.EXPECTED}")
     splits: dict[str, list[str]] = {"train": [], "other": [], "validation": [], "test": []}
     for name in data:
-        words = {*re.findall("[a-z]+", name.lower())}
+        words = {x.lower() for x in re.findall("[A-Z]?[a-z]+|[A-Z]+", name)}
         split = "validation" if words & VALIDATION else "test" if words & TEST else "other"
-        splits["train" if "train" in words else split].append(name)
+        # A book may have that word in its title.
+        is_title = name.endswith(".txt") and not re.search(
+            r"(?i)(^|/)train|train[\W\d_]*txt$", name
+        )
+        splits["train" if "train" in words and not is_title else split].append(name)
     first, second = ("validation", "test") if option == "held_out" else ("train", "other")
     wanted = splits[first] or splits[second]
     return [folder / x for x in wanted or data], sorted({*names} - {*(wanted or data)})

@@ -127,6 +127,11 @@ def _class_of(settings: Mapping[str, Any]) -> str:
 def difference(tokenizer: Any, *, is_gpt: bool) -> str:
     """A log message if transformers would split texts differently from the saved file; otherwise empty."""
     settings = {"tokenizer_class": GPT2, **to_save(tokenizer, is_gpt=is_gpt)}
+    if settings.get("split_special_tokens"):
+        return f"transformers follows split_special_tokens of {FILE}; the training keeps these tokens whole"
+    further = (x for x in settings.get("additional_special_tokens") or () if isinstance(x, str))
+    if lacking := [x for x in further if plain(tokenizer).token_to_id(x) is None]:
+        return f"transformers adds the token {lacking[0]!r} of {FILE}; the training follows {hub.TOKENIZER}"
     if (kind := _class_of(settings)) not in (GPT2, LLAMA, QWEN):
         return ""
 

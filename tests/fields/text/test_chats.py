@@ -13,6 +13,7 @@ from jax.sharding import Mesh
 from small_llama import MODEL, TEMPLATE, chat, random_params, tokenizer, write_chats
 
 import jaxdist as jd
+from jaxdist.fields.text.chat_records import chat_of
 from jaxdist.fields.text.chat_templates import ChatTemplate
 
 CHAT = chat("Who?", " Größe 🙂", "Why?", "So.")
@@ -297,3 +298,12 @@ def test_the_rendered_messages_grow_linearly_with_the_turns(tmp_path, monkeypatc
     _, log = answers(tmp_path, {"messages": CHAT * 100}, template=THINKING)
     assert "1 lose the end of an answer" in log
     assert sum(sizes) < 10 * 400, "all beginnings of the chat have 80,000 messages"
+
+
+def test_no_part_of_a_prompt_is_doubled_and_other_names_of_a_weight_are_read():
+    system = {"role": "system", "content": "Be brief."}
+    record = {"system": "Be brief.", "q": "Who?", "a": "Me.", "chosen": chat("Who?", "Me.")}
+    for columns in (["system", "q", "a"], ["q", "chosen"]):
+        assert chat_of(record, columns).messages == [system, *chat("Who?", "Me.")]
+    record["chosen"][1]["train"] = False
+    assert chat_of(record, ["chosen"]).messages[-1]["weight"] == 0
