@@ -21,6 +21,7 @@ from pages import Block, assert_shown, blocks, outputs, sections
 from source_tree import ROOT
 
 from jaxdist.cli import main
+from jaxdist.run.config.command_line import SITE_FLAGS
 
 sys.path.append(str(ROOT / "docs" / "site"))
 import contents
@@ -138,6 +139,7 @@ def test_the_commands_on_the_pages_have_their_options(capsys):
                 block.code for block in blocks(text_of(page)) if "def experiment" in block.code
             ]
             keywords = set(re.findall(r"(\w+): ", "".join(sources)))
+            keywords |= {new for old, new in SITE_FLAGS.items() if old in keywords}
             known = helps[command] + (helps["train"] if "--" in arguments else "")
             unknown += [
                 f"{page}: jaxdist {command} {option}"
