@@ -91,17 +91,20 @@ def _decompressor(kind: str, handle: io.BufferedReader) -> Any:
 
 def _xz_chunks(handle: io.BufferedReader) -> Iterator[bytes]:
     """`lzma.open` would stop without a word at padding, or at a later stream that is damaged."""
-    data = b""
+    data = chunk = b""
     while data := data or handle.read(CHUNK_BYTES):
         if data := data.lstrip(b"\0"):
             stream = lzma.LZMADecompressor(lzma.FORMAT_XZ)
             while not stream.eof:
                 if stream.needs_input and not (data := data or handle.read(CHUNK_BYTES)):
                     raise EOFError("it ends too early")
-                chunk, data = stream.decompress(data, CHUNK_BYTES), b""
-                if chunk:
+                chunk, data = chunk + stream.decompress(data, CHUNK_BYTES - len(chunk)), b""
+                if len(chunk) == CHUNK_BYTES:  # The first chunk has to show the format.
                     yield chunk
+                    chunk = b""
             data = stream.unused_data
+    if chunk:
+        yield chunk
 
 
 def decoded(

@@ -43,8 +43,8 @@ def chat_of(record: Mapping[str, Any], columns: Sequence[str]) -> Chat:
     if not any(message["role"] == "assistant" for message in messages):
         raise Refused("no message is the assistant's, so there is nothing to learn from; remove it")
     if record.get("system"):
-        system = _message({"role": "system", "content": record["system"]}, 0)
-        messages = messages if messages[0] == system else [system, *messages]
+        first = _message({"role": "system", "content": record["system"]}, 0)
+        messages = messages if messages[0] == first else [first, *messages]
     variables = _object(record.get("chat_template_kwargs") or {}, '"chat_template_kwargs"')
     lists = {name: x for name in ("tools", "documents") if (x := _list(record, name))}
     if "tools" in lists:
