@@ -239,6 +239,8 @@ def about(model: GPT | Llama, tokenizer: Any) -> dict[str, Any]:
         if remark := tokenizer_settings.difference(tokenizer, is_gpt=isinstance(model, GPT)):
             metadata["tokenizer_remark"] = remark
     config = gpt2.config_of(model, {}) if isinstance(model, GPT) else llama.config_of(model, {})
+    if not (isinstance(model, Llama) or model.generation_config):
+        return {"config": config, **metadata}
     return {"config": config, "generation_config": model.generation_config.unfreeze(), **metadata}
 
 
