@@ -3,6 +3,7 @@
 import os
 from dataclasses import dataclass, fields
 from pathlib import Path
+from typing import Literal
 
 from jaxdist.arguments import check_count, check_number, check_period, is_whole
 from jaxdist.compress import Compressor, Feedback
@@ -62,8 +63,7 @@ class Joint:
         worth waiting for.
       compressor: compresses what a site writes, for a slow network: `jd.compress.int8()` needs a quarter of
         the bytes, `jd.compress.int4()` a seventh. Without one the sites exchange float32. With
-        `jd.compress.error_feedback(...)` a site keeps its residual in memory, and loses it when it is
-        restarted or left out.
+        `jd.compress.error_feedback(...)` a site stores its residual beside each checkpoint.
       workers: the number of workers of all sites; set by the run.
       topology: which sites average with each other: `jd.topology.ring(sites)` for gossip, in which a site
         reads only what its neighbors write, however many sites there are. The last outer step averages over
@@ -86,6 +86,15 @@ class Joint:
       min_examples: an evaluation with fewer examples at this site is not shared.
       job: the earlier name of `site`.
       jobs: the earlier name of `sites`.
+      wait_for_restart: whether the others wait for a site that has died, up to `deadline_seconds`. It then
+        repeats its steps, and the result is that of a training without the failure. With False, they leave
+        it out as soon as its lock shows that it is gone, and do not wait while it catches up.
+      initial_sites: the training begins with the sites below this number, and the others join whenever they
+        are started. None means all `sites`.
+      route: with "gather", each site reads the messages of all others. With "exchange", each averages one
+        slice of all messages and publishes it, so that it moves less than three messages, however many sites
+        there are; a compressor is then applied a second time. None means "exchange" where that saves bytes
+        and there is no compressor, robust aggregator or topology.
 
     Raises:
       Refused: `site` is out of range, a number is not positive, or `compressor` is not a compressor.
@@ -115,6 +124,9 @@ class Joint:
     min_sites: int | None
     share_metrics: bool
     min_examples: int
+    wait_for_restart: bool = True
+    initial_sites: int | None = None
+    route: Literal["gather", "exchange"] | None = None
 
     def __init__(
         self,
@@ -135,6 +147,9 @@ class Joint:
         min_examples: int = 10,
         job: int | None = None,
         jobs: int | None = None,
+        wait_for_restart: bool = True,
+        initial_sites: int | None = None,
+        route: Literal["gather", "exchange"] | None = None,
     ) -> None:
         # The earlier names take precedence, because `dataclasses.replace(joint, job=1)` passes both.
         site, sites = site if job is None else job, sites if jobs is None else jobs
@@ -160,7 +175,7 @@ class Joint:
         check_number("deadline_seconds", seconds, write="deadline_seconds=600", what=what)
         if self.round_seconds is not None:
             check_number("round_seconds", self.round_seconds, write="round_seconds=60", zero=False)
-        for name in ("quorum", "min_sites"):
+        for name in ("quorum", "min_sites", "initial_sites"):
             if (count := getattr(self, name)) is not None:
                 if not is_whole(count) or not 1 <= count <= self.sites:
                     raise Refused(
@@ -171,8 +186,11 @@ class Joint:
         if self.weight is not None:
             check_number("weight", self.weight, write="weight=len(examples)", zero=False)
         object.__setattr__(self, "min_examples", check_count("min_examples", self.min_examples))
-        if not isinstance(self.share_metrics, bool):
-            raise Refused(f"share_metrics={self.share_metrics!r}: expected True or False")
+        for name in ("share_metrics", "wait_for_restart"):
+            if not isinstance(getattr(self, name), bool):
+                raise Refused(f"{name}={getattr(self, name)!r}: expected True or False")
+        if self.route not in (None, "gather", "exchange"):
+            raise Refused(f'route={self.route!r}: expected "gather", "exchange" or None')
         if self.key_file is not None:
             sealing.check_name(self.key_file)
         if isinstance(self.compressor, Feedback):

@@ -88,6 +88,7 @@ def _site_options(config: Config) -> dict[str, Any]:
     """
     joint = config.experiment.joint
     names = "folder", "deadline_seconds", "quorum", "min_sites", "round_seconds", "key_file"
+    names += "wait_for_restart", "initial_sites"
     given = {name: as_json(getattr(joint, name, None)) for name in names}
     return {name: x for name, x in given.items() if joint and config.keywords.get(name) == x}
 

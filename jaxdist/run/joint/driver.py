@@ -3,18 +3,33 @@
 import concurrent.futures
 import contextlib
 import time
-from collections.abc import Callable, Iterator
-from typing import Any
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, Protocol
 
+from jaxdist.algorithms.base import State
 from jaxdist.errors import Refused
 from jaxdist.joint.protocol import requests
+from jaxdist.joint.protocol.records import Report, Verdict
 from jaxdist.joint.transport import Transport
 from jaxdist.processes import coordinator, keepalive
-from jaxdist.run.joint.shared_evaluation import SharedEvaluation
 from jaxdist.run.joint.site_arrays import SiteArrays
 from jaxdist.run.loop.hooks import StopRequested
 
 RETURN, RAISE = "return", "raise"
+
+
+class Evaluations(Protocol):
+    """The answers to the requests `Evaluate` and `Judge`."""
+
+    def report(self, state: State, step: int, earlier: Sequence[int], best: int) -> Report:
+        """Evaluates the current model."""
+        ...
+
+    def judge(
+        self, step: int, reports: Mapping[int, Report], earlier: Sequence[Verdict]
+    ) -> Verdict:
+        """Decides for all sites."""
+        ...
 
 
 class Driver:
@@ -24,7 +39,7 @@ class Driver:
         self,
         transport: Transport,
         arrays: SiteArrays,
-        evaluation: SharedEvaluation,
+        evaluation: Evaluations,
         heartbeat: Callable[[], None],
     ) -> None:
         self._transport, self._arrays, self._evaluation = transport, arrays, evaluation

@@ -19,9 +19,8 @@ from jaxdist.execution import frozen, program, state_sharding
 from jaxdist.execution.trainer import Trainer
 from jaxdist.features.ema import Averaged, WithAverages
 from jaxdist.features.partitioned_algorithm import WithStatistics
-from jaxdist.reduction import robust, shards
-from jaxdist.reduction.robust_sharded import aggregate_shards
 from jaxdist.run.joint.encoding import encode_delta
+from jaxdist.run.joint.robust_votes import robust_sum
 from jaxdist.run.joint.sketches import sketch_of_tree
 from jaxdist.type_aliases import PyTree
 
@@ -163,54 +162,16 @@ def outer_programs(
     )
     if outer.reducer is None:
         return programs
-    return _with_robust_aggregator(programs, outer.reducer, over_workers)
+    vote, aggregate = robust_sum(
+        outer.reducer, over_workers, decoded=partial(add, None), agreed_of=programs.agreed
+    )
+    return programs._replace(add=vote, aggregate=aggregate)
 
 
 def _sketch(agreed: PyTree) -> jax.Array:
     """Statistics and averages are left out. They forget a difference, and their size could hide one."""
     is_wrapped = isinstance(agreed, (Averaged, *WITH_VALUES))
     return _sketch(agreed.algorithm) if is_wrapped else sketch_of_tree(agreed)
-
-
-def _with_robust_aggregator(
-    plain: OuterPrograms, rule: reduction.Robust, over_workers: Callable[..., Any]
-) -> OuterPrograms:
-    """The programs with a robust aggregator in place of the mean.
-
-    Each worker holds its shard of every message.
-    """
-    share = jax.jit(over_workers(shards.share, (None,), 0))
-
-    def of_worker(each: list[PyTree], weights: jax.Array, agreed: PyTree) -> PyTree:
-        stacked = jax.tree.map(lambda *x: jnp.stack(x), *each)
-        if isinstance(agreed, Averaged):
-            return of_worker(each, weights, agreed.algorithm)
-        if not isinstance(agreed, WITH_VALUES):
-            return aggregate_shards(rule, stacked, weights, agreed.params, agreed.residual)
-        # Statistics are values and not deltas, so norm clipping does not apply to them.
-        statistics = aggregate_shards(
-            robust.median(), stacked.statistics, weights, agreed.statistics, ()
-        )
-        return type(agreed)(
-            of_worker([x.algorithm for x in each], weights, agreed.algorithm), statistics
-        )
-
-    reduce = jax.jit(over_workers(of_worker, (0, None, None), None))
-
-    def aggregate(votes: list[tuple[PyTree, float]], _: float, before: Any) -> tuple[PyTree, float]:
-        agreed = plain.agreed(before) if isinstance(before, State) else before
-        return reduce([x for x, _ in votes], np.array([weight for _, weight in votes]), agreed), 1.0
-
-    merged = jax.jit(lambda a, b, part: jax.tree.map(lambda x, y: (1 - part) * x + part * y, a, b))
-
-    def add(total: Any, mean: PyTree, weight: float = 1.0, is_same_site: bool = False) -> Any:
-        votes, vote, weight = [*(total or [])], share(plain.add(None, mean)), float(weight)
-        if is_same_site:
-            earlier, before = votes.pop()
-            vote, weight = merged(earlier, vote, weight / (before + weight)), before + weight
-        return [*votes, (vote, weight)]
-
-    return plain._replace(add=add, aggregate=aggregate)
 
 
 def _layout(trainer: Trainer) -> Layout:

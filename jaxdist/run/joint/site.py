@@ -2,29 +2,19 @@
 
 import contextlib
 from collections.abc import Iterator
-from functools import partial
 from typing import Any
 
 from jaxdist.algorithms.base import State
-from jaxdist.errors import NoRoom, Refused
-from jaxdist.joint import checks, presence, transport
-from jaxdist.joint.protocol.member import Member, Outcome
-from jaxdist.joint.protocol.records import Verdict
-from jaxdist.joint.protocol.requests import Procedure
-from jaxdist.joint.protocol.rules import Position
+from jaxdist.joint import checks
+from jaxdist.joint.protocol.member import Outcome
 from jaxdist.joint.settings import Joint
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.context import RunContext
 from jaxdist.run.joint import input_encoding, joint_record, site_rules
-from jaxdist.run.joint.driver import Driver
-from jaxdist.run.joint.input_encoding import on_first_process
-from jaxdist.run.joint.outer_programs import outer_programs
-from jaxdist.run.joint.round_timer import RoundTimer
 from jaxdist.run.joint.shared_evaluation import SharedEvaluation, pooled_names
-from jaxdist.run.joint.site_arrays import SiteArrays
+from jaxdist.run.joint.site_exchange import SiteExchange, site_lock
 from jaxdist.run.loop.hooks import HookResult, StopRequested
 from jaxdist.run.loop.preparing import PreparedRun
-from jaxdist.run.record import folder_lock
 from jaxdist.type_aliases import PyTree
 
 
@@ -35,23 +25,8 @@ def joining(joint: Joint, config: Config, context: RunContext) -> Iterator["Site
     Raises:
       Refused: another run has this number, the store or the key is wrong, or the inputs do not fit.
     """
-    with contextlib.ExitStack() as stack:
-        try:
-            folder = presence.lock_folder(joint.root, joint.site)
-            lock = stack.enter_context(
-                folder_lock.locked(folder, log=context.log, now=context.watch.now)
-            )
-        except Refused as error:
-            raise Refused(
-                f"site {joint.site} of {joint.sites} cannot begin: {str(error).removeprefix('--workdir ')}; "
-                "every site needs its own number"
-            ) from None
-        if joint.sites > 1:
-            on_first_process(
-                context.heartbeat, partial(transport.check_store, joint.root, joint.site)
-            )
-        config = input_encoding.agree(joint, config, context)
-        yield SiteHook(joint, config, context._replace(assert_lock_held=lock))
+    with site_lock(joint, context) as locked:
+        yield SiteHook(joint, input_encoding.agree(joint, config, context), locked)
 
 
 class SiteHook:
@@ -92,48 +67,42 @@ class SiteHook:
             )
         for warning in checks.warnings_of(joint, run.experiment.algorithm):
             context.log(warning)
-        programs = outer_programs(run.trainer, joint.compressor, weights=weights)
-        store = transport.Transport(shared, joint.site, context.assert_lock_held)
-        self._member = Member(rules, self._position, context.log)
-        self._arrays = SiteArrays(rules, shared, programs, context, run.state)
         self._evaluation = SharedEvaluation(run, joint, context)
-        self._driver = Driver(store, self._arrays, self._evaluation, context.heartbeat)
-        self._timer = RoundTimer(
-            joint.round_seconds or 0.0, partial(on_first_process, context.heartbeat)
+        self._exchange = SiteExchange(
+            joint,
+            rules,
+            self._position,
+            run.trainer,
+            context,
+            shared=shared,
+            weights=weights,
+            evaluation=self._evaluation,
         )
-        with self._driver.running():
+        with self._exchange.running():
             yield
-            if on_first_process(context.heartbeat, self._has_folder):
-                self._driver.run(self._member.finish(), lambda: False)
 
     def on_start(self, state: State, step: int, stop: StopRequested) -> HookResult:
         """Finishes an interrupted outer step, or catches up with the other sites."""
-        return self._run(self._member.join(step), state, step, stop)
+        return self._result(*self._exchange.join(state, step, stop))
 
     def is_due(self, step: int) -> bool:
-        """Whether a round ends after this step."""
-        if self._rules.round_seconds:
-            return step == self._rules.steps or self._timer.is_over(step)
-        return step % self._rules.period == 0
+        """Whether a message is sent or applied after this step."""
+        return self._exchange.is_due(step)
 
     def after_step(self, state: State, step: int, stop: StopRequested) -> HookResult:
         """Exchanges updates with the other sites, and takes the outer step."""
-        return self._run(self._member.exchange(step), state, step, stop)
+        return self._result(*self._exchange.after_step(state, step, stop))
 
     def checkpoint_extra(self) -> dict[str, Any]:
         """The round that this site is in."""
         return site_rules.as_extra(self._position, self._rules)
 
-    def _run(
-        self, procedure: Procedure[Outcome], state: State, step: int, stop: StopRequested
-    ) -> HookResult:
-        self._arrays.state, self._arrays.step = state, step
-        outcome, before = Outcome(*self._driver.run(procedure, stop)), self._position
-        self._position = position = Position(*outcome.position)
-        self._timer.begin(outcome.step, outcome.seconds)
-        pooled = pooled_names(Verdict(*outcome.verdict).metrics) if outcome.verdict else {}
+    def _result(self, state: State, outcome: Outcome) -> HookResult:
+        before, position = self._position, outcome.position
+        self._position = position
+        pooled = pooled_names(outcome.verdict.metrics) if outcome.verdict else {}
         return HookResult(
-            self._arrays.state,
+            state,
             outcome.step,
             outcome.metrics,
             is_stopped=outcome.is_interrupted,
@@ -142,11 +111,3 @@ class SiteHook:
             is_best=position.best == outcome.step != before.best,
             is_over=position.is_stopped_early,
         )
-
-    def _has_folder(self) -> bool:
-        """The user may remove the shared folder as soon as one site has ended."""
-        try:
-            self._context.assert_lock_held()
-        except NoRoom:
-            return False
-        return True

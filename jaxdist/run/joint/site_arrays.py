@@ -9,7 +9,6 @@ from typing import Any
 
 import jax
 
-from jaxdist.algorithms.base import State
 from jaxdist.checkpoint.host_copies import SMALL_BYTES
 from jaxdist.errors import NotFinite, Refused
 from jaxdist.joint import messages
@@ -44,9 +43,9 @@ class SiteArrays:
         shared: Shared,
         programs: OuterPrograms,
         context: RunContext,
-        state: State,
     ) -> None:
-        self.state, self.step = state, 0
+        self.state: Any = None
+        self.step = 0
         self._rules, self._shared, self._programs, self._context = rules, shared, programs, context
         self._message: Any = None
         self._shapes: Message | None = None

@@ -1,0 +1,124 @@
+"""Joins the protocol, the transport and the arrays of a site, whichever loop takes its local steps."""
+
+import contextlib
+from collections.abc import Iterator
+from functools import partial
+
+import numpy as np
+
+from jaxdist.algorithms.base import State
+from jaxdist.errors import NoRoom, Refused
+from jaxdist.execution.trainer import Trainer
+from jaxdist.joint import presence, transport
+from jaxdist.joint.protocol.member import Member, Outcome
+from jaxdist.joint.protocol.records import Verdict
+from jaxdist.joint.protocol.requests import Procedure
+from jaxdist.joint.protocol.rules import Position, Rules
+from jaxdist.joint.settings import Joint
+from jaxdist.joint.shared_folder import Shared
+from jaxdist.run.context import RunContext
+from jaxdist.run.joint.driver import Driver, Evaluations
+from jaxdist.run.joint.input_encoding import on_first_process
+from jaxdist.run.joint.outer_programs import outer_programs
+from jaxdist.run.joint.round_timer import RoundTimer
+from jaxdist.run.joint.site_arrays import SiteArrays
+from jaxdist.run.loop.hooks import StopRequested
+from jaxdist.run.record import folder_lock
+
+
+@contextlib.contextmanager
+def site_lock(joint: Joint, context: RunContext) -> Iterator[RunContext]:
+    """Locks the number of this site in the shared folder, and yields a context that checks this lock.
+
+    Raises:
+      Refused: another run has this number, or the store has no conditional writes.
+    """
+    with contextlib.ExitStack() as stack:
+        try:
+            folder = presence.lock_folder(joint.root, joint.site)
+            lock = stack.enter_context(
+                folder_lock.locked(folder, log=context.log, now=context.watch.now)
+            )
+        except Refused as error:
+            raise Refused(
+                f"site {joint.site} of {joint.sites} cannot begin: {str(error).removeprefix('--workdir ')}; "
+                "every site needs its own number"
+            ) from None
+        if joint.sites > 1:
+            on_first_process(
+                context.heartbeat, partial(transport.check_store, joint.root, joint.site)
+            )
+        yield context._replace(assert_lock_held=lock)
+
+
+class SiteExchange:
+    """The outer steps of a site. All its processes call each method together, inside `running`.
+
+    Args:
+      trainer: gives the mesh, and the algorithm with its outer step.
+      context: the result of `site_lock`.
+      weights: the weights of this site's workers; None means equal ones.
+    """
+
+    def __init__(
+        self,
+        joint: Joint,
+        rules: Rules,
+        position: Position,
+        trainer: Trainer,
+        context: RunContext,
+        *,
+        shared: Shared,
+        evaluation: Evaluations,
+        weights: np.ndarray | None = None,
+    ) -> None:
+        self._rules, self._context = rules, context
+        programs = outer_programs(trainer, joint.compressor, weights=weights)
+        store = transport.Transport(shared, joint.site, context.assert_lock_held)
+        self._member = Member(rules, position, context.log)
+        self._arrays = SiteArrays(rules, shared, programs, context)
+        self._driver = Driver(store, self._arrays, evaluation, context.heartbeat)
+        self._timer = RoundTimer(
+            joint.round_seconds or 0.0, partial(on_first_process, context.heartbeat)
+        )
+
+    @contextlib.contextmanager
+    def running(self) -> Iterator[None]:
+        """When this block ends, the work in the background is done, and a finished training is tidied."""
+        with self._driver.running():
+            yield
+            if on_first_process(self._context.heartbeat, self._has_folder):
+                self._driver.run(self._member.finish(), lambda: False)
+
+    def join(self, state: State, step: int, stop: StopRequested) -> tuple[State, Outcome]:
+        """Finishes an interrupted outer step, or catches up with the other sites; donates the state."""
+        return self._run(self._member.join(step), state, step, stop)
+
+    def is_due(self, step: int) -> bool:
+        """Whether to call `after_step`; ask once after each call of the compiled step."""
+        if self._rules.round_seconds:
+            return step == self._rules.steps or self._timer.is_over(step)
+        return step % self._rules.period == 0
+
+    def after_step(self, state: State, step: int, stop: StopRequested) -> tuple[State, Outcome]:
+        """Sends and applies what is due; donates the state."""
+        return self._run(self._member.exchange(step), state, step, stop)
+
+    def _run(
+        self, procedure: Procedure[Outcome], state: State, step: int, stop: StopRequested
+    ) -> tuple[State, Outcome]:
+        self._arrays.state, self._arrays.step = state, step
+        outcome = Outcome(*self._driver.run(procedure, stop))
+        self._timer.begin(outcome.step, outcome.seconds)
+        verdict = Verdict(*outcome.verdict) if outcome.verdict else None
+        return self._arrays.state, outcome._replace(
+            position=Position(*outcome.position), verdict=verdict
+        )
+
+    def _has_folder(self) -> bool:
+        """The user may remove the shared folder as soon as one site has ended."""
+        try:
+            self._context.assert_lock_held()
+        except NoRoom:
+            return False
+        return True
