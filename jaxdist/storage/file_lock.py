@@ -20,7 +20,7 @@ from jaxdist.errors import NoRoom, Refused
 
 # Process ids and host names repeat, above all in containers.
 TOKEN = secrets.token_hex(8)
-RETRY_SECONDS = 0.05
+RETRY_SECONDS, ATTEMPTS = 0.01, 500
 NO_LOCKS = (errno.ENOLCK, errno.EOPNOTSUPP, errno.ENOSYS)
 
 # A forked child is a different process, and needs its own token.
@@ -34,6 +34,7 @@ def held(
     of: Path,
     used: str = "is being written to by",
     keeps: Callable[[], bool] = lambda: False,
+    is_shared: bool = False,
 ) -> Iterator[Callable[[], None]]:
     """Holds a lock file during the `with` block.
 
@@ -43,6 +44,8 @@ def held(
       used: what another holder does with the folder, for the error message.
       keeps: returns whether to keep the lock file if the block raises `Refused`. If not, the lock file and
         the folders created for it are removed.
+      is_shared: whether the file gets the permissions of its folder, so that other users can call `is_free`.
+        Otherwise it is private, because whoever can read it can also lock it.
 
     Yields:
       `assert_lock_held()`: raises `NoRoom` if this process no longer holds the lock.
@@ -75,6 +78,10 @@ def held(
                 if not _is_same_file(file, handle):  # deleted between open and lock: try again
                     os.close(handle)
                     handle = None
+            if is_shared:
+                # The file may belong to another user, and some mounts have fixed permissions.
+                with contextlib.suppress(OSError):
+                    os.fchmod(handle, file.parent.stat().st_mode & 0o666)
             os.ftruncate(handle, 0)
             os.pwrite(handle, mine.encode(), 0)
         except OSError as error:
@@ -100,7 +107,7 @@ def is_free(file: Path) -> bool:
     except OSError:
         return False
     try:
-        # This holds the lock for a moment; `_lock` waits and tries a second time for that reason.
+        # This holds the lock for a moment; `_lock` waits and tries again for that reason.
         fcntl.flock(handle, fcntl.LOCK_SH | fcntl.LOCK_NB)
     except OSError:
         return False
@@ -129,11 +136,15 @@ def _opened(file: Path) -> tuple[int, bool]:
 
 def _lock(handle: int, of: Path, used: str) -> None:
     try:
-        try:
-            fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            time.sleep(RETRY_SECONDS)  # `is_free` may hold it for a moment
-            fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        for attempt in range(ATTEMPTS):
+            with contextlib.suppress(BlockingIOError):
+                return fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            if attempt >= 5:
+                # This fails if there is an owner, and not if there are only callers of `is_free`.
+                fcntl.flock(handle, fcntl.LOCK_SH | fcntl.LOCK_NB)
+                fcntl.flock(handle, fcntl.LOCK_UN)
+            time.sleep(RETRY_SECONDS)
+        fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
         owner = os.pread(handle, 200, 0).decode(errors="replace").partition("\n")[0]
         raise Refused(

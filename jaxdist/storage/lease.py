@@ -10,6 +10,7 @@ between that check and the commit. What both write is still verified by checksum
 
 import contextlib
 import json
+import math
 import os
 import secrets
 import socket
@@ -26,6 +27,9 @@ from jaxdist.type_aliases import Log
 
 LOCK = "lock"
 RENEW_SECONDS, STALE_SECONDS, SETTLE_SECONDS = 7.0, 30.0, 1.0
+
+# For each lock of this process: when it was last renewed, and when it was last renewed late.
+_RENEWALS: dict[str, tuple[float, float]] = {}
 
 
 @contextlib.contextmanager
@@ -73,6 +77,7 @@ def held(
                 if _read(file).get("token") != token:
                     return
                 paths.write(file, text(beat))
+                _RENEWALS[token] = time.monotonic(), _late_at(*_RENEWALS[token])
 
     try:
         paths.make(folder)
@@ -89,7 +94,7 @@ def held(
                 raise _in_use(folder, lock)
     except OSError as error:
         raise Refused(f"--workdir {folder}: {error.strerror or error}; choose another") from None
-    over = threading.Event()
+    over, _RENEWALS[token] = threading.Event(), (time.monotonic(), -math.inf)
     thread = threading.Thread(target=renew, name="lease", daemon=True)
     thread.start()
     try:
@@ -97,9 +102,21 @@ def held(
     finally:
         over.set()
         thread.join()
+        del _RENEWALS[token]
         with contextlib.suppress(OSError):
             if _read(file).get("token") == token:
                 paths.unlink(file)
+
+
+def punctual_seconds() -> float:
+    """For how long this process has renewed its locks on time, which shows that the store has worked."""
+    late = max((_late_at(*times) for times in [*_RENEWALS.values()]), default=-math.inf)
+    return time.monotonic() - late
+
+
+def _late_at(renewed: float, late: float) -> float:
+    now = time.monotonic()
+    return now if now - renewed >= 2 * RENEW_SECONDS else late
 
 
 def read_lease(folder: Path) -> dict[str, Any]:

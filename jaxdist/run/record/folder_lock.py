@@ -20,6 +20,7 @@ def locked(
     *,
     log: Log = print,
     now: Callable[[], tuple[str, int]] = lambda: ("", 0),
+    is_shared: bool = False,
 ) -> Iterator[Callable[[], None]]:
     """Locks the folder of a run during the `with` block.
 
@@ -31,6 +32,7 @@ def locked(
       folder: the run's folder; created if missing.
       log: called with a message for the user before a wait.
       now: `now()` returns the phase and the step, which `jaxdist status` reads from a lease.
+      is_shared: whether other Unix users who can read the folder can see if the lock is held.
 
     Yields:
       `assert_lock_held()`: raises an OSError if the lock was lost; call it before each commit.
@@ -44,7 +46,7 @@ def locked(
         refused, assert_lock_held = None, _nothing
         if coordinator.is_first():
             try:
-                lock = _lock(folder, log, now)
+                lock = _lock(folder, log, now, is_shared)
                 assert_lock_held = held.enter_context(lock)
             except Refused as error:
                 refused = error
@@ -54,11 +56,13 @@ def locked(
 
 
 def _lock(
-    folder: Path, log: Any, now: Any
+    folder: Path, log: Any, now: Any, is_shared: bool
 ) -> contextlib.AbstractContextManager[Callable[[], None]]:
     if paths.is_remote(folder):
         return lease.held(folder, log=log, now=now)
-    return file_lock.held(folder / LOCK, of=folder, keeps=(folder / RECORD).exists)
+    return file_lock.held(
+        folder / LOCK, of=folder, keeps=(folder / RECORD).exists, is_shared=is_shared
+    )
 
 
 def _nothing() -> None:
