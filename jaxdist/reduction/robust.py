@@ -7,9 +7,9 @@ Each worker receives 1/W of every message by an all-to-all, and sends its share 
 bytes as a ring all-reduce moves. Distances need an additional small all-reduce.
 
 If the honest workers have non-IID data, these aggregators also discard correct information (see
-docs/studies.md). With `jd.Joint`, a message is the mean of a site's workers, and a site holds the messages of
-all others, split over its workers. The weights of a quorum count in all aggregators except `median`,
-`trimmed_mean` and `krum`.
+docs/studies.md). With `jd.Joint`, a message is the mean of a site's workers, and each process keeps its shard
+of all decoded messages in a temporary file, in `TMPDIR`. The weights of a quorum count in all aggregators
+except `median`, `trimmed_mean` and `krum`.
 """
 
 from collections.abc import Callable
@@ -82,9 +82,7 @@ def krum(byzantine: int, *, selected: int = 1) -> Robust:
         counts, index = given.weights > 0, jnp.arange(len(given.rows))
         n, others = counts.sum(), counts[None] & (index[None] != index[:, None])
         # Row by row: all differences at once would be n copies of a whole message.
-        apart = _total_squares(
-            lambda rows: jax.lax.map(lambda x: _squares(rows, x), rows), given.rows
-        )
+        apart = _total_squares(given, lambda rows: jax.lax.map(lambda x: _squares(rows, x), rows))
         nearest = jnp.sort(jnp.where(others, apart, jnp.inf), axis=1)
         scores = jnp.where(index[None] < jnp.maximum(n - byzantine - 2, 1), nearest, 0).sum(1)
         ranks = jnp.argsort(jnp.lexsort((scores, ~counts)))
@@ -113,13 +111,13 @@ def geometric_median(iterations: int = 3, epsilon: float = 1e-6) -> Robust:
     check_number("epsilon", epsilon, write="epsilon=1e-6", zero=False)
 
     def combine(given: Messages) -> jax.Array:
-        rows, weights, _ = given
+        rows, weights, *_ = given
         # A site of `jd.Joint` reports its own weight, with which it could outvote all others.
         votes = (weights > 0).astype(weights.dtype)
         v = _trimmed(rows, weights, len(rows))
         v = jnp.where(jnp.isfinite(v), v, 0)
         for _ in range(iterations):
-            v = _weighted(rows, votes / jnp.maximum(_distances(rows, v), epsilon))
+            v = _weighted(rows, votes / jnp.maximum(_distances(given, v), epsilon))
         return v
 
     name = f"geometric_median({iterations}, {epsilon})"
@@ -144,9 +142,9 @@ def centered_clipping(radius: float, iterations: int = 1) -> Robust:
     iterations = check_integer("robust.centered_clipping(1.0, 1)", iterations, what="iterations")
 
     def combine(given: Messages) -> jax.Array:
-        rows, weights, v = given
+        rows, weights, v, _ = given
         for _ in range(iterations):
-            v = v + _weighted(_clip_rows(rows - v[None], _distances(rows, v), radius), weights)
+            v = v + _weighted(_clip_rows(rows - v[None], _distances(given, v), radius), weights)
         return v
 
     name = f"centered_clipping({radius}, {iterations})"
@@ -157,8 +155,8 @@ def median_norm() -> Robust:
     """The mean of the messages, each clipped to the median of their norms, so that none can dominate."""
 
     def combine(given: Messages) -> jax.Array:
-        rows, weights, zeros = given
-        norms = _distances(rows, zeros)
+        rows, weights, zeros, _ = given
+        norms = _distances(given, zeros)
         return _weighted(
             _clip_rows(rows, norms, _trimmed(norms[:, None], weights, len(rows))[0]), weights
         )
@@ -177,7 +175,7 @@ def clipped(norm: float, rule: Robust | None = None) -> Robust:
     then = rule or Robust("mean", lambda given: _weighted(given.rows, given.weights))
 
     def combine(given: Messages) -> jax.Array:
-        norms = _distances(given.rows, jnp.zeros_like(given.center))
+        norms = _distances(given, jnp.zeros_like(given.center))
         return then.combine(given._replace(rows=_clip_rows(given.rows, norms, norm)))
 
     name = f"clipped({norm}, {rule!r})"
@@ -224,15 +222,17 @@ def _clip_rows(rows: jax.Array, norms: jax.Array, radius: float | jax.Array) -> 
     return jnp.where(jnp.isfinite(norms)[:, None], scales * rows, 0)
 
 
-def _distances(rows: jax.Array, point: jax.Array) -> jax.Array:
-    return jnp.sqrt(_total_squares(_squares, rows, point))
+def _distances(given: Messages, point: jax.Array) -> jax.Array:
+    return jnp.sqrt(_total_squares(given, _squares, point))
 
 
 def _squares(rows: jax.Array, point: jax.Array) -> jax.Array:
     return jnp.square(rows - point[None]).sum(1)
 
 
-def _total_squares(function: Callable[..., jax.Array], *shares: jax.Array) -> jax.Array:
+def _total_squares(
+    given: Messages, function: Callable[..., jax.Array], *shares: jax.Array
+) -> jax.Array:
     """Sums the squared distances of shards into those of whole messages; NaN becomes infinity."""
-    total = worker.sum(isolated(function)(*shares))
+    total = given.total(isolated(function)(given.rows, *shares))
     return jnp.where(jnp.isnan(total), jnp.inf, total)

@@ -25,11 +25,14 @@ class Messages(NamedTuple):
       rows: one row for each message, `[n, share]`. The columns are in any order, and some may be padding.
       weights: `[n]`, the same for every worker; a message of weight 0 does not count.
       center: `[share]`, the previous result if the aggregator uses it, else zeros.
+      total: turns a sum over these columns into the sum over whole messages. Columns may affect each other
+        only through this function.
     """
 
     rows: jax.Array
     weights: jax.Array
     center: jax.Array
+    total: Callable[[jax.Array], jax.Array] = worker.sum
 
 
 @dataclass(frozen=True, repr=False)
@@ -74,18 +77,26 @@ def aggregate_shards(
       like: the shapes of a message.
       center: the previous result, if the aggregator uses it.
     """
-    leaves, structure = jax.tree.flatten(shares)
-    if not leaves:
+    if not jax.tree.leaves(shares):
         return shares
-    dtype = np.result_type(*(x.dtype for x in leaves))
-    rows, restore = segments.side_by_side([x.astype(dtype) for x in leaves])
+    rows, restore = as_matrix(shares)
+    dtype = rows.dtype
     start = jnp.zeros(rows.shape[1], dtype)
     if aggregator.remembers:
         parts = [x[None].astype(dtype) for x in jax.tree.leaves(shards.share(center))]
         start = segments.side_by_side(parts)[0][0]
-    parts = restore(aggregator.combine(Messages(rows, weights.astype(dtype), start)))
-    mine = (part.astype(x.dtype) for part, x in zip(parts, leaves, strict=True))
-    return shards.gathered(structure.unflatten(mine), like)
+    mine = restore(aggregator.combine(Messages(rows, weights.astype(dtype), start)))
+    return shards.gathered(mine, like)
+
+
+def as_matrix(shares: PyTree) -> tuple[jax.Array, Callable[[jax.Array], PyTree]]:
+    """Makes a matrix of leaves `[n, ...]`, and returns the function that turns a row into leaves `[...]`."""
+    leaves, structure = jax.tree.flatten(shares)
+    dtype = np.result_type(*(x.dtype for x in leaves))
+    rows, restore = segments.side_by_side([x.astype(dtype) for x in leaves])
+    return rows, lambda row: structure.unflatten(
+        part.astype(x.dtype) for part, x in zip(restore(row), leaves, strict=True)
+    )
 
 
 def robust_reducer(aggregator: Robust) -> Reducer:
