@@ -19,6 +19,9 @@ RECORD, PLACE, KEY_PLACE, SUMMARIES = RUN_FILES
 # This file names a training whose sites exchange summaries before they know their model, and so have no facts
 # to record yet.
 EARLY_RECORD = "training.json"
+# A `jd.Site` knows no workers and no local optimizer. If it has written the record, the first site that has
+# an experiment adds these facts in another file, so that later ones are compared with it.
+LATE_RECORD, WORKERS = "experiment.json", "workers"
 # Keys of the record. `TRAINING` is a random name of the training, which the first releases did not write.
 # `FORMAT` is the format of its messages; without it, messages may be checkpoints. With a key, `SEALED` holds
 # all other fields, encrypted.
@@ -72,7 +75,13 @@ def opened(root: Path, key: bytes | None) -> tuple[Shared, dict[str, Any]]:
             f"{problem if key else f'{root / name} was altered'}: use the key of the other sites, copy "
             f"{RECORD} back from the run of one, or choose another folder"
         )
+    if _is_of_loop(facts) and isinstance(late := shared.read_json(LATE_RECORD), dict):
+        facts = late | facts
     return shared, facts
+
+
+def _is_of_loop(facts: Mapping[str, Any]) -> bool:
+    return "algorithm" in facts and WORKERS not in facts
 
 
 def _unsealed(shared: Shared, name: str, text: Any) -> dict[str, Any] | None:
@@ -163,7 +172,7 @@ def check(
             "the same config, or choose another folder"
         )
     # Earlier releases recorded no meaning, and a training that has only a name has no facts yet.
-    if "jobs" in known and not shared.has_checkpoints:
+    if "jobs" in known and not (shared.has_checkpoints or _is_of_loop(facts)):
         _check_declared(root, known, facts)
     return known
 
@@ -175,7 +184,7 @@ def _check_declared(root: Path, known: Mapping[str, Any], facts: Mapping[str, An
         ("only this site declares", facts, known),
     )
     problems = []
-    for side, mine, other in sides:
+    for side, mine, other in sides[: 1 if _is_of_loop(known) else 2]:
         if names := [x[len(MEANING) :] for x in mine if x.startswith(MEANING) and x not in other]:
             problems.append(f"{side} {', '.join(names[:5])}{' and more' * (len(names) > 5)}")
     if problems:
@@ -226,6 +235,9 @@ def record(
     if not read(root):
         paths.create(root / RECORD, _text(begin(root, key), {**facts, **(more or {})}))
     known = check(root, facts, key=key, may_extend=may_extend)
+    if _is_of_loop(known) and WORKERS in facts:
+        opened(root, key)[0].create_json(LATE_RECORD, {**facts, **(more or {})})
+        known = check(root, facts, key=key, may_extend=may_extend)
     new = known | {x: facts[x] for x in CHANGEABLE if x in facts and x in known}
     if _is_longer(facts, known):
         new = _of_any_length(known) | facts

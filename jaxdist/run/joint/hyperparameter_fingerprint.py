@@ -8,14 +8,15 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jaxdist import reduction
 from jaxdist.algorithms.base import State
 from jaxdist.execution import program, state_sharding
 from jaxdist.execution.jit_cache_key import constants_in
 from jaxdist.execution.step import Execution
 from jaxdist.execution.trainer import Trainer
-from jaxdist.run.joint.outer_programs import OuterPrograms
+from jaxdist.run.joint.outer_programs import OuterPrograms, outer_programs
 from jaxdist.run.record import digests
+
+OUTER = "outer optimizer"
 
 
 def optimizer_constants(trainer: Trainer, programs: OuterPrograms, state: State) -> list[float]:
@@ -48,25 +49,33 @@ def formula_digests(trainer: Trainer, state: State) -> dict[str, str]:
 
     They are traced for one device and the first site, so that they are the same at every site.
     """
-    outer = trainer.algorithm.outer_step
-    assert outer is not None, "the experiment has checked it"
-    spec = trainer.spec._replace(first=0, execution=Execution())
-    over_workers = program.mapping(
-        spec, state_sharding.default_mesh(spec.workers, jax.devices()[:1])
-    )
-
-    def outer_step(state: State) -> Any:
-        return outer.step(reduction.mean(outer.displacement(state)), outer.agreed(state))
+    over_workers = _on_one_device(trainer, trainer.workers)
 
     given = jax.eval_shape(trainer.programs.readout, state), state
     params, shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), given)
     try:
         init, update = _local_jaxprs(trainer, over_workers, params, shapes)
-        step = jax.make_jaxpr(over_workers(outer_step, (program.STATE_AXES,), 0))(shapes)
     except NotImplementedError:  # Some operations cannot be mapped over the workers of one device.
         return {}
-    traced = {"local optimizer": update, "outer optimizer": step, "initial state": init}
-    return {name: digests.of_program(x) for name, x in traced.items()}
+    traced = {"local optimizer": update, "initial state": init}
+    return {name: digests.of_program(x) for name, x in traced.items()} | outer_digest(
+        trainer, state
+    )
+
+
+def outer_digest(trainer: Trainer, state: State) -> dict[str, str]:
+    """The digest of the outer step alone, which depends neither on the local optimizer nor on the workers."""
+    outer, programs = trainer.algorithm.outer_step, outer_programs(trainer)
+    assert outer is not None, "the caller has checked it"
+    given = jax.eval_shape(programs.message, state)[0].mean, jax.eval_shape(programs.agreed, state)
+    shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), given)
+    step = _on_one_device(trainer, 1)(outer.step, (None, None), None)
+    return {OUTER: digests.of_program(jax.make_jaxpr(step)(*shapes))}
+
+
+def _on_one_device(trainer: Trainer, workers: int) -> Callable[..., Any]:
+    spec = trainer.spec._replace(first=0, workers=workers, execution=Execution())
+    return program.mapping(spec, state_sharding.default_mesh(workers, jax.devices()[:1]))
 
 
 def _local_jaxprs(

@@ -1,31 +1,26 @@
 """Compares the experiment of a site with those of the other sites that train the same model."""
 
-import math
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
 import jax
-import jax.numpy as jnp
 import optax
 
-from jaxdist.adapter.leaves import path_of, text_of
-from jaxdist.algorithms.base import OuterStep, State
+from jaxdist.algorithms.base import Algorithm
 from jaxdist.errors import Refused
-from jaxdist.execution.trainer import Trainer
 from jaxdist.joint import agreement, summaries
 from jaxdist.joint.protocol.records import distance
-from jaxdist.joint.protocol.rules import Position
+from jaxdist.joint.protocol.rules import Position, Rules
 from jaxdist.joint.settings import Joint
 from jaxdist.joint.shared_folder import Shared
 from jaxdist.processes import barriers, coordinator
-from jaxdist.processes.global_arrays import whole_array
 from jaxdist.run import fingerprint
 from jaxdist.run.context import RunContext
 from jaxdist.run.experiment import Experiment
-from jaxdist.run.joint import model_probe, site_experiment, site_rules, sketches
-from jaxdist.run.joint.hyperparameter_fingerprint import formula_digests, optimizer_constants
+from jaxdist.run.joint import model_probe, model_record, site_experiment, site_rules
+from jaxdist.run.joint.hyperparameter_fingerprint import OUTER, formula_digests, optimizer_constants
 from jaxdist.run.joint.outer_programs import outer_programs
 from jaxdist.run.joint.task_signature import meaning_of
 from jaxdist.run.loop.preparing import PreparedRun
@@ -34,12 +29,7 @@ from jaxdist.run.record.as_json import shapes_text
 from jaxdist.storage import home
 from jaxdist.type_aliases import Log
 
-# The key for the norm of the initial parameters, and its tolerance, since other devices may round
-# differently.
-NORM, SAME = "norm", 1e-3
-FIXED, INITIAL, PROBE = "frozen and plain arrays", "initial arrays", "model on made-up inputs"
-STOP = "stopping criterion"
-SAME_ARRAY = 1e-2  # The tolerance for the sketch of an initial array.
+PROBE, STOP = "model on made-up inputs", "stopping criterion"
 
 
 def open_shared_folder(joint: Joint) -> Shared:
@@ -95,28 +85,20 @@ def write(run: PreparedRun, params: Any, context: RunContext, position: Position
         return
     programs = outer_programs(trainer, joint.compressor)
     jax.eval_shape(programs.message, state)
-    more: dict[str, Any] = {FIXED: sketches.sketches_of(state, is_initial=begins)}
-    more |= _initial(trainer, state) if begins else {}
+    more = model_record.describe(trainer, state, is_initial=begins)
     if begins and joint.sites > 1:
         more[PROBE] = model_probe.probe(run)
 
-    def record(joint: Joint, facts: dict[str, Any]) -> None:
+    def register(joint: Joint, facts: dict[str, Any]) -> None:
         # Other versions of JAX or optax may compute the same with other constants, so each version has its
         # own entry.
         versions = f"JAX {jax.__version__} and optax {optax.__version__}"
         numbers = optimizer_constants(trainer, outer_programs(trainer), state)
         facts |= {f"{agreement.NUMBERS} of {versions}": numbers}
-        tracing = digests.of_texts(sorted(fingerprint.versions().items()))
-        for name, digest in formula_digests(trainer, state).items():
-            facts[f"{agreement.FORMULA}{name}, traced by {tracing}"] = digest
+        facts |= formula_facts(formula_digests(trainer, state))
+        root, key, tracing = joint.root, joint.key, _tracing()
         more[STOP] = [tracing, digests.of_function(run.config.stop)]
-        root, key = joint.root, joint.key
-        may_extend = agreement.belongs(root, folder)
-        # The arrays are compared before the training is extended, and again because another site may have
-        # written first.
-        _compare_arrays(root, agreement.opened(root, key)[1], more)
-        known = agreement.record(root, facts, more=more, key=key, may_extend=may_extend)
-        _compare_arrays(root, known, more)
+        known = record(joint, facts, more, may_extend=agreement.belongs(root, folder))
         if begins and known.get(STOP, [""])[0] == tracing and known[STOP] != more[STOP]:
             context.log(
                 "warning: this site has another stop= than the first one, and either may end the training"
@@ -125,31 +107,76 @@ def write(run: PreparedRun, params: Any, context: RunContext, position: Position
             _compare_functions(root, known.get(PROBE), more[PROBE], context.log)
         if joint.sites > 1 and (line := _skipped_comparison(known, facts)):
             context.log(line)
-        taken = position.taken + position.is_due
-        key_file = home.expanded(os.fspath(joint.key_file)) if joint.key_file else None
-        agreement.join(root, folder, taken=taken, version=position.version, key_file=key_file)
+        join(joint, folder, position)
         _keep_summaries(agreement.opened(root, key)[0], folder)
 
-    _with_facts(experiment, params, record)
+    _with_facts(experiment, params, register)
 
 
-def _compare_arrays(root: Path, known: dict[str, Any], mine: dict[str, Any]) -> None:
-    """Rejects a site whose initial parameters or fixed arrays differ from those of the first site."""
-    cure = "start all sites with the same seed, the same files and the same --init-from"
-    if NORM in known and NORM in mine and not math.isclose(mine[NORM], known[NORM], rel_tol=SAME):
-        raise Refused(
-            f"this site begins with other parameters than the first site in {root} (of norm "
-            f"{mine[NORM]:.4g} and {known[NORM]:.4g}): {cure}"
-        )
-    for kind, same, what in (
-        (INITIAL, SAME_ARRAY, "begins with other parameters"),
-        (FIXED, sketches.SAME, "has other frozen weights or constants"),
-    ):
-        if names := sketches.differing(known.get(kind, {}), mine.get(kind, {}), same=same):
-            more = f" and {len(names) - 3} more" if len(names) > 3 else ""
-            raise Refused(
-                f"this site {what} than the first site in {root} ({', '.join(names[:3])}{more}): {cure}"
-            )
+def common_facts(
+    joint: Joint, rules: Rules, algorithm: Algorithm, params: Any, meaning: Mapping[str, str]
+) -> dict[str, Any]:
+    """The facts that must be equal at all sites, whichever loop takes their local steps."""
+    outer = algorithm.outer_step
+    assert outer is not None, "the caller has checked it"
+    return {
+        "jobs": joint.sites,
+        "algorithm": algorithm.name,
+        "period": outer.period,
+        "decay of the EMA": algorithm.features.decay,
+        agreement.STEPS: rules.steps,
+        # The meaning is compared before the parameters, because their shapes follow from it.
+        **{f"{agreement.MEANING}{name}": x for name, x in meaning.items()},
+        "parameters": shapes_text(params),
+        "compressor": repr(joint.compressor),
+        "reducer": repr(outer.reducer),
+        "personal": [],
+        "topology": repr(joint.topology),
+        "quorum below jobs or round_seconds": not joint.is_lockstep,
+        "round_seconds given": joint.round_seconds is not None,
+        agreement.MINIMUM: rules.min_sites,
+        "weight given": bool(rules.weight),
+        "client_weights": outer.weights and digests.of_texts([repr(outer.weights)]),
+    }
+
+
+def formula_facts(formulas: Mapping[str, str]) -> dict[str, str]:
+    """Names digests so that only sites with the same versions compare them."""
+    # Earlier releases traced the outer optimizer together with the mean over their workers.
+    tracing, names = _tracing(), {OUTER: f"{OUTER}, alone"}
+    return {
+        f"{agreement.FORMULA}{names.get(name, name)}, traced by {tracing}": x
+        for name, x in formulas.items()
+    }
+
+
+def _tracing() -> str:
+    return digests.of_texts(sorted(fingerprint.versions().items()))
+
+
+def record(
+    joint: Joint,
+    facts: dict[str, Any],
+    more: dict[str, Any],
+    *,
+    may_extend: bool,
+    fix: str = model_record.FIX,
+) -> dict[str, Any]:
+    """As `agreement.record`, and also compares the arrays that `more` describes."""
+    root, key = joint.root, joint.key
+    # The arrays are compared before the training is extended, and again because another site may have
+    # written first.
+    model_record.compare(root, agreement.opened(root, key)[1], more, fix)
+    known = agreement.record(root, facts, more=more, key=key, may_extend=may_extend)
+    model_record.compare(root, known, more, fix)
+    return known
+
+
+def join(joint: Joint, folder: Path, position: Position) -> None:
+    """Notes in the private folder of a site to which training it belongs."""
+    taken = position.taken + position.is_due
+    key_file = home.expanded(os.fspath(joint.key_file)) if joint.key_file else None
+    agreement.join(joint.root, folder, taken=taken, version=position.version, key_file=key_file)
 
 
 def _compare_functions(root: Path, known: Any, mine: dict[str, Any], log: Log) -> None:
@@ -195,22 +222,6 @@ def _keep_summaries(shared: Shared, folder: Path) -> None:
         site_experiment.store(folder, agreed)
 
 
-def _initial(trainer: Trainer, state: State) -> dict[str, Any]:
-    """The norm of the trained parameters of all workers, and the sketch of each of their arrays."""
-    names: list[str] = []
-
-    @jax.jit  # One program, because a large model has no room for a copy of its parameters.
-    def numbers(state: State) -> tuple[jax.Array, jax.Array]:
-        params = trainer.programs.gradient_at(state)
-        leaves = jax.tree.leaves_with_path(params)
-        names[:] = [text_of(path_of(path)) or "the only array" for path, _ in leaves]
-        each = [sketches.sketch_of_trained(x) for _, x in leaves]
-        return optax.tree.norm(params), jnp.stack(each)
-
-    norm, each = map(whole_array, numbers(state))
-    return {NORM: float(norm), INITIAL: dict(zip(names, each.tolist(), strict=True))}
-
-
 def _with_facts(
     experiment: Experiment, params: Any, function: Callable[[Joint, dict[str, Any]], Any]
 ) -> None:
@@ -220,32 +231,13 @@ def _with_facts(
         return
     refused, meaning = None, meaning_of(experiment.task)
     if coordinator.is_first():
-        outer = experiment.algorithm.outer_step
-        assert isinstance(outer, OuterStep), "the experiment has checked it"
         rules = site_rules.rules_of(experiment, joint)
-        facts = {
-            "jobs": joint.sites,
-            "workers": joint.workers,
-            "algorithm": experiment.algorithm.name,
-            "period": outer.period,
-            "decay of the EMA": experiment.algorithm.features.decay,
-            agreement.STEPS: experiment.steps,
+        personal = experiment.task.untrained.personal
+        facts = common_facts(joint, rules, experiment.algorithm, params, meaning) | {
+            agreement.WORKERS: joint.workers,
             "seed": experiment.seed,
-            # The meaning is compared before the parameters, because their shapes follow from it.
-            **{f"{agreement.MEANING}{name}": x for name, x in meaning.items()},
-            "parameters": shapes_text(params),
-            "compressor": repr(joint.compressor),
-            "reducer": repr(outer.reducer),
-            "personal": sorted(
-                x if isinstance(x, str) else "a filter" for x in experiment.task.untrained.personal
-            ),
-            "topology": repr(joint.topology),
-            "quorum below jobs or round_seconds": not joint.is_lockstep,
-            "round_seconds given": joint.round_seconds is not None,
-            agreement.MINIMUM: rules.min_sites,
+            "personal": sorted(x if isinstance(x, str) else "a filter" for x in personal),
             **({agreement.BEST: experiment.keep.best} if experiment.keep.best else {}),
-            "weight given": bool(rules.weight),
-            "client_weights": outer.weights and digests.of_texts([repr(outer.weights)]),
         }
         try:
             function(joint, facts)

@@ -34,6 +34,11 @@ def meaning_of(task: Task) -> dict[str, str]:
     declared = task.meaning
     if declared is None:
         declared = {name: x for name, x in task.metadata.items() if name in MEANINGFUL}
+    return short_texts(declared)
+
+
+def short_texts(declared: Any) -> dict[str, str]:
+    """The same for a meaning that is given without a task."""
     if not isinstance(declared, Mapping):
         raise Refused(
             f"meaning is a {type(declared).__name__}: expected a dict; write "

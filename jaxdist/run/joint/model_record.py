@@ -1,0 +1,111 @@
+"""Describes the shapes, the initial parameters and the frozen arrays of a site, and compares them."""
+
+import math
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from jaxdist.adapter.leaves import path_of, text_of
+from jaxdist.algorithms.base import State
+from jaxdist.errors import Refused
+from jaxdist.execution.trainer import Trainer
+from jaxdist.execution.worker_traces import without_axes
+from jaxdist.features import partition
+from jaxdist.processes.global_arrays import whole_array
+from jaxdist.run.joint import sketches
+from jaxdist.type_aliases import PyTree
+
+# The keys in the record. The last two describe the parameters of all workers of a site, and so depend on
+# their number.
+SHAPES, FIXED, MODEL = "shapes", "frozen and plain arrays", "initial model"
+NORM, INITIAL = OF_WORKERS = "norm", "initial arrays"
+# The tolerances for the norm and for the sketch of an initial array, since other devices may round
+# differently.
+SAME, SAME_ARRAY = 1e-3, 1e-2
+FIX = "start all sites with the same seed, the same files and the same --init-from"
+
+
+def describe(trainer: Trainer, state: State, *, is_initial: bool) -> dict[str, Any]:
+    """The entries of the record; all processes call this function."""
+    fixed = {FIXED: sketches.sketches_of(state, is_initial=is_initial)}
+    return shapes_in(trainer, state) | fixed | (_initial(trainer, state) if is_initial else {})
+
+
+def shapes_in(trainer: Trainer, state: State) -> dict[str, Any]:
+    """The entry with the names and types of the parameters and the statistics that the sites exchange."""
+    types = _types(without_axes(jax.eval_shape(trainer.programs.gradient_at, state), 1))
+    if isinstance(state.shared, partition.SharedEntries):
+        layout = state.shared.layout
+        for mutable, leading in (state.shared.mutable, 0), (state.local.mutable, 1):
+            for name, x in partition.named_floats(layout, mutable).items():
+                types[name] = f"{x.dtype}{[*x.shape[leading:]]}"
+    return {SHAPES: types}
+
+
+def has_names(known: Mapping[str, Any], params: PyTree) -> bool:
+    """Whether a record has the parameters under the same paths, or has no paths."""
+    return SHAPES not in known or _types(params).keys() <= known[SHAPES].keys()
+
+
+def _types(params: PyTree) -> dict[str, str]:
+    return {
+        f"model{jax.tree_util.keystr(path)}": f"{jnp.result_type(x)}{[*getattr(x, 'shape', ())]}"
+        for path, x in jax.tree.leaves_with_path(params)
+    }
+
+
+def _compare_shapes(root: Path, known: Mapping[str, str], mine: Mapping[str, str]) -> None:
+    sides = [
+        [f"{k} {x}" for k, x in a.items() if b.get(k) != x]
+        for a, b in ((mine, known), (known, mine))
+    ]
+    if any(sides):
+        local, remote = (
+            (x[0] + f" and {len(x) - 1} more" * (len(x) > 1)) if x else "nothing" for x in sides
+        )
+        raise Refused(
+            f"this site has {local} where the first site in {root} has {remote}: expected the same names, "
+            "shapes and dtypes; give all sites the same model, with the same frozen= and mutable="
+        )
+
+
+def compare(root: Path, known: Mapping[str, Any], mine: Mapping[str, Any], fix: str = FIX) -> None:
+    """Rejects a site whose shapes, initial parameters or fixed arrays differ from those of the first site."""
+    _compare_shapes(root, known.get(SHAPES, mine[SHAPES]), mine[SHAPES])
+    if NORM in known and NORM in mine and not math.isclose(mine[NORM], known[NORM], rel_tol=SAME):
+        raise Refused(
+            f"this site begins with other parameters than the first site in {root} (of norm "
+            f"{mine[NORM]:.4g} and {known[NORM]:.4g}): {fix}"
+        )
+    for kind, same, what in (
+        (INITIAL, SAME_ARRAY, "begins with other parameters"),
+        (MODEL, SAME_ARRAY, "begins with other parameters"),
+        (FIXED, sketches.SAME, "has other frozen weights or constants"),
+    ):
+        if names := sketches.differing(known.get(kind, {}), mine.get(kind, {}), same=same):
+            more = f" and {len(names) - 3} more" if len(names) > 3 else ""
+            raise Refused(
+                f"this site {what} than the first site in {root} ({', '.join(names[:3])}{more}): {fix}"
+            )
+
+
+def _initial(trainer: Trainer, state: State) -> dict[str, Any]:
+    """The norm of the trained parameters of all workers, and sketches of the arrays of all and of one."""
+    names: list[str] = []
+
+    @jax.jit  # One program, because a large model has no room for a copy of its parameters.
+    def numbers(state: State) -> tuple[jax.Array, ...]:
+        params = trainer.programs.gradient_at(state)
+        leaves = jax.tree.leaves_with_path(params)
+        names[:] = [text_of(path_of(path)) or "the only array" for path, _ in leaves]
+        each = [sketches.sketch_of_trained(x) for _, x in leaves]
+        mean = [jax.vmap(sketches.sketch_of_trained)(x).mean(0) for _, x in leaves]
+        return optax.tree.norm(params), jnp.stack(each), jnp.stack(mean)
+
+    norm, *both = map(whole_array, numbers(state))
+    each, mean = (dict(zip(names, x.tolist(), strict=True)) for x in both)
+    return {NORM: float(norm), INITIAL: each, MODEL: mean}
