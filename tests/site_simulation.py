@@ -1,7 +1,8 @@
 """Drives the real protocol of many sites with a store in memory, a virtual clock and seeded faults.
 
-A model is one number. Each local step of each site adds a number of its own, so that the final model shows
-whether the updates have counted as the records say. `python tests/site_simulation.py SEED` replays one.
+Each fragment of a model is one number. Each local step of each site adds a number of its own, so that the
+final model shows whether the updates have counted as the records say. `python tests/site_simulation.py SEED`
+replays one schedule.
 """
 
 import heapq
@@ -13,15 +14,42 @@ from collections import Counter, defaultdict
 from typing import NamedTuple
 
 from jaxdist import topology
-from jaxdist.joint.protocol import requests
+from jaxdist.joint.protocol import guests, requests
 from jaxdist.joint.protocol.member import Member
 from jaxdist.joint.protocol.records import Metadata, Report, Verdict
-from jaxdist.joint.protocol.requests import MESSAGES, REPORTS, ROUNDS, SNAPSHOTS, Summed
+from jaxdist.joint.protocol.requests import (
+    LOCKS,
+    MESSAGES,
+    REPORTS,
+    ROUNDS,
+    SLICES,
+    SNAPSHOTS,
+    Summed,
+)
 from jaxdist.joint.protocol.rules import Position, Rules
 
-MODES = "lockstep", "averaging", "gossip", "quorum", "timed", "timed quorum"
+MODES = (
+    "lockstep",
+    "averaging",
+    "gossip",
+    "quorum",
+    "timed",
+    "timed quorum",
+    "streaming",
+    "streaming quorum",
+)
 FAULTS = "kill", "leave", "stop", "freeze", "outage", "damage", "drift"
 PERIOD, TOLERANCE, LIMIT_SECONDS = 4, 1e-6, 20_000.0
+ON_DEVICES = requests.Encode, requests.Sum, requests.Apply, requests.Load, requests.StoreSnapshot
+
+
+def change(site, step):
+    """What a local step adds to each fragment."""
+    return 2 + math.sin(1000 * site + step)
+
+
+def replaced(values, index, value):
+    return (*values[:index], value, *values[index + 1 :])
 
 
 class File(NamedTuple):
@@ -33,25 +61,26 @@ class File(NamedTuple):
 
 
 class Saved(NamedTuple):
-    """A checkpoint: the outer model, and the sum of the local steps since then."""
+    """A checkpoint: the outer model, the local steps since then, and those of them that were sent."""
 
-    position: Position = Position()
-    step: int = 0
-    outer: float = 0.0
-    delta: float = 0.0
+    position: Position
+    step: int
+    outer: tuple
+    delta: tuple = ()
+    sent: tuple = ()
 
 
 class World:
     """The store, the clock and the sites."""
 
-    def __init__(self, rules, seed=0, *, stop_at=math.inf):
+    def __init__(self, rules, seed=0, *, stop_at=math.inf, kind=None):
         self.rules, self.draw, self.stop_at = rules, random.Random(seed), stop_at
         self.now, self.outage_until, self.latency = 0.0, 0.0, 0.1
         self.files, self.announced = defaultdict(dict), {}
         # All that was ever written: the first record of each round, and the messages by their tokens.
         self.history, self.sent = {}, {}
         self.lines, self.seen = [], Counter()
-        self.sites = [Site(self, rules._replace(site=i)) for i in range(rules.sites)]
+        self.sites = [(kind or Site)(self, rules._replace(site=i)) for i in range(rules.sites)]
         self._queue, self._order = [], itertools.count()
 
     def spawn(self, task, site=None, *, after=0.0):
@@ -81,7 +110,13 @@ class Site:
     """The process of a site. Each method that is named like a request answers it."""
 
     def __init__(self, world, rules):
-        self.world, self.rules, self.saved = world, rules, Saved()
+        self.world, self.rules, self.zeros = world, rules, (0.0,) * rules.fragments
+        self.saved, self.has_started, self.stepped_at = (
+            Saved(Position(), 0, *[self.zeros] * 3),
+            False,
+            [],
+        )
+        self.start_seconds, self.save_every = 0.0, 6
         self.life, self.is_up, self.has_left, self.result = 0, False, False, None
         self.frozen_until, self.to_damage, self.step_seconds = 0.0, "", 1.0
         self.errors, self.verdicts, self.drift = [], {}, 0.0
@@ -97,12 +132,21 @@ class Site:
 
     def _live(self):
         rules, draw = self.rules, self.world.draw
-        position, self.step, self.outer, self.delta = self.saved
-        self.is_up, self.is_asked_to_stop, self.memory, self.busy = True, False, {}, 0
+        position, self.step, self.outer, self.delta, self.sent = self.saved
+        self.has_started, self.flights, self.is_cancelled = True, {}, False
+        self.is_up, self.is_asked_to_stop, self.memory, self.busy = (
+            True,
+            False,
+            defaultdict(dict),
+            0,
+        )
         self.clock = draw.uniform(-1e5, 1e5), draw.uniform(0.99, 1.01)
         member = Member(
             rules, position, lambda x: self.world.lines.append((self.world.now, rules.site, x))
         )
+        if not rules.wait_for_restart:
+            yield from self._carry_out(guests.knock(rules.site))
+        yield self.start_seconds
         outcome = yield from self._carry_out(member.join(self.step))
         while not outcome.is_interrupted:
             assert outcome.step == self.step
@@ -112,16 +156,15 @@ class Site:
                 yield from self._carry_out(member.finish())
                 self.result, self.is_up = Saved(outcome.position, self.step, self.outer), False
                 return
-            count = rules.period - self.step % rules.period
+            count = min(rules.period - (self.step + x) % rules.period for x in (0, rules.delay))
             if rules.round_seconds:
                 count = min(
                     max(int(outcome.seconds / self.step_seconds), 1), rules.steps - self.step
                 )
             for _ in range(count):
-                if self.step % 6 == 0:
+                if self.step % self.save_every == 0:
                     self._save(outcome)
-                self.delta += 2 + math.sin(1000 * rules.site + self.step)
-                self.step += 1
+                self._take_step()
                 yield self.step_seconds
             outcome = yield from self._carry_out(member.exchange(self.step))
         if self.step < rules.steps:
@@ -129,27 +172,45 @@ class Site:
         self.errors += [outcome.error] * bool(outcome.error)
         self.start(after=draw.uniform(5, 60))
 
-    def _save(self, outcome):
-        self.saved = Saved(outcome.position, self.step, self.outer, self.delta)
+    def _take_step(self):
+        rules = self.rules
+        self.delta = tuple(x + change(rules.site, self.step) for x in self.delta)
+        self.step += 1
+        self.stepped_at.append(self.world.now)
+        turn, rest = divmod(self.step + rules.delay, rules.period)
+        if rules.round_seconds or not rest:
+            p = (turn - 1) % rules.fragments
+            self.sent = replaced(self.sent, p, self.delta[p])
 
-    def _carry_out(self, procedure):
-        answer, world = None, self.world
+    def _save(self, outcome):
+        if self.rules.saves_outer:
+            self.saved = Saved(outcome.position, self.step, self.outer, self.delta, self.sent)
+
+    def duration(self, request):
+        """The seconds that a request takes."""
+        return self.world.draw.random() * self.world.latency
+
+    def _carry_out(self, procedure, is_flight=False):
+        answer = None
         while True:
             try:
                 request = procedure.send(answer)
             except StopIteration as end:
                 return end.value
             kind = type(request)
+            assert not (is_flight and kind in ON_DEVICES), "a flight has used the devices"
             if kind is requests.Pause:
                 yield request.seconds
-            elif kind is not requests.Now:
-                yield world.draw.random() * world.latency
-            while kind is requests.Flush and self.busy:
-                yield 1.0
+                answer = self.is_cancelled if is_flight else self.is_asked_to_stop
+                continue
+            if kind is not requests.Now:
+                yield self.duration(request)
             if kind is list:
                 answer = [getattr(self, type(x).__name__)(*x) for x in request]
             else:
                 answer = getattr(self, kind.__name__)(*request)
+            if kind in (requests.Flush, requests.Await, requests.Cancel):
+                answer = yield from answer
 
     def _in_background(self, task):
         def counted():
@@ -169,6 +230,8 @@ class Site:
         return self.world.sites[site].is_up
 
     def Numbers(self, folder, site):
+        if folder == LOCKS:
+            return [x.rules.site for x in self.world.sites if x.has_started]
         if folder == SNAPSHOTS and site is None:
             return sorted(
                 x for (name, x), files in self.world.files.items() if name == folder and files
@@ -191,6 +254,9 @@ class Site:
 
     def Remove(self, folder, before, site):
         files = self.world.files
+        for key in [x for x in files if x[0].startswith(f"{folder}/")] if folder == SLICES else ():
+            if int(key[0].split("/")[1]) < before:
+                del files[key]
         files[folder, site] = {n: x for n, x in files[folder, site].items() if n >= before}
 
     def Announce(self, site, number):
@@ -205,7 +271,7 @@ class Site:
     def Evaluate(self, earlier, best):
         # The sites disagree about when to stop.
         is_enough = self.step >= self.world.stop_at + PERIOD * (self.rules.site % 2)
-        return Report({"model": self.outer}, {"stop": is_enough})
+        return Report({"model": sum(self.outer)}, {"stop": is_enough})
 
     def Judge(self, step, reports, earlier):
         models = {site: x.sums["model"] for site, x in reports.items() if x.sums}
@@ -214,70 +280,145 @@ class Site:
             step, {f"model/{k}": x for k, x in models.items()}, stop=bool(votes) and all(votes)
         )
 
-    def Pause(self, seconds):
-        return self.is_asked_to_stop
-
     def Flush(self):
-        pass
+        while self.busy:
+            yield 1.0
 
-    def Encode(self):
-        self.message = self.delta + (0 if self.rules.keeps_outer else self.outer)
+    def Launch(self, number, procedure):
+        def fly():
+            while self.flights:
+                yield from self._carry_out(self.flights[first := min(self.flights)], is_flight=True)
+                del self.flights[first]
+
+        if not self.flights:
+            self.world.spawn(fly(), self)
+        self.flights[number] = procedure
+
+    def Await(self, number, seconds):
+        for _ in range(4):
+            if number in self.flights:
+                yield seconds / 4
+        return number not in self.flights
+
+    def Cancel(self):
+        self.is_cancelled = True
+        while self.flights:
+            yield self.rules.pauses[0]
+        self.is_cancelled, self.memory = False, defaultdict(dict)
+
+    def Encode(self, number):
+        p = self.rules.fragment_of(number)
+        self.memory[number]["message"] = self.sent[p] + (
+            0 if self.rules.keeps_outer else self.outer[p]
+        )
         return self.saved.step
 
     def Send(self, number, stamp, other):
         world, site = self.world, self.rules.site
-        file = File(stamp._replace(token=world.name(), size_bytes=8), self.message)
-        self.memory[site, number] = file
-        world.files[MESSAGES, site][number] = file._replace(damage=self.to_damage)
-        world.sent[file.stamp.token], self.to_damage = file._replace(damage=self.to_damage), ""
+        file = File(
+            stamp._replace(token=world.name(), size_bytes=8), self.memory[number]["message"]
+        )
+        self.memory[number][site, number] = file
+        if self.to_damage != "slice":
+            file, self.to_damage = file._replace(damage=self.to_damage), ""
+        world.files[MESSAGES, site][number] = world.sent[file.stamp.token] = file
         return file.stamp
 
     def ReadBack(self, number):
         file = self.world.files[MESSAGES, self.rules.site].get(number)
         return "it is damaged" if file is None or file.damage else ""
 
-    def Sum(self, updates, step, is_replay):
+    def _mean(self, number, updates, *, keeps=False, part=0):
+        """Only the first slice of a message is ever damaged."""
         total, stamps = 0.0, []
         for x in updates:
-            file = self.memory.get(x[:2])
+            file = self.memory[number].get(x[:2])
             if file is None or file.stamp.token != x.token:
                 file = self.world.files[MESSAGES, x.site].get(x.number)
-            if file is None or file.damage:
-                return Summed(stamps=stamps, fault="it is damaged" if file else "it is missing")
+            if file is None or file.damage == "head" or (file.damage and not part):
+                return None, Summed(
+                    stamps=stamps, fault="it is damaged" if file else "it is missing"
+                )
+            if keeps:
+                self.memory[number][x[:2]] = file
             total += x.weight * file.value
             stamps.append(file.stamp)
-        before = (self.next if is_replay else self.outer) * self.rules.keeps_outer
-        self.next, self.drift = before + total / sum(x.weight for x in updates) + self.drift, 0.0
-        return Summed([TOLERANCE, self.next], stamps)
+        return total / sum(x.weight for x in updates), Summed(stamps=stamps)
 
-    def Release(self, counts):
-        self.memory = {}
+    def Fetch(self, number, updates):
+        return self._mean(number, updates, keeps=True)[1]
 
-    def Apply(self, step, schedules):
-        self.outer, self.delta, self.step = self.next, 0.0, max(step, self.step)
+    def slices(self, number, version):
+        """The slices of a plan that are in memory."""
+        self.memory[number]["plan"] = version
+        return self.memory[number].setdefault(version, {})
 
-    def Load(self, number, site):
-        file = (
-            File(None, self.outer)
-            if site is None
-            else self.world.files[SNAPSHOTS, site].get(number)
+    def ReduceSlice(self, number, attempt, version, part, updates):
+        mean, summed = self._mean(number, updates, part=part)
+        files = self.world.files[f"{SLICES}/{number}", attempt]
+        if [x.token for x in summed.stamps] == [x.token for x in updates] and part not in files:
+            # Each site rounds in its own way, so all have to use the same copy of a slice.
+            files[part] = File(Metadata(version), mean + 1e-13 * self.rules.site)
+            self.slices(number, version)[part] = files[part].value
+            if self.to_damage == "slice":
+                files[part], self.to_damage = files[part]._replace(damage="arrays"), ""
+                self.world.seen["damaged slice"] += 1
+        return summed
+
+    def FetchSlices(self, number, attempt, version, parts):
+        slices = self.slices(number, version)
+        for part in {*parts} - slices.keys():
+            file = self.world.files[f"{SLICES}/{number}", attempt].get(part)
+            if file is None or file.damage or file.stamp.version != version:
+                return Summed(fault="it is damaged or missing")
+            slices[part] = file.value
+        return Summed()
+
+    def Sum(self, number, updates, step, is_replay):
+        rules, self.fragment = self.rules, self.rules.fragment_of(number)
+        if updates:
+            mean, summed = self._mean(number, updates)
+        else:
+            slices = self.slices(number, self.memory[number]["plan"])
+            mean, summed = sum(slices[i] for i in range(rules.slices)) / rules.slices, Summed()
+        if mean is None:
+            return summed
+        before = self.next if is_replay else self.outer
+        value, self.drift = before[self.fragment] * rules.keeps_outer + mean + self.drift, 0.0
+        self.next = replaced(before, self.fragment, value)
+        return summed._replace(sketch=[TOLERANCE, *self.next])
+
+    def Release(self, number, counts):
+        self.memory.pop(number, None)
+
+    def Apply(self, step, schedules, with_statistics):
+        p, self.outer, self.step = self.fragment, self.next, max(step, self.step)
+        self.delta, self.sent = (
+            replaced(self.delta, p, self.delta[p] - self.sent[p]),
+            replaced(self.sent, p, 0.0),
         )
-        if file is None:
-            return Summed(fault="it is missing")
-        self.next = file.value
-        return Summed([TOLERANCE, file.value])
+
+    def Load(self, number, sites):
+        files = [self.world.files[SNAPSHOTS, site].get(number) for site in sites]
+        if None in files:
+            return Summed(stamps=files[: files.index(None)], fault="it is missing")
+        self.next = files[-1].value if files else self.outer
+        return Summed([TOLERANCE, *self.next])
 
     def Adopt(self, step, schedules):
-        self.Apply(step, schedules)
-        return True
+        self.outer, self.delta, self.sent, self.step = self.next, self.zeros, self.zeros, step
 
-    def StoreSnapshot(self, number, version, has_schedules):
+    def upload_seconds(self, parts):
+        """How long a snapshot takes."""
+        return 3.0
+
+    def StoreSnapshot(self, number, version, parts, has_schedules):
         def uploads(file):
-            yield 3.0
+            yield self.upload_seconds(parts)
             self.world.files[SNAPSHOTS, self.rules.site][number] = file
 
-        assert self.rules.keeps_outer or not self.delta, "the outer model is gone"
-        self._in_background(uploads(File(Metadata(version), self.outer)))
+        assert self.rules.keeps_outer or not any(self.delta), "the outer model is gone"
+        self._in_background(uploads(File(Metadata(version, parts=parts), self.outer)))
 
 
 def strike(world, kind, site):
@@ -301,7 +442,7 @@ def strike(world, kind, site):
         case "outage":
             world.outage_until = world.now + seconds
         case "damage":
-            site.to_damage = draw.choice(["head", "arrays"])
+            site.to_damage = draw.choice(["head", "arrays", *["slice"] * bool(world.rules.slices)])
         case "drift" if world.rules.keeps_outer and world.seen[kind] == 1:
             site.drift = 10 * TOLERANCE
     yield 0.0
@@ -323,12 +464,31 @@ def schedule(seed):
         snapshots=draw.choice([1, 2, 8]),
         pauses=(0.5, 5.0),
     )
+    is_plain = not (rules.topology or rules.has_votes)
+    rules = rules._replace(
+        slices=sites * (is_plain and draw.random() < 0.4),
+        snapshot_parts=sites * (is_plain and draw.random() < 0.5),
+        wait_for_restart=draw.random() < 0.6,
+        initial_sites=draw.choice([None, None, draw.randint(1, sites)]),
+    )
+    if "streaming" in mode:
+        fragments = draw.randint(1, 3)
+        rules = rules._replace(
+            fragments=fragments,
+            delay=draw.randrange(fragments * PERIOD),
+            steps=PERIOD * fragments * (rounds // fragments + 1),
+            snapshots=fragments * rules.snapshots,
+            has_statistics=draw.random() < 0.2,
+            has_votes=False,
+        )
     world = World(rules, seed, stop_at=draw.uniform(0, 2 * rules.steps))
     has_weights, every = draw.random() < 0.5, draw.choice([(), (), (PERIOD,), (10,)])
     for site in world.sites:
         weight = has_weights * draw.choice([1.0, 10.0, 900.0])
         site.rules = site.rules._replace(
-            weight=weight, evaluate_every=every * (draw.random() < 0.9)
+            weight=weight,
+            evaluate_every=every * (draw.random() < 0.9),
+            saves_outer=draw.random() < 0.9,
         )
         site.step_seconds = draw.choice([1.0, 1.0, 1.2, 3.0])
         site.start(after=draw.choice([1, 1, 1, 10, 100]) * draw.random())

@@ -92,6 +92,9 @@ class OuterStep(NamedTuple):
       start: `start(state)` -> the first `State` of a site, from that of the algorithm.
       averages_memory: whether all workers have the same optimizer state after `restart`.
       weights: the weight of each worker of all sites in the mean; None means equal weights.
+      fragments: the outer steps of the fragments of a streaming algorithm, which take turns within a period.
+        This one then serves only a site that takes over the model of the others.
+      delay: the steps from a fragment's `displacement` to its `step`.
     """
 
     period: int
@@ -108,6 +111,12 @@ class OuterStep(NamedTuple):
     start: Callable[[State], State] = lambda state: state
     averages_memory: bool = False
     weights: tuple[float, ...] | None = None
+    fragments: tuple["OuterStep", ...] = ()
+    delay: int = 0
+
+    def lifted(self, lift: Callable[["OuterStep"], "OuterStep"]) -> "OuterStep":
+        """Applies a wrapper's change to this outer step and to those of its fragments."""
+        return lift(self)._replace(fragments=tuple(map(lift, self.fragments)))
 
 
 class Bank(NamedTuple):

@@ -151,7 +151,8 @@ def averaged(algorithm: Algorithm, *, decay: float) -> Algorithm:
         restart_at=lambda state: (algorithm.restart_at or algorithm.readout)(_unwrap(state)),
         rooms=algorithm.rooms and (Averaged, Averaged),
         features=features,
-        outer_step=outer and _outer_step(algorithm, outer, decay, stepped, terms),
+        outer_step=outer
+        and outer.lifted(lambda x: _outer_step(algorithm, x, decay, stepped, terms)),
     )
 
 
@@ -218,6 +219,7 @@ def _outer_step(
         return _wrap(inner, None, *kept)
 
     def start(state: State) -> State:
+        state = changed(state, outer.start(_unwrap(state)))
         since = None if state.shared.average is None else jnp.zeros_like(state.step)
         return state._replace(shared=state.shared._replace(since=since))
 

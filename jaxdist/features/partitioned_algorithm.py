@@ -70,7 +70,7 @@ def with_untrained(algorithm: Algorithm, untrained: Untrained) -> Algorithm:
         init=lambda params: _initial(start, split(params, untrained), algorithm),
         bytes_per_step=None if declared is None else bytes_per_step,
         rooms=(SharedEntries, LocalEntries) if algorithm.rooms and named else algorithm.rooms,
-        outer_step=algorithm.outer_step and _outer_step(algorithm.outer_step),
+        outer_step=algorithm.outer_step and algorithm.outer_step.lifted(_outer_step),
     )
 
 

@@ -109,7 +109,8 @@ def with_personal(algorithm: Algorithm, names: Sequence[Selector]) -> Algorithm:
         bytes_per_step=declared and bytes_per_step,
         resize=result.resize and result.resize._replace(summary=result.resize.summary + more),
         rooms=algorithm.rooms and (algorithm.rooms[0], WithPersonal),
-        outer_step=algorithm.outer_step and _outer_step(algorithm, algorithm.outer_step),
+        outer_step=algorithm.outer_step
+        and algorithm.outer_step.lifted(partial(_outer_step, algorithm)),
     )
 
 

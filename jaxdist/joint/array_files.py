@@ -1,5 +1,6 @@
 """Writes and reads the arrays of a message, several files at a time; each process handles only its share."""
 
+import functools
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -7,7 +8,8 @@ import jax
 import numpy as np
 
 from jaxdist.checkpoint.host_copies import SMALL_BYTES
-from jaxdist.joint import pieces
+from jaxdist.joint import host_arrays, pieces
+from jaxdist.joint.host_arrays import HostArray, HostArrays
 from jaxdist.joint.pieces import Box, Leaf, Piece
 from jaxdist.joint.shared_folder import Invalid, Shared
 from jaxdist.processes import host_memory
@@ -30,18 +32,19 @@ class Share(NamedTuple):
     files: dict[File, list[np.ndarray]]
 
 
-def share_of(arrays: Mapping[str, jax.Array]) -> Share:
+def share_of(arrays: HostArrays) -> Share:
     """Copies this process's pieces to the host.
 
     Processes that hold the same shard split its files among them.
     """
     groups: dict[tuple[tuple[int, ...], ...], int] = {}
     leaves, local = [], []
-    for name, x in arrays.items():
-        shape = x.shape if x.is_fully_addressable else x.sharding.shard_shape(x.shape)
+    for name, (x, blocks) in arrays.items():
+        shape = x.shape if x.sharding.is_fully_addressable else x.sharding.shard_shape(x.shape)
         grid = tuple(size // part for size, part in zip(x.shape, shape, strict=True))
         leaf = Leaf(name, x.shape, x.dtype.name, x.dtype.itemsize, grid, 0)
-        holders, shards = _shard_owners(leaf, x)
+        holders = _holders(leaf._replace(name=""), x.sharding)
+        shards = {next(leaf.shards(box))[0]: block for box, block in blocks.items()}
         leaves.append(leaf._replace(group=groups.setdefault(holders, len(groups))))
         local.append((holders, shards))
     files: dict[File, list[np.ndarray]] = {}
@@ -60,36 +63,33 @@ def share_of(arrays: Mapping[str, jax.Array]) -> Share:
     return Share(leaves, files)
 
 
-def _shard_owners(
-    leaf: Leaf, x: jax.Array
-) -> tuple[tuple[tuple[int, ...], ...], dict[int, jax.Array]]:
-    """Returns the processes that hold each shard of an array, and this process's shards by number."""
-    if x.is_fully_addressable:
-        return ((jax.process_index(),),), {0: x}
-
-    def number_of(index: Any) -> int:
-        return next(leaf.shards(pieces.box_of(index, x.shape)))[0]
-
+@functools.lru_cache(1024)
+def _holders(leaf: Leaf, sharding: jax.sharding.Sharding) -> tuple[tuple[int, ...], ...]:
+    """The processes that hold each shard of an array."""
+    if sharding.is_fully_addressable:
+        return ((jax.process_index(),),)
     holders: dict[int, set[int]] = {}
-    for device, index in x.sharding.devices_indices_map(x.shape).items():
-        holders.setdefault(number_of(index), set()).add(device.process_index)
-    shards = {number_of(shard.index): shard.data for shard in x.addressable_shards}
-    return tuple(tuple(sorted(holders[number])) for number in sorted(holders)), shards
+    for device, index in sharding.devices_indices_map(tuple(leaf.shape)).items():
+        number, _ = next(leaf.shards(pieces.box_of(index, leaf.shape)))
+        holders.setdefault(number, set()).add(device.process_index)
+    return tuple(tuple(sorted(holders[number])) for number in sorted(holders))
 
 
 def write(
-    shared: Shared, prefix: str, share: Share, *, codec: str, heartbeat: Callable[[], None]
+    shared: Shared, shares: Mapping[str, Share], *, codec: str, heartbeat: Callable[[], None]
 ) -> None:
-    """Writes the files of this process, whose names begin with a prefix."""
+    """Writes the files of this process; `shares` are given by the prefixes of their names."""
     packer = _codec(codec)
 
-    def put(file: File) -> None:
-        data = b"".join(part.tobytes() for part in share.files.pop(file))
-        shared.write(_name(prefix, file), packer.compress(data, asbytes=True) if packer else data)
+    def put(place: tuple[str, File]) -> None:
+        data = b"".join(part.tobytes() for part in shares[place[0]].files.pop(place[1]))
+        shared.write(_name(*place), packer.compress(data, asbytes=True) if packer else data)
         heartbeat()
 
-    size_bytes = sum(part.nbytes for parts in share.files.values() for part in parts)
-    transfers.each(put, [*share.files])
+    size_bytes = sum(
+        part.nbytes for x in shares.values() for parts in x.files.values() for part in parts
+    )
+    transfers.each(put, [(prefix, file) for prefix, x in shares.items() for file in x.files])
     if size_bytes > SMALL_BYTES:
         host_memory.release()
 
@@ -102,8 +102,8 @@ def read(
     *,
     codec: str,
     heartbeat: Callable[[], None],
-) -> dict[str, jax.Array]:
-    """Reads this process's shards of some arrays onto its devices, without waiting for other processes.
+) -> HostArrays:
+    """Reads this process's shards of some arrays, without waiting for other processes.
 
     Raises:
       Invalid: a file is missing or invalid, or the message has other arrays.
@@ -118,7 +118,7 @@ def read(
         leaf = leaves[places[name]] if name in places else None
         if leaf is None or (tuple(leaf.shape), leaf.dtype) != (like.shape, like.dtype.name):
             raise Invalid(f"it lacks {name} as {like.dtype}{list(like.shape)}")
-        boxes = {*_boxes(like).values()}
+        boxes = host_arrays.boxes(like)
         buffers[name] = {box: np.empty(pieces.shape_of(box), like.dtype) for box in boxes}
         for box, buffer in buffers[name].items():
             for number, origin in leaf.shards(box):
@@ -140,8 +140,7 @@ def read(
         heartbeat()
 
     transfers.each(get, [*wanted])
-    # One array after the other, so that the host does not hold all of them twice.
-    return {name: _on_devices(like, buffers.pop(name)) for name, like in targets.items()}
+    return {name: HostArray(like, buffers[name]) for name, like in targets.items()}
 
 
 def _content(shared: Shared, name: str, packer: Any, size: int) -> Any:
@@ -150,17 +149,6 @@ def _content(shared: Shared, name: str, packer: Any, size: int) -> Any:
     except FileNotFoundError:
         raise Invalid(f"{shared.path(name)} is missing") from None
     return packer.decompress(data, size) if packer else data
-
-
-def _boxes(like: jax.ShapeDtypeStruct) -> dict[Any, Box]:
-    indices = like.sharding.addressable_devices_indices_map(like.shape)
-    return {device: pieces.box_of(index or (), like.shape) for device, index in indices.items()}
-
-
-def _on_devices(like: jax.ShapeDtypeStruct, buffers: Mapping[Box, np.ndarray]) -> jax.Array:
-    shards = [jax.device_put(buffers[box], device) for device, box in _boxes(like).items()]
-    jax.block_until_ready(shards)
-    return jax.make_array_from_single_device_arrays(like.shape, like.sharding, shards)
 
 
 def _name(prefix: str, file: File) -> str:

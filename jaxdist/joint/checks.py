@@ -26,8 +26,8 @@ def check_joint(joint: Any, algorithm: Algorithm, *, steps: int, workers: int, c
     if outer is None:
         raise Refused(
             f"joint and {algorithm!r}: expected an algorithm whose workers meet only at outer steps; write "
-            "jd.diloco, jd.local_sgd or jd.federated, without compressor, start, clients, clients_per_round "
-            "or SCAFFOLD; sites gossip by jd.local_sgd and jd.Joint(..., "
+            "jd.diloco, jd.streaming_diloco, jd.local_sgd or jd.federated, without compressor, start, "
+            "clients, clients_per_round or SCAFFOLD; sites gossip by jd.local_sgd and jd.Joint(..., "
             "topology=jd.topology.ring(sites)), and compress by jd.Joint(..., compressor=...)"
         )
     if not outer.compressible and (joint.compressor is not None or not joint.is_lockstep):
@@ -44,6 +44,7 @@ def check_joint(joint: Any, algorithm: Algorithm, *, steps: int, workers: int, c
                 f"jd.robust.{outer.reducer} needs at least {outer.reducer.least} sites in a round, and "
                 f"quorum={joint.quorum}; write quorum={outer.reducer.least}"
             )
+    _check_exchange(joint, outer)
     _check_votes(joint, outer, joint.workers or workers)
     if joint.topology is not None:
         _check_topology(joint, joint.topology, algorithm)
@@ -60,6 +61,24 @@ def check_joint(joint: Any, algorithm: Algorithm, *, steps: int, workers: int, c
         )
     if clock is not None:
         raise Refused("joint and a simulated clock: sites take real time; leave out clock")
+
+
+def _check_exchange(joint: Joint, outer: OuterStep) -> None:
+    """Rejects a timing or a route that does not fit the algorithm."""
+    if outer.fragments and joint.round_seconds is not None:
+        raise Refused(
+            f"round_seconds={joint.round_seconds:g} and jd.streaming_diloco, whose fragments take turns by "
+            "steps: leave out round_seconds; a quorum lets fast sites go ahead"
+        )
+    if joint.route == "exchange" and outer.reducer is not None:
+        raise Refused(
+            f'route="exchange" and jd.robust.{outer.reducer}, which must not trust the site that averages a '
+            "slice: leave out route"
+        )
+    if joint.route == "exchange" and joint.topology is not None:
+        raise Refused(
+            'route="exchange" and a topology, in which each site has another mean: leave out route'
+        )
 
 
 def needed_sites(joint: Joint, outer: OuterStep) -> int:

@@ -1,10 +1,11 @@
 """The header of a message or a snapshot, which can be read without its arrays and without JAX."""
 
 import json
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from jaxdist.joint.protocol.records import Metadata
-from jaxdist.joint.protocol.requests import MESSAGES, SNAPSHOTS
+from jaxdist.joint.protocol.requests import MESSAGES, SLICES, SNAPSHOTS
 from jaxdist.joint.rounds import known_fields
 from jaxdist.joint.shared_folder import Shared
 from jaxdist.storage import manifest, paths
@@ -20,11 +21,13 @@ class Head(NamedTuple):
       leaves: its arrays, as lists of the fields of `pieces.Leaf`. None means that an earlier release wrote
         the message as a checkpoint.
       codec: the compression of its files; empty if they are not compressed.
+      sliced: the arrays of each of its slices, like `leaves`.
     """
 
     stamp: Metadata
     leaves: list[Any] | None
     codec: str = ""
+    sliced: Sequence[Any] = ()
 
 
 def message_folder(site: int) -> str:
@@ -43,10 +46,14 @@ def stored(shared: Shared, folder: str) -> list[int]:
     return sorted({*shared.numbers(folder, HEAD), *old})
 
 
-def write_head(shared: Shared, folder: str, number: int, head: Head) -> None:
-    """Writes the header of a message."""
+def write_head(shared: Shared, folder: str, number: int, head: Head) -> bool:
+    """Writes the header of a message. It returns False for a slice that another site has published."""
     fields = {**head._asdict(), "stamp": head.stamp._asdict()}
-    shared.write(f"{folder}/{number}{HEAD}", json.dumps(fields).encode())
+    name, data = f"{folder}/{number}{HEAD}", json.dumps(fields).encode()
+    if folder.startswith(SLICES):
+        return shared.create(name, data)
+    shared.write(name, data)
+    return True
 
 
 def read_head(shared: Shared, folder: str, number: int) -> Head | None:
@@ -62,7 +69,12 @@ def read_head(shared: Shared, folder: str, number: int) -> Head | None:
         if shared.has_checkpoints and paths.exists(old / manifest.MANIFEST):
             return Head(known_fields(Metadata, manifest.read_extra(old)), None)
         return None
-    return Head(known_fields(Metadata, fields["stamp"]), fields["leaves"], fields["codec"])
+    return Head(
+        known_fields(Metadata, fields["stamp"]),
+        fields["leaves"],
+        fields["codec"],
+        fields.get("sliced", ()),
+    )
 
 
 def read_metadata(shared: Shared, folder: str, number: int) -> Metadata | None:

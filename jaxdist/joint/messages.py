@@ -4,8 +4,10 @@ In a folder of a site, `arrays/N/` has the files of round N, and `N.head`, which
 Every process writes and reads only what its devices hold, and all files are verified.
 """
 
+import contextvars
 import secrets
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import NamedTuple
 
 import jax
@@ -13,16 +15,22 @@ import jax
 from jaxdist.checkpoint import orbax_arrays, step_folders
 from jaxdist.checkpoint.reading import read_arrays
 from jaxdist.errors import NoRoom
-from jaxdist.joint import array_files, message_metadata
+from jaxdist.joint import array_files, host_arrays, message_metadata
+from jaxdist.joint.host_arrays import HostArrays
 from jaxdist.joint.message_metadata import HEAD, Head
 from jaxdist.joint.pieces import Leaf
 from jaxdist.joint.protocol.records import Metadata
 from jaxdist.joint.shared_folder import Invalid, Shared
 from jaxdist.processes import coordinator, keepalive
-from jaxdist.storage import manifest, paths
+from jaxdist.storage import manifest, paths, transfers
 from jaxdist.type_aliases import PyTree
 
 ARRAYS = "arrays"
+# The processes of a site agree after each read and write. A thread that does so too needs its own channel.
+CHANNEL = contextvars.ContextVar("channel", default="")
+
+# The folder, the round, and the number of a slice; None stands for the arrays that are not in slices.
+Source = tuple[str, int, int | None]
 
 
 class Ready(NamedTuple):
@@ -31,20 +39,25 @@ class Ready(NamedTuple):
     Attributes:
       stamp: the metadata of the message, with its token.
       share: the pieces that this process writes.
+      slices: those of each slice.
     """
 
     stamp: Metadata
     share: array_files.Share
+    slices: Mapping[int, array_files.Share]
 
 
-def ready(message: PyTree, stamp: Metadata) -> Ready:
+def ready(
+    message: PyTree, stamp: Metadata, slices: Mapping[int, HostArrays] | None = None
+) -> Ready:
     """Copies the share of this process to its host; all processes call this function."""
-    others = keepalive.exchange("token", lambda: None)
+    others = keepalive.exchange(f"token{CHANNEL.get()}", lambda: None)
     others.collect(None)
     token = others.announce(secrets.token_hex(8))
-    leaves = orbax_arrays.leaves_with_paths(message)
-    arrays = {name: orbax_arrays.data_of(x) for name, x in leaves if x.size}
-    return Ready(stamp._replace(token=token), array_files.share_of(arrays))
+    shares = {part: array_files.share_of(x) for part, x in (slices or {}).items()}
+    return Ready(
+        stamp._replace(token=token), array_files.share_of(host_arrays.of_tree(message)), shares
+    )
 
 
 def write(
@@ -55,7 +68,7 @@ def write(
     *,
     assert_lock_held: Callable[[], None] = lambda: None,
     heartbeat: Callable[[], None] = lambda: None,
-) -> None:
+) -> bool:
     """Writes a message or a snapshot. This is safe in a thread, because it starts no XLA program.
 
     Args:
@@ -66,12 +79,16 @@ def write(
       assert_lock_held: raises an error if the shared folder has been removed or replaced.
       heartbeat: called whenever any process makes progress.
 
+    Returns:
+      False if it is a slice that another site has published first.
+
     Raises:
       NoRoom: a file was not written; in all processes.
     """
-    others = keepalive.exchange(f"write {folder.split('/')[0]}", heartbeat)
-    is_remote, (stamp, share) = bool(paths.is_remote(shared.root)), message
-    head = Head(stamp, share.leaves, array_files.ZSTD if is_remote else "")
+    others = keepalive.exchange(f"write {folder.split('/')[0]}{CHANNEL.get()}", heartbeat)
+    is_remote, (stamp, share, slices) = bool(paths.is_remote(shared.root)), message
+    sliced = next((x.leaves for x in slices.values()), ())
+    head = Head(stamp, share.leaves, array_files.ZSTD if is_remote else "", sliced)
 
     def fault_of(work: Callable[[], None]) -> str:
         try:
@@ -85,18 +102,25 @@ def write(
     def arrays() -> None:
         if not is_remote:  # This would silently create a folder that has been removed.
             assert_lock_held()
-        prefix = _prefix(folder, number, stamp)
-        array_files.write(shared, prefix, share, codec=head.codec, heartbeat=others.tell)
+        shares = {
+            _prefix((folder, number, part), stamp): x for part, x in {None: share, **slices}.items()
+        }
+        array_files.write(shared, shares, codec=head.codec, heartbeat=others.tell)
+
+    is_first = False
 
     def commit() -> None:
+        nonlocal is_first
         assert_lock_held()
-        message_metadata.write_head(shared, folder, number, head)
+        is_first = message_metadata.write_head(shared, folder, number, head)
 
     fault = next(filter(None, others.collect(fault_of(arrays))), "")
     if coordinator.is_first() and not fault:
         fault = fault_of(commit)
-    if fault := others.announce(fault):
+    fault, is_first = others.announce([fault, is_first])
+    if fault:
         raise NoRoom(fault)
+    return is_first
 
 
 def read(
@@ -119,41 +143,80 @@ def read(
     Raises:
       Refused: it is invalid or gone for any process, or lacks this part.
     """
-    others, named = (
-        keepalive.exchange("read message", heartbeat),
-        orbax_arrays.leaves_with_paths(like),
-    )
-    leaves = dict(enumerate(x for _, x in named))
-    targets = orbax_arrays.targets_of(leaves)
-    fault, data, head = "", {}, Head(Metadata(), [])
-    try:
-        if (stored := message_metadata.read_head(shared, folder, number)) is None:
-            raise Invalid(f"{shared.path(folder)} has no round {number}")
-        head = stored
-        if head.leaves is not None:
-            by_name = {named[int(i)][0]: x for i, x in targets.items()}
-            given = _prefix(folder, number, head.stamp), [Leaf(*x) for x in head.leaves], by_name
-            arrays = array_files.read(shared, *given, codec=head.codec, heartbeat=others.tell)
-            data = {i: arrays[named[int(i)][0]] for i in targets}
-    except Invalid as error:
-        fault = str(error)
-    if results := others.collect([fault, head.stamp.token]):
-        is_mixed = len({token for _, token in results}) > 1
-        fault = next((x for x, _ in results if x), "it was replaced" if is_mixed else "")
-    if fault := others.announce(fault):
+    if shared.has_checkpoints and (
+        old := _read_checkpoint(shared, folder, number, like, heartbeat)
+    ):
+        return old
+    results, fault = fetch(shared, [(folder, number, None)], like, heartbeat=heartbeat)
+    if fault:
         raise Invalid(fault)
-    if head.leaves is None:
-        old = read_arrays(
-            shared.path(folder), named, step=number, heartbeat=heartbeat, partial=manifest.FORMAT
+    ((arrays, stamp),) = results
+    return host_arrays.on_devices(arrays, like), stamp
+
+
+def _read_checkpoint(
+    shared: Shared, folder: str, number: int, like: PyTree, heartbeat: Callable[[], None]
+) -> tuple[PyTree, Metadata] | None:
+    """Reads a message of an early release; None if it is not one."""
+    head = message_metadata.read_head(shared, folder, number)
+    if head is None or head.leaves is not None:
+        return None
+    named = orbax_arrays.leaves_with_paths(like)
+    old = read_arrays(
+        shared.path(folder), named, step=number, heartbeat=heartbeat, partial=manifest.FORMAT
+    )
+    assert old is not None, "a named round is read or refused"
+    return jax.tree.unflatten(jax.tree.structure(like), old.state), head.stamp
+
+
+def fetch(
+    shared: Shared, sources: Sequence[Source], like: PyTree, *, heartbeat: Callable[[], None]
+) -> tuple[list[tuple[HostArrays, Metadata]], str]:
+    """Reads messages or slices into host memory, several at a time; all processes call this function.
+
+    Returns:
+      The arrays and the metadata of the sources before the first one that any process cannot read, and what
+      is wrong with that one.
+    """
+    others = keepalive.exchange(f"read message{CHANNEL.get()}", heartbeat)
+    read_share = partial(_read_share, shared, host_arrays.shapes_of(like), others.tell)
+    results = transfers.together(*(partial(read_share, source) for source in sources))
+    reports = others.collect([(stamp.token, fault) for _, stamp, fault in results])
+    faults = [
+        next((x for _, x in each if x), "it was replaced" * (len({token for token, _ in each}) > 1))
+        for each in zip(*reports, strict=True)
+    ]
+    count, fault = others.announce(
+        next(((i, x) for i, x in enumerate(faults) if x), (len(sources), ""))
+    )
+    return [(arrays, stamp) for arrays, stamp, _ in results[:count]], fault
+
+
+def _read_share(
+    shared: Shared,
+    targets: Mapping[str, jax.ShapeDtypeStruct],
+    heartbeat: Callable[[], None],
+    source: Source,
+) -> tuple[HostArrays, Metadata, str]:
+    folder, number, part = source
+    try:
+        if (head := message_metadata.read_head(shared, folder, number)) is None:
+            raise Invalid(f"{shared.path(folder)} has no round {number}")
+        if part is not None:
+            targets = {name: host_arrays.with_slices(x, 1) for name, x in targets.items()}
+        leaves = [Leaf(*x) for x in (head.leaves or () if part is None else head.sliced)]
+        prefix = _prefix(source, head.stamp)
+        arrays = array_files.read(
+            shared, prefix, leaves, targets, codec=head.codec, heartbeat=heartbeat
         )
-        assert old is not None, "a named round is read or refused"
-        return jax.tree.unflatten(jax.tree.structure(like), old.state), head.stamp
-    made = orbax_arrays.leaves_of(data, leaves).values()
-    return jax.tree.unflatten(jax.tree.structure(like), made), head.stamp
+    except Invalid as error:
+        return {}, Metadata(), str(error)
+    return arrays, head.stamp, ""
 
 
-def _prefix(folder: str, number: int, stamp: Metadata) -> str:
-    return f"{folder}/{ARRAYS}/{number}/{stamp.token}"
+def _prefix(source: Source, stamp: Metadata) -> str:
+    folder, number, part = source
+    return f"{folder}/{ARRAYS}/{number}/{stamp.token}{'' if part is None else f'-{part}'}"
 
 
 def prune(

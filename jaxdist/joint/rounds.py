@@ -29,9 +29,9 @@ def read_decision(shared: Shared, name: str) -> Any:
         raise Refused(f"{error}: {CURE}") from None
 
 
-def read(shared: Shared, number: int) -> Round | None:
+def read(shared: Shared, number: int, folder: str = ROUNDS) -> Round | None:
     """The record of a round; None if it is not decided."""
-    if (value := read_decision(shared, name := f"{ROUNDS}/{number}")) is None:
+    if (value := read_decision(shared, name := f"{folder}/{number}")) is None:
         return None
     fields: dict[str, Any] = value if isinstance(value, dict) else {"jobs": value}
     sites = fields.get("jobs")  # This is all that the first releases wrote.
@@ -55,7 +55,7 @@ def _padded(defaults: tuple[Any, ...], rows: Any) -> list[list[Any]]:
     return [[*row[: len(defaults)], *defaults[len(row) :]] for row in rows]
 
 
-def decide(shared: Shared, number: int, record: Round) -> bool:
+def decide(shared: Shared, number: int, record: Round, folder: str = ROUNDS) -> bool:
     """Writes the record of a round; returns False if another site has done so."""
     fields = record._asdict()
-    return shared.create_json(f"{ROUNDS}/{number}", {"jobs": fields.pop("sites"), **fields})
+    return shared.create_json(f"{folder}/{number}", {"jobs": fields.pop("sites"), **fields})

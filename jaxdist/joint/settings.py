@@ -16,6 +16,7 @@ from jaxdist.topology import Topology
 # The files that a site adds to its run folder: the record of the training, the path or URL of the shared
 # folder, the path of the key, and the summaries of the inputs of all sites.
 RUN_FILES = "joint.json", "joint_folder.txt", "joint_key_file.txt", "joint_inputs.json"
+RESIDUALS = "joint_residuals"  # The folder in a run with the residuals of error feedback.
 
 
 @dataclass(frozen=True, init=False)

@@ -22,6 +22,8 @@ CHECKSUM_BYTES = 32
 ALLOWED = (
     *("training.json", "joint.json", "inputs/S", "inputs/agreed"),
     *("messages/S/N.head", "messages/S/arrays/N/*", "snapshots/S/N.head", "snapshots/S/arrays/N/*"),
+    *("experiment.json", "initial/S/N.head", "initial/S/arrays/N/*"),
+    *("slices/N/plans/N", "slices/N/N/S.head", "slices/N/N/arrays/S/*"),
     *("members/N", "reports/S/N", "verdicts/N", "returning/*", "jobs/S/*"),
 )
 
@@ -71,9 +73,19 @@ class Shared:
 
     def write(self, name: str, data: bytes) -> None:
         """Writes a file atomically, sealed or with a checksum."""
-        if self.key is None:
-            data = _checksum(name, data) + data
-        self.write_plain(name, self.sealed(name, data))
+        self.write_plain(name, self._protected(name, data))
+
+    def create(self, name: str, data: bytes) -> bool:
+        """As `write`, but returns False if the file exists."""
+        return paths.create(self._place(name), self._protected(name, data))
+
+    def _protected(self, name: str, data: bytes) -> bytes:
+        return _checksum(name, data) + data if self.key is None else self.sealed(name, data)
+
+    def _place(self, name: str) -> Path:
+        kind_of(name)
+        paths.make(self.path(name).parent)
+        return self.path(name)
 
     def read(self, name: str) -> bytes | memoryview:
         """Reads and verifies a file that `write` has written.
@@ -96,9 +108,7 @@ class Shared:
 
     def create_json(self, name: str, value: Any) -> bool:
         """As `write_json`, but returns False if the file exists."""
-        kind_of(name)
-        paths.make(self.path(name).parent)
-        return paths.create(self.path(name), self.sealed(name, json.dumps(value).encode()))
+        return paths.create(self._place(name), self.sealed(name, json.dumps(value).encode()))
 
     def read_json(self, name: str) -> Any:
         """Reads what `write_json` has written; None if there is no such file.
@@ -133,9 +143,7 @@ class Shared:
 
     def write_plain(self, name: str, data: bytes) -> None:
         """Writes a file as it is."""
-        kind_of(name)
-        paths.make(self.path(name).parent)
-        paths.write(self.path(name), data)
+        paths.write(self._place(name), data)
 
     def _read(self, name: str) -> bytes:
         try:

@@ -1,5 +1,6 @@
 """Answers the protocol's requests to the store with a folder or a bucket."""
 
+import contextlib
 import secrets
 import time
 from collections.abc import Callable
@@ -11,7 +12,15 @@ from jaxdist.errors import Refused
 from jaxdist.joint import message_metadata, messages, presence, rounds
 from jaxdist.joint.protocol import requests
 from jaxdist.joint.protocol.records import Report, Round, Verdict
-from jaxdist.joint.protocol.requests import MESSAGES, REPORTS, ROUNDS, SNAPSHOTS, VERDICTS
+from jaxdist.joint.protocol.requests import (
+    MESSAGES,
+    PLANS,
+    REPORTS,
+    ROUNDS,
+    SLICES,
+    SNAPSHOTS,
+    VERDICTS,
+)
 from jaxdist.joint.shared_folder import Invalid, Shared
 from jaxdist.storage import paths, transfers
 
@@ -88,7 +97,7 @@ class Transport:
             case requests.Create(folder, number, record):
                 self._assert_lock_held()
                 if isinstance(record, Round):
-                    return rounds.decide(shared, number, record._replace(time=time.time()))
+                    return rounds.decide(shared, number, record._replace(time=time.time()), folder)
                 return shared.create_json(f"{folder}/{number}", record._asdict())
             case requests.WriteReport(number, report):
                 self._assert_lock_held()
@@ -106,8 +115,8 @@ class Transport:
 
     def _read(self, folder: str, number: int, site: int | None) -> Any:
         shared = self._shared
-        if folder == ROUNDS:
-            return rounds.read(shared, number)
+        if folder == ROUNDS or folder.endswith(PLANS):
+            return rounds.read(shared, number, folder)
         if folder == VERDICTS:
             fields = rounds.read_decision(shared, f"{folder}/{number}")
             return fields and rounds.known_fields(Verdict, fields)
@@ -125,7 +134,10 @@ class Transport:
         if folder.startswith((MESSAGES, SNAPSHOTS)):
             return messages.prune(shared, folder, before, assert_lock_held=self._assert_lock_held)
         for number in shared.numbers(folder):
-            if number < before:
+            if number < before and folder == SLICES:
+                with contextlib.suppress(OSError):  # Another site may be removing or writing there.
+                    paths.remove(shared.path(f"{folder}/{number}"))
+            elif number < before:
                 paths.unlink(shared.path(f"{folder}/{number}"), missing_ok=True)
 
     def _announced(self) -> dict[int, int]:

@@ -241,7 +241,12 @@ def intervals(experiment: Experiment) -> dict[str, int]:
         "save_every": experiment.save_every,
         "evaluate_every": experiment.evaluate_every,
         **reports,
-        **({"the period of outer steps": outer.period} if outer else {}),
+        **(
+            {"the period of outer steps": outer.period // (len(outer.fragments) or 1)}
+            if outer
+            else {}
+        ),
+        **({"delay": outer.delay} if outer and outer.delay else {}),
         **evaluations,
         **{f"callbacks[{i}].every": x.every for i, x in enumerate(experiment.callbacks)},
     }

@@ -1,10 +1,11 @@
 """The contract of the protocol, under seeded faults."""
 
+import math
 import os
 from collections import Counter
 
 import pytest
-from site_simulation import FAULTS, TOLERANCE, Site, schedule
+from site_simulation import FAULTS, TOLERANCE, Site, replaced, schedule
 
 from jaxdist.joint.protocol import inbox, meeting, member, weights
 from jaxdist.joint.protocol.requests import VERDICTS
@@ -19,9 +20,11 @@ def check_weights(world, number, record):
         declared = world.sites[x.site].rules.weight
         applied[x.site] += x.weight
         if rules.is_lockstep or rules.has_votes:
-            wanted[x.site] = declared or 1
+            wanted[x.site] = (declared or 1) if x.steps or not rules.is_streaming else 0
         elif declared or record.step < rules.steps:
-            wanted[x.site] += (x.steps and (declared or x.steps)) / (1 + number - x.number)
+            wanted[x.site] += (x.steps and (declared or x.steps)) / (
+                1 + (number - x.number) / rules.fragments
+            )
     for site in wanted if wanted.total() else ():
         assert abs(applied[site] / applied.total() - wanted[site] / wanted.total()) < 1e-9, (
             "wrong weight"
@@ -30,7 +33,7 @@ def check_weights(world, number, record):
 
 def check_records(world):
     """Returns the model after each round, as the records and all messages that were ever sent imply it."""
-    rules, models, steps, version = world.rules, [0.0], Counter(), ""
+    rules, models, steps, version = world.rules, [world.sites[0].zeros], Counter(), ""
     for number in range(1, len(world.history) + 1):
         record = world.history[number]
         assert record.before == version, "two models"
@@ -40,7 +43,9 @@ def check_records(world):
         check_weights(world, number, record)
         total = sum(x.weight * world.sent[x.token].value for x in record.deliveries)
         mean = total / (sum(x.weight for x in record.deliveries) or 1)
-        models.append(rules.keeps_outer * models[-1] + mean)
+        p = rules.fragment_of(number)
+        assert {rules.fragment_of(x.number) for x in record.deliveries} == {p}, "wrong fragment"
+        models.append(replaced(models[-1], p, rules.keeps_outer * models[-1][p] + mean))
         version = record.version
     return models
 
@@ -54,7 +59,7 @@ def has_lost_the_model(world):
     )
     advised = {site for _, site, line in world.lines if "if all sites wait" in line}
     are_told = all(x.has_left or x.rules.site in advised for x in world.sites)
-    return is_damaged and has_died and are_told
+    return (is_damaged or world.seen["damaged slice"]) and has_died and are_told
 
 
 def checked(seed):
@@ -64,18 +69,22 @@ def checked(seed):
     if not any(results) and has_lost_the_model(world):
         return Counter(lost=1)
     assert all(results), "no progress"
-    ends = {(x.position.taken, x.position.is_stopped_early, x.outer) for x in results}
+    ends = {(x.position.taken, x.position.is_stopped_early) for x in results}
+    # With a delay the sketches are late too, and miss a drift of the last rounds.
+    may_differ = world.rules.delay and world.seen["drift"]
     assert len(ends) == 1, "two models"
-    ((last, is_early, model),) = ends
+    assert may_differ or len({x.outer for x in results}) == 1, "two models"
+    ((last, is_early),) = ends
     assert last == len(models) - 1, "two models"
-    assert abs(model - models[last]) <= 11 * TOLERANCE * bool(world.seen["drift"]) + 1e-9, (
-        "wrong model"
-    )
+    apart = max(math.dist(x.outer, models[last]) for x in results)
+    assert apart <= 11 * TOLERANCE * bool(world.seen["drift"]) + 1e-9, "wrong model"
     verdicts = world.files[VERDICTS, None]
     assert [n for n, x in verdicts.items() if x.stop] == [last] * is_early, "a stop is ignored"
     assert is_early or {x.step for x in results} == {world.rules.steps}
     assert all(x == verdicts[n] for site in world.sites for n, x in site.verdicts.items())
-    assert all(len({*x.metrics.values()}) <= 1 for x in verdicts.values()), "two models"
+    assert may_differ or all(len({*x.metrics.values()}) <= 1 for x in verdicts.values()), (
+        "two models"
+    )
     errors = [error for site in world.sites for error in site.errors]
     assert all("min_sites" in error for error in errors), errors
     late = sum(x.late for x in world.history[last].totals)

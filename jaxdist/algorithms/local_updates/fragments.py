@@ -252,6 +252,7 @@ def outer_step(
     structure: Any,
     members: list[list[Piece]],
     blend: float,
+    sent: list[jax.Array] | None = None,
 ) -> Any:
     """The outer parameters, outer states and this worker's parameters after the outer step of fragment p."""
     z, outer_states, x = carry
@@ -261,9 +262,38 @@ def outer_step(
     )
     moved, state = apply(outer, model_delta, state, params)
     new = jax.tree.leaves(moved)
-    kept = [_blended(*pair, blend) for pair in zip(new, take_pieces(x, members[p]), strict=True)]
     states = put_pieces(outer_states, [Piece(p)], [_checkpoint_structure(outer, params, state)])
-    return put_pieces(z, members[p], new), states, put_pieces(x, members[p], kept)
+    return put_pieces(z, members[p], new), states, merged(x, members[p], new, blend, sent)
+
+
+def merged(
+    x: list[jax.Array],
+    which: list[Piece],
+    new: list[jax.Array],
+    blend: float,
+    sent: list[jax.Array] | None,
+) -> list[jax.Array]:
+    """A worker's parameters with new outer pieces: blended, or plus the progress since `sent` if given."""
+    mine = take_pieces(x, which)
+    if sent is None:
+        return put_pieces(
+            x, which, [_blended(*pair, blend) for pair in zip(new, mine, strict=True)]
+        )
+    progress = model_delta(mine, take_pieces(sent, which))
+    kept = [(z.astype(d.dtype) + d).astype(z.dtype) for z, d in zip(new, progress, strict=True)]
+    return put_pieces(x, which, kept)
+
+
+def with_sent(which: Any, members: list[list[Piece]], sent: Params, x: Params) -> Params:
+    """Copies the fragment `which` - 1 of a worker's parameters, if any, to `sent`."""
+    leaves, structure = jax.tree.flatten(x)
+
+    def copy(p: int, old: list[jax.Array]) -> list[jax.Array]:
+        return put_pieces(old, members[p], take_pieces(leaves, members[p]))
+
+    return structure.unflatten(
+        switch_fragment(which, len(members), copy, jax.tree.leaves(worker.vary(sent)))
+    )
 
 
 def outer_init(

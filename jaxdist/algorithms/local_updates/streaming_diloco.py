@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, NamedTuple, Never
+from typing import Any, Literal, NamedTuple, Never
 
 import jax
 import jax.numpy as jnp
@@ -30,7 +30,9 @@ from jaxdist.algorithms.local_updates.fragments import (
     put_pieces,
     send,
     switch_fragment,
+    with_sent,
 )
+from jaxdist.algorithms.local_updates.streaming_sites import site_steps
 from jaxdist.algorithms.optax_tools.optimizer_states import keeps_moments
 from jaxdist.algorithms.optax_tools.skipped_steps import (
     may_skip,
@@ -73,11 +75,13 @@ class StreamingDilocoLocal(NamedTuple):
       inner: the state of the optax optimizer.
       residual: the compression error of its model delta for each fragment. Empty entries without error
         feedback.
+      sent: each fragment of `params` as it was last sent; None unless the merge or a site needs that.
     """
 
     params: Params
     inner: PyTree
     residual: list[PyTree]
+    sent: Params = None
 
 
 def streaming_diloco(
@@ -89,6 +93,7 @@ def streaming_diloco(
     delay: int = 0,
     blend: float = 0.0,
     compressor: Compressor | Feedback | None = None,
+    merge: Literal["blend", "progress"] = "blend",
 ) -> Algorithm:
     """DiLoCo with small messages that are spread over the period and overlap local steps.
 
@@ -103,9 +108,13 @@ def streaming_diloco(
     So every fragment is sent once in a period, and one fragment every period / F steps, which makes the peak
     traffic F times lower than that of DiLoCo. A message has `delay` local steps to arrive: it is sent before
     the gradient of step s - delay + 1, and `jd.execute(..., overlap=True)` lets an accelerator compute that
-    gradient at the same time (docs/studies.md). `blend` keeps part of the worker's own progress during the
-    delay. Messages that would have been sent before step 1 are not applied. With one fragment, no delay and
-    no blend it is `diloco`.
+    gradient at the same time (docs/studies.md). The sites of `jd.Joint` exchange it in the background.
+    `blend` keeps part of the worker's own progress during the delay, and `merge="progress"` all of it:
+
+        x_ip <- z_p + (x_ip - x_ip after step s - delay)
+
+    Messages that would have been sent before step 1 are not applied. With one fragment, no delay and no blend
+    it is `diloco`.
 
     Args:
       inner: the local optimizer (AdamW in the paper). It never communicates; its state stays on the worker.
@@ -120,7 +129,9 @@ def streaming_diloco(
       blend: the weight of the worker's own parameters, at least 0 and below 1; the paper uses 0.5 with a
         delay, and 0 without.
       compressor: compresses the model deltas, as in `diloco`. The paper sends 4 bits per number, like
-        `jd.compress.int4()`.
+        `jd.compress.int4()`. Sites take `jd.Joint(..., compressor=...)` instead.
+      merge: how a worker continues after a delayed outer step. "progress" takes no `blend`, and keeps one
+        more copy of the parameters on each worker.
 
     Returns:
       An `Algorithm`. Shared state: `StreamingDilocoShared`. State of each worker: `StreamingDilocoLocal`.
@@ -158,6 +169,10 @@ def streaming_diloco(
     period = check_period("period", period)
     delay = check_period("delay", delay, least=0)
     check_fraction("blend", blend)
+    if merge not in ("blend", "progress") or (merge == "progress" and blend):
+        raise Refused(
+            f'merge={merge!r} with blend={blend}: expected merge="blend", or merge="progress" without a blend'
+        )
     if isinstance(fragments, int) or is_whole(fragments):
         fragments = check_period("fragments", fragments)
         count = fragments
@@ -175,7 +190,12 @@ def streaming_diloco(
             f"delay={delay} is not below period={period}: a fragment would be sent again before it "
             f"arrives; write delay={period - 1} or less"
         )
-    return _streaming(inner, outer, Turns(period, count, delay), fragments, blend, compressor)
+    turns, keeps = Turns(period, count, delay), merge == "progress" and delay > 0
+    made = _streaming(inner, outer, turns, fragments, blend, compressor, keeps)
+    sites = site_steps(
+        inner, outer, turns=turns, fragments=fragments, blend=blend, keeps_progress=keeps
+    )
+    return made._replace(outer_step=sites if compressor is None else None)
 
 
 def _will_skip(
@@ -199,6 +219,7 @@ def _streaming(
     fragments: int | Layers | PyTree,
     blend: float,
     compressor: Compressor | Feedback | None,
+    keeps_progress: bool,
 ) -> Algorithm:
     reducer = reduction.reducer(compressor)
 
@@ -226,19 +247,25 @@ def _streaming(
         applied = partial(
             outer_step, outer=outer, structure=structure, members=members, blend=blend
         )
+        kept, merge = state.local.sent, applied
         if turns.delay:
             now = turns.sent(state.step) if branch is None else branch
+            if keeps_progress:
+                kept = with_sent(now, members, kept, structure.unflatten(start))
+                merge = partial(applied, sent=jax.tree.leaves(kept))
             # Sends the parameters before this step's update, so that the exchange does not depend on the
             # gradient.
             sent = partial(sent, x=start)
             shared, x, local_residual = _delayed_exchange(
-                turns, step, now, state.shared, x, local_residual, sent, applied
+                turns, step, now, state.shared, x, local_residual, sent, merge
             )
         else:
             shared, x, local_residual = _immediate_exchange(
                 turns, step, state.shared, x, local_residual, sent, applied
             )
-        local = StreamingDilocoLocal(jax.tree.unflatten(structure, x), inner_state, local_residual)
+        local = StreamingDilocoLocal(
+            jax.tree.unflatten(structure, x), inner_state, local_residual, kept
+        )
         return State(step, shared, local)
 
     def bytes_per_step(params: Params, step: int) -> int:
@@ -252,13 +279,16 @@ def _streaming(
 
     return Algorithm(
         name="streaming_diloco",
-        init=lambda params: _initial_state(params, inner, outer, turns, fragments, reducer),
+        init=lambda params: _initial_state(
+            params, inner, outer, turns, fragments, reducer, keeps_progress
+        ),
         gradient_at=lambda state: state.local.params,
         update=update,
         readout=_readout,
         bytes_per_step=bytes_per_step,
         resize=keep_shared(
-            by_field(params=averaged, inner=averaged, residual=_each_residual), AVERAGED.summary
+            by_field(params=averaged, inner=averaged, residual=_each_residual, sent=averaged),
+            AVERAGED.summary,
         ),
         synchronization=_synchronization(turns, gathers=reducer.gathers),
         variants=Variants(turns.fragments + 1, turns.sent) if turns.delay else None,
@@ -274,6 +304,7 @@ def _initial_state(
     turns: Turns,
     fragments: int | Layers | PyTree,
     reducer: reduction.Reducer,
+    keeps_progress: bool,
 ) -> State:
     """The initial state."""
     leaves = jax.tree.leaves(params)
@@ -284,7 +315,12 @@ def _initial_state(
     shared = StreamingDilocoShared(
         leaves, outer_states, in_flight, [residual.shared for residual in residuals]
     )
-    local = StreamingDilocoLocal(params, inner_state, [residual.local for residual in residuals])
+    local = StreamingDilocoLocal(
+        params,
+        inner_state,
+        [residual.local for residual in residuals],
+        params if keeps_progress else None,
+    )
     return State(jnp.int32(0), shared, local)
 
 
@@ -343,7 +379,11 @@ def _immediate_exchange(
 
 
 def _readout(state: State) -> Params:
-    return jax.tree.unflatten(jax.tree.structure(state.local.params), state.shared.params)
+    if (
+        state.local is None
+    ):  # The EMA of a site reads only the shared state, which has the structure there.
+        return state.shared.params
+    return jax.tree.structure(state.local.params).unflatten(jax.tree.leaves(state.shared.params))
 
 
 def _synchronization(turns: Turns, *, gathers: bool) -> waiting.Synchronization:

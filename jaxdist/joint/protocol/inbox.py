@@ -1,6 +1,6 @@
 """The headers that a site has seen in an open round, and the record that it would propose from them."""
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 
 from jaxdist.joint.protocol import weights
 from jaxdist.joint.protocol.records import (
@@ -12,7 +12,7 @@ from jaxdist.joint.protocol.records import (
     Totals,
     names_match,
 )
-from jaxdist.joint.protocol.requests import MESSAGES, ROUNDS, Numbers, Procedure, Read
+from jaxdist.joint.protocol.requests import MESSAGES, ROUNDS, Numbers, Procedure, Read, Summed
 from jaxdist.joint.protocol.rules import Rules
 from jaxdist.type_aliases import Log
 
@@ -25,11 +25,21 @@ class Inbox:
       counting: the valid messages that have not counted yet, and started from the right parameters.
     """
 
-    def __init__(self, rules: Rules, number: int, before: Round, version: str, log: Log) -> None:
+    def __init__(
+        self,
+        rules: Rules,
+        number: int,
+        before: Round,
+        version: str,
+        log: Log,
+        counted: Sequence[int] = (),
+    ) -> None:
         self.before = before
         self.counting: dict[MessageId, Metadata] = {}
         self._rules, self._number, self._log = rules, number, log
-        self._counted = before.counted or [number - 1] * rules.sites
+        # A late message counts in the next round of its fragment.
+        self._previous = number - rules.fragments
+        self._counted = counted or [self._previous] * rules.sites
         self._starts = {number: version}  # The version that each round starts from.
         self._damaged: set[MessageId] = set()  # Even their headers are invalid.
         self._rejected: dict[MessageId, str] = {}  # The tokens of the other invalid messages.
@@ -47,11 +57,12 @@ class Inbox:
         """Looks for new messages of some sites."""
         number, counted = self._number, self._counted
         sites = [x for x in sites if (x, number) not in self.counting]
-        behind = [x for x in sites if counted[x] < number - 1]
+        behind = [x for x in sites if counted[x] < self._previous]
         places = [(x, number) for x in sites if x not in behind]
         stored = (yield [Numbers(MESSAGES, x) for x in behind]) if behind else []
         for site, numbers in zip(behind, stored, strict=True):
-            late = ((site, n) for n in numbers if counted[site] < n <= number)
+            wanted = range(number, counted[site], -self._rules.fragments)
+            late = ((site, n) for n in numbers if n in wanted)
             places += [place for place in late if place not in self.counting]
         stamps = (yield [Read(MESSAGES, n, site) for site, n in places]) if places else []
         for place, stamp in zip(places, stamps, strict=True):
@@ -76,6 +87,19 @@ class Inbox:
         self._rejected[place] = self.counting.pop(place).token
         self.name(place, why)
 
+    def accepts(self, updates: Sequence[CountedUpdate], summed: Summed) -> Procedure[bool]:
+        """Whether the arrays were those of some updates. If not, it notes which is invalid or rewritten."""
+        for update, stamp in zip(updates, [*summed.stamps, None], strict=False):
+            place = update.site, update.number
+            if stamp is None:
+                self.counting.setdefault(place, Metadata(token=update.token))
+                self.reject(place, summed.fault)
+                return False
+            if stamp.token != update.token:
+                yield from self.add(place, stamp)
+                return False
+        return True
+
     def name(self, place: MessageId, why: str) -> None:
         """Tells the user that a message is ignored, unless that was done before."""
         if place not in self._named:
@@ -85,7 +109,7 @@ class Inbox:
     def step(self) -> int:
         """The step of the training after this round."""
         if self._rules.round_seconds is None:
-            return self._number * self._rules.period
+            return self._rules.applied_at(self._number)
         return max([self.before.step, *(x.step for x in self.counting.values())])
 
     def may_end(self) -> bool:
@@ -121,7 +145,9 @@ class Inbox:
             step=self.step(),
             by=rules.site,
             ignored=ignored,
-            totals=weights.totals_after(so_far, counting, weight, ignored=ignored, number=number),
+            totals=weights.totals_after(
+                so_far, counting, weight, ignored=ignored, number=number, fragments=rules.fragments
+            ),
             summed=before.summed + 1,
             evaluators=evaluators if self.may_end() else (),
         )

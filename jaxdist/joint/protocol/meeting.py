@@ -2,17 +2,18 @@
 
 A site that has waited long enough proposes a record, reads and verifies its messages, and then creates the
 record unless another site was faster. So an invalid message counts for nobody, and the site that has decided
-a round can always take its outer step.
+a round can always take its outer step. With slices, the sites read and verify the messages together.
 """
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from typing import Any
 
-from jaxdist.joint.protocol import gossip, requests
+from jaxdist.joint.protocol import gossip, requests, slices
 from jaxdist.joint.protocol.inbox import Inbox
 from jaxdist.joint.protocol.narration import listed
 from jaxdist.joint.protocol.records import FORGOTTEN, Metadata, Round, names_match
-from jaxdist.joint.protocol.requests import MESSAGES, ROUNDS, Procedure, Summed
+from jaxdist.joint.protocol.requests import AWAY, MESSAGES, ROUNDS, Procedure, Summed
 from jaxdist.joint.protocol.rules import Rules, poll_intervals
 from jaxdist.joint.protocol.waiting import GRACE, Waiting
 from jaxdist.type_aliases import Log
@@ -24,10 +25,19 @@ PATIENCE_SECONDS = 600.0
 POLLED = 4
 
 
+class NeedsDevices(Exception):
+    """A meeting cannot continue in the background."""
+
+
 class Meeting:
     """One site's side of one round.
 
+    Args:
+      stamp: the metadata of the message, which has been encoded.
+      in_background: whether the site trains meanwhile, so that messages are only fetched, and not summed.
+
     Attributes:
+      earlier_sketch: that of the record, if this site creates it.
       written_bytes: the size of the message; 0 if none was needed, or one from before a restart is used.
       writing_seconds: how long the writing took.
       began: when the wait began.
@@ -35,7 +45,11 @@ class Meeting:
       summed: the sum of the decided round, if this site has proposed the same.
     """
 
-    def __init__(self, rules: Rules, number: int, stamp: Metadata, log: Log) -> None:
+    def __init__(
+        self, rules: Rules, number: int, stamp: Metadata, log: Log, in_background: bool = False
+    ) -> None:
+        self.earlier_sketch: Sequence[Any] = ()
+        self._in_background, self._attempt = in_background, 1
         self.written_bytes, self.writing_seconds = 0, 0.0
         self.began, self.open_at = 0.0, -math.inf
         self.summed: Summed | None = None
@@ -46,10 +60,7 @@ class Meeting:
     def attend(self, due: float) -> Procedure[Round]:
         """Returns the record of the round, or `FORGOTTEN` if this site has lost touch; see `Waiting`."""
         rules, number = self._rules, self._number
-        saved = yield requests.Encode()
-        # Only a site in lockstep repeats rounds after a kill.
-        saved = saved // rules.period if rules.is_lockstep else number - 1
-        self._stamp, others = self._stamp._replace(saved=saved), gossip.senders(rules, number)[:2]
+        others = [] if rules.slices else gossip.senders(rules, number)[:2]
         self.began = yield requests.Now()
         before, record, mine, *theirs = yield [
             requests.Read(ROUNDS, number - 1),
@@ -69,7 +80,10 @@ class Meeting:
             ]
             yield from self._send(ready[0] if ready else None)
         self.began = yield requests.Now()
-        inbox = Inbox(rules, number, before, version, self._log)
+        counted = before.counted
+        if rules.fragments > 1 and not rules.is_lockstep:
+            counted = ((yield requests.Read(ROUNDS, number - rules.fragments)) or FORGOTTEN).counted
+        inbox = Inbox(rules, number, before, version, self._log, counted)
         record = record or (yield from self._wait(inbox, Waiting(rules, number, inbox, due)))
         for place in record.ignored:
             inbox.name(place, f"site {record.by} found it invalid, or of another model")
@@ -115,19 +129,27 @@ class Meeting:
             yield from inbox.fetch(few)
             if {*few} <= inbox.arrived():
                 yield from inbox.fetch(range(rules.sites))
-            numbers, announced = yield [requests.Numbers(ROUNDS), requests.Announced()]
+            plans = [slices.read_plan(number, self._attempt)] if rules.slices else []
+            numbers, announced, *plans = yield [
+                requests.Numbers(ROUNDS),
+                requests.Announced(),
+                *plans,
+            ]
             if max(numbers, default=0) >= number:
                 return (yield requests.Read(ROUNDS, number)) or FORGOTTEN
             has_time = self.open_at > -math.inf and now - self.began > self.writing_seconds
             self.open_at, missing = now, (yield from waiting.missing(announced, now))
-            if missing and not is_overdue:
+            if any(plans):
+                if record := (yield from self._follow(inbox, plans[0])):
+                    return record
+            elif missing and not is_overdue:
                 if is_long and waiting.quorum_at is None:
                     self._say(f"waiting for {listed(missing)}, up to {rules.deadline_seconds:g} s")
             elif len(inbox.members()) < rules.min_sites:
                 yield from self._verify(inbox)
                 yield from self._wait_for_minimum(inbox, announced, now - self.began)
             else:
-                if has_time:
+                if has_time and not (rules.slices or self._in_background):
                     yield from self._verify(inbox)
                 if record := (yield from self._propose(inbox)):
                     return record
@@ -139,12 +161,19 @@ class Meeting:
         """Helps the missing sites to return, or gives up."""
         rules, number, members = self._rules, self._number, inbox.members()
         absent = {*range(rules.sites)} - members
-        unable = {site for site, n in announced.items() if n > number} - {rules.site}
+        unable = {site for site, n in announced.items() if number < n != AWAY} - {rules.site}
         if unable and rules.keeps_outer and not self._has_stored:
+            if self._in_background:
+                raise NeedsDevices
             first = (x for x, n in inbox.counting if n == number and x < rules.site)
             if not (yield from requests.running({*first} - unable)):
                 self._has_stored = True
-                yield requests.StoreSnapshot(number - 1, self._stamp.version, has_schedules=False)
+                yield requests.StoreSnapshot(
+                    number - 1,
+                    self._stamp.version,
+                    [*range(rules.snapshot_parts)],
+                    has_schedules=False,
+                )
         need = f"a round needs a quorum of min_sites={rules.min_sites}"
         if waited >= rules.deadline_seconds:
             coming = yield from requests.running(absent)
@@ -158,26 +187,52 @@ class Meeting:
 
     def _propose(self, inbox: Inbox) -> Procedure[Round | None]:
         """Returns the decided record, or None if a message has turned out to be invalid."""
-        rules, number, proposal = self._rules, self._number, inbox.proposal()
+        rules, number = self._rules, self._number
+        proposal = inbox.proposal()._replace(version=(yield requests.NewName()))
+        if rules.slices:
+            plan = yield from slices.agree(number, proposal._replace(attempt=self._attempt))
+            return plan and (yield from self._follow(inbox, plan))
         updates = gossip.updates_for(rules, number, proposal)
-        summed: Summed = yield requests.Sum(updates, proposal.step)
-        for update, stamp in zip(updates, [*summed.stamps, None], strict=False):
-            if stamp is None:
-                return inbox.reject((update.site, update.number), summed.fault)
-            if stamp.token != update.token:
-                return (yield from inbox.add((update.site, update.number), stamp))
+        summed = yield (
+            requests.Fetch(number, updates)
+            if self._in_background
+            else requests.Sum(number, updates, proposal.step)
+        )
+        if not (yield from inbox.accepts(updates, summed)):
+            return None
+        return (yield from self._decide(proposal, summed))
+
+    def _follow(self, inbox: Inbox, plan: Round) -> Procedure[Round | None]:
+        """Returns the decided record, or None if the plan has been given up."""
+        self._attempt, number = plan.attempt + 1, self._number
+        if not names_match(plan.before, self._stamp.version):
+            return None
+        work = slices.Averaging(self._rules, number, plan, self._say)
+        if not (yield from work.run(inbox, self.writing_seconds)):
+            return (yield requests.Read(ROUNDS, number))
+        summed = Summed() if self._in_background else (yield requests.Sum(number, (), plan.step))
+        return (yield from self._decide(plan, summed))
+
+    def _decide(self, proposal: Round, summed: Summed) -> Procedure[Round]:
+        rules, number = self._rules, self._number
         numbers, announced = yield [requests.Numbers(ROUNDS), requests.Announced()]
         record = proposal._replace(
-            version=(yield requests.NewName()),
-            absent=sorted(announced.keys() - {*proposal.sites}),
+            by=rules.site,
+            absent=sorted({site for site, n in announced.items() if n != AWAY} - {*proposal.sites}),
             sketch=() if rules.is_gossip(number, proposal) else summed.sketch,
+            earlier_sketch=self.earlier_sketch,
         )
         if max(numbers, default=0) < number and (yield requests.Create(ROUNDS, number, record)):
             self.open_at = yield requests.Now()
-            yield [requests.Announce(site, None) for site, n in announced.items() if n <= number]
+            yield [
+                requests.Announce(site, AWAY if n > AWAY else None)
+                for site, n in announced.items()
+                if not number < n <= AWAY
+            ]
         else:
             record = (yield requests.Read(ROUNDS, number)) or FORGOTTEN
-        if record.deliveries == proposal.deliveries:
+        is_same = (record.deliveries, record.attempt) == (proposal.deliveries, proposal.attempt)
+        if is_same and not self._in_background:
             self.summed = summed
         return record
 

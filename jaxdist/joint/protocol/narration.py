@@ -28,7 +28,7 @@ class Narrator:
 
     def __init__(self, rules: Rules, before: Round | None, log: Log) -> None:
         self._rules, self._log = rules, log
-        self._present = (before and before.members()) or {*range(rules.sites)}
+        self._present = (before and before.members()) or rules.first_sites()
         self._now = self._judged = before and (before.totals or [Totals()] * rules.sites)
         self._reported = self._now[rules.site].weight if self._now else 0.0
         self._has_warned = False
@@ -38,13 +38,16 @@ class Narrator:
         rules, members = self._rules, record.members()
         # Sites with ignored messages did arrive, and these have been logged already.
         for absent in sorted(self._present - members - record.ignored_sites()):
-            was_awaited = rules.is_lockstep and absent not in record.absent
+            was_awaited = (
+                rules.is_lockstep and rules.wait_for_restart and absent not in record.absent
+            )
             why = f"within {rules.deadline_seconds:g} s" if was_awaited else "in time"
             self._log(
                 f"step {step}: site {absent} is left out until it is back: it did not come {why}"
             )
         for back in sorted(members - self._present - {rules.site}):
-            self._log(f"step {step}: site {back} takes part again")
+            is_new = back not in rules.first_sites() and not (self._now and self._now[back].rounds)
+            self._log(f"step {step}: site {back} {'joins' if is_new else 'takes part again'}")
 
     def reach(self, number: int, record: Round) -> None:
         """Notes the newest round that this site has taken, and warns if its weight is unfairly small."""
@@ -93,10 +96,10 @@ class Narrator:
         ]
         since = f" since round {number - record.summed + 1}" if record.summed < number else ""
         self._log(f"the model has learned{since} from the data of {', '.join(each)}")
-        if never := [site for site, x in enumerate(totals) if not x.rounds]:
+        if never := [site for site, x in enumerate(totals[: rules.initial_sites]) if not x.rounds]:
             self._log(
                 f"warning: the model has not seen the data of {listed(never)}{since}; to wait for every "
-                f"site, write min_sites={rules.sites}"
+                f"site, write min_sites={len(rules.first_sites())}"
             )
         if rare := [site for site, x in enumerate(totals) if 0 < 2 * x.rounds < record.summed]:
             self._log(f"warning: {listed(rare)} counted in fewer than half of the rounds")
@@ -107,6 +110,10 @@ class Narrator:
             )
 
     def _remedy(self) -> str:
+        if self._rules.is_streaming:
+            return (
+                "leave out quorum, or give this site a smaller batch, so that its steps are as fast"
+            )
         if (seconds := self._rules.round_seconds) is None:
             return "leave out quorum, or write round_seconds so that each site takes as many steps as it can"
         return (

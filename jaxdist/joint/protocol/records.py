@@ -22,6 +22,7 @@ class Metadata(NamedTuple):
       token: a random name of these arrays, which their files have too.
       weight: the weight that the site declares; 0 if it declares none.
       evaluate_every: the intervals in steps at which the site wants to evaluate together with the others.
+      parts: the parts of a snapshot that this site has stored; empty for a whole one.
     """
 
     version: str = ""
@@ -35,6 +36,7 @@ class Metadata(NamedTuple):
     token: str = ""
     weight: float = 0.0
     evaluate_every: Sequence[int] = ()
+    parts: Sequence[int] = ()
 
 
 class CountedUpdate(NamedTuple):
@@ -92,7 +94,8 @@ class Round(NamedTuple):
       version: the version after the round, a random name.
       absent: the sites that asked to be waited for but did not arrive. They need a snapshot.
       deliveries: the messages that count, including late ones, in the order in which they are summed.
-      counted: for each site, the newest round whose message can no longer count; empty in lockstep.
+      counted: for each site, the newest round whose message can no longer count, among the rounds of this
+        fragment; empty in lockstep.
       step: the furthest step of any site.
       time: when it was decided, in seconds since the epoch. It is only shown to users.
       by: the site that decided the round; -1 if unknown.
@@ -101,6 +104,9 @@ class Round(NamedTuple):
       summed: the number of rounds that the totals cover.
       sketch: a sketch of the outer parameters after the round (see `distance`); empty if unknown.
       evaluators: the sites that evaluate these parameters. If there are any, all wait for a `Verdict`.
+      attempt: the number of the plan whose slices are the mean; 0 without slices.
+      earlier_sketch: an earlier round and its sketch, in some of the rounds that are decided in the
+        background, where no outer step can be computed.
     """
 
     sites: list[int]
@@ -117,6 +123,8 @@ class Round(NamedTuple):
     summed: int = 0
     sketch: Sequence[float] = ()
     evaluators: Sequence[int] = ()
+    attempt: int = 0
+    earlier_sketch: Sequence[Any] = ()
 
     def members(self) -> set[int]:
         """The sites that count, in time or late."""

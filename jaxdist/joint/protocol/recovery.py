@@ -4,12 +4,19 @@ It loads a snapshot, or starts from its own outer state, and replays the rounds 
 """
 
 from collections.abc import Mapping
+from functools import partial
 
 from jaxdist.errors import Refused
-from jaxdist.joint.protocol import gossip, requests
-from jaxdist.joint.protocol.cleanup import stored_snapshots
+from jaxdist.joint.protocol import gossip, requests, snapshots
 from jaxdist.joint.protocol.records import MessageId, Metadata, Round, distance, names_match
-from jaxdist.joint.protocol.requests import MESSAGES, ROUNDS, SNAPSHOTS, Procedure, Summed
+from jaxdist.joint.protocol.requests import (
+    AWAY,
+    AWAY_WITHOUT_SNAPSHOT,
+    MESSAGES,
+    ROUNDS,
+    Procedure,
+    Summed,
+)
 from jaxdist.joint.protocol.rules import Position, Rules, poll_intervals
 from jaxdist.type_aliases import Log
 
@@ -47,14 +54,30 @@ def check_length(rules: Rules, number: int, record: Round) -> None:
         )
 
 
+def fetch_round(rules: Rules, number: int, record: Round) -> Procedure[Summed]:
+    """Reads what is not in memory yet of the slices or the messages of a round."""
+    if record.attempt:
+        return (
+            yield requests.FetchSlices(
+                number, record.attempt, record.version, [*range(rules.slices)]
+            )
+        )
+    return (yield requests.Fetch(number, gossip.updates_for(rules, number, record)))
+
+
 def sum_round(
     rules: Rules, number: int, record: Round, *, is_replay: bool = False
 ) -> Procedure[Summed]:
     """Sums the messages of a decided round, and checks that they are those that have counted."""
-    updates = gossip.updates_for(rules, number, record)
-    summed: Summed = yield requests.Sum(updates, rules.step_after(number, record), is_replay)
+    if record.attempt and (fetched := (yield from fetch_round(rules, number, record))).fault:
+        return fetched
+    updates = [] if record.attempt else gossip.updates_for(rules, number, record)
+    summed: Summed = yield requests.Sum(
+        number, updates, rules.step_after(number, record), is_replay
+    )
     # In lockstep a site can repeat its steps, and so write the same message again.
     may_repeat = rules.is_lockstep and distance(summed.sketch, record.sketch) <= 1
+    may_repeat = may_repeat and (bool(record.sketch) or not rules.delay)
     for update, stamp in zip(updates, summed.stamps, strict=False):
         is_same = may_repeat or names_match(stamp.token, update.token)
         if not is_same or not (
@@ -77,11 +100,13 @@ class Recovery:
       position: where the site is.
       step: the step of its state, which the attribute follows. A site that is ahead keeps it.
       unusable: a round that this site cannot replay, so that it needs a later snapshot; 0 if none.
+      is_away: whether the others do not wait for this site.
     """
 
     def __init__(
-        self, rules: Rules, position: Position, step: int, unusable: int, log: Log
+        self, rules: Rules, position: Position, step: int, unusable: int, log: Log, is_away: bool
     ) -> None:
+        self._is_away = is_away
         self._rules, self._position, self.step, self._log = rules, position, step, log
         self._unusable, self._tolerance = unusable, 1.0
         self._bad_snapshots: set[tuple[int, int | None]] = set()
@@ -93,26 +118,31 @@ class Recovery:
             poll_intervals(*self._rules.pauses),
             (yield requests.Now()),
         )
-        has_waited, retries = False, 0
+        has_waited, retries, asked_at = False, 0, 0.0
         while True:
             if not (records := (yield from chain())):
                 raise Refused(f"{rules.folder} has lost its rounds: bring them back, and resume")
             newest = max(records)
             check_length(rules, newest, record := records[newest])
             if start := (yield from self._start(records)):
-                if has_waited or (rules.is_lockstep and rules.site not in record.sites):
+                if self._is_away:
+                    yield requests.Announce(rules.site, AWAY)
+                elif has_waited or (rules.is_lockstep and rules.site not in record.sites):
                     yield requests.Announce(rules.site, newest + 1)
                 if (yield from self._replay(records, *start)):
                     return newest, record
-                if start[1] is None and rules.is_lockstep and not self._position.is_due:
+                if not start[1] and rules.repeats_steps and not self._position.is_due:
                     return None  # It then writes its own damaged messages again.
                 continue
             waited = (yield requests.Now()) - began
             # For a site that is listed as absent, another one is storing a snapshot, unless it was killed.
-            if rules.site not in record.absent or waited > min(
-                rules.deadline_seconds, RETRY_SECONDS
-            ):
-                yield requests.Announce(rules.site, newest + 2)
+            patience = min(rules.deadline_seconds, RETRY_SECONDS)
+            if not self._is_away:
+                if rules.site not in record.absent or waited > patience:
+                    yield requests.Announce(rules.site, newest + 2)
+            elif not has_waited or waited > max(2 * asked_at, patience):
+                asked_at = waited
+                yield requests.Announce(rules.site, AWAY_WITHOUT_SNAPSHOT)
             if not has_waited:
                 has_waited = True
                 self._log("waiting until another site has stored its outer state")
@@ -126,50 +156,55 @@ class Recovery:
                 )
             yield from requests.pause(next(pauses))
 
-    def _start(self, records: Mapping[int, Round]) -> Procedure[tuple[int, int | None] | None]:
-        """The round after which to replay and the site with its snapshot; None if there is none yet."""
+    def _start(self, records: Mapping[int, Round]) -> Procedure[tuple[int, list[int]] | None]:
+        """The round after which to replay and the sites with its snapshot; None if there is none yet."""
         newest, position = max(records), self._position
-        mine = position.taken if leads_on(records, position.taken, position.version) else -1
+        is_on_chain = not position.is_lost and leads_on(records, position.taken, position.version)
+        mine = position.taken if is_on_chain else -1
         if self._rules.topology is not None and not (mine == newest or records[newest].sketch):
             mine = newest - 1  # A gossip average does not depend on the previous one.
-        for number, site in (yield from stored_snapshots(newest)):
+        for number, sites in (yield from snapshots.stored(newest)):
             if number < max(mine + 1, self._unusable):
                 break
-            stamp = yield requests.Read(SNAPSHOTS, number, site)
-            is_valid = isinstance(stamp, Metadata) and (number, site) not in self._bad_snapshots
-            if is_valid and leads_on(records, number, stamp.version):
-                return number, site
+            usable = [site for site in sites if (number, site) not in self._bad_snapshots]
+            holders = yield from snapshots.holders(
+                self._rules, number, usable, partial(leads_on, records, number)
+            )
+            if -1 not in holders:
+                return number, holders
         if self._rules.topology is not None:
             mine = max(mine, newest - 1)
         is_usable = mine >= self._unusable and (mine, None) not in self._bad_snapshots
-        return (mine, None) if is_usable else None
+        return (mine, []) if is_usable else None
 
     def _replay(
-        self, records: Mapping[int, Round], begin: int, site: int | None
+        self, records: Mapping[int, Round], begin: int, sites: list[int]
     ) -> Procedure[bool]:
         """Catches up, or notes which file to avoid in the next attempt."""
         rules, newest = self._rules, max(records)
-        summed: Summed = yield requests.Load(begin, site)
+        summed: Summed = yield requests.Load(begin, sites)
         if summed.fault:
+            site = sites[len(summed.stamps)]
             self._log(f"the outer state of site {site} is ignored: {summed.fault}")
             self._bad_snapshots.add((begin, site))
             return False
         for number in range(begin + 1, newest + 1):
             summed = yield from sum_round(rules, number, records[number], is_replay=True)
+            yield requests.Release(number, counts=False)
             if summed.fault:
                 self._log(f"a message cannot be read: {summed.fault}")
                 self._unusable = number
                 return False
         record = records[newest]
-        if distance(summed.sketch, record.sketch) > self._tolerance:
-            self._log(f"warning: site {rules.site} gets other parameters than site {record.by}")
-        elif (yield from self._adopt(newest, record)):
+        if distance(summed.sketch, record.sketch) <= self._tolerance:
+            yield from self._adopt(newest, record)
             return True
+        self._log(f"warning: site {rules.site} gets other parameters than site {record.by}")
         self._unusable = newest
-        self._bad_snapshots.add((begin, site))
+        self._bad_snapshots |= {(begin, site) for site in sites or [None]}
         return False
 
-    def _adopt(self, number: int, record: Round) -> Procedure[bool]:
+    def _adopt(self, number: int, record: Round) -> Procedure[None]:
         """The site continues after all steps that it has sent, also before a kill, so none counts twice."""
         site, step = self._rules.site, max(self.step, self._rules.step_after(number, record))
         schedules = furthest(record)
@@ -178,6 +213,5 @@ class Recovery:
             stamp = yield requests.Read(MESSAGES, n, site)
             if isinstance(stamp, Metadata) and stamp.step > step:
                 step, schedules = stamp.step, [(site, n)]
-        if is_adopted := (yield requests.Adopt(step, schedules)):
-            self.step = step
-        return is_adopted
+        yield requests.Adopt(step, schedules)
+        self.step = step

@@ -21,6 +21,11 @@ Procedure = Generator[Any, Any, Result]
 # The folders of the store. Each of the last three has a subfolder for each site.
 ROUNDS, VERDICTS = "members", "verdicts"
 MESSAGES, SNAPSHOTS, REPORTS = "messages", "snapshots", "reports"
+LOCKS = "jobs"
+# `slices/N/plans` has the plans of round N, and `slices/N/A` the slices of plan A.
+SLICES, PLANS = "slices", "plans"
+# A site announces one of these in place of a round while nobody has to wait for it.
+AWAY, AWAY_WITHOUT_SNAPSHOT = 2**53, 2**53 + 1
 
 
 class Now(NamedTuple):
@@ -100,7 +105,8 @@ class Judge(NamedTuple):
     earlier: Sequence[Verdict]
 
 
-# All processes of a site carry out the following requests together.
+# All processes of a site carry out the following requests together. Those before `Encode` need no device,
+# and so work in the background too.
 
 
 class Pause(NamedTuple):
@@ -109,12 +115,8 @@ class Pause(NamedTuple):
     seconds: float
 
 
-class Encode(NamedTuple):
-    """Computes the message of this site, and answers with the step of its newest checkpoint."""
-
-
 class Send(NamedTuple):
-    """Writes that message, and answers with its whole metadata. It may read that of `other` meanwhile."""
+    """Writes this site's message, and answers with its metadata. It may read that of `other` meanwhile."""
 
     number: int
     stamp: Metadata
@@ -127,36 +129,90 @@ class ReadBack(NamedTuple):
     number: int
 
 
+class Fetch(NamedTuple):
+    """Reads the messages of a round into memory, and answers with `Summed`."""
+
+    number: int
+    updates: Sequence[CountedUpdate]
+
+
+class ReduceSlice(NamedTuple):
+    """Averages a slice of some messages, publishes it unless it exists, and answers with `Summed`."""
+
+    number: int
+    attempt: int
+    version: str
+    part: int
+    updates: Sequence[CountedUpdate]
+
+
+class FetchSlices(NamedTuple):
+    """Reads published slices into memory, and answers with `Summed`."""
+
+    number: int
+    attempt: int
+    version: str
+    parts: Sequence[int]
+
+
+class Encode(NamedTuple):
+    """Computes the message of this site, and answers with the step of its newest checkpoint."""
+
+    number: int
+
+
+class Launch(NamedTuple):
+    """Runs the procedure of a round while the site trains, after those of the earlier rounds."""
+
+    number: int
+    procedure: Procedure[None]
+
+
+class Await(NamedTuple):
+    """Whether that procedure has ended. It waits for so many seconds, or with None until it has."""
+
+    number: int
+    seconds: float | None
+
+
+class Cancel(NamedTuple):
+    """Interrupts those procedures at their next pause, waits for them, and frees their messages."""
+
+
 class Sum(NamedTuple):
-    """Sums messages, and answers with `Summed`. The model stays as it is.
+    """Sums messages, or joins the fetched slices, and answers with `Summed`. The model stays as it is.
 
     With `is_replay`, the outer step at `step` is applied to what `Load` has loaded.
     """
 
+    number: int
     updates: Sequence[CountedUpdate]
     step: int
     is_replay: bool = False
 
 
 class Summed(NamedTuple):
-    """The answer to `Sum` and `Load`.
+    """The answer to a request that reads arrays.
 
     Attributes:
       sketch: a sketch of the outer parameters that result.
       stamps: the metadata of the messages that were read, in order. With a fault, the next one is to blame.
       fault: why a file cannot be read; empty if all can.
       read_bytes: the size of the messages that came from the store.
+      published_bytes: the size of the slices that this site has published.
     """
 
     sketch: Sequence[float] = ()
     stamps: Sequence[Metadata] = ()
     fault: str = ""
     read_bytes: int = 0
+    published_bytes: int = 0
 
 
 class Release(NamedTuple):
-    """Frees the messages in memory. With `counts`, error feedback continues from the one that was sent."""
+    """Frees the messages of a round. With `counts`, error feedback continues from the one that was sent."""
 
+    number: int
     counts: bool
 
 
@@ -165,17 +221,18 @@ class Apply(NamedTuple):
 
     step: int
     schedules: Sequence[MessageId]
+    with_statistics: bool = True
 
 
 class Load(NamedTuple):
-    """Loads the snapshot of a site, or with None the outer state of this one, and answers with `Summed`."""
+    """Loads a snapshot from the site of each part, or else this site's outer state; answers with `Summed`."""
 
     number: int
-    site: int | None
+    sites: Sequence[int]
 
 
 class Adopt(NamedTuple):
-    """Continues at a step from what was loaded and replayed, and answers whether it could.
+    """Continues at a step from what was loaded and replayed.
 
     A site that is behind takes the schedules of the snapshot, or of the first readable one of some messages.
     """
@@ -189,6 +246,7 @@ class StoreSnapshot(NamedTuple):
 
     number: int
     version: str
+    parts: Sequence[int]
     has_schedules: bool = True
 
 

@@ -11,7 +11,7 @@ class Rules(NamedTuple):
     """How a site takes part in a training; `jd.Joint` explains the fields that it has too.
 
     Attributes:
-      period: the steps of a round, unless there are `round_seconds`.
+      period: the steps from one round to the next, unless there are `round_seconds`.
       steps: the steps of the whole training.
       weight: the weight that this site declares; 0 if it declares none.
       has_votes: whether a robust aggregator gives each site one vote, whatever its steps.
@@ -21,6 +21,12 @@ class Rules(NamedTuple):
       evaluate_every: the intervals at which this site wants to evaluate with the others; empty if never.
       pauses: the shortest and the longest time between two polls.
       folder: the name of the shared folder, for messages.
+      fragments: the number of fragments of the model. A round exchanges one, and they take turns.
+      delay: the steps for which a message travels in the background.
+      slices: the number of slices of a message, each of which one site averages; 0 if all read everything.
+      snapshot_parts: the number of parts of a snapshot, which several sites store; 0 if one stores it all.
+      saves_outer: whether the checkpoints of this site have the outer state.
+      has_statistics: whether messages have batch statistics, which are outdated after a delay.
     """
 
     site: int
@@ -40,15 +46,53 @@ class Rules(NamedTuple):
     evaluate_every: Sequence[int] = ()
     pauses: tuple[float, float] = (0.02, 1.0)
     folder: str = "the shared folder"
+    fragments: int = 1
+    delay: int = 0
+    slices: int = 0
+    snapshot_parts: int = 0
+    wait_for_restart: bool = True
+    initial_sites: int | None = None
+    saves_outer: bool = True
+    has_statistics: bool = False
 
     @property
     def is_lockstep(self) -> bool:
         """Whether all sites take the same steps in a round, and wait for each other."""
         return self.round_seconds is None and self.quorum in (None, self.sites)
 
+    @property
+    def is_streaming(self) -> bool:
+        """Whether a site keeps local progress across a round."""
+        return self.fragments > 1 or self.delay > 0
+
+    @property
+    def repeats_steps(self) -> bool:
+        """Whether this site repeats its steps after a kill, while the others wait."""
+        return self.is_lockstep and self.wait_for_restart and self.saves_outer
+
+    def first_sites(self) -> set[int]:
+        """The sites for which the first round waits."""
+        return {*range(self.initial_sites or self.sites)}
+
+    def applied_at(self, number: int) -> int:
+        """The step at the end of a round that is not timed. No message is sent before the first step.
+
+        >>> [Rules(0, 2, period=5, steps=20, fragments=2, delay=7).applied_at(n) for n in range(3)]
+        [0, 10, 15]
+        """
+        return number and (number + self.delay // self.period) * self.period
+
+    def rounds_until(self, step: int) -> int:
+        """The number of rounds that end at or before a step, if they are not timed."""
+        return max(step // self.period - self.delay // self.period, 0)
+
+    def fragment_of(self, number: int) -> int:
+        """The fragment that a round exchanges."""
+        return (self.applied_at(number) // self.period - 1) % self.fragments
+
     def step_after(self, number: int, record: Round) -> int:
         """The step of the training at the end of a round."""
-        return record.step if self.round_seconds else number * self.period
+        return record.step if self.round_seconds else self.applied_at(number)
 
     def is_last(self, number: int, record: Round) -> bool:
         """Whether a round reaches the last step."""
@@ -69,6 +113,8 @@ class Position(NamedTuple):
       is_due: whether the outer step at the current step is still to be taken.
       is_stopped_early: whether the sites have decided to end the training here.
       best: the step of the best model so far; 0 if there is none.
+      rejoined: the step at which the site last took over the model of the others; 0 if it never did.
+      is_lost: whether the site has no outer state of any round.
     """
 
     taken: int = 0
@@ -77,6 +123,8 @@ class Position(NamedTuple):
     is_due: bool = False
     is_stopped_early: bool = False
     best: int = 0
+    rejoined: int = 0
+    is_lost: bool = False
 
 
 def poll_intervals(shortest: float, longest: float) -> Iterator[float]:

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 
 from jaxdist.joint.protocol.inbox import Inbox
-from jaxdist.joint.protocol.requests import Procedure, running
+from jaxdist.joint.protocol.requests import LOCKS, Numbers, Procedure, running
 from jaxdist.joint.protocol.rules import Rules
 
 # Sites whose rounds end at the same time never send at quite the same moment. So a quorum waits for the
@@ -12,13 +12,30 @@ from jaxdist.joint.protocol.rules import Rules
 GRACE = 0.05
 
 
+class Deaths:
+    """Looks at the locks of missing sites, though not in a short wait, and not at every poll."""
+
+    def __init__(self, rules: Rules) -> None:
+        self._seconds, self._dead = rules.pauses[1] / 2, set[int]()
+        self._looked: float | None = None
+
+    def among(self, sites: set[int], now: float) -> Procedure[set[int]]:
+        """The sites that have been seen without their lock."""
+        if self._looked is None:
+            self._looked = now
+        if sites and now - self._looked >= self._seconds:
+            self._looked = now
+            self._dead = (self._dead | sites) - {*(yield from running(sites))}
+        return self._dead
+
+
 class Waiting:
     """Knows the sites that a round still waits for. A site that is gone is waited for at most once.
 
     Args:
       number: the number of the round.
       due: when a timed round ends at the latest. A site with long steps sends its update before that, and
-        must not end the round for the others.
+        must not end the round for the others. With a delay, a quorum waits until then, which costs nothing.
 
     Attributes:
       quorum_at: when the quorum was reached; None while there is none.
@@ -27,7 +44,8 @@ class Waiting:
     def __init__(self, rules: Rules, number: int, inbox: Inbox, due: float) -> None:
         self.quorum_at: float | None = None
         self._rules, self._number, self._inbox, self._due = rules, number, inbox, due
-        self._regular = inbox.before.members() or {*range(rules.sites)}
+        self._regular = inbox.before.members() or rules.first_sites()
+        self._deaths = Deaths(rules)
         if rules.is_lockstep:
             self._regular |= inbox.before.ignored_sites()
 
@@ -36,6 +54,11 @@ class Waiting:
         rules, inbox = self._rules, self._inbox
         # A site that waits for a snapshot cannot send an update for this round.
         unable = {site for site, n in announced.items() if n > self._number}
+        if not rules.wait_for_restart:
+            expected = {*self._regular, *announced, *inbox.members()} - unable - inbox.arrived()
+            dead = yield from self._deaths.among(expected, now)
+            # The first round waits for a site that has not been started yet.
+            unable |= dead & {*(yield Numbers(LOCKS))} if dead and self._number == 1 else dead
         if rules.is_lockstep:
             return sorted({*self._regular, *announced} - unable - inbox.arrived())
         if inbox.may_end():
@@ -48,5 +71,7 @@ class Waiting:
             return missing
         if self.quorum_at is None:
             self.quorum_at = now
+        if rules.delay:
+            return missing if now < self._due else []
         seconds = rules.round_seconds
         return missing if seconds and now < max(self.quorum_at, self._due) + GRACE * seconds else []

@@ -32,8 +32,14 @@ def of_round(
     declared = {site: x.weight or 1.0 for (site, _), x in counting.items()}
     if rules.is_lockstep:  # Equal weights are exactly 1, so that they add no rounding.
         largest = max(declared.values())
-        return {place: declared[place[0]] / largest for place in counting}
-    claims = {(site, n): claim(x) / (1 + number - n) for (site, n), x in counting.items()}
+        return {
+            place: declared[place[0]] / largest if x.steps or not rules.is_streaming else 0.0
+            for place, x in counting.items()
+        }
+    claims = {
+        (site, n): claim(x) / (1 + (number - n) // rules.fragments)
+        for (site, n), x in counting.items()
+    }
     if rules.has_votes:
         claims = _scaled_to(declared, {place: x or 1e-9 for place, x in claims.items()})
     elif not any(x.weight for x in counting.values()):
@@ -63,6 +69,7 @@ def totals_after(
     *,
     ignored: Sequence[MessageId],
     number: int,
+    fragments: int,
 ) -> list[Totals]:
     """The totals of all sites after a round."""
     sums, whole = [*before], sum(weights.values())
@@ -77,7 +84,7 @@ def totals_after(
                 steps=old.steps + stamp.steps,
                 examples=old.examples + stamp.examples,
                 work=old.work + claim(stamp),
-                claims=old.claims + claim(stamp) / (1 + number - n),
+                claims=old.claims + claim(stamp) / (1 + (number - n) // fragments),
                 weight=old.weight + weights[site, n] / whole,
             )
     for site, count in Counter(site for site, _ in ignored).items():

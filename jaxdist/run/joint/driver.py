@@ -2,12 +2,15 @@
 
 import concurrent.futures
 import contextlib
+import contextvars
+import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Protocol
 
 from jaxdist.algorithms.base import State
 from jaxdist.errors import Refused
+from jaxdist.joint import messages
 from jaxdist.joint.protocol import requests
 from jaxdist.joint.protocol.records import Report, Verdict
 from jaxdist.joint.transport import Transport
@@ -46,12 +49,27 @@ class Driver:
         self._heartbeat = heartbeat
         self._stop: StopRequested = lambda: False
         self._pool = concurrent.futures.ThreadPoolExecutor(2, "upkeep")
-        self._tasks: dict[str, concurrent.futures.Future[None]] = {}
-        together: dict[type, Callable[..., Any]] = {
+        self._tasks: dict[str, concurrent.futures.Future[Any]] = {}
+        self._flight_pool = concurrent.futures.ThreadPoolExecutor(1, "flight")
+        self._flights: dict[int, concurrent.futures.Future[Any]] = {}
+        self._procedures: dict[
+            int, requests.Procedure[None]
+        ] = {}  # Only the first process has them.
+        self._is_cancelled = threading.Event()
+        on_host: dict[type, Callable[..., Any]] = {
+            requests.Pause: self._is_cancelled.wait,
+            requests.Send: arrays.mailbox.send,
+            requests.ReadBack: arrays.mailbox.read_back,
+            requests.Fetch: arrays.mailbox.fetch,
+            requests.ReduceSlice: arrays.mailbox.reduce_slice,
+            requests.FetchSlices: arrays.mailbox.fetch_slices,
+        }
+        together: dict[type, Callable[..., Any]] = on_host | {
             requests.Pause: self._pause,
             requests.Encode: arrays.encode,
-            requests.Send: arrays.send,
-            requests.ReadBack: arrays.read_back,
+            requests.Launch: self._launch,
+            requests.Await: self._await,
+            requests.Cancel: self._cancel,
             requests.Sum: arrays.sum,
             requests.Release: arrays.release,
             requests.Apply: arrays.apply,
@@ -62,6 +80,7 @@ class Driver:
             requests.Evaluate: lambda *given: evaluation.report(arrays.state, arrays.step, *given),
         }
         self._together = {kind.__name__: function for kind, function in together.items()}
+        self._on_host = {kind.__name__: function for kind, function in on_host.items()}
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
@@ -73,11 +92,20 @@ class Driver:
             self._wait()
         finally:
             # With several processes a thread may be waiting for one that has died.
-            self._pool.shutdown(wait=coordinator.rank_and_size()[1] == 1)
+            self._is_cancelled.set()
+            for pool in (self._flight_pool, self._pool):
+                pool.shutdown(wait=coordinator.rank_and_size()[1] == 1)
 
     def run(self, procedure: requests.Procedure[Any], stop: StopRequested) -> Any:
         """Carries out a procedure. All processes call this, and all but the first get the result as JSON."""
-        others, answer, self._stop = keepalive.exchange("outer step", self._heartbeat), None, stop
+        self._stop = stop
+        return self._carry_out(procedure, self._together)
+
+    def _carry_out(self, procedure: Any, answers: Mapping[str, Callable[..., Any]]) -> Any:
+        others, answer = (
+            keepalive.exchange(f"outer step{messages.CHANNEL.get()}", self._heartbeat),
+            None,
+        )
         others.collect(None)  # This discards the messages of the previous exchange.
         while True:
             name, fields = others.announce(
@@ -87,7 +115,7 @@ class Driver:
                 return fields
             if name == RAISE:
                 raise Refused(fields)
-            answer = self._together[name](*fields)
+            answer = answers[name](*fields)
 
     def _advance(self, procedure: requests.Procedure[Any], answer: Any) -> tuple[str, Any]:
         """Runs a procedure until it needs all processes, or ends."""
@@ -106,7 +134,32 @@ class Driver:
             return RETURN, end.value
         except Refused as error:
             return RAISE, str(error)
+        if isinstance(request, requests.Launch):
+            self._procedures[request.number] = request.procedure
+            return type(request).__name__, [request.number]
         return type(request).__name__, request
+
+    def _launch(self, number: int) -> None:
+        context, procedure = contextvars.copy_context(), self._procedures.pop(number, None)
+        context.run(messages.CHANNEL.set, " in flight")
+        self._flights[number] = self._flight_pool.submit(
+            context.run, self._carry_out, procedure, self._on_host
+        )
+
+    def _await(self, number: int, seconds: float | None) -> bool:
+        if is_done := bool(concurrent.futures.wait([self._flights[number]], seconds).done):
+            self._flights[number].result()
+        if seconds is None:
+            del self._flights[number]
+        return is_done
+
+    def _cancel(self) -> None:
+        self._is_cancelled.set()
+        for number in [*self._flights]:
+            self._await(number, None)
+        self._is_cancelled.clear()
+        for number in [*self._arrays.mailbox.rounds]:
+            self._arrays.release(number, counts=False)
 
     def _pause(self, seconds: float) -> bool:
         if self._stop():

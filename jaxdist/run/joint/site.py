@@ -40,7 +40,7 @@ class SiteHook:
         self.config, self._joint, self._context = config, joint, context
         self.phase, self.skips_steps = "outer", True
         # Otherwise the algorithm knows neither when this site sends nor how much.
-        is_regular = joint.is_lockstep and joint.compressor is None
+        is_regular = joint.is_lockstep and joint.compressor is None and joint.route != "exchange"
         self.bytes_metric: str | None = None if is_regular else "outer_bytes_written"
 
     def check(self, shapes: PyTree, *, is_new: bool) -> None:
@@ -93,8 +93,9 @@ class SiteHook:
         """Exchanges updates with the other sites, and takes the outer step."""
         return self._result(*self._exchange.after_step(state, step, stop))
 
-    def checkpoint_extra(self) -> dict[str, Any]:
-        """The round that this site is in."""
+    def checkpoint_extra(self, step: int) -> dict[str, Any]:
+        """The round that this site is in. Its residual is written first."""
+        self._exchange.store_residual(step)
         return site_rules.as_extra(self._position, self._rules)
 
     def _result(self, state: State, outcome: Outcome) -> HookResult:

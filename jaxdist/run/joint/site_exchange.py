@@ -4,12 +4,16 @@ import contextlib
 from collections.abc import Iterator
 from functools import partial
 
+import jax
 import numpy as np
 
 from jaxdist.algorithms.base import State
+from jaxdist.compress import Feedback
 from jaxdist.errors import NoRoom, Refused
 from jaxdist.execution.trainer import Trainer
-from jaxdist.joint import presence, transport
+from jaxdist.features.partitioned_algorithm import WithStatistics
+from jaxdist.joint import agreement, presence, transport
+from jaxdist.joint.protocol import guests
 from jaxdist.joint.protocol.member import Member, Outcome
 from jaxdist.joint.protocol.records import Verdict
 from jaxdist.joint.protocol.requests import Procedure
@@ -17,6 +21,7 @@ from jaxdist.joint.protocol.rules import Position, Rules
 from jaxdist.joint.settings import Joint
 from jaxdist.joint.shared_folder import Shared
 from jaxdist.run.context import RunContext
+from jaxdist.run.joint import residual_files, site_rules
 from jaxdist.run.joint.driver import Driver, Evaluations
 from jaxdist.run.joint.input_encoding import on_first_process
 from jaxdist.run.joint.outer_programs import outer_programs
@@ -44,6 +49,9 @@ def site_lock(joint: Joint, context: RunContext) -> Iterator[RunContext]:
                 f"site {joint.site} of {joint.sites} cannot begin: {str(error).removeprefix('--workdir ')}; "
                 "every site needs its own number"
             ) from None
+        if not joint.wait_for_restart:
+            store = transport.Transport(Shared(joint.root), joint.site)
+            on_first_process(context.heartbeat, lambda: store.run(guests.knock(joint.site)))
         if joint.sites > 1:
             on_first_process(
                 context.heartbeat, partial(transport.check_store, joint.root, joint.site)
@@ -72,11 +80,19 @@ class SiteExchange:
         evaluation: Evaluations,
         weights: np.ndarray | None = None,
     ) -> None:
-        self._rules, self._context = rules, context
-        programs = outer_programs(trainer, joint.compressor, weights=weights)
+        outer = trainer.algorithm.outer_step
+        assert outer is not None, "see check_joint"
+        rules = site_rules.with_route(rules, agreement.opened(shared.root, shared.key)[1])
+        self._rules, self._context, self._position = rules, context, position
+        self._has_feedback = isinstance(joint.compressor, Feedback)
+        make = partial(
+            outer_programs, trainer, joint.compressor, weights=weights, slices=rules.slices
+        )
+        self._programs = make()
+        fragments = [make(fragment=p) for p in range(len(outer.fragments))] or [self._programs]
         store = transport.Transport(shared, joint.site, context.assert_lock_held)
         self._member = Member(rules, position, context.log)
-        self._arrays = SiteArrays(rules, shared, programs, context)
+        self._arrays = SiteArrays(rules, shared, self._programs, fragments, context)
         self._driver = Driver(store, self._arrays, evaluation, context.heartbeat)
         self._timer = RoundTimer(
             joint.round_seconds or 0.0, partial(on_first_process, context.heartbeat)
@@ -92,22 +108,44 @@ class SiteExchange:
 
     def join(self, state: State, step: int, stop: StopRequested) -> tuple[State, Outcome]:
         """Finishes an interrupted outer step, or catches up with the other sites; donates the state."""
+        self._arrays.state = state
+        if self._rules.delay and isinstance(
+            jax.eval_shape(self._programs.agreed, state), WithStatistics
+        ):
+            self._member = Member(
+                self._rules._replace(has_statistics=True), self._position, self._context.log
+            )
+        if self._has_feedback and (
+            at := step if self._rules.saves_outer else residual_files.newest(self._context)
+        ):
+            residual_files.read(self._arrays, at, self._context)
         return self._run(self._member.join(step), state, step, stop)
 
     def is_due(self, step: int) -> bool:
         """Whether to call `after_step`; ask once after each call of the compiled step."""
         if self._rules.round_seconds:
             return step == self._rules.steps or self._timer.is_over(step)
-        return step % self._rules.period == 0
+        return step % self._rules.period in (0, -self._rules.delay % self._rules.period)
 
     def after_step(self, state: State, step: int, stop: StopRequested) -> tuple[State, Outcome]:
         """Sends and applies what is due; donates the state."""
         return self._run(self._member.exchange(step), state, step, stop)
 
+    def store_residual(self, step: int) -> None:
+        """Writes the residual of error feedback, if there is one, for a checkpoint of this step."""
+        if self._has_feedback:
+            residual_files.write(
+                self._arrays,
+                step,
+                self._context,
+                residual_files.KEPT if self._rules.saves_outer else 1,
+            )
+
     def _run(
         self, procedure: Procedure[Outcome], state: State, step: int, stop: StopRequested
     ) -> tuple[State, Outcome]:
-        self._arrays.state, self._arrays.step = state, step
+        # Otherwise the last local step would count as time of the exchange.
+        self._arrays.state, self._arrays.step = jax.block_until_ready(state), step
         outcome = Outcome(*self._driver.run(procedure, stop))
         self._timer.begin(outcome.step, outcome.seconds)
         verdict = Verdict(*outcome.verdict) if outcome.verdict else None

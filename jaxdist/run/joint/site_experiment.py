@@ -60,6 +60,7 @@ def share_of_site(experiment: Experiment) -> Experiment:
             init=lambda params: outer.start(experiment.algorithm.init(params)),
             update=outer.update,
             outer_step=outer,
+            variants=None,
         ),
         task=task._replace(stream=stream_of(task.stream, mine), evaluations=evaluations),
         workers=workers,

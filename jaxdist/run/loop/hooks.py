@@ -74,6 +74,6 @@ class Hook(Protocol):
         """Runs before the evaluation and the checkpoint of a step. The state is donated."""
         ...
 
-    def checkpoint_extra(self) -> dict[str, Any]:
+    def checkpoint_extra(self, step: int) -> dict[str, Any]:
         """What a checkpoint stores for the hook, as JSON. It comes back as `PreparedRun.extra`."""
         ...

@@ -177,7 +177,7 @@ class Tracker:
             saved_state.EVALUATION: self._newest.get(step, {}),
         }
         for hook in self._hooks:
-            extra |= hook.checkpoint_extra()
+            extra |= hook.checkpoint_extra(step)
         extra |= stream_extra(task.stream, step) | ranking(self.run.experiment)
         self._saver.save(step, with_frozen(state, {}), extra)
         self._is_saved = True

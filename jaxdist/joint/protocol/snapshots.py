@@ -1,0 +1,76 @@
+"""Which site stores which part of a snapshot, and which snapshots are complete."""
+
+from collections.abc import Callable, Sequence
+
+from jaxdist.joint.protocol import requests
+from jaxdist.joint.protocol.records import Metadata, Round
+from jaxdist.joint.protocol.requests import SNAPSHOTS, Procedure
+from jaxdist.joint.protocol.rules import Rules, poll_intervals
+
+
+def stored(newest: int) -> Procedure[list[tuple[int, list[int]]]]:
+    """The rounds up to one for which sites have stored something, with these sites, newest first."""
+    sites, by_round = (yield requests.Numbers(SNAPSHOTS)), dict[int, list[int]]()
+    for site, numbers in zip(
+        sites, (yield [requests.Numbers(SNAPSHOTS, x) for x in sites]), strict=True
+    ):
+        for number in numbers:
+            by_round.setdefault(number, []).append(site)
+    return sorted((x for x in by_round.items() if x[0] <= newest), reverse=True)
+
+
+def holders(
+    rules: Rules,
+    number: int,
+    sites: Sequence[int],
+    fits: Callable[[str], bool] = lambda version: True,
+) -> Procedure[list[int]]:
+    """A site for each part of a snapshot, or one that has it whole; -1 stands for a missing part."""
+    result = [-1] * max(rules.snapshot_parts, 1)
+    stamps = yield [requests.Read(SNAPSHOTS, number, site) for site in sites]
+    for site, stamp in zip(sites, stamps, strict=True):
+        if isinstance(stamp, Metadata) and fits(stamp.version):
+            if not stamp.parts:
+                return [site]
+            for part in stamp.parts:
+                result[part] = site
+    return result
+
+
+def _parts_of(rules: Rules, site: int, record: Round) -> set[int]:
+    sites = record.sites
+    return {*range(sites.index(site), rules.snapshot_parts, len(sites))} if site in sites else set()
+
+
+def store_if_due(rules: Rules, number: int, record: Round) -> Procedure[None]:
+    """Stores this site's share of the outer state after a round."""
+    is_due = record.absent or number % rules.snapshots == 0
+    if (is_due and rules.topology is None) or rules.is_last(number, record):
+        parts = _parts_of(rules, rules.site, record)
+        if parts if rules.snapshot_parts else record.by == rules.site:
+            yield requests.StoreSnapshot(number, record.version, sorted(parts))
+
+
+def complete(rules: Rules, number: int, record: Round) -> Procedure[None]:
+    """Returns when the final model is stored. This site adds the parts that no other one is storing."""
+    began, pauses = (yield requests.Now()), poll_intervals(*rules.pauses)
+    mine = _parts_of(rules, rules.site, record)
+    while True:
+        yield requests.Flush()
+        unable = {site for site, n in (yield requests.Announced()).items() if n > number + 1}
+        # This comes first, because a site ends as soon as it has stored its parts.
+        others = yield from requests.running(
+            {*record.sites} - unable - {rules.site} if rules.snapshot_parts else ()
+        )
+        sites = yield from holders(rules, number, (yield requests.Numbers(SNAPSHOTS)))
+        if not (missing := {part for part, site in enumerate(sites) if site < 0}):
+            return
+        if (yield requests.Now()) - began < rules.deadline_seconds:
+            missing = missing.difference(*(_parts_of(rules, site, record) for site in others))
+        if missing:
+            mine |= missing | {part for part, site in enumerate(sites) if site == rules.site}
+            yield requests.StoreSnapshot(
+                number, record.version, sorted(mine) if rules.snapshot_parts else []
+            )
+        else:
+            yield requests.Pause(next(pauses))

@@ -1,0 +1,232 @@
+"""Answers the protocol's requests that move arrays between the store and the host, in any thread."""
+
+import concurrent.futures
+import contextvars
+import time
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+from jaxdist.errors import Refused
+from jaxdist.joint import host_arrays, messages
+from jaxdist.joint.host_arrays import HostArrays
+from jaxdist.joint.message_metadata import message_folder
+from jaxdist.joint.protocol.records import CountedUpdate, MessageId, Metadata, names_match
+from jaxdist.joint.protocol.requests import SLICES, Summed
+from jaxdist.joint.protocol.rules import Rules
+from jaxdist.joint.shared_folder import Shared
+from jaxdist.plan.job import bytes_of
+from jaxdist.run.context import RunContext
+from jaxdist.run.joint.message_programs import Message
+from jaxdist.run.joint.slicing import SliceFormat, SliceMean
+from jaxdist.type_aliases import PyTree
+
+SLICES_AT_ONCE = 16  # The owner of a slice holds those of so many messages.
+
+
+@dataclass
+class Mail:
+    """What a site holds of one round.
+
+    Attributes:
+      message: its own message, on the devices, without the mean once that is in `outgoing`.
+      outgoing: the slices of that message.
+      stamp: the metadata with which this process has sent it; None if it has not.
+      fetched: whole messages that were read.
+      plan: the version of the plan that `slices` and `errors` belong to.
+      slices: the published slices that were read, or that this site has published.
+      errors: what the compression has lost of the latter.
+    """
+
+    message: Any = None
+    outgoing: dict[int, HostArrays] = field(default_factory=dict)
+    stamp: Metadata | None = None
+    fetched: dict[MessageId, tuple[HostArrays, Metadata]] = field(default_factory=dict)
+    plan: str = ""
+    slices: dict[int, HostArrays] = field(default_factory=dict)
+    errors: dict[int, Any] = field(default_factory=dict)
+    read_bytes: int = 0
+    published_bytes: int = 0
+
+
+class Mailbox:
+    """The messages in memory. All processes call each method together; see `protocol/requests.py`.
+
+    Args:
+      like: `like(number)` returns the shapes of the message of a round.
+      slice_format: `slice_format(number)` returns its format, after `like`.
+
+    Attributes:
+      rounds: the mail of each open round. Only one thread at a time works on a round.
+    """
+
+    def __init__(
+        self,
+        rules: Rules,
+        shared: Shared,
+        context: RunContext,
+        like: Callable[[int], Message],
+        slice_format: Callable[[int], SliceFormat],
+    ) -> None:
+        self.rounds: dict[int, Mail] = defaultdict(Mail)
+        self._rules, self._shared, self._context = rules, shared, context
+        self._like, self._slice_format = like, slice_format
+        self._errors: dict[int, dict[int, Any]] = {}  # Those of `Mail`, by fragment.
+
+    def send(self, number: int, stamp: Sequence[Any], other: int | None) -> Metadata:
+        """Writes the message. A link carries both directions at once, so another is read meanwhile."""
+        mail, rules = self.rounds[number], self._rules
+        if rules.slices and not mail.outgoing:
+            mail.outgoing = host_arrays.split(
+                host_arrays.of_tree(mail.message.mean), range(rules.slices)
+            )
+            mail.message = mail.message._replace(mean=())
+        whole = Metadata(*stamp)._replace(size_bytes=bytes_of(self._like(number)), time=time.time())
+        ready = messages.ready(mail.message, whole, mail.outgoing)
+        with concurrent.futures.ThreadPoolExecutor(1, "message") as pool:
+            write = self.writer(message_folder(rules.site), number, ready)
+            writing = pool.submit(contextvars.copy_context().run, write)
+            if other is not None:
+                self.fetch(number, [CountedUpdate(other, number, 0, 0.0)])
+            writing.result()
+        mail.stamp = ready.stamp
+        return ready.stamp
+
+    def read_back(self, number: int) -> str:
+        """Verifies the stored message of this site."""
+        rules, like = self._rules, self._like(number)
+        folder = message_folder(rules.site)
+        if rules.slices:
+            return self.read([(folder, number, part) for part in range(rules.slices)], like.mean)[1]
+        results, fault = self.read([(folder, number, None)], like)
+        if fault and self._shared.has_checkpoints:
+            try:
+                self.read_onto_devices(folder, number, like)
+            except Refused:
+                return fault
+            return ""
+        if results and self.rounds[number].stamp is None:
+            self.rounds[number].fetched[rules.site, number] = results[0]
+        return fault
+
+    def fetch(self, number: int, updates: Sequence[Any]) -> Summed:
+        """Reads those messages that are not in memory yet."""
+        mail, like = self.rounds[number], self._like(number)._replace(schedules=[])
+        updates = [*map(CountedUpdate._make, updates)]
+        new = [x for x in updates if self._stamp_of(number, x) is None]
+        results, fault = self.read([(message_folder(x.site), x.number, None) for x in new], like)
+        mail.fetched |= zip((x[:2] for x in new), results, strict=False)
+        mail.read_bytes += len(results) * bytes_of(like)
+        valid = updates[: updates.index(new[len(results)])] if fault else updates
+        return Summed(
+            stamps=[self._stamp_of(number, x) or mail.fetched[x[:2]][1] for x in valid], fault=fault
+        )
+
+    def take(self, number: int, update: CountedUpdate) -> tuple[PyTree, Metadata]:
+        """The mean of a message on the devices, from memory or else from the store; raises `Refused`."""
+        mail, like = self.rounds[number], self._like(number)._replace(schedules=[])
+        if (stamp := self._stamp_of(number, update)) is None:
+            message, stamp = self.read_onto_devices(
+                message_folder(update.site), update.number, like
+            )
+            mail.read_bytes += bytes_of(like)
+        elif stamp is mail.stamp:
+            message = mail.message
+        else:
+            message = host_arrays.on_devices(mail.fetched.pop(update[:2])[0], like)
+        return message.mean, stamp
+
+    def _stamp_of(self, number: int, update: CountedUpdate) -> Metadata | None:
+        """The metadata of a message if it is in memory."""
+        mail, place = self.rounds[number], update[:2]
+        sent = mail.stamp if place == (self._rules.site, number) else None
+        stamps = sent, mail.fetched.get(place, (None, None))[1]
+        return next((x for x in stamps if x and names_match(x.token, update.token)), None)
+
+    def reduce_slice(
+        self, number: int, attempt: int, version: str, part: int, updates: Sequence[Any]
+    ) -> Summed:
+        """Averages a slice of some messages, and publishes it."""
+        mail, like, stamps = self._of_plan(number, version), self._like(number).mean, []
+        mean, size = (
+            SliceMean(like, self._slice_format(number)),
+            bytes_of(like) // self._rules.slices,
+        )
+        for start in range(0, len(updates), SLICES_AT_ONCE):
+            some = [*map(CountedUpdate._make, updates[start : start + SLICES_AT_ONCE])]
+            new = [x for x in some if self._stamp_of(number, x) is None]
+            results, fault = self.read(
+                [(message_folder(x.site), x.number, part) for x in new], like
+            )
+            mail.read_bytes += len(results) * size
+            for update in some:
+                if update in new and not results:
+                    return Summed(stamps=stamps, fault=fault)
+                arrays, stamp = (
+                    results.pop(0) if update in new else (mail.outgoing[part], mail.stamp)
+                )
+                stamps.append(stamp)
+                if stamp is None or stamp.token != update.token:
+                    return Summed(stamps=stamps)
+                mean.add(arrays, update.weight)
+        errors = self._errors.get(self._rules.fragment_of(number), {}).get(part, {})
+        arrays, errors = mean.result(errors, number, part)
+        ready = messages.ready((), Metadata(version), {part: arrays})
+        mail.published_bytes += size
+        if self.writer(f"{SLICES}/{number}/{attempt}", part, ready)():
+            mail.slices[part], mail.errors[part] = arrays, errors
+        return Summed(stamps=stamps)
+
+    def fetch_slices(self, number: int, attempt: int, version: str, parts: Sequence[int]) -> Summed:
+        """Reads those published slices that are not in memory yet."""
+        mail, like = self._of_plan(number, version), self._like(number).mean
+        new = [part for part in parts if part not in mail.slices]
+        results, fault = self.read(
+            [(f"{SLICES}/{number}/{attempt}", part, part) for part in new], like
+        )
+        for part, (arrays, stamp) in zip(new, results, strict=False):
+            if stamp.version != version:
+                return Summed(fault=f"slice {part} of round {number} belongs to another plan")
+            mail.slices[part] = arrays
+            mail.read_bytes += bytes_of(like) // self._rules.slices
+        return Summed(fault=fault)
+
+    def take_slices(self, number: int) -> PyTree:
+        """All published slices on the devices, like the mean of a message."""
+        slices = self.rounds[number].slices
+        arrays = host_arrays.joined([slices[part] for part in range(self._rules.slices)])
+        return host_arrays.on_devices(arrays, self._like(number).mean)
+
+    def _of_plan(self, number: int, version: str) -> Mail:
+        if (mail := self.rounds[number]).plan != version:
+            mail.plan, mail.slices, mail.errors = version, {}, {}
+        return mail
+
+    def release(self, number: int) -> None:
+        """Frees the arrays of a round."""
+        if errors := self.rounds.pop(number, Mail()).errors:
+            self._errors[self._rules.fragment_of(number)] = errors
+
+    def read(
+        self, sources: Sequence[messages.Source], like: PyTree
+    ) -> tuple[list[tuple[HostArrays, Metadata]], str]:
+        """See `messages.fetch`."""
+        return (
+            messages.fetch(self._shared, sources, like, heartbeat=self._context.heartbeat)
+            if sources
+            else ([], "")
+        )
+
+    def read_onto_devices(self, folder: str, number: int, like: PyTree) -> tuple[PyTree, Metadata]:
+        """See `messages.read`."""
+        return messages.read(self._shared, folder, number, like, heartbeat=self._context.heartbeat)
+
+    def writer(self, folder: str, number: int, ready: messages.Ready) -> Callable[[], bool]:
+        """The function that writes a message, a slice or a snapshot."""
+        watch = {
+            "assert_lock_held": self._context.assert_lock_held,
+            "heartbeat": self._context.heartbeat,
+        }
+        return partial(messages.write, self._shared, folder, number, ready, **watch)
