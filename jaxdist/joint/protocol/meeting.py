@@ -149,7 +149,10 @@ class Meeting:
                 yield from self._verify(inbox)
                 yield from self._wait_for_minimum(inbox, announced, now - self.began)
             else:
-                if has_time and not (rules.slices or self._in_background):
+                # In the background the link has time for that only if there is nothing else to read.
+                if not rules.slices and (
+                    inbox.arrived() == {rules.site} if self._in_background else has_time
+                ):
                     yield from self._verify(inbox)
                 if record := (yield from self._propose(inbox)):
                     return record

@@ -85,8 +85,10 @@ class Averaging:
         return self._line(part, dead).index(self._rules.site)
 
     def _reduce(self, inbox: Inbox, parts: set[int]) -> Procedure[bool]:
+        # Among few sites, a damaged slice could leave the model with its owner alone.
+        keeps = len(self._plan.sites) > 2
         for part in sorted(parts):
-            summed = yield requests.ReduceSlice(*self._name, part, self._updates)
+            summed = yield requests.ReduceSlice(*self._name, part, self._updates, keeps)
             if not (yield from inbox.accepts(self._updates, summed)):
                 return False
         return True

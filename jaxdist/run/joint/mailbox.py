@@ -146,7 +146,13 @@ class Mailbox:
         return next((x for x in stamps if x and names_match(x.token, update.token)), None)
 
     def reduce_slice(
-        self, number: int, attempt: int, version: str, part: int, updates: Sequence[Any]
+        self,
+        number: int,
+        attempt: int,
+        version: str,
+        part: int,
+        updates: Sequence[Any],
+        keeps: bool,
     ) -> Summed:
         """Averages a slice of some messages, and publishes it."""
         mail, like, stamps = self._of_plan(number, version), self._like(number).mean, []
@@ -176,7 +182,8 @@ class Mailbox:
         ready = messages.ready((), Metadata(version), {part: arrays})
         mail.published_bytes += size
         if self.writer(f"{SLICES}/{number}/{attempt}", part, ready)():
-            mail.slices[part], mail.errors[part] = arrays, errors
+            mail.errors[part] = errors
+            mail.slices |= {part: arrays} if keeps else {}
         return Summed(stamps=stamps)
 
     def fetch_slices(self, number: int, attempt: int, version: str, parts: Sequence[int]) -> Summed:

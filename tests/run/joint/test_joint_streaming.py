@@ -3,7 +3,6 @@
 import dataclasses
 from functools import partial
 
-import jax
 import jax.numpy as jnp
 import joint_jobs
 import numpy as np
@@ -12,7 +11,7 @@ import pytest
 import runs
 
 import jaxdist as jd
-from jaxdist.joint import agreement, message_metadata, sealing
+from jaxdist.joint import message_metadata, sealing
 from jaxdist.joint.shared_folder import Shared
 
 pytestmark = pytest.mark.slow
@@ -38,7 +37,10 @@ def loss(params, batch, key):
 
 
 def streaming(delay, **options):
-    inner, outer = optax.sgd(lambda count: 0.3 / (1.0 + count.astype(float))), optax.sgd(0.7, momentum=0.5)
+    inner, outer = (
+        optax.sgd(lambda count: 0.3 / (1.0 + count.astype(float))),
+        optax.sgd(0.7, momentum=0.5),
+    )
     return jd.streaming_diloco(inner, outer, period=PERIOD, fragments=2, delay=delay, **options)
 
 
@@ -63,14 +65,18 @@ def reference(workers, delay, *, blend=None, weights=None, compressed=lambda x: 
 
 def experiment(algorithm, workers, **more):
     task = jd.tasks.Task(
-        init=lambda key: {k: jnp.zeros(x) for k, x in SHAPES.items()}, loss_fn=loss, stream=Batches(workers)
+        init=lambda key: {k: jnp.zeros(x) for k, x in SHAPES.items()},
+        loss_fn=loss,
+        stream=Batches(workers),
     )
     options = {"task": task, "steps": STEPS, "save_every": 5, "writers": (), **more}
     return jd.Experiment(algorithm=algorithm, workers=workers, **options)
 
 
 def train(tmp_path, made, site, sites=2, lines=None, **options):
-    joint = jd.Joint(tmp_path / "shared", site=site, sites=sites, deadline_seconds=60 * runs.crowd(), **options)
+    joint = jd.Joint(
+        tmp_path / "shared", site=site, sites=sites, deadline_seconds=60 * runs.crowd(), **options
+    )
     made = dataclasses.replace(made, joint=joint)
     return jd.train(made, tmp_path / str(site), say=([] if lines is None else lines).append).params
 
@@ -92,12 +98,18 @@ def test_one_launch_keeps_the_local_progress(delay):
 
 
 @pytest.mark.parametrize(("delay", "blend"), [(0, 0.25), (1, 0.5), (2, None)])
-def test_sites_with_other_devices_and_weights_average_sealed_slices(tmp_path, monkeypatch, delay, blend):
+def test_sites_with_other_devices_and_weights_average_sealed_slices(
+    tmp_path, monkeypatch, delay, blend
+):
     monkeypatch.setenv(sealing.VARIABLE, sealing.new_key())
     algorithm = streaming(delay, **({"blend": blend} if blend else {"merge": "progress"}))
     made = [experiment(algorithm, 4, execution=jd.Execution(fsdp=fsdp)) for fsdp in (1, 2)]
-    sites = [partial(train, tmp_path, made[i], i, route="exchange", weight=1 + 2 * i) for i in range(2)]
-    assert_models(joint_jobs.together(*sites), reference(4, delay, blend=blend, weights=[1, 1, 3, 3]))
+    sites = [
+        partial(train, tmp_path, made[i], i, route="exchange", weight=1 + 2 * i) for i in range(2)
+    ]
+    assert_models(
+        joint_jobs.together(*sites), reference(4, delay, blend=blend, weights=[1, 1, 3, 3])
+    )
     assert [*(tmp_path / "shared").glob("slices/*/1/1.head")]
 
 
@@ -122,16 +134,23 @@ def test_a_late_site_reads_a_snapshot_of_which_each_site_has_stored_some_parts(t
     site = partial(train, tmp_path, made, sites=3, initial_sites=2, wait_for_restart=False)
     results = joint_jobs.together(partial(site, 0), partial(site, 1))
     shared = Shared(tmp_path / "shared")
-    assert [message_metadata.read_metadata(shared, f"snapshots/{i}", 6).parts for i in (0, 1)] == [[0, 2], [1]]
+    assert [message_metadata.read_metadata(shared, f"snapshots/{i}", 6).parts for i in (0, 1)] == [
+        [0, 2],
+        [1],
+    ]
     assert_models([*results, site(2)], reference(3, 1, weights=[1, 1, 0]))
 
 
 def test_the_ema_and_the_statistics_of_sites_are_those_of_one_launch(tmp_path):
     def with_mean(model, batch, key):
-        return loss(model, batch, key)[0], ({}, {"mean": 0.5 * model["mean"] + batch["b"].mean()})
+        return loss(model, batch, key)[0], {"mean": 0.5 * model["mean"] + batch["b"].mean()}
 
     made = experiment(jd.averaged(streaming(2, merge="progress"), decay=0.5), 2)
     init = lambda key, init=made.task.init: {**init(key), "mean": jnp.zeros(())}
-    made = dataclasses.replace(made, task=made.task._replace(init=init, loss_fn=with_mean, mutable=("mean",)))
-    results = joint_jobs.together(*(partial(train, tmp_path, made, i, route="exchange") for i in range(2)))
+    made = dataclasses.replace(
+        made, task=made.task._replace(init=init, loss_fn=with_mean, mutable=("mean",))
+    )
+    results = joint_jobs.together(
+        *(partial(train, tmp_path, made, i, route="exchange") for i in range(2))
+    )
     assert_models(results, jd.train(made, tmp_path / "alone", say=lambda line: None).params)
