@@ -353,14 +353,12 @@ class Site:
         self.memory[number]["plan"] = version
         return self.memory[number].setdefault(version, {})
 
-    def ReduceSlice(self, number, attempt, version, part, updates, keeps):
+    def ReduceSlice(self, number, attempt, version, part, updates):
         mean, summed = self._mean(number, updates, part=part)
         files = self.world.files[f"{SLICES}/{number}", attempt]
         if [x.token for x in summed.stamps] == [x.token for x in updates] and part not in files:
             # Each site rounds in its own way, so all have to use the same copy of a slice.
             files[part] = File(Metadata(version), mean + 1e-13 * self.rules.site)
-            if keeps:
-                self.slices(number, version)[part] = files[part].value
             if self.to_damage == "slice":
                 files[part], self.to_damage = files[part]._replace(damage="arrays"), ""
                 self.world.seen["damaged slice"] += 1

@@ -93,7 +93,7 @@ class Joint:
       initial_sites: the training begins with the sites below this number, and the others join whenever they
         are started. None means all `sites`.
       route: with "gather", each site reads the messages of all others. With "exchange", each averages one
-        slice of all messages and publishes it, so that it moves less than three messages, however many sites
+        slice of all messages and publishes it, so that it moves three messages, however many sites
         there are; a compressor is then applied a second time. None means "exchange" where that saves bytes
         and there is no compressor, robust aggregator or topology.
 

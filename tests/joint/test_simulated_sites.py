@@ -59,7 +59,7 @@ def has_lost_the_model(world):
     )
     advised = {site for _, site, line in world.lines if "if all sites wait" in line}
     are_told = all(x.has_left or x.rules.site in advised for x in world.sites)
-    return (is_damaged or world.seen["damaged slice"]) and has_died and are_told
+    return is_damaged and has_died and are_told
 
 
 def checked(seed):

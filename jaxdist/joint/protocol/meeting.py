@@ -92,7 +92,7 @@ class Meeting:
     def _may_count(self, record: Round) -> bool:
         """Whether a message is still of use after its round: it is late, or replaces a damaged one."""
         if self._rules.is_lockstep:
-            return self._rules.site in record.sites
+            return self._rules.site in record.sites and self._rules.repeats_steps
         return not record.counted or record.counted[self._rules.site] < self._number
 
     def _send(self, other: int | None) -> Procedure[None]:
@@ -149,10 +149,9 @@ class Meeting:
                 yield from self._verify(inbox)
                 yield from self._wait_for_minimum(inbox, announced, now - self.began)
             else:
-                # In the background the link has time for that only if there is nothing else to read.
-                if not rules.slices and (
-                    inbox.arrived() == {rules.site} if self._in_background else has_time
-                ):
+                # If no other site is there, nobody else checks the message, and the link is free.
+                is_alone = rules.sites > 1 and inbox.arrived() == {rules.site}
+                if not rules.slices and (is_alone or (has_time and not self._in_background)):
                     yield from self._verify(inbox)
                 if record := (yield from self._propose(inbox)):
                     return record

@@ -77,9 +77,10 @@ def sum_round(
     )
     # In lockstep a site can repeat its steps, and so write the same message again.
     may_repeat = rules.is_lockstep and distance(summed.sketch, record.sketch) <= 1
-    may_repeat = may_repeat and (bool(record.sketch) or not rules.delay)
     for update, stamp in zip(updates, summed.stamps, strict=False):
-        is_same = may_repeat or names_match(stamp.token, update.token)
+        is_same = (may_repeat and update.steps in (0, stamp.steps)) or names_match(
+            stamp.token, update.token
+        )
         if not is_same or not (
             update.token or record.counted or names_match(stamp.version, record.before)
         ):
@@ -148,7 +149,11 @@ class Recovery:
                 self._log("waiting until another site has stored its outer state")
             if waited > RETRY_SECONDS * 2**retries:
                 self._unusable, self._bad_snapshots, retries = 0, set(), retries + 1
-                if record.by == rules.site or not (yield requests.IsRunning(record.by)):
+                if (
+                    retries > 2
+                    or record.by == rules.site
+                    or not (yield requests.IsRunning(record.by))
+                ):
                     self._tolerance = DRIFT  # The exact model may be gone with that site.
                 self._log(
                     "still waiting for an outer state; if all sites wait, stop them, remove all but "

@@ -137,17 +137,13 @@ class Fetch(NamedTuple):
 
 
 class ReduceSlice(NamedTuple):
-    """Averages a slice of some messages, publishes it unless it exists, and answers with `Summed`.
-
-    With `keeps`, `FetchSlices` does not read it back.
-    """
+    """Averages a slice of some messages, publishes it unless it exists, and answers with `Summed`."""
 
     number: int
     attempt: int
     version: str
     part: int
     updates: Sequence[CountedUpdate]
-    keeps: bool
 
 
 class FetchSlices(NamedTuple):

@@ -1,8 +1,8 @@
 """The route "exchange": each site averages one slice of all messages, and all read the published slices.
 
 The sites first agree on a plan, which is a proposed record. A slice is created only if it is absent, so all
-get the same one even if two sites compute it. A site that has read all slices makes the plan the record of
-the round. One that finds an invalid message or slice proposes the next plan instead.
+get the same one even if two sites compute it. A site that has read all slices, its own too, makes the plan
+the record of the round. One that finds an invalid message or slice proposes the next plan instead.
 """
 
 from jaxdist.joint.protocol import gossip, requests
@@ -85,10 +85,8 @@ class Averaging:
         return self._line(part, dead).index(self._rules.site)
 
     def _reduce(self, inbox: Inbox, parts: set[int]) -> Procedure[bool]:
-        # Among few sites, a damaged slice could leave the model with its owner alone.
-        keeps = len(self._plan.sites) > 2
         for part in sorted(parts):
-            summed = yield requests.ReduceSlice(*self._name, part, self._updates, keeps)
+            summed = yield requests.ReduceSlice(*self._name, part, self._updates)
             if not (yield from inbox.accepts(self._updates, summed)):
                 return False
         return True

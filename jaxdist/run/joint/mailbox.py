@@ -36,8 +36,8 @@ class Mail:
       stamp: the metadata with which this process has sent it; None if it has not.
       fetched: whole messages that were read.
       plan: the version of the plan that `slices` and `errors` belong to.
-      slices: the published slices that were read, or that this site has published.
-      errors: what the compression has lost of the latter.
+      slices: the published slices that were read.
+      errors: what the compression has lost of the slices that this site has published.
     """
 
     message: Any = None
@@ -146,13 +146,7 @@ class Mailbox:
         return next((x for x in stamps if x and names_match(x.token, update.token)), None)
 
     def reduce_slice(
-        self,
-        number: int,
-        attempt: int,
-        version: str,
-        part: int,
-        updates: Sequence[Any],
-        keeps: bool,
+        self, number: int, attempt: int, version: str, part: int, updates: Sequence[Any]
     ) -> Summed:
         """Averages a slice of some messages, and publishes it."""
         mail, like, stamps = self._of_plan(number, version), self._like(number).mean, []
@@ -183,7 +177,6 @@ class Mailbox:
         mail.published_bytes += size
         if self.writer(f"{SLICES}/{number}/{attempt}", part, ready)():
             mail.errors[part] = errors
-            mail.slices |= {part: arrays} if keeps else {}
         return Summed(stamps=stamps)
 
     def fetch_slices(self, number: int, attempt: int, version: str, parts: Sequence[int]) -> Summed:

@@ -107,7 +107,7 @@ def route_facts(
         bytes_of(shapes),
         outer.reducer is None and joint.topology is None,
     )
-    saved = (sites - 3 + 1 / sites) * size / (len(outer.fragments) or 1)
+    saved = (sites - 3) * size / (len(outer.fragments) or 1)
     slices = sites * (is_plain and joint.compressor is None and saved >= sites * SLICE_BYTES)
     parts = sites * (
         is_plain and sites > 1 and (size >= WHOLE_SNAPSHOT_BYTES or not joint.wait_for_restart)

@@ -56,7 +56,7 @@ class CallbackHook:
                 metrics[name] = value
         return HookResult(state, step, metrics)
 
-    def checkpoint_extra(self) -> dict[str, Any]:
+    def checkpoint_extra(self, step: int) -> dict[str, Any]:
         """Stores nothing."""
         return {}
 

@@ -21,7 +21,8 @@ from jaxdist.joint import agreement, checks, sealing
 from jaxdist.joint.shared_folder import Shared
 from jaxdist.run.experiment import trainer_of
 from jaxdist.run.joint import sites_table
-from jaxdist.run.joint.outer_programs import Message, outer_programs
+from jaxdist.run.joint.message_programs import Message
+from jaxdist.run.joint.outer_programs import outer_programs
 from jaxdist.run.joint.site_experiment import share_of_site
 
 pytestmark = pytest.mark.usefixtures("x64", "standard_promotion")

@@ -13,7 +13,7 @@ from twins import TWINS, inner, personal, robust
 
 import jaxdist as jd
 from jaxdist.joint.shared_folder import Shared
-from jaxdist.run.joint.outer_programs import Message
+from jaxdist.run.joint.message_programs import Message
 
 SGD, STEPS = optax.sgd(0.1), 3 * PERIOD
 pytestmark = pytest.mark.usefixtures("x64", "standard_promotion")

@@ -103,7 +103,9 @@ def test_sites_with_other_devices_and_weights_average_sealed_slices(
 ):
     monkeypatch.setenv(sealing.VARIABLE, sealing.new_key())
     algorithm = streaming(delay, **({"blend": blend} if blend else {"merge": "progress"}))
-    made = [experiment(algorithm, 4, execution=jd.Execution(fsdp=fsdp)) for fsdp in (1, 2)]
+    made = [
+        experiment(algorithm, 4, execution=jd.Execution(model_axes=x)) for x in ((), (("fsdp", 2),))
+    ]
     sites = [
         partial(train, tmp_path, made[i], i, route="exchange", weight=1 + 2 * i) for i in range(2)
     ]
@@ -146,7 +148,10 @@ def test_the_ema_and_the_statistics_of_sites_are_those_of_one_launch(tmp_path):
         return loss(model, batch, key)[0], {"mean": 0.5 * model["mean"] + batch["b"].mean()}
 
     made = experiment(jd.averaged(streaming(2, merge="progress"), decay=0.5), 2)
-    init = lambda key, init=made.task.init: {**init(key), "mean": jnp.zeros(())}
+
+    def init(key, init=made.task.init):
+        return {**init(key), "mean": jnp.zeros(())}
+
     made = dataclasses.replace(
         made, task=made.task._replace(init=init, loss_fn=with_mean, mutable=("mean",))
     )
