@@ -137,7 +137,7 @@ def common_facts(
         agreement.MINIMUM: rules.min_sites,
         "weight given": bool(rules.weight),
         "client_weights": outer.weights and digests.of_texts([repr(outer.weights)]),
-    }
+    } | site_rules.route_facts(joint, outer, params, agreement.opened(joint.root, joint.key)[1])
 
 
 def formula_facts(formulas: Mapping[str, str]) -> dict[str, str]:
@@ -233,14 +233,16 @@ def _with_facts(
     if coordinator.is_first():
         rules = site_rules.rules_of(experiment, joint)
         personal = experiment.task.untrained.personal
-        facts = common_facts(joint, rules, experiment.algorithm, params, meaning) | {
+        facts = {
             agreement.WORKERS: joint.workers,
             "seed": experiment.seed,
             "personal": sorted(x if isinstance(x, str) else "a filter" for x in personal),
             **({agreement.BEST: experiment.keep.best} if experiment.keep.best else {}),
         }
         try:
-            function(joint, facts)
+            function(
+                joint, common_facts(joint, rules, experiment.algorithm, params, meaning) | facts
+            )
         except Refused as error:
             refused = error
     barriers.refuse_everywhere("joint", refused)
