@@ -90,6 +90,7 @@ from .run.early_stopping import early_stopping as early_stopping
 from .run.entry.script import train as train
 from .run.experiment import Experiment as Experiment
 from .run.export.exported_model import load_model as load_model
+from .run.joint.loop_site import Site as Site
 from .run.predict_scaling import predict_scaling as predict_scaling
 from .run.sweeps.script import sweep as sweep
 from .simulation import attacks as attacks

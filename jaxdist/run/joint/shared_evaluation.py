@@ -207,6 +207,20 @@ class SharedEvaluation:
             self._log(f"warning: {line}")
 
 
+class NoEvaluation:
+    """Answers for a site without evaluations, which judges only if the sites that have some are gone."""
+
+    def report(self, state: State, step: int, earlier: Sequence[int], best: int) -> Report:
+        """Reports nothing."""
+        return Report()
+
+    def judge(
+        self, step: int, reports: Mapping[int, Report], earlier: Sequence[Verdict]
+    ) -> Verdict:
+        """The training continues, and its best model stays."""
+        return Verdict(step, best=earlier[-1].best if earlier else 0)
+
+
 def _with_both_names(metrics: Mapping[str, float]) -> dict[str, float]:
     """A criterion may name a metric with the prefix of the pooled ones, or without."""
     return {**metrics, **pooled_names(metrics)}

@@ -1,0 +1,69 @@
+"""Two Flax NNX training loops, each with half of the digits, train one model through a shared folder.
+
+    python examples/site_in_your_loop.py [--site 0 --folder shared] [--steps 200]
+
+Without --site, both sites run as threads. With it, start each site in a terminal of its own. If you kill one
+and start it again, it continues with the model of the other.
+
+It prints:
+
+    site 0 has trained on the digits 0 to 4: test accuracy 0.93 on all digits
+    site 1 has trained on the digits 5 to 9: test accuracy 0.93 on all digits
+"""
+
+import sys
+import tempfile
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+
+import numpy as np
+import optax
+import tyro
+from flax import nnx
+
+import jaxdist as jd
+
+
+@nnx.jit
+def train_step(model, optimizer, images, labels):
+    """An ordinary step, which knows nothing of other sites."""
+
+    def loss_fn(model):
+        return optax.softmax_cross_entropy_with_integer_labels(model(images), labels).mean()
+
+    optimizer.update(model, nnx.grad(loss_fn)(model))
+
+
+def train(number: int, *, folder: str, steps: int) -> str:
+    """The loop of one site."""
+    digits, rngs = jd.data.digits.load(), nnx.Rngs(0)
+    images, test = (x.reshape(-1, 64) / 16 for x in (digits.train_images, digits.test_images))
+    labels = digits.train_labels
+    mine = np.flatnonzero(labels // 5 == number)
+    model = nnx.Sequential(nnx.Linear(64, 64, rngs=rngs), nnx.relu, nnx.Linear(64, 10, rngs=rngs))
+    optimizer = nnx.Optimizer(model, optax.sgd(0.2), wrt=nnx.Param)
+
+    diloco = jd.diloco(optax.identity(), optax.sgd(1.0, momentum=0.7), period=20)
+    joint = jd.Joint(folder, site=number, sites=2)
+    site = jd.Site(joint, diloco, steps=steps, log=partial(print, file=sys.stderr))
+    site.join(model, optimizer)  # NNX objects are updated in place.
+    for step in site:
+        rows = np.random.default_rng(step).choice(mine, 32)
+        train_step(model, optimizer, images[rows], labels[rows])
+        site.sync(model, optimizer)
+
+    accuracy = (model(test).argmax(-1) == digits.test_labels).mean()
+    seen = f"the digits {5 * number} to {5 * number + 4}"
+    return f"site {number} has trained on {seen}: test accuracy {accuracy:.2f} on all digits"
+
+
+def main(*, site: int | None = None, folder: str = "shared", steps: int = 200) -> None:
+    """Runs one site in a folder, or both in a temporary one."""
+    if site is not None:
+        return print(train(site, folder=folder, steps=steps))
+    with tempfile.TemporaryDirectory() as folder, ThreadPoolExecutor(2) as pool:
+        print(*pool.map(partial(train, folder=folder, steps=steps), range(2)), sep="\n")
+
+
+if __name__ == "__main__":
+    tyro.cli(main)

@@ -1,0 +1,99 @@
+"""Rejects the algorithms, models and folders with which a user's loop cannot be a site."""
+
+from pathlib import Path
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from jaxdist import keys
+from jaxdist.adapter.leaves import is_instance
+from jaxdist.adapter.structure import flatten
+from jaxdist.algorithms.base import Algorithm, State
+from jaxdist.errors import Refused
+from jaxdist.execution import program
+from jaxdist.execution.checks import check_algorithm
+from jaxdist.execution.trainer import Trainer
+from jaxdist.joint import agreement, checks
+from jaxdist.joint.settings import Joint
+from jaxdist.run.record import digests
+from jaxdist.storage import paths
+
+EXAMPLE = "jd.diloco(optax.identity(), optax.sgd(0.7, momentum=0.5), period=100)"
+
+
+def check_settings(joint: Joint, algorithm: Algorithm, steps: int) -> None:
+    """Rejects settings that concern the local steps or the evaluations, which belong to the loop."""
+    check_algorithm(algorithm)
+    outer = algorithm.outer_step
+    if outer is not None and outer.weights is not None:
+        raise Refused("jd.Site and client_weights: write jd.Joint(..., weight=size) at every site")
+    checks.check_joint(
+        joint, algorithm, steps=steps, workers=getattr(joint, "sites", 1), clock=None
+    )
+    assert outer is not None, "check_joint has checked it"
+    fields = getattr((algorithm.rooms or (None,))[-1], "_fields", ())
+    if algorithm.features.rebuild or "params" not in fields or outer.averages_memory:
+        raise Refused(
+            f"jd.Site and {algorithm!r}: expected an algorithm without a wrapper such as jd.averaged and "
+            f'without memory="averaged", because the loop takes the local steps; write {EXAMPLE}'
+        )
+    if not _is_identity(algorithm.inner):
+        raise Refused(
+            f"jd.Site would not use the inner optimizer of jd.{algorithm.name}, because the loop takes the "
+            f"local steps: expected optax.identity(); write {EXAMPLE}"
+        )
+    if joint.share_metrics:
+        raise Refused("share_metrics=True, but jd.Site has no evaluations to share: leave it out")
+
+
+def _is_identity(optimizer: Any) -> bool:
+    update = getattr(optimizer, "update", None)
+    return getattr(update, "__code__", None) is getattr(optax.identity().update, "__code__", ())
+
+
+def check_model(model: Any) -> None:
+    """Rejects a training state in place of a model, because its optimizer would be exchanged too."""
+    is_empty = is_instance(model, "flax.linen", "Module") or not flatten(model).leaves
+    if is_empty or hasattr(model, "opt_state"):
+        raise Refused(
+            f"site.join got a {type(model).__name__}: expected the arrays of a model; write "
+            "site.join(state.params, state.opt_state)"
+        )
+
+
+def check_local_step(trainer: Trainer, state: State) -> None:
+    """Rejects an algorithm whose local steps depend on the outer parameters, as those of FedProx do."""
+    algorithm, axes = trainer.algorithm, program.STATE_AXES
+
+    def digest(which: int) -> str:
+        def moved(*states: State) -> Any:
+            state, nothing = states[0]._replace(shared=states[which].shared), jnp.float32(0)
+            loss = {"key": keys.key(0), "value": nothing, "objective": lambda params: nothing}
+            return algorithm.gradient_at(
+                algorithm.update(algorithm.gradient_at(state), state, **loss)
+            )
+
+        mapped = program.mapping(trainer.spec, trainer.mesh)(moved, (axes, axes), 0)
+        return digests.of_program(jax.make_jaxpr(mapped)(state, state))
+
+    if algorithm.name == "federated" and digest(0) != digest(1):
+        raise Refused(
+            "jd.Site cannot apply correction=, because the loop takes the local steps: leave it out, and add "
+            "the proximal term to the loss"
+        )
+
+
+def check_folder(root: Path, step: int) -> None:
+    """Rejects a shared folder that is missing, because the site would silently train alone in a new one."""
+    if not paths.is_remote(root) and not (root if root.exists() else root.parent).is_dir():
+        raise Refused(
+            f"{root if root.exists() else root.parent} is not a folder: expected a place that all sites "
+            "share; mount its disk, or create it"
+        )
+    if step and not agreement.read(root):
+        raise Refused(
+            f"step={step}, but {root} holds no training to resume: mount its disk, or bring it back; to "
+            "begin a new training from this model, write step=0"
+        )

@@ -1,0 +1,94 @@
+"""Compares a `jd.Site` with the other sites, in all that does not depend on its local steps."""
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import jax
+
+from jaxdist.algorithms.base import State
+from jaxdist.execution.trainer import Trainer
+from jaxdist.joint import agreement
+from jaxdist.joint.protocol.rules import Position, Rules
+from jaxdist.joint.settings import Joint
+from jaxdist.run.joint import joint_record, model_record
+from jaxdist.run.joint.hyperparameter_fingerprint import outer_digest
+from jaxdist.run.joint.input_encoding import on_first_process
+from jaxdist.run.joint.outer_programs import outer_programs
+from jaxdist.storage import paths
+from jaxdist.type_aliases import Log, PyTree
+
+FIX = (
+    "give site.join the same initial model at all sites, and a restored one together with its step="
+)
+
+
+class LoopRecord(NamedTuple):
+    """What a loop tells the other sites about itself. All its processes call each method together.
+
+    Attributes:
+      shapes: the shapes of the trained parameters.
+      workdir: the private folder of the site, which remembers its training; None if it has none.
+      step: the step of its model.
+      meaning: the result of `task_signature.short_texts`.
+    """
+
+    joint: Joint
+    rules: Rules
+    trainer: Trainer
+    shapes: PyTree
+    workdir: Path | None
+    step: int
+    meaning: Mapping[str, str]
+
+    def check(self, state: State) -> None:
+        """Rejects a folder in which other sites train something else; needs shapes, and writes nothing."""
+        joint, root = self.joint, self.joint.root
+        jax.eval_shape(outer_programs(self.trainer, joint.compressor).message, state)
+
+        def compare() -> None:
+            known = agreement.opened(root, joint.key)[1]
+            model_record.compare(root, known, model_record.shapes_in(self.trainer, state))
+            agreement.check(root, self._facts(state), key=joint.key, may_extend=self._belongs())
+            if self.workdir is not None:
+                agreement.check_training(
+                    root, self.workdir, joint.site, is_new=not self.step, key=joint.key
+                )
+
+        on_first_process(lambda: None, compare)
+
+    def write(self, state: State, log: Log) -> None:
+        """Records the training if this site is the first, and otherwise compares its arrays too."""
+        joint = self.joint
+        arrays = model_record.describe(self.trainer, state, is_initial=not self.step)
+        arrays = {name: x for name, x in arrays.items() if name not in model_record.OF_WORKERS}
+
+        def record() -> None:
+            facts = self._facts(state)
+            known = joint_record.record(joint, facts, arrays, may_extend=self._belongs(), fix=FIX)
+            if joint.sites > 1 and not self.step:
+                log(_uncompared(known, facts))
+            if self.workdir is not None:
+                paths.make(self.workdir)
+                joint_record.join(joint, self.workdir, Position())
+
+        on_first_process(lambda: None, record)
+
+    def _belongs(self) -> bool:
+        return agreement.belongs(self.joint.root, self.workdir) if self.workdir else self.step > 0
+
+    def _facts(self, state: State) -> dict[str, Any]:
+        given = self.joint, self.rules, self.trainer.algorithm, self.shapes, self.meaning
+        formulas = joint_record.formula_facts(outer_digest(self.trainer, state))
+        return joint_record.common_facts(*given) | formulas
+
+
+def _uncompared(known: Mapping[str, Any], facts: Mapping[str, Any]) -> str:
+    """Says what the user has to keep equal."""
+    names = ["the local optimizer", "what the model computes"]
+    names += sorted(x for x in known.keys() ^ facts.keys() if x.startswith(agreement.MEANING))
+    if model_record.MODEL not in known:
+        names.append("the initial model")
+    if not any(x.startswith(agreement.FORMULA) and x in known for x in facts):
+        names.append("the outer optimizer before its first step")
+    return f"jd.Site cannot compare these with the other sites: {', '.join(names)}"

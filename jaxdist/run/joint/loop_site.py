@@ -1,0 +1,319 @@
+"""`jd.Site`: lets a training loop of the user train one model together with other sites."""
+
+import contextlib
+import itertools
+import os
+from collections.abc import Iterator, Mapping
+from functools import partial
+from typing import Any, Self
+
+import jax
+
+from jaxdist.adapter import roles
+from jaxdist.adapter.selectors import Selector
+from jaxdist.adapter.split_model import other_views, split, trained_part, views_with_gaps
+from jaxdist.algorithms.base import Algorithm, State
+from jaxdist.arguments import check_count, check_period
+from jaxdist.errors import Refused
+from jaxdist.execution.sharded_init import param_shapes
+from jaxdist.features.partition import with_frozen
+from jaxdist.joint import agreement, checks, presence
+from jaxdist.joint.protocol.member import Outcome
+from jaxdist.joint.protocol.rules import Position
+from jaxdist.joint.settings import Joint
+from jaxdist.processes import barriers, coordinator
+from jaxdist.run.context import RunContext
+from jaxdist.run.joint import joint_record, loop_checks, loop_model, model_record, site_rules
+from jaxdist.run.joint.initial_model import InitialModel
+from jaxdist.run.joint.input_encoding import on_first_process
+from jaxdist.run.joint.loop_record import LoopRecord
+from jaxdist.run.joint.loop_schedules import shift_schedules
+from jaxdist.run.joint.shared_evaluation import NoEvaluation
+from jaxdist.run.joint.site_exchange import SiteExchange, site_lock
+from jaxdist.run.joint.task_signature import short_texts
+from jaxdist.storage import paths
+from jaxdist.type_aliases import Log
+
+
+class Site:
+    """Makes your own training loop a site of a cross-site training; see `jd.Joint`.
+
+    The loop keeps its optimizer, its mesh and its checkpoints. It calls `join` once, iterates over the site
+    to get its steps, and calls `sync` after each of them. The other sites may be such loops too, or runs of
+    `jaxdist train`. All processes of a loop make the same calls.
+
+    A site that has dropped out continues with the model and the step of the others, so steps may be skipped.
+    The site closes itself after the last step, and after an error of its own. Use it as a context manager if
+    the process outlives a loop that ends earlier.
+
+    Args:
+      joint: the shared folder, the number of this site, and how the sites exchange their updates.
+      algorithm: the outer step, such as `jd.diloco` or `jd.streaming_diloco`. Its inner optimizer must be
+        `optax.identity()`, because the loop takes the local steps.
+      steps: the steps of the whole training, a multiple of the period.
+      workdir: a private folder of this site, for the initial model and the residual of error feedback.
+        With None, the former is stored in the shared folder, and a restart loses the latter.
+      mutable: the arrays that hold statistics instead of weights, as in `jd.execute`. The sites average
+        those of a floating-point type. Flax's batch statistics need not be named.
+      frozen: the arrays that never change, as in `jd.execute`. They are compared once, and never sent.
+      meaning: values that must be equal at all sites that declare them, as in `jd.tasks.Task`.
+      snapshot_periods: how often the outer state is stored in the shared folder, unless rounds are timed. A
+        restart replays the messages since then.
+      log: shows a message to the user, in the first process.
+
+    Attributes:
+      step: the number of steps that the model has taken, including skipped ones.
+      is_done: whether the training has reached its last step, or the sites have stopped it early.
+      metrics: figures of the newest exchange, such as `outer_seconds`.
+
+    Raises:
+      Refused: the algorithm has no outer step, or would have to change the local steps.
+
+    Example:
+      >>> import tempfile, jax.numpy as jnp, optax, jaxdist as jd
+      >>> folder = tempfile.TemporaryDirectory()
+      >>> algorithm = jd.diloco(optax.identity(), optax.sgd(0.5), period=2)
+      >>> site = jd.Site(jd.Joint(folder.name, site=0, sites=1), algorithm, steps=4, log=lambda line: None)
+      >>> params = site.join(jnp.zeros(()))
+      >>> for step in site:
+      ...     params = site.sync(params + 1)
+      >>> float(params)
+      2.0
+      >>> folder.cleanup()
+    """
+
+    def __init__(
+        self,
+        joint: Joint,
+        algorithm: Algorithm,
+        *,
+        steps: int,
+        workdir: str | os.PathLike[str] | None = None,
+        mutable: Selector = (),
+        frozen: Selector = (),
+        meaning: Mapping[str, Any] | None = None,
+        snapshot_periods: int = 8,
+        log: Log = print,
+    ) -> None:
+        steps = check_count("steps", steps)
+        loop_checks.check_settings(joint, algorithm, steps)
+        outer = algorithm.outer_step
+        assert outer is not None, "it has been checked"
+        self.step, self.is_done = 0, False
+        self.metrics: Mapping[str, float] = {}
+        self._joint, self._meaning = joint, short_texts(meaning or {})
+        self._algorithm = algorithm._replace(
+            init=lambda params: outer.start(algorithm.init(params)),
+            update=outer.update,
+            outer_step=outer,
+        )
+        every = check_count("snapshot_periods", snapshot_periods) * outer.period
+        rules = site_rules.rules_for(joint, outer, steps=steps, save_every=every)
+        self._rules = rules._replace(saves_outer=False)
+        self._untrained = roles.checked(mutable, frozen, average=False)
+        self._workdir = None if workdir is None else paths.folder(workdir)
+        self._log: Log = lambda line: log(line) if coordinator.is_first() else None
+        self._stack = contextlib.ExitStack()
+        self._state: State | None = None  # None while the site is closed.
+        self._is_checked = self._has_warned = False
+
+    def join(self, model: Any, opt_state: Any = None, *, step: int = 0) -> Any:
+        """Joins the training, and returns the model to start with, as `sync` does.
+
+        Args:
+          model: any pytree of arrays, which may be or contain modules of Flax NNX or Equinox. It is the
+            initial model, which all sites must share, or else the one that the loop has restored.
+          opt_state: as in `sync`.
+          step: the value that `site.step` had when the restored model was saved; 0 for the initial model.
+
+        Raises:
+          Refused: the folder is missing, the key is wrong, another process has this site's number, or the
+            other sites have another model or another outer step.
+        """
+        if self._state is not None:
+            raise Refused("this site has joined already: after a step, write site.sync(model)")
+        self.step = check_period("step", _as_number(step), least=0)
+        if self.step > self._rules.steps:
+            raise Refused(
+                f"step={self.step} of steps={self._rules.steps}: expected a step of this training; to begin "
+                "a new one from this model, write step=0"
+            )
+        loop_checks.check_model(model)
+        with self._exchanging():
+            state = self._open(model)
+            state, outcome = self._exchange.join(state, 0, lambda: False)
+            arrays = self._conclude(state, outcome)
+            if self._is_in_round(outcome.step):
+                return self._continue_at(self.step, model, opt_state)
+            model = self._model.write(arrays, model)
+        return self._continue_at(outcome.step, model, opt_state)
+
+    def __iter__(self) -> Iterator[int]:
+        """Yields `site.step` before each step, until the training is over."""
+        while not self.is_done:
+            self._open_state()
+            yield (step := self.step)
+            if self.step == step and not self.is_done:
+                raise Refused(
+                    f"step {step} has ended without site.sync: write model = site.sync(model) after each step"
+                )
+
+    def sync(self, model: Any, opt_state: Any = None, *, steps: int = 1) -> Any:
+        """Counts a step, and exchanges updates if that is due. Other calls do not touch the devices.
+
+        Args:
+          model: the model after the step. Its arrays are neither donated nor kept.
+          opt_state: the state of an optax optimizer, or an `nnx.Optimizer`. If the site skips steps, the
+            counts of its schedules skip them too. It is never sent.
+          steps: the steps since the previous call, if a call of the loop takes several.
+
+        Returns:
+          The model to continue with, with the same shardings and dtypes, or `(model, opt_state)` if
+          `opt_state` is given. NNX objects are also updated in place. After the last step it is the
+          global model, which all sites share.
+
+        Raises:
+          Refused: the model has other arrays than in `join`, or fewer than `min_sites` sites have come.
+          NotFinite: the parameters are not finite. The other sites continue.
+        """
+        state, step = self._open_state(), self.step + check_count("steps", steps)
+        if not self._is_checked:
+            self._model.places(loop_model.arrays_of(model))
+            self._is_checked = True
+        if missed := self._first_due(range(self.step + 1, step)):
+            raise Refused(
+                f"steps={steps} after step {self.step} passes the exchange at step {missed}: expected a call "
+                "of site.sync there; take fewer steps in a call"
+            )
+        self.step = step
+        if self._exchange.is_due(step):
+            flat = loop_model.arrays_of(model)
+            with self._exchanging():
+                state = self._model.insert(self._model.read(flat), state, step)
+                state, outcome = self._exchange.after_step(state, step, lambda: False)
+                if self._workdir is not None and outcome.metrics:
+                    self._exchange.store_residual(outcome.step)
+                model, step = self._model.write(self._conclude(state, outcome), model), outcome.step
+        return self._continue_at(step, model, opt_state)
+
+    def close(self) -> None:
+        """Finishes the work in the background, and releases the number of this site."""
+        self.__exit__(None, None, None)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *error: Any) -> None:
+        with jax.set_mesh(None):
+            self._stack.__exit__(*error)
+
+    @contextlib.contextmanager
+    def _exchanging(self) -> Iterator[None]:
+        """Runs without the loop's mesh. An error closes the site, whose state has been donated."""
+        with jax.set_mesh(None), jax.transfer_guard("allow"), contextlib.ExitStack() as on_error:
+            on_error.push(self)
+            yield
+            on_error.pop_all()
+
+    def _open(self, model: Any) -> State:
+        """Locks the number of this site, compares it with the others, and returns its first state."""
+        joint, workdir, step = self._joint, self._workdir, self.step
+        flat = loop_model.arrays_of(model)
+        context = RunContext(workdir or presence.lock_folder(joint.root, joint.site), self._log)
+        in_first = partial(on_first_process, context.heartbeat)
+        barriers.check_same_step(step)
+        in_first(partial(loop_checks.check_folder, joint.root, step))
+        joint_record.open_shared_folder(joint)  # A wrong key is reported first.
+        known = in_first(lambda: agreement.opened(joint.root, joint.key)[1])
+        shapes = trained_part(param_shapes(split(model, self._untrained)))
+        params = self._split(model, known)
+        trainer = loop_model.trainer_for(self._algorithm, flat, params, self._untrained, joint.site)
+        record = LoopRecord(joint, self._rules, trainer, shapes, workdir, step, self._meaning)
+        abstract = loop_model.abstract_state(trainer, params)
+        loop_checks.check_local_step(trainer, abstract)
+        record.check(abstract)
+        context = self._stack.enter_context(site_lock(joint, context))
+        state = loop_model.initial_state(trainer, params)
+        record.write(state, self._log)
+        for warning in checks.warnings_of(joint, self._algorithm):
+            self._log(warning)
+
+        shared, state = joint_record.open_shared_folder(joint), with_frozen(state, {})
+        self._model = loop_model.LoopModel(trainer, flat, state)
+        self._initial, position = InitialModel(shared, joint.site, workdir, context), Position()
+        if not step:
+            self._initial.write(self._model.read(flat))
+        elif initial := self._initial.read(self._model.shapes):
+            del state
+            state = self._model.restart(initial, params)
+        else:
+            position = Position(is_lost=True)
+        self._exchange = SiteExchange(
+            joint, self._rules, position, trainer, context, shared=shared, evaluation=NoEvaluation()
+        )
+        self._stack.callback(self._free)
+        self._stack.enter_context(self._exchange.running())
+        return state
+
+    def _split(self, model: Any, known: Mapping[str, Any]) -> Any:
+        """Splits a model so that its arrays have the names that a masked optimizer gave them elsewhere."""
+        params = split(model, self._untrained)
+        views = itertools.chain([params], other_views(params), views_with_gaps(params))
+        return next((x for x in views if model_record.has_names(known, trained_part(x))), params)
+
+    def _free(self) -> None:
+        self._state = None
+        del self._exchange
+
+    def _open_state(self) -> State:
+        if self._state is not None:
+            return self._state
+        raise Refused(
+            f"the training has ended at step {self.step}: expected no further step; write for step in site:"
+            if self.is_done
+            else "this site has not joined, or is closed: write model = site.join(model) before the loop"
+        )
+
+    def _conclude(self, state: State, outcome: Outcome) -> loop_model.Arrays:
+        """Keeps the outer state after an exchange, and returns the arrays for the loop."""
+        if outcome.is_interrupted:
+            raise Refused(outcome.error)
+        self.metrics = outcome.metrics or self.metrics
+        self.is_done = outcome.position.is_stopped_early or outcome.step >= self._rules.steps
+        if self.is_done:
+            self.close()  # The final snapshot needs the whole state.
+            self._initial.remove()
+            return self._model.readout(state, self._algorithm)
+        arrays, self._state = self._model.extract(state)
+        return arrays
+
+    def _first_due(self, steps: range) -> int:
+        """The first of some steps at which an exchange is certain; 0 if there is none."""
+        if self._joint.round_seconds:
+            return self._rules.steps * (self._rules.steps in steps)
+        return next(filter(self._exchange.is_due, steps), 0)
+
+    def _is_in_round(self, start: int) -> bool:
+        """Whether the restored model has only taken local steps since the newest exchange."""
+        if self.is_done or self._joint.round_seconds or self.step <= start:
+            return False
+        return not self._first_due(range(start + 1, self.step + 1))
+
+    def _continue_at(self, step: int, model: Any, opt_state: Any) -> Any:
+        if step != self.step:
+            with jax.transfer_guard("allow"):
+                opt_state, is_complete = shift_schedules(opt_state, step - self.step)
+            if not (self.is_done or self._has_warned) and (opt_state is None or not is_complete):
+                self._has_warned = True
+                why = "got no opt_state" if is_complete else "does not know the steps of MultiSteps"
+                self._log(
+                    f"warning: the loop continues at step {step} instead of {self.step}, but the schedules "
+                    f"in its optimizer do not, because jd.Site {why}; compute them from site.step"
+                )
+            self.step = step
+        return model if opt_state is None else (model, opt_state)
+
+
+def _as_number(step: Any) -> Any:
+    """A restored step is often an array."""
+    return step.item() if getattr(step, "shape", None) == () else step
