@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 from tyro.conf import UseAppendAction, arg
 
 from jaxdist import terminal
-from jaxdist.cli import printing
+from jaxdist.cli import default_files, printing
 from jaxdist.cli.types import FILE, FOLDERS_OR_URLS, LOCAL_FOLDER
 from jaxdist.errors import Refused
 from jaxdist.lifecycle import goodput
@@ -94,9 +94,13 @@ def run(
         contents[plot] = paper.content(whole, plot.suffix)
     for place in {folder, *(file.parent for file in contents)}:
         printing.check_writable(place)
-    reports = page.write(compared, folder, target=target, link=link)
-    for file, content in contents.items():
-        paths.replace(file, content)
+    for report, text in page.texts(compared, target=target, link=link).items():
+        # A folder's name may have bytes that are not UTF-8.
+        contents.setdefault(folder / report, text.encode("utf-8", "replace"))
+    named = [file for file in contents if file in files or (output and file == plot)]
+    for file in named:
+        paths.replace(file, contents.pop(file))
+    written = [*named, *(default_files.write(*item) for item in contents.items())]
     is_chosen = files or metric or against
     print(
         ranking.as_plain_text(chosen.table, names.texts)
@@ -106,7 +110,7 @@ def run(
     records = {path: run.record for path, run in compared.items()}
     for line in (*code_versions.notes(records), *(paper.caveats(chosen) if is_chosen else ())):
         _note(line)
-    printing.row("written", ", ".join(map(str, (*contents, *reports))))
+    printing.row("written", ", ".join(map(str, written)))
 
 
 def _plot(output: Path) -> Path:

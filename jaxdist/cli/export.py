@@ -82,9 +82,11 @@ def run(
     _check_target(to, serving, int8=int8)
     if worker is not None and (int8 or config):
         raise Refused("--worker with --int8 or --config: expected one of them")
-    from jaxdist.run.export import exported_model
+    from jaxdist.run.export import exported_model, model_folder
     from jaxdist.run.record.run_folder import read_record
 
+    if not _is_file(to) and not (transformers or adapter or bfloat16):
+        model_folder.check_folder(to)
     _check_base(read_record(folder, near=config), to)
     if config is None and not int8 and (worker is not None or exported_model.is_in(folder)):
         steps = read_record(folder)["steps"]
@@ -150,6 +152,10 @@ def _is_served(metadata: Mapping[str, Any], names: Any, to: Path, serving: Servi
             "--adapter: the run has trained all weights, without LoRA; write --transformers"
         )
     folder_writing.check_folder(to, is_adapter=serving.adapter)
+    if paths.exists(to / "config.json") and b'"model_type"' not in paths.read(to / "config.json"):
+        raise Refused(
+            f"--to {to} would replace a config.json that belongs to no model; choose another folder"
+        )
     base_models.check_target(metadata, to)
     return True
 

@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Annotated, Any, Literal
 
 from jaxdist import terminal
-from jaxdist.cli import printing, table_writing
+from jaxdist.cli import default_files, printing, table_writing
 from jaxdist.cli.types import FILE, FOLDER_OR_URL
 from jaxdist.errors import Refused
 from jaxdist.storage import paths
@@ -42,6 +42,7 @@ def run(
       decimal: the decimal separator, if neither this file nor the training files show it
       day_first: whether 01/02/2024 is in February, if neither this file nor the training files show it
     """
+    is_named = to is not None
     to = to or Path(f"{file.absolute().stem}_predicted.csv")
     write = table_writing.writer(to)
     if to.exists() and file.exists() and to.samefile(file):
@@ -53,8 +54,11 @@ def run(
     made = results(
         run_folder, file, threshold, worker, decimal=decimal, day_first=day_first, **options
     )
-    with paths.explain_os_errors(to.parent, to.name):
-        paths.write(to, write(made.table(threshold), made.stored))
+    data = write(made.table(threshold), made.stored)
+    if is_named:
+        paths.replace(to, data)
+    else:
+        to = default_files.write(to, data)
     count = sum(output is not None for output in made.outputs)
     printing.row("predicted", f"{count:,} of {len(made.outputs):,}, in {to}")
     for line in made.remarks():

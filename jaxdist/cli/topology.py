@@ -1,11 +1,12 @@
 """jaxdist topology: shows the graph, mixing matrix and consensus speed of a topology."""
 
 import difflib
+import io
 from pathlib import Path
 from typing import Annotated, Any
 
 from jaxdist import limits
-from jaxdist.cli import printing
+from jaxdist.cli import default_files, printing
 from jaxdist.cli.types import FILE, LOCAL_FOLDER
 from jaxdist.errors import Refused
 
@@ -50,8 +51,9 @@ def run(
     printing.row("rounds to consensus", _rounds(made))
     file = output or workdir / f"{name}_{size}.png"
     printing.check_writable(file.parent)
-    plots.draw_topology(made, file, title=f"{name}, size {made.size}")
-    printing.row("drawn", file)
+    image = io.BytesIO()
+    plots.draw_topology(made, output or image, title=f"{name}, size {made.size}")
+    printing.row("drawn", output or default_files.write(file, image.getvalue()))
 
 
 def _rounds(made: Any) -> str:

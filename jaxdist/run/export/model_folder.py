@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import re
 from pathlib import Path
 
 from jaxdist.adapter.leaves import text_of
@@ -17,6 +18,26 @@ from jaxdist.run.export.exported_model import (
 from jaxdist.storage import paths, tensor_writing, transfers
 
 PREFIXES = "", "new_"
+
+
+def check_folder(folder: Path) -> None:
+    """Rejects a folder in which an export would replace a file that is not from an earlier export."""
+    if _prefix_in(folder) is not None:
+        return
+    for name in (ABOUT,) if _is_unfinished(folder) else (ABOUT, PARAMS, PREDICT):
+        if paths.exists(folder / name):
+            raise Refused(
+                f"{folder / name} belongs to no complete export of jaxdist, and would be replaced; choose "
+                "another folder, or move that file away"
+            )
+
+
+def _is_unfinished(folder: Path) -> bool:
+    """Whether a folder has the weights of an export, which are written first and have numbers as names."""
+    if not paths.exists(folder / PARAMS):
+        return paths.exists(folder / SERVED_PARAMS)
+    with (folder / PARAMS).open("rb") as file:
+        return re.search(rb'"\d+": ?\{"dtype"', file.read(256)) is not None
 
 
 def write_model(folder: Path, model: Model, *, is_served: bool = False) -> int:

@@ -1,4 +1,4 @@
-"""Writes report.html, which needs no network, report.csv and report.md."""
+"""Formats report.html, which needs no network, report.csv and report.md."""
 
 import base64
 import hashlib
@@ -17,7 +17,6 @@ from jaxdist.run.reports import network_time, quality_section, ranking, svg_curv
 from jaxdist.run.reports.comparison import Run, direction
 from jaxdist.run.reports.plots import label_of
 from jaxdist.run.reports.seeds import Curve, Group, curve, grouped, labels
-from jaxdist.storage import paths
 from jaxdist.storage.metric_records import DISTANCE, metric_names
 
 OF_WORKERS = (DISTANCE, "mean_staleness")  # curves that show how far workers are apart
@@ -27,35 +26,6 @@ COSTS = {
     "seconds": "wall seconds",
     "simulated_seconds": "simulated seconds",
 }
-
-
-def write(
-    runs: Mapping[str, Run],
-    folder: Path,
-    *,
-    target: str | None = None,
-    link: network_time.Link | None = None,
-) -> list[Path]:
-    """Writes the report of some runs in three formats.
-
-    Args:
-      runs: by the path of their folder.
-      folder: an existing folder for the files.
-      target: see `texts`.
-      link: see `texts`.
-
-    Returns:
-      The files.
-
-    Raises:
-      Refused: the target cannot be read. Nothing was written.
-    """
-    made = texts(runs, target=target, link=link)
-    for name, text in made.items():
-        with paths.explain_os_errors(folder, name):
-            # A folder's name may have bytes that are not UTF-8.
-            paths.write(folder / name, text.encode("utf-8", "replace"))
-    return [folder / name for name in made]
 
 
 def texts(

@@ -126,7 +126,9 @@ def literal(text: str) -> str:
     return f"\N{ZERO WIDTH SPACE}{plain}" if plain.startswith("_") else plain
 
 
-def draw_topology(topology: Topology, file: Path, *, title: str, most: int = 6) -> None:
+def draw_topology(
+    topology: Topology, file: Path | io.BytesIO, *, title: str, most: int = 6
+) -> None:
     """Draws the graph of each round of a topology; arrows point to the receivers.
 
     Args:
@@ -148,7 +150,7 @@ def draw_topology(topology: Topology, file: Path, *, title: str, most: int = 6) 
         axes.axis("off")
     hidden = topology.period - rounds
     figure.suptitle(literal(title) + (f"; {hidden} more rounds are not shown" if hidden else ""))
-    figure.savefig(file, dpi=120)
+    figure.savefig(file, dpi=120, format="png" if isinstance(file, io.BytesIO) else None)
 
 
 def _draw_round(axes: Any, graph: Round) -> None:

@@ -24,6 +24,11 @@ from jaxdist.run.reports.sample import sampled
 EVIL = '"></script></title><script>alert(1)</script><img src=x onerror=alert(1)>'
 
 
+def write(compared, folder, **options):
+    for name, text in page.texts(compared, **options).items():
+        (folder / name).write_bytes(text.encode("utf-8", "replace"))
+
+
 def rows(folder):
     with (folder / "report.csv").open(encoding="utf-8") as file:
         return list(csv.DictReader(file))
@@ -40,20 +45,20 @@ def test_the_report_says_the_goodput_of_all_seeds(tmp_path):
         Goodput(300.0, {"training": 0.5, "down": 0.5}),
     ]
     seeds = {f"a/seed={n}": run(seed=n)._replace(time=spent) for n, spent in enumerate(times)}
-    page.write({**seeds, "b": run(0.2)}, tmp_path)
+    write({**seeds, "b": run(0.2)}, tmp_path)
     text = (tmp_path / "report.html").read_text("utf-8").split("Where the time went")[1]
     cells = re.findall(r"<t[hd]>(.*?)</t[hd]>", text)
     assert cells[:5] == ["run", "time", "training", "down", "compiling"]
     assert cells[5:] == ["a", "6.7 min", "60.0 %", "37.5 %", "2.5 %"]
     column = {row["run"]: row["training % of wall time"] for row in rows(tmp_path)}
     assert column == {"a": "70", "b": ""}
-    page.write({"b": run(0.2)}, tmp_path)
+    write({"b": run(0.2)}, tmp_path)
     assert "Where the time went" not in (tmp_path / "report.html").read_text("utf-8")
 
 
 def test_no_text_of_a_run_becomes_part_of_the_page(tmp_path):
     made = run(metric=f"test/{EVIL}", note=EVIL)
-    page.write({f"a/{EVIL}": made, "a/b": run(0.2)}, tmp_path)
+    write({f"a/{EVIL}": made, "a/b": run(0.2)}, tmp_path)
     tags, attributes, texts = [], [], []
     parser = HTMLParser()
     parser.handle_starttag = lambda tag, given: (tags.append(tag), attributes.extend(given))
@@ -73,7 +78,7 @@ def test_no_text_of_a_run_becomes_part_of_the_page(tmp_path):
 
 def test_runs_that_differ_only_in_their_seed_are_a_line_with_a_band(tmp_path):
     made = {f"a/rate={rate},seed={n}": run(rate, seed=n) for rate in (0.1, 0.2) for n in range(3)}
-    page.write(made, tmp_path)
+    write(made, tmp_path)
     data = embedded(tmp_path)
     assert data["runs"] == ["rate=0.2", "rate=0.1"]
     accuracy = data["metrics"][1]["0"]
@@ -86,7 +91,7 @@ def test_runs_that_differ_only_in_their_seed_are_a_line_with_a_band(tmp_path):
 
 
 def test_copies_of_a_run_are_lines_of_their_own(tmp_path):
-    page.write({"a": run(), "b": run(), "c": run(seed=1)}, tmp_path)
+    write({"a": run(), "b": run(), "c": run(seed=1)}, tmp_path)
     assert sorted(embedded(tmp_path)["runs"]) == ["a, c", "b"]
 
 
@@ -99,7 +104,7 @@ def test_the_table_is_sorted_by_the_steps_to_a_target(tmp_path):
         "half/seed=1": run(0.3, seed=1, steps=10),
         "never": run(0.01),
     }
-    page.write(made, tmp_path, target="test/accuracy=0.41")
+    write(made, tmp_path, target="test/accuracy=0.41")
     first, second, half, last = rows(tmp_path)
     names = ["fast", "slow", "half", "never"]
     assert [row["run"] for row in (first, second, half, last)] == names
@@ -112,16 +117,16 @@ def test_the_table_is_sorted_by_the_steps_to_a_target(tmp_path):
 
 
 def test_without_a_target_the_best_last_value_comes_first(tmp_path):
-    page.write({"a": run(0.1), "b": run(0.2), "c": run(math.nan)}, tmp_path)
+    write({"a": run(0.1), "b": run(0.2), "c": run(math.nan)}, tmp_path)
     assert [row["run"] for row in rows(tmp_path)] == ["b", "a", "c"]
-    page.write({"a": run(0.2, better="lower"), "b": run(0.1, better="lower")}, tmp_path)
+    write({"a": run(0.2, better="lower"), "b": run(0.1, better="lower")}, tmp_path)
     assert [row["run"] for row in rows(tmp_path)] == ["b", "a"]
 
 
 def test_runs_without_common_metrics_and_finite_values_are_shown(tmp_path):
     diverged = run(0.3)
     diverged = diverged._replace(lines=[{**line, "loss": math.nan} for line in diverged.lines])
-    page.write({"a": run(), "b": run(0.2, metric="test/auc"), "c": diverged}, tmp_path)
+    write({"a": run(), "b": run(0.2, metric="test/auc"), "c": diverged}, tmp_path)
     loss, accuracy, auc = embedded(tmp_path)["metrics"]
     assert [len(loss), len(accuracy), len(auc)] == [2, 2, 1]
     assert {row["run"]: row["test/auc"] for row in rows(tmp_path)} == {"a": "", "b": "0.8", "c": ""}
@@ -140,14 +145,14 @@ def test_a_target_without_meaning_is_rejected_and_nothing_written(
     tmp_path, target, better, message
 ):
     with pytest.raises(Refused, match=message):
-        page.write({"a": run(better=better)}, tmp_path, target=target)
+        write({"a": run(better=better)}, tmp_path, target=target)
     assert not list(tmp_path.iterdir())
 
 
 def test_a_network_adds_an_axis(tmp_path):
     link = network_time.link("ethernet_1g", 0.5)
     made = run()
-    page.write(
+    write(
         {"a": Run(sampled(made.lines, add_fields=network_time.timer(link)), made.record)},
         tmp_path,
         link=link,
@@ -172,7 +177,7 @@ def test_staleness_and_what_simulated_workers_wait_for_are_shown(tmp_path):
     for line in made.lines:
         line |= {"mean_staleness": 3.0, "simulated_seconds": 2.0 * line["step"]}
         line |= {"waiting_seconds": 0.5, "exchange_seconds": 1.0}
-    page.write({"a": made._replace(lines=sampled(made.lines))}, tmp_path)
+    write({"a": made._replace(lines=sampled(made.lines))}, tmp_path)
     assert "mean staleness</figcaption>" in (tmp_path / "report.html").read_text("utf-8")
     assert embedded(tmp_path)["metrics"][-1]["0"]["mean"][-1] == 3.0
     (row,) = rows(tmp_path)
@@ -181,7 +186,7 @@ def test_staleness_and_what_simulated_workers_wait_for_are_shown(tmp_path):
 
 def test_a_spreadsheet_takes_no_name_for_a_formula(tmp_path):
     made = {name: run(metric=f"@{name}/auc") for name in ("=1+1", "+mixup", "@home", "-a", "\t=1")}
-    page.write(made, tmp_path)
+    write(made, tmp_path)
     with (tmp_path / "report.csv").open(encoding="utf-8", newline="") as file:
         heads, *cells = csv.reader(file)
     assert [row[0] for row in cells] == [f"'{name}" for name in made]
@@ -230,11 +235,14 @@ def test_names_next_to_lines_do_not_overlap(count):
     assert svg_curves.TOP <= min(moved) <= max(moved) <= svg_curves.BOTTOM
 
 
-def test_a_sweep_expands_to_all_its_runs(tmp_path, capsys):
+def test_a_sweep_expands_to_all_its_runs_and_its_report_replaces_no_notes(tmp_path, capsys):
     for seed in range(2):
         save(tmp_path / "sweep" / f"seed={seed}", run(seed=seed))
     save(tmp_path / "sweep" / "seed=2", run(seed=2, steps=0))
+    (tmp_path / "report.md").write_text("my notes")
     assert main.main(["compare", str(tmp_path / "sweep"), "--workdir", str(tmp_path)]) == 0
+    assert (tmp_path / "report.md").read_text() == "my notes"
+    assert "all seeds" in (tmp_path / "report.1.md").read_text("utf-8")
     assert "seed=2 has no metrics yet and is left out" in capsys.readouterr().err
     assert [(row["run"], row["runs"]) for row in rows(tmp_path)] == [("all seeds", "2")]
     assert (tmp_path / "comparison.png").exists()

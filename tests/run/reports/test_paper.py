@@ -178,7 +178,8 @@ def test_the_workdir_has_the_reports_and_the_output_is_the_plot(paper, compare, 
     words = "--workdir", "reports", "--output", "plots/all.png", "--metric", "loss"
     assert compare(paper, *words)[0] == 0
     files = sorted(str(file.relative_to(tmp_path)) for file in tmp_path.rglob("*.*"))
-    assert files == ["plots/all.png", *(f"reports/report.{end}" for end in ("csv", "html", "md"))]
+    reports = [".jaxdist-written", "report.csv", "report.html", "report.md"]
+    assert files == ["plots/all.png", *(f"reports/{name}" for name in reports)]
     assert not any(b"author" in (tmp_path / file).read_bytes() for file in files)
 
 
