@@ -4,11 +4,13 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
 
-EVERYWHERE = "deprecated", "limits", "type_aliases"
+EVERYWHERE = "deprecated", "error_texts", "limits", "patches", "type_aliases"
 # Lowest first: a package may import those named after it, its own modules and those of `EVERYWHERE`.
 PACKAGES: dict[str, str] = {
     "deprecated": "",
     "errors": "",
+    "error_texts": "",
+    "patches": "",
     "type_aliases": "",
     "terminal": "",
     "limits": "errors",

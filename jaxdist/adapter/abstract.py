@@ -7,6 +7,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
+from jaxdist import error_texts
 from jaxdist.adapter.leaves import is_module
 from jaxdist.adapter.structure import flatten
 
@@ -25,7 +26,7 @@ def build_model(function: Callable[[], Any]) -> Any:
     try:
         return function()
     except ValueError as error:
-        if not any(text in str(error) for text in ("An auto mesh context", "is not found in mesh")):
+        if not error_texts.search(error_texts.NO_MESH_FOR_VARIABLE, error):
             raise
         from flax import nnx
 
@@ -56,6 +57,6 @@ def _call_with_key_if_needed(function: Callable[..., Any]) -> Any:
     try:
         return function()
     except TypeError as error:
-        if "required positional argument" not in str(error):
+        if not error_texts.search(error_texts.MISSING_POSITIONAL, error):
             raise
     return function(jax.random.key(0))

@@ -4,48 +4,30 @@ Three public functions are wrapped while a model is traced. Calls that work with
 """
 
 import contextlib
-import functools
 import sys
-import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 import jax
 import jax.numpy as jnp
 
-_LOCK = threading.Lock()
-# By the name of a function that is wrapped: the original, and how many blocks need the wrapper.
-_WRAPPED: dict[str, tuple[Any, int]] = {}
+from jaxdist import patches
 
 
 @contextlib.contextmanager
 def patch_libraries() -> Iterator[None]:
     """The context in which a user's model is traced."""
+    changes = [(jax.sharding, "auto_axes", _auto_axes)]
+    if layers := sys.modules.get("equinox.nn"):
+        changes += [(layers.State, "set", _set), (layers.BatchNorm, "__call__", _normalize)]
+    consequence = "Layers that use it may fail inside a step."
     with contextlib.ExitStack() as stack:
-        stack.enter_context(_wrapped(jax.sharding, "auto_axes", _auto_axes))
-        if layers := sys.modules.get("equinox.nn"):
-            stack.enter_context(_wrapped(layers.State, "set", _set))
-            stack.enter_context(_wrapped(layers.BatchNorm, "__call__", _normalize))
+        for change in changes:
+            stack.enter_context(patches.replaced(*change, consequence=consequence))
         yield
 
 
-@contextlib.contextmanager
-def _wrapped(owner: Any, name: str, wrapper: Callable[..., Any]) -> Iterator[None]:
-    """Replaces a function by `wrapper(original, ...)` until no thread is in such a block any more."""
-    with _LOCK:
-        original, count = _WRAPPED.get(name, (getattr(owner, name), 0))
-        _WRAPPED[name] = original, count + 1
-        setattr(owner, name, functools.wraps(original)(lambda *x, **y: wrapper(original, *x, **y)))
-    try:
-        yield
-    finally:
-        with _LOCK:
-            if count := _WRAPPED.pop(name)[1] - 1:
-                _WRAPPED[name] = original, count
-            else:
-                setattr(owner, name, original)
-
-
+@patches.wrapper
 def _auto_axes(original: Any, *args: Any, axes: Any = None, **options: Any) -> Any:
     """`nnx.Embed` asks for all axes to be automatic, which the manual axis of the workers cannot be."""
     mesh = jax.sharding.get_abstract_mesh()
@@ -54,6 +36,7 @@ def _auto_axes(original: Any, *args: Any, axes: Any = None, **options: Any) -> A
     return original(*args, axes=axes, **options)
 
 
+@patches.wrapper
 def _set(original: Any, state: Any, item: Any, value: Any) -> Any:
     """Equinox wants a new state value to have the old one's type, including its mesh; constants have none."""
 
@@ -69,6 +52,7 @@ def _set(original: Any, state: Any, item: Any, value: Any) -> Any:
     return original(state, item, value)
 
 
+@patches.wrapper
 def _normalize(original: Any, norm: Any, x: Any, state: Any, **options: Any) -> Any:
     """In the mode "ema", Equinox's BatchNorm trains only on inputs with the dtype of its statistics."""
     index, inference = getattr(norm, "ema_state_index", None), options.get("inference")

@@ -5,6 +5,7 @@ from typing import Any, NamedTuple
 
 import jax
 
+from jaxdist import error_texts
 from jaxdist.audit import hlo
 from jaxdist.audit.flops import flops
 from jaxdist.audit.traffic import Transfer, transfers
@@ -110,7 +111,7 @@ def _compile(lowered: Any) -> Any:
         return lowered.compile()
     except Exception as error:  # the class of this error is private to jaxlib
         message = " ".join(str(error).split())
-        if "RESOURCE_EXHAUSTED" not in message:
+        if not error_texts.search(error_texts.OUT_OF_MEMORY, error):
             raise
         raise Refused(
             f"the step does not fit into the target's memory: {message[message.index('RESOURCE') :][:300]}; "

@@ -5,16 +5,13 @@ A table whose number of rows is a prime would get a chunk for each row. A millio
 
 import contextlib
 import math
-import threading
 from collections.abc import Callable, Iterator, Sequence
-from functools import partial
 from typing import Any
 
-from jaxdist import compat
+from jaxdist import compat, patches
 
 Shape = tuple[int, ...]
 SMALL = 32  # Chunks that are this many times smaller than the wanted size are cut again.
-_LOCK = threading.Lock()
 
 
 @contextlib.contextmanager
@@ -23,15 +20,11 @@ def of_any_length() -> Iterator[None]:
     if (subchunking := compat.subchunking()) is None:
         yield
         return
-    with _LOCK:
-        of_orbax = subchunking.choose_chunk_shape
-        subchunking.choose_chunk_shape = partial(_chosen, of_orbax)
-        try:
-            yield
-        finally:
-            subchunking.choose_chunk_shape = of_orbax
+    with patches.replaced(subchunking, "choose_chunk_shape", _chosen):
+        yield
 
 
+@patches.wrapper
 def _chosen(
     of_orbax: Callable[..., Shape],
     global_shape: Sequence[int],

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import NoReturn
 
-from jaxdist import terminal
+from jaxdist import error_texts, terminal
 from jaxdist.errors import NoMemory, NoRoom, NotFinite, NothingIntact, Refused
 from jaxdist.lifecycle import exits, protocol, tracebacks
 from jaxdist.storage import paths
@@ -81,7 +81,7 @@ def memory_explained() -> Iterator[None]:
     try:
         yield
     except (RuntimeError, ValueError) as error:  # JAX raises either, see `exits.runtime_failed`
-        if "RESOURCE_EXHAUSTED" not in str(error):
+        if not error_texts.search(error_texts.OUT_OF_MEMORY, error):
             raise
         raise NoMemory(
             f"out of device memory: {str(error).splitlines()[0][:200]}; jaxdist inspect CONFIG shows the "
@@ -133,7 +133,9 @@ def message(error: BaseException) -> str:
 def _no_backend(error: BaseException) -> bool:
     if isinstance(error, AssertionError):
         return _raised_in(error).name == "xla_bridge.py"
-    return isinstance(error, RuntimeError) and "Unable to initialize backend" in str(error)
+    return isinstance(error, RuntimeError) and bool(
+        error_texts.search(error_texts.NO_BACKEND, error)
+    )
 
 
 def _raised_in(error: BaseException) -> Path:

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 from urllib.parse import urlsplit
 
+from jaxdist import patches
 from jaxdist.data import tfds as prepared_sets
 from jaxdist.errors import Refused
 
@@ -71,11 +72,12 @@ def prepare(
         name, {url: file for url, file in files.items() if not (manual / file).exists()}, manual
     )
     say(f"preparing {name} in {root}")
-    downloader.MAX_RETRIES = 2  # the default of ten takes minutes
     try:
-        builder.download_and_prepare(
-            download_config=tfds.download.DownloadConfig(manual_dir=manual)
-        )
+        # The default of ten retries takes minutes.
+        with patches.replaced(downloader, "MAX_RETRIES", lambda _: 2):
+            builder.download_and_prepare(
+                download_config=tfds.download.DownloadConfig(manual_dir=manual)
+            )
     except ImportError as error:
         raise Refused(f"preparing {name} needs a package that is missing: {error}") from None
     except (OSError, AssertionError, NonMatchingChecksumError) as error:

@@ -6,7 +6,7 @@ these, which nobody keeps. A Linen model that is applied with `mutable=` returns
 
 import contextlib
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 import jax
@@ -14,6 +14,7 @@ import jax.numpy as jnp
 
 from jaxdist.adapter.linen_collections import STATISTICS
 from jaxdist.errors import Refused
+from jaxdist.patches import spy_on
 from jaxdist.type_aliases import PyTree
 
 
@@ -36,22 +37,6 @@ def written_statistics() -> Iterator[list[Any]]:
         if scope := sys.modules.get("flax.core.scope"):
             stack.enter_context(spy_on(scope.Scope, "put_variable", of_linen))
         yield written
-
-
-@contextlib.contextmanager
-def spy_on(kind: Any, method: str, listener: Callable[..., None]) -> Iterator[None]:
-    """Patches a method within the block, so that a listener is called before it."""
-    original = getattr(kind, method)
-
-    def with_listener(*args: Any, **options: Any) -> Any:
-        listener(*args, **options)
-        return original(*args, **options)
-
-    setattr(kind, method, with_listener)
-    try:
-        yield
-    finally:
-        setattr(kind, method, original)
 
 
 def check_returned(name: str, written: list[Any], kept: PyTree, trained: PyTree) -> None:

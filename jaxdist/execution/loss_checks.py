@@ -2,7 +2,6 @@
 
 import contextlib
 import os
-import re
 import sys
 import warnings
 from collections.abc import Callable, Collection, Iterator
@@ -13,7 +12,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.extend.core import ClosedJaxpr, Literal, jaxpr_as_fun, jaxprs_in_params
 
-from jaxdist import keys, worker
+from jaxdist import error_texts, keys, worker
 from jaxdist.adapter.linen_collections import STATISTICS
 from jaxdist.algorithms.optax_tools.jaxprs import pruned
 from jaxdist.errors import Refused
@@ -125,7 +124,7 @@ def fails_under_mesh(trace: LossTrace, weights: Weights, inputs: Inputs) -> bool
     try:
         _trace_gradient(trace.program, weights, inputs)
     except Exception as error:  # `check_loss` reports any other.
-        return "Closure-converted function" in str(error)
+        return bool(error_texts.search(error_texts.CLOSURE_CONVERSION, error))
     return False
 
 
@@ -149,7 +148,7 @@ def _without_communication(name: str) -> Iterator[None]:
         with worker.forbid_communication():
             yield
     except (NameError, AssertionError) as error:
-        unbound = re.search(r"unbound axis name: ([^\s.]+)", str(error))
+        unbound = error_texts.search(error_texts.UNBOUND_AXIS, error)
         if unbound is None:
             raise
         raise Refused(

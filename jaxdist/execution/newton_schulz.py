@@ -9,7 +9,6 @@ import contextlib
 import inspect
 import itertools
 import math
-import threading
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from functools import cache, partial, reduce
@@ -21,7 +20,7 @@ from jax import lax
 from jax.extend.core import Literal, primitives
 from jax.sharding import AbstractMesh, PartitionSpec, get_abstract_mesh
 
-from jaxdist import compat
+from jaxdist import compat, patches
 from jaxdist.algorithms.optax_tools.jaxprs import pruned
 from jaxdist.worker import layout, scope
 from jaxdist.worker.whole_matrices import Stack, map_matrices
@@ -53,9 +52,6 @@ class _Call(NamedTuple):
 
 # This outlives a trace, because JAX does not trace an optimizer under `jax.jit` a second time.
 _stacks: dict[_Call, Stack] = {}
-# Optax's function, once for each trace that is under way in any thread.
-_originals: list[Callable[..., jax.Array]] = []
-_lock = threading.Lock()
 
 
 @contextlib.contextmanager
@@ -64,18 +60,11 @@ def marking() -> Iterator[None]:
     if not get_abstract_mesh().auto_axes or (muon := compat.muon()) is None:
         yield
         return
-    with _lock:
-        _originals.append(_originals[0] if _originals else muon.orthogonalize_via_newton_schulz)
-        muon.orthogonalize_via_newton_schulz = partial(_mark, _originals[0])
-    try:
+    with patches.replaced(muon, "orthogonalize_via_newton_schulz", _mark):
         yield
-    finally:
-        with _lock:
-            original = _originals.pop()
-            if not _originals:
-                muon.orthogonalize_via_newton_schulz = original
 
 
+@patches.wrapper
 def _mark(function: Callable[..., jax.Array], x: jax.Array, *args: Any, **kwargs: Any) -> jax.Array:
     if not layout.axes():
         return function(x, *args, **kwargs)

@@ -15,6 +15,7 @@ from jax.core import Tracer
 from jax.extend.core import ClosedJaxpr, Literal, jaxpr_as_fun
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
+from jaxdist import error_texts
 from jaxdist.adapter.abstract import build_model
 from jaxdist.adapter.roles import NOTHING, Untrained
 from jaxdist.adapter.split_model import split
@@ -25,7 +26,7 @@ from jaxdist.errors import Refused
 from jaxdist.execution import checks, frozen
 from jaxdist.execution.placement import put_global
 from jaxdist.execution.state_sharding import largest_axis, model_axes
-from jaxdist.execution.worker_axes import NO_AXES, NO_MESH, WorkerAxes
+from jaxdist.execution.worker_axes import NO_AXES, WorkerAxes
 from jaxdist.keys import is_key
 from jaxdist.type_aliases import PyTree
 
@@ -76,7 +77,7 @@ def initial(function: Callable[[], Any], untrained: Untrained, axes: WorkerAxes)
         try:
             return build_model(function)
         except (ValueError, RuntimeError) as error:
-            if not any(text in str(error) for text in NO_MESH):
+            if not error_texts.search(error_texts.NO_MESH, error):
                 raise
     with jax.set_mesh(axes.mesh):
         return traced(function, untrained, axes)

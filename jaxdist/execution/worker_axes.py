@@ -19,18 +19,13 @@ from jax.sharding import (
     get_abstract_mesh,
 )
 
-from jaxdist import any_mesh
+from jaxdist import any_mesh, error_texts
 from jaxdist.adapter.leaves import Name, leaves_of, name_of
 from jaxdist.adapter.split_model import SplitModel
 from jaxdist.errors import Refused
 from jaxdist.execution.annotations import Annotations
 from jaxdist.type_aliases import PyTree
 from jaxdist.worker import AXIS
-
-# Parts of JAX's messages.
-NO_MESH = "not under a mesh context", "requires a non-empty mesh"
-NOT_EXPLICIT = "of type Auto or Manual"
-NO_AXIS = "is not found in mesh"
 
 
 class WorkerAxes:
@@ -75,12 +70,13 @@ class WorkerAxes:
             return function(params, *args)
         except (ValueError, RuntimeError) as error:
             text, has_mesh = str(error), not get_abstract_mesh().empty
-            lacks_mesh = not has_mesh and any(x in text for x in NO_MESH)
+            lacks_mesh = not has_mesh and error_texts.search(error_texts.NO_MESH, error)
+            lacks_axis = error_texts.search(error_texts.NO_AXIS, error)
             if isinstance(error, Refused) or not (
-                lacks_mesh or NOT_EXPLICIT in text or NO_AXIS in text
+                lacks_mesh or error_texts.search(error_texts.NOT_EXPLICIT, error) or lacks_axis
             ):
                 raise
-            if NO_AXIS in text or not self.names:
+            if lacks_axis or not self.names:
                 raise Refused(
                     f"the model names a mesh axis, but a worker is spread over {[*self.names]} "
                     f"({text.splitlines()[0].split('. ')[0].rstrip('.')}); add each axis that it names, if "

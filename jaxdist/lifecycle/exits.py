@@ -14,13 +14,13 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import NoReturn
 
+from jaxdist import error_texts
 from jaxdist.lifecycle import protocol, tracebacks
 from jaxdist.storage import paths
 
 # Compared by name, because this package does not import JAX.
 RUNTIME_ERRORS = ("JaxRuntimeError", "XlaRuntimeError")
 COMMAND_LINES = ("tyro", "argparse")
-FAILURES = ("INTERNAL:", "UNAVAILABLE:", "ABORTED:", "DEADLINE_EXCEEDED:")
 
 
 @contextlib.contextmanager
@@ -158,8 +158,7 @@ def runtime_failed(error: BaseException) -> bool:
     (False, False)
     """
     runtimes = type(error) is ValueError or type(error).__name__ in RUNTIME_ERRORS
-    text = str(error)
-    return runtimes and (text.startswith(FAILURES) or "Gloo" in text)
+    return runtimes and bool(error_texts.search(error_texts.RUNTIME_FAILURE, error))
 
 
 def supervised() -> bool:

@@ -6,6 +6,7 @@ of the others, or wait forever.
 
 from pathlib import Path
 
+from jaxdist import error_texts
 from jaxdist.errors import Refused
 from jaxdist.lifecycle import heartbeats, watchdog
 from jaxdist.processes import coordinator
@@ -27,7 +28,7 @@ def wait_for_all(phase: str, step: int, *, folder: Path) -> None:
     try:
         coordinator.barrier(phase, step, seconds=seconds)
     except RuntimeError as error:
-        if "DEADLINE_EXCEEDED" not in str(error):
+        if not error_texts.search(error_texts.TIMEOUT, error):
             raise
         mine = coordinator.rank_and_size()[0]
         others = [

@@ -18,7 +18,7 @@ from typing import Any
 
 import jax
 
-from jaxdist import compat
+from jaxdist import compat, error_texts
 from jaxdist.errors import Refused
 from jaxdist.lifecycle import environment, exits, protocol, tcp_table
 
@@ -78,18 +78,16 @@ def join() -> bool:
             )
     except Exception as error:
         text = " ".join(str(error).split())
-        if "must be called before any JAX" in text:
+        if error_texts.search(error_texts.ALREADY_INITIALIZED, error):
             return False  # this process has used JAX already, and so runs alone
-        # JAX 0.12 gives the second message under Open MPI 5.
-        unknown = "coordinator_address should be defined", "requires mpi4py for distributed"
-        if any(words in text for words in unknown):
+        if error_texts.search(error_texts.NO_CLUSTER, error):
             if cure := environment.unjoined():
                 raise Refused(cure) from None
             if environment.in_indexed_job():
                 missing = "the package kubernetes is missing", "pip install kubernetes and "
                 raise Refused(UNREAD_JOB.format(*missing)) from None
             return False  # there are no other processes
-        if address and "must be defined" in text:
+        if address and error_texts.search(error_texts.INCOMPLETE_CLUSTER, error):
             raise Refused(f"{text.rstrip('.')}: set all of {VARIABLES}") from None
         # JAX stores the address once it has read a pod's Job.
         if environment.in_indexed_job() and not _address():
@@ -287,7 +285,7 @@ def _answer(key: str, end: float) -> Any:
     try:
         return json.loads(client().blocking_key_value_get(key, int(1000 * left) + 1))
     except RuntimeError as error:
-        if "DEADLINE_EXCEEDED" not in str(error):
+        if not error_texts.search(error_texts.TIMEOUT, error):
             raise
         return None
 

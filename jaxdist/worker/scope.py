@@ -14,6 +14,7 @@ import jax.numpy as jnp
 from jax import lax
 from jax.sharding import PartitionSpec
 
+from jaxdist import error_texts
 from jaxdist.errors import Refused
 
 AXIS = "worker"
@@ -175,7 +176,8 @@ def in_scope() -> bool:
 
 def is_unbound(error: Exception) -> bool:
     """Whether an error says that the axis of the workers is unbound, and not any other axis."""
-    return f"unbound axis name: {AXIS}" in str(error)
+    unbound = error_texts.search(error_texts.UNBOUND_AXIS, error)
+    return unbound is not None and unbound[1].startswith(AXIS)
 
 
 def allowed(name: str) -> Scope:

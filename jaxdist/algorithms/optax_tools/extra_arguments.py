@@ -1,12 +1,12 @@
 """Passes the extra arguments that some optimizers need: the loss, and functions of the parameters."""
 
-import re
 from collections.abc import Callable
 from typing import Any
 
 import jax
 import optax
 
+from jaxdist import error_texts
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import Params, PyTree
 
@@ -49,13 +49,13 @@ def update(
             return extended.update(grads, state, params, **known)
         except (TypeError, ValueError) as error:
             text = str(error)
-            refused = re.search(r"unexpected keyword argument '(\w+)'", text)
-            missing = re.search(r"(\w+) must be provided", text)
+            refused = error_texts.search(error_texts.UNEXPECTED_KEYWORD, error)
+            missing = error_texts.search(error_texts.MISSING_EXTRA_ARGUMENT, error)
             if refused and refused[1] in known:
                 del known[refused[1]]
             elif missing and missing[1] in others:
                 known[missing[1]] = others.pop(missing[1])
-            elif missing or "required keyword-only arg" in text:
+            elif missing or error_texts.search(error_texts.MISSING_KEYWORD, error):
                 instead = (
                     "all_reduce(optimizer)"
                     if objective is None

@@ -26,7 +26,7 @@ from jax.sharding import make_single_device_sharding
 from jax.tree_util import GetAttrKey
 from safetensors import deserialize
 
-from jaxdist import limits
+from jaxdist import error_texts, limits
 from jaxdist.adapter.abstract import abstract_model
 from jaxdist.adapter.filling import filled, with_frozen_key_data
 from jaxdist.adapter.leaves import name_of, path_of
@@ -415,7 +415,7 @@ def _deserialized(program: bytes) -> Any:
     except Exception as error:  # Flatbuffers raises several types for a damaged file.
         why = (
             "reads programs for six months, and that of this model is older"
-            if "older than" in str(error)
+            if error_texts.search(error_texts.EXPIRED_PROGRAM, error)
             else "cannot read the model's program, which is damaged, or of an older JAX, or of a newer one "
             "(then run pip install -U jax)"
         )

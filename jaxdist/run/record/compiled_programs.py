@@ -23,7 +23,7 @@ from types import SimpleNamespace
 import jax
 from jax.experimental.compilation_cache import compilation_cache
 
-from jaxdist import compat
+from jaxdist import compat, patches
 from jaxdist.processes import coordinator
 from jaxdist.run.record import provenance
 from jaxdist.storage import atomic, paths, scratch
@@ -88,18 +88,15 @@ def cached_in(folder: Path) -> Iterator[Callable[[], None]]:
             _switch(options)
 
 
-@contextlib.contextmanager
-def _writing_in_every_process() -> Iterator[None]:
+def _writing_in_every_process() -> contextlib.AbstractContextManager[None]:
     """In this context JAX caches the programs of this process too. It has no option for that."""
-    module = compat.compiler()
-    before = module.distributed
-    state = copy.copy(before.global_state)
-    state.process_id = 0
-    module.distributed = SimpleNamespace(**{**vars(before), "global_state": state})
-    try:
-        yield
-    finally:
-        module.distributed = before
+
+    def as_first(distributed: object) -> SimpleNamespace:
+        state = copy.copy(vars(distributed)["global_state"])
+        state.process_id = 0
+        return SimpleNamespace(**{**vars(distributed), "global_state": state})
+
+    return patches.replaced(compat.compiler(), "distributed", as_first)
 
 
 def _switch(options: dict[str, object]) -> None:
