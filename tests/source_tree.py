@@ -1,6 +1,7 @@
 """The files of this repository as its laws read them: paths, texts, imports and names."""
 
 import ast
+import functools
 import subprocess
 from collections.abc import Iterator
 from pathlib import PurePosixPath
@@ -8,6 +9,18 @@ from pathlib import PurePosixPath
 from package_law import ROOT
 
 FOLDERS = ("jaxdist", "tests", "examples", "benchmarks", "configs")
+
+
+@functools.cache
+def parse(source: str) -> ast.Module:
+    """The syntax tree of a file. All checks share it, so none may change it."""
+    return ast.parse(source)
+
+
+@functools.cache
+def walk(tree: ast.AST) -> tuple[ast.AST, ...]:
+    """All nodes of a tree."""
+    return tuple(ast.walk(tree))
 
 
 def module_of(path: str) -> list[str]:
@@ -32,7 +45,7 @@ def imports(path: str, tree: ast.AST) -> Iterator[tuple[int, str]]:
         tree = ast.Module(
             [x for x in tree.body if name_of(getattr(x, "test", x)) != "TYPE_CHECKING"], []
         )
-    for node in ast.walk(tree):
+    for node in walk(tree):
         if isinstance(node, ast.Import):
             yield from ((node.lineno, alias.name) for alias in node.names)
         elif isinstance(node, ast.ImportFrom):

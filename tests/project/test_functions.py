@@ -7,7 +7,7 @@ show that each can fail.
 import ast
 
 import pytest
-from source_tree import name_of, python_files, report
+from source_tree import name_of, parse, python_files, report, walk
 
 BODY = 60
 ROOMS = {"shared", "local"}
@@ -27,7 +27,7 @@ def short_bodies(path: str, source: str) -> list[str]:
     lines = source.splitlines()
     return [
         f"{path}:{node.lineno}: the body of {node.name} has {count} lines, at most {BODY}: split it by idea"
-        for node in ast.walk(ast.parse(source))
+        for node in walk(parse(source))
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
         and (count := body_lines(node, lines)) > BODY
     ]
@@ -36,7 +36,7 @@ def short_bodies(path: str, source: str) -> list[str]:
 def rooms_by_name(path: str, source: str) -> list[str]:
     """What a room holds is read by its name: `state.local.params`, and never by its place."""
     wrong = []
-    for node in ast.walk(ast.parse(source)):
+    for node in walk(parse(source)):
         if isinstance(node, ast.Subscript) and _is_room(node.value):
             place = node.slice.value if isinstance(node.slice, ast.Constant) else ""
             if isinstance(place, int) or isinstance(node.slice, ast.Slice):
@@ -58,13 +58,13 @@ def wrappers_replace(path: str, source: str) -> list[str]:
     return [
         f"{path}:{call.lineno}: {node.name} builds an Algorithm anew: write algorithm._replace(...), which "
         "keeps fields that it does not know"
-        for node in ast.walk(ast.parse(source))
+        for node in walk(parse(source))
         if isinstance(node, ast.FunctionDef)
         and any(
             argument.annotation and name_of(argument.annotation) == "Algorithm"
             for argument in (*node.args.args, *node.args.kwonlyargs)
         )
-        for call in ast.walk(node)
+        for call in walk(node)
         if isinstance(call, ast.Call) and name_of(call.func) == "Algorithm"
     ]
 
@@ -73,7 +73,7 @@ def algorithms_by_keyword(path: str, source: str) -> list[str]:
     """An `Algorithm` is made with its fields by name, so that none is taken for another."""
     return [
         f"{path}:{node.lineno}: gives Algorithm a field by place: write name=..., init=..."
-        for node in ast.walk(ast.parse(source))
+        for node in walk(parse(source))
         if isinstance(node, ast.Call)
         and name_of(node.func) == "Algorithm"
         and (node.args or "name" not in {keyword.arg for keyword in node.keywords})
@@ -84,7 +84,7 @@ def one_numbering(path: str, source: str) -> list[str]:
     """The first process is the coordinator's: on a TPU slice `jax.process_index()` is 0 in another one."""
     return [
         f"{path}:{node.lineno}: compares jax.process_index() with a number: write coordinator.is_first()"
-        for node in ast.walk(ast.parse(source))
+        for node in walk(parse(source))
         if isinstance(node, ast.Compare)
         and ast.unparse(node.left) == "jax.process_index()"
         and isinstance(node.comparators[0], ast.Constant)

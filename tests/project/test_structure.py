@@ -1,7 +1,6 @@
-"""Laws about the source tree: packages, sizes, who may communicate, docstrings, forbidden names.
+"""Checks of the source tree: packages, sizes, who may communicate, docstrings, forbidden names.
 
-Each law is a function from a file's path and text to a list of complaints, each of which says what
-to do; `BAD` and `GOOD` at the end show that every law can fail and what it lets through.
+A check maps a file's path and text to complaints. `BAD` and `GOOD` show what each rejects and accepts.
 """
 
 import ast
@@ -17,9 +16,11 @@ from source_tree import (
     imports,
     module_of,
     name_of,
+    parse,
     python_files,
     report,
     tracked_files,
+    walk,
 )
 
 LINES, MEDIAN = 500, 300
@@ -36,7 +37,7 @@ ASKED_FOR |= {"host_copies": "ArrayHandler", "optax_loop": "GradientTransformati
 
 def used_names(tree: ast.AST) -> Iterator[tuple[int, str]]:
     """Names and attributes that are used, imported, or asked for by getattr with a literal."""
-    for node in ast.walk(tree):
+    for node in walk(tree):
         if isinstance(node, ast.Name | ast.Attribute):
             yield node.lineno, name_of(node)
         elif isinstance(node, ast.ImportFrom):
@@ -58,7 +59,7 @@ def packages(path: str, source: str) -> list[str]:
     public = parts[0] in ("templates", "deprecated")
     allowed = {""} if public else {parts[0], *EVERYWHERE, *PACKAGES[parts[0]].split()}
     wrong = []
-    for line, name in imports(path, ast.parse(source)):
+    for line, name in imports(path, parse(source)):
         root, *other = name.split(".")
         if root == "jaxdist" and (other or [""])[0] not in allowed:
             wrong.append(
@@ -92,8 +93,8 @@ def collectives(path: str, source: str) -> list[str]:
     """
     module = module_of(path)[1:2]
     wrong = []
-    tree = ast.parse(source)
-    ours = {(node.lineno, node.attr) for node in ast.walk(tree) if is_of_worker(node)}
+    tree = parse(source)
+    ours = {(node.lineno, node.attr) for node in walk(tree) if is_of_worker(node)}
     for line, name in used_names(tree):
         if (line, name) in ours:
             continue
@@ -123,7 +124,7 @@ def no_slow_sums(path: str, source: str) -> list[str]:
         return []
     return [
         f"{path}:{call.lineno}: .{call.func.attr}(0) of a leading axis: write worker.ordered_sum(x)"
-        for call in ast.walk(ast.parse(source))
+        for call in walk(parse(source))
         if isinstance(call, ast.Call)
         and isinstance(call.func, ast.Attribute)
         and call.func.attr in ("sum", "mean")
@@ -148,14 +149,14 @@ def no_jax(path: str, source: str) -> list[str]:
     jaxes = {"jax", "jaxlib", "flax", "optax"}
     return [
         f"{path}:{line}: imports {name}: topology, storage and supervise know no JAX; move this up"
-        for line, name in imports(path, ast.parse(source))
+        for line, name in imports(path, parse(source))
         if name.split(".")[0] in jaxes
     ]
 
 
 def documented(path: str, source: str) -> list[str]:
     """(e) Everything public has a docstring; a method or a topology has its sections as well."""
-    tree = ast.parse(source)
+    tree = parse(source)
     caption = (ast.get_docstring(tree) or "").split("\n\n")[0]
     wrong = []
     if "\n" in caption or not caption.endswith("."):
@@ -194,13 +195,13 @@ def sections(path: str, function: ast.FunctionDef) -> list[str]:
 
 def nothing_unsafe(path: str, source: str) -> list[str]:
     """(f) Nothing that runs what a file or a string says."""
-    tree = ast.parse(source)
+    tree = parse(source)
     wrong = [
         f"{path}:{line}: imports {name}: store arrays and JSON, which can not run code"
         for line, name in imports(path, tree)
         if name.split(".")[0] in UNSAFE_MODULES
     ]
-    for node in ast.walk(tree):
+    for node in walk(tree):
         if not isinstance(node, ast.Call):
             continue
         # One module imports what a stub of the package lists.
@@ -223,7 +224,7 @@ def plain_names_and_classes(path: str, source: str) -> list[str]:
     allowed = {*PLAIN_BASES, ASKED_FOR.get(module[-1])}  # the latter by a library
     allowed |= {"Module"} if {*module[1:2]} & {"models", "fields", "templates"} else set()
     allowed |= {"GeneratorBasedBuilder"} if module[1:2] == ["data"] else set()
-    for node in ast.walk(ast.parse(source)):
+    for node in walk(parse(source)):
         if isinstance(node, ast.ClassDef):
             for base in map(name_of, node.bases):
                 if base not in allowed and not re.search(
@@ -278,7 +279,7 @@ def no_test_imports_another(path: str, source: str) -> list[str]:
     """(i) What test modules share stands in a file directly under tests/, named for what it holds."""
     return [
         f"{path}:{line}: imports {name}: move what both need to a file under tests/"
-        for line, name in imports(path, ast.parse(source))
+        for line, name in imports(path, parse(source))
         if any(part.startswith("test_") for part in name.split("."))
     ]
 
@@ -331,7 +332,7 @@ def test_nothing_is_allowed_that_is_unused():
     used = {name: set() for name in PACKAGES}
     for path, source in python_files("jaxdist").items():
         _, *parts = module_of(path)
-        for _, name in imports(path, ast.parse(source)) if parts else ():
+        for _, name in imports(path, parse(source)) if parts else ():
             root, *other = name.split(".")
             used[parts[0]] |= {other[0]} if root == "jaxdist" and other else set()
     unused = {n: set(may.split()) - used[n] - {"errors"} for n, may in PACKAGES.items()}

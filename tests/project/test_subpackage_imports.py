@@ -1,15 +1,13 @@
 """The law of imports inside of `run` and `fields`: a part imports only those that stand before it."""
 
-import ast
-
 import pytest
 from package_law import PARTS, part_of
-from source_tree import imports, module_of, python_files, report
+from source_tree import imports, module_of, parse, python_files, report
 
 
 def imported(path: str, source: str) -> set[tuple[str, str]]:
     """The parts of `run` and `fields` that a file imports, each with the name by which it does so."""
-    names = {name for _, name in imports(path, ast.parse(source))}
+    names = {name for _, name in imports(path, parse(source))}
     return {(part_of(name.split(".")), name) for name in names}
 
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import generate
 import pytest
-from source_tree import python_files, report
+from source_tree import parse, python_files, report, walk
 
 # A pattern, and what to write instead.
 AVOIDED = {
@@ -43,7 +43,7 @@ def complaints(place: str, text: str) -> list[str]:
 
 def messages(source: str) -> Iterator[tuple[int, str]]:
     """The strings of a file that have several words and are not docstrings."""
-    nodes = list(ast.walk(ast.parse(source)))
+    nodes = list(walk(parse(source)))
     docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
     for node in nodes:
         is_text = isinstance(node, ast.Constant) and isinstance(node.value, str)
