@@ -14,6 +14,7 @@ writes `samples/text.txt`. docs/language_models.md shows LoRA, two sites, and tw
 """
 
 import math
+from functools import partial
 from typing import Any, Literal
 
 import jax
@@ -27,6 +28,7 @@ Method = Literal["all_reduce", "zero", "diloco", "streaming_diloco", "gossip"]
 Inner = Literal["adamw", "muon"]
 Compress = Literal["none", "int8", "int4", "sign", "sparse"]
 OUTER_RATE, OUTER_MOMENTUM, FRAGMENTS, STEPS = 0.7, 0.5, 2, 300
+DEADLINE_SECONDS = 1800.0  # A slow site may need many minutes for the steps of a large model.
 COMPRESSORS = {
     "none": None,
     "int8": jd.compress.int8(),
@@ -86,6 +88,15 @@ def experiment(
     column: tuple[str, ...] = (),
     chat_template: str | None = None,
     lora_tokens: tuple[str, ...] = (),
+    delay: int = 1,
+    merge: Literal["blend", "progress"] = "blend",
+    route: Literal["gather", "exchange"] | None = None,
+    wait_for_restart: bool = True,
+    initial_sites: int | None = None,
+    deadline_seconds: float = DEADLINE_SECONDS,
+    quorum: int | None = None,
+    min_sites: int | None = None,
+    key_file: str | None = None,
 ) -> jd.Experiment:
     """The experiment; its keywords are command-line options.
 
@@ -140,6 +151,16 @@ def experiment(
       column: the field of the records with the text or the messages, or those of a question and its answer
       chat_template: plain, chatml, concatenated, a Jinja file, or a model's folder (default: that of --model)
       lora_tokens: tokens whose embeddings LoRA trains too (default: a new closing token of --chat-template)
+      delay: the steps for which a fragment of streaming DiLoCo travels while training continues
+      merge: progress keeps the steps taken during --delay; blend averages the local and the outer model
+      route: with gather a site reads all messages; with exchange it averages one slice of each (default:
+        exchange where it saves bytes, without --compress)
+      wait_for_restart: whether the sites wait for one that has died, up to --deadline-seconds
+      initial_sites: the sites that begin the training; the others may join later (default: all)
+      deadline_seconds: how long a site waits for another at an outer step
+      quorum: the number of sites that an outer step waits for (default: all)
+      min_sites: no outer step has fewer sites (default: 1)
+      key_file: the key that encrypts the messages of the sites, from `jaxdist key` (default: $JAXDIST_KEY)
     """
     has_lora, is_random = bool(lora or adapter), model is None or from_scratch
     lora_options = {
@@ -148,7 +169,7 @@ def experiment(
         "--lora-layers": bool(lora_layers),
     }
     check_epochs(epochs, steps, jobs)
-    check_lora(lora, adapter, [name for name, x in lora_options.items() if x], is_random=is_random)
+    check_lora(lora, adapter, given(lora_options), is_random=is_random)
     is_new = is_random and not has_lora
     frozen_dtype = "bfloat16" if frozen_bfloat16 else None
     diloco_options = {
@@ -160,10 +181,30 @@ def experiment(
     method, inner, period, compress = recipe(
         method, inner, period, compress, is_new=is_new, has_sites=jobs > 1, workers=workers
     )
-    reject_unused(
-        method, [name for name, is_given in diloco_options.items() if is_given], fragments
+    streaming_options = {
+        "--fragments": fragments != FRAGMENTS,
+        "--delay": delay != 1,
+        "--merge": merge != "blend",
+    }
+    reject_unused(method, given(diloco_options), given(streaming_options))
+    if method == "streaming_diloco" and 0 < period <= delay:
+        raise jd.Refused(
+            f"--delay {delay} with --period {period}: a fragment must arrive before it is sent again; "
+            f"write --period {delay + 1}, or a shorter delay"
+        )
+    joint = site(
+        job,
+        jobs,
+        folder,
+        COMPRESSORS[compress],
+        route=route,
+        wait_for_restart=wait_for_restart,
+        initial_sites=initial_sites,
+        deadline_seconds=deadline_seconds,
+        quorum=quorum,
+        min_sites=min_sites,
+        key_file=key_file,
     )
-    joint = site(job, jobs, folder, COMPRESSORS[compress])
     check_optimizers(warmup, momentum, outer_momentum, outer_rate)
     if has_lora and inner == "muon":
         raise jd.Refused("--inner muon does not train LoRA matrices: write --inner adamw")
@@ -234,10 +275,16 @@ def experiment(
     local = jd.skip_spikes(local) if skip_spikes else local
     outer = optax.sgd(outer_rate, momentum=outer_momentum, nesterov=True)
     parts = jd.layers("lora/blocks" if has_lora else "blocks", fragments, spread=True)
+    streaming = partial(
+        jd.streaming_diloco,
+        fragments=parts,
+        delay=delay,
+        **({"blend": 0.5} if merge == "blend" else {"merge": merge}),
+    )
     compressor = None if joint else COMPRESSORS[compress]  # a site compresses what it writes
     return jd.Experiment(
         algorithm=algorithm(
-            method, local, outer, parts, compressor, workers=workers, period=period, steps=steps
+            method, local, outer, streaming, compressor, workers=workers, period=period, steps=steps
         ),
         task=task,
         steps=steps,
@@ -269,10 +316,8 @@ def recipe(
     # An exchange through a bucket takes seconds, so sites need a longer period.
     is_tuned = is_new and method.endswith("diloco") and not has_sites
     compress = compress or ("sign" if is_tuned else "none")
-    if has_sites and method != "diloco":
+    if has_sites and not method.endswith("diloco"):
         raise jd.Refused(f"--method {method} with --sites: sites use DiLoCo; write --method diloco")
-    if (method, period) == ("streaming_diloco", 1):
-        raise jd.Refused("--period 1: a fragment is in flight for one step; write --period 2")
     if (method, inner) == ("zero", "muon"):
         raise jd.Refused(
             "--method zero splits the matrices that Muon needs whole: write --inner adamw"
@@ -280,12 +325,17 @@ def recipe(
     return method, inner, period if period is not None else 4 if is_tuned else 20, compress
 
 
-def reject_unused(method: Method, diloco_options: list[str], fragments: int) -> None:
+def given(options: dict[str, bool]) -> list[str]:
+    """The names of the options that the user has given."""
+    return [name for name, is_given in options.items() if is_given]
+
+
+def reject_unused(method: Method, diloco_options: list[str], streaming: list[str]) -> None:
     """Rejects the options that the user has given and that the method would ignore."""
     if diloco_options and not method.endswith("diloco"):
         raise jd.Refused(f"{diloco_options[0]} is for DiLoCo, not {method}: write --method diloco")
-    if fragments != FRAGMENTS and method != "streaming_diloco":
-        raise jd.Refused("--fragments is for streaming DiLoCo: write --method streaming_diloco")
+    if streaming and method != "streaming_diloco":
+        raise jd.Refused(f"{streaming[0]} is for streaming DiLoCo: write --method streaming_diloco")
 
 
 def check_lora(rank: int, adapter: str | None, options: list[str], *, is_random: bool) -> None:
@@ -401,7 +451,7 @@ def algorithm(
     method: Method,
     inner: Any,
     outer: Any,
-    parts: Any,
+    streaming: Any,
     compressor: Any,
     *,
     workers: int,
@@ -418,9 +468,7 @@ def algorithm(
         "all_reduce": lambda: jd.all_reduce(inner),
         "zero": lambda: jd.sharded_all_reduce(inner),
         "diloco": lambda: jd.diloco(inner, outer, period=period, compressor=compressor),
-        "streaming_diloco": lambda: jd.streaming_diloco(
-            inner, outer, period=period, fragments=parts, delay=1, blend=0.5, compressor=compressor
-        ),
+        "streaming_diloco": lambda: streaming(inner, outer, period=period, compressor=compressor),
         "gossip": lambda: jd.gossip(inner, jd.topology.ring(workers)),
     }[method]()
 
@@ -433,13 +481,18 @@ def execution(fsdp: int, accumulate: int) -> jd.Execution:
     return jd.Execution(accumulate=accumulate, model_axes=(("fsdp", fsdp),), sharding=sharding)
 
 
-def site(job: int, jobs: int, folder: str | None, compressor: Any) -> jd.Joint | None:
+def site(
+    job: int, jobs: int, folder: str | None, compressor: Any, **options: Any
+) -> jd.Joint | None:
     """The place of this run among several sites; None if it is alone."""
     if (job, jobs, folder) == (0, 1, None):
+        defaults = {"wait_for_restart": True, "deadline_seconds": DEADLINE_SECONDS}
+        if unused := given({name: x != defaults.get(name) for name, x in options.items()}):
+            option = unused[0].replace("_", "-").replace("wait", "no-wait")
+            raise jd.Refused(f"--{option} is for sites: write --site 0 --sites 2 --folder FOLDER")
         return None
     if folder is None or jobs < 2:
         raise jd.Refused(
             "a site needs all three options: write --site 0 --sites 2 --folder FOLDER_OR_BUCKET"
         )
-    # The slower site may need many minutes for the local steps of a large model.
-    return jd.Joint(folder, site=job, sites=jobs, deadline_seconds=1800.0, compressor=compressor)
+    return jd.Joint(folder, site=job, sites=jobs, compressor=compressor, **options)

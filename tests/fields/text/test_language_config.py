@@ -53,6 +53,11 @@ def test_the_recipe_is_the_default_only_for_pre_training_on_one_site(method, sit
         ({"method": "zero", "outer_momentum": 0.9}, "--outer-momentum is for DiLoCo"),
         ({"fragments": 4}, "--fragments is for streaming DiLoCo"),
         ({"method": "streaming_diloco", "period": 1}, "write --period 2"),
+        ({"method": "streaming_diloco", "delay": 7}, "write --period 8"),
+        ({"delay": 2}, "--delay is for streaming DiLoCo"),
+        ({"merge": "progress"}, "--merge is for streaming DiLoCo"),
+        ({"quorum": 1}, "--quorum is for sites"),
+        ({"wait_for_restart": False}, "--no-wait-for-restart is for sites"),
     ],
 )
 def test_options_that_would_be_ignored_or_wrong_are_rejected(options, message):
@@ -67,6 +72,17 @@ def files(tmp_path, monkeypatch, standard_promotion):
     jd.models.save_pretrained("model", MODEL, random_params(MODEL))
     np.save("tokens.npy", np.arange(2000) % 199)
     return {"model": "model", "tokens": ("tokens.npy",), "context": 8}
+
+
+@pytest.mark.medium
+def test_a_streaming_site_gets_its_options(standard_promotion):
+    options = {"route": "exchange", "wait_for_restart": False, "initial_sites": 4, "quorum": 3}
+    options |= {"deadline_seconds": 5.0, "min_sites": 2, "key_file": "key", "job": 1, "jobs": 5}
+    experiment = CONFIG.experiment(
+        method="streaming_diloco", delay=7, merge="progress", folder="shared", workers=5, **options
+    )
+    assert experiment.joint == jd.Joint("shared", **options)
+    assert all(x in repr(experiment.algorithm) for x in ("delay=7", "progress"))
 
 
 @pytest.mark.slow
