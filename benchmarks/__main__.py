@@ -33,9 +33,10 @@ BENCHMARKS = (
         "lora",
         "less_communication",
     ),
+    *("sites", "site_fine_tuning", "second_compression"),
 )
 # Left out of `python -m benchmarks`: the first needs compilers and an hour, the next four install other
-# frameworks, the next needs a GPU, and the last trains for an hour.
+# frameworks, the next needs a GPU, and the rest train for long or need root.
 BY_REQUEST = (
     "compiled",
     "processes",
@@ -44,6 +45,7 @@ BY_REQUEST = (
     "lora",
     "gpu",
     "less_communication",
+    *("sites", "site_fine_tuning", "second_compression"),
 )
 
 

@@ -25,6 +25,12 @@ PACKAGES = {
     "transformers": (*TORCH, "transformers==5.27.1"),
     "peft": (*TORCH, "transformers==5.27.1", "peft==0.22.0"),
     "decent_dp": (*TORCH, "decent-dp==0.2.3"),
+    "torchft": (
+        *TORCH,
+        "torchft==0.2.0",
+        "opentelemetry-sdk==1.39.1",
+        "opentelemetry-exporter-otlp-proto-http==1.39.1",
+    ),
 }
 
 
