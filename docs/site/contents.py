@@ -43,6 +43,7 @@ HEADINGS = {
         "docs/plan": "Predicting step times",
         "docs/multi_host": "Multi-GPU and multi-host",
         "docs/two_sites": "",
+        "docs/slow_links": "",
         "docs/site_in_your_loop": "Sites in your own loop",
         "docs/table_sites": "",
         "docs/site_security": "",

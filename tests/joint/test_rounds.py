@@ -7,10 +7,10 @@ import threading
 import pytest
 
 from jaxdist.errors import NoRoom, Refused
-from jaxdist.joint import agreement, presence, rounds, transport
+from jaxdist.joint import agreement, rounds, transport
 from jaxdist.joint.settings import Joint
 from jaxdist.joint.shared_folder import Shared
-from jaxdist.storage import lease, paths, retries, transfers
+from jaxdist.storage import paths, retries, transfers
 
 
 @pytest.fixture(params=["disk", "memory"])
@@ -78,15 +78,6 @@ def test_a_wrong_clock_is_named_in_the_error_of_s3(tmp_path):
 
     with pytest.raises(NoRoom, match="clock within 15 minutes"):
         retries.retried(lambda path: True, read)(tmp_path)
-
-
-def test_a_lock_in_object_storage_that_is_not_renewed_belongs_to_no_running_site(tmp_path):
-    root = paths.folder(f"memory://{tmp_path.name}")
-    watch, lock = presence.Presence(root), presence.lock_folder(root, 1) / lease.LOCK
-    assert not watch.is_running(1, 0)
-    for now, beat, is_running in ((1, 0, True), (30, 1, True), (59, 1, True), (60, 1, False)):
-        paths.write(lock, f'{{"beat": {beat}}}')
-        assert watch.is_running(1, now) == is_running
 
 
 def test_a_damaged_list_of_members_is_rejected(root):

@@ -1,14 +1,17 @@
 """Who waits for whom, and for how long. Sites are simulated, a step takes a second, and a round has four."""
 
-import pytest
-from site_simulation import PERIOD, World
+import itertools
+import re
 
-from jaxdist.joint.protocol.requests import MESSAGES, ROUNDS
+import pytest
+from site_simulation import PERIOD, Site, World, change
+
+from jaxdist.joint.protocol.requests import MESSAGES, ROUNDS, SNAPSHOTS, ReduceSlice, Send
 from jaxdist.joint.protocol.rules import Rules
 
 
-def started(sites=3, rounds=5, *, late=(), speeds=(), **options):
-    world = World(Rules(0, sites, PERIOD, PERIOD * rounds, pauses=(0.1, 0.5), **options))
+def started(sites=3, rounds=5, *, late=(), speeds=(), kind=Site, **options):
+    world = World(Rules(0, sites, PERIOD, PERIOD * rounds, pauses=(0.1, 0.5), **options), kind=kind)
     world.latency = 0.001
     for number, site in enumerate(world.sites):
         site.step_seconds = dict(speeds).get(number, 1.0)
@@ -99,3 +102,72 @@ def test_timed_rounds_stay_in_step_without_a_common_clock(start, frozen, most_la
 
 def test_a_round_that_is_as_long_as_the_training_is_warned_of():
     assert "averaged their models only 1 time;" in lines(started(round_seconds=60).run(), 0)[-1]
+
+
+class OnSlowLink(Site):
+    def duration(self, request):
+        return 3.2 if type(request) is Send else 0.001
+
+
+def longest_pause(site):
+    return max(b - a for a, b in itertools.pairwise(site.stepped_at)) - site.step_seconds
+
+
+def test_a_site_that_waits_names_a_delay_with_which_it_does_not():
+    world = started(2, 20, fragments=2, delay=2, kind=OnSlowLink).run()
+    (delay,) = re.findall(r"delay=(\d+) would be enough", " ".join(lines(world, 0)))
+    assert longest_pause(world.sites[0]) > 1
+    world = started(2, 20, fragments=2, delay=int(delay), kind=OnSlowLink).run()
+    assert longest_pause(world.sites[0]) < 0.1
+    assert not [line for line in lines(world, 0) if "delay" in line]
+
+
+@pytest.mark.parametrize("slices", [0, 3])
+def test_every_step_counts_once_whenever_a_streaming_site_is_killed(slices):
+    wanted = [sum(change(x, n) for x in range(3) for n in range(sent)) / 3 for sent in (13, 17)]
+    for seconds in range(1, 25):
+        world = started(3, 6, fragments=2, delay=7, slices=slices, kind=OnSlowLink).run(seconds)
+        world.sites[1].start(after=5)
+        assert [x.result.outer for x in world.run().sites] == [pytest.approx(wanted)] * 3
+
+
+def test_a_slow_site_in_a_quorum_sends_all_its_fragments_and_holds_nobody_up():
+    world = started(2, 40, speeds={1: 2.0}, quorum=1, fragments=2, delay=3).run(150)
+    late = {n % 2 for n, x in world.history.items() for update in x.deliveries if update.number < n}
+    assert late == {0, 1}
+    assert longest_pause(world.sites[0]) < 0.1
+
+
+def test_one_site_takes_over_the_slice_of_an_owner_that_hangs():
+    class Hanging(Site):
+        def duration(self, request):
+            return 100 if type(request) is ReduceSlice and self.rules.site == 1 else 0.001
+
+    world = started(5, slices=5, kind=Hanging).run(7)
+    assert members(world) == [[0, 1, 2, 3, 4]]
+    assert [site for _, site, line in world.lines if "takes over a slice of site 1" in line] == [2]
+
+
+@pytest.mark.parametrize("down", [0.1, 9.0, 22.5])
+@pytest.mark.parametrize(
+    "options", [{}, {"slices": 3}, {"fragments": 2, "delay": 6}, {"quorum": 2}], ids=str
+)
+def test_nobody_waits_for_a_site_that_dies_or_catches_up(options, down):
+    world = started(3, 24, wait_for_restart=False, **options).run(18)
+    world.sites[2].start_seconds = 15
+    world.sites[2].start(after=down)
+    world.run(74)
+    assert [0, 1] in members(world)
+    assert set().union(*(x.members() for x in [*world.history.values()][-2:])) == {0, 1, 2}
+    assert longest_pause(world.sites[0]) < 1
+
+
+def test_a_training_grows_from_two_sites_to_five_and_shrinks():
+    options = {"initial_sites": 2, "wait_for_restart": False, "slices": 5, "snapshot_parts": 5}
+    world = started(5, 30, late={2: 10.0, 3: 30.0, 4: 50.0}, **options).run(80)
+    assert [world.files[SNAPSHOTS, x][16].stamp.parts for x in range(5)] == [[x] for x in range(5)]
+    for site in world.sites[1:4]:
+        site.kill()
+    assert [n for n, _ in itertools.groupby(map(len, members(world.run())))] == [2, 3, 4, 5, 2]
+    assert longest_pause(world.sites[0]) < 1
+    assert world.sites[0].result.outer == world.sites[4].result.outer

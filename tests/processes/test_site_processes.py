@@ -59,12 +59,13 @@ def assert_same_model(*folders):
 
 
 def test_sites_with_other_devices_meet_in_a_bucket_and_one_is_killed(config, tmp_path):
-    alone = runs.start("train", config, *SHORT, "--jobs", "1", "--workdir", str(tmp_path / "alone"),
+    streaming = (*SHORT, "--delay", "7")
+    alone = runs.start("train", config, *streaming, "--jobs", "1", "--workdir", str(tmp_path / "alone"),
                        "--folder", str(tmp_path / "joint"))  # fmt: skip
     assert runs.ended(alone)[0] == 0
     with object_stores.serving("s3") as environment:
         url = object_stores.fresh("s3")
-        root, options = paths.folder(url), (*SHORT, "--folder", url)
+        root, options = paths.folder(url), (*streaming, "--route", "exchange", "--folder", url)
         environment |= {sealing.VARIABLE: sealing.new_key()}
 
         def second():

@@ -117,6 +117,8 @@ class Meeting:
         missing: list[int] = []
         if not rules.is_lockstep:  # Earlier messages of this site may not have counted yet.
             yield from inbox.fetch([rules.site])
+            if rules.site not in inbox.arrived():
+                yield from self._verify(inbox)
         yield from inbox.add((rules.site, number), self._stamp)
         # Such a site cannot store a snapshot for one that it needs, so its message must be readable.
         if rules.min_sites > 1 and not rules.keeps_outer:

@@ -42,8 +42,9 @@ class Narrator:
                 rules.is_lockstep and rules.wait_for_restart and absent not in record.absent
             )
             why = f"within {rules.deadline_seconds:g} s" if was_awaited else "in time"
+            gone = "" if rules.wait_for_restart else "has ended, is catching up, or "
             self._log(
-                f"step {step}: site {absent} is left out until it is back: it did not come {why}"
+                f"step {step}: site {absent} is left out until it is back: it {gone}did not come {why}"
             )
         for back in sorted(members - self._present - {rules.site}):
             is_new = back not in rules.first_sites() and not (self._now and self._now[back].rounds)

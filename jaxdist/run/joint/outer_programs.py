@@ -36,7 +36,7 @@ class OuterPrograms(NamedTuple):
         finite, and the residual of error feedback (None without feedback). `step` seeds a random compressor
         in place of `state.step`. It must be traced before the other programs, which need its shapes.
       add: `add(total, mean, weight=1.0, is_same_site=False)` adds the weighted `mean` of a message to
-        `total`, which is donated and may be None. With a reducer, `total` is instead a list of one vote per
+        `total`, which is donated and may be None. With a reducer, `total` instead collects one vote per
         site, and consecutive messages of the same site are merged into one vote.
       take: `take(state, total, weight, step=None)` returns the state after the outer step along `total /
         weight`, and donates `state`. `step` is the global training step, if it differs from `state.step`.

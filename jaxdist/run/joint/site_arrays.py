@@ -7,7 +7,6 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jaxdist.checkpoint.host_copies import SMALL_BYTES
 from jaxdist.errors import NotFinite, Refused
 from jaxdist.joint import host_arrays, messages
 from jaxdist.joint.message_metadata import message_folder, snapshot_folder
@@ -25,6 +24,9 @@ from jaxdist.run.joint.outer_programs import OuterPrograms
 from jaxdist.run.saved_state import CHECKPOINTS
 from jaxdist.storage import manifest
 from jaxdist.type_aliases import PyTree
+
+# After a larger message, the allocator would keep the buffers of every thread that has carried a part of it.
+RELEASE_BYTES = 2**20
 
 
 class SiteArrays:
@@ -136,7 +138,7 @@ class SiteArrays:
                 step,
             )
         jax.block_until_ready(self.state)
-        if bytes_of(self._like(number)) > SMALL_BYTES:
+        if bytes_of(self._like(number)) > RELEASE_BYTES:
             host_memory.release()
 
     def load(self, number: int, sites: Sequence[int]) -> Summed:

@@ -42,7 +42,7 @@ def site_lock(joint: Joint, context: RunContext) -> Iterator[RunContext]:
         try:
             folder = presence.lock_folder(joint.root, joint.site)
             lock = stack.enter_context(
-                folder_lock.locked(folder, log=context.log, now=context.watch.now)
+                folder_lock.locked(folder, log=context.log, now=context.watch.now, is_shared=True)
             )
         except Refused as error:
             raise Refused(

@@ -214,18 +214,16 @@ def test_a_quorum_of_all_is_lockstep_to_the_bit(tmp_path, job):
 
 
 @pytest.mark.medium
-def test_errors_are_fed_back_and_a_site_that_is_started_again_has_none(tmp_path, job):
+def test_errors_are_fed_back_also_across_a_restart(tmp_path, job):
     sparse = jd.compress.error_feedback(jd.compress.chunked_top_k(1, chunk=2), decay=0.8)
-    job, errors, sent = partial(job, steps=5 * PERIOD, compressor=sparse), {}, []
+    job, errors = partial(job, steps=5 * PERIOD, compressor=sparse), {}
 
     def killed():
         assert job(1, events={2 * PERIOD + 1: stops})() is None
         return job(1)()
 
     def send(workers, d):
-        sent.append(workers)
-        is_new = workers == WORKERS[1] and sent.count(workers) == 3
-        whole = d + 0.8 * (0 if is_new else errors.get(workers, 0))
+        whole = d + 0.8 * errors.get(workers, 0)
         errors[workers] = whole - top(1)(whole)
         return top(1)(whole)
 

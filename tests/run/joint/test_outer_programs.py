@@ -23,7 +23,8 @@ METHODS = {
     (name, label): case
     for name, labels in cases.CASES.items()
     for label, case in labels.items()
-    if case.make(WORKERS).outer_step
+    # test_joint_streaming.py has the outer steps of fragments.
+    if (outer := case.make(WORKERS).outer_step) and not outer.fragments
 }
 
 
