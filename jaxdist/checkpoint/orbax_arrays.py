@@ -2,6 +2,7 @@
 
 import asyncio
 import math
+import threading
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
@@ -23,6 +24,9 @@ from jaxdist.type_aliases import PyTree
 CONCURRENT_BYTES, LEAST_BYTES = 200_000_000, 16_000_000
 # Maps the dtypes of quantized weights that TensorStore lacks to the wider dtypes in which they are stored.
 WIDER = {"uint2": "uint8", "uint4": "uint8", "float8_e4m3": "float16"}
+
+# One save runs at a time, because each may use all of its memory limit.
+_SAVING = threading.Lock()
 
 
 def leaves_with_paths(tree: PyTree) -> list[tuple[str, Any]]:
@@ -100,6 +104,7 @@ def write(state: Path, arrays: dict[str, Any], *, copied: Callable[[], None] | N
     with (
         orbax_folders.without_patterns(state) as folder,
         orbax_errors.raised_only(),
+        _SAVING,
         chunk_shapes.of_any_length(),
     ):
         if copied is None:
