@@ -7,8 +7,8 @@ and start it again, it continues with the model of the other.
 
 It prints:
 
-    site 0 has trained on the digits 0 to 4: test accuracy 0.93 on all digits
-    site 1 has trained on the digits 5 to 9: test accuracy 0.93 on all digits
+    site 0 has trained on the digits 0 to 4: test accuracy 0.91 on all digits
+    site 1 has trained on the digits 5 to 9: test accuracy 0.91 on all digits
 """
 
 import sys

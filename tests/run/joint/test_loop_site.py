@@ -128,6 +128,8 @@ def test_a_loop_rejoins_a_sealed_run_and_stops_early_with_it(tmp_path):
 def test_a_training_resumes_after_all_its_sites_were_killed(tmp_path, dies_at, step, resumed):
     saved, steps = {}, dies_at // 2 * 2 + 4
     loop(site_in(tmp_path, steps=steps), saved=saved, dies_at=dies_at)
+    # The cases have no round yet, rounds that can be replayed, or only a snapshot to start from.
+    assert (tmp_path / "members" / "1").exists() == (1 < dies_at < 69)
     saved = {step: saved.get(step)}
     params = loop(site_in(tmp_path, steps=steps), saved=saved, step=step)
     assert [*saved][1:] == [*range(resumed + 1, steps + 1)]
