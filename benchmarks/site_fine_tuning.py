@@ -11,6 +11,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+
 from benchmarks.less_communication import corpus, flags
 from benchmarks.site_network import ROOT, Network, isolated
 from jaxdist.errors import Refused
@@ -19,19 +21,22 @@ SITES = 2
 RECIPE = {"method": "streaming_diloco", "merge": "progress", "batch_size": 1, "test_windows": 4}
 
 
-def share_of_training(records: Sequence[Mapping[str, Any]], first: int, last: int) -> float:
-    """The percentage of the time without a pause, between the first and the last outer step in a range.
+def step_seconds(records: Sequence[Mapping[str, Any]]) -> float:
+    """The median time of a step. The records of one call of the compiled step have the same time."""
+    steps = {x["seconds"]: x["step"] for x in records}
+    return float(np.median(np.diff([*steps]) / np.diff([*steps.values()])))
 
-    The time of a record is taken before its outer step.
 
-    >>> pauses = {5: (10, 9), 10: (30, 2), 15: (50, 8)}
-    >>> records = [{"step": i, "seconds": t, "outer_seconds": x} for i, (t, x) in pauses.items()]
-    >>> share_of_training(records, 5, 15)
-    72.5
+def share_of_training(records: Sequence[Mapping[str, Any]]) -> float:
+    """The percentage of the steps in the time of the steps and the pauses for outer steps.
+
+    >>> records = [{"step": i, "seconds": x} for i, x in enumerate([2, 4, 8, 10])]
+    >>> records[2]["outer_seconds"] = 2
+    >>> share_of_training(records)
+    80.0
     """
-    outer = [x for x in records if "outer_seconds" in x and first <= x["step"] <= last]
-    paused = sum(x["outer_seconds"] for x in outer[:-1])
-    return 100 - 100 * paused / (outer[-1]["seconds"] - outer[0]["seconds"])
+    training = len(records) * step_seconds(records)
+    return 100 * training / (training + sum(x.get("outer_seconds", 0) for x in records))
 
 
 def train(network: Network, model: str, megabits: float, options: dict[str, Any]) -> list[Any]:
@@ -45,7 +50,7 @@ def train(network: Network, model: str, megabits: float, options: dict[str, Any]
         pinned = "taskset", "-c", ",".join(map(str, cores[site::SITES] or cores))
         mine = "--site", site, "--workdir", site, "--file", *files["train"][site:40:SITES]
         network.start(str(site), *pinned, *command, *mine)
-    network.wait(network.has_ended, seconds=60 * options["steps"])
+    network.wait(network.has_ended, seconds=600 + 60 * options["steps"])
     return [
         (network.records(f"{i}/metrics.jsonl"), network.peak_bytes[str(i)]) for i in range(SITES)
     ]
@@ -54,12 +59,12 @@ def train(network: Network, model: str, megabits: float, options: dict[str, Any]
 def measure(
     *,
     model: str = "HuggingFaceTB/SmolLM2-135M",
-    megabits: float = 200.0,
-    compress: str = "int8",
-    period: int = 20,
-    fragments: int = 4,
-    delay: int = 4,
-    rounds: int = 3,
+    megabits: float = 20.0,
+    compress: str = "sign",
+    period: int = 60,
+    fragments: int = 2,
+    delay: int = 10,
+    rounds: int = 2,
     context: int = 128,
 ) -> str:
     """Measures the table.
@@ -74,8 +79,8 @@ def measure(
       rounds: the length of the training
       context: the tokens of a step at each site
     """
-    if rounds < 3:
-        raise Refused(f"--rounds {rounds}: the first round compiles; write --rounds 3")
+    if rounds < 2:
+        raise Refused(f"--rounds {rounds}: the first round compiles; write --rounds 2")
     if not Path(model).is_dir():  # The private network cannot reach the hub.
         from huggingface_hub import snapshot_download
 
@@ -86,12 +91,9 @@ def measure(
     sites = isolated(train, model=os.path.abspath(model), megabits=megabits, options=options)
     columns = [
         {
-            "time spent training after the first round (%)": share_of_training(
-                records, period + 1, steps
-            ),
-            "the same with the first round, which compiles (%)": share_of_training(
-                records, 0, steps
-            ),
+            "time spent training after the first round (%)": share_of_training(records[period:]),
+            "the same with the first round, which compiles (%)": share_of_training(records),
+            "a step (s)": step_seconds(records),
             "from the start to the last step (s)": records[-1]["seconds"],
             "updates written (MB)": sum(x.get("outer_bytes_written", 0) for x in records) / 1e6,
             "peak memory (GB)": peak_bytes / 1e9,

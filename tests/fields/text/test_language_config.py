@@ -82,7 +82,9 @@ def test_a_streaming_site_gets_its_options(standard_promotion):
         method="streaming_diloco", delay=7, merge="progress", folder="shared", workers=5, **options
     )
     assert experiment.joint == jd.Joint("shared", **options)
-    assert all(x in repr(experiment.algorithm) for x in ("delay=7", "progress"))
+    assert experiment.algorithm.outer_step.delay == 7
+    params = jax.eval_shape(experiment.task.init, jax.random.key(0))
+    assert jax.eval_shape(experiment.algorithm.init, params).local.sent is not None
 
 
 @pytest.mark.slow
