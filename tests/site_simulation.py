@@ -1,19 +1,16 @@
-"""Drives the real protocol of many sites with a store in memory, a virtual clock and seeded faults.
+"""Drives the real protocol of many sites with a store in memory and a virtual clock.
 
 Each fragment of a model is one number. Each local step of each site adds a number of its own, so that the
-final model shows whether the updates have counted as the records say. `python tests/site_simulation.py SEED`
-replays one schedule.
+final model shows whether the updates have counted as the records say.
 """
 
 import heapq
 import itertools
 import math
 import random
-import sys
 from collections import Counter, defaultdict
 from typing import NamedTuple
 
-from jaxdist import topology
 from jaxdist.joint.protocol import guests, requests
 from jaxdist.joint.protocol.member import Member
 from jaxdist.joint.protocol.records import Metadata, Report, Verdict
@@ -26,19 +23,8 @@ from jaxdist.joint.protocol.requests import (
     SNAPSHOTS,
     Summed,
 )
-from jaxdist.joint.protocol.rules import Position, Rules
+from jaxdist.joint.protocol.rules import Position
 
-MODES = (
-    "lockstep",
-    "averaging",
-    "gossip",
-    "quorum",
-    "timed",
-    "timed quorum",
-    "streaming",
-    "streaming quorum",
-)
-FAULTS = "kill", "leave", "stop", "freeze", "outage", "damage", "drift"
 PERIOD, TOLERANCE, LIMIT_SECONDS = 4, 1e-6, 20_000.0
 ON_DEVICES = requests.Encode, requests.Sum, requests.Apply, requests.Load, requests.StoreSnapshot
 
@@ -99,6 +85,7 @@ class World:
             blocked = site and max(site.frozen_until, self.outage_until) - self.now
             if (delay := blocked if site and blocked > 1e-9 else next(task, None)) is not None:
                 self.spawn(task, site, after=delay)
+        self.now = end if self._queue else self.now
         return self
 
     def name(self):
@@ -295,9 +282,9 @@ class Site:
         self.flights[number] = procedure
 
     def Await(self, number, seconds):
-        for _ in range(4):
-            if number in self.flights:
-                yield seconds / 4
+        began = self.world.now
+        while number in self.flights and (waited := self.world.now - began) < seconds:
+            yield max(self.world.latency, waited / 4)
         return number not in self.flights
 
     def Cancel(self):
@@ -418,87 +405,3 @@ class Site:
 
         assert self.rules.keeps_outer or not any(self.delta), "the outer model is gone"
         self._in_background(uploads(File(Metadata(version, parts=parts), self.outer)))
-
-
-def strike(world, kind, site):
-    """A task that is one fault."""
-    draw = world.draw
-    staying = sum(not x.has_left for x in world.sites)
-    if not site.is_up or (kind == "leave" and staying <= world.rules.min_sites):
-        return
-    world.seen[kind] += 1
-    seconds = draw.choice([2, 10, 50, 300]) * draw.random()
-    match kind:
-        case "kill":
-            site.start(after=seconds)
-        case "leave":
-            site.kill()
-            site.has_left = True
-        case "stop":
-            site.is_asked_to_stop = True
-        case "freeze":
-            site.frozen_until = world.now + seconds
-        case "outage":
-            world.outage_until = world.now + seconds
-        case "damage":
-            site.to_damage = draw.choice(["head", "arrays", *["slice"] * bool(world.rules.slices)])
-        case "drift" if world.rules.keeps_outer and world.seen[kind] == 1:
-            site.drift = 10 * TOLERANCE
-    yield 0.0
-
-
-def schedule(seed):
-    """A world with random settings and faults, which has not run yet."""
-    draw, mode = random.Random(seed), MODES[seed % len(MODES)]
-    sites = 64 if seed % 167 == 0 else draw.choice([2, 2, 2, 3, 3, 3, 4, 4, 5, 8])
-    rounds = 3 if sites > 8 else draw.randint(2, 10)
-    rules = Rules(0, sites, PERIOD, PERIOD * rounds)._replace(
-        deadline_seconds=draw.choice([0.0, 3.0, 20.0, 100.0]),
-        quorum=draw.randint(1, sites - 1) if "quorum" in mode else None,
-        round_seconds=6.0 if "timed" in mode else None,
-        topology=topology.ring(sites) if mode == "gossip" else None,
-        keeps_outer=mode not in ("gossip", "averaging"),
-        min_sites=draw.choice([1, draw.randint(1, sites)]),
-        has_votes=draw.random() < 0.2,
-        snapshots=draw.choice([1, 2, 8]),
-        pauses=(0.5, 5.0),
-    )
-    is_plain = not (rules.topology or rules.has_votes)
-    rules = rules._replace(
-        slices=sites * (is_plain and draw.random() < 0.4),
-        snapshot_parts=sites * (is_plain and draw.random() < 0.5),
-        wait_for_restart=draw.random() < 0.6,
-        initial_sites=draw.choice([None, None, draw.randint(1, sites)]),
-    )
-    if "streaming" in mode:
-        fragments = draw.randint(1, 3)
-        rules = rules._replace(
-            fragments=fragments,
-            delay=draw.randrange(fragments * PERIOD),
-            steps=PERIOD * fragments * (rounds // fragments + 1),
-            snapshots=fragments * rules.snapshots,
-            has_statistics=draw.random() < 0.2,
-            has_votes=False,
-        )
-    world = World(rules, seed, stop_at=draw.uniform(0, 2 * rules.steps))
-    has_weights, every = draw.random() < 0.5, draw.choice([(), (), (PERIOD,), (10,)])
-    for site in world.sites:
-        weight = has_weights * draw.choice([1.0, 10.0, 900.0])
-        site.rules = site.rules._replace(
-            weight=weight,
-            evaluate_every=every * (draw.random() < 0.9),
-            saves_outer=draw.random() < 0.9,
-        )
-        site.step_seconds = draw.choice([1.0, 1.0, 1.2, 3.0])
-        site.start(after=draw.choice([1, 1, 1, 10, 100]) * draw.random())
-    for _ in range(draw.choice([0, 2, 4, 8, 16])):
-        fault = strike(world, draw.choice(FAULTS), draw.choice(world.sites))
-        world.spawn(fault, after=draw.uniform(0, 15 * rounds))
-    return world
-
-
-if __name__ == "__main__":
-    replayed = schedule(int(sys.argv[1])).run(2000)
-    print(replayed.rules, dict(replayed.seen), sep="\n")
-    for when, number, line in replayed.lines:
-        print(f"{when:8.1f} s  site {number}: {line}")

@@ -5,7 +5,8 @@ import os
 from collections import Counter
 
 import pytest
-from site_simulation import FAULTS, TOLERANCE, Site, replaced, schedule
+from site_schedules import FAULTS, schedule
+from site_simulation import TOLERANCE, Site, replaced
 
 from jaxdist.joint.protocol import inbox, meeting, member, weights
 from jaxdist.joint.protocol.requests import VERDICTS
@@ -98,7 +99,7 @@ def test_all_sites_end_with_the_model_that_the_records_describe():
         try:
             seen += checked(seed)
         except Exception as error:
-            error.add_note(f"to replay it: python tests/site_simulation.py {seed}")
+            error.add_note(f"to replay it: python tests/site_schedules.py {seed}")
             raise
     assert all(seen[kind] > SCHEDULES / 20 for kind in (*FAULTS, "early", "too_few", "late")), seen
     assert seen["lost"] < SCHEDULES / 200

@@ -256,14 +256,33 @@ def outer_step(
 ) -> Any:
     """The outer parameters, outer states and this worker's parameters after the outer step of fragment p."""
     z, outer_states, x = carry
-    params, model_delta = (_masked(structure, leaves, members[p]) for leaves in (z, d))
-    state = jax.tree.unflatten(
-        jax.tree.structure(cached_eval_shape(outer.init, params)), jax.tree.leaves(outer_states[p])
+    new, state = step_pieces(
+        outer,
+        structure,
+        members[p],
+        take_pieces(z, members[p]),
+        take_pieces(d, members[p]),
+        outer_states[p],
     )
-    moved, state = apply(outer, model_delta, state, params)
-    new = jax.tree.leaves(moved)
-    states = put_pieces(outer_states, [Piece(p)], [_checkpoint_structure(outer, params, state)])
+    states = put_pieces(outer_states, [Piece(p)], [state])
     return put_pieces(z, members[p], new), states, merged(x, members[p], new, blend, sent)
+
+
+def step_pieces(
+    outer: optax.GradientTransformation,
+    structure: Any,
+    which: list[Piece],
+    z: list[jax.Array],
+    d: list[jax.Array],
+    state: PyTree,
+) -> tuple[list[jax.Array], PyTree]:
+    """The pieces `z` of a fragment and the state of its outer optimizer, after a step along `d`."""
+    params, delta = (_masked(structure, pieces, which) for pieces in (z, d))
+    state = jax.tree.structure(cached_eval_shape(outer.init, params)).unflatten(
+        jax.tree.leaves(state)
+    )
+    moved, state = apply(outer, delta, state, params)
+    return jax.tree.leaves(moved), _checkpoint_structure(outer, params, state)
 
 
 def merged(
@@ -301,17 +320,19 @@ def outer_init(
 ) -> list[PyTree]:
     """The initial state of the outer optimizer for each fragment."""
     leaves, structure = jax.tree.flatten(params)
-    parts = [_masked(structure, leaves, which) for which in members]
+    parts = [_masked(structure, take_pieces(leaves, which), which) for which in members]
     return [_checkpoint_structure(outer, part, outer.init(part)) for part in parts]
 
 
-def _masked(structure: Any, leaves: list[Any], which: list[Piece]) -> Params:
+def _masked(structure: Any, values: list[Any], which: list[Piece]) -> Params:
     """The parameters of a fragment at their places in the whole pytree, for optimizers that select by path.
 
     As under `optax.masked`, there is an `optax.MaskedNode` in place of each other leaf.
     """
-    pieces = dict(zip((piece.leaf for piece in which), take_pieces(leaves, which), strict=True))
-    return structure.unflatten([pieces.get(i, optax.MaskedNode()) for i in range(len(leaves))])
+    pieces = dict(zip((piece.leaf for piece in which), values, strict=True))
+    return structure.unflatten(
+        [pieces.get(i, optax.MaskedNode()) for i in range(structure.num_leaves)]
+    )
 
 
 def _checkpoint_structure(

@@ -263,19 +263,8 @@ def _streaming(
             shared, x, local_residual = _immediate_exchange(
                 turns, step, state.shared, x, local_residual, sent, applied
             )
-        local = StreamingDilocoLocal(
-            jax.tree.unflatten(structure, x), inner_state, local_residual, kept
-        )
+        local = StreamingDilocoLocal(structure.unflatten(x), inner_state, local_residual, kept)
         return State(step, shared, local)
-
-    def bytes_per_step(params: Params, step: int) -> int:
-        p = turns.sent_after(step)
-        if p is None:
-            return 0
-        pieces = piece_shapes(jax.tree.leaves(params), groups(params, fragments)[p])
-        return reducer.bytes(
-            cached_eval_shape(widened, pieces), turns.means_before(p, step + turns.early)
-        )
 
     return Algorithm(
         name="streaming_diloco",
@@ -285,7 +274,7 @@ def _streaming(
         gradient_at=lambda state: state.local.params,
         update=update,
         readout=_readout,
-        bytes_per_step=bytes_per_step,
+        bytes_per_step=partial(_bytes_per_step, turns, fragments, reducer),
         resize=keep_shared(
             by_field(params=averaged, inner=averaged, residual=_each_residual, sent=averaged),
             AVERAGED.summary,
@@ -294,6 +283,17 @@ def _streaming(
         variants=Variants(turns.fragments + 1, turns.sent) if turns.delay else None,
         rooms=(StreamingDilocoShared, StreamingDilocoLocal),
         inner=inner,
+    )
+
+
+def _bytes_per_step(
+    turns: Turns, fragments: Any, reducer: reduction.Reducer, params: Params, step: int
+) -> int:
+    if (p := turns.sent_after(step)) is None:
+        return 0
+    pieces = piece_shapes(jax.tree.leaves(params), groups(params, fragments)[p])
+    return reducer.bytes(
+        cached_eval_shape(widened, pieces), turns.means_before(p, step + turns.early)
     )
 
 

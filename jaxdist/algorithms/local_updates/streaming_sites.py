@@ -77,16 +77,14 @@ def _of_fragment(
         return parts.piece_deltas(jax.tree.leaves(z), sent, parts.groups(z, fragments)[p])
 
     def step(mean: list[jax.Array], shared: Any) -> Any:
-        (z, structure), members = (
-            jax.tree.flatten(shared.params),
-            parts.groups(shared.params, fragments),
+        z, structure = jax.tree.flatten(shared.params)
+        old = parts.take_pieces(z, which := parts.groups(shared.params, fragments)[p])
+        mean = [d.astype(x.dtype) for d, x in zip(mean, old, strict=True)]
+        states = [*shared.outer]
+        new, states[p] = parts.step_pieces(outer, structure, which, old, mean, states[p])
+        return shared._replace(
+            params=structure.unflatten(parts.put_pieces(z, which, new)), outer=states
         )
-        mean = [d.astype(z[i].dtype) for d, (i, _) in zip(mean, members[p], strict=True)]
-        d = parts.put_pieces(z, members[p], mean)
-        z, states, _ = parts.outer_step(
-            p, (z, shared.outer, z), d, outer=outer, structure=structure, members=members, blend=0.0
-        )
-        return shared._replace(params=structure.unflatten(z), outer=states)
 
     def restart(shared: Any, state: State) -> State:
         (x, structure), which = (

@@ -150,7 +150,14 @@ class Flights:
             return
         self._has_advised, period = True, rules.period * rules.fragments
         busy = min(statistics.fmean(x.ended - x.began for x in half) for half in halves) / pace
-        longest = min(max(x.ended - x.began for x in half) for half in halves) / pace
+        # On a link that cannot keep up, a flight queues for as long as the delay allows.
+        longest = (
+            min(
+                max(x.ended - (x.began if busy > rules.period else x.launched) for x in half)
+                for half in halves
+            )
+            / pace
+        )
         delay = max(math.ceil(SPARE * longest), rules.delay + 1)
         remedy = f"delay={delay} would be enough"
         if busy > rules.period or delay >= period:
