@@ -52,6 +52,8 @@ class Joint:
     its earlier updates. With a robust aggregator or `clip`, each site has one vote. Results depend on the
     timing.
 
+    With `jd.streaming_diloco`, each round exchanges one fragment, while the site takes `delay` more steps.
+
     With a key, everything in the folder that carries parameters, statistics or summaries is encrypted and
     authenticated. A message that was altered, replayed or written without the key is ignored and named.
 

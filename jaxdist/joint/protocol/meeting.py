@@ -57,6 +57,11 @@ class Meeting:
         self._is_verified = self._has_stored = False
         self._lines: set[str] = set()
 
+    @property
+    def has_steps(self) -> bool:
+        """A message without local steps gets no weight."""
+        return self._stamp.steps > 0
+
     def attend(self, due: float) -> Procedure[Round]:
         """Returns the record of the round, or `FORGOTTEN` if this site has lost touch; see `Waiting`."""
         rules, number = self._rules, self._number

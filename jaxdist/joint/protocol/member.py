@@ -300,7 +300,7 @@ class Member:
         summed = (meeting and meeting.summed) or (
             yield from recovery.sum_round(rules, number, record)
         )
-        yield requests.Release(number, counts=meeting is not None)
+        yield requests.Release(number, counts=meeting is not None and meeting.has_steps)
         if summed.fault:
             self._say(f"a message cannot be read: {summed.fault}")
         if summed.fault or self._differs(number, record, summed.sketch, meeting):

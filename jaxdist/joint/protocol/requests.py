@@ -92,7 +92,7 @@ class Announced(NamedTuple):
 
 
 class InBackground(NamedTuple):
-    """Starts a procedure that uses only the store, after the previous one has ended."""
+    """Starts a procedure that uses only the store, unless the previous one is still running."""
 
     procedure: Procedure[None]
 

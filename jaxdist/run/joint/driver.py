@@ -124,10 +124,7 @@ class Driver:
                 if isinstance(request, requests.Judge):
                     answer = self._evaluation.judge(*request)
                 elif isinstance(request, requests.InBackground):
-                    answer = self._wait("cleanup")
-                    self._tasks["cleanup"] = self._pool.submit(
-                        self._transport.run, request.procedure
-                    )
+                    answer = self._tidy(request.procedure)
                 else:
                     answer = self._transport.answer(request)
         except StopIteration as end:
@@ -138,6 +135,11 @@ class Driver:
             self._procedures[request.number] = request.procedure
             return type(request).__name__, [request.number]
         return type(request).__name__, request
+
+    def _tidy(self, procedure: requests.Procedure[None]) -> None:
+        if "cleanup" not in self._tasks or self._tasks["cleanup"].done():
+            self._wait("cleanup")
+            self._tasks["cleanup"] = self._pool.submit(self._transport.run, procedure)
 
     def _launch(self, number: int) -> None:
         context, procedure = contextvars.copy_context(), self._procedures.pop(number, None)

@@ -3,6 +3,7 @@
 import dataclasses
 from functools import partial
 
+import jax
 import jax.numpy as jnp
 import joint_jobs
 import numpy as np
@@ -13,10 +14,12 @@ import runs
 import jaxdist as jd
 from jaxdist.joint import message_metadata, sealing
 from jaxdist.joint.shared_folder import Shared
+from jaxdist.run.joint.outer_programs import outer_programs
+from jaxdist.run.joint.site_rules import route_facts
 
 pytestmark = pytest.mark.slow
 
-SHAPES, PERIOD, STEPS = {"a": (64, 70), "b": (5,)}, 4, 12
+SHAPES, PERIOD, STEPS = {"a": (64, 70), "b": (6,)}, 4, 12
 
 
 def targets(step, workers):
@@ -44,11 +47,14 @@ def streaming(delay, **options):
     return jd.streaming_diloco(inner, outer, period=PERIOD, fragments=2, delay=delay, **options)
 
 
-def reference(workers, delay, *, blend=None, weights=None, compressed=lambda x: x):
+def reference(
+    workers, delay, *, blend=None, weights=None, compressed=lambda x: x, again=lambda x: x
+):
     """Each array is a fragment."""
     result = {}
     for p, name in enumerate(SHAPES):
         x, z, momentum, error, sent = np.zeros((workers, *SHAPES[name])), 0.0, 0.0, 0.0, None
+        of_owner = 0.0
         for step in range(1, STEPS + 1):
             x = x - 0.3 / step * (x - targets(step - 1, workers)[name].mean(1, dtype=float))
             if (step + delay - 2 * (p + 1)) % PERIOD == 0:
@@ -56,7 +62,8 @@ def reference(workers, delay, *, blend=None, weights=None, compressed=lambda x: 
             if (step - 2 * (p + 1)) % PERIOD == 0 and sent is not None:
                 messages = np.stack([compressed(d) for d in z - sent + error])
                 error = z - sent + error - messages
-                momentum = 0.5 * momentum + np.average(messages, 0, weights)
+                mean = np.average(messages, 0, weights) + of_owner
+                of_owner, momentum = mean - again(mean), 0.5 * momentum + again(mean)
                 z = z - 0.7 * momentum
                 x = z + x - sent if blend is None else (1 - blend) * z + blend * x
         result[name] = z
@@ -131,6 +138,18 @@ def test_a_kill_with_messages_in_flight_changes_nothing_and_keeps_the_residual(t
     assert_models(results, reference(2, 3, compressed=lambda x: np.sign(x) * np.abs(x).mean()))
 
 
+def test_a_slice_is_compressed_again_with_the_feedback_of_its_owner(tmp_path):
+    made = experiment(streaming(1, merge="progress"), 2)
+    options = {"route": "exchange", "compressor": jd.compress.error_feedback(jd.compress.sign())}
+
+    def in_halves(x):
+        halves = x.reshape(2, -1)
+        return (np.sign(halves) * np.abs(halves).mean(1, keepdims=True)).reshape(x.shape)
+
+    results = joint_jobs.together(*(partial(train, tmp_path, made, i, **options) for i in range(2)))
+    assert_models(results, reference(2, 1, compressed=in_halves, again=in_halves))
+
+
 def test_a_late_site_reads_a_snapshot_of_which_each_site_has_stored_some_parts(tmp_path):
     made = experiment(streaming(1, merge="progress"), 3)
     site = partial(train, tmp_path, made, sites=3, initial_sites=2, wait_for_restart=False)
@@ -159,3 +178,28 @@ def test_the_ema_and_the_statistics_of_sites_are_those_of_one_launch(tmp_path):
         *(partial(train, tmp_path, made, i, route="exchange") for i in range(2))
     )
     assert_models(results, jd.train(made, tmp_path / "alone", say=lambda line: None).params)
+
+
+def test_slices_are_chosen_where_they_save_bytes_and_never_for_a_stored_training():
+    def slices(sites, size=2**20, known=(), reducer=None, **options):
+        outer = jd.diloco(optax.sgd(0.1), optax.sgd(1.0), period=2, reducer=reducer).outer_step
+        joint, shapes = (
+            jd.Joint("shared", site=0, sites=sites, **options),
+            jax.ShapeDtypeStruct((size,), "f"),
+        )
+        return route_facts(joint, outer, shapes, dict(known))["slices"]
+
+    assert [slices(n) for n in (2, 3, 4, 256)] == [0, 0, 4, 256]
+    assert slices(8, 100) == slices(8, known={"jobs": 8}) == slices(8, route="gather") == 0
+    assert slices(8, reducer=jd.robust.median()) == slices(8, compressor=jd.compress.int8()) == 0
+    with pytest.raises(jd.Refused, match='has the route "gather", and this site "exchange"'):
+        slices(8, known={"jobs": 8}, route="exchange")
+
+
+def test_no_device_holds_more_than_a_few_shares_of_a_message_in_slices():
+    params = [jax.ShapeDtypeStruct((8, 1024, 4096), jnp.float32)]
+    algorithm = jd.diloco(optax.sgd(0.1), optax.sgd(0.7), period=2)
+    trainer = jd.execute(algorithm, loss, workers=1, mesh=jd.make_mesh((1, 8), ("worker", "fsdp")))
+    message = jax.jit(outer_programs(trainer, jd.compress.int8(), slices=5).message)
+    memory = message.lower(trainer.abstract_state(params)).compile().memory_analysis()
+    assert memory.temp_size_in_bytes + memory.output_size_in_bytes < 4 * (4 * params[0].size / 8)
