@@ -102,6 +102,7 @@ def simulate(setting: Setting) -> tuple[float, float, float]:
     world, traffic = World(rules, kind=LinkedSite), []
     world.latency = setting.latency
     for site in world.sites:
+        assert isinstance(site, LinkedSite)
         site.setting, site.traffic, site.step_seconds = setting, traffic, setting.step_seconds
         site.start(after=world.draw.random() * setting.step_seconds)
     while len(times := world.sites[0].stepped_at) <= 3 * period + 1:

@@ -196,10 +196,15 @@ def test_slices_are_chosen_where_they_save_bytes_and_never_for_a_stored_training
         slices(8, known={"jobs": 8}, route="exchange")
 
 
-def test_no_device_holds_more_than_a_few_shares_of_a_message_in_slices():
+def test_the_memory_for_a_message_in_slices_falls_with_the_number_of_devices():
     params = [jax.ShapeDtypeStruct((8, 1024, 4096), jnp.float32)]
     algorithm = jd.diloco(optax.sgd(0.1), optax.sgd(0.7), period=2)
-    trainer = jd.execute(algorithm, loss, workers=1, mesh=jd.make_mesh((1, 8), ("worker", "fsdp")))
-    message = jax.jit(outer_programs(trainer, jd.compress.int8(), slices=5).message)
-    memory = message.lower(trainer.abstract_state(params)).compile().memory_analysis()
-    assert memory.temp_size_in_bytes + memory.output_size_in_bytes < 4 * (4 * params[0].size / 8)
+
+    def needed(devices):
+        mesh = jax.sharding.Mesh(np.array([jax.devices()[:devices]]), ("worker", "fsdp"))
+        trainer = jd.execute(algorithm, loss, workers=1, mesh=mesh)
+        message = jax.jit(outer_programs(trainer, jd.compress.int8(), slices=5).message)
+        memory = message.lower(trainer.abstract_state(params)).compile().memory_analysis()
+        return memory.temp_size_in_bytes + memory.output_size_in_bytes
+
+    assert needed(8) < 0.6 * needed(4)
