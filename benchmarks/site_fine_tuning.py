@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 
 from benchmarks.less_communication import corpus, flags
-from benchmarks.site_network import ROOT, Network, isolated
+from benchmarks.site_network import FAST_MEGABITS, ROOT, Network, isolated
 from jaxdist.errors import Refused
 
 SITES = 2
@@ -50,10 +50,11 @@ def train(network: Network, model: str, megabits: float, options: dict[str, Any]
         pinned = "taskset", "-c", ",".join(map(str, cores[site::SITES] or cores))
         mine = "--site", site, "--workdir", site, "--file", *files["train"][site:40:SITES]
         network.start(str(site), *pinned, *command, *mine)
-    network.wait(network.has_ended, seconds=600 + 60 * options["steps"])
-    return [
-        (network.records(f"{i}/metrics.jsonl"), network.peak_bytes[str(i)]) for i in range(SITES)
-    ]
+    steps, logs = options["steps"], [f"{site}/metrics.jsonl" for site in range(SITES)]
+    network.wait(lambda: all(len(network.records(x)) >= steps for x in logs), 600 + 60 * steps)
+    network.limit(FAST_MEGABITS)  # The final snapshot is not compressed, and would take minutes.
+    network.wait(network.has_ended, 1200)
+    return [(network.records(logs[i]), network.peak_bytes[str(i)]) for i in range(SITES)]
 
 
 def measure(
@@ -61,7 +62,7 @@ def measure(
     model: str = "HuggingFaceTB/SmolLM2-135M",
     megabits: float = 20.0,
     compress: str = "sign",
-    period: int = 60,
+    period: int = 40,
     fragments: int = 2,
     delay: int = 10,
     rounds: int = 2,
