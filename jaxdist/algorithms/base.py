@@ -95,6 +95,7 @@ class OuterStep(NamedTuple):
       fragments: the outer steps of the fragments of a streaming algorithm, which take turns within a period.
         This one then serves only a site that takes over the model of the others.
       delay: the steps from a fragment's `displacement` to its `step`.
+      merge: describes the `restart` of the fragments, so that sites can compare it.
     """
 
     period: int
@@ -113,6 +114,7 @@ class OuterStep(NamedTuple):
     weights: tuple[float, ...] | None = None
     fragments: tuple["OuterStep", ...] = ()
     delay: int = 0
+    merge: str = ""
 
     def lifted(self, lift: Callable[["OuterStep"], "OuterStep"]) -> "OuterStep":
         """Applies a wrapper's change to this outer step and to those of its fragments."""

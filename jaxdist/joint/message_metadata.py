@@ -46,14 +46,11 @@ def stored(shared: Shared, folder: str) -> list[int]:
     return sorted({*shared.numbers(folder, HEAD), *old})
 
 
-def write_head(shared: Shared, folder: str, number: int, head: Head) -> bool:
-    """Writes the header of a message. It returns False for a slice that another site has published."""
+def write_head(shared: Shared, folder: str, number: int, head: Head) -> None:
+    """Writes the header of a message. Of the sites that publish the same slice, the first one wins."""
     fields = {**head._asdict(), "stamp": head.stamp._asdict()}
-    name, data = f"{folder}/{number}{HEAD}", json.dumps(fields).encode()
-    if folder.startswith(SLICES):
-        return shared.create(name, data)
-    shared.write(name, data)
-    return True
+    write = shared.create if folder.startswith(SLICES) else shared.write
+    write(f"{folder}/{number}{HEAD}", json.dumps(fields).encode())
 
 
 def read_head(shared: Shared, folder: str, number: int) -> Head | None:

@@ -68,7 +68,7 @@ def write(
     *,
     assert_lock_held: Callable[[], None] = lambda: None,
     heartbeat: Callable[[], None] = lambda: None,
-) -> bool:
+) -> None:
     """Writes a message or a snapshot. This is safe in a thread, because it starts no XLA program.
 
     Args:
@@ -78,9 +78,6 @@ def write(
       message: the result of `ready`.
       assert_lock_held: raises an error if the shared folder has been removed or replaced.
       heartbeat: called whenever any process makes progress.
-
-    Returns:
-      False if it is a slice that another site has published first.
 
     Raises:
       NoRoom: a file was not written; in all processes.
@@ -107,20 +104,15 @@ def write(
         }
         array_files.write(shared, shares, codec=head.codec, heartbeat=others.tell)
 
-    is_first = False
-
     def commit() -> None:
-        nonlocal is_first
         assert_lock_held()
-        is_first = message_metadata.write_head(shared, folder, number, head)
+        message_metadata.write_head(shared, folder, number, head)
 
     fault = next(filter(None, others.collect(fault_of(arrays))), "")
     if coordinator.is_first() and not fault:
         fault = fault_of(commit)
-    fault, is_first = others.announce([fault, is_first])
-    if fault:
+    if fault := others.announce(fault):
         raise NoRoom(fault)
-    return is_first
 
 
 def read(

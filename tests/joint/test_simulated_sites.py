@@ -21,7 +21,8 @@ def check_weights(world, number, record):
         declared = world.sites[x.site].rules.weight
         applied[x.site] += x.weight
         if rules.is_lockstep or rules.has_votes:
-            wanted[x.site] = (declared or 1) if x.steps or not rules.is_streaming else 0
+            is_short = rules.is_streaming and any(y.steps > x.steps for y in record.deliveries)
+            wanted[x.site] = 0 if is_short else declared or 1
         elif declared or record.step < rules.steps:
             wanted[x.site] += (x.steps and (declared or x.steps)) / (
                 1 + (number - x.number) / rules.fragments

@@ -60,6 +60,7 @@ def site_steps(
         start=start,
         fragments=tuple(each),
         delay=turns.delay,
+        merge="progress" if keeps_progress else f"blend {blend:g}",
     )
 
 

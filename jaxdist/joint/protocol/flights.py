@@ -165,6 +165,9 @@ class Flights:
             remedy = (
                 f"that needs a compressor, or period={spacing * rules.fragments} with delay={delay}"
             )
+            remedy += " and steps that this period divides" * bool(
+                rules.steps % (spacing * rules.fragments)
+            )
         self._log(
             f"this site waits for {share:.0%} of its time, because an exchange takes as long as "
             f"{longest:.1f} of its steps: {remedy}, unless another site takes slower steps"

@@ -57,11 +57,6 @@ class Meeting:
         self._is_verified = self._has_stored = False
         self._lines: set[str] = set()
 
-    @property
-    def has_steps(self) -> bool:
-        """A message without local steps gets no weight."""
-        return self._stamp.steps > 0
-
     def attend(self, due: float) -> Procedure[Round]:
         """Returns the record of the round, or `FORGOTTEN` if this site has lost touch; see `Waiting`."""
         rules, number = self._rules, self._number
@@ -89,6 +84,9 @@ class Meeting:
         if rules.fragments > 1 and not rules.is_lockstep:
             counted = ((yield requests.Read(ROUNDS, number - rules.fragments)) or FORGOTTEN).counted
         inbox = Inbox(rules, number, before, version, self._log, counted)
+        if record and record.attempt and rules.has_feedback and rules.repeats_steps:
+            # A site that repeats a round needs the residual of its slices again.
+            yield from slices.Averaging(rules, number, record, self._say).reduce_mine(inbox)
         record = record or (yield from self._wait(inbox, Waiting(rules, number, inbox, due)))
         for place in record.ignored:
             inbox.name(place, f"site {record.by} found it invalid, or of another model")

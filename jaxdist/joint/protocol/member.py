@@ -86,6 +86,10 @@ class Member:
         self._flights.note_pace(self._training_seconds / max(step - self._step, 1))
         return (yield from self._advance(step, self._meet() if self._rules.round_seconds else None))
 
+    def keep_progress(self) -> None:
+        """Notes that the site has restored its unsent steps after catching up."""
+        self._position = self._position._replace(rejoined=0)
+
     def finish(self) -> Procedure[None]:
         """Says what has come of a training that is over, and tidies the shared folder."""
         yield from self._flights.cancel()
@@ -185,7 +189,7 @@ class Member:
         steps = step - position.start
         if rules.is_streaming:  # Each step is in one message of every fragment, which share it.
             step = rules.applied_at(number) - rules.delay
-            since = -(-max(step - position.rejoined, 0) // rules.fragments)
+            since = max(step - position.rejoined, 0) // rules.fragments
             steps = min(since, rules.period) if position.rejoined else rules.period
         if self._is_away and not rules.is_lockstep:
             self._is_away = False
@@ -300,7 +304,8 @@ class Member:
         summed = (meeting and meeting.summed) or (
             yield from recovery.sum_round(rules, number, record)
         )
-        yield requests.Release(number, counts=meeting is not None and meeting.has_steps)
+        is_unused = any(x[:2] == (rules.site, number) and not x.weight for x in record.deliveries)
+        yield requests.Release(number, counts=meeting is not None and not is_unused)
         if summed.fault:
             self._say(f"a message cannot be read: {summed.fault}")
         if summed.fault or self._differs(number, record, summed.sketch, meeting):

@@ -27,6 +27,7 @@ class Rules(NamedTuple):
       snapshot_parts: the number of parts of a snapshot, which several sites store; 0 if one stores it all.
       saves_outer: whether the checkpoints of this site have the outer state.
       has_statistics: whether messages have batch statistics, which are outdated after a delay.
+      has_feedback: whether messages and slices are compressed with error feedback.
     """
 
     site: int
@@ -54,6 +55,7 @@ class Rules(NamedTuple):
     initial_sites: int | None = None
     saves_outer: bool = True
     has_statistics: bool = False
+    has_feedback: bool = False
 
     @property
     def is_lockstep(self) -> bool:

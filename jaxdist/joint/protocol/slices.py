@@ -43,7 +43,7 @@ class Averaging:
         rules, number, plan = self._rules, self._number, self._plan
         missing, deaths, dead = {*range(rules.slices)}, Deaths(rules), set[int]()
         began = yield requests.Now()
-        if not (yield from self._reduce(inbox, {x for x in missing if not self._rank(x, dead)})):
+        if not (yield from self.reduce_mine(inbox)):
             return False
         done, pauses = (yield requests.Now()), poll_intervals(*rules.pauses)
         patience = max(2 * (done - began + writing_seconds), 2 * rules.pauses[1])
@@ -74,6 +74,12 @@ class Averaging:
                 if not (yield from self._reduce(inbox, {min(late)})):
                     return False
             yield from requests.pause(0.0 if late else next(pauses))
+
+    def reduce_mine(self, inbox: Inbox) -> Procedure[bool]:
+        """Averages the slices that this site owns, and returns whether all messages were valid."""
+        return self._reduce(
+            inbox, {x for x in range(self._rules.slices) if not self._rank(x, set())}
+        )
 
     def _line(self, part: int, dead: set[int]) -> list[int]:
         """The owner of a slice, and then the sites that take it over, in order."""

@@ -32,8 +32,10 @@ def of_round(
     declared = {site: x.weight or 1.0 for (site, _), x in counting.items()}
     if rules.is_lockstep:  # Equal weights are exactly 1, so that they add no rounding.
         largest = max(declared.values())
+        # A fragment with fewer steps, from a site that has just returned, would shorten the outer step.
+        least = max(x.steps for x in counting.values()) if rules.is_streaming else 0
         return {
-            place: declared[place[0]] / largest if x.steps or not rules.is_streaming else 0.0
+            place: declared[place[0]] / largest if x.steps >= least else 0.0
             for place, x in counting.items()
         }
     claims = {
@@ -74,7 +76,7 @@ def totals_after(
     """The totals of all sites after a round."""
     sums, whole = [*before], sum(weights.values())
     for (site, n), stamp in counting.items():
-        if stamp.steps:
+        if stamp.steps and weights[site, n]:
             old = sums[site]
             sums[site] = Totals(
                 rounds=before[site].rounds + 1,

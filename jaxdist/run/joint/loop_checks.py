@@ -8,8 +8,10 @@ import jax.numpy as jnp
 import optax
 
 from jaxdist import keys
-from jaxdist.adapter.leaves import is_instance
-from jaxdist.adapter.structure import flatten
+from jaxdist.adapter.leaves import is_instance, text_of
+from jaxdist.adapter.roles import Untrained
+from jaxdist.adapter.split_model import entries_of, split
+from jaxdist.adapter.structure import Role, flatten
 from jaxdist.algorithms.base import Algorithm, State
 from jaxdist.errors import Refused
 from jaxdist.execution import program
@@ -17,8 +19,10 @@ from jaxdist.execution.checks import check_algorithm
 from jaxdist.execution.trainer import Trainer
 from jaxdist.joint import agreement, checks
 from jaxdist.joint.settings import Joint
+from jaxdist.run.joint import sketches
 from jaxdist.run.record import digests
 from jaxdist.storage import paths
+from jaxdist.type_aliases import Log
 
 EXAMPLE = "jd.diloco(optax.identity(), optax.sgd(0.7, momentum=0.5), period=100)"
 
@@ -96,4 +100,33 @@ def check_folder(root: Path, step: int) -> None:
         raise Refused(
             f"step={step}, but {root} holds no training to resume: mount its disk, or bring it back; to "
             "begin a new training from this model, write step=0"
+        )
+
+
+def warn_of_half_precision(params: Any, log: Log) -> None:
+    """The outer state has the dtype of the parameters."""
+    if narrow := [x.dtype for x in jax.tree.leaves(params) if x.dtype.itemsize < 4]:
+        log(
+            f"warning: the outer optimizer works in {narrow[0]}, which rounds small outer steps away; hand "
+            "over float32 master weights"
+        )
+
+
+def frozen_sketches(model: Any, untrained: Untrained) -> dict[str, list[float]]:
+    """Sketches the frozen floating-point arrays of a model, by their paths."""
+    return {
+        text_of(entry.path): sketches.sketch_of_array(x)
+        for entry, x in entries_of(split(model, untrained))
+        if entry.role == Role.FROZEN and x.size and jnp.issubdtype(x.dtype, jnp.inexact)
+    }
+
+
+def check_frozen(before: sketches.Sketches, model: Any, untrained: Untrained) -> None:
+    """Rejects a loop that changes an array which is never sent."""
+    if before and (
+        names := sketches.differing(before, frozen_sketches(model, untrained), same=1e-6)
+    ):
+        raise Refused(
+            f"the loop has changed {names[0]}, which is frozen and not sent, so the sites would end with "
+            "different models: give it optax.set_to_zero(), or leave it out of frozen="
         )

@@ -7,21 +7,22 @@ import optax
 
 from jaxdist.adapter.leaves import is_box, is_instance
 from jaxdist.algorithms.local_updates.client_optimizer_state import INJECTED
+from jaxdist.processes.global_arrays import whole_array
 
 
-def shift_schedules(opt_state: Any, steps: int) -> tuple[Any, bool]:
-    """Adds steps to the counts of optax's schedules; an `nnx.Optimizer` is updated in place.
+def shift_schedules(opt_state: Any, step: int, later: int) -> tuple[Any, str]:
+    """Moves the counts of optax's schedules to another step; an `nnx.Optimizer` is updated in place.
 
     A count that belongs to moments, as that of Adam does, stays as it is.
 
     Returns:
-      The state, and whether all schedules have moved. Those inside `optax.MultiSteps` do not count steps.
+      The state, and why a schedule may be wrong; empty if there is no such reason.
 
-    >>> (adam, schedule), _ = shift_schedules(optax.adam(lambda count: 0.1).init(1.0), 5)
+    >>> (adam, schedule), _ = shift_schedules(optax.adam(lambda count: 0.1).init(1.0), 0, 5)
     >>> int(adam.count), int(schedule.count)
     (0, 5)
     """
-    is_complete = True
+    steps, counts, doubts = later - step, [], ["got no opt_state"] * (opt_state is None)
 
     def added(count: Any) -> Any:
         if not is_box(count):
@@ -30,21 +31,29 @@ def shift_schedules(opt_state: Any, steps: int) -> tuple[Any, bool]:
         return count
 
     def shifted(node: Any) -> Any:
-        nonlocal is_complete
         if is_instance(node, "flax.nnx", "Optimizer"):
             added(node.step)
             shifted(node.opt_state)
             return node
         if isinstance(node, optax.MultiStepsState):
-            is_complete &= not any(map(_is_schedule, jax.tree.leaves(node, _is_schedule)))
+            if any(map(_is_schedule, jax.tree.leaves(node, _is_schedule))):
+                doubts.append("does not know the steps of MultiSteps")
             return node
         if _is_schedule(node):
+            counts.extend(int(whole_array(x).max()) for x in jax.tree.leaves(node.count))
             node = node._replace(count=added(node.count))
         if is_box(node) or jax.tree_util.all_leaves([node]):
             return node
         return jax.tree.map(shifted, node, is_leaf=lambda x: x is not node)
 
-    return shifted(opt_state), is_complete
+    moved = shifted(opt_state)
+    doubts += [
+        f"has added {steps} to a count that was {x} at step {step}" for x in counts if x != step
+    ]
+    doubts += ["sees no separate count of a schedule"] * (
+        bool(jax.tree.leaves(opt_state)) and not counts
+    )
+    return moved, next(iter(doubts), "")
 
 
 def _is_schedule(node: Any) -> bool:

@@ -143,8 +143,15 @@ class Site:
             state = self._open(model)
             state, outcome = self._exchange.join(state, 0, lambda: False)
             arrays = self._conclude(state, outcome)
-            if self._is_in_round(outcome.step):
+            # The last call of a training that has been extended has returned the global model.
+            is_global = self._rules.is_streaming and self._is_extended and self.step == outcome.step
+            if self._is_in_round(outcome.step) and not is_global:
+                self._exchange.keep_progress()
                 return self._continue_at(self.step, model, opt_state)
+            if self._rules.is_streaming and self.step and not self.is_done:
+                self._log(
+                    "this loop loses the local steps that it had not sent, at most a period of them"
+                )
             model = self._model.write(arrays, model)
         return self._continue_at(outcome.step, model, opt_state)
 
@@ -189,6 +196,8 @@ class Site:
         if self._exchange.is_due(step):
             flat = loop_model.arrays_of(model)
             with self._exchanging():
+                if not self.metrics or step == self._rules.steps:
+                    loop_checks.check_frozen(self._frozen, model, self._untrained)
                 state = self._model.insert(self._model.read(flat), state, step)
                 state, outcome = self._exchange.after_step(state, step, lambda: False)
                 if self._workdir is not None and outcome.metrics:
@@ -238,6 +247,12 @@ class Site:
         for warning in checks.warnings_of(joint, self._algorithm):
             self._log(warning)
 
+        if step and self._rules.has_feedback and workdir is None:
+            self._log(
+                "warning: the residual of error feedback is lost; to keep it, write jd.Site(..., workdir=...)"
+            )
+        self._frozen = loop_checks.frozen_sketches(model, self._untrained)
+        loop_checks.warn_of_half_precision(shapes, self._log)
         shared, state = joint_record.open_shared_folder(joint), with_frozen(state, {})
         self._model = loop_model.LoopModel(trainer, flat, state)
         self._initial, position = InitialModel(shared, joint.site, workdir, context), Position()
@@ -248,6 +263,7 @@ class Site:
             state = self._model.restart(initial, params)
         else:
             position = Position(is_lost=True)
+        self._is_extended = position.is_lost  # The initial model is removed at the end.
         self._exchange = SiteExchange(
             joint, self._rules, position, trainer, context, shared=shared, evaluation=NoEvaluation()
         )
@@ -295,20 +311,24 @@ class Site:
 
     def _is_in_round(self, start: int) -> bool:
         """Whether the restored model has only taken local steps since the newest exchange."""
-        if self.is_done or self._joint.round_seconds or self.step <= start:
+        rules = self._rules
+        if self.is_done or rules.round_seconds or self.step < start + (not rules.is_streaming):
+            return False
+        if (
+            start and rules.delay >= rules.period
+        ):  # The merge would need the fragments as they were sent.
             return False
         return not self._first_due(range(start + 1, self.step + 1))
 
     def _continue_at(self, step: int, model: Any, opt_state: Any) -> Any:
         if step != self.step:
             with jax.transfer_guard("allow"):
-                opt_state, is_complete = shift_schedules(opt_state, step - self.step)
-            if not (self.is_done or self._has_warned) and (opt_state is None or not is_complete):
+                opt_state, doubt = shift_schedules(opt_state, self.step, step)
+            if doubt and not (self.is_done or self._has_warned):
                 self._has_warned = True
-                why = "got no opt_state" if is_complete else "does not know the steps of MultiSteps"
                 self._log(
-                    f"warning: the loop continues at step {step} instead of {self.step}, but the schedules "
-                    f"in its optimizer do not, because jd.Site {why}; compute them from site.step"
+                    f"warning: the loop continues at step {step} instead of {self.step}, but any schedules "
+                    f"in its optimizer may not, because jd.Site {doubt}; compute them from site.step"
                 )
             self.step = step
         return model if opt_state is None else (model, opt_state)

@@ -2,12 +2,15 @@
 
 import concurrent.futures
 import contextvars
+import itertools
 import time
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
+
+import numpy as np
 
 from jaxdist.errors import Refused
 from jaxdist.joint import host_arrays, messages
@@ -20,7 +23,7 @@ from jaxdist.joint.shared_folder import Shared
 from jaxdist.plan.job import bytes_of
 from jaxdist.run.context import RunContext
 from jaxdist.run.joint.message_programs import Message
-from jaxdist.run.joint.slicing import SliceFormat, SliceMean
+from jaxdist.run.joint.slicing import SliceFormat, SliceMean, errors_like
 from jaxdist.type_aliases import PyTree
 
 SLICES_AT_ONCE = 16  # The owner of a slice holds those of so many messages.
@@ -35,9 +38,9 @@ class Mail:
       outgoing: the slices of that message.
       stamp: the metadata with which this process has sent it; None if it has not.
       fetched: whole messages that were read.
-      plan: the version of the plan that `slices` and `errors` belong to.
+      plan: the version of the plan that `slices` and `offered` belong to.
       slices: the published slices that were read.
-      errors: what the compression has lost of the slices that this site has published.
+      offered: with error feedback, each slice that this site has computed, and what its compression lost.
     """
 
     message: Any = None
@@ -46,7 +49,7 @@ class Mail:
     fetched: dict[MessageId, tuple[HostArrays, Metadata]] = field(default_factory=dict)
     plan: str = ""
     slices: dict[int, HostArrays] = field(default_factory=dict)
-    errors: dict[int, Any] = field(default_factory=dict)
+    offered: dict[int, tuple[HostArrays, HostArrays]] = field(default_factory=dict)
     read_bytes: int = 0
     published_bytes: int = 0
 
@@ -60,6 +63,7 @@ class Mailbox:
 
     Attributes:
       rounds: the mail of each open round. Only one thread at a time works on a round.
+      errors: the residual of the second compression, by fragment and slice.
     """
 
     def __init__(
@@ -73,7 +77,7 @@ class Mailbox:
         self.rounds: dict[int, Mail] = defaultdict(Mail)
         self._rules, self._shared, self._context = rules, shared, context
         self._like, self._slice_format = like, slice_format
-        self._errors: dict[int, dict[int, Any]] = {}  # Those of `Mail`, by fragment.
+        self.errors: dict[int, dict[int, HostArrays]] = {}
 
     def send(self, number: int, stamp: Sequence[Any], other: int | None) -> Metadata:
         """Writes the message. A link carries both directions at once, so another is read meanwhile."""
@@ -171,12 +175,12 @@ class Mailbox:
                 if stamp is None or stamp.token != update.token:
                     return Summed(stamps=stamps)
                 mean.add(arrays, update.weight)
-        errors = self._errors.get(self._rules.fragment_of(number), {}).get(part, {})
+        errors = self.errors.get(self._rules.fragment_of(number), {}).get(part, {})
         arrays, errors = mean.result(errors, number, part)
         ready = messages.ready((), Metadata(version), {part: arrays})
         mail.published_bytes += size
-        if self.writer(f"{SLICES}/{number}/{attempt}", part, ready)():
-            mail.errors[part] = errors
+        self.writer(f"{SLICES}/{number}/{attempt}", part, ready)()
+        mail.offered |= {part: (arrays, errors)} if errors else {}
         return Summed(stamps=stamps)
 
     def fetch_slices(self, number: int, attempt: int, version: str, parts: Sequence[int]) -> Summed:
@@ -201,13 +205,25 @@ class Mailbox:
 
     def _of_plan(self, number: int, version: str) -> Mail:
         if (mail := self.rounds[number]).plan != version:
-            mail.plan, mail.slices, mail.errors = version, {}, {}
+            mail.plan, mail.slices, mail.offered = version, {}, {}
         return mail
 
-    def release(self, number: int) -> None:
-        """Frees the arrays of a round."""
-        if errors := self.rounds.pop(number, Mail()).errors:
-            self._errors[self._rules.fragment_of(number)] = errors
+    def release(self, number: int, is_applied: bool) -> None:
+        """Frees a round. The residual of a slice stays as it is if another site has published it first."""
+        mail, fragment = self.rounds.pop(number, Mail()), self._rules.fragment_of(number)
+        before = self.errors.get(fragment, {})
+        if mail.offered and len(mail.slices) == self._rules.slices and is_applied:
+            self.errors[fragment] = {
+                part: left
+                if _is_same(mine, mail.slices[part])
+                else before.get(part) or _zeros_like(left)
+                for part, (mine, left) in mail.offered.items()
+            }
+
+    def errors_like(self, fragment: int) -> PyTree:
+        """The shapes of the `errors` of all slices of a fragment."""
+        number = next(n for n in itertools.count(1) if self._rules.fragment_of(n) == fragment)
+        return errors_like(self._like(number).mean, self._slice_format(number))
 
     def read(
         self, sources: Sequence[messages.Source], like: PyTree
@@ -223,10 +239,25 @@ class Mailbox:
         """See `messages.read`."""
         return messages.read(self._shared, folder, number, like, heartbeat=self._context.heartbeat)
 
-    def writer(self, folder: str, number: int, ready: messages.Ready) -> Callable[[], bool]:
+    def writer(self, folder: str, number: int, ready: messages.Ready) -> Callable[[], None]:
         """The function that writes a message, a slice or a snapshot."""
         watch = {
             "assert_lock_held": self._context.assert_lock_held,
             "heartbeat": self._context.heartbeat,
         }
         return partial(messages.write, self._shared, folder, number, ready, **watch)
+
+
+def _is_same(first: HostArrays, second: HostArrays) -> bool:
+    return all(
+        block.tobytes() == second[name].blocks[box].tobytes()
+        for name, x in first.items()
+        for box, block in x.blocks.items()
+    )
+
+
+def _zeros_like(arrays: HostArrays) -> HostArrays:
+    return {
+        name: x._replace(blocks={box: np.zeros_like(b) for box, b in x.blocks.items()})
+        for name, x in arrays.items()
+    }

@@ -121,7 +121,7 @@ class SiteArrays:
 
     def release(self, number: int, counts: bool) -> None:
         """Frees the messages of a round."""
-        self.mailbox.release(number)
+        self.mailbox.release(number, is_applied=bool(self._summed) and self._summed[0] == number)
         if (residual := self._next_residuals.pop(number, None)) is not None and counts:
             self.residuals[self._rules.fragment_of(number)] = residual
 

@@ -8,7 +8,6 @@ import jax
 import numpy as np
 
 from jaxdist.algorithms.base import State
-from jaxdist.compress import Feedback
 from jaxdist.errors import NoRoom, Refused
 from jaxdist.execution.trainer import Trainer
 from jaxdist.features.partitioned_algorithm import WithStatistics
@@ -84,7 +83,6 @@ class SiteExchange:
         assert outer is not None, "see check_joint"
         rules = site_rules.with_route(rules, agreement.opened(shared.root, shared.key)[1])
         self._rules, self._context, self._position = rules, context, position
-        self._has_feedback = isinstance(joint.compressor, Feedback)
         make = partial(
             outer_programs, trainer, joint.compressor, weights=weights, slices=rules.slices
         )
@@ -115,11 +113,15 @@ class SiteExchange:
             self._member = Member(
                 self._rules._replace(has_statistics=True), self._position, self._context.log
             )
-        if self._has_feedback and (
+        if self._rules.has_feedback and (
             at := step if self._rules.saves_outer else residual_files.newest(self._context)
         ):
             residual_files.read(self._arrays, at, self._context)
         return self._run(self._member.join(step), state, step, stop)
+
+    def keep_progress(self) -> None:
+        """See `Member.keep_progress`."""
+        self._member.keep_progress()
 
     def is_due(self, step: int) -> bool:
         """Whether to call `after_step`; ask once after each call of the compiled step."""
@@ -133,7 +135,7 @@ class SiteExchange:
 
     def store_residual(self, step: int) -> None:
         """Writes the residual of error feedback, if there is one, for a checkpoint of this step."""
-        if self._has_feedback:
+        if self._rules.has_feedback:
             residual_files.write(
                 self._arrays,
                 step,

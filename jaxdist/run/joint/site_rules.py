@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 
 from jaxdist.algorithms.base import OuterStep
+from jaxdist.compress import Feedback
 from jaxdist.errors import Refused
 from jaxdist.joint import checks, transport
 from jaxdist.joint.protocol.rules import Position, Rules
@@ -89,6 +90,7 @@ def rules_for(
         folder=str(joint.root),
         fragments=fragments,
         delay=outer.delay,
+        has_feedback=isinstance(joint.compressor, Feedback),
         wait_for_restart=joint.wait_for_restart,
         initial_sites=joint.initial_sites,
     )
@@ -124,6 +126,7 @@ def route_facts(
     facts = {
         "fragments": len(outer.fragments),
         "delay": outer.delay,
+        "merge": outer.merge,
         SLICES: slices,
         SNAPSHOT_PARTS: parts,
     }

@@ -38,10 +38,15 @@ def sketches_of(state: State, *, is_initial: bool) -> dict[str, list[float]]:
             i: (x, has_workers) for i, x in each if x is not None and layout.entries[i].is_plain
         }
     return {
-        text_of(layout.entries[i].path): whole_array(_sketch(x, has_workers)).tolist()
+        text_of(layout.entries[i].path): sketch_of_array(x, has_workers=has_workers)
         for i, (x, has_workers) in arrays.items()
         if x is not None and x.size and not is_key(x)
     }
+
+
+def sketch_of_array(x: jax.Array, *, has_workers: bool = False) -> list[float]:
+    """The sketch of one array, or of the first worker's."""
+    return whole_array(_sketch(x, has_workers)).tolist()
 
 
 def sketch_of_trained(x: jax.Array) -> jax.Array:

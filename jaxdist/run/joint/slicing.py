@@ -136,12 +136,26 @@ class SliceFormat(NamedTuple):
     seed: int
 
 
+def errors_like(like: list[PyTree], form: SliceFormat) -> list[jax.ShapeDtypeStruct]:
+    """The shapes of what a second compression loses of a message, in slices."""
+    firsts = (max(jax.tree.leaves(entry), key=lambda x: x.size) for entry in like)
+    return [
+        jax.ShapeDtypeStruct(
+            (*x.shape[:2], *row.shape), np.promote_types(row.dtype, "f"), sharding=x.sharding
+        )
+        for x, row in zip(firsts, form.rows, strict=False)
+    ]
+
+
 class SliceMean:
     """The weighted mean of one slice of several messages, each of which is like `like`."""
 
     def __init__(self, like: list[PyTree], form: SliceFormat) -> None:
         self._form, self._weight, self._shapes = form, 0.0, host_arrays.shapes_of(like)
         self._compressor = form.how.compressor if isinstance(form.how, Feedback) else form.how
+        self._errors = host_arrays.shapes_of(
+            errors_like(like, form) if isinstance(form.how, Feedback) else []
+        )
         names = iter(self._shapes)
         # An empty array is not stored, and stands for itself in place of its name.
         self._entries = jax.tree.map(lambda x: next(names) if x.size else x, like)
@@ -160,34 +174,37 @@ class SliceMean:
                     x = weight * x.astype(np.promote_types(x.dtype, np.float32), copy=False)
                     self._totals[i, rows] = np.add(self._totals.get((i, rows), 0), x, out=x)
 
-    def result(
-        self, errors: dict[Any, np.ndarray], *seeds: int
-    ) -> tuple[HostArrays, dict[Any, np.ndarray]]:
+    def result(self, errors: HostArrays, *seeds: int) -> tuple[HostArrays, HostArrays]:
         """The mean in the format of a slice, and the next `errors` of its compression, with feedback."""
-        how, blocks, left = self._form.how, {name: {} for name in self._shapes}, {}
+        how = self._form.how
+        blocks, left = ({name: {} for name in x} for x in (self._shapes, self._errors))
         for (i, rows), total in self._totals.items():
             payload = mean = total / self._weight
             if i < len(self._form.rows):
-                if isinstance(how, Feedback):
-                    mean += how.decay * errors.get((i, rows), 0)
+                if isinstance(how, Feedback) and f"[{i}]" in errors:
+                    mean += how.decay * _block(errors, rows, f"[{i}]")
                 draw = np.random.default_rng([self._form.seed % 2**64, *seeds, i])
                 bits = draw.integers(2**32, size=(rows[1], 1, 2), dtype=np.uint32)[rows[0] :]
                 payload = _encoded(
                     self._compressor, *_on_host((bits, mean.astype(self._form.rows[i].dtype)))
                 )
-                if isinstance(how, Feedback):
-                    left[i, rows] = mean - self._decode(i, payload)
+                if f"[{i}]" in left:
+                    left[f"[{i}]"][_box(rows, mean)] = mean - self._decode(i, payload)
             for name, x in zip(*map(jax.tree.leaves, (self._entries[i], payload)), strict=True):
                 if isinstance(name, str):
                     blocks[name][_box(rows, x)] = np.asarray(x, self._shapes[name].dtype)
-        return {
-            k: HostArray(host_arrays.with_slices(x, 1), blocks[k]) for k, x in self._shapes.items()
-        }, left
+        return _as_slice(self._shapes, blocks), _as_slice(self._errors, left)
 
     def _decode(self, i: int, payload: PyTree) -> np.ndarray:
         if i >= len(self._form.rows):
             return payload
         return np.asarray(_decoded(self._compressor, self._form.rows[i], _on_host(payload)))
+
+
+def _as_slice(shapes: dict[str, jax.ShapeDtypeStruct], blocks: dict[str, Any]) -> HostArrays:
+    return {
+        name: HostArray(host_arrays.with_slices(x, 1), blocks[name]) for name, x in shapes.items()
+    }
 
 
 def _box(rows: tuple[int, int], like: Any) -> tuple[tuple[int, int], ...]:

@@ -122,23 +122,26 @@ def test_sites_with_other_devices_and_weights_average_sealed_slices(
     assert [*(tmp_path / "shared").glob("slices/*/1/1.head")]
 
 
+def killed_and_resumed(site, made):
+    lines, dying = [], jd.Callback(lambda *given, **more: joint_jobs.stops(), every=8)
+    with pytest.raises(joint_jobs.Stopped):
+        site(dataclasses.replace(made, callbacks=[dying]), 1)
+    params = site(made, 1, lines=lines)
+    assert any(line.startswith("resuming: step 5") for line in lines)
+    return params
+
+
 def test_a_kill_with_messages_in_flight_changes_nothing_and_keeps_the_residual(tmp_path):
     made = experiment(streaming(3, merge="progress"), 2)
     site = partial(train, tmp_path, compressor=jd.compress.error_feedback(jd.compress.sign()))
-    lines = []
-
-    def killed_and_resumed():
-        dying = jd.Callback(lambda *given, **more: joint_jobs.stops(), every=8)
-        with pytest.raises(joint_jobs.Stopped):
-            site(dataclasses.replace(made, callbacks=[dying]), 1)
-        return site(made, 1, lines=lines)
-
-    results = joint_jobs.together(partial(site, made, 0), killed_and_resumed)
-    assert any(line.startswith("resuming: step 5") for line in lines)
+    results = joint_jobs.together(partial(site, made, 0), partial(killed_and_resumed, site, made))
     assert_models(results, reference(2, 3, compressed=lambda x: np.sign(x) * np.abs(x).mean()))
 
 
-def test_a_slice_is_compressed_again_with_the_feedback_of_its_owner(tmp_path):
+def test_a_slice_is_compressed_again_with_the_feedback_of_its_owner_also_across_a_kill(
+    tmp_path, monkeypatch
+):
+    monkeypatch.setattr("jaxdist.joint.transport.pauses", lambda root: (0.02, 30.0))  # No takeover.
     made = experiment(streaming(1, merge="progress"), 2)
     options = {"route": "exchange", "compressor": jd.compress.error_feedback(jd.compress.sign())}
 
@@ -146,7 +149,8 @@ def test_a_slice_is_compressed_again_with_the_feedback_of_its_owner(tmp_path):
         halves = x.reshape(2, -1)
         return (np.sign(halves) * np.abs(halves).mean(1, keepdims=True)).reshape(x.shape)
 
-    results = joint_jobs.together(*(partial(train, tmp_path, made, i, **options) for i in range(2)))
+    site = partial(train, tmp_path, **options)
+    results = joint_jobs.together(partial(site, made, 0), partial(killed_and_resumed, site, made))
     assert_models(results, reference(2, 1, compressed=in_halves, again=in_halves))
 
 

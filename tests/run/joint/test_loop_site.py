@@ -241,11 +241,16 @@ def test_linen_statistics_are_averaged_and_counters_are_not(tmp_path):
 def test_schedules_move_and_the_count_of_adam_does_not():
     net, rate = Net(), lambda count: 1.0 * count
     optimizer = nnx.Optimizer(net, optax.inject_hyperparams(optax.adam)(rate), wrt=nnx.Param)
-    assert shift_schedules(shift_schedules(optimizer, 9)[0], -2) == (optimizer, True)
+    assert shift_schedules(shift_schedules(optimizer, 0, 9)[0], 9, 7) == (optimizer, "")
     nnx.jit(lambda x, net: x.update(net, nnx.state(net, nnx.Param)))(optimizer, net)
     np.testing.assert_allclose(net.w[...], 1 - 7, rtol=1e-4)  # Adam's first step is its rate.
     assert int(optimizer.step[...]) == 8
-    assert not shift_schedules(optax.MultiSteps(optax.sgd(rate), 2).init(START), 4)[1]
+    for unknown, doubt in [
+        (optax.MultiSteps(optax.sgd(rate), 2), "MultiSteps"),
+        (optax.sgd(rate), "was 0 at step 2"),
+        (optax.contrib.prodigy(rate), "no separate count"),
+    ]:
+        assert doubt in shift_schedules(unknown.init(START), 2, 4)[1]
 
 
 def test_a_site_that_differs_is_rejected_in_one_line(tmp_path):
@@ -269,7 +274,7 @@ def test_a_site_that_differs_is_rejected_in_one_line(tmp_path):
     assert not (tmp_path / "disk").exists()
     with site() as last:
         last.join(START)
-    assert "continues at step 2 instead of 0, but the schedules" in lines[-1]
+    assert "continues at step 2 instead of 0, but any schedules" in lines[-1]
 
 
 @pytest.mark.slow
@@ -339,3 +344,18 @@ print([x.addressable_data(0).item() for x in params.values()])
 def test_the_processes_of_a_loop_are_one_site(tmp_path):
     outputs = runs.together(PROCESSES, FOLDER=str(tmp_path))
     assert [json.loads(out.splitlines()[-1]) for out, _ in outputs] == [[25, 25], [25, 50]]
+
+
+def test_a_loop_that_changes_a_frozen_array_is_stopped(tmp_path):
+    with pytest.raises(jd.Refused, match="has changed b, which is frozen"):
+        loop(site_in(tmp_path, frozen="b"))
+
+
+def test_a_streaming_loop_keeps_its_unsent_steps_or_says_that_it_loses_them(tmp_path):
+    saved, lines = {}, []
+    site = partial(site_in, algorithm=streaming(), steps=8, log=lines.append)
+    loop(site(tmp_path / "killed"), saved=saved, dies_at=4)
+    loop(site(tmp_path / "killed"), saved=saved, step=3, dies_at=4)
+    assert sum("loses the local steps" in line for line in lines) == 1
+    resumed = loop(site(tmp_path / "killed"), saved=saved, step=4)
+    jax.tree.map(np.testing.assert_array_equal, resumed, loop(site(tmp_path / "whole")))
