@@ -49,7 +49,8 @@ def isolated(function: Callable[..., Any], **options: Any) -> Any:
     Raises:
       Refused: the namespaces cannot be made, or the function has failed.
     """
-    command = ["unshare", "--net", "--uts", "--pid", "--mount-proc", "--kill-child"]
+    command = ["setpriv", "--pdeathsig", "KILL"]
+    command += ["unshare", "--net", "--uts", "--pid", "--mount-proc", "--kill-child"]
     try:
         subprocess.run([*command, "tc", "qdisc"], check=True, capture_output=True)
     except (OSError, subprocess.CalledProcessError):
