@@ -372,7 +372,10 @@ class Site:
         before = self.next if is_replay else self.outer
         value, self.drift = before[self.fragment] * rules.keeps_outer + mean + self.drift, 0.0
         self.next = replaced(before, self.fragment, value)
-        return summed._replace(sketch=[TOLERANCE, *self.next])
+        return summed._replace(sketch=() if rules.delay else [TOLERANCE, *self.next])
+
+    def Sketch(self):
+        return [TOLERANCE, *self.outer]
 
     def Release(self, number, counts):
         self.memory.pop(number, None)

@@ -21,7 +21,10 @@ def check_weights(world, number, record):
         declared = world.sites[x.site].rules.weight
         applied[x.site] += x.weight
         if rules.is_lockstep or rules.has_votes:
-            is_short = rules.is_streaming and any(y.steps > x.steps for y in record.deliveries)
+            is_short = (
+                rules.is_streaming
+                and sum(y.steps > x.steps for y in record.deliveries) >= rules.min_sites
+            )
             wanted[x.site] = 0 if is_short else declared or 1
         elif declared or record.step < rules.steps:
             wanted[x.site] += (x.steps and (declared or x.steps)) / (
@@ -42,7 +45,10 @@ def check_records(world):
         assert len({x.site for x in record.deliveries}) >= rules.min_sites, "below the minimum"
         steps.update((x.site, x.step - k) for x in record.deliveries for k in range(x.steps))
         assert max(steps.values(), default=1) == 1, "counted twice"
-        check_weights(world, number, record)
+        if not record.is_void:
+            check_weights(world, number, record)
+            trained = {x.site for x in record.deliveries if x.weight and x.steps}
+            assert len(trained) >= rules.min_sites or not rules.is_streaming, "below the minimum"
         total = sum(x.weight * world.sent[x.token].value for x in record.deliveries)
         mean = total / (sum(x.weight for x in record.deliveries) or 1)
         p = rules.fragment_of(number)

@@ -171,3 +171,12 @@ def test_a_training_grows_from_two_sites_to_five_and_shrinks():
     assert [n for n, _ in itertools.groupby(map(len, members(world.run())))] == [2, 3, 4, 5, 2]
     assert longest_pause(world.sites[0]) < 1
     assert world.sites[0].result.outer == world.sites[4].result.outer
+
+
+@pytest.mark.parametrize("delay", [1, 4, 7])
+def test_a_site_that_drifts_is_repaired_although_sketches_travel_late(delay):
+    for drifting in range(3):
+        world = started(3, 16, fragments=2, delay=delay, snapshot_parts=3)
+        world.sites[drifting].drift = 1e-5
+        assert len({x.result.outer for x in world.run().sites}) == 1
+        assert any("gets other parameters" in line for *_, line in world.lines)

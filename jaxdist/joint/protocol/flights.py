@@ -70,6 +70,11 @@ class Flights:
             numbers.append(number)
         return numbers
 
+    def has_sketch(self, number: int) -> bool:
+        """Were two sites to publish sketches before either has seen the other's, both would give way."""
+        rules = self._rules
+        return number % max(rules.delay // rules.period + 3, rules.fragments) == 0
+
     def launch(self, number: int, stamp: Metadata, sketch: Sequence[Any]) -> Procedure[None]:
         """Starts a round whose message has been encoded; `sketch` is the `earlier_sketch` of its record."""
         flight = self._flying[number] = Flight((yield requests.Now()))
@@ -121,9 +126,7 @@ class Flights:
                 stamp = stamp._replace(version=record.version)
             flight.began = yield requests.Now()
             meeting = Meeting(rules, number, stamp, self._log, True)
-            # Were two sites to publish sketches before either has seen the other's, both would give way.
-            if number % (rules.delay // rules.period + 3) == 0:
-                meeting.earlier_sketch = sketch
+            meeting.earlier_sketch = sketch
             record = yield from meeting.attend(flight.launched + rules.delay * self._pace() / 2)
             if self._is_usable(record):
                 yield from recovery.fetch_round(rules, number, record)

@@ -126,6 +126,12 @@ class Inbox:
         usual = so_far if self.step() >= rules.steps else ()
         weight = weights.of_round(rules, counting, number, usual)
         counted = [*self._counted]
+        # A site that has just caught up has no steps for the messages that were in flight then.
+        if (
+            is_void := rules.delay > 0
+            and len({site for (site, _), x in counting.items() if x.steps}) < rules.min_sites
+        ):
+            weight, counted = dict.fromkeys(weight, 0.0), [number] * rules.sites
         for site, n in (*counting, *self._rejected):
             counted[site] = max(counted[site], n)
         passed = {(site, n) for site, n in self._damaged if rules.is_lockstep or n <= counted[site]}
@@ -148,7 +154,8 @@ class Inbox:
             totals=weights.totals_after(
                 so_far, counting, weight, ignored=ignored, number=number, fragments=rules.fragments
             ),
-            summed=before.summed + 1,
+            summed=before.summed + (not is_void),
+            is_void=is_void,
             evaluators=evaluators if self.may_end() else (),
         )
 

@@ -196,6 +196,8 @@ class Meeting:
         """Returns the decided record, or None if a message has turned out to be invalid."""
         rules, number = self._rules, self._number
         proposal = inbox.proposal()._replace(version=(yield requests.NewName()))
+        if proposal.is_void:
+            return (yield from self._decide(proposal, Summed()))
         if rules.slices:
             plan = yield from slices.agree(number, proposal._replace(attempt=self._attempt))
             return plan and (yield from self._follow(inbox, plan))

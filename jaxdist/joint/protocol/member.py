@@ -189,8 +189,12 @@ class Member:
         steps = step - position.start
         if rules.is_streaming:  # Each step is in one message of every fragment, which share it.
             step = rules.applied_at(number) - rules.delay
-            since = max(step - position.rejoined, 0) // rules.fragments
-            steps = min(since, rules.period) if position.rejoined else rules.period
+            since = max(step - position.rejoined, 0)
+            steps = (
+                min(since // rules.fragments or min(since, 1), rules.period)
+                if position.rejoined
+                else rules.period
+            )
         if self._is_away and not rules.is_lockstep:
             self._is_away = False
             yield requests.Announce(rules.site, None)
@@ -206,8 +210,9 @@ class Member:
 
     def _launch(self) -> Procedure[None]:
         taken = self._flights.settled = self._position.taken
-        sketch = [taken, self._sketches[taken]] if taken in self._sketches else ()
         for number in self._flights.due(taken, self._step):
+            sketch = [taken, (yield requests.Sketch())] if self._flights.has_sketch(number) else ()
+            self._sketches = {taken: sketch[1]} if sketch else self._sketches
             yield from self._flights.launch(number, (yield from self._encode(number)), sketch)
 
     def _meet(self) -> Procedure[None]:
@@ -263,6 +268,8 @@ class Member:
         """Ends a round as a guest, and returns to the others when all programs are compiled."""
         rules = self._rules
         yield requests.Encode(number)
+        if rules.delay:
+            yield requests.Sketch()
         if not (yield from self._watch()) or self._rounds < rules.fragments or self._is_over():
             return
         yield from self._recover()
@@ -304,7 +311,9 @@ class Member:
         summed = (meeting and meeting.summed) or (
             yield from recovery.sum_round(rules, number, record)
         )
-        is_unused = any(x[:2] == (rules.site, number) and not x.weight for x in record.deliveries)
+        is_unused = record.is_void or any(
+            x[:2] == (rules.site, number) and not x.weight for x in record.deliveries
+        )
         yield requests.Release(number, counts=meeting is not None and not is_unused)
         if summed.fault:
             self._say(f"a message cannot be read: {summed.fault}")
@@ -313,7 +322,14 @@ class Member:
             return False
         self._narrator.changes(self._step, record)
         is_current = not rules.delay or bool(record.evaluators) or rules.is_last(number, record)
-        yield requests.Apply(step if meeting else self._step, recovery.furthest(record), is_current)
+        if record.is_void:
+            self._say(
+                "this fragment waits for its next turn, because too few sites have trained it"
+            )
+        else:
+            yield requests.Apply(
+                step if meeting else self._step, recovery.furthest(record), is_current
+            )
         if not meeting and step > self._step:
             yield requests.Load(number, [])
             yield requests.Adopt(step, recovery.furthest(record))
@@ -331,10 +347,8 @@ class Member:
     ) -> bool:
         """Whether this site has other outer parameters than the one that has decided a round."""
         rules = self._rules
-        self._sketches[number] = sketch
-        self._sketches.pop(number - rules.fragments - 2, None)
         compared, theirs = record.earlier_sketch or (number, record.sketch)
-        if (apart := distance(self._sketches.get(compared, ()), theirs)) <= 1:
+        if (apart := distance({**self._sketches, number: sketch}.get(compared, ()), theirs)) <= 1:
             return False
         line = (
             f"site {rules.site} gets other parameters from round {compared} than site {record.by}"

@@ -37,7 +37,7 @@ class Narrator:
         """Logs which sites are left out of a round, and which take part again."""
         rules, members = self._rules, record.members()
         # Sites with ignored messages did arrive, and these have been logged already.
-        for absent in sorted(self._present - members - record.ignored_sites()):
+        for absent in sorted(self._present - members - record.ignored_sites() - {rules.site}):
             was_awaited = (
                 rules.is_lockstep and rules.wait_for_restart and absent not in record.absent
             )

@@ -107,6 +107,8 @@ class Round(NamedTuple):
       attempt: the number of the plan whose slices are the mean; 0 without slices.
       earlier_sketch: an earlier round and its sketch, in some of the rounds that are decided in the
         background, where no outer step can be computed.
+      is_void: whether the round has no outer step, because fewer than `min_sites` messages have local steps.
+        The sites keep their progress for the fragment's next round.
     """
 
     sites: list[int]
@@ -125,6 +127,7 @@ class Round(NamedTuple):
     evaluators: Sequence[int] = ()
     attempt: int = 0
     earlier_sketch: Sequence[Any] = ()
+    is_void: bool = False
 
     def members(self) -> set[int]:
         """The sites that count, in time or late."""

@@ -56,6 +56,8 @@ def check_length(rules: Rules, number: int, record: Round) -> None:
 
 def fetch_round(rules: Rules, number: int, record: Round) -> Procedure[Summed]:
     """Reads what is not in memory yet of the slices or the messages of a round."""
+    if record.is_void:
+        return Summed()
     if record.attempt:
         return (
             yield requests.FetchSlices(
@@ -69,6 +71,8 @@ def sum_round(
     rules: Rules, number: int, record: Round, *, is_replay: bool = False
 ) -> Procedure[Summed]:
     """Sums the messages of a decided round, and checks that they are those that have counted."""
+    if record.is_void:
+        return Summed()
     if record.attempt and (fetched := (yield from fetch_round(rules, number, record))).fault:
         return fetched
     updates = [] if record.attempt else gossip.updates_for(rules, number, record)

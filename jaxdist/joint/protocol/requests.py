@@ -161,6 +161,10 @@ class Encode(NamedTuple):
     number: int
 
 
+class Sketch(NamedTuple):
+    """A sketch of the current outer parameters. With a delay, `Sum` saves the time for one."""
+
+
 class Launch(NamedTuple):
     """Runs the procedure of a round while the site trains, after those of the earlier rounds."""
 

@@ -33,7 +33,11 @@ def of_round(
     if rules.is_lockstep:  # Equal weights are exactly 1, so that they add no rounding.
         largest = max(declared.values())
         # A fragment with fewer steps, from a site that has just returned, would shorten the outer step.
-        least = max(x.steps for x in counting.values()) if rules.is_streaming else 0
+        least = (
+            sorted(x.steps for x in counting.values())[-rules.min_sites :][0]
+            if rules.is_streaming
+            else 0
+        )
         return {
             place: declared[place[0]] / largest if x.steps >= least else 0.0
             for place, x in counting.items()

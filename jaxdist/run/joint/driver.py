@@ -70,6 +70,7 @@ class Driver:
             requests.Launch: self._launch,
             requests.Await: self._await,
             requests.Cancel: self._cancel,
+            requests.Sketch: arrays.sketch,
             requests.Sum: arrays.sum,
             requests.Release: arrays.release,
             requests.Apply: arrays.apply,

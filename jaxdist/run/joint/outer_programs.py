@@ -48,7 +48,7 @@ class OuterPrograms(NamedTuple):
         donates `state`.
       schedules: `schedules(state)` returns the states of the schedules, as in a `Message`.
       skip: `skip(state, schedules, step)` returns the same state at a later step; donates `state`.
-      sketch: `sketch(agreed)` returns a sketch of the outer parameters and the state of the outer optimizer.
+      sketch: `sketch(state or agreed)` sketches the outer parameters and the state of the outer optimizer.
       preview: `preview(state, total, weight, step)` returns that sketch after `take`, and changes nothing.
       slice_format: `slice_format()` returns what the owner of a slice has to know.
       cut: `cut(state, parts)` returns the leaves of `agreed(state)` in slices.
@@ -143,7 +143,7 @@ def outer_programs(
         rejoin=lambda state, new, schedules, step: rejoin(state, new, schedules, np.int32(step)),
         schedules=jax.jit(over_workers(outer.schedules, (rooms,), 0)),
         skip=lambda state, schedules, step: skip(state, schedules, np.int32(step)),
-        sketch=jax.jit(_sketch),
+        sketch=jax.jit(lambda x: _sketch(agreed(x) if isinstance(x, State) else x)),
         preview=lambda state, total, weight, step: preview(
             state, total, float(weight), np.int32(step)
         ),

@@ -109,15 +109,21 @@ class SiteArrays:
         total, weight = programs.aggregate(total, weight, self._loaded if is_replay else self.state)
         if is_replay:
             self._loaded, self._snapshot = programs.follow(self._loaded, total, weight, step), None
-            sketch = self._programs.sketch(self._loaded)
         else:
-            self._summed, sketch = (
-                (number, total, weight, step),
-                programs.preview(self.state, total, weight, step),
-            )
-        return Summed(
-            whole_array(sketch).tolist(), stamps, "", mail.read_bytes, mail.published_bytes
+            self._summed = number, total, weight, step
+        summed = Summed((), stamps, "", mail.read_bytes, mail.published_bytes)
+        if self._rules.delay:
+            return summed
+        sketch = (
+            self._programs.sketch(self._loaded)
+            if is_replay
+            else programs.preview(self.state, total, weight, step)
         )
+        return summed._replace(sketch=whole_array(sketch).tolist())
+
+    def sketch(self) -> list[float]:
+        """Sketches the outer state."""
+        return whole_array(self._programs.sketch(self.state)).tolist()
 
     def release(self, number: int, counts: bool) -> None:
         """Frees the messages of a round."""
