@@ -33,7 +33,7 @@ BENCHMARKS = (
         "lora",
         "less_communication",
     ),
-    *("sites", "site_fine_tuning", "second_compression"),
+    *("sites", "site_fine_tuning", "second_compression", "simulated_sites"),
 )
 # Left out of `python -m benchmarks`: the first needs compilers and an hour, the next four install other
 # frameworks, the next needs a GPU, and the rest train for long or need root.
@@ -45,7 +45,7 @@ BY_REQUEST = (
     "lora",
     "gpu",
     "less_communication",
-    *("sites", "site_fine_tuning", "second_compression"),
+    *("sites", "site_fine_tuning", "second_compression", "simulated_sites"),
 )
 
 
