@@ -180,3 +180,11 @@ def test_a_site_that_drifts_is_repaired_although_sketches_travel_late(delay):
         world.sites[drifting].drift = 1e-5
         assert len({x.result.outer for x in world.run().sites}) == 1
         assert any("gets other parameters" in line for *_, line in world.lines)
+
+
+def test_a_further_site_that_comes_too_late_is_warned_and_one_that_never_comes_is_not_missed():
+    world = started(2, late={1: 100.0}, initial_sites=1).run()
+    assert [any("has not seen" in line for line in lines(world, x)) for x in (0, 1)] == [
+        False,
+        True,
+    ]

@@ -31,7 +31,7 @@ class Narrator:
         self._present = (before and before.members()) or rules.first_sites()
         self._now = self._judged = before and (before.totals or [Totals()] * rules.sites)
         self._reported = self._now[rules.site].weight if self._now else 0.0
-        self._has_warned = False
+        self._has_warned, self._expected = False, {*rules.first_sites(), rules.site}
 
     def changes(self, step: int, record: Round) -> None:
         """Logs which sites are left out of a round, and which take part again."""
@@ -54,6 +54,7 @@ class Narrator:
         """Notes the newest round that this site has taken, and warns if its weight is unfairly small."""
         rules, site = self._rules, self._rules.site
         self._present = record.members() | (record.ignored_sites() & self._present)
+        self._expected |= {*record.members(), *record.absent}
         if record.totals and len(record.members()) < rules.min_sites:
             self._log(
                 f"warning: site {record.by} has decided round {number} with fewer sites than "
@@ -97,10 +98,10 @@ class Narrator:
         ]
         since = f" since round {number - record.summed + 1}" if record.summed < number else ""
         self._log(f"the model has learned{since} from the data of {', '.join(each)}")
-        if never := [site for site, x in enumerate(totals[: rules.initial_sites]) if not x.rounds]:
+        if never := [site for site in self._expected if not totals[site].rounds]:
             self._log(
                 f"warning: the model has not seen the data of {listed(never)}{since}; to wait for every "
-                f"site, write min_sites={len(rules.first_sites())}"
+                f"site, write min_sites={len(self._expected)}"
             )
         if rare := [site for site, x in enumerate(totals) if 0 < 2 * x.rounds < record.summed]:
             self._log(f"warning: {listed(rare)} counted in fewer than half of the rounds")

@@ -24,6 +24,7 @@ from jaxdist.worker.scope import AXIS
 
 # The least width of a row. A compressor pads each row to whole blocks, so it needs longer ones.
 WIDTH, COMPRESSED_WIDTH = 2**8, 2**14
+SHORTEST_COMPRESSED = 64  # A shorter row would be mostly padding, and is sent as it is.
 
 
 def row_shape(size: int, slices: int, least: int) -> tuple[int, int]:
@@ -109,10 +110,12 @@ def _encode_rows(compressor: Compressor, seeds: jax.Array, rows: jax.Array) -> P
             jax.random.fold_in(jax.random.fold_in(keys.key(0), seed[0]), seed[1]), row
         )
 
-    return jax.vmap(jax.vmap(encode))(seeds, rows)
+    return rows if rows.shape[2] < SHORTEST_COMPRESSED else jax.vmap(jax.vmap(encode))(seeds, rows)
 
 
 def _decode_rows(compressor: Compressor, row: jax.ShapeDtypeStruct, payload: PyTree) -> jax.Array:
+    if row.size < SHORTEST_COMPRESSED:
+        return payload
     return jax.vmap(jax.vmap(lambda x: compressor.decode(x, row)))(payload)
 
 

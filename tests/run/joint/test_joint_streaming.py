@@ -146,6 +146,8 @@ def test_a_slice_is_compressed_again_with_the_feedback_of_its_owner_also_across_
     options = {"route": "exchange", "compressor": jd.compress.error_feedback(jd.compress.sign())}
 
     def in_halves(x):
+        if x.size < 128:
+            return x
         halves = x.reshape(2, -1)
         return (np.sign(halves) * np.abs(halves).mean(1, keepdims=True)).reshape(x.shape)
 
