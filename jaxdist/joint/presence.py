@@ -5,9 +5,9 @@ import time
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from jaxdist.joint.protocol.requests import LOCKS
 from jaxdist.storage import file_lock, lease, paths
 
-LOCKS = "jobs"
 # A lock in object storage is abandoned after this time without a renewal. One renewal may fail.
 SILENT_SECONDS = 20.0
 # The clock of one host runs at most this much faster than that of another.

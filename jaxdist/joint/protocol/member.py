@@ -72,9 +72,8 @@ class Member:
         # When the local steps began, and the seconds without steps that no metric has reported yet.
         self._left_at = self._idle_seconds = self._training_seconds = 0.0
         self._is_away, self._returns = False, 0
-        self._rounds = self._rounds_in_a_row = (
-            0  # Taken by this process, and since it last caught up.
-        )
+        # The rounds that this process has taken: in all, and since it last caught up.
+        self._rounds = self._rounds_in_a_row = 0
 
     def join(self, step: int) -> Procedure[Outcome]:
         """Finishes the round in which this site was stopped, or catches up with the others."""
@@ -187,14 +186,9 @@ class Member:
         """Computes the message of a round, and returns its metadata."""
         rules, position, step = self._rules, self._position, self._step
         steps = step - position.start
-        if rules.is_streaming:  # Each step is in one message of every fragment, which share it.
+        if rules.is_streaming:
             step = rules.applied_at(number) - rules.delay
-            since = max(step - position.rejoined, 0)
-            steps = (
-                min(since // rules.fragments or min(since, 1), rules.period)
-                if position.rejoined
-                else rules.period
-            )
+            steps = rules.steps_of_fragment(step, position.rejoined)
         if self._is_away and not rules.is_lockstep:
             self._is_away = False
             yield requests.Announce(rules.site, None)
@@ -231,10 +225,8 @@ class Member:
         self._pacing.note(
             now, open_at=max(meeting.open_at, meeting.began if is_member else -math.inf)
         )
-        self._writing, self._waiting = (
-            meeting.writing_seconds,
-            round(flight.waited_seconds if flight else now - meeting.began, 3),
-        )
+        self._writing = meeting.writing_seconds
+        self._waiting = round(flight.waited_seconds if flight else now - meeting.began, 3)
         self._measure(
             outer_bytes_written=meeting.written_bytes, outer_waiting_seconds=self._waiting
         )

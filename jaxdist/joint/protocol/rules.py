@@ -92,6 +92,11 @@ class Rules(NamedTuple):
         """The fragment that a round exchanges."""
         return (self.applied_at(number) // self.period - 1) % self.fragments
 
+    def steps_of_fragment(self, step: int, rejoined: int) -> int:
+        """The steps of a message that is sent at a step. A step is in all fragments, which share it."""
+        since = max(step - rejoined, 0) if rejoined else self.period * self.fragments
+        return min(since // self.fragments or min(since, 1), self.period)
+
     def step_after(self, number: int, record: Round) -> int:
         """The step of the training at the end of a round."""
         return record.step if self.round_seconds else self.applied_at(number)
