@@ -307,7 +307,7 @@ class Member:
             x[:2] == (rules.site, number) and not x.weight for x in record.deliveries
         )
         yield requests.Release(number, counts=meeting is not None and not is_unused)
-        if summed.fault:
+        if summed.fault and meeting:  # The others keep no messages for a guest.
             self._say(f"a message cannot be read: {summed.fault}")
         if summed.fault or self._differs(number, record, summed.sketch, meeting):
             yield from self._recover(unusable=number)

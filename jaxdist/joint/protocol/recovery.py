@@ -201,7 +201,8 @@ class Recovery:
             summed = yield from sum_round(rules, number, records[number], is_replay=True)
             yield requests.Release(number, counts=False)
             if summed.fault:
-                self._log(f"a message cannot be read: {summed.fault}")
+                cause = ", or was removed while this site was catching up" * self._is_away
+                self._log(f"a message cannot be read{cause}: {summed.fault}")
                 self._unusable = number
                 return False
         record = records[newest]

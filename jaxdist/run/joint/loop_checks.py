@@ -32,7 +32,10 @@ def check_settings(joint: Joint, algorithm: Algorithm, steps: int) -> None:
     check_algorithm(algorithm)
     outer = algorithm.outer_step
     if outer is not None and outer.weights is not None:
-        raise Refused("jd.Site and client_weights: write jd.Joint(..., weight=size) at every site")
+        raise Refused(
+            "jd.Site and client_weights: leave them out; without clip= or a robust aggregator, write "
+            "jd.Joint(..., weight=size) at every site"
+        )
     checks.check_joint(
         joint, algorithm, steps=steps, workers=getattr(joint, "sites", 1), clock=None
     )

@@ -147,6 +147,10 @@ class Site:
             is_global = self._rules.is_streaming and self._is_extended and self.step == outcome.step
             if self._is_in_round(outcome.step) and not is_global:
                 self._exchange.keep_progress()
+                if outcome.step:
+                    self._log(
+                        f"the loop keeps its own model of step {self.step}, which builds on these"
+                    )
                 return self._continue_at(self.step, model, opt_state)
             if self._rules.is_streaming and self.step and not self.is_done:
                 self._log(
