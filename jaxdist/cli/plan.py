@@ -77,6 +77,12 @@ def run(
         with planning.shapes_only():
             return config_file.read(config, [*arguments, *words]).experiment
 
+    if experiment().joint is not None:
+        print(
+            "jaxdist: warning: plan does not model jd.Joint, so its hosts and its communication are wrong "
+            "for sites; plan one site without joint, and see docs/slow_links.md for the exchange",
+            file=sys.stderr,
+        )
     chips = chips_per_worker or plan_job.devices_per_worker(experiment())
     rate = utilisation or predict.UTILISATION
     if check:
