@@ -17,7 +17,7 @@ from benchmarks import alternating, gpt_steps, hand_written
 from benchmarks.gpt_steps import METHODS, PERIOD, WORKERS
 from jaxdist.audit import jaxpr_flops
 from jaxdist.errors import Refused
-from jaxdist.execution.state_sharding import default_mesh
+from jaxdist.execution.sharding.state_sharding import default_mesh
 from jaxdist.models import GPT
 from jaxdist.plan.chips import peak_of
 

@@ -22,7 +22,7 @@ from jax.sharding import NamedSharding, PartitionSpec
 
 import jaxdist as jd
 from benchmarks import alternating
-from jaxdist.execution.state_sharding import default_mesh
+from jaxdist.execution.sharding.state_sharding import default_mesh
 
 WORKERS, WIDTHS, STEPS = 2, (784, 64, 10), 50
 RULE = optax.adam(1e-3)

@@ -28,7 +28,7 @@ import jax
 import jaxdist as jd
 from jaxdist.audit import Inspection, jaxpr_flops
 from jaxdist.audit.traffic import Transfer
-from jaxdist.execution import state_sharding
+from jaxdist.execution.sharding import state_sharding
 from jaxdist.plan import targets
 from jaxdist.plan.costs import lay_out
 from jaxdist.plan.predict import predict

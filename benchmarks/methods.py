@@ -15,7 +15,7 @@ import jaxdist as jd
 from benchmarks import alternating, by_hand
 from benchmarks.by_hand.problem import WORKERS, examples, loss, parameters
 from jaxdist.errors import Refused
-from jaxdist.execution.state_sharding import default_mesh
+from jaxdist.execution.sharding.state_sharding import default_mesh
 
 PyTree = Any
 STEPS = 12  # a multiple of every period

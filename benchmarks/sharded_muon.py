@@ -21,8 +21,8 @@ import tyro
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 import jaxdist as jd
-from jaxdist.execution import state_sharding
 from jaxdist.execution.program import with_shardings
+from jaxdist.execution.sharding import state_sharding
 from jaxdist.plan import targets
 from jaxdist.reduction.shards import axis_of
 from jaxdist.text_tables import aligned

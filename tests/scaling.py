@@ -33,7 +33,7 @@ from scaling_cases import CASES, GROUPS, model_of
 
 import jaxdist as jd
 from jaxdist.execution.resize import converted
-from jaxdist.execution.resize_in_place import conversion, small_leaves
+from jaxdist.execution.sharding.resize_in_place import conversion, small_leaves
 
 LAYOUTS = "default", "gpt", "annotated", "tensor"
 CHECKS = "init", "step", "readout", "resize", "equal"

@@ -98,8 +98,8 @@ def _of_config(config: str, arguments: Sequence[str], *, measure: bool) -> tuple
 
     from jaxdist.adapter.abstract import build_model
     from jaxdist.adapter.split_model import trained_part
-    from jaxdist.execution.checks import as_params
-    from jaxdist.execution.model_calls import of_trained
+    from jaxdist.execution.checks.arguments import as_params
+    from jaxdist.execution.loss.model_calls import of_trained
     from jaxdist.plan import gradient_time
     from jaxdist.run.config import config_file
     from jaxdist.run.experiment import axes_of, initializer, model_shapes

@@ -16,8 +16,8 @@ from jax.typing import ArrayLike
 from jaxdist import models, tasks, worker
 from jaxdist.algorithms.synchronous.all_reduce import all_reduce
 from jaxdist.audit.attention import kernels
-from jaxdist.execution.device_order import make_mesh
 from jaxdist.execution.execute import execute
+from jaxdist.execution.sharding.device_order import make_mesh
 from jaxdist.execution.worker_map import over_workers
 from jaxdist.models.attention import BLOCK, attend
 from jaxdist.models.cudnn_attention import MOST_DOCUMENTS

@@ -17,8 +17,8 @@ from jax.sharding import NamedSharding, PartitionSpec
 from jaxdist import worker
 from jaxdist.cli import doctor_llama
 from jaxdist.errors import NoRoom, Refused
-from jaxdist.execution.device_order import make_mesh
 from jaxdist.execution.program import link_of
+from jaxdist.execution.sharding.device_order import make_mesh
 from jaxdist.execution.worker_map import over_workers
 from jaxdist.processes import coordinator
 from jaxdist.run.entry.script import train

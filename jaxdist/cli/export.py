@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     import numpy as np
 
     from jaxdist.run.export.exported_model import Model
-    from jaxdist.run.restored import RestoredRun
+    from jaxdist.run.state.restored import RestoredRun
 
 WEIGHTS, PROGRAM = ".safetensors", ".stablehlo"
 # Other formats of models, and misspellings of ours. Any other ending belongs to the name of a folder.
@@ -190,8 +190,8 @@ def _export_by_config(
     folder: Path, to: Path, serving: Serving, *, step: int | None, config: str | None, int8: bool
 ) -> None:
     """Exports a model by running its config to restore the checkpoint."""
-    from jaxdist.run import restored
     from jaxdist.run.export import int8_weights, stablehlo_export
+    from jaxdist.run.state import restored
 
     printing.row(
         "memory", "an export by the config holds the whole checkpoint, and the model twice"
@@ -353,8 +353,8 @@ def program(
     """
     import jax
 
-    from jaxdist.execution.model_calls import on_split_model
-    from jaxdist.execution.worker_axes import WorkerAxes
+    from jaxdist.execution.loss.model_calls import on_split_model
+    from jaxdist.execution.sharding.worker_axes import WorkerAxes
     from jaxdist.run.export import int8_weights
     from jaxdist.run.export.stablehlo_export import export_polymorphic
 

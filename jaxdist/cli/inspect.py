@@ -32,7 +32,7 @@ def run(
     accelerators.leave_accelerators_alone()
 
     from jaxdist import audit
-    from jaxdist.execution import state_sharding
+    from jaxdist.execution.sharding import state_sharding
     from jaxdist.models import planning
     from jaxdist.plan import targets
     from jaxdist.run import experiment

@@ -9,7 +9,8 @@ from jaxdist.audit import jaxpr_flops
 from jaxdist.cli.plan_job import RunShapes, contents_of, devices_per_worker, run_shapes
 from jaxdist.data import Stream
 from jaxdist.errors import Refused
-from jaxdist.execution import batch_axes, state_sharding
+from jaxdist.execution.loss import batch_axes
+from jaxdist.execution.sharding import state_sharding
 from jaxdist.lifecycle import protocol
 from jaxdist.plan import fit, targets
 from jaxdist.plan.costs import Layout, lay_out, planned_target

@@ -9,7 +9,8 @@ import jax
 import numpy as np
 
 from jaxdist.data import Stream
-from jaxdist.execution import frozen, state_sharding
+from jaxdist.execution import frozen
+from jaxdist.execution.sharding import state_sharding
 from jaxdist.execution.trainer import Trainer
 from jaxdist.plan.costs import lay_out
 from jaxdist.plan.job import Contents, Job, bytes_of, job

@@ -99,11 +99,12 @@ def _train_joined(
 ) -> int:
     import jax
 
-    from jaxdist.execution import state_sharding
+    from jaxdist.execution.sharding import state_sharding
     from jaxdist.processes import barriers, coordinator
-    from jaxdist.run import handshake, warm_start
     from jaxdist.run.config import config_file
     from jaxdist.run.entry.train import train
+    from jaxdist.run.identity import handshake
+    from jaxdist.run.state import warm_start
 
     handshake.compare_processes("start", handshake.facts_of_process)
     watch.enter("read", 0)

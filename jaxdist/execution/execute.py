@@ -12,16 +12,18 @@ from jaxdist.adapter.roles import NOTHING, Untrained, checked
 from jaxdist.adapter.selectors import Selector, as_tuple
 from jaxdist.algorithms.base import Algorithm
 from jaxdist.arguments import check_count, check_function, is_count
-from jaxdist.execution import batch_axes as axes_of_batch
-from jaxdist.execution import checks, program, state_sharding
-from jaxdist.execution.after_update import teachers
+from jaxdist.execution import program
+from jaxdist.execution.checks import arguments as checks
 from jaxdist.execution.gradient import LocalLoss, Loss, local_loss
-from jaxdist.execution.mixed_precision import MixedPrecision
+from jaxdist.execution.loss import batch_axes as axes_of_batch
+from jaxdist.execution.loss.after_update import teachers
+from jaxdist.execution.loss.mixed_precision import MixedPrecision
+from jaxdist.execution.loss.step_argument import at_step, warn_of_default
+from jaxdist.execution.loss.traced_loss import TracedLoss
+from jaxdist.execution.sharding import state_sharding
+from jaxdist.execution.sharding.worker_axes import WorkerAxes
 from jaxdist.execution.step import Execution, StepSpec
-from jaxdist.execution.step_argument import at_step, warn_of_default
-from jaxdist.execution.traced_loss import TracedLoss
 from jaxdist.execution.trainer import Trainer
-from jaxdist.execution.worker_axes import WorkerAxes
 from jaxdist.features.compose import compose
 from jaxdist.processes import script, threads
 from jaxdist.simulation.clock import Clock

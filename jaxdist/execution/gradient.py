@@ -11,8 +11,8 @@ from jax.extend.core import jaxprs_in_params
 from jax.extend.core.primitives import custom_vjp_call_p
 
 from jaxdist import worker
-from jaxdist.execution import counters, exact_tables
-from jaxdist.execution.model_calls import (
+from jaxdist.execution.loss import counters, exact_tables
+from jaxdist.execution.loss.model_calls import (
     UPDATED,
     Inputs,
     Weights,

@@ -16,8 +16,8 @@ import jax
 import numpy as np
 from jax.extend.core import ClosedJaxpr, Jaxpr, Literal
 
-from jaxdist.execution.model_calls import on_split_model
-from jaxdist.execution.worker_axes import WorkerAxes
+from jaxdist.execution.loss.model_calls import on_split_model
+from jaxdist.execution.sharding.worker_axes import WorkerAxes
 
 
 @dataclass(frozen=True)

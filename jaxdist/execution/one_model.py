@@ -9,8 +9,9 @@ from jax.extend.core import subjaxprs
 from jax.sharding import Mesh
 
 from jaxdist import worker
-from jaxdist.execution import mirrors, worker_map
-from jaxdist.execution.worker_axes import NO_AXES, WorkerAxes
+from jaxdist.execution import worker_map
+from jaxdist.execution.sharding import mirrors
+from jaxdist.execution.sharding.worker_axes import NO_AXES, WorkerAxes
 from jaxdist.type_aliases import Params
 
 

@@ -12,11 +12,12 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from jaxdist.adapter.abstract import is_function
 from jaxdist.adapter.split_model import split
 from jaxdist.algorithms.base import State
-from jaxdist.execution import annotations as annotations_of
-from jaxdist.execution import frozen, mirrors, sharded_init, state_sharding, worker_map
-from jaxdist.execution.annotations import SPARE, Annotations
+from jaxdist.execution import frozen, worker_map
+from jaxdist.execution.checks.shared_state import check_state_by_tracing
 from jaxdist.execution.one_model import as_in_a_step
-from jaxdist.execution.state_checks import check_state_by_tracing
+from jaxdist.execution.sharding import annotations as annotations_of
+from jaxdist.execution.sharding import mirrors, sharded_init, state_sharding
+from jaxdist.execution.sharding.annotations import SPARE, Annotations
 from jaxdist.execution.step import (
     StepSpec,
     evaluation_point,

@@ -13,9 +13,9 @@ from jaxdist.any_mesh import under_any_mesh
 from jaxdist.deprecated import keep_arguments
 from jaxdist.errors import Refused
 from jaxdist.execution import program
-from jaxdist.execution.placement import put_global
-from jaxdist.execution.resize_in_place import resized_in_place, restart_params
-from jaxdist.execution.state_sharding import model_axes
+from jaxdist.execution.sharding.placement import put_global
+from jaxdist.execution.sharding.resize_in_place import resized_in_place, restart_params
+from jaxdist.execution.sharding.state_sharding import model_axes
 from jaxdist.execution.trainer import Trainer
 from jaxdist.features.resizing import without_outliers
 from jaxdist.keys import is_key

@@ -11,20 +11,14 @@ from jax import lax
 from jaxdist import keys, reduction, worker
 from jaxdist.adapter.roles import NOTHING, Untrained
 from jaxdist.algorithms.base import UPDATE, Algorithm, MeanUpdate, State
-from jaxdist.execution import (
-    after_update,
-    batch_axes,
-    counters,
-    gradient_report,
-    input_uses,
-    legacy_keys,
-    mirrors,
-)
+from jaxdist.execution import gradient_report
 from jaxdist.execution.gradient import LocalLoss, where_active
-from jaxdist.execution.microbatch_state import loss_scales
-from jaxdist.execution.model_calls import UPDATED, Inputs, Weights
-from jaxdist.execution.traced_loss import TracedLoss
-from jaxdist.execution.worker_axes import WorkerAxes
+from jaxdist.execution.loss import after_update, batch_axes, counters, input_uses, legacy_keys
+from jaxdist.execution.loss.microbatch_state import loss_scales
+from jaxdist.execution.loss.model_calls import UPDATED, Inputs, Weights
+from jaxdist.execution.loss.traced_loss import TracedLoss
+from jaxdist.execution.sharding import mirrors
+from jaxdist.execution.sharding.worker_axes import WorkerAxes
 from jaxdist.features import compose, partition, statistics
 from jaxdist.simulation.clock import Clock
 from jaxdist.simulation.network import Network

@@ -17,21 +17,16 @@ from jaxdist.algorithms.local_updates import privacy
 from jaxdist.any_mesh import under_any_mesh
 from jaxdist.arguments import check_function
 from jaxdist.deprecated import keep_arguments
-from jaxdist.execution import batch_axes as axes_of_batch
-from jaxdist.execution import (
-    checks,
-    frozen,
-    mirrors,
-    program,
-    sharded_init,
-    state_sharding,
-    worker_traces,
-)
-from jaxdist.execution.annotations import Annotations, replicated_note
+from jaxdist.execution import frozen, program
+from jaxdist.execution.checks import arguments as checks
+from jaxdist.execution.checks.masks import warn_of_missed_names
 from jaxdist.execution.gradient import Loss
 from jaxdist.execution.jit_cache_key import same
-from jaxdist.execution.mask_checks import warn_of_missed_names
-from jaxdist.execution.placement import (
+from jaxdist.execution.loss import batch_axes as axes_of_batch
+from jaxdist.execution.loss import worker_traces
+from jaxdist.execution.sharding import mirrors, sharded_init, state_sharding
+from jaxdist.execution.sharding.annotations import Annotations, replicated_note
+from jaxdist.execution.sharding.placement import (
     call_from_host,
     examples_sharding,
     layout_of,
@@ -41,7 +36,7 @@ from jaxdist.execution.placement import (
     rows_in,
     signature_of,
 )
-from jaxdist.execution.sharded_init import TracedParams
+from jaxdist.execution.sharding.sharded_init import TracedParams
 from jaxdist.execution.step import StepSpec
 from jaxdist.features.partition import with_frozen
 from jaxdist.processes import equal_values

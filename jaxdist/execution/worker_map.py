@@ -16,7 +16,7 @@ from jax.sharding import AbstractMesh, Mesh, PartitionSpec
 from jaxdist import worker
 from jaxdist.algorithms.base import State
 from jaxdist.any_mesh import tracing_without_mesh
-from jaxdist.execution import xla_rewrites
+from jaxdist.execution.rewrites import xla_rewrites
 from jaxdist.type_aliases import PyTree
 from jaxdist.worker import scope
 

@@ -50,7 +50,7 @@ LOG_FOLDER = "JAXDIST_LOG_DIR"
 HOOK = "JAXDIST_ON_EVENT"
 
 # Set by tests. "1" enables the other two: a plan of faults (`fault_injection.py`), and package versions that
-# a process pretends to have, as JSON (`jaxdist/run/handshake.py`).
+# a process pretends to have, as JSON (`jaxdist/run/identity/handshake.py`).
 TEST_FAULTS = "JAXDIST_TEST_FAULTS"
 FAULT_PLAN = "JAXDIST_FAULT_PLAN"
 TEST_VERSIONS = "JAXDIST_TEST_VERSIONS"

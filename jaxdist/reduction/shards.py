@@ -128,7 +128,7 @@ def axis_of(shape: tuple[int, ...], workers: int) -> int | None:
     """The longest axis that is divisible by `workers`; of three or more, the leading one is the last choice.
 
     A scan computes the gradient of `[layers, inputs, outputs]` layer by layer. If every worker has a part of
-    each layer, a layer can be sent while the next is computed (`execution/overlap_reduce_scatter.py`).
+    each layer, it can be sent while the next is computed (`execution/rewrites/overlap_reduce_scatter.py`).
 
     >>> axis_of((8, 4), 4), axis_of((16, 4, 8), 4), axis_of((8, 3, 3), 4), axis_of((3,), 4)
     (0, 2, 0, None)

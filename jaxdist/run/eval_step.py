@@ -10,11 +10,12 @@ from jax import lax
 from jax.sharding import Mesh, NamedSharding, PartitionSpec, make_single_device_sharding
 
 from jaxdist import keys, worker
-from jaxdist.execution import frozen, mirrors, worker_map
-from jaxdist.execution.model_calls import on_split_model
+from jaxdist.execution import frozen, worker_map
+from jaxdist.execution.loss.model_calls import on_split_model
 from jaxdist.execution.one_model import as_in_a_step
-from jaxdist.execution.placement import local_workers, put_batch, rows_in
-from jaxdist.execution.worker_axes import NO_AXES, WorkerAxes
+from jaxdist.execution.sharding import mirrors
+from jaxdist.execution.sharding.placement import local_workers, put_batch, rows_in
+from jaxdist.execution.sharding.worker_axes import NO_AXES, WorkerAxes
 from jaxdist.type_aliases import Params, PyTree
 
 # The random keys of evaluations are folded with this number first. No run has so many steps, so no training

@@ -16,19 +16,19 @@ from jaxdist.checkpoint.retention import Keep, check_keep
 from jaxdist.data import ProcessLocal
 from jaxdist.deprecated import keep_arguments
 from jaxdist.errors import Refused
-from jaxdist.execution.checks import warn_of_numbers
+from jaxdist.execution.checks.arguments import warn_of_numbers
 from jaxdist.execution.execute import run_with
-from jaxdist.execution.placement import check_integers
-from jaxdist.execution.sharded_init import param_shapes, traced
+from jaxdist.execution.sharding.placement import check_integers
+from jaxdist.execution.sharding.sharded_init import param_shapes, traced
+from jaxdist.execution.sharding.worker_axes import WorkerAxes
 from jaxdist.execution.step import Execution
 from jaxdist.execution.trainer import Trainer
-from jaxdist.execution.worker_axes import WorkerAxes
 from jaxdist.joint.settings import Joint
 from jaxdist.run.callback import Callback, check_callbacks
+from jaxdist.run.checks.evaluations import check_evaluations, directions
+from jaxdist.run.checks.task import check_task
 from jaxdist.run.early_stopping import Stop
-from jaxdist.run.evaluation_checks import check_evaluations, directions
 from jaxdist.run.schedules import check_schedules
-from jaxdist.run.task_checks import check_task
 from jaxdist.run.writers.base import Open
 from jaxdist.run.writers.tensorboard import where_installed
 from jaxdist.storage import metric_records

@@ -11,7 +11,7 @@ import numpy as np
 from jax.sharding import NamedSharding, PartitionSpec
 
 from jaxdist.adapter.split_model import split
-from jaxdist.execution.model_calls import on_split_model
+from jaxdist.execution.loss.model_calls import on_split_model
 from jaxdist.execution.one_model import as_in_a_step, mesh_of
 from jaxdist.tasks import evaluation
 from jaxdist.tasks.base import Evaluation

@@ -14,7 +14,7 @@ from safetensors.numpy import load_file
 
 import jaxdist as jd
 from jaxdist.cli.main import main
-from jaxdist.execution.state_sharding import default_mesh
+from jaxdist.execution.sharding.state_sharding import default_mesh
 
 pytestmark = [
     pytest.mark.slow,

@@ -9,7 +9,7 @@ import pytest
 from flax import nnx
 
 from jaxdist import patches
-from jaxdist.execution.batch_stats_check import written_statistics
+from jaxdist.execution.checks.batch_stats import written_statistics
 
 
 def test_an_inherited_method_is_inherited_again_after_an_error():

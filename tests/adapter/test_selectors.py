@@ -11,7 +11,7 @@ import jaxdist as jd
 from jaxdist.adapter.leaves import text_of
 from jaxdist.adapter.roles import checked
 from jaxdist.adapter.split_model import entries_of, split
-from jaxdist.execution.mask_checks import warn_of_missed_names
+from jaxdist.execution.checks.masks import warn_of_missed_names
 
 pytestmark = pytest.mark.usefixtures("standard_promotion")
 

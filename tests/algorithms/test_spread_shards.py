@@ -8,7 +8,7 @@ import pytest
 
 import jaxdist as jd
 from jaxdist.algorithms.optax_tools import pruning_masks
-from jaxdist.execution import resize_in_place
+from jaxdist.execution.sharding import resize_in_place
 
 WORKERS = 4
 SGD = optax.sgd(0.1, momentum=0.9)

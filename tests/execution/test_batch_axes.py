@@ -12,7 +12,7 @@ import pytest
 from cases import sample
 
 import jaxdist as jd
-from jaxdist.execution import batch_axes
+from jaxdist.execution.loss import batch_axes
 
 W = 4
 

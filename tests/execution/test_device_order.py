@@ -7,7 +7,7 @@ import jax
 import pytest
 
 import jaxdist as jd
-from jaxdist.execution import device_order, state_sharding
+from jaxdist.execution.sharding import device_order, state_sharding
 from jaxdist.supervise import gpus
 
 

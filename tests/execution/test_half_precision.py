@@ -8,7 +8,7 @@ import optax
 import pytest
 
 import jaxdist as jd
-from jaxdist.execution.state_sharding import default_mesh
+from jaxdist.execution.sharding.state_sharding import default_mesh
 
 pytestmark = pytest.mark.medium
 

@@ -11,7 +11,7 @@ from jax.experimental import pallas as pl
 from jax.sharding import PartitionSpec as P
 
 import jaxdist as jd
-from jaxdist.execution.state_sharding import default_mesh
+from jaxdist.execution.sharding.state_sharding import default_mesh
 from jaxdist.models.attention import attend, splash
 
 pytestmark = pytest.mark.medium

@@ -10,7 +10,7 @@ from cases import sample
 import jaxdist as jd
 from jaxdist import keys as keys_of
 from jaxdist.algorithms.base import MeanUpdate
-from jaxdist.execution.state_sharding import default_mesh
+from jaxdist.execution.sharding.state_sharding import default_mesh
 
 ROWS, COLUMNS, EXAMPLES = 6, 5, 4
 BY_MEAN = {

@@ -11,7 +11,7 @@ from jax.sharding import PartitionSpec
 
 import jaxdist as jd
 from jaxdist.execution import program
-from jaxdist.execution.state_sharding import default_mesh
+from jaxdist.execution.sharding.state_sharding import default_mesh
 
 W, D = 2, 8
 METHODS = {

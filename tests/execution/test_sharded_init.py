@@ -9,7 +9,7 @@ from flax import linen as nn
 from jax.sharding import AxisType, NamedSharding, PartitionSpec
 
 import jaxdist as jd
-from jaxdist.execution.sharded_init import is_materialized, traced
+from jaxdist.execution.sharding.sharded_init import is_materialized, traced
 
 W = 2
 KEY = jax.random.key(0)

@@ -8,7 +8,7 @@ import pytest
 from jax.sharding import PartitionSpec as P
 
 import jaxdist as jd
-from jaxdist.execution.state_sharding import default_mesh
+from jaxdist.execution.sharding.state_sharding import default_mesh
 
 W, EXPERTS, FEATURES = 4, 4, 3
 METHODS = {

@@ -11,7 +11,7 @@ from jax import P
 from jax.sharding import Mesh, NamedSharding
 
 import jaxdist as jd
-from jaxdist.execution import resize_in_place
+from jaxdist.execution.sharding import resize_in_place
 from jaxdist.worker import move_shards
 
 SGD = optax.sgd(0.1, momentum=0.5)

@@ -11,8 +11,8 @@ import pytest
 from jax import lax
 
 import jaxdist as jd
-from jaxdist.execution.state_sharding import default_mesh
-from jaxdist.execution.xla_rewrites import rewritten, rules
+from jaxdist.execution.rewrites.xla_rewrites import rewritten, rules
+from jaxdist.execution.sharding.state_sharding import default_mesh
 
 # As users compile; the default lane compiles without LLVM's optimizations.
 OPTIMIZED = {"xla_backend_optimization_level": 3, "xla_llvm_disable_expensive_passes": False}
@@ -173,7 +173,9 @@ def test_the_switch_turns_all_rewrites_off_and_the_step_stays_right(monkeypatch)
     def loss_fn(w, x, key):
         return jnp.mean((x @ w - 1) ** 2), {}
 
-    monkeypatch.setattr("jaxdist.execution.xla_rewrites.primitives", None)  # as if JAX had changed
+    monkeypatch.setattr(
+        "jaxdist.execution.rewrites.xla_rewrites.primitives", None
+    )  # as if JAX had changed
     monkeypatch.setenv("JAXDIST_REWRITES", "0")
     trainer = jd.execute(algorithm, loss_fn, workers=4)
     state, _ = trainer.step(trainer.init(jnp.zeros(3)), x.astype(np.float32))

@@ -7,7 +7,7 @@ import optax
 import pytest
 
 import jaxdist as jd
-from jaxdist.execution import bfloat16_slices
+from jaxdist.execution.rewrites import bfloat16_slices
 from jaxdist.models import cpu_attention, lora
 
 SMALL = jd.models.Llama(vocabulary=300, layers=2, heads=2, kv_heads=1, width=16, hidden=24)

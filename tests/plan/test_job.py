@@ -11,7 +11,7 @@ import runs
 
 import jaxdist as jd
 from jaxdist.cli import main, plan_job
-from jaxdist.execution import state_sharding
+from jaxdist.execution.sharding import state_sharding
 from jaxdist.plan import costs, fit, predict, targets
 from jaxdist.plan.job import PROCESS_BYTES, Job, job, state_share
 from jaxdist.run.config import config_file

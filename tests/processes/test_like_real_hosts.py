@@ -105,7 +105,7 @@ INTERLEAVED = """
 import os, sys, optax, jaxdist as jd
 from jax._src.lib import xla_client
 from jaxdist.cli.main import main
-from jaxdist.execution import device_order
+from jaxdist.execution.sharding import device_order
 
 make = xla_client.make_cpu_client
 xla_client.make_cpu_client = lambda **x: make(**{**x, "node_id": 1 - x["node_id"]})

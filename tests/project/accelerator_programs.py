@@ -14,7 +14,9 @@ import emulated_cudnn
 import jax
 import numpy as np
 
-from jaxdist.execution import frozen, program, state_sharding, xla_rewrites
+from jaxdist.execution import frozen, program
+from jaxdist.execution.rewrites import xla_rewrites
+from jaxdist.execution.sharding import state_sharding
 from jaxdist.models import planning
 from jaxdist.plan import target_names, targets
 from jaxdist.plan.chips import GPUS

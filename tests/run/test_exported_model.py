@@ -16,9 +16,9 @@ from flax import linen as nn
 import jaxdist as jd
 from jaxdist.checkpoint import migrations, orbax_arrays
 from jaxdist.cli import main
-from jaxdist.run import saved_state
 from jaxdist.run.export import exported_model, model_folder, stablehlo_export
 from jaxdist.run.loop.outcome import Outcome
+from jaxdist.run.state import saved_state
 from jaxdist.storage import manifest
 
 W, WIDTH = 2, 200

@@ -6,8 +6,8 @@ import optax
 import pytest
 
 import jaxdist as jd
-from jaxdist.run.cohort_check import check_cohort
-from jaxdist.run.task_checks import check_start
+from jaxdist.run.checks.cohort import check_cohort
+from jaxdist.run.checks.task import check_start
 
 SGD, DRAWN = optax.sgd(0.1), jd.cohort(400, 4, 3)
 WEIGHTED = jd.federated(SGD, local_steps=5, clients=400, seed=3, client_weights=np.arange(1, 401))
@@ -66,7 +66,7 @@ def test_a_stored_run_with_other_clients_resumes_with_a_warning(tmp_path, monkey
     with pytest.raises(jd.Refused, match="the same clients and seed"):
         train(1)
     with monkeypatch.context() as earlier_release:
-        earlier_release.setattr("jaxdist.run.task_checks.check_cohort", lambda *_, **__: None)
+        earlier_release.setattr("jaxdist.run.checks.task.check_cohort", lambda *_, **__: None)
         train(1)
     with pytest.warns(UserWarning, match="the same clients and seed"):
         assert train(2).step == 2

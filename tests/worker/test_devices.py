@@ -8,7 +8,7 @@ import pytest
 from cases import sample
 
 import jaxdist as jd
-from jaxdist.execution.state_sharding import default_mesh
+from jaxdist.execution.sharding.state_sharding import default_mesh
 from jaxdist.execution.worker_map import over_workers
 
 SGD = optax.sgd(0.1)

@@ -146,7 +146,7 @@ def inlined(program: ClosedJaxpr, is_chosen: Callable[[Any], bool]) -> ClosedJax
 
     def apply(equation: Any, operands: list[Any]) -> Sequence[Any]:
         primitive, params = equation.primitive, equation.params
-        # `execution/newton_schulz.py` finds the iterations of Muon by the name of their call.
+        # `execution/rewrites/newton_schulz.py` finds the iterations of Muon by the name of their call.
         if primitive.name in CALLS and params.get("name") != "newton_schulz":
             return run(called(equation), *operands)
         if primitive.name == "cond" and is_chosen(equation):

@@ -8,7 +8,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jaxdist.errors import Refused
-from jaxdist.execution import bfloat16_slices, xla_rewrites
+from jaxdist.execution.rewrites import bfloat16_slices, xla_rewrites
 from jaxdist.models import lora
 from jaxdist.models.gpt import GPT
 from jaxdist.models.llama import Llama

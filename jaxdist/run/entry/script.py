@@ -14,10 +14,10 @@ from jaxdist.any_mesh import under_any_mesh
 from jaxdist.data import ProcessLocal
 from jaxdist.errors import Refused
 from jaxdist.processes import barriers, coordinator, signals
-from jaxdist.run import handshake
 from jaxdist.run.config.config_file import Config, of_this_site
 from jaxdist.run.entry import train as loop
 from jaxdist.run.experiment import Experiment, model_shapes
+from jaxdist.run.identity import handshake
 from jaxdist.run.loop.outcome import Outcome
 from jaxdist.run.record.as_json import as_json, shapes_text
 from jaxdist.storage import home, paths

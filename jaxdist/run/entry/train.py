@@ -15,7 +15,7 @@ from jaxdist.run.loop.preparing import prepare
 from jaxdist.run.loop.tracker import tracking
 from jaxdist.run.loop.training_loop import TrainingLoop
 from jaxdist.run.record import compiled_programs, folder_lock, run_folder
-from jaxdist.run.warm_start import NOTHING, InitFrom
+from jaxdist.run.state.warm_start import NOTHING, InitFrom
 from jaxdist.type_aliases import Log, Resume
 
 

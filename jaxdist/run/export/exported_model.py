@@ -37,9 +37,10 @@ from jaxdist.errors import NoRoom, Refused
 from jaxdist.keys import dtype_named, is_key
 from jaxdist.processes import coordinator
 from jaxdist.processes.global_arrays import host_device
-from jaxdist.run import expired_readout, saved_state
+from jaxdist.run import expired_readout
 from jaxdist.run.export import readout_ir
-from jaxdist.run.saved_state import CHECKPOINTS, FROZEN
+from jaxdist.run.state import saved_state
+from jaxdist.run.state.saved_state import CHECKPOINTS, FROZEN
 from jaxdist.storage import paths
 from jaxdist.storage.tensor_writing import TYPES
 from jaxdist.type_aliases import PyTree

@@ -19,11 +19,11 @@ from jaxdist.algorithms.base import State
 from jaxdist.algorithms.optax_tools.jaxprs import pruned
 from jaxdist.checkpoint import orbax_arrays
 from jaxdist.execution import program
-from jaxdist.execution.model_calls import on_split_model
-from jaxdist.execution.state_sharding import default_mesh
+from jaxdist.execution.loss.model_calls import on_split_model
+from jaxdist.execution.sharding.state_sharding import default_mesh
+from jaxdist.execution.sharding.worker_axes import WorkerAxes
 from jaxdist.execution.step import StepSpec
 from jaxdist.execution.trainer import Trainer
-from jaxdist.execution.worker_axes import WorkerAxes
 from jaxdist.features.personal import with_one_client
 from jaxdist.keys import is_key, wrapped_like
 from jaxdist.processes.global_arrays import host_device

@@ -17,9 +17,9 @@ import numpy as np
 from jaxdist.checkpoint import stored_chunks
 from jaxdist.errors import Refused
 from jaxdist.processes.global_arrays import host_device
-from jaxdist.run import saved_state
 from jaxdist.run.export import exported_model
 from jaxdist.run.export.exported_model import ONCE, Model
+from jaxdist.run.state import saved_state
 from jaxdist.storage import mapped_arrays
 
 

@@ -9,8 +9,9 @@ import jax.numpy as jnp
 import numpy as np
 
 from jaxdist.algorithms.base import State
-from jaxdist.execution import program, state_sharding
+from jaxdist.execution import program
 from jaxdist.execution.jit_cache_key import constants_in
+from jaxdist.execution.sharding import state_sharding
 from jaxdist.execution.step import Execution
 from jaxdist.execution.trainer import Trainer
 from jaxdist.run.joint.outer_programs import OuterPrograms, outer_programs

@@ -16,9 +16,9 @@ from jaxdist.joint.protocol.rules import Position, Rules
 from jaxdist.joint.settings import Joint
 from jaxdist.joint.shared_folder import Shared
 from jaxdist.processes import barriers, coordinator
-from jaxdist.run import fingerprint
 from jaxdist.run.context import RunContext
 from jaxdist.run.experiment import Experiment
+from jaxdist.run.identity import fingerprint
 from jaxdist.run.joint import model_probe, model_record, site_experiment, site_rules
 from jaxdist.run.joint.hyperparameter_fingerprint import OUTER, formula_digests, optimizer_constants
 from jaxdist.run.joint.outer_programs import outer_programs

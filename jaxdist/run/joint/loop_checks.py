@@ -15,7 +15,7 @@ from jaxdist.adapter.structure import Role, flatten
 from jaxdist.algorithms.base import Algorithm, State
 from jaxdist.errors import Refused
 from jaxdist.execution import program
-from jaxdist.execution.checks import check_algorithm
+from jaxdist.execution.checks.arguments import check_algorithm
 from jaxdist.execution.trainer import Trainer
 from jaxdist.joint import agreement, checks
 from jaxdist.joint.settings import Joint

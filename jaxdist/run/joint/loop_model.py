@@ -21,7 +21,7 @@ from jaxdist.algorithms.base import Algorithm, State
 from jaxdist.errors import Refused
 from jaxdist.execution import program
 from jaxdist.execution.execute import run_with
-from jaxdist.execution.placement import put_global
+from jaxdist.execution.sharding.placement import put_global
 from jaxdist.execution.step import Execution
 from jaxdist.execution.trainer import Trainer
 from jaxdist.features import partition

@@ -15,7 +15,7 @@ from jaxdist.adapter.split_model import other_views, split, trained_part, views_
 from jaxdist.algorithms.base import Algorithm, State
 from jaxdist.arguments import check_count, check_period
 from jaxdist.errors import Refused
-from jaxdist.execution.sharded_init import param_shapes
+from jaxdist.execution.sharding.sharded_init import param_shapes
 from jaxdist.features.partition import with_frozen
 from jaxdist.joint import agreement, checks, presence
 from jaxdist.joint.protocol.member import Outcome

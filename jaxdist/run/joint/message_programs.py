@@ -14,7 +14,8 @@ from jaxdist import keys, reduction, worker
 from jaxdist.algorithms.base import UPDATE, OuterStep, State
 from jaxdist.compress import Compressor, Feedback
 from jaxdist.compress.base import decode_leaves
-from jaxdist.execution import program, state_sharding
+from jaxdist.execution import program
+from jaxdist.execution.sharding import state_sharding
 from jaxdist.execution.trainer import Trainer
 from jaxdist.features.ema import WithAverages
 from jaxdist.features.partitioned_algorithm import WithStatistics

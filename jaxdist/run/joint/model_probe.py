@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jaxdist import keys
-from jaxdist.execution.model_calls import on_split_model
+from jaxdist.execution.loss.model_calls import on_split_model
 from jaxdist.execution.one_model import as_in_a_step
 from jaxdist.processes.global_arrays import whole_array
 from jaxdist.run.joint import sketches

@@ -15,7 +15,7 @@ from jaxdist.run.experiment import Experiment, better_of
 from jaxdist.run.loop.evaluate import evaluations_due
 from jaxdist.run.loop.history import evaluation_record
 from jaxdist.run.loop.preparing import PreparedRun
-from jaxdist.run.saved_state import evaluations_changed_at
+from jaxdist.run.state.saved_state import evaluations_changed_at
 from jaxdist.storage.metric_records import POOLED
 from jaxdist.tasks.base import Pooling
 from jaxdist.tasks.pooling import pooling_of

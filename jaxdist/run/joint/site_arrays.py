@@ -21,7 +21,7 @@ from jaxdist.run.context import RunContext
 from jaxdist.run.joint.mailbox import Mailbox
 from jaxdist.run.joint.message_programs import Message
 from jaxdist.run.joint.outer_programs import OuterPrograms
-from jaxdist.run.saved_state import CHECKPOINTS
+from jaxdist.run.state.saved_state import CHECKPOINTS
 from jaxdist.storage import manifest
 from jaxdist.type_aliases import PyTree
 

@@ -14,12 +14,12 @@ from jaxdist.joint import checks, transport
 from jaxdist.joint.protocol.rules import Position, Rules
 from jaxdist.joint.settings import Joint
 from jaxdist.plan.job import bytes_of
-from jaxdist.run import saved_state
 from jaxdist.run.experiment import Experiment
 from jaxdist.run.joint import shared_evaluation
 from jaxdist.run.loop.history import ranking
 from jaxdist.run.loop.preparing import PreparedRun
-from jaxdist.run.saved_state import BEST_STEP, STOPPED_EARLY
+from jaxdist.run.state import saved_state
+from jaxdist.run.state.saved_state import BEST_STEP, STOPPED_EARLY
 from jaxdist.type_aliases import PyTree
 
 TIMED_SNAPSHOTS = 8  # With timed rounds, an outer state is stored once in so many rounds.

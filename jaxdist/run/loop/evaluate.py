@@ -10,15 +10,16 @@ import jax
 import numpy as np
 
 from jaxdist.errors import Refused
-from jaxdist.execution import frozen, program, sharded_init
+from jaxdist.execution import frozen, program
+from jaxdist.execution.sharding import sharded_init
 from jaxdist.execution.trainer import Trainer
 from jaxdist.features.partition import frozen_entries
 from jaxdist.processes import coordinator
 from jaxdist.processes.equal_values import digest
 from jaxdist.processes.global_arrays import gather_rows, local_rows
+from jaxdist.run.checks.evaluations import checked_metrics, direction
 from jaxdist.run.eval_batches import in_microbatches
 from jaxdist.run.eval_step import Measure, measure_on
-from jaxdist.run.evaluation_checks import checked_metrics, direction
 from jaxdist.run.experiment import Experiment
 from jaxdist.run.loop.consensus import distance
 from jaxdist.run.loop.memory import is_large

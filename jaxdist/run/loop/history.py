@@ -8,7 +8,7 @@ from typing import Any
 from jaxdist.checkpoint.retention import kept
 from jaxdist.processes import coordinator
 from jaxdist.run.experiment import Experiment, better_of
-from jaxdist.run.saved_state import BEST, BEST_STEP, comparable_scores
+from jaxdist.run.state.saved_state import BEST, BEST_STEP, comparable_scores
 from jaxdist.storage import manifest
 from jaxdist.storage.metric_records import is_evaluated, may_be_evaluated, stream_metrics
 

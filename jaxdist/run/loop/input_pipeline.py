@@ -13,7 +13,7 @@ from jax.sharding import NamedSharding, PartitionSpec, Sharding
 
 from jaxdist import data
 from jaxdist.data import aligned_arrays
-from jaxdist.execution.placement import Rows, local_examples, put_batch
+from jaxdist.execution.sharding.placement import Rows, local_examples, put_batch
 from jaxdist.execution.trainer import Trainer
 from jaxdist.run import batch_loading
 from jaxdist.run.loop import call_sizes

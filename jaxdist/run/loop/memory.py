@@ -10,8 +10,8 @@ from jaxdist.algorithms.base import State
 from jaxdist.checkpoint.host_copies import SMALL_BYTES, shard_bytes
 from jaxdist.execution import frozen
 from jaxdist.execution.program import param_shardings, with_shardings
-from jaxdist.execution.sharded_init import TracedParams, existing_arrays
-from jaxdist.execution.state_sharding import model_axes
+from jaxdist.execution.sharding.sharded_init import TracedParams, existing_arrays
+from jaxdist.execution.sharding.state_sharding import model_axes
 from jaxdist.execution.trainer import Trainer
 from jaxdist.features.partition import with_frozen
 from jaxdist.plan.job import bytes_of, size

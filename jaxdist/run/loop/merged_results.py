@@ -9,7 +9,7 @@ import numpy as np
 from jax.sharding import Mesh
 
 from jaxdist.errors import Refused
-from jaxdist.execution.state_sharding import model_axes
+from jaxdist.execution.sharding.state_sharding import model_axes
 from jaxdist.processes.global_arrays import gather_processes
 from jaxdist.run.eval_step import Measure
 from jaxdist.tasks.base import Evaluation

@@ -12,17 +12,17 @@ import jax
 from jaxdist.adapter.leaves import is_module
 from jaxdist.adapter.split_model import SplitModel
 from jaxdist.errors import Refused
-from jaxdist.execution.model_calls import on_split_model, to_evaluate
+from jaxdist.execution.loss.model_calls import on_split_model, to_evaluate
 from jaxdist.processes import coordinator
 from jaxdist.processes.global_arrays import on_host
-from jaxdist.run import saved_state
+from jaxdist.run.checks.evaluations import directions
 from jaxdist.run.context import RunContext
-from jaxdist.run.evaluation_checks import directions
 from jaxdist.run.export.exported_model import load_model, shape_of
 from jaxdist.run.loop import samples
 from jaxdist.run.loop.preparing import PreparedRun
 from jaxdist.run.reports.quality_section import QUALITY
 from jaxdist.run.reports.sample import read_sample
+from jaxdist.run.state import saved_state
 from jaxdist.storage import manifest, paths
 from jaxdist.storage.metric_records import may_be_evaluated, stream_metrics
 from jaxdist.terminal import printable

@@ -12,19 +12,23 @@ import jax.numpy as jnp
 from jaxdist.adapter.split_model import entries_of
 from jaxdist.adapter.structure import Role
 from jaxdist.checkpoint import step_folders
-from jaxdist.execution import batch_axes, frozen, state_sharding
-from jaxdist.execution.sharded_init import existing_arrays, is_materialized
+from jaxdist.execution import frozen
+from jaxdist.execution.loss import batch_axes
+from jaxdist.execution.sharding import state_sharding
+from jaxdist.execution.sharding.sharded_init import existing_arrays, is_materialized
 from jaxdist.execution.trainer import Trainer
 from jaxdist.features.partition import trained_shapes, with_frozen
 from jaxdist.processes import barriers, coordinator
-from jaxdist.run import changed_runs, data_summary, handshake, saved_state, warm_start
+from jaxdist.run import data_summary
 from jaxdist.run.batch_loading import redundant_reads, resumed_batch
+from jaxdist.run.checks.evaluations import directions
+from jaxdist.run.checks.task import Checked, check_next_step, check_start
 from jaxdist.run.config import flag_names
 from jaxdist.run.config.config_file import Config, record_fields
 from jaxdist.run.context import RunContext
-from jaxdist.run.evaluation_checks import directions
 from jaxdist.run.experiment import Experiment, trainer_of
 from jaxdist.run.export.stablehlo_export import renew_programs, write_programs
+from jaxdist.run.identity import changed_runs, handshake
 from jaxdist.run.loop import memory
 from jaxdist.run.loop.call_sizes import Cadence, cadence
 from jaxdist.run.loop.evaluate import Evaluator, check_first_data, evaluator_of
@@ -35,8 +39,8 @@ from jaxdist.run.loop.restore_or_init import InitialState, Origin, restore_or_in
 from jaxdist.run.loop.throughput import Meter, attention_of, meter_of
 from jaxdist.run.record import extend_run, run_folder
 from jaxdist.run.sent_bytes import Sent, sent_bytes
-from jaxdist.run.task_checks import Checked, check_next_step, check_start
-from jaxdist.run.warm_start import NOTHING, InitFrom
+from jaxdist.run.state import saved_state, warm_start
+from jaxdist.run.state.warm_start import NOTHING, InitFrom
 from jaxdist.storage import paths
 from jaxdist.storage.metric_records import Sums
 from jaxdist.storage.truncated_metrics import truncate_metrics

@@ -6,11 +6,12 @@ from typing import Any, Literal, NamedTuple
 import jax
 
 from jaxdist.errors import Refused
-from jaxdist.execution import frozen, program, sharded_init
+from jaxdist.execution import frozen, program
+from jaxdist.execution.sharding import sharded_init
 from jaxdist.execution.trainer import Trainer
-from jaxdist.run import role_migration
 from jaxdist.run.context import RunContext
 from jaxdist.run.loop import memory
+from jaxdist.run.state import role_migration
 from jaxdist.storage import metric_records
 from jaxdist.storage.metric_records import Sums
 from jaxdist.type_aliases import Resume

@@ -11,7 +11,7 @@ import numpy as np
 
 from jaxdist.audit import attention
 from jaxdist.audit.jaxpr_flops import flops
-from jaxdist.execution import batch_axes, worker_traces
+from jaxdist.execution.loss import batch_axes, worker_traces
 from jaxdist.execution.trainer import Trainer
 from jaxdist.lifecycle.rates import MEAN_SECONDS
 from jaxdist.lifecycle.watchdog import Watch

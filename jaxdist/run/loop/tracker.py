@@ -9,7 +9,6 @@ from jaxdist.checkpoint import step_folders
 from jaxdist.checkpoint.async_save import Saver
 from jaxdist.features.partition import with_frozen
 from jaxdist.processes import coordinator, host_memory
-from jaxdist.run import saved_state
 from jaxdist.run.batch_loading import stream_extra
 from jaxdist.run.context import RunContext
 from jaxdist.run.export import stablehlo_export
@@ -22,6 +21,7 @@ from jaxdist.run.loop.preparing import PreparedRun
 from jaxdist.run.loop.recorder import Recorder, recording
 from jaxdist.run.loop.worker_metrics import Metrics
 from jaxdist.run.schedules import at_steps
+from jaxdist.run.state import saved_state
 from jaxdist.run.writers import Run
 from jaxdist.storage.metric_records import DISTANCE
 

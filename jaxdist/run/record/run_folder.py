@@ -52,7 +52,7 @@ SOURCE = "config.py.txt"
 FIRST_RECORD = "experiment.first-release.json"
 DIVERGED = "diverged"  # The field of a record that holds the error of a diverged run.
 FINGERPRINT = (
-    # The field that describes what the run computes; see `jaxdist/run/fingerprint.py`.
+    # The field that describes what the run computes; see `jaxdist/run/identity/fingerprint.py`.
     "fingerprint"
 )
 CHANGES = "changes"  # The field that lists the steps at which the computation changed.

@@ -8,7 +8,9 @@ from typing import Any, NamedTuple
 import jax
 
 from jaxdist.adapter.abstract import build_model
-from jaxdist.execution import checks, program, state_sharding
+from jaxdist.execution import program
+from jaxdist.execution.checks import arguments as checks
+from jaxdist.execution.sharding import state_sharding
 from jaxdist.execution.trainer import Trainer
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.experiment import Experiment, initializer, intervals, model_shapes, trainer_of

@@ -16,13 +16,13 @@ from jaxdist import limits
 from jaxdist.arguments import is_count
 from jaxdist.errors import NotFinite, Refused
 from jaxdist.lifecycle import protocol
-from jaxdist.run import changed_runs
 from jaxdist.run.config import config_file
 from jaxdist.run.config.config_file import Config, record_fields
 from jaxdist.run.early_stopping import stop_at
 from jaxdist.run.entry.train import train
 from jaxdist.run.experiment import initializer, trainer_of
 from jaxdist.run.export.stablehlo_export import write_programs
+from jaxdist.run.identity import changed_runs
 from jaxdist.run.record import extend_run, provenance, run_folder
 from jaxdist.run.sweeps.folder_names import folder_name
 from jaxdist.run.sweeps.groups import group_by_program, why_not_grouped

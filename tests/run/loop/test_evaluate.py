@@ -13,7 +13,7 @@ from jax.sharding import AxisType
 from sklearn.metrics import roc_auc_score
 
 import jaxdist as jd
-from jaxdist.run.evaluation_checks import check_evaluations, check_first_batches
+from jaxdist.run.checks.evaluations import check_evaluations, check_first_batches
 from jaxdist.run.loop import evaluate
 
 WORKERS = 4

@@ -11,9 +11,11 @@ import pytest
 
 import jaxdist as jd
 from jaxdist.cli import main
-from jaxdist.run import changed_runs, experiment, fingerprint, task_checks
+from jaxdist.run import experiment
+from jaxdist.run.checks import task as task_checks
 from jaxdist.run.config import config_file
 from jaxdist.run.entry import script
+from jaxdist.run.identity import changed_runs, fingerprint
 from jaxdist.run.record import digests, run_folder
 from jaxdist.run.reports import seeds
 from jaxdist.run.reports.comparison import Run

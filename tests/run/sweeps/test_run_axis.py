@@ -7,7 +7,7 @@ import pytest
 from cases import FIRST, by_default
 
 import jaxdist as jd
-from jaxdist.execution import state_sharding
+from jaxdist.execution.sharding import state_sharding
 from jaxdist.run.sweeps import hoisted_constants, run_axis
 
 WORKERS, SEEDS, STEPS = 4, (0, 7), 3

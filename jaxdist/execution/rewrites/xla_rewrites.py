@@ -42,8 +42,8 @@ from jax.extend.core import ClosedJaxpr, Jaxpr, Primitive, jaxpr_as_fun, primiti
 from jaxdist import worker
 from jaxdist.algorithms.optax_tools.jaxprs import with_equations
 from jaxdist.errors import Refused
-from jaxdist.execution import bfloat16_slices, newton_schulz, sharded_cudnn, sharded_lookup
-from jaxdist.execution.overlap_reduce_scatter import hoist_reduce_scatters
+from jaxdist.execution.rewrites import bfloat16_slices, newton_schulz, sharded_cudnn, sharded_lookup
+from jaxdist.execution.rewrites.overlap_reduce_scatter import hoist_reduce_scatters
 from jaxdist.type_aliases import PyTree
 from jaxdist.worker import layout
 from jaxdist.worker.scope import Layouts

@@ -8,11 +8,11 @@ from jax.extend.core import ClosedJaxpr
 from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec
 
 from jaxdist import keys
-from jaxdist.execution import after_update, batch_axes, input_uses
-from jaxdist.execution.loss_checks import LossTrace, check_loss
-from jaxdist.execution.microbatch_state import warn_of_averaged_state
-from jaxdist.execution.model_calls import UPDATED, Inputs, Weights, loss_arguments
-from jaxdist.execution.state_sharding import mesh_of_worker
+from jaxdist.execution.checks.loss import LossTrace, check_loss
+from jaxdist.execution.loss import after_update, batch_axes, input_uses
+from jaxdist.execution.loss.microbatch_state import warn_of_averaged_state
+from jaxdist.execution.loss.model_calls import UPDATED, Inputs, Weights, loss_arguments
+from jaxdist.execution.sharding.state_sharding import mesh_of_worker
 from jaxdist.execution.step import StepSpec, microbatch_shapes
 from jaxdist.type_aliases import Params, PyTree
 

@@ -23,10 +23,11 @@ from jaxdist.algorithms.base import State
 from jaxdist.any_mesh import explicit
 from jaxdist.arguments import check_function
 from jaxdist.errors import Refused
-from jaxdist.execution import checks, frozen
-from jaxdist.execution.placement import put_global
-from jaxdist.execution.state_sharding import largest_axis, model_axes
-from jaxdist.execution.worker_axes import NO_AXES, WorkerAxes
+from jaxdist.execution import frozen
+from jaxdist.execution.checks import arguments as checks
+from jaxdist.execution.sharding.placement import put_global
+from jaxdist.execution.sharding.state_sharding import largest_axis, model_axes
+from jaxdist.execution.sharding.worker_axes import NO_AXES, WorkerAxes
 from jaxdist.keys import is_key
 from jaxdist.type_aliases import PyTree
 

@@ -13,14 +13,15 @@ from jaxdist.adapter.split_model import trained_part
 from jaxdist.arguments import check_function
 from jaxdist.data import check_batch
 from jaxdist.errors import Refused
-from jaxdist.execution import checks, sharded_init
-from jaxdist.execution.model_calls import on_split_model
-from jaxdist.execution.sharded_init import TracedParams, param_shapes
-from jaxdist.execution.step_argument import at_step
+from jaxdist.execution.checks import arguments as checks
+from jaxdist.execution.loss.model_calls import on_split_model
+from jaxdist.execution.loss.step_argument import at_step
+from jaxdist.execution.sharding import sharded_init
+from jaxdist.execution.sharding.sharded_init import TracedParams, param_shapes
 from jaxdist.execution.trainer import Trainer
 from jaxdist.run.batch_loading import local_only
-from jaxdist.run.cohort_check import check_cohort
-from jaxdist.run.evaluation_checks import Traced, check_first_batches
+from jaxdist.run.checks.cohort import check_cohort
+from jaxdist.run.checks.evaluations import Traced, check_first_batches
 from jaxdist.tasks.base import Task
 from jaxdist.type_aliases import PyTree
 

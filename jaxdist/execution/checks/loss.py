@@ -16,8 +16,8 @@ from jaxdist import error_texts, keys, worker
 from jaxdist.adapter.linen_collections import STATISTICS
 from jaxdist.algorithms.optax_tools.jaxprs import pruned
 from jaxdist.errors import Refused
-from jaxdist.execution.batch_stats_check import check_returned, written_statistics
-from jaxdist.execution.model_calls import UPDATED, Inputs, Weights
+from jaxdist.execution.checks.batch_stats import check_returned, written_statistics
+from jaxdist.execution.loss.model_calls import UPDATED, Inputs, Weights
 from jaxdist.type_aliases import PyTree
 
 JAX_FOLDER = os.path.dirname(jax.__file__) + os.sep

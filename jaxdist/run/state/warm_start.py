@@ -14,14 +14,14 @@ from jaxdist.adapter.structure import flatten
 from jaxdist.algorithms.base import State
 from jaxdist.checkpoint import step_folders
 from jaxdist.errors import Refused
-from jaxdist.execution.annotations import SPARE
 from jaxdist.execution.resize import resize
+from jaxdist.execution.sharding.annotations import SPARE
 from jaxdist.execution.trainer import Trainer
-from jaxdist.run import role_migration
 from jaxdist.run.config.config_file import Config, read_recorded
 from jaxdist.run.context import RunContext
 from jaxdist.run.experiment import initializer, model_shapes, trainer_of
 from jaxdist.run.record import config_diff, run_folder
+from jaxdist.run.state import role_migration
 from jaxdist.storage import paths
 from jaxdist.type_aliases import Log
 from jaxdist.worker import AXIS

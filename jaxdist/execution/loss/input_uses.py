@@ -10,7 +10,7 @@ from jax.extend.core import Literal, jaxprs_in_params
 
 from jaxdist.adapter.leaves import text_of
 from jaxdist.algorithms.optax_tools.jaxprs import pruned
-from jaxdist.execution.model_calls import Inputs, Weights
+from jaxdist.execution.loss.model_calls import Inputs, Weights
 from jaxdist.keys import is_key
 
 # The numbers of the inputs that a value is computed from. None means that it depends on an excluded input.

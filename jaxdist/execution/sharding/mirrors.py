@@ -18,7 +18,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from jaxdist.adapter.annotations import axes_in
 from jaxdist.adapter.leaves import Name, leaves_of, name_of
 from jaxdist.adapter.split_model import SplitModel, entries_of
-from jaxdist.execution.annotations import Annotation, Annotations
+from jaxdist.execution.sharding.annotations import Annotation, Annotations
 from jaxdist.type_aliases import PyTree
 from jaxdist.worker import AXIS, layout
 from jaxdist.worker.scope import Layouts

@@ -15,9 +15,9 @@ from jaxdist.adapter.leaves import Leaf, leaves_of, name_of
 from jaxdist.algorithms.base import State
 from jaxdist.arguments import is_count
 from jaxdist.errors import Refused
-from jaxdist.execution import mirrors
-from jaxdist.execution.annotations import SPARE, Annotation, Annotations, check_axes
-from jaxdist.execution.device_order import ordered_mesh
+from jaxdist.execution.sharding import mirrors
+from jaxdist.execution.sharding.annotations import SPARE, Annotation, Annotations, check_axes
+from jaxdist.execution.sharding.device_order import ordered_mesh
 from jaxdist.type_aliases import PyTree
 from jaxdist.worker import AXIS, layout
 

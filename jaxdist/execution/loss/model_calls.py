@@ -13,9 +13,9 @@ from jaxdist.adapter.leaves import is_module
 from jaxdist.adapter.split_model import Layout, SplitModel, merge
 from jaxdist.adapter.structure import flatten
 from jaxdist.any_mesh import tracing_without_mesh
-from jaxdist.execution import state_updates
-from jaxdist.execution.step_argument import at_step
-from jaxdist.execution.worker_axes import NO_AXES, WorkerAxes
+from jaxdist.execution.loss import state_updates
+from jaxdist.execution.loss.step_argument import at_step
+from jaxdist.execution.sharding.worker_axes import NO_AXES, WorkerAxes
 from jaxdist.features.partition import fold_in_all
 from jaxdist.keys import is_key
 from jaxdist.type_aliases import Params, PyTree

@@ -21,14 +21,14 @@ import numpy as np
 
 from jaxdist.errors import Refused
 from jaxdist.processes import barriers, coordinator
-from jaxdist.run import fingerprint
+from jaxdist.run.checks.task import Checked, check_start
 from jaxdist.run.config import config_file
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.experiment import initializer, trainer_of
-from jaxdist.run.fingerprint import OF_STEPS, Fingerprint
+from jaxdist.run.identity import fingerprint
+from jaxdist.run.identity.fingerprint import OF_STEPS, Fingerprint
 from jaxdist.run.record import config_diff, extend_run, provenance, run_folder
 from jaxdist.run.record.run_folder import CHANGES, FINGERPRINT, Record
-from jaxdist.run.task_checks import Checked, check_start
 from jaxdist.storage import retries
 from jaxdist.storage.metric_records import stream_metrics
 

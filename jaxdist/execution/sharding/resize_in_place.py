@@ -16,11 +16,11 @@ from jaxdist.adapter.leaves import Leaf, leaves_of, name_of
 from jaxdist.algorithms.base import State
 from jaxdist.algorithms.optax_tools.jaxprs import pruned
 from jaxdist.errors import Refused
-from jaxdist.execution import mirrors
-from jaxdist.execution.annotations import SPARE
-from jaxdist.execution.placement import put_global
 from jaxdist.execution.program import state_shardings
-from jaxdist.execution.state_sharding import default_rule, divides, model_axes
+from jaxdist.execution.sharding import mirrors
+from jaxdist.execution.sharding.annotations import SPARE
+from jaxdist.execution.sharding.placement import put_global
+from jaxdist.execution.sharding.state_sharding import default_rule, divides, model_axes
 from jaxdist.execution.trainer import Trainer
 from jaxdist.processes.global_arrays import on_host
 from jaxdist.type_aliases import Params

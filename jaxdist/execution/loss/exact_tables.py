@@ -15,8 +15,8 @@ from jax import lax
 from jax.extend.core import ClosedJaxpr, Jaxpr, Literal, jaxpr_as_fun, jaxprs_in_params
 
 from jaxdist.adapter.leaves import text_of
-from jaxdist.execution import input_uses
-from jaxdist.execution.model_calls import Inputs, Weights
+from jaxdist.execution.loss import input_uses
+from jaxdist.execution.loss.model_calls import Inputs, Weights
 
 # The parameters of these primitives do not depend on the dtype.
 _NAMES = """

@@ -17,10 +17,10 @@ from jaxdist.adapter.split_model import SplitModel, merge
 from jaxdist.adapter.structure import Role, flatten
 from jaxdist.algorithms.base import Algorithm, State
 from jaxdist.errors import Refused
-from jaxdist.execution import state_updates
-from jaxdist.execution.lost_updates import attributes_of
-from jaxdist.execution.model_calls import Inputs, Weights
-from jaxdist.execution.step_argument import at_step
+from jaxdist.execution.checks.lost_updates import attributes_of
+from jaxdist.execution.loss import state_updates
+from jaxdist.execution.loss.model_calls import Inputs, Weights
+from jaxdist.execution.loss.step_argument import at_step
 from jaxdist.features import partition
 from jaxdist.features.statistics import cast_like
 from jaxdist.keys import is_key, wrapped_like

@@ -14,7 +14,7 @@ from jaxdist.adapter.leaves import is_instance, is_module, leaves_of, name_of, t
 from jaxdist.adapter.linen_collections import STATISTICS, WEIGHTS
 from jaxdist.adapter.split_model import Layout
 from jaxdist.adapter.structure import Flat, Role, flatten
-from jaxdist.execution.state_updates import by_path
+from jaxdist.execution.loss.state_updates import by_path
 from jaxdist.patches import spy_on
 
 UNSEEN = "so the next step does not see it"

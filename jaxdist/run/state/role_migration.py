@@ -27,9 +27,9 @@ from jaxdist.errors import NothingIntact, Refused
 from jaxdist.execution.trainer import Trainer
 from jaxdist.keys import is_key
 from jaxdist.processes import coordinator
-from jaxdist.run import saved_state
 from jaxdist.run.export.exported_model import ONCE, read_state, stored_model
-from jaxdist.run.saved_state import CHECKPOINTS, FROZEN
+from jaxdist.run.state import saved_state
+from jaxdist.run.state.saved_state import CHECKPOINTS, FROZEN
 from jaxdist.storage import manifest
 
 

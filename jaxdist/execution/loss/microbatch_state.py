@@ -15,8 +15,8 @@ from jax.extend.core import Literal, jaxprs_in_params
 
 from jaxdist import keys
 from jaxdist.adapter.leaves import text_of
-from jaxdist.execution.loss_checks import LossTrace
-from jaxdist.execution.model_calls import UPDATED, Inputs, Weights
+from jaxdist.execution.checks.loss import LossTrace
+from jaxdist.execution.loss.model_calls import UPDATED, Inputs, Weights
 
 SUMS = "reduce_sum", "psum", "dot_general", "conv_general_dilated"
 WRITES = "dynamic_update_slice", "scatter", "scatter-add", "concatenate"

@@ -6,10 +6,11 @@ from typing import Any, NamedTuple
 from jaxdist.checkpoint import step_folders
 from jaxdist.errors import Refused
 from jaxdist.execution.trainer import Trainer
-from jaxdist.run import experiment, role_migration, saved_state
+from jaxdist.run import experiment
 from jaxdist.run.config import config_file
 from jaxdist.run.experiment import Experiment, initializer
 from jaxdist.run.record import run_folder
+from jaxdist.run.state import role_migration, saved_state
 from jaxdist.storage.metric_records import may_be_evaluated, stream_metrics
 from jaxdist.type_aliases import Log
 

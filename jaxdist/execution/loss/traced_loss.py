@@ -10,11 +10,11 @@ from typing import Any
 import jax
 from jax.extend.core import jaxpr_as_fun
 
-from jaxdist.execution.loss_checks import LossTrace, fails_under_mesh, trace_loss
-from jaxdist.execution.lost_updates import with_warnings
-from jaxdist.execution.model_calls import Inputs, Weights, loss_of
-from jaxdist.execution.step_argument import takes_step
-from jaxdist.execution.worker_axes import WorkerAxes
+from jaxdist.execution.checks.loss import LossTrace, fails_under_mesh, trace_loss
+from jaxdist.execution.checks.lost_updates import with_warnings
+from jaxdist.execution.loss.model_calls import Inputs, Weights, loss_of
+from jaxdist.execution.loss.step_argument import takes_step
+from jaxdist.execution.sharding.worker_axes import WorkerAxes
 from jaxdist.keys import key as new_key
 from jaxdist.type_aliases import PyTree
 

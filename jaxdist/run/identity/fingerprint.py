@@ -18,15 +18,17 @@ from jax import lax
 from jaxdist import compat
 from jaxdist.adapter.split_model import split
 from jaxdist.data import ProcessLocal, Stream
-from jaxdist.execution import program, state_sharding, worker_traces
+from jaxdist.execution import program
+from jaxdist.execution.checks.loss import has_custom_derivative
 from jaxdist.execution.execute import loss_for
-from jaxdist.execution.loss_checks import has_custom_derivative
-from jaxdist.execution.sharded_init import TracedParams
+from jaxdist.execution.loss import worker_traces
+from jaxdist.execution.sharding import state_sharding
+from jaxdist.execution.sharding.sharded_init import TracedParams
 from jaxdist.keys import is_key
+from jaxdist.run.checks.task import Checked
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.experiment import Experiment
 from jaxdist.run.record import digests, run_folder
-from jaxdist.run.task_checks import Checked
 from jaxdist.tasks import evaluation as evaluations_of
 
 Fingerprint = dict[str, Any]

@@ -11,8 +11,8 @@ import jax
 import jax.numpy as jnp
 
 from jaxdist import keys, worker
-from jaxdist.execution import input_uses
-from jaxdist.execution.model_calls import Inputs, Weights
+from jaxdist.execution.loss import input_uses
+from jaxdist.execution.loss.model_calls import Inputs, Weights
 
 
 def masks(loss: Callable[..., Any], weights: Weights, inputs: Inputs) -> dict[int, jax.Array]:

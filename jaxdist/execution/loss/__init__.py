@@ -1,0 +1,1 @@
+"""Calls the user's loss and other functions of the model, and collects what they change."""

@@ -1,0 +1,1 @@
+"""Rewrites of a traced step where XLA would be slow, or would gather a sharded array."""

@@ -1,0 +1,1 @@
+"""Which device holds which part of a state or a batch."""

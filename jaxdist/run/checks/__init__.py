@@ -1,0 +1,1 @@
+"""Checks of a task, its data and its evaluations, before the first step."""

@@ -1,0 +1,1 @@
+"""Decides whether two runs, processes or sites compute the same experiment."""
