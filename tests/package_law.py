@@ -40,7 +40,7 @@ PACKAGES: dict[str, str] = {
     "checkpoint": "errors compat keys any_mesh arguments storage lifecycle processes",
     "joint": "errors arguments compress topology algorithms storage processes checkpoint",
     "execution": "errors compat any_mesh keys adapter arguments topology worker simulation reduction "
-    "algorithms features data processes",
+    "algorithms features audit data processes",
     "testing": "errors compat keys any_mesh text_tables arguments topology worker compress reduction "
     "algorithms audit processes checkpoint execution",
     "plan": "errors text_tables topology simulation compress algorithms audit",

@@ -331,6 +331,11 @@ def widest(tree: PyTree) -> Any:
         return jnp.result_type(*(worker.accumulation_dtype(x.dtype) for x in jax.tree.leaves(tree)))
 
 
+def has_no_peer(algorithm: Algorithm, workers: int) -> bool:
+    """Whether a worker has nobody to send to. A client pool and an asynchronous algorithm model a server."""
+    return workers == 1 and algorithm.bank is None and algorithm.synchronization is not None
+
+
 def bytes_sent(algorithm: Algorithm, params: Params, step: int, *, workers: int) -> int:
     """The bytes that one worker sends at a step, by an algorithm that declares them."""
     return bytes_at_steps(algorithm, params, [step], workers=workers)[0]

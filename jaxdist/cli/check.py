@@ -27,13 +27,13 @@ def run(
     import jax
 
     from jaxdist.data.checks import unscaled_columns
+    from jaxdist.execution.sent_bytes import sent_bytes
     from jaxdist.execution.sharding import state_sharding
     from jaxdist.run import data_summary, experiment
     from jaxdist.run.checks.task import check_next_step, check_start
     from jaxdist.run.config import config_file
     from jaxdist.run.identity import changed_runs
     from jaxdist.run.record import run_folder
-    from jaxdist.run.sent_bytes import sent_bytes
 
     made = config_file.read(config, arguments)
     made = config_file.with_inputs_of(made, workdir) if workdir else made

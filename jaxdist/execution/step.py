@@ -126,6 +126,28 @@ class StepOutputs(NamedTuple):
     finite: Any
 
 
+class Gradient(NamedTuple):
+    """What a worker computes from its batch.
+
+    `grads` and `terms`, the loss and aux for a mean, are means over a device if `_shares_gradient`.
+    """
+
+    loss: jax.Array
+    aux: dict[str, Any]
+    updated: dict[int, Any]
+    grads: Params
+    terms: tuple[jax.Array, dict[str, Any]]
+
+
+class Reduced(NamedTuple):
+    """The algorithm's update, the gradient that it takes, and the metrics that were averaged with it."""
+
+    update: Callable[..., State]
+    grads: PyTree
+    means: dict[str, Any]
+    is_shard: bool = False
+
+
 Stepped = tuple[State, tuple[StepOutputs, dict[str, Any]]]
 
 
@@ -168,59 +190,80 @@ def worker_step(
     weights, inputs = _loss_arguments(spec, state, batch)
     inputs, bits = _with_keys_of_worker(spec, weights, inputs)
     active = None if algorithm.active is None else worker.vary(algorithm.active(state))
-    by_mean = algorithm.update if isinstance(algorithm.update, MeanUpdate) else None
-    # One gradient for all workers of a device sums their examples in an order that depends on the layout.
-    together = by_mean is not None and not spec.alone and not spec.execution.reproducible
-
-    def compute(weights: Weights) -> Any:
-        if together:
-            return spec.loss.mean_gradient(weights, inputs, loss_key)
-        values, grads = spec.loss.gradient(weights, inputs, loss_key)
-        return values, (grads, values)
-
-    (value, aux), (grads, values) = where_active(compute, weights, active=active, alone=spec.alone)
-    if layout.axes():
-        grads = mirrors.constrained(grads, spec.axes.layouts)
-    updated, aux = legacy_keys.flipped(aux.get(UPDATED, {}), bits), _metrics(aux)
-    sharded = by_mean is not None and by_mean.sharded
-    # Between processes every message costs a round trip, so loss and aux are sent with the gradient.
-    with_gradient = by_mean is not None and not sharded and active is None
-    with_gradient = with_gradient and spec.execution.metrics == "mean"
-    if with_gradient:
-        values = values[0], _metrics(values[1])
-        used, (mean_loss, mean_aux) = reduction.mean((grads, values))
-        mean_aux = counters.with_integer_means(counters.names(batch, aux), aux, mean_aux)
-    else:
-        used = grads if by_mean is None else by_mean.mean(grads)
-        mean_loss, mean_aux = value, aux
-    new = (algorithm.update if by_mean is None else by_mean.step)(
-        used,
+    gradient = _gradient(spec, weights, inputs, loss_key, active)
+    updated = legacy_keys.flipped(gradient.updated, bits)
+    reduced = _reduced(spec, gradient, batch)
+    new = reduced.update(
+        reduced.grads,
         state,
         key=jax.random.fold_in(key, UPDATE),
-        value=value,
+        value=gradient.loss,
         objective=_objective(spec, weights.frozen, inputs, loss_key),
         **variant,
     )
     new = _with_model_state(spec, state, new, updated, active, batch)
-    observed = _optional_metrics(spec.execution, new, used, sharded=sharded, of_all=with_gradient)
+    observed = _optional_metrics(spec.execution, new, reduced)
     observed = where_active(lambda x: x, observed, active=active, alone=False)
-    finite: Any = ()
-    if spec.execution.finite and together:
-        common = grads if sharded else used
-        finite = gradient_report.finite_of_each(
-            value, common, spec.loss.gradient, weights, inputs, loss_key
-        )
-    elif spec.execution.finite:
-        finite = gradient_report.finite(value, grads)
-    if spec.execution.finite == "or skipped":
-        finite = gradient_report.finite_or_skipped(finite, new, gradient_point(spec, new))
+    finite = _finite(spec, new, gradient, reduced, (weights, inputs, loss_key))
     report = {} if algorithm.report is None else algorithm.report(new)
     # An entry of aux replaces one of the same name in observed.
-    reported: dict[str, Any] = {**observed, "loss": value, **aux}
-    if with_gradient:
-        reported, report = {}, {**observed, "loss": mean_loss, **mean_aux, **report}
-    outputs = StepOutputs(reported, () if active is None else active, finite)
+    values = {**observed, "loss": gradient.loss, **gradient.aux}
+    if reduced.means:
+        values, report = {}, {**observed, **reduced.means, **report}
+    outputs = StepOutputs(values, () if active is None else active, finite)
     return State(new.step, new.shared, worker.vary(new.local)), (worker.vary(outputs), report)
+
+
+def _shares_gradient(spec: StepSpec) -> bool:
+    """Whether the workers of a device compute one gradient of all their examples."""
+    # That gradient sums the examples in an order that depends on the layout.
+    is_mean = isinstance(spec.algorithm.update, MeanUpdate)
+    return is_mean and not spec.alone and not spec.execution.reproducible
+
+
+def _gradient(
+    spec: StepSpec, weights: Weights, inputs: Inputs, key: jax.Array, active: jax.Array | None
+) -> Gradient:
+    """Evaluates the loss and its gradient, without communication. An idle worker gets zeros."""
+
+    def compute(weights: Weights) -> Any:
+        if _shares_gradient(spec):
+            return spec.loss.mean_gradient(weights, inputs, key)
+        values, grads = spec.loss.gradient(weights, inputs, key)
+        return values, (grads, values)
+
+    (loss, aux), (grads, terms) = where_active(compute, weights, active=active, alone=spec.alone)
+    if layout.axes():
+        grads = mirrors.constrained(grads, spec.axes.layouts)
+    terms = terms[0], _metrics(terms[1])
+    return Gradient(loss, _metrics(aux), aux.get(UPDATED, {}), grads, terms)
+
+
+def _reduced(spec: StepSpec, gradient: Gradient, batch: PyTree) -> Reduced:
+    """Averages the gradient over the workers, if the algorithm needs only its mean."""
+    update = spec.algorithm.update
+    if not isinstance(update, MeanUpdate):
+        return Reduced(update, gradient.grads, {})
+    if update.sharded or spec.algorithm.active is not None or spec.execution.metrics != "mean":
+        return Reduced(update.step, update.mean(gradient.grads), {}, update.sharded)
+    # Between processes every message costs a round trip, so loss and aux are sent with the gradient.
+    grads, (loss, aux) = reduction.mean((gradient.grads, gradient.terms))
+    aux = counters.with_integer_means(counters.names(batch, gradient.aux), gradient.aux, aux)
+    return Reduced(update.step, grads, {"loss": loss, **aux})
+
+
+def _finite(spec: StepSpec, new: State, gradient: Gradient, reduced: Reduced, given: Any) -> Any:
+    """`StepOutputs.finite`; `given` are the arguments of the loss."""
+    if not spec.execution.finite:
+        return ()
+    if _shares_gradient(spec):
+        common = gradient.grads if reduced.is_shard else reduced.grads
+        finite = gradient_report.finite_of_each(gradient.loss, common, spec.loss.gradient, *given)
+    else:
+        finite = gradient_report.finite(gradient.loss, gradient.grads)
+    if spec.execution.finite == "or skipped":
+        return gradient_report.finite_or_skipped(finite, new, gradient_point(spec, new))
+    return finite
 
 
 def _loss_arguments(spec: StepSpec, state: State, batch: PyTree) -> tuple[Weights, Inputs]:
@@ -286,13 +329,12 @@ def _objective(spec: StepSpec, *given: Any) -> jax.tree_util.Partial:
     return jax.tree_util.Partial(value, *given)
 
 
-def _optional_metrics(
-    how: Execution, new: State, grads: Params, *, sharded: bool, of_all: bool
-) -> dict[str, Any]:
-    """The optional metrics of a step: this worker's own, or with `of_all` the same for all workers."""
+def _optional_metrics(how: Execution, new: State, reduced: Reduced) -> dict[str, Any]:
+    """The optional metrics of a step. They are the same for all workers if the loss is already averaged."""
+    of_all = bool(reduced.means)
     observed: dict[str, Any] = gradient_report.skipped_steps(new, of_all=of_all)
     if how.gradient_norm:
-        observed["gradient_norm"] = gradient_report.norm(grads, sharded=sharded)
+        observed["gradient_norm"] = gradient_report.norm(reduced.grads, sharded=reduced.is_shard)
     if how.learning_rate:
         observed |= gradient_report.learning_rate(new, of_all=of_all)
     return observed

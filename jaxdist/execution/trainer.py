@@ -24,6 +24,7 @@ from jaxdist.execution.gradient import Loss
 from jaxdist.execution.jit_cache_key import same
 from jaxdist.execution.loss import batch_axes as axes_of_batch
 from jaxdist.execution.loss import worker_traces
+from jaxdist.execution.sent_bytes import sent_bytes
 from jaxdist.execution.sharding import mirrors, sharded_init, state_sharding
 from jaxdist.execution.sharding.annotations import Annotations, replicated_note
 from jaxdist.execution.sharding.placement import (
@@ -353,6 +354,19 @@ class Trainer:
         rows = jax.eval_shape(lambda tree: tree, batch)
         where = self._batch_shardings(rows, leading=0)
         return self.compiled.lower(state, program.with_shardings(rows, where))
+
+    @under_any_mesh
+    def bytes_sent(self, state: State) -> int | None:
+        """The bytes that one worker has sent in all steps up to this state, as a run records them.
+
+        These are the operands of its collectives, without the metrics. The result is None for a custom
+        algorithm that has no `bytes_per_step` and communicates in a branch or a loop.
+        """
+        checks.check_state(state)
+        sent = sent_bytes(self, jax.eval_shape(self.programs.readout, state))(
+            range(int(state.step))
+        )
+        return None if None in sent else sum(filter(None, sent))
 
     @under_any_mesh
     def put_batch(self, batch: PyTree, *, leading: int = 0) -> PyTree:

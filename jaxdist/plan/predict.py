@@ -25,7 +25,7 @@ import numpy as np
 import optax
 
 from jaxdist import audit, compress, topology
-from jaxdist.algorithms.base import Algorithm, bytes_at_steps
+from jaxdist.algorithms.base import Algorithm, bytes_at_steps, has_no_peer
 from jaxdist.algorithms.decentralized.exact_diffusion import exact_diffusion
 from jaxdist.algorithms.decentralized.gossip import gossip
 from jaxdist.algorithms.decentralized.push_sum import push_sum
@@ -204,11 +204,6 @@ def over_a_period(
         for exchanged in exchanges
     ]
     return Prediction(compute_seconds, *(float(np.mean(x)) for x in (exchanges, taken, sent)))
-
-
-def has_no_peer(algorithm: Algorithm, workers: int) -> bool:
-    """Whether a worker has nobody to send to. A client pool and an asynchronous algorithm model a server."""
-    return workers == 1 and algorithm.bank is None and algorithm.synchronization is not None
 
 
 def exchange_seconds(layout: Layout, exchange: Exchange, sent: int) -> float:

@@ -10,9 +10,9 @@ import runs
 
 import jaxdist as jd
 from jaxdist.algorithms.base import bytes_sent
+from jaxdist.execution.sent_bytes import count_in_hlo
 from jaxdist.run.reports import comparison, figures, network_time
 from jaxdist.run.reports.seeds import Group
-from jaxdist.run.sent_bytes import count_in_hlo
 from jaxdist.simulation.network import PRESETS
 
 pytestmark = pytest.mark.medium
@@ -88,3 +88,15 @@ def test_bytes_that_cannot_be_known_enter_no_comparison(tmp_path):
     groups = [Group(name, (run,)) for name, run in compared.items()]
     assert figures.overview(groups)[1] == {"step": "steps"}
     assert figures.overview(groups[:1])[1]["bytes_sent"] == "bytes sent per worker"
+
+
+def test_a_trainer_tells_the_bytes_of_the_trained_parameters_that_it_has_sent():
+    def sent(algorithm, workers=WORKERS):
+        trainer = jd.execute(algorithm, loss, workers=workers, frozen="c")
+        return trainer.bytes_sent(trainer.init(PARAMS)._replace(step=jnp.int32(7)))
+
+    local = jd.local_sgd(optax.sgd(0.1), period=3)
+    assert sent(local) == 2 * 17 * 4
+    assert sent(undeclared(jd.all_reduce(optax.sgd(0.1)))) == 7 * 17 * 4
+    assert sent(undeclared(local)) is None
+    assert sent(local, workers=1) == 0

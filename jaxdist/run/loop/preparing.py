@@ -14,6 +14,7 @@ from jaxdist.adapter.structure import Role
 from jaxdist.checkpoint import step_folders
 from jaxdist.execution import frozen
 from jaxdist.execution.loss import batch_axes
+from jaxdist.execution.sent_bytes import Sent, sent_bytes
 from jaxdist.execution.sharding import state_sharding
 from jaxdist.execution.sharding.sharded_init import existing_arrays, is_materialized
 from jaxdist.execution.trainer import Trainer
@@ -38,7 +39,6 @@ from jaxdist.run.loop.profiling import check_folder
 from jaxdist.run.loop.restore_or_init import InitialState, Origin, restore_or_init
 from jaxdist.run.loop.throughput import Meter, attention_of, meter_of
 from jaxdist.run.record import extend_run, run_folder
-from jaxdist.run.sent_bytes import Sent, sent_bytes
 from jaxdist.run.state import saved_state, warm_start
 from jaxdist.run.state.warm_start import NOTHING, InitFrom
 from jaxdist.storage import paths

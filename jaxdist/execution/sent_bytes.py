@@ -1,0 +1,73 @@
+"""The bytes that a worker sends at each step, as the algorithm declares them or as counted in its HLO."""
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax.sharding import AbstractMesh, AxisType
+
+from jaxdist import audit, keys, worker
+from jaxdist.algorithms.base import Algorithm, State, bytes_at_steps, has_no_peer
+from jaxdist.execution import worker_map
+from jaxdist.features import compose, partition, statistics
+from jaxdist.type_aliases import Params
+
+Sent = Callable[[Sequence[int]], Sequence[int | None]]
+
+
+def sent_bytes(trainer: Any, params: Params, *, is_site: bool = False) -> Sent:
+    """Returns `sent(steps)`, which gives the bytes that one worker sends at each step, or None if unknown.
+
+    Args:
+      trainer: a `Trainer`.
+      params: all parameters, or their shapes.
+      is_site: whether the run is a site of `jd.Joint`, where even a single worker sends.
+    """
+    algorithm, workers = trainer.algorithm, trainer.workers
+    if has_no_peer(algorithm, workers) and not is_site:
+        return lambda steps: [0] * len(steps)
+    if algorithm.bytes_per_step is None:
+        size = count_in_hlo(trainer, params)
+        return lambda steps: [size] * len(steps)
+    # These NumPy arrays hold no memory, and their sizes are read ten times faster than those of JAX arrays.
+    shapes = jax.tree.map(
+        lambda x: x if keys.is_key(x) else np.broadcast_to(np.zeros((), x.dtype), x.shape), params
+    )
+    return lambda steps: bytes_at_steps(algorithm, shapes, steps, workers=workers)
+
+
+def count_in_hlo(trainer: Any, params: Params) -> int | None:
+    """Counts the bytes that a worker sends at every step in the lowered update of the algorithm.
+
+    Returns None if the update communicates in a branch or a loop, because the HLO does not show how often
+    that happens.
+    """
+    state = trainer.abstract_state(params)
+    sends = audit.collectives(_lowered_update(trainer.algorithm, state, trainer.workers))
+    if any(operation.branch or operation.loop for operation in sends):
+        return None
+    return sum(operation.bytes for operation in sends)
+
+
+def _lowered_update(algorithm: Algorithm, state: State, workers: int) -> Any:
+    """Lowers an update without the loss, for one device per worker; the devices need not exist."""
+
+    def update(state: State) -> State:
+        grads = worker.vary(algorithm.gradient_at(state))
+        value = worker.vary(jnp.zeros((), jnp.result_type(float)))
+        active = None if algorithm.active is None else worker.vary(algorithm.active(state))
+        objective = jax.tree_util.Partial(lambda value, params: value, value)
+        given = {"key": keys.key(0), "value": value, "objective": objective}
+        new = algorithm.update(grads, state, **given)
+        updated = partition.unchanged(state)
+        updated = statistics.without_skipped(algorithm, state, new, updated, active=active)
+        new = compose.with_statistics(algorithm, state, new, updated, active=active)
+        return State(new.step, new.shared, worker.vary(new.local))
+
+    mesh = AbstractMesh((workers,), (worker.AXIS,), axis_types=(AxisType.Auto,))
+    axes = worker_map.STATE_AXES
+    mapped = worker_map.over_workers(update, (axes,), axes, workers=workers, mesh=mesh)
+    shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), state)
+    return jax.jit(mapped).trace(shapes).lower(lowering_platforms=("cpu",))
