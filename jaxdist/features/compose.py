@@ -77,8 +77,7 @@ def _init(algorithm: Algorithm, init: Callable[[Params], State], model: Params) 
             "without noise; leave out one of them"
         )
     # An algorithm of the user may have a private mean of its own.
-    is_built_in = any(type(x).__module__.startswith("jaxdist.") for x in _innermost(state))
-    if is_built_in and not _is_federated(state):
+    if any(hasattr(x, "rejects_privacy") for x in _innermost(state)):
         privacy.refuse_private(algorithm.name, state)
     return state
 

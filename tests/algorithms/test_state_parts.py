@@ -11,6 +11,7 @@ from cases import FIRST, FIRST_OF_FAMILIES, by_default
 
 import jaxdist as jd
 from jaxdist.algorithms.base import Algorithm, Bank
+from jaxdist.algorithms.local_updates.federated import FederatedShared
 from jaxdist.checkpoint import checkpoint, orbax_arrays
 from jaxdist.errors import NotFinite
 
@@ -37,6 +38,12 @@ def test_shared_and_local_state_are_as_declared_and_every_leaf_has_a_name(name, 
         assert hasattr(room, "_fields") or room == ()
     for path, _ in jax.tree_util.tree_leaves_with_path(state)[1:]:
         assert isinstance(path[1], jax.tree_util.GetAttrKey), jax.tree_util.keystr(path)
+
+
+def test_every_algorithm_without_a_client_pool_rejects_privacy():
+    for name, label in FIRST:
+        parts = cases.case(name, label).make(8).rooms
+        assert any(hasattr(x, "rejects_privacy") for x in parts) != (FederatedShared in parts), name
 
 
 @pytest.mark.medium

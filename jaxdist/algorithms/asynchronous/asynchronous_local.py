@@ -22,6 +22,7 @@ from jaxdist.algorithms.base import (
     check_optimizer,
     local_init,
     refuse_others,
+    rejects_privacy,
 )
 from jaxdist.algorithms.local_updates.outer_step import model_delta
 from jaxdist.algorithms.periodic import when
@@ -36,6 +37,7 @@ from jaxdist.worker import buckets
 Weight = Callable[[jax.Array], Any]
 
 
+@rejects_privacy
 class AsynchronousShared(NamedTuple):
     """The state that all workers share.
 

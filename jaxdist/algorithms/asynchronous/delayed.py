@@ -15,6 +15,7 @@ from jaxdist.algorithms.base import (
     apply,
     check_optimizer,
     refuse_others,
+    rejects_privacy,
 )
 from jaxdist.algorithms.resize_rules import AVERAGED
 from jaxdist.arguments import check_period
@@ -22,6 +23,7 @@ from jaxdist.simulation import waiting
 from jaxdist.type_aliases import Params, PyTree
 
 
+@rejects_privacy
 class DelayedShared(NamedTuple):
     """The state that all workers share.
 

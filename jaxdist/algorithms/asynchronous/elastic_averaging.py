@@ -26,6 +26,7 @@ from jaxdist.algorithms.base import (
     check_optimizer,
     local_init,
     refuse_others,
+    rejects_privacy,
     size_bytes,
 )
 from jaxdist.algorithms.periodic import every
@@ -39,6 +40,7 @@ from jaxdist.worker import buckets
 from jaxdist.worker.shapes import cached_eval_shape
 
 
+@rejects_privacy
 class ElasticAveragingShared(NamedTuple):
     """The state that all workers share.
 

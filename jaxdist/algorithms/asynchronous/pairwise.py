@@ -18,6 +18,7 @@ from jaxdist.algorithms.base import (
     apply,
     check_optimizer,
     local_init,
+    rejects_privacy,
     size_bytes,
 )
 from jaxdist.algorithms.decentralized.topology_checks import (
@@ -33,6 +34,7 @@ from jaxdist.topology.rounds import metropolis
 from jaxdist.type_aliases import Params, PyTree
 
 
+@rejects_privacy
 class PairwiseShared(NamedTuple):
     """The state that all workers share, computed without messages.
 

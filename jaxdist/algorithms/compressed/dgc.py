@@ -7,7 +7,7 @@ import jax
 import jax.numpy as jnp
 
 from jaxdist import reduction, worker
-from jaxdist.algorithms.base import Algorithm, State, refuse_others
+from jaxdist.algorithms.base import Algorithm, State, refuse_others, rejects_privacy
 from jaxdist.algorithms.resize_rules import AVERAGED
 from jaxdist.arguments import check_choice, check_learning_rate
 from jaxdist.compress import top_k
@@ -17,6 +17,7 @@ from jaxdist.type_aliases import Params
 Velocity = Literal["masked", "kept"]
 
 
+@rejects_privacy
 class DgcShared(NamedTuple):
     """The state that all workers share.
 

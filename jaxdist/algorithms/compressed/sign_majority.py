@@ -7,7 +7,14 @@ import jax.numpy as jnp
 import optax
 
 from jaxdist import reduction, worker
-from jaxdist.algorithms.base import Algorithm, State, apply, check_optimizer, refuse_others
+from jaxdist.algorithms.base import (
+    Algorithm,
+    State,
+    apply,
+    check_optimizer,
+    refuse_others,
+    rejects_privacy,
+)
 from jaxdist.algorithms.optax_tools.skipped_steps import with_hidden_nan
 from jaxdist.algorithms.resize_rules import AVERAGED
 from jaxdist.arguments import check_choice
@@ -17,6 +24,7 @@ from jaxdist.type_aliases import Params, PyTree
 SignOfZero = Literal["positive", "alternating"]
 
 
+@rejects_privacy
 class SignMajorityShared(NamedTuple):
     """The state that all workers share.
 

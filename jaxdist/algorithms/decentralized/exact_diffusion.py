@@ -14,7 +14,7 @@ import jax.numpy as jnp
 import optax
 
 from jaxdist import mixing
-from jaxdist.algorithms.base import Algorithm, check_optimizer, local_init, updates
+from jaxdist.algorithms.base import Algorithm, check_optimizer, local_init, rejects_privacy, updates
 from jaxdist.algorithms.decentralized.on_graph import on_graph
 from jaxdist.algorithms.decentralized.topology_checks import check_symmetric, least_eigenvalue
 from jaxdist.errors import Refused
@@ -24,6 +24,7 @@ from jaxdist.topology import Topology
 from jaxdist.type_aliases import Params, PyTree
 
 
+@rejects_privacy
 class ExactDiffusionLocal(NamedTuple):
     """The state of one worker, for each of the three algorithms.
 

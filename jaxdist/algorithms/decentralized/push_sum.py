@@ -15,6 +15,7 @@ from jaxdist.algorithms.base import (
     State,
     check_optimizer,
     local_init,
+    rejects_privacy,
     size_bytes,
     updates,
 )
@@ -38,6 +39,7 @@ from jaxdist.worker.precision import widened
 from jaxdist.worker.shapes import cached_eval_shape
 
 
+@rejects_privacy
 class PushSumLocal(NamedTuple):
     """The state of one worker.
 
@@ -54,6 +56,7 @@ class PushSumLocal(NamedTuple):
     in_flight: Weighted | tuple[()] = ()
 
 
+@rejects_privacy
 class CompressedPushSumLocal(NamedTuple):
     """The state of one worker of push-sum with a compressor.
 

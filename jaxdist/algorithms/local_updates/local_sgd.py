@@ -14,6 +14,7 @@ from jaxdist.algorithms.base import (
     check_optimizer,
     local_init,
     refuse_others,
+    rejects_privacy,
 )
 from jaxdist.algorithms.local_updates.outer_step import outer_step, with_local
 from jaxdist.algorithms.periodic import every, when
@@ -29,6 +30,7 @@ from jaxdist.worker.shapes import cached_eval_shape
 Memory = Literal["kept", "averaged"]
 
 
+@rejects_privacy
 class LocalSgdLocal(NamedTuple):
     """The state of one worker.
 

@@ -17,6 +17,7 @@ from jaxdist.algorithms.base import (
     check_optimizer,
     local_init,
     refuse_others,
+    rejects_privacy,
 )
 from jaxdist.algorithms.local_updates.fragments import (
     Layers,
@@ -50,6 +51,7 @@ from jaxdist.worker.precision import widened
 from jaxdist.worker.shapes import cached_eval_shape
 
 
+@rejects_privacy
 class StreamingDilocoShared(NamedTuple):
     """The state that all workers share.
 

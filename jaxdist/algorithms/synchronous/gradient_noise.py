@@ -13,6 +13,7 @@ from jaxdist.algorithms.base import (
     apply,
     check_optimizer,
     refuse_others,
+    rejects_privacy,
     updates,
     widest,
 )
@@ -24,6 +25,7 @@ from jaxdist.simulation import waiting
 from jaxdist.type_aliases import Params, PyTree, Schedule
 
 
+@rejects_privacy
 class NoiseScaleShared(NamedTuple):
     """The state that all workers share; the two moving averages begin at 0, shape (), in at least float32.
 
@@ -40,6 +42,7 @@ class NoiseScaleShared(NamedTuple):
     signal: jax.Array
 
 
+@rejects_privacy
 class AdaScaleShared(NamedTuple):
     """The state that all workers share; all numbers have shape () and at least float32.
 

@@ -15,6 +15,7 @@ from jaxdist.algorithms.base import (
     State,
     check_optimizer,
     refuse_others,
+    rejects_privacy,
     size_bytes,
 )
 from jaxdist.algorithms.optax_tools import sharded_totals
@@ -32,6 +33,7 @@ from jaxdist.worker.shapes import cached_eval_shape
 Unit = Literal["element", "leaf"]
 
 
+@rejects_privacy
 class ShardedAllReduceShared(NamedTuple):
     """The state that all workers share.
 
