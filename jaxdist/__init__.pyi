@@ -66,11 +66,11 @@ from .algorithms.synchronous.gradient_noise import noise_scale as noise_scale
 from .algorithms.synchronous.lbfgs import lbfgs as lbfgs
 from .algorithms.synchronous.sharded_all_reduce import sharded_all_reduce as sharded_all_reduce
 from .errors import Refused as Refused
-from .execution.device_order import make_mesh as make_mesh
 from .execution.execute import execute as execute
-from .execution.mixed_precision import MixedPrecision as MixedPrecision
+from .execution.loss.mixed_precision import MixedPrecision as MixedPrecision
 from .execution.optax_loop import as_optax as as_optax
 from .execution.resize import resize as resize
+from .execution.sharding.device_order import make_mesh as make_mesh
 from .execution.step import Execution as Execution
 from .execution.trainer import EvaluationResult as EvaluationResult
 from .execution.trainer import Trainer as Trainer
