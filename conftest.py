@@ -14,26 +14,25 @@ from unittest import mock
 # All of this must be in the environment before JAX is imported, in every pytest-xdist worker too.
 os.environ.setdefault("JAX_PLATFORMS", "cpu")
 # NPROC sizes XLA's thread pool on CPU. Simulated devices wait for each other on that pool: where it
-# is smaller than their number, a collective can hang for ever and then abort the process. Two
+# is smaller than their number, a collective can hang forever and then abort the process. Two
 # threads for each device were seen to be safe.
 os.environ.setdefault("NPROC", "16")
 os.environ.setdefault("TF_CPP_MIN_LOG_LEVEL", "2")
 # gcsfs would otherwise ask the metadata server of Google Cloud for credentials.
 os.environ.setdefault("NO_GCE_CHECK", "true")
-# Pictures are drawn to files; no test may look for a display.
+# Plots are drawn to files; no test may look for a display.
 os.environ.setdefault("MPLBACKEND", "Agg")
 # The key that signs the records of runs is the user's own; tests have another, and their processes too.
 if not os.environ.get("PYTEST_XDIST_WORKER"):
     STATE = tempfile.TemporaryDirectory(prefix="jaxdist-state-")
     os.environ["XDG_STATE_HOME"] = STATE.name
 
-import blank_plots
-import forking
 import jax
 import pytest
+from harness import blank_plots, forking
 from hypothesis import settings
 
-pytest_plugins = ["ci_coverage", "rotation"]
+pytest_plugins = ["harness.ci_coverage", "harness.rotation"]
 
 # With the thresholds of Python, collecting garbage took 7 % of the time of all tests: JAX keeps many objects.
 gc.set_threshold(*forking.GC_THRESHOLDS)
@@ -41,14 +40,14 @@ gc.set_threshold(*forking.GC_THRESHOLDS)
 jax.config.update("jax_num_cpu_devices", 8)
 jax.config.update("jax_numpy_rank_promotion", "raise")
 jax.config.update("jax_numpy_dtype_promotion", "strict")
-# What is compiled stays for this run and for the other workers of pytest-xdist, in a folder that ends with
-# it: of the programs of the tests 37 % were compiled before. Not by the environment, for the processes that
-# tests kill could leave half a file there. CI names one folder for all of its pytest sessions.
+# The workers of pytest-xdist share a temporary compilation cache, which serves 37 % of all programs. It is
+# not set in the environment, because a process that a test kills could leave half a file there. CI names one
+# folder for all of its pytest sessions.
 CACHE = os.environ.get("TESTS_CACHE_DIR", f"{os.environ['XDG_STATE_HOME']}/compiled")
 jax.config.update("jax_compilation_cache_dir", CACHE)
 jax.config.update("jax_persistent_cache_min_compile_time_secs", 0)
 
-# No deadline, for an example's first run compiles; derandomised, so that a red run is red again.
+# There is no deadline, because the first example compiles. Fixed examples make a failure repeatable.
 settings.register_profile("jaxdist", deadline=None, derandomize=True, print_blob=True)
 settings.load_profile("jaxdist")
 
@@ -86,7 +85,7 @@ def _inherit_no_ignored_signal():
 
 
 def pytest_itemcollected(item):
-    """Marks the doctests that make models or train runs, for a doctest has no decorator."""
+    """Marks the doctests that make models or train runs, because a doctest has no decorator."""
     if item.nodeid.startswith(("jaxdist/fields/", "jaxdist/models/", "jaxdist/run/")):
         item.add_marker(pytest.mark.medium)
 
@@ -121,9 +120,9 @@ def x64():
 
 @pytest.fixture
 def standard_promotion():
-    """Lets one test use third parties that mix types, which strict promotion refuses.
+    """Lets one test use third parties that mix types, which strict promotion rejects.
 
-    Optax: schedules, and rules that correct a bias with `decay**count` (adam, adamw, lamb, yogi,
+    Optax: schedules, and optimizers that correct a bias with `decay**count` (adam, adamw, lamb, yogi,
     muon). Flax: norms of anything but float32.
     """
     before = jax.config.jax_numpy_dtype_promotion
@@ -144,7 +143,7 @@ def no_process_outlives_its_test():
 
 @pytest.fixture(autouse=True, scope="module")
 def plots_of_runs(request):
-    """Saves the time of rasterizing plots that a module does not test (`tests/blank_plots.py`)."""
+    """Saves the time of rasterizing plots that a module does not test (`tests/harness/blank_plots.py`)."""
     if not request.node.nodeid.startswith(blank_plots.TESTS):
         yield
         return

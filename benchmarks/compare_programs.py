@@ -42,12 +42,12 @@ def lower(only: str) -> dict[str, str]:
     import cases
     import jax
     import numpy as np
-    import twins
+    import references
 
     import jaxdist as jd
 
     jax.config.update("jax_numpy_dtype_promotion", "standard")
-    data = twins.quadratic(WORKERS, 5, seed=3, noise=0.3)
+    data = references.quadratic(WORKERS, 5, seed=3, noise=0.3)
     batch = {k: v.astype(np.float32) for k, v in data.arrays(0).items()}
     made = {f"{name}/{label}": cases.case(name, label) for name, label in cases.ALL}
     algorithms = {name: (case.make(WORKERS), case.parts) for name, case in made.items()}

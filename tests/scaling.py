@@ -29,7 +29,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.extend.core import jaxpr_as_fun
 from jax.sharding import Mesh, NamedSharding
-from scaling_cases import CASES, GROUPS, model_of
+from support.scaling_cases import CASES, GROUPS, model_of
 
 import jaxdist as jd
 from jaxdist.execution.resize import converted

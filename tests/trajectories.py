@@ -1,11 +1,11 @@
-"""Methods on noisy quadratics, step by step, for the laws that compare where they went."""
+"""Methods on noisy quadratics, step by step, for the checks that compare where they went."""
 
 import functools
 
 import cases
 import jax
 import numpy as np
-import twins
+import references
 
 import jaxdist as jd
 
@@ -15,7 +15,7 @@ def mesh_of(devices):
 
 
 def problem(workers, dimension=5):
-    return twins.quadratic(workers, dimension, seed=3, noise=0.3)
+    return references.quadratic(workers, dimension, seed=3, noise=0.3)
 
 
 def batch(data, t, dtype):
@@ -29,7 +29,7 @@ def compiled_trainer(name, label, workers, devices, x64):
 
 
 def shared_trainer(name, label, *, workers, devices):
-    """A trainer that several laws use, so that its step is compiled once for all of them."""
+    """A trainer that several checks use, so that its step is compiled once for all of them."""
     return compiled_trainer(name, label, workers, devices, jax.config.jax_enable_x64)
 
 

@@ -3,14 +3,14 @@
 import sys
 
 import jax
-import joint_jobs
-import model_kinds
 import numpy as np
 import pytest
 import runs
 from jax.sharding import PartitionSpec
-from model_kinds import OPTIMIZER, STEPS, WORKERS, X, assert_is, kind_of, predictions
 from safetensors.numpy import load_file
+from stand_ins import model_kinds
+from stand_ins.model_kinds import OPTIMIZER, STEPS, WORKERS, X, assert_is, kind_of, predictions
+from support import joint_jobs
 
 import jaxdist as jd
 from jaxdist.cli.main import main
@@ -63,14 +63,14 @@ def test_any_model_takes_mixed_precision_and_accumulation_without_a_warning(name
 
 
 def test_a_subtree_is_frozen_while_it_is_sharded(name):
-    def rule(path, shape):
+    def optimizer(path, shape):
         return PartitionSpec("fsdp") if shape == (model_kinds.D,) * 2 else PartitionSpec()
 
     def start():
         return kind_of(name).init(model_kinds.key())
 
     mesh = jax.make_mesh((WORKERS, 2), ("worker", "fsdp"))
-    trainer, state = trained(name, start, frozen=True, mesh=mesh, sharding=rule)
+    trainer, state = trained(name, start, frozen=True, mesh=mesh, sharding=optimizer)
     model = trainer.readout(state)
     assert_is(model, name, frozen=True)
     matrices = [x for x in jax.tree.leaves(state.shared) if x.shape == (model_kinds.D,) * 2]

@@ -1,4 +1,4 @@
-"""Laws of stale workers: order of arrival, staleness, stability bounds, idle devices, a sharded server."""
+"""Stale workers: order of arrival, staleness, stability bounds, idle devices and a sharded server."""
 
 import re
 
@@ -78,24 +78,24 @@ def test_a_bound_of_zero_and_a_delay_of_zero_are_all_reduce(x64):
 
 @pytest.mark.slow
 def test_server_variants_without_their_extra_terms_equal_downpour(x64):
-    rule, clock = optax.adagrad(0.1), jd.clock.speeds([4.0, 1.0, 2.3, 0.7])
+    optimizer, clock = optax.adagrad(0.1), jd.clock.speeds([4.0, 1.0, 2.3, 0.7])
     equal_paths(
-        jd.downpour(rule, clock=clock),
-        jd.delay_compensated(rule, clock=clock, strength=0.0),
-        jd.hogwild(rule, clock=clock, missed=0.0),
-        jd.stale_synchronous(rule, clock=clock, bound=1000),
+        jd.downpour(optimizer, clock=clock),
+        jd.delay_compensated(optimizer, clock=clock, strength=0.0),
+        jd.hogwild(optimizer, clock=clock, missed=0.0),
+        jd.stale_synchronous(optimizer, clock=clock, bound=1000),
         workers=4,
     )
 
 
 @pytest.mark.slow
 def test_one_worker_alone_is_its_inner_optimizer(x64):
-    rule, clock = optax.sgd(0.1, momentum=0.9), jd.clock.constant(1)
+    optimizer, clock = optax.sgd(0.1, momentum=0.9), jd.clock.constant(1)
     equal_paths(
-        jd.all_reduce(rule),
-        jd.downpour(rule, clock=clock),
-        jd.downpour(rule, clock=clock, server="sharded"),
-        jd.pairwise(rule, jd.topology.ring(1), clock=clock),
+        jd.all_reduce(optimizer),
+        jd.downpour(optimizer, clock=clock),
+        jd.downpour(optimizer, clock=clock, server="sharded"),
+        jd.pairwise(optimizer, jd.topology.ring(1), clock=clock),
         workers=1,
         devices=1,
     )
@@ -103,10 +103,10 @@ def test_one_worker_alone_is_its_inner_optimizer(x64):
 
 @pytest.mark.slow
 def test_pairs_that_are_always_ready_are_gossip(x64):
-    rule, pairs = optax.sgd(0.1, momentum=0.5), jd.topology.random_matching(4, 3, seed=0)
+    optimizer, pairs = optax.sgd(0.1, momentum=0.5), jd.topology.random_matching(4, 3, seed=0)
     equal_paths(
-        jd.gossip(rule, pairs, order="combine_while_adapt"),
-        jd.pairwise(rule, pairs, clock=jd.clock.constant(4)),
+        jd.gossip(optimizer, pairs, order="combine_while_adapt"),
+        jd.pairwise(optimizer, pairs, clock=jd.clock.constant(4)),
         workers=4,
     )
 
@@ -192,11 +192,11 @@ DURATIONS = st.lists(
 @given(DURATIONS, st.sampled_from([None, 0, 1, 2]))
 def test_arrivals_are_those_of_the_event_queue_and_no_lead_exceeds_the_bound(seconds, bound):
     clock, steps, W = table(seconds), 25, 3
-    rule = optax.sgd(1e-3)
+    optimizer = optax.sgd(1e-3)
     if bound is None:
-        algorithm = jd.downpour(rule, clock=clock)
+        algorithm = jd.downpour(optimizer, clock=clock)
     else:
-        algorithm = jd.stale_synchronous(rule, clock=clock, bound=bound)
+        algorithm = jd.stale_synchronous(optimizer, clock=clock, bound=bound)
     _, metrics = after(algorithm, steps, workers=W)
     histogram, queue = np.zeros(4 * W, int), events(seconds, bound=bound)
     for t in range(steps):
@@ -226,10 +226,10 @@ def test_workers_of_equal_speed_have_a_staleness_of_the_number_of_other_workers(
 
 @pytest.mark.slow
 def test_a_straggler_blocks_the_others_only_under_a_staleness_bound():
-    clock, rule = jd.clock.speeds([1.0, 1.0, 1.0, 0.25]), optax.sgd(0.01)
+    clock, optimizer = jd.clock.speeds([1.0, 1.0, 1.0, 0.25]), optax.sgd(0.01)
     for algorithm, a_step in (
-        (jd.pairwise(rule, jd.topology.ring(4), clock=clock), 1.0),
-        (jd.stale_synchronous(rule, clock=clock, bound=0), 4.0),
+        (jd.pairwise(optimizer, jd.topology.ring(4), clock=clock), 1.0),
+        (jd.stale_synchronous(optimizer, clock=clock, bound=0), 4.0),
     ):
         _, metrics = after(algorithm, 40, workers=4)
         assert metrics["simulated_seconds"][-1] == pytest.approx(40 * a_step)
@@ -348,17 +348,17 @@ CLOCK = jd.clock.constant(4)
 
 def test_a_server_rejects_an_optimizer_that_needs_the_loss(standard_promotion):
     """Workers push gradients only."""
-    rule = optax.chain(optax.sgd(0.1), optax.contrib.reduce_on_plateau(0.5, 1))
+    optimizer = optax.chain(optax.sgd(0.1), optax.contrib.reduce_on_plateau(0.5, 1))
     with pytest.raises(
         jd.Refused, match="needs more than gradients: .*'value'; use an optimizer that"
     ):
-        after(jd.downpour(rule, clock=CLOCK), 1, workers=4)
+        after(jd.downpour(optimizer, clock=CLOCK), 1, workers=4)
 
 
 @pytest.mark.parametrize(
-    "rule",
+    "optimizer",
     [optax.sgd(0.1, momentum=0.9), optax.adagrad(0.1), optax.adam(0.1), optax.lion(0.1)],
     ids=["momentum", "adagrad", "adam", "lion"],
 )
-def test_elementwise_optimizers_are_accepted_by_a_sharded_server(rule):
-    jd.downpour(rule, clock=CLOCK, server="sharded")
+def test_elementwise_optimizers_are_accepted_by_a_sharded_server(optimizer):
+    jd.downpour(optimizer, clock=CLOCK, server="sharded")

@@ -8,8 +8,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from references import events
 from trajectories import mesh_of, problem, trajectory
-from twins import events
 
 import jaxdist as jd
 from jaxdist.algorithms.asynchronous import merging, server_updates
@@ -30,7 +30,7 @@ def run(algorithm, steps, *, workers=4):
     return state, jax.device_get(metrics)
 
 
-RULES = [
+OPTIMIZERS = [
     dict(local_steps=(3, 1, 2, 2, 1), buffer=buffer, wait=wait, grace=grace)
     for buffer in (1, 2, 5)
     for wait, grace in ((False, 0.0), (True, 0.0), (True, 0.5), (True, 4.0))
@@ -38,9 +38,9 @@ RULES = [
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("index", cases.sample(range(len(RULES)), [5, 6]))
+@pytest.mark.parametrize("index", cases.sample(range(len(OPTIMIZERS)), [5, 6]))
 def test_ticks_are_those_of_a_simulation_of_events_also_with_ties(index):
-    rules = RULES[index]
+    optimizers = OPTIMIZERS[index]
     table = np.random.default_rng(index).choice([0.25, 0.5, 1.0, 3.0], (5, 64))
     clock = jd.clock.Clock(5, "table", lambda k, start: jnp.asarray(table)[jnp.arange(5), k % 64])
 
@@ -49,13 +49,16 @@ def test_ticks_are_those_of_a_simulation_of_events_also_with_ties(index):
 
     def tick(progress, _):
         happened, progress = server_updates.advance(
-            server_updates.Settings(clock, **rules), progress, None
+            server_updates.Settings(clock, **optimizers), progress, None
         )
         return progress, (happened, progress.book.times.now)
 
     ours, seconds = jax.device_get(jax.lax.scan(tick, server_updates.start(clock), length=300)[1])
     theirs = events.ticks(
-        events.events(lasts, 5, **rules), lasts, wait=rules["wait"], grace=rules["grace"]
+        events.events(lasts, 5, **optimizers),
+        lasts,
+        wait=optimizers["wait"],
+        grace=optimizers["grace"],
     )
     for t, expected in enumerate(itertools.islice(theirs, 300)):
         assert seconds[t] == expected[-1].time
@@ -119,11 +122,12 @@ def test_a_quorum_waits_for_no_absent_worker_and_readmits_it(grace):
 
 
 def test_a_delayed_momentum_of_one_update_is_nesterovs(x64):
-    rules = jd.delayed_nesterov(0.7, 0.9, every=1), OUTER
-    states = [rule.init(jnp.zeros(3)) for rule in rules]
+    optimizers = jd.delayed_nesterov(0.7, 0.9, every=1), OUTER
+    states = [optimizer.init(jnp.zeros(3)) for optimizer in optimizers]
     for d in np.random.default_rng(0).normal(size=(4, 3)):
         updates, states = zip(
-            *map(lambda rule, state, d=d: rule.update(d, state), rules, states), strict=True
+            *map(lambda optimizer, state, d=d: optimizer.update(d, state), optimizers, states),
+            strict=True,
         )
         np.testing.assert_allclose(*updates, rtol=1e-12)
 

@@ -20,7 +20,7 @@ def ramp(count):
 
 
 class Since(NamedTuple):
-    """A state of a rule that neither optax nor jaxdist knows."""
+    """A state of an optimizer that neither optax nor jaxdist knows."""
 
     begun: jax.Array
 
@@ -38,14 +38,14 @@ SHRINKING = {
     "weight decay": lambda: optax.chain(
         optax.scale(0.0), optax.add_decayed_weights(ramp), optax.scale(-1.0)
     ),
-    "a rule of one's own": _own,
+    "an optimizer of one's own": _own,
     "in a chain, masked": lambda: optax.chain(optax.scale(0.5), optax.masked(_own(), True)),
 }
 
 
-def ran(rule, steps, x, **options):
+def ran(optimizer, steps, x, **options):
     """The readout after so many steps with a gradient of one."""
-    algorithm = jd.federated(rule, local_steps=ROUND, **options)
+    algorithm = jd.federated(optimizer, local_steps=ROUND, **options)
     trainer = jd.execute(algorithm, lambda x, batch, key: (x.sum(), {}), workers=W, mesh=mesh_of(1))
     state = trainer.init(x)
     for _ in range(steps):
@@ -65,8 +65,8 @@ def test_a_schedule_continues_over_rounds_whatever_state_counts_its_steps(standa
 
 @pytest.mark.medium
 def test_pruning_reaches_its_share_over_rounds(standard_promotion):
-    rule = jd.pruning.magnitude(optax.sgd(0.0), lambda t: jnp.minimum(t / 8, 0.9), every=2)
-    x = ran(rule, 4 * ROUND, jnp.arange(1.0, 11.0).reshape(2, 5))
+    optimizer = jd.pruning.magnitude(optax.sgd(0.0), lambda t: jnp.minimum(t / 8, 0.9), every=2)
+    x = ran(optimizer, 4 * ROUND, jnp.arange(1.0, 11.0).reshape(2, 5))
     assert (x == 0).sum() == 9
 
 

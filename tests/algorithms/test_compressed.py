@@ -6,8 +6,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-import twins
-from compressed_methods import (
+import references
+from support.compressed_methods import (
     METHODS,
     QUIET,
     REMEMBERED,
@@ -86,7 +86,7 @@ def test_one_fragment_at_once_is_diloco_compressed_alike(x64):
         optax.sgd(0.1), optax.sgd(0.7), period=2, fragments=1, compressor=compressor
     )
     both = jd.diloco(optax.sgd(0.1), optax.sgd(0.7), period=2, compressor=compressor)
-    data = twins.quadratic(W, 5, seed=1)
+    data = references.quadratic(W, 5, seed=1)
     np.testing.assert_allclose(path(streaming, data), path(both, data), rtol=0, atol=1e-12)
 
 
@@ -95,7 +95,7 @@ def test_one_fragment_at_once_is_diloco_compressed_alike(x64):
     "method", cases.sample(["all_reduce", "gossip", "diloco", "push_sum"], ["gossip"])
 )
 def test_a_lossless_compressor_changes_nothing(x64, method):
-    data = twins.quadratic(8, 5, seed=1)
+    data = references.quadratic(8, 5, seed=1)
     off, on = (path(METHODS[method](c), data) for c in (None, C.cast(jnp.float64)))
     np.testing.assert_allclose(on, off, rtol=0, atol=1e-12)
 
@@ -111,8 +111,8 @@ LOSSLESS = {
 @pytest.mark.slow
 @pytest.mark.parametrize("name", cases.sample(LOSSLESS, ["error_feedback", "dgc"]))
 def test_error_feedback_without_compression_error_equals_all_reduce(x64, name):
-    rule = optax.sgd(0.1, momentum=0.5)
-    exact, same = (path(make(rule), QUIET) for make in (jd.all_reduce, LOSSLESS[name]))
+    optimizer = optax.sgd(0.1, momentum=0.5)
+    exact, same = (path(make(optimizer), QUIET) for make in (jd.all_reduce, LOSSLESS[name]))
     np.testing.assert_allclose(same, exact, rtol=0, atol=1e-10)
 
 
@@ -152,21 +152,25 @@ SIGNS = ["plain", "error_feedback", "ef21", "one_bit_adam"]
 @pytest.mark.parametrize("memory", cases.sample(SIGNS, ["ef21", "one_bit_adam"]))
 def test_sign_compression_of_large_shards_equals_its_recursion(x64, memory):
     """A scaled sign loses nothing of one number; eleven on four workers are parts of three, filled up."""
-    data, parts = twins.quadratic(W, 11, seed=3, noise=0.3), twins.compressed
+    data, parts = references.quadratic(W, 11, seed=3, noise=0.3), references.compressed
     if memory == "one_bit_adam":
         options = dict(learning_rate=0.05, warmup_steps=3, b1=0.8, b2=0.9)
         algorithm = jd.one_bit_adam(**options)
-        twin = parts.one_bit_adam(data, 12, np.ones(11), eps=1e-8, **options)
+        reference = parts.one_bit_adam(data, 12, np.ones(11), eps=1e-8, **options)
     else:
         compressor = C.sign() if memory == "plain" else getattr(C, memory)(C.sign())
         algorithm = jd.all_reduce(optax.sgd(0.05), compressor=compressor)
         mean = getattr(parts, memory)(parts.exchanged(parts.scaled_sign))
-        twin = twins.TWINS["all_reduce"](data, 12, np.ones(11), inner=twins.sgd(0.05), mean=mean)
+        reference = references.REFERENCES["all_reduce"](
+            data, 12, np.ones(11), inner=references.sgd(0.05), mean=mean
+        )
     trainer = jd.execute(algorithm, cases.loss, workers=W, mesh=mesh_of(2))
     state = trainer.init(jnp.ones(11))
     for t in range(12):
         state, _ = trainer.step(state, data.arrays(t))
-        np.testing.assert_allclose(trainer.readout(state), twin.readout[t + 1], rtol=0, atol=1e-10)
+        np.testing.assert_allclose(
+            trainer.readout(state), reference.readout[t + 1], rtol=0, atol=1e-10
+        )
 
 
 @pytest.mark.medium
@@ -198,9 +202,9 @@ def test_rounding_moves_compressed_push_sum_by_less_than_one_ulp_per_step():
 
 @pytest.mark.medium
 def test_choco_without_compression_is_gossip(x64):
-    ring, rule = jd.topology.ring(W), optax.sgd(0.1, momentum=0.5)
-    exact = path(jd.gossip(rule, ring), QUIET)
-    same = path(jd.choco(rule, ring, C.cast(jnp.float64), consensus_step=1.0), QUIET)
+    ring, optimizer = jd.topology.ring(W), optax.sgd(0.1, momentum=0.5)
+    exact = path(jd.gossip(optimizer, ring), QUIET)
+    same = path(jd.choco(optimizer, ring, C.cast(jnp.float64), consensus_step=1.0), QUIET)
     np.testing.assert_allclose(same, exact, rtol=0, atol=1e-12)
 
 
@@ -217,7 +221,7 @@ def test_neighbors_copies_stay_those_of_their_owners(x64):
     np.testing.assert_allclose(flow.high, ring.matrix(0) @ copies - copies, atol=1e-12)
 
 
-def low_rank_twin(data, steps, *, rate, rank, start, warm):
+def low_rank_reference(data, steps, *, rate, rank, start, warm):
     """PowerSGD written from the paper's Algorithms 1 and 2, one matrix and one vector, plain SGD."""
     workers = len(data["w"])
     w, b, q, e = np.ones((6, 4)), np.ones(13), warm, np.zeros_like(data["w"])
@@ -248,7 +252,7 @@ def low_rank_run(reducer, steps, *, devices=2, rate=0.1):
 @pytest.mark.parametrize(("devices", "start"), cases.sample([(1, 0), (4, 0), (2, 5)], [(2, 5)]))
 def test_power_sgd_is_the_papers_recursion(x64, devices, start):
     got, warm = low_rank_run(C.power_sgd(1, start=start), 12, devices=devices)
-    w, b = low_rank_twin(matrices(W), 12, rate=0.1, rank=1, start=start, warm=warm[0])
+    w, b = low_rank_reference(matrices(W), 12, rate=0.1, rank=1, start=start, warm=warm[0])
     np.testing.assert_allclose(got["w"], w, atol=1e-10)
     np.testing.assert_allclose(got["b"], b, atol=1e-10)
 
@@ -289,7 +293,7 @@ def test_the_residual_follows_a_learning_rate_that_changes(x64, standard_promoti
     owed = np.zeros((W, 5))
     for t in range(9):
         step = rate(t) * QUIET.gradient(0, np.tile(inside, (W, 1))) + owed
-        sent_now = twins.compressed.each_of(twins.compressed.top(2), step)
+        sent_now = references.compressed.each_of(references.compressed.top(2), step)
         owed, inside = step - sent_now, inside - sent_now.mean(0)
     ends = [
         path_end(jd.all_reduce(optax.sgd(rate), compressor=c), 9)
@@ -351,14 +355,14 @@ def test_one_bit_adam_is_adam_while_it_warms_up(x64, standard_promotion):
 @pytest.mark.slow
 def test_an_element_that_had_no_gradient_in_the_warm_up_stays_under_one_bit_adam(x64):
     """As an embedding row that nobody has used: a bit gives it a momentum, and nothing to divide it by."""
-    data = twins.quadratic(W, 11, seed=3, noise=0.3)
+    data = references.quadratic(W, 11, seed=3, noise=0.3)
     data.A[:, 4:7, :] = data.A[:, :, 4:7] = 0.0
     options = dict(learning_rate=0.05, warmup_steps=3, b1=0.8, b2=0.9)
-    twin = twins.compressed.one_bit_adam(data, 60, np.ones(11), eps=1e-8, **options)
+    reference = references.compressed.one_bit_adam(data, 60, np.ones(11), eps=1e-8, **options)
     trainer = jd.execute(jd.one_bit_adam(**options), cases.loss, workers=W, mesh=mesh_of(1))
     many = {k: np.stack([data.arrays(t)[k] for t in range(60)]) for k in ("A", "b")}
     state, _ = trainer.steps(trainer.init(jnp.ones(11)), many)
-    np.testing.assert_allclose(trainer.readout(state), twin.readout[-1], rtol=0, atol=1e-10)
+    np.testing.assert_allclose(trainer.readout(state), reference.readout[-1], rtol=0, atol=1e-10)
     moved = np.abs(trainer.readout(state) - 1)
     assert moved[4:7].max() == 0
     assert np.delete(moved, range(4, 7)).min() > 1e-3

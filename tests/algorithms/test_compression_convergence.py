@@ -4,9 +4,9 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-import twins
+import references
 from cases import sample
-from compressed_methods import QUIET, W, end, one_way, path
+from support.compressed_methods import QUIET, W, end, one_way, path
 
 import jaxdist as jd
 from jaxdist.compress import CATALOGUE
@@ -30,10 +30,10 @@ MEMORIES = {
 def test_with_error_feedback_all_reduce_converges_and_without_it_stalls(x64, name):
     """The workers' gradients do not vanish at the minimiser of their mean; a stall is their compression."""
     naive = C.contractive(MEMORIES[name])
-    rule = optax.sgd(0.05)
-    stalled = end(jd.all_reduce(rule, compressor=naive), 400)
-    owed = end(jd.all_reduce(rule, compressor=C.error_feedback(MEMORIES[name])), 400)
-    known = end(jd.all_reduce(rule, compressor=C.ef21(MEMORIES[name])), 400)
+    optimizer = optax.sgd(0.05)
+    stalled = end(jd.all_reduce(optimizer, compressor=naive), 400)
+    owed = end(jd.all_reduce(optimizer, compressor=C.error_feedback(MEMORIES[name])), 400)
+    known = end(jd.all_reduce(optimizer, compressor=C.ef21(MEMORIES[name])), 400)
     assert stalled > 0.02
     assert owed < stalled / 3
     assert known < 1e-4
@@ -46,11 +46,11 @@ def with_memory(method, compressor):
     if method == "all_reduce":
         return [jd.all_reduce(optax.sgd(0.05), compressor=c) for c in (naive, known, exact)]
     if method == "diloco":
-        rules = optax.sgd(0.02), optax.sgd(0.3)
-        return [jd.diloco(*rules, period=2, compressor=c) for c in (naive, known, exact)]
-    rule = optax.sgd(0.02)
-    both = [jd.choco(rule, ring, c, consensus_step=0.2) for c in (compressor, exact)]
-    return [jd.gossip(rule, ring, compressor=compressor), *both]
+        optimizers = optax.sgd(0.02), optax.sgd(0.3)
+        return [jd.diloco(*optimizers, period=2, compressor=c) for c in (naive, known, exact)]
+    optimizer = optax.sgd(0.02)
+    both = [jd.choco(optimizer, ring, c, consensus_step=0.2) for c in (compressor, exact)]
+    return [jd.gossip(optimizer, ring, compressor=compressor), *both]
 
 
 # Blocks of matrices leave nothing out of five numbers.
@@ -130,8 +130,8 @@ def test_the_papers_mask_of_dgc_stops_short_of_the_minimizer_at_any_rate(x64):
 @pytest.mark.slow
 def test_one_bit_adam_converges_where_signs_without_residuals_stall(x64, monkeypatch):
     options = dict(learning_rate=0.005, warmup_steps=50, b1=0.9, b2=0.999)
-    monkeypatch.setattr(twins.compressed, "error_feedback", twins.compressed.plain)
-    dropped = twins.compressed.one_bit_adam(QUIET, 3000, np.ones(5), eps=1e-8, **options)
+    monkeypatch.setattr(references.compressed, "error_feedback", references.compressed.plain)
+    dropped = references.compressed.one_bit_adam(QUIET, 3000, np.ones(5), eps=1e-8, **options)
     stalled = np.abs(dropped.readout[-1] - QUIET.minimiser).max()
     assert stalled > 0.05
     assert end(jd.one_bit_adam(**options), 3000) < stalled / 10
@@ -141,11 +141,11 @@ def test_one_bit_adam_converges_where_signs_without_residuals_stall(x64, monkeyp
 @pytest.mark.parametrize("name", MEMORIES)
 def test_choco_converges_where_compressed_gossip_stalls(x64, name):
     """Choco ends where it would without compression, every worker of it; gossip far from there."""
-    ring, rule = jd.topology.ring(W), optax.sgd(0.02)
-    exact = points(jd.gossip(rule, ring), 500)
-    stalled = points(jd.gossip(rule, ring, compressor=MEMORIES[name]), 500)
-    full = points(jd.choco(rule, ring, C.cast(jnp.float64), consensus_step=0.4), 500)
-    known = points(jd.choco(rule, ring, MEMORIES[name], consensus_step=0.4), 500)
+    ring, optimizer = jd.topology.ring(W), optax.sgd(0.02)
+    exact = points(jd.gossip(optimizer, ring), 500)
+    stalled = points(jd.gossip(optimizer, ring, compressor=MEMORIES[name]), 500)
+    full = points(jd.choco(optimizer, ring, C.cast(jnp.float64), consensus_step=0.4), 500)
+    known = points(jd.choco(optimizer, ring, MEMORIES[name], consensus_step=0.4), 500)
     assert np.abs(exact - QUIET.minimiser).max() < 0.03
     assert np.abs(stalled - exact).max() > 0.3
     np.testing.assert_allclose(known, full, atol=1e-3)
@@ -155,14 +155,16 @@ def test_choco_converges_where_compressed_gossip_stalls(x64, name):
 @pytest.mark.parametrize("name", sample(MEMORIES, ["sign"]))
 def test_push_sum_converges_where_it_would_without_compression(x64, name):
     """And where the payloads alone, with no copies, stay far from it."""
-    way, rule = one_way(W, move=0.5), optax.sgd(0.02)
-    exact = points(jd.push_sum(rule, way), 1000)
-    known = points(jd.push_sum(rule, way, compressor=MEMORIES[name]), 1000)
+    way, optimizer = one_way(W, move=0.5), optax.sgd(0.02)
+    exact = points(jd.push_sum(optimizer, way), 1000)
+    known = points(jd.push_sum(optimizer, way, compressor=MEMORIES[name]), 1000)
     np.testing.assert_allclose(known, exact, atol=1e-8)
-    A, compress = way.matrix(0), {"top_k": twins.compressed.top(2)}
+    A, compress = way.matrix(0), {"top_k": references.compressed.top(2)}
     n, w = np.ones((W, 5)), np.ones(W)
     for _ in range(1000):
         v = n - 0.02 * QUIET.gradient(0, n / w[:, None])
-        sent_now = twins.compressed.each_of(compress.get(name, twins.compressed.scaled_sign), v)
+        sent_now = references.compressed.each_of(
+            compress.get(name, references.compressed.scaled_sign), v
+        )
         n, w = v - sent_now + A @ sent_now, A @ w
     assert np.abs(n / w[:, None] - exact).max() > 0.3

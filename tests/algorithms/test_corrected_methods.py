@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-import twins
+import references
 from cases import loss, sample
 
 import jaxdist as jd
@@ -16,7 +16,7 @@ from jaxdist.execution import worker_map
 from jaxdist.mixing import compensated
 
 W, N = 5, 3
-QUIET = twins.quadratic(W, N, seed=1)
+QUIET = references.quadratic(W, N, seed=1)
 SGD = optax.sgd(0.05)
 RING = jd.topology.ring(W)
 LINKS = np.eye(W) + np.roll(np.eye(W), 1, 0)
@@ -58,7 +58,7 @@ def test_low_precision_parameters_stay_at_the_minimizer(name):
 
 
 def bent(rate):
-    """A rule that rests where its gradients vanish and is not linear in them."""
+    """An optimizer that rests where its gradients vanish and is not linear in them."""
     return optax.stateless(lambda grads, _: jax.tree.map(lambda g: -rate * jnp.tanh(g), grads))
 
 

@@ -1,4 +1,4 @@
-"""A rule runs on shares only if that changes nothing: optax's rules are exact there, or refused by name."""
+"""An optimizer runs on shards only if that does not change its result."""
 
 import re
 
@@ -49,15 +49,15 @@ PARTS = words("""
     scale_by_sign scale_by_stddev scale_by_trust_ratio""")
 
 
-def then(*rules):
-    return optax.chain(*rules, optax.sgd(LR))
+def then(*optimizers):
+    return optax.chain(*optimizers, optax.sgd(LR))
 
 
 def per_leaf(function):
     return optax.stateless(lambda g, x: jax.tree.map(lambda a: -LR * function(a), g))
 
 
-RULES = {
+OPTIMIZERS = {
     **{name: lambda name=name: getattr(optax, name)(LR) for name in FACTORIES},
     **{name: lambda name=name: getattr(optax.contrib, name)(LR) for name in CONTRIB},
     **{name: lambda name=name: then(getattr(optax, name)()) for name in PARTS},
@@ -141,7 +141,7 @@ def numbers(draw, tree_of=SHAPES):
 
 
 def cut(tree, placed):
-    """What each worker runs the rule on, with a leading worker axis, and which leaf holds which."""
+    """What each worker runs the optimizer on, with a leading worker axis, and which leaf holds which."""
     if placed == "server":
         return shards.split(tree, W), [0] * len(SHAPES)
     return shards.rows(tree, W), range(len(SHAPES))
@@ -153,14 +153,14 @@ def glued(tree, like, placed):
     return jax.tree.map(lambda x, of: shards.from_rows(x, of.shape), tree, like)
 
 
-def moved(rule, x, gradients):
-    """Where a rule takes parameters."""
-    rule = optax.with_extra_args_support(rule)
-    state = rule.init(x)
+def moved(optimizer, x, gradients):
+    """Where an optimizer takes parameters."""
+    optimizer = optax.with_extra_args_support(optimizer)
+    state = optimizer.init(x)
 
     def step(carry, g):
         x, state = carry
-        u, state = rule.update(g, state, x, value=jnp.float64(1))
+        u, state = optimizer.update(g, state, x, value=jnp.float64(1))
         return (optax.apply_updates(x, u), state), None
 
     return jax.jit(lambda x, s, g: jax.lax.scan(step, (x, s), g)[0][0])(x, state, gradients)
@@ -171,7 +171,10 @@ def moved(rule, x, gradients):
     ("name", "placed"),
     [
         *((name, "all_reduce") for name in FIRST),
-        *(pytest.param(n, "server", marks=() if n in FIRST else pytest.mark.slow) for n in RULES),
+        *(
+            pytest.param(n, "server", marks=() if n in FIRST else pytest.mark.slow)
+            for n in OPTIMIZERS
+        ),
     ],
 )
 def test_on_shards_an_optax_optimizer_is_exact_or_rejected(x64, standard_promotion, name, placed):
@@ -182,14 +185,14 @@ def test_on_shards_an_optax_optimizer_is_exact_or_rejected(x64, standard_promoti
     part = jax.eval_shape(lambda rows: jax.tree.map(lambda r: r[0], rows), rows)
     try:
         check_elementwise(
-            RULES[name](), x, part, of=of, where="here", instead="there", value=jnp.zeros(())
+            OPTIMIZERS[name](), x, part, of=of, where="here", instead="there", value=jnp.zeros(())
         )
     except jd.Refused:
         return
-    whole = moved(RULES[name](), x, jax.tree.map(lambda *g: jnp.stack(g), *gradients))
+    whole = moved(OPTIMIZERS[name](), x, jax.tree.map(lambda *g: jnp.stack(g), *gradients))
     shares = [
         moved(
-            RULES[name](),
+            OPTIMIZERS[name](),
             jax.tree.map(lambda r, i=i: r[i], rows),
             jax.tree.map(
                 lambda *g, i=i: jnp.stack(g)[:, i], *[cut(g, placed)[0] for g in gradients]
@@ -208,33 +211,33 @@ EXACT = ("adam", "lion", "sgd", "adamw", "without NaN", "one cycle", "MultiSteps
 
 @pytest.mark.parametrize("name", EXACT)
 def test_elementwise_optimizers_are_not_rejected(standard_promotion, name):
-    rule = RULES[name] if name in RULES else lambda: getattr(optax, name)(LR)
+    optimizer = OPTIMIZERS[name] if name in OPTIMIZERS else lambda: getattr(optax, name)(LR)
     whole = {k: jax.ShapeDtypeStruct(s, jnp.float32) for k, s in SHAPES.items()}
     part = [jax.ShapeDtypeStruct((15,), jnp.float32)]
-    check_elementwise(rule(), whole, part, of=[0] * 4, where="here", instead="there")
+    check_elementwise(optimizer(), whole, part, of=[0] * 4, where="here", instead="there")
 
 
 HELD = {
     "muon": (
-        RULES["muon"],
+        OPTIMIZERS["muon"],
         "params['w'], float32[5, 5], the update of an element depends on other elements",
     ),
     "a mask by ndim": (
-        RULES["weight decay by ndim"],
+        OPTIMIZERS["weight decay by ndim"],
         "it treats params['t'], float32[3, 2, 4]",
     ),
-    "a mask by size": (RULES["weight decay by size"], "it treats params"),
-    "a faint decay": (RULES["tiny decay by ndim"], "it treats params['t']"),
+    "a mask by size": (OPTIMIZERS["weight decay by size"], "it treats params"),
+    "a faint decay": (OPTIMIZERS["tiny decay by ndim"], "it treats params['t']"),
     "rows and columns": (lambda: optax.sm3(LR), "depends on other elements"),
     "factored": (
-        RULES["factored"],
+        OPTIMIZERS["factored"],
         "params['w'], float32[5, 5], the update of an element depends on other elements",
     ),
     "centered": (
-        RULES["centralize"],
+        OPTIMIZERS["centralize"],
         "params['t'], float32[3, 2, 4], the update of an element depends",
     ),
-    "labels": (RULES["partition"], "it needs their pytree structure"),
+    "labels": (OPTIMIZERS["partition"], "it needs their pytree structure"),
     "the loss": (lambda: optax.polyak_sgd(LR), "missing 1 required keyword-only argument: 'value'"),
 }
 
@@ -243,13 +246,13 @@ HELD = {
 def test_a_sharded_server_rejects_by_name_what_it_would_run_as_another_optimizer(
     standard_promotion, name
 ):
-    rule, message = HELD[name]
+    optimizer, message = HELD[name]
     # A number is no array of rows and columns, and the labels are for all four.
     params = {k: jnp.ones(s) for k, s in SHAPES.items() if s or name == "labels"}
     method = jd.hogwild if name == "muon" else jd.downpour  # they have one server
 
     def begin():
-        algorithm = method(rule(), clock=CLOCK, server="sharded")
+        algorithm = method(optimizer(), clock=CLOCK, server="sharded")
         jd.execute(algorithm, total, workers=W).init(params)
 
     with pytest.raises(jd.Refused, match=re.escape(message)) as refused:

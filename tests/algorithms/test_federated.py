@@ -8,7 +8,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-import twins
+import references
 
 import jaxdist as jd
 from jaxdist.data import Stream
@@ -21,14 +21,14 @@ ROUND = 3
 @pytest.mark.parametrize("devices", cases.sample([1, 4], [4]))
 def test_a_client_pool_equals_the_reference_in_which_each_is_a_worker(x64, correction, devices):
     clients, workers, steps = 12, 4, 8 * ROUND
-    data = twins.quadratic(clients, 5, seed=2, noise=0.3)
+    data = references.quadratic(clients, 5, seed=2, noise=0.3)
     drawn = jd.cohort(clients, workers, 5, clients_per_round=3)
     weights = 1.0 + np.arange(clients) % 5
     corrections = {
-        "fedprox": (jd.fedprox(0.3), twins.fedprox(0.3)),
-        "scaffold": (jd.scaffold(), twins.scaffold()),
+        "fedprox": (jd.fedprox(0.3), references.fedprox(0.3)),
+        "scaffold": (jd.scaffold(), references.scaffold()),
     }
-    ours, twin = corrections[correction]
+    ours, reference = corrections[correction]
     algorithm = jd.federated(
         optax.sgd(0.1, momentum=0.5),
         local_steps=ROUND,
@@ -48,15 +48,15 @@ def test_a_client_pool_equals_the_reference_in_which_each_is_a_worker(x64, corre
         readouts.append(np.asarray(trainer.readout(state)))
         losses.append(float(metrics["loss"]))
     cohorts = [drawn(r)[drawn.delivers(r)].tolist() for r in range(steps // ROUND)]
-    trace = twins.TWINS["federated"](
+    trace = references.REFERENCES["federated"](
         data,
         steps,
         np.ones(5),
-        inner=twins.momentum(0.1, 0.5),
+        inner=references.momentum(0.1, 0.5),
         local_steps=ROUND,
         cohorts=cohorts,
         client_weights=weights,
-        correction=twin,
+        correction=reference,
     )
     np.testing.assert_allclose(readouts, np.stack(trace.readout), rtol=0, atol=1e-10)
     # The loss that is reported is that of the clients that took part.
@@ -138,8 +138,8 @@ def test_invalid_settings_are_rejected_with_a_suggested_fix(options, message):
 
 @pytest.mark.medium
 def test_random_keys_of_the_inner_optimizer_continue_from_round_to_round(standard_promotion):
-    rule = optax.chain(optax.add_noise(1.0, 0.0, key=0), optax.sgd(0.1))
-    trainer = jd.execute(jd.federated(rule, local_steps=1), cases.loss, workers=4)
+    optimizer = optax.chain(optax.add_noise(1.0, 0.0, key=0), optax.sgd(0.1))
+    trainer = jd.execute(jd.federated(optimizer, local_steps=1), cases.loss, workers=4)
     state, zeros = trainer.init(jnp.zeros(5)), {"A": np.zeros((4, 5, 5)), "b": np.zeros((4, 5))}
     zeros = {name: x.astype(np.float32) for name, x in zeros.items()}
     moved, before = [], np.zeros(5)
@@ -159,8 +159,8 @@ def test_a_schedule_counts_the_steps_of_all_rounds_or_of_each(
 ):
     rates = optax.linear_schedule(1.0, 0.0, 8)
     # Adam of a constant gradient steps by the learning rate, if its moments and their count fit together.
-    rule = (optax.inject_hyperparams(optax.adam) if injected else optax.adam)(rates)
-    algorithm = jd.federated(rule, local_steps=2, schedule=schedule)
+    optimizer = (optax.inject_hyperparams(optax.adam) if injected else optax.adam)(rates)
+    algorithm = jd.federated(optimizer, local_steps=2, schedule=schedule)
     trainer = jd.execute(algorithm, lambda x, slope, key: (slope * x, {}), workers=4)
     state, readouts = trainer.init(jnp.zeros(())), [0.0]
     for _ in range(8):

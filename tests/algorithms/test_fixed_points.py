@@ -11,14 +11,14 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-import twins
+import references
 from cases import loss, sample
 from catalogue import decentralized
 
 import jaxdist as jd
 
 W, N, RATE, MOMENTUM = 5, 3, 0.1, 0.5
-QUIET = twins.quadratic(W, N, seed=1)
+QUIET = references.quadratic(W, N, seed=1)
 EXACTLY = 1e-10
 SGD = optax.sgd(RATE)
 

@@ -5,7 +5,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-import twins
+import references
 from cases import sample
 from trajectories import mesh_of
 
@@ -25,7 +25,7 @@ def tilted(x, slope, key):
 @pytest.mark.medium
 @pytest.mark.parametrize("devices", sample([1, 2, 8], [2]))
 def test_the_reported_scale_and_gain_are_those_of_the_workers_gradients(x64, devices):
-    data, decay = twins.quadratic(8, 5, seed=3, noise=0.3), 0.7
+    data, decay = references.quadratic(8, 5, seed=3, noise=0.3), 0.7
     measured = jd.execute(
         jd.noise_scale(optax.sgd(0.1), decay=decay, examples_per_worker=32), loss, workers=8,
         mesh=mesh_of(devices),
@@ -109,15 +109,15 @@ def test_scale_invariant_steps_make_the_same_progress_with_one_and_eight_workers
 
 
 def test_scaled_rates_go_from_that_of_one_worker_to_that_of_the_scaling_formula(standard_promotion):
-    for rule, factor in ((jd.learning_rates.linear, 9), (jd.learning_rates.square_root, 3)):
-        rate = rule(0.2, 9, warmup_steps=40)
+    for scaled, factor in ((jd.learning_rates.linear, 9), (jd.learning_rates.square_root, 3)):
+        rate = scaled(0.2, 9, warmup_steps=40)
         ramp = 0.2 * (1 + (factor - 1) * np.minimum(np.arange(60) / 40, 1))
         np.testing.assert_allclose([rate(t) for t in range(60)], ramp, rtol=1e-6)
         falling = optax.exponential_decay(0.2, 10, 0.5)
-        rate = rule(falling, 9, warmup_steps=0)
+        rate = scaled(falling, 9, warmup_steps=0)
         np.testing.assert_allclose([rate(t) / falling(t) for t in (0, 7, 30)], factor, rtol=1e-6)
         x = jnp.ones(())
-        inner = optax.sgd(rule(0.2, 9, warmup_steps=40))  # as optax calls it: a traced int32
+        inner = optax.sgd(scaled(0.2, 9, warmup_steps=40))  # as optax calls it: a traced int32
         updates, _ = jax.jit(inner.update)(x, inner.init(x))
         np.testing.assert_allclose(updates, -0.2, rtol=1e-6)
 

@@ -9,7 +9,7 @@ from trajectories import mesh_of, problem, trajectory
 
 import jaxdist as jd
 
-RULE = optax.sgd(0.1, momentum=0.5)
+OPTIMIZER = optax.sgd(0.1, momentum=0.5)
 
 
 def loss(x, target, key):
@@ -56,7 +56,7 @@ def test_a_group_averages_and_waits_for_its_present_members():
 @pytest.mark.medium
 def test_equal_periods_and_one_group_are_local_sgd(x64, given, same):
     ours, theirs = (
-        trajectory(jd.local_sgd(RULE, **options), problem(4), devices=2, steps=7)[0]
+        trajectory(jd.local_sgd(OPTIMIZER, **options), problem(4), devices=2, steps=7)[0]
         for options in (given, same)
     )
     np.testing.assert_array_equal(ours, theirs)
@@ -73,4 +73,4 @@ def test_equal_periods_and_one_group_are_local_sgd(x64, given, same):
 )
 def test_periods_and_groups_that_do_not_fit_are_rejected(options, words):
     with pytest.raises(jd.Refused, match=words):
-        after_a_step(jd.local_sgd(RULE, **options), devices=1)
+        after_a_step(jd.local_sgd(OPTIMIZER, **options), devices=1)

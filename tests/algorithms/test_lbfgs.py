@@ -6,8 +6,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
+import references
 import scipy.optimize
-import twins
 from sklearn.datasets import load_breast_cancer
 from trajectories import mesh_of
 
@@ -94,7 +94,7 @@ def test_every_step_satisfies_the_conditions_of_its_line_search(x64, line_search
 @pytest.mark.slow
 @METHODS
 def test_lbfgs_stays_at_the_minimum(line_search):
-    data = twins.quadratic(4, 5, seed=3)
+    data = references.quadratic(4, 5, seed=3)
     batch = {k: v.astype(np.float32) for k, v in data.arrays(0).items()}
 
     def loss(x, batch, key):

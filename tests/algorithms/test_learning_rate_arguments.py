@@ -1,22 +1,24 @@
-"""Methods that take a learning rate say so if they get an optax rule."""
+"""Methods that take a learning rate say so if they get an optax optimizer."""
 
 import optax
 import pytest
 
 import jaxdist as jd
 
-RULE, RING = optax.sgd(0.1), jd.topology.ring(4)
+OPTIMIZER, RING = optax.sgd(0.1), jd.topology.ring(4)
 CALLS = {
-    "jd.dgc(0.1": lambda: jd.dgc(RULE, ratio=0.1),
-    "jd.one_bit_adam(0.001": lambda: jd.one_bit_adam(RULE, warmup_steps=10),
-    "jd.decentlam(0.1": lambda: jd.decentlam(RULE, RING, momentum=0.9),
-    "jd.quasi_global_momentum(0.1": lambda: jd.quasi_global_momentum(RULE, RING, momentum=0.9),
-    "learning_rate=0.1": lambda: jd.slow_momentum(RULE, period=2, learning_rate=RULE),
+    "jd.dgc(0.1": lambda: jd.dgc(OPTIMIZER, ratio=0.1),
+    "jd.one_bit_adam(0.001": lambda: jd.one_bit_adam(OPTIMIZER, warmup_steps=10),
+    "jd.decentlam(0.1": lambda: jd.decentlam(OPTIMIZER, RING, momentum=0.9),
+    "jd.quasi_global_momentum(0.1": lambda: jd.quasi_global_momentum(OPTIMIZER, RING, momentum=0.9),
+    "learning_rate=0.1": lambda: jd.slow_momentum(OPTIMIZER, period=2, learning_rate=OPTIMIZER),
     "slow_learning_rate=0.1": lambda: jd.slow_momentum(
-        RULE, period=2, learning_rate=0.1, slow_learning_rate=RULE
+        OPTIMIZER, period=2, learning_rate=0.1, slow_learning_rate=OPTIMIZER
     ),
-    "block_learning_rate=1.0": lambda: jd.block_momentum(RULE, period=2, block_learning_rate=RULE),
-    "jd.learning_rates.linear(0.1": lambda: jd.learning_rates.linear(RULE, 8, warmup_steps=10),
+    "block_learning_rate=1.0": lambda: jd.block_momentum(
+        OPTIMIZER, period=2, block_learning_rate=OPTIMIZER
+    ),
+    "jd.learning_rates.linear(0.1": lambda: jd.learning_rates.linear(OPTIMIZER, 8, warmup_steps=10),
 }
 
 

@@ -8,12 +8,12 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-import twins
+import references
 
 import jaxdist as jd
 
 LR, STEPS, WORKERS, DIMENSION = 0.1, 5, 4, 5
-DATA = twins.quadratic(WORKERS, DIMENSION, seed=11)  # no noise: the same loss at every step
+DATA = references.quadratic(WORKERS, DIMENSION, seed=11)  # no noise: the same loss at every step
 
 
 def drift(extra=0.0):
@@ -38,21 +38,21 @@ def rest(algorithm, rounds=200):
     return np.asarray(trainer.readout(state))
 
 
-RULE = optax.sgd(LR)
-FEDERATED = functools.partial(jd.federated, RULE, local_steps=STEPS)
+OPTIMIZER = optax.sgd(LR)
+FEDERATED = functools.partial(jd.federated, OPTIMIZER, local_steps=STEPS)
 RESTING = {
-    "local_sgd": (lambda: jd.local_sgd(RULE, period=STEPS), drift),
+    "local_sgd": (lambda: jd.local_sgd(OPTIMIZER, period=STEPS), drift),
     "fedavg": (FEDERATED, drift),
-    "diloco": (lambda: jd.diloco(RULE, optax.sgd(0.7), period=STEPS), drift),
+    "diloco": (lambda: jd.diloco(OPTIMIZER, optax.sgd(0.7), period=STEPS), drift),
     "nesterov": (
-        lambda: jd.diloco(RULE, optax.sgd(0.7, 0.5, nesterov=True), period=STEPS),
+        lambda: jd.diloco(OPTIMIZER, optax.sgd(0.7, 0.5, nesterov=True), period=STEPS),
         drift,
     ),
     "slowmo": (
-        lambda: jd.slow_momentum(RULE, period=STEPS, learning_rate=LR, slow_momentum=0.4),
+        lambda: jd.slow_momentum(OPTIMIZER, period=STEPS, learning_rate=LR, slow_momentum=0.4),
         drift,
     ),
-    "bmuf": (lambda: jd.block_momentum(RULE, period=STEPS, momentum=0.4), drift),
+    "bmuf": (lambda: jd.block_momentum(OPTIMIZER, period=STEPS, momentum=0.4), drift),
     "fedprox": (lambda: FEDERATED(correction=jd.fedprox(0.8)), lambda: drift(0.8)),
     "scaffold": (lambda: FEDERATED(correction=jd.scaffold()), lambda: DATA.minimiser),
 }

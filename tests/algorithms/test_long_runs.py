@@ -18,23 +18,25 @@ LINKS /= LINKS.sum(0)
 ONE_WAY = jd.topology.from_matrix(LINKS, name="one way")
 SLOWLY = jd.topology.from_matrix((np.eye(W) + LINKS) / 2, name="one way, slowly")
 METHODS = {
-    "gossip": lambda rule: jd.gossip(rule, RING),
-    "gossip, int8": lambda rule: jd.gossip(rule, RING, compressor=C.int8()),
-    "gossip early, int8": lambda rule: jd.gossip(
-        rule, RING, order="combine_while_adapt", compressor=C.int8()
+    "gossip": lambda optimizer: jd.gossip(optimizer, RING),
+    "gossip, int8": lambda optimizer: jd.gossip(optimizer, RING, compressor=C.int8()),
+    "gossip early, int8": lambda optimizer: jd.gossip(
+        optimizer, RING, order="combine_while_adapt", compressor=C.int8()
     ),
-    "exact_diffusion": lambda rule: jd.exact_diffusion(rule, RING),
-    "d2": lambda rule: jd.d2(rule, RING),
-    "extra": lambda rule: jd.extra(rule, RING),
-    "gradient_tracking": lambda rule: jd.gradient_tracking(rule, RING),
-    "gradient_tracking, one way": lambda rule: jd.gradient_tracking(rule, EXPONENTIAL),
-    "choco, top_k": lambda rule: jd.choco(rule, RING, C.top_k(0.34), consensus_step=0.2),
-    "choco, int8": lambda rule: jd.choco(rule, RING, C.int8(), consensus_step=0.5),
-    "choco, one way": lambda rule: jd.choco(rule, EXPONENTIAL, C.top_k(0.34), consensus_step=0.2),
-    "event_triggered": lambda rule: jd.event_triggered(rule, RING, threshold=0.1),
-    "push_sum": lambda rule: jd.push_sum(rule, ONE_WAY),
-    "push_sum, int8": lambda rule: jd.push_sum(rule, SLOWLY, compressor=C.int8()),
-    "push_sum, top_k": lambda rule: jd.push_sum(rule, SLOWLY, compressor=C.top_k(0.67)),
+    "exact_diffusion": lambda optimizer: jd.exact_diffusion(optimizer, RING),
+    "d2": lambda optimizer: jd.d2(optimizer, RING),
+    "extra": lambda optimizer: jd.extra(optimizer, RING),
+    "gradient_tracking": lambda optimizer: jd.gradient_tracking(optimizer, RING),
+    "gradient_tracking, one way": lambda optimizer: jd.gradient_tracking(optimizer, EXPONENTIAL),
+    "choco, top_k": lambda optimizer: jd.choco(optimizer, RING, C.top_k(0.34), consensus_step=0.2),
+    "choco, int8": lambda optimizer: jd.choco(optimizer, RING, C.int8(), consensus_step=0.5),
+    "choco, one way": lambda optimizer: jd.choco(
+        optimizer, EXPONENTIAL, C.top_k(0.34), consensus_step=0.2
+    ),
+    "event_triggered": lambda optimizer: jd.event_triggered(optimizer, RING, threshold=0.1),
+    "push_sum": lambda optimizer: jd.push_sum(optimizer, ONE_WAY),
+    "push_sum, int8": lambda optimizer: jd.push_sum(optimizer, SLOWLY, compressor=C.int8()),
+    "push_sum, top_k": lambda optimizer: jd.push_sum(optimizer, SLOWLY, compressor=C.top_k(0.67)),
 }
 # The others correct by the same sums, as the next test has them all.
 LONG = [name for name in METHODS if name not in ("d2", "extra", "choco, int8", "choco, one way")]
@@ -51,9 +53,9 @@ def loss(params, batch, key):
 
 def ran(make, steps):
     """Readouts after so many noisy steps, and after as many more in which nothing is learned; the state."""
-    rule = optax.sgd(lambda t: jnp.where(t < steps, 0.05, 0.0))
+    optimizer = optax.sgd(lambda t: jnp.where(t < steps, 0.05, 0.0))
     mesh = jax.sharding.Mesh(np.array(jax.devices()[:1]), ("worker",))
-    trainer = jd.execute(make(rule), loss, workers=W, mesh=mesh)
+    trainer = jd.execute(make(optimizer), loss, workers=W, mesh=mesh)
     draw = np.random.default_rng(0)
     batches = draw.normal(size=(W, N)) + 1 + draw.normal(size=(steps, W, N))
     state, readouts = trainer.init(jnp.zeros(N)), []

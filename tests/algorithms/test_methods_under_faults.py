@@ -1,6 +1,6 @@
-"""The law of lost links: what every method that talks to neighbors keeps at 1 % and at 10 % loss.
+"""The invariant of lost links: what every method that talks to neighbors keeps at 1 % and at 10 % loss.
 
-`LAW` is the table; docs/studies.md shows the same methods with more steps. Two things are kept or
+`INVARIANT` is the table; docs/studies.md shows the same methods with more steps. Two things are kept or
 not. The *mean*: under gradients that do not depend on where a worker stands, the mean of the workers
 goes the way of one worker alone with the mean gradient, to 1e-10, whatever is lost. The *minimizer*: on
 data that differ, the readout ends in the minimizer of the mean, to 1e-10, or as far off as said.
@@ -12,7 +12,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-import twins
+import references
 from cases import sample
 from catalogue import decentralized
 from trajectories import mesh_of
@@ -20,7 +20,7 @@ from trajectories import mesh_of
 import jaxdist as jd
 
 W, N, RATE, MOMENTUM, STEPS = 8, 4, 0.05, 0.5, 600
-DATA = twins.quadratic(W, N, seed=0)
+DATA = references.quadratic(W, N, seed=0)
 SGD = optax.sgd(RATE)
 RING, ONE_PEER = jd.topology.ring(W), jd.topology.one_peer_exponential(W)
 LINKS = np.eye(W) + np.roll(np.eye(W), 1, 0)
@@ -29,15 +29,15 @@ ONE_WAY = jd.topology.from_matrix(LINKS / LINKS.sum(0), name="one way")
 LAZY = jd.topology.from_matrix(0.5 * np.eye(W) + 0.5 * RING.matrix(0), name="lazy ring")
 
 
-def alone(g, rule):
+def alone(g, optimizer):
     """Where one worker goes whose gradient is always g."""
     x, m = np.ones(N), np.zeros(N)
     for _ in range(STEPS):
-        if rule == "quasi-global":
+        if optimizer == "quasi-global":
             moved = MOMENTUM * m + g
             m = MOMENTUM * m + (1 - MOMENTUM) * moved
         else:
-            m = moved = (MOMENTUM * m if rule == "momentum" else 0.0) + g
+            m = moved = (MOMENTUM * m if optimizer == "momentum" else 0.0) + g
         x = x - RATE * moved
     return x
 
@@ -48,11 +48,11 @@ class Kept(NamedTuple):
     algorithm: jd.Algorithm
     mean: bool
     distance: tuple[float, float]
-    rule: str = "sgd"
+    optimizer: str = "sgd"
 
 
 EXACT = (0.0, 0.0)
-LAW = {
+INVARIANT = {
     # Undirected graphs lose a link both ways: the mean stays, and with it what a method corrects.
     "gossip, ring": Kept(jd.gossip(SGD, RING), True, (0.0276, 0.0302)),
     "event_triggered, ring": Kept(
@@ -100,18 +100,18 @@ def many(slope, A):
 
 
 def test_every_method_that_talks_to_neighbors_has_an_invariant_under_faults():
-    assert {name.split(",")[0] for name in LAW} == {*decentralized.ENTRIES, "push_diging"}
+    assert {name.split(",")[0] for name in INVARIANT} == {*decentralized.ENTRIES, "push_diging"}
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("name", sample(LAW, ["extra, ring"]))
+@pytest.mark.parametrize("name", sample(INVARIANT, ["extra, ring"]))
 @pytest.mark.parametrize("percent", [pytest.param(1, marks=pytest.mark.slow), 10])
 def test_under_lost_links_a_method_keeps_its_invariant(x64, name, percent):
-    kept, lost = LAW[name], jd.faults.link_loss(percent / 100, seed=1)
+    kept, lost = INVARIANT[name], jd.faults.link_loss(percent / 100, seed=1)
     trainer = jd.execute(jd.faulty(kept.algorithm, lost), loss, workers=W, mesh=mesh_of(1))
 
     state, _ = trainer.steps(trainer.init(jnp.ones(N)), many(DATA.b, 0 * DATA.A))
-    off = np.abs(trainer.readout(state) - alone(DATA.b.mean(0), kept.rule)).max()
+    off = np.abs(trainer.readout(state) - alone(DATA.b.mean(0), kept.optimizer)).max()
     if kept.mean:
         assert off < 1e-10
     elif percent == 10:  # seldom lost, a message may happen to be none that matters

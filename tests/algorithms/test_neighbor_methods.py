@@ -1,11 +1,11 @@
-"""Laws of single methods that talk to neighbors, beside those that all methods obey."""
+"""Invariants of single methods that talk to neighbors, beside those that all methods obey."""
 
 import cases
 import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-import twins
+import references
 from cases.base import over
 from trajectories import mesh_of
 
@@ -38,14 +38,14 @@ def end_of(algorithm, data, steps):
 @pytest.mark.slow
 @pytest.mark.parametrize("method", [jd.quasi_global_momentum, jd.decentlam])
 def test_momentum_of_zero_is_gossip(x64, method):
-    data, ring = twins.quadratic(4, 3, seed=0), jd.topology.ring(4)
+    data, ring = references.quadratic(4, 3, seed=0), jd.topology.ring(4)
     points = run(method(0.1, ring, momentum=0.0), data, 20)
     np.testing.assert_allclose(points, run(jd.gossip(optax.sgd(0.1), ring), data, 20), atol=1e-12)
 
 
 @pytest.mark.slow
 def test_decentlam_alone_is_sgd_with_momentum(x64):
-    data, alone = twins.quadratic(1, 3, seed=0), jd.topology.ring(1)
+    data, alone = references.quadratic(1, 3, seed=0), jd.topology.ring(1)
     points = run(jd.decentlam(0.1, alone, momentum=0.9), data, 20)
     other = run(jd.local_sgd(optax.sgd(0.1, momentum=0.9), period=1), data, 20)
     np.testing.assert_allclose(points, other, atol=1e-12)
@@ -58,7 +58,7 @@ def test_decentlam_alone_is_sgd_with_momentum(x64):
 def test_a_schedule_that_begins_and_ends_at_zero_follows_its_update_formula(
     x64, standard_promotion, name
 ):
-    data, topology = twins.quadratic(4, 3, seed=0), jd.topology.ring(4)
+    data, topology = references.quadratic(4, 3, seed=0), jd.topology.ring(4)
     schedule = optax.linear_schedule(0.2, 0.0, 10)
     points = run(getattr(jd, name)(schedule, topology, momentum=0.5), data, 15)
     X, m, W = np.ones((4, 3)), np.zeros((4, 3)), over(topology)(0)
@@ -77,7 +77,7 @@ def test_a_schedule_that_begins_and_ends_at_zero_follows_its_update_formula(
 @pytest.mark.medium
 @pytest.mark.parametrize("name", ["quasi_global_momentum", "decentlam"])
 def test_rounding_errors_of_tiny_steps_never_reach_a_warm_restart(standard_promotion, name):
-    data, topology, b = twins.quadratic(4, 3, seed=0), jd.topology.ring(4), 0.9
+    data, topology, b = references.quadratic(4, 3, seed=0), jd.topology.ring(4), 0.9
 
     def rate(step):
         return jnp.where(step % 60 < 57, 0.05, 1e-8)
@@ -117,7 +117,7 @@ def test_momentum_rejects_invalid_arguments(method):
 @pytest.mark.slow
 @pytest.mark.parametrize("tree", [jd.topology.tree, jd.topology.star, jd.topology.chain])
 def test_relay_reaches_the_minimizer_of_non_iid_data_and_gossip_does_not(x64, tree):
-    data = twins.quadratic(7, 3, seed=0)
+    data = references.quadratic(7, 3, seed=0)
     end = end_of(jd.relay(optax.sgd(0.05), tree(7)), data, 1000)
     np.testing.assert_allclose(end, np.tile(data.minimiser, (7, 1)), atol=1e-8)
     end = end_of(jd.gossip(optax.sgd(0.05), jd.topology.chain(7)), data, 500)
@@ -126,16 +126,16 @@ def test_relay_reaches_the_minimizer_of_non_iid_data_and_gossip_does_not(x64, tr
 
 @pytest.mark.slow
 def test_relay_of_two_is_all_reduce_and_of_one_its_optimizer(x64):
-    rule = optax.sgd(0.1)
+    optimizer = optax.sgd(0.1)
     for workers in (1, 2):
-        data = twins.quadratic(workers, 3, seed=0)
-        points = run(jd.relay(rule, jd.topology.chain(workers)), data, 20)
-        np.testing.assert_allclose(points, run(jd.all_reduce(rule), data, 20), atol=1e-12)
+        data = references.quadratic(workers, 3, seed=0)
+        points = run(jd.relay(optimizer, jd.topology.chain(workers)), data, 20)
+        np.testing.assert_allclose(points, run(jd.all_reduce(optimizer), data, 20), atol=1e-12)
 
 
 @pytest.mark.medium
 def test_relay_without_gradients_moves_no_worker():
-    data = twins.quadratic(6, 3, seed=0)
+    data = references.quadratic(6, 3, seed=0)
     points = run(jd.relay(optax.sgd(0.0), jd.topology.tree(6)), data, 30, np.float32)
     np.testing.assert_allclose(points, 1.0, rtol=1e-6)
 
@@ -147,7 +147,7 @@ def test_relay_rejects_a_graph_that_is_not_a_tree():
     with pytest.raises(ValueError, match="connects 5 workers and the run has 4"):
         run(
             jd.relay(optax.sgd(0.1), jd.topology.tree(5)),
-            twins.quadratic(4, 3, seed=0),
+            references.quadratic(4, 3, seed=0),
             1,
             np.float32,
         )
@@ -169,14 +169,14 @@ def messages(algorithm, data, steps):
 
 @pytest.mark.slow
 def test_without_a_threshold_every_worker_sends_and_it_is_gossip(x64):
-    data, star, rule = twins.quadratic(5, 3, seed=0), jd.topology.star(5), optax.sgd(0.1)
-    points = run(jd.event_triggered(rule, star, threshold=0.0), data, 20)
-    np.testing.assert_allclose(points, run(jd.gossip(rule, star), data, 20), atol=1e-12)
+    data, star, optimizer = references.quadratic(5, 3, seed=0), jd.topology.star(5), optax.sgd(0.1)
+    points = run(jd.event_triggered(optimizer, star, threshold=0.0), data, 20)
+    np.testing.assert_allclose(points, run(jd.gossip(optimizer, star), data, 20), atol=1e-12)
 
 
 @pytest.mark.medium
 def test_the_mean_follows_the_mean_update_whichever_workers_send(x64):
-    data, ring = twins.quadratic(5, 3, seed=0, noise=0.3), jd.topology.ring(5)
+    data, ring = references.quadratic(5, 3, seed=0, noise=0.3), jd.topology.ring(5)
     points = run(jd.event_triggered(optax.sgd(0.1), ring, threshold=0.5), data, 20)
     for t in range(19):
         moved = points[t].mean(0) - 0.1 * data.gradient(t, points[t]).mean(0)
@@ -185,28 +185,34 @@ def test_the_mean_follows_the_mean_update_whichever_workers_send(x64):
 
 @pytest.mark.slow
 def test_the_reported_messages_are_those_of_the_workers_that_sent():
-    data, star, rule = twins.quadratic(5, 3, seed=0), jd.topology.star(5), optax.sgd(0.1)
+    data, star, optimizer = references.quadratic(5, 3, seed=0), jd.topology.star(5), optax.sgd(0.1)
     # Eight links one way: four out of the hub, one out of each leaf.
-    parts = messages(jd.event_triggered(rule, star, threshold=0.3), data, 40)
+    parts = messages(jd.event_triggered(optimizer, star, threshold=0.3), data, 40)
     assert set(np.round(parts * 8).tolist()) <= set(range(9))
     np.testing.assert_allclose(parts * 8, np.round(parts * 8), atol=1e-6)
     assert 0.0 < parts.mean() < 0.9
-    assert messages(jd.event_triggered(rule, star, threshold=0.0), data, 10).tolist() == [1.0] * 10
-    assert messages(jd.event_triggered(rule, star, threshold=1e9), data, 10).tolist() == [0.0] * 10
+    assert (
+        messages(jd.event_triggered(optimizer, star, threshold=0.0), data, 10).tolist()
+        == [1.0] * 10
+    )
+    assert (
+        messages(jd.event_triggered(optimizer, star, threshold=1e9), data, 10).tolist()
+        == [0.0] * 10
+    )
 
 
 @pytest.mark.slow
 def test_a_decaying_threshold_ends_where_gossip_does_with_fewer_messages(x64):
-    data, ring, rule = twins.quadratic(5, 3, seed=0), jd.topology.ring(5), optax.sgd(0.1)
-    decaying = jd.event_triggered(rule, ring, threshold=0.5, decay=0.97)
-    ends = [end_of(algorithm, data, 1000) for algorithm in (decaying, jd.gossip(rule, ring))]
+    data, ring, optimizer = references.quadratic(5, 3, seed=0), jd.topology.ring(5), optax.sgd(0.1)
+    decaying = jd.event_triggered(optimizer, ring, threshold=0.5, decay=0.97)
+    ends = [end_of(algorithm, data, 1000) for algorithm in (decaying, jd.gossip(optimizer, ring))]
     np.testing.assert_allclose(*ends, atol=1e-9)
 
 
 def test_event_triggered_rejects_invalid_arguments():
-    rule, ring = optax.sgd(0.1), jd.topology.ring(4)
+    optimizer, ring = optax.sgd(0.1), jd.topology.ring(4)
     with pytest.raises(ValueError, match="threshold=-1 is not a distance"):
-        jd.event_triggered(rule, ring, threshold=-1)
+        jd.event_triggered(optimizer, ring, threshold=-1)
     for wrong in (0.0, 1.5):
         with pytest.raises(ValueError, match="write for example decay=0.99"):
-            jd.event_triggered(rule, ring, threshold=0.1, decay=wrong)
+            jd.event_triggered(optimizer, ring, threshold=0.1, decay=wrong)

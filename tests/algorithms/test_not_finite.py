@@ -6,9 +6,9 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-import twins
-from compressed_methods import METHODS, mesh_of
+import references
 from jax import lax
+from support.compressed_methods import METHODS, mesh_of
 
 import jaxdist as jd
 from jaxdist import mixing, reduction, worker
@@ -29,7 +29,7 @@ WAYS = {
 }
 # One of each of three routes.
 ROUTES = {"ef21 int8", "ef21 top_k", "ef21 random_k", "power_sgd"}
-LAWS = [pytest.param(way, marks=() if way in ROUTES else pytest.mark.slow) for way in WAYS]
+INVARIANTS = [pytest.param(way, marks=() if way in ROUTES else pytest.mark.slow) for way in WAYS]
 
 
 def of_each(function):
@@ -66,7 +66,7 @@ def check(got, reached):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", LAWS)
+@pytest.mark.parametrize("name", INVARIANTS)
 def test_every_reduction_propagates_nan_to_all_workers(name):
     how = reduction.reducer(WAYS[name]())
 
@@ -116,7 +116,9 @@ def split_loss(params, batch, key):
 @pytest.mark.parametrize("method", cases.sample(METHODS | OWN, ["all_reduce", "gossip"]))
 def test_a_nan_gradient_shows_in_every_methods_readout(method):
     """From the step on at which it appears, the last of some: the memories are not empty then."""
-    batch = {k: v.astype(np.float32) for k, v in twins.quadratic(8, 5, seed=1).arrays(0).items()}
+    batch = {
+        k: v.astype(np.float32) for k, v in references.quadratic(8, 5, seed=1).arrays(0).items()
+    }
     trainer = jd.execute((METHODS | OWN)[method](C.sign()), split_loss, workers=8, mesh=mesh_of(1))
     state = trainer.init(dict.fromkeys("abc", jnp.ones(5)))
     for t in range(9):

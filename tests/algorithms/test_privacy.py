@@ -38,8 +38,8 @@ def test_one_client_changes_the_mean_by_at_most_its_share_of_the_norm():
     targets = np.random.default_rng(0).normal(size=(WORKERS, 50)).astype(np.float32)
     other = targets.copy()
     other[2] *= -1000
-    rule = optax.sgd(0.3, momentum=0.5)
-    for inner, bounded in ((jd.privacy.clipped(rule, norm=NORM), True), (rule, False)):
+    optimizer = optax.sgd(0.3, momentum=0.5)
+    for inner, bounded in ((jd.privacy.clipped(optimizer, norm=NORM), True), (optimizer, False)):
         change = np.linalg.norm(after(1, targets, inner=inner) - after(1, other, inner=inner))
         assert (change <= 2 * NORM / WORKERS + 1e-6) == bounded
 
@@ -84,8 +84,8 @@ def length(tree):
 def test_no_pseudo_gradient_is_rounded_beyond_the_norm_in_half_precision():
     """Next to 1, neighboring numbers of bfloat16 are 0.008 apart, and each entry may move by 0.004."""
     start = {"x": jnp.ones(1000, jnp.bfloat16), "b": jnp.linspace(-0.1, 1, 50).astype("bfloat16")}
-    rule = jd.privacy.clipped(optax.sgd(0.5), norm=0.126)
-    update, state, x = jax.jit(rule.update), rule.init(start), start
+    optimizer = jd.privacy.clipped(optax.sgd(0.5), norm=0.126)
+    update, state, x = jax.jit(optimizer.update), optimizer.init(start), start
     draw = np.random.default_rng(0)
     for _ in range(3):
         grads = jax.tree.map(lambda x: jnp.asarray(draw.normal(size=x.shape), x.dtype), x)
@@ -95,17 +95,17 @@ def test_no_pseudo_gradient_is_rounded_beyond_the_norm_in_half_precision():
         assert length(jax.tree.map(lambda x, z: np.subtract(x, z, dtype=float), x, start)) <= 0.126
 
 
-WRONG = [(rule, wrong) for rule in ("clipped", "plain") for wrong in (1e6, 1e30, "nan")]
+WRONG = [(aggregator, wrong) for aggregator in ("clipped", "plain") for wrong in (1e6, 1e30, "nan")]
 
 
 @pytest.mark.medium
 @pytest.mark.parametrize(("name", "wrong"), cases.sample(WRONG, [("clipped", "nan")]))
 def test_the_influence_of_a_client_is_bounded_whatever_its_data(standard_promotion, name, wrong):
     """Two runs have the same noise, so they differ by what the client changes."""
-    rule = optax.sgd(0.3)
+    optimizer = optax.sgd(0.3)
     noise = jd.privacy.gaussian_noise(norm=NORM, multiplier=1.0, clients=WORKERS, seed=3)
     options = dict(
-        inner=jd.privacy.clipped(rule, norm=NORM) if name == "clipped" else rule,
+        inner=jd.privacy.clipped(optimizer, norm=NORM) if name == "clipped" else optimizer,
         outer=optax.chain(noise, optax.sgd(1.0)),
     )
     targets = np.random.default_rng(0).normal(size=(WORKERS, 50)).astype(np.float32)
@@ -115,7 +115,7 @@ def test_the_influence_of_a_client_is_bounded_whatever_its_data(standard_promoti
     assert 0 < change <= 2 * NORM / WORKERS + 1e-6
 
 
-RULE = jd.privacy.clipped(optax.sgd(0.1), norm=1.0)
+OPTIMIZER = jd.privacy.clipped(optax.sgd(0.1), norm=1.0)
 
 
 def noisy(clients):
@@ -130,7 +130,10 @@ def noisy(clients):
         (lambda: dict(client_weights=[1.0, 2.0, 1.0, 1.0]), "client_weights .* leave it out"),
         (lambda: dict(outer=noisy(16)), "a round has 4.*write clients=4"),
         (lambda: dict(outer=noisy(4), clients_per_round=2), "a round has 2.*write clients=2"),
-        (lambda: dict(inner=optax.MultiSteps(RULE, 2), clients=8), "instead of optax.MultiSteps"),
+        (
+            lambda: dict(inner=optax.MultiSteps(OPTIMIZER, 2), clients=8),
+            "instead of optax.MultiSteps",
+        ),
         (lambda: dict(outer=optax.chain(jd.fedadam(0.1), noisy(4))), "first transformation"),
         (lambda: dict(outer=optax.masked(noisy(4), True)), "first transformation"),
         (lambda: dict(outer=optax.chain(noisy(4), noisy(4))), "first transformation"),
@@ -138,7 +141,7 @@ def noisy(clients):
     ],
 )
 def test_options_that_give_a_private_client_more_influence_are_rejected(make, message):
-    options = {"inner": RULE, "outer": None, "local_steps": 2, **make()}
+    options = {"inner": OPTIMIZER, "outer": None, "local_steps": 2, **make()}
     with pytest.raises(jd.Refused, match=message):
         jd.execute(jd.federated(**options), loss, workers=WORKERS).init(jnp.zeros(3))
 
@@ -146,7 +149,7 @@ def test_options_that_give_a_private_client_more_influence_are_rejected(make, me
 @pytest.mark.parametrize(
     "make",
     [
-        lambda: jd.diloco(RULE, optax.sgd(1.0), period=2),
+        lambda: jd.diloco(OPTIMIZER, optax.sgd(1.0), period=2),
         lambda: jd.streaming_diloco(optax.sgd(0.1), noisy(4), period=2, fragments=1),
     ],
 )
@@ -156,7 +159,7 @@ def test_a_method_that_bounds_no_client_is_rejected(make):
 
 
 def test_private_clients_may_not_be_absent():
-    algorithm = jd.federated(RULE, local_steps=1)
+    algorithm = jd.federated(OPTIMIZER, local_steps=1)
     faulty = jd.faulty(algorithm, jd.faults.worker_loss(0.1, seed=0))
     trainer = jd.execute(faulty, loss, workers=WORKERS)
     with pytest.raises(jd.Refused, match="federated cannot continue without them: each remaining"):

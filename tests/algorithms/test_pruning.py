@@ -35,10 +35,10 @@ def schedule(step):
 @pytest.mark.medium
 def test_the_smallest_weights_become_zero_on_schedule(standard_promotion):
     """An independent recursion in float64."""
-    rule = jd.pruning.magnitude(
+    optimizer = jd.pruning.magnitude(
         optax.sgd(RATE, momentum=0.5), lambda count: 0.75 * jnp.minimum(count / 10, 1), every=EVERY
     )
-    x, targets, reached = trajectory(jd.all_reduce(rule), 18)
+    x, targets, reached = trajectory(jd.all_reduce(optimizer), 18)
     velocity, pruned = np.zeros(SHAPE), np.zeros(SHAPE, bool)
     for step, (target, (readout, _)) in enumerate(zip(targets, reached, strict=True)):
         if step % EVERY == 0:
@@ -56,8 +56,8 @@ def test_the_smallest_weights_become_zero_on_schedule(standard_promotion):
 
 @pytest.mark.medium
 def test_workers_with_local_steps_prune_the_same_weights(standard_promotion):
-    rule = jd.pruning.magnitude(optax.sgd(RATE), 0.5, every=2 * EVERY)
-    _, _, reached = trajectory(jd.local_sgd(rule, period=EVERY), 3 * EVERY)
+    optimizer = jd.pruning.magnitude(optax.sgd(RATE), 0.5, every=2 * EVERY)
+    _, _, reached = trajectory(jd.local_sgd(optimizer, period=EVERY), 3 * EVERY)
     for readout, state in reached:
         kept = state.local.inner.kept["w"]
         assert (kept == kept[0]).all()
@@ -66,8 +66,8 @@ def test_workers_with_local_steps_prune_the_same_weights(standard_promotion):
 
 @pytest.mark.medium
 def test_two_of_four_weights_stay_along_the_axis_that_is_summed(standard_promotion):
-    rule = jd.pruning.structured(optax.sgd(RATE), every=EVERY)
-    start, _, reached = trajectory(jd.all_reduce(rule), 1)
+    optimizer = jd.pruning.structured(optax.sgd(RATE), every=EVERY)
+    start, _, reached = trajectory(jd.all_reduce(optimizer), 1)
     groups = reached[0][0]["w"].reshape(2, 4, 6)
     assert ((groups != 0).sum(1) == 2).all()
     largest = np.sort(np.abs(start.reshape(2, 4, 6)), axis=1)[:, 2]
@@ -75,8 +75,8 @@ def test_two_of_four_weights_stay_along_the_axis_that_is_summed(standard_promoti
 
 
 def test_an_axis_that_groups_do_not_fill_stays_whole(standard_promotion):
-    rule = jd.pruning.structured(optax.sgd(RATE), keep=1, of=3)
-    _, _, reached = trajectory(jd.all_reduce(rule), 1)
+    optimizer = jd.pruning.structured(optax.sgd(RATE), keep=1, of=3)
+    _, _, reached = trajectory(jd.all_reduce(optimizer), 1)
     assert (reached[0][0]["w"] != 0).all()
 
 

@@ -1,4 +1,4 @@
-"""Each worker draws its own noise if a rule holds a raw random key, `jax.random.PRNGKey`."""
+"""Each worker draws its own noise if an optimizer holds a raw random key, `jax.random.PRNGKey`."""
 
 from typing import NamedTuple
 
@@ -66,18 +66,20 @@ def differ(points):
 
 
 METHODS = {
-    "local_sgd": lambda rule: jd.local_sgd(rule, period=100),
-    "gossip": lambda rule: jd.gossip(rule, jd.topology.ring(4), order="combine_while_adapt"),
-    "federated": lambda rule: jd.federated(rule, local_steps=100),
+    "local_sgd": lambda optimizer: jd.local_sgd(optimizer, period=100),
+    "gossip": lambda optimizer: jd.gossip(
+        optimizer, jd.topology.ring(4), order="combine_while_adapt"
+    ),
+    "federated": lambda optimizer: jd.federated(optimizer, local_steps=100),
 }
 
 
-@pytest.mark.parametrize("rule", [noise, drawn_by_many])
+@pytest.mark.parametrize("optimizer", [noise, drawn_by_many])
 @pytest.mark.parametrize("name", cases.sample(METHODS, ["local_sgd"]))
-def test_workers_draw_different_noise_and_nothing_else_is_taken_for_a_key(name, rule):
-    trainer, state = trained(METHODS[name](rule()), 4)
+def test_workers_draw_different_noise_and_nothing_else_is_taken_for_a_key(name, optimizer):
+    trainer, state = trained(METHODS[name](optimizer()), 4)
     assert differ(trainer.gradient_at(state))
-    if rule is noise:
+    if optimizer is noise:
         np.testing.assert_array_equal(state.local.inner.counts, np.tile(COUNTS + 1, (4, 1)))
 
 

@@ -1,16 +1,16 @@
-"""The oracle itself: gossip and asynchronous methods obey known laws."""
+"""The oracle itself: gossip and asynchronous methods obey known invariants."""
 
 import numpy as np
 import pytest
 from cases import sample
-from twin_setups import (
+from reference_setups import (
     ARGUMENTS,
     ARRIVALS,
     LR,
     NOISY,
+    OPTIMIZERS,
     QUIET,
     ROUND_ROBIN,
-    RULES,
     TREE,
     X0,
     N,
@@ -24,24 +24,24 @@ from twin_setups import (
     ring,
     same,
 )
-from twins import TWINS, Problem, adagrad, adam, momentum, quadratic, sgd
+from references import REFERENCES, Problem, adagrad, adam, momentum, quadratic, sgd
 
 # ---------------------------------------------------------------------------------------- gossip
 
 
-@pytest.mark.parametrize("rule", RULES)
-def test_averaging_everything_after_each_step_is_local_sgd_of_period_one(rule):
-    inner = RULES[rule][0]
+@pytest.mark.parametrize("optimizer", OPTIMIZERS)
+def test_averaging_everything_after_each_step_is_local_sgd_of_period_one(optimizer):
+    inner = OPTIMIZERS[optimizer][0]
     same(
-        TWINS["gossip"](NOISY, 30, X0, inner=inner, matrix=everyone),
-        TWINS["local_sgd"](NOISY, 30, X0, inner=inner, period=1),
+        REFERENCES["gossip"](NOISY, 30, X0, inner=inner, matrix=everyone),
+        REFERENCES["local_sgd"](NOISY, 30, X0, inner=inner, period=1),
     )
 
 
 def test_gossip_with_everyone_is_all_reduce():
     same(
-        TWINS["gossip"](NOISY, 30, X0, inner=sgd(LR), matrix=everyone),
-        TWINS["all_reduce"](NOISY, 30, X0, inner=sgd(LR)),
+        REFERENCES["gossip"](NOISY, 30, X0, inner=sgd(LR), matrix=everyone),
+        REFERENCES["all_reduce"](NOISY, 30, X0, inner=sgd(LR)),
     )
 
 
@@ -67,7 +67,7 @@ def fixed_points():
 
 @pytest.mark.parametrize("order", fixed_points())
 def test_gossip_stops_where_a_linear_solve_predicts(order):
-    trace = TWINS["gossip"](QUIET, 800, X0, inner=sgd(LR), matrix=ring, order=order)
+    trace = REFERENCES["gossip"](QUIET, 800, X0, inner=sgd(LR), matrix=ring, order=order)
     points, readout = fixed_points()[order]
     np.testing.assert_allclose(trace.points[-1], points, atol=1e-10)
     np.testing.assert_allclose(trace.readout[-1], readout, atol=1e-10)
@@ -86,19 +86,19 @@ def test_the_three_orders_have_three_fixed_points():
 
 @pytest.mark.parametrize("name", ["quasi_global_momentum", "decentlam"])
 def test_momentum_that_vanishes_at_rest_keeps_the_fixed_point_of_gossip(name):
-    trace = TWINS[name](QUIET, 1500, X0, learning_rate=LR, matrix=ring, momentum=0.5)
+    trace = REFERENCES[name](QUIET, 1500, X0, learning_rate=LR, matrix=ring, momentum=0.5)
     np.testing.assert_allclose(
         trace.points[-1], fixed_points()["adapt_then_combine"][0], atol=1e-10
     )
     same(
-        TWINS[name](NOISY, 30, X0, learning_rate=LR, matrix=hop, momentum=0.0),
-        TWINS["gossip"](NOISY, 30, X0, inner=sgd(LR), matrix=hop),
+        REFERENCES[name](NOISY, 30, X0, learning_rate=LR, matrix=hop, momentum=0.0),
+        REFERENCES["gossip"](NOISY, 30, X0, inner=sgd(LR), matrix=hop),
     )
 
 
 def test_quasi_global_momentum_of_identical_workers_is_a_moving_average():
     # Where everyone agrees, (x - x') / lr = b m + g, so m' = b (2 - b) m + (1 - b) g.
-    trace = TWINS["quasi_global_momentum"](
+    trace = REFERENCES["quasi_global_momentum"](
         NOISY, 30, X0, learning_rate=LR, matrix=everyone, momentum=0.6
     )
     x, m = X0, np.zeros(N)
@@ -111,14 +111,16 @@ def test_quasi_global_momentum_of_identical_workers_is_a_moving_average():
 @pytest.mark.parametrize("matrix", [ring, hop])
 def test_push_sum_with_a_doubly_stochastic_matrix_is_gossip(matrix):
     same(
-        TWINS["push_sum"](NOISY, 30, X0, inner=adam(LR), matrix=matrix),
-        TWINS["gossip"](NOISY, 30, X0, inner=adam(LR), matrix=matrix),
+        REFERENCES["push_sum"](NOISY, 30, X0, inner=adam(LR), matrix=matrix),
+        REFERENCES["gossip"](NOISY, 30, X0, inner=adam(LR), matrix=matrix),
     )
 
 
 @pytest.mark.parametrize("delay", [0, 1, 3])
 def test_push_sum_loses_nothing(delay):
-    trace = TWINS["push_sum"](NOISY, 40, X0, inner=sgd(LR), matrix=changing_directed, delay=delay)
+    trace = REFERENCES["push_sum"](
+        NOISY, 40, X0, inner=sgd(LR), matrix=changing_directed, delay=delay
+    )
     for t in range(40):
         g = NOISY.gradient(t, trace.points[t]).mean(0)
         np.testing.assert_allclose(trace.readout[t + 1], trace.readout[t] - LR * g, atol=1e-12)
@@ -131,7 +133,7 @@ def test_push_sum_without_gradients_agrees_on_the_mean(delay):
         return (-g if k == 0 else 0 * g), k + 1
 
     inner = sgd(LR)._replace(init=lambda x: 0, update=one_step)
-    trace = TWINS["push_sum"](NOISY, 300, X0, inner=inner, matrix=directed, delay=delay)
+    trace = REFERENCES["push_sum"](NOISY, 300, X0, inner=inner, matrix=directed, delay=delay)
     assert np.abs(trace.points[2 + delay] - trace.readout[-1]).max() > 1e-2
     np.testing.assert_allclose(trace.points[-1], np.tile(trace.readout[-1], (W, 1)), atol=1e-10)
 
@@ -140,7 +142,7 @@ def test_push_sum_without_gradients_agrees_on_the_mean(delay):
 @pytest.mark.parametrize("order", ["adapt_then_combine", "combine_while_adapt"])
 def test_the_tracker_has_the_mean_of_the_gradients(order, lag):
     # With mean(y) = mean(g) the mean of x takes exactly the step of the mean gradient.
-    trace = TWINS["gradient_tracking"](
+    trace = REFERENCES["gradient_tracking"](
         NOISY, 40, X0, inner=sgd(LR), matrix=hop, order=order, lag=lag
     )
     for t in range(40):
@@ -153,8 +155,8 @@ def test_the_tracker_has_the_mean_of_the_gradients(order, lag):
 def test_push_diging_with_a_doubly_stochastic_matrix_is_gradient_tracking(order, lag):
     arguments = dict(inner=adam(LR), matrix=hop, order=order, lag=lag)
     same(
-        TWINS["push_diging"](NOISY, 30, X0, **arguments),
-        TWINS["gradient_tracking"](NOISY, 30, X0, **arguments),
+        REFERENCES["push_diging"](NOISY, 30, X0, **arguments),
+        REFERENCES["gradient_tracking"](NOISY, 30, X0, **arguments),
     )
 
 
@@ -176,14 +178,14 @@ EXACT = [
 
 @pytest.mark.parametrize(("name", "arguments"), sample(EXACT, EXACT[::3]))
 def test_exact_methods_reach_the_minimizer(name, arguments):
-    assert far(TWINS[name](QUIET, 900, X0, **arguments), QUIET.minimiser) < 1e-8
+    assert far(REFERENCES[name](QUIET, 900, X0, **arguments), QUIET.minimiser) < 1e-8
 
 
 def test_d2_is_exact_diffusion_with_the_matrix_itself():
     # If (I + V) / 2 = W then V = 2 W - I.
     same(
-        TWINS["d2"](NOISY, 40, X0, inner=sgd(LR), matrix=ring),
-        TWINS["exact_diffusion"](
+        REFERENCES["d2"](NOISY, 40, X0, inner=sgd(LR), matrix=ring),
+        REFERENCES["exact_diffusion"](
             NOISY, 40, X0, inner=sgd(LR), matrix=lambda t: 2 * ring(t) - np.eye(W)
         ),
         1e-11,
@@ -192,7 +194,7 @@ def test_d2_is_exact_diffusion_with_the_matrix_itself():
 
 @pytest.mark.parametrize("name", ["exact_diffusion", "d2", "extra"])
 def test_corrected_methods_move_their_mean_by_the_mean_gradient(name):
-    trace = TWINS[name](NOISY, 40, X0, inner=sgd(LR), matrix=ring)
+    trace = REFERENCES[name](NOISY, 40, X0, inner=sgd(LR), matrix=ring)
     for t in range(40):
         g = NOISY.gradient(t, trace.points[t]).mean(0)
         np.testing.assert_allclose(trace.readout[t + 1], trace.readout[t] - LR * g, atol=1e-11)
@@ -201,7 +203,7 @@ def test_corrected_methods_move_their_mean_by_the_mean_gradient(name):
 def test_relay_is_what_its_messages_add_up_to():
     neighbours = [np.flatnonzero(TREE[i]) for i in range(W)]
     X, inbox = np.tile(X0, (W, 1)), {}
-    trace = TWINS["relay"](NOISY, 25, X0, inner=sgd(LR), tree=TREE)
+    trace = REFERENCES["relay"](NOISY, 25, X0, inner=sgd(LR), tree=TREE)
     for t in range(25):
         np.testing.assert_allclose(trace.points[t], X, atol=1e-12)
         H = X - LR * NOISY.gradient(t, X)
@@ -219,12 +221,12 @@ def test_relay_is_what_its_messages_add_up_to():
 
 def test_choco_without_compression_is_gossip():
     same(
-        TWINS["choco"](
+        REFERENCES["choco"](
             NOISY, 30, X0, inner=adam(LR), matrix=hop, compressor=lambda v: v, consensus_step=1.0
         ),
-        TWINS["gossip"](NOISY, 30, X0, inner=adam(LR), matrix=hop),
+        REFERENCES["gossip"](NOISY, 30, X0, inner=adam(LR), matrix=hop),
     )
-    trace = TWINS["choco"](NOISY, 40, X0, **ARGUMENTS["choco"])
+    trace = REFERENCES["choco"](NOISY, 40, X0, **ARGUMENTS["choco"])
     for t in range(40):
         g = NOISY.gradient(t, trace.points[t]).mean(0)
         np.testing.assert_allclose(trace.readout[t + 1], trace.readout[t] - LR * g, atol=1e-12)
@@ -232,8 +234,8 @@ def test_choco_without_compression_is_gossip():
 
 def test_pairwise_with_everyone_active_is_gossip_on_matchings():
     same(
-        TWINS["pairwise"](NOISY, 30, X0, inner=adam(LR), matrix=matchings),
-        TWINS["gossip"](
+        REFERENCES["pairwise"](NOISY, 30, X0, inner=adam(LR), matrix=matchings),
+        REFERENCES["gossip"](
             NOISY, 30, X0, inner=adam(LR), matrix=matchings, order="combine_while_adapt"
         ),
     )
@@ -247,7 +249,9 @@ def test_delayed_gradients_are_stable_below_the_known_step_and_not_above(delay):
     bowl = Problem(np.ones((1, 1, 1)), np.zeros((1, 1)), np.zeros((256, 1, 1)))
     edge = 2 * np.sin(np.pi / (2 * (2 * delay + 1)))
     below, above = (
-        np.abs(TWINS["delayed"](bowl, 3000, np.ones(1), inner=sgd(c * edge), delay=delay).readout)
+        np.abs(
+            REFERENCES["delayed"](bowl, 3000, np.ones(1), inner=sgd(c * edge), delay=delay).readout
+        )
         for c in (0.98, 1.02)
     )
     assert below[-50:].max() < 1e-3
@@ -256,8 +260,8 @@ def test_delayed_gradients_are_stable_below_the_known_step_and_not_above(delay):
 
 def test_a_delay_of_zero_is_all_reduce():
     same(
-        TWINS["delayed"](NOISY, 30, X0, inner=adam(LR), delay=0),
-        TWINS["all_reduce"](NOISY, 30, X0, inner=adam(LR)),
+        REFERENCES["delayed"](NOISY, 30, X0, inner=adam(LR), delay=0),
+        REFERENCES["all_reduce"](NOISY, 30, X0, inner=adam(LR)),
     )
 
 
@@ -274,22 +278,25 @@ ONE = quadratic(1, N, seed=4, noise=0.5)
 )
 def test_a_server_with_one_worker_is_that_worker(name, arguments):
     same(
-        TWINS[name](ONE, 30, X0, inner=adam(LR), arrivals=[[0]] * 30, **arguments),
-        TWINS["all_reduce"](ONE, 30, X0, inner=adam(LR)),
+        REFERENCES[name](ONE, 30, X0, inner=adam(LR), arrivals=[[0]] * 30, **arguments),
+        REFERENCES["all_reduce"](ONE, 30, X0, inner=adam(LR)),
     )
 
 
 def test_without_their_terms_the_servers_are_downpour():
-    plain = TWINS["downpour"](NOISY, 42, X0, inner=adagrad(LR), arrivals=ARRIVALS)
+    plain = REFERENCES["downpour"](NOISY, 42, X0, inner=adagrad(LR), arrivals=ARRIVALS)
     for name, arguments in (
         ("delay_compensated", dict(strength=0.0)),
         ("stale_synchronous", dict(bound=1000)),
     ):
-        same(TWINS[name](NOISY, 42, X0, inner=adagrad(LR), arrivals=ARRIVALS, **arguments), plain)
+        same(
+            REFERENCES[name](NOISY, 42, X0, inner=adagrad(LR), arrivals=ARRIVALS, **arguments),
+            plain,
+        )
 
 
 def test_downpour_pushes_the_sum_of_what_it_gathered():
-    trace = TWINS["downpour"](
+    trace = REFERENCES["downpour"](
         ONE, 4, X0, inner=sgd(LR), arrivals=[[0]] * 4, push_every=2, pull_every=4
     )
     g = [ONE.gradient(t, X0[None])[0] for t in range(4)]
@@ -304,22 +311,26 @@ def test_a_bound_of_zero_is_synchronous():
     # All deliver in every step: W pushes of the gradients at one point.
     arrivals = [np.roll(np.arange(W), t).tolist() for t in range(30)]
     same(
-        TWINS["stale_synchronous"](NOISY, 30, X0, inner=sgd(LR / W), arrivals=arrivals, bound=0),
-        TWINS["all_reduce"](NOISY, 30, X0, inner=sgd(LR)),
+        REFERENCES["stale_synchronous"](
+            NOISY, 30, X0, inner=sgd(LR / W), arrivals=arrivals, bound=0
+        ),
+        REFERENCES["all_reduce"](NOISY, 30, X0, inner=sgd(LR)),
     )
     # One by one: nobody pulls before the last of the round has pushed.
-    trace = TWINS["stale_synchronous"](
+    trace = REFERENCES["stale_synchronous"](
         QUIET, 2 * W, X0, inner=sgd(LR), arrivals=ROUND_ROBIN, bound=0
     )
     assert all((p == X0).all() for p in trace.points[:W])
     assert (trace.points[W] == trace.readout[W]).all()
     with pytest.raises(ValueError, match="bound"):
-        TWINS["stale_synchronous"](QUIET, 2, X0, inner=sgd(LR), arrivals=[[1], [1]], bound=0)
-    TWINS["stale_synchronous"](QUIET, 2, X0, inner=sgd(LR), arrivals=[[1], [1]], bound=1)
+        REFERENCES["stale_synchronous"](QUIET, 2, X0, inner=sgd(LR), arrivals=[[1], [1]], bound=0)
+    REFERENCES["stale_synchronous"](QUIET, 2, X0, inner=sgd(LR), arrivals=[[1], [1]], bound=1)
 
 
 def test_delay_compensation_is_the_first_order_term_of_the_outer_product():
-    trace = TWINS["delay_compensated"](QUIET, 1, X0, inner=sgd(LR), arrivals=[[2, 4]], strength=0.3)
+    trace = REFERENCES["delay_compensated"](
+        QUIET, 1, X0, inner=sgd(LR), arrivals=[[2, 4]], strength=0.3
+    )
     g = QUIET.gradient(0, np.tile(X0, (W, 1)))
     x = X0 - LR * g[2]
     x = x - LR * (g[4] + 0.3 * g[4] ** 2 * (x - X0))
@@ -331,6 +342,6 @@ def test_delay_compensation_is_the_first_order_term_of_the_outer_product():
 def test_elastic_averaging_by_arrivals_with_one_worker_is_the_synchronous_one():
     arguments = dict(inner=momentum(LR, 0.5), period=3, attraction=0.2)
     same(
-        TWINS["elastic_averaging_arrivals"](ONE, 30, X0, arrivals=[[0]] * 30, **arguments),
-        TWINS["elastic_averaging"](ONE, 30, X0, **arguments),
+        REFERENCES["elastic_averaging_arrivals"](ONE, 30, X0, arrivals=[[0]] * 30, **arguments),
+        REFERENCES["elastic_averaging"](ONE, 30, X0, **arguments),
     )

@@ -1,11 +1,11 @@
-"""The twins of robust rules, liars, averages, personal parts and Muon obey known values and laws."""
+"""The references of robust aggregators, attacks, averages, personal parameters and Muon give known values."""
 
 import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
 from numpy.testing import assert_allclose, assert_array_equal
-from twins import TWINS, Trace, adam, matrices, momentum, personal, quadratic, robust, sgd
+from references import REFERENCES, Trace, adam, matrices, momentum, personal, quadratic, robust, sgd
 
 W, N = 4, 3
 X0 = np.array([2.0, -1.0, 0.5])
@@ -70,9 +70,9 @@ def test_centered_clipping_remembers_its_result_within_a_run_only():
     ],
 )
 def test_trimming_nothing_is_the_mean(name, arguments):
-    plain = TWINS[name](PROBLEM, 6, X0, inner=INNER, **arguments)
+    plain = REFERENCES[name](PROBLEM, 6, X0, inner=INNER, **arguments)
     mean = robust.reducer("trimmed_mean", 0)
-    same(plain, TWINS[name](PROBLEM, 6, X0, inner=INNER, mean=mean, **arguments))
+    same(plain, REFERENCES[name](PROBLEM, 6, X0, inner=INNER, mean=mean, **arguments))
 
 
 def test_federated_clips_before_it_reduces():
@@ -80,7 +80,7 @@ def test_federated_clips_before_it_reduces():
     D = 0.01 * G / np.linalg.norm(G, axis=1)[:, None]
     arguments = dict(inner=sgd(1.0), local_steps=1, cohorts=[[0, 1, 2]], clip=0.01)
     for mean, expected in (None, D.mean(0)), (robust.reducer("median"), np.median(D, 0)):
-        trace = TWINS["federated"](PROBLEM, 1, X0, mean=mean, **arguments)
+        trace = REFERENCES["federated"](PROBLEM, 1, X0, mean=mean, **arguments)
         assert_allclose(trace.readout[1], X0 - expected, rtol=0, atol=1e-14)
 
 
@@ -115,13 +115,13 @@ METHODS = {
 
 @pytest.mark.parametrize("name", METHODS)
 def test_no_personal_parameters_give_the_base_method_and_all_give_separate_runs(name):
-    twin, (arguments, plain) = getattr(personal, name), METHODS[name]
+    reference, (arguments, plain) = getattr(personal, name), METHODS[name]
     same(
-        twin(PROBLEM, 9, X0, inner=INNER, head=0, **arguments),
-        TWINS[name](PROBLEM, 9, X0, inner=INNER, **plain),
+        reference(PROBLEM, 9, X0, inner=INNER, head=0, **arguments),
+        REFERENCES[name](PROBLEM, 9, X0, inner=INNER, **plain),
     )
-    alone = TWINS["local_sgd"](PROBLEM, 9, X0, inner=INNER, period=100)
-    trace = twin(PROBLEM, 9, X0, inner=INNER, head=N, **arguments)
+    alone = REFERENCES["local_sgd"](PROBLEM, 9, X0, inner=INNER, period=100)
+    trace = reference(PROBLEM, 9, X0, inner=INNER, head=N, **arguments)
     assert_allclose(trace.points, alone.points, rtol=0, atol=1e-12)
     assert_allclose(trace.readout[-1], alone.readout[-1], rtol=0, atol=1e-12)
 

@@ -1,18 +1,18 @@
-"""Robust rules and attacks equal their NumPy recursions, and no single message can spoil a robust mean."""
+"""Robust aggregators and attacks equal their references."""
 
 import cases
 import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-import twins
+import references
 from cases import sample
+from references import robust
 from trajectories import batch, mesh_of, problem, trajectory
-from twins import robust
 
 import jaxdist as jd
 
-RULES = {
+AGGREGATORS = {
     "krum": (1,),
     "centered_clipping": (0.7, 2),
     "median": (),
@@ -21,13 +21,13 @@ RULES = {
     "median_norm": (),
 }
 ATTACKS = {"a_little_is_enough": 1.5, "sign_flip": 3.0, "inner_product": 0.5}
-EACH_RULE = pytest.mark.parametrize("rule", sample([*RULES], ["krum"]))
-SGD, TWIN = optax.sgd(0.1, momentum=0.5), twins.momentum(0.1, 0.5)
+EACH_AGGREGATOR = pytest.mark.parametrize("aggregator", sample([*AGGREGATORS], ["krum"]))
+SGD, REFERENCE = optax.sgd(0.1, momentum=0.5), references.momentum(0.1, 0.5)
 
 
-def both(rule, **more):
-    return getattr(jd.robust, rule)(*RULES[rule], **more), robust.reducer(
-        rule, *RULES[rule], **more
+def both(aggregator, **more):
+    return getattr(jd.robust, aggregator)(*AGGREGATORS[aggregator], **more), robust.reducer(
+        aggregator, *AGGREGATORS[aggregator], **more
     )
 
 
@@ -36,17 +36,19 @@ def readouts(algorithm, workers=6, *, devices=3, steps=9, **options):
     return trajectory(algorithm, data, devices=devices, steps=steps, parts=(2, 3), **options)[1]
 
 
-def assert_follows(algorithm, twin, *, data=None, devices=3, **given):
-    expected = twins.TWINS[twin](data or problem(6), 9, np.ones(5), inner=TWIN, **given)
+def assert_follows(algorithm, reference, *, data=None, devices=3, **given):
+    expected = references.REFERENCES[reference](
+        data or problem(6), 9, np.ones(5), inner=REFERENCE, **given
+    )
     np.testing.assert_allclose(
         readouts(algorithm, devices=devices), expected.readout, rtol=0, atol=1e-10
     )
 
 
-@EACH_RULE
+@EACH_AGGREGATOR
 @pytest.mark.parametrize("devices", sample([1, 3, 6], [3]))
-def test_all_reduce_with_an_aggregator_equals_its_recursion(x64, rule, devices):
-    ours, theirs = both(rule)
+def test_all_reduce_with_an_aggregator_equals_its_recursion(x64, aggregator, devices):
+    ours, theirs = both(aggregator)
     assert_follows(jd.all_reduce(SGD, reducer=ours), "all_reduce", mean=theirs, devices=devices)
 
 
@@ -67,17 +69,17 @@ def test_multi_krum_averages_the_best_messages(x64):
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("rule", sample([*RULES], ["centered_clipping"]))
-def test_diloco_with_an_aggregator_equals_its_recursion(x64, rule):
-    ours, theirs = both(rule)
+@pytest.mark.parametrize("aggregator", sample([*AGGREGATORS], ["centered_clipping"]))
+def test_diloco_with_an_aggregator_equals_its_recursion(x64, aggregator):
+    ours, theirs = both(aggregator)
     algorithm = jd.diloco(SGD, optax.sgd(0.7), period=2, reducer=ours)
-    assert_follows(algorithm, "diloco", outer=twins.sgd(0.7), period=2, mean=theirs)
+    assert_follows(algorithm, "diloco", outer=references.sgd(0.7), period=2, mean=theirs)
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("rule", sample([None, *RULES], [None, "median"]))
-def test_only_the_clipped_clients_of_a_round_count(x64, rule):
-    ours, theirs = both(rule) if rule else (None, None)
+@pytest.mark.parametrize("aggregator", sample([None, *AGGREGATORS], [None, "median"]))
+def test_only_the_clipped_clients_of_a_round_count(x64, aggregator):
+    ours, theirs = both(aggregator) if aggregator else (None, None)
     drawn = jd.cohort(6, 6, 0, clients_per_round=5)
     cohorts = [np.flatnonzero(drawn.delivers(r)).tolist() for r in range(5)]
     algorithm = jd.federated(SGD, local_steps=2, clients_per_round=5, clip=0.6, reducer=ours)
@@ -85,9 +87,9 @@ def test_only_the_clipped_clients_of_a_round_count(x64, rule):
 
 
 @pytest.mark.medium
-@EACH_RULE
-def test_absent_workers_do_not_count(x64, rule):
-    ours, theirs = both(rule)
+@EACH_AGGREGATOR
+def test_absent_workers_do_not_count(x64, aggregator):
+    ours, theirs = both(aggregator)
     algorithm = jd.faulty(jd.all_reduce(SGD, reducer=ours), jd.faults.workers_lost([2]))
 
     def of_present(workers, size):
@@ -98,9 +100,9 @@ def test_absent_workers_do_not_count(x64, rule):
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("rule", RULES)
-def test_a_message_that_is_huge_or_not_finite_corrupts_nothing(rule):
-    algorithm = jd.all_reduce(optax.sgd(1.0), reducer=both(rule)[0])
+@pytest.mark.parametrize("aggregator", AGGREGATORS)
+def test_a_message_that_is_huge_or_not_finite_corrupts_nothing(aggregator):
+    algorithm = jd.all_reduce(optax.sgd(1.0), reducer=both(aggregator)[0])
     trainer = jd.execute(algorithm, lambda x, g, key: (x @ g, {}), workers=6, mesh=mesh_of(2))
     for lie in (np.nan, np.inf, -np.inf, 3e38, -1e18):
         messages = np.full((6, 3), 0.2, np.float32)
@@ -110,9 +112,9 @@ def test_a_message_that_is_huge_or_not_finite_corrupts_nothing(rule):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("rule", RULES)
-def test_aggregators_pass_the_conformance_checks(rule):
-    algorithm = jd.all_reduce(SGD, reducer=both(rule)[0])
+@pytest.mark.parametrize("aggregator", AGGREGATORS)
+def test_aggregators_pass_the_conformance_checks(aggregator):
+    algorithm = jd.all_reduce(SGD, reducer=both(aggregator)[0])
     data = problem(8)
     trainer = jd.execute(algorithm, cases.loss, workers=8)
     given = cases.start(parts=(2, 3), dtype=jnp.bfloat16), batch(data, 0, np.float32)

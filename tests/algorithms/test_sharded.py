@@ -1,4 +1,4 @@
-"""An optimizer state split over the workers: its size, its rules, and what is refused."""
+"""An optimizer state split over the workers: its size, its optimizers, and what is refused."""
 
 import pathlib
 import re
@@ -50,9 +50,9 @@ def no_biases(params):
     )
 
 
-RULES = {
+OPTIMIZERS = {
     "adamw with a mask by path": lambda: optax.adamw(0.05, weight_decay=0.1, mask=no_biases),
-    "a rule for each label": lambda: optax.multi_transform(
+    "an optimizer for each label": lambda: optax.multi_transform(
         {"fast": optax.adam(0.1), "slow": optax.sgd(0.01)},
         {"w": "fast", "deep": {"w": "slow", "b": "fast"}},
     ),
@@ -66,13 +66,16 @@ RULES = {
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
-    [pytest.param(name, marks=pytest.mark.slow if name == "accumulated" else ()) for name in RULES],
+    [
+        pytest.param(name, marks=pytest.mark.slow if name == "accumulated" else ())
+        for name in OPTIMIZERS
+    ],
 )
 def test_sharded_all_reduce_equals_all_reduce_for_every_elementwise_optimizer(
     standard_promotion, name
 ):
-    _, sharded = end(jd.sharded_all_reduce(RULES[name]()), workers=6, devices=2)
-    _, whole = end(jd.all_reduce(RULES[name]()), workers=6, devices=2)
+    _, sharded = end(jd.sharded_all_reduce(OPTIMIZERS[name]()), workers=6, devices=2)
+    _, whole = end(jd.all_reduce(OPTIMIZERS[name]()), workers=6, devices=2)
     jax.tree.map(
         lambda a, b: np.testing.assert_allclose(a, b, rtol=2e-5, atol=1e-6), sharded, whole
     )
@@ -87,12 +90,12 @@ def test_sharded_all_reduce_equals_all_reduce_for_every_elementwise_optimizer(
 
 @pytest.mark.slow
 def test_workers_spread_over_devices_and_a_custom_pmap_give_the_same(standard_promotion):
-    rule, scales = optax.adam(0.05), np.linspace(0.5, 2, 4, dtype=np.float32)
-    _, expected = end(jd.all_reduce(rule), workers=4, devices=1, steps=1)
+    optimizer, scales = optax.adam(0.05), np.linspace(0.5, 2, 4, dtype=np.float32)
+    _, expected = end(jd.all_reduce(optimizer), workers=4, devices=1, steps=1)
     mesh = jax.sharding.Mesh(np.array(jax.devices()).reshape(4, 2), ("worker", "fsdp"))
-    trainer = jd.execute(jd.sharded_all_reduce(rule), loss, workers=4, mesh=mesh)
+    trainer = jd.execute(jd.sharded_all_reduce(optimizer), loss, workers=4, mesh=mesh)
     state, _ = trainer.step(trainer.init(start()), scales)
-    inner = jd.as_optax(jd.sharded_all_reduce(rule))
+    inner = jd.as_optax(jd.sharded_all_reduce(optimizer))
 
     def step(scale):
         params = start()
@@ -175,9 +178,9 @@ def test_a_resize_reshards_arrays_of_any_shape(before, after):
 def test_more_and_fewer_workers_continue_as_if_nothing_had_changed(standard_promotion):
     """Each half of the workers has data of its own: the mean is the same for any even number."""
     params = {"w": jnp.ones((6, 4)), "deep": [jnp.ones((5, 8)), jnp.ones(3)]}
-    rule = optax.adam(optax.cosine_decay_schedule(0.1, 20))
+    optimizer = optax.adam(optax.cosine_decay_schedule(0.1, 20))
     trainers = [
-        jd.execute(jd.sharded_all_reduce(rule), loss, workers=W, mesh=mesh_of(1))
+        jd.execute(jd.sharded_all_reduce(optimizer), loss, workers=W, mesh=mesh_of(1))
         for W in (4, 6, 2, 8)
     ]
     state = trainers[0].init(params)
@@ -185,7 +188,11 @@ def test_more_and_fewer_workers_continue_as_if_nothing_had_changed(standard_prom
         state, _ = old.step(state, np.tile(np.float32([0.4, 1.0]), old.workers // 2))
         state = jd.resize(state, old, new).state
     _, expected = end(
-        jd.all_reduce(rule), workers=4, devices=1, params=params, scales=lambda t: [0.4, 1.0] * 2
+        jd.all_reduce(optimizer),
+        workers=4,
+        devices=1,
+        params=params,
+        scales=lambda t: [0.4, 1.0] * 2,
     )
     jax.tree.map(
         lambda a, b: np.testing.assert_allclose(a, b, rtol=1e-5),
@@ -266,12 +273,12 @@ def test_sharded_all_reduce_equals_all_reduce_for_optimizers_that_see_more_than_
     jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, rtol=1e-6), *ends)
 
 
-@pytest.mark.parametrize("rule", [optax.contrib.dog(1.0), optax.flatten(optax.lamb(0.1))])
+@pytest.mark.parametrize("optimizer", [optax.contrib.dog(1.0), optax.flatten(optax.lamb(0.1))])
 def test_an_optimizer_that_couples_leaves_is_rejected_before_anything_is_compiled(
-    standard_promotion, rule
+    standard_promotion, optimizer
 ):
     with pytest.raises(jd.Refused, match=re.escape("or jd.all_reduce(optimizer)")):
-        jd.execute(jd.sharded_all_reduce(rule), loss, workers=4).init(start())
+        jd.execute(jd.sharded_all_reduce(optimizer), loss, workers=4).init(start())
 
 
 @pytest.mark.medium

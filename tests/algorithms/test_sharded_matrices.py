@@ -1,15 +1,15 @@
-"""`sharded_all_reduce(unit="leaf")` equals its rule on the mean gradient, and shares out the work."""
+"""`sharded_all_reduce(unit="leaf")` equals its optimizer on the mean gradient, and shares out the work."""
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-import twins
+import references
 from cases import flat, loss, sample
 from optax.contrib import MuonDimensionNumbers
+from references import matrices
 from trajectories import batch, mesh_of, problem
-from twins import matrices
 
 import jaxdist as jd
 from jaxdist.algorithms.synchronous.matrix_plan import plan_of
@@ -49,8 +49,8 @@ def vector(state):
     return flat(jax.tree.map(np.ravel, state.shared.params))
 
 
-def sharded(rule, **options):
-    return jd.sharded_all_reduce(rule, unit="leaf", **options)
+def sharded(optimizer, **options):
+    return jd.sharded_all_reduce(optimizer, unit="leaf", **options)
 
 
 @pytest.mark.medium
@@ -59,15 +59,17 @@ def sharded(rule, **options):
 )
 def test_muon_equals_its_recursion_matrix_by_matrix(x64, workers, devices):
     shapes = {name: shape for name, shape in SHAPES.items() if len(shape) > 1}
-    rule = matrices.muon(0.05, weight_decay=0.1)
-    blocks = [(x[-2:], rule) for x in shapes.values() for _ in range(x[0] if len(x) == 3 else 1)]
+    optimizer = matrices.muon(0.05, weight_decay=0.1)
+    blocks = [
+        (x[-2:], optimizer) for x in shapes.values() for _ in range(x[0] if len(x) == 3 else 1)
+    ]
     size = sum(np.prod(shape) for shape in shapes.values())
-    twin = twins.TWINS["all_reduce"](
+    reference = references.REFERENCES["all_reduce"](
         problem(workers, size), 5, np.ones(size), inner=matrices.by_blocks(blocks)
     )
     trainer = trainer_of(sharded(muon()), workers, devices)
     state = trained(trainer, trainer.init(start(shapes)), range(5))
-    np.testing.assert_allclose(vector(state), twin.readout[-1], rtol=0, atol=1e-10)
+    np.testing.assert_allclose(vector(state), reference.readout[-1], rtol=0, atol=1e-10)
 
 
 def by_position(function):
@@ -78,7 +80,7 @@ def layer_numbers(x):
     return jnp.arange(len(x), dtype=x.dtype).reshape(-1, *[1] * (x.ndim - 1))
 
 
-RULES = {
+OPTIMIZERS = {
     "lamb": optax.lamb(0.05),
     "muon and adam": muon(),
     "muon by default": optax.contrib.muon(0.05),
@@ -103,9 +105,9 @@ RULES = {
 }
 
 
-@pytest.mark.parametrize("rule", sample([*RULES], ["lamb"]))
-def test_any_optimizer_of_single_leaves_takes_the_steps_of_all_reduce(x64, rule):
-    trainers = [trainer_of(make(RULES[rule]), 4, 2) for make in (sharded, jd.all_reduce)]
+@pytest.mark.parametrize("optimizer", sample([*OPTIMIZERS], ["lamb"]))
+def test_any_optimizer_of_single_leaves_takes_the_steps_of_all_reduce(x64, optimizer):
+    trainers = [trainer_of(make(OPTIMIZERS[optimizer]), 4, 2) for make in (sharded, jd.all_reduce)]
     left, right = (vector(trained(x, x.init(start()), range(4))) for x in trainers)
     np.testing.assert_allclose(left, right, rtol=0, atol=1e-10)
 
@@ -120,8 +122,8 @@ def test_scanned_layers_are_assigned_individually_by_their_cost():
     numbers = {
         name: MuonDimensionNumbers(1, -1) if len(x) > 2 else None for name, x in shapes.items()
     }
-    rule = optax.contrib.muon(0.1, muon_weight_dimension_numbers=numbers)
-    plan = plan_of(rule, jax.eval_shape(lambda: start(shapes)), 4)
+    optimizer = optax.contrib.muon(0.1, muon_weight_dimension_numbers=numbers)
+    plan = plan_of(optimizer, jax.eval_shape(lambda: start(shapes)), 4)
     assert plan.rows == [1, 251, 2, 1]
     # One of `up` costs as much as three of `attention`.
     assert plan.params.assignments.tolist() == [[0, 2], [0, 2], [3, 1], [3, 1]]

@@ -44,11 +44,11 @@ def trained(trainer, state, steps=range(4)):
     return state
 
 
-def assert_equals_all_reduce(rule, unit, params, *, atol=1e-10, **options):
+def assert_equals_all_reduce(optimizer, unit, params, *, atol=1e-10, **options):
     """Returns the sharded state."""
     trainers = [
-        trainer_of(jd.sharded_all_reduce(rule, unit=unit), **options),
-        trainer_of(jd.all_reduce(rule)),
+        trainer_of(jd.sharded_all_reduce(optimizer, unit=unit), **options),
+        trainer_of(jd.all_reduce(optimizer)),
     ]
     ends = [trained(x, x.init(params)) for x in trainers]
     assert_close(*(x.shared.params for x in ends), atol)
@@ -77,7 +77,7 @@ def over_all(reduce, term):
 
 LABELS = {"a": 0, "b": 1, "s": 1, "v": 0}
 # The second value says whether equal shards of every leaf are enough.
-RULES = {
+OPTIMIZERS = {
     "adamw": (ADAMW, True),
     "muon": (MUON, False),
     "after adam": (optax.chain(optax.scale_by_adam(), CLIP, optax.scale(-0.1)), True),
@@ -113,22 +113,22 @@ RULES = {
 
 
 @pytest.mark.parametrize("unit", UNITS)
-@pytest.mark.parametrize("name", sample([*RULES], ["adamw", "muon"]))
+@pytest.mark.parametrize("name", sample([*OPTIMIZERS], ["adamw", "muon"]))
 def test_an_optimizer_with_totals_takes_the_steps_of_all_reduce(x64, name, unit):
-    rule, is_elementwise = RULES[name]
-    state = assert_equals_all_reduce(rule, unit, start())
+    optimizer, is_elementwise = OPTIMIZERS[name]
+    state = assert_equals_all_reduce(optimizer, unit, start())
     if unit == "element" and is_elementwise is not None:
         assert isinstance(state.local.inner, MatricesLocal) != is_elementwise
 
 
-@pytest.mark.parametrize(("unit", "rule"), [("element", ADAMW), ("leaf", MUON)], ids=UNITS)
-def test_one_element_that_is_not_finite_makes_all_workers_skip_the_step(x64, unit, rule):
+@pytest.mark.parametrize(("unit", "optimizer"), [("element", ADAMW), ("leaf", MUON)], ids=UNITS)
+def test_one_element_that_is_not_finite_makes_all_workers_skip_the_step(x64, unit, optimizer):
     def linear(params, factor, key):
         return loss(params, jnp.ones(()), key)[0] + factor * params["b"][3, 2], {}
 
     ends = []
     for algorithm in (lambda x: jd.sharded_all_reduce(x, unit=unit), jd.all_reduce):
-        trainer = jd.execute(algorithm(optax.apply_if_finite(rule, 3)), linear, workers=4)
+        trainer = jd.execute(algorithm(optax.apply_if_finite(optimizer, 3)), linear, workers=4)
         state = trainer.init(start())
         for factor in (1.0, np.nan, 2.0):
             state, _ = trainer.step(state, np.array([0, 0, factor, 0]))
@@ -140,8 +140,8 @@ def test_one_element_that_is_not_finite_makes_all_workers_skip_the_step(x64, uni
 def test_clipping_and_skipping_share_one_all_reduce_of_scalars(unit):
     params, scales = start(dtype=jnp.bfloat16), np.ones(4, np.float32)
     algorithms = [
-        jd.sharded_all_reduce(rule, unit=unit)
-        for rule in (optax.adamw(0.1), optax.apply_if_finite(ADAMW, 3))
+        jd.sharded_all_reduce(optimizer, unit=unit)
+        for optimizer in (optax.adamw(0.1), optax.apply_if_finite(ADAMW, 3))
     ]
     trainers = [trainer_of(x, devices=4) for x in algorithms]
     plain, clipped = (jd.audit.collectives(x.lower(params, scales)) for x in trainers)
@@ -152,13 +152,15 @@ def test_clipping_and_skipping_share_one_all_reduce_of_scalars(unit):
 
 
 def test_the_bytes_of_a_maximum_are_declared():
-    trainer = trainer_of(jd.sharded_all_reduce(RULES["largest"][0]), devices=4)
+    trainer = trainer_of(jd.sharded_all_reduce(OPTIMIZERS["largest"][0]), devices=4)
     laws.declared_bytes(trainer, start(dtype=jnp.bfloat16), np.ones(4, np.float32), steps=1)
 
 
 def test_clipping_does_not_change_which_worker_has_which_matrix():
     shapes = jax.eval_shape(lambda: start(SHAPES | {"c": (4, 3)}, jnp.bfloat16))
-    plain, clipped = (plan_of(rule, shapes, 4) for rule in (optax.contrib.muon(0.1), MUON))
+    plain, clipped = (
+        plan_of(optimizer, shapes, 4) for optimizer in (optax.contrib.muon(0.1), MUON)
+    )
     assert (clipped.rows, clipped.even, clipped.kinds) == (plain.rows, plain.even, plain.kinds)
 
 
@@ -174,16 +176,16 @@ OPTIONS = {
 }
 
 
-@pytest.mark.parametrize("rule", [ADAMW, MUON], ids=["adamw", "muon"])
+@pytest.mark.parametrize("optimizer", [ADAMW, MUON], ids=["adamw", "muon"])
 @pytest.mark.parametrize("name", OPTIONS)
-def test_totals_work_with_the_options_of_a_step(x64, name, rule):
-    assert_equals_all_reduce(rule, "element", start(), **OPTIONS[name]())
+def test_totals_work_with_the_options_of_a_step(x64, name, optimizer):
+    assert_equals_all_reduce(optimizer, "element", start(), **OPTIONS[name]())
 
 
 @pytest.mark.parametrize("unit", UNITS)
 def test_the_norm_of_bfloat16_is_summed_in_float32(unit):
-    rule = optax.chain(CLIP, optax.sgd(1.0))
-    assert_equals_all_reduce(rule, unit, start(dtype=jnp.bfloat16), atol=0)
+    optimizer = optax.chain(CLIP, optax.sgd(1.0))
+    assert_equals_all_reduce(optimizer, unit, start(dtype=jnp.bfloat16), atol=0)
 
 
 BY_RANK = optax.chain(
@@ -192,27 +194,27 @@ BY_RANK = optax.chain(
 
 
 @pytest.mark.parametrize(
-    ("rule", "by_leaf"),
+    ("optimizer", "by_leaf"),
     [(BY_RANK, [False, True, False]), (MUON, [True] * 3), (ADAMW, [False] * 3)],
     ids=["by rank", "muon", "adamw"],
 )
-def test_checkpoints_and_resizes_lose_nothing(x64, tmp_path, rule, by_leaf):
+def test_checkpoints_and_resizes_lose_nothing(x64, tmp_path, optimizer, by_leaf):
     """Six workers flatten the matrix, which a mask by shape must not see."""
     params = start({"a": (4, 5), "v": (5,)})
-    trainers = [trainer_of(jd.sharded_all_reduce(rule), workers, 1) for workers in (4, 6, 2)]
+    trainers = [trainer_of(jd.sharded_all_reduce(optimizer), workers, 1) for workers in (4, 6, 2)]
     state = trainers[0].init(params)
     for t, (old, new) in enumerate(zip(trainers, [*trainers[1:], trainers[-1]], strict=True)):
         assert isinstance(state.local.inner, MatricesLocal) == by_leaf[t]
         jd.checkpoint.save(tmp_path, t + 1, trained(old, state, [t]))
         state = jd.resize(jd.checkpoint.restore(tmp_path, old.init(params)).state, old, new).state
-    whole = trainer_of(jd.all_reduce(rule))
+    whole = trainer_of(jd.all_reduce(optimizer))
     assert_close(state.shared.params, trained(whole, whole.init(params), range(3)).shared.params)
 
 
 @pytest.mark.parametrize("unit", UNITS)
 def test_padding_stays_finite(x64, unit):
-    rule = optax.chain(mapped(lambda g: g / jnp.abs(g)), CLIP, optax.sgd(0.1, momentum=0.9))
-    state = assert_equals_all_reduce(rule, unit, start())
+    optimizer = optax.chain(mapped(lambda g: g / jnp.abs(g)), CLIP, optax.sgd(0.1, momentum=0.9))
+    state = assert_equals_all_reduce(optimizer, unit, start())
     assert all(np.isfinite(x).all() for x in jax.tree.leaves(state))
 
 

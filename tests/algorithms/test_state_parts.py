@@ -6,7 +6,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-import twins
+import references
 from cases import FIRST, FIRST_OF_FAMILIES, by_default
 
 import jaxdist as jd
@@ -22,7 +22,7 @@ def state_of(algorithm, parts=()):
     """The shapes of a state, from tracing alone."""
     mesh = jax.sharding.Mesh(np.array(jax.devices()[:1]), ("worker",))
     trainer = jd.execute(algorithm, cases.loss, workers=W, mesh=mesh)
-    data = twins.quadratic(W, 5, seed=3).arrays(0)
+    data = references.quadratic(W, 5, seed=3).arrays(0)
     batch = {k: v.astype(np.float32) for k, v in data.items()}
     state, _ = trainer.lower(cases.start(5, np.float32, parts=parts), batch).out_info
     return state

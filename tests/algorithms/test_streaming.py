@@ -1,4 +1,4 @@
-"""Streaming DiLoCo and slow momentum: what the laws of all methods do not say."""
+"""Streaming DiLoCo and slow momentum: what the invariants of all methods do not say."""
 
 import re
 
@@ -16,16 +16,16 @@ from jaxdist.algorithms.base import bytes_sent
 
 @pytest.mark.medium
 def test_one_fragment_at_once_is_diloco(x64):
-    rules = optax.sgd(0.1, momentum=0.5), optax.sgd(0.7, momentum=0.9, nesterov=True)
-    whole = jd.diloco(*rules, period=4)
-    streaming = jd.streaming_diloco(*rules, period=4, fragments=1)
+    optimizers = optax.sgd(0.1, momentum=0.5), optax.sgd(0.7, momentum=0.9, nesterov=True)
+    whole = jd.diloco(*optimizers, period=4)
+    streaming = jd.streaming_diloco(*optimizers, period=4, fragments=1)
     runs = [trajectory(a, problem(4), devices=2, steps=13)[:2] for a in (whole, streaming)]
     for ours, theirs in zip(*runs, strict=True):
         np.testing.assert_allclose(ours, theirs, rtol=0, atol=1e-12)
 
 
 def by_name(params):
-    """Labels that only a rule which sees the names of the parameters can choose."""
+    """Labels that only an optimizer which sees the names of the parameters can choose."""
     return jax.tree_util.tree_map_with_path(
         lambda path, x: "frozen" if "bias" in jax.tree_util.keystr(path) else "trained", params
     )
@@ -52,11 +52,11 @@ def test_an_outer_optimizer_sees_the_names_of_the_parameters(name):
     def loss(x, target, key):
         return sum(jnp.sum((leaf - target) ** 2) for leaf in jax.tree.leaves(x)), {}
 
-    rules = optax.sgd(0.1), CHOOSING[name]()
+    optimizers = optax.sgd(0.1), CHOOSING[name]()
     start, ends = {"bias": jnp.ones(2), "w": jnp.ones(3), "last": jnp.ones(())}, []
     for algorithm in (
-        jd.diloco(*rules, period=2),
-        jd.streaming_diloco(*rules, period=2, fragments={"bias": 0, "last": 0, "w": 1}),
+        jd.diloco(*optimizers, period=2),
+        jd.streaming_diloco(*optimizers, period=2, fragments={"bias": 0, "last": 0, "w": 1}),
     ):
         trainer = jd.execute(algorithm, loss, workers=2, mesh=mesh_of(1))
         state = trainer.init(start)
@@ -145,11 +145,11 @@ def test_a_scanned_model_follows_the_unrolled_one(x64, delay):
         return jnp.sum((params["head"] * x - batch["b"]) ** 2), {}
 
     blocks, data, ends = jax.random.normal(jax.random.key(0), (5, 5, 5)), problem(4), []
-    rules = optax.sgd(0.01, momentum=0.5), optax.sgd(0.7, momentum=0.9, nesterov=True)
+    optimizers = optax.sgd(0.01, momentum=0.5), optax.sgd(0.7, momentum=0.9, nesterov=True)
     labels = {"blocks": [0, 1, 0, 1, 0], "head": 0}
     for layers, fragments in ((blocks, jd.layers("blocks", 2)), ([*blocks], labels)):
         algorithm = jd.streaming_diloco(
-            *rules, period=4, fragments=fragments, delay=delay, blend=0.3
+            *optimizers, period=4, fragments=fragments, delay=delay, blend=0.3
         )
         trainer = jd.execute(algorithm, loss, workers=4, mesh=mesh_of(2))
         state = trainer.init(params := {"blocks": layers, "head": jnp.ones(5)})

@@ -5,7 +5,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-import twins
+import references
 from trajectories import mesh_of, problem, trajectory
 
 import jaxdist as jd
@@ -21,8 +21,8 @@ METHODS = {
 }
 
 
-def _feedback(rule, rate):
-    return jd.all_reduce(rule, compressor=C.error_feedback(C.top_k(0.2), learning_rate=rate))
+def _feedback(optimizer, rate):
+    return jd.all_reduce(optimizer, compressor=C.error_feedback(C.top_k(0.2), learning_rate=rate))
 
 
 def _diloco(rate):
@@ -59,10 +59,12 @@ def test_the_residuals_of_one_bit_adam_shrink_where_the_learning_rate_rises(
         return 0.05 / (1 + t % 8)  # falls, and returns at every eighth step
 
     options = dict(warmup_steps=4, b1=0.8, b2=0.9, eps=1e-8)
-    twin = twins.compressed.one_bit_adam(data, steps, np.ones(5), learning_rate=rate, **options)
+    reference = references.compressed.one_bit_adam(
+        data, steps, np.ones(5), learning_rate=rate, **options
+    )
     algorithm = jd.one_bit_adam(rate, **options)
     readouts = trajectory(algorithm, data, devices=1, steps=steps)[1]
-    np.testing.assert_allclose(readouts, twin.readout, rtol=0, atol=1e-10)
+    np.testing.assert_allclose(readouts, reference.readout, rtol=0, atol=1e-10)
 
 
 @pytest.mark.slow

@@ -75,8 +75,8 @@ def test_periodic_collectives_are_inside_a_branch():
 
 @pytest.mark.medium
 def test_fragments_that_travel_in_different_steps_are_not_added_up():
-    rule = jd.streaming_diloco(optax.sgd(0.1), optax.sgd(0.7), period=8, fragments=4)
-    inspection = jd.audit.inspect(lowered(rule))
+    algorithm = jd.streaming_diloco(optax.sgd(0.1), optax.sgd(0.7), period=8, fragments=4)
+    inspection = jd.audit.inspect(lowered(algorithm))
     sent = {transfer.branch: transfer.bytes for transfer in inspection.transfers if transfer.branch}
     assert sent == {(f"case {p}",): 32 * 32 * 4 for p in range(1, 5)}
 

@@ -4,7 +4,7 @@ import math
 
 import pytest
 import runs
-from source_tree import ROOT
+from support.source_tree import ROOT
 
 from benchmarks import less_communication as benchmark
 from jaxdist.cli import main

@@ -12,7 +12,7 @@ import jaxdist as jd
 
 W = 8
 P = jax.sharding.PartitionSpec
-RULE = optax.sgd(0.1, momentum=0.9)
+OPTIMIZER = optax.sgd(0.1, momentum=0.9)
 OUTER = optax.sgd(0.7, momentum=0.9, nesterov=True)
 tmap = jax.tree.map
 
@@ -47,7 +47,7 @@ def gradient(x, batch):
 def by_hand_all_reduce(state, batch):
     step, (x, inner, _), _ = state
     value, grads = gradient(varying(x), tmap(lambda b: b[0], batch))
-    updates, inner = RULE.update(lax.pmean(grads, "worker"), inner, x)
+    updates, inner = OPTIMIZER.update(lax.pmean(grads, "worker"), inner, x)
     state = step + 1, (optax.apply_updates(x, updates), inner, ()), ()
     return state, lax.pmean(value, "worker")
 
@@ -57,7 +57,7 @@ def by_hand_gossip(state, batch):
     room = tmap(lambda a: a[0], local)
     x, inner = room.params, room.inner
     value, grads = gradient(x, tmap(lambda b: b[0], batch))
-    updates, inner = RULE.update(grads, inner, x)
+    updates, inner = OPTIMIZER.update(grads, inner, x)
     x = optax.apply_updates(x, updates)
     up, down = ([(i, (i + d) % W) for i in range(W)] for d in (1, -1))
     x = tmap(lambda a: (a + lax.ppermute(a, "worker", up) + lax.ppermute(a, "worker", down)) / 3, x)
@@ -70,7 +70,7 @@ def by_hand_diloco(state, batch):
     room = tmap(lambda a: a[0], local)
     x, inner = room.params, room.inner
     value, grads = gradient(x, tmap(lambda b: b[0], batch))
-    updates, inner = RULE.update(grads, inner, x)
+    updates, inner = OPTIMIZER.update(grads, inner, x)
     x = optax.apply_updates(x, updates)
 
     def sync(rooms):
@@ -88,9 +88,9 @@ def by_hand_diloco(state, batch):
 
 
 CASES = {
-    "all_reduce": (jd.all_reduce(RULE), by_hand_all_reduce),
-    "gossip": (jd.gossip(RULE, jd.topology.ring(W)), by_hand_gossip),
-    "diloco": (jd.diloco(RULE, OUTER, period=4), by_hand_diloco),
+    "all_reduce": (jd.all_reduce(OPTIMIZER), by_hand_all_reduce),
+    "gossip": (jd.gossip(OPTIMIZER, jd.topology.ring(W)), by_hand_gossip),
+    "diloco": (jd.diloco(OPTIMIZER, OUTER, period=4), by_hand_diloco),
 }
 
 

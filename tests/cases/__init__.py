@@ -1,4 +1,4 @@
-"""The catalogue as the laws run it: for every method its arguments, those of its twin, its branches."""
+"""For every algorithm of the catalogue: its arguments, those of its reference, and its branches."""
 
 import pytest
 

@@ -6,16 +6,16 @@ import itertools
 import jax
 import numpy as np
 import optax
-import twins
-from twins import events
+import references
+from references import events
 
 import jaxdist as jd
 from cases.base import Case, over
 
-MOMENTUM = dict(ours=optax.sgd(0.1, momentum=0.5), twin=twins.momentum(0.1, 0.5))
-ADAGRAD = dict(ours=optax.adagrad(0.1), twin=twins.adagrad(0.1))
+MOMENTUM = dict(ours=optax.sgd(0.1, momentum=0.5), reference=references.momentum(0.1, 0.5))
+ADAGRAD = dict(ours=optax.adagrad(0.1), reference=references.adagrad(0.1))
 MISSED = 0.6
-NESTEROV = optax.sgd(0.7, momentum=0.6, nesterov=True), twins.momentum(0.7, 0.6, True)
+NESTEROV = optax.sgd(0.7, momentum=0.6, nesterov=True), references.momentum(0.7, 0.6, True)
 FADING = jd.polynomial(0.5), lambda staleness: (1 + staleness) ** -0.5
 
 
@@ -26,7 +26,7 @@ def clock(W):
 
 @functools.cache
 def arrivals(W, bound=None, steps=40):
-    """Who arrives in each step, in their order: what a twin takes for time."""
+    """Who arrives in each step, in their order: what a reference takes for time."""
     timer = clock(W)
     tick, times = jax.jit(functools.partial(timer.tick, bound=bound)), timer.start()
     lists = []
@@ -37,12 +37,14 @@ def arrivals(W, bound=None, steps=40):
     return lists
 
 
-def _served(make, rule, server="replicated", bound=None, **arguments):
-    """A method on a server; where the server stands is not the twin's business."""
+def _served(make, optimizer, server="replicated", bound=None, **arguments):
+    """A method on a server; where the server stands is not the reference's business."""
     options = dict(arguments) if bound is None else dict(arguments, bound=bound)
     return Case(
-        make=lambda W: make(rule["ours"], clock=clock(W), server=server, **options),
-        twin=lambda W: dict(inner=rule["twin"], arrivals=arrivals(W, bound), **options),
+        make=lambda W: make(optimizer["ours"], clock=clock(W), server=server, **options),
+        reference=lambda W: dict(
+            inner=optimizer["reference"], arrivals=arrivals(W, bound), **options
+        ),
     )
 
 
@@ -59,28 +61,28 @@ def _shown(W, steps=40, dimension=5):
 
 
 def _seconds(W):
-    """The durations of `clock(W)`, as the twin of events takes them."""
+    """The durations of `clock(W)`, as the reference of events takes them."""
     left = np.asarray(clock(W).start().left, np.float64)
     return lambda i, k: left[i]
 
 
-def _local(ours, twin, *, weight=(None, None), merge="mean", parts=(), **rules):
-    """Local steps without a barrier; `ours` and `twin` are the outer rule, `weight` is a pair too."""
+def _local(ours, reference, *, weight=(None, None), merge="mean", parts=(), **optimizers):
+    """Local steps without a barrier; `ours` and `reference` are the outer optimizer, `weight` is a pair."""
 
     @functools.cache
     def delivers():
-        waits = {name: rules[name] for name in ("wait", "grace") if name in rules}
-        ticks = events.ticks(events.events(_seconds(8), 8, **rules), _seconds(8), **waits)
+        waits = {name: optimizers[name] for name in ("wait", "grace") if name in optimizers}
+        ticks = events.ticks(events.events(_seconds(8), 8, **optimizers), _seconds(8), **waits)
         return [any(event.delivers for event in tick) for tick in itertools.islice(ticks, 40)]
 
     return Case(
         make=lambda W: jd.asynchronous_local(
-            MOMENTUM["ours"], ours, clock=clock(W), weight=weight[0], merge=merge, **rules
+            MOMENTUM["ours"], ours, clock=clock(W), weight=weight[0], merge=merge, **optimizers
         ),
-        twin=lambda W: dict(
-            rules,
-            inner=MOMENTUM["twin"],
-            outer=twin,
+        reference=lambda W: dict(
+            optimizers,
+            inner=MOMENTUM["reference"],
+            outer=reference,
             seconds=_seconds(W),
             weight=weight[1],
             merge=merge,
@@ -108,7 +110,7 @@ CASES: dict[str, dict[str, Case]] = {
     "asynchronous_local": {
         "delayed momentum": _local(
             jd.delayed_nesterov(0.2, 0.5, every=3),
-            twins.delayed_nesterov(0.2, 0.5, 3),
+            references.delayed_nesterov(0.2, 0.5, 3),
             local_steps=2,
         ),
         "a buffer": _local(*NESTEROV, local_steps=2, buffer=3, weight=FADING),
@@ -130,29 +132,31 @@ CASES: dict[str, dict[str, Case]] = {
     "hogwild": {
         "torn": Case(
             make=lambda W: jd.hogwild(MOMENTUM["ours"], clock=clock(W), missed=MISSED),
-            twin=lambda W: dict(inner=MOMENTUM["twin"], arrivals=arrivals(W), shown=_shown(W)),
+            reference=lambda W: dict(
+                inner=MOMENTUM["reference"], arrivals=arrivals(W), shown=_shown(W)
+            ),
         ),
     },
     "elastic_averaging": {
         "together": Case(
             make=lambda W: jd.elastic_averaging(MOMENTUM["ours"], period=3, attraction=0.1),
-            twin=lambda W: dict(inner=MOMENTUM["twin"], period=3, attraction=0.1),
+            reference=lambda W: dict(inner=MOMENTUM["reference"], period=3, attraction=0.1),
             branch=lambda t: f"case {int((t + 1) % 3 == 0)}",
         ),
         "by arrivals": Case(
             make=lambda W: jd.elastic_averaging(
                 MOMENTUM["ours"], period=2, attraction=0.3, clock=clock(W)
             ),
-            twin=lambda W: dict(
-                inner=MOMENTUM["twin"], period=2, attraction=0.3, arrivals=arrivals(W)
+            reference=lambda W: dict(
+                inner=MOMENTUM["reference"], period=2, attraction=0.3, arrivals=arrivals(W)
             ),
         ),
     },
     "pairwise": {
         "by arrivals": Case(
             make=lambda W: jd.pairwise(MOMENTUM["ours"], _pairs(W), clock=clock(W)),
-            twin=lambda W: dict(
-                inner=MOMENTUM["twin"], matrix=over(_pairs(W)), arrivals=arrivals(W)
+            reference=lambda W: dict(
+                inner=MOMENTUM["reference"], matrix=over(_pairs(W)), arrivals=arrivals(W)
             ),
             branch=lambda t: f"case {t % 3}",
         ),
@@ -160,7 +164,7 @@ CASES: dict[str, dict[str, Case]] = {
     "delayed": {
         "by 3": Case(
             make=lambda W: jd.delayed(MOMENTUM["ours"], delay=3),
-            twin=lambda W: dict(inner=MOMENTUM["twin"], delay=3),
+            reference=lambda W: dict(inner=MOMENTUM["reference"], delay=3),
         ),
     },
 }

@@ -1,4 +1,4 @@
-"""One method with one set of arguments, its twin's, and the loss that all cases share."""
+"""One method with one set of arguments, its reference's, and the loss that all cases share."""
 
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -11,15 +11,15 @@ import numpy as np
 class Case(NamedTuple):
     """One method with one set of arguments.
 
-    make(workers) -> Algorithm; twin(workers) -> keywords of the twin; branch(t): which branch each
+    make(workers) -> Algorithm; reference(workers) -> keywords of the reference; branch(t): which branch each
     conditional that communicates takes at step t, in program order (a string: there is one; None:
-    there is none); parts: the sizes of the leaves that make up the twin's vector (none: it is the
-    one parameter), for methods that do not treat all leaves alike; recursion: the name of the twin,
+    there is none); parts: the sizes of the leaves that make up the reference's vector (none: it is the
+    one parameter), for methods that do not treat all leaves alike; recursion: the name of the reference,
     where on these arguments it is not that of the method.
     """
 
     make: Callable[[int], Any]
-    twin: Callable[[int], dict[str, Any]]
+    reference: Callable[[int], dict[str, Any]]
     branch: Callable[[int], str | tuple[str, ...] | None] = lambda t: None
     parts: tuple[int, ...] = ()
     recursion: str | None = None
@@ -38,7 +38,7 @@ def start(dimension=5, dtype=None, *, parts=()):
 
 
 def flat(tree):
-    """Parameters, stacked or not, as the vectors that the twins compute with."""
+    """Parameters, stacked or not, as the vectors that the references compute with."""
     return np.concatenate([np.asarray(x) for x in jax.tree.leaves(tree)], -1)
 
 
@@ -62,5 +62,5 @@ def recurrent_loss(x, batch, key):
 
 
 def over(topology):
-    """A topology as the twins take it: step -> matrix."""
+    """A topology as the references take it: step -> matrix."""
     return lambda t: topology.matrix(t)

@@ -2,8 +2,8 @@
 
 import numpy as np
 import optax
-import twins
-from twins.compressed import scaled_sign, top
+import references
+from references.compressed import scaled_sign, top
 
 import jaxdist as jd
 from cases.base import Case, over
@@ -18,8 +18,11 @@ def _gossip(topology, order, compressor=None, compress=None):
         make=lambda W: jd.gossip(
             optax.sgd(0.1, momentum=0.5), topology(W), order=order, compressor=compressor
         ),
-        twin=lambda W: dict(
-            inner=twins.momentum(0.1, 0.5), matrix=over(topology(W)), order=order, compress=compress
+        reference=lambda W: dict(
+            inner=references.momentum(0.1, 0.5),
+            matrix=over(topology(W)),
+            order=order,
+            compress=compress,
         ),
         branch=branch,
     )
@@ -34,7 +37,7 @@ def _rounds(topology):
 def _momentum(method, topology):
     return Case(
         make=lambda W: method(0.1, topology(W), momentum=0.6),
-        twin=lambda W: dict(learning_rate=0.1, matrix=over(topology(W)), momentum=0.6),
+        reference=lambda W: dict(learning_rate=0.1, matrix=over(topology(W)), momentum=0.6),
         branch=_rounds(topology),
     )
 
@@ -42,7 +45,7 @@ def _momentum(method, topology):
 def _relay(tree):
     return Case(
         make=lambda W: jd.relay(optax.sgd(0.05, momentum=0.5), tree(W)),
-        twin=lambda W: dict(inner=twins.momentum(0.05, 0.5), tree=_links(tree(W))),
+        reference=lambda W: dict(inner=references.momentum(0.05, 0.5), tree=_links(tree(W))),
     )
 
 
@@ -54,7 +57,9 @@ def _event_triggered(topology, threshold, decay):
     options = dict(threshold=threshold, decay=decay)
     return Case(
         make=lambda W: jd.event_triggered(optax.sgd(0.1, momentum=0.5), topology(W), **options),
-        twin=lambda W: dict(inner=twins.momentum(0.1, 0.5), matrix=over(topology(W)), **options),
+        reference=lambda W: dict(
+            inner=references.momentum(0.1, 0.5), matrix=over(topology(W)), **options
+        ),
         branch=_rounds(topology),
     )
 
@@ -90,7 +95,9 @@ def _push_sum(topology, delay=0):
 
     return Case(
         make=lambda W: jd.push_sum(optax.sgd(0.1, momentum=0.5), topology(W), delay=delay),
-        twin=lambda W: dict(inner=twins.momentum(0.1, 0.5), matrix=over(topology(W)), delay=delay),
+        reference=lambda W: dict(
+            inner=references.momentum(0.1, 0.5), matrix=over(topology(W)), delay=delay
+        ),
         branch=branch,
     )
 
@@ -108,7 +115,9 @@ def _tracking(topology, order):
         make=lambda W: jd.gradient_tracking(
             optax.sgd(0.05, momentum=0.5), topology(W), order=order
         ),
-        twin=lambda W: dict(inner=twins.momentum(0.05, 0.5), matrix=over(topology(W)), order=order),
+        reference=lambda W: dict(
+            inner=references.momentum(0.05, 0.5), matrix=over(topology(W)), order=order
+        ),
         branch=branch,
         recursion="gradient_tracking"
         if topology(8).stochastic == "doubly" and order != "push_diging"
@@ -119,7 +128,7 @@ def _tracking(topology, order):
 def _symmetric(method, topology):
     return Case(
         make=lambda W: method(optax.sgd(0.1, momentum=0.5), topology(W)),
-        twin=lambda W: dict(inner=twins.momentum(0.1, 0.5), matrix=over(topology(W))),
+        reference=lambda W: dict(inner=references.momentum(0.1, 0.5), matrix=over(topology(W))),
     )
 
 
@@ -158,8 +167,8 @@ CASES: dict[str, dict[str, Case]] = {
             make=lambda W: jd.push_sum(
                 optax.sgd(0.1, momentum=0.5), _directed(W), compressor=jd.compress.top_k(0.4)
             ),
-            twin=lambda W: dict(
-                inner=twins.momentum(0.1, 0.5), matrix=over(_directed(W)), compressor=top(2)
+            reference=lambda W: dict(
+                inner=references.momentum(0.1, 0.5), matrix=over(_directed(W)), compressor=top(2)
             ),
             recursion="compressed_push_sum",
         ),

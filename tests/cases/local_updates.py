@@ -2,8 +2,8 @@
 
 import numpy as np
 import optax
-import twins
-from twins.compressed import ef21, error_feedback, gathered, in_chunks, top
+import references
+from references.compressed import ef21, error_feedback, gathered, in_chunks, top
 
 import jaxdist as jd
 from cases.base import Case
@@ -16,7 +16,7 @@ def _every(period):
 def _slow(**options):
     return Case(
         make=lambda W: jd.slow_momentum(optax.sgd(0.1, momentum=0.5), period=3, **options),
-        twin=lambda W: dict(inner=twins.momentum(0.1, 0.5), period=3, **options),
+        reference=lambda W: dict(inner=references.momentum(0.1, 0.5), period=3, **options),
         branch=_every(3),
     )
 
@@ -26,8 +26,8 @@ def _block(*, momentum=None, **options):
         make=lambda W: jd.block_momentum(
             optax.sgd(0.1, momentum=0.5), period=4, momentum=momentum, **options
         ),
-        twin=lambda W: dict(
-            inner=twins.momentum(0.1, 0.5),
+        reference=lambda W: dict(
+            inner=references.momentum(0.1, 0.5),
             period=4,
             momentum=1 - 1 / W if momentum is None else momentum,
             **{"block_learning_rate": 1.0, **options},
@@ -56,9 +56,9 @@ def _streaming(fragments, groups, *, period=6, compressed=(None, None), **option
             compressor=compressed[0],
             **options,
         ),
-        twin=lambda W: dict(
-            inner=twins.momentum(0.1, 0.5),
-            outer=twins.momentum(0.7, 0.9, True),
+        reference=lambda W: dict(
+            inner=references.momentum(0.1, 0.5),
+            outer=references.momentum(0.7, 0.9, True),
             period=period,
             fragments=groups,
             mean=compressed[1],
@@ -70,7 +70,7 @@ def _streaming(fragments, groups, *, period=6, compressed=(None, None), **option
 
 
 def _federated(*, part=None, outer=(None, None), weights=None, correction=(None, None)):
-    """Rounds of three steps; `part`: how many take part; pairs: the package's object, the twin's."""
+    """Rounds of three steps; `part`: how many take part; pairs: the package's object, the reference's."""
 
     def cohorts(W):
         drawn = jd.cohort(W, W, 7, clients_per_round=part)
@@ -89,8 +89,8 @@ def _federated(*, part=None, outer=(None, None), weights=None, correction=(None,
             correction=correction[0],
             seed=7,
         ),
-        twin=lambda W: dict(
-            inner=twins.momentum(0.1, 0.5),
+        reference=lambda W: dict(
+            inner=references.momentum(0.1, 0.5),
             outer=outer[1],
             local_steps=3,
             cohorts=cohorts(W),
@@ -105,24 +105,28 @@ CASES: dict[str, dict[str, Case]] = {
     "local_sgd": {
         "period 3": Case(
             make=lambda W: jd.local_sgd(optax.sgd(0.1, momentum=0.5), period=3),
-            twin=lambda W: dict(inner=twins.momentum(0.1, 0.5), period=3),
+            reference=lambda W: dict(inner=references.momentum(0.1, 0.5), period=3),
             branch=_every(3),
         ),
         "after four steps": Case(
             make=lambda W: jd.local_sgd(optax.sgd(0.1, momentum=0.5), period=3, start=4),
-            twin=lambda W: dict(inner=twins.momentum(0.1, 0.5), period=3, start=4),
+            reference=lambda W: dict(inner=references.momentum(0.1, 0.5), period=3, start=4),
             branch=lambda t: (f"case {int(t < 4)}", f"case {int((t + 1) % 3 == 0)}"),
         ),
         "in groups": Case(
             make=lambda W: jd.local_sgd(
                 optax.sgd(0.1, momentum=0.5), period=(2, 6), groups=2 - W % 2
             ),
-            twin=lambda W: dict(inner=twins.momentum(0.1, 0.5), period=(2, 6), groups=2 - W % 2),
+            reference=lambda W: dict(
+                inner=references.momentum(0.1, 0.5), period=(2, 6), groups=2 - W % 2
+            ),
             branch=lambda t: (f"case {int(t % 6 in (1, 3))}", _every(6)(t)),
         ),
         "memory apart": Case(
             make=lambda W: jd.local_sgd(optax.sgd(0.1, momentum=0.5), period=2, memory_period=3),
-            twin=lambda W: dict(inner=twins.momentum(0.1, 0.5), period=2, memory_period=3),
+            reference=lambda W: dict(
+                inner=references.momentum(0.1, 0.5), period=2, memory_period=3
+            ),
             branch=lambda t: (_every(2)(t), _every(3)(t)),
         ),
     },
@@ -131,8 +135,10 @@ CASES: dict[str, dict[str, Case]] = {
             make=lambda W: jd.diloco(
                 optax.sgd(0.1, momentum=0.5), optax.sgd(0.7, momentum=0.9, nesterov=True), period=4
             ),
-            twin=lambda W: dict(
-                inner=twins.momentum(0.1, 0.5), outer=twins.momentum(0.7, 0.9, True), period=4
+            reference=lambda W: dict(
+                inner=references.momentum(0.1, 0.5),
+                outer=references.momentum(0.7, 0.9, True),
+                period=4,
             ),
             branch=_every(4),
         ),
@@ -143,9 +149,9 @@ CASES: dict[str, dict[str, Case]] = {
                 period=2,
                 compressor=jd.compress.ef21(jd.compress.top_k(0.4)),
             ),
-            twin=lambda W: dict(
-                inner=twins.sgd(0.1),
-                outer=twins.sgd(0.7),
+            reference=lambda W: dict(
+                inner=references.sgd(0.1),
+                outer=references.sgd(0.7),
                 period=2,
                 mean=ef21(gathered(top(2))),
             ),
@@ -160,9 +166,9 @@ CASES: dict[str, dict[str, Case]] = {
                     jd.compress.chunked_top_k(1, chunk=3), decay=0.8
                 ),
             ),
-            twin=lambda W: dict(
-                inner=twins.sgd(0.1),
-                outer=twins.sgd(1.0),
+            reference=lambda W: dict(
+                inner=references.sgd(0.1),
+                outer=references.sgd(1.0),
                 period=2,
                 mean=error_feedback(gathered(in_chunks(top(1), 3)), decay=0.8),
             ),
@@ -188,14 +194,16 @@ CASES: dict[str, dict[str, Case]] = {
         ),
     },
     "federated": {
-        "scaffold, four of all": _federated(part=4, correction=(jd.scaffold(), twins.scaffold())),
+        "scaffold, four of all": _federated(
+            part=4, correction=(jd.scaffold(), references.scaffold())
+        ),
         "averaging": _federated(),
         "prox, by weight": _federated(
-            part=5, weights=True, correction=(jd.fedprox(0.3), twins.fedprox(0.3))
+            part=5, weights=True, correction=(jd.fedprox(0.3), references.fedprox(0.3))
         ),
         "a server with momentum, scaffold": _federated(
-            outer=(optax.sgd(0.8, momentum=0.5), twins.momentum(0.8, 0.5)),
-            correction=(jd.scaffold(), twins.scaffold()),
+            outer=(optax.sgd(0.8, momentum=0.5), references.momentum(0.8, 0.5)),
+            correction=(jd.scaffold(), references.scaffold()),
         ),
     },
     "slow_momentum": {

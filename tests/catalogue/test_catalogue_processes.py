@@ -24,11 +24,11 @@ def started(out, processes, layout, methods):
         "JAX_COORDINATOR_ADDRESS": f"127.0.0.1:{port}",
         "JAX_NUM_PROCESSES": str(processes),
         "JAX_NUM_CPU_DEVICES": str(DEVICES // processes),
-        "PYTHONPATH": str(runs.ROOT),
+        "PYTHONPATH": f"{runs.ROOT}:{runs.ROOT / 'tests'}",
         "JAX_PLATFORMS": "cpu",
         "NPROC": "8",
     }
-    script = runs.ROOT / "tests" / "catalogue_losses.py"
+    script = runs.ROOT / "tests" / "catalogue" / "catalogue_losses.py"
     return [
         subprocess.Popen(
             [sys.executable, str(script), str(out), layout, *methods],

@@ -7,7 +7,7 @@ import math
 import numpy as np
 import pytest
 from catalogue import CATALOGUE, comparison
-from source_tree import ROOT
+from support.source_tree import ROOT
 
 import jaxdist as jd
 

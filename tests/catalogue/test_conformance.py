@@ -1,4 +1,4 @@
-"""The laws every method of the catalogue must obey, whatever its file says."""
+"""The checks every method of the catalogue must obey, whatever its file says."""
 
 from contextlib import nullcontext
 
@@ -8,9 +8,9 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-import twins
+import references
 from cases import FIRST, FIRST_OF_FAMILIES, by_default
-from compilations import traces
+from support.compilations import traces
 from trajectories import (
     batch,
     follow,
@@ -24,7 +24,7 @@ import jaxdist as jd
 from jaxdist.algorithms.base import bytes_sent
 from jaxdist.testing import laws
 
-# By default one case a method at most, and where a law compiles more, of some families one method; the
+# By default one case a method at most, and where a check compiles more, of some families one method; the
 # others are in the slow lane.
 
 
@@ -46,37 +46,37 @@ LOWERED = [case for case in FIRST if case not in COMPILED or case in FIRST_OF_FA
 WITH_A_CLOCK = [case for case in FIRST if cases.case(*case).make(8).synchronization is None]
 
 ONE_EACH = by_default(FIRST)
-# The laws that compile more: a mean, neighbors, and a conditional.
+# The checks that compile more: a mean, neighbors, and a conditional.
 THREE_THEN_FIRST = by_default(FIRST_OF_FAMILIES[:3], FIRST)
-# Laws of what surrounds a method, which show the same for all methods of a family.
+# Checks of what surrounds a method, which show the same for all methods of a family.
 ONE_THEN_FAMILIES = by_default(FIRST_OF_FAMILIES[:1], FIRST_OF_FAMILIES)
 TWO_THEN_FAMILIES = by_default([FIRST_OF_FAMILIES[0], FIRST_OF_FAMILIES[2]], FIRST_OF_FAMILIES)
 
 
-def check_twin(name, label, trainer, *, steps):
+def check_reference(name, label, trainer, *, steps):
     workers, case = trainer.workers, cases.case(name, label)
     data = problem(workers)
     points, readouts = follow(trainer, data, steps=steps, parts=case.parts)
-    twin = twins.TWINS[case.recursion or name](
-        data, steps, np.ones(data.dimension), **case.twin(workers)
+    reference = references.REFERENCES[case.recursion or name](
+        data, steps, np.ones(data.dimension), **case.reference(workers)
     )
-    np.testing.assert_allclose(points, np.stack(twin.points), rtol=0, atol=1e-10)
-    np.testing.assert_allclose(readouts, np.stack(twin.readout), rtol=0, atol=1e-10)
+    np.testing.assert_allclose(points, np.stack(reference.points), rtol=0, atol=1e-10)
+    np.testing.assert_allclose(readouts, np.stack(reference.readout), rtol=0, atol=1e-10)
 
 
 @by_default(COMPILED, cases.ALL)
 def test_a_method_equals_its_dense_matrix_recursion(x64, name, label):
-    check_twin(name, label, shared_trainer(name, label, workers=6, devices=3), steps=13)
+    check_reference(name, label, shared_trainer(name, label, workers=6, devices=3), steps=13)
 
 
 @THREE_THEN_FIRST
 def test_a_method_equals_its_dense_matrix_recursion_with_a_device_each(x64, name, label):
-    check_twin(name, label, shared_trainer(name, label, workers=8, devices=8), steps=9)
+    check_reference(name, label, shared_trainer(name, label, workers=8, devices=8), steps=9)
 
 
 @ONE_THEN_FAMILIES
 def test_a_method_equals_its_dense_matrix_recursion_on_one_device(x64, name, label):
-    check_twin(name, label, shared_trainer(name, label, workers=6, devices=1), steps=9)
+    check_reference(name, label, shared_trainer(name, label, workers=6, devices=1), steps=9)
 
 
 BRANCHED = [place for place in cases.ALL if cases.case(*place).make(6).variants is not None]
@@ -87,7 +87,7 @@ BRANCHED = [place for place in cases.ALL if cases.case(*place).make(6).variants 
 def test_a_step_of_each_kind_by_itself_is_the_same_step(x64, name, label):
     case, lanes = cases.case(name, label), mesh_of(3)
     options = {"workers": 6, "mesh": lanes, "overlap": True}
-    check_twin(name, label, jd.execute(case.make(6), cases.loss, **options), steps=13)
+    check_reference(name, label, jd.execute(case.make(6), cases.loss, **options), steps=13)
 
 
 def test_methods_whose_messages_need_no_gradient_have_kinds_of_steps():
@@ -101,7 +101,7 @@ def test_the_recursion_differs_where_workers_do_not_communicate(x64, lost):
     algorithm = jd.faulty(cases.case(name, label).make(6), jd.faults.link_loss(lost, seed=0))
     trainer = jd.execute(algorithm, cases.loss, workers=6, mesh=mesh_of(3))
     with pytest.raises(AssertionError, match="Not equal") if lost else nullcontext():
-        check_twin(name, label, trainer, steps=8)
+        check_reference(name, label, trainer, steps=8)
 
 
 @pytest.mark.slow
@@ -262,66 +262,68 @@ def check_same_path(algorithms, *, workers, steps=20):
 
 COMPLETE, ALONE = jd.topology.complete(6), jd.topology.ring(1)
 LIKE_ALL_REDUCE = {
-    "gossip": lambda rule: jd.gossip(rule, COMPLETE),
-    "gossip, combine first": lambda rule: jd.gossip(rule, COMPLETE, order="combine_then_adapt"),
-    "push_sum": lambda rule: jd.push_sum(rule, COMPLETE),
-    "gradient_tracking": lambda rule: jd.gradient_tracking(rule, COMPLETE),
-    "d2": lambda rule: jd.d2(rule, COMPLETE),
-    "local_sgd": lambda rule: jd.local_sgd(rule, period=1),
-    "local_sgd before its start": lambda rule: jd.local_sgd(rule, period=5, start=100),
-    "diloco": lambda rule: jd.diloco(rule, optax.sgd(1.0), period=1),
-    "streaming_diloco": lambda rule: jd.streaming_diloco(
-        rule, optax.sgd(1.0), period=1, fragments=1
+    "gossip": lambda optimizer: jd.gossip(optimizer, COMPLETE),
+    "gossip, combine first": lambda optimizer: jd.gossip(
+        optimizer, COMPLETE, order="combine_then_adapt"
     ),
-    "federated": lambda rule: jd.federated(rule, local_steps=1),
-    "slow_momentum": lambda rule: jd.slow_momentum(
-        rule, period=1, learning_rate=0.1, slow_momentum=0.0
+    "push_sum": lambda optimizer: jd.push_sum(optimizer, COMPLETE),
+    "gradient_tracking": lambda optimizer: jd.gradient_tracking(optimizer, COMPLETE),
+    "d2": lambda optimizer: jd.d2(optimizer, COMPLETE),
+    "local_sgd": lambda optimizer: jd.local_sgd(optimizer, period=1),
+    "local_sgd before its start": lambda optimizer: jd.local_sgd(optimizer, period=5, start=100),
+    "diloco": lambda optimizer: jd.diloco(optimizer, optax.sgd(1.0), period=1),
+    "streaming_diloco": lambda optimizer: jd.streaming_diloco(
+        optimizer, optax.sgd(1.0), period=1, fragments=1
     ),
-    "block_momentum": lambda rule: jd.block_momentum(rule, period=1, momentum=0.0),
+    "federated": lambda optimizer: jd.federated(optimizer, local_steps=1),
+    "slow_momentum": lambda optimizer: jd.slow_momentum(
+        optimizer, period=1, learning_rate=0.1, slow_momentum=0.0
+    ),
+    "block_momentum": lambda optimizer: jd.block_momentum(optimizer, period=1, momentum=0.0),
 }
 OF_ONE_WORKER = {
     "all_reduce": jd.all_reduce,
-    "gossip": lambda rule: jd.gossip(rule, ALONE),
-    "gossip, overlapped": lambda rule: jd.gossip(
-        rule, jd.topology.one_peer_exponential(1), order="combine_while_adapt"
+    "gossip": lambda optimizer: jd.gossip(optimizer, ALONE),
+    "gossip, overlapped": lambda optimizer: jd.gossip(
+        optimizer, jd.topology.one_peer_exponential(1), order="combine_while_adapt"
     ),
-    "push_sum": lambda rule: jd.push_sum(rule, jd.topology.exponential(1)),
-    "push_sum, delayed": lambda rule: jd.push_sum(rule, ALONE, delay=2),
-    "gradient_tracking": lambda rule: jd.gradient_tracking(rule, ALONE),
-    "gradient_tracking, overlapped": lambda rule: jd.gradient_tracking(
-        rule, ALONE, order="combine_while_adapt"
+    "push_sum": lambda optimizer: jd.push_sum(optimizer, jd.topology.exponential(1)),
+    "push_sum, delayed": lambda optimizer: jd.push_sum(optimizer, ALONE, delay=2),
+    "gradient_tracking": lambda optimizer: jd.gradient_tracking(optimizer, ALONE),
+    "gradient_tracking, overlapped": lambda optimizer: jd.gradient_tracking(
+        optimizer, ALONE, order="combine_while_adapt"
     ),
-    "exact_diffusion": lambda rule: jd.exact_diffusion(rule, ALONE),
-    "d2": lambda rule: jd.d2(rule, ALONE),
-    "extra": lambda rule: jd.extra(rule, ALONE),
-    "local_sgd": lambda rule: jd.local_sgd(rule, period=3),
-    "diloco": lambda rule: jd.diloco(rule, optax.sgd(1.0), period=1),
+    "exact_diffusion": lambda optimizer: jd.exact_diffusion(optimizer, ALONE),
+    "d2": lambda optimizer: jd.d2(optimizer, ALONE),
+    "extra": lambda optimizer: jd.extra(optimizer, ALONE),
+    "local_sgd": lambda optimizer: jd.local_sgd(optimizer, period=3),
+    "diloco": lambda optimizer: jd.diloco(optimizer, optax.sgd(1.0), period=1),
 }
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", LIKE_ALL_REDUCE)
 def test_methods_that_reduce_to_all_reduce_with_full_communication_equal_it(x64, name):
-    rule = optax.sgd(0.1)
-    check_same_path((jd.all_reduce(rule), LIKE_ALL_REDUCE[name](rule)), workers=6)
+    optimizer = optax.sgd(0.1)
+    check_same_path((jd.all_reduce(optimizer), LIKE_ALL_REDUCE[name](optimizer)), workers=6)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "rule", [optax.sgd(0.1, momentum=0.9), optax.adam(0.05)], ids=["sgd", "adam"]
+    "optimizer", [optax.sgd(0.1, momentum=0.9), optax.adam(0.05)], ids=["sgd", "adam"]
 )
 @pytest.mark.parametrize("name", OF_ONE_WORKER)
-def test_one_worker_is_its_inner_optimizer(x64, standard_promotion, rule, name):
+def test_one_worker_is_its_inner_optimizer(x64, standard_promotion, optimizer, name):
     data = problem(1)
-    x, inner = jnp.ones(5), rule.init(jnp.ones(5))
+    x, inner = jnp.ones(5), optimizer.init(jnp.ones(5))
     alone = [x]
     for t in range(20):
         examples = jax.tree.map(lambda a: jnp.asarray(a[0]), data.arrays(t))
         grads = jax.grad(lambda x, examples=examples: cases.loss(x, examples, None)[0])(x)
-        updates, inner = rule.update(grads, inner, x)
+        updates, inner = optimizer.update(grads, inner, x)
         x = optax.apply_updates(x, updates)
         alone.append(x)
-    points = trajectory(OF_ONE_WORKER[name](rule), data, devices=1, steps=20)[0]
+    points = trajectory(OF_ONE_WORKER[name](optimizer), data, devices=1, steps=20)[0]
     np.testing.assert_allclose(points[:, 0], np.stack(alone), rtol=0, atol=1e-10)
 
 
@@ -338,15 +340,17 @@ def test_the_workers_mean_follows_the_mean_update(x64):
 
 @pytest.mark.slow
 def test_local_sgd_can_average_its_optimizer_state(x64):
-    data, rule = problem(6), optax.sgd(0.1, momentum=0.9)
-    averaged = jd.local_sgd(rule, period=1, memory="averaged")
-    check_same_path((averaged, jd.all_reduce(rule)), workers=6)
-    kept = trajectory(jd.local_sgd(rule, period=4), data, devices=2, steps=9)[1]
-    other = trajectory(jd.local_sgd(rule, period=4, memory="averaged"), data, devices=2, steps=9)[1]
+    data, optimizer = problem(6), optax.sgd(0.1, momentum=0.9)
+    averaged = jd.local_sgd(optimizer, period=1, memory="averaged")
+    check_same_path((averaged, jd.all_reduce(optimizer)), workers=6)
+    kept = trajectory(jd.local_sgd(optimizer, period=4), data, devices=2, steps=9)[1]
+    other = trajectory(
+        jd.local_sgd(optimizer, period=4, memory="averaged"), data, devices=2, steps=9
+    )[1]
     assert np.abs(kept - other).max() > 1e-3
 
 
-RULES = {
+OPTIMIZERS = {
     "adam": optax.adam(0.05),
     "lion": optax.lion(0.05),
     "adamw": optax.adamw(optax.cosine_decay_schedule(0.1, 20)),
@@ -361,28 +365,28 @@ RULES = {
 }
 AROUND = {
     "all_reduce": jd.all_reduce,
-    "gossip": lambda rule: jd.gossip(rule, jd.topology.ring(4)),
-    "push_sum": lambda rule: jd.push_sum(rule, jd.topology.exponential(4)),
-    "gradient_tracking": lambda rule: jd.gradient_tracking(rule, jd.topology.ring(4)),
-    "diloco": lambda rule: jd.diloco(rule, optax.sgd(0.7), period=2),
+    "gossip": lambda optimizer: jd.gossip(optimizer, jd.topology.ring(4)),
+    "push_sum": lambda optimizer: jd.push_sum(optimizer, jd.topology.exponential(4)),
+    "gradient_tracking": lambda optimizer: jd.gradient_tracking(optimizer, jd.topology.ring(4)),
+    "diloco": lambda optimizer: jd.diloco(optimizer, optax.sgd(0.7), period=2),
 }
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("rule", "around"),
+    ("optimizer", "around"),
     [
-        # Every rule in one method, and every method around one rule.
-        (rule, around)
-        for rule in RULES
+        # Every optimizer in one method, and every method around one optimizer.
+        (optimizer, around)
+        for optimizer in OPTIMIZERS
         for around in AROUND
-        if around == "gossip" or rule == "adam"
+        if around == "gossip" or optimizer == "adam"
     ],
 )
 def test_any_optax_optimizer_runs_inside_alike_with_workers_vectorized_or_on_separate_devices(
-    x64, standard_promotion, rule, around
+    x64, standard_promotion, optimizer, around
 ):
-    data, algorithm = problem(4), AROUND[around](RULES[rule])
+    data, algorithm = problem(4), AROUND[around](OPTIMIZERS[optimizer])
     ends = [trajectory(algorithm, data, devices=d, steps=4)[1] for d in (1, 4)]
     np.testing.assert_allclose(ends[0], ends[1], rtol=0, atol=1e-9)
 
@@ -390,17 +394,17 @@ def test_any_optax_optimizer_runs_inside_alike_with_workers_vectorized_or_on_sep
 @pytest.mark.slow
 @pytest.mark.parametrize("devices", [1, 4])
 def test_a_line_search_over_all_workers_reaches_the_minimum(x64, standard_promotion, devices):
-    data = twins.quadratic(4, 5, seed=3)
+    data = references.quadratic(4, 5, seed=3)
     readouts = trajectory(jd.all_reduce(optax.lbfgs()), data, devices=devices, steps=15)[1]
     np.testing.assert_allclose(readouts[-1], data.minimiser, atol=1e-7)
 
 
 @pytest.mark.slow
 def test_added_noise_differs_between_workers(standard_promotion):
-    rule = optax.chain(optax.add_noise(1.0, 0.0, key=0), optax.sgd(0.1))
+    optimizer = optax.chain(optax.add_noise(1.0, 0.0, key=0), optax.sgd(0.1))
     for devices in (1, 4):
         trainer = jd.execute(
-            jd.local_sgd(rule, period=100), cases.loss, workers=4, mesh=mesh_of(devices)
+            jd.local_sgd(optimizer, period=100), cases.loss, workers=4, mesh=mesh_of(devices)
         )
         state = trainer.init(jnp.zeros(5))
         zeros = {"A": np.zeros((4, 5, 5), np.float32), "b": np.zeros((4, 5), np.float32)}

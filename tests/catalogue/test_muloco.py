@@ -6,7 +6,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
-from source_tree import ROOT
+from support.source_tree import ROOT
 
 import jaxdist as jd
 

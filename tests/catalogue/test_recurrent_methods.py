@@ -5,7 +5,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
-import twins
+import references
 from jax.sharding import PartitionSpec as P
 
 import jaxdist as jd
@@ -45,7 +45,7 @@ def trajectory(case, data, loss, **options):
 )  # a loss is traced apart from it
 def test_a_recurrent_loss_follows_the_trajectory_of_the_loss_itself(x64, name, label):
     case = cases.case(name, label)
-    data = twins.quadratic(WORKERS, sum(case.parts) or 6, seed=3, noise=0.3)
+    data = references.quadratic(WORKERS, sum(case.parts) or 6, seed=3, noise=0.3)
     expected, _ = trajectory(case, data, cases.loss, mesh=layouts()["lanes"]["mesh"])
     for layout, options in layouts().items():
         points, trainer = trajectory(case, data, cases.recurrent_loss, **options)

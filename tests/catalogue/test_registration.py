@@ -1,4 +1,4 @@
-"""To add a method is to touch five places: its file, the catalogue, the public stub, a case, a twin."""
+"""To add a method is to touch five places: its file, the catalogue, the public stub, a case, a reference."""
 
 import inspect
 import re
@@ -7,7 +7,7 @@ from pathlib import Path
 import cases
 import catalogue
 import pytest
-import twins
+import references
 from catalogue import CATALOGUE
 
 import jaxdist as jd
@@ -24,7 +24,7 @@ PLACES = (
     "docs/reference/",
     "jaxdist/__init__.pyi",
     "tests/cases/",
-    "tests/twins/",
+    "tests/references/",
 )
 
 
@@ -38,7 +38,7 @@ def test_a_method_has_the_same_name_in_all_five_places(name):
     assert f"import {name} as {name}" in STUB or f"    {name} as {name}," in STUB
     assert getattr(jd, name) is entry.make
     assert name in getattr(cases, family).CASES, "with the cases of its own family"
-    assert name in twins.TWINS
+    assert name in references.REFERENCES
     for case in cases.CASES[name].values():
         assert case.make(6).name == name
 
@@ -49,7 +49,7 @@ def test_no_entry_exists_for_an_unknown_method():
     more = {case.recursion for by_label in cases.CASES.values() for case in by_label.values()} - {
         None
     }
-    beside = set(twins.TWINS) - set(CATALOGUE) - more
+    beside = set(references.REFERENCES) - set(CATALOGUE) - more
     assert all(name.startswith(tuple(CATALOGUE)) for name in beside), beside  # a half of one
 
 

@@ -38,8 +38,8 @@ def test_a_save_holds_the_state_at_the_call_although_the_loop_continues(
     def loss(params, batch, key):
         return jnp.mean((batch @ params - 1.0) ** 2), {}
 
-    rule = optax.chain(optax.add_noise(0.1, 0.0, key=0), optax.sgd(0.1, momentum=0.9))
-    trainer = jd.execute(jd.gossip(rule, jd.topology.ring(8)), loss, workers=8)
+    optimizer = optax.chain(optax.add_noise(0.1, 0.0, key=0), optax.sgd(0.1, momentum=0.9))
+    trainer = jd.execute(jd.gossip(optimizer, jd.topology.ring(8)), loss, workers=8)
     batch = np.random.default_rng(0).normal(size=(8, 4, 3)).astype(np.float32)
     state, expected = trainer.init(jnp.ones(3)), {}
     real = serialization.async_serialize_from_host
@@ -269,8 +269,8 @@ def test_a_state_is_restored_bit_for_bit_on_a_mesh_of_another_order(tmp_path, sa
 
     def trainer_on(name):
         mesh = MESHES[name](np.array(jax.devices()))
-        rule = optax.sgd(0.1, momentum=0.9)
-        algorithm = jd.diloco(rule, optax.sgd(0.7, momentum=0.9), period=2)
+        optimizer = optax.sgd(0.1, momentum=0.9)
+        algorithm = jd.diloco(optimizer, optax.sgd(0.7, momentum=0.9), period=2)
         return jd.execute(algorithm, loss, workers=8, mesh=mesh)
 
     draw = np.random.default_rng(0)

@@ -130,8 +130,8 @@ def test_a_run_resumes_on_other_devices(tmp_path):
 
     def trainer(devices):
         mesh = jax.make_mesh((devices,), ("worker",), devices=jax.devices()[:devices])
-        rule = jd.gossip(optax.sgd(0.1, momentum=0.9), jd.topology.ring(8))
-        return jd.execute(rule, loss, workers=8, mesh=mesh, reproducible=True)
+        algorithm = jd.gossip(optax.sgd(0.1, momentum=0.9), jd.topology.ring(8))
+        return jd.execute(algorithm, loss, workers=8, mesh=mesh, reproducible=True)
 
     batch = np.random.default_rng(0).normal(size=(8, 4, 3)).astype(np.float32)
     many, few = trainer(8), trainer(2)

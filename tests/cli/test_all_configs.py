@@ -1,12 +1,10 @@
 """Every config that comes with the project, on small data sets of the same form."""
 
 import numpy as np
-import prepared_sets
 import pytest
-import rated_archive
 import runs
-import small_gpt
 from cases import sample
+from stand_ins import prepared_sets, rated_archive, small_gpt
 
 from jaxdist.cli import main
 from jaxdist.run.config import config_file
@@ -58,7 +56,7 @@ LARGE = ("vision_cifar10", "vision_imagenet", "vision_resnet_gossip", "speech")
 CONFIGS = {file.stem: file for file in sorted(runs.CONFIGS.glob("*.py"))}
 
 
-# One of each field takes steps; that every method does is a law of the catalogue.
+# One of each field takes steps; that every method does is an invariant of the catalogue.
 FIELDS = {name.split("_")[0]: name for name in reversed(CONFIGS) if name not in LARGE}
 TRAINED = {*SHORT, *FIELDS.values()}
 

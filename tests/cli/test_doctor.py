@@ -1,8 +1,8 @@
 """`jaxdist doctor` connects to no other host unless it is asked to, and `--train` finds what is broken."""
 
-import emulated_cudnn
 import pytest
 import runs
+from stand_ins import emulated_cudnn
 
 from jaxdist.cli import doctor, doctor_llama, doctor_train, main
 from jaxdist.data import preparing

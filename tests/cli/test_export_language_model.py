@@ -11,7 +11,7 @@ import numpy as np
 import optax
 import pytest
 from safetensors import deserialize
-from small_llama import MODEL, random_params
+from stand_ins.small_llama import MODEL, random_params
 
 import jaxdist as jd
 from jaxdist.checkpoint import orbax_arrays

@@ -4,7 +4,7 @@ import re
 
 import pytest
 import runs
-from source_tree import ROOT
+from support.source_tree import ROOT
 
 from jaxdist.cli.main import COMMANDS, main
 from jaxdist.errors import Refused

@@ -5,11 +5,10 @@ import re
 import textwrap
 
 import numpy as np
-import prepared_sets
 import pytest
 import runs
-import small_gpt
 from cases import sample
+from stand_ins import prepared_sets, small_gpt
 
 from jaxdist.cli import main, new
 

@@ -238,11 +238,11 @@ def test_the_page_is_not_rebuilt_for_each_request(served, monkeypatch):
 def test_the_browser_stores_nothing_and_runs_only_the_script_of_the_page(served):
     _, headers, text = served(lambda: {"runs/a": made(9)})()
     assert headers["Cache-Control"] == "no-store"
-    rules = headers["Content-Security-Policy"]
+    policy = headers["Content-Security-Policy"]
     written = re.search(r'http-equiv="Content-Security-Policy" content="(.*?)"', text)[1]
-    assert rules.startswith(written)
-    assert "default-src 'none'" in rules
-    assert "frame-ancestors 'none'" in rules
+    assert policy.startswith(written)
+    assert "default-src 'none'" in policy
+    assert "frame-ancestors 'none'" in policy
 
 
 @pytest.mark.parametrize(

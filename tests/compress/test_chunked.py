@@ -1,12 +1,12 @@
 """Top-k in chunks: what it keeps, how it rounds, and how few bytes travel."""
 
-import compiled_steps
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from twins.compressed import in_chunks, top
+from references.compressed import in_chunks, top
+from support import compiled_steps
 
 import jaxdist as jd
 

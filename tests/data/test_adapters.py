@@ -230,8 +230,8 @@ def trainer():
     def loss_fn(params, batch, key):
         return jnp.mean((params - batch["x"]) ** 2), {}
 
-    rule = jd.local_sgd(optax.sgd(0.01, momentum=0.9), period=3)
-    return jd.execute(rule, loss_fn, workers=WORKERS)
+    algorithm = jd.local_sgd(optax.sgd(0.01, momentum=0.9), period=3)
+    return jd.execute(algorithm, loss_fn, workers=WORKERS)
 
 
 @pytest.mark.medium

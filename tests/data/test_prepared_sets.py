@@ -7,8 +7,8 @@ import sys
 import time
 
 import numpy as np
-import prepared_sets
 import pytest
+from stand_ins import prepared_sets
 
 from jaxdist import data, tasks
 from jaxdist.data import preparing

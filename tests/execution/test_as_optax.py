@@ -24,11 +24,11 @@ MAPS = {
 
 def own_loop(algorithm, data, steps, *, parts=(), value=True, mapped=MAPS["pmap"]):
     """The points before every step of a loop, as somebody writes it who has optax."""
-    rule = jd.as_optax(algorithm)
+    optimizer = jd.as_optax(algorithm)
 
     def init(_):
         params = cases.start(data.dimension, jnp.float64, parts=parts)
-        return worker.vary((params, rule.init(params)))
+        return worker.vary((params, optimizer.init(params)))
 
     def step(carry, batch):
         params, state = carry
@@ -38,7 +38,7 @@ def own_loop(algorithm, data, steps, *, parts=(), value=True, mapped=MAPS["pmap"
 
         loss_value, grads = jax.value_and_grad(loss)(params)
         seen = {"value": loss_value, "value_fn": loss} if value else {}
-        updates, state = rule.update(grads, state, params, **seen)
+        updates, state = optimizer.update(grads, state, params, **seen)
         return optax.apply_updates(params, updates), state
 
     start, go = map(mapped, (init, step))

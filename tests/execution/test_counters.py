@@ -5,8 +5,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from alternating_workers import every_other
 from cases import sample
+from support.alternating_workers import every_other
 
 import jaxdist as jd
 

@@ -70,11 +70,11 @@ def test_a_line_search_sees_the_clipped_gradient_of_every_microbatch():
     def loss(params, slopes, key):
         return jnp.sum(identity(params) * slopes.mean(0)), {}
 
-    rule = optax.GradientTransformationExtraArgs(
+    optimizer = optax.GradientTransformationExtraArgs(
         lambda params: (),
         lambda grads, state, params, *, value_fn, **_: (-jax.grad(value_fn)(params), state),
     )
-    trainer = jd.execute(jd.all_reduce(rule), loss, workers=2, accumulate=2)
+    trainer = jd.execute(jd.all_reduce(optimizer), loss, workers=2, accumulate=2)
     batch = np.float32([[[10], [0.5]], [[0.5], [0.5]]])
     state, _ = trainer.step(trainer.init(jnp.ones(1)), batch)
     np.testing.assert_allclose(1 - trainer.readout(state), [(1 + 0.5 * 3) / 4], rtol=1e-6)

@@ -6,9 +6,9 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-import twins
-from alternating_workers import every_other
-from compilations import compilations
+import references
+from support.alternating_workers import every_other
+from support.compilations import compilations
 from trajectories import mesh_of
 
 import jaxdist as jd
@@ -380,7 +380,7 @@ def test_bfloat16_compute_keeps_a_float32_state():
 
 @pytest.mark.medium
 def test_nothing_downcasts_float64(x64):
-    data = twins.quadratic(8, 5, seed=0)
+    data = references.quadratic(8, 5, seed=0)
     trainer = jd.execute(jd.gossip(SGD, jd.topology.ring(8)), cases.loss, workers=8)
     state, metrics = trainer.step(trainer.init(jnp.ones(5)), data.arrays(0))
     assert trainer.readout(state).dtype == metrics["loss"].dtype == jnp.float64
@@ -450,16 +450,16 @@ def test_an_algorithm_runs_inside_a_custom_pmap(name):
 @pytest.mark.parametrize("mapped", cases.sample(["pmap", "shard_map"], ["shard_map"]))
 def test_as_optax_follows_the_trainer(mapped):
     algorithm = jd.diloco(SGD, optax.sgd(0.7, momentum=0.9), period=3)
-    rule = jd.as_optax(algorithm)
+    optimizer = jd.as_optax(algorithm)
 
     def init(_):
         params = jnp.zeros(3)
-        return worker.vary(params), jax.tree.map(lambda x: worker.vary(x), rule.init(params))
+        return worker.vary(params), jax.tree.map(lambda x: worker.vary(x), optimizer.init(params))
 
     def step(carry, target):
         params, state = carry
         grads = jax.grad(lambda x: pull(x, target, None)[0])(params)
-        updates, state = rule.update(grads, state, params)
+        updates, state = optimizer.update(grads, state, params)
         return optax.apply_updates(params, updates), state
 
     if mapped == "pmap":
@@ -473,7 +473,7 @@ def test_as_optax_follows_the_trainer(mapped):
 
         def whole(targets):
             params = worker.vary(jnp.zeros(3))
-            state = rule.init(jnp.zeros(3))
+            state = optimizer.init(jnp.zeros(3))
             for _ in range(7):
                 params, state = step((params, state), targets[0])
             return params[None]

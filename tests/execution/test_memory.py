@@ -10,11 +10,11 @@ from cases import sample
 import jaxdist as jd
 
 W, SIZE = 2, 512
-RULE = optax.sgd(0.1, momentum=0.9)
+OPTIMIZER = optax.sgd(0.1, momentum=0.9)
 METHODS = {
-    "all_reduce": lambda: jd.all_reduce(RULE),
-    "gossip": lambda: jd.gossip(RULE, jd.topology.ring(W)),
-    "local_sgd": lambda: jd.local_sgd(RULE, period=4),
+    "all_reduce": lambda: jd.all_reduce(OPTIMIZER),
+    "gossip": lambda: jd.gossip(OPTIMIZER, jd.topology.ring(W)),
+    "local_sgd": lambda: jd.local_sgd(OPTIMIZER, period=4),
 }
 
 

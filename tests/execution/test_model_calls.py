@@ -71,10 +71,10 @@ def test_weights_of_a_module_that_are_mutable_are_updated_in_place():
     assert metrics["teacher"].tolist() == [1, 1]
 
 
-@pytest.mark.parametrize("rule", ["custom_vjp", "custom_jvp"])
-def test_a_collective_in_a_custom_derivative_is_rejected(rule):
-    same = getattr(jax, rule)(lambda x: x)
-    if rule == "custom_vjp":
+@pytest.mark.parametrize("optimizer", ["custom_vjp", "custom_jvp"])
+def test_a_collective_in_a_custom_derivative_is_rejected(optimizer):
+    same = getattr(jax, optimizer)(lambda x: x)
+    if optimizer == "custom_vjp":
         same.defvjp(lambda x: (x, None), lambda _, g: (jax.lax.psum(g, "worker"),))
     else:
         same.defjvp(lambda x, t: (x[0], jax.lax.psum(t[0], "worker")))

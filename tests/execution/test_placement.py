@@ -7,8 +7,8 @@ import numpy as np
 import optax
 import pytest
 from cases import sample
-from compilations import compilations
 from jax.sharding import PartitionSpec as P
+from support.compilations import compilations
 
 import jaxdist as jd
 
@@ -100,10 +100,10 @@ def specs(tree):
 def test_reproducible_losses_have_the_same_bits_on_any_number_of_devices(standard_promotion, model):
     """Also with matrix products and norms, which XLA rounds by what it computes together."""
     task = jd.tasks.digits(8, model=model, batch_size=8)
-    rule = optax.chain(optax.clip_by_global_norm(0.5), optax.adam(1e-2))
+    optimizer = optax.chain(optax.clip_by_global_norm(0.5), optax.adam(1e-2))
     losses = []
     for devices in (2, 8):
-        method = jd.diloco(rule, optax.sgd(0.7, momentum=0.9), period=5)
+        method = jd.diloco(optimizer, optax.sgd(0.7, momentum=0.9), period=5)
         trainer = jd.execute(
             method, task.loss_fn, workers=8, mesh=mesh_of(devices), reproducible=True
         )

@@ -59,10 +59,10 @@ def layout(state):
     sample(
         [
             (given_by, method)
-            for given_by in ("the rule", "sharding", "the model")
+            for given_by in ("the optimizer", "sharding", "the model")
             for method in METHODS
         ],
-        [("the rule", "all_reduce"), ("sharding", "gossip"), ("the model", "diloco")],
+        [("the optimizer", "all_reduce"), ("sharding", "gossip"), ("the model", "diloco")],
     ),
 )
 def test_a_step_lowered_before_init_is_that_of_the_state_that_init_makes(
@@ -76,7 +76,7 @@ def test_a_step_lowered_before_init_is_that_of_the_state_that_init_makes(
     assert before == trainer.compiled.lower(state, trainer.put_batch(BATCH)).as_text()
     w = next(x for x in jax.tree.leaves(state) if x.shape[-2:] == (D, 64))
     rows, _ = [*w.sharding.spec, None, None, None][w.ndim - 2 : w.ndim]
-    assert (rows == "fsdp") == (given_by != "the rule"), "the rule alone splits the 64"
+    assert (rows == "fsdp") == (given_by != "the optimizer"), "the optimizer alone splits the 64"
 
 
 @pytest.mark.parametrize("method", METHODS)

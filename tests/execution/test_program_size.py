@@ -10,7 +10,7 @@ from cases import sample
 import jaxdist as jd
 
 W = 8
-RULE = optax.sgd(0.1)
+OPTIMIZER = optax.sgd(0.1)
 
 
 def loss(params, batch, key):
@@ -30,7 +30,8 @@ def text_of(algorithm, leaves, devices):
 def test_a_program_does_not_grow_with_leaves_times_rounds(devices):
     def growth(leaves):
         few, many = (
-            jd.gossip(RULE, jd.topology.random_matching(W, rounds, seed=0)) for rounds in (4, 16)
+            jd.gossip(OPTIMIZER, jd.topology.random_matching(W, rounds, seed=0))
+            for rounds in (4, 16)
         )
         return len(text_of(many, leaves, devices)) - len(text_of(few, leaves, devices))
 
@@ -41,7 +42,10 @@ def test_a_program_does_not_grow_with_leaves_times_rounds(devices):
 @pytest.mark.parametrize("name", sample(["all_reduce", "gossip"], ["gossip"]))
 def test_where_nothing_is_sent_no_leaf_is_cut_out_of_a_buffer(name):
     """XLA on CPU compiles each of these cuts by itself: it took five times as long as the rest."""
-    algorithm = {"all_reduce": jd.all_reduce(RULE), "gossip": jd.gossip(RULE, jd.topology.ring(W))}
+    algorithm = {
+        "all_reduce": jd.all_reduce(OPTIMIZER),
+        "gossip": jd.gossip(OPTIMIZER, jd.topology.ring(W)),
+    }
     packed = f"tensor<{16 * 16}xf32>", f"tensor<{W}x{16 * 16}xf32>"
     assert not any(buffer in text_of(algorithm[name], 16, 1) for buffer in packed)
     assert any(buffer in text_of(algorithm[name], 16, W) for buffer in packed)

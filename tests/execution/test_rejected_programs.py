@@ -95,9 +95,9 @@ def test_a_collective_inside_an_inner_optimizer_or_a_loss_is_rejected():
     def update(updates, state, params=None):
         return jax.tree.map(lambda g: -0.1 * lax.pmean(g, "worker"), updates), state
 
-    rule = optax.GradientTransformation(lambda params: (), update)
+    optimizer = optax.GradientTransformation(lambda params: (), update)
     with pytest.raises(jd.Refused, match="names the axis 'worker'"):
-        jd.execute(jd.local_sgd(rule, period=2), loss, workers=W).init(jnp.zeros(()))
+        jd.execute(jd.local_sgd(optimizer, period=2), loss, workers=W).init(jnp.zeros(()))
 
     def communicates(params, target, key):
         return lax.pmean(jnp.sum(params - target), "worker"), {}
@@ -122,12 +122,12 @@ def test_a_name_that_is_missing_in_an_algorithm_keeps_its_traceback():
 
 
 def test_a_collective_in_a_custom_pmap_is_allowed():
-    rule = jd.as_optax(mean_of_workers(lambda x: lax.pmean(x, "worker")))
+    optimizer = jd.as_optax(mean_of_workers(lambda x: lax.pmean(x, "worker")))
     devices = jax.devices()[:W]
     start = jnp.zeros(W)
-    state = jax.pmap(rule.init, axis_name="worker", devices=devices)(start)
+    state = jax.pmap(optimizer.init, axis_name="worker", devices=devices)(start)
     step = jax.pmap(
-        lambda p, s, t: rule.update(2 * (p - t), s, p), axis_name="worker", devices=devices
+        lambda p, s, t: optimizer.update(2 * (p - t), s, p), axis_name="worker", devices=devices
     )
     moved, _ = step(start, state, TARGETS)
     np.testing.assert_allclose(moved, [0.3] * W, rtol=1e-6)
@@ -152,9 +152,9 @@ def test_complex_parameters_are_rejected_by_name(name):
 
 
 def test_complex_parameters_are_rejected_in_an_optax_loop_too():
-    rule = jd.as_optax(jd.all_reduce(optax.sgd(0.1)))
+    optimizer = jd.as_optax(jd.all_reduce(optax.sgd(0.1)))
     with pytest.raises(jd.Refused, match="is complex64: expected real"):
-        rule.init(jnp.ones(3, jnp.complex64))
+        optimizer.init(jnp.ones(3, jnp.complex64))
 
 
 def test_real_parts_of_a_complex_model_are_trained():

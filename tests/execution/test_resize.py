@@ -12,8 +12,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-import twins
-from compressed_methods import REMEMBERED, REMEMBERING, matrix_loss, matrix_steps, one_way
+import references
+from support.compressed_methods import REMEMBERED, REMEMBERING, matrix_loss, matrix_steps, one_way
 
 import jaxdist as jd
 from jaxdist.execution.resize import PARAMETERS_ONLY
@@ -35,7 +35,7 @@ def gentle(x, batch, key):
 
 
 def on_one(algorithm, workers, *, loss=cases.loss):
-    """On one device a program compiles fastest; that lanes are devices is a law elsewhere."""
+    """On one device a program compiles fastest; that lanes are devices is an invariant elsewhere."""
     mesh = jax.sharding.Mesh(np.array(jax.devices()[:1]), ("worker",))
     return jd.execute(algorithm, loss, workers=workers, mesh=mesh)
 
@@ -53,7 +53,7 @@ def test_the_readout_is_kept_and_training_continues(x64, name, label, workers):
     loss, steps = (gentle, 120) if name in SERVED else (cases.loss, 60)
     before = on_one(case.make(8), 8, loss=loss)
     after = on_one(case.make(workers), workers, loss=loss)
-    problem = twins.quadratic(8, 5, seed=3, noise=0.3)
+    problem = references.quadratic(8, 5, seed=3, noise=0.3)
     state = before.init(cases.start(dtype=np.float64, parts=case.parts))
     state, _ = before.steps(state, batches(problem, 0, 13))
     if name == "federated":  # goes on to the end of a round
@@ -68,7 +68,7 @@ def test_the_readout_is_kept_and_training_continues(x64, name, label, workers):
     assert points.shape == (workers, 5)
     assert np.ptp(points, axis=0).max() == 0
     # Other workers have other data, and another minimizer: it is neared.
-    other = twins.quadratic(workers, 5, seed=4)
+    other = references.quadratic(workers, 5, seed=4)
     new, metrics = after.steps(new, batches(other, 13, steps))
     assert np.isfinite(metrics["loss"]).all()
     assert np.isfinite(cases.flat(after.readout(new))).all()
@@ -87,9 +87,9 @@ EXACT = {
 
 @pytest.mark.medium
 def test_in_the_middle_of_a_round_nothing_is_resized(x64):
-    rule = jd.federated(optax.sgd(0.1), local_steps=2, clients_per_round=3)
-    before, after = on_one(rule, 8), on_one(rule, 6)
-    state, _ = before.step(before.init(jnp.ones(5)), twins.quadratic(8, 5, seed=3).arrays(0))
+    algorithm = jd.federated(optax.sgd(0.1), local_steps=2, clients_per_round=3)
+    before, after = on_one(algorithm, 8), on_one(algorithm, 6)
+    state, _ = before.step(before.init(jnp.ones(5)), references.quadratic(8, 5, seed=3).arrays(0))
     with pytest.raises(ValueError, match="middle of a round of jd.federated"):
         jd.resize(state, before, after)
 
@@ -98,7 +98,7 @@ def test_in_the_middle_of_a_round_nothing_is_resized(x64):
 @pytest.mark.parametrize("name", cases.sample(EXACT, ["extra"]))
 def test_an_exact_method_finds_the_minimizer_of_the_other_workers_exactly(x64, name):
     before, after = on_one(EXACT[name](8), 8), on_one(EXACT[name](6), 6)
-    eight, six = (twins.quadratic(W, 3, seed=1) for W in (8, 6))
+    eight, six = (references.quadratic(W, 3, seed=1) for W in (8, 6))
     state, _ = before.steps(before.init(jnp.ones(3)), batches(eight, 0, 20))
     assert np.ptp(cases.flat(before.gradient_at(state)), axis=0).max() > 1e-3
     state, _ = jd.resize(state, before, after)
@@ -193,7 +193,7 @@ def means(tree):
     ],
 )
 def test_means_of_residuals_trackers_corrections_and_weights_are_kept(x64, name, label):
-    problem, case = twins.quadratic(8, 5, seed=3), cases.case(name, label)
+    problem, case = references.quadratic(8, 5, seed=3), cases.case(name, label)
     before, after = on_one(case.make(8), 8), on_one(case.make(12), 12)
     state, _ = before.steps(before.init(jnp.ones(5)), batches(problem, 0, 14))
     new, _ = jd.resize(state, before, after)
@@ -247,11 +247,13 @@ def test_the_compression_residual_keeps_its_mean(x64, name):
 def test_the_unsent_update_of_a_sharded_server_keeps_its_sum(x64):
     def trainer(workers):
         clock = jd.clock.speeds([1.0 + i / 7 for i in range(workers)])
-        rule = jd.downpour(optax.adagrad(0.1), clock=clock, push_every=3, server="sharded")
-        return on_one(rule, workers)
+        algorithm = jd.downpour(optax.adagrad(0.1), clock=clock, push_every=3, server="sharded")
+        return on_one(algorithm, workers)
 
     before, after = trainer(8), trainer(6)
-    state, _ = before.steps(before.init(jnp.ones(5)), batches(twins.quadratic(8, 5, seed=3), 0, 13))
+    state, _ = before.steps(
+        before.init(jnp.ones(5)), batches(references.quadratic(8, 5, seed=3), 0, 13)
+    )
     new, _ = jd.resize(state, before, after)
     sums = np.asarray(state.local.unpushed).sum(0)
     assert np.abs(sums).max() > 0.1
@@ -266,13 +268,13 @@ def test_the_unsent_update_of_a_sharded_server_keeps_its_sum(x64):
 @pytest.mark.medium
 def test_every_client_of_a_pool_keeps_its_control_variate():
     def trainer(workers):
-        rule = jd.federated(
+        algorithm = jd.federated(
             optax.sgd(0.1), local_steps=2, clients=24, correction=jd.scaffold(), seed=1
         )
-        return on_one(rule, workers)
+        return on_one(algorithm, workers)
 
     before, after = trainer(8), trainer(6)
-    data = twins.quadratic(8, 5, seed=3)
+    data = references.quadratic(8, 5, seed=3)
     rows = {k: x.astype(np.float32) for k, x in batches(data, 0, 8).items()}
     state, _ = before.steps(before.init(jnp.ones(5)), rows)
     new, _ = jd.resize(state, before, after)
@@ -286,8 +288,8 @@ def test_every_client_of_a_pool_keeps_its_control_variate():
 
 @pytest.mark.medium
 def test_random_keys_stay_different(standard_promotion):
-    rule = optax.chain(optax.add_noise(1.0, 0.0, key=0), optax.sgd(0.1))
-    before, after = (on_one(jd.local_sgd(rule, period=100), W) for W in (4, 6))
+    optimizer = optax.chain(optax.add_noise(1.0, 0.0, key=0), optax.sgd(0.1))
+    before, after = (on_one(jd.local_sgd(optimizer, period=100), W) for W in (4, 6))
     new, _ = jd.resize(before.init(jnp.zeros(5)), before, after)
     zeros = {"A": np.zeros((6, 5, 5), np.float32), "b": np.zeros((6, 5), np.float32)}
     new, _ = after.step(new, zeros)
@@ -297,11 +299,13 @@ def test_random_keys_stay_different(standard_promotion):
 @pytest.mark.medium
 def test_simulated_seconds_continue():
     def trainer(workers):
-        rule = jd.timed(jd.all_reduce(optax.sgd(0.1)), jd.clock.constant(workers, seconds=2.0))
-        return on_one(rule, workers)
+        algorithm = jd.timed(jd.all_reduce(optax.sgd(0.1)), jd.clock.constant(workers, seconds=2.0))
+        return on_one(algorithm, workers)
 
     before, after = trainer(4), trainer(6)
-    data = {k: x.astype(np.float32) for k, x in twins.quadratic(4, 5, seed=1).arrays(0).items()}
+    data = {
+        k: x.astype(np.float32) for k, x in references.quadratic(4, 5, seed=1).arrays(0).items()
+    }
     state, _ = before.step(before.init(jnp.ones(5)), data)
     new, _ = jd.resize(state, before, after)
     assert after.algorithm.report(new)["simulated_seconds"] == 2.0
@@ -395,8 +399,10 @@ def test_one_method_with_other_arguments_or_wrappers_is_accepted():
 
 
 def test_a_method_without_a_resize_function_restarts_from_its_parameters():
-    rules = [jd.gossip(optax.sgd(0.1), jd.topology.ring(W))._replace(resize=None) for W in (8, 6)]
-    before, after = (on_one(rule, W) for rule, W in zip(rules, (8, 6), strict=True))
+    algorithms = [
+        jd.gossip(optax.sgd(0.1), jd.topology.ring(W))._replace(resize=None) for W in (8, 6)
+    ]
+    before, after = (on_one(algorithm, W) for algorithm, W in zip(algorithms, (8, 6), strict=True))
     state = before.init(jnp.arange(5.0))._replace(step=jnp.int32(7))
     new, summary = jd.resize(state, before, after)
     assert (int(new.step), summary) == (0, PARAMETERS_ONLY)
@@ -429,7 +435,7 @@ def flat_trainer(name):
 @pytest.mark.slow
 @pytest.mark.parametrize("source", FLAT)
 def test_from_every_method_to_every_other_the_parameters_are_carried(x64, source):
-    before, problem = flat_trainer(source), twins.quadratic(6, 5, seed=3)
+    before, problem = flat_trainer(source), references.quadratic(6, 5, seed=3)
     state, _ = before.steps(before.init(jnp.ones(5)), batches(problem, 0, 12))
     params = before.readout(state)
     for name in FLAT:

@@ -7,8 +7,8 @@ import sys
 
 import pytest
 import scaling
-import scaling_cases
 from runs import ROOT
+from support import scaling_cases
 
 # The cases that cannot scale. They warn with the size instead, and docs/sharding.md lists them.
 WHOLE = {"random_k: all_reduce", "random_k: feedback"}

@@ -7,12 +7,12 @@ one for all steps of a scan. With `metrics="workers"` they are not taken, and a 
 import itertools
 
 import cases
-import compiled_steps
 import jax
 import numpy as np
 import optax
 import pytest
 from catalogue.local_updates import ENTRIES
+from support import compiled_steps
 from trajectories import batch, problem
 
 import jaxdist as jd

@@ -5,7 +5,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from compilations import compilations
+from support.compilations import compilations
 
 import jaxdist as jd
 from jaxdist.execution.trainer import Trainer

@@ -8,10 +8,10 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-import twins
+import references
 from cases import asynchronous, by_default
+from references.gossip import struck
 from trajectories import follow, mesh_of, problem
-from twins.gossip import struck
 
 import jaxdist as jd
 from jaxdist import worker
@@ -73,20 +73,20 @@ def speeds(monkeypatch):
 
 
 def alone(case, name, data, rest, steps):
-    """The twin of the method, run by the others."""
-    arguments = case.twin(len(rest))
+    """The reference of the method, run by the others."""
+    arguments = case.reference(len(rest))
     if "shown" in arguments:  # drawn by index
-        arguments["shown"] = case.twin(W)["shown"][:, rest]
+        arguments["shown"] = case.reference(W)["shown"][:, rest]
     if "matrix" in arguments:
-        matrix, lost = case.twin(W)["matrix"], np.zeros((W, W), bool)
+        matrix, lost = case.reference(W)["matrix"], np.zeros((W, W), bool)
         present = np.isin(np.arange(W), rest)
         rows = np.allclose(matrix(0).sum(1), 1)
         keeps = "receiver" if rows and name != "push_sum" else "sender"
         arguments["matrix"] = lambda t: struck(matrix(t), present, lost, keeps=keeps)[
             np.ix_(rest, rest)
         ]
-    left = twins.Problem(data.A[rest], data.b[rest], data.e[:, rest])
-    recursion = twins.TWINS[case.recursion or name]
+    left = references.Problem(data.A[rest], data.b[rest], data.e[:, rest])
+    recursion = references.REFERENCES[case.recursion or name]
     return recursion(left, steps, np.ones(data.dimension), **arguments)
 
 
@@ -99,11 +99,11 @@ def test_an_absent_worker_gives_the_result_of_training_without_it(x64, speeds, n
     algorithm = jd.faulty(case.make(W), jd.faults.workers_lost(away, stop=10**6))
     trainer = jd.execute(algorithm, cases.loss, workers=W, mesh=mesh_of(2))
     points, readouts = follow(trainer, data, steps=13, parts=case.parts)
-    twin = alone(case, name, data, rest, 13)
-    np.testing.assert_allclose(points[:, rest], np.stack(twin.points), rtol=0, atol=1e-10)
+    reference = alone(case, name, data, rest, 13)
+    np.testing.assert_allclose(points[:, rest], np.stack(reference.points), rtol=0, atol=1e-10)
     # Where rows alone sum to one, mixing moves the mean: of what is kept, the next point, it is read.
     mixed_ahead = "combine_then_adapt" in label
-    read = [x.mean(0) for x in twin.points] if mixed_ahead else twin.readout
+    read = [x.mean(0) for x in reference.points] if mixed_ahead else reference.readout
     np.testing.assert_allclose(readouts, np.stack(read), rtol=0, atol=1e-10)
 
 
@@ -135,7 +135,7 @@ LOST = jd.faults.workers_lost([2], stop=10**6)
 CLOCK = {4: jd.clock.speeds([1.0, 1.3, 7.0, 0.45]), 3: jd.clock.speeds([1.0, 1.3, 0.45])}
 LATE = {4: jd.clock.speeds([1.0, 1.3, 0.1, 0.45]), 3: CLOCK[3]}
 ADAM = optax.adam(0.1)
-# The loss over all is seen by rules that ask for it, and what is reported is of those who are there.
+# The loss over all is seen by optimizers that ask for it, and what is reported is of those who are there.
 REPORTING = {
     "polyak": lambda n: jd.all_reduce(optax.polyak_sgd()),
     "line search": lambda n: jd.all_reduce(optax.lbfgs()),

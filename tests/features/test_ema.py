@@ -6,9 +6,9 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-import twins
+import references
+from references import robust
 from trajectories import batch, mesh_of, problem, trajectory
-from twins import robust
 
 import jaxdist as jd
 
@@ -20,10 +20,12 @@ def test_the_ema_of_every_method_equals_its_recursion(x64, name, label):
     case, data = cases.case(name, label), problem(6)
     algorithm = jd.averaged(case.make(6), decay=0.8)
     points, readouts, trainer = trajectory(algorithm, data, devices=3, steps=9, parts=case.parts)
-    twin = twins.TWINS[case.recursion or name](data, 9, np.ones(5), **case.twin(6))
+    reference = references.REFERENCES[case.recursion or name](
+        data, 9, np.ones(5), **case.reference(6)
+    )
     is_shared = trainer.abstract_state(cases.start(parts=case.parts)).local.average is None
-    expected = robust.averaged(twin, 0.8)
-    np.testing.assert_allclose(points, twin.points, rtol=0, atol=1e-10)
+    expected = robust.averaged(reference, 0.8)
+    np.testing.assert_allclose(points, reference.points, rtol=0, atol=1e-10)
     np.testing.assert_allclose(readouts, expected, rtol=0, atol=1e-10)
     if name in ("all_reduce", "diloco", "gossip", "local_sgd"):
         assert is_shared == (name in ("all_reduce", "diloco"))
@@ -68,7 +70,7 @@ def test_a_resize_keeps_the_ema_and_trains_on_from_the_method_s_own_parameters(x
 @pytest.mark.medium
 def test_the_ema_of_an_absent_worker_does_not_count(x64):
     method, data = jd.averaged(jd.local_sgd(SGD, period=2), decay=0.7), problem(4)
-    three = twins.Problem(data.A[:3], data.b[:3], data.e[:, :3])
+    three = references.Problem(data.A[:3], data.b[:3], data.e[:, :3])
     faulty = jd.faulty(method, jd.faults.workers_lost([3]))
     left, right = (trajectory(*x, devices=1, steps=5)[1] for x in ((faulty, data), (method, three)))
     np.testing.assert_allclose(left, right, atol=1e-12)

@@ -1,4 +1,4 @@
-"""Rules whose result is elsewhere than their next gradient: readout and evaluations are at the result."""
+"""Optimizers whose model is evaluated at other parameters than their gradients."""
 
 import cases
 import jax
@@ -14,8 +14,8 @@ X_OF = optax.contrib.schedule_free_eval_params
 WORKERS = 4
 METHODS = {
     "all_reduce": jd.all_reduce,
-    "local_sgd": lambda rule: jd.local_sgd(rule, period=3),
-    "gossip": lambda rule: jd.gossip(rule, jd.topology.ring(WORKERS)),
+    "local_sgd": lambda optimizer: jd.local_sgd(optimizer, period=3),
+    "gossip": lambda optimizer: jd.gossip(optimizer, jd.topology.ring(WORKERS)),
 }
 
 
@@ -65,11 +65,11 @@ def test_evaluation_parameters_work_under_a_clock_and_faults(standard_promotion)
 
 @pytest.mark.parametrize("name", ["diloco", "push_sum", "elastic_averaging"])
 def test_methods_that_have_no_such_point_are_rejected(name):
-    rule = optax.contrib.schedule_free_sgd(0.05)
+    optimizer = optax.contrib.schedule_free_sgd(0.05)
     algorithm = {
-        "diloco": lambda: jd.diloco(rule, optax.sgd(1.0), period=2),
-        "push_sum": lambda: jd.push_sum(rule, jd.topology.ring(WORKERS)),
-        "elastic_averaging": lambda: jd.elastic_averaging(rule, period=2, attraction=0.1),
+        "diloco": lambda: jd.diloco(optimizer, optax.sgd(1.0), period=2),
+        "push_sum": lambda: jd.push_sum(optimizer, jd.topology.ring(WORKERS)),
+        "elastic_averaging": lambda: jd.elastic_averaging(optimizer, period=2, attraction=0.1),
     }[name]()
     with pytest.raises(jd.Refused, match=r"write for example jd\.with_eval_params\(jd\.all_reduce"):
         jd.with_eval_params(algorithm, X_OF)

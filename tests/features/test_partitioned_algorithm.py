@@ -6,8 +6,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from alternating_workers import every_other
 from flax import linen, nnx
+from support.alternating_workers import every_other
 
 import jaxdist as jd
 from jaxdist.testing import laws
@@ -184,9 +184,9 @@ def test_a_frozen_subtree_is_split_over_the_devices_of_a_worker():
         return jnp.mean((features @ params["head"] - 1) ** 2), {"mean": mean}
 
     def trained(mesh):
-        rule = jd.gossip(optax.sgd(0.001), jd.topology.complete(2))
+        algorithm = jd.gossip(optax.sgd(0.001), jd.topology.complete(2))
         named = {"frozen": ["base"], "mutable": ["mean"]}
-        trainer = jd.execute(rule, loss, workers=2, mesh=mesh, **named)
+        trainer = jd.execute(algorithm, loss, workers=2, mesh=mesh, **named)
         state = trainer.init(init)
         for _ in range(3):
             state, _ = trainer.step(state, x)
@@ -278,17 +278,19 @@ def test_a_loss_that_returns_other_arrays_is_rejected():
 
 
 @pytest.mark.parametrize(
-    "rule",
+    "optimizer",
     [
         lambda tree: optax.adamw(0.1, mask=tree),
         lambda tree: optax.partition({True: optax.sgd(0.1), False: optax.sgd(0.2)}, tree),
     ],
 )
-def test_an_optimizer_takes_a_tree_of_all_or_of_the_trained_parameters(rule, standard_promotion):
+def test_an_optimizer_takes_a_tree_of_all_or_of_the_trained_parameters(
+    optimizer, standard_promotion
+):
     every = jax.tree.map(lambda x: x.ndim > 0, start())
     options = {"workers": W, "mutable": "stats", "frozen": "shift"}
     for tree in every, {name: every[name] for name in ("x", "b")}:
-        jd.execute(jd.all_reduce(rule(tree)), loss, **options).abstract_state(start())
+        jd.execute(jd.all_reduce(optimizer(tree)), loss, **options).abstract_state(start())
 
 
 @pytest.mark.medium

@@ -6,20 +6,23 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-import twins
+import references
 from flax import nnx
+from references import personal
 from trajectories import batch, mesh_of, problem
-from twins import personal
 
 import jaxdist as jd
 from jaxdist.testing import laws
 
-SGD, TWIN = optax.sgd(0.1, momentum=0.5), twins.momentum(0.1, 0.5)
+SGD, REFERENCE = optax.sgd(0.1, momentum=0.5), references.momentum(0.1, 0.5)
 RING = jd.topology.ring(6)
 PAIRS = {
     "all_reduce": (jd.all_reduce(SGD), {}),
     "gossip": (jd.gossip(SGD, RING), {"mixing": cases.over(RING)}),
-    "diloco": (jd.diloco(SGD, optax.sgd(0.7), period=3), {"outer": twins.sgd(0.7), "period": 3}),
+    "diloco": (
+        jd.diloco(SGD, optax.sgd(0.7), period=3),
+        {"outer": references.sgd(0.7), "period": 3},
+    ),
 }
 
 
@@ -48,9 +51,9 @@ def followed(trainer, steps, *, params=None):
 def test_a_method_with_heads_equals_its_recursion(x64, name, devices):
     algorithm, given = PAIRS[name]
     points, readouts, _ = followed(trainer_of(algorithm, devices=devices), 7)
-    twin = getattr(personal, name)(problem(6), 7, np.ones(5), inner=TWIN, head=2, **given)
-    np.testing.assert_allclose(points, twin.points, rtol=0, atol=1e-10)
-    np.testing.assert_allclose(readouts, twin.readout, rtol=0, atol=1e-10)
+    reference = getattr(personal, name)(problem(6), 7, np.ones(5), inner=REFERENCE, head=2, **given)
+    np.testing.assert_allclose(points, reference.points, rtol=0, atol=1e-10)
+    np.testing.assert_allclose(readouts, reference.readout, rtol=0, atol=1e-10)
 
 
 def bank():
@@ -72,9 +75,9 @@ def test_a_client_pool_keeps_the_heads_of_absent_clients_also_for_other_workers(
         "cohort": drawn,
         "delivers": drawn.delivers,
     }
-    twin = personal.federated(problem(6), 16, np.ones(5), inner=TWIN, **given)
-    np.testing.assert_allclose(points[::2], twin.points[::2], rtol=0, atol=1e-10)
-    np.testing.assert_allclose(readouts[::2], twin.readout[::2], rtol=0, atol=1e-10)
+    reference = personal.federated(problem(6), 16, np.ones(5), inner=REFERENCE, **given)
+    np.testing.assert_allclose(points[::2], reference.points[::2], rtol=0, atol=1e-10)
+    np.testing.assert_allclose(readouts[::2], reference.readout[::2], rtol=0, atol=1e-10)
     heads = (
         np.reshape(x.local.personal["head"], (12, 2))
         for x in (state, jd.resize(state, six, four).state)
@@ -82,7 +85,7 @@ def test_a_client_pool_keeps_the_heads_of_absent_clients_also_for_other_workers(
     np.testing.assert_array_equal(*heads)
 
 
-WITH_A_RULE = [
+WITH_AN_OPTIMIZER = [
     case
     for case in cases.FIRST
     # The case of streaming_diloco names fragments by their place in a list.
@@ -91,9 +94,9 @@ WITH_A_RULE = [
 
 
 @pytest.mark.medium
-@cases.by_default(WITH_A_RULE[:1], WITH_A_RULE)
+@cases.by_default(WITH_AN_OPTIMIZER[:1], WITH_AN_OPTIMIZER)
 def test_shared_and_personal_parameters_train_independently(x64, name, label):
-    """With a loss in two separate terms, the body follows the method, and each head its rule alone."""
+    """With a loss in two separate terms, the body follows the method, and each head its optimizer alone."""
     case, data = cases.case(name, label), problem(6)
 
     def loss(x, batch, key):
@@ -111,9 +114,11 @@ def test_shared_and_personal_parameters_train_independently(x64, name, label):
             x, kept = heads[i]
             u, kept = algorithm.inner.update(x - data.arrays(t)["b"][i], kept, x)
             heads[i] = x + u, kept
-    twin = twins.TWINS[case.recursion or name](data, 5, np.ones(5), **case.twin(6))
+    reference = references.REFERENCES[case.recursion or name](
+        data, 5, np.ones(5), **case.reference(6)
+    )
     points = trainer.gradient_at(state)
-    np.testing.assert_allclose(cases.flat(points["body"]), twin.points[-1], rtol=0, atol=1e-10)
+    np.testing.assert_allclose(cases.flat(points["body"]), reference.points[-1], rtol=0, atol=1e-10)
     np.testing.assert_allclose(points["head"], [x for x, _ in heads], rtol=0, atol=1e-10)
 
 
@@ -122,12 +127,14 @@ def test_shared_and_personal_parameters_train_independently(x64, name, label):
 def test_if_all_is_personal_the_workers_train_alone(x64, name):
     algorithm = PAIRS[name][0] if name in PAIRS else jd.federated(SGD, local_steps=2)
     points, _, _ = followed(trainer_of(algorithm, ["head", "body"]), 7)
-    alone = twins.TWINS["local_sgd"](problem(6), 7, np.ones(5), inner=TWIN, period=99)
+    alone = references.REFERENCES["local_sgd"](
+        problem(6), 7, np.ones(5), inner=REFERENCE, period=99
+    )
     np.testing.assert_allclose(points, alone.points, rtol=0, atol=1e-10)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("name", "label"), WITH_A_RULE)
+@pytest.mark.parametrize(("name", "label"), WITH_AN_OPTIMIZER)
 def test_any_method_takes_a_model_of_which_all_is_personal(name, label):
     trainer = trainer_of(cases.case(name, label).make(6), ["head", "body"])
     state, _ = jax.eval_shape(

@@ -3,7 +3,6 @@
 import math
 
 import cases
-import discrete_event
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -11,6 +10,7 @@ import optax
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from support import discrete_event
 
 import jaxdist as jd
 from jaxdist.features import timed
@@ -174,7 +174,7 @@ def test_gossip_waits_for_its_neighbors_and_nobody_else(name, order):
 
     @settings(max_examples=25)
     @given(st.lists(st.sampled_from([1, 2, 8, 24, 800]), min_size=12, max_size=12))
-    def law(eighths):
+    def invariant(eighths):
         table = np.asarray(eighths, np.float32).reshape(3, 4) / 8
         want = discrete_event.finishes(
             of_table(table),
@@ -187,7 +187,7 @@ def test_gossip_waits_for_its_neighbors_and_nobody_else(name, order):
         # Eighths of a second are exact.
         assert run(table).tolist() == want
 
-    law()
+    invariant()
 
 
 @pytest.mark.slow
@@ -240,28 +240,28 @@ def test_a_clock_changes_neither_results_nor_messages():
 
 @pytest.mark.medium
 def test_more_bandwidth_and_less_latency_take_less_time():
-    clock, rule = jd.clock.constant(6), jd.all_reduce(SGD)
+    clock, algorithm = jd.clock.constant(6), jd.all_reduce(SGD)
     links = [PRESETS["home_uplink"], PRESETS["ethernet_1g"], PRESETS["nvlink4"], None]
-    last = [ends(rule, clock, link, 3)[-1].max() for link in links]
+    last = [ends(algorithm, clock, link, 3)[-1].max() for link in links]
     assert last == sorted(last, reverse=True)
     assert last[0] > last[1]
     assert last[-1] == 3.0
 
 
 def test_mistakes_are_rejected_with_a_suggested_fix():
-    clock, rule = jd.clock.constant(4), jd.all_reduce(SGD)
+    clock, algorithm = jd.clock.constant(4), jd.all_reduce(SGD)
     with pytest.raises(ValueError, match=r"clock for 2 workers, or workers=4"):
-        jd.execute(rule, loss, workers=2, clock=clock)
+        jd.execute(algorithm, loss, workers=2, clock=clock)
     with pytest.raises(ValueError, match=r"write clock=jd\.clock\.constant"):
-        jd.execute(rule, loss, workers=4, network=LINK)
+        jd.execute(algorithm, loss, workers=4, network=LINK)
     with pytest.raises(ValueError, match=r"clock=3 is not a clock"):
-        jd.execute(rule, loss, workers=4, clock=3)
+        jd.execute(algorithm, loss, workers=4, clock=3)
     with pytest.raises(ValueError, match=r"network='ethernet_10g' is not a network"):
-        jd.timed(rule, clock, "ethernet_10g")
+        jd.timed(algorithm, clock, "ethernet_10g")
     with pytest.raises(ValueError, match=r"synchronization=jd\.waiting\.everyone"):
-        jd.timed(rule._replace(synchronization=None), clock)
+        jd.timed(algorithm._replace(synchronization=None), clock)
     with pytest.raises(ValueError, match=r"bytes_per_step="):
-        jd.timed(rule._replace(bytes_per_step=None), clock, LINK)
+        jd.timed(algorithm._replace(bytes_per_step=None), clock, LINK)
 
 
 def test_payloads_that_are_gathered_take_longer_with_more_workers():
@@ -274,8 +274,8 @@ def test_payloads_that_are_gathered_take_longer_with_more_workers():
     gathered, summed = jd.compress.top_k(0.1), None
     assert [seconds(gathered, workers) for workers in (2, 8)] == [1.0, 7.0]
     assert [seconds(summed, workers) for workers in (2, 8)] == [1.0, 1.75]
-    for rule in (jd.compress.error_feedback(gathered), jd.compress.dct_top_k(4)):
-        assert seconds(rule, 8) == 7.0
+    for reducer in (jd.compress.error_feedback(gathered), jd.compress.dct_top_k(4)):
+        assert seconds(reducer, 8) == 7.0
 
 
 @pytest.mark.medium

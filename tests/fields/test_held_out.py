@@ -5,11 +5,10 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-import prepared_sets
 import pytest
-import rated_archive
 import tensorflow_datasets as tfds
 from PIL import Image
+from stand_ins import prepared_sets, rated_archive
 
 import jaxdist as jd
 from jaxdist.fields.detection.detection_task import own_images

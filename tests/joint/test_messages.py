@@ -4,9 +4,9 @@ import shutil
 
 import jax
 import jax.numpy as jnp
-import joint_jobs
 import numpy as np
 import pytest
+from support import joint_jobs
 
 import jaxdist as jd
 from jaxdist.cli.main import main

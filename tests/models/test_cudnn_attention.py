@@ -3,13 +3,13 @@
 import re
 from functools import partial
 
-import emulated_cudnn
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
 from jax.sharding import AbstractMesh, Mesh
+from stand_ins import emulated_cudnn
 
 import jaxdist as jd
 from jaxdist.audit.attention import kernels

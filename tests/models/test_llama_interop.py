@@ -5,7 +5,7 @@ import numpy as np
 import optax
 import pytest
 from flax.traverse_util import flatten_dict
-from small_llama import TEMPLATE, chat, tokenizer, write_chats
+from stand_ins.small_llama import TEMPLATE, chat, tokenizer, write_chats
 
 import jaxdist as jd
 from jaxdist.models.pretrained import layer_tensors, llama

@@ -120,7 +120,7 @@ def test_a_model_learns_the_digits(kind, rate, steps, at_least, standard_promoti
     scale = jnp.float32(1 / 16)
     x, y = jnp.asarray(data.train_images, jnp.float32) * scale, jnp.asarray(data.train_labels)
     params = initial(model, x[:1])
-    rule = optax.adam(rate)
+    optimizer = optax.adam(rate)
 
     def loss(params, rows):
         logits = model.apply(params, x[rows])
@@ -128,10 +128,10 @@ def test_a_model_learns_the_digits(kind, rate, steps, at_least, standard_promoti
 
     @jax.jit
     def step(params, state, rows):
-        updates, state = rule.update(jax.grad(loss)(params, rows), state)
+        updates, state = optimizer.update(jax.grad(loss)(params, rows), state)
         return optax.apply_updates(params, updates), state
 
-    state = rule.init(params)
+    state = optimizer.init(params)
     random = np.random.default_rng(0)
     for _ in range(steps):
         params, state = step(params, state, random.choice(len(y), 128, replace=False))

@@ -10,7 +10,7 @@ import optax
 import pytest
 from jax.sharding import Mesh
 from safetensors.numpy import load_file, save_file
-from small_llama import MODEL, TEMPLATE, random_params, tokenizer
+from stand_ins.small_llama import MODEL, TEMPLATE, random_params, tokenizer
 
 import jaxdist as jd
 from jaxdist.models import lora

@@ -9,9 +9,9 @@ from pathlib import Path
 import jax
 import numpy as np
 import pytest
-import small_gpt
 from jax.sharding import Mesh
 from safetensors.numpy import save_file
+from stand_ins import small_gpt
 from tokenizers import Tokenizer, models, pre_tokenizers
 
 import jaxdist as jd

@@ -51,10 +51,10 @@ def experiment(
     def loss_fn(params, batch, key):
         return jnp.mean((params["table"][batch["row"]].sum(1) - batch["y"]) ** 2), {}
 
-    rule = optax.sgd(0.01)
+    optimizer = optax.sgd(0.01)
     methods = {
-        "all_reduce": lambda: jd.all_reduce(rule),
-        "gossip": lambda: jd.gossip(rule, jd.topology.ring(workers)),
+        "all_reduce": lambda: jd.all_reduce(optimizer),
+        "gossip": lambda: jd.gossip(optimizer, jd.topology.ring(workers)),
     }
     return jd.Experiment(
         algorithm=methods[method](),

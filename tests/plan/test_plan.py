@@ -94,22 +94,22 @@ def test_the_cost_of_a_method_follows_its_bytes_and_period():
 
 
 def test_an_exchange_is_hidden_where_the_program_can_hide_it():
-    rule, ring = optax.sgd(0.1), jd.topology.ring(64)
+    optimizer, ring = optax.sgd(0.1), jd.topology.ring(64)
     varying = jd.topology.one_peer_exponential(64)
     after, beside = (
-        predicted(jd.gossip(rule, ring, order=order), 64)
+        predicted(jd.gossip(optimizer, ring, order=order), 64)
         for order in ("adapt_then_combine", "combine_while_adapt")
     )
     assert after.step_seconds == after.compute_seconds + after.exchange_seconds
     assert beside.step_seconds == max(beside.compute_seconds, beside.exchange_seconds)
-    turns = jd.gossip(rule, varying, order="combine_while_adapt")
+    turns = jd.gossip(optimizer, varying, order="combine_while_adapt")
     waited, hidden = (
         predicted(turns, 64, flops=1e13, overlap=overlap) for overlap in (False, True)
     )
     assert waited.step_seconds == pytest.approx(waited.compute_seconds + waited.exchange_seconds)
     assert hidden.step_seconds == pytest.approx(waited.compute_seconds)
     fragments = {"p": PARAMS, "q": PARAMS}
-    late = jd.streaming_diloco(rule, rule, period=4, fragments=2, delay=1)
+    late = jd.streaming_diloco(optimizer, optimizer, period=4, fragments=2, delay=1)
     layout = costs.lay_out("v5e:16x16", 64)
     waited, hidden = (
         predict.predict(late, fragments, layout, flops=1e12, overlap=overlap)

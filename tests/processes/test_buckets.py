@@ -6,9 +6,9 @@ import subprocess
 import sys
 import time
 
-import object_stores
 import pytest
 import runs
+from stand_ins import object_stores
 
 from jaxdist.checkpoint import step_folders, steps
 from jaxdist.storage import manifest, metric_records, paths
@@ -47,7 +47,7 @@ def killed_while_they_upload(config, url, environment):
 
 
 def shards(url, *arguments, processes, **more):
-    """What the processes of a job of `tests/shards.py` print; process i has the access key `process<i>`."""
+    """What the processes of `shards.py` print; process i has the access key `process<i>`."""
     joined = {
         "JAX_COORDINATOR_ADDRESS": f"127.0.0.1:{runs.free_port()}",
         "JAX_NUM_PROCESSES": str(processes),
@@ -56,7 +56,13 @@ def shards(url, *arguments, processes, **more):
     }
     job = [
         subprocess.Popen(
-            [sys.executable, runs.ROOT / "tests" / "shards.py", url, str(SHARE), *arguments],
+            [
+                sys.executable,
+                runs.ROOT / "tests" / "processes" / "shards.py",
+                url,
+                str(SHARE),
+                *arguments,
+            ],
             env={
                 **{name: os.environ[name] for name in ("PATH", "HOME") if name in os.environ},
                 **more,

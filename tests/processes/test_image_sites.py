@@ -1,8 +1,8 @@
 """Sites that keep their pictures train one model: each process reads a folder that only it has."""
 
-import prepared_sets
 import pytest
 import runs
+from stand_ins import prepared_sets
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 

@@ -109,8 +109,8 @@ def test_hosts_that_do_not_share_the_folder_get_an_error(tmp_path):
 
 
 def restarts(processes, *arguments):
-    """What each process of a job of `tests/restarts.py` printed, as JSON."""
-    port, program = runs.free_port(), ("tests/restarts.py",)
+    """What each process of a job of `tests/processes/restarts.py` printed, as JSON."""
+    port, program = runs.free_port(), ("tests/processes/restarts.py",)
     job = [start(i, processes, port, *arguments, program=program) for i in range(processes)]
     outputs = finished(job)
     assert [process.returncode for process in job] == [0] * processes, outputs

@@ -5,10 +5,10 @@ import os
 
 import jax
 import numpy as np
-import object_stores
 import optax
 import pytest
 import runs
+from stand_ins import object_stores
 
 import jaxdist as jd
 from jaxdist.cli.main import main

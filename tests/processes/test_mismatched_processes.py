@@ -23,9 +23,9 @@ coordinator.join()
 me = jax.process_index()
 draw = lambda seed: np.random.default_rng(seed).normal(size=(4, 50))
 loss = lambda params, batch, key: (sum(x.sum() for x in jax.tree.leaves(params)) * batch.mean(), {})
-rule, key = jd.all_reduce(optax.sgd(0.1)), jax.random.key(me)
-trainer = jd.execute(rule, loss, workers=2)
-spread = jd.execute(rule, loss, workers=1, mesh=jax.make_mesh((1, 2), ("worker", "fsdp")))
+algorithm, key = jd.all_reduce(optax.sgd(0.1)), jax.random.key(me)
+trainer = jd.execute(algorithm, loss, workers=2)
+spread = jd.execute(algorithm, loss, workers=1, mesh=jax.make_mesh((1, 2), ("worker", "fsdp")))
 state = trainer.init({"w": draw(0)})
 for name, case in CASES.items():
     try:

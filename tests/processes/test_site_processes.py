@@ -5,11 +5,11 @@ import signal
 from pathlib import Path
 
 import jax
-import joint_jobs
 import numpy as np
-import object_stores
 import pytest
 import runs
+from stand_ins import object_stores
+from support import joint_jobs
 
 import jaxdist as jd
 from jaxdist.joint import rounds, sealing

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import runs
 from sklearn.datasets import load_digits
-from source_tree import ROOT
+from support.source_tree import ROOT
 
 import jaxdist as jd
 

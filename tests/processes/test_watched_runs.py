@@ -30,10 +30,10 @@ def experiment('''
 
 
 def watched(folder):
-    """The small config with a rule that tells its rate, and all that an experiment can be watched by."""
+    """The small config with an optimizer that reports its learning rate."""
     text = runs.SMALL.replace("\ndef experiment(", AS_TEXT, 1)
-    rule = "optax.inject_hyperparams(optax.sgd)(learning_rate=rate)"
-    text = text.replace("optax.sgd(rate, momentum=0.9)", rule)
+    optimizer = "optax.inject_hyperparams(optax.sgd)(learning_rate=rate)"
+    text = text.replace("optax.sgd(rate, momentum=0.9)", optimizer)
     file = folder / "watched.py"
     file.write_text(
         text.replace("        writers=(),\n", "").replace("        seed=seed,\n", WATCHED)

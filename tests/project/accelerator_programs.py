@@ -10,9 +10,9 @@ import re
 import sys
 from unittest import mock
 
-import emulated_cudnn
 import jax
 import numpy as np
+from stand_ins import emulated_cudnn
 
 from jaxdist.execution import frozen, program
 from jaxdist.execution.rewrites import xla_rewrites

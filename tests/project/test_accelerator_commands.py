@@ -11,8 +11,8 @@ import sys
 
 import pytest
 import runs
-import small_llama
-from pages import blocks
+from stand_ins import small_llama
+from support.pages import blocks
 
 import jaxdist as jd
 from jaxdist.supervise.schedulers.job import option

@@ -4,10 +4,9 @@ import json
 import subprocess
 import sys
 
-import ci_coverage
 import pytest
-import rotation
 import runs
+from harness import ci_coverage, rotation
 
 CASES = [f"test_a.py::test_b[{number}]" for number in range(40)]
 
@@ -42,7 +41,7 @@ def ran_after_thirty_have_passed(tmp_path, *more):
     (tmp_path / "test_some.py").write_text("".join(f"def {name}(): pass\n" for name in names))
     functions = [f"test_some.py::{name}" for name in names]
     (tmp_path / "before").write_text(json.dumps({"collected": functions, "passed": functions[:30]}))
-    options = ["-p", "ci_coverage", "-p", "rotation", "--rotate", "abc", "--ledger=ledger"]
+    options = ["-pharness.ci_coverage", "-pharness.rotation", "--rotate", "abc", "--ledger=ledger"]
     subprocess.run(
         [sys.executable, "-m", "pytest", *options, "--passed=before", *more],
         cwd=tmp_path,
@@ -96,7 +95,14 @@ def test_deselected(): pass
 def test_functions_that_are_skipped_or_deselected_fail_the_check(tmp_path, capsys, workers):
     (tmp_path / "test_some.py").write_text(SUITE)
     (tmp_path / "test_optional.py").write_text("import pytest\npytest.importorskip('not_there')")
-    options = ["-p", "ci_coverage", "-p", "rotation", "--rotate", "abc", "--ledger=ledger", "-k"]
+    options = [
+        "-pharness.ci_coverage",
+        "-pharness.rotation",
+        "--rotate",
+        "abc",
+        "--ledger=ledger",
+        "-k",
+    ]
     done = subprocess.run(
         [sys.executable, "-m", "pytest", *options, "not deselected", "-n", workers],
         cwd=tmp_path,

@@ -3,7 +3,7 @@
 import re
 
 import pytest
-from source_tree import ROOT
+from support.source_tree import ROOT
 
 PAGE = (ROOT / "docs" / "engine.md").read_text("utf-8")
 

@@ -5,9 +5,9 @@ import signal
 import subprocess
 import sys
 
-import forking
 import pytest
 import runs
+from harness import forking
 
 pytestmark = pytest.mark.slow
 FACTS = """

@@ -1,13 +1,13 @@
-"""Laws about functions and fields: short bodies, rooms read by name, wrappers that drop no field.
+"""Checks about functions and fields: short bodies, rooms read by name, wrappers that drop no field.
 
-As in `test_structure.py` a law is a function from a file's path and text to complaints, and `BAD` and `GOOD`
+As in `test_structure.py` a check maps a file's path and text to complaints, and `BAD` and `GOOD`
 show that each can fail.
 """
 
 import ast
 
 import pytest
-from source_tree import name_of, parse, python_files, report, walk
+from support.source_tree import name_of, parse, python_files, report, walk
 
 BODY = 60
 ROOMS = {"shared", "local"}
@@ -91,23 +91,23 @@ def one_numbering(path: str, source: str) -> list[str]:
     ]
 
 
-LAWS = [short_bodies, rooms_by_name, wrappers_replace, algorithms_by_keyword, one_numbering]
+CHECKS = [short_bodies, rooms_by_name, wrappers_replace, algorithms_by_keyword, one_numbering]
 
 
-@pytest.mark.parametrize("law", LAWS, ids=lambda law: law.__name__)
-def test_the_package_passes_every_check(law):
-    report([wrong for path, text in python_files("jaxdist").items() for wrong in law(path, text)])
+@pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.__name__)
+def test_the_package_passes_every_check(check):
+    report([wrong for path, text in python_files("jaxdist").items() for wrong in check(path, text)])
 
 
 @pytest.mark.medium
 @pytest.mark.parametrize(
-    "law", [rooms_by_name, algorithms_by_keyword], ids=lambda law: law.__name__
+    "check", [rooms_by_name, algorithms_by_keyword], ids=lambda check: check.__name__
 )
-def test_the_example_code_passes_every_check(law):
+def test_the_example_code_passes_every_check(check):
     files = python_files("tests", "examples", "benchmarks", "configs")
     # Programs of earlier releases keep their forms, whatever is written today.
     today = {path: text for path, text in files.items() if not path.startswith("tests/releases/")}
-    report([wrong for path, text in today.items() for wrong in law(path, text)])
+    report([wrong for path, text in today.items() for wrong in check(path, text)])
 
 
 LONG = "def f():\n" + "    x = 1\n" * 61
@@ -141,15 +141,15 @@ GOOD = [
 ]
 
 
-@pytest.mark.parametrize(("law", "path", "source"), BAD)
-def test_every_check_can_fail(law, path, source):
-    assert law(path, source)
+@pytest.mark.parametrize(("check", "path", "source"), BAD)
+def test_every_check_can_fail(check, path, source):
+    assert check(path, source)
 
 
-@pytest.mark.parametrize(("law", "path", "source"), GOOD)
-def test_every_check_accepts_valid_code(law, path, source):
-    assert law(path, source) == []
+@pytest.mark.parametrize(("check", "path", "source"), GOOD)
+def test_every_check_accepts_valid_code(check, path, source):
+    assert check(path, source) == []
 
 
 def test_every_check_is_shown_to_fail():
-    assert set(LAWS) == {law for law, _, _ in BAD}
+    assert set(CHECKS) == {check for check, _, _ in BAD}

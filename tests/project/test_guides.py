@@ -17,8 +17,8 @@ import shlex
 import sys
 
 import pytest
-from pages import Block, assert_shown, blocks, outputs, sections
-from source_tree import ROOT
+from support.pages import Block, assert_shown, blocks, outputs, sections
+from support.source_tree import ROOT
 
 from jaxdist.cli import main
 from jaxdist.run.config.command_line import SITE_FLAGS

@@ -4,7 +4,7 @@ import ast
 import re
 
 import pytest
-from source_tree import imports, name_of, python_files, report
+from support.source_tree import imports, name_of, python_files, report
 
 # Documented names of Python that begin with an underscore.
 OF_PYTHON = {"_replace", "_asdict", "_fields", "_make", "_exit", "_getframe", "_current_frames"}

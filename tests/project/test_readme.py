@@ -6,8 +6,8 @@ import runpy
 
 import pytest
 from catalogue import CATALOGUE
-from pages import FENCED, sections
-from source_tree import ROOT, tracked_files
+from support.pages import FENCED, sections
+from support.source_tree import ROOT, tracked_files
 
 from jaxdist.cli import main
 

@@ -266,8 +266,8 @@ def test_the_recipe_for_evaluation_works():
 @pytest.mark.parametrize("name", ["all_reduce", "gossip"])
 def test_the_recipe_for_donation_works(name):
     params, loss_fn, batches = mlp_problem()
-    rule, ring = optax.sgd(0.1, momentum=0.9), jd.topology.ring(8)
-    algorithm = jd.all_reduce(rule) if name == "all_reduce" else jd.gossip(rule, ring)
+    optimizer, ring = optax.sgd(0.1, momentum=0.9), jd.topology.ring(8)
+    algorithm = jd.all_reduce(optimizer) if name == "all_reduce" else jd.gossip(optimizer, ring)
 
     trainer = jd.execute(algorithm, loss_fn, workers=8)
     state = trainer.init(params)

@@ -1,4 +1,4 @@
-"""Recipes for whoever writes an algorithm: it is held to the laws, and a fault in it has a name."""
+"""Recipes for whoever writes an algorithm: it is held to the checks, and a fault in it has a name."""
 
 from typing import Any, NamedTuple
 

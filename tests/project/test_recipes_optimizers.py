@@ -1,4 +1,4 @@
-"""Recipes for the rule of a worker: schedule, clipping and weight decay, and fine-tuning of some layers."""
+"""Recipes for the optimizer of a worker."""
 
 import jax
 import jax.numpy as jnp
@@ -30,23 +30,25 @@ def test_the_recipe_for_schedule_clipping_and_weight_decay_works(standard_promot
     params, loss_fn, batches = problem()
 
     schedule = optax.warmup_cosine_decay_schedule(0.0, 0.01, warmup_steps=10, decay_steps=300)
-    rule = optax.chain(optax.clip_by_global_norm(1.0), optax.adamw(schedule, weight_decay=0.01))
-    trainer = jd.execute(jd.all_reduce(rule), loss_fn, workers=8)
+    optimizer = optax.chain(
+        optax.clip_by_global_norm(1.0), optax.adamw(schedule, weight_decay=0.01)
+    )
+    trainer = jd.execute(jd.all_reduce(optimizer), loss_fn, workers=8)
 
     _, losses = run(trainer, params, batches)
     assert losses[-1] < losses[0] / 2
     # The mean gradient is clipped: the same as one worker with the examples of all.
     whole = [jax.tree.map(lambda x: x.reshape(1, -1, *x.shape[2:]), batch) for batch in batches]
-    _, expected = run(jd.execute(jd.all_reduce(rule), loss_fn, workers=1), params, whole)
+    _, expected = run(jd.execute(jd.all_reduce(optimizer), loss_fn, workers=1), params, whole)
     np.testing.assert_allclose(losses, expected, rtol=1e-3)
 
 
 def test_fine_tuning_sends_and_changes_the_last_layer_only(standard_promotion):
     params, loss_fn, batches = problem()
 
-    rule = optax.adam(0.01)
+    optimizer = optax.adam(0.01)
     frozen = ["params/Dense_0"]
-    trainer = jd.execute(jd.all_reduce(rule), loss_fn, workers=8, frozen=frozen)
+    trainer = jd.execute(jd.all_reduce(optimizer), loss_fn, workers=8, frozen=frozen)
     state = trainer.init(params)
 
     losses = []
@@ -85,8 +87,8 @@ def test_sharded_muon_takes_the_steps_of_all_reduce(standard_promotion):
             lambda at, _: kernel if at[-1].key == "kernel" else None, params
         )
 
-    rule = optax.contrib.muon(0.02, muon_weight_dimension_numbers=matrices)
-    trainer = jd.execute(jd.sharded_all_reduce(rule, unit="leaf"), loss_fn, workers=8)
+    optimizer = optax.contrib.muon(0.02, muon_weight_dimension_numbers=matrices)
+    trainer = jd.execute(jd.sharded_all_reduce(optimizer, unit="leaf"), loss_fn, workers=8)
 
-    _, expected = run(jd.execute(jd.all_reduce(rule), loss_fn, workers=8), params, batches)
+    _, expected = run(jd.execute(jd.all_reduce(optimizer), loss_fn, workers=8), params, batches)
     np.testing.assert_allclose(run(trainer, params, batches)[1], expected, rtol=1e-3)

@@ -60,8 +60,8 @@ def test_the_recipe_for_a_task_with_three_evaluations_works():
         },
     )
 
-    rule = jd.local_sgd(optax.sgd(0.1, momentum=0.9), period=8)
-    made = jd.Experiment(algorithm=rule, task=task, steps=21, workers=8)
+    algorithm = jd.local_sgd(optax.sgd(0.1, momentum=0.9), period=8)
+    made = jd.Experiment(algorithm=algorithm, task=task, steps=21, workers=8)
     trainer = trainer_of(made)
     params = task.init(jax.random.key(0))
     state = trainer.init(params)

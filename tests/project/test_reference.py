@@ -7,7 +7,7 @@ import generate
 import pytest
 from catalogue import CATALOGUE
 from reference import api, environment, exit_codes, run_folder
-from source_tree import ROOT, python_files
+from support.source_tree import ROOT, python_files
 
 import jaxdist as jd
 from jaxdist.cli.main import COMMANDS, main

@@ -5,7 +5,7 @@ import sys
 from functools import reduce
 
 import pytest
-from source_tree import ROOT, tracked_files
+from support.source_tree import ROOT, tracked_files
 
 import jaxdist as jd
 

@@ -10,8 +10,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from package_law import EVERYWHERE, PACKAGES, ROOT
-from source_tree import (
+from support.import_layers import EVERYWHERE, PACKAGES, ROOT
+from support.source_tree import (
     FOLDERS,
     imports,
     module_of,
@@ -49,12 +49,14 @@ def used_names(tree: ast.AST) -> Iterator[tuple[int, str]]:
 
 
 def packages(path: str, source: str) -> list[str]:
-    """(a) A package imports only what tests/package_law.py lets it."""
+    """(a) A package imports only what tests/support/import_layers.py lets it."""
     _, *parts = module_of(path)
     if not parts:
         return []  # jaxdist/__init__.py gathers all packages
     if parts[0] not in PACKAGES:
-        return [f"{path}: {parts[0]} is no package of the law: add it to tests/package_law.py"]
+        return [
+            f"{path}: {parts[0]} is in no import layer: add it to tests/support/import_layers.py"
+        ]
     # Templates become files of users, who write `import jaxdist as jd`; old names stand for new public ones.
     public = parts[0] in ("templates", "deprecated")
     allowed = {""} if public else {parts[0], *EVERYWHERE, *PACKAGES[parts[0]].split()}
@@ -246,7 +248,7 @@ def no_ignores(path: str, source: str) -> list[str]:
     ]
 
 
-# Spelled in pieces, or this file would break its own law.
+# Spelled in pieces, or this file would fail its own check.
 PRIVATE = {
     r"\.\./" + "shared|JAX_" + "NOTES|DESIGN" + r"(\.md| \d)|STYLE" + r"\.md": "working notes",
     "py"
@@ -276,15 +278,15 @@ def nothing_private(path: str, source: str) -> list[str]:
 
 
 def no_test_imports_another(path: str, source: str) -> list[str]:
-    """(i) What test modules share stands in a file directly under tests/, named for what it holds."""
+    """(i) What test modules share is in a helper module, named for what it holds."""
     return [
-        f"{path}:{line}: imports {name}: move what both need to a file under tests/"
+        f"{path}:{line}: imports {name}: move what both need to tests/support/"
         for line, name in imports(path, parse(source))
         if any(part.startswith("test_") for part in name.split("."))
     ]
 
 
-PACKAGE_LAWS = [
+PACKAGE_CHECKS = [
     packages,
     collectives,
     no_slow_sums,
@@ -296,9 +298,9 @@ PACKAGE_LAWS = [
 ]
 
 
-@pytest.mark.parametrize("law", PACKAGE_LAWS, ids=lambda law: law.__name__)
-def test_the_package_passes_every_check(law):
-    report([wrong for path, text in python_files("jaxdist").items() for wrong in law(path, text)])
+@pytest.mark.parametrize("check", PACKAGE_CHECKS, ids=lambda check: check.__name__)
+def test_the_package_passes_every_check(check):
+    report([wrong for path, text in python_files("jaxdist").items() for wrong in check(path, text)])
 
 
 @pytest.mark.medium
@@ -476,9 +478,9 @@ GOOD = [
 ]
 
 
-@pytest.mark.parametrize(("law", "path", "source"), BAD)
-def test_every_check_can_fail(law, path, source):
-    complaints = law(path, source)
+@pytest.mark.parametrize(("check", "path", "source"), BAD)
+def test_every_check_can_fail(check, path, source):
+    complaints = check(path, source)
     assert complaints
     assert all(complaint.startswith(path) for complaint in complaints)
 
@@ -488,12 +490,12 @@ def test_the_median_length_check_can_fail():
     assert not median_length({"a.py": "\n" * 100, "b.py": "\n" * 400})
 
 
-@pytest.mark.parametrize(("law", "path", "source"), GOOD)
-def test_every_check_accepts_valid_code(law, path, source):
-    assert law(path, source) == []
+@pytest.mark.parametrize(("check", "path", "source"), GOOD)
+def test_every_check_accepts_valid_code(check, path, source):
+    assert check(path, source) == []
 
 
 def test_every_check_is_shown_to_fail():
-    assert {*PACKAGE_LAWS, length, no_test_imports_another, nothing_private} == {
-        law for law, _, _ in BAD
+    assert {*PACKAGE_CHECKS, length, no_test_imports_another, nothing_private} == {
+        check for check, _, _ in BAD
     }

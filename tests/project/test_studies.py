@@ -5,7 +5,7 @@ import subprocess
 import sys
 
 import pytest
-from source_tree import ROOT
+from support.source_tree import ROOT
 
 SMALL = {
     "networks": "--workers 4 --seeds 1 --target 0.3",

@@ -1,8 +1,8 @@
-"""The law of imports inside of `run` and `fields`: a part imports only those that stand before it."""
+"""The import layers inside of `run` and `fields`: a part imports only those that stand before it."""
 
 import pytest
-from package_law import PARTS, part_of
-from source_tree import imports, module_of, parse, python_files, report
+from support.import_layers import PARTS, part_of
+from support.source_tree import imports, module_of, parse, python_files, report
 
 
 def imported(path: str, source: str) -> set[tuple[str, str]]:
@@ -12,7 +12,7 @@ def imported(path: str, source: str) -> set[tuple[str, str]]:
 
 
 def complaints(path: str, source: str) -> list[str]:
-    """What a file of `run` or `fields` imports against the law."""
+    """What a file of `run` or `fields` imports against the layers."""
     part = part_of(module_of(path))
     root = part.partition(".")[0]
     may = PARTS[root].get(part, "") if part else ""
@@ -35,22 +35,22 @@ def test_every_package_imports_only_what_its_layer_allows():
     )
 
 
-@pytest.mark.parametrize("law", PARTS.values(), ids=PARTS)
-def test_only_parts_that_stand_before_it_may_be_imported(law):
-    order = list(law)
-    for name, may in law.items():
+@pytest.mark.parametrize("layers", PARTS.values(), ids=PARTS)
+def test_only_parts_that_stand_before_it_may_be_imported(layers):
+    order = list(layers)
+    for name, may in layers.items():
         assert {*may.split()} <= {*order[: order.index(name)]}
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("law", PARTS.values(), ids=PARTS)
-def test_nothing_is_allowed_that_is_unused(law):
+@pytest.mark.parametrize("layers", PARTS.values(), ids=PARTS)
+def test_nothing_is_allowed_that_is_unused(layers):
     used = {
         (part_of(module_of(path)), other)
         for path, text in python_files("jaxdist").items()
         for other, _ in imported(path, text)
     }
-    assert {(name, other) for name, may in law.items() for other in may.split()} <= used
+    assert {(name, other) for name, may in layers.items() for other in may.split()} <= used
 
 
 @pytest.mark.parametrize(

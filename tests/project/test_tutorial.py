@@ -1,8 +1,8 @@
 """The tutorial runs as it stands, from the first block to the last, and prints what it shows."""
 
 import pytest
-from pages import assert_shown, blocks, outputs
-from source_tree import ROOT
+from support.pages import assert_shown, blocks, outputs
+from support.source_tree import ROOT
 
 PAGE = (ROOT / "docs" / "tutorial.md").read_text("utf-8")
 LIBRARY, COMMANDS = PAGE.split("## 6. A config")

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import generate
 import pytest
-from source_tree import parse, python_files, report, walk
+from support.source_tree import parse, python_files, report, walk
 
 # A pattern, and what to write instead.
 AVOIDED = {

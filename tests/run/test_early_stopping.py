@@ -44,18 +44,18 @@ def made(tmp_path_factory):
     file = runs.small(tmp_path_factory.mktemp("config"))
     made = read(file, keywords={"steps": 40}).experiment
 
-    def rule(lines, better):
+    def criterion(lines, better):
         assert better("test/accuracy") == "higher"
         return [line["step"] for line in lines] == [5, 10, 15, 20]
 
-    return dataclasses.replace(made, evaluate_every=5, stop=rule)
+    return dataclasses.replace(made, evaluate_every=5, stop=criterion)
 
 
 @pytest.mark.medium
 def test_a_resumed_run_knows_the_evaluations_and_no_metrics_of_the_loss(tmp_path, made):
     seen = []
 
-    def rule(lines, better):
+    def criterion(lines, better):
         seen.append([*lines])
         return len(lines) == 3
 
@@ -64,7 +64,7 @@ def test_a_resumed_run_knows_the_evaluations_and_no_metrics_of_the_loss(tmp_path
         return loss, {"head/loss": loss}
 
     task = made.task._replace(loss_fn=loss_fn)
-    variant = dataclasses.replace(made, task=task, stop=rule)
+    variant = dataclasses.replace(made, task=task, stop=criterion)
     jd.train(variant, tmp_path, say=lambda line: None)
     assert "head/loss" in runs.lines(tmp_path)[-1]
     assert recorded_evaluations(variant, tmp_path, 15) == seen[-1]

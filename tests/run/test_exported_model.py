@@ -221,9 +221,11 @@ def test_the_model_of_a_run_of_an_earlier_format_is_loaded(tmp_path, standard_pr
         )
         train(tmp_path)
         expected = jd.load_model(tmp_path).params
-    rule = migrations.Migration(r"local\.params(.*)", (r"local.weights\1",), lambda x: x / 2)
+    migration = migrations.Migration(r"local\.params(.*)", (r"local.weights\1",), lambda x: x / 2)
     with pytest.MonkeyPatch.context() as now:
-        now.setattr(migrations, "MIGRATIONS", {**migrations.MIGRATIONS, manifest.FORMAT: (rule,)})
+        now.setattr(
+            migrations, "MIGRATIONS", {**migrations.MIGRATIONS, manifest.FORMAT: (migration,)}
+        )
         now.setattr(manifest, "FORMAT", manifest.FORMAT + 1)
         same(jd.load_model(tmp_path).params, expected)
         before = jd.load_model(tmp_path, step=3).params["params"]

@@ -2,11 +2,11 @@
 
 import jax
 import jax.numpy as jnp
-import model_kinds
 import numpy as np
 import optax
 import pytest
 from flax import nnx
+from stand_ins import model_kinds
 
 import jaxdist as jd
 from jaxdist.cli.main import main

@@ -4,13 +4,13 @@ import json
 import math
 from functools import partial
 
-import discrete_event
 import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from support import discrete_event
 
 import jaxdist as jd
 
@@ -181,13 +181,15 @@ def failed(work, start, windows):
             return math.inf
 
 
-@pytest.mark.parametrize(("make", "rule"), [("pauses", paused), ("failures", failed)])
-def test_pauses_and_failures_follow_their_windows(make, rule):
+@pytest.mark.parametrize(("make", "reference"), [("pauses", paused), ("failures", failed)])
+def test_pauses_and_failures_follow_their_windows(make, reference):
     clock = getattr(jd.clock, make)(jd.clock.speeds([1.0, 2.0, 4.0]), WINDOWS)
     windows = [[(a, b) for w, a, b in WINDOWS if w == i] for i in range(3)]
     got = arrivals(run_clock(clock, 30))
     takes = [1.0, 0.5, 0.25]
-    want = discrete_event.deliveries(lambda w, n, now: rule(takes[w], now, windows[w]), 3, len(got))
+    want = discrete_event.deliveries(
+        lambda w, n, now: reference(takes[w], now, windows[w]), 3, len(got)
+    )
     assert got == want
     assert max(d.number for d in got if d.worker == 2) == 15  # it stopped for ever at 4 seconds
 

@@ -6,9 +6,9 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-import twins
+import references
+from references.gossip import struck
 from trajectories import batch, mesh_of, problem
-from twins.gossip import struck
 
 import jaxdist as jd
 from jaxdist import mixing
@@ -126,12 +126,12 @@ def walk(algorithm, data, happens, steps, devices=2):
 )
 def test_under_lost_links_a_method_is_its_recursion_with_the_masked_matrix(x64, name, label):
     data, case = problem(6), cases.case(name, label)
-    arguments, masks = case.twin(6), list(draws(LOSSES["links"], 6, 16))
+    arguments, masks = case.reference(6), list(draws(LOSSES["links"], 6, 16))
     matrix = arguments["matrix"]
     arguments["matrix"] = lambda t: struck(matrix(t), *masks[t])
     points = walk(case.make(6), data, LOSSES["links"], 15)
-    twin = twins.TWINS[name](data, 15, np.ones(data.dimension), **arguments)
-    np.testing.assert_allclose(points, np.stack(twin.points), rtol=0, atol=1e-10)
+    reference = references.REFERENCES[name](data, 15, np.ones(data.dimension), **arguments)
+    np.testing.assert_allclose(points, np.stack(reference.points), rtol=0, atol=1e-10)
 
 
 @pytest.mark.medium

@@ -11,9 +11,9 @@ import fsspec
 import jax
 import jax.numpy as jnp
 import numpy as np
-import object_stores
 import pytest
 import runs
+from stand_ins import object_stores
 
 from jaxdist.checkpoint import checkpoint, step_folders
 from jaxdist.checkpoint.async_save import saving

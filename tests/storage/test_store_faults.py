@@ -7,8 +7,8 @@ import types
 
 import huggingface_hub
 import jax.numpy as jnp
-import object_stores
 import pytest
+from stand_ins import object_stores
 
 import jaxdist as jd
 from jaxdist.errors import NoRoom

@@ -4,8 +4,8 @@ import subprocess
 import sys
 import threading
 
-import object_stores
 import pytest
+from stand_ins import object_stores
 
 from jaxdist.storage import paths, transfers
 

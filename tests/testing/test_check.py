@@ -1,4 +1,4 @@
-"""jd.testing.check: every law can fail, by its name and with its cure."""
+"""jd.testing.check: every check can fail, by its name and with its cure."""
 
 from typing import Any, NamedTuple
 
@@ -12,12 +12,12 @@ import jaxdist as jd
 from jaxdist import worker
 from jaxdist.testing import laws
 
-RULE = optax.sgd(0.1, momentum=0.9)
+OPTIMIZER = optax.sgd(0.1, momentum=0.9)
 
 
 def with_update(change):
     """All-reduce, whose gradients are changed before they are averaged."""
-    good = jd.all_reduce(RULE)
+    good = jd.all_reduce(OPTIMIZER)
 
     def update(grads, state, **rest):
         return good.update(change(grads), state, **rest)
@@ -51,7 +51,7 @@ class Counted(NamedTuple):
 
 def with_weak_types():
     """What it counts begins as a Python number, and becomes an array by the first step."""
-    good = jd.all_reduce(RULE)
+    good = jd.all_reduce(OPTIMIZER)
 
     def init(params):
         state = good.init(params)
@@ -74,7 +74,7 @@ def with_weak_types():
 
 
 def sharing_what_is_its_own():
-    good = jd.all_reduce(RULE)
+    good = jd.all_reduce(OPTIMIZER)
 
     def update(grads, state, **rest):
         new = good.update(grads, state, **rest)
@@ -89,25 +89,25 @@ FAULTS = {
     "numbers stay finite": (lambda: jd.all_reduce(optax.sgd(1e9)), "smaller learning rate"),
     "one compile": (with_weak_types, "compiled to 2 programs, expected 1"),
     "same answer on any layout": (scaled_by_a_number_in_python, "keeps state in Python"),
-    "workers communicate": (lambda: jd.local_sgd(RULE, period=100), r"write jd.testing.check"),
+    "workers communicate": (lambda: jd.local_sgd(OPTIMIZER, period=100), r"write jd.testing.check"),
     "every gradient counts": (
         without_the_first,
         "data of worker 0 does not change the readout; .* 3 of 4 workers",
     ),
     "declared bytes": (
-        lambda: jd.all_reduce(RULE)._replace(bytes_per_step=lambda params, step: 40),
+        lambda: jd.all_reduce(OPTIMIZER)._replace(bytes_per_step=lambda params, step: 40),
         "is 40, and in the lowered program a worker sends 36 bytes",
     ),
 }
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("law", FAULTS)
-def test_a_planted_fault_fails_the_check_of_its_name(law):
-    make, cure = FAULTS[law]
-    with pytest.raises(jd.testing.LawBroken, match=f"^{law}: (.|\n)*{cure}") as broken:
+@pytest.mark.parametrize("check", FAULTS)
+def test_a_planted_fault_fails_the_check_of_its_name(check):
+    make, cure = FAULTS[check]
+    with pytest.raises(jd.testing.LawBroken, match=f"^{check}: (.|\n)*{cure}") as broken:
         jd.testing.check(make(), workers=4)
-    assert broken.value.law == law
+    assert broken.value.law == check
 
 
 # The example of `check` and the recipe do as much by default.
@@ -115,9 +115,9 @@ def test_a_planted_fault_fails_the_check_of_its_name(law):
 @pytest.mark.parametrize(
     "algorithm",
     [
-        jd.gossip(RULE, jd.topology.one_peer_exponential(8)),
+        jd.gossip(OPTIMIZER, jd.topology.one_peer_exponential(8)),
         jd.sign_majority(optax.sgd(0.1)),
-        jd.streaming_diloco(RULE, optax.sgd(0.7), period=4, fragments=2),
+        jd.streaming_diloco(OPTIMIZER, optax.sgd(0.7), period=4, fragments=2),
     ],
     ids=lambda algorithm: algorithm.name,
 )
@@ -151,7 +151,7 @@ def test_state_that_a_checkpoint_loses_is_detected():
     def loss(x, batch, key):
         return jnp.sum((x - batch) ** 2), {}
 
-    trainer = jd.execute(jd.all_reduce(RULE), loss, workers=4)
+    trainer = jd.execute(jd.all_reduce(OPTIMIZER), loss, workers=4)
     batches = [np.full((4, 3), t + 1, np.float32) for t in range(4)]
     for through, whole in ((lambda x: jax.tree.map(jnp.copy, x), True), (forgetful, False)):
         state = trainer.init(jnp.zeros(3))
@@ -174,4 +174,4 @@ def forgetful(state):
 
 def test_more_workers_than_devices_are_rejected():
     with pytest.raises(jd.Refused, match=r"16 and there are 8 devices: .*jax_num_cpu_devices', 16"):
-        jd.testing.check(jd.all_reduce(RULE), workers=16)
+        jd.testing.check(jd.all_reduce(OPTIMIZER), workers=16)

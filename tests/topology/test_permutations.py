@@ -1,4 +1,4 @@
-"""Laws of edge colorings, completed permutations and shifts."""
+"""Invariants of edge colorings, completed permutations and shifts."""
 
 import numpy as np
 import pytest

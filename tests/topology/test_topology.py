@@ -1,4 +1,4 @@
-"""Laws of topologies: weights, decompositions into permutations, the graph each builder makes."""
+"""Invariants of topologies: weights, decompositions into permutations, the graph each builder makes."""
 
 import ast
 import math

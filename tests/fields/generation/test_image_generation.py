@@ -6,8 +6,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
-import prepared_sets
 import pytest
+from stand_ins import prepared_sets
 
 import jaxdist as jd
 from jaxdist.fields.generation import frechet

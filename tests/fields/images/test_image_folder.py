@@ -5,10 +5,10 @@ import warnings
 
 import jax
 import numpy as np
-import prepared_sets
 import pytest
 import runs
 from PIL import Image
+from stand_ins import prepared_sets
 
 import jaxdist as jd
 

@@ -5,9 +5,9 @@ import itertools
 import jax
 import jax.numpy as jnp
 import numpy as np
-import prepared_sets
 import pytest
 from flax import linen as nn
+from stand_ins import prepared_sets
 
 import jaxdist as jd
 from jaxdist.fields.images.classifier import classifier

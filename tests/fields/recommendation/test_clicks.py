@@ -35,8 +35,8 @@ def test_tables_smaller_than_the_data_are_rejected():
 def test_the_model_learns_more_than_the_numbers_tell(standard_promotion):
     """A logistic regression of the numbers has an AUC of 0.662."""
     task = jd.tasks.clicks(2, batch_size=256)
-    rule = optax.adagrad(0.02, initial_accumulator_value=0.0)
-    trainer = jd.execute(jd.all_reduce(rule), task.loss_fn, workers=2)
+    optimizer = optax.adagrad(0.02, initial_accumulator_value=0.0)
+    trainer = jd.execute(jd.all_reduce(optimizer), task.loss_fn, workers=2)
     state = trainer.init(jax.jit(task.init)(jax.random.key(0)))
     state, _ = trainer.steps(state, task.stream.batches(0, 60))
     test, _ = next(iter(task.evaluations["test"].batches()))

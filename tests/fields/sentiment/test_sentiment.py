@@ -8,11 +8,9 @@ from types import SimpleNamespace
 
 import jax
 import numpy as np
-import prepared_sets
 import pytest
-import rated_archive
 import runs
-import small_gpt
+from stand_ins import prepared_sets, rated_archive, small_gpt
 
 import jaxdist as jd
 from jaxdist.cli import main

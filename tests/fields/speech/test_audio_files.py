@@ -8,9 +8,9 @@ from pathlib import Path
 
 import numpy as np
 import pandas as pd
-import prepared_sets
 import pytest
 import soundfile
+from stand_ins import prepared_sets
 
 import jaxdist as jd
 from jaxdist.fields.speech.sounds import reading, stream, texts, windows

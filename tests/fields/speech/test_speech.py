@@ -6,8 +6,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
-import prepared_sets
 import pytest
+from stand_ins import prepared_sets
 
 import jaxdist as jd
 from jaxdist.fields.speech.sounds import windows
@@ -124,9 +124,9 @@ def test_tones_are_learned_and_transcribed_by_the_saved_model(
     task = jd.tasks.speech(
         recordings, workers=2, seconds=4, model=jd.models.SpeechConvNet(6, width=32, layers=2)
     )
-    rule = optax.adam(5e-3)
+    optimizer = optax.adam(5e-3)
     experiment = jd.Experiment(
-        algorithm=jd.all_reduce(rule), task=task, steps=150, workers=2, evaluate_every=150
+        algorithm=jd.all_reduce(optimizer), task=task, steps=150, workers=2, evaluate_every=150
     )
     jd.train(experiment, tmp_path, say=lambda line: None)
     assert "said:  " in (tmp_path / "samples" / "text.txt").read_text()

@@ -5,11 +5,11 @@ import json
 import re
 from functools import partial
 
-import joint_jobs
 import numpy as np
 import optax
 import pytest
-from source_tree import ROOT
+from support import joint_jobs
+from support.source_tree import ROOT
 
 import jaxdist as jd
 from jaxdist.cli.main import main

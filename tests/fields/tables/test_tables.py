@@ -1,8 +1,8 @@
 """Tables: what is in them, their split, and what is refused without the data."""
 
 import numpy as np
-import prepared_sets
 import pytest
+from stand_ins import prepared_sets
 
 import jaxdist as jd
 from jaxdist.fields.tables.tabular import table

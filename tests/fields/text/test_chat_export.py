@@ -8,7 +8,7 @@ import numpy as np
 import optax
 import pytest
 from flax.core import FrozenDict
-from small_llama import END, MODEL, chat, random_params, tokenizer
+from stand_ins.small_llama import END, MODEL, chat, random_params, tokenizer
 from tokenizers import pre_tokenizers
 
 import jaxdist as jd

@@ -10,7 +10,7 @@ import numpy as np
 import optax
 import pytest
 from jax.sharding import Mesh
-from small_llama import MODEL, TEMPLATE, chat, random_params, tokenizer, write_chats
+from stand_ins.small_llama import MODEL, TEMPLATE, chat, random_params, tokenizer, write_chats
 
 import jaxdist as jd
 from jaxdist.fields.text.chat_records import chat_of

@@ -8,7 +8,7 @@ import optax
 import pytest
 import runs
 from flax.core import FrozenDict
-from small_gpt import TEXT, tokenizer
+from stand_ins.small_gpt import TEXT, tokenizer
 
 import jaxdist as jd
 

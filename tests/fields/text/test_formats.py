@@ -14,7 +14,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from pyarrow import parquet
-from small_llama import END, MODEL, chat, tokenizer
+from stand_ins.small_llama import END, MODEL, chat, tokenizer
 
 import jaxdist as jd
 from jaxdist import limits

@@ -3,8 +3,8 @@
 import jax
 import numpy as np
 import pytest
-from small_llama import MODEL, chat, random_params, tokenizer, write_chats
-from source_tree import ROOT
+from stand_ins.small_llama import MODEL, chat, random_params, tokenizer, write_chats
+from support.source_tree import ROOT
 
 import jaxdist as jd
 from jaxdist.cli import main

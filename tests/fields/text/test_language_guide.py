@@ -8,9 +8,9 @@ import jax
 import numpy as np
 import pytest
 import runs
-from pages import blocks
-from small_llama import MODEL, TEMPLATE, chat, random_params, tokenizer, write_chats
-from source_tree import ROOT
+from stand_ins.small_llama import MODEL, TEMPLATE, chat, random_params, tokenizer, write_chats
+from support.pages import blocks
+from support.source_tree import ROOT
 
 import jaxdist as jd
 from jaxdist.cli import main

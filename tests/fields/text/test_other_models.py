@@ -9,7 +9,7 @@ import optax
 import pytest
 from flax import linen as nn
 from flax import nnx
-from small_llama import chat, tokenizer, write_chats
+from stand_ins.small_llama import chat, tokenizer, write_chats
 
 import jaxdist as jd
 

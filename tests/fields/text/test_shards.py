@@ -8,7 +8,7 @@ from itertools import pairwise
 import jax
 import numpy as np
 import pytest
-from small_llama import MODEL, random_params, tokenizer
+from stand_ins.small_llama import MODEL, random_params, tokenizer
 from tokenizers.processors import TemplateProcessing
 
 import jaxdist as jd

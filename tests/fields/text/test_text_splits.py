@@ -6,7 +6,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from small_llama import MODEL, chat, tokenizer
+from stand_ins.small_llama import MODEL, chat, tokenizer
 
 import jaxdist as jd
 

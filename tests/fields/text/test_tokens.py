@@ -8,8 +8,8 @@ import tracemalloc
 import numpy as np
 import pytest
 from flax.core import FrozenDict
-from small_gpt import TEXT, tokenizer
-from small_llama import MODEL
+from stand_ins.small_gpt import TEXT, tokenizer
+from stand_ins.small_llama import MODEL
 from tokenizers import Regex, Tokenizer, models, normalizers, pre_tokenizers, processors, trainers
 
 import jaxdist as jd

@@ -12,9 +12,9 @@ import jax.numpy as jnp
 import numpy as np
 import pandas as pd
 import polib
-import prepared_sets
 import pytest
 import tensorflow_datasets as tfds
+from stand_ins import prepared_sets
 
 import jaxdist as jd
 from jaxdist.fields.translation import parallel_texts

@@ -29,7 +29,7 @@ import numpy as np
 import optax
 from jax.sharding import AbstractMesh
 from jax.sharding import PartitionSpec as P
-from joint_jobs import together
+from support.joint_jobs import together
 
 import jaxdist as jd
 from jaxdist.storage.metric_records import MEASURED, read_metrics

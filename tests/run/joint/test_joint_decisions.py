@@ -6,12 +6,12 @@ import re
 from functools import partial
 
 import jax.numpy as jnp
-import joint_jobs
 import numpy as np
 import optax
 import pytest
 import runs
-from source_tree import ROOT
+from support import joint_jobs
+from support.source_tree import ROOT
 
 import jaxdist as jd
 from jaxdist.joint import agreement, overview, shared_folder

@@ -7,12 +7,12 @@ import time
 from functools import partial
 
 import jax.numpy as jnp
-import joint_jobs
 import numpy as np
 import optax
 import pytest
 import runs
-from joint_jobs import PERIOD, decided, stops
+from support import joint_jobs
+from support.joint_jobs import PERIOD, decided, stops
 
 import jaxdist as jd
 from jaxdist.errors import NoRoom, Refused
@@ -21,8 +21,8 @@ from jaxdist.joint.shared_folder import Shared
 from jaxdist.run.config import config_file
 from jaxdist.run.record import run_folder
 
-# Rules without schedules.
-RULE = jd.diloco(optax.sgd(0.1), optax.sgd(0.7), period=PERIOD)
+# Optimizers without schedules.
+ALGORITHM = jd.diloco(optax.sgd(0.1), optax.sgd(0.7), period=PERIOD)
 
 
 @pytest.fixture
@@ -33,7 +33,7 @@ def job(tmp_path):
         events = {int(name[1:]): more.pop(name) for name in [*more] if name[1:].isdecimal()}
         joint = jd.Joint(tmp_path / root, site=number, sites=jobs, deadline_seconds=deadline)
         made = joint_jobs.experiment(
-            RULE, events=events, joint=joint, **{"steps": 4 * PERIOD, **more}
+            ALGORITHM, events=events, joint=joint, **{"steps": 4 * PERIOD, **more}
         )
         return lambda: joint_jobs.train(made, tmp_path / f"{run}{number}", lines)
 

@@ -5,15 +5,15 @@ import json
 import math
 
 import jax.numpy as jnp
-import joint_jobs
 import numpy as np
 import optax
 import pytest
 import runs
 from flax import nnx
-from joint_jobs import PERIOD, PROBLEM, stops
-from twins import inner
-from twins.absences import diloco_with_absences
+from references import inner
+from references.absences import diloco_with_absences
+from support import joint_jobs
+from support.joint_jobs import PERIOD, PROBLEM, stops
 
 import jaxdist as jd
 from jaxdist.cli import status

@@ -2,14 +2,14 @@
 
 import itertools
 
-import joint_jobs
 import numpy as np
 import optax
 import pytest
 import runs
-from joint_jobs import PERIOD, PROBLEM, returning, stops
-from twins import inner
-from twins.absences import gossip_with_absences
+from references import inner
+from references.absences import gossip_with_absences
+from support import joint_jobs
+from support.joint_jobs import PERIOD, PROBLEM, returning, stops
 
 import jaxdist as jd
 from jaxdist.joint.protocol.gossip import mixing_row
@@ -34,8 +34,8 @@ def trains(root, topology, *, steps, **given):
             root / "joint", job=number, jobs=JOBS, deadline_seconds=deadline, topology=topology
         )
         at = {int(step[1:]): event for step, event in events.items()}
-        rule = jd.local_sgd(optax.sgd(rate, momentum=0.5), period=PERIOD)
-        made = joint_jobs.experiment(rule, steps=steps, events=at, joint=joint, **given)
+        algorithm = jd.local_sgd(optax.sgd(rate, momentum=0.5), period=PERIOD)
+        made = joint_jobs.experiment(algorithm, steps=steps, events=at, joint=joint, **given)
         return lambda: joint_jobs.train(made, root / str(number))
 
     return job
@@ -120,10 +120,10 @@ def test_whichever_site_is_absent_the_weighted_mean_of_the_others_stays(graph):
 def test_a_graph_over_which_sites_cannot_average_is_rejected():
     def refused(message, topology, algorithm=None):
         joint = jd.Joint("memory://x", site=0, sites=4, topology=topology)
-        rule = optax.sgd(0.1)
+        optimizer = optax.sgd(0.1)
         with pytest.raises(jd.Refused, match=message):
             joint_jobs.experiment(
-                algorithm or jd.local_sgd(rule, period=PERIOD), steps=PERIOD, joint=joint
+                algorithm or jd.local_sgd(optimizer, period=PERIOD), steps=PERIOD, joint=joint
             )
 
     refused("has 3 nodes and sites=4.*ring\\(4\\)", jd.topology.ring(3))

@@ -1,15 +1,15 @@
-"""Jobs with a robust rule, a bound on their messages, or personal entries."""
+"""Jobs with a robust aggregator, a bound on their messages, or personal entries."""
 
 import dataclasses
 
 import jax.numpy as jnp
-import joint_jobs
 import numpy as np
 import optax
 import pytest
 import runs
-from joint_jobs import PERIOD, PROBLEM, WORKERS
-from twins import TWINS, inner, personal, robust
+from references import REFERENCES, inner, personal, robust
+from support import joint_jobs
+from support.joint_jobs import PERIOD, PROBLEM, WORKERS
 
 import jaxdist as jd
 from jaxdist.joint.shared_folder import Shared
@@ -30,13 +30,17 @@ def diloco(reducer):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("rule", "given"), [("centered_clipping", (0.2, 2)), ("krum", (1,))])
-def test_sites_of_one_worker_take_the_robust_steps_of_one_run(tmp_path, rule, given):
-    algorithm = diloco(getattr(jd.robust, rule)(*given))
+@pytest.mark.parametrize(("aggregator", "given"), [("centered_clipping", (0.2, 2)), ("krum", (1,))])
+def test_sites_of_one_worker_take_the_robust_steps_of_one_run(tmp_path, aggregator, given):
+    algorithm = diloco(getattr(jd.robust, aggregator)(*given))
     ends = joint_jobs.together(*(job(tmp_path, j, algorithm, jobs=WORKERS) for j in range(WORKERS)))
-    rules = {"inner": inner.sgd(0.1), "outer": inner.sgd(1.0), "mean": robust.reducer(rule, *given)}
-    twin = TWINS["diloco"](PROBLEM, STEPS, np.zeros(2), period=PERIOD, **rules)
-    np.testing.assert_allclose(ends, [twin.readout[-1]] * WORKERS, rtol=1e-10)
+    aggregators = {
+        "inner": inner.sgd(0.1),
+        "outer": inner.sgd(1.0),
+        "mean": robust.reducer(aggregator, *given),
+    }
+    reference = REFERENCES["diloco"](PROBLEM, STEPS, np.zeros(2), period=PERIOD, **aggregators)
+    np.testing.assert_allclose(ends, [reference.readout[-1]] * WORKERS, rtol=1e-10)
 
 
 @pytest.mark.slow
@@ -112,12 +116,12 @@ def test_heads_stay_with_their_sites(tmp_path):
         )
 
     joint_jobs.together(lambda: train(0), lambda: train(1))
-    rules = {"inner": inner.sgd(0.1), "outer": inner.sgd(1.0)}
-    twin = personal.diloco(PROBLEM, STEPS, np.zeros(2), period=PERIOD, head=1, **rules)
+    aggregators = {"inner": inner.sgd(0.1), "outer": inner.sgd(1.0)}
+    reference = personal.diloco(PROBLEM, STEPS, np.zeros(2), period=PERIOD, head=1, **aggregators)
     models = [
         jd.load_model(tmp_path / str(i // 2), worker=name).params for i, name in enumerate("abcd")
     ]
     np.testing.assert_allclose(
-        [[*x["body"], *x["head"]] for x in models], twin.points[-1], rtol=1e-10
+        [[*x["body"], *x["head"]] for x in models], reference.points[-1], rtol=1e-10
     )
     assert runs.lines(tmp_path / "0")[-1]["outer_bytes_written"] == 8

@@ -2,11 +2,11 @@
 
 import dataclasses
 
-import joint_jobs
 import numpy as np
 import optax
 import pytest
-from joint_jobs import PERIOD
+from support import joint_jobs
+from support.joint_jobs import PERIOD
 
 import jaxdist as jd
 from jaxdist.run.joint import sketches

@@ -5,15 +5,15 @@ import threading
 import time
 from functools import partial
 
-import joint_jobs
 import numpy as np
 import optax
 import pytest
 import runs
-from joint_jobs import PERIOD, PROBLEM, decided, stops
-from twins import inner
-from twins.absences import diloco_with_deliveries
-from twins.compressed import top
+from references import inner
+from references.absences import diloco_with_deliveries
+from references.compressed import top
+from support import joint_jobs
+from support.joint_jobs import PERIOD, PROBLEM, decided, stops
 
 import jaxdist as jd
 from jaxdist.cli import status, watch
@@ -30,8 +30,11 @@ def rate(t):
 def expected(deliveries, **given):
     """The parameters after rounds whose deliveries are (job, the round it was written for, steps)."""
     each = [[(WORKERS[job], *rest, 1) for job, *rest in some] for some in deliveries]
-    rules = {"inner": inner.momentum(1.0, 0.5), "outer": inner.momentum(0.7, 0.5, nesterov=True)}
-    return diloco_with_deliveries(PROBLEM, each, np.zeros(2), rate=rate, **rules, **given)[-1]
+    optimizers = {
+        "inner": inner.momentum(1.0, 0.5),
+        "outer": inner.momentum(0.7, 0.5, nesterov=True),
+    }
+    return diloco_with_deliveries(PROBLEM, each, np.zeros(2), rate=rate, **optimizers, **given)[-1]
 
 
 def of_period(job, number):

@@ -5,11 +5,11 @@ from functools import partial
 
 import jax
 import jax.numpy as jnp
-import joint_jobs
 import numpy as np
 import optax
 import pytest
 import runs
+from support import joint_jobs
 
 import jaxdist as jd
 from jaxdist.joint import message_metadata, sealing

@@ -4,13 +4,13 @@ from functools import partial
 
 import jax
 import jax.numpy as jnp
-import joint_jobs
 import numpy as np
 import optax
 import pytest
-from joint_jobs import PERIOD, PROBLEM, decided, returning, stops
-from twins import inner
-from twins.absences import diloco_with_absences
+from references import inner
+from references.absences import diloco_with_absences
+from support import joint_jobs
+from support.joint_jobs import PERIOD, PROBLEM, decided, returning, stops
 
 import jaxdist as jd
 from jaxdist.joint import rounds
@@ -30,14 +30,14 @@ def diloco():
 
 def expected(members):
     """The parameters after some rounds: the workers that take steps in each, and those that take part."""
-    twin = partial(
+    reference = partial(
         diloco_with_absences,
         inner=inner.momentum(1.0, 0.5),
         outer=inner.momentum(0.7, 0.9, nesterov=True),
         rate=rate,
         period=PERIOD,
     )
-    return twin(PROBLEM, members, np.zeros(2))[-1]
+    return reference(PROBLEM, members, np.zeros(2))[-1]
 
 
 @pytest.fixture

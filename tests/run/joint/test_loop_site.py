@@ -16,7 +16,7 @@ from flax import nnx
 from flax.training.train_state import TrainState
 from jax.sharding import AxisType, NamedSharding
 from jax.sharding import PartitionSpec as P
-from joint_jobs import Stopped, together
+from support.joint_jobs import Stopped, together
 
 import jaxdist as jd
 from jaxdist.cli import main

@@ -6,7 +6,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from twins.problem import quadratic
+from references.problem import quadratic
 
 import jaxdist as jd
 from jaxdist.algorithms.local_updates.schedule_state import (
@@ -107,28 +107,28 @@ def test_two_sites_take_the_steps_of_the_method(x64, name, label):
 
 @pytest.mark.medium
 def test_a_worker_that_comes_back_takes_over_schedules_and_keeps_moments(standard_promotion):
-    def after(rule, steps):
-        state = rule.init(jnp.ones(3))
+    def after(optimizer, steps):
+        state = optimizer.init(jnp.ones(3))
         for _ in range(steps):
-            _, state = rule.update(jnp.ones(3), state, jnp.ones(3))
+            _, state = optimizer.update(jnp.ones(3), state, jnp.ones(3))
         return state
 
     schedule = optax.linear_schedule(1.0, 0.0, 100)
-    rules = {
+    optimizers = {
         "adamw": optax.adamw(schedule),
         "injected": optax.inject_hyperparams(optax.sgd)(schedule, momentum=0.9),
         "waiting": optax.MultiSteps(optax.adam(schedule), 2).gradient_transformation(),
     }
-    for name, rule in rules.items():
-        away, present = after(rule, 4), after(rule, 12)
-        numbers = schedule_numbers(rule, jnp.ones(3), present)
+    for name, optimizer in optimizers.items():
+        away, present = after(optimizer, 4), after(optimizer, 12)
+        numbers = schedule_numbers(optimizer, jnp.ones(3), present)
         assert numbers, name
-        back = with_schedule_numbers(rule, jnp.ones(3), away, numbers)
-        assert schedule_numbers(rule, jnp.ones(3), back) == numbers
+        back = with_schedule_numbers(optimizer, jnp.ones(3), away, numbers)
+        assert schedule_numbers(optimizer, jnp.ones(3), back) == numbers
         for x, y in zip(jax.tree.leaves(back), jax.tree.leaves(away), strict=True):
             if jnp.ndim(x):
                 np.testing.assert_array_equal(x, y)
-    adam = rules["adamw"]
+    adam = optimizers["adamw"]
     back = with_schedule_numbers(
         adam, jnp.ones(3), after(adam, 4), schedule_numbers(adam, jnp.ones(3), after(adam, 12))
     )

@@ -7,8 +7,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from twins import robust
-from twins.local_updates import clipped
+from references import robust
+from references.local_updates import clipped
 
 import jaxdist as jd
 from jaxdist.errors import NoRoom
@@ -47,7 +47,7 @@ def test_votes_in_blocks_give_the_reference_in_the_memory_of_a_few(x64, monkeypa
         mesh=jd.make_mesh(devices, ("worker", "fsdp")),
     )
     state, programs = trainer.init(as_tree(jnp.zeros(SIZE))), outer_programs(trainer)
-    reference, expected = robust.reducer(name, *AGGREGATORS[name])(SITES, SIZE), 0
+    aggregate, expected = robust.reducer(name, *AGGREGATORS[name])(SITES, SIZE), 0
     before, held, block = live_bytes(), [], SpooledRows.block
     monkeypatch.setattr(robust_votes, "BLOCK", SITES * 100 // devices[1])
     monkeypatch.setattr(SpooledRows, "block", lambda *x: (block(*x), held.append(live_bytes()))[0])
@@ -58,7 +58,7 @@ def test_votes_in_blocks_give_the_reference_in_the_memory_of_a_few(x64, monkeypa
             total = programs.add(total, as_tree(vote + 3), 1.0)
             total = programs.add(total, as_tree(vote - 1), 3.0, is_same_site=True)
         state = programs.take(state, *programs.aggregate(total, 4.0 * SITES, state))
-        expected -= reference(np.array([clipped(vote, NORM) for vote in votes]))
+        expected -= aggregate(np.array([clipped(vote, NORM) for vote in votes]))
     for x, y in zip(trainer.readout(state), as_tree(expected), strict=True):
         np.testing.assert_allclose(x, y, atol=1e-12)
     assert max(held) - before < 10 * votes[0].nbytes

@@ -1,19 +1,19 @@
 """The share of a job: its workers, their batches and their local steps; and what jobs can not train."""
 
 import jax.numpy as jnp
-import joint_jobs
 import numpy as np
 import optax
 import pytest
-from joint_jobs import PERIOD
+from support import joint_jobs
+from support.joint_jobs import PERIOD
 
 import jaxdist as jd
 from jaxdist.errors import Refused
 from jaxdist.run.entry.script import signature
 from jaxdist.run.joint.site_experiment import share_of_site, stream_of
 
-RULE, OUTER = optax.sgd(0.1), optax.sgd(0.7)
-DILOCO = jd.diloco(RULE, OUTER, period=PERIOD)
+OPTIMIZER, OUTER = optax.sgd(0.1), optax.sgd(0.7)
+DILOCO = jd.diloco(OPTIMIZER, OUTER, period=PERIOD)
 
 
 def joint(tmp_path, job=0, jobs=2, **more):
@@ -107,23 +107,23 @@ def test_each_worker_keeps_its_examples_for_evaluation(tmp_path):
 @pytest.mark.parametrize(
     ("algorithm", "more", "message"),
     [
-        (jd.all_reduce(RULE), {}, "whose workers meet only at outer steps; write jd.diloco"),
-        (jd.gossip(RULE, jd.topology.ring(4)), {}, "whose workers meet only at outer steps"),
-        (jd.local_sgd(RULE, period=PERIOD, start=5), {}, "without compressor, start"),
+        (jd.all_reduce(OPTIMIZER), {}, "whose workers meet only at outer steps; write jd.diloco"),
+        (jd.gossip(OPTIMIZER, jd.topology.ring(4)), {}, "whose workers meet only at outer steps"),
+        (jd.local_sgd(OPTIMIZER, period=PERIOD, start=5), {}, "without compressor, start"),
         (
-            jd.diloco(RULE, OUTER, period=PERIOD, compressor=jd.compress.int8()),
+            jd.diloco(OPTIMIZER, OUTER, period=PERIOD, compressor=jd.compress.int8()),
             {},
             "without compressor",
         ),
         (
-            jd.federated(RULE, local_steps=PERIOD, correction=jd.scaffold()),
+            jd.federated(OPTIMIZER, local_steps=PERIOD, correction=jd.scaffold()),
             {},
             "meet only at outer",
         ),
-        (jd.block_momentum(RULE, period=PERIOD), {}, "meet only at outer"),
+        (jd.block_momentum(OPTIMIZER, period=PERIOD), {}, "meet only at outer"),
         (jd.faulty(DILOCO, jd.faults.workers_lost([1])), {}, "jd.faulty"),
         (
-            jd.local_sgd(RULE, period=PERIOD),
+            jd.local_sgd(OPTIMIZER, period=PERIOD),
             {"compressor": jd.compress.int8()},
             r"sends parameters and not their changes: expected no compressor; write jd.diloco",
         ),
@@ -157,7 +157,7 @@ def test_another_experiment_in_the_folder_of_the_sites_is_rejected(tmp_path):
             r"numbers in the optimizers of JAX.*=\[-0.7, -0.1, .* there and \[-0.7, -0.3, .* here",
         ),
         (
-            {"algorithm": jd.diloco(OUTER, RULE, period=PERIOD)},
+            {"algorithm": jd.diloco(OUTER, OPTIMIZER, period=PERIOD)},
             "another formula or hyperparameter in the local optimizer, another .* outer optimizer",
         ),
     ]

@@ -8,9 +8,9 @@ import subprocess
 import sys
 import threading
 
-import object_stores
 import pytest
 import runs
+from stand_ins import object_stores
 
 from jaxdist.cli import main
 from jaxdist.run.reports import tail_metrics

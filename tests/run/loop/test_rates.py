@@ -1,4 +1,4 @@
-"""What lines say besides losses: learning rates that are those of the rule, and how fast the run was."""
+"""What lines say besides losses: learning rates that are those of the optimizer, and how fast the run was."""
 
 import dataclasses
 from functools import partial
@@ -39,8 +39,8 @@ def rates(folder):
 def test_the_rate_of_an_optimizer_is_in_every_record_however_seldom_records_are_gathered(
     tmp_path, made, standard_promotion
 ):
-    rule = optax.inject_hyperparams(optax.sgd)(learning_rate=SCHEDULE)
-    algorithm = jd.gossip(rule, jd.topology.ring(4))
+    optimizer = optax.inject_hyperparams(optax.sgd)(learning_rate=SCHEDULE)
+    algorithm = jd.gossip(optimizer, jd.topology.ring(4))
     for every in (1, 5):
         variant = dataclasses.replace(made, algorithm=algorithm, report_every=every)
         jd.train(variant, tmp_path / str(every), say=lambda line: None)

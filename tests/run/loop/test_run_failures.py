@@ -237,7 +237,7 @@ GRADIENT = (
     .replace("= np.inf", "= 7.0")
     .replace("spoiled: int = 0", "spoiled: int = 12")
 )
-RULE = "jd.gossip(optax.sgd(rate, momentum=0.9), jd.topology.ring(topology))"
+ALGORITHM = "jd.gossip(optax.sgd(rate, momentum=0.9), jd.topology.ring(topology))"
 LOCAL = "jd.local_sgd(optax.sgd(rate, momentum=0.9), period=20)"
 DILOCO = "jd.diloco(optax.sgd(rate), optax.sgd(0.5, momentum=0.9), period=8)"
 POISONS = {
@@ -248,14 +248,14 @@ POISONS = {
     ),
     "memory of a worker": (
         runs.SMALL.replace("def experiment(", POISON, 1).replace(
-            RULE, f"poisoned({LOCAL}, 'local')"
+            ALGORITHM, f"poisoned({LOCAL}, 'local')"
         ),
         "step 14: worker 2 has a value that is not finite in its loss",
         7,
     ),
     "outer momentum": (
         runs.SMALL.replace("def experiment(", POISON, 1).replace(
-            RULE, f"poisoned({DILOCO}, 'shared')"
+            ALGORITHM, f"poisoned({DILOCO}, 'shared')"
         ),
         "step 14: the state contains NaN and is not saved: shared",
         7,
@@ -294,7 +294,7 @@ def test_a_step_that_the_optimizer_skips_is_no_end_of_a_run(
     tmp_path, shell, standard_promotion, name
 ):
     config, folder = tmp_path / "skipping.py", tmp_path / "run"
-    config.write_text(runs.SMALL.replace(RULE, SKIPPING[name]))
+    config.write_text(runs.SMALL.replace(ALGORITHM, SKIPPING[name]))
     code, out, _ = shell("train", config, "--workdir", folder, "--spoiled", 12)
     assert code == 0
     assert "step 12: loss is " in out
@@ -307,7 +307,7 @@ def test_a_step_that_the_optimizer_skips_is_no_end_of_a_run(
 def test_an_optimizer_that_gives_up_skipping_ends_the_run(tmp_path, shell):
     config = tmp_path / "skipping.py"
     never = SKIPPING["its own model"].replace(", 3)", ", 0)")
-    config.write_text(runs.SMALL.replace(RULE, never))
+    config.write_text(runs.SMALL.replace(ALGORITHM, never))
     code, _, err = shell("train", config, "--workdir", tmp_path / "run", "--spoiled", 12)
     assert code == 1
     assert "step 12: worker 2 has a value that is not finite in its loss" in err[-1]

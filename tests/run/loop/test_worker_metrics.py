@@ -6,9 +6,9 @@ import numpy as np
 import optax
 import pytest
 import runs
-from alternating_workers import every_other
 from cases import sample
-from compilations import compilations
+from support.alternating_workers import every_other
+from support.compilations import compilations
 
 import jaxdist as jd
 from jaxdist.cli import main

@@ -28,8 +28,8 @@ DROPS = {3: 0.5}
 SETTINGS = {}
 def visit(step): return [0, 1]
 def host(b): return jax.pure_callback(lambda b: b * 1.0, b, b, vmap_method="sequential")
-RULES = {"sgd": optax.sgd}
-def experiment(*, rule: str = "sgd", steps: int = 4):
+OPTIMIZERS = {"sgd": optax.sgd}
+def experiment(*, optimizer: str = "sgd", steps: int = 4):
     x = np.arange(8, dtype=np.float32)
     test = jd.tasks.Evaluation(
         jd.tasks.evaluation.batched(x[:4], 2),
@@ -45,7 +45,7 @@ def experiment(*, rule: str = "sgd", steps: int = 4):
         evaluations={"test": test},
     )
     rate = optax.piecewise_constant_schedule(0.1, DROPS)
-    algorithm = jd.all_reduce(RULES[rule](rate, **SETTINGS))
+    algorithm = jd.all_reduce(OPTIMIZERS[optimizer](rate, **SETTINGS))
     return jd.Experiment(algorithm=algorithm, task=task, steps=steps, workers=2, writers=())
 """
 BASELINE = CONFIG.replace("optax.sgd}", 'optax.sgd, "adam": optax.adam}')

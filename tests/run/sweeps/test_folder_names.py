@@ -28,7 +28,9 @@ def values():
     return {
         "activation": jax.nn.relu,
         "scale": lambda x: 2 * x if x in {"a", "b", "c"} else x,
-        "rule": optax.chain(optax.clip(1.0), optax.adam(optax.cosine_decay_schedule(0.1, 100))),
+        "optimizer": optax.chain(
+            optax.clip(1.0), optax.adam(optax.cosine_decay_schedule(0.1, 100))
+        ),
         "partial": functools.partial(max, 3),
         "widths": Widths(3, 4, 5),
     }
@@ -54,7 +56,7 @@ def test_a_value_without_a_text_has_the_same_name_in_every_process():
 
 def test_different_values_have_different_names():
     several = {
-        "rule": [optax.sgd(0.1), optax.sgd(0.2), optax.sgd(0.1, momentum=0.9)],
+        "optimizer": [optax.sgd(0.1), optax.sgd(0.2), optax.sgd(0.1, momentum=0.9)],
         "scale": [lambda x: x, lambda x: 2 * x, lambda x: 3 * x],
         "widths": [Widths(1), Widths(2)],
         "partial": [functools.partial(max, 1), functools.partial(min, 1)],
@@ -72,11 +74,11 @@ def test_names_of_releases_stay_and_only_longer_ones_are_cut():
     assert max(len(name.encode()) for name in names) <= MOST_BYTES
 
 
-def small(*, scale, rule, seed=0):
+def small(*, scale, optimizer, seed=0):
     task = jd.tasks.digits(2, batch_size=4, seed=seed)
     scaled = task._replace(loss_fn=lambda *given: (scale(task.loss_fn(*given)[0]), {}))
     return jd.Experiment(
-        algorithm=jd.all_reduce(rule), task=scaled, steps=2, workers=2, seed=seed, writers=()
+        algorithm=jd.all_reduce(optimizer), task=scaled, steps=2, workers=2, seed=seed, writers=()
     )
 
 
@@ -84,8 +86,8 @@ def small(*, scale, rule, seed=0):
 def test_a_sweep_over_functions_trains_each_run_once(tmp_path):
     def sweep_again():
         lines = []
-        rules = [optax.sgd(0.1), optax.sgd(0.2)]
-        given = {"scale": [lambda loss: 2 * loss], "rule": rules}
+        optimizers = [optax.sgd(0.1), optax.sgd(0.2)]
+        given = {"scale": [lambda loss: 2 * loss], "optimizer": optimizers}
         assert jd.sweep(small, tmp_path / "sweep", values=given, say=lines.append).finished
         return lines
 
@@ -102,7 +104,7 @@ def test_progress_is_logged_before_the_first_experiment_is_made_and_more_while_t
         time.sleep(progress_lines.SECONDS if seed == 1 else 0)
         if seed == 2:
             raise jd.Refused("enough")
-        return small(scale=lambda loss: loss, rule=optax.sgd(0.1), seed=seed)
+        return small(scale=lambda loss: loss, optimizer=optax.sgd(0.1), seed=seed)
 
     with pytest.raises(jd.Refused, match="enough"):
         jd.sweep(build, tmp_path / "sweep", seeds=3, say=events.append)

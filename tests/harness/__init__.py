@@ -1,0 +1,1 @@
+"""How pytest runs the tests: the choice of cases, forked processes and the ledger of CI."""

@@ -1,0 +1,1 @@
+"""Small models, data sets and servers that stand in for real ones."""

@@ -1,0 +1,131 @@
+"""Jobs that train one model together, as threads of a test, which says where they stop and wait."""
+
+import threading
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import runs
+from references.problem import quadratic
+
+import jaxdist as jd
+from jaxdist.joint import message_metadata, messages, rounds
+from jaxdist.joint.shared_folder import Shared
+
+WORKERS, PERIOD = 4, 3
+PROBLEM = quadratic(WORKERS, 2, seed=1, noise=0.1)
+
+
+class Stopped(Exception):
+    """Ends a job at once, as a failing host does: nothing more is saved."""
+
+
+class Batches:
+    """The batches of `PROBLEM`; at some steps something happens first, once."""
+
+    workers = WORKERS
+
+    def __init__(self, events):
+        self.events = dict(events)
+
+    def batch(self, step, *, workers=None):
+        """The rows of some workers, or of all."""
+        if event := self.events.pop(step, None):
+            event()
+        rows = slice(None) if workers is None else [*workers]
+        return {name: x[rows] for name, x in PROBLEM.arrays(step).items()}
+
+
+def loss(x, batch, key):
+    """That of `PROBLEM`."""
+    r = x - batch["b"]
+    return r @ batch["A"] @ r / 2, {}
+
+
+def noisy_loss(x, batch, key):
+    """The same with noise that each worker draws for itself."""
+    return loss(x, batch, key)[0] + 0.1 * x @ jax.random.normal(key, x.shape), {}
+
+
+def experiment(algorithm, *, steps, joint=None, events=(), loss_fn=loss, **more):
+    """An experiment on `PROBLEM`."""
+    task = jd.tasks.Task(
+        init=lambda key: jnp.zeros(PROBLEM.dimension), loss_fn=loss_fn, stream=Batches(events)
+    )
+    options = {"save_every": PERIOD, "steps_per_call": 1, "writers": (), **more}
+    return jd.Experiment(
+        algorithm=algorithm, task=task, workers=WORKERS, steps=steps, joint=joint, **options
+    )
+
+
+def train(made, folder, lines=None):
+    """Trains an experiment in a folder; returns its parameters, or None if the test has stopped it."""
+    lines = [] if lines is None else lines
+    try:
+        return np.asarray(jd.train(made, folder, say=lines.append).params)
+    except Stopped:
+        return None
+
+
+def together(*jobs):
+    """Calls functions at the same time; returns their results, or raises the first error."""
+    results, errors = [None] * len(jobs), []
+
+    def call(place, job):
+        try:
+            results[place] = job()
+        except BaseException as error:
+            errors.append(error)
+
+    threads = [threading.Thread(target=call, args=item) for item in enumerate(jobs)]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    if errors:
+        raise errors[0]
+    return results
+
+
+def stops():
+    """An event that ends the job."""
+    raise Stopped
+
+
+def stored(root, job):
+    """The rounds for which a job has written a message."""
+    return message_metadata.stored(Shared(root), message_metadata.message_folder(job))
+
+
+def has_message(root, job, number):
+    """Whether a job has written its message for a round."""
+    return number in stored(root, job)
+
+
+def write(shared, job, number, message, **stamp):
+    """Writes a message in the name of a job."""
+    ready = messages.ready(message, message_metadata.Metadata(**stamp))
+    messages.write(shared, message_metadata.message_folder(job), number, ready)
+
+
+def files_of(root, job, number):
+    """The files of a message: those of its arrays, and last its head."""
+    folder = root / message_metadata.message_folder(job)
+    return [*sorted(folder.glob(f"arrays/{number}/*")), folder / f"{number}{message_metadata.HEAD}"]
+
+
+def damage(file):
+    """Changes one bit of a file."""
+    data = file.read_bytes()
+    file.write_bytes(data[:-1] + bytes([data[-1] ^ 1]))
+
+
+def decided(root, number):
+    """An event that waits until the members of a round are known."""
+    return lambda: runs.until(lambda: rounds.read(Shared(root), number))
+
+
+def returning(root, job, number):
+    """An event that waits until a job has asked the others to wait for it in a round."""
+    file = root / "returning" / str(job)
+    return lambda: runs.until(lambda: file.exists() and file.read_text() == str(number))
