@@ -33,6 +33,7 @@ from harness import blank_plots, forking
 from hypothesis import settings
 
 pytest_plugins = ["harness.ci_coverage", "harness.rotation"]
+collect_ignore = ["tests/harness/fork_server.py"]  # It is a script that imports its neighbors.
 
 # With the thresholds of Python, collecting garbage took 7 % of the time of all tests: JAX keeps many objects.
 gc.set_threshold(*forking.GC_THRESHOLDS)

@@ -156,7 +156,7 @@ def notes(method: str, processes: int, steps: int) -> list[list[Used]]:
         records = draw.integers(0, 256, (IMAGES * processes, PIXELS + 1), np.uint8)
         records[:, 0] %= 10
         images.write_bytes(records.tobytes())
-        options = ["--file", str(images), "--method", method]
+        options = ["--file", str(images), "--algorithm", method]
         options += ["--workers", str(processes), "--steps", str(steps)]
         command = [sys.executable, "-m", "jaxdist", "launch", "--processes", str(processes), "--"]
         command += ["train", __file__, "--workdir", f"{folder}/run", *options]

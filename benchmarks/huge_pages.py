@@ -22,7 +22,7 @@ STEPS = 20  # in a round
 def measure(
     *,
     configs: tuple[str, ...] = (
-        *("gpt_all_reduce", "generation --method gossip", "detection", "vision_all_reduce"),
+        *("gpt_all_reduce", "generation --algorithm gossip", "detection", "vision_all_reduce"),
     ),
     rounds: int = 15,
 ) -> str:

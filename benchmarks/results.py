@@ -96,7 +96,7 @@ class Result(NamedTuple):
     """The result of a config.
 
     Attributes:
-      name: the name of the config, with its method if it has several: `"speech --method gossip"`.
+      name: the name of the config, with its method if it has several: `"speech --algorithm gossip"`.
       runs: for each seed the lines of its metrics.
       better: for each metric `"higher"`, `"lower"` or nothing.
       text: what the model of the first seed writes after its training; empty if it writes no text.
@@ -151,7 +151,7 @@ def result(
     file: Path, method: str, seeds: int, *, folder: Path, one_by_one: bool, tune: bool = False
 ) -> Result:
     """Trains a config with all seeds, and with its tuned options if it has any."""
-    options = ["--method", method] if method else []
+    options = ["--algorithm", method] if method else []
     name, folder = " ".join([file.stem, *options]), folder / file.stem / method
 
     def read(runs: Sequence[sweep.Member]) -> list[Config]:
@@ -268,7 +268,7 @@ def picture(field: str, results: Sequence[Result]) -> str:
     """Draws the first metric of a field into docs/results; returns the line of Markdown that shows it."""
     metric = next(iter(results[0].better))
     PICTURES.mkdir(exist_ok=True)
-    short = re.compile(f"{field}(_| --method )")
+    short = re.compile(f"{field}(_| --algorithm )")
     lines = {short.sub("", made.name): made.curves(metric) for made in results}
     curves.draw(lines, PICTURES / f"{field}.svg", metric=metric)
     return f"\n![{metric} of each config against steps](../docs/results/{field}.svg)\n"

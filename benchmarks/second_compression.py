@@ -65,7 +65,7 @@ def final_loss(seed: int, steps: int, **joint: Any) -> float:
             writers=(),
             joint=jd.Joint(root / "shared", site=site, sites=SITES, **joint),
         )
-        return jd.train(experiment, root / str(site), say=lambda line: None).params
+        return jd.train(experiment, root / str(site), log=lambda line: None).params
 
     with tempfile.TemporaryDirectory() as root, ThreadPoolExecutor(SITES) as pool:
         models, test = (

@@ -121,7 +121,7 @@ def train(recipe: Recipe, root: Path, site: int) -> float:
     experiment = jd.Experiment(
         algorithm=recipe.algorithm, task=task, workers=SITES, joint=joint, writers=(), **options
     )
-    return jd.train(experiment, root / str(site), say=lambda line: None).last[
+    return jd.train(experiment, root / str(site), log=lambda line: None).last[
         "test/pooled_accuracy"
     ]
 

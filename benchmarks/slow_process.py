@@ -133,7 +133,7 @@ def measured(options: argparse.Namespace, method: str, folder: Path) -> dict[str
     """Measures one algorithm, alternately with and without the straggler."""
     draw = random.Random(0)
     command = [sys.executable, "-m", "jaxdist", "launch", "--processes", str(options.processes)]
-    command += ["--", "train", __file__, "--workdir", str(folder), "--method", method]
+    command += ["--", "train", __file__, "--workdir", str(folder), "--algorithm", method]
     command += ["--workers", str(options.processes), "--milliseconds", str(options.milliseconds)]
     command += ["--report-every", str(options.report_every)]
     root = str(Path(jd.__file__).parents[1])

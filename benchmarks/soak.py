@@ -7,7 +7,7 @@
 Each method trains once undisturbed and once with SIGKILL sent to any process, process 0 included. With
 `--every` that is so many seconds after the first step of each life, else at any time, start-up included. Then
 the recorded losses and the bytes of the last state must be the same. The file is its own config:
-`jaxdist train benchmarks/soak.py --method gossip`.
+`jaxdist train benchmarks/soak.py --algorithm gossip`.
 """
 
 import argparse

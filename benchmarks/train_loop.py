@@ -26,7 +26,7 @@ FIRST = 1000
 def of_run(experiment: jd.Experiment) -> float:
     """Steps per second of a run, between its start and its first evaluation."""
     with tempfile.TemporaryDirectory() as folder:
-        jd.train(experiment, folder, say=lambda line: None)
+        jd.train(experiment, folder, log=lambda line: None)
         seconds = {line["step"]: line["seconds"] for line in read_metrics(Path(folder))}
     # The line of a step with an evaluation is written after it.
     last = experiment.steps - 2 * FIRST

@@ -24,10 +24,10 @@ _GPT_OUTER = "clip=1 outer_learning_rate=1 outer_momentum=0.7"
 _DETECTION = "learning_rate=0.005,0.01 epsilon=1e-8,0.001"
 # By the name of a row. All algorithms of a field have a grid, or none, and their grids are equally large.
 GRIDS = {
-    "detection --method all_reduce": _DETECTION,
-    "detection --method gossip": f"{_DETECTION} topology=lazy_ring",
-    "detection --method diloco": _DETECTION,
-    "detection --method federated": f"{_DETECTION} server_momentum=0.5",
+    "detection --algorithm all_reduce": _DETECTION,
+    "detection --algorithm gossip": f"{_DETECTION} topology=lazy_ring",
+    "detection --algorithm diloco": _DETECTION,
+    "detection --algorithm federated": f"{_DETECTION} server_momentum=0.5",
     "gpt_all_reduce": "learning_rate=0.002,0.003 clip=1",
     "gpt_gossip": "learning_rate=0.002,0.003 clip=1",
     "gpt_diloco": f"learning_rate=0.001,0.0015 {_GPT_OUTER}",
@@ -36,14 +36,14 @@ GRIDS = {
     "recommend_compressed": "learning_rate=0.01,0.02 epsilon=1e-8,0.001",
     "recommend_gossip": "learning_rate=0.2,0.4 epsilon=0.003,0.01",
     "recommend_diloco": "learning_rate=0.1,0.2 epsilon=0.003,0.01 outer_momentum=0.8",
-    "sentiment --method all_reduce": "learning_rate=0.003,0.005,0.007,0.01",
-    "sentiment --method gossip": "learning_rate=0.007,0.01,0.014,0.02",
-    "sentiment --method diloco": "learning_rate=0.005,0.007,0.01,0.014",
-    "sentiment --method federated": "learning_rate=0.02,0.05 server_momentum=0.5,0.8",
-    "translation --method all_reduce": "learning_rate=0.002,0.004",
-    "translation --method gossip": "learning_rate=0.008 epsilon=0.001,0.003",
-    "translation --method diloco": "learning_rate=0.004 epsilon=0.001,0.003 outer_learning_rate=1",
-    "translation --method federated": "learning_rate=0.004 epsilon=0.001,0.003 server_momentum=0.5",
+    "sentiment --algorithm all_reduce": "learning_rate=0.003,0.005,0.007,0.01",
+    "sentiment --algorithm gossip": "learning_rate=0.007,0.01,0.014,0.02",
+    "sentiment --algorithm diloco": "learning_rate=0.005,0.007,0.01,0.014",
+    "sentiment --algorithm federated": "learning_rate=0.02,0.05 server_momentum=0.5,0.8",
+    "translation --algorithm all_reduce": "learning_rate=0.002,0.004",
+    "translation --algorithm gossip": "learning_rate=0.008 epsilon=0.001,0.003",
+    "translation --algorithm diloco": "learning_rate=0.004 epsilon=0.001,0.003 outer_learning_rate=1",
+    "translation --algorithm federated": "learning_rate=0.004 epsilon=0.001,0.003 server_momentum=0.5",
 }
 # What explains the gaps that remain after tuning, by field.
 GAPS = {

@@ -6,8 +6,8 @@
     jaxdist export runs/language_model --to tuned               # a folder that transformers opens
 
 A new model is trained with Muon and DiLoCo, whose workers send one bit per parameter every four steps.
-That is the recipe of docs/benchmarks.md: `--method all_reduce` sends 85 times as much with two workers, and
-101 times with four, for a slightly lower loss. A pretrained model is fine-tuned with AdamW and `all_reduce`.
+That is the recipe of docs/benchmarks.md: `--algorithm all_reduce` sends 85 times as much with two workers,
+and 101 times with four, for a slightly lower loss. A pretrained model is tuned with AdamW and `all_reduce`.
 
 `--model` needs the extra `pretrained`. A run records `tokens_per_second`, `mfu` and `test/perplexity`, and
 writes `samples/text.txt`. docs/language_models.md shows LoRA, two sites, and two TPU slices.
@@ -317,10 +317,10 @@ def recipe(
     is_tuned = is_new and method.endswith("diloco") and not has_sites
     compress = compress or ("sign" if is_tuned else "none")
     if has_sites and not method.endswith("diloco"):
-        raise jd.Refused(f"--method {method} with --sites: sites use DiLoCo; write --method diloco")
+        raise jd.Refused(f"{method} with --sites: sites use DiLoCo; write --algorithm diloco")
     if (method, inner) == ("zero", "muon"):
         raise jd.Refused(
-            "--method zero splits the matrices that Muon needs whole: write --inner adamw"
+            "--algorithm zero splits the matrices that Muon needs whole: write --inner adamw"
         )
     return method, inner, period if period is not None else 4 if is_tuned else 20, compress
 
@@ -333,9 +333,9 @@ def given(options: dict[str, bool]) -> list[str]:
 def reject_unused(method: Method, diloco_options: list[str], streaming: list[str]) -> None:
     """Rejects the options that the user has given and that the method would ignore."""
     if diloco_options and not method.endswith("diloco"):
-        raise jd.Refused(f"{diloco_options[0]} is for DiLoCo, not {method}: write --method diloco")
+        raise jd.Refused(f"{diloco_options[0]} is not for {method}: write --algorithm diloco")
     if streaming and method != "streaming_diloco":
-        raise jd.Refused(f"{streaming[0]} is for streaming DiLoCo: write --method streaming_diloco")
+        raise jd.Refused(f"{streaming[0]} needs streaming: write --algorithm streaming_diloco")
 
 
 def check_lora(rank: int, adapter: str | None, options: list[str], *, is_random: bool) -> None:

@@ -52,7 +52,7 @@ else:
             save_every=4,
             joint=jd.Joint(f"{folder}/sites", job=0, jobs=1) if way == "joint" else None,
         )
-        jd.train(experiment, f"{folder}/run", say=lambda line: None)
+        jd.train(experiment, f"{folder}/run", log=lambda line: None)
 peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (
     1 if sys.platform == "darwin" else 1024
 )

@@ -97,7 +97,7 @@ def _resumed(case: references.Case, workers: int, parent: Path) -> str:
             run = Experiment(
                 algorithm=case.algorithm, task=task, steps=steps, workers=workers, writers=()
             )
-            outcome = train(run, folder / "run", resume=resume, say=lambda line: None)
+            outcome = train(run, folder / "run", resume=resume, log=lambda line: None)
             model = np.asarray(outcome.model)
         return _compared(float(np.abs(model - case.expected(workers)).max()))
 

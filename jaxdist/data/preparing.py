@@ -24,6 +24,7 @@ def prepare(
     *,
     data_dir: str | os.PathLike[str] | None = None,
     say: Callable[[str], None] = print,
+    log: Callable[[str], None] | None = None,
 ) -> Path:
     """Downloads a data set and writes it as array_record, unless it is already prepared.
 
@@ -33,7 +34,8 @@ def prepare(
     Args:
       name: `"digits"`, or any builder of TFDS: `"mnist"`, `"emnist/balanced"`.
       data_dir: the folder of all data sets. None means `TFDS_DATA_DIR`, or `~/tensorflow_datasets`.
-      say: called with each line for the user.
+      say: the earlier name of `log`.
+      log: called with each message for the user. By default they are printed.
 
     Returns:
       The folder of the prepared data set.
@@ -42,11 +44,12 @@ def prepare(
       Refused: the name is unknown, TensorFlow or another package is missing, or there is no network. In the
         last case the message lists the files to download manually, and the folder to put them in.
     """
+    log = log or say
     name = name.removeprefix(prepared_sets.PREFIX)
     root = prepared_sets.directory(data_dir)
     full = prepared_sets.PREFIX + name
     if any(f"{prepared}:".startswith(f"{full}:") for prepared in prepared_sets.prepared(root)):
-        say(f"already prepared: {prepared_sets.find(full, data_dir=root)}")
+        log(f"already prepared: {prepared_sets.find(full, data_dir=root)}")
         return prepared_sets.find(full, data_dir=root)
     import tensorflow_datasets as tfds
     from tensorflow_datasets.core.download import downloader
@@ -71,7 +74,7 @@ def prepare(
     _check_hosts(
         name, {url: file for url, file in files.items() if not (manual / file).exists()}, manual
     )
-    say(f"preparing {name} in {root}")
+    log(f"preparing {name} in {root}")
     try:
         # The default of ten retries takes minutes.
         with patches.replaced(downloader, "MAX_RETRIES", lambda _: 2):

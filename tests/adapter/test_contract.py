@@ -81,8 +81,8 @@ def test_a_subtree_is_frozen_while_it_is_sharded(name):
 @pytest.mark.parametrize("frozen", [False, True])
 def test_a_run_is_resumed_loaded_and_exported(name, frozen, tmp_path):
     run, lines, init = tmp_path / "run", [], kind_of(name).init
-    jd.train(model_kinds.experiment(name, frozen=frozen, steps=STEPS // 2), run, say=str)
-    outcome = jd.train(model_kinds.experiment(name, frozen=frozen), run, say=lines.append)
+    jd.train(model_kinds.experiment(name, frozen=frozen, steps=STEPS // 2), run, log=str)
+    outcome = jd.train(model_kinds.experiment(name, frozen=frozen), run, log=lines.append)
     assert any(line.startswith(f"resuming: step {STEPS // 2}") for line in lines)
     (counts,) = (line for line in lines if line.startswith("parameters: "))
     has_constants = name in ("equinox", "linen with unnamed state")  # integers, and a sown value
@@ -111,7 +111,7 @@ def test_two_sites_train_any_model(name, tmp_path):
 
         def train():
             with jax.numpy_dtype_promotion("standard"), jax.numpy_rank_promotion("allow"):
-                return jd.train(made, tmp_path / str(job), say=str).model
+                return jd.train(made, tmp_path / str(job), log=str).model
 
         return train
 

@@ -15,7 +15,7 @@ from jaxdist.errors import Refused
 @pytest.mark.parametrize("name", compiled.JOBS)
 def test_a_baseline_step_equals_that_of_jaxdist(name, standard_promotion, monkeypatch):
     # Adam would take the same step along twice the gradient.
-    monkeypatch.setattr(compiled, "OPTIMIZER", optax.sgd(0.5, momentum=0.9))
+    monkeypatch.setattr(compiled, "RULE", optax.sgd(0.5, momentum=0.9))
     monkeypatch.setattr(compiled, "EXAMPLES", 1)
     trainer, given = compiled.training("cpu:8", name, size="tiny")
     draw = np.random.default_rng(0)

@@ -101,14 +101,14 @@ def test_a_run_keeps_its_best_across_a_restart(tmp_path, made, metrics):
     cut = dataclasses.replace(made, task=task._replace(stream=Failing()))
     saves = tmp_path / "run" / "checkpoints"
     with pytest.raises(KeyError):
-        jd.train(cut, tmp_path / "run", say=lambda line: None)
+        jd.train(cut, tmp_path / "run", log=lambda line: None)
     assert step_folders.steps(saves) == [8, 12, 16]
     file = tmp_path / "run" / "metrics.jsonl"
     if metrics == "missing":
         file.unlink()
     if metrics == "damaged":  # so that step 8 would be no longer the best
         file.write_text(file.read_text().replace('"test/x": 1.0', '"test/x": 9.0'))
-    jd.train(made, tmp_path / "run", say=lambda line: None)
+    jd.train(made, tmp_path / "run", log=lambda line: None)
     written = [line["test/x"] for line in runs.lines(tmp_path / "run") if "test/x" in line]
     assert written[-2:] == [2.0, 6.0]
     assert metrics != "whole" or written == [*values.values()]

@@ -147,7 +147,7 @@ INJECTED = {
         "algorithm=jd.algorithms_of(jd.gossip(optax.sgd(rate), jd.topology.ring(topology))),",
     ),
 }
-OPTIMIZER = """
+ALGORITHM = """
 
 def of_mine(algorithm):
     def update(grads, state, **more):
@@ -165,7 +165,7 @@ def injected(folder, kind, where):
     old, new = INJECTED[where]
     assert old in runs.SMALL
     text = runs.SMALL.replace(old, new.replace("jd.algorithms_of", "of_mine"))
-    text = text.replace("\ndef experiment(", OPTIMIZER.replace("HOSTED", HOSTED), 1)
+    text = text.replace("\ndef experiment(", ALGORITHM.replace("HOSTED", HOSTED), 1)
     text = text.replace("\ndef experiment(", FIFTH.replace("KIND", kind), 1)
     file = folder / "injected.py"
     file.write_text(text.replace("import jax.numpy as jnp", "import jax\nimport jax.numpy as jnp"))

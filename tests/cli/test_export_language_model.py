@@ -50,7 +50,7 @@ def trained(folder, algorithm, model=MODEL, params=PARAMS, **options):
 
     task = task._replace(loss_fn=loss_fn, evaluations={}, samples=None, predict=None)
     experiment = jd.Experiment(algorithm=algorithm, task=task, steps=1, workers=2, writers=())
-    jd.train(experiment, folder / "run", say=lambda line: None)
+    jd.train(experiment, folder / "run", log=lambda line: None)
     return folder / "run"
 
 

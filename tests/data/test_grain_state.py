@@ -78,7 +78,7 @@ def test_a_run_resumes_without_reading_the_earlier_batches(tmp_path):
         experiment = jd.Experiment(
             algorithm=algorithm, task=task, steps=steps, workers=2, writers=()
         )
-        jd.train(experiment, tmp_path, say=lines.append)
+        jd.train(experiment, tmp_path, log=lines.append)
         return source.reads, lines
 
     _, lines = train(30)

@@ -51,7 +51,7 @@ def test_our_own_digits_are_prepared_offline_and_hold_the_same_arrays(digits):
 def test_preparing_again_does_nothing(digits):
     messages = []
     before = (digits / "digits" / "1.0.0" / "dataset_info.json").stat().st_mtime_ns
-    path = data.prepare("tfds:digits", data_dir=digits, say=messages.append)
+    path = data.prepare("tfds:digits", data_dir=digits, log=messages.append)
     assert messages == [f"already prepared: {path}"]
     assert (path / "dataset_info.json").stat().st_mtime_ns == before
 

@@ -63,7 +63,7 @@ def test_a_run_is_the_same_under_any_mesh(kind, tmp_path):
         experiment = jd.Experiment(
             algorithm=jd.all_reduce(optax.sgd(0.1)), task=jd.tasks.digits(W), workers=W, steps=4
         )
-        return jd.train(experiment, folder, say=lambda line: None).params
+        return jd.train(experiment, folder, log=lambda line: None).params
 
     expected = params(tmp_path / "without")
     with jax.set_mesh(mesh_with(("data", "model"), kind)):

@@ -63,7 +63,7 @@ def test_numpy_counts_give_the_same_run_and_record(tmp_path, kind):
             stop=jd.early_stopping("test/accuracy", patience=n(3)),
             writers=(),
         )
-        return jd.train(experiment, folder, say=lambda line: None)
+        return jd.train(experiment, folder, log=lambda line: None)
 
     assert train(tmp_path, KINDS[kind]).finished
     assert train(tmp_path, int).finished  # a record of other values would be refused

@@ -201,7 +201,7 @@ def test_a_run_of_such_a_model_is_evaluated_sampled_and_exported(size, tmp_path)
     made = jd.Experiment(
         algorithm=SGD, task=task, steps=1, workers=W, execution=execution, writers=()
     )
-    outcome, output = jd.train(made, tmp_path, say=str), by_hand()[1]
+    outcome, output = jd.train(made, tmp_path, log=str), by_hand()[1]
     np.testing.assert_allclose(outcome.last["test/output"], output.sum(-1).mean(), rtol=1e-4)
     sampled = float((tmp_path / "samples" / "sum.txt").read_text())
     np.testing.assert_allclose(sampled, output.sum(), rtol=1e-4)

@@ -184,7 +184,7 @@ def test_a_run_that_is_stopped_ends_with_the_same_module(tmp_path):
             save_every=4,
             steps_per_call=1,
         )
-        return jd.train(experiment, folder, say=lambda line: None)
+        return jd.train(experiment, folder, log=lambda line: None)
 
     whole = run(tmp_path / "whole")
     with pytest.raises(Stopped):
@@ -250,7 +250,7 @@ def test_a_sweep_over_a_setting_of_the_module_trains_each_with_its_own(with_func
             algorithm=METHODS["all_reduce"], task=task, steps=2, workers=1, writers=()
         )
 
-    jd.sweep(experiment, tmp_path, values={"scale": [1.5, 2.5]}, say=str)
+    jd.sweep(experiment, tmp_path, values={"scale": [1.5, 2.5]}, log=str)
     for scale in (1.5, 2.5):
         trained = jd.load_model(tmp_path / f"scale={scale}", like=Scaled(scale)).params
         np.testing.assert_allclose(trained.w[...], 1 - 0.2 * scale, rtol=1e-6)

@@ -47,7 +47,7 @@ def test_a_run_and_its_restart_trace_the_loss_once_each(tmp_path, monkeypatch, o
             execution=jd.Execution(**OPTIONS[options]),
             writers=(),
         )
-        jd.train(experiment, tmp_path, say=lambda line: None)
+        jd.train(experiment, tmp_path, log=lambda line: None)
 
     train(3)  # a call of two steps, and one of a single step
     assert len(traces) == 1

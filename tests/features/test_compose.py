@@ -122,7 +122,7 @@ def test_the_clients_of_a_pool_are_averaged_over_time_and_loaded_as_they_are_eva
 
     task = jd.tasks.Task(lambda key: zeros("body", "head"), loss, Stream(), personal=["head"])
     made = jd.Experiment(algorithm=algorithm, task=task, steps=7, workers=4, writers=())
-    jd.train(made, tmp_path, say=lambda line: None)
+    jd.train(made, tmp_path, log=lambda line: None)
     evaluated = trainer.evaluated_at(state)
     for worker, client in enumerate(jd.cohort(8, 4, 0, clients_per_round=3)(3).tolist()):
         loaded = jd.load_model(tmp_path, worker=client).params
@@ -292,7 +292,7 @@ def test_sites_run_a_wrapper_that_replaces_both_updates(tmp_path):
     made = jd.Experiment(
         algorithm=algorithm, task=task, steps=2, workers=2, joint=joint, writers=()
     )
-    trained = jd.train(made, tmp_path / "run", say=lambda line: None).params
+    trained = jd.train(made, tmp_path / "run", log=lambda line: None).params
     jax.tree.map(assert_allclose, trained, task.init(jax.random.key(0)))
 
 

@@ -83,7 +83,7 @@ def test_a_run_exports_the_ema(tmp_path):
         made = jd.Experiment(
             algorithm=around(jd.all_reduce(SGD)), task=task, steps=1, workers=2, writers=()
         )
-        return task, jd.train(made, tmp_path / str(id(around)), say=lambda line: None).params
+        return task, jd.train(made, tmp_path / str(id(around)), log=lambda line: None).params
 
     arounds = (lambda x: x), (lambda x: jd.averaged(x, decay=0.75))
     (task, last), (_, ema) = map(trained, arounds)

@@ -55,7 +55,7 @@ def test_the_model_that_was_evaluated_is_the_one_that_is_loaded(tmp_path, family
     made = feature_runs.experiment_of(
         setup, feature_runs.WORKERS, folder=tmp_path / "sites", steps=steps
     )
-    jd.train(made, tmp_path / "run", say=lambda line: None)
+    jd.train(made, tmp_path / "run", log=lambda line: None)
     record = feature_runs.run(setup).records[steps]
     for worker in (None, 0, 4):
         loaded = jd.load_model(tmp_path / "run", worker=worker).params

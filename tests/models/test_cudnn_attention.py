@@ -215,5 +215,5 @@ def test_a_run_says_why_it_has_no_kernel(tmp_path):
         algorithm=jd.all_reduce(optax.sgd(0.1)), task=task, steps=1, workers=1, writers=()
     )
     lines = []
-    jd.train(run, tmp_path / "run", say=lines.append)
+    jd.train(run, tmp_path / "run", log=lines.append)
     assert f"attention: {described('cpu')}" in lines

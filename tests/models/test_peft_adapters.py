@@ -206,7 +206,7 @@ def test_no_adapter_names_a_base_model_that_it_was_not_trained_on(
         made = jd.Experiment(
             algorithm=algorithm, task=task._replace(samples=None), steps=steps, workers=1
         )
-        last = jd.train(made, tmp_path / "run", say=lambda line: None).last
+        last = jd.train(made, tmp_path / "run", log=lambda line: None).last
         with pytest.raises(jd.Refused, match=message):
             jd.models.save_adapter(tmp_path / "out", jd.load_model(tmp_path / "run"))
         return last["test/perplexity_before"]
@@ -233,7 +233,7 @@ def test_one_worker_with_a_partial_adapter_reports_what_it_trains_sends_and_need
     made = jd.Experiment(
         algorithm=jd.all_reduce(optax.sgd(0.1)), task=task, steps=1, workers=1, writers=()
     )
-    assert jd.train(made, tmp_path / "run", say=lines.append).last["bytes_sent"] == 0
+    assert jd.train(made, tmp_path / "run", log=lines.append).last["bytes_sent"] == 0
     assert f"parameters: {A.size + B.size} trained" in "".join(lines)
     largest = PARAMS["token_embedding"].nbytes
     assert f"{2 * largest / 1000:.1f} kB on one host to export" in "".join(lines)

@@ -40,9 +40,9 @@ task = jd.tasks.Task(
 )
 options = dict(algorithm=jd.diloco(sgd, sgd, period=2), task=task, workers=2, writers=())
 for steps in (2, 4):
-    resumed = jd.train(jd.Experiment(steps=steps, **options), f"{url}/run", say=lambda line: None)
+    resumed = jd.train(jd.Experiment(steps=steps, **options), f"{url}/run", log=lambda line: None)
 joint = jd.Joint(f"{url}/sites", site=0, sites=1)
-site = jd.train(jd.Experiment(steps=4, joint=joint, **options), f"{url}/site", say=lambda line: None)
+site = jd.train(jd.Experiment(steps=4, joint=joint, **options), f"{url}/site", log=lambda line: None)
 sums = [float(x.params["w"][0]) for x in (resumed, site)]
 workers = jd.execute(options["algorithm"], task.loss_fn, workers=2).local_workers
 print(json.dumps([jax.process_index(), workers, sums]))
@@ -78,7 +78,7 @@ def test_a_run_saves_and_loads_without_a_cpu_backend(tmp_path, monkeypatch):
     made = jd.Experiment(
         algorithm=jd.all_reduce(optax.sgd(0.1)), task=task, steps=1, workers=2, writers=()
     )
-    jd.train(made, tmp_path, say=lambda line: None)
+    jd.train(made, tmp_path, log=lambda line: None)
     assert jd.load_model(tmp_path).predict(task.example).shape == (1, 10)
 
 

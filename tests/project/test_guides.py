@@ -21,7 +21,7 @@ from support.pages import Block, assert_shown, blocks, outputs, sections
 from support.source_tree import ROOT
 
 from jaxdist.cli import main
-from jaxdist.run.config.command_line import SITE_FLAGS
+from jaxdist.run.config.command_line import ALIASES
 
 sys.path.append(str(ROOT / "docs" / "site"))
 import contents
@@ -139,7 +139,7 @@ def test_the_commands_on_the_pages_have_their_options(capsys):
                 block.code for block in blocks(text_of(page)) if "def experiment" in block.code
             ]
             keywords = set(re.findall(r"(\w+): ", "".join(sources)))
-            keywords |= {new for old, new in SITE_FLAGS.items() if old in keywords}
+            keywords |= {new for x in ALIASES for old, new in x.items() if old in keywords}
             known = helps[command] + (helps["train"] if "--" in arguments else "")
             unknown += [
                 f"{page}: jaxdist {command} {option}"

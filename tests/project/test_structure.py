@@ -54,9 +54,7 @@ def packages(path: str, source: str) -> list[str]:
     if not parts:
         return []  # jaxdist/__init__.py gathers all packages
     if parts[0] not in PACKAGES:
-        return [
-            f"{path}: {parts[0]} is in no import layer: add it to tests/support/import_layers.py"
-        ]
+        return [f"{path}: {parts[0]} has no layer: add it to tests/support/import_layers.py"]
     # Templates become files of users, who write `import jaxdist as jd`; old names stand for new public ones.
     public = parts[0] in ("templates", "deprecated")
     allowed = {""} if public else {parts[0], *EVERYWHERE, *PACKAGES[parts[0]].split()}
@@ -298,7 +296,7 @@ PACKAGE_CHECKS = [
 ]
 
 
-@pytest.mark.parametrize("check", PACKAGE_CHECKS, ids=lambda check: check.__name__)
+@pytest.mark.parametrize("check", PACKAGE_CHECKS, ids=lambda x: x.__name__)
 def test_the_package_passes_every_check(check):
     report([wrong for path, text in python_files("jaxdist").items() for wrong in check(path, text)])
 

@@ -65,7 +65,7 @@ def test_a_resumed_run_knows_the_evaluations_and_no_metrics_of_the_loss(tmp_path
 
     task = made.task._replace(loss_fn=loss_fn)
     variant = dataclasses.replace(made, task=task, stop=criterion)
-    jd.train(variant, tmp_path, say=lambda line: None)
+    jd.train(variant, tmp_path, log=lambda line: None)
     assert "head/loss" in runs.lines(tmp_path)[-1]
     assert recorded_evaluations(variant, tmp_path, 15) == seen[-1]
 
@@ -73,12 +73,12 @@ def test_a_resumed_run_knows_the_evaluations_and_no_metrics_of_the_loss(tmp_path
 @pytest.mark.medium
 def test_an_early_stopped_run_is_finished_and_stays_so(tmp_path, made):
     messages = []
-    outcome = jd.train(made, tmp_path / "run", say=messages.append)
+    outcome = jd.train(made, tmp_path / "run", log=messages.append)
     assert (outcome.step, outcome.finished) == (20, True)
     assert checkpoint.steps(tmp_path / "run" / "checkpoints")[-1] == 20
     assert runs.lines(tmp_path / "run")[-1]["step"] == 20
     messages.clear()
-    assert jd.train(made, tmp_path / "run", say=messages.append) == outcome
+    assert jd.train(made, tmp_path / "run", log=messages.append) == outcome
     assert "already complete: step 20 of 40" in messages[0]
 
 
@@ -94,8 +94,8 @@ def test_a_run_that_resumes_ends_at_the_same_step(tmp_path, made):
 
     cut = dataclasses.replace(made, task=made.task._replace(stream=Failing()))
     with pytest.raises(KeyError):
-        jd.train(cut, tmp_path / "run", say=lambda line: None)
-    outcome = jd.train(made, tmp_path / "run", say=lambda line: None)
+        jd.train(cut, tmp_path / "run", log=lambda line: None)
+    outcome = jd.train(made, tmp_path / "run", log=lambda line: None)
     assert (outcome.step, outcome.finished) == (20, True)
 
 

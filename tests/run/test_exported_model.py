@@ -75,7 +75,7 @@ def made(method=None):
 
 
 def train(folder):
-    return jd.train(made(), folder, say=lambda line: None)
+    return jd.train(made(), folder, log=lambda line: None)
 
 
 @pytest.fixture(scope="module")
@@ -176,7 +176,7 @@ def test_parameters_that_need_a_program_have_one(tmp_path, standard_promotion):
     other = plain._replace(readout=lambda state: jax.tree.map(jnp.tanh, plain.readout(state)))
     of_plain, of_other = (
         jd.train(
-            dataclasses.replace(made(method), steps=1), tmp_path / name, say=lambda line: None
+            dataclasses.replace(made(method), steps=1), tmp_path / name, log=lambda line: None
         ).params["params"]
         for name, method in (("plain", plain), ("other", other))
     )
@@ -196,7 +196,7 @@ def test_a_run_that_resumes_has_the_model_of_its_last_start(finished, tmp_path, 
         shutil.rmtree(copy / saved_state.CHECKPOINTS / "6")
         experiment = made()
         task = experiment.task._replace(**changes)
-        jd.train(dataclasses.replace(experiment, task=task), copy, say=lambda line: None)
+        jd.train(dataclasses.replace(experiment, task=task), copy, log=lambda line: None)
         return jd.load_model(copy)
 
     assert not again(predict=None).program
@@ -272,7 +272,7 @@ def test_a_model_that_is_no_portable_program_trains_all_the_same(tmp_path, stand
 
     task = experiment.task._replace(predict=predict)
     short = dataclasses.replace(experiment, task=task, steps=1)
-    outcome = jd.train(short, tmp_path, say=lambda line: None)
+    outcome = jd.train(short, tmp_path, log=lambda line: None)
     assert outcome.finished
     assert outcome.params["base"]["w"].shape == (WIDTH, WIDTH)
     with pytest.raises(jd.Refused, match="or use the parameters"):

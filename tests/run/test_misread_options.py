@@ -61,7 +61,7 @@ def test_equal_weights_and_clients_that_share_a_shard_are_not_rejected():
 def test_a_stored_run_with_other_clients_resumes_with_a_warning(tmp_path, monkeypatch):
     def train(steps):
         made = jd.Experiment(algorithm=WEIGHTED, task=task(DRAWN), steps=steps, workers=4)
-        return jd.train(made, tmp_path, say=str)
+        return jd.train(made, tmp_path, log=str)
 
     with pytest.raises(jd.Refused, match="the same clients and seed"):
         train(1)

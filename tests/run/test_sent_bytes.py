@@ -40,7 +40,7 @@ def train(folder, algorithm):
         writers=(),
     )
     messages = []
-    jd.train(experiment, folder, say=messages.append)
+    jd.train(experiment, folder, log=messages.append)
     return runs.lines(folder), messages
 
 

@@ -82,7 +82,7 @@ WRONG = {
 def test_an_invalid_task_is_rejected_before_the_run_begins(name, tmp_path):
     fields, message = WRONG[name]
     with pytest.raises(jd.Refused, match=message):
-        jd.train(experiment(**fields), tmp_path, say=lambda line: None)
+        jd.train(experiment(**fields), tmp_path, log=lambda line: None)
     assert not (tmp_path / "experiment.json").exists()
 
 
@@ -102,7 +102,7 @@ def test_a_task_that_changes_the_working_directory_does_not_move_the_run(tmp_pat
         return jnp.zeros(3)
 
     monkeypatch.chdir(tmp_path)
-    jd.train(experiment(init=init), "run", say=lambda line: None)
+    jd.train(experiment(init=init), "run", log=lambda line: None)
     assert (tmp_path / "run" / "checkpoints" / "2").is_dir()
 
 
@@ -178,5 +178,5 @@ def test_a_run_says_that_every_process_makes_all_parameters(tmp_path):
         execution=jd.Execution(model_axes=(("fsdp", 2),)),
     )
     lines = []
-    jd.train(experiment, tmp_path, say=lines.append)
+    jd.train(experiment, tmp_path, log=lines.append)
     assert any("every process makes all initial parameters" in line for line in lines)

@@ -31,7 +31,7 @@ def test_any_model_is_pruned_and_averaged_and_loads_without_a_stored_program(
         algorithm=algorithm, task=task, steps=2, workers=2, steps_per_call=1, writers=()
     )
     with jax.numpy_rank_promotion("allow"):
-        outcome = jd.train(experiment, tmp_path, say=str)
+        outcome = jd.train(experiment, tmp_path, log=str)
     monkeypatch.delattr(jax.export, "deserialize")
     loaded = model_kinds.arrays(outcome.model)
     jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, atol=1e-6), loaded, readouts[0])
@@ -72,7 +72,7 @@ def test_a_frozen_key_and_the_evaluation_mode_of_a_module_reach_its_export(tmp_p
     experiment = jd.Experiment(
         algorithm=jd.all_reduce(optax.sgd(0.0)), task=task, steps=1, workers=2, writers=()
     )
-    model = jd.train(experiment, tmp_path / "run", say=str).model
+    model = jd.train(experiment, tmp_path / "run", log=str).model
     assert main(["export", str(tmp_path / "run"), "--to", str(tmp_path / "export")]) == 0
     exported = jd.load_model(tmp_path / "export", like=Projected)
     for output in model(x) - 2, exported.params(x) - 2, exported.predict(x):

@@ -62,7 +62,7 @@ def train(made, folder, lines=None):
     """Trains an experiment in a folder; returns its parameters, or None if the test has stopped it."""
     lines = [] if lines is None else lines
     try:
-        return np.asarray(jd.train(made, folder, say=lines.append).params)
+        return np.asarray(jd.train(made, folder, log=lines.append).params)
     except Stopped:
         return None
 

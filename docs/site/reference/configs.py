@@ -45,8 +45,8 @@ def options(path: Path) -> str:
 
 def _option(parameter: signatures.Parameter) -> str:
     flag, choices = cli.flags(parameter), cli.choices(parameter).strip(" {}").split(",")
-    # The keywords `job` and `jobs` have these flags too; see `command_line.SITE_FLAGS`.
-    flag = {"--job": "--site", "--jobs": "--sites"}.get(flag, flag)
+    # These flags have a second name; see `command_line.ALIASES`.
+    flag = {"--job": "--site", "--jobs": "--sites", "--method": "--algorithm"}.get(flag, flag)
     default = parameter.default
     if parameter.annotation == "bool":
         return f"`{flag.replace('--', '--no-') if default == 'True' else flag}`"

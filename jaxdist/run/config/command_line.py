@@ -6,7 +6,7 @@ import inspect
 import io
 import os
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from decimal import Decimal
 from types import NoneType, UnionType
 from typing import Annotated, Any, NoReturn, Union, get_type_hints
@@ -19,8 +19,8 @@ from jaxdist.errors import Refused
 HELP = {"-h", "--help"}
 SHOWN = (tyro.conf.PositionalMetavarFromFieldName,)
 NO_DEFAULT = tyro.conf.arg(help_behavior_hint="")
-# The flags of the sites of `jd.Joint` have two names. Records of runs keep the name of the keyword.
-SITE_FLAGS = {"job": "site", "jobs": "sites"}
+# The flags of these keywords have a second name. Records of runs keep the name of the keyword.
+ALIASES = {"job": "site", "jobs": "sites"}, {"method": "algorithm"}
 TYPES = ConstructorRegistry()
 
 
@@ -178,6 +178,16 @@ def _summarized(command: Callable[..., Any]) -> Callable[[], None]:
     return listed
 
 
+def aliases(keywords: Collection[str]) -> dict[str, str]:
+    """The second names of the flags of a function, unless it has keywords with these names.
+
+    >>> aliases(["method", "jobs"]), aliases(["method", "algorithm"])
+    ({'method': 'algorithm'}, {})
+    """
+    groups = (x for x in ALIASES if {*keywords} & {*x, *x.values()} == x.keys())
+    return {old: new for group in groups for old, new in group.items()}
+
+
 def _binding(function: Callable[..., Any]) -> Callable[..., inspect.BoundArguments]:
     """A function with the same signature that returns its arguments.
 
@@ -192,10 +202,9 @@ def _binding(function: Callable[..., Any]) -> Callable[..., inspect.BoundArgumen
     marks = {
         name: NO_DEFAULT for name in signature.parameters if _is_unset(function, signature, name)
     }
-    if signature.parameters.keys() & {*SITE_FLAGS, *SITE_FLAGS.values()} == SITE_FLAGS.keys():
-        marks |= {
-            old: tyro.conf.arg(name=new, aliases=[f"--{old}"]) for old, new in SITE_FLAGS.items()
-        }
+    for old, new in aliases(signature.parameters).items():
+        hint = "" if old in marks else None
+        marks[old] = tyro.conf.arg(name=new, aliases=[f"--{old}"], help_behavior_hint=hint)
     if marks:
         hints = get_type_hints(function, include_extras=True)
         hints |= {name: Annotated[hints[name], x] for name, x in marks.items() if name in hints}

@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Iterator
 from typing import Any
 
 from jaxdist.errors import Refused
-from jaxdist.run.config.command_line import SITE_FLAGS
+from jaxdist.run.config.command_line import aliases
 
 # `name=value` with a literal value, as a word of its own: not part of a path, an option or a longer name.
 _ARGUMENT = re.compile(
@@ -33,7 +33,7 @@ def of(function: Callable[..., Any]) -> Iterator[None]:
         options = [x for x in listed if x.kind is not x.POSITIONAL_ONLY]
         switches = {x.name for x in options if x.annotation in (bool, "bool")}
         names = {x.name for x in options}
-        names |= {*SITE_FLAGS.values()} if names >= SITE_FLAGS.keys() else set()
+        names |= {*aliases(names).values()}
         error.args = (as_flags(str(error), names, switches=switches),)
         raise
 

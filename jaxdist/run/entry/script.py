@@ -43,6 +43,7 @@ def train(
     *,
     resume: Resume = "auto",
     say: Callable[[str], None] = print,
+    log: Callable[[str], None] | None = None,
 ) -> Outcome:
     """Trains an experiment, or resumes it from the newest checkpoint in its folder. Ctrl-C saves and stops.
 
@@ -66,7 +67,8 @@ def train(
       experiment: the experiment to train.
       workdir: the run's folder, created if missing; or a URL, see `jaxdist train --workdir`.
       resume: `"must"` rejects a folder without a checkpoint, `"never"` a folder with one.
-      say: called with each line for the user, on the first process.
+      say: the earlier name of `log`.
+      log: called with each message for the user, on the first process. By default they are printed.
 
     Returns:
       An `Outcome`: the last step, whether the run is finished, and the newest record with an evaluation. A
@@ -83,7 +85,7 @@ def train(
       ...     algorithm=jd.all_reduce(optax.sgd(0.1)), task=jd.tasks.digits(4), steps=2, workers=4
       ... )
       >>> with tempfile.TemporaryDirectory() as folder:
-      ...     outcome = jd.train(experiment, folder, say=lambda line: None)
+      ...     outcome = jd.train(experiment, folder, log=lambda line: None)
       >>> outcome.step, outcome.finished
       (2, True)
     """
@@ -93,18 +95,18 @@ def train(
             "defines a function that returns one: write jd.train(experiment(), workdir)"
         )
     first = coordinator.is_first()
-    say = say if first else lambda line: None
-    signals.check_not_stopped(say)
+    log = (log or say) if first else lambda line: None
+    signals.check_not_stopped(log)
     home.check_current()
     # Restores the working directory: a function of the task that changes it must not move the run's folder.
     with contextlib.chdir("."):
         config = as_config(of_this_site(experiment))
         handshake.compare_processes("run", lambda: handshake.facts_of_run(config))
-    outcome = loop.train(config, paths.folder(workdir), resume=resume, log=say)
+    outcome = loop.train(config, paths.folder(workdir), resume=resume, log=log)
     # The first process writes last, and the others may read `outcome.model` next.
     barriers.wait_for_all("end", outcome.step, folder=paths.folder(workdir))
     if not outcome.finished:
-        say(
+        log(
             f"stopped after step {outcome.step} of {experiment.steps}: the same call resumes the run"
         )
     return outcome

@@ -166,7 +166,7 @@ def load_model(
       ...     algorithm=jd.all_reduce(optax.adam(0.01)), task=task, steps=2, workers=2
       ... )
       >>> with tempfile.TemporaryDirectory() as folder:
-      ...     _ = jd.train(experiment, folder, say=lambda line: None)
+      ...     _ = jd.train(experiment, folder, log=lambda line: None)
       ...     model = jd.load_model(folder)
       >>> model.predict(task.example).shape, sorted(model.params)
       ((1, 10), ['Dense_0', 'Dense_1'])

@@ -60,6 +60,7 @@ def sweep(
     seeds: int = 0,
     one_by_one: bool = False,
     say: Callable[[str], None] = print,
+    log: Callable[[str], None] | None = None,
 ) -> Sweep:
     """Trains an experiment with all combinations of some values, and compares the results.
 
@@ -75,7 +76,8 @@ def sweep(
       seeds: the number of seeds for each combination, passed as `seed=0`, `seed=1` and so on. With 0, the
         default seed is used.
       one_by_one: whether to train one run after another, which needs the memory of a single run.
-      say: called with each line for the user.
+      say: the earlier name of `log`.
+      log: called with each message for the user. By default they are printed.
 
     Raises:
       Refused: nothing varies, a value is given twice, `experiment` returns something else, or it computes
@@ -90,24 +92,25 @@ def sweep(
       ...     )
       >>> with tempfile.TemporaryDirectory() as folder:
       ...     tried = jd.sweep(
-      ...         experiment, folder, values={"learning_rate": [0.1, 0.2]}, say=lambda line: None
+      ...         experiment, folder, values={"learning_rate": [0.1, 0.2]}, log=lambda line: None
       ...     )
       >>> tried.runs, tried.finished
       (('learning_rate=0.1', 'learning_rate=0.2'), True)
     """
-    signals.check_not_stopped(say)
+    log = log or say
+    signals.check_not_stopped(log)
     folder = paths.folder(workdir)
     varied = of_configs.combinations(values, seeds)
     configs = [
         _config(experiment, keywords)
-        for _, keywords in with_progress(varied, "making the experiment of each run", say)
+        for _, keywords in with_progress(varied, "making the experiment of each run", log)
     ]
     runs = [member for member, _ in varied]
     with of_configs.sweep_lock(folder):
-        of_configs.check_folders(configs, [folder / run.name for run in runs], say)
-        finished = of_configs.train_all(configs, folder, runs, one_by_one=one_by_one, log=say)
+        of_configs.check_folders(configs, [folder / run.name for run in runs], log)
+        finished = of_configs.train_all(configs, folder, runs, one_by_one=one_by_one, log=log)
     if not finished:
-        say("stopped before all runs have ended: the same call continues the sweep")
+        log("stopped before all runs have ended: the same call continues the sweep")
     return Sweep(
         folder, tuple(run.name for run in runs), finished, results_table.table(runs, folder)
     )

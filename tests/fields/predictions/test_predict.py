@@ -275,7 +275,7 @@ def trained(task, folder, steps=60):
     workers = task.stream.workers
     algorithm = jd.all_reduce(optax.adam(0.1))
     made = jd.Experiment(algorithm=algorithm, task=task, steps=steps, workers=workers, writers=())
-    jd.train(made, folder, say=lambda line: None)
+    jd.train(made, folder, log=lambda line: None)
     return str(folder)
 
 

@@ -128,7 +128,7 @@ def test_tones_are_learned_and_transcribed_by_the_saved_model(
     experiment = jd.Experiment(
         algorithm=jd.all_reduce(optimizer), task=task, steps=150, workers=2, evaluate_every=150
     )
-    jd.train(experiment, tmp_path, say=lambda line: None)
+    jd.train(experiment, tmp_path, log=lambda line: None)
     assert "said:  " in (tmp_path / "samples" / "text.txt").read_text()
     assert (tmp_path / "samples" / "sound_0.wav").exists()
     written = jd.data.sounds.transcripts(jd.load_model(tmp_path), recordings.files)

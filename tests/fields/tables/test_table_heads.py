@@ -22,7 +22,7 @@ def written(path, branches, *, words=("no", "yes")):
 def trained(folder, *options):
     words = ["--label", "bad", "--learning-rate", "0.5", "--steps", "100", *options]
     made = config_file.read(str(runs.CONFIGS / "table.py"), words).experiment
-    return jd.train(made, folder, say=lambda line: None).last
+    return jd.train(made, folder, log=lambda line: None).last
 
 
 def answers(model):

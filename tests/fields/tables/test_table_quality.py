@@ -21,7 +21,7 @@ def reported(folder, label, steps=150, **options):
         algorithm=jd.all_reduce(optax.adam(0.05)), task=task, steps=steps, workers=2, writers=()
     )
     lines = []
-    last = jd.train(made, folder, say=lines.append).last
+    last = jd.train(made, folder, log=lines.append).last
     assert (folder / "quality/text.txt").read_text() in "\n".join(lines) + "\n"
     return (folder / "quality/text.txt").read_text(), last
 

@@ -104,7 +104,7 @@ def test_a_run_with_lora_trains_small_matrices_alone(task_of, params, tmp_path, 
         steps=30,
         workers=2,
     )
-    jd.train(experiment, tmp_path / "run", say=lambda line: None)
+    jd.train(experiment, tmp_path / "run", log=lambda line: None)
     trained = jd.load_model(tmp_path / "run")
     jax.tree.map(np.testing.assert_array_equal, trained.params["base"], params)
     line = runs.lines(tmp_path / "run")[-1]

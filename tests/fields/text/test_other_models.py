@@ -100,7 +100,7 @@ def test_a_run_evaluates_a_module_without_dropout_and_writes_a_sample(shard, tmp
     experiment = jd.Experiment(
         algorithm=jd.all_reduce(optax.sgd(0.0)), task=task, steps=1, workers=1, writers=()
     )
-    outcome = jd.train(experiment, tmp_path / "run", say=lambda line: None)
+    outcome = jd.train(experiment, tmp_path / "run", log=lambda line: None)
     (held_out,) = task.evaluations["test"].batches()
     assert outcome.last["test/perplexity"] == pytest.approx(
         np.exp(loss_in_numpy(held_out["tokens"])), rel=1e-4

@@ -42,7 +42,7 @@ def site(root, number, algorithm=FEDERATED, *, joint=(), task=(), lines=None, st
     )
     options |= {"steps": steps, "workers": 4, "writers": (), "evaluate_every": 2, "joint": place}
     experiment = jd.Experiment(algorithm=algorithm, task=made, **options)
-    return jd.train(experiment, root / str(number), say=([] if lines is None else lines).append)
+    return jd.train(experiment, root / str(number), log=([] if lines is None else lines).append)
 
 
 def both(function):
@@ -208,7 +208,7 @@ def test_the_security_page_lists_all_that_the_sites_of_a_table_write(tmp_path, m
             algorithm=algorithm, task=task._replace(report=None), steps=2, workers=2, joint=joint
         )
         made = dataclasses.replace(made, writers=(), callbacks=[jd.Callback(look, 1)])
-        outcome = jd.train(made, tmp_path / str(number), say=lambda line: None)
+        outcome = jd.train(made, tmp_path / str(number), log=lambda line: None)
         losses.extend(np.float32(x["loss"]).tobytes() for x in runs.lines(outcome.folder))
 
     monkeypatch.setattr("jaxdist.joint.transport.Transport._remove", lambda *given: None)

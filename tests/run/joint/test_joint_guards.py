@@ -112,7 +112,7 @@ def test_heads_stay_with_their_sites(tmp_path):
             init=lambda key: start, personal=["head"], metadata={"workers": [*"abcd"]}
         )
         jd.train(
-            dataclasses.replace(made, task=task), tmp_path / str(number), say=lambda line: None
+            dataclasses.replace(made, task=task), tmp_path / str(number), log=lambda line: None
         )
 
     joint_jobs.together(lambda: train(0), lambda: train(1))

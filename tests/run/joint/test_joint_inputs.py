@@ -20,7 +20,7 @@ def site(root, number, **fields):
     joint = jd.Joint(root / "joint", site=number, sites=2, deadline_seconds=0)
     made = joint_jobs.experiment(ALGORITHM, steps=PERIOD, joint=joint)
     made = dataclasses.replace(made, task=made.task._replace(**fields))
-    return jd.train(made, root / str(number), say=lambda line: None)
+    return jd.train(made, root / str(number), log=lambda line: None)
 
 
 @pytest.mark.medium

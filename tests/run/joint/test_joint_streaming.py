@@ -85,7 +85,7 @@ def train(tmp_path, made, site, sites=2, lines=None, **options):
         tmp_path / "shared", site=site, sites=sites, deadline_seconds=60 * runs.crowd(), **options
     )
     made = dataclasses.replace(made, joint=joint)
-    return jd.train(made, tmp_path / str(site), say=([] if lines is None else lines).append).params
+    return jd.train(made, tmp_path / str(site), log=([] if lines is None else lines).append).params
 
 
 def assert_models(results, wanted):
@@ -183,7 +183,7 @@ def test_the_ema_and_the_statistics_of_sites_are_those_of_one_launch(tmp_path):
     results = joint_jobs.together(
         *(partial(train, tmp_path, made, i, route="exchange") for i in range(2))
     )
-    assert_models(results, jd.train(made, tmp_path / "alone", say=lambda line: None).params)
+    assert_models(results, jd.train(made, tmp_path / "alone", log=lambda line: None).params)
 
 
 def test_slices_are_chosen_where_they_save_bytes_and_never_for_a_stored_training():

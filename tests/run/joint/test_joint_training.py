@@ -189,7 +189,7 @@ def test_statistics_of_a_model_are_those_of_all_workers(tmp_path, standard_promo
         joint = jd.Joint(tmp_path / "joint", site=job, sites=2, compressor=compressor)
         given = {"steps": 2 * PERIOD, "workers": 4, "writers": (), "joint": joint}
         made = jd.Experiment(algorithm=diloco(), task=task, **given)
-        return jd.train(made, tmp_path / str(job), say=lambda line: None).params
+        return jd.train(made, tmp_path / str(job), log=lambda line: None).params
 
     for params in joint_jobs.together(lambda: trained(0), lambda: trained(1)):
         assert params["stats"] == {"mean": 1.5, "steps": 7}
@@ -219,7 +219,7 @@ def test_workers_of_several_devices_keep_the_parameters_of_the_others(
             execution=jd.Execution(model_axes=axes),
             joint=jd.Joint(tmp_path / "joint", site=job, sites=2, compressor=compressor),
         )
-        params = jd.train(made, tmp_path / str(job), say=lambda line: None).params
+        params = jd.train(made, tmp_path / str(job), log=lambda line: None).params
         return jax.tree.map(np.asarray, params)
 
     whole, spread = joint_jobs.together(lambda: trained(0, ()), lambda: trained(1, (("fsdp", 2),)))

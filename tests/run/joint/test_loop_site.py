@@ -94,7 +94,7 @@ def run(root, number, algorithm=None, *, sites=2, steps=6, joint=(), task=(), **
         joint=jd.Joint(root, site=number, sites=sites, **{"deadline_seconds": 60, **dict(joint)}),
         **more,
     )
-    return jd.train(experiment, root.parent / f"run{number}", say=lambda line: None).params
+    return jd.train(experiment, root.parent / f"run{number}", log=lambda line: None).params
 
 
 def key_file(folder, name="key"):

@@ -30,7 +30,7 @@ def lines_with(aux, folder):
         algorithm=jd.all_reduce(optax.sgd(0.1)), task=task, steps=2, workers=W, writers=()
     )
     messages = []
-    jd.train(experiment, folder, say=messages.append)
+    jd.train(experiment, folder, log=messages.append)
     text = (folder / "metrics.jsonl").read_text("utf-8")
     return [json.loads(line, parse_constant=pytest.fail) for line in text.splitlines()], messages
 

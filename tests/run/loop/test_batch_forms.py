@@ -60,7 +60,7 @@ def run_of(stream, inputs, **options):
 
 
 def loss_after(experiment, folder):
-    return jd.train(experiment, folder, say=lambda line: None).last["loss"]
+    return jd.train(experiment, folder, log=lambda line: None).last["loss"]
 
 
 @pytest.mark.medium
@@ -121,7 +121,7 @@ def test_an_evaluation_takes_and_rejects_the_same_forms(tmp_path):
         )
         experiment = run_of(WithKeys(), lambda batch: batch["x"])
         task = experiment.task._replace(evaluations={"test": made})
-        return jd.train(dataclasses.replace(experiment, task=task), folder, say=lambda line: None)
+        return jd.train(dataclasses.replace(experiment, task=task), folder, log=lambda line: None)
 
     assert "test/sum" in evaluated({"x": X, "key": random.key(0), "no": None}, tmp_path / "a").last
     trainer = jd.execute(jd.all_reduce(optax.sgd(0.1)), lambda p, b, k: (0.0, {}), workers=W)

@@ -34,7 +34,7 @@ def test_the_records_of_a_run_are_the_same_however_many_steps_a_call_takes(made,
     assert usual(made) == 10
     for size in (1, 2, None):
         variant = dataclasses.replace(made, steps_per_call=size)
-        jd.train(variant, tmp_path / str(size), say=lambda line: None)
+        jd.train(variant, tmp_path / str(size), log=lambda line: None)
     lines = [dict(line) for line in runs.recorded(tmp_path / "1")]
     assert [line["step"] for line in lines] == [*range(1, 41)]
     for size in (2, None):
@@ -94,7 +94,7 @@ def test_steps_with_batches_of_other_shapes_run_one_by_one(made, tmp_path):
         1
     ] * 10
     with pytest.warns(UserWarning, match="every new shape compiles the step again"):
-        jd.train(experiment, tmp_path / "run", say=lambda line: None)
+        jd.train(experiment, tmp_path / "run", log=lambda line: None)
     assert [line["step"] for line in runs.lines(tmp_path / "run")] == [*range(1, 41)]
 
 

@@ -47,7 +47,7 @@ def test_a_callback_gets_the_model_every_n_steps_also_after_a_resume(tmp_path):
         jd.Callback(lambda w, step: {"w": w}, 4),
     ]
     for steps in 3, 8:
-        jd.train(experiment(steps, callbacks=callbacks), tmp_path, say=str)
+        jd.train(experiment(steps, callbacks=callbacks), tmp_path, log=str)
     assert seen == [(3, 3), (15, 6)]
     assert {x["step"]: x["callback.w"] for x in stream_metrics(tmp_path) if "callback.w" in x} == {
         4: 6,
@@ -61,7 +61,7 @@ def test_a_callback_gets_the_model_every_n_steps_also_after_a_resume(tmp_path):
 @pytest.mark.parametrize("better", ["lower", "higher"])
 def test_the_best_checkpoint_is_loaded(better, tmp_path):
     keep = jd.checkpoint.Keep(newest=3, best="test/distance")
-    jd.train(experiment(6, better, keep=keep), tmp_path, say=str)
+    jd.train(experiment(6, better, keep=keep), tmp_path, log=str)
     best = jd.load_model(tmp_path, step="best")
     assert (best.step, best.params) == (4, 6)
 
@@ -69,12 +69,12 @@ def test_the_best_checkpoint_is_loaded(better, tmp_path):
 @pytest.mark.slow
 def test_scores_of_an_earlier_evaluation_do_not_compete_and_unsaved_ones_are_named(tmp_path):
     first, lines = experiment(4, keep=jd.checkpoint.Keep(newest=1, best="test/distance")), []
-    jd.train(first, tmp_path, say=lines.append)
+    jd.train(first, tmp_path, log=lines.append)
     farther = jd.tasks.evaluation.mean(
         lambda w, x: {"distance": 100 + w + 0 * x}, X, better="lower"
     )
     task = first.task._replace(evaluations={"test": farther})
-    jd.train(dataclasses.replace(first, task=task, steps=8), tmp_path, say=lines.append)
+    jd.train(dataclasses.replace(first, task=task, steps=8), tmp_path, log=lines.append)
     assert jd.load_model(tmp_path, step="best").step == 6
     assert not [line for line in lines if "keep.best" in line]
     assert "write save_every=2" in unsaved_evaluations(dataclasses.replace(first, save_every=4))
@@ -94,4 +94,4 @@ def test_an_invalid_callback_is_rejected():
 def test_two_callbacks_cannot_share_the_name_of_a_metric(tmp_path):
     callbacks = [jd.Callback(lambda w, step: {"w": w}, 1)] * 2
     with pytest.raises(jd.Refused, match=r"callbacks\[1\] both return the metric 'callback.w'"):
-        jd.train(experiment(1, callbacks=callbacks), tmp_path, say=str)
+        jd.train(experiment(1, callbacks=callbacks), tmp_path, log=str)

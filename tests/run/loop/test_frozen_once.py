@@ -90,7 +90,7 @@ def test_a_sharded_run_evaluates_microbatches_on_its_mesh_with_the_tasks_own_wei
     made = experiment_of(
         test._replace(training_batch_size=8), base=base, samples=samples, execution=how
     )
-    outcome = jd.train(made, tmp_path, say=lambda line: None)
+    outcome = jd.train(made, tmp_path, log=lambda line: None)
     # The checks trace the first batch as it is given. The last microbatch is padded from one row to two.
     assert traces - {(7, ())} == {(4, ("worker",)), (2, ("worker",))}
     for name, head in ("perplexity", outcome.params["head"]), ("perplexity_before", np.ones(6)):
@@ -113,12 +113,12 @@ def test_an_evaluation_without_memory_costs_no_step(tmp_path, monkeypatch):
     with pytest.raises(
         NoMemory, match="step 3 is saved, but its evaluation ran out of memory .*9 GB"
     ):
-        jd.train(made, tmp_path, say=lines.append)
+        jd.train(made, tmp_path, log=lines.append)
     monkeypatch.setattr(memory, "SMALL_BYTES", 0)
     with pytest.raises(NoMemory, match="no step was taken"):
-        jd.train(made, tmp_path, say=lines.append)
+        jd.train(made, tmp_path, log=lines.append)
     has_memory[0] = True
-    assert jd.train(made, tmp_path, say=lines.append).last["step"] == 6
+    assert jd.train(made, tmp_path, log=lines.append).last["step"] == 6
     assert sum(line.startswith("resuming: step 3") for line in lines) == 2
     assert [record["step"] for record in stream_metrics(tmp_path)] == [1, 2, 3, 4, 5, 6]
 
@@ -130,12 +130,12 @@ def test_a_resumed_run_shares_the_tasks_weights_only_if_they_are_the_stored_ones
 ):
     monkeypatch.setattr(memory, "SMALL_BYTES", 0)
     test, seen, lines = perplexity(losses, X, batch_size=16), [], []
-    jd.train(experiment_of(test, steps=2), tmp_path, say=lines.append)
+    jd.train(experiment_of(test, steps=2), tmp_path, log=lines.append)
     base = jnp.asarray(BASE if is_same else BASE + 1)
     longer = experiment_of(
         test, base=base, samples=lambda params, key: seen.append(params["base"]) or {}
     )
-    jd.train(longer, tmp_path, say=lines.append)
+    jd.train(longer, tmp_path, log=lines.append)
     np.testing.assert_array_equal(seen[0], BASE)
     assert (buffers(base)[0] in buffers(seen[0])) == is_same
 
@@ -144,8 +144,8 @@ def test_a_resumed_run_shares_the_tasks_weights_only_if_they_are_the_stored_ones
 def test_a_start_that_saved_no_step_leaves_no_frozen_weights_behind(tmp_path):
     test = perplexity(losses, X, batch_size=16)
     with pytest.raises(FloatingPointError):
-        jd.train(experiment_of(test, base=BASE * 1e30), tmp_path, say=lambda line: None)
-    outcome = jd.train(experiment_of(test), tmp_path, say=lambda line: None)
+        jd.train(experiment_of(test, base=BASE * 1e30), tmp_path, log=lambda line: None)
+    outcome = jd.train(experiment_of(test), tmp_path, log=lambda line: None)
     np.testing.assert_array_equal(outcome.params["base"], BASE)
 
 

@@ -26,10 +26,10 @@ def test_a_large_run_evaluates_like_a_small_one_and_announces_its_memory(tmp_pat
     algorithm = jd.gossip(optax.sgd(0.001), jd.topology.ring(4))
     experiment = jd.Experiment(algorithm=algorithm, task=task, steps=3, workers=4, writers=())
     lines = []
-    small = jd.train(experiment, tmp_path / "small", say=lines.append).last
+    small = jd.train(experiment, tmp_path / "small", log=lines.append).last
     assert not any(line.startswith("memory") for line in lines)
     monkeypatch.setattr(memory, "SMALL_BYTES", 0)
-    large = jd.train(experiment, tmp_path / "large", say=lines.append).last
+    large = jd.train(experiment, tmp_path / "large", log=lines.append).last
     assert small["test/worst_error"] > small["test/error"]
     for name in ("test/error", "test/worst_error", "consensus_distance"):
         assert large[name] == pytest.approx(small[name], rel=1e-6)

@@ -43,7 +43,7 @@ def test_the_rate_of_an_optimizer_is_in_every_record_however_seldom_records_are_
     algorithm = jd.gossip(optimizer, jd.topology.ring(4))
     for every in (1, 5):
         variant = dataclasses.replace(made, algorithm=algorithm, report_every=every)
-        jd.train(variant, tmp_path / str(every), say=lambda line: None)
+        jd.train(variant, tmp_path / str(every), log=lambda line: None)
     assert runs.recorded(tmp_path / "1") == runs.recorded(tmp_path / "5")
     expected = [float(SCHEDULE(step)) for step in range(12)]
     np.testing.assert_allclose(rates(tmp_path / "1"), expected, rtol=1e-6)
@@ -54,7 +54,7 @@ def test_a_schedule_that_is_given_by_name_is_in_every_record(tmp_path, made, sta
     schedules = {"learning_rate": SCHEDULE, "decay": lambda count: 0.5}
     algorithm = jd.gossip(optax.sgd(SCHEDULE), jd.topology.ring(4))
     variant = dataclasses.replace(made, algorithm=algorithm, schedules=schedules, report_every=5)
-    jd.train(variant, tmp_path / "run", say=lambda line: None)
+    jd.train(variant, tmp_path / "run", log=lambda line: None)
     expected = [float(SCHEDULE(step)) for step in range(12)]
     np.testing.assert_allclose(rates(tmp_path / "run"), expected, rtol=1e-6)
     assert {line["decay"] for line in runs.lines(tmp_path / "run")} == {0.5}
@@ -163,7 +163,7 @@ def test_a_trace_of_some_steps_is_kept(tmp_path, made):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(jax.profiler, "start_trace", lambda to: (calls.append("start"), real[0](to)))
         patch.setattr(jax.profiler, "stop_trace", lambda: (calls.append("stop"), real[1]()))
-        jd.train(variant, tmp_path / "run", say=lambda line: None)
+        jd.train(variant, tmp_path / "run", log=lambda line: None)
     assert calls == ["start", "stop"]
     assert len([*(tmp_path / "run" / "profile").rglob("*.xplane.pb")]) == 1
 

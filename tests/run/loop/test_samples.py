@@ -68,7 +68,7 @@ def test_samples_that_cannot_be_saved_fail_no_run_that_is_complete(tmp_path, fau
 
     experiment = dataclasses.replace(made, task=made.task._replace(samples=make))
     for _ in range(2):
-        assert jd.train(experiment, folder, say=messages.append).finished
+        assert jd.train(experiment, folder, log=messages.append).finished
     assert len([line for line in messages if "the samples were not saved: " in line]) == 2
 
 

@@ -41,7 +41,7 @@ def test_a_value_trains_as_its_config_file_does(tmp_path, made):
     config = runs.small(tmp_path)
     given = ["train", config, "--workdir", str(tmp_path / "file"), "--steps", str(STEPS)]
     assert main.main(given) == 0
-    outcome = jd.train(made(), tmp_path / "cell", say=quiet)
+    outcome = jd.train(made(), tmp_path / "cell", log=quiet)
     assert runs.recorded(tmp_path / "cell") == runs.recorded(tmp_path / "file")
     assert (outcome.step, outcome.finished) == (STEPS, True)
     assert outcome.last["test/accuracy"] == runs.lines(tmp_path / "file")[-1]["test/accuracy"]
@@ -52,7 +52,7 @@ def test_a_value_trains_as_its_config_file_does(tmp_path, made):
 
 @pytest.mark.medium
 def test_a_run_that_a_mistake_has_ended_resumes_with_the_same_command(tmp_path, made):
-    jd.train(made(), tmp_path / "whole", say=quiet)
+    jd.train(made(), tmp_path / "whole", log=quiet)
     experiment = made()
 
     class Failing:
@@ -65,14 +65,14 @@ def test_a_run_that_a_mistake_has_ended_resumes_with_the_same_command(tmp_path, 
 
     failing = experiment.task._replace(stream=Failing())
     with pytest.raises(KeyError, match="mine"):
-        jd.train(dataclasses.replace(experiment, task=failing), tmp_path / "cut", say=quiet)
+        jd.train(dataclasses.replace(experiment, task=failing), tmp_path / "cut", log=quiet)
     messages = []
-    outcome = jd.train(experiment, tmp_path / "cut", say=messages.append)
+    outcome = jd.train(experiment, tmp_path / "cut", log=messages.append)
     assert any("resuming: step 7 of 12" in line for line in messages), messages
     assert outcome.finished
     assert runs.recorded(tmp_path / "cut") == runs.recorded(tmp_path / "whole")
     # A cell that is run once more has nothing to do.
-    assert jd.train(experiment, tmp_path / "cut", say=quiet) == outcome
+    assert jd.train(experiment, tmp_path / "cut", log=quiet) == outcome
 
 
 def of_three(experiment):
@@ -116,7 +116,7 @@ OTHERS = {
 def begun(tmp_path_factory, made):
     """A folder with a run of jd.train in it."""
     folder = tmp_path_factory.mktemp("begun")
-    jd.train(made(), folder / "run", say=quiet)
+    jd.train(made(), folder / "run", log=quiet)
     return folder
 
 
@@ -125,14 +125,14 @@ def test_a_folder_with_another_experiment_is_rejected_by_name(begun, name, made)
     change, message = OTHERS[name]
     before = (begun / "run" / "experiment.json").read_bytes()
     with pytest.raises(jd.Refused, match=re.escape(message)):
-        jd.train(change(made()), begun / "run", say=quiet)
+        jd.train(change(made()), begun / "run", log=quiet)
     assert (begun / "run" / "experiment.json").read_bytes() == before
 
 
 @pytest.mark.medium
 def test_monitoring_options_may_change(begun, made):
     other = dataclasses.replace(made(), save_every=3, report_every=2)
-    assert jd.train(other, begun / "run", say=quiet).finished
+    assert jd.train(other, begun / "run", log=quiet).finished
 
 
 def test_a_checkpoint_records_its_method_and_the_version_that_wrote_it(begun):
@@ -161,9 +161,9 @@ def test_a_field_that_an_old_record_lacks_has_its_default(begun, tmp_path, made,
     (folder / "experiment.json").write_text(json.dumps(record))
     if refused:
         with pytest.raises(jd.Refused, match=refused):
-            jd.train(made(), folder, say=quiet)
+            jd.train(made(), folder, log=quiet)
     else:
-        assert jd.train(made(), folder, say=quiet).finished
+        assert jd.train(made(), folder, log=quiet).finished
 
 
 @pytest.mark.medium
@@ -171,7 +171,7 @@ def test_a_notebook_shows_the_metrics_of_the_run(begun, made, monkeypatch):
     drawn = []
     save = Figure.savefig
     monkeypatch.setattr(Figure, "savefig", lambda f, *a, **k: (drawn.append(f), save(f, *a, **k)))
-    picture = jd.train(made(), begun / "run", say=quiet)._repr_png_()
+    picture = jd.train(made(), begun / "run", log=quiet)._repr_png_()
     assert Image.open(io.BytesIO(picture)).size == (1176, 438)
     assert drawn[0].get_suptitle() == "run"
     losses, accuracies = (axes.lines[0].get_ydata().tolist() for axes in drawn[0].axes)
@@ -205,7 +205,7 @@ def test_a_file_and_a_value_are_not_taken_for_each_other(begun, tmp_path, made, 
     assert "holds a run of jd.train" in capsys.readouterr().err
     assert main.main(["train", config, "--workdir", str(tmp_path / "run"), "--steps", "2"]) == 0
     with pytest.raises(jd.Refused, match=r"holds a run of .*small\.py"):
-        jd.train(made(), tmp_path / "run", say=quiet)
+        jd.train(made(), tmp_path / "run", log=quiet)
 
 
 @pytest.mark.medium
@@ -237,7 +237,7 @@ def test_the_status_of_a_script_is_read_from_its_lock_and_metrics(begun, capsys)
 def test_a_thread_that_is_not_the_main_one_trains_too(tmp_path, made):
     ends = []
     thread = threading.Thread(
-        target=lambda: ends.append(jd.train(made(), tmp_path / "run", say=quiet))
+        target=lambda: ends.append(jd.train(made(), tmp_path / "run", log=quiet))
     )
     thread.start()
     thread.join()

@@ -169,7 +169,7 @@ def scripted(*, rate=0.1, steps=2, seed=0):
 def test_a_script_resumes_with_another_rate_and_records_it(tmp_path):
     def changes(**keywords):
         lines = []
-        jd.train(scripted(**keywords), tmp_path, say=lines.append)
+        jd.train(scripted(**keywords), tmp_path, log=lines.append)
         return [line for line in lines if line.startswith("changed")]
 
     assert changes() == []
@@ -193,7 +193,7 @@ def test_a_script_resumes_with_another_rate_and_records_it(tmp_path):
 
 
 def test_a_sweep_of_a_script_rejects_runs_of_other_code(tmp_path):
-    jd.sweep(scripted, tmp_path, seeds=1, say=lambda line: None)
+    jd.sweep(scripted, tmp_path, seeds=1, log=lambda line: None)
     with pytest.raises(jd.Refused, match=r"0\.1 then, 0\.2 now"):
         jd.sweep(lambda seed: scripted(rate=0.2, seed=seed), tmp_path, seeds=2)
 

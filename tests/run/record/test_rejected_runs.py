@@ -62,19 +62,19 @@ def made(tmp_path_factory):
 )
 def test_a_resumed_run_that_is_rejected_leaves_all_as_it_was(tmp_path, made, spoil, reason):
     folder, task = tmp_path / "run", made.task
-    jd.train(made, folder, say=lambda line: None)
+    jd.train(made, folder, log=lambda line: None)
     # It would go on at 14, set step 16 aside, and drop the lines after 14.
     (folder / "checkpoints" / "16" / "about" / "metadata").write_text("damaged")
     before = files(folder)
     with pytest.raises(jd.Refused, match=reason):
-        jd.train(dataclasses.replace(made, task=spoil(task)), folder, say=lambda line: None)
+        jd.train(dataclasses.replace(made, task=spoil(task)), folder, log=lambda line: None)
     assert files(folder) == before
 
 
 def test_a_new_run_that_is_rejected_leaves_nothing(tmp_path, made):
     task = without_a_loss(made.task)
     with pytest.raises(jd.Refused):
-        jd.train(dataclasses.replace(made, task=task), tmp_path / "run", say=lambda line: None)
+        jd.train(dataclasses.replace(made, task=task), tmp_path / "run", log=lambda line: None)
     assert not files(tmp_path)
 
 
@@ -112,5 +112,5 @@ def test_a_loss_without_a_gradient_leaves_nothing(tmp_path, made):
 
     endless = dataclasses.replace(made, save_every=10, task=made.task._replace(loss_fn=loss_fn))
     with pytest.raises(ValueError, match="while_loop"):
-        jd.train(endless, tmp_path / "run", say=lambda line: None)
+        jd.train(endless, tmp_path / "run", log=lambda line: None)
     assert not (tmp_path / "run" / "experiment.json").exists()

@@ -63,9 +63,9 @@ def test_a_schedule_that_depends_on_the_steps_is_named(shell, tmp_path, standard
 
 def test_a_script_resumes_with_more_steps(tmp_path):
     experiment, lines = runpy.run_path(runs.small(tmp_path))["experiment"](steps=3), []
-    jd.train(experiment, tmp_path / "run", say=lines.append)
+    jd.train(experiment, tmp_path / "run", log=lines.append)
     longer = dataclasses.replace(experiment, steps=5)
-    assert jd.train(longer, tmp_path / "run", say=lines.append).step == 5
+    assert jd.train(longer, tmp_path / "run", log=lines.append).step == 5
     assert [line["step"] for line in runs.lines(tmp_path / "run")] == [1, 2, 3, 4, 5]
     assert any("extended from 3 to 5 steps" in line and "schedule" in line for line in lines)
 

@@ -88,7 +88,7 @@ def test_a_sweep_over_functions_trains_each_run_once(tmp_path):
         lines = []
         optimizers = [optax.sgd(0.1), optax.sgd(0.2)]
         given = {"scale": [lambda loss: 2 * loss], "optimizer": optimizers}
-        assert jd.sweep(small, tmp_path / "sweep", values=given, say=lines.append).finished
+        assert jd.sweep(small, tmp_path / "sweep", values=given, log=lines.append).finished
         return lines
 
     assert not any("complete already" in line for line in sweep_again())
@@ -107,6 +107,6 @@ def test_progress_is_logged_before_the_first_experiment_is_made_and_more_while_t
         return small(scale=lambda loss: loss, optimizer=optax.sgd(0.1), seed=seed)
 
     with pytest.raises(jd.Refused, match="enough"):
-        jd.sweep(build, tmp_path / "sweep", seeds=3, say=events.append)
+        jd.sweep(build, tmp_path / "sweep", seeds=3, log=events.append)
     line = "making the experiment of each run: {} of 3"
     assert events == [line.format(0), 0, 1, line.format(2), 2]

@@ -27,7 +27,7 @@ def experiment(*, learning_rate=0.1, workers=2, seed=0):
 def test_runs_are_grouped_by_their_values_and_a_finished_sweep_trains_nothing(tmp_path):
     def sweep(log):
         return jd.sweep(
-            experiment, tmp_path, values={"learning_rate": [0.1, 0.2]}, seeds=2, say=log
+            experiment, tmp_path, values={"learning_rate": [0.1, 0.2]}, seeds=2, log=log
         )
 
     first = sweep(lambda line: None)

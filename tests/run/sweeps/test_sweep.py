@@ -89,11 +89,11 @@ def test_the_command_trains_compares_and_repeats_nothing(tmp_path, capsys):
 
 STUDY = """
 import jaxdist as jd
-from {module} import inner
+from {module} import make
 RATES = {{"low": 0.01}}
 def experiment(*, rate: str = "low", seed: int = 0) -> jd.Experiment:
     task = jd.tasks.digits(2, batch_size=4, seed=seed)
-    return jd.Experiment(algorithm=jd.all_reduce(inner(RATES[rate])), task=task, steps=2, workers=2, seed=seed)
+    return jd.Experiment(algorithm=jd.all_reduce(make(RATES[rate])), task=task, steps=2, workers=2, seed=seed)
 """
 
 
@@ -101,7 +101,7 @@ def experiment(*, rate: str = "low", seed: int = 0) -> jd.Experiment:
 def test_seeds_of_different_code_are_not_averaged(tmp_path, capsys, standard_promotion):
     """A new comment or entry of a dictionary changes nothing."""
     module, study = tmp_path / "rule_of_a_study.py", tmp_path / "study.py"
-    module.write_text("from optax import sgd as inner\n")
+    module.write_text("from optax import sgd as make\n")
     study.write_text(STUDY.format(module=module.stem))
 
     def swept(seeds, code=0):
@@ -111,10 +111,10 @@ def test_seeds_of_different_code_are_not_averaged(tmp_path, capsys, standard_pro
         return capsys.readouterr()[bool(code)]
 
     assert "changed" not in swept(1)
-    module.write_text("from optax import sgd as inner  # the best\n")
+    module.write_text("from optax import sgd as make  # the best\n")
     study.write_text(study.read_text().replace("0.01}", '0.01, "high": 1.0}'))
     assert "changed" not in swept(1)
-    module.write_text("from optax import adam as inner\n")
+    module.write_text("from optax import adam as make\n")
     assert "module rule_of_a_study has changed" in swept(2, code=2)
     assert not (tmp_path / "runs/seed=1").exists()
 
@@ -141,7 +141,7 @@ def test_a_run_that_has_diverged_is_not_the_best(tmp_path, capsys, extra):
     study = tmp_path / "study.py"
     study.write_text(
         STUDY.format(module="optax")
-        .replace("import inner", "import sgd as inner")
+        .replace("import make", "import sgd as inner")
         .replace("0.01}", '0.01, "inf": 1e38, "high": 0.1}')
         .replace("steps=2", "steps=4, evaluate_every=1")
     )

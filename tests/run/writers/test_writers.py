@@ -150,7 +150,7 @@ def test_a_config_adds_a_writer_of_its_own(tmp_path):
         )
 
     made = read(runs.small(tmp_path), keywords={"steps": 9}).experiment
-    jd.train(dataclasses.replace(made, writers=(mine,)), tmp_path / "run", say=lambda line: None)
+    jd.train(dataclasses.replace(made, writers=(mine,)), tmp_path / "run", log=lambda line: None)
     # Each sync comes before the checkpoint of that step.
     first = (tmp_path / "run", 0, 9, 9)
     assert took == [first, 1, 2, 3, 4, 5, 6, 7, False, 8, 9, False]
@@ -492,5 +492,5 @@ def cut_and_go_on(folder, writer):
 
     cut = dataclasses.replace(made, task=made.task._replace(stream=Failing()))
     with pytest.raises(KeyError, match="mine"):
-        jd.train(cut, folder / "run", say=lambda line: None)
-    assert jd.train(made, folder / "run", say=lambda line: None).finished
+        jd.train(cut, folder / "run", log=lambda line: None)
+    assert jd.train(made, folder / "run", log=lambda line: None).finished
