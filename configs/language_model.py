@@ -333,9 +333,11 @@ def given(options: dict[str, bool]) -> list[str]:
 def reject_unused(method: Method, diloco_options: list[str], streaming: list[str]) -> None:
     """Rejects the options that the user has given and that the method would ignore."""
     if diloco_options and not method.endswith("diloco"):
-        raise jd.Refused(f"{diloco_options[0]} is not for {method}: write --algorithm diloco")
+        raise jd.Refused(f"{diloco_options[0]} is for DiLoCo, not {method}: use --algorithm diloco")
     if streaming and method != "streaming_diloco":
-        raise jd.Refused(f"{streaming[0]} needs streaming: write --algorithm streaming_diloco")
+        raise jd.Refused(
+            f"{streaming[0]} is for streaming DiLoCo: use --algorithm streaming_diloco"
+        )
 
 
 def check_lora(rank: int, adapter: str | None, options: list[str], *, is_random: bool) -> None:
