@@ -32,8 +32,7 @@ def run(
     from jaxdist.run import data_summary, experiment
     from jaxdist.run.checks.task import check_next_step, check_start
     from jaxdist.run.config import config_file
-    from jaxdist.run.identity import changed_runs
-    from jaxdist.run.record import run_folder
+    from jaxdist.run.identity import changed_runs, options
 
     made = config_file.read(config, arguments)
     made = config_file.with_inputs_of(made, workdir) if workdir else made
@@ -46,9 +45,7 @@ def run(
         check_next_step(batch, trainer, state)
         trainer.compiled.lower(state, trainer.put_batch(batch))
         if workdir:
-            record = run_folder.check(
-                workdir, **{**config_file.record_fields(made), "modules": None}
-            )
+            record = options.checked_record(made, workdir)
             changed_runs.compare_in_all_processes(made, workdir, record, checked, has_begun=True)
     for name, value in made.keywords.items():
         printing.row(name, value)

@@ -1,4 +1,4 @@
-"""Rejects a site whose experiment or model differs from that of the other sites in the folder."""
+"""Stores the record of a cross-site training, and remembers which runs belong to it."""
 
 import base64
 import contextlib
@@ -26,17 +26,6 @@ LATE_RECORD, WORKERS = "experiment.json", "workers"
 # `FORMAT` is the format of its messages; without it, messages may be checkpoints. With a key, `SEALED` holds
 # all other fields, encrypted.
 TRAINING, FORMAT, SEALED = "training", "format", "sealed"
-# The number of steps may grow. The facts with these two prefixes may depend on it, through a schedule. A
-# formula is stored as a digest.
-STEPS, NUMBERS, FORMULA = (
-    "steps",
-    "numbers in the optimizers",
-    "another formula or hyperparameter in the ",
-)
-# The prefix of the entries of `Task.meaning`, which every site must have.
-MEANING = "the task's "
-# The sites of a training may change these facts, the first for example when one of them is gone for good.
-MINIMUM, BEST = CHANGEABLE = "min_sites", "keep.best"
 
 
 def read(folder: Path, name: str = RECORD) -> dict[str, Any]:
@@ -75,12 +64,13 @@ def opened(root: Path, key: bytes | None) -> tuple[Shared, dict[str, Any]]:
             f"{problem if key else f'{root / name} was altered'}: use the key of the other sites, copy "
             f"{RECORD} back from the run of one, or choose another folder"
         )
-    if _is_of_loop(facts) and isinstance(late := shared.read_json(LATE_RECORD), dict):
+    if is_of_loop(facts) and isinstance(late := shared.read_json(LATE_RECORD), dict):
         facts = late | facts
     return shared, facts
 
 
-def _is_of_loop(facts: Mapping[str, Any]) -> bool:
+def is_of_loop(facts: Mapping[str, Any]) -> bool:
+    """Whether these are the facts of a `jd.Site`."""
     return "algorithm" in facts and WORKERS not in facts
 
 
@@ -128,126 +118,19 @@ def _text(shared: Shared, facts: Mapping[str, Any], name: str = RECORD) -> str:
     return json.dumps({**plain, SEALED: base64.b64encode(sealed).decode()})
 
 
-def check(
-    root: Path, facts: dict[str, Any], *, key: bytes | None = None, may_extend: bool = False
-) -> dict[str, Any]:
-    """Compares an experiment with that of the other sites; changes nothing.
-
-    Args:
-      root: the folder that the sites share.
-      facts: the values that must be equal at all sites, as JSON. Facts that the record lacks are not
-        compared, except for the entries of `Task.meaning`.
-      key: the key that the sites share, or None.
-      may_extend: whether this site may have more steps, because it belongs to the training already.
-
-    Returns:
-      The facts of the training; empty if there is none.
-
-    Raises:
-      Refused: the other sites train another experiment; the message names the differences.
-
-    Example:
-      >>> import tempfile
-      >>> folder = tempfile.TemporaryDirectory()
-      >>> _ = record(Path(folder.name), {"steps": 100})
-      >>> check(Path(folder.name), {"steps": 200})
-      Traceback (most recent call last):
-      jaxdist.Refused: the other sites in ... train another experiment (steps=100 there and 200 here): ...
-      >>> folder.cleanup()
-    """
-    shared, known = opened(root, key)
-    compared = _of_any_length(known) if may_extend and _is_longer(facts, known) else known
-    names = [x for x in facts if x in compared and not _is_same(compared[x], facts[x])]
-    names = [x for x in names if not (may_extend and x in CHANGEABLE)]
-    if may_extend and STEPS in names:
-        raise Refused(
-            f"the training in {root} has {known[STEPS]:,} steps now, and this site {facts[STEPS]:,}: write "
-            f"steps={known[STEPS]}"
-        )
-    if names:
-        differing = ", ".join(_difference(x, known[x], facts[x]) for x in names[:5])
-        more = f", and {len(names) - 5} more" if len(names) > 5 else ""
-        raise Refused(
-            f"the other sites in {root} train another experiment ({differing}{more}): start all sites from "
-            "the same config, or choose another folder"
-        )
-    # Earlier releases recorded no meaning, and a training that has only a name has no facts yet.
-    if "jobs" in known and not (shared.has_checkpoints or _is_of_loop(facts)):
-        _check_declared(root, known, facts)
-    return known
-
-
-def _check_declared(root: Path, known: Mapping[str, Any], facts: Mapping[str, Any]) -> None:
-    """Rejects an entry of `Task.meaning` that only one side has, because it cannot be compared."""
-    sides = (
-        ("only the other sites declare", known, facts),
-        ("only this site declares", facts, known),
-    )
-    problems = []
-    for side, mine, other in sides[: 1 if _is_of_loop(known) else 2]:
-        if names := [x[len(MEANING) :] for x in mine if x.startswith(MEANING) and x not in other]:
-            problems.append(f"{side} {', '.join(names[:5])}{' and more' * (len(names) > 5)}")
-    if problems:
-        raise Refused(
-            f"the meaning of the task cannot be compared with that in {root} ({'; '.join(problems)}): write "
-            "the same names in Task.meaning at all sites"
-        )
-
-
-def _difference(name: str, then: Any, now: Any) -> str:
-    if name.startswith(FORMULA):
-        return name.partition(",")[0]
-    return f"{'sites' if name == 'jobs' else name}={then!r} there and {now!r} here"
-
-
-def _is_same(then: Any, now: Any) -> bool:
-    """Compares two facts. Release 0.2.0 recorded NaN among the constants, which left them unsorted."""
-    if (
-        isinstance(then, list)
-        and isinstance(now, list)
-        and all(isinstance(x, float) for x in then + now)
-    ):
-        return {x for x in then if x == x} == {x for x in now if x == x}
-    return then == now
-
-
-def _is_longer(facts: Mapping[str, Any], known: Mapping[str, Any]) -> bool:
-    return STEPS in known and facts.get(STEPS, 0) > known[STEPS]
-
-
-def _of_any_length(known: Mapping[str, Any]) -> dict[str, Any]:
-    return {
-        name: x
-        for name, x in known.items()
-        if name != STEPS and not name.startswith((NUMBERS, FORMULA))
-    }
-
-
-def record(
-    root: Path,
-    facts: dict[str, Any],
-    *,
-    more: dict[str, Any] | None = None,
-    key: bytes | None = None,
-    may_extend: bool = False,
-) -> dict[str, Any]:
-    """Writes the record, with `more` facts, if there is none yet or this site extends the training."""
+def create(root: Path, key: bytes | None, facts: Mapping[str, Any]) -> None:
+    """Writes the record, unless another site has done so."""
     if not read(root):
-        paths.create(root / RECORD, _text(begin(root, key), {**facts, **(more or {})}))
-    known = check(root, facts, key=key, may_extend=may_extend)
-    if _is_of_loop(known) and WORKERS in facts:
-        opened(root, key)[0].create_json(LATE_RECORD, {**facts, **(more or {})})
-        known = check(root, facts, key=key, may_extend=may_extend)
-    new = known | {x: facts[x] for x in CHANGEABLE if x in facts and x in known}
-    if _is_longer(facts, known):
-        new = _of_any_length(known) | facts
-    if may_extend and json.dumps(new) != json.dumps(known):
-        # On a disk, sites that write at the same time must not share a temporary file.
-        draft = root / (RECORD if paths.is_remote(root) else f"{RECORD}.{secrets.token_hex(8)}")
-        paths.write(draft, _text(opened(root, key)[0], new))
-        if draft.name != RECORD:
-            draft.replace(root / RECORD)
-    return new
+        paths.create(root / RECORD, _text(begin(root, key), facts))
+
+
+def replace(root: Path, key: bytes | None, facts: Mapping[str, Any]) -> None:
+    """Replaces the facts of the record."""
+    # On a disk, sites that write at the same time must not share a temporary file.
+    draft = root / (RECORD if paths.is_remote(root) else f"{RECORD}.{secrets.token_hex(8)}")
+    paths.write(draft, _text(opened(root, key)[0], facts))
+    if draft.name != RECORD:
+        draft.replace(root / RECORD)
 
 
 def belongs(root: Path, run: Path) -> bool:

@@ -4,6 +4,8 @@ Without a barrier, a compiled program that only one process starts would communi
 of the others, or wait forever.
 """
 
+import contextlib
+from collections.abc import Iterator
 from pathlib import Path
 
 from jaxdist import error_texts
@@ -58,9 +60,15 @@ def check_same_step(step: int) -> None:
         )
 
 
-def refuse_everywhere(name: str, refused: Refused | None) -> None:
-    """Raises the same error in all processes if any of them has one."""
-    if coordinator.rank_and_size()[1] == 1 and refused:
-        raise refused
-    if reasons := [*filter(None, coordinator.all_gather_json(name, refused and str(refused)))]:
+@contextlib.contextmanager
+def refusing_together(name: str) -> Iterator[None]:
+    """Raises the same `Refused` in all processes if the block raises one in any of them."""
+    reason = None
+    try:
+        yield
+    except Refused as error:
+        if coordinator.rank_and_size()[1] == 1:
+            raise
+        reason = str(error)
+    if reasons := [*filter(None, coordinator.all_gather_json(name, reason))]:
         raise Refused(reasons[0])

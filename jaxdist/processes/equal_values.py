@@ -36,16 +36,15 @@ def check_close(name: str, tree: PyTree) -> None:
         for path, x in jax.tree_util.tree_leaves_with_path(tree)
         if getattr(x, "is_fully_addressable", True)
     }
-    first, refused = coordinator.broadcast_json(f"numbers of {name}", mine, seconds=DAY), None
-    for leaf in {**first, **mine}:
-        if differ := _first_difference(mine.get(leaf), first.get(leaf)):
-            refused = Refused(
-                f"{leaf} holds {differ[0]} in process {process} and {differ[1]} in process 0: expected the "
-                "same in every process; draw it with the same seed, as jax.random.key(0) or "
-                "np.random.default_rng(0), or read it from the same file"
-            )
-            break
-    barriers.refuse_everywhere(f"refused {name}", refused)
+    first = coordinator.broadcast_json(f"numbers of {name}", mine, seconds=DAY)
+    with barriers.refusing_together(f"refused {name}"):
+        for leaf in {**first, **mine}:
+            if differ := _first_difference(mine.get(leaf), first.get(leaf)):
+                raise Refused(
+                    f"{leaf} holds {differ[0]} in process {process} and {differ[1]} in process 0: expected "
+                    "the same in every process; draw it with the same seed, as jax.random.key(0) or "
+                    "np.random.default_rng(0), or read it from the same file"
+                )
 
 
 def digest(tree: PyTree) -> str:

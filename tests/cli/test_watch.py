@@ -16,6 +16,7 @@ import runs
 from jaxdist.cli import main, watch
 from jaxdist.errors import Refused
 from jaxdist.joint import agreement, rounds, sealing
+from jaxdist.run.identity import sites as site_identity
 from jaxdist.run.reports import live_page, progress, tail_metrics
 from jaxdist.run.reports.comparison import Run
 from jaxdist.storage import file_lock
@@ -333,7 +334,7 @@ def test_the_page_has_the_table_of_sealed_sites_after_their_end(tmp_path, monkey
     write(run, 1)
     key_file.write_text(sealing.new_key())
     key = sealing.read_key(key_file)
-    agreement.record(root, {"jobs": 2}, key=key)
+    site_identity.record(root, {"jobs": 2}, key=key)
     agreement.join(root, run, taken=0, version="", key_file=key_file)
     sums = [rounds.Totals(40, 40, 0, 0, 100 * x, 100 * x, x, x, x) for x in (30, 10)]
     rounds.decide(agreement.opened(root, key)[0], 40, rounds.Round([0, 1], totals=sums, summed=40))

@@ -12,6 +12,7 @@ import jaxdist as jd
 from jaxdist.cli.main import main
 from jaxdist.joint import agreement, messages, pieces, rounds, sealing
 from jaxdist.joint.shared_folder import Shared
+from jaxdist.run.identity import sites as site_identity
 from jaxdist.storage import paths
 
 KEY, OTHER_KEY = bytes(range(32)), bytes(32)
@@ -81,13 +82,13 @@ def test_a_sealed_message_is_valid_only_as_and_where_it_was_written(tmp_path, ch
 
 @pytest.mark.parametrize("key", [KEY, None])
 def test_no_copy_or_deletion_turns_off_the_comparison_of_sites(tmp_path, key):
-    agreement.record(tmp_path, {"steps": 1}, key=key)
+    site_identity.record(tmp_path, {"steps": 1}, key=key)
     shared, record = agreement.opened(tmp_path, key)[0], tmp_path / agreement.RECORD
     # The second is the early record as release 0.3.0 sealed it.
     for early in ((tmp_path / agreement.EARLY_RECORD).read_text(), agreement._text(shared, {})):
         record.write_text(early)
         with pytest.raises(jd.Refused, match=r"joint\.json was altered"):
-            agreement.check(tmp_path, {"steps": 2}, key=key)
+            site_identity.check(tmp_path, {"steps": 2}, key=key)
         record.rename(tmp_path / agreement.EARLY_RECORD)
         assert agreement.opened(tmp_path, key)[0] == shared
     rounds.decide(shared, 1, rounds.Round([0]))
@@ -96,7 +97,7 @@ def test_no_copy_or_deletion_turns_off_the_comparison_of_sites(tmp_path, key):
 
 
 def test_a_sealed_training_reads_no_plain_checkpoint_round_or_record(tmp_path):
-    agreement.record(tmp_path, {"steps": 1}, key=KEY)
+    site_identity.record(tmp_path, {"steps": 1}, key=KEY)
     stored = agreement.read(tmp_path)
     del stored[agreement.FORMAT]
     (tmp_path / agreement.RECORD).write_text(str(stored).replace("'", '"'))
@@ -118,9 +119,9 @@ def test_a_sealed_training_reads_no_plain_checkpoint_round_or_record(tmp_path):
     ],
 )
 def test_all_sites_need_the_key_of_the_first(tmp_path, first, second, words):
-    agreement.record(tmp_path, {"steps": 1}, key=first)
+    site_identity.record(tmp_path, {"steps": 1}, key=first)
     with pytest.raises(jd.Refused, match=words):
-        agreement.check(tmp_path, {"steps": 1}, key=second)
+        site_identity.check(tmp_path, {"steps": 1}, key=second)
 
 
 def test_a_new_key_is_private_and_is_read_as_people_pass_it_on(tmp_path, monkeypatch, capsys):

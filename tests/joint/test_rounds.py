@@ -10,6 +10,7 @@ from jaxdist.errors import NoRoom, Refused
 from jaxdist.joint import agreement, rounds, transport
 from jaxdist.joint.settings import Joint
 from jaxdist.joint.shared_folder import Shared
+from jaxdist.run.identity import sites as site_identity
 from jaxdist.storage import paths, retries, transfers
 
 
@@ -88,9 +89,9 @@ def test_a_damaged_list_of_members_is_rejected(root):
             rounds.read(root, 1)
 
 
-def test_sites_may_extend_a_training_at_the_same_time(tmp_path):
+def test_sites_is_member_a_training_at_the_same_time(tmp_path):
     for steps in range(1, 20):
-        extend = functools.partial(agreement.record, tmp_path, {"steps": steps}, may_extend=True)
+        extend = functools.partial(site_identity.record, tmp_path, {"steps": steps}, is_member=True)
         assert [x["steps"] for x in transfers.together(*[extend] * 4)] == [steps] * 4
 
 
@@ -101,25 +102,25 @@ def test_job_and_jobs_are_other_names_of_site_and_sites():
 
 
 def test_only_a_site_of_the_training_may_change_its_minimum(tmp_path):
-    agreement.record(tmp_path, {"min_sites": 3})
+    site_identity.record(tmp_path, {"min_sites": 3})
     with pytest.raises(Refused, match="min_sites=3 there and 2 here"):
-        agreement.record(tmp_path, {"min_sites": 2})
-    agreement.record(tmp_path, {"min_sites": 2}, may_extend=True)
-    assert agreement.check(tmp_path, {"min_sites": 2})["min_sites"] == 2
+        site_identity.record(tmp_path, {"min_sites": 2})
+    site_identity.record(tmp_path, {"min_sites": 2}, is_member=True)
+    assert site_identity.check(tmp_path, {"min_sites": 2})["min_sites"] == 2
 
 
 def test_another_experiment_is_rejected_and_changes_nothing(root):
     root, facts = root.root, {"steps": 100, "jobs": 2}
-    assert agreement.check(root, facts) == {}
-    assert agreement.record(root, facts, more={"norm": 1.5})["norm"] == 1.5
-    assert agreement.record(root, facts, more={"norm": 2.5})["norm"] == 1.5
+    assert site_identity.check(root, facts) == {}
+    assert site_identity.record(root, facts | {"norm": 1.5})["norm"] == 1.5
+    assert site_identity.record(root, facts | {"norm": 1.5001})["norm"] == 1.5
     with pytest.raises(Refused, match="sites=2 there and 3 here"):
-        agreement.record(root, {**facts, "jobs": 3})
+        site_identity.record(root, {**facts, "jobs": 3})
     # A later release may compare more.
-    assert agreement.check(root, {**facts, "new": 1}) == agreement.read(root)
+    assert site_identity.check(root, {**facts, "new": 1}) == agreement.read(root)
     paths.write(root / agreement.RECORD, "?")
     with pytest.raises(Refused, match="was not written by jaxdist"):
-        agreement.check(root, facts)
+        site_identity.check(root, facts)
 
 
 @pytest.mark.parametrize(

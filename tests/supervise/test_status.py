@@ -100,10 +100,10 @@ def test_a_plain_run_shows_nothing_of_the_supervised_one_before_it(tmp_path, cap
 def test_supervised_processes_keep_what_they_wrote_before_the_claim(tmp_path, monkeypatch):
     written(tmp_path, {}, {"phase": "init"})
     monkeypatch.setenv(protocol.ERRORS_FOLDER, str(tmp_path))
-    run_folder.write_record(tmp_path, config="a.py", keywords={}, source="")
+    run_folder.write_record(tmp_path, {"keywords": {}, "source": ""}, before={}, renewed={})
     assert len(heartbeats.read(tmp_path)) == 2
     monkeypatch.delenv(protocol.ERRORS_FOLDER)
-    run_folder.write_record(tmp_path, config="a.py", keywords={}, source="")
+    run_folder.write_record(tmp_path, {"keywords": {}, "source": ""}, before={}, renewed={})
     assert not heartbeats.read(tmp_path)
 
 

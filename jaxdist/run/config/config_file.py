@@ -2,6 +2,7 @@
 
 import contextlib
 import math
+import os
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -14,12 +15,11 @@ from jaxdist.run.experiment import Experiment
 from jaxdist.run.record import (
     config_dependencies,
     config_diff,
-    extend_run,
     provenance,
     run_folder,
     unsigned_records,
 )
-from jaxdist.run.record.as_json import as_json, with_defaults
+from jaxdist.run.record.as_json import as_json
 from jaxdist.storage import home, paths
 from jaxdist.type_aliases import Log
 
@@ -30,11 +30,10 @@ class Config(NamedTuple):
     Attributes:
       experiment: the result of the config's function.
       keywords: all options of the config with their values, including defaults, as JSON.
-      source: the text of the file; empty if there is no file, see `jaxdist/run/entry/script.py`.
+      source: the text of the file; empty if there is no file, see `jaxdist/run/identity/options.py`.
       path: the path of the file.
       modules: checksums of imported modules (`provenance.modules`) and of the files that the config reads.
       arguments: the command line of the options, from which they can be parsed again with their types.
-      renewed: converts the recorded options of an earlier release.
       function: the function of the file, whose parameters are the flags; None if there is no file.
       stop: the stopping criterion as the user wrote it. A sweep may add another one to `experiment.stop`.
     """
@@ -45,7 +44,6 @@ class Config(NamedTuple):
     path: Path | None
     modules: dict[str, str]
     arguments: tuple[str, ...] = ()
-    renewed: Callable[[dict[str, Any]], dict[str, Any]] = dict
     function: Callable[..., Any] | None = None
     stop: Any = None
 
@@ -56,41 +54,15 @@ def naming_flags(config: Config) -> contextlib.AbstractContextManager[None]:
 
 
 def record_fields(config: Config) -> dict[str, Any]:
-    """The part of a config that `run_folder.check` compares with the record of a run."""
+    """What the record of a run stores about its config."""
     return {
+        "config": os.path.abspath(config.path) if config.path else "",
         "keywords": config.keywords,
+        "arguments": [*config.arguments],
+        "steps": config.experiment.steps,
         "source": config.source,
         "modules": config.modules,
-        "config": config.path,
-        "complete": lambda then: with_defaults(
-            config.renewed(then) | _site_options(config) | _extended_steps(config, then),
-            config.experiment,
-            config.keywords,
-        ),
     }
-
-
-def _extended_steps(config: Config, then: dict[str, Any]) -> dict[str, Any]:
-    """Returns `{"steps": n}` if the option `steps` has grown since it was recorded, and otherwise `{}`."""
-    steps = config.experiment.steps
-    is_length = config.keywords.get("steps") == steps
-    return (
-        {"steps": steps}
-        if is_length and extend_run.recorded_steps({"keywords": then}, config.keywords)
-        else {}
-    )
-
-
-def _site_options(config: Config) -> dict[str, Any]:
-    """The options that may change during a run: a site's shared folder, key file, quorum and timing.
-
-    An option counts if it has the name and the value of a field of `jd.Joint`.
-    """
-    joint = config.experiment.joint
-    names = "folder", "deadline_seconds", "quorum", "min_sites", "round_seconds", "key_file"
-    names += "wait_for_restart", "initial_sites"
-    given = {name: as_json(getattr(joint, name, None)) for name in names}
-    return {name: x for name, x in given.items() if joint and config.keywords.get(name) == x}
 
 
 def read(

@@ -1,39 +1,20 @@
 """`jd.train`: trains an experiment that was built in a script or a notebook, without a config file."""
 
 import contextlib
-import dataclasses
 import os
 from collections.abc import Callable
-from typing import Any
 
-import jax
-import jax.numpy as jnp
-
-from jaxdist.adapter.split_model import SplitModel, merge, other_views
 from jaxdist.any_mesh import under_any_mesh
-from jaxdist.data import ProcessLocal
 from jaxdist.errors import Refused
 from jaxdist.processes import barriers, coordinator, signals
-from jaxdist.run.config.config_file import Config, of_this_site
+from jaxdist.run.config.config_file import of_this_site
 from jaxdist.run.entry import train as loop
-from jaxdist.run.experiment import Experiment, model_shapes
+from jaxdist.run.experiment import Experiment
 from jaxdist.run.identity import handshake
+from jaxdist.run.identity.options import as_config
 from jaxdist.run.loop.outcome import Outcome
-from jaxdist.run.record.as_json import as_json, shapes_text
 from jaxdist.storage import home, paths
 from jaxdist.type_aliases import Resume
-
-# Fields that do not affect parameters or metrics: they may differ when a run resumes.
-MONITORING = (
-    "report_every",
-    "save_every",
-    "keep",
-    "writers",
-    "schedules",
-    "profile",
-    "peak_flops",
-    "callbacks",
-)
 
 
 @under_any_mesh
@@ -110,76 +91,3 @@ def train(
             f"stopped after step {outcome.step} of {experiment.steps}: the same call resumes the run"
         )
     return outcome
-
-
-def as_config(experiment: Experiment) -> Config:
-    """Wraps an experiment without a config file in a `Config`."""
-    facts = signature(experiment)
-
-    def renewed(then: dict[str, Any]) -> dict[str, Any]:
-        """Upgrades the facts that earlier releases recorded in another form, if they match this experiment.
-
-        They recorded the hash of the whole first batch, and overlooked plain arrays in NNX modules.
-        """
-        recorded = then.get("parameters", facts["parameters"])
-        if recorded != facts["parameters"] and recorded in _other_descriptions(experiment):
-            then = {**then, "parameters": facts["parameters"]}
-        stream = experiment.task.stream
-        known = then.get("data") == facts["data"] or isinstance(stream, ProcessLocal)
-        if known or then.get("data") != handshake.fingerprint(stream.batch(0)):
-            return then
-        return {**then, "data": facts["data"]}
-
-    return Config(
-        experiment, facts, source="", path=None, modules={}, renewed=renewed, stop=experiment.stop
-    )
-
-
-def _other_descriptions(experiment: Experiment) -> list[str]:
-    """Describes the shapes of a model as they were recorded if its arrays had other roles."""
-    params = model_shapes(experiment)
-    forms: list[Any] = [*other_views(params)]
-    if isinstance(params, SplitModel) and not params.layout.structure.has_cycle:
-        # Release 0.2.0 trained the Python floats of Equinox modules, and each path of a tied array.
-        numbers = jax.tree.map(
-            lambda x: jnp.asarray(x) if isinstance(x, float) else x, merge(params)
-        )
-        forms.append(jax.tree.map(lambda x: x if hasattr(x, "dtype") else None, numbers))
-    return [*map(shapes_text, forms), *_without_plain_arrays(params)]
-
-
-def _without_plain_arrays(params: Any) -> list[str]:
-    """Describes a model's shapes without its plain NNX arrays, in both the split and the merged form."""
-    if not isinstance(params, SplitModel) or not any(x.is_plain for x in params.layout.entries):
-        return []
-    pairs = zip(params.layout.entries, params.arrays, strict=True)
-    rest = params.layout.of([None if entry.is_plain else x for entry, x in pairs])
-    return [
-        shapes_text(rest),
-        *([] if params.layout.structure.has_cycle else [shapes_text(merge(rest))]),
-    ]
-
-
-def signature(experiment: Experiment) -> dict[str, Any]:
-    """The recorded description of an experiment, as JSON; functions are represented by their names.
-
-    >>> import jaxdist as jd, optax
-    >>> task = jd.tasks.digits(4)
-    >>> rule = jd.local_sgd(optax.sgd(0.1), period=8)
-    >>> facts = signature(jd.Experiment(algorithm=rule, task=task, steps=9, workers=4))
-    >>> facts["algorithm"], facts["steps"], facts["evaluations"]
-    ('local_sgd', 9, ['test'])
-    """
-    task = experiment.task
-    names = [field.name for field in dataclasses.fields(experiment)]
-    left = [name for name in names if name not in ("algorithm", "task", "joint", *MONITORING)]
-    joint = experiment.joint
-    return {
-        "algorithm": experiment.algorithm.name,
-        **{name: as_json(getattr(experiment, name)) for name in left},
-        "parameters": shapes_text(model_shapes(experiment)),
-        "data": handshake.data_fingerprint(task.stream),
-        "evaluations": [*task.evaluations],
-        # The folder may move, and the deadline may change.
-        "joint": joint and {"job": joint.site, "jobs": joint.sites},
-    }

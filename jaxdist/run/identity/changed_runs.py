@@ -12,7 +12,7 @@ too, because it compares runs with each other.
 
 import itertools
 import math
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -26,7 +26,8 @@ from jaxdist.run.config import config_file
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.experiment import initializer, trainer_of
 from jaxdist.run.identity import fingerprint
-from jaxdist.run.identity.fingerprint import OF_STEPS, Fingerprint
+from jaxdist.run.identity.fingerprint import UNTRACED, Fingerprint
+from jaxdist.run.identity.policies import LONGER, UPGRADED, allows, differences
 from jaxdist.run.record import config_diff, extend_run, provenance, run_folder
 from jaxdist.run.record.run_folder import CHANGES, FINGERPRINT, Record
 from jaxdist.storage import retries
@@ -52,19 +53,12 @@ class Verdict(NamedTuple):
 def compare_in_all_processes(
     config: Config, folder: Path, record: Record, checked: Checked, *, has_begun: bool
 ) -> Verdict:
-    """Runs `compare_with_record` in process 0, which alone has the record.
-
-    All processes raise its error.
-    """
-    verdict, refused = Verdict(), None
-    if coordinator.is_first() and not is_unchanged_restart(config, record):
-        try:
-            now = fingerprint.of(config, checked)
-            verdict = compare_with_record(config, folder, record, now, has_begun=has_begun)
-        except Refused as error:
-            refused = error
-    barriers.refuse_everywhere("fingerprint", refused)
-    return verdict
+    """Runs `compare_with_record` in process 0, which alone has the record; all processes raise its error."""
+    with barriers.refusing_together("fingerprint"):
+        if not coordinator.is_first() or is_unchanged_restart(config, record):
+            return Verdict()
+        now = fingerprint.of(config, checked)
+        return compare_with_record(config, folder, record, now, has_begun=has_begun)
 
 
 def is_unchanged_restart(config: Config, record: Record) -> bool:
@@ -88,7 +82,7 @@ def compare_with_record(
     has_begun: bool = True,
     is_swept: bool = False,
 ) -> Verdict:
-    """Compares an experiment with the record of a run, which `run_folder.check` has accepted.
+    """Compares an experiment with the record of a run, which `checked_record` has accepted.
 
     Args:
       record: the record of the run; empty if the run is new.
@@ -106,28 +100,25 @@ def compare_with_record(
     if not has_begun and is_same_text:
         return Verdict(now, has_new_code=bool(edits))
     is_upgraded = then.get("versions") != now["versions"]
-    parts, is_longer = (
-        fingerprint.differences(then, now),
-        extend_run.recorded_steps(record, config.keywords),
-    )
+    parts = differences("fingerprint", then, now)
+    is_longer = extend_run.recorded_steps(record, config.keywords)
+    of_steps = [x for x in parts if is_longer and allows("fingerprint", x, LONGER)]
     if edits and is_upgraded and config.experiment.joint is not None:
         # A site cannot repeat its losses alone. The shared folder compares its model and its optimizers.
         return Verdict(now, f"the versions and the code ({edits[0]})", has_new_code=True)
     if edits:
         _check_edits(config, folder, record, now, edits, is_swept=is_swept)
-        # A schedule may depend on the number of steps.
-        parts = [x for x in parts if x in OF_STEPS and is_longer]
+        parts = of_steps
     if is_upgraded:
         # Two versions may trace to different jaxprs. Without source code to compare, the constants are the
         # better evidence.
         is_same = (config.source and not is_longer) or then.get("constants") == now["constants"]
         parts = [] if is_same else [x for x in parts if x == "step"]
+    if not is_swept and type(then.get("parameters")) is not type(now["parameters"]):
+        # With fsdp they are traced, and without it sampled. The checkpoint replaces them anyway.
+        parts = [x for x in parts if x != "parameters"]
     parts = _repeatable(config, parts, now)
-    if (
-        is_swept
-        and not is_upgraded
-        and (left := [x for x in parts if x not in OF_STEPS or not is_longer])
-    ):
+    if is_swept and not is_upgraded and (left := [x for x in parts if x not in of_steps]):
         raise Refused(_refusal(folder, fingerprint.described(left, then, now), is_swept=True))
     return Verdict(now, fingerprint.described(parts, then, now), bool(edits))
 
@@ -140,9 +131,7 @@ def renewed_fields(
         return {}
     new: dict[str, Any] = {FINGERPRINT: verdict.fingerprint}
     if verdict.has_new_code:
-        new |= {"source": config.source, "modules": config.modules, "keywords": config.keywords}
-        new |= {"config": str(config.path and config.path.absolute())}
-        new |= {"arguments": [*config.arguments], "steps": config.experiment.steps}
+        new |= config_file.record_fields(config)
     if verdict.changed:
         change = {"step": begin, "changed": verdict.changed}
         new[CHANGES] = [*run_folder.recorded_changes(record), change]
@@ -155,16 +144,17 @@ def may_predict_otherwise(verdict: Verdict, config: Config, record: Record) -> b
     return is_edited and FINGERPRINT in record and not verdict.changed
 
 
-def announcement(verdict: Verdict, *, begin: int, is_over: bool) -> str:
-    """A message for the user about a change; empty if there is none."""
-    if not verdict.changed:
-        return ""
-    if is_over:
-        return (
+def announcements(verdict: Verdict, *, begin: int, is_over: bool) -> Iterator[str]:
+    """Tells the user what has changed, and what cannot be compared."""
+    if why := (verdict.fingerprint or {}).get(UNTRACED):
+        yield f"changes to the training step cannot be detected, because its fingerprint fails with {why}"
+    if verdict.changed and is_over:
+        yield (
             f"changed since this run was trained: {verdict.changed}. Its results date from before that; to "
             "train the changed experiment, choose another folder, or write more steps"
         )
-    return f"changed after step {begin}, as recorded in {run_folder.RECORD}: {verdict.changed}"
+    elif verdict.changed:
+        yield f"changed after step {begin}, as recorded in {run_folder.RECORD}: {verdict.changed}"
 
 
 def _edits(config: Config, record: Record) -> list[str]:
@@ -188,18 +178,18 @@ def _check_edits(
             f"--workdir {folder} holds a longer run, of {steps} steps: write {steps} steps or more, or "
             "choose another folder"
         )
-    parts = fingerprint.differences(then, now)
+    parts = differences("fingerprint", then, now)
     if parts and (earlier := extend_run.recorded_steps(record, config.keywords)):
         # A schedule may depend on the number of steps, which the edit has not changed.
         config = _read_again(config, steps=earlier)
         now = fingerprint_of(config) if jax.process_count() == 1 else now
-        parts = fingerprint.differences(then, now)
+        parts = differences("fingerprint", then, now)
     parts = _repeatable(config, parts, now)
     if "step" in then and "step" in now and not parts:
         return
     is_upgraded = then.get("versions") != now["versions"]
     has_same_numbers = then.get("numbers") == now["numbers"]
-    if is_upgraded and has_same_numbers and {*parts} <= {*fingerprint.OF_PROGRAMS}:
+    if is_upgraded and has_same_numbers and all(allows("fingerprint", x, UPGRADED) for x in parts):
         # Another JAX traces the same step to other equations, with the same constants and results.
         is_alike = {*parts} <= {"step"} and then.get("constants") == now["constants"]
         if is_alike and not record.get("init_from") and _repeats_losses(config, folder):
@@ -209,7 +199,7 @@ def _check_edits(
             f"({edits[0]}), and may compute something else now: repeat the command once with the earlier "
             f"code (see {run_folder.SOURCE} in that folder) and edit it then, or choose another folder"
         )
-    what = fingerprint.described(parts or ["step"], then, now)
+    what = fingerprint.described(parts, then, now) or "the training step cannot be compared"
     raise Refused(_refusal(folder, f"{what}; {edits[0]}", is_swept=is_swept))
 
 
@@ -247,7 +237,7 @@ def _repeatable(config: Config, parts: list[str], now: Fingerprint) -> list[str]
     if parts != ["parameters"] or jax.process_count() > 1:
         return parts
     again = fingerprint_of(_read_again(config))
-    return [] if fingerprint.differences(now, again) == parts else parts
+    return [] if differences("fingerprint", now, again) == parts else parts
 
 
 def _refusal(folder: Path, changed: str, *, is_swept: bool) -> str:

@@ -5,7 +5,6 @@ that the checks of a task have not loaded.
 """
 
 import contextlib
-import math
 import warnings
 from collections.abc import Mapping
 from functools import partial, reduce
@@ -28,34 +27,16 @@ from jaxdist.keys import is_key
 from jaxdist.run.checks.task import Checked
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.experiment import Experiment
+from jaxdist.run.identity.policies import policy_of
 from jaxdist.run.record import digests, run_folder
 from jaxdist.tasks import evaluation as evaluations_of
 
 Fingerprint = dict[str, Any]
 
-# The parts of a fingerprint, and what messages call them.
-PARTS = {
-    "step": "the training step",
-    "readout": "the readout",
-    "parameters": "the initial parameters",
-    "batch": "the first batch",
-    "batch_of_worker_0": "the first batch",
-    "examples": "the training data",
-    "data": "the training data",
-    "stream": "the code of the stream",
-    "stop": "the stopping criterion",
-    "evaluations": "the evaluations",
-    "evaluation_data": "the data of the evaluations",
-}
-# The parts that another version of JAX, of Python or of a library may change.
-OF_PROGRAMS = ("step", "readout", "stream", "stop", "evaluations")
-# The parts that may depend on the number of steps, as a schedule does.
-OF_STEPS = ("step", "stream", "stop")
+UNTRACED = "untraced"  # The field that says why there is no digest of the step.
 FORMAT = 5  # increase it when the digests change, or the jaxpr that jaxdist traces for the same experiment
 MOST_NUMBERS, MOST_SHARDS = 200, 4096
 SAMPLED = 256  # elements sampled from each parameter, and indices from each shard
-# Random initial parameters differ in their last bits between kinds of processors.
-TOLERANCE = 1e-5
 
 
 def of(config: Config, checked: Checked) -> Fingerprint:
@@ -88,9 +69,11 @@ def of(config: Config, checked: Checked) -> Fingerprint:
             n: (x.batch, _examples(evaluations[n].batches)) for n, x in checked.evaluations.items()
         }
         made["evaluation_data"] = _of_tree(data)
-    # If the loss or the step cannot be traced, the run's own checks report why.
-    with contextlib.suppress(Exception), contextlib.chdir("."):
-        made |= _of_step(checked, constants)
+    try:
+        with contextlib.chdir("."):
+            made |= _of_step(checked, constants)
+    except Exception as error:  # If the real step fails too, the run's own checks explain it.
+        made[UNTRACED] = f"{type(error).__name__}: {error}".splitlines()[0][:200]
     numbers = sorted(x for x in constants if isinstance(x, float))
     every = digests.of_texts(sorted(map(str, constants)))
     return {**made, "numbers": numbers[:MOST_NUMBERS], "constants": every}
@@ -101,22 +84,13 @@ def versions() -> dict[str, Any]:
     return {**run_folder.environment_versions(), "on": jax.default_backend(), "format": FORMAT}
 
 
-def differences(then: Mapping[str, Any], now: Mapping[str, Any]) -> list[str]:
-    """The parts in which two fingerprints differ.
-
-    >>> differences({"step": "a", "batch": "b", "stream": ""}, {"step": "c", "stream": ""})
-    ['step']
-    """
-    return [x for x in PARTS if x in then and x in now and not _is_same(then[x], now[x])]
-
-
 def described(parts: list[str], then: Mapping[str, Any], now: Mapping[str, Any]) -> str:
     """Names the parts that differ, with the constants that occur in only one of the two steps.
 
     >>> described(["step", "batch"], {"numbers": [0.1, 1.0]}, {"numbers": [0.001, 1.0]})
     'the training step (0.1 then, 0.001 now) and the first batch'
     """
-    names = {PARTS[part]: "" for part in parts}
+    names = {policy_of("fingerprint", part).label: "" for part in parts}
     old, new = ({*each.get("numbers", ())} for each in (then, now))
     lists = [
         f"{', '.join(f'{x:g}' for x in sorted(only)[:4])} {when}"
@@ -124,14 +98,8 @@ def described(parts: list[str], then: Mapping[str, Any], now: Mapping[str, Any])
         if only
     ]
     if "step" in parts and lists:
-        names[PARTS["step"]] = f" ({', '.join(lists)})"
+        names[policy_of("fingerprint", "step").label] = f" ({', '.join(lists)})"
     return " and ".join(name + detail for name, detail in names.items())
-
-
-def _is_same(then: Any, now: Any) -> bool:
-    if isinstance(then, list) and isinstance(now, list) and len(then) == len(now):
-        return math.dist(then, now) <= TOLERANCE * now[0]
-    return then == now
 
 
 def _of_step(checked: Checked, constants: set[float | str]) -> Fingerprint:

@@ -12,12 +12,12 @@ import numpy as np
 
 from jaxdist.data import ProcessLocal
 from jaxdist.errors import Refused
-from jaxdist.keys import is_key
 from jaxdist.lifecycle import protocol
 from jaxdist.processes import coordinator
 from jaxdist.run.batch_loading import accepts_keyword
 from jaxdist.run.experiment import intervals
-from jaxdist.run.record import config_dependencies, run_folder
+from jaxdist.run.identity.policies import differences
+from jaxdist.run.record import config_dependencies, digests, run_folder
 from jaxdist.text_tables import aligned
 
 Facts = dict[str, Any]
@@ -40,7 +40,9 @@ def compare_processes(
     if count == 1:
         return
     answers = coordinator.all_gather_json(f"handshake {name}", facts(), seconds=seconds)
-    rows = differences(answers)
+    each = (differences("processes", answers[mine], x) for x in answers if x is not None)
+    differing = {name for names in each for name in names}
+    rows = [*{name: None for x in answers for name in x or () if name in differing}]
     lost = [i for i, facts in enumerate(answers) if facts is None]
     if not rows and not lost:
         return
@@ -54,18 +56,6 @@ def compare_processes(
         f"process {mine}: the processes differ in {', '.join(rows)} (table above): start all of them "
         "from the same files, with the same command"
     )
-
-
-def differences(answers: list[Facts | None]) -> list[str]:
-    """The names of the facts that differ between processes.
-
-    >>> differences([{"jax": "1", "data": "a"}, {"jax": "1", "data": "b"}])
-    ['data']
-    """
-    present = [facts for facts in answers if facts is not None]
-    names = dict.fromkeys(name for facts in present for name in facts)
-    values = {name: {json.dumps(facts.get(name)) for facts in present} for name in names}
-    return [name for name in names if len(values[name]) > 1]
 
 
 def table(answers: list[Facts | None], rows: list[str]) -> str:
@@ -137,15 +127,9 @@ def fingerprint(batch: Any) -> str:
     paths, _ = jax.tree_util.tree_flatten_with_path(batch)
     parts = [
         f"{jax.tree_util.keystr(path)} {x.dtype} {x.shape}".encode() + x.tobytes()
-        for path, x in ((path, _on_host(leaf)) for path, leaf in paths)
+        for path, x in ((path, digests.on_host(leaf)) for path, leaf in paths)
     ]
     return _short(b"".join(parts))
-
-
-def _on_host(leaf: Any) -> np.ndarray:
-    """Converts a leaf of a batch to NumPy; for random keys, their key data."""
-    key = isinstance(leaf, jax.Array) and is_key(leaf)
-    return np.asarray(jax.random.key_data(leaf) if key else leaf)
 
 
 def _short(data: bytes) -> str:

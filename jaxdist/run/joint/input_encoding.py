@@ -102,5 +102,7 @@ def on_first_process(
     except Refused as error:
         refused = error
     result = others.announce(result)
-    barriers.refuse_everywhere("inputs", refused)
+    with barriers.refusing_together("inputs"):
+        if refused:
+            raise refused
     return result

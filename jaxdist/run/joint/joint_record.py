@@ -1,7 +1,7 @@
 """Compares the experiment of a site with those of the other sites that train the same model."""
 
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +18,14 @@ from jaxdist.joint.shared_folder import Shared
 from jaxdist.processes import barriers, coordinator
 from jaxdist.run.context import RunContext
 from jaxdist.run.experiment import Experiment
-from jaxdist.run.identity import fingerprint
+from jaxdist.run.identity import fingerprint, sites
+from jaxdist.run.identity.policies import (
+    FORMULA,
+    MEANING,
+    NUMBERS,
+    PROBE,
+    STOP,
+)
 from jaxdist.run.joint import model_probe, model_record, site_experiment, site_rules
 from jaxdist.run.joint.hyperparameter_fingerprint import OUTER, formula_digests, optimizer_constants
 from jaxdist.run.joint.outer_programs import outer_programs
@@ -29,43 +36,25 @@ from jaxdist.run.record.as_json import shapes_text
 from jaxdist.storage import home
 from jaxdist.type_aliases import Log
 
-PROBE, STOP = "model on made-up inputs", "stopping criterion"
-
 
 def open_shared_folder(joint: Joint) -> Shared:
-    """Opens the shared folder with its key. All processes call this function.
-
-    Raises:
-      Refused: a process has no key or a wrong one.
-    """
-    shared, refused = Shared(joint.root), None
-    try:
-        shared = agreement.opened(joint.root, joint.key)[0]
-    except Refused as error:
-        refused = error
-    barriers.refuse_everywhere("key", refused)
-    return shared
+    """Opens the shared folder in all processes, which all raise `Refused` if one lacks the right key."""
+    with barriers.refusing_together("key"):
+        return agreement.opened(joint.root, joint.key)[0]
 
 
 def check(experiment: Experiment, params: Any, folder: Path, *, is_new: bool) -> None:
-    """Rejects a folder in which other sites train another experiment, or another model; writes nothing.
+    """Rejects, in all processes, a folder in which other sites train another experiment; writes nothing.
 
     Args:
-      experiment: the share of the experiment that this site trains.
       params: the shapes of the trained parameters.
       is_new: whether the run has not begun yet; only the first process has to know it.
-
-    Raises:
-      Refused: names the differences, in all processes.
     """
-
-    def compare(joint: Joint, facts: dict[str, Any]) -> None:
-        agreement.check(
-            joint.root, facts, key=joint.key, may_extend=agreement.belongs(joint.root, folder)
-        )
-        agreement.check_training(joint.root, folder, joint.site, is_new=is_new, key=joint.key)
-
-    _with_facts(experiment, params, compare)
+    with barriers.refusing_together("joint"):
+        if (joint := experiment.joint) and coordinator.is_first():
+            root, key, facts = joint.root, joint.key, _facts(experiment, joint, params)
+            sites.check(root, facts, key=key, is_member=agreement.belongs(root, folder))
+            agreement.check_training(root, folder, joint.site, is_new=is_new, key=key)
 
 
 def write(run: PreparedRun, params: Any, context: RunContext, position: Position) -> None:
@@ -88,17 +77,19 @@ def write(run: PreparedRun, params: Any, context: RunContext, position: Position
     more = model_record.describe(trainer, state, is_initial=begins)
     if begins and joint.sites > 1:
         more[PROBE] = model_probe.probe(run)
-
-    def register(joint: Joint, facts: dict[str, Any]) -> None:
+    with barriers.refusing_together("joint"):
+        if not coordinator.is_first():
+            return
+        facts = _facts(experiment, joint, params)
         # Other versions of JAX or optax may compute the same with other constants, so each version has its
         # own entry.
         versions = f"JAX {jax.__version__} and optax {optax.__version__}"
         numbers = optimizer_constants(trainer, outer_programs(trainer), state)
-        facts |= {f"{agreement.NUMBERS} of {versions}": numbers}
+        facts |= {f"{NUMBERS} of {versions}": numbers}
         facts |= formula_facts(formula_digests(trainer, state))
         root, key, tracing = joint.root, joint.key, _tracing()
         more[STOP] = [tracing, digests.of_function(run.config.stop)]
-        known = record(joint, facts, more, may_extend=agreement.belongs(root, folder))
+        known = sites.record(root, facts | more, key=key, is_member=agreement.belongs(root, folder))
         if begins and known.get(STOP, [""])[0] == tracing and known[STOP] != more[STOP]:
             context.log(
                 "warning: this site has another stop= than the first one, and either may end the training"
@@ -109,8 +100,6 @@ def write(run: PreparedRun, params: Any, context: RunContext, position: Position
             context.log(line)
         join(joint, folder, position)
         _keep_summaries(agreement.opened(root, key)[0], folder)
-
-    _with_facts(experiment, params, register)
 
 
 def common_facts(
@@ -124,9 +113,9 @@ def common_facts(
         "algorithm": algorithm.name,
         "period": outer.period,
         "decay of the EMA": algorithm.features.decay,
-        agreement.STEPS: rules.steps,
+        "steps": rules.steps,
         # The meaning is compared before the parameters, because their shapes follow from it.
-        **{f"{agreement.MEANING}{name}": x for name, x in meaning.items()},
+        **{f"{MEANING}{name}": x for name, x in meaning.items()},
         "parameters": shapes_text(params),
         "compressor": repr(joint.compressor),
         "reducer": repr(outer.reducer),
@@ -134,7 +123,7 @@ def common_facts(
         "topology": repr(joint.topology),
         "quorum below jobs or round_seconds": not joint.is_lockstep,
         "round_seconds given": joint.round_seconds is not None,
-        agreement.MINIMUM: rules.min_sites,
+        "min_sites": rules.min_sites,
         "weight given": bool(rules.weight),
         "client_weights": outer.weights and digests.of_texts([repr(outer.weights)]),
     } | site_rules.route_facts(joint, outer, params, agreement.opened(joint.root, joint.key)[1])
@@ -145,31 +134,12 @@ def formula_facts(formulas: Mapping[str, str]) -> dict[str, str]:
     # Earlier releases traced the outer optimizer together with the mean over their workers.
     tracing, names = _tracing(), {OUTER: f"{OUTER}, alone"}
     return {
-        f"{agreement.FORMULA}{names.get(name, name)}, traced by {tracing}": x
-        for name, x in formulas.items()
+        f"{FORMULA}{names.get(name, name)}, traced by {tracing}": x for name, x in formulas.items()
     }
 
 
 def _tracing() -> str:
     return digests.of_texts(sorted(fingerprint.versions().items()))
-
-
-def record(
-    joint: Joint,
-    facts: dict[str, Any],
-    more: dict[str, Any],
-    *,
-    may_extend: bool,
-    fix: str = model_record.FIX,
-) -> dict[str, Any]:
-    """As `agreement.record`, and also compares the arrays that `more` describes."""
-    root, key = joint.root, joint.key
-    # The arrays are compared before the training is extended, and again because another site may have
-    # written first.
-    model_record.compare(root, agreement.opened(root, key)[1], more, fix)
-    known = agreement.record(root, facts, more=more, key=key, may_extend=may_extend)
-    model_record.compare(root, known, more, fix)
-    return known
 
 
 def join(joint: Joint, folder: Path, position: Position) -> None:
@@ -202,10 +172,7 @@ def _compare_functions(root: Path, known: Any, mine: dict[str, Any], log: Log) -
 
 def _skipped_comparison(known: dict[str, Any], facts: dict[str, Any]) -> str:
     """Says what the record cannot tell about the optimizers; empty if it tells all."""
-    for prefix, what in (
-        (agreement.NUMBERS, "hyperparameters and formulas"),
-        (agreement.FORMULA, "formulas"),
-    ):
+    for prefix, what in (NUMBERS, "hyperparameters and formulas"), (FORMULA, "formulas"):
         if not any(name.startswith(prefix) and name in known for name in facts):
             return (
                 f"the {what} of the optimizers are not compared with those of the first site, which needs "
@@ -222,27 +189,14 @@ def _keep_summaries(shared: Shared, folder: Path) -> None:
         site_experiment.store(folder, agreed)
 
 
-def _with_facts(
-    experiment: Experiment, params: Any, function: Callable[[Joint, dict[str, Any]], Any]
-) -> None:
-    """In process 0, calls a function with the facts that must be equal at all sites."""
-    joint = experiment.joint
-    if joint is None:
-        return
-    refused, meaning = None, meaning_of(experiment.task)
-    if coordinator.is_first():
-        rules = site_rules.rules_of(experiment, joint)
-        personal = experiment.task.untrained.personal
-        facts = {
-            agreement.WORKERS: joint.workers,
-            "seed": experiment.seed,
-            "personal": sorted(x if isinstance(x, str) else "a filter" for x in personal),
-            **({agreement.BEST: experiment.keep.best} if experiment.keep.best else {}),
-        }
-        try:
-            function(
-                joint, common_facts(joint, rules, experiment.algorithm, params, meaning) | facts
-            )
-        except Refused as error:
-            refused = error
-    barriers.refuse_everywhere("joint", refused)
+def _facts(experiment: Experiment, joint: Joint, params: Any) -> dict[str, Any]:
+    """The identity of a site that trains an experiment, as far as it is known without a state."""
+    task, rules = experiment.task, site_rules.rules_of(experiment, joint)
+    return common_facts(joint, rules, experiment.algorithm, params, meaning_of(task)) | {
+        agreement.WORKERS: joint.workers,
+        "seed": experiment.seed,
+        "personal": sorted(
+            x if isinstance(x, str) else "a filter" for x in task.untrained.personal
+        ),
+        **({"keep.best": experiment.keep.best} if experiment.keep.best else {}),
+    }

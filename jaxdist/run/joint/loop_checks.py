@@ -19,6 +19,7 @@ from jaxdist.execution.checks.arguments import check_algorithm
 from jaxdist.execution.trainer import Trainer
 from jaxdist.joint import agreement, checks
 from jaxdist.joint.settings import Joint
+from jaxdist.run.identity.policies import Identity, other_sketches
 from jaxdist.run.joint import sketches
 from jaxdist.run.record import digests
 from jaxdist.storage import paths
@@ -124,10 +125,10 @@ def frozen_sketches(model: Any, untrained: Untrained) -> dict[str, list[float]]:
     }
 
 
-def check_frozen(before: sketches.Sketches, model: Any, untrained: Untrained) -> None:
+def check_frozen(before: Identity, model: Any, untrained: Untrained) -> None:
     """Rejects a loop that changes an array which is never sent."""
     if before and (
-        names := sketches.differing(before, frozen_sketches(model, untrained), same=1e-6)
+        names := other_sketches(before, frozen_sketches(model, untrained), tolerance=1e-6)
     ):
         raise Refused(
             f"the loop has changed {names[0]}, which is frozen and not sent, so the sites would end with "

@@ -11,6 +11,14 @@ from jaxdist.execution.trainer import Trainer
 from jaxdist.joint import agreement
 from jaxdist.joint.protocol.rules import Position, Rules
 from jaxdist.joint.settings import Joint
+from jaxdist.run.identity import sites
+from jaxdist.run.identity.policies import (
+    FORMULA,
+    INITIAL,
+    MEANING,
+    MODEL,
+    NORM,
+)
 from jaxdist.run.joint import joint_record, model_record
 from jaxdist.run.joint.hyperparameter_fingerprint import outer_digest
 from jaxdist.run.joint.input_encoding import on_first_process
@@ -47,9 +55,8 @@ class LoopRecord(NamedTuple):
         jax.eval_shape(outer_programs(self.trainer, joint.compressor).message, state)
 
         def compare() -> None:
-            known = agreement.opened(root, joint.key)[1]
-            model_record.compare(root, known, model_record.shapes_in(self.trainer, state))
-            agreement.check(root, self._facts(state), key=joint.key, may_extend=self._belongs())
+            facts = self._facts(state) | model_record.shapes_in(self.trainer, state)
+            sites.check(root, facts, key=joint.key, is_member=self._belongs())
             if self.workdir is not None:
                 agreement.check_training(
                     root, self.workdir, joint.site, is_new=not self.step, key=joint.key
@@ -61,11 +68,12 @@ class LoopRecord(NamedTuple):
         """Records the training if this site is the first, and otherwise compares its arrays too."""
         joint = self.joint
         arrays = model_record.describe(self.trainer, state, is_initial=not self.step)
-        arrays = {name: x for name, x in arrays.items() if name not in model_record.OF_WORKERS}
+        # These two depend on the number of workers.
+        arrays = {name: x for name, x in arrays.items() if name not in (NORM, INITIAL)}
 
         def record() -> None:
-            facts = self._facts(state)
-            known = joint_record.record(joint, facts, arrays, may_extend=self._belongs(), fix=FIX)
+            facts, key = self._facts(state) | arrays, joint.key
+            known = sites.record(joint.root, facts, key=key, is_member=self._belongs(), fix=FIX)
             if joint.sites > 1 and not self.step:
                 log(_uncompared(known, facts))
             if self.workdir is not None:
@@ -86,9 +94,9 @@ class LoopRecord(NamedTuple):
 def _uncompared(known: Mapping[str, Any], facts: Mapping[str, Any]) -> str:
     """Says what the user has to keep equal."""
     names = ["the local optimizer", "what the model computes"]
-    names += sorted(x for x in known.keys() ^ facts.keys() if x.startswith(agreement.MEANING))
-    if model_record.MODEL not in known:
+    names += sorted(x for x in known.keys() ^ facts.keys() if x.startswith(MEANING))
+    if MODEL not in known:
         names.append("the initial model")
-    if not any(x.startswith(agreement.FORMULA) and x in known for x in facts):
+    if not any(x.startswith(FORMULA) and x in known for x in facts):
         names.append("the outer optimizer before its first step")
     return f"jd.Site cannot compare these with the other sites: {', '.join(names)}"

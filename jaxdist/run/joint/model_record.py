@@ -1,8 +1,6 @@
-"""Describes the shapes, the initial parameters and the frozen arrays of a site, and compares them."""
+"""Describes the shapes, the initial parameters and the frozen arrays of a site."""
 
-import math
 from collections.abc import Mapping
-from pathlib import Path
 from typing import Any
 
 import jax
@@ -11,22 +9,13 @@ import optax
 
 from jaxdist.adapter.leaves import path_of, text_of
 from jaxdist.algorithms.base import State
-from jaxdist.errors import Refused
 from jaxdist.execution.loss.worker_traces import without_axes
 from jaxdist.execution.trainer import Trainer
 from jaxdist.features import partition
 from jaxdist.processes.global_arrays import whole_array
+from jaxdist.run.identity.policies import FIXED, INITIAL, MODEL, NORM, SHAPES
 from jaxdist.run.joint import sketches
 from jaxdist.type_aliases import PyTree
-
-# The keys in the record. The last two describe the parameters of all workers of a site, and so depend on
-# their number.
-SHAPES, FIXED, MODEL = "shapes", "frozen and plain arrays", "initial model"
-NORM, INITIAL = OF_WORKERS = "norm", "initial arrays"
-# The tolerances for the norm and for the sketch of an initial array, since other devices may round
-# differently.
-SAME, SAME_ARRAY = 1e-3, 1e-2
-FIX = "start all sites with the same seed, the same files and the same --init-from"
 
 
 def describe(trainer: Trainer, state: State, *, is_initial: bool) -> dict[str, Any]:
@@ -56,41 +45,6 @@ def _types(params: PyTree) -> dict[str, str]:
         f"model{jax.tree_util.keystr(path)}": f"{jnp.result_type(x)}{[*getattr(x, 'shape', ())]}"
         for path, x in jax.tree.leaves_with_path(params)
     }
-
-
-def _compare_shapes(root: Path, known: Mapping[str, str], mine: Mapping[str, str]) -> None:
-    sides = [
-        [f"{k} {x}" for k, x in a.items() if b.get(k) != x]
-        for a, b in ((mine, known), (known, mine))
-    ]
-    if any(sides):
-        local, remote = (
-            (x[0] + f" and {len(x) - 1} more" * (len(x) > 1)) if x else "nothing" for x in sides
-        )
-        raise Refused(
-            f"this site has {local} where the first site in {root} has {remote}: expected the same names, "
-            "shapes and dtypes; give all sites the same model, with the same frozen= and mutable="
-        )
-
-
-def compare(root: Path, known: Mapping[str, Any], mine: Mapping[str, Any], fix: str = FIX) -> None:
-    """Rejects a site whose shapes, initial parameters or fixed arrays differ from those of the first site."""
-    _compare_shapes(root, known.get(SHAPES, mine[SHAPES]), mine[SHAPES])
-    if NORM in known and NORM in mine and not math.isclose(mine[NORM], known[NORM], rel_tol=SAME):
-        raise Refused(
-            f"this site begins with other parameters than the first site in {root} (of norm "
-            f"{mine[NORM]:.4g} and {known[NORM]:.4g}): {fix}"
-        )
-    for kind, same, what in (
-        (INITIAL, SAME_ARRAY, "begins with other parameters"),
-        (MODEL, SAME_ARRAY, "begins with other parameters"),
-        (FIXED, sketches.SAME, "has other frozen weights or constants"),
-    ):
-        if names := sketches.differing(known.get(kind, {}), mine.get(kind, {}), same=same):
-            more = f" and {len(names) - 3} more" if len(names) > 3 else ""
-            raise Refused(
-                f"this site {what} than the first site in {root} ({', '.join(names[:3])}{more}): {fix}"
-            )
 
 
 def _initial(trainer: Trainer, state: State) -> dict[str, Any]:

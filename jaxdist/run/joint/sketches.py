@@ -4,8 +4,6 @@ Other devices may round differently when they compute these arrays, so each is r
 sketch of a few numbers, which is compared with a tolerance.
 """
 
-import math
-from collections.abc import Mapping, Sequence
 from typing import Any
 
 import jax
@@ -17,10 +15,6 @@ from jaxdist.features.partition import SharedEntries
 from jaxdist.keys import is_key
 from jaxdist.processes.global_arrays import whole_array
 from jaxdist.type_aliases import PyTree
-
-SAME = 1e-4  # The tolerance for two sketches, relative to the norm of the array.
-
-Sketches = Mapping[str, Sequence[float]]
 
 
 def sketches_of(state: State, *, is_initial: bool) -> dict[str, list[float]]:
@@ -79,23 +73,6 @@ def _sums(terms: list[jax.Array]) -> jax.Array:
         zeros = [jnp.float32(0)] * len(terms)
         terms = jax.lax.reduce(terms, zeros, lambda a, b: [*map(jnp.add, a, b)], min(short)[1:])
     return jnp.stack([x.sum() for x in terms])
-
-
-def differing(known: Sketches, mine: Sketches, *, same: float = SAME) -> list[str]:
-    """The paths of the arrays whose sketches differ.
-
-    Arrays that only one site has sketched are skipped.
-
-    >>> differing({"a": [1, 2, 0.5], "b": [1, 2, 0.5]}, {"a": [1, 2, 0.50001], "b": [1, 2, 0.6]})
-    ['b']
-    """
-
-    def is_same(first: Sequence[float], second: Sequence[float]) -> bool:
-        (scale, norm, *_), rest = first, zip(first[1:], second[1:], strict=True)
-        is_near = all(abs(a - b) <= same * norm for a, b in rest)
-        return is_near and math.isclose(scale, second[0], rel_tol=same)
-
-    return [name for name in mine if name in known and not is_same(known[name], mine[name])]
 
 
 def _projections(x: jax.Array, has_workers: bool) -> jax.Array:

@@ -30,6 +30,7 @@ from jaxdist.run.context import RunContext
 from jaxdist.run.experiment import Experiment, trainer_of
 from jaxdist.run.export.stablehlo_export import renew_programs, write_programs
 from jaxdist.run.identity import changed_runs, handshake
+from jaxdist.run.identity.options import checked_record
 from jaxdist.run.loop import memory
 from jaxdist.run.loop.call_sizes import Cadence, cadence
 from jaxdist.run.loop.evaluate import Evaluator, check_first_data, evaluator_of
@@ -126,16 +127,12 @@ def prepare(
     Raises:
       Refused: the run cannot be trained in this folder. Nothing was written, and no step was compiled.
     """
-    folder, watch, experiment, task = (
-        context.folder,
-        context.watch,
-        config.experiment,
-        config.experiment.task,
-    )
+    folder, watch = context.folder, context.watch
+    experiment, task = config.experiment, config.experiment.task
 
     # Check what can be checked from shapes.
     watch.enter("init", 0)
-    record = run_folder.check(folder, **record_fields(config), log=context.log)
+    record = checked_record(config, folder, context.log)
     check_folder(folder, experiment.profile)
     trainer = compiled.trainer if compiled else trainer_of(experiment)
     state, origin = None, ""
@@ -216,12 +213,8 @@ def _with_state(
     meter: Meter,
 ) -> PreparedRun:
     """Runs the checks that need the state, and chooses how many steps go into a call."""
-    experiment, trainer, state, step = (
-        config.experiment,
-        checked.trainer,
-        initial.state,
-        initial.step,
-    )
+    experiment, trainer = config.experiment, checked.trainer
+    state, step = initial.state, initial.step
     barriers.check_same_step(step)
     history = recorded_evaluations(experiment, context.folder, step)
     stopped = (initial.extra or {}).get(saved_state.STOPPED_EARLY)
@@ -230,9 +223,7 @@ def _with_state(
     )
     pace = Cadence(1, 1)
     if not is_complete:
-        context.watch.enter(
-            "data", step
-        )  # This may take long: some sources are read from their start.
+        context.watch.enter("data", step)  # Some sources are read again from their start.
         stream = experiment.task.stream
         batch = resumed_batch(stream, trainer, step, initial.extra) if step else checked.loaded
         context.watch.enter("compile", step)
@@ -270,7 +261,7 @@ def _log_changes(
         write = write_programs if is_edited else renew_programs
         if write(context.folder, run.experiment.task, run.trainer, run.state):
             context.log(f"the program that predicts was written again, with JAX {jax.__version__}")
-    if line := changed_runs.announcement(verdict, begin=run.first_step, is_over=run.is_complete):
+    for line in changed_runs.announcements(verdict, begin=run.first_step, is_over=run.is_complete):
         context.log(line)
 
 
@@ -405,20 +396,9 @@ def _write_folder(
             "the first batch differs from the one that this run began with: the model may have seen test "
             "data"
         )
-    run_folder.write_record(
-        folder,
-        config=str(config.path or ""),
-        keywords=config.keywords,
-        source=config.source,
-        modules=config.modules,
-        data=data,
-        init_from=source,
-        better=directions(experiment.task.evaluations),
-        arguments=config.arguments,
-        steps=experiment.steps,
-        before=record,
-        renewed=renewed,
-    )
+    fields = record_fields(config) | {"data": data, "init_from": source and str(source)}
+    fields["better"] = directions(experiment.task.evaluations)
+    run_folder.write_record(folder, fields, before=record, renewed=renewed)
     saved_state.write_frozen(context, run.state)
     if run.origin == "other run":
         with saved_state.saving(

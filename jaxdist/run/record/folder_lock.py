@@ -43,14 +43,10 @@ def locked(
     """
     paths.check_for_checkpoints(folder)
     with contextlib.ExitStack() as held:
-        refused, assert_lock_held = None, _nothing
-        if coordinator.is_first():
-            try:
-                lock = _lock(folder, log, now, is_shared)
-                assert_lock_held = held.enter_context(lock)
-            except Refused as error:
-                refused = error
-        barriers.refuse_everywhere("lock", refused)
+        assert_lock_held = _nothing
+        with barriers.refusing_together("lock"):
+            if coordinator.is_first():
+                assert_lock_held = held.enter_context(_lock(folder, log, now, is_shared))
         _check_shared(folder)
         yield assert_lock_held
 

@@ -1,4 +1,4 @@
-"""The folder of a run: its record, and the checks before a run is resumed.
+"""The folder of a run, and the record of its experiment.
 
 experiment.json   the signed record: options, source and imports of the config, versions and devices
 experiment.first-release.json   the record as the first release wrote it, if a later one has resumed the run
@@ -27,10 +27,9 @@ import contextlib
 import itertools
 import json
 import math
-import os
 import platform
 import tempfile
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -45,145 +44,30 @@ from jaxdist.run.record import config_diff, extend_run, provenance, redact_paths
 from jaxdist.storage import lease, manifest, paths
 from jaxdist.storage.manifest import JSON_BYTES
 from jaxdist.supervise.elastic.identity import versions as versions
-from jaxdist.type_aliases import Log
 
 RECORD = "experiment.json"
 SOURCE = "config.py.txt"
 FIRST_RECORD = "experiment.first-release.json"
 DIVERGED = "diverged"  # The field of a record that holds the error of a diverged run.
-FINGERPRINT = (
-    # The field that describes what the run computes; see `jaxdist/run/identity/fingerprint.py`.
-    "fingerprint"
-)
+FINGERPRINT = "fingerprint"  # The field that describes what the run computes.
 CHANGES = "changes"  # The field that lists the steps at which the computation changed.
 
 # The content of experiment.json.
 Record = Mapping[str, Any]
 
 
-def check(
-    folder: Path,
-    *,
-    keywords: dict[str, Any],
-    source: str,
-    modules: dict[str, str] | None = None,
-    complete: Callable[[dict[str, Any]], dict[str, Any]] = dict,
-    log: Log = lambda line: None,
-    config: Path | None = None,
-) -> dict[str, Any]:
-    """Rejects a folder that holds another run or unrelated files; an empty folder is accepted.
-
-    Args:
-      folder: the run's folder.
-      keywords: the options of the config.
-      source: the text of the config.
-      modules: see `provenance.modules`; None skips their comparison.
-      complete: adds options that did not exist when a record was written.
-      log: gets a message about changes that are allowed: comments, versions and modules.
-      config: the path of the config.
-
-    Returns:
-      The record of the run, for `write_record`; empty if there is none yet, and in all processes but the
-      first.
-
-    Raises:
-      Refused: the folder holds another experiment (the message names the difference), or other files.
-    """
-    refused, before = None, {}
-    # Only the first process checks: the others could see files that it has written since.
-    if coordinator.is_first():
-        try:
-            if before := _record_of(folder, config, keywords, source, complete):
-                is_same = config_diff.same_source(before["source"], source)
-                now = {
-                    # An edited config is compared by its fingerprint instead.
-                    "source": source if is_same else before["source"],
-                    "modules": modules,
-                    "versions": environment_versions(),
-                    "processes": coordinator.rank_and_size()[1],
-                }
-                if lines := provenance.changed(before, now):
-                    log(f"changed since {folder} was created: {'; '.join(lines)}")
-        except Refused as error:
-            refused = error
-    barriers.refuse_everywhere("check", refused)
-    return before
-
-
-def _record_of(
-    folder: Path,
-    config: Path | None,
-    keywords: dict[str, Any],
-    source: str,
-    complete: Any,
-) -> dict[str, Any]:
-    """Reads the record of this run. An empty folder gives an empty one, and other files are rejected."""
-    if not paths.exists(folder / RECORD):
-        if others := _unknown_files(folder):
-            raise Refused(
-                f"--workdir {folder} has {others[0]} and no {RECORD}: choose an empty folder"
-            )
-        return {}
-    before = read_record(folder, near=[config, keywords])
-    if bool(before["source"]) != bool(source):
-        made = f"a run of {before['config']}" if before["source"] else "a run of jd.train"
-        raise Refused(f"--workdir {folder} holds {made}: resume that run, or choose another folder")
-    can_be_compared = isinstance(before.get(FINGERPRINT), dict)
-    if not can_be_compared and not config_diff.same_source(before["source"], source):
-        raise Refused(
-            f"--workdir {folder} holds a run of {before['config']}, which has changed since then "
-            f"({config_diff.difference(before['source'], source)}): restore the config from {SOURCE} in "
-            f"that folder, or start a new run from its checkpoint: --workdir NEW --init-from {folder}"
-            ". After one start with the restored config, edits that do not affect this run are accepted"
-        )
-    if changed := changes(complete(before["keywords"]), keywords):
-        difference = ", ".join(
-            # The keywords of a config file are flags; those of `jd.train` describe an experiment.
-            (f"--{name.replace('_', '-')} is " if source else f"{name}=")
-            + f"{then!r} there and {now!r} here"
-            for name, (then, now) in changed.items()
-        )
-        if [*changed] == ["steps"] and extend_run.recorded_steps(
-            {"keywords": keywords}, before["keywords"]
-        ):
-            steps = changed["steps"][0]
-            raise Refused(
-                f"--workdir {folder} holds a longer run ({difference}): write {steps} steps or more, as by "
-                f"--steps {steps}, or choose another folder"
-            )
-        raise Refused(
-            f"--workdir {folder} holds another experiment ({difference}): "
-            + bool(source) * f"resume it with the recorded {' and '.join(changed)}, "
-            + "choose another folder, or start a new run from its checkpoint: "
-            + f"--workdir NEW --init-from {folder}"
-        )
-    return before
-
-
-def changes(then: dict[str, Any], now: dict[str, Any]) -> dict[str, tuple[Any, Any]]:
-    """The keywords that differ, with both values. Tuples and lists are equal, as in JSON.
-
-    >>> changes({"hidden": [32], "steps": 9}, {"hidden": (32,), "steps": 12})
-    {'steps': (9, 12)}
-    """
-    then, now = (json.loads(json.dumps(keywords)) for keywords in (then, now))
-    pairs = {name: (then.get(name), now.get(name)) for name in sorted({*then, *now})}
-    return {name: (a, b) for name, (a, b) in pairs.items() if a != b}
-
-
-def _unknown_files(folder: Path) -> list[str]:
-    names = [p.name for p in paths.children(folder)]
-    known = (
-        lease.LOCK,
-        SOURCE,
-        *RUN_FILES,
-        protocol.STATUS,
-        protocol.ERROR,
-        tracebacks.ERRORS,
-    )
+def existing_record(folder: Path, *, near: Any = None) -> dict[str, Any]:
+    """The record in a folder; empty if the folder is new. A folder with unrelated files is rejected."""
+    if paths.exists(folder / RECORD):
+        return read_record(folder, near=near)
+    known = (lease.LOCK, SOURCE, *RUN_FILES, protocol.STATUS, protocol.ERROR, tracebacks.ERRORS)
     # Temporary files of `replace`, in use or left by a killed process.
     unfinished = [f"{name}.tmp" for name in (*known, RECORD)]
-    return sorted(name for name in names if name not in (*known, *unfinished))
+    if others := {x.name for x in paths.children(folder)} - {*known, *unfinished}:
+        raise Refused(
+            f"--workdir {folder} has {min(others)} and no {RECORD}: choose an empty folder"
+        )
+    return {}
 
 
 def check_disk_space(folder: Path, state: Any, *, kept: int = 2) -> None:
@@ -205,13 +89,12 @@ def check_disk_space(folder: Path, state: Any, *, kept: int = 2) -> None:
     else:
         saved = min(len(manifest.saved(folder / "checkpoints")), kept)
         target, more, cure = folder, kept + 1 - saved, "choose another folder"
-    free, refused = paths.free_bytes(target), None
-    if free is not None and free < more * needed:
-        refused = Refused(
-            f"--workdir {target} has {free:,} bytes free, and {more} more "
-            f"checkpoint{'s' if more > 1 else ''} will need {more * needed:,}: {cure}"
-        )
-    barriers.refuse_everywhere("room", refused)
+    with barriers.refusing_together("room"):
+        if (free := paths.free_bytes(target)) is not None and free < more * needed:
+            raise Refused(
+                f"--workdir {target} has {free:,} bytes free, and {more} more "
+                f"checkpoint{'s' if more > 1 else ''} will need {more * needed:,}: {cure}"
+            )
 
 
 def _local_bytes(x: Any) -> int:
@@ -224,27 +107,13 @@ def _local_bytes(x: Any) -> int:
     )
 
 
-def write_record(
-    folder: Path,
-    *,
-    config: str,
-    keywords: dict[str, Any],
-    source: str,
-    modules: dict[str, str] | None = None,
-    data: str = "",
-    init_from: Path | None = None,
-    better: dict[str, Any] | None = None,
-    arguments: Sequence[str] = (),
-    steps: int | None = None,
-    before: Mapping[str, Any] | None = None,
-    renewed: Mapping[str, Any] | None = None,
-) -> None:
+def write_record(folder: Path, fields: Record, *, before: Record, renewed: Record) -> None:
     """Writes the record of a run on the first process, unless the folder already has it.
 
     Args:
       folder: the run's folder.
-      data: a hash of the first batch.
-      before: the record that `check` has found; a record of the first release gets the missing fields and a
+      fields: those that describe the config and its experiment.
+      before: the record in the folder, if any; a record of the first release gets the missing fields and a
         signature, because the user has named the config. The old file is kept beside it. A run that has
         more steps now gets its new keywords.
       renewed: fields that replace those of `before`, see `renew`.
@@ -255,25 +124,17 @@ def write_record(
     # If there is a supervisor, it removes the file itself.
     if not paths.is_remote(folder) and not exits.supervised():
         goodput.forget(folder)
-    earlier = extend_run.recorded_steps(before or {}, keywords)
-    if before and "signature" in before and not earlier:
+    earlier = extend_run.recorded_steps(before, fields["keywords"])
+    if "signature" in before and not earlier:
         if renewed or DIVERGED in before:
             rest = {name: value for name, value in before.items() if name != DIVERGED}
-            renew(folder, rest, renewed or {})
+            renew(folder, rest, renewed)
         return
     record = {
-        "config": os.path.abspath(config) if config else "",
-        "keywords": keywords,
-        "arguments": [*arguments],
-        "steps": steps,
-        "source": source,
-        "modules": modules or {},
-        "data": data,
+        **fields,
         "versions": environment_versions(),
         "devices": [device.device_kind for device in jax.devices()],
         "processes": jax.process_count(),
-        "init_from": init_from and str(init_from),
-        "better": better or {},
     }
     if before:
         then = ["versions", "devices", "processes", "init_from", FINGERPRINT, CHANGES]
@@ -285,11 +146,11 @@ def write_record(
         record |= {name: before[name] for name in then if name in before}
         if earlier:
             record[extend_run.EXTENDED] = [*before.get(extend_run.EXTENDED, ()), earlier]
-    record |= renewed or {}
+    record |= renewed
     _write_signed(record, folder, before)
 
 
-def renew(folder: Path, record: Mapping[str, Any], fields: Mapping[str, Any]) -> None:
+def renew(folder: Path, record: Record, fields: Mapping[str, Any]) -> None:
     """Replaces some fields of a record. A new `source` is signed again, because the user has named it."""
     if "source" in fields or "modules" in fields:
         _write_signed({**record, **fields}, folder, record)
@@ -297,16 +158,14 @@ def renew(folder: Path, record: Mapping[str, Any], fields: Mapping[str, Any]) ->
         _write({**record, **fields}, folder)
 
 
-def recorded_changes(record: Mapping[str, Any]) -> list[dict[str, Any]]:
+def recorded_changes(record: Record) -> list[dict[str, Any]]:
     """The changes during a run, each with its `step` and what has `changed`."""
     held = record.get(CHANGES)
     listed = held if isinstance(held, list) else []
     return [x for x in listed if isinstance(x, dict) and {"step", "changed"} <= {*x}]
 
 
-def _write_signed(
-    record: Mapping[str, Any], folder: Path, before: Mapping[str, Any] | None
-) -> None:
+def _write_signed(record: Record, folder: Path, before: Record) -> None:
     if before and not config_diff.same_source(before["source"], record["source"]):
         files = (folder / f"config.{number}.py.txt" for number in itertools.count(1))
         paths.replace(next(x for x in files if not paths.exists(x)), before["source"])
@@ -314,7 +173,7 @@ def _write_signed(
     _write({**record, "signature": provenance.sign(record)}, folder)
 
 
-def _write(record: Mapping[str, Any], folder: Path) -> None:
+def _write(record: Record, folder: Path) -> None:
     paths.replace(folder / RECORD, json.dumps(redact_paths.redact(record), indent=1) + "\n")
 
 

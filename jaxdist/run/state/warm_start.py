@@ -20,6 +20,7 @@ from jaxdist.execution.trainer import Trainer
 from jaxdist.run.config.config_file import Config, read_recorded
 from jaxdist.run.context import RunContext
 from jaxdist.run.experiment import initializer, model_shapes, trainer_of
+from jaxdist.run.identity.policies import differences
 from jaxdist.run.record import config_diff, run_folder
 from jaxdist.run.state import role_migration
 from jaxdist.storage import paths
@@ -99,7 +100,7 @@ def inherit_state(
         reached the last step, or see `jd.resize`.
     """
     other = _read_other(config, folder, named, context.log)
-    differs = run_folder.changes(other.keywords, config.keywords).keys()
+    differs = {*differences("options", other.keywords, config.keywords)}
     goes_on = config_diff.same_source(other.source, config.source) and not differs - MEMBERSHIP
     if goes_on and "workers" not in differs:
         old, like = trainer, trainer.abstract_state(initializer(config.experiment))

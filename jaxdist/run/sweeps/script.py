@@ -9,8 +9,8 @@ from jaxdist.any_mesh import under_any_mesh
 from jaxdist.errors import Refused
 from jaxdist.processes import signals
 from jaxdist.run.config.config_file import Config
-from jaxdist.run.entry.script import as_config
 from jaxdist.run.experiment import Experiment
+from jaxdist.run.identity.options import as_config
 from jaxdist.run.record.as_json import as_json
 from jaxdist.run.record.run_folder import read_record
 from jaxdist.run.reports.comparison import Run

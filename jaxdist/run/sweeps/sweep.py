@@ -23,6 +23,7 @@ from jaxdist.run.entry.train import train
 from jaxdist.run.experiment import initializer, trainer_of
 from jaxdist.run.export.stablehlo_export import write_programs
 from jaxdist.run.identity import changed_runs
+from jaxdist.run.identity.options import checked_record
 from jaxdist.run.record import extend_run, provenance, run_folder
 from jaxdist.run.sweeps.folder_names import folder_name
 from jaxdist.run.sweeps.groups import group_by_program, why_not_grouped
@@ -228,7 +229,7 @@ def check_folders(configs: Sequence[Config], folders: Sequence[Path], log: Log) 
     runs = [
         (config, folder, record)
         for config, folder in zip(configs, folders, strict=True)
-        if (record := run_folder.check(folder, **record_fields(config)))
+        if (record := checked_record(config, folder))
     ]
     changed: dict[str, list[str]] = {}
     renewals, files = [], set()
@@ -239,7 +240,7 @@ def check_folders(configs: Sequence[Config], folders: Sequence[Path], log: Log) 
         if extend_run.recorded_steps(record, config.keywords) or not saved:
             continue  # The run renews its record when it starts.
         lines = [f"{verdict.changed} has changed"] if verdict.changed else []
-        edits = provenance.edits(record, {"source": config.source, "modules": config.modules})
+        edits = provenance.edits(record, record_fields(config))
         if verdict.fingerprint is None:
             lines = edits
         else:  # A fingerprint does not cover all of the data.

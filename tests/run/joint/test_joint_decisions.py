@@ -14,9 +14,10 @@ from support import joint_jobs
 from support.source_tree import ROOT
 
 import jaxdist as jd
-from jaxdist.joint import agreement, overview, shared_folder
+from jaxdist.joint import overview, shared_folder
 from jaxdist.joint.protocol import records
 from jaxdist.joint.shared_folder import Shared
+from jaxdist.run.identity import policies
 from jaxdist.run.joint import joint_record
 from jaxdist.storage import paths
 
@@ -236,6 +237,6 @@ def test_the_security_page_lists_all_that_the_sites_of_a_table_write(tmp_path, m
             assert [*value["stamp"]] == [*records.Metadata._fields]
         elif name.startswith("inputs"):
             keys = keys_in(value) - {"0", "1", "dose", "days"}
-        families = agreement.NUMBERS, agreement.FORMULA, agreement.MEANING
+        families = policies.NUMBERS, policies.FORMULA, policies.MEANING
         keys = {next((x.strip() for x in families if key.startswith(x)), key) for key in keys}
         assert keys <= listed[shared_folder.kind_of(name)], name

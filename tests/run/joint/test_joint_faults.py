@@ -19,6 +19,7 @@ from jaxdist.errors import NoRoom, Refused
 from jaxdist.joint import agreement, rounds
 from jaxdist.joint.shared_folder import Shared
 from jaxdist.run.config import config_file
+from jaxdist.run.identity.options import checked_record
 from jaxdist.run.record import run_folder
 
 # Optimizers without schedules.
@@ -61,12 +62,11 @@ def test_a_new_run_takes_no_steps_of_an_earlier_one(tmp_path, job):
 def test_a_resumed_site_may_wait_for_another_time_in_another_folder(tmp_path):
     def compared(*options):
         made = config_file.read(str(runs.CONFIGS / "digits_joint.py"), ["--job", "1", *options])
-        run_folder.check(tmp_path, **config_file.record_fields(made))
+        checked_record(made, tmp_path)
         return made
 
     made = compared("--folder", "a")
-    record = {"config": "", "keywords": made.keywords, "source": made.source}
-    run_folder.write_record(tmp_path, **record)
+    run_folder.write_record(tmp_path, config_file.record_fields(made), before={}, renewed={})
     compared("--folder", "b", "--deadline-seconds", "5")
     with pytest.raises(Refused, match="--learning-rate is 0.1 there and 0.2 here"):
         compared("--folder", "a", "--learning-rate", "0.2")

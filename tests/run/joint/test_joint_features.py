@@ -20,6 +20,8 @@ from jaxdist.cli import status
 from jaxdist.joint import agreement, checks, sealing
 from jaxdist.joint.shared_folder import Shared
 from jaxdist.run.experiment import trainer_of
+from jaxdist.run.identity import policies
+from jaxdist.run.identity import sites as site_identity
 from jaxdist.run.joint import sites_table
 from jaxdist.run.joint.message_programs import Message
 from jaxdist.run.joint.outer_programs import outer_programs
@@ -104,14 +106,14 @@ def test_an_extended_training_has_one_ema_though_a_site_has_missed_rounds(tmp_pa
 
 
 def test_only_a_site_of_the_training_extends_it_and_its_schedules(tmp_path):
-    short, long = ({"steps": n, "seed": 0, f"{agreement.NUMBERS} of A": [float(n)]} for n in (1, 2))
-    agreement.record(tmp_path, short, more={"norm": 1.0})
+    short, long = ({"steps": n, "seed": 0, f"{policies.NUMBERS} of A": [float(n)]} for n in (1, 2))
+    site_identity.record(tmp_path, short | {"norm": 1.0})
     with pytest.raises(jd.Refused, match="steps=1 there and 2 here"):
-        agreement.record(tmp_path, long)
+        site_identity.record(tmp_path, long)
     with pytest.raises(jd.Refused, match=r"\(seed=0 there and 1 here\)"):
-        agreement.record(tmp_path, {**long, "seed": 1}, may_extend=True)
-    agreement.record(tmp_path, long, may_extend=True)
-    assert agreement.check(tmp_path, long)["norm"] == 1.0
+        site_identity.record(tmp_path, {**long, "seed": 1}, is_member=True)
+    site_identity.record(tmp_path, long, is_member=True)
+    assert site_identity.check(tmp_path, long)["norm"] == 1.0
 
 
 @pytest.mark.medium
@@ -123,9 +125,9 @@ def test_a_schedule_free_optimizer_fits_its_own_record_and_that_of_a_release(tmp
     }
     site(tmp_path, 0, 1, **given)()
     facts = agreement.read(tmp_path / "joint")
-    (name,) = (x for x in facts if x.startswith(agreement.NUMBERS))
-    agreement.record(tmp_path / "old", {name: [*facts[name][::-1], math.nan]})
-    agreement.check(tmp_path / "old", {name: facts[name]})
+    (name,) = (x for x in facts if x.startswith(policies.NUMBERS))
+    site_identity.record(tmp_path / "old", {name: [*facts[name][::-1], math.nan]})
+    site_identity.check(tmp_path / "old", {name: facts[name]})
 
 
 @pytest.mark.slow

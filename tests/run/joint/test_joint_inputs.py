@@ -9,6 +9,7 @@ from support import joint_jobs
 from support.joint_jobs import PERIOD
 
 import jaxdist as jd
+from jaxdist.run.identity.policies import other_sketches
 from jaxdist.run.joint import sketches
 from jaxdist.run.joint.task_signature import meaning_of
 
@@ -71,7 +72,7 @@ def test_sketches_tell_arrays_apart_but_not_their_last_digits():
     changed[5, 7] += 1
 
     def is_same(*pair):
-        return not sketches.differing(*({"x": sketches._sketch(y, False).tolist()} for y in pair))
+        return not other_sketches(*({"x": sketches._sketch(y, False).tolist()} for y in pair))
 
     assert all(
         is_same(y, np.nextafter(y, 0, where=np.isfinite(y), out=y.copy())) for y in (x, mask, huge)

@@ -10,6 +10,7 @@ import sys
 import threading
 
 import jax.numpy as jnp
+import numpy as np
 import optax
 import pytest
 import runs
@@ -19,6 +20,7 @@ from PIL import Image
 import jaxdist as jd
 from jaxdist.cli import main
 from jaxdist.run.config.config_file import read
+from jaxdist.run.identity import fingerprint
 from jaxdist.run.loop.outcome import Outcome
 from jaxdist.storage import file_lock
 
@@ -247,3 +249,23 @@ def test_a_thread_that_is_not_the_main_one_trains_too(tmp_path, made):
 def test_an_invalid_experiment_is_rejected(tmp_path, made):
     with pytest.raises(jd.Refused, match=r"was given a function.*write jd\.train\(experiment"):
         jd.train(made, tmp_path / "run")
+
+
+@pytest.mark.medium
+def test_a_run_resumes_with_another_size_of_fsdp(made, tmp_path):
+    whole, messages = made(), []
+    sharded = jd.Execution(model_axes=(("fsdp", 2),))
+    jd.train(dataclasses.replace(whole, steps=7, execution=sharded), tmp_path / "cut", log=quiet)
+    resumed = jd.train(whole, tmp_path / "cut", log=messages.append)
+    assert any("resuming: step 7" in line for line in messages)
+    assert not [line for line in messages if "changed" in line]
+    expected = jd.train(whole, tmp_path / "whole", log=quiet)
+    np.testing.assert_allclose(resumed.last["loss"], expected.last["loss"], rtol=1e-5)
+
+
+@pytest.mark.medium
+def test_a_step_without_a_fingerprint_is_announced(made, tmp_path, monkeypatch):
+    messages = []
+    monkeypatch.setattr(fingerprint, "_of_step", lambda *given: 1 / 0)
+    assert jd.train(made(), tmp_path, say=messages.append).finished
+    assert sum("cannot be detected" in x and "ZeroDivisionError" in x for x in messages) == 1

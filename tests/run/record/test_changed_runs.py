@@ -14,8 +14,8 @@ from jaxdist.cli import main
 from jaxdist.run import experiment
 from jaxdist.run.checks import task as task_checks
 from jaxdist.run.config import config_file
-from jaxdist.run.entry import script
 from jaxdist.run.identity import changed_runs, fingerprint
+from jaxdist.run.identity.options import as_config
 from jaxdist.run.record import digests, run_folder
 from jaxdist.run.reports import seeds
 from jaxdist.run.reports.comparison import Run
@@ -232,7 +232,7 @@ def test_a_large_array_is_sampled_from_end_to_end():
 
 
 def test_the_first_of_several_processes_traces_the_same_step(monkeypatch):
-    config = script.as_config(scripted())
+    config = as_config(scripted())
     trainer = experiment.trainer_of(config.experiment)
     checked = task_checks.check_start(config.experiment.task, trainer, seed=0)
     alone = fingerprint.of(config, checked)
