@@ -34,7 +34,7 @@ from jaxdist.plan.costs import lay_out
 from jaxdist.plan.predict import predict
 from jaxdist.run import experiment
 from jaxdist.run.config import config_file
-from jaxdist.run.loop.throughput import traced_gradient
+from jaxdist.run.metrics.throughput import traced_gradient
 
 CONFIGS = Path(__file__).resolve().parents[1] / "configs"
 

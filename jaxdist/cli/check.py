@@ -29,9 +29,9 @@ def run(
     from jaxdist.data.checks import unscaled_columns
     from jaxdist.execution.sent_bytes import sent_bytes
     from jaxdist.execution.sharding import state_sharding
-    from jaxdist.run import data_summary, experiment
+    from jaxdist.run import experiment
     from jaxdist.run.checks.task import check_next_step, check_start
-    from jaxdist.run.config import config_file
+    from jaxdist.run.config import config_file, data_summary
     from jaxdist.run.identity import changed_runs, options
 
     made = config_file.read(config, arguments)

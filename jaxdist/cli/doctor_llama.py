@@ -21,9 +21,9 @@ from jaxdist.execution.sharding.device_order import make_mesh
 from jaxdist.execution.worker_map import over_workers
 from jaxdist.models.attention import BLOCK, attend
 from jaxdist.models.cudnn_attention import MOST_DOCUMENTS
-from jaxdist.run.eval_step import Measure
-from jaxdist.run.loop.evaluate import measures_of
-from jaxdist.run.loop.throughput import attention_of
+from jaxdist.run.evaluation.eval_step import Measure
+from jaxdist.run.evaluation.evaluate import measures_of
+from jaxdist.run.metrics.throughput import attention_of
 
 # Rounding to bfloat16 gives relative errors below 0.01, and a wrong mask gives far larger ones.
 TOLERANCE = 0.05

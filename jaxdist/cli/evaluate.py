@@ -56,7 +56,7 @@ def run(
         printing.refuse("these options are for new data: run jaxdist eval WORKDIR --file july.xlsx")
     # Slow work, such as a download, is announced.
     with printing.tracebacks_kept(folder), watchdog.watching(lambda: (0, 1)) as watch:
-        from jaxdist.run.loop.evaluate import evaluator_of
+        from jaxdist.run.evaluation.evaluate import evaluator_of
         from jaxdist.run.state import restored
 
         if config is None and (line := restored.recorded_evaluation(folder)):

@@ -18,7 +18,7 @@ from jaxdist.plan.job import CompiledStep, Job, job, table
 from jaxdist.plan.predict import predict
 from jaxdist.run.config import flag_names
 from jaxdist.run.experiment import Experiment, trainer_of
-from jaxdist.run.loop.throughput import traced_gradient
+from jaxdist.run.metrics.throughput import traced_gradient
 
 
 def run(

@@ -17,7 +17,7 @@ from jaxdist.plan.job import Contents, Job, bytes_of, job
 from jaxdist.run import batch_loading
 from jaxdist.run.experiment import Experiment, model_shapes, trainer_of
 from jaxdist.run.export.export_memory import export_bytes
-from jaxdist.run.loop.throughput import examples_in
+from jaxdist.run.metrics.throughput import examples_in
 from jaxdist.run.predict_scaling import Scaling
 
 MOST_DEVICES = 512  # The most devices of one worker. Simulating them takes 0.1 s.

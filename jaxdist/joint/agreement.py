@@ -11,11 +11,10 @@ from typing import Any
 from jaxdist import limits
 from jaxdist.errors import Refused
 from jaxdist.joint import message_metadata, rounds, sealing
-from jaxdist.joint.settings import RUN_FILES
+from jaxdist.joint.settings import KEY_PLACE, PLACE, RECORD
 from jaxdist.joint.shared_folder import Shared
 from jaxdist.storage import paths
 
-RECORD, PLACE, KEY_PLACE, SUMMARIES = RUN_FILES
 # This file names a training whose sites exchange summaries before they know their model, and so have no facts
 # to record yet.
 EARLY_RECORD = "training.json"

@@ -3,7 +3,7 @@
 import os
 from dataclasses import dataclass, fields
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
 
 from jaxdist.arguments import check_count, check_number, check_period, is_whole
 from jaxdist.compress import Compressor, Feedback
@@ -16,6 +16,9 @@ from jaxdist.topology import Topology
 # The files that a site adds to its run folder: the record of the training, the path or URL of the shared
 # folder, the path of the key, and the summaries of the inputs of all sites.
 RUN_FILES = "joint.json", "joint_folder.txt", "joint_key_file.txt", "joint_inputs.json"
+RECORD, PLACE, KEY_PLACE, SUMMARIES = RUN_FILES
+# The agreed summaries of the inputs, by the name of the stage, and then by the number of the site.
+Agreed = dict[str, dict[str, Any]]
 RESIDUALS = "joint_residuals"  # The folder in a run with the residuals of error feedback.
 
 

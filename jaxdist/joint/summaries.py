@@ -18,7 +18,7 @@ from jaxdist.joint import presence, transport
 from jaxdist.joint.protocol.meeting import QUIET_SECONDS
 from jaxdist.joint.protocol.narration import listed
 from jaxdist.joint.protocol.rules import poll_intervals
-from jaxdist.joint.settings import Joint
+from jaxdist.joint.settings import Agreed, Joint
 from jaxdist.joint.shared_folder import Invalid, Shared
 from jaxdist.storage import paths
 from jaxdist.type_aliases import Log
@@ -27,8 +27,6 @@ INPUTS = "inputs"
 AGREED = f"{INPUTS}/agreed"
 # The minimum time that each later stage waits for a site that has begun the exchange.
 LEAST_SECONDS = 60.0
-
-Agreed = dict[str, dict[str, Any]]  # by the name of the stage, and then by the number of the site
 
 
 class Changed(Exception):

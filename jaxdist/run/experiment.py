@@ -28,7 +28,7 @@ from jaxdist.run.callback import Callback, check_callbacks
 from jaxdist.run.checks.evaluations import check_evaluations, directions
 from jaxdist.run.checks.task import check_task
 from jaxdist.run.early_stopping import Stop
-from jaxdist.run.schedules import check_schedules
+from jaxdist.run.metrics.schedules import check_schedules
 from jaxdist.run.writers.base import Open
 from jaxdist.run.writers.tensorboard import where_installed
 from jaxdist.storage import metric_records

@@ -18,7 +18,7 @@ from jax.sharding import Mesh, PartitionSpec
 
 import jaxdist as jd
 from jaxdist.processes import coordinator
-from jaxdist.run.loop.worker_metrics import fetch_global
+from jaxdist.run.metrics.worker_metrics import fetch_global
 
 WORKERS, STEPS, DIMENSION = 8, 6, 8
 

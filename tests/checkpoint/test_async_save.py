@@ -17,7 +17,7 @@ from orbax.checkpoint._src.serialization import serialization
 import jaxdist as jd
 from jaxdist.checkpoint import checkpoint, step_folders
 from jaxdist.checkpoint.async_save import saving
-from jaxdist.run.loop import recorder as recorders
+from jaxdist.run.metrics import recorder as recorders
 from jaxdist.run.writers import Run
 from jaxdist.storage import manifest
 

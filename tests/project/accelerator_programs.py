@@ -20,10 +20,11 @@ from jaxdist.execution.sharding import state_sharding
 from jaxdist.models import planning
 from jaxdist.plan import target_names, targets
 from jaxdist.plan.chips import GPUS
-from jaxdist.run import eval_step, experiment
+from jaxdist.run import experiment
 from jaxdist.run.config import config_file
-from jaxdist.run.eval_batches import in_microbatches
-from jaxdist.run.loop.evaluate import measures_of
+from jaxdist.run.evaluation import eval_step
+from jaxdist.run.evaluation.eval_batches import in_microbatches
+from jaxdist.run.evaluation.evaluate import measures_of
 
 
 def traces(devices, config, *options):

@@ -11,8 +11,8 @@ from sklearn.metrics import roc_auc_score
 import jaxdist as jd
 from jaxdist.data import digits
 from jaxdist.models import MLP
+from jaxdist.run.evaluation.evaluate import evaluator_of
 from jaxdist.run.experiment import trainer_of
-from jaxdist.run.loop.evaluate import evaluator_of
 
 
 @pytest.mark.slow

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 import jaxdist as jd
-from jaxdist.run.expired_readout import renewed
+from jaxdist.run.export.expired_readout import renewed
 
 ARRAYS = np.float32([[1, 2], [3, 6]]), np.int32(7), np.uint32([0, 5])
 

@@ -94,7 +94,5 @@ def part_of(module: list[str]) -> str:
     root, package = module[0], module[1:2]
     if root != "jaxdist" or not package or package[0] not in PARTS:
         return ""
-    if module[1:4] == ["run", "joint", "site_experiment"]:
-        return "run"  # Reading the config of a site needs it.
     part = ".".join(module[1:3])
     return part if part in PARTS[package[0]] else package[0]

@@ -10,7 +10,7 @@ from jaxdist.arguments import check_function, check_period
 from jaxdist.errors import Refused
 from jaxdist.execution.checks.arguments import check_numbers
 from jaxdist.execution.sharding.worker_axes import NO_AXES, WorkerAxes
-from jaxdist.run.eval_step import traced_measure
+from jaxdist.run.evaluation.eval_step import traced_measure
 from jaxdist.storage.metric_records import WORST
 from jaxdist.tasks.base import Direction, Evaluation
 from jaxdist.type_aliases import PyTree

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 from jaxdist import limits
 from jaxdist.errors import Refused
+from jaxdist.run import site_experiment
 from jaxdist.run.config import command_line, flag_names
 from jaxdist.run.config.config_module import load, source_of
 from jaxdist.run.experiment import Experiment
@@ -110,7 +111,7 @@ def read(
         )
     modules = {**provenance.modules(file), **config_dependencies.checksums(opened, file)}
     source = source_of(file)
-    share = of_this_site(experiment)
+    share = site_experiment.share_of_site(experiment)
     given = as_json(called), source, file, modules, tuple(arguments)
     return Config(share, *given, function=build, stop=share.stop)
 
@@ -190,24 +191,8 @@ def read_recorded(
     return made
 
 
-def of_this_site(experiment: Experiment) -> Experiment:
-    """The share of an experiment that this site trains; without `joint`, the whole experiment."""
-    if experiment.joint is None:
-        return experiment
-    from jaxdist.run.joint.site_experiment import share_of_site
-
-    return share_of_site(experiment)
-
-
 def with_inputs_of(config: Config, folder: Path) -> Config:
-    """Applies a site's stored input encoding to its config.
-
-    Other configs are returned unchanged.
-    """
-    if config.experiment.joint is None:
-        return config
-    from jaxdist.run.joint import site_experiment
-
+    """Applies a site's stored input encoding to its config. Other configs are returned unchanged."""
     if not site_experiment.is_fitted(config.experiment):
         return config
     fitted = site_experiment.fitted(config.experiment, site_experiment.stored(folder))

@@ -7,12 +7,12 @@ from collections.abc import Callable
 from jaxdist.any_mesh import under_any_mesh
 from jaxdist.errors import Refused
 from jaxdist.processes import barriers, coordinator, signals
-from jaxdist.run.config.config_file import of_this_site
 from jaxdist.run.entry import train as loop
 from jaxdist.run.experiment import Experiment
 from jaxdist.run.identity import handshake
 from jaxdist.run.identity.options import as_config
 from jaxdist.run.loop.outcome import Outcome
+from jaxdist.run.site_experiment import share_of_site
 from jaxdist.storage import home, paths
 from jaxdist.type_aliases import Resume
 
@@ -81,7 +81,7 @@ def train(
     home.check_current()
     # Restores the working directory: a function of the task that changes it must not move the run's folder.
     with contextlib.chdir("."):
-        config = as_config(of_this_site(experiment))
+        config = as_config(share_of_site(experiment))
         handshake.compare_processes("run", lambda: handshake.facts_of_run(config))
     outcome = loop.train(config, paths.folder(workdir), resume=resume, log=log)
     # The first process writes last, and the others may read `outcome.model` next.

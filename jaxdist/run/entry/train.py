@@ -7,13 +7,14 @@ from jaxdist.lifecycle.watchdog import NO_WATCHDOG, Watch
 from jaxdist.processes import signals
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.context import RunContext
-from jaxdist.run.loop import input_pipeline, outcome, throughput
+from jaxdist.run.loop import input_pipeline, outcome
 from jaxdist.run.loop.callback_hook import CallbackHook
 from jaxdist.run.loop.hooks import Hook
 from jaxdist.run.loop.outcome import Outcome
 from jaxdist.run.loop.preparing import prepare
 from jaxdist.run.loop.tracker import tracking
 from jaxdist.run.loop.training_loop import TrainingLoop
+from jaxdist.run.metrics import throughput
 from jaxdist.run.record import compiled_programs, folder_lock, run_folder
 from jaxdist.run.state.warm_start import NOTHING, InitFrom
 from jaxdist.type_aliases import Log, Resume

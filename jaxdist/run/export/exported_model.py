@@ -37,9 +37,9 @@ from jaxdist.errors import NoRoom, Refused
 from jaxdist.keys import dtype_named, is_key
 from jaxdist.processes import coordinator
 from jaxdist.processes.global_arrays import host_device
-from jaxdist.run import expired_readout
-from jaxdist.run.export import readout_ir
+from jaxdist.run.export import expired_readout, readout_ir
 from jaxdist.run.state import saved_state
+from jaxdist.run.state.best_checkpoint import best_step
 from jaxdist.run.state.saved_state import CHECKPOINTS, FROZEN
 from jaxdist.storage import paths
 from jaxdist.storage.tensor_writing import TYPES
@@ -176,7 +176,7 @@ def load_model(
             raise Refused(
                 f"step={step!r}: expected a number, 'best', or None for the newest checkpoint"
             )
-        step = saved_state.best_step(paths.folder(folder))
+        step = best_step(paths.folder(folder))
     model = stored_model(paths.folder(folder), step, worker)
     if like is None:
         return model

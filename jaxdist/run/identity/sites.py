@@ -8,6 +8,7 @@ from jaxdist.joint import agreement
 from jaxdist.run.identity import policies
 from jaxdist.run.identity.policies import FORMULA, LONGER, MEANING, MEMBER, NORM, SHAPES, Identity
 
+BLANK = {agreement.TRAINING, agreement.FORMAT}  # A training has these before it has any facts.
 FIX = "start all sites with the same seed, the same files and the same --init-from"
 
 
@@ -27,7 +28,7 @@ def check(
     """
     shared, known = agreement.opened(root, key)
     allowed = _of_member(known, facts) if is_member else ()
-    names = policies.differences("sites", known, facts, *allowed)
+    names = policies.differences("sites", known, facts, *allowed) if known.keys() - BLANK else []
     if is_member and "steps" in names:
         raise Refused(
             f"the training in {root} has {known['steps']:,} steps now, and this site {facts['steps']:,}: "
@@ -75,7 +76,11 @@ def _of_member(known: Identity, facts: Identity) -> tuple[str, ...]:
 
 def _problem(root: Path, names: list[str], known: Identity, facts: Identity, fix: str) -> str:
     """The error message for some differences. One in the arrays is reported alone."""
-    policy, then, now = policies.policy_of("sites", names[0]), known[names[0]], facts[names[0]]
+    policy, then, now = (
+        policies.policy_of("sites", names[0]),
+        known.get(names[0], {}),
+        facts.get(names[0], {}),
+    )
     if names[0] == SHAPES:
         local, remote = (
             _some([f"{k} {x}" for k, x in a.items() if b.get(k) != x], 1) or "nothing"
@@ -92,7 +97,7 @@ def _problem(root: Path, names: list[str], known: Identity, facts: Identity, fix
     each = [
         x.partition(",")[0]
         if x.startswith(FORMULA)
-        else f"{'sites' if x == 'jobs' else x}={known[x]!r} there and {facts[x]!r} here"
+        else f"{'sites' if x == 'jobs' else x}={known.get(x)!r} there and {facts.get(x)!r} here"
         for x in names
     ]
     return (

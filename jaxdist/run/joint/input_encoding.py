@@ -10,10 +10,10 @@ from jaxdist.errors import Refused
 from jaxdist.joint import agreement, summaries
 from jaxdist.joint.settings import Joint
 from jaxdist.processes import barriers, coordinator, keepalive
+from jaxdist.run import site_experiment
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.context import RunContext
 from jaxdist.run.experiment import Experiment
-from jaxdist.run.joint import site_experiment
 from jaxdist.run.joint.joint_record import open_shared_folder
 from jaxdist.run.record import run_folder
 from jaxdist.storage import paths

@@ -16,6 +16,7 @@ from jaxdist.joint.protocol.rules import Position, Rules
 from jaxdist.joint.settings import Joint
 from jaxdist.joint.shared_folder import Shared
 from jaxdist.processes import barriers, coordinator
+from jaxdist.run import site_experiment
 from jaxdist.run.context import RunContext
 from jaxdist.run.experiment import Experiment
 from jaxdist.run.identity import fingerprint, sites
@@ -26,11 +27,11 @@ from jaxdist.run.identity.policies import (
     PROBE,
     STOP,
 )
-from jaxdist.run.joint import model_probe, model_record, site_experiment, site_rules
+from jaxdist.run.joint import model_probe, model_record, site_rules
 from jaxdist.run.joint.hyperparameter_fingerprint import OUTER, formula_digests, optimizer_constants
 from jaxdist.run.joint.outer_programs import outer_programs
 from jaxdist.run.joint.task_signature import meaning_of
-from jaxdist.run.loop.preparing import PreparedRun
+from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.run.record import digests
 from jaxdist.run.record.as_json import shapes_text
 from jaxdist.storage import home

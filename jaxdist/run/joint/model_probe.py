@@ -11,7 +11,7 @@ from jaxdist.execution.loss.model_calls import on_split_model
 from jaxdist.execution.one_model import as_in_a_step
 from jaxdist.processes.global_arrays import whole_array
 from jaxdist.run.joint import sketches
-from jaxdist.run.loop.preparing import PreparedRun
+from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.run.record.as_json import shapes_text
 from jaxdist.type_aliases import Params, PyTree
 

@@ -11,11 +11,11 @@ from jaxdist.joint.protocol.records import Report, Verdict
 from jaxdist.joint.settings import Joint
 from jaxdist.processes import coordinator
 from jaxdist.run.context import RunContext
+from jaxdist.run.evaluation.evaluate import evaluations_due
 from jaxdist.run.experiment import Experiment, better_of
-from jaxdist.run.loop.evaluate import evaluations_due
 from jaxdist.run.loop.history import evaluation_record
-from jaxdist.run.loop.preparing import PreparedRun
-from jaxdist.run.state.saved_state import evaluations_changed_at
+from jaxdist.run.loop.prepared_run import PreparedRun
+from jaxdist.run.state.best_checkpoint import evaluations_changed_at
 from jaxdist.storage.metric_records import POOLED
 from jaxdist.tasks.base import Pooling
 from jaxdist.tasks.pooling import pooling_of

@@ -14,7 +14,7 @@ from jaxdist.run.joint import input_encoding, joint_record, site_rules
 from jaxdist.run.joint.shared_evaluation import SharedEvaluation, pooled_names
 from jaxdist.run.joint.site_exchange import SiteExchange, site_lock
 from jaxdist.run.loop.hooks import HookResult, StopRequested
-from jaxdist.run.loop.preparing import PreparedRun
+from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.type_aliases import PyTree
 
 

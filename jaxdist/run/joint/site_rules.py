@@ -17,8 +17,9 @@ from jaxdist.plan.job import bytes_of
 from jaxdist.run.experiment import Experiment
 from jaxdist.run.joint import shared_evaluation
 from jaxdist.run.loop.history import ranking
-from jaxdist.run.loop.preparing import PreparedRun
+from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.run.state import saved_state
+from jaxdist.run.state.best_checkpoint import best_step
 from jaxdist.run.state.saved_state import BEST_STEP, STOPPED_EARLY
 from jaxdist.type_aliases import PyTree
 
@@ -147,7 +148,7 @@ def position_of(run: PreparedRun, rules: Rules, folder: Path) -> Position:
     taken, start = extra.get(OUTER_ROUND) or (taken, rules.applied_at(taken))
     if extra and BEST_STEP not in extra and rules.evaluate_every and run.experiment.keep.best:
         with contextlib.suppress(Refused):  # The site has chosen alone so far.
-            best = saved_state.best_step(folder, ranking(run.experiment)[saved_state.BEST])
+            best = best_step(folder, ranking(run.experiment)[saved_state.BEST])
     return Position(
         taken,
         start,

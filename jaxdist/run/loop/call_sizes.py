@@ -18,7 +18,7 @@ from jaxdist.audit import jaxpr_flops
 from jaxdist.execution.trainer import Trainer
 from jaxdist.processes import coordinator
 from jaxdist.run.experiment import Experiment, intervals
-from jaxdist.run.loop.throughput import traced_gradient
+from jaxdist.run.metrics.throughput import traced_gradient
 from jaxdist.type_aliases import PyTree
 
 # The default number of steps between two reports, and its limit.

@@ -6,7 +6,7 @@ from typing import Any
 from jaxdist.algorithms.base import State
 from jaxdist.errors import Refused
 from jaxdist.run.loop.hooks import HookResult, StopRequested
-from jaxdist.run.loop.preparing import PreparedRun
+from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.type_aliases import PyTree
 
 

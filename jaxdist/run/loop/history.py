@@ -8,7 +8,8 @@ from typing import Any
 from jaxdist.checkpoint.retention import kept
 from jaxdist.processes import coordinator
 from jaxdist.run.experiment import Experiment, better_of
-from jaxdist.run.state.saved_state import BEST, BEST_STEP, comparable_scores
+from jaxdist.run.state.best_checkpoint import comparable_scores
+from jaxdist.run.state.saved_state import BEST, BEST_STEP
 from jaxdist.storage import manifest
 from jaxdist.storage.metric_records import is_evaluated, may_be_evaluated, stream_metrics
 
@@ -53,7 +54,7 @@ def stops_early(experiment: Experiment, history: History) -> bool:
 
 
 def ranking(experiment: Experiment) -> dict[str, Any]:
-    """What a checkpoint stores so that `saved_state.best_step` can choose without the experiment."""
+    """What a checkpoint stores so that `best_step` can choose without the experiment."""
     best = experiment.keep.best
     return {} if best is None else {BEST: [best, better_of(experiment, best)]}
 

@@ -2,13 +2,11 @@
 
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from jaxdist.algorithms.base import State
+from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.type_aliases import PyTree
-
-if TYPE_CHECKING:
-    from jaxdist.run.loop.preparing import PreparedRun
 
 StopRequested = Callable[[], bool]
 
@@ -54,11 +52,11 @@ class Hook(Protocol):
         """May reject the run, given the shapes of its trained parameters, before anything is restored."""
         ...
 
-    def register(self, run: "PreparedRun", shapes: PyTree) -> None:
+    def register(self, run: PreparedRun, shapes: PyTree) -> None:
         """Records the run elsewhere. This is the last chance to reject it before its folder is written."""
         ...
 
-    def running(self, run: "PreparedRun") -> AbstractContextManager[object]:
+    def running(self, run: PreparedRun) -> AbstractContextManager[object]:
         """Holds the hook's resources while the loop runs. It is not entered for a complete run."""
         ...
 

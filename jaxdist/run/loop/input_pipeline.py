@@ -17,7 +17,7 @@ from jaxdist.execution.sharding.placement import Rows, local_examples, put_batch
 from jaxdist.execution.trainer import Trainer
 from jaxdist.run import batch_loading
 from jaxdist.run.loop import call_sizes
-from jaxdist.run.loop.preparing import PreparedRun
+from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.type_aliases import PyTree
 
 Parts = list[tuple[range, PyTree]]  # see `batch_loading.batches_of`

@@ -19,7 +19,7 @@ from jaxdist.run.checks.evaluations import directions
 from jaxdist.run.context import RunContext
 from jaxdist.run.export.exported_model import load_model, shape_of
 from jaxdist.run.loop import samples
-from jaxdist.run.loop.preparing import PreparedRun
+from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.run.reports.quality_section import QUALITY
 from jaxdist.run.reports.sample import read_sample
 from jaxdist.run.state import saved_state

@@ -1,94 +1,44 @@
 """Prepares a run before its loop: checks shapes, creates shardings, restores the state."""
 
 import dataclasses
-from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import jax
-import jax.numpy as jnp
 
-from jaxdist.adapter.split_model import entries_of
-from jaxdist.adapter.structure import Role
 from jaxdist.checkpoint import step_folders
 from jaxdist.execution import frozen
-from jaxdist.execution.loss import batch_axes
 from jaxdist.execution.sent_bytes import Sent, sent_bytes
-from jaxdist.execution.sharding import state_sharding
-from jaxdist.execution.sharding.sharded_init import existing_arrays, is_materialized
+from jaxdist.execution.sharding.sharded_init import existing_arrays
 from jaxdist.execution.trainer import Trainer
 from jaxdist.features.partition import trained_shapes, with_frozen
 from jaxdist.processes import barriers, coordinator
-from jaxdist.run import data_summary
-from jaxdist.run.batch_loading import redundant_reads, resumed_batch
+from jaxdist.run.batch_loading import resumed_batch
 from jaxdist.run.checks.evaluations import directions
 from jaxdist.run.checks.task import Checked, check_next_step, check_start
-from jaxdist.run.config import flag_names
 from jaxdist.run.config.config_file import Config, record_fields
 from jaxdist.run.context import RunContext
-from jaxdist.run.experiment import Experiment, trainer_of
+from jaxdist.run.evaluation.evaluate import Evaluator, check_first_data, evaluator_of
+from jaxdist.run.experiment import trainer_of
 from jaxdist.run.export.stablehlo_export import renew_programs, write_programs
 from jaxdist.run.identity import changed_runs, handshake
 from jaxdist.run.identity.options import checked_record
-from jaxdist.run.loop import memory
 from jaxdist.run.loop.call_sizes import Cadence, cadence
-from jaxdist.run.loop.evaluate import Evaluator, check_first_data, evaluator_of
-from jaxdist.run.loop.history import History, recorded_evaluations, stops_early, unsaved_evaluations
+from jaxdist.run.loop.history import recorded_evaluations, stops_early
 from jaxdist.run.loop.hooks import Hook
-from jaxdist.run.loop.profiling import check_folder
-from jaxdist.run.loop.restore_or_init import InitialState, Origin, restore_or_init
-from jaxdist.run.loop.throughput import Meter, attention_of, meter_of
-from jaxdist.run.record import extend_run, run_folder
+from jaxdist.run.loop.prepared_run import PreparedRun
+from jaxdist.run.loop.restore_or_init import InitialState, restore_or_init
+from jaxdist.run.loop.start_messages import log_start
+from jaxdist.run.metrics.profiling import check_folder
+from jaxdist.run.metrics.throughput import Meter, meter_of
+from jaxdist.run.record import run_folder
 from jaxdist.run.state import saved_state, warm_start
 from jaxdist.run.state.warm_start import NOTHING, InitFrom
 from jaxdist.storage import paths
 from jaxdist.storage.metric_records import Sums
 from jaxdist.storage.truncated_metrics import truncate_metrics
 from jaxdist.type_aliases import Resume
-
-
-class PreparedRun(NamedTuple):
-    """A run that has passed its checks and has its state: everything that the training loop starts from.
-
-    Attributes:
-      config: the experiment and the options that it was made with.
-      trainer: has the compiled step.
-      params: the shapes of the trained parameters.
-      evaluator: runs the evaluations.
-      meter: measures the throughput.
-      state: the state at `first_step`.
-      first_step: the step that the run starts or resumes from.
-      origin: where the state comes from.
-      extra: what its checkpoint holds besides the state; empty without a checkpoint.
-      cadence: the steps per call and per report.
-      bytes_sent: returns the bytes that one worker sends at each of some steps.
-      sums: the totals so far.
-      history: the evaluations so far; empty if the experiment has no stopping criterion.
-      is_complete: whether no step is left to take.
-      batch: the shapes of the first batch.
-    """
-
-    config: Config
-    trainer: Trainer
-    params: Any
-    evaluator: Evaluator
-    meter: Meter
-    state: Any
-    first_step: int
-    origin: Origin
-    extra: Mapping[str, Any]
-    cadence: Cadence
-    bytes_sent: Sent
-    sums: Sums
-    history: History
-    is_complete: bool
-    batch: Any = None
-
-    @property
-    def experiment(self) -> Experiment:
-        """The experiment of the config."""
-        return self.config.experiment
 
 
 class Compiled(NamedTuple):
@@ -182,7 +132,7 @@ def prepare(
     if not paths.is_remote(folder):
         watch.follow(folder)
     _log_changes(run, context, verdict, record)
-    _log_start(run, context, checked, record, origin, is_swept=bool(compiled))
+    log_start(run, context, checked, record, origin, is_swept=bool(compiled))
     return run
 
 
@@ -265,116 +215,12 @@ def _log_changes(
         context.log(line)
 
 
-def _log_start(
-    run: PreparedRun,
-    context: RunContext,
-    checked: Checked,
-    record: dict[str, Any],
-    origin: str,
-    *,
-    is_swept: bool,
-) -> None:
-    """Logs what a run is about to do. A sweep logs once what its runs have in common."""
-    config, experiment = run.config, run.experiment
-    flags = config.keywords if config.path else ()
-    common, on = [], ""
-    if not is_swept:
-        epochs = data_summary.epochs(experiment.task, experiment.steps)
-        common = [*data_summary.lines(experiment.task, flags), epochs, _extended(run, record)]
-        if not run.is_complete:
-            kernel = attention_of(run.trainer, checked.params, checked.batch)
-            padding = experiment.task.metadata.get("padding_parameters", 0)
-            common += [parameter_counts(checked.params, padding), kernel and f"attention: {kernel}"]
-        on = f" on {state_sharding.devices_of(run.trainer.mesh)}"
-    for line in filter(None, (origin, *common, *_notes(run, checked))):
-        context.log(line)
-    where = f"{experiment.workers} workers{on}, in {context.folder}"
-    context.log(
-        f"{_kind(run.first_step, run.is_complete)}: step {run.first_step} of {experiment.steps}, {where}"
-    )
-
-
 def _sums(first: InitialState, trainer: Trainer, sent: Sent) -> Sums:
     """The totals so far. Earlier releases recorded 0 bytes for an algorithm that does not declare them."""
     if trainer.algorithm.bytes_per_step is not None:
         return first.sums
     (size,) = sent([first.step])
     return first.sums._replace(bytes_sent=size and size * (first.step - first.sums.began))
-
-
-def _extended(run: PreparedRun, record: dict[str, Any]) -> str:
-    """A message for the user if the run has more steps than its record; else empty."""
-    config = run.config
-    if not run.first_step or not (earlier := extend_run.recorded_steps(record, config.keywords)):
-        return ""
-    return f"the run is {extend_run.note(earlier, config.experiment.steps, config.source)}"
-
-
-def _notes(run: PreparedRun, checked: Checked) -> Iterator[str]:
-    """Notes on the memory that a run needs, and on settings that waste work or lose precision."""
-    yield redundant_reads(run.experiment.task.stream, run.trainer)
-    if not run.is_complete:
-        yield unsaved_evaluations(run.experiment)
-        kept = run.experiment.keep.newest + 1
-        yield memory.announcement(
-            run.trainer,
-            run.state,
-            checked.initial,
-            kept=kept,
-            metadata=run.experiment.task.metadata,
-        )
-        how, devices = run.experiment.execution, run.trainer.mesh.shape.get("fsdp", 1)
-        if line := batch_axes.uneven_shares(
-            how.batch_axes, checked.batch, parts=how.accumulate, devices=devices
-        ):
-            flags = run.config.keywords if run.config.path else ()
-            yield f"warning: {flag_names.as_flags(line, flags)}"
-    if any(x.dtype == jnp.bfloat16 for x in jax.tree.leaves(run.params)):
-        yield (
-            "warning: the trained weights are bfloat16, which rounds away every update below about 0.3 % of "
-            "a weight; keep them in float32, and write jd.Execution(compute_dtype=jnp.bfloat16)"
-        )
-    if why := getattr(run.experiment.task.stream, "not_resumable", ""):
-        yield f"this run cannot be resumed if it is stopped: {why}"
-    task = run.experiment.task
-    if task.untrained.personal and (
-        names := [name for name, x in task.evaluations.items() if not x.per_worker]
-    ):
-        yield (
-            f"{', '.join(names)}: evaluated with the mean of the workers' personal parameters; for each "
-            "worker's model on its examples write per_worker=True"
-        )
-    if run.bytes_sent([run.first_step]) == [None]:
-        yield (
-            "the bytes that a worker sends are not recorded, because the algorithm sends them in a branch "
-            "or a loop; write Algorithm(..., bytes_per_step=lambda params, step: ...)"
-        )
-    if state_sharding.model_axes(run.trainer.mesh) and is_materialized(checked.initial):
-        yield (
-            "every process makes all initial parameters, because the task's init(key) does not draw them "
-            "with JAX; write it as for jax.jit, and each device makes only its own part"
-        )
-
-
-def parameter_counts(params: Any, padding: int = 0) -> str:
-    """Counts the trained, frozen and mutable values of a split model. A tied array counts once.
-
-    `padding` values of the trained arrays never change, such as those of blocks without LoRA.
-
-    >>> import numpy as np
-    >>> from jaxdist.adapter.roles import Untrained
-    >>> from jaxdist.adapter.split_model import split
-    >>> model = {"base": np.ones((30, 40)), "lora": np.ones(70), "mean": np.ones(40)}
-    >>> parameter_counts(split(model, Untrained(mutable=("mean",), frozen=("base",))))
-    'parameters: 70 trained, 1,200 frozen, 40 of model state'
-    """
-    counts: Counter[Role] = Counter()
-    for entry, x in entries_of(params):
-        counts[entry.role] += x.size
-    personal = counts[Role.PERSONAL]
-    trained = f"{counts[Role.TRAINED] + personal - padding:,} trained"
-    trained += f" ({personal:,} of them personal)" if personal else ""
-    return f"parameters: {trained}, {counts[Role.FROZEN]:,} frozen, {counts[Role.MUTABLE]:,} of model state"
 
 
 def _write_folder(
@@ -407,12 +253,3 @@ def _write_folder(
             saver.save(begin, with_frozen(run.state, {}), run.sums.as_extra())
     for message in step_folders.set_aside(saves, after=begin):
         context.log(message)
-
-
-def _kind(begin: int, over: bool) -> str:
-    """Describes the start of a run at step `begin`; `over` means that it is already complete.
-
-    >>> _kind(0, False), _kind(40, False), _kind(100, True)
-    ('fresh run', 'resuming', 'already complete')
-    """
-    return "already complete" if over else "resuming" if begin else "fresh run"

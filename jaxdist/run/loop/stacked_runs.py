@@ -11,7 +11,7 @@ from jaxdist.errors import NotFinite
 from jaxdist.run.loop import outcome
 from jaxdist.run.loop.hooks import HookResult
 from jaxdist.run.loop.tracker import Tracker
-from jaxdist.run.loop.worker_metrics import Metrics
+from jaxdist.run.metrics.worker_metrics import Metrics
 from jaxdist.run.record import run_folder
 from jaxdist.type_aliases import PyTree
 

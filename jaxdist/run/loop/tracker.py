@@ -11,17 +11,17 @@ from jaxdist.features.partition import with_frozen
 from jaxdist.processes import coordinator, host_memory
 from jaxdist.run.batch_loading import stream_extra
 from jaxdist.run.context import RunContext
+from jaxdist.run.evaluation.evaluate import drop_non_finite
 from jaxdist.run.export import stablehlo_export
-from jaxdist.run.loop import worker_metrics
-from jaxdist.run.loop.evaluate import drop_non_finite
 from jaxdist.run.loop.history import evaluation_record, ranking, retention, stops_early
 from jaxdist.run.loop.hooks import Hook, HookResult
-from jaxdist.run.loop.memory import is_large
-from jaxdist.run.loop.preparing import PreparedRun
-from jaxdist.run.loop.recorder import Recorder, recording
-from jaxdist.run.loop.worker_metrics import Metrics
-from jaxdist.run.schedules import at_steps
+from jaxdist.run.loop.prepared_run import PreparedRun
+from jaxdist.run.metrics import worker_metrics
+from jaxdist.run.metrics.recorder import Recorder, recording
+from jaxdist.run.metrics.schedules import at_steps
+from jaxdist.run.metrics.worker_metrics import Metrics
 from jaxdist.run.state import saved_state
+from jaxdist.run.state.memory import is_large
 from jaxdist.run.writers import Run
 from jaxdist.storage.metric_records import DISTANCE
 

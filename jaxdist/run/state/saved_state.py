@@ -1,11 +1,10 @@
 """The state of a run on disk: its checkpoints, and the frozen arrays, which are stored only once."""
 
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import jax
 
@@ -16,8 +15,7 @@ from jaxdist.errors import Refused
 from jaxdist.features.partition import frozen_entries, with_frozen
 from jaxdist.processes import coordinator
 from jaxdist.run.context import RunContext
-from jaxdist.run.record import run_folder
-from jaxdist.storage import manifest, paths
+from jaxdist.storage import paths
 from jaxdist.type_aliases import PyTree
 
 # Subfolders of the run folder.
@@ -71,50 +69,6 @@ def write_frozen(context: RunContext, state: State) -> None:
 def frozen_step(folder: Path, step: int) -> int | None:
     """The number under which the frozen arrays of a checkpoint are stored: the first step that has them."""
     return max((x for x in step_folders.steps(folder / FROZEN) if x <= step), default=None)
-
-
-def best_step(folder: Path, ranking: Sequence[str] = ("", "")) -> int:
-    """The checkpoint that `Keep(best=...)` has kept; of equal ones the newest.
-
-    Args:
-      ranking: the metric and its direction, for checkpoints that do not name them.
-
-    Raises:
-      Refused: the run does not rank its checkpoints, or none of them has that metric.
-    """
-    saves = folder / CHECKPOINTS
-    extras = {step: manifest.read_extra(saves / str(step)) for step in step_folders.steps(saves)}
-    if chosen := extras and extras[max(extras)].get(BEST_STEP):
-        if chosen not in extras or extras[chosen].get(BEST_STEP, chosen) != chosen:
-            raise Refused(
-                f"the sites have chosen step {chosen} as the best, which {folder} has missed or not kept: "
-                "load it from the run of another site"
-            )
-        return chosen
-    metric, better = next((x[BEST] for x in reversed(extras.values()) if BEST in x), ranking)
-    scores = comparable_scores(folder, extras, metric)
-    if not scores:
-        raise Refused(
-            f"step='best', but no checkpoint in {folder} is ranked by a metric: write one of the steps "
-            f"{[*extras]}, or train with keep=jd.checkpoint.Keep(best='test/accuracy') and save evaluated "
-            "steps"
-        )
-    return max(scores, key=lambda step: (scores[step] * (1 if better == "higher" else -1), step))
-
-
-def evaluations_changed_at(folder: Path) -> int:
-    """The step after which a run last resumed with other evaluations or data for them; 0 if it never has."""
-    changes = run_folder.recorded_changes(run_folder.read_record(folder))
-    return max((x["step"] for x in changes if "evaluations" in x["changed"]), default=0)
-
-
-def comparable_scores(folder: Path, extras: Mapping[int, Any], metric: str) -> dict[int, float]:
-    """The metric of each checkpoint since the evaluations were last changed, or of all if none has it yet."""
-    scores = {
-        step: x[EVALUATION][metric] for step, x in extras.items() if metric in x.get(EVALUATION, {})
-    }
-    since = evaluations_changed_at(folder) if scores else 0
-    return {step: x for step, x in scores.items() if step > since} or scores
 
 
 def migrations(folder: Path) -> list[int]:

@@ -13,8 +13,8 @@ from jaxdist.execution.checks import arguments as checks
 from jaxdist.execution.sharding import state_sharding
 from jaxdist.execution.trainer import Trainer
 from jaxdist.run.config.config_file import Config
+from jaxdist.run.evaluation.evaluate import evaluator, measures_of
 from jaxdist.run.experiment import Experiment, initializer, intervals, model_shapes, trainer_of
-from jaxdist.run.loop.evaluate import evaluator, measures_of
 from jaxdist.run.loop.preparing import Compiled
 from jaxdist.run.sweeps import hoisted_constants, run_axis
 from jaxdist.run.sweeps.progress_lines import with_progress

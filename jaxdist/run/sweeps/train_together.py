@@ -20,7 +20,8 @@ from jaxdist.run import batch_loading
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.context import RunContext
 from jaxdist.run.loop import call_sizes
-from jaxdist.run.loop.preparing import PreparedRun, prepare
+from jaxdist.run.loop.prepared_run import PreparedRun
+from jaxdist.run.loop.preparing import prepare
 from jaxdist.run.loop.stacked_runs import StackedTracker, StackedTrainer
 from jaxdist.run.loop.tracker import Tracker, tracking
 from jaxdist.run.loop.training_loop import TrainingLoop

@@ -19,7 +19,7 @@ from jaxdist.run.config import config_file
 from jaxdist.run.context import RunContext
 from jaxdist.run.entry import train as loop
 from jaxdist.run.joint import input_encoding
-from jaxdist.run.joint.site_experiment import share_of_site
+from jaxdist.run.site_experiment import share_of_site
 
 AGES = [np.random.default_rng(job).normal(40 + 30 * job, 15, 40).round() for job in range(3)]
 

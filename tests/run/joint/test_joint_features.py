@@ -25,7 +25,7 @@ from jaxdist.run.identity import sites as site_identity
 from jaxdist.run.joint import sites_table
 from jaxdist.run.joint.message_programs import Message
 from jaxdist.run.joint.outer_programs import outer_programs
-from jaxdist.run.joint.site_experiment import share_of_site
+from jaxdist.run.site_experiment import share_of_site
 
 pytestmark = pytest.mark.usefixtures("x64", "standard_promotion")
 BOTH, FIRST = range(4), range(2)

@@ -10,7 +10,7 @@ from support.joint_jobs import PERIOD
 import jaxdist as jd
 from jaxdist.errors import Refused
 from jaxdist.run.identity.options import signature
-from jaxdist.run.joint.site_experiment import share_of_site, stream_of
+from jaxdist.run.site_experiment import share_of_site, stream_of
 
 OPTIMIZER, OUTER = optax.sgd(0.1), optax.sgd(0.7)
 DILOCO = jd.diloco(OPTIMIZER, OUTER, period=PERIOD)

@@ -14,7 +14,7 @@ from sklearn.metrics import roc_auc_score
 
 import jaxdist as jd
 from jaxdist.run.checks.evaluations import check_evaluations, check_first_batches
-from jaxdist.run.loop import evaluate
+from jaxdist.run.evaluation import evaluate
 
 WORKERS = 4
 DRAW = np.random.default_rng(0)

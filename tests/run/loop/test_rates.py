@@ -16,8 +16,8 @@ from jaxdist.audit.jaxpr_flops import flops
 from jaxdist.models import MLP, ConvNet
 from jaxdist.run.config.config_file import read
 from jaxdist.run.experiment import trainer_of
-from jaxdist.run.loop import throughput
-from jaxdist.run.loop.recorder import recording
+from jaxdist.run.metrics import throughput
+from jaxdist.run.metrics.recorder import recording
 from jaxdist.run.writers import Run
 
 SCHEDULE = optax.linear_schedule(0.05, 0.01, 8)

@@ -12,7 +12,7 @@ from support.compilations import compilations
 
 import jaxdist as jd
 from jaxdist.cli import main
-from jaxdist.run.loop import worker_metrics
+from jaxdist.run.metrics import worker_metrics
 
 
 def loss(params, batch, key):

@@ -14,7 +14,7 @@ import runs
 
 import jaxdist as jd
 from jaxdist.run.config.config_file import read
-from jaxdist.run.loop.recorder import recording
+from jaxdist.run.metrics.recorder import recording
 from jaxdist.run.writers import base, progress_bar
 from jaxdist.run.writers.base import Run, Writer, in_batches
 from jaxdist.run.writers.wandb import RELEASE, outdated

@@ -11,8 +11,7 @@ import jax
 
 from jaxdist import data, limits
 from jaxdist.errors import Refused
-from jaxdist.joint.agreement import SUMMARIES
-from jaxdist.joint.summaries import Agreed
+from jaxdist.joint.settings import SUMMARIES, Agreed
 from jaxdist.run.experiment import Experiment
 from jaxdist.storage import paths
 from jaxdist.tasks.base import Evaluation, Site

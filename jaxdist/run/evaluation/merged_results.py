@@ -11,7 +11,7 @@ from jax.sharding import Mesh
 from jaxdist.errors import Refused
 from jaxdist.execution.sharding.state_sharding import model_axes
 from jaxdist.processes.global_arrays import gather_processes
-from jaxdist.run.eval_step import Measure
+from jaxdist.run.evaluation.eval_step import Measure
 from jaxdist.tasks.base import Evaluation
 from jaxdist.type_aliases import PyTree
 

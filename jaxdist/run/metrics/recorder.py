@@ -9,7 +9,7 @@ from jaxdist import terminal
 from jaxdist.errors import Refused
 from jaxdist.lifecycle import tracebacks
 from jaxdist.processes import coordinator
-from jaxdist.run.loop.throughput import NO_METER, Meter
+from jaxdist.run.metrics.throughput import NO_METER, Meter
 from jaxdist.run.writers.base import Open, Run, Writer
 from jaxdist.run.writers.jsonl import jsonl
 from jaxdist.run.writers.progress_bar import ProgressLines, shown

@@ -18,18 +18,18 @@ from jaxdist.processes import coordinator
 from jaxdist.processes.equal_values import digest
 from jaxdist.processes.global_arrays import gather_rows, local_rows
 from jaxdist.run.checks.evaluations import checked_metrics, direction
-from jaxdist.run.eval_batches import in_microbatches
-from jaxdist.run.eval_step import Measure, measure_on
-from jaxdist.run.experiment import Experiment
-from jaxdist.run.loop.consensus import distance
-from jaxdist.run.loop.memory import is_large
-from jaxdist.run.loop.merged_results import (
+from jaxdist.run.evaluation.consensus import distance
+from jaxdist.run.evaluation.eval_batches import in_microbatches
+from jaxdist.run.evaluation.eval_step import Measure, measure_on
+from jaxdist.run.evaluation.merged_results import (
     can_be_split,
     concatenate_workers,
     measure_split,
     merge_batches,
     sum_workers,
 )
+from jaxdist.run.experiment import Experiment
+from jaxdist.run.state.memory import is_large
 from jaxdist.storage.metric_records import DISTANCE, worst_of
 from jaxdist.tasks.base import Evaluation
 from jaxdist.tasks.perplexity import WithBaseline

@@ -1,0 +1,58 @@
+"""Everything that the training loop and its hooks start from."""
+
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+from jaxdist.execution.sent_bytes import Sent
+from jaxdist.execution.trainer import Trainer
+from jaxdist.run.config.config_file import Config
+from jaxdist.run.evaluation.evaluate import Evaluator
+from jaxdist.run.experiment import Experiment
+from jaxdist.run.loop.call_sizes import Cadence
+from jaxdist.run.loop.history import History
+from jaxdist.run.loop.restore_or_init import Origin
+from jaxdist.run.metrics.throughput import Meter
+from jaxdist.storage.metric_records import Sums
+
+
+class PreparedRun(NamedTuple):
+    """A run that has passed its checks and has its state: everything that the training loop starts from.
+
+    Attributes:
+      config: the experiment and the options that it was made with.
+      trainer: has the compiled step.
+      params: the shapes of the trained parameters.
+      evaluator: runs the evaluations.
+      meter: measures the throughput.
+      state: the state at `first_step`.
+      first_step: the step that the run starts or resumes from.
+      origin: where the state comes from.
+      extra: what its checkpoint holds besides the state; empty without a checkpoint.
+      cadence: the steps per call and per report.
+      bytes_sent: returns the bytes that one worker sends at each of some steps.
+      sums: the totals so far.
+      history: the evaluations so far; empty if the experiment has no stopping criterion.
+      is_complete: whether no step is left to take.
+      batch: the shapes of the first batch.
+    """
+
+    config: Config
+    trainer: Trainer
+    params: Any
+    evaluator: Evaluator
+    meter: Meter
+    state: Any
+    first_step: int
+    origin: Origin
+    extra: Mapping[str, Any]
+    cadence: Cadence
+    bytes_sent: Sent
+    sums: Sums
+    history: History
+    is_complete: bool
+    batch: Any = None
+
+    @property
+    def experiment(self) -> Experiment:
+        """The experiment of the config."""
+        return self.config.experiment

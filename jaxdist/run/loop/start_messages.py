@@ -1,0 +1,126 @@
+"""Tells the user what a run is about to do, and warns of settings that waste work or precision."""
+
+from collections import Counter
+from collections.abc import Iterator
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+
+from jaxdist.adapter.split_model import entries_of
+from jaxdist.adapter.structure import Role
+from jaxdist.execution.loss import batch_axes
+from jaxdist.execution.sharding import state_sharding
+from jaxdist.execution.sharding.sharded_init import is_materialized
+from jaxdist.run.batch_loading import redundant_reads
+from jaxdist.run.checks.task import Checked
+from jaxdist.run.config import data_summary, flag_names
+from jaxdist.run.context import RunContext
+from jaxdist.run.loop.history import unsaved_evaluations
+from jaxdist.run.loop.prepared_run import PreparedRun
+from jaxdist.run.metrics.throughput import attention_of
+from jaxdist.run.record import extend_run
+from jaxdist.run.state import memory
+
+
+def log_start(
+    run: PreparedRun,
+    context: RunContext,
+    checked: Checked,
+    record: dict[str, Any],
+    origin: str,
+    *,
+    is_swept: bool,
+) -> None:
+    """Logs what a run is about to do. A sweep logs once what its runs have in common."""
+    config, experiment = run.config, run.experiment
+    flags = config.keywords if config.path else ()
+    common, on = [], ""
+    if not is_swept:
+        epochs = data_summary.epochs(experiment.task, experiment.steps)
+        common = [*data_summary.lines(experiment.task, flags), epochs, _extended(run, record)]
+        if not run.is_complete:
+            kernel = attention_of(run.trainer, checked.params, checked.batch)
+            padding = experiment.task.metadata.get("padding_parameters", 0)
+            common += [parameter_counts(checked.params, padding), kernel and f"attention: {kernel}"]
+        on = f" on {state_sharding.devices_of(run.trainer.mesh)}"
+    for line in filter(None, (origin, *common, *_notes(run, checked))):
+        context.log(line)
+    where = f"{experiment.workers} workers{on}, in {context.folder}"
+    kind = "already complete" if run.is_complete else "resuming" if run.first_step else "fresh run"
+    context.log(f"{kind}: step {run.first_step} of {experiment.steps}, {where}")
+
+
+def _extended(run: PreparedRun, record: dict[str, Any]) -> str:
+    """A message for the user if the run has more steps than its record; else empty."""
+    config = run.config
+    if not run.first_step or not (earlier := extend_run.recorded_steps(record, config.keywords)):
+        return ""
+    return f"the run is {extend_run.note(earlier, config.experiment.steps, config.source)}"
+
+
+def _notes(run: PreparedRun, checked: Checked) -> Iterator[str]:
+    """Notes on the memory that a run needs, and on settings that waste work or lose precision."""
+    yield redundant_reads(run.experiment.task.stream, run.trainer)
+    if not run.is_complete:
+        yield unsaved_evaluations(run.experiment)
+        kept = run.experiment.keep.newest + 1
+        yield memory.announcement(
+            run.trainer,
+            run.state,
+            checked.initial,
+            kept=kept,
+            metadata=run.experiment.task.metadata,
+        )
+        how, devices = run.experiment.execution, run.trainer.mesh.shape.get("fsdp", 1)
+        if line := batch_axes.uneven_shares(
+            how.batch_axes, checked.batch, parts=how.accumulate, devices=devices
+        ):
+            flags = run.config.keywords if run.config.path else ()
+            yield f"warning: {flag_names.as_flags(line, flags)}"
+    if any(x.dtype == jnp.bfloat16 for x in jax.tree.leaves(run.params)):
+        yield (
+            "warning: the trained weights are bfloat16, which rounds away every update below about 0.3 % of "
+            "a weight; keep them in float32, and write jd.Execution(compute_dtype=jnp.bfloat16)"
+        )
+    if why := getattr(run.experiment.task.stream, "not_resumable", ""):
+        yield f"this run cannot be resumed if it is stopped: {why}"
+    task = run.experiment.task
+    if task.untrained.personal and (
+        names := [name for name, x in task.evaluations.items() if not x.per_worker]
+    ):
+        yield (
+            f"{', '.join(names)}: evaluated with the mean of the workers' personal parameters; for each "
+            "worker's model on its examples write per_worker=True"
+        )
+    if run.bytes_sent([run.first_step]) == [None]:
+        yield (
+            "the bytes that a worker sends are not recorded, because the algorithm sends them in a branch "
+            "or a loop; write Algorithm(..., bytes_per_step=lambda params, step: ...)"
+        )
+    if state_sharding.model_axes(run.trainer.mesh) and is_materialized(checked.initial):
+        yield (
+            "every process makes all initial parameters, because the task's init(key) does not draw them "
+            "with JAX; write it as for jax.jit, and each device makes only its own part"
+        )
+
+
+def parameter_counts(params: Any, padding: int = 0) -> str:
+    """Counts the trained, frozen and mutable values of a split model. A tied array counts once.
+
+    `padding` values of the trained arrays never change, such as those of blocks without LoRA.
+
+    >>> import numpy as np
+    >>> from jaxdist.adapter.roles import Untrained
+    >>> from jaxdist.adapter.split_model import split
+    >>> model = {"base": np.ones((30, 40)), "lora": np.ones(70), "mean": np.ones(40)}
+    >>> parameter_counts(split(model, Untrained(mutable=("mean",), frozen=("base",))))
+    'parameters: 70 trained, 1,200 frozen, 40 of model state'
+    """
+    counts: Counter[Role] = Counter()
+    for entry, x in entries_of(params):
+        counts[entry.role] += x.size
+    personal = counts[Role.PERSONAL]
+    trained = f"{counts[Role.TRAINED] + personal - padding:,} trained"
+    trained += f" ({personal:,} of them personal)" if personal else ""
+    return f"parameters: {trained}, {counts[Role.FROZEN]:,} frozen, {counts[Role.MUTABLE]:,} of model state"

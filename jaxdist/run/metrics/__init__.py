@@ -1,0 +1,1 @@
+"""Gathers and records the metrics of the steps, and measures their speed."""
