@@ -35,7 +35,7 @@ NOT_OFFERED = {
     "all_reduce": set(),
     "diloco": set(),
     "federated": {"compressor"},
-    "gossip": {"robust", "compressor"},
+    "gossip": {"robust"},
     "sign_majority": {"robust", "compressor"},
     "downpour": {"robust", "compressor"},
 }
@@ -106,6 +106,24 @@ REJECTED = {
     ("simulated_time", "joint"): ("sites take real time", "Sites take real time."),
 }
 
+# The pairs that only one algorithm rejects, with words of the error.
+REJECTED_WITH = {("gossip", "compressor", "faults"): "with a lost payload"}
+
+# Whether `all_reduce` and `diloco` take each kind of compressor while workers drop out.
+WITH_DROPPED_WORKERS = {
+    "cast": False,
+    "int8": False,
+    "int4": False,
+    "qsgd": False,
+    "ternary": False,
+    "sign": False,
+    "cast(..., summed=True)": True,
+    "top_k": True,
+    "random_k": True,
+    "chunked_top_k": True,
+    "dct_top_k": True,
+}
+
 PAIRS = [*itertools.combinations(FEATURES, 2)]
 CASES = [(name, *pair) for name in NOT_OFFERED for pair in PAIRS if not NOT_OFFERED[name] & {*pair}]
 
@@ -113,12 +131,13 @@ CASES = [(name, *pair) for name in NOT_OFFERED for pair in PAIRS if not NOT_OFFE
 def errors(family, pair):
     """Words of each error by which an algorithm may reject a pair; none if it combines."""
     of_family = [words for name, words in REJECTED_BY[family].items() if name in pair]
+    if words := REJECTED_WITH.get((family, *pair)):
+        of_family.append(words)
     return of_family + ([REJECTED[pair][0]] if pair in REJECTED else [])
 
 
 def tables():
     """The part of the manual that says which features combine."""
-    number = {name: i for i, name in enumerate(FEATURES, 1)}
 
     def table(head, rows):
         return ["| " + " | ".join(row) + " |" for row in (head, ["---"] * len(head), *rows)] + [""]
@@ -126,11 +145,8 @@ def tables():
     def takes(family, name):
         return "" if name in NOT_OFFERED[family] else "no" if name in REJECTED_BY[family] else "yes"
 
-    def combines(a, b):
-        pair = tuple(sorted((a, b), key=number.get))
-        if pair in REJECTED:
-            return "**no**"
-        return "yes" if any(takes(x, a) == takes(x, b) == "yes" for x in NOT_OFFERED) else "n/a"
+    def compressors(*, work):
+        return ", ".join(f"`{name}`" for name, x in WITH_DROPPED_WORKERS.items() if x == work)
 
     names = [*FEATURES]
     return "\n".join(
@@ -140,19 +156,17 @@ def tables():
                 ["feature", *(f"`{family}`" for family in NOT_OFFERED)],
                 [[FEATURES[x], *(takes(family, x) for family in NOT_OFFERED)] for x in names],
             ),
-            '**Pairs.** "Yes" holds for each algorithm that takes both; "n/a" means that none does.\n',
-            *table(
-                ["feature", *(str(number[x]) for x in names[:-1])],
-                [
-                    [f"{number[a]}. {FEATURES[a]}"]
-                    + [combines(a, b) if number[b] < number[a] else "" for b in names[:-1]]
-                    for a in names
-                ],
-            ),
-            "**Rejected pairs.** The error comes before anything is compiled.\n",
+            "**Rejected pairs.** All other pairs work with each algorithm that takes both features.\n",
             *table(
                 ["pair", "reason"],
-                [[f"{FEATURES[a]}, {FEATURES[b]}", why] for (a, b), (_, why) in REJECTED.items()],
+                [[f"{FEATURES[a]}, {FEATURES[b]}", why] for (a, b), (_, why) in REJECTED.items()]
+                + [
+                    [
+                        "most compressors, dropped workers",
+                        f"With {compressors(work=False)}, each worker averages one part for all others. "
+                        f"`ef21` and compressed `gossip` are rejected too. {compressors(work=True)} work.",
+                    ]
+                ],
             ),
         ]
     )

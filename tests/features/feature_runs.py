@@ -82,7 +82,7 @@ FAMILIES = {
         ("reducer", "compressor"),
     ),
     "federated": Family(_federated, ("reducer", "noise")),
-    "gossip": Family(lambda inner, n: jd.gossip(inner, graph(n))),
+    "gossip": Family(lambda inner, n, **x: jd.gossip(inner, graph(n), **x), ("compressor",)),
     "sign_majority": Family(lambda inner, n: jd.sign_majority(inner)),
     "downpour": Family(lambda inner, n: jd.downpour(inner, clock=jd.clock.constant(n))),
 }
@@ -113,7 +113,9 @@ def algorithm_of(setup, workers):
     if "robust" in setup:
         options["reducer"] = jd.robust.median()
     if "compressor" in setup:
-        options["compressor"] = jd.compress.error_feedback(jd.compress.top_k(setup.sent))
+        top_k = jd.compress.top_k(setup.sent)
+        has_feedback = setup.family != "gossip"
+        options["compressor"] = jd.compress.error_feedback(top_k) if has_feedback else top_k
     if "privacy" in setup and "noise" in FAMILIES[setup.family].options:
         options["noise"] = [jd.privacy.gaussian_noise(norm=NORM, multiplier=1, clients=4, seed=0)]
     inner, eval_params = optimizer_of(setup)

@@ -9,6 +9,7 @@ import feature_pairs
 import feature_runs
 import jax
 import numpy as np
+import optax
 import pytest
 from feature_pairs import CASES, FEATURES, errors
 from feature_runs import Setup
@@ -16,6 +17,17 @@ from feature_runs import Setup
 import jaxdist as jd
 
 pytestmark = pytest.mark.usefixtures("x64", "standard_promotion")
+COMPRESSORS = {
+    **{name: getattr(jd.compress, name)() for name in ("int8", "int4", "ternary", "sign")},
+    "cast": jd.compress.cast(np.float16),
+    "cast(..., summed=True)": jd.compress.cast(jax.numpy.bfloat16, summed=True),
+    "qsgd": jd.compress.qsgd(4),
+    "top_k": jd.compress.top_k(0.5),
+    "random_k": jd.compress.random_k(0.5),
+    "chunked_top_k": jd.compress.chunked_top_k(2, chunk=4),
+    "dct_top_k": jd.compress.dct_top_k(2, chunk=4),
+    "ef21": jd.compress.ef21(jd.compress.top_k(0.5)),
+}
 COMBINED = [case for case in CASES if not errors(case[0], case[1:])]
 
 
@@ -113,6 +125,33 @@ def test_every_feature_has_a_row_and_an_invariant():
     assert {*ROWS.values()} - {""} == {*FEATURES}
     assert all(inspect.isfunction(getattr(feature_invariants, name)) for name in FEATURES)
     assert feature_pairs.NOT_OFFERED.keys() == feature_runs.FAMILIES.keys()
+
+
+def test_a_feature_is_left_out_only_where_the_algorithm_has_no_argument_for_it():
+    arguments = {"robust": "reducer", "compressor": "compressor"}
+    for family, left_out in feature_pairs.NOT_OFFERED.items():
+        offered = inspect.signature(getattr(jd, family)).parameters
+        assert left_out == {name for name, x in arguments.items() if x not in offered}, family
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("family", ["all_reduce", "diloco"])
+@pytest.mark.parametrize("name", [*COMPRESSORS])
+def test_the_manual_says_which_compressors_take_dropped_workers(family, name):
+    assert COMPRESSORS.keys() - {"ef21"} == feature_pairs.WITH_DROPPED_WORKERS.keys()
+    made = feature_runs.FAMILIES[family].make(optax.sgd(0.1), 2, compressor=COMPRESSORS[name])
+
+    def trained():
+        algorithm = jd.faulty(made, jd.faults.workers_lost([1]))
+        trainer = jd.execute(algorithm, lambda x, slope, key: (slope * x.sum(), {}), workers=2)
+        state, _ = trainer.steps(trainer.init(np.zeros(8)), np.array([[1.0, np.nan]] * 2))
+        return trainer.readout(state)
+
+    if feature_pairs.WITH_DROPPED_WORKERS.get(name):
+        assert trained().sum() < 0
+    else:
+        with pytest.raises(jd.Refused, match=r"one part for all others|have dropped out"):
+            trained()
 
 
 def test_the_manual_has_the_tables_of_these_tests():
