@@ -26,12 +26,13 @@ import jaxdist as jd
 
 Method = Literal["all_reduce", "zero", "diloco", "streaming_diloco", "gossip"]
 Inner = Literal["adamw", "muon"]
-Compress = Literal["none", "int8", "int4", "sign", "sparse"]
+Compress = Literal["none", "int8", "int4", "sign", "sparse", "unbiased_int4"]
 OUTER_RATE, OUTER_MOMENTUM, FRAGMENTS, STEPS = 0.7, 0.5, 2, 300
 DEADLINE_SECONDS = 1800.0  # A slow site may need many minutes for the steps of a large model.
 COMPRESSORS = {
     "none": None,
     "int8": jd.compress.int8(),
+    "unbiased_int4": jd.compress.int4(),
     "int4": jd.compress.error_feedback(jd.compress.int4()),
     "sign": jd.compress.error_feedback(jd.compress.sign()),
     "sparse": jd.compress.error_feedback(jd.compress.chunked_top_k(32, chunk=256, bits=2)),
@@ -97,6 +98,7 @@ def experiment(
     quorum: int | None = None,
     min_sites: int | None = None,
     key_file: str | None = None,
+    decay_to: float = 0.1,
 ) -> jd.Experiment:
     """The experiment; its keywords are command-line options.
 
@@ -139,8 +141,8 @@ def experiment(
       inner: the optimizer of a worker (default: muon to pre-train, except with zero; else adamw)
       momentum: of the inner optimizer
       outer_rate: the learning rate of DiLoCo's outer optimizer
-      compress: the messages of DiLoCo; the last three have error feedback (default: sign to pre-train on one
-        site, else none)
+      compress: the messages of DiLoCo; int4, sign and sparse have error feedback (default: sign to pre-train
+        on one site, else none)
       warmup: the share of the steps in which the learning rate rises
       frozen_bfloat16: keep the frozen weights of LoRA in bfloat16, which halves their memory
       remat_policy: what activation checkpointing keeps; dots keeps the matrix products, and implies --remat
@@ -161,6 +163,7 @@ def experiment(
       quorum: the number of sites that an outer step waits for (default: all)
       min_sites: no outer step has fewer sites (default: 1)
       key_file: the key that encrypts the messages of the sites, from `jaxdist key` (default: $JAXDIST_KEY)
+      decay_to: the last learning rate, as a share of the peak
     """
     has_lora, is_random = bool(lora or adapter), model is None or from_scratch
     lora_options = {
@@ -205,16 +208,13 @@ def experiment(
         min_sites=min_sites,
         key_file=key_file,
     )
-    check_optimizers(warmup, momentum, outer_momentum, outer_rate)
+    check_optimizers(warmup, decay_to, momentum, outer_momentum, outer_rate)
     if has_lora and inner == "muon":
         raise jd.Refused("--inner muon does not train LoRA matrices: write --inner adamw")
     context = context if context is not None else 512 if model else 128
     if model is None:
-        network, params, tokenizer = (
-            new_model(layers, width, vocabulary, tokens, context),
-            None,
-            None,
-        )
+        network = new_model(layers, width, vocabulary, tokens, context)
+        params = tokenizer = None
     elif (layers, width, vocabulary) != (None, None, None):
         raise jd.Refused("--model has its own sizes: leave out --layers, --width and --vocabulary")
     else:
@@ -269,7 +269,7 @@ def experiment(
         default = (1.0 if inner == "muon" else 0.4) / network.width
     peak = default if learning_rate is None else learning_rate
     schedule = optax.warmup_cosine_decay_schedule(
-        0.0, peak, int(warmup * steps), max(1, steps), peak / 10
+        0.0, peak, int(warmup * steps), max(1, steps), peak / (1 / decay_to) if decay_to else 0.0
     )
     local = optax.chain(optax.clip_by_global_norm(1.0), optimizer(inner, schedule, momentum))
     local = jd.skip_spikes(local) if skip_spikes else local
@@ -371,12 +371,13 @@ def check_epochs(epochs: float | None, steps: int, jobs: int) -> None:
 
 
 def check_optimizers(
-    warmup: float, momentum: float, outer_momentum: float, outer_rate: float
+    warmup: float, decay_to: float, momentum: float, outer_momentum: float, outer_rate: float
 ) -> None:
     """Rejects settings of the optimizers that cannot train."""
     if not 0 <= warmup < 1:
         raise jd.Refused(f"--warmup {warmup}: expected a share of the steps; write --warmup 0.1")
-    for option, value in {"--momentum": momentum, "--outer-momentum": outer_momentum}.items():
+    shares = {"--decay-to": decay_to, "--momentum": momentum, "--outer-momentum": outer_momentum}
+    for option, value in shares.items():
         if not 0 <= value < 1:
             raise jd.Refused(f"{option} {value}: expected at least 0 and less than 1")
     if not 0 < outer_rate < float("inf"):
