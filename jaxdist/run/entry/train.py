@@ -84,5 +84,5 @@ def train(
         result = outcome.finish_run(run, context, loop.state, loop.step, finished=tracker.is_over())
         store_programs()
     if loop.step > run.first_step:
-        log(throughput.phase_summary(seconds()))
+        log(throughput.phase_summary(tracker.seconds(), seconds()))
     return result

@@ -97,6 +97,10 @@ class Tracker:
         self._last_loss: float | None = None
         self._warned: set[str] = set()
 
+    def seconds(self) -> float:
+        """The wall time in the newest metrics record, which reports show."""
+        return self._recorder.seconds
+
     def is_over(self) -> bool:
         """Whether the run has reached its last step, or `Experiment.stop` has ended it."""
         return self._is_over

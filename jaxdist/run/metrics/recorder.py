@@ -31,6 +31,7 @@ class Recorder:
     ) -> None:
         self._sums, self._meter, self._writers, self._bar = sums, meter, writers, bar
         self._began, self._sent = time.monotonic() - sums.seconds, sums.bytes_sent
+        self.seconds = sums.seconds  # of the newest record
         self._reached, self._evaluated, self._saved = run.begin, set[str](), False
         # Whether the first evaluation or checkpoint, which compiles, has happened since the last report.
         self._compiled = False
@@ -52,7 +53,8 @@ class Recorder:
         if step == self._reached:
             rates, self._compiled = self._meter.measure(step, self._compiled), False
         total = {} if self._sent is None else {SENT: self._sent}
-        line = {**line, **total, **rates, "seconds": self.sums().seconds}
+        self.seconds = self.sums().seconds
+        line = {**line, **total, **rates, "seconds": self.seconds}
         for writer in self._writers:
             writer.write(step, line)
         if self._bar:

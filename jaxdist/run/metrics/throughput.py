@@ -177,14 +177,14 @@ def phase_seconds(
     return watch._replace(enter=enter), lambda: {name: spent[name] for name in spent if name}
 
 
-def phase_summary(seconds: Mapping[str, float]) -> str:
-    """A message for the user; shares below one percent are left out.
+def phase_summary(wall_seconds: float, seconds: Mapping[str, float]) -> str:
+    """The run's wall time, and the phases of this start that took at least one percent.
 
-    >>> phase_summary({"data": 1.0, "step": 98.5, "save": 0.5})
-    '100.0 s of training: 98 % steps, 1 % waiting for data'
+    >>> phase_summary(150.0, {"data": 1.0, "step": 98.5, "save": 0.5})
+    '150.0 s of training: this start spent 98 % on steps, 1 % on waiting for data'
     """
     known = {name: seconds.get(phase, 0.0) for phase, name in PHASES.items()}
     total = sum(known.values())
     largest = sorted(known.items(), key=lambda item: -item[1])
-    shares = [f"{100 * s / total:.0f} % {name}" for name, s in largest if s >= 0.01 * total > 0]
-    return f"{total:.1f} s of training: {', '.join(shares)}"
+    shares = [f"{100 * s / total:.0f} % on {name}" for name, s in largest if s >= 0.01 * total > 0]
+    return f"{wall_seconds:,.1f} s of training: this start spent {', '.join(shares)}"

@@ -252,7 +252,9 @@ def _time_section(groups: Sequence[Group]) -> str:
         return ""
     total = sum(seconds.values(), Counter())
     names = sorted(total, key=lambda name: (name != TRAINING, -total[name]))
-    heads = "".join(f"<th>{html.escape(label(name))}</th>" for name in ["run", "time", *names])
+    heads = "".join(
+        f"<th>{html.escape(label(name))}</th>" for name in ["run", "process time", *names]
+    )
     rows = []
     for i, spent in seconds.items():
         whole = sum(spent.values())
@@ -260,7 +262,11 @@ def _time_section(groups: Sequence[Group]) -> str:
         texts = "".join(f"<td>{text}</td>" for text in cells)
         rows.append(f'<tr data-run="{i}"><th>{html.escape(groups[i].name)}</th>{texts}</tr>')
     table = f"<thead><tr>{heads}</tr></thead><tbody>{''.join(rows)}</tbody>"
-    return f'<h2>Where the time went</h2>\n<div class="table"><table>{table}</table></div>'
+    note = (
+        "Wall seconds count from compiling to the last step. The process time also has the start-up, the "
+        "last checkpoint and what failures have cost, and is summed over the seeds."
+    )
+    return f'<h2>Where the time went</h2>\n<p>{note}</p>\n<div class="table"><table>{table}</table></div>'
 
 
 def _seconds(group: Group) -> Counter[str]:

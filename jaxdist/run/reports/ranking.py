@@ -23,7 +23,7 @@ FORMULA = tuple("=+-@\t\r\n＝＋－＠")
 COSTS: tuple[tuple[str, str, Form], ...] = (
     ("step", "steps", "{:,.0f}".format),
     ("bytes_sent", "bytes per worker", "{:,.0f}".format),
-    ("seconds", "wall s", "{:,.3g}".format),
+    ("seconds", "wall s", "{:,.1f}".format),
     ("simulated_seconds", "simulated s", "{:,.3g}".format),
     ("waiting_percent", "of it waiting %", "{:.0f}".format),
     ("exchange_percent", "exchange %", "{:.0f}".format),

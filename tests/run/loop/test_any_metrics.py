@@ -274,7 +274,7 @@ def test_a_run_without_evaluations_has_a_loss_and_a_distance(tmp_path, capsys):
     assert main.main(["train", str(config), "--workdir", str(folder)]) == 0
     out = capsys.readouterr().out
     lines = out.splitlines()
-    assert " s of training: " in lines[2]
+    assert lines[2].startswith(f"{runs.lines(folder)[-1]['seconds']:.1f} s of training: ")
     assert [line.split("  ")[0] for line in lines[3:]] == [
         "consensus distance", "bytes sent per worker", "run folder",
     ]  # fmt: skip

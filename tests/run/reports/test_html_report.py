@@ -48,7 +48,7 @@ def test_the_report_says_the_goodput_of_all_seeds(tmp_path):
     write({**seeds, "b": run(0.2)}, tmp_path)
     text = (tmp_path / "report.html").read_text("utf-8").split("Where the time went")[1]
     cells = re.findall(r"<t[hd]>(.*?)</t[hd]>", text)
-    assert cells[:5] == ["run", "time", "training", "down", "compiling"]
+    assert cells[:5] == ["run", "process time", "training", "down", "compiling"]
     assert cells[5:] == ["a", "6.7 min", "60.0 %", "37.5 %", "2.5 %"]
     column = {row["run"]: row["training % of wall time"] for row in rows(tmp_path)}
     assert column == {"a": "70", "b": ""}
