@@ -20,6 +20,7 @@ import numpy as np
 
 import jaxdist as jd
 from benchmarks import curves
+from benchmarks.site_tuning import flags
 from jaxdist.run.config import config_module
 from jaxdist.run.reports.comparison import spread
 
@@ -172,11 +173,6 @@ def tuned(inner: str, method: str, folder: Path) -> Options:
     for options, loss in zip(trials, losses, strict=True):
         print(f"validation loss {loss:.4f}: {flags(options)}", file=sys.stderr)
     return trials[int(np.nanargmin(losses))]
-
-
-def flags(options: Options) -> str:
-    """Options as on the command line of the config."""
-    return " ".join(f"--{name.replace('_', '-')} {value}" for name, value in options.items())
 
 
 def table(results: Sequence[tuple[Options, Sequence[Curve]]]) -> str:

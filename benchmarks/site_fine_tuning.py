@@ -13,8 +13,9 @@ from typing import Any
 
 import numpy as np
 
-from benchmarks.less_communication import corpus, flags
+from benchmarks.less_communication import corpus
 from benchmarks.site_network import FAST_MEGABITS, ROOT, Network, isolated
+from benchmarks.site_tuning import flags
 from jaxdist.errors import Refused
 
 SITES = 2

@@ -1,0 +1,49 @@
+"""The comparison of four sites with data parallelism is fair, resumes, and runs the guide's command."""
+
+import doctest
+import json
+
+from benchmarks import four_sites, site_tuning
+
+
+def test_both_sides_reach_their_optimum_on_the_validation_set(tmp_path, monkeypatch):
+    def train(*, seed, held_out, momentum, warmup, outer_rate=0.5, **options):
+        assert (seed, held_out) == (0, "validation")
+        return {"losses": [abs(momentum - 0.7) + abs(warmup - 0.2) + outer_rate]}
+
+    monkeypatch.setattr(site_tuning, "train", train)
+    places = {"folder": tmp_path / "runs", "chosen": tmp_path / "chosen.json"}
+    assert site_tuning.measure(trials=2, **places).count("| 2 |") == 2
+    site_tuning.measure(trials=99, **places)
+    best, starts = {"momentum": 0.7, "warmup": 0.2}, site_tuning.STARTS
+    assert json.loads(places["chosen"].read_text()) == {
+        "data parallelism": starts["data parallelism"] | best,
+        "sites": starts["sites"] | best | {"outer_rate": 0.5},
+    }
+
+
+def test_runs_of_the_same_new_seed_are_compared_and_none_is_repeated(tmp_path, monkeypatch):
+    seeds = []
+
+    def train(*, seed, held_out, **options):
+        assert held_out == "test"
+        seeds.append(seed)
+        return {"losses": [seed], "parameters": 1000}
+
+    def sites(function, *, seed, **options):
+        seeds.append(seed)
+        costs = {"seconds": [90], "site_bytes": 1e5, "training_percent": 97, "step_seconds": 1}
+        return {"losses": [seed + 0.04], **costs}
+
+    monkeypatch.setattr(four_sites, "train", train)
+    monkeypatch.setattr(four_sites, "isolated", sites)
+    for _ in range(2):
+        text = four_sites.table(four_sites.compare(site_tuning.SMALL, 2, 40, tmp_path))
+    assert seeds == [1, 1, 1, 1, 2, 2]
+    assert "| 4.0, 2.0 | 0.1 | 144 | 97.0 | 1.5 |" in text  # A ring moves 1,200 x 12 x 1,000 bytes.
+    assert doctest.testmod(four_sites).failed == 0
+
+
+def test_the_guide_has_the_options_of_the_benchmark():
+    guide = (four_sites.ROOT / "docs" / "slow_links.md").read_text("utf-8").replace(" \\\n ", "")
+    assert site_tuning.flags(four_sites.settings(four_sites.LARGE)[1]) in guide
