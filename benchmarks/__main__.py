@@ -18,35 +18,17 @@ from jaxdist.run.config import command_line
 
 # Each is a module of this package. Its function `measure` returns the results as Markdown, and the parameters
 # of that function are the options of the command.
-BENCHMARKS = (
-    *("compiled", "processes", "host_work", "hand_written", "train_loop", "checkpoints"),
-    *(
-        "huge_pages",
-        "methods",
-        "frameworks",
-        "growth",
-        "gpu",
-        "memory",
-        "sharded_memory",
-        "start_up",
-        "language_model",
-        "lora",
-        "less_communication",
-    ),
-    *("sites", "site_fine_tuning", "second_compression", "simulated_sites"),
+SELF_CONTAINED = (
+    *("hand_written", "methods", "train_loop", "checkpoints"),
+    *("memory", "sharded_memory", "start_up"),
 )
-# Left out of `python -m benchmarks`: the first needs compilers and an hour, the next four install other
-# frameworks, the next needs a GPU, and the rest train for long or need root.
+# These install other frameworks, train for long, or need compilers, a GPU or root.
 BY_REQUEST = (
-    "compiled",
-    "processes",
-    "frameworks",
-    "language_model",
-    "lora",
-    "gpu",
-    "less_communication",
+    *("compiled", "processes", "frameworks", "language_model", "lora", "gpu"),
+    *("less_communication", "site_tuning", "four_sites"),
     *("sites", "site_fine_tuning", "second_compression", "simulated_sites"),
 )
+BENCHMARKS = (*SELF_CONTAINED, *BY_REQUEST)
 
 
 def run(name: str, words: Sequence[str]) -> None:
@@ -79,11 +61,10 @@ def main() -> int:
         return 0 if name in command_line.HELP else 2
     # Each in a process of its own, because the number of simulated devices is fixed at the first use.
     codes = []
-    for section in BENCHMARKS:
-        if section not in BY_REQUEST:
-            print(f"measuring {section}", file=sys.stderr, flush=True)
-            command = [sys.executable, "-m", "benchmarks", section, "--write"]
-            codes.append(subprocess.run(command, check=False).returncode)
+    for section in SELF_CONTAINED:
+        print(f"measuring {section}", file=sys.stderr, flush=True)
+        command = [sys.executable, "-m", "benchmarks", section, "--write"]
+        codes.append(subprocess.run(command, check=False).returncode)
     return max(codes)
 
 

@@ -17,7 +17,7 @@ from jaxdist.errors import Refused
 
 ROOT = Path(__file__).resolve().parents[1]
 ADAM = "mlp-32", "mlp-512", "mlp-4096", "convnet"
-TOGETHER = (*ADAM, "gpt", "fedavg", "gossip")
+TOGETHER = (*ADAM, "gpt", "fedavg")
 REFERENCE, AGAIN = "jaxdist", "again"
 
 
@@ -42,16 +42,11 @@ class Row(NamedTuple):
 
 
 ROWS = (
-    Row("jaxdist, `trainer.step`", REFERENCE, "", "by_jaxdist", "step", (*ADAM, "gpt", "gossip")),
-    Row("the same, timed again", AGAIN, "", "by_jaxdist", "step", (*ADAM, "gpt", "gossip")),
+    Row("jaxdist, `trainer.step`", REFERENCE, "", "by_jaxdist", "step", (*ADAM, "gpt")),
+    Row("the same, timed again", AGAIN, "", "by_jaxdist", "step", (*ADAM, "gpt")),
     Row("jaxdist, `trainer.steps`", REFERENCE, "", "by_jaxdist", "steps", TOGETHER),
     Row("the same, timed again", AGAIN, "", "by_jaxdist", "steps", ("fedavg",)),
-    Row("hand-written JAX, one device", "jax", "", "by_jax", "step", (*ADAM, "gpt")),
-    Row("PyTorch, one process, fused Adam", "ddp", "torch", "by_ddp", "alone", (*ADAM, "gpt")),
-    Row("PyTorch DDP", "ddp", "torch", "by_ddp", "plain", (*ADAM, "gpt")),
-    Row("PyTorch DDP, fused Adam", "ddp", "torch", "by_ddp", "fused", (*ADAM, "gpt")),
-    Row("PyTorch DDP, float16 hook", "ddp", "torch", "by_ddp", "fp16", (*ADAM, "gpt")),
-    Row("PyTorch DDP, PowerSGD hook", "ddp", "torch", "by_ddp", "powersgd", (*ADAM, "gpt")),
+    Row("PyTorch, one process, fused Adam", "torch", "torch", "by_ddp", "alone", (*ADAM, "gpt")),
     Row("Keras `fit`, MirroredStrategy", "keras", "keras", "by_keras", "mirrored", ADAM),
     Row(
         "Keras `fit`, one device, `steps_per_execution`",
@@ -63,7 +58,6 @@ ROWS = (
     ),
     Row("Flower, simulation", "flower", "flower", "by_flower", "simulation", ("fedavg",)),
     Row("FedJAX", "fedjax", "fedjax", "by_fedjax", "jit", ("fedavg",)),
-    Row("Decent-DP", "decent_dp", "decent_dp", "by_decent_dp", "sgd", ("gossip",)),
 )
 FRAMEWORKS = tuple(
     dict.fromkeys(row.framework for row in ROWS if row.framework not in (REFERENCE, AGAIN))
@@ -189,12 +183,12 @@ def rate(workload: str, seconds: np.ndarray) -> float:
 def table(times: Mapping[str, Timed]) -> str:
     """A column for each workload; its first program is what the others are compared with.
 
-    >>> seconds = {"jaxdist, `trainer.step`": np.array([0.5]), "PyTorch DDP": np.array([1.0])}
+    >>> seconds = {"jaxdist, `trainer.step`": np.array([0.5]), "Flower, simulation": np.array([1.0])}
     >>> print(table({"mlp-4096": Timed(seconds, {"FedJAX": "not measured: no wheel"}, 0.0)}))
     | steps per second | mlp-4096 |
     | --- | --- |
     | jaxdist, `trainer.step` | 40.0 |
-    | PyTorch DDP | 20.0 |
+    | Flower, simulation | 20.0 |
     | FedJAX | not measured: no wheel |
     """
     cells: dict[str, dict[str, str]] = {row.title: {} for row in ROWS}
@@ -231,13 +225,13 @@ def measure(
     *,
     frameworks: tuple[str, ...] = FRAMEWORKS,
     workloads: tuple[str, ...] = TOGETHER,
-    rounds: int = 15,
+    rounds: int = 5,
 ) -> str:
     """Steps per second of other frameworks and of jaxdist, on the same work.
 
     Args:
-      frameworks: jax, ddp, keras, flower, fedjax, decent_dp
-      workloads: mlp-32, mlp-512, mlp-4096, convnet, gpt, fedavg, gossip
+      frameworks: torch, keras, flower, fedjax
+      workloads: mlp-32, mlp-512, mlp-4096, convnet, gpt, fedavg
       rounds: how often each program is timed
     """
     known("--frameworks", frameworks, FRAMEWORKS)

@@ -13,8 +13,9 @@ ROWS = (
     Row("`trainer.step`", REFERENCE, "", "by_jaxdist", "step host ranks", WORKLOADS),
     Row("again", AGAIN, "", "by_jaxdist", "step host ranks", WORKLOADS),
     Row("`trainer.steps`", REFERENCE, "", "by_jaxdist", "steps host ranks", WORKLOADS),
-    Row("hand-written JAX", "jax", "", "by_jax_ranks", "host", ADAM),
-    Row("PyTorch", "ddp", "torch", "by_ddp", "fused", ADAM),
+    Row("hand-written JAX", "jax", "", "by_jax_ranks", "pmean", ADAM),
+    Row("the same with pairwise sums", "jax", "", "by_jax_ranks", "pairwise", ADAM),
+    Row("PyTorch", "ddp", "decent_dp", "by_ddp", "fused", ADAM),
     Row("PyTorch", "decent_dp", "decent_dp", "by_decent_dp", "sgd", ("gossip",)),
 )
 HEADINGS = dict.fromkeys(row.title for row in ROWS if row.framework != AGAIN)
@@ -22,9 +23,9 @@ HEADINGS = dict.fromkeys(row.title for row in ROWS if row.framework != AGAIN)
 
 def measure(
     *,
-    workloads: tuple[str, ...] = WORKLOADS,
+    workloads: tuple[str, ...] = ("mlp-32", "convnet", "gpt", "gossip", "diloco"),
     processes: tuple[int, ...] = (2, 4),
-    rounds: int = 15,
+    rounds: int = 5,
     milliseconds: float = 0.0,
     megabits: float = 0.0,
 ) -> str:
@@ -35,16 +36,18 @@ def measure(
       processes: how many; each has a worker
       rounds: how often each program is timed
       milliseconds: delay of every packet, between network namespaces; needs root
-      megabits: what a process can send in a second; 0: no slow link
+      megabits: adds rows for two processes that can each send this much in a second
     """
     known("--workloads", workloads, WORKLOADS)
-    link = f", {megabits:g} Mbit/s, {milliseconds:g} ms" if megabits else ""
+    layouts = [(count, "") for count in processes]
+    if megabits:
+        layouts.append((2, f", {megabits:g} Mbit/s, {milliseconds:g} ms"))
     lines = [f"| steps per second | processes | {' | '.join(HEADINGS)} |"]
     lines += ["|---" * (2 + len(HEADINGS)) + "|"]
     again = []
-    for count in processes:
+    for count, link in layouts:
         slow = slow_link.between(count, milliseconds=milliseconds, megabits=megabits)
-        with slow if megabits else nullcontext({}) as variables:
+        with slow if link else nullcontext({}) as variables:
             for workload in workloads:
                 rows = [row for row in ROWS if workload in row.workloads]
                 times = timed(workload, rows, rounds, workers=count, variables=variables)

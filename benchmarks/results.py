@@ -78,13 +78,11 @@ network is `{NETWORK}` of `jd.network.PRESETS`.
 Each comparison is marked as tuned or untuned. An untuned one shows the defaults of the configs, so a gap may
 come from a setting and not from the algorithm. In a tuned one, every algorithm had equally many settings in a
 sweep with successive halving (`jaxdist sweep --halving`), and its row has the options of the winner:
-add them to `jaxdist train`. If the defaults are among the settings, they are always trained to the end.
-The grids in `benchmarks/tuning.py` are small, and were placed after a few trial runs. These runs and the
-sweeps used the test metric and the reported seeds, so the tuned figures are slightly optimistic.
+add them to `jaxdist train`. The grids in `benchmarks/tuning.py` are small. The tuning used the test metric
+and the reported seeds, so the tuned figures are slightly optimistic.
 
 `all_reduce` is equivalent to training on the pooled data, so it is the baseline. Processors round
-differently, so a single run can end elsewhere on another machine: `digits_diloco` has reached 0.961 on one
-and 0.972 on another.
+differently, so a single run can end a point of accuracy higher or lower on another machine.
 
 [The reference](../docs/reference/configs.md) lists all configs, and the docstring of each says what it does.
 `python -m benchmarks.results` writes this page, and `--fields NAME` writes one section. `--tune` repeats the

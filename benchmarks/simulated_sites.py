@@ -16,7 +16,7 @@ from jaxdist.joint.protocol import requests
 from jaxdist.joint.protocol.rules import Rules
 from jaxdist.storage.lease import RENEW_SECONDS
 from jaxdist.storage.transfers import FILES_AT_ONCE
-from tests.site_simulation import Site, World
+from tests.joint.site_simulation import Site, World
 
 # The bytes of the headers of a request and its answer, of a site in a record, and of a name in a listing.
 HTTP_BYTES, RECORD_BYTES, LISTED_BYTES = 1500, 130, 300

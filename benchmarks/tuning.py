@@ -48,23 +48,17 @@ GRIDS = {
 # What explains the gaps that remain after tuning, by field.
 GAPS = {
     "detection": (
-        "The gap of DiLoCo comes from the local steps and the outer momentum, not from each worker's own "
-        "Adam: with `--outer-learning-rate 1 --outer-momentum 0` added to its row it has 0.63, and 0.69 with "
-        "`--local-steps 1` as well. `federated` also resets Adam's moments in every round. Gossip needs "
-        "[lazy weights](../docs/gossip.md#momentum-and-lazy-weights): the plain ring has 0.44 at its best "
-        "setting."
+        "The gap of DiLoCo comes from the local steps and the outer momentum. `federated` also resets "
+        "Adam's moments in every round. Gossip needs [lazy "
+        "weights](../docs/gossip.md#momentum-and-lazy-weights)."
     ),
     "gpt": (
-        "Half of the gap of DiLoCo comes from each worker's Adam seeing only its own small batch, and half "
-        "from the local steps: with `--clip 1 --outer-learning-rate 1 --outer-momentum 0` it has 3.2 at "
-        "`--period 1` and 3.4 at `--period 20`. Outer momentum adds to that of Adam, and does not help in "
-        "so short a run (3.8 with `--outer-momentum 0.4`). A longer run with more tuning "
-        "[comes close to data parallelism](../docs/benchmarks.md#less-communication)."
+        "DiLoCo is behind because of the local steps, and because each worker's Adam sees only its own "
+        "small batch. A longer run with a shorter period [comes close to data "
+        "parallelism](../docs/benchmarks.md#less-communication)."
     ),
     "translation": (
-        "`federated` stays far behind because it resets Adam's moments in every round: with "
-        "`--learning-rate 0.004 --epsilon 0.003 --server-momentum 0.5` it has chrF 17 after 1,500 steps, "
-        "and DiLoCo, with the same settings and no other difference, has 31."
+        "`federated` stays far behind because it resets Adam's moments in every round."
     ),
 }
 

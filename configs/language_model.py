@@ -228,9 +228,8 @@ def experiment(
         )
         params = None if from_scratch else params
     if weights and not len(weights) == len(tokens) == len({*tokens}):
-        raise jd.Refused(
-            f"--weights has {len(weights)} numbers: expected one for each pattern of --tokens"
-        )
+        expected = "one for each pattern of --tokens"
+        raise jd.Refused(f"--weights has {len(weights)} numbers: expected {expected}")
     task = jd.tasks.text(
         workers,
         model=network.clone(
@@ -351,9 +350,8 @@ def check_lora(rank: int, adapter: str | None, options: list[str], *, is_random:
     # Random weights in bfloat16 show the memory and the speed of a large model without its files.
     if is_random and (adapter or (rank and "--frozen-bfloat16" not in options)):
         option = f"--adapter {adapter}" if adapter else f"--lora {rank}"
-        raise jd.Refused(
-            f"{option} needs pretrained weights: write --model, without --from-scratch"
-        )
+        fix = "write --model, without --from-scratch"
+        raise jd.Refused(f"{option} needs pretrained weights: {fix}")
 
 
 def check_epochs(epochs: float | None, steps: int, jobs: int) -> None:

@@ -2,7 +2,6 @@
 
 import torch
 from protocol import asked
-from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
 from torch.nn.parallel import DistributedDataParallel
 from torch_models import examples, loss, network
 from torch_ranks import run
@@ -17,7 +16,7 @@ def ranks() -> int:
 
 def program(rank: int):
     """The steps of a round, and the loss of the whole first batch."""
-    work, variant = asked()
+    work, _ = asked()
     x, labels = batches(work)
     size = work.batch // ranks()
     share = slice(rank * size, (rank + 1) * size)
@@ -25,16 +24,7 @@ def program(rank: int):
     whole = examples(x[0], labels[0])
     module = network(work.model)
     model = module if ranks() == 1 else DistributedDataParallel(module)
-    if variant == "fp16":
-        model.register_comm_hook(None, default_hooks.fp16_compress_hook)
-    elif variant == "powersgd":
-        state = powerSGD_hook.PowerSGDState(
-            None, matrix_approximation_rank=1, start_powerSGD_iter=10
-        )
-        model.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
-    optimizer = torch.optim.Adam(
-        model.parameters(), LEARNING_RATE, fused=variant in ("fused", "alone")
-    )
+    optimizer = torch.optim.Adam(model.parameters(), LEARNING_RATE, fused=True)
 
     def turn():
         for _ in range(work.repeats):

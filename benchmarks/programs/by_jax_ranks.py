@@ -1,6 +1,6 @@
 """Data parallelism written by hand in JAX, a process for each worker: one flat gradient a step.
 
-The variant says where the batches are: `host`, or `placed` on the devices before.
+The variant says how gradients are averaged: by `pmean`, or `pairwise`, as jaxdist does on one host.
 """
 
 import os
@@ -25,19 +25,28 @@ mesh = jax.make_mesh((work.workers,), ("worker",), axis_types=(AxisType.Auto,))
 everywhere, by_worker = (NamedSharding(mesh, PartitionSpec(*axes)) for axes in ((), ("worker",)))
 
 
+def mean(x):
+    """The mean over the processes."""
+    if variant == "pmean" or work.workers.bit_count() > 1:
+        return jax.lax.pmean(x, "worker")
+    for bit in range(work.workers.bit_length() - 1):
+        x += jax.lax.ppermute(x, "worker", [(i, i ^ (1 << bit)) for i in range(work.workers)])
+    return x / work.workers
+
+
 @partial(jax.jit, donate_argnums=0)
 @partial(
     jax.shard_map,
     mesh=mesh,
     in_specs=(PartitionSpec(), PartitionSpec("worker")),
     out_specs=PartitionSpec(),
+    check_vma=False,
 )
 def step(state, batch):
     """A step of Adam; the loss travels with the gradient."""
     params, memory = state
-    local = jax.lax.pcast(params, "worker", to="varying")
-    flat, unravel = ravel_pytree(jax.value_and_grad(partial(loss, work.model))(local, batch))
-    value, grads = unravel(jax.lax.pmean(flat, "worker"))
+    flat, unravel = ravel_pytree(jax.value_and_grad(partial(loss, work.model))(params, batch))
+    value, grads = unravel(mean(flat))
     updates, memory = rule.update(grads, memory, params)
     return (optax.apply_updates(params, updates), memory), value
 
@@ -51,8 +60,6 @@ def placed(x):
 
 whole = tuple(map(jax_ranks.mapped, batches(work)))
 rows = [*zip(*whole, strict=True)]
-if variant == "placed":
-    rows = [jax.tree.map(placed, batch) for batch in rows]
 params = jax.tree.map(
     lambda x: jax.make_array_from_process_local_data(everywhere, x), parameters(work.model)
 )
@@ -64,7 +71,7 @@ def turn():
     global state
     for _ in range(work.repeats):
         for batch in rows:
-            state, _ = step(state, batch if variant == "placed" else jax.tree.map(placed, batch))
+            state, _ = step(state, jax.tree.map(placed, batch))
     jax.block_until_ready(state)
 
 

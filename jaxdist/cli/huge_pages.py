@@ -1,7 +1,7 @@
 """Huge pages for the memory of steps on CPUs.
 
 An XLA program takes its temporary memory from malloc at every call. Linux maps each 4 kB page of a large
-block at its first use, which takes 40 % of a step that needs 120 MB (`python -m benchmarks huge_pages`).
+block at its first use, which slows down steps with large temporary arrays.
 Where transparent huge pages are set to `madvise`, glibc asks for them if a variable says so when the process
 starts. A malloc that never returns memory would need a single arena, which slows down models with many small
 blocks.
