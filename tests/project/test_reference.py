@@ -34,6 +34,12 @@ def test_the_reference_is_current(pages):
     assert not stale, f"run {generate.COMMAND}"
 
 
+def test_the_api_begins_with_training_and_links_its_types(pages):
+    assert re.findall(r"^\| \[`(.*?)`", pages["api.md"], re.MULTILINE)[0] == "jd.train"
+    train = pages["api/jaxdist.md"].split("\n## ")[1]
+    assert "**Types:** [`jd.Experiment`](jaxdist.md#jdexperiment), [`Outcome`](" in train
+
+
 def variables_in(source):
     """The environment variables that a source file names."""
     spelled = re.findall(r'"([A-Z][A-Z0-9]*(?:_[A-Z0-9]+)+)"', source)
@@ -103,7 +109,10 @@ def test_public_modules_and_their_names_are_found(pages):
     assert "ring" in api.members(jd.topology)
     assert "load" in api.members(jd.data.digits), "a function with a cache"
     assert "Callable" not in api.members(jd.topology)
-    assert re.findall(r"^## jd\.(\w+)", pages["api/jaxdist.md"], re.M)[:2] == ["execute", "train"]
+    assert re.findall(r"^## jd\.(\w+)", pages["api/jaxdist.md"], re.M)[:2] == [
+        "train",
+        "Experiment",
+    ]
 
 
 def test_links_within_the_reference_lead_to_headings(pages):

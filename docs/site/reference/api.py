@@ -14,8 +14,10 @@ from catalogue import CATALOGUE, FAMILIES, Family
 from docstrings import bullets, markdown, prose, summary, table
 
 import jaxdist as jd
+from jaxdist.run.loop.outcome import Outcome
 
-FIRST = ("execute", "train")  # These lead their page.
+# These lead the index and their page.
+FIRST = ("train", "Experiment", "execute", "Trainer", "State", "load_model", "Joint", "Site")
 # Names that only jaxdist itself calls, by module. Releases have offered them, so they keep working.
 INTERNAL = {
     "faults": "current happening masks refuse_any refuse_away",
@@ -64,7 +66,7 @@ def members(module: ModuleType) -> dict[str, Any]:
         for name, value in values.items()
         if not name.startswith("_") and _module_of(value).startswith("jaxdist")
     ]
-    return dict(sorted(public, key=lambda x: (inspect.isclass(x[1]), x[0] not in FIRST)))
+    return dict(sorted(public, key=lambda x: inspect.isclass(x[1])))
 
 
 def _module_of(value: Any) -> str:
@@ -120,6 +122,10 @@ All names are reached through `import jaxdist as jd`. These pages show the same 
 Start with {link("jd.execute")} to write your own training loop, or with {link("jd.Experiment")} and
 {link("jd.train")} for a complete run with checkpoints and metrics.
 
+## Training
+
+{table(["name", "purpose"], names[: len(FIRST)])}
+
 ## Algorithms
 
 [Algorithms](algorithms.md) compares them and lists their papers.
@@ -132,12 +138,13 @@ Start with {link("jd.execute")} to write your own training loop, or with {link("
 
 ## Other names on `jd`
 
-{table(["name", "purpose"], names)}
+{table(["name", "purpose"], names[len(FIRST) :])}
 """
 
 
 def _on_jd() -> dict[str, Any]:
-    return {name: value for name, value in members(jd).items() if name not in CATALOGUE}
+    public = members(jd)
+    return {name: public[name] for name in (*FIRST, *public) if name not in CATALOGUE}
 
 
 def module_page(path: str, module: ModuleType) -> str:
@@ -190,17 +197,38 @@ def _page(title: str, introduction: list[str], described: dict[str, str]) -> str
 def entry(path: str, value: Any, *, overview: str = "") -> str:
     """The section of a function or a class: its signature, its docstring and its public methods."""
     node = signatures.definition(value)
-    parts = [f"## {heading(path)}", _signature(path, node), overview, markdown(value.__doc__)]
+    parts = [f"## {heading(path)}", _signature(path, node, value), overview]
+    parts.append(markdown(value.__doc__))
     for method in node.body if isinstance(node, ast.ClassDef) else ():
         if not isinstance(method, ast.FunctionDef) or method.name.startswith("_"):
             continue
         if (text := ast.get_docstring(method) or "").startswith("Deprecated"):
             continue
         is_property = any("property" in ast.unparse(x) for x in method.decorator_list)
-        signature = "" if is_property else _signature(method.name, method)
+        signature = "" if is_property else _signature(method.name, method, value)
         parts += [f"### {node.name}.{method.name}", signature, markdown(text)]
     return "\n\n".join(filter(None, parts))
 
 
-def _signature(path: str, node: signatures.Definition) -> str:
-    return f"```py\n{signatures.signature(path, node)}\n```"
+def _signature(path: str, node: signatures.Definition, owner: Any) -> str:
+    """A signature, and links to the public classes that it names in the module of `owner`."""
+    text, links = signatures.signature(path, node), {}
+    for name in re.findall(r"[\w.]+", text.partition("(")[2]):
+        value = inspect.getmodule(owner)
+        for part in name.split("."):
+            value = getattr(value, part, None)
+        if inspect.isclass(value) and value is not owner and value in _class_links():
+            links[value] = _class_links()[value]
+    types = f"\n\n**Types:** {', '.join(links.values())}" if links else ""
+    return f"```py\n{text}\n```{types}"
+
+
+@functools.cache
+def _class_links() -> dict[type, str]:
+    """The link to each public class, from a page in docs/reference/api."""
+    links: dict[type, str] = {Outcome: "[`Outcome`](../../evaluation.md#the-result-of-a-run)"}
+    for path, module in public_modules("jd", jd):
+        for name, value in members(module).items():
+            if inspect.isclass(value):
+                links.setdefault(value, link(f"{path}.{name}").replace("](api/", "]("))
+    return links
