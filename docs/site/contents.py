@@ -56,6 +56,7 @@ HEADINGS = {
         "docs/reference/algorithms": "",
         "docs/reference/configs": "",
         "docs/reference/run_folder": "",
+        "docs/resuming": "",
         "docs/reference/environment": "",
         "docs/reference/exit_codes": "",
         "docs/reference/extras": "",

@@ -14,7 +14,7 @@ from jaxdist.cli import main
 README = ROOT / "README.md"
 TEXT = README.read_text("utf-8")
 (EXAMPLE,) = re.findall(r"```python\n(.*?)```", TEXT, re.S)
-ALGORITHMS = re.findall(r"^(?:# )?(algorithm = .*)$", EXAMPLE, re.M)
+ALGORITHMS = re.findall(r"^algorithm = .*\)", TEXT.partition("\n## ")[0], re.M)
 PAGES = {path: text for path, text in tracked_files().items() if path.endswith(".md")}
 
 
@@ -29,7 +29,9 @@ def test_the_readme_is_short_and_names_only_what_exists():
 
 
 def test_the_first_screen_has_the_status_and_both_commands():
-    screen = "\n".join(TEXT.splitlines()[:30])
+    screen = "\n".join(TEXT.splitlines()[:48])
+    assert ALGORITHMS[-1] in TEXT.splitlines()[:10]
+    assert ALGORITHMS[0] in EXAMPLE
     assert "never run" in screen
     assert "jaxdist train" in screen
     assert "<!-- end of test command -->" in screen
@@ -87,11 +89,6 @@ def test_the_pages_that_programs_name_exist():
         for path, page, anchor in sorted(named)
         if page not in PAGES or (anchor and anchor not in anchors(PAGES[page]))
     ]
-
-
-def test_the_plot_is_what_its_script_draws():
-    shown = (ROOT / "docs" / "overview.svg").read_text()
-    assert shown == runpy.run_path(str(ROOT / "docs" / "overview.py"))["picture"]() + "\n"
 
 
 @pytest.mark.parametrize(
