@@ -4,6 +4,7 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 
 from jaxdist import arguments
 
@@ -68,3 +69,15 @@ def dtype_named(name: str) -> Any:
         return jnp.dtype(name)
     known = jax.eval_shape(lambda: [jax.random.key(0, impl=x) for x in (IMPL, "rbg", "unsafe_rbg")])
     return {str(x.dtype): x.dtype for x in known}[name]
+
+
+def may_be_raw_key(x: Any) -> bool:
+    """Whether an array has the type of a `jax.random.PRNGKey`, or of several: 2 words, or 4 with rbg."""
+    return x.dtype == "uint32" and x.shape[-1:] in ((2,), (4,))
+
+
+def as_numpy(x: Any) -> np.ndarray:
+    """Converts a constant to NumPy; a random key gives its key data."""
+    key = isinstance(x, jax.Array) and is_key(x)
+    with jax.ensure_compile_time_eval():  # The caller may itself be traced.
+        return np.asarray(jax.random.key_data(x) if key else x)

@@ -13,6 +13,7 @@ from jaxdist.algorithms.optax_tools import extra_arguments
 from jaxdist.algorithms.optax_tools.optimizer_states import raw_keys
 from jaxdist.deprecated import keep_arguments, keep_names
 from jaxdist.errors import Refused
+from jaxdist.jaxprs.traversal import variables_read
 from jaxdist.reduction import shards
 from jaxdist.simulation.waiting import Synchronization
 from jaxdist.type_aliases import Params, PyTree
@@ -437,9 +438,8 @@ def _uses_last(function: Callable[..., Any], *args: PyTree) -> bool:
     if args[-1] is None:
         return False
     shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), args)
-    program = jax.make_jaxpr(function)(*shapes).jaxpr
-    read = [x for equation in program.eqns for x in equation.invars]
-    return any(x is program.invars[-1] for x in [*read, *program.outvars])
+    program = jax.make_jaxpr(function)(*shapes)
+    return program.jaxpr.invars[-1] in variables_read(program)
 
 
 def apply(

@@ -12,9 +12,8 @@ from jax.core import Tracer
 
 from jaxdist import worker
 from jaxdist.algorithms.base import Resize, State
-from jaxdist.algorithms.optax_tools.optimizer_states import may_be_raw_key
 from jaxdist.errors import Refused
-from jaxdist.keys import is_key
+from jaxdist.keys import is_key, may_be_raw_key
 from jaxdist.reduction import FeedbackResidual, shards
 from jaxdist.type_aliases import PyTree
 from jaxdist.worker import layout, segments

@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterator
 from typing import Any
 
-from jax.extend.core import jaxprs_in_params
+from jaxdist.jaxprs.traversal import equations
 
 KERNELS = {
     "splash": "the Splash kernel",
@@ -45,12 +45,13 @@ def kernels(traced: Any, platform: str) -> str:
     )
 
 
+def _scope(equation: Any) -> re.Match[str] | None:
+    return SCOPE.search(str(equation.source_info.name_stack))
+
+
 def _choices(jaxpr: Any, platform: str) -> Iterator[str]:
-    for equation in jaxpr.eqns:
-        if scope := SCOPE.search(str(equation.source_info.name_stack)):
+    for equation in equations(jaxpr, lambda x: not _scope(x)):
+        if scope := _scope(equation):
             yield scope.groupdict().get(platform, "platform")
         elif equation.primitive.name.startswith("dot_product_attention") and platform == "gpu":
             yield "cudnn"
-        else:
-            for inner in jaxprs_in_params(equation.params):
-                yield from _choices(inner, platform)

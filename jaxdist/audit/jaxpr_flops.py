@@ -3,9 +3,8 @@
 import math
 from typing import Any
 
-from jax.extend import core
-
 from jaxdist.audit.flops import products
+from jaxdist.jaxprs.traversal import equations, nested
 
 # JAX's name scope for what `jax.checkpoint` recomputes.
 REPEATED = "rematted_computation"
@@ -28,32 +27,28 @@ def flops(traced: Any) -> int:
       >>> flops(jax.make_jaxpr(function)(jnp.ones((4, 8)), jnp.ones((3, 8, 8)))) == 3 * 2 * 4 * 8 * 8
       True
     """
-    return sum(map(_equation, _inside(traced).eqns))
-
-
-def _inside(jaxpr: Any) -> Any:
-    return jaxpr.jaxpr if isinstance(jaxpr, core.ClosedJaxpr) else jaxpr
+    return sum(map(_equation, equations(traced, None)))
 
 
 def _equation(equation: Any) -> int:
     name, params = equation.primitive.name, equation.params
     if REPEATED in str(equation.source_info.name_stack):
         return 0
+    if name in ("dot_general", "conv_general_dilated"):
+        return of_product(equation)
+    if name == "cond":
+        return max(map(flops, params["branches"]))
+    times = params["length"] if name == "scan" else 1
+    return times * sum(map(flops, nested(equation)))
+
+
+def of_product(equation: Any) -> int:
+    """The FLOPs of a matrix product or a convolution. Products with padding do not count."""
+    name, params = equation.primitive.name, equation.params
     if name == "dot_general":
         (contracted, _), _ = params["dimension_numbers"]
         left = equation.invars[0].aval.shape
         return 2 * equation.outvars[0].aval.size * math.prod(left[axis] for axis in contracted)
-    if name == "conv_general_dilated":
-        return _convolution(equation)
-    if name == "cond":
-        return max(map(flops, params["branches"]))
-    times = params["length"] if name == "scan" else 1
-    return times * sum(map(flops, _nested_jaxprs(params)))
-
-
-def _convolution(equation: Any) -> int:
-    """Products with padding do not count, as in `jaxdist.audit.flops`."""
-    params = equation.params
     inputs, kernel, output = (x.aval.shape for x in (*equation.invars, *equation.outvars))
     left, right, result = params["dimension_numbers"]
     count = 2 * output[result[0]] * output[result[1]] * kernel[right[1]]
@@ -66,13 +61,3 @@ def _convolution(equation: Any) -> int:
         }
         count *= products(inputs[left[2 + i]], kernel[right[2 + i]], output[result[2 + i]], window)
     return count
-
-
-def _nested_jaxprs(params: dict[str, Any]) -> list[Any]:
-    """The jaxprs in the parameters of an equation."""
-    return [
-        held
-        for value in params.values()
-        for held in (value if isinstance(value, tuple | list) else (value,))
-        if isinstance(held, core.ClosedJaxpr | core.Jaxpr)
-    ]

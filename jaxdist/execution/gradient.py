@@ -7,8 +7,6 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 from jax import lax
-from jax.extend.core import jaxprs_in_params
-from jax.extend.core.primitives import custom_vjp_call_p
 
 from jaxdist import worker
 from jaxdist.execution.loss import counters, exact_tables
@@ -19,6 +17,7 @@ from jaxdist.execution.loss.model_calls import (
     cast_weights,
     with_exact_teachers,
 )
+from jaxdist.jaxprs.questions import Answer, has_nonlinear_gradient
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.worker import layout
 from jaxdist.worker.precision import widened
@@ -121,7 +120,7 @@ def local_loss(
     def gradient_of_workers(weights: Weights, inputs: Inputs, keys: jax.Array):
         of_parts = partial(_mean_of_microbatches, held=held(inputs), count=parts, axis=1)
         losses = jax.make_jaxpr(lambda x, *rest: of_parts(partial(of_workers, x), *rest))
-        if not _has_gradient_of_mean(losses(weights, inputs, keys)):
+        if has_nonlinear_gradient(losses(weights, inputs, keys)) is not Answer.NO:
             each, grads = jax.vmap(gradient, (None, 0, 0))(weights, inputs, keys)
             return each, jax.tree.map(_mean_of_workers, grads)
         (_, each), grads = of_parts(partial(_value_and_grad(of_workers), weights), inputs, keys)
@@ -138,25 +137,6 @@ def _to_average(batch: PyTree, aux: dict[str, Any]) -> dict[str, Any]:
         return metrics
     updated = {i: x.astype(jnp.float32) if x.dtype == bool else x for i, x in aux[UPDATED].items()}
     return {**metrics, UPDATED: updated}
-
-
-def _has_gradient_of_mean(program: Any) -> bool:
-    """Whether the gradient of a mean of this loss over workers is the mean of their gradients.
-
-    A `jax.custom_vjp` may clip or quantize what it is given: the clipped gradient of a mean differs from the
-    mean of clipped gradients. In dtypes with less range than float32, the smaller cotangents of a mean may
-    underflow.
-    """
-    for equation in program.eqns:
-        # With `jax_custom_vjp3`, it is one of the opaque primitives that bring their own derivative.
-        if equation.primitive is custom_vjp_call_p or "hi_primitive" in equation.primitive.name:
-            return False
-        kinds = [x.aval.dtype for x in equation.outvars if hasattr(x.aval, "dtype")]
-        if any(jnp.issubdtype(x, jnp.floating) and jnp.finfo(x).minexp > -126 for x in kinds):
-            return False
-        if not all(map(_has_gradient_of_mean, jaxprs_in_params(equation.params))):
-            return False
-    return True
 
 
 def _value_and_grad(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -196,7 +176,7 @@ def _with_gradient(
     """Gives a loss the derivative `gradient`, which keeps the activations of only one microbatch in memory.
 
     JAX's own derivative would give each microbatch the smaller cotangent of a mean; see
-    `_has_gradient_of_mean`.
+    `has_nonlinear_gradient`.
     """
     loss = jax.custom_vjp(value)
 

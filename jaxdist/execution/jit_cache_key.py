@@ -8,16 +8,16 @@ A function made by `jax.jit` is traced once for each shape: JAX does not notice 
 """
 
 import functools
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
 import jax
 import numpy as np
-from jax.extend.core import ClosedJaxpr, Jaxpr, Literal
 
 from jaxdist.execution.loss.model_calls import on_split_model
 from jaxdist.execution.sharding.worker_axes import WorkerAxes
+from jaxdist.jaxprs.traversal import constants_in
 
 
 @dataclass(frozen=True)
@@ -84,19 +84,6 @@ def _traced(function: Callable[..., Any], *args: Any) -> SameFunction:
     read = tuple(constants_in(traced))
     key = str(traced), jax.tree.structure(shapes), tuple(map(_key, read))
     return SameFunction(key, function, read)
-
-
-def constants_in(value: Any) -> Iterator[Any]:
-    """The constants and literals of jaxprs, including those inside their loops, branches and calls."""
-    if isinstance(value, tuple | list):
-        for part in value:
-            yield from constants_in(part)
-    if isinstance(value, ClosedJaxpr):
-        yield from value.consts
-    if isinstance(value, ClosedJaxpr | Jaxpr):
-        for equation in value.eqns:
-            yield from (x.val for x in equation.invars if isinstance(x, Literal))
-            yield from constants_in([*equation.params.values()])
 
 
 def _key(x: Any) -> Any:

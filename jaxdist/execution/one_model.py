@@ -1,17 +1,18 @@
 """Runs a function of one model, such as the readout, in the context in which a step runs the loss."""
 
 import warnings
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any
 
 import jax
-from jax.extend.core import subjaxprs
 from jax.sharding import Mesh
 
 from jaxdist import worker
+from jaxdist.audit.attention import kernels
 from jaxdist.execution import worker_map
 from jaxdist.execution.sharding import mirrors
 from jaxdist.execution.sharding.worker_axes import NO_AXES, WorkerAxes
+from jaxdist.jaxprs.questions import Answer, calls_host
 from jaxdist.type_aliases import Params
 
 
@@ -39,14 +40,14 @@ def as_in_a_step(
 
     def call(*args: Any) -> Any:
         try:
-            program = mapped.trace(*args).jaxpr.jaxpr
+            program = mapped.trace(*args).jaxpr
         except Exception as error:  # An error that the mesh has not caused is raised again below.
             reason = f"tracing it there fails ({' '.join(str(error).split()):.200})"
         else:
-            if mesh.size == 1 or not _calls_the_host(program):
+            if mesh.size == 1 or calls_host(program) is Answer.NO:
                 return mapped(*args)
             reason = "it calls the host; remove its callbacks and jax.debug.print"
-        if (lost := _lost_outside(mesh)) and _has_attention(jax.make_jaxpr(function)(*args).jaxpr):
+        if (lost := _lost_outside(mesh)) and kernels(jax.make_jaxpr(function)(*args), "cpu"):
             warnings.warn(
                 f"an evaluation runs without {lost}, and may need much more memory than a step. It cannot "
                 f"run on the step's mesh, because {reason}",
@@ -71,17 +72,3 @@ def _lost_outside(mesh: Mesh) -> str:
         "sharded activations": mesh.shape.get("fsdp", 1) > 1,
     }
     return " and ".join(name for name, is_lost in features.items() if is_lost)
-
-
-def _has_attention(program: Any) -> bool:
-    return any("attention.gpu_" in str(x.source_info.name_stack) for x in _equations(program))
-
-
-def _calls_the_host(program: Any) -> bool:
-    return any(x.primitive.name.endswith(("_callback", "debug_print")) for x in _equations(program))
-
-
-def _equations(program: Any) -> Iterator[Any]:
-    yield from program.eqns
-    for inner in subjaxprs(program):
-        yield from _equations(inner)

@@ -13,7 +13,7 @@ from jaxdist.adapter.roles import NOTHING, Untrained
 from jaxdist.algorithms.base import UPDATE, Algorithm, MeanUpdate, State
 from jaxdist.execution import gradient_report
 from jaxdist.execution.gradient import LocalLoss, where_active
-from jaxdist.execution.loss import after_update, batch_axes, counters, input_uses, legacy_keys
+from jaxdist.execution.loss import after_update, batch_axes, counters, legacy_keys
 from jaxdist.execution.loss.microbatch_state import loss_scales
 from jaxdist.execution.loss.model_calls import UPDATED, Inputs, Weights
 from jaxdist.execution.loss.traced_loss import TracedLoss
@@ -309,9 +309,7 @@ def _with_keys_of_worker(
     spec: StepSpec, weights: Weights, inputs: Inputs
 ) -> tuple[Inputs, dict[int, jax.Array]]:
     """The inputs with this worker's legacy keys, and the result of `legacy_keys.masks`."""
-    if inputs.layout is None or not any(
-        map(input_uses.may_be_key, jax.tree.leaves(inputs.mutable))
-    ):
+    if inputs.layout is None or not any(map(keys.may_be_raw_key, jax.tree.leaves(inputs.mutable))):
         return inputs, {}
     part = inputs._replace(batch=microbatch_shapes(spec, inputs.batch))
     bits = legacy_keys.masks(spec.traced, *jax.eval_shape(spec.loss.cast, weights, part))

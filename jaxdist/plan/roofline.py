@@ -6,14 +6,13 @@ Everything else is assumed to be fused with these.
 """
 
 from collections.abc import Iterable, Iterator
-from functools import partial
 from typing import Any, NamedTuple
 
 import jax
-from jax.extend.core import ClosedJaxpr, Jaxpr
 from jax.sharding import AbstractMesh, AxisType
 
-from jaxdist.audit import jaxpr_flops
+from jaxdist.audit.jaxpr_flops import of_product
+from jaxdist.jaxprs.traversal import equations, nested
 from jaxdist.plan.chips import Chip
 
 
@@ -54,42 +53,29 @@ def operations_of(function: Any, *args: Any, axes: tuple[str, ...] = ()) -> tupl
 
 
 def _operations(jaxpr: Any, times: int) -> Iterator[Operation]:
-    for equation in jaxpr.eqns:
+    for equation in equations(jaxpr, None):
         name, params = equation.primitive.name, equation.params
         read, written = equation.invars, equation.outvars
-        inside = [
-            x for x in jax.tree.leaves([*params.values()]) if isinstance(x, ClosedJaxpr | Jaxpr)
-        ]
+        inside = nested(equation)
         if name in ("dot_general", "conv_general_dilated"):
-            yield Operation(times * _flops(equation), times * _bytes(read + written))
+            yield Operation(times * of_product(equation), times * _bytes(read + written))
         elif name == "pallas_call":
             yield Operation(0, times * _bytes(read + written))
         elif name.startswith("reduce_"):
             yield Operation(0, times * _bytes(read))
-        elif (
-            name == "cond"
-        ):  # a choice by platform; the branch with the kernel moves the fewest bytes
+        elif name == "cond":
+            # This is a choice by platform; the branch with the kernel moves the fewest bytes.
             branches = [[*_operations(branch, times)] for branch in inside]
             yield from min(branches, key=lambda branch: sum(size for _, size in branch))
         else:
             for held in inside:
                 yield from _operations(held, times * params.get("length", 1))
-            if (
-                name == "scan"
-            ):  # arrays that it iterates over or stacks have another shape in its body
+            if name == "scan":
+                # Arrays that it iterates over or stacks have another shape in its body.
                 avals = params["jaxpr"].in_avals + params["jaxpr"].out_avals
                 pairs = zip(read + written, avals, strict=True)
                 moved = _bytes(x for x, part in pairs if x.aval.shape != part.shape)
                 yield Operation(0, times * moved)
-
-
-def _flops(equation: Any) -> int:
-    """The FLOPs of a product, even if it is one that `jax.checkpoint` recomputes."""
-    alone = jax.make_jaxpr(
-        partial(equation.primitive.bind, **equation.params | {"out_sharding": None})
-    )
-    shapes = (jax.ShapeDtypeStruct(x.aval.shape, x.aval.dtype) for x in equation.invars)
-    return jaxpr_flops.flops(alone(*shapes))
 
 
 def _bytes(variables: Iterable[Any]) -> int:

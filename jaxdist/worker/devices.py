@@ -13,8 +13,9 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 from jax import lax
-from jax.extend.core import jaxpr_as_fun
 
+from jaxdist.jaxprs import jaxpr_as_fun
+from jaxdist.jaxprs.traversal import call_traced
 from jaxdist.worker.layout import shard_by_shard
 from jaxdist.worker.scope import current, in_scope
 
@@ -65,8 +66,7 @@ def untyped(function: Callable[..., Any], args: Any) -> Any:
     shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), args)
     # JAX does not compare the types inside a jitted call with those outside.
     program, result = jax.make_jaxpr(jax.jit(function), return_shape=True)(*shapes)
-    leaves = jaxpr_as_fun(program)(*map(vary, jax.tree.leaves(args)))
-    return jax.tree.unflatten(jax.tree.structure(result), map(vary, leaves))
+    return jax.tree.map(vary, call_traced(program, result, jax.tree.map(vary, args)))
 
 
 def common(arrays: Sequence[jax.Array]) -> list[jax.Array]:

@@ -13,8 +13,8 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 from jax.custom_batching import custom_vmap
-from jax.extend.core import jaxpr_as_fun
 
+from jaxdist.jaxprs import jaxpr_as_fun
 from jaxdist.type_aliases import PyTree
 from jaxdist.worker import devices
 from jaxdist.worker.scope import current

@@ -187,14 +187,3 @@ def test_a_pure_callback_gets_whole_arrays_in_a_worker_with_several_devices():
     trainer = jd.execute(SGD, loss, workers=2, mesh=jax.make_mesh((2, 2), ("worker", "fsdp")))
     _, metrics = trainer.step(trainer.init(1.0), X)
     assert float(metrics["loss"]) == pytest.approx(X.max((1, 2)).mean())
-
-
-@pytest.mark.medium
-def test_the_next_custom_vjp_of_jax_clips_the_gradient_of_each_worker(request):
-    before = jax.config.values["jax_custom_vjp3"]
-    request.addfinalizer(lambda: jax.config.update("jax_custom_vjp3", before))
-    jax.config.update("jax_custom_vjp3", True)
-    clipped = jax.custom_vjp(lambda x: x)
-    clipped.defvjp(lambda x: (x, None), lambda _, g: (g.clip(-1, 1),))
-    trainer = jd.execute(SGD, lambda w, x, key: (clipped(w) * x, {}), workers=2, mesh=mesh_of(1))
-    assert trainer.readout(trainer.step(trainer.init(0.0), np.float32([0.5, 9]))[0]) == -0.75

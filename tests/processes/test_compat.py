@@ -15,7 +15,7 @@ import runs
 
 import jaxdist as jd
 from jaxdist import compat
-from jaxdist.algorithms.optax_tools.jaxprs import pruned
+from jaxdist.jaxprs.editing import pruned
 from jaxdist.testing import laws
 
 # By the function of `compat` that finds it: a module or an object, and the name that it loses.

@@ -105,7 +105,7 @@ def collectives(path: str, source: str) -> list[str]:
         elif name == "shard_map" and module_of(path)[1:] not in (
             ["execution", "worker_map"],
             ["models", "attention"],
-            ["execution", "overlap_reduce_scatter"],
+            ["execution", "rewrites", "overlap_reduce_scatter"],
             ["worker", "layout"],
             ["worker", "move_shards"],
             ["worker", "whole_matrices"],

@@ -20,18 +20,19 @@ PACKAGES: dict[str, str] = {
     "text_tables": "",
     "lazy_names": "",
     "keys": "errors arguments",
+    "jaxprs": "compat keys",
     "adapter": "errors keys",
     "storage": "errors compat",
     "readers": "errors storage",
     "topology": "errors arguments",
-    "worker": "errors topology",
+    "worker": "errors jaxprs topology",
     "simulation": "errors readers keys arguments topology worker",
     "compress": "errors keys arguments worker",
     "mixing": "errors topology worker simulation compress",
     "reduction": "errors keys arguments worker simulation compress",
-    "algorithms": "errors compat keys arguments topology worker simulation compress mixing reduction",
+    "algorithms": "errors jaxprs keys arguments topology worker simulation compress mixing reduction",
     "features": "errors keys arguments adapter worker simulation reduction algorithms",
-    "audit": "errors text_tables",
+    "audit": "errors jaxprs text_tables",
     "models": "errors any_mesh storage compat lazy_names worker",
     "data": "errors compat keys lazy_names arguments storage",
     "lifecycle": "errors compat terminal storage",
@@ -40,13 +41,13 @@ PACKAGES: dict[str, str] = {
     "checkpoint": "errors compat keys any_mesh arguments storage lifecycle processes",
     "joint": "errors arguments compress topology algorithms storage processes checkpoint",
     "execution": "errors compat any_mesh keys adapter arguments topology worker simulation reduction "
-    "algorithms features audit data processes",
+    "jaxprs algorithms features audit data processes",
     "testing": "errors compat keys any_mesh text_tables arguments topology worker compress reduction "
     "algorithms audit processes checkpoint execution",
-    "plan": "errors text_tables topology simulation compress algorithms audit",
+    "plan": "errors jaxprs text_tables topology simulation compress algorithms audit",
     "tasks": "errors lazy_names arguments adapter execution",
     "run": "errors compat any_mesh text_tables keys arguments readers topology worker simulation compress "
-    "adapter reduction algorithms features "
+    "jaxprs adapter reduction algorithms features "
     "execution audit plan data tasks storage terminal lifecycle supervise processes checkpoint joint",
     "fields": "errors terminal text_tables arguments storage readers algorithms models data processes "
     "execution tasks",

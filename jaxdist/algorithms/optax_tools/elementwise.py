@@ -15,11 +15,12 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 from jax.core import Tracer
-from jax.extend.core import ClosedJaxpr, Literal
 
 from jaxdist.algorithms.optax_tools import extra_arguments
-from jaxdist.algorithms.optax_tools.jaxprs import CALLS, called
 from jaxdist.errors import Refused
+from jaxdist.jaxprs import ClosedJaxpr
+from jaxdist.jaxprs.table import CALLS, MOVES, is_elementwise, name_of
+from jaxdist.jaxprs.traversal import interpret, nested
 from jaxdist.keys import is_key
 from jaxdist.type_aliases import PyTree
 
@@ -27,16 +28,8 @@ Term = int
 # Interns an expression: returns its number, which is the same for equal expressions.
 Intern = Callable[..., Term]
 
-# The usual elementwise primitives. `is_elementwise` examines all others, which takes a few milliseconds.
-OPERATIONS = """
-    abs add add_any and clamp convert_element_type copy div eq exp ge gt integer_pow is_finite le log lt
-    max min mul ne neg not or pow rsqrt select_n sign sqrt square sub
-"""
-ELEMENTWISE = frozenset(OPERATIONS.split())
-# Primitives that only rearrange elements, so an array of equal elements stays one. The first two do nothing
-# if the shape does not change.
-MOVES = ("broadcast_in_dim", "reshape", "squeeze", "transpose", "slice", "rev")
-NO_OPS = MOVES[:2]
+# These do nothing if the shape does not change.
+NO_OPS = "broadcast_in_dim", "reshape"
 # The exceptions that an optimizer raises when it gets a pytree of another structure than it was made for.
 STRUCTURE_ERRORS = (TypeError, ValueError, KeyError, AttributeError, IndexError)
 SHAPES = ("shape", "broadcast_dimensions", "sharding", "out_sharding", "weak_type")
@@ -257,17 +250,8 @@ def _analyze_jaxpr(
     intern: Intern,
 ) -> list[Dependence]:
     """What is known of the results of a program, given what is known of its arguments."""
-    jaxpr = program.jaxpr
-    known = dict(zip(jaxpr.constvars, (_constant(x, intern) for x in program.consts), strict=True))
-    known |= dict(zip(jaxpr.invars, given, strict=True))
-
-    def of(atom: Any) -> Dependence:
-        return _constant(atom.val, intern) if isinstance(atom, Literal) else known[atom]
-
-    for eqn in jaxpr.eqns:
-        made = _analyze_equation(eqn, [of(atom) for atom in eqn.invars], shapes, intern)
-        known |= dict(zip(eqn.outvars, made, strict=True))
-    return [of(atom) for atom in jaxpr.outvars]
+    apply = functools.partial(_analyze_equation, shapes=shapes, intern=intern)
+    return interpret(program, given, apply, lambda x, _: _constant(x, intern))
 
 
 def _constant(value: Any, intern: Intern) -> Dependence:
@@ -287,11 +271,11 @@ def _analyze_equation(
     eqn: Any, given: list[Dependence], shapes: Sequence[tuple[int, ...]], intern: Intern
 ) -> list[Dependence]:
     """What is known of the results of one operation."""
-    name, outs = eqn.primitive.name, [x.aval for x in eqn.outvars]
+    name, outs = name_of(eqn), [x.aval for x in eqn.outvars]
     if name == "cond":
         return _analyze_cond(eqn, given, shapes, intern)
     if name in CALLS:
-        return _analyze_jaxpr(called(eqn), given, shapes, intern)
+        return _analyze_jaxpr(nested(eqn)[0], given, shapes, intern)
     if name == "reshard":  # it changes no value; `jnp.where` applies it to a Python number
         return given
     if name == "convert_element_type" and outs[0].dtype == eqn.invars[0].aval.dtype:
@@ -316,39 +300,6 @@ def _analyze_equation(
         ones._replace(term=intern(ones.term, shapes_too, i), uneven=bool(x.shape))
         for i, x in enumerate(outs)
     ]
-
-
-def is_elementwise(eqn: Any) -> bool:
-    """Whether each element of an equation's result depends only on the same elements of its operands.
-
-    JAX adds primitives in most releases, so a list of them would soon reject valid optimizers. But `jax.vmap`
-    knows them all: a primitive is elementwise if mapping it over any axis leaves it as it is.
-
-    >>> functions = jax.lax.atanh, jax.lax.cumsum
-    >>> [is_elementwise(jax.make_jaxpr(f)(jnp.eye(2)).eqns[-1]) for f in functions]
-    [True, False]
-    """
-    if eqn.primitive.name in ELEMENTWISE:
-        return True
-    if len(eqn.outvars) != 1 or not eqn.invars or eqn.effects:
-        return False
-    dtypes = tuple(x.aval.dtype for x in eqn.invars)
-    return _commutes_with_vmap(eqn.primitive, tuple(eqn.params.items()), dtypes)
-
-
-@functools.lru_cache(maxsize=256)
-def _commutes_with_vmap(primitive: Any, params: tuple[Any, ...], dtypes: tuple[Any, ...]) -> bool:
-    shape, apply = (2, 2, 2), functools.partial(primitive.bind, **dict(params))
-    operands = [jax.ShapeDtypeStruct(shape, dtype) for dtype in dtypes]
-    for axis in range(len(shape)):
-        try:
-            (mapped,) = jax.make_jaxpr(jax.vmap(apply, axis, axis))(*operands).eqns
-        except Exception:  # vmap has made several equations, or the parameters do not fit the shape
-            return False
-        same = mapped.primitive is primitive and mapped.params == dict(params)
-        if not same or mapped.outvars[0].aval.shape != shape:
-            return False
-    return True
 
 
 def _analyze_cond(

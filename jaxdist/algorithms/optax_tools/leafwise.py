@@ -6,35 +6,21 @@ may depend on each other through totals, such as a global norm (`sharded_totals.
 
 import itertools
 import math
-from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 import jax
-import numpy as np
 import optax
 from jax.core import Tracer
-from jax.extend.core import ClosedJaxpr, Literal, jaxprs_in_params
 
-from jaxdist.algorithms.optax_tools.elementwise import (
-    MOVES,
-    STRUCTURE_ERRORS,
-    TracedOptimizer,
-    is_elementwise,
-    traced,
-)
-from jaxdist.algorithms.optax_tools.jaxprs import Cut, slicer
+from jaxdist.algorithms.optax_tools.elementwise import STRUCTURE_ERRORS, traced
 from jaxdist.algorithms.optax_tools.sharded_totals import Separated, Total, separate_totals
 from jaxdist.errors import Refused
-from jaxdist.keys import is_key
+from jaxdist.jaxprs import ClosedJaxpr, Literal
+from jaxdist.jaxprs.editing import Cut, opened, rebuilt, slicer
+from jaxdist.jaxprs.table import BY_LAYER, MOVES, is_elementwise, is_known, name_of
+from jaxdist.jaxprs.traversal import equations, interpret, nested, variables_read
+from jaxdist.keys import as_numpy
 from jaxdist.type_aliases import PyTree
-
-# If these primitives keep an axis of their operand, they treat all positions along it independently and
-# alike.
-OPERATIONS = """
-    broadcast_in_dim reshape squeeze transpose slice split concatenate dot_general reduce_sum
-    reduce_max reduce_min reduce_and reduce_or eigh qr svd cholesky triangular_solve
-"""
-BY_LAYER = frozenset(OPERATIONS.split())
 
 
 class Part(NamedTuple):
@@ -109,8 +95,8 @@ def _parts(apart: Separated) -> Parts | list[int]:
     """Splits an optimizer by leaf; if that is impossible, returns some leaves that it combines."""
     optimizer, totals = apart.optimizer, apart.totals
     n, size = len(optimizer.shapes), len(jax.tree.leaves(optimizer.state))
-    program, scalars = _split_at(optimizer, apart.scalars)
-    init, update = slicer(optimizer.init), slicer(program)
+    scalars = slicer(rebuilt(optimizer.update, outvars=apart.scalars))(range(len(apart.scalars)))
+    init, update = slicer(optimizer.init), slicer(opened(optimizer.update, apart.scalars))
     reads = []
     for i in range(n + size + len(totals)):
         reads.append(update([i]).reads)
@@ -140,16 +126,6 @@ def _parts(apart: Separated) -> Parts | list[int]:
     return Parts([part({i}) for i in range(n)], part(set()), optimizer.state, totals, scalars)
 
 
-def _split_at(optimizer: TracedOptimizer, scalars: list[Any]) -> tuple[ClosedJaxpr, Cut]:
-    """Splits `update` into a jaxpr that takes these scalars last, and one that computes them."""
-    jaxpr, consts, given = optimizer.update.jaxpr, optimizer.update.consts, {*scalars}
-    names = jaxpr.debug_info.with_unknown_names()
-    rest = [x for x in jaxpr.eqns if not given.intersection(x.outvars)]
-    after = jaxpr.replace(invars=[*jaxpr.invars, *scalars], eqns=rest, debug_info=names)
-    before = ClosedJaxpr(jaxpr.replace(outvars=scalars, debug_info=names), consts)
-    return ClosedJaxpr(after, consts), slicer(before)(range(len(scalars)))
-
-
 def kind_of(parts: Parts, leaf: int) -> Any:
     """A hashable key that is equal for leaves that the same jaxpr can update."""
     part, n = parts.leaves[leaf], len(parts.leaves)
@@ -171,41 +147,24 @@ def common_signature(parts: Parts) -> tuple[Any, ...]:
     return signature(parts.common), *parts.totals, *_computed(parts.scalars.program)
 
 
-def _computed(program: Any) -> Iterator[Any]:
-    """The operations of a program, closed or not, and the constants that it uses, at any depth."""
-    jaxpr = getattr(program, "jaxpr", program)
-    consts = dict(zip(jaxpr.constvars, getattr(program, "consts", ()), strict=False))
+def _computed(program: ClosedJaxpr) -> list[Any]:
+    """The operations of a program, and the constants that it uses, at any depth."""
+    made = []
 
-    def constants(atoms: list[Any]) -> Iterator[Any]:
-        for atom in atoms:
-            if isinstance(atom, Literal) or atom in consts:
-                yield _bits(atom.val if isinstance(atom, Literal) else consts[atom])
+    def apply(equation: Any, operands: list[Any]) -> list[None]:
+        if (name := name_of(equation)) not in MOVES:
+            made.append((name, *(x for x in equation.params.values() if type(x) is int)))
+        made.extend(_bits(x) for x in operands if x is not None)
+        made.extend(x for inside in nested(equation) for x in _computed(inside))
+        return [None] * len(equation.outvars)
 
-    for equation in jaxpr.eqns:
-        if equation.primitive.name not in MOVES:
-            yield equation.primitive.name, *(x for x in equation.params.values() if type(x) is int)
-        yield from constants(equation.invars)
-        for param in equation.params.values():
-            for inside in param if isinstance(param, tuple) else [param]:
-                if hasattr(inside, "eqns"):
-                    yield from _computed(inside)
-    yield from constants(jaxpr.outvars)
+    results = interpret(program, [None] * len(program.in_avals), apply, lambda x, _: x)
+    return made + [_bits(x) for x in results if x is not None]
 
 
 def _bits(value: Any) -> Any:
-    if isinstance(value, Tracer):  # a learning rate under `jax.vmap`
-        return id(value)
-    if isinstance(value, jax.Array) and is_key(value):
-        with jax.ensure_compile_time_eval():
-            value = jax.random.key_data(value)
-    return np.asarray(value).tobytes()
-
-
-def _equations(jaxpr: Any) -> Iterator[Any]:
-    for equation in jaxpr.eqns:
-        yield equation
-        for inside in jaxprs_in_params(equation.params):
-            yield from _equations(inside)
+    # A tracer is a learning rate under `jax.vmap`.
+    return id(value) if isinstance(value, Tracer) else as_numpy(value).tobytes()
 
 
 def by_layer(inner: optax.GradientTransformation, like: PyTree, whole: Parts) -> list[bool]:
@@ -214,7 +173,7 @@ def by_layer(inner: optax.GradientTransformation, like: PyTree, whole: Parts) ->
     The optimizer is traced with a unique prime length for that axis, so that the axis can be followed through
     the jaxpr. The answer is False for anything that the analysis does not understand.
 
-    >>> like = [jax.ShapeDtypeStruct((4, 3), np.float32)]
+    >>> like = [jax.ShapeDtypeStruct((4, 3), "float32")]
     >>> optimizers = optax.adam(0.1), optax.lamb(0.1)
     >>> [by_layer(optimizer, like, split_by_leaf(optimizer, like)) for optimizer in optimizers]
     [[True], [False]]
@@ -237,11 +196,11 @@ def by_layer(inner: optax.GradientTransformation, like: PyTree, whole: Parts) ->
         for cut in part.cuts():
             jaxpr = cut.program.jaxpr
             foreign = [x for x, k in zip(jaxpr.invars, cut.reads, strict=True) if k not in mine]
-            used = {x for each in jaxpr.eqns for x in each.invars if not isinstance(x, Literal)}
+            used = variables_read(cut.program)
             if (
                 any(_layer_axes(x, mark) for x in used & {*foreign, *jaxpr.constvars})
                 or any(x.aval.shape[:1] != (mark,) for x in jaxpr.outvars)
-                or not all(_keeps_layers_apart(each, mark) for each in _equations(jaxpr))
+                or not all(_keeps_layers_apart(each, mark) for each in equations(jaxpr))
             ):
                 return False
         return signature(part) == signature(whole.leaves[i])
@@ -257,7 +216,7 @@ def _keeps_layers_apart(equation: Any, mark: int) -> bool:
     )
     if any(isinstance(x, Literal) for x in given):
         return False
-    if any(True for _ in jaxprs_in_params(equation.params)):
+    if nested(equation) and is_known(equation):
         # The caller checks the nested equations one by one.
         return equation.params.get("length", 1) % mark != 0
     if not given:

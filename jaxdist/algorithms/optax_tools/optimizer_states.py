@@ -5,24 +5,16 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-import numpy as np
 import optax
-from jax.extend.core import ClosedJaxpr, Literal
 
 from jaxdist.algorithms.optax_tools import extra_arguments
 from jaxdist.algorithms.optax_tools.elementwise import STRUCTURE_ERRORS
-from jaxdist.algorithms.optax_tools.jaxprs import CALLED, CALLS
 from jaxdist.errors import Refused
+from jaxdist.jaxprs.table import PARTS, name_of
+from jaxdist.jaxprs.traversal import propagate
+from jaxdist.keys import may_be_raw_key
 from jaxdist.type_aliases import PyTree
 from jaxdist.worker.shapes import cached_eval_shape
-
-# The number of uint32 words in a raw key: 2 with threefry2x32, 4 with rbg.
-WORDS = (2, 4)
-# These operations return parts of an array, or the array in another shape.
-MOVES = """
-    slice dynamic_slice gather squeeze reshape broadcast_in_dim transpose copy unstack
-"""
-PARTS = frozenset(MOVES.split())
 
 
 def moments(optimizer: optax.GradientTransformation, params: PyTree) -> PyTree:
@@ -142,48 +134,14 @@ def raw_keys(optimizer: optax.GradientTransformation, params: PyTree) -> PyTree:
     before, leaves = len(jax.tree.leaves(like)), jax.tree.leaves(state)
     sources = [{i - before} for i in range(len(program.jaxpr.invars))]
     wrapped: set[int] = set()
-    _follow(program, sources, wrapped)
+
+    def part_of(equation: Any, operands: list[set[int]]) -> set[int]:
+        if name_of(equation) == "random_wrap":
+            wrapped.update(operands[0])
+        return operands[0] if name_of(equation) in PARTS else set()
+
+    propagate(program, sources, part_of, empty=set(), join=lambda x: set().union(*x))
     return jax.tree.unflatten(
         jax.tree.structure(state),
         [may_be_raw_key(x) and i in wrapped for i, x in enumerate(leaves)],
     )
-
-
-def may_be_raw_key(x: Any) -> bool:
-    """Whether an array has the dtype and shape of a raw key, or of several."""
-    return x.dtype == np.uint32 and x.ndim > 0 and x.shape[-1] in WORDS
-
-
-def _follow(program: Any, given: list[set[int]], wrapped: set[int]) -> list[set[int]]:
-    """Finds the arguments that a program wraps as keys.
-
-    Args:
-      program: a jaxpr.
-      given: for each of its arguments, the arguments of the whole program that it is part of.
-      wrapped: the arguments of the whole program that were wrapped so far; more are added.
-
-    Returns:
-      For each of its results, the arguments of the whole program that it is part of.
-    """
-    jaxpr = program.jaxpr if isinstance(program, ClosedJaxpr) else program
-    known = dict(zip(jaxpr.invars, given, strict=True))
-
-    def of(atom: Any) -> set[int]:
-        return set() if isinstance(atom, Literal) else known.get(atom, set())
-
-    for eqn in jaxpr.eqns:
-        name, args = eqn.primitive.name, [of(atom) for atom in eqn.invars]
-        made = [set() for _ in eqn.outvars]
-        if name == "random_wrap":
-            wrapped |= args[0]
-        elif name in PARTS:
-            made = [args[0] for _ in eqn.outvars]
-        elif name in CALLS or name == "scan":
-            made = _follow(next(eqn.params[x] for x in CALLED if x in eqn.params), args, wrapped)
-        elif name == "cond":
-            ends = [_follow(branch, args[1:], wrapped) for branch in eqn.params["branches"]]
-            made = [set().union(*parts) for parts in zip(*ends, strict=True)]
-        elif name == "while":
-            made = _follow(eqn.params["body_jaxpr"], args[eqn.params["cond_nconsts"] :], wrapped)
-        known |= dict(zip(eqn.outvars, made, strict=True))
-    return [of(atom) for atom in jaxpr.outvars]

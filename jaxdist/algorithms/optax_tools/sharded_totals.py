@@ -12,11 +12,12 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.extend.core import ClosedJaxpr, Literal
 
 from jaxdist import worker
 from jaxdist.algorithms.optax_tools.elementwise import TracedOptimizer
-from jaxdist.algorithms.optax_tools.jaxprs import inlined, pruned
+from jaxdist.jaxprs import Literal
+from jaxdist.jaxprs.editing import inlined, opened, pruned, rebuilt
+from jaxdist.jaxprs.traversal import equations, propagate
 
 REDUCTIONS: dict[str, Callable[..., jax.Array]] = {
     "reduce_sum": jnp.sum,
@@ -102,41 +103,26 @@ def separate_totals(optimizer: TracedOptimizer, *, every: bool) -> Separated:
     """
     program = inlined(optimizer.update, lambda _: every)
     while True:
-        program = _without_dead_code(program)
+        program = rebuilt(pruned(program)[0], invars=program.jaxpr.invars)
         leaf_of, origins, branching = _locate_totals(optimizer._replace(update=program), every)
         if branching is None:
             break
         program = inlined(program, lambda equation, cond=branching: equation is cond)
-    jaxpr, totals, scalars = program.jaxpr, [], []
+    jaxpr, totals, scalars, cut = program.jaxpr, [], [], []
     waits: dict[Any, int] = {}  # the number of all-reduces before a variable is known
-    for i, equation in enumerate(jaxpr.eqns):
+    for i, equation in enumerate(equations(jaxpr, None)):
         stage = max((waits.get(x, 0) for x in _variables(equation.invars)), default=0)
         if i in leaf_of:
             dtype = equation.outvars[0].aval.dtype
             totals.append(Total(equation.primitive.name, dtype, leaf_of[i], stage))
+            cut.append(equation)
         elif stage:
             shared = [x for x in equation.outvars if not origins[x].leaves and not x.aval.shape]
             if len(equation.outvars) == 1:
                 scalars += [x for x in shared if origins[x].reductions <= leaf_of.keys()]
         waits |= dict.fromkeys(equation.outvars, stage + (i in leaf_of))
-    cut = [jaxpr.eqns[i] for i in sorted(leaf_of)]
-    opened = jaxpr.replace(
-        invars=[*jaxpr.invars, *(x.outvars[0] for x in cut)],
-        outvars=[*jaxpr.outvars, *(x.invars[0] for x in cut)],
-        eqns=[x for i, x in enumerate(jaxpr.eqns) if i not in leaf_of],
-        debug_info=jaxpr.debug_info.with_unknown_names(),
-    )
-    return Separated(
-        optimizer._replace(update=ClosedJaxpr(opened, program.consts)), totals, scalars
-    )
-
-
-def _without_dead_code(program: ClosedJaxpr) -> ClosedJaxpr:
-    smaller, _ = pruned(program, [True] * len(program.jaxpr.outvars))
-    names = program.jaxpr.debug_info.with_unknown_names()
-    return ClosedJaxpr(
-        smaller.jaxpr.replace(invars=program.jaxpr.invars, debug_info=names), smaller.consts
-    )
+    program = opened(program, [x.outvars[0] for x in cut], [x.invars[0] for x in cut])
+    return Separated(optimizer._replace(update=program), totals, scalars)
 
 
 def _variables(atoms: Sequence[Any]) -> list[Any]:
@@ -152,18 +138,15 @@ def _locate_totals(
     """
     jaxpr, n = optimizer.update.jaxpr, len(optimizer.shapes)
     of_params = [_Origin(frozenset({i})) for i in range(n)]
-    init = inlined(optimizer.init, lambda _: False).jaxpr
-    first = dict(zip(init.invars, of_params, strict=True))
-    for equation in init.eqns:
-        given = [first.get(x, _Origin()).leaves for x in _variables(equation.invars)]
-        first |= dict.fromkeys(equation.outvars, _Origin(frozenset().union(*given)))
-    start = [_Origin() if isinstance(x, Literal) else first.get(x, _Origin()) for x in init.outvars]
+    init, none = inlined(optimizer.init, lambda _: False), frozenset()
+    first = propagate(init, [x.leaves for x in of_params], lambda _, x: none.union(*x), empty=none)
+    start = [*map(_Origin, first)]
     leaf_of: dict[int, int] = {}
     state = start
     while True:
         origins = dict(zip(jaxpr.invars, [*of_params, *of_params, _Origin(), *state], strict=True))
         count, local = len(leaf_of), {}
-        for i, equation in enumerate(jaxpr.eqns):
+        for i, equation in enumerate(equations(jaxpr, None)):
             given = [origins.get(x, _Origin()) for x in _variables(equation.invars)]
             leaves = frozenset().union(*(x.leaves for x in given))
             pending = {k for x in given for k in x.reductions if k not in leaf_of}

@@ -16,7 +16,7 @@ from jaxdist.algorithms.optax_tools.elementwise import (
     is_same_on_shards,
     traced,
 )
-from jaxdist.algorithms.optax_tools.jaxprs import slicer
+from jaxdist.jaxprs.editing import slicer
 from jaxdist.reduction import shards
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.worker.sequential_vmap import isolated

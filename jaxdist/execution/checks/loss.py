@@ -1,7 +1,6 @@
 """Checks the user's loss by tracing it, before anything is compiled."""
 
 import contextlib
-import os
 import sys
 import warnings
 from collections.abc import Callable, Collection, Iterator
@@ -10,17 +9,18 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.extend.core import ClosedJaxpr, Literal, jaxpr_as_fun, jaxprs_in_params
 
 from jaxdist import error_texts, keys, worker
 from jaxdist.adapter.linen_collections import STATISTICS
-from jaxdist.algorithms.optax_tools.jaxprs import pruned
 from jaxdist.errors import Refused
 from jaxdist.execution.checks.batch_stats import check_returned, written_statistics
 from jaxdist.execution.loss.model_calls import UPDATED, Inputs, Weights
+from jaxdist.jaxprs import ClosedJaxpr, jaxpr_as_fun
+from jaxdist.jaxprs.editing import pruned
+from jaxdist.jaxprs.questions import Answer, has_custom_derivative
+from jaxdist.jaxprs.table import name_of
+from jaxdist.jaxprs.traversal import equations, variables_read
 from jaxdist.type_aliases import PyTree
-
-JAX_FOLDER = os.path.dirname(jax.__file__) + os.sep
 
 
 class LossTrace(NamedTuple):
@@ -102,7 +102,7 @@ def check_loss(
         )
     if is_private and UPDATED in aux:
         _check_private(name, program, aux, weights, inputs)
-    if has_custom_derivative(program):
+    if has_custom_derivative(program) is not Answer.NO:
         with _without_communication(f"a custom derivative in {name}"):
             _trace_gradient(program, weights, inputs)
     return {key: x for key, x in aux.items() if key != UPDATED}
@@ -119,7 +119,7 @@ def _trace_gradient(program: ClosedJaxpr, weights: Weights, inputs: Inputs) -> N
 
 def fails_under_mesh(trace: LossTrace, weights: Weights, inputs: Inputs) -> bool:
     """Whether the gradient fails as that of an Equinox loop does, which compares the meshes of arrays."""
-    if "equinox" not in sys.modules or not has_custom_derivative(trace.program):
+    if "equinox" not in sys.modules or has_custom_derivative(trace.program) is Answer.NO:
         return False
     try:
         _trace_gradient(trace.program, weights, inputs)
@@ -159,19 +159,6 @@ def _without_communication(name: str) -> Iterator[None]:
         ) from error
 
 
-def has_custom_derivative(program: Any) -> bool:
-    """Whether a jaxpr has a custom derivative from outside JAX, which only differentiation would trace."""
-    for equation in program.eqns:
-        inner = [*jaxprs_in_params(equation.params)]
-        if equation.primitive.name.startswith(("custom_vjp", "custom_jvp")) and not all(
-            str(x.debug_info.func_filename).startswith(JAX_FOLDER) for x in inner
-        ):
-            return True
-        if any(map(has_custom_derivative, inner)):
-            return True
-    return False
-
-
 def _frozen_state(weights: Weights, inputs: Inputs) -> list[Any]:
     """The frozen arrays that are statistics or other variables, whose updates are dropped on purpose."""
     if (layout := inputs.layout) is None:
@@ -184,23 +171,14 @@ def _frozen_state(weights: Weights, inputs: Inputs) -> list[Any]:
 def _warn_of_constant_randomness(name: str, program: Any) -> None:
     """Warns of a loss that draws the same random numbers at each step."""
     *others, key = program.jaxpr.invars
-    read = {x for equation in program.eqns for x in equation.invars if not isinstance(x, Literal)}
-    if key not in read and not any(keys.is_key(x.aval) for x in others) and _draws(program):
+    has_key = key in variables_read(program) or any(keys.is_key(x.aval) for x in others)
+    if not has_key and "random_bits" in map(name_of, equations(program)):
         warnings.warn(
             f"{name} draws random numbers without its key: every worker draws the same at every step, and "
             'dropout has one mask forever; write model.apply(params, x, rngs={"dropout": key}), or give '
             "the module of Flax NNX itself to trainer.init",
             stacklevel=9,
         )
-
-
-def _draws(program: Any) -> bool:
-    """Whether a jaxpr draws random numbers."""
-    return any(
-        equation.primitive.name == "random_bits"
-        or any(map(_draws, jaxprs_in_params(equation.params)))
-        for equation in program.eqns
-    )
 
 
 def _check_names(name: str, aux: dict[str, Any], taken: Collection[str]) -> None:

@@ -3,12 +3,12 @@
 import warnings
 from collections.abc import Callable, Collection, Mapping
 from functools import partial
+from itertools import compress
 from typing import Any
 
 import jax
 import jax.numpy as jnp
 import optax
-from jax.extend.core import Literal
 
 from jaxdist import worker
 from jaxdist.adapter import manual_axes
@@ -23,6 +23,7 @@ from jaxdist.execution.loss.model_calls import Inputs, Weights
 from jaxdist.execution.loss.step_argument import at_step
 from jaxdist.features import partition
 from jaxdist.features.statistics import cast_like
+from jaxdist.jaxprs.traversal import propagate
 from jaxdist.keys import is_key, wrapped_like
 from jaxdist.type_aliases import Params
 from jaxdist.worker.sequential_vmap import isolated
@@ -66,19 +67,12 @@ def teachers(function: Callable[..., Any] | None, weights: Weights, inputs: Inpu
 
     program, result = jax.make_jaxpr(changed, return_shape=True)(weights, inputs.mutable)
     trained = jax.tree.leaves(weights.trained)
-    shapes, derived = {x.shape for x in trained}, {*program.jaxpr.invars[: len(trained)]}
-
-    def is_derived(x: Any) -> bool:
-        return not isinstance(x, Literal) and x in derived
-
-    for equation in program.eqns:
-        if any(map(is_derived, equation.invars)):
-            derived.update(equation.outvars)
-    return [
-        i
-        for i, x in zip(sorted(result), program.jaxpr.outvars, strict=True)
-        if is_derived(x) and result[i].shape in shapes and not layout.entries[i].is_state
-    ]
+    shapes, given = (
+        {x.shape for x in trained},
+        [i < len(trained) for i in range(len(program.in_avals))],
+    )
+    derived = compress(sorted(result), propagate(program, given, lambda _, x: any(x), empty=False))
+    return [i for i in derived if result[i].shape in shapes and not layout.entries[i].is_state]
 
 
 def check(

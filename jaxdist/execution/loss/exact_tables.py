@@ -12,20 +12,15 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 from jax import lax
-from jax.extend.core import ClosedJaxpr, Jaxpr, Literal, jaxpr_as_fun, jaxprs_in_params
 
 from jaxdist.adapter.leaves import text_of
 from jaxdist.execution.loss import input_uses
 from jaxdist.execution.loss.model_calls import Inputs, Weights
+from jaxdist.jaxprs import ClosedJaxpr
+from jaxdist.jaxprs.editing import run_equation
+from jaxdist.jaxprs.table import OF_ANY_DTYPE, is_known
+from jaxdist.jaxprs.traversal import interpret, nested
 
-# The parameters of these primitives do not depend on the dtype.
-_NAMES = """
-    gather slice dynamic_slice reshape squeeze broadcast_in_dim transpose concatenate split stack unstack pad
-    rev copy select_n stop_gradient add sub mul div neg abs max min clamp sqrt rsqrt square pow integer_pow
-    exp exp2 expm1 log log1p logistic sin cos tan tanh asin acos atan atan2 cumsum cumprod reduce_sum
-    reduce_prod reduce_max reduce_min eq ne lt le gt ge
-"""
-OF_ANY_DTYPE = frozenset(_NAMES.split())
 # An array with so many columns is a matrix of weights, whose rows are activations.
 EMBEDDING_WIDTH = 16
 
@@ -71,18 +66,13 @@ def call(loss: Callable[..., Any], stored: Weights, cast: Weights, inputs: Input
 
 
 def _evaluate(program: ClosedJaxpr, given: Sequence[Value]) -> list[Value]:
-    jaxpr = program.jaxpr
-    constants = [Value(x, is_constant=True) for x in program.consts]
-    known = dict(zip([*jaxpr.constvars, *jaxpr.invars], [*constants, *given], strict=True))
+    def apply(equation: Any, operands: list[Value]) -> list[Value]:
+        return _exactly(equation, operands) or [
+            Value(x, is_constant=all(y.is_constant for y in operands))
+            for x in run_equation(program, equation, [*map(_rounded, operands, equation.invars)])
+        ]
 
-    def read(x: Any) -> Value:
-        return Value(x.val, is_constant=True) if isinstance(x, Literal) else known[x]
-
-    for equation in jaxpr.eqns:
-        operands = [*map(read, equation.invars)]
-        results = _exactly(equation, operands) or _as_traced(jaxpr, equation, operands)
-        known |= zip(equation.outvars, results, strict=True)
-    return [*map(read, jaxpr.outvars)]
+    return interpret(program, given, apply, lambda x, _: Value(x, is_constant=True))
 
 
 def _exactly(equation: Any, operands: list[Value]) -> list[Value] | None:
@@ -108,28 +98,13 @@ def _exactly(equation: Any, operands: list[Value]) -> list[Value] | None:
         ]
         results = jax.tree.leaves(primitive.bind(*wide, **options))
         return [Value(x, first.table if _is_float(x) else "") for x in results]
-    if is_alone or [*jaxprs_in_params(equation.params)]:
+    if is_alone or nested(equation) or not is_known(equation):
         warnings.warn(
             f"compute_dtype rounds the table {first.table!r} where the loss passes it to {primitive.name}; "
             f"to keep it exact, write compute_dtype=jd.MixedPrecision(dtype, keep={first.table!r})",
             stacklevel=2,
         )
     return None
-
-
-def _as_traced(jaxpr: Any, equation: Any, operands: list[Value]) -> list[Value]:
-    pairs = zip(equation.invars, operands, strict=True)
-    given = {atom: _rounded(x, atom) for atom, x in pairs if not isinstance(atom, Literal)}
-    single = Jaxpr(
-        [],
-        [*given],
-        equation.outvars,
-        [equation],
-        equation.effects,
-        jaxpr.debug_info.with_unknown_names(),
-    )
-    results = jaxpr_as_fun(ClosedJaxpr(single, []))(*given.values())
-    return [Value(x, is_constant=all(y.is_constant for y in operands)) for x in results]
 
 
 def _rounded(x: Value, atom: Any) -> Any:

@@ -1,25 +1,22 @@
 """Finds two kinds of array that only their use in the loss identifies: legacy random keys and tables."""
 
 import warnings
-from collections.abc import Collection, Generator, Sequence
+from collections.abc import Collection, Sequence
+from itertools import compress
 from typing import Any
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import Literal, jaxprs_in_params
 
 from jaxdist.adapter.leaves import text_of
-from jaxdist.algorithms.optax_tools.jaxprs import pruned
 from jaxdist.execution.loss.model_calls import Inputs, Weights
-from jaxdist.keys import is_key
+from jaxdist.jaxprs.editing import pruned
+from jaxdist.jaxprs.table import name_of
+from jaxdist.jaxprs.traversal import bodies, equations, interpret, nested
+from jaxdist.keys import is_key, may_be_raw_key
 
 # The numbers of the inputs that a value is computed from. None means that it depends on an excluded input.
 Sources = frozenset[int] | None
-
-
-def may_be_key(x: Any) -> bool:
-    """Whether an array has the type of a `jax.random.PRNGKey`, or of several."""
-    return x.dtype == jnp.uint32 and x.shape[-1:] in ((2,), (4,))
 
 
 def legacy_keys(program: Any, weights: Weights, inputs: Inputs) -> dict[int, bool]:
@@ -32,10 +29,10 @@ def legacy_keys(program: Any, weights: Weights, inputs: Inputs) -> dict[int, boo
         return {}
     given: list[Sources] = [frozenset()] * len(jax.tree.leaves(weights))
     given += [None] * len(jax.tree.leaves(inputs.batch))
-    jaxpr, variables = program.jaxpr, {}
+    positions = {}
     for i, x in layout.mutable.arrays(inputs.mutable).items():
-        variables[i] = jaxpr.invars[len(given)]
-        given.append(None if is_key(x) else frozenset([i] * may_be_key(x)))
+        positions[i] = len(given)
+        given.append(None if is_key(x) else frozenset([i] * may_be_raw_key(x)))
     given += [frozenset()] * (len(program.in_avals) - len(given) - 1) + [None]  # The key is last.
     if not any(given):
         return {}
@@ -43,7 +40,7 @@ def legacy_keys(program: Any, weights: Weights, inputs: Inputs) -> dict[int, boo
     has_others = bool(_drawn_from(program, differing))
     returned = _returned(program, given)
     return {
-        i: not has_others and i in returned and _is_only_wrapped(jaxpr, variables[i])
+        i: not has_others and i in returned and _is_only_wrapped(program, positions[i])
         for i in sorted(_drawn_from(program, given))
     }
 
@@ -67,7 +64,7 @@ def warn_of_equal_microbatches(program: Any, weights: Weights, inputs: Inputs) -
         return
     given: list[Sources] = [None] * len(jax.tree.leaves((weights, inputs.batch)))
     for i, x in layout.mutable.arrays(inputs.mutable).items():
-        given.append(frozenset([i] * (is_key(x) or may_be_key(x))))
+        given.append(frozenset([i] * (is_key(x) or may_be_raw_key(x))))
     given += [None] * (len(program.in_avals) - len(given))
     if any(given) and (drawn := _drawn_from(program, given)):
         warnings.warn(
@@ -84,28 +81,19 @@ def _drawn_from(program: Any, given: Sequence[Sources]) -> set[int]:
 
 def _returned(program: Any, given: Sequence[Sources]) -> set[int]:
     """The sources that a result with the type of a key depends on."""
-    _, needed = pruned(program, [*map(may_be_key, program.out_avals)])
-    return {
-        i
-        for sources, is_needed in zip(given, needed, strict=True)
-        if is_needed
-        for i in sources or ()
-    }
+    _, needed = pruned(program, [*map(may_be_raw_key, program.out_avals)])
+    return {i for sources in compress(given, needed) for i in sources or ()}
 
 
-def _is_only_wrapped(jaxpr: Any, variable: Any) -> bool:
-    """Whether a variable is neither returned as it is, nor read as anything but a key."""
-    for equation in jaxpr.eqns:
-        name = equation.primitive.name
-        for position, x in enumerate(equation.invars):
-            if x is not variable or name == "random_wrap":
-                continue
-            if name not in ("jit", "scan"):
-                return False
-            (inner,) = jaxprs_in_params(equation.params)
-            if not _is_only_wrapped(inner, inner.invars[position]):
-                return False
-    return not any(x is variable for x in jaxpr.outvars)
+def _is_only_wrapped(program: Any, position: int) -> bool:
+    """Whether an argument is neither returned as it is, nor read as anything but a key."""
+    variable = program.jaxpr.invars[position]
+    return not any(x is variable for x in program.jaxpr.outvars) and all(
+        name_of(equation) in ("jit", "scan") and _is_only_wrapped(nested(equation)[0], i)
+        for equation in equations(program, None)
+        for i, x in enumerate(equation.invars)
+        if x is variable and name_of(equation) != "random_wrap"
+    )
 
 
 def columns(x: Any) -> int:
@@ -135,29 +123,17 @@ def looked_up(program: Any, candidates: Collection[int]) -> set[int]:
     return tables
 
 
-def _uses(
-    program: Any, given: Sequence[Sources]
-) -> Generator[tuple[Any, frozenset[int]], None, list[Sources]]:
-    """Yields each equation whose first operand has sources, with them; returns those of the results.
+def _uses(program: Any, given: Sequence[Sources]) -> list[tuple[Any, frozenset[int]]]:
+    """The equations whose first operand has sources, with them. Of a subtraction, both operands count."""
+    uses = []
 
-    Of a subtraction, both operands count.
-    """
-    jaxpr = getattr(program, "jaxpr", program)
-    known = dict(zip(jaxpr.invars, given, strict=True))
-
-    def of(x: Any) -> Sources:
-        return frozenset() if isinstance(x, Literal) else known.get(x, frozenset())
-
-    for equation in jaxpr.eqns:
-        operands = [*map(of, equation.invars)]
+    def apply(equation: Any, operands: list[Sources]) -> list[Sources]:
         joined = None if None in operands else frozenset(i for x in operands for i in x or ())
-        if operands and (sources := joined if equation.primitive.name == "sub" else operands[0]):
-            yield equation, sources
-        results = [joined] * len(equation.outvars)
-        for inner in jaxprs_in_params(equation.params):
-            # A body takes the last operands: a conditional begins with its index.
-            if any(operands) and 0 < len(inner.invars) <= len(operands):
-                made = yield from _uses(inner, operands[-len(inner.invars) :])
-                results = made if equation.primitive.name == "jit" else results
-        known |= zip(equation.outvars, results, strict=True)
-    return [*map(of, jaxpr.outvars)]
+        if operands and (sources := joined if name_of(equation) == "sub" else operands[0]):
+            uses.append((equation, sources))
+        inside = bodies(equation, operands) if any(operands) else []
+        ends = [interpret(*body, apply, lambda *_: frozenset()) for body in inside]
+        return ends[0] if ends and name_of(equation) == "jit" else [joined] * len(equation.outvars)
+
+    interpret(program, given, apply, lambda *_: frozenset())
+    return uses

@@ -11,24 +11,14 @@ from typing import Any
 
 import jax
 import numpy as np
-from jax.extend.core import Literal, jaxprs_in_params
 
 from jaxdist import keys
 from jaxdist.adapter.leaves import text_of
 from jaxdist.execution.checks.loss import LossTrace
 from jaxdist.execution.loss.model_calls import UPDATED, Inputs, Weights
-
-SUMS = "reduce_sum", "psum", "dot_general", "conv_general_dilated"
-WRITES = "dynamic_update_slice", "scatter", "scatter-add", "concatenate"
-EXTREMES = (
-    "reduce_max",
-    "reduce_min",
-    "reduce_or",
-    "reduce_and",
-    "scatter-max",
-    "scatter-min",
-    "sort",
-)
+from jaxdist.jaxprs import Literal
+from jaxdist.jaxprs.table import EXTREMES, SUMS, WRITES, name_of
+from jaxdist.jaxprs.traversal import propagate
 
 
 class Dependence(enum.IntEnum):
@@ -50,7 +40,7 @@ def _of_updates(
     given = [Dependence.NONE] * len(jax.tree.leaves(weights))
     given += [examples] * len(jax.tree.leaves(inputs.batch))
     given += [Dependence.NONE] * (len(trace.program.in_avals) - len(given))
-    results = _of_results(trace.program.jaxpr, given, rule)
+    results = propagate(trace.program, given, rule, empty=Dependence.NONE, join=max)
     return jax.tree.structure(trace.result).unflatten(results)[1].get(UPDATED, {})
 
 
@@ -58,7 +48,8 @@ def loss_scales(loss: Callable[..., Any], weights: Weights, inputs: Inputs) -> s
     """The arrays that see of the examples only whether something is finite, as a dynamic loss scale does."""
 
     def rule(equation: Any, operands: Sequence[Dependence]) -> Dependence:
-        return Dependence.MEAN if equation.primitive.name == "is_finite" else max(operands)
+        is_test = name_of(equation) == "is_finite"
+        return Dependence.MEAN if is_test else max(operands, default=Dependence.NONE)
 
     traced = jax.make_jaxpr(lambda *x: loss(*x), return_shape=True)(weights, inputs, keys.key(0))
     updates = _of_updates(LossTrace("", *traced, []), weights, inputs, Dependence.OTHER, rule)
@@ -89,29 +80,6 @@ def warn_of_averaged_state(trace: LossTrace, weights: Weights, inputs: Inputs) -
             "accumulate=1 with smaller batches and optax.MultiSteps",
             stacklevel=2,
         )
-
-
-def _of_results(jaxpr: Any, given: Sequence[Dependence], rule: Rule) -> list[Dependence]:
-    known = dict(zip(jaxpr.invars, given, strict=True))
-
-    def of(x: Any) -> Dependence:
-        return Dependence.NONE if isinstance(x, Literal) else known.get(x, Dependence.NONE)
-
-    for equation in jaxpr.eqns:
-        operands = [*map(of, equation.invars)]
-        if not operands:
-            continue
-        # A body takes the last operands: a conditional begins with its index.
-        bodies = [
-            _of_results(x, operands[-len(x.invars) :], rule)
-            for x in jaxprs_in_params(equation.params)
-            if 0 < len(x.invars) <= len(operands) and len(x.outvars) == len(equation.outvars)
-        ]
-        name = equation.primitive.name
-        if not bodies or name.startswith("scatter"):
-            bodies = [[rule(equation, operands)] * len(equation.outvars)]
-        known |= zip(equation.outvars, map(max, zip(*bodies, strict=True)), strict=True)
-    return [*map(of, jaxpr.outvars)]
 
 
 def _of_primitive(name: str, operands: Sequence[Dependence]) -> Dependence:

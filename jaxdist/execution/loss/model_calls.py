@@ -6,7 +6,6 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import jaxpr_as_fun
 
 from jaxdist.adapter import annotations, manual_axes, nnx_modules, selectors
 from jaxdist.adapter.leaves import is_module
@@ -17,6 +16,7 @@ from jaxdist.execution.loss import state_updates
 from jaxdist.execution.loss.step_argument import at_step
 from jaxdist.execution.sharding.worker_axes import NO_AXES, WorkerAxes
 from jaxdist.features.partition import fold_in_all
+from jaxdist.jaxprs.traversal import call_traced
 from jaxdist.keys import is_key
 from jaxdist.type_aliases import Params, PyTree
 
@@ -149,7 +149,7 @@ def _without_mesh(function: Callable[..., Any]) -> Callable[..., Any]:
         with tracing_without_mesh():
             shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), args)
             program, result = jax.make_jaxpr(function, return_shape=True)(*shapes)
-        return jax.tree.structure(result).unflatten(jaxpr_as_fun(program)(*jax.tree.leaves(args)))
+        return call_traced(program, result, args)
 
     return call
 

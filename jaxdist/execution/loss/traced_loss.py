@@ -8,13 +8,13 @@ from collections.abc import Callable
 from typing import Any
 
 import jax
-from jax.extend.core import jaxpr_as_fun
 
 from jaxdist.execution.checks.loss import LossTrace, fails_under_mesh, trace_loss
 from jaxdist.execution.checks.lost_updates import with_warnings
 from jaxdist.execution.loss.model_calls import Inputs, Weights, loss_of
 from jaxdist.execution.loss.step_argument import takes_step
 from jaxdist.execution.sharding.worker_axes import WorkerAxes
+from jaxdist.jaxprs.traversal import call_traced
 from jaxdist.keys import key as new_key
 from jaxdist.type_aliases import PyTree
 
@@ -53,8 +53,7 @@ class TracedLoss:
         trace = self._traces.get(_signature(weights, inputs, key))
         if trace is None or jax.config.values["jax_disable_jit"]:
             return self._function(weights, inputs, key)
-        results = jaxpr_as_fun(trace.program)(*jax.tree.leaves((weights, inputs, key)))
-        return jax.tree.unflatten(jax.tree.structure(trace.result), results)
+        return call_traced(trace.program, trace.result, weights, inputs, key)
 
 
 def _signature(*arguments: PyTree) -> Any:

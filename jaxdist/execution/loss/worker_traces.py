@@ -4,7 +4,6 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 import jax
-from jax.extend.core import ClosedJaxpr
 from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec
 
 from jaxdist import keys
@@ -14,6 +13,7 @@ from jaxdist.execution.loss.microbatch_state import warn_of_averaged_state
 from jaxdist.execution.loss.model_calls import UPDATED, Inputs, Weights, loss_arguments
 from jaxdist.execution.sharding.state_sharding import mesh_of_worker
 from jaxdist.execution.step import StepSpec, microbatch_shapes
+from jaxdist.jaxprs import ClosedJaxpr
 from jaxdist.type_aliases import Params, PyTree
 
 

@@ -11,9 +11,10 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 from jax import lax
-from jax.extend.core import Primitive, jaxpr_as_fun, primitives
 
-from jaxdist.algorithms.optax_tools.jaxprs import scan_of, scan_sizes
+from jaxdist.jaxprs import Primitive, jaxpr_as_fun, primitives
+from jaxdist.jaxprs.editing import scan_of
+from jaxdist.jaxprs.table import scan_sizes
 
 SMALLEST = 1 << 20  # elements
 

@@ -17,11 +17,11 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 from jax import lax
-from jax.extend.core import Literal, primitives
 from jax.sharding import AbstractMesh, PartitionSpec, get_abstract_mesh
 
 from jaxdist import compat, patches
-from jaxdist.algorithms.optax_tools.jaxprs import pruned
+from jaxdist.jaxprs import Literal, primitives
+from jaxdist.jaxprs.editing import equation_of, pruned, shapes_of
 from jaxdist.worker import layout, scope
 from jaxdist.worker.whole_matrices import Stack, map_matrices
 
@@ -154,17 +154,12 @@ def _grouped(equations: list[Any]) -> list[list[Any]]:
     return [*groups.values()]
 
 
-def _operands(equation: Any) -> list[jax.ShapeDtypeStruct]:
-    kinds = (x.aval for x in equation.invars)
-    return [jax.ShapeDtypeStruct(x.shape, x.dtype, weak_type=x.weak_type) for x in kinds]
-
-
 def _recognized(equation: Any) -> tuple[_Call, list[InAxes]] | None:
     """The call that an equation computes, and the `in_axes` of each `jax.vmap` around it, innermost first.
 
     A derivative or another transformation keeps the name of an equation, so the jaxprs are compared.
     """
-    operands = _operands(equation)
+    operands = shapes_of(equation.invars)
     for call in [*_stacks]:
         if call.mesh != get_abstract_mesh() or len(call.shapes) != len(operands):
             continue
@@ -173,14 +168,14 @@ def _recognized(equation: Any) -> tuple[_Call, list[InAxes]] | None:
         if expected != [x.shape for x in operands] or max(added) > added[0]:
             continue
         maps = [tuple(0 if n > d else None for n in added) for d in reversed(range(added[0]))]
-        again, *more = jax.make_jaxpr(reduce(jax.vmap, maps, _marked(call)))(*operands).eqns
-        if not more and _text(again) == _text(equation):
+        again = equation_of(reduce(jax.vmap, maps, _marked(call)), *operands)
+        if again and _text(again) == _text(equation):
             return call, maps
     return None
 
 
 def _text(equation: Any) -> str:
-    return str(pruned(equation.params["jaxpr"], [True] * len(equation.outvars))[0])
+    return str(pruned(equation.params["jaxpr"])[0])
 
 
 def _replacements(alike: list[Any], rewrite: Rewrite) -> list[Any]:
@@ -188,14 +183,14 @@ def _replacements(alike: list[Any], rewrite: Rewrite) -> list[Any]:
     if (recognized := _recognized(alike[0])) is None:
         return []
     call, maps = recognized
-    plain, stack, (x, *others) = partial(_unmarked, call), _stacks[call], _operands(alike[0])
+    plain, stack, (x, *others) = partial(_unmarked, call), _stacks[call], shapes_of(alike[0].invars)
     while maps and 0 not in maps[0][1:]:  # a map over the matrices alone makes the stack larger
         plain = jax.vmap(plain, maps.pop(0))
         stack = Stack(x.shape[len(maps) :], ((), *stack.names), (*(d + 1 for d in stack.matrix),))
     function = jax.jit(reduce(jax.vmap, maps, partial(_orthogonalize, rewrite(plain), stack)))
     size, result = stack.devices // math.gcd(stack.devices, stack.per_device), []
     for some in (alike[i : i + size] for i in range(0, len(alike), size)):
-        (made,) = jax.make_jaxpr(function)([x] * len(some), *others).eqns
+        made = equation_of(function, [x] * len(some), *others)
         operands = [*(equation.invars[0] for equation in some), *some[0].invars[1:]]
         results = [equation.outvars[0] for equation in some]
         result.append(made.replace(invars=operands, outvars=results))

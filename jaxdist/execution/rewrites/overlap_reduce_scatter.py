@@ -12,10 +12,12 @@ from typing import Any, NamedTuple
 
 import jax
 from jax import lax
-from jax.extend.core import Var, jaxpr_as_fun, primitives
 from jax.sharding import PartitionSpec, get_abstract_mesh
 
-from jaxdist.algorithms.optax_tools.jaxprs import scan_of, scan_sizes, with_equations
+from jaxdist.jaxprs import Literal, jaxpr_as_fun, primitives
+from jaxdist.jaxprs.editing import equation_of, scan_of, with_equations
+from jaxdist.jaxprs.table import scan_sizes
+from jaxdist.jaxprs.traversal import equations
 
 
 class Message(NamedTuple):
@@ -83,7 +85,7 @@ def _unwrapped(equation: Any) -> Any:
     if equation.primitive.name != "shard_map" or len(equation.invars) != 1:
         return equation
     options = equation.params
-    first, *others = options["jaxpr"].eqns or [equation]
+    first, *others = [*equations(options["jaxpr"], None)] or [equation]
     is_between_workers = first.params.get("axis_name") == get_abstract_mesh().manual_axes
     is_plain = not others and options["in_specs"] == options["out_specs"]
     return first if is_between_workers and is_plain else equation
@@ -97,7 +99,7 @@ def _layout(equation: Any) -> tuple[Any, ...]:
 
 
 def _is_made_by(x: Any, producers: dict[Any, Any], *kinds: Any) -> bool:
-    return isinstance(x, Var) and x in producers and producers[x].primitive in kinds
+    return not isinstance(x, Literal) and x in producers and producers[x].primitive in kinds
 
 
 def _can_send(equation: Any, message: Message) -> bool:
@@ -124,6 +126,6 @@ def _with_scatters(equation: Any, messages: Sequence[Message]) -> Any:
         inner = jax.make_jaxpr(body)(*operands)
         return jaxpr_as_fun(with_equations(inner, hoist_reduce_scatters))(*operands)
 
-    [made] = jax.make_jaxpr(jax.jit(call))(*(x.aval for x in equation.invars)).eqns
+    made = equation_of(jax.jit(call), *(x.aval for x in equation.invars))
     shards = [message.scatter.outvars[0] for message in messages]
     return made.replace(invars=equation.invars, outvars=[*equation.outvars, *shards])

@@ -9,10 +9,10 @@ from functools import partial
 from typing import Any
 
 import jax
-from jax.extend.core import Primitive
 from jax.sharding import PartitionSpec
 
 from jaxdist import compat
+from jaxdist.jaxprs import Primitive
 from jaxdist.worker import layout
 
 

@@ -9,8 +9,7 @@
   axes as the gradient has it: both then run in plain loops. Where the padding is negative, XLA on CPU reads
   out of bounds.
 - Matrix products that contract adjacent axes contract one merged axis instead. For the gradient of a dense
-  layer with
-  examples `[workers, examples, features]` XLA on CPU would first copy an operand.
+  layer with examples `[workers, examples, features]` XLA on CPU would first copy an operand.
 - Where results must not depend on the layout of the workers, products and quotients are rounded before
   anything else is done with them. XLA turns `a * b + c` into one operation that rounds once, and `a / b`
   into `a * (1 / b)`, if it fuses both. What it fuses depends on the shapes, and so on how many workers
@@ -29,6 +28,7 @@ version of JAX breaks one.
 
 import math
 import os
+import warnings
 from collections.abc import Callable, Mapping, Sequence
 from functools import cache, partial
 from typing import Any
@@ -37,13 +37,15 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 from jax.custom_batching import custom_vmap
-from jax.extend.core import ClosedJaxpr, Jaxpr, Primitive, jaxpr_as_fun, primitives
 
 from jaxdist import worker
-from jaxdist.algorithms.optax_tools.jaxprs import with_equations
 from jaxdist.errors import Refused
 from jaxdist.execution.rewrites import bfloat16_slices, newton_schulz, sharded_cudnn, sharded_lookup
 from jaxdist.execution.rewrites.overlap_reduce_scatter import hoist_reduce_scatters
+from jaxdist.jaxprs import Primitive, jaxpr_as_fun, primitives
+from jaxdist.jaxprs.editing import equation_of, shapes_of, with_equations
+from jaxdist.jaxprs.table import CALLS, CONTROL_FLOW, hidden_body, name_of
+from jaxdist.jaxprs.traversal import call_traced, equations, is_jaxpr
 from jaxdist.type_aliases import PyTree
 from jaxdist.worker import layout
 from jaxdist.worker.scope import Layouts
@@ -53,6 +55,10 @@ Rule = Callable[..., Callable[..., Any] | None]
 Rules = Mapping[Primitive, Rule]
 
 SWITCH = "JAXDIST_REWRITES"
+HIDDEN = (
+    "jaxdist cannot rewrite the operations in a function with a custom derivative, so they may be slower or "
+    "round differently; switch off jax_custom_vjp3 and jax_custom_jvp3"
+)
 
 
 def enabled(*, reproducible: bool) -> bool:
@@ -70,15 +76,6 @@ def enabled(*, reproducible: bool) -> bool:
             f"results equal on any number of devices; unset {SWITCH}, or set reproducible=False"
         )
     return value == "1"
-
-
-@cache
-def _nested_primitives() -> set[Primitive]:
-    """The primitives whose inner jaxprs are rewritten too; kernels and a user's `shard_map` are not."""
-    return {
-        primitives.jit_p, primitives.closed_call_p, primitives.remat_p, primitives.custom_jvp_call_p,
-        primitives.custom_vjp_call_p, primitives.scan_p, primitives.while_p, primitives.cond_p,
-    }  # fmt: skip
 
 
 def rules(
@@ -142,65 +139,55 @@ def rewritten(function: Callable[..., PyTree], by: Rules) -> Callable[..., PyTre
 
         with newton_schulz.marking():
             program, result = jax.make_jaxpr(workers, return_shape=True)(*args)
-        replaced = _rewrite_jaxprs(program, by, _replacer(by), {})
-        leaves = jaxpr_as_fun(replaced)(*jax.tree.leaves(args))
-        return jax.tree.unflatten(jax.tree.structure(result), leaves)
+        return call_traced(_rewriter(by)(program), result, args)
 
     return call
 
 
-def _rewrite_jaxprs(value: Any, by: Rules, call: Callable[..., Any], known: dict[int, Any]) -> Any:
-    """Rewrites a jaxpr, or the jaxprs in a parameter of an equation."""
-    if type(value) is tuple:
-        return tuple(_rewrite_jaxprs(part, by, call, known) for part in value)
-    if not isinstance(value, ClosedJaxpr | Jaxpr):
-        return value
+def _rewriter(by: Rules) -> Callable[[Any], Any]:
+    """Returns a function that rewrites a jaxpr, or the jaxprs in a parameter of an equation."""
+    known: dict[int, Any] = {}
+
+    def rewrite(value: Any) -> Any:
+        if type(value) is tuple:
+            return tuple(map(rewrite, value))
+        if is_jaxpr(value) and id(value) not in known:
+            known[id(value)] = with_equations(value, change), value  # keeps its id taken
+        return known[id(value)][0] if is_jaxpr(value) else value
 
     def change(equations: Sequence[Any]) -> list[Any]:
-        each = partial(_rewrite_equation, by=by, call=call, known=known)
         inside = partial(rewritten, by=by)
         return hoist_reduce_scatters(newton_schulz.distribute(equations, each, inside))
 
-    if id(value) not in known:
-        known[id(value)] = with_equations(value, change)
-    return known[id(value)]
+    def each(equation: Any) -> Any:
+        # Kernels and a user's `shard_map` stay as they are.
+        if name_of(equation) in CALLS or name_of(equation) in CONTROL_FLOW:
+            equation = equation.replace(params={k: rewrite(x) for k, x in equation.params.items()})
+        made, body = replacement(equation), hidden_body(equation)
+        if body is not None and name_of(equation) == "remat2":
+            made = equation_of(jax.jit(jaxpr_as_fun(rewrite(body))), *shapes_of(equation.invars))
+        elif body is not None and any(map(replacement, equations(body))):
+            warnings.warn(HIDDEN, stacklevel=2)
+        return made.replace(invars=equation.invars, outvars=equation.outvars) if made else equation
 
-
-def _rewrite_equation(
-    equation: Any, by: Rules, call: Callable[..., Any], known: dict[int, Any]
-) -> Any:
-    primitive, options = equation.primitive, equation.params
-    if primitive in _nested_primitives():
-        inside = {name: _rewrite_jaxprs(x, by, call, known) for name, x in options.items()}
-        equation = equation.replace(params=inside)
-    made = call(equation)
-    return (
-        equation if made is None else made.replace(invars=equation.invars, outvars=equation.outvars)
-    )
-
-
-def _replacer(by: Rules) -> Callable[[Any], Any]:
-    """Returns a function from an equation to a call of its replacement, or to None if it has none."""
-
-    # Layers of one shape have the same operations: each is traced once.
-    @cache
-    def traced(primitive: Primitive, options: Any, *kinds: Any) -> Any:
-        operands = [jax.ShapeDtypeStruct(*kind) for kind in kinds]
-        function = by[primitive](dict(options), *operands)
-        return None if function is None else jax.make_jaxpr(jax.jit(function))(*operands).eqns[0]
-
-    def call(equation: Any) -> Any:
+    def replacement(equation: Any) -> Any:
         if equation.primitive not in by:
             return None
         kinds = ((x.aval.shape, x.aval.dtype) for x in equation.invars)
         return traced(equation.primitive, tuple(equation.params.items()), *kinds)
 
-    return call
+    @cache  # Layers of one shape have the same operations.
+    def traced(primitive: Primitive, options: Any, *kinds: Any) -> Any:
+        operands = [jax.ShapeDtypeStruct(*kind) for kind in kinds]
+        function = by[primitive](dict(options), *operands)
+        return function and equation_of(jax.jit(function), *operands)
+
+    return rewrite
 
 
 @cache
 def _callback_primitive() -> Primitive:
-    return jax.make_jaxpr(lambda: jax.pure_callback(tuple, ()))().eqns[0].primitive
+    return equation_of(lambda: jax.pure_callback(tuple, ())).primitive
 
 
 def _callback_on_each_device(options: dict[str, Any], *_: Any) -> Any:

@@ -8,13 +8,11 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 from jax.core import Tracer
-from jax.extend.core import ClosedJaxpr, jaxpr_as_fun
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jaxdist.adapter.annotations import restricted
 from jaxdist.adapter.leaves import Leaf, leaves_of, name_of
 from jaxdist.algorithms.base import State
-from jaxdist.algorithms.optax_tools.jaxprs import pruned
 from jaxdist.errors import Refused
 from jaxdist.execution.program import state_shardings
 from jaxdist.execution.sharding import mirrors
@@ -22,6 +20,8 @@ from jaxdist.execution.sharding.annotations import SPARE
 from jaxdist.execution.sharding.placement import put_global
 from jaxdist.execution.sharding.state_sharding import default_rule, divides, model_axes
 from jaxdist.execution.trainer import Trainer
+from jaxdist.jaxprs import ClosedJaxpr, jaxpr_as_fun
+from jaxdist.jaxprs.editing import pruned
 from jaxdist.processes.global_arrays import on_host
 from jaxdist.type_aliases import Params
 from jaxdist.worker import AXIS, layout

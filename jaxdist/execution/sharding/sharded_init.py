@@ -12,7 +12,6 @@ from typing import Any
 import jax
 import numpy as np
 from jax.core import Tracer
-from jax.extend.core import ClosedJaxpr, Literal, jaxpr_as_fun
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jaxdist import error_texts
@@ -28,6 +27,8 @@ from jaxdist.execution.checks import arguments as checks
 from jaxdist.execution.sharding.placement import put_global
 from jaxdist.execution.sharding.state_sharding import largest_axis, model_axes
 from jaxdist.execution.sharding.worker_axes import NO_AXES, WorkerAxes
+from jaxdist.jaxprs import ClosedJaxpr, Literal
+from jaxdist.jaxprs.traversal import call_traced, equations
 from jaxdist.keys import is_key
 from jaxdist.type_aliases import PyTree
 
@@ -52,7 +53,7 @@ class TracedParams:
     @property
     def inputs(self) -> list[Any]:
         """All that the result depends on: the constants, and the literals in the jaxpr, such as seeds."""
-        given = [x for equation in self.program.eqns for x in equation.invars]
+        given = [x for equation in equations(self.program, None) for x in equation.invars]
         return [*self.constants, *(x.val for x in given if isinstance(x, Literal))]
 
     @property
@@ -64,8 +65,7 @@ class TracedParams:
 
     def make(self, *constants: Any) -> PyTree:
         """The parameters, from constants that are on the devices; called under `jax.jit`."""
-        program = self.program.replace(consts=[*constants])
-        return jax.tree.unflatten(jax.tree.structure(self.shapes), jaxpr_as_fun(program)())
+        return call_traced(self.program.replace(consts=[*constants]), self.shapes)
 
 
 def initial(function: Callable[[], Any], untrained: Untrained, axes: WorkerAxes) -> Any:
@@ -138,7 +138,7 @@ def _with_given_shardings(shapes: PyTree, program: ClosedJaxpr, typed: list[Any]
     """Adds the shardings of parameters that the function makes by `jax.jit(..., out_shardings=...)`."""
     given = {
         id(result): where
-        for equation in program.eqns
+        for equation in equations(program, None)
         for result, where in zip(
             equation.outvars, equation.params.get("out_shardings", ()), strict=False
         )

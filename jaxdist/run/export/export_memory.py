@@ -7,9 +7,9 @@ from typing import Any
 import jax
 
 from jaxdist.algorithms.base import State
-from jaxdist.algorithms.optax_tools.jaxprs import pruned
 from jaxdist.checkpoint.orbax_arrays import CONCURRENT_BYTES
 from jaxdist.execution.trainer import Trainer
+from jaxdist.jaxprs.editing import pruned
 from jaxdist.plan.job import bytes_of
 from jaxdist.run.export.exported_model import names_of
 from jaxdist.storage.mapped_arrays import COPIED_BYTES

@@ -12,22 +12,14 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import lax
-from jax.extend.core import Literal
 
+from jaxdist.jaxprs.editing import scan_of
+from jaxdist.jaxprs.table import ANY_CALLS, name_of, scan_sizes
+from jaxdist.jaxprs.traversal import closed, interpret, is_jaxpr, nested
 from jaxdist.keys import is_key
 
-# These primitives are inlined, which is valid because the mesh has one device.
-CALLS = ("jit", "shard_map", "closed_call", "custom_jvp_call", "custom_vmap_call")
-# These primitives change only the type of an array on such a mesh.
-UNCHANGED = (
-    "pvary",
-    "pcast",
-    "copy",
-    "optimization_barrier",
-    "stop_gradient",
-    "random_wrap",
-    "random_unwrap",
-)
+# These primitives change only the type of an array, on a mesh of one device.
+UNCHANGED = "pvary", "copy", "optimization_barrier", "stop_gradient", "random_wrap", "random_unwrap"
 # For each supported primitive: the names of its options, and a function of its operands and these options.
 STEPS: dict[str, tuple[tuple[str, ...], Callable[..., Any]]] = {
     "add": ((), jnp.add),
@@ -96,7 +88,7 @@ def to_operations(jaxpr: Any) -> dict[str, Any] | None:
 
 def _operations(program: Any) -> dict[str, Any]:
     steps: list[Any] = []
-    count = len(getattr(program, "jaxpr", program).invars)
+    count = len(closed(program).in_avals)
 
     def append(name: str, operands: list[Any], options: list[Any], results: int) -> range:
         nonlocal count
@@ -114,37 +106,18 @@ def _operations(program: Any) -> dict[str, Any]:
             else [dtype, values]
         )
 
-    def results_of(program: Any, given: Sequence[Any]) -> list[Any]:
-        jaxpr = getattr(program, "jaxpr", program)
-        values: dict[Any, Any] = dict(zip(jaxpr.invars, given, strict=True))
-        for x, value in zip(jaxpr.constvars, getattr(program, "consts", ()), strict=False):
-            values[x] = constant(value, x.aval)
+    def apply(equation: Any, operands: list[Any]) -> Sequence[Any]:
+        if (name := name_of(equation)) in ANY_CALLS:
+            return interpret(nested(equation)[0], operands, apply, constant)
+        if name in UNCHANGED:
+            return operands
+        if any(is_key(x.aval) for x in equation.outvars):
+            raise KeyError(name)  # The data of a key have one more axis.
+        chosen = [_as_json(equation.params[option]) for option in STEPS[name][0]]
+        chosen += scan_sizes(equation.params) if name == "scan" else []
+        return append(name, operands, chosen, len(equation.outvars))
 
-        def operand(x: Any) -> Any:
-            return constant(x.val, x.aval) if isinstance(x, Literal) else values[x]
-
-        for equation in jaxpr.eqns:
-            operands, options, name = (
-                [*map(operand, equation.invars)],
-                equation.params,
-                equation.primitive.name,
-            )
-            if name in CALLS:
-                made = results_of(
-                    options.get("call") or options.get("call_jaxpr") or options["jaxpr"], operands
-                )
-            elif name in UNCHANGED:
-                made = operands
-            elif any(is_key(x.aval) for x in equation.outvars):
-                raise KeyError(name)  # The data of a key have one more axis.
-            else:
-                chosen = [_as_json(options[option]) for option in STEPS[name][0]]
-                chosen += _scan_counts(equation) if name == "scan" else []
-                made = append(name, operands, chosen, len(equation.outvars))
-            values |= dict(zip(equation.outvars, made, strict=True))
-        return [*map(operand, jaxpr.outvars)]
-
-    return {"results": results_of(program, range(count)), "steps": steps}
+    return {"results": interpret(program, range(count), apply, constant), "steps": steps}
 
 
 def run_operations(program: Mapping[str, Any], arrays: Sequence[jax.Array]) -> list[jax.Array]:
@@ -171,22 +144,9 @@ def _run(program: Mapping[str, Any], arrays: Sequence[jax.Array]) -> list[jax.Ar
     return [*map(value, program["results"])]
 
 
-def _scan_counts(equation: Any) -> list[int]:
-    """The numbers of the constants and of the carries of a scan: those that have no axis of steps."""
-    body = equation.params["jaxpr"]
-    given, carried = (
-        sum(x.aval.ndim == y.ndim for x, y in zip(*pair, strict=True))
-        for pair in ((equation.invars, body.in_avals), (equation.outvars, body.out_avals))
-    )
-    return [given - carried, carried]
-
-
 def _scan(x: Sequence[Any], body: Any, length: int, reverse: bool, fixed: int, carried: int) -> Any:
-    def step(carry: list[Any], elements: Any) -> tuple[list[Any], list[Any]]:
-        results = _run(body, [*x[:fixed], *carry, *elements])
-        return results[:carried], results[carried:]
-
-    return lax.scan(step, [*x[fixed : fixed + carried]], x[fixed + carried :], length, reverse)
+    options = {"num_consts": fixed, "num_carry": carried, "length": length, "reverse": reverse}
+    return scan_of(options, lambda *given: _run(body, given), x)
 
 
 def _gather(
@@ -207,7 +167,7 @@ def _as_json(option: Any) -> Any:
         return [*map(_as_json, option)]
     if isinstance(option, lax.GatherScatterMode):
         return option.name
-    return _operations(option) if hasattr(option, "eqns") else str(jnp.dtype(option))
+    return _operations(option) if is_jaxpr(option) else str(jnp.dtype(option))
 
 
 def _as_tuples(option: Any) -> Any:

@@ -11,12 +11,10 @@ from weakref import WeakKeyDictionary
 import jax
 import jax.numpy as jnp
 from jax import lax
-from jax.extend.core import jaxpr_as_fun
 from jax.sharding import Mesh
 
 from jaxdist.adapter.filling import new_key, ties_of, with_frozen_key_data
 from jaxdist.algorithms.base import State
-from jaxdist.algorithms.optax_tools.jaxprs import pruned
 from jaxdist.checkpoint import orbax_arrays
 from jaxdist.execution import program
 from jaxdist.execution.loss.model_calls import on_split_model
@@ -25,6 +23,8 @@ from jaxdist.execution.sharding.worker_axes import WorkerAxes
 from jaxdist.execution.step import StepSpec
 from jaxdist.execution.trainer import Trainer
 from jaxdist.features.personal import with_one_client
+from jaxdist.jaxprs import jaxpr_as_fun
+from jaxdist.jaxprs.editing import pruned
 from jaxdist.keys import is_key, wrapped_like
 from jaxdist.processes.global_arrays import host_device
 from jaxdist.run.export import readout_ir
@@ -176,7 +176,7 @@ def _from_state(
     # The indices are also results, so that the program keeps them as arguments if it does not need them.
     given = [jax.ShapeDtypeStruct((), jnp.int32)] * indices
     closed = jax.make_jaxpr(model)(data, *given)
-    closed, used = pruned(closed, [True] * len(closed.jaxpr.outvars))
+    closed, used = pruned(closed)
     signature = orbax_arrays.signature(orbax_arrays.leaves_with_paths(state))
     made = readout_ir.to_operations(closed)
     if made is None:

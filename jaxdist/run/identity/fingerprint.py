@@ -18,11 +18,11 @@ from jaxdist import compat
 from jaxdist.adapter.split_model import split
 from jaxdist.data import ProcessLocal, Stream
 from jaxdist.execution import program
-from jaxdist.execution.checks.loss import has_custom_derivative
 from jaxdist.execution.execute import loss_for
 from jaxdist.execution.loss import worker_traces
 from jaxdist.execution.sharding import state_sharding
 from jaxdist.execution.sharding.sharded_init import TracedParams
+from jaxdist.jaxprs.questions import Answer, has_custom_derivative
 from jaxdist.keys import is_key
 from jaxdist.run.checks.task import Checked
 from jaxdist.run.config.config_file import Config
@@ -108,7 +108,7 @@ def _of_step(checked: Checked, constants: set[float | str]) -> Fingerprint:
     given = trainer.spec, trainer.mesh, checked.params, rows
     loss = worker_traces.loss_trace(*given)
     programs = [loss.program]
-    if has_custom_derivative(loss.program):
+    if has_custom_derivative(loss.program) is Answer.YES:
         programs.append(worker_traces.gradient_trace(*given))
     made: Fingerprint = {}
     try:

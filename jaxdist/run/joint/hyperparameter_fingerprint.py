@@ -10,10 +10,10 @@ import numpy as np
 
 from jaxdist.algorithms.base import State
 from jaxdist.execution import program
-from jaxdist.execution.jit_cache_key import constants_in
 from jaxdist.execution.sharding import state_sharding
 from jaxdist.execution.step import Execution
 from jaxdist.execution.trainer import Trainer
+from jaxdist.jaxprs.traversal import constants_in
 from jaxdist.run.joint.outer_programs import OuterPrograms, outer_programs
 from jaxdist.run.record import digests
 
@@ -37,7 +37,7 @@ def optimizer_constants(trainer: Trainer, programs: OuterPrograms, state: State)
         ),
         jax.make_jaxpr(programs.follow, static_argnums=2)(agreed, mean, 1.0),
     )
-    numbers = (x for x in constants_in(traced) if np.ndim(x) == 0)
+    numbers = (x for x in constants_in(*traced) if np.ndim(x) == 0)
     floats = (x for x in numbers if jnp.issubdtype(jnp.result_type(x), jnp.floating))
     # Some optimizers use NaN as a placeholder, and NaN would be unequal to itself.
     return sorted({float(f"{float(x):.6g}") for x in floats if not math.isnan(x)})

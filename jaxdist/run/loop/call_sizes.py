@@ -10,12 +10,12 @@ from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 import jax
-from jax.extend.core import Jaxpr, subjaxprs
 
 from jaxdist import data
 from jaxdist.adapter.split_model import trained_part
 from jaxdist.audit import jaxpr_flops
 from jaxdist.execution.trainer import Trainer
+from jaxdist.jaxprs.questions import Answer, has_unbounded_time
 from jaxdist.processes import coordinator
 from jaxdist.run.experiment import Experiment, intervals
 from jaxdist.run.metrics.throughput import traced_gradient
@@ -34,8 +34,6 @@ LONG_STEP_ELSEWHERE = 1e12
 # Updating so many parameters takes as long, even if the gradient needs few FLOPs, as that of an embedding.
 MANY_PARAMETERS = {"cpu": 2.5e6}
 MANY_PARAMETERS_ELSEWHERE = 3e8
-# The duration of these primitives does not follow from their shapes.
-UNBOUNDED = ("while", "pure_callback", "io_callback")
 # Limit for the batches of one call; several calls are prefetched.
 BYTES = 32 << 20
 # Limits for the steps of one call, because a run reports and stops between calls only. The second is for
@@ -74,12 +72,7 @@ def default_steps_per_call(
     gradient = traced_gradient(trainer, params, batch)
     work = jaxpr_flops.flops(gradient) * trainer.workers
     is_long = work > LONG_STEP.get(platform, LONG_STEP_ELSEWHERE)
-    return 1 if is_long or _is_unbounded(gradient.jaxpr) else size
-
-
-def _is_unbounded(jaxpr: Jaxpr) -> bool:
-    is_direct = any(equation.primitive.name in UNBOUNDED for equation in jaxpr.eqns)
-    return is_direct or any(map(_is_unbounded, subjaxprs(jaxpr)))
+    return 1 if is_long or has_unbounded_time(gradient) is not Answer.NO else size
 
 
 def steps_of_call(number: int, *, begin: int, end: int, size: int) -> range:

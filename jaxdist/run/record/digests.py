@@ -18,17 +18,13 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.extend.core import ClosedJaxpr, Jaxpr, Literal
 
-from jaxdist.keys import is_key
+from jaxdist.jaxprs import ClosedJaxpr
+from jaxdist.jaxprs.table import ANY_CALLS, name_of
+from jaxdist.jaxprs.traversal import closed, interpret, is_jaxpr, nested
+from jaxdist.keys import as_numpy
 
-# Equations that call one program with their own operands, and the parameter that holds it.
-CALLS = {
-    **dict.fromkeys(("jit", "shard_map", "checkpoint", "remat", "remat2"), "jaxpr"),
-    **dict.fromkeys(("closed_call", "eval_jaxpr", "custom_jvp_call"), "call_jaxpr"),
-    "custom_vjp_call": "call_jaxpr",
-    "custom_vmap_call": "call",
-}
+# Stored digests depend on the following sets, so they are not taken from `jaxprs/table.py`.
 # Primitives that return their operands unchanged, and casts, which do so if the type stays the same.
 IDENTITIES = {"pvary", "reshard", "sharding_constraint", "copy", "optimization_barrier", "name"}
 CASTS = {"convert_element_type", "broadcast_in_dim", "reshape"}
@@ -51,8 +47,7 @@ def on_host(x: Any) -> np.ndarray:
     """Converts to NumPy. A random key gives its data, and an array that spans hosts gives nothing."""
     if isinstance(x, jax.Array) and not (x.is_fully_addressable or x.is_fully_replicated):
         return np.zeros(0)
-    holds_keys = isinstance(x, jax.Array) and is_key(x)
-    return np.asarray(jax.random.key_data(x) if holds_keys else x)
+    return as_numpy(x)
 
 
 def of_array(x: Any) -> str:
@@ -87,7 +82,7 @@ def of_program(program: ClosedJaxpr, constants: set[float | str] | None = None) 
     (True, False)
     """
     walk = _Walk(set() if constants is None else constants)
-    given = [of_texts([place, _type(x)]) for place, x in enumerate(program.jaxpr.invars)]
+    given = [of_texts([place, _type(x)]) for place, x in enumerate(program.in_avals)]
     return of_texts([*walk.results(program, given), *walk.writes])
 
 
@@ -99,26 +94,14 @@ class _Walk:
         # Equations on mutable arrays count even if they have no results.
         self.writes: list[str] = []
 
-    def results(self, program: ClosedJaxpr | Jaxpr, given: Sequence[str]) -> list[str]:
+    def results(self, program: Any, given: Sequence[str]) -> list[str]:
         """Computes the digests of a program's results from the digests of its arguments."""
-        jaxpr: Any = getattr(program, "jaxpr", program)
-        consts = getattr(program, "consts", ())
-        known = {x: self.constant(c, x) for x, c in zip(jaxpr.constvars, consts, strict=False)}
-        known |= dict(zip(jaxpr.invars, given, strict=True))
+        return interpret(program, given, self.equation, self.constant)
 
-        def read(x: Any) -> str:
-            return self.constant(x.val, x) if isinstance(x, Literal) else known.get(x, "")
-
-        for equation in jaxpr.eqns:
-            made = self.equation(equation, [*map(read, equation.invars)])
-            known |= dict(zip(equation.outvars, made, strict=True))
-        return [*map(read, jaxpr.outvars)]
-
-    def constant(self, value: Any, variable: Any) -> str:
+    def constant(self, value: Any, aval: Any) -> str:
         """The digest of a constant, which is the same for a scalar literal and an equal scalar array."""
-        aval = variable.aval
         if hasattr(aval, "inner_aval") or not hasattr(aval, "dtype"):
-            return _type(variable)
+            return _type(aval)
         if jnp.issubdtype(aval.dtype, jax.dtypes.extended):
             return of_array(value)
         array = on_host(value).astype(aval.dtype, copy=False)
@@ -133,12 +116,14 @@ class _Walk:
 
     def equation(self, equation: Any, operands: list[str]) -> list[str]:
         """The digests of an equation's results."""
-        name, params = equation.primitive.name, equation.params
-        types = [*map(_type, equation.outvars)]
-        if name in IDENTITIES or (name in CASTS and types == [*map(_type, equation.invars)]):
+        name, params = name_of(equation), equation.params
+        types = [_type(x.aval) for x in equation.outvars]
+        if name in IDENTITIES or (
+            name in CASTS and types == [_type(x.aval) for x in equation.invars]
+        ):
             return operands
-        if CALLS.get(name) in params:
-            return self.results(params[CALLS[name]], operands)
+        if name in ANY_CALLS:
+            return self.results(nested(equation)[0], operands)
         if name == "cond":
             branches = [self.results(branch, operands[1:]) for branch in params["branches"]]
             return [of_texts([name, operands[0], *each]) for each in zip(*branches, strict=True)]
@@ -154,8 +139,8 @@ class _Walk:
 
     def option(self, value: Any) -> str:
         """Describes an equation's parameter as a string without memory addresses."""
-        if isinstance(value, ClosedJaxpr | Jaxpr):
-            inputs = getattr(value, "jaxpr", value).invars
+        if is_jaxpr(value):
+            inputs = closed(value).in_avals
             given = [f"argument {place} {_type(x)}" for place, x in enumerate(inputs)]
             return of_texts(self.results(value, given))
         if hasattr(value, "callback_func"):
@@ -170,7 +155,7 @@ class _Walk:
 
 
 def _type(x: Any) -> str:
-    return f"{getattr(x.aval, 'dtype', '')}{getattr(x.aval, 'shape', '')}"
+    return f"{getattr(x, 'dtype', '')}{getattr(x, 'shape', '')}"
 
 
 def of_function(function: Any) -> str:

@@ -13,7 +13,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jaxdist.run.sweeps.jaxpr_interpreter import Equations, as_numpy, evaluate, split_constants
+from jaxdist.jaxprs.constants import Program, split_constants
+from jaxdist.keys import as_numpy
 from jaxdist.type_aliases import PyTree
 
 
@@ -28,7 +29,7 @@ class Traced(NamedTuple):
     """
 
     text: str
-    program: Equations
+    program: Program
     constants: tuple[Any, ...]
     structure: Any
 
@@ -47,7 +48,7 @@ def trace(function: Callable[..., PyTree], *args: PyTree) -> Traced:
     closed, shapes = jax.make_jaxpr(function, return_shape=True)(*args)
     constants: list[Any] = []
     lines: list[str] = []
-    program = split_constants(closed.jaxpr, closed.consts, constants, lines)
+    program = split_constants(closed, constants, lines)
     text = hashlib.sha256("\n".join(lines).encode()).hexdigest()
     return Traced(text, program, tuple(constants), jax.tree.structure(shapes))
 
@@ -68,7 +69,7 @@ def merge_traced(traced: Sequence[Traced]) -> tuple[Callable[..., PyTree], list[
         values = [*first.constants]
         for place, value in zip(differ, constants, strict=True):
             values[place] = value
-        results = evaluate(first.program, values, map(jnp.asarray, jax.tree.leaves(args)))
+        results = first.program(values, *map(jnp.asarray, jax.tree.leaves(args)))
         return jax.tree.unflatten(first.structure, results)
 
     with jax.ensure_compile_time_eval():  # The caller may itself be traced.

@@ -8,13 +8,11 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import lax
-from jax.extend.core import ClosedJaxpr, Literal, jaxpr_as_fun
+from jax.extend.core import ClosedJaxpr, Jaxpr, Literal, jaxpr_as_fun
 
 from jaxdist import compat
-
-# JAX 0.12 has `eval_jaxpr` in place of `closed_call`.
-CALLS = ("jit", "closed_call", "eval_jaxpr", "custom_jvp_call", "custom_vjp_call", "remat2")
-CALLED = ("jaxpr", "call_jaxpr")
+from jaxdist.jaxprs.table import CALLS, name_of, scan_sizes
+from jaxdist.jaxprs.traversal import interpret, nested
 
 
 class Cut(NamedTuple):
@@ -35,7 +33,47 @@ class Cut(NamedTuple):
         return [jnp.asarray(x) for x in results]
 
 
-def pruned(program: ClosedJaxpr, wanted: Sequence[bool]) -> tuple[ClosedJaxpr, list[bool]]:
+def rebuilt(program: ClosedJaxpr, **fields: Any) -> ClosedJaxpr:
+    """A jaxpr with other arguments, results or equations."""
+    names = program.jaxpr.debug_info.with_unknown_names()
+    return ClosedJaxpr(program.jaxpr.replace(**fields, debug_info=names), program.consts)
+
+
+def opened(
+    program: ClosedJaxpr, variables: Sequence[Any], results: Sequence[Any] = ()
+) -> ClosedJaxpr:
+    """A jaxpr that takes some variables last instead of computing them, and returns further results."""
+    jaxpr, given = program.jaxpr, {*variables}
+    rest = [x for x in jaxpr.eqns if not given.intersection(x.outvars)]
+    invars, outvars = [*jaxpr.invars, *variables], [*jaxpr.outvars, *results]
+    return rebuilt(program, invars=invars, outvars=outvars, eqns=rest)
+
+
+def run_equation(program: ClosedJaxpr, equation: Any, operands: Sequence[Any]) -> list[Any]:
+    """Evaluates one equation of a jaxpr, in the name scope and the context in which it was traced."""
+    given = {
+        x: y for x, y in zip(equation.invars, operands, strict=True) if not isinstance(x, Literal)
+    }
+    names = program.jaxpr.debug_info.with_unknown_names()
+    single = Jaxpr([], [*given], equation.outvars, [equation], equation.effects, names)
+    return jaxpr_as_fun(ClosedJaxpr(single, []))(*given.values())
+
+
+def equation_of(function: Callable[..., Any], *operands: Any) -> Any:
+    """The equation to which a function is traced, such as a jitted one; None if there are several."""
+    first, *others = jax.make_jaxpr(function)(*operands).eqns
+    return None if others else first
+
+
+def shapes_of(variables: Sequence[Any]) -> list[jax.ShapeDtypeStruct]:
+    """The types of variables, without their shardings."""
+    avals = (x.aval for x in variables)
+    return [jax.ShapeDtypeStruct(x.shape, x.dtype, weak_type=x.weak_type) for x in avals]
+
+
+def pruned(
+    program: ClosedJaxpr, wanted: Sequence[bool] | None = None
+) -> tuple[ClosedJaxpr, list[bool]]:
     """Dead code elimination: a jaxpr with only the wanted results, and which arguments it still takes.
 
     >>> program = jax.make_jaxpr(lambda x, y: (2 * x, x * y))(1.0, 2.0)
@@ -43,13 +81,16 @@ def pruned(program: ClosedJaxpr, wanted: Sequence[bool]) -> tuple[ClosedJaxpr, l
     >>> len(program.eqns), len(smaller.eqns), needed
     (2, 1, [True, False])
     """
-    dce = compat.dce_jaxpr() or _simple_dce
+    wanted = [True] * len(program.out_avals) if wanted is None else wanted
+    if (dce := compat.dce_jaxpr()) is None:
+        return _simple_dce(program, wanted)
     jaxpr, needed = dce(program.jaxpr, [*wanted])
     return ClosedJaxpr(jaxpr, program.consts), needed
 
 
-def _simple_dce(jaxpr: Any, wanted: Sequence[bool]) -> tuple[Any, list[bool]]:
+def _simple_dce(program: ClosedJaxpr, wanted: Sequence[bool]) -> tuple[Any, list[bool]]:
     """Dead code elimination that looks inside of `jax.jit`, and keeps or drops other equations whole."""
+    jaxpr = program.jaxpr
     results = [*compress(jaxpr.outvars, wanted)]
     live, kept = {x for x in results if not isinstance(x, Literal)}, []
     for equation in reversed(jaxpr.eqns):
@@ -59,13 +100,8 @@ def _simple_dce(jaxpr: Any, wanted: Sequence[bool]) -> tuple[Any, list[bool]]:
             kept.append(equation)
             live.update(x for x in equation.invars if not isinstance(x, Literal))
     needed = [x in live for x in jaxpr.invars]
-    smaller = jaxpr.replace(
-        invars=[*compress(jaxpr.invars, needed)],
-        outvars=results,
-        eqns=kept[::-1],
-        debug_info=jaxpr.debug_info.with_unknown_names(),
-    )
-    return smaller, needed
+    given = [*compress(jaxpr.invars, needed)]
+    return rebuilt(program, invars=given, outvars=results, eqns=kept[::-1]), needed
 
 
 def _pruned_jit(equation: Any, wanted: Sequence[bool]) -> Any:
@@ -90,10 +126,7 @@ def slicer(program: ClosedJaxpr) -> Callable[[Sequence[int]], Cut]:
     """Returns `cut(results)`, which slices the jaxpr in time proportional to the slice, not to the whole."""
     jaxpr = program.jaxpr
     makers = {x: i for i, equation in enumerate(jaxpr.eqns) for x in equation.outvars}
-    places, names = (
-        {x: i for i, x in enumerate(jaxpr.invars)},
-        jaxpr.debug_info.with_unknown_names(),
-    )
+    places = {x: i for i, x in enumerate(jaxpr.invars)}
 
     def cut(results: Sequence[int]) -> Cut:
         ends = [jaxpr.outvars[i] for i in sorted(results)]
@@ -106,22 +139,14 @@ def slicer(program: ClosedJaxpr) -> Callable[[Sequence[int]], Cut]:
             elif x in makers and makers[x] not in needed:
                 needed.add(makers[x])
                 waiting += jaxpr.eqns[makers[x]].invars
-        some = jaxpr.replace(
-            invars=[jaxpr.invars[i] for i in sorted(read)],
-            outvars=ends,
-            eqns=[jaxpr.eqns[i] for i in sorted(needed)],
-            debug_info=names,
+        given, kept = (
+            [jaxpr.invars[i] for i in sorted(read)],
+            [jaxpr.eqns[i] for i in sorted(needed)],
         )
-        smaller, used = pruned(ClosedJaxpr(some, program.consts), [True] * len(ends))
+        smaller, used = pruned(rebuilt(program, invars=given, outvars=ends, eqns=kept))
         return Cut(smaller, [*compress(sorted(read), used)])
 
     return cut
-
-
-def called(equation: Any) -> ClosedJaxpr:
-    """The jaxpr that an equation calls; its primitive must be one of `CALLS`."""
-    inside = next(equation.params[param] for param in CALLED if param in equation.params)
-    return inside if isinstance(inside, ClosedJaxpr) else ClosedJaxpr(inside, ())
 
 
 def inlined(program: ClosedJaxpr, is_chosen: Callable[[Any], bool]) -> ClosedJaxpr:
@@ -132,23 +157,13 @@ def inlined(program: ClosedJaxpr, is_chosen: Callable[[Any], bool]) -> ClosedJax
     done: dict[tuple[Any, ...], Any] = {}
 
     def run(program: ClosedJaxpr, *arguments: Any) -> list[Any]:
-        jaxpr = program.jaxpr
-        values = dict(
-            zip([*jaxpr.constvars, *jaxpr.invars], [*program.consts, *arguments], strict=True)
-        )
-
-        def read(atoms: Sequence[Any]) -> list[Any]:
-            return [x.val if isinstance(x, Literal) else values[x] for x in atoms]
-
-        for equation in jaxpr.eqns:
-            values |= zip(equation.outvars, apply(equation, read(equation.invars)), strict=True)
-        return read(jaxpr.outvars)
+        return interpret(program, arguments, apply, lambda x, _: x)
 
     def apply(equation: Any, operands: list[Any]) -> Sequence[Any]:
         primitive, params = equation.primitive, equation.params
         # `execution/rewrites/newton_schulz.py` finds the iterations of Muon by the name of their call.
-        if primitive.name in CALLS and params.get("name") != "newton_schulz":
-            return run(called(equation), *operands)
+        if name_of(equation) in CALLS and params.get("name") != "newton_schulz":
+            return run(nested(equation)[0], *operands)
         if primitive.name == "cond" and is_chosen(equation):
             ends = [run(branch, *operands[1:]) for branch in params["branches"]]
             return [lax.select_n(operands[0], *x) for x in zip(*ends, strict=True)]
@@ -165,18 +180,7 @@ def inlined(program: ClosedJaxpr, is_chosen: Callable[[Any], bool]) -> ClosedJax
             done[key] = primitive.bind(*operands, **params), operands
         return done[key][:1]
 
-    shapes = [
-        jax.ShapeDtypeStruct(x.shape, x.dtype, weak_type=x.weak_type) for x in program.in_avals
-    ]
-    return jax.make_jaxpr(lambda *arguments: run(program, *arguments))(*shapes)
-
-
-def scan_sizes(options: Mapping[str, Any]) -> tuple[int, int]:
-    """The numbers of constant and of carried operands, from the parameters of a scan."""
-    if "num_carry" in options:
-        return options["num_consts"], options["num_carry"]
-    fixed, carried, _ = options["ft_in"].unpack()  # since JAX 0.11
-    return len(fixed), len(carried)
+    return jax.make_jaxpr(lambda *given: run(program, *given))(*shapes_of(program.jaxpr.invars))
 
 
 def scan_of(
@@ -189,12 +193,7 @@ def scan_of(
         results = body(*operands[:fixed], *carry, *xs)
         return results[:carried], results[carried:]
 
-    carry, stacked = lax.scan(
-        step,
-        [*operands[fixed : fixed + carried]],
-        [*operands[fixed + carried :]],
-        length=options["length"],
-        reverse=options["reverse"],
-        unroll=options["unroll"],
-    )
+    first, over = [*operands[fixed : fixed + carried]], [*operands[fixed + carried :]]
+    how = options["length"], options["reverse"], options.get("unroll", 1)
+    carry, stacked = lax.scan(step, first, over, *how)
     return [*carry, *stacked]

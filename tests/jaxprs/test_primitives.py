@@ -12,28 +12,12 @@ from jax import lax
 from jax.extend.core import Primitive, primitives
 
 import jaxdist as jd
-from jaxdist.algorithms.optax_tools import (
-    elementwise,
-    jaxprs,
-    leafwise,
-    optimizer_states,
-    sharded_totals,
-)
+from jaxdist.algorithms.optax_tools import sharded_totals
+from jaxdist.jaxprs import table
 from jaxdist.run.export import readout_ir
-from jaxdist.run.sweeps import jaxpr_interpreter
 
-LISTS = {
-    "elementwise.ELEMENTWISE": elementwise.ELEMENTWISE,
-    "elementwise.MOVES": elementwise.MOVES,
-    "jaxprs.CALLS": jaxprs.CALLS,
-    "leafwise.BY_LAYER": leafwise.BY_LAYER,
-    "sharded_totals.REDUCTIONS": sharded_totals.REDUCTIONS,
-    "optimizer_states.PARTS": optimizer_states.PARTS,
-    "readout_ir.CALLS": readout_ir.CALLS,
-    "readout_ir.STEPS": readout_ir.STEPS.keys() - {"constant"},  # which stands for a literal
-    "jaxpr_interpreter.PROGRAMS": jaxpr_interpreter.PROGRAMS,
-    "jaxpr_interpreter.OF_ONE_DEVICE": jaxpr_interpreter.OF_ONE_DEVICE,
-}
+LISTS = [x for x in vars(table).values() if isinstance(x, frozenset)]
+LISTS += [sharded_totals.REDUCTIONS, readout_ir.UNCHANGED, readout_ir.STEPS.keys() - {"constant"}]
 # The names that one primitive has in the supported versions of JAX.
 CLOSED_CALL = {"closed_call", "eval_jaxpr"}
 
@@ -49,16 +33,14 @@ def installed():
     return names
 
 
-@pytest.mark.parametrize("name", LISTS)
-def test_every_listed_primitive_exists(name, installed):
-    assert {*LISTS[name]} - CLOSED_CALL <= installed
+def test_every_listed_primitive_exists(installed):
+    assert set().union(*LISTS) - CLOSED_CALL <= installed
 
 
 def test_the_primitives_of_calls_are_listed():
     calls = "jit_p", "closed_call_p", "remat_p", "custom_jvp_call_p", "custom_vjp_call_p"
     names = {getattr(primitives, call).name for call in calls}
-    assert names <= {*jaxprs.CALLS}
-    assert names <= jaxpr_interpreter.PROGRAMS.keys()
+    assert names <= table.CALLS
 
 
 def equations_of_lax():
@@ -92,7 +74,7 @@ def has_elementwise_batching_rule(primitive):
 def test_the_elementwise_primitives_are_those_that_jax_maps_elementwise():
     by_name = equations_of_lax()
     of_jax = {name for name, x in by_name.items() if has_elementwise_batching_rule(x.primitive)}
-    ours = {name for name, x in by_name.items() if elementwise.is_elementwise(x)}
+    ours = {name for name, x in by_name.items() if table.is_elementwise(x)}
     assert len(of_jax) > 60
     assert {"cumsum", "cummax", "sort"} <= by_name.keys()
     # These are elementwise too, and have batching rules of their own.
@@ -106,12 +88,12 @@ def test_a_primitive_of_a_later_jax_is_judged_by_how_it_is_mapped():
         primitive = Primitive("new")
         primitive.def_abstract_eval(lambda x: x)
         register(primitive)
-        return elementwise.is_elementwise(jax.make_jaxpr(primitive.bind)(jnp.ones(3)).eqns[0])
+        return table.is_elementwise(jax.make_jaxpr(primitive.bind)(jnp.ones(3)).eqns[0])
 
     assert judged(batching.defvectorized)
     assert not judged(lambda primitive: None)
     for function in (lax.linalg.cholesky, lambda x: lax.rev(x, (0,)), lambda x: lax.cumsum(x, 1)):
-        assert not all(map(elementwise.is_elementwise, jax.make_jaxpr(function)(jnp.eye(2)).eqns))
+        assert not all(map(table.is_elementwise, jax.make_jaxpr(function)(jnp.eye(2)).eqns))
 
 
 def scale(g):
