@@ -17,6 +17,7 @@ CLOSURE_CONVERSION = "Closure-converted function"
 NO_BACKEND = "Unable to initialize backend"
 EXPIRED_PROGRAM = "older than"
 OUT_OF_MEMORY = "RESOURCE_EXHAUSTED"
+ANY_OUT_OF_MEMORY = f"{OUT_OF_MEMORY}|Out of memory"
 TIMEOUT = "DEADLINE_EXCEEDED"
 RUNTIME_FAILURE = f"^(INTERNAL|UNAVAILABLE|ABORTED|{TIMEOUT}):|Gloo"
 
@@ -25,6 +26,18 @@ ALREADY_INITIALIZED = "must be called before any JAX"
 NO_CLUSTER = "coordinator_address should be defined|requires mpi4py for distributed"
 INCOMPLETE_CLUSTER = "must be defined"
 
+# Object storage. gcsfs also says "Forbidden" to too many requests, with the reason after the path.
+FORBIDDEN = "^Forbidden"
+RATE_LIMIT = "(?i)rate ?limit|quota"
+WRONG_CLOCK = "RequestTimeTooSkewed"
+CREDENTIALS = "(?i)credential"
+
+# TensorStore begins with a status, such as OUT_OF_RANGE. The next two follow a failed save of Orbax.
+TENSORSTORE = "^[A-Z]+(_[A-Z]+)*: "
+CLOSED_LOOP = "^Event loop is closed$"
+WRITE_NOT_BEGUN = "coroutine 'async_serialize"
+EMPTY_SPLIT = "length"  # TensorFlow Datasets
+
 # Python. MISSING_EXTRA_ARGUMENT is from optax.
 MISSING_POSITIONAL = "required positional argument"
 MISSING_KEYWORD = "required keyword-only arg"
@@ -32,7 +45,7 @@ UNEXPECTED_KEYWORD = r"unexpected keyword argument '(\w+)'"
 MISSING_EXTRA_ARGUMENT = r"(\w+) must be provided"
 
 
-def search(pattern: str, error: BaseException) -> re.Match[str] | None:
+def search(pattern: str, error: BaseException | str) -> re.Match[str] | None:
     """Searches the message of an error for one of the patterns above, ignoring line breaks.
 
     >>> search(UNBOUND_AXIS, NameError("Found an unbound axis\\n  name: batch."))[1]

@@ -7,7 +7,7 @@ from typing import Any
 
 import jax
 import numpy as np
-from jax.sharding import AxisType, PartitionSpec, get_abstract_mesh
+from jax.sharding import PartitionSpec, get_abstract_mesh
 
 from jaxdist.adapter.leaves import Leaf, is_instance
 from jaxdist.type_aliases import PyTree
@@ -88,7 +88,9 @@ def without_foreign_constraints(model: PyTree) -> PyTree:
         if not _is_partitioned(x):
             return False
         is_logical = isinstance(x, nn.LogicallyPartitioned)
-        return not axes_in(_of_linen(x) if is_logical else x.names) <= _automatic_axes()
+        return not axes_in(_of_linen(x) if is_logical else x.names) <= {
+            *get_abstract_mesh().auto_axes
+        }
 
     def is_leaf(x: Any) -> bool:
         return _is_partitioned(x) or is_instance(x, "flax.nnx", "Module")
@@ -107,11 +109,5 @@ def rules_of_this_mesh() -> contextlib.AbstractContextManager[None]:
     linen = sys.modules.get("flax.linen")
     if linen is None or not (rules := linen.get_logical_axis_rules()):
         return contextlib.nullcontext()
-    axes = _automatic_axes() | {*get_abstract_mesh().explicit_axes}
+    axes = {*get_abstract_mesh().auto_axes, *get_abstract_mesh().explicit_axes}
     return linen.logical_axis_rules([(name, restricted([x], axes)[0]) for name, x in rules])
-
-
-def _automatic_axes() -> set[str]:
-    mesh = get_abstract_mesh()
-    kinds = zip(mesh.axis_names, mesh.axis_types, strict=True)
-    return {name for name, kind in kinds if kind == AxisType.Auto}

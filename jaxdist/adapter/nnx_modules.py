@@ -35,7 +35,9 @@ def merge(graph: Any, state: PyTree) -> list[Any]:
 
 def arrays_of(modules: Sequence[Any]) -> list[Leaf]:
     """The arrays that modules have now."""
-    return leaves_of(split(modules)[1])
+    from flax import nnx
+
+    return leaves_of(nnx.split(_with_traced_arrays([*modules]))[1])
 
 
 def is_kind(variable: type | None, name: str) -> bool:

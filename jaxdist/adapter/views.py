@@ -82,7 +82,7 @@ def _of_part(structure: Structure, entries: Sequence[Entry], module: Any, number
     mine = {i: entry for i, entry in enumerate(entries) if entry.module == number}
     indices = {name_of(entry.path[depth:]): i for i, entry in mine.items()}
     if structure.has_cycle:
-        return _nested(indices)
+        return nested_dicts(indices)
     # A module that is frozen as a whole is stored with a copy at each path of a tied array.
     is_frozen = all(entry.role == Role.FROZEN for entry in mine.values())
     paths = [(path, i) for i, entry in mine.items() for path in entry.paths if is_frozen]
@@ -90,7 +90,7 @@ def _of_part(structure: Structure, entries: Sequence[Entry], module: Any, number
     known = indices | copies
     numbers = [known.get(name_of(leaf.path)) for leaf in leaves_of(module)]
     if {*numbers} - {None} != {*indices.values()}:
-        return _nested(indices)
+        return nested_dicts(indices)
     return jax.tree.structure(module).unflatten(numbers)
 
 
@@ -102,7 +102,7 @@ def _of_module(entries: Sequence[Entry]) -> dict[str, Any]:
         is_split = entries[i].is_param and spec is not None and any(spec)
         return meta.Partitioned(i, names=(*(spec or ()),)) if is_split else i
 
-    return _nested({name: leaf(i) for i, name in enumerate(module_names(entries))})
+    return nested_dicts({name: leaf(i) for i, name in enumerate(module_names(entries))})
 
 
 def module_names(entries: Sequence[Entry]) -> list[Name]:
@@ -118,7 +118,8 @@ def module_names(entries: Sequence[Entry]) -> list[Name]:
     ]
 
 
-def _nested(leaves: Mapping[Any, Any]) -> dict[Any, Any]:
+def nested_dicts(leaves: Mapping[Any, Any]) -> dict[Any, Any]:
+    """The leaves in nested dicts, by their paths."""
     tree: dict[Any, Any] = {}
     for (*path, last), leaf in leaves.items():
         inside = tree

@@ -374,11 +374,7 @@ def local_init(inner: optax.GradientTransformation, params: Params) -> PyTree:
             return jax.random.key_data(varying(jax.random.wrap_key_data(x), False))
         if isinstance(x, jax.Array) and keys.is_key(x):
             check_key("the inner optimizer", x)
-            drawn = worker.vary(x)
-            flat = jax.vmap(lambda key: jax.random.fold_in(key, worker.global_index()))(
-                drawn.ravel()
-            )
-            return flat.reshape(drawn.shape)
+            return keys.folded(worker.vary(x), worker.global_index())
         return worker.vary(x)
 
     state = inner.init(params)

@@ -2,12 +2,13 @@
 
 import contextlib
 import logging
-import re
 import sys
 import traceback
 import warnings
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
+
+from jaxdist import error_texts
 
 # All arrays are written at the same time. If the disk is full, Orbax raises the first error and closes its
 # event loop. Its threads log that error, asyncio logs the errors of the other writes, and TensorStore prints
@@ -15,10 +16,6 @@ from typing import Any, NamedTuple
 # line. Python also warns of writes that had not begun.
 LOGGERS = "absl", "asyncio"
 LIBRARY = "/orbax/checkpoint/"
-NOT_BEGUN = "coroutine 'async_serialize"
-
-# TensorStore's errors begin with the name of a status, such as OUT_OF_RANGE.
-STATUS = re.compile(r"[A-Z]+(_[A-Z]+)*: ")
 
 
 def _is_unreported(record: logging.LogRecord) -> bool:
@@ -30,7 +27,7 @@ def _is_unreported(record: logging.LogRecord) -> bool:
         return True
     _, error, trace = record.exc_info
     if trace is None:
-        return not STATUS.match(str(error))
+        return not error_texts.search(error_texts.TENSORSTORE, error)
     return not any(LIBRARY in frame.filename for frame in traceback.extract_tb(trace))
 
 
@@ -40,7 +37,7 @@ class _Hook(NamedTuple):
     previous: Callable[[Any], Any]
 
     def __call__(self, unraisable: Any) -> None:
-        if str(unraisable.exc_value) != "Event loop is closed":
+        if not error_texts.search(error_texts.CLOSED_LOOP, unraisable.exc_value):
             self.previous(unraisable)
 
 
@@ -52,7 +49,7 @@ def raised_only() -> Iterator[None]:
     """
     for name in LOGGERS:
         logging.getLogger(name).addFilter(_is_unreported)
-    warnings.filterwarnings("ignore", NOT_BEGUN, RuntimeWarning)
+    warnings.filterwarnings("ignore", error_texts.WRITE_NOT_BEGUN, RuntimeWarning)
     before = sys.unraisablehook
     if not isinstance(before, _Hook):
         sys.unraisablehook = _Hook(before)

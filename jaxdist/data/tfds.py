@@ -15,7 +15,7 @@ from urllib.parse import quote
 
 import numpy as np
 
-from jaxdist import limits
+from jaxdist import error_texts, limits
 from jaxdist.errors import Refused
 from jaxdist.storage import home
 from jaxdist.storage.array_cache import cached
@@ -172,7 +172,7 @@ def open_split(path: Path, name: str, split: str, *, decoders: Any = None) -> An
             len(source)
     except ValueError as error:
         message = " ".join(str(error).split())
-        if "length" in message:
+        if error_texts.search(error_texts.EMPTY_SPLIT, error):
             message = "it has no examples"
         raise Refused(f"split={split!r} of {name}: {message}; there are: {sizes}") from None
     return source

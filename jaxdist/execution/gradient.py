@@ -15,6 +15,7 @@ from jaxdist.execution.loss.model_calls import (
     Inputs,
     Weights,
     cast_weights,
+    with_derivative,
     with_exact_teachers,
 )
 from jaxdist.jaxprs.questions import Answer, has_nonlinear_gradient
@@ -115,7 +116,12 @@ def local_loss(
 
             return _mean_of_microbatches(of_part, inputs, key, held(inputs), count=parts)
 
-        return _with_gradient(isolated(mean_loss), of_one)(weights, inputs, key)
+        def value_and_grad(*given: Any) -> tuple[jax.Array, Params]:
+            (loss, _), grads = of_one(*given)
+            return loss, grads
+
+        # JAX's derivative would keep all microbatches in memory, and give each the cotangent of a mean.
+        return with_derivative(isolated(mean_loss), value_and_grad)(weights, inputs, key)
 
     def gradient_of_workers(weights: Weights, inputs: Inputs, keys: jax.Array):
         of_parts = partial(_mean_of_microbatches, held=held(inputs), count=parts, axis=1)
@@ -168,29 +174,6 @@ def _mean_gradient(
         return worker.together(alone, block, weights, (inputs, key))
 
     return mean_gradient
-
-
-def _with_gradient(
-    value: Callable[..., jax.Array], gradient: Callable[..., Any]
-) -> Callable[..., jax.Array]:
-    """Gives a loss the derivative `gradient`, which keeps the activations of only one microbatch in memory.
-
-    JAX's own derivative would give each microbatch the smaller cotangent of a mean; see
-    `has_nonlinear_gradient`.
-    """
-    loss = jax.custom_vjp(value)
-
-    def forward(*given: Any):
-        (value, _), grads = gradient(*given)
-        return value, grads
-
-    def backward(grads: Params, cotangent: jax.Array):
-        trained = jax.tree.map(lambda g: g * cotangent.astype(g.dtype), grads)
-        no_derivative: Any = None
-        return Weights(trained, no_derivative), None, None
-
-    loss.defvjp(forward, backward)
-    return loss
 
 
 Part = Callable[[list[Any], jax.Array], tuple[PyTree, jax.Array]]

@@ -14,7 +14,8 @@ from jaxdist.adapter.roles import NOTHING
 from jaxdist.algorithms.base import UPDATE, Algorithm, State, check_real
 from jaxdist.algorithms.optax_tools.skipped_steps import unless_skipped
 from jaxdist.errors import Refused
-from jaxdist.execution.outer_guards import skipped_by_another, warn_if_chained
+from jaxdist.execution.checks.outer_guards import skipped_by_another, warn_if_chained
+from jaxdist.execution.gradient import where_active
 from jaxdist.features.changed_params import holds_params, with_params
 from jaxdist.features.compose import compose
 from jaxdist.type_aliases import Params
@@ -123,7 +124,8 @@ def as_optax(
         # As in `worker_step`: the same keys, and zero gradients from idle workers.
         key = jax.random.fold_in(jax.random.fold_in(keys.key(seed), state.step), UPDATE)
         if algorithm.active is not None:
-            updates, value = _zero_if_idle(worker.vary(algorithm.active(state)), (updates, value))
+            active = worker.vary(algorithm.active(state))
+            updates, value = where_active(lambda x: x, (updates, value), active=active, alone=False)
         new: State = algorithm.update(updates, state, key=key, value=value, objective=value_fn)
         new = _varying_like(new, old)
         change = jax.tree.map(jnp.subtract, algorithm.gradient_at(new), params)
@@ -195,7 +197,3 @@ def _warn_if_reduced(grads: Params, axis: str) -> None:
             "jd.as_optax(algorithm, reduced='sum'), or reduced='mean' if it is the mean over the workers",
             stacklevel=4,
         )
-
-
-def _zero_if_idle(active: jax.Array, values: Any) -> Any:
-    return jax.tree.map(lambda x: jnp.where(active, x, jnp.zeros_like(x)), values)

@@ -115,10 +115,8 @@ def _guarded(algorithm: Algorithm, update: Callable[..., State]) -> Callable[...
         with _privacy_guard(state):
             if alive is None:
                 return update(grads, state, **given)
-            present = alive(_of_algorithm(state))
-            with faults.happening(faults.Masks(present, method=algorithm.name)):
-                new = update(grads, state, **given)
-            return unless_absent(present, new, state)
+            masks = faults.Masks(alive(_of_algorithm(state)), method=algorithm.name)
+            return unless_absent(partial(update, grads, state, **given), state, masks)
 
     return guarded
 
@@ -136,7 +134,7 @@ def with_statistics(
     made = statistics.with_updated(new, updated, algorithm.features, active=active, of_all=of_all)
     if algorithm.alive is None or not updated:
         return made
-    return unless_absent(algorithm.alive(old), made, new)
+    return unless_absent(lambda: made, new, faults.Masks(algorithm.alive(old)))
 
 
 @contextlib.contextmanager

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
+from functools import partial
 from typing import Any
 
 import jax
@@ -88,8 +89,8 @@ def faulty(algorithm: Algorithm, happens: faults.Faults) -> Algorithm:
 
     def update(grads, state: State, **given: Any) -> State:
         with faults_of_step(state):
-            new = algorithm.update(grads, state, **given)
-            return new if happens.alive is None else unless_absent(worker.present(), new, state)
+            step = partial(algorithm.update, grads, state, **given)
+            return unless_absent(step, state) if can_drop_out else step()
 
     def of_present(read: Callable[[State], Params]) -> Callable[[State], Params]:
         if isinstance(read, MeanReadout):
@@ -111,8 +112,14 @@ def faulty(algorithm: Algorithm, happens: faults.Faults) -> Algorithm:
     )
 
 
-def unless_absent(present: jax.Array, new: State, old: State) -> State:
-    """The state after a step in which absent workers have done nothing."""
+def unless_absent(step: Callable[[], State], old: State, *masks: faults.Masks) -> State:
+    """Takes a step in which absent workers count in no mean and keep their state.
+
+    `jd.faulty` calls it for its algorithm, which may run in a loop of the user. `compose` calls it for the
+    state that other features add around that.
+    """
+    with faults.happening(*masks):
+        new, present = step(), worker.present()
 
     def chosen(takes: jax.Array, new: Any, old: Any) -> Any:
         # Frozen arrays are the same objects, and are not copied.

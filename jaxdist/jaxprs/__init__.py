@@ -1,4 +1,4 @@
-"""Reads and edits jaxprs. No other package imports `jax.extend` or loops over the equations of a jaxpr."""
+"""Reads and edits jaxprs. No other package imports `jax.extend` or has a traversal of its own."""
 
 from jax.extend.core import ClosedJaxpr as ClosedJaxpr
 from jax.extend.core import Literal as Literal

@@ -107,3 +107,23 @@ def constants_in(*programs: ClosedJaxpr) -> Iterator[Any]:
 def call_traced(program: ClosedJaxpr, result: Any, *args: Any) -> Any:
     """Calls a jaxpr with the leaves of pytrees, and returns a pytree like `result`."""
     return jax.tree.structure(result).unflatten(jaxpr_as_fun(program)(*jax.tree.leaves(args)))
+
+
+# The numbers of the inputs that a value is computed from. None means that it depends on an excluded input.
+Sources = frozenset[int] | None
+
+
+def uses_of(program: Any, given: Sequence[Sources]) -> list[tuple[Any, frozenset[int]]]:
+    """The equations whose first operand has sources, with them. Of a subtraction, both operands count."""
+    uses = []
+
+    def apply(equation: Any, operands: list[Sources]) -> list[Sources]:
+        joined = None if None in operands else frozenset(i for x in operands for i in x or ())
+        if operands and (sources := joined if name_of(equation) == "sub" else operands[0]):
+            uses.append((equation, sources))
+        inside = bodies(equation, operands) if any(operands) else []
+        ends = [interpret(*body, apply, lambda *_: frozenset()) for body in inside]
+        return ends[0] if ends and name_of(equation) == "jit" else [joined] * len(equation.outvars)
+
+    interpret(program, given, apply, lambda *_: frozenset())
+    return uses

@@ -211,7 +211,7 @@ def exchange_seconds(layout: Layout, exchange: Exchange, sent: int) -> float:
     if exchange.listens is None:
         collective = all_gather_seconds if exchange.gathers else all_reduce_seconds
         workers = layout.workers_in_slice * layout.slices
-        return collective(layout, sent * workers / (workers + 1) if exchange.sharded else sent)
+        return collective(layout, exchange.whole_bytes(sent, workers))
     heard = np.bincount([j for others in exchange.listens for j in others])
     degree = max(max(map(len, exchange.listens)), int(heard.max()))
     return neighbors_seconds(layout, exchange.listens, sent / degree)

@@ -7,7 +7,7 @@ import jax
 import numpy as np
 
 from jaxdist.errors import Refused
-from jaxdist.keys import is_key
+from jaxdist.keys import as_numpy
 from jaxdist.processes import barriers, coordinator
 from jaxdist.type_aliases import PyTree
 
@@ -57,20 +57,15 @@ def digest(tree: PyTree) -> str:
     """
     whole = hashlib.sha256()
     for path, leaf in jax.tree_util.tree_leaves_with_path(tree):
-        x = _on_host(leaf)
+        x = as_numpy(leaf)
         whole.update(f"{jax.tree_util.keystr(path)} {x.dtype} {x.shape}".encode())
         whole.update(np.ascontiguousarray(x).reshape(-1).view(np.uint8).data)
     return whole.hexdigest()[:12]
 
 
-def _on_host(x: Any) -> np.ndarray:
-    holds_keys = isinstance(x, jax.Array) and is_key(x)
-    return np.asarray(jax.random.key_data(x) if holds_keys else x)
-
-
 def _sample(x: Any) -> list[float]:
     """Returns up to `SAMPLE` evenly spaced elements of an array."""
-    array = _on_host(x)
+    array = as_numpy(x)
     places = np.linspace(0, array.size - 1, min(array.size, SAMPLE)).astype(int)
     # The numbers have few digits, because process 0 sends them to all.
     return [float(f"{x:.5g}") for x in np.real(array.flat[places]).astype(float)]

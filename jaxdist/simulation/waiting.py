@@ -29,6 +29,10 @@ class Exchange(NamedTuple):
     gathers: bool = False
     sharded: bool = False
 
+    def whole_bytes(self, size_bytes: float, workers: int) -> float:
+        """The size of the message, without the shard that a `sharded` exchange sends in addition."""
+        return size_bytes * workers / (workers + 1) if self.sharded else size_bytes
+
 
 @keep_arguments
 class Synchronization(NamedTuple):
@@ -66,11 +70,12 @@ def everyone(
 
     def exchange(step: int, workers: int) -> Exchange | None:
         def seconds(link: Network, size_bytes: float) -> list[float]:
-            whole = size_bytes * workers / (workers + 1) if sharded else size_bytes
+            whole = made.whole_bytes(size_bytes, workers)
             return [collective(link, whole, workers)] * workers
 
         meets = step < start or (step + 1 + ahead) % period == 0
-        return Exchange(None, seconds, gathers, sharded) if meets else None
+        made = Exchange(None, seconds, gathers, sharded)
+        return made if meets else None
 
     return Synchronization(exchange, period, start)
 

@@ -19,7 +19,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Concatenate, ParamSpec, TypeVar, cast
 
-from jaxdist import compat
+from jaxdist import compat, error_texts
 from jaxdist.errors import NoRoom, Refused
 from jaxdist.storage import atomic, home, retries
 
@@ -81,7 +81,7 @@ def folder(text: str | os.PathLike[str]) -> Path:
     except Exception as error:
         # Unknown scheme, missing bucket, no permission: each package raises its own errors.
         cure = "check that the object storage responds, and that the bucket exists"
-        if retries.is_denied(error) or "credential" in f"{error!r}".lower():
+        if retries.is_denied(error) or error_texts.search(error_texts.CREDENTIALS, repr(error)):
             cure = (
                 "the object storage does not accept your credentials: check the key, its secret and its "
                 "permissions"

@@ -4,13 +4,13 @@ import contextvars
 import errno
 import functools
 import os
-import re
 import sys
 import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Concatenate, ParamSpec, TypeVar
 
+from jaxdist import error_texts
 from jaxdist.errors import NoRoom
 
 Rest = ParamSpec("Rest")
@@ -41,14 +41,14 @@ def is_denied(error: Exception) -> bool:
     >>> is_denied(OSError("Forbidden: b/a")), is_denied(OSError("Forbidden: b/a\\nRate Limit Exceeded"))
     (True, False)
     """
-    first, _, reason = str(error).partition("\n")
-    is_forbidden = first.startswith("Forbidden") and not re.search(r"(?i)rate ?limit|quota", reason)
+    is_limit = error_texts.search(error_texts.RATE_LIMIT, str(error).partition("\n")[2])
+    is_forbidden = bool(error_texts.search(error_texts.FORBIDDEN, error)) and not is_limit
     return isinstance(error, PermissionError) or (isinstance(error, OSError) and is_forbidden)
 
 
 def _check_clock(error: Exception) -> None:
     """S3 rejects the signature of a host with a wrong clock, which s3fs reports as a missing permission."""
-    if "RequestTimeTooSkewed" in f"{error} {error.__cause__}":
+    if error_texts.search(error_texts.WRONG_CLOCK, f"{error} {error.__cause__}"):
         raise NoRoom(
             "S3 needs a clock within 15 minutes of the true time: set the clock of this host"
         ) from None

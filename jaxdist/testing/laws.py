@@ -10,7 +10,7 @@ from jaxdist import compat
 from jaxdist.algorithms.base import State, bytes_sent
 from jaxdist.audit.stablehlo import Collective, collectives
 from jaxdist.execution.trainer import Trainer
-from jaxdist.keys import is_key
+from jaxdist.keys import as_numpy
 from jaxdist.testing.report import Held, LawBroken
 from jaxdist.type_aliases import Params, PyTree
 
@@ -176,18 +176,13 @@ def resumes_identically(
     for (path, a), b in zip(
         jax.tree_util.tree_flatten_with_path(state)[0], jax.tree.leaves(again), strict=True
     ):
-        if not np.array_equal(_as_numpy(a), _as_numpy(b), equal_nan=True):
+        if not np.array_equal(as_numpy(a), as_numpy(b), equal_nan=True):
             raise LawBroken(
                 RESTORED,
                 f"{len(batches)} steps after it was restored, state{jax.tree_util.keystr(path)} differs; "
                 "expected identical bits: keep everything that update needs in the State, not in Python",
             )
     return Held(RESTORED, f"bit for bit after {len(batches)} steps")
-
-
-def _as_numpy(x: jax.Array) -> np.ndarray:
-    keys = is_key(x)
-    return np.asarray(jax.random.key_data(x) if keys else x)
 
 
 def workers_communicate(points: np.ndarray, changed: np.ndarray, *, tolerance: float) -> Held:

@@ -6,7 +6,7 @@ and constants alone stays in their dtype, and is rounded where it meets other va
 """
 
 import warnings
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -14,12 +14,11 @@ import jax.numpy as jnp
 from jax import lax
 
 from jaxdist.adapter.leaves import text_of
-from jaxdist.execution.loss import input_uses
 from jaxdist.execution.loss.model_calls import Inputs, Weights
 from jaxdist.jaxprs import ClosedJaxpr
 from jaxdist.jaxprs.editing import run_equation
 from jaxdist.jaxprs.table import OF_ANY_DTYPE, is_known
-from jaxdist.jaxprs.traversal import interpret, nested
+from jaxdist.jaxprs.traversal import Sources, interpret, nested, uses_of
 
 # An array with so many columns is a matrix of weights, whose rows are activations.
 EMBEDDING_WIDTH = 16
@@ -47,17 +46,15 @@ def call(loss: Callable[..., Any], stored: Weights, cast: Weights, inputs: Input
     rounded = {
         position: i
         for position, i in enumerate(layout.frozen.indices, len(jax.tree.leaves(cast.trained)))
-        if input_uses.columns(after[i]) < EMBEDDING_WIDTH
+        if columns(after[i]) < EMBEDDING_WIDTH
         and after[i].dtype.itemsize < before[i].dtype.itemsize
     }
     if not rounded:
         return loss(cast, inputs, key)
     program, result = jax.make_jaxpr(lambda *x: loss(*x), return_shape=True)(cast, inputs, key)
-    if not (tables := input_uses.looked_up(program, rounded)):
+    if not (tables := looked_up(program, rounded)):
         return loss(cast, inputs, key)
-    given = [
-        Value(x, is_constant=input_uses.is_index(x)) for x in jax.tree.leaves((cast, inputs, key))
-    ]
+    given = [Value(x, is_constant=is_index(x)) for x in jax.tree.leaves((cast, inputs, key))]
     for position in tables:
         i = rounded[position]
         given[position] = Value(before[i], text_of(layout.entries[i].path))
@@ -113,3 +110,30 @@ def _rounded(x: Value, atom: Any) -> Any:
 
 def _is_float(x: Any) -> bool:
     return jnp.issubdtype(x.dtype, jnp.floating)
+
+
+def columns(x: Any) -> int:
+    """The number of entries of an array for each position along its longest axis."""
+    return x.size // max((1, *x.shape))
+
+
+def is_index(x: Any) -> bool:
+    """Whether an array has the dtype of indices, and not that of pixels or audio samples."""
+    return x.dtype in (jnp.int32, jnp.int64)
+
+
+def looked_up(program: Any, candidates: Collection[int]) -> set[int]:
+    """Those of some arguments of a jaxpr, by their position, that it indexes or subtracts from constants."""
+    given: list[Sources] = [
+        frozenset([i]) if i in candidates else frozenset() if is_index(x) else None
+        for i, x in enumerate(program.in_avals)
+    ]
+    tables: set[int] = set()
+    for equation, sources in uses_of(program, given):
+        name = equation.primitive.name
+        if name in ("gather", "sub") or (
+            name in ("slice", "dynamic_slice")
+            and equation.outvars[0].aval.size <= columns(equation.invars[0].aval)
+        ):
+            tables |= sources
+    return tables

@@ -4,15 +4,21 @@ Such a key is an array of integers, so the state cannot tell it from a counter. 
 before the loss, and flips them back afterwards. Workers then also differ after a resize, and in stored runs.
 """
 
-from collections.abc import Callable, Mapping
+import warnings
+from collections.abc import Callable, Mapping, Sequence
+from itertools import compress
 from typing import Any
 
 import jax
 import jax.numpy as jnp
 
 from jaxdist import keys, worker
-from jaxdist.execution.loss import input_uses
+from jaxdist.adapter.leaves import text_of
 from jaxdist.execution.loss.model_calls import Inputs, Weights
+from jaxdist.jaxprs.editing import pruned
+from jaxdist.jaxprs.table import name_of
+from jaxdist.jaxprs.traversal import Sources, equations, nested, uses_of
+from jaxdist.keys import is_key, may_be_raw_key
 
 
 def masks(loss: Callable[..., Any], weights: Weights, inputs: Inputs) -> dict[int, jax.Array]:
@@ -24,7 +30,7 @@ def masks(loss: Callable[..., Any], weights: Weights, inputs: Inputs) -> dict[in
     key = jax.random.fold_in(keys.key(0), me)
     return {
         i: jnp.where(me == 0, 0, jax.random.bits(key, arrays[i].shape, jnp.uint32))
-        for i, is_certain in input_uses.legacy_keys(program, weights, inputs).items()
+        for i, is_certain in legacy_keys(program, weights, inputs).items()
         if is_certain
     }
 
@@ -32,3 +38,80 @@ def masks(loss: Callable[..., Any], weights: Weights, inputs: Inputs) -> dict[in
 def flipped(arrays: Mapping[int, Any], bits: Mapping[int, jax.Array]) -> dict[int, Any]:
     """The mutable arrays with the bits of `masks` flipped."""
     return {i: x ^ bits[i] if i in bits else x for i, x in arrays.items()}
+
+
+def legacy_keys(program: Any, weights: Weights, inputs: Inputs) -> dict[int, bool]:
+    """The mutable arrays from which all workers would draw the same, and whether that is certainly unwanted.
+
+    It is if the array is only used as a key, the loss replaces it, and nothing else that it draws differs
+    between workers. Otherwise it may be a counter, or workers may share these numbers on purpose.
+    """
+    if (layout := inputs.layout) is None:
+        return {}
+    given: list[Sources] = [frozenset()] * len(jax.tree.leaves(weights))
+    given += [None] * len(jax.tree.leaves(inputs.batch))
+    positions = {}
+    for i, x in layout.mutable.arrays(inputs.mutable).items():
+        positions[i] = len(given)
+        given.append(None if is_key(x) else frozenset([i] * may_be_raw_key(x)))
+    given += [frozenset()] * (len(program.in_avals) - len(given) - 1) + [None]  # The key is last.
+    if not any(given):
+        return {}
+    differing = [frozenset([0] * (sources is None)) for sources in given]
+    has_others = bool(_drawn_from(program, differing))
+    returned = _returned(program, given)
+    return {
+        i: not has_others and i in returned and _is_only_wrapped(program, positions[i])
+        for i in sorted(_drawn_from(program, given))
+    }
+
+
+def warn_of_legacy_keys(program: Any, weights: Weights, inputs: Inputs) -> None:
+    """Warns of the `legacy_keys` that the step leaves the same for all workers."""
+    left = [i for i, is_certain in legacy_keys(program, weights, inputs).items() if not is_certain]
+    if left and inputs.layout:
+        path = text_of(inputs.layout.entries[left[0]].path)
+        warnings.warn(
+            f"the loss draws from {path!r}, a key of uint32 as from jax.random.PRNGKey, so all workers "
+            "draw the same numbers; begin with jax.random.key(seed), which each worker folds with its "
+            "index, or draw from the key that the loss is given",
+            stacklevel=2,
+        )
+
+
+def warn_of_equal_microbatches(program: Any, weights: Weights, inputs: Inputs) -> None:
+    """Warns if the loss draws from a carried key alone, with which every microbatch begins."""
+    if (layout := inputs.layout) is None:
+        return
+    given: list[Sources] = [None] * len(jax.tree.leaves((weights, inputs.batch)))
+    for i, x in layout.mutable.arrays(inputs.mutable).items():
+        given.append(frozenset([i] * (is_key(x) or may_be_raw_key(x))))
+    given += [None] * (len(program.in_avals) - len(given))
+    if any(given) and (drawn := _drawn_from(program, given)):
+        warnings.warn(
+            f"the loss draws from {text_of(layout.entries[min(drawn)].path)!r}, so with accumulate all "
+            "microbatches of a step draw the same numbers; draw from the key that the loss is given",
+            stacklevel=2,
+        )
+
+
+def _drawn_from(program: Any, given: Sequence[Sources]) -> set[int]:
+    uses = uses_of(program, given)
+    return {i for x, sources in uses if x.primitive.name == "random_bits" for i in sources}
+
+
+def _returned(program: Any, given: Sequence[Sources]) -> set[int]:
+    """The sources that a result with the type of a key depends on."""
+    _, needed = pruned(program, [*map(may_be_raw_key, program.out_avals)])
+    return {i for sources in compress(given, needed) for i in sources or ()}
+
+
+def _is_only_wrapped(program: Any, position: int) -> bool:
+    """Whether an argument is neither returned as it is, nor read as anything but a key."""
+    variable = program.jaxpr.invars[position]
+    return not any(x is variable for x in program.jaxpr.outvars) and all(
+        name_of(equation) in ("jit", "scan") and _is_only_wrapped(nested(equation)[0], i)
+        for equation in equations(program, None)
+        for i, x in enumerate(equation.invars)
+        if x is variable and name_of(equation) != "random_wrap"
+    )

@@ -154,6 +154,18 @@ def _without_mesh(function: Callable[..., Any]) -> Callable[..., Any]:
     return call
 
 
+def with_derivative(value: Callable[..., Any], value_and_grad: Callable[..., Any]) -> Any:
+    """Gives `value(weights, inputs, key)`, whose first leaf is the loss, a precomputed gradient."""
+
+    def backward(grads: Params, cotangents: Any) -> Any:
+        scale = jax.tree.leaves(cotangents)[0]
+        return Weights(jax.tree.map(lambda g: g * scale.astype(g.dtype), grads), None), None, None
+
+    loss = jax.custom_vjp(value)
+    loss.defvjp(value_and_grad, backward)
+    return loss
+
+
 def _in_context(loss: Callable[..., Any], wrap: Callable[..., Any]) -> Callable[..., Any]:
     """A loss whose gradient is also taken inside `wrap`: JAX cannot carry residuals out of another mesh."""
 
@@ -165,18 +177,10 @@ def _in_context(loss: Callable[..., Any], wrap: Callable[..., Any]) -> Callable[
 
         return jax.value_and_grad(of_weights, has_aux=True)(trained)
 
-    @jax.custom_vjp
-    def of_parts(weights: Weights, inputs: Inputs, key: jax.Array) -> Any:
-        return wrap(loss)(_split_model(weights, inputs), inputs.batch, key)
+    def call(function: Any, weights: Weights, inputs: Inputs, key: jax.Array) -> Any:
+        return wrap(function)(_split_model(weights, inputs), inputs.batch, key)
 
-    def forward(weights: Weights, inputs: Inputs, key: jax.Array) -> Any:
-        return wrap(with_gradient)(_split_model(weights, inputs), inputs.batch, key)
-
-    def backward(grads: Params, cotangents: Any) -> Any:
-        trained = jax.tree.map(lambda g: g * cotangents[0].astype(g.dtype), grads)
-        return Weights(trained, None), None, None
-
-    of_parts.defvjp(forward, backward)
+    of_parts = with_derivative(lambda *x: call(loss, *x), lambda *x: call(with_gradient, *x))
     return lambda params, batch, key: of_parts(*loss_arguments(params, batch), key)
 
 

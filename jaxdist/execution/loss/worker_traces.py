@@ -8,7 +8,7 @@ from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec
 
 from jaxdist import keys
 from jaxdist.execution.checks.loss import LossTrace, check_loss
-from jaxdist.execution.loss import after_update, batch_axes, input_uses
+from jaxdist.execution.loss import after_update, batch_axes, legacy_keys
 from jaxdist.execution.loss.microbatch_state import warn_of_averaged_state
 from jaxdist.execution.loss.model_calls import UPDATED, Inputs, Weights, loss_arguments
 from jaxdist.execution.sharding.state_sharding import mesh_of_worker
@@ -64,9 +64,9 @@ def check(
             given = _cast_arguments(spec, params, batch)
             trace = spec.traced.trace(*given)
             if spec.workers > 1 or spec.first:
-                input_uses.warn_of_legacy_keys(trace.program, *given)
+                legacy_keys.warn_of_legacy_keys(trace.program, *given)
             if how.accumulate > 1:
-                input_uses.warn_of_equal_microbatches(trace.program, *given)
+                legacy_keys.warn_of_equal_microbatches(trace.program, *given)
             return check_loss(trace, *given, taken=taken, is_private=is_private)
 
     try:

@@ -3,6 +3,7 @@
 With several workers, XLA's partitioner aborts the process at a lookup in a table that is split on such a
 mesh, and at its gradient. Here every device looks up all tokens in some columns of the table.
 The same happens when a loss takes its labels from split logits, so every device gets whole rows of those.
+The built-in models call `decoder.embedded` instead, which also keeps the rows of their table split.
 """
 
 from collections.abc import Callable

@@ -56,8 +56,8 @@ Rules = Mapping[Primitive, Rule]
 
 SWITCH = "JAXDIST_REWRITES"
 HIDDEN = (
-    "jaxdist cannot rewrite the operations in a function with a custom derivative, so they may be slower or "
-    "round differently; switch off jax_custom_vjp3 and jax_custom_jvp3"
+    "jaxdist cannot rewrite the operations inside an upgraded primitive of JAX, so they may be slower or "
+    "round differently; switch off jax_custom_vjp3, jax_custom_jvp3 and jax_scan3"
 )
 
 

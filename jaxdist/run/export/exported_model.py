@@ -30,6 +30,7 @@ from jaxdist import error_texts, limits
 from jaxdist.adapter.abstract import abstract_model
 from jaxdist.adapter.filling import filled, with_frozen_key_data
 from jaxdist.adapter.leaves import name_of, path_of
+from jaxdist.adapter.views import nested_dicts
 from jaxdist.any_mesh import under_any_mesh
 from jaxdist.checkpoint.reading import Reader, read_arrays
 from jaxdist.data import aligned_arrays
@@ -465,10 +466,4 @@ def tree_of(names: Sequence[Name], leaves: Sequence[Any]) -> PyTree:
     """
     if [*names] == [[]]:
         return leaves[0]
-    tree: dict[Any, Any] = {}
-    for (*path, last), leaf in zip(names, leaves, strict=True):
-        inside = tree
-        for name in path:
-            inside = inside.setdefault(name, {})
-        inside[last] = leaf
-    return tree
+    return nested_dicts(dict(zip(map(tuple, names), leaves, strict=True)))

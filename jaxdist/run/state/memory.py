@@ -1,11 +1,11 @@
 """What a large run needs in memory and on disk, while it trains, evaluates, saves and is exported."""
 
-import re
 from collections.abc import Callable, Mapping
 from typing import Any
 
 import jax
 
+from jaxdist import error_texts
 from jaxdist.algorithms.base import State
 from jaxdist.checkpoint.host_copies import SMALL_BYTES, shard_bytes
 from jaxdist.execution import frozen
@@ -37,9 +37,8 @@ def shortage(evaluate: Callable[[], None]) -> str:
         evaluate()
     except (MemoryError, RuntimeError, ValueError) as error:
         text = " ".join(str(error).split())
-        if not isinstance(error, MemoryError) and not re.search(
-            "RESOURCE_EXHAUSTED|Out of memory", text
-        ):
+        is_of_device = error_texts.search(error_texts.ANY_OUT_OF_MEMORY, error)
+        if not isinstance(error, MemoryError) and not is_of_device:
             raise
         return (
             f"ran out of memory ({text[:200] or 'MemoryError'}); give the evaluation a smaller batch_size, "
