@@ -349,12 +349,24 @@ def bytes_sent(algorithm: Algorithm, params: Params, step: int, *, workers: int)
     return bytes_at_steps(algorithm, params, [step], workers=workers)[0]
 
 
+class BytesOfModel(NamedTuple):
+    """A `bytes_per_step` that examines a model once for many steps: `prepare(params)(step)`."""
+
+    prepare: Callable[[Params], Callable[[int], int]]
+
+    def __call__(self, params: Params, step: int) -> int:
+        """The bytes of a single step."""
+        return self.prepare(params)(step)
+
+
 def bytes_at_steps(
     algorithm: Algorithm, params: Params, steps: Sequence[int], *, workers: int
 ) -> list[int]:
     """`bytes_sent` for several steps."""
     assert algorithm.bytes_per_step is not None, "the caller knows what to do without"
     with worker.with_worker_count(workers):
+        if isinstance(algorithm.bytes_per_step, BytesOfModel):
+            return [*map(algorithm.bytes_per_step.prepare(params), steps)]
         return [algorithm.bytes_per_step(params, step) for step in steps]
 
 

@@ -18,7 +18,7 @@ from jaxdist.adapter.split_model import (
     views_with_gaps,
 )
 from jaxdist.algorithms import resize_rules
-from jaxdist.algorithms.base import Algorithm, OuterStep, State
+from jaxdist.algorithms.base import Algorithm, BytesOfModel, OuterStep, State
 from jaxdist.errors import Refused
 from jaxdist.features import aggregates, lags
 from jaxdist.features.partition import (
@@ -54,7 +54,7 @@ def with_untrained(algorithm: Algorithm, untrained: Untrained) -> Algorithm:
         has_ema = algorithm.features.decay is not None
         return _with_entries(state, model, average=untrained.average, has_ema=has_ema)
 
-    def bytes_per_step(params: Params, step: int) -> int:
+    def bytes_of_model(params: Params) -> Callable[[int], int]:
         assert declared is not None
         model = split(params, untrained)
         mutable = model.parts()[2] if isinstance(model, SplitModel) else {}
@@ -63,12 +63,13 @@ def with_untrained(algorithm: Algorithm, untrained: Untrained) -> Algorithm:
             is_robust=algorithm.features.is_robust,
             idle=bool(algorithm.active),
         )
-        return declared(for_algorithm(model), step) + means
+        trained = for_algorithm(model)
+        return lambda step: declared(trained, step) + means
 
     declared, named = algorithm.bytes_per_step, bool(untrained.mutable or untrained.frozen)
     return wrapped(algorithm, inner_state, stepped=with_inner_state, resized=_resized)._replace(
         init=lambda params: _initial(start, split(params, untrained), algorithm),
-        bytes_per_step=None if declared is None else bytes_per_step,
+        bytes_per_step=None if declared is None else BytesOfModel(bytes_of_model),
         rooms=(SharedEntries, LocalEntries) if algorithm.rooms and named else algorithm.rooms,
         outer_step=algorithm.outer_step and algorithm.outer_step.lifted(_outer_step),
     )

@@ -1,5 +1,7 @@
 """Entries of the parameters that are not trained: state that the loss updates, and frozen weights."""
 
+from unittest import mock
+
 import cases
 import jax
 import jax.numpy as jnp
@@ -10,6 +12,8 @@ from flax import linen, nnx
 from support.alternating_workers import every_other
 
 import jaxdist as jd
+from jaxdist.execution.sent_bytes import sent_bytes
+from jaxdist.features import partitioned_algorithm
 from jaxdist.testing import laws
 
 W, STEPS = 4, 5
@@ -309,3 +313,14 @@ def test_statistics_of_a_frozen_layer_stay_although_the_model_updates_them():
     after = trainer.readout(state)["batch_stats"]
     assert (after[frozen]["mean"] == before["batch_stats"][frozen]["mean"]).all()
     assert (after[other]["var"] != before["batch_stats"][other]["var"]).all()
+
+
+def test_a_model_is_split_once_for_the_bytes_of_many_steps():
+    algorithm = jd.local_sgd(optax.sgd(0.1), period=2)
+    trainer = jd.execute(algorithm, lambda params, batch, key: (params.sum(), {}), workers=2)
+    sent = sent_bytes(trainer, np.zeros(3, np.float32))
+    with mock.patch.object(
+        partitioned_algorithm, "split", wraps=partitioned_algorithm.split
+    ) as spy:
+        assert sent(range(4)) == [0, 12, 0, 12]
+    assert spy.call_count == 1

@@ -38,7 +38,7 @@ READ_LATER = re.compile(
 
 def may_hide_a_module(folder):
     """Whether a folder of `PYTHONPATH` may replace something that the server has imported."""
-    if folder in ("", str(ROOT)):
+    if folder in ("", str(ROOT), str(ROOT / "tests")):
         return False
     files = [*Path(folder).glob("*.py"), *(x.parent for x in Path(folder).glob("*/__init__.py"))]
     return any(x.stem == "sitecustomize" or importlib.util.find_spec(x.stem) for x in files)
